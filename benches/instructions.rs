@@ -31,7 +31,9 @@ use std::time::{Duration, Instant};
 use counting::{count_instructions, measured};
 use serfling::cluster::Cluster;
 use serfling::gossip::BroadcastKind;
-use serfling::gossip::internals::{Ack, Envelope, EnvelopeConfig, Message, PacketScratch, Ping};
+use serfling::gossip::internals::{
+    Ack, EnvelopeCodec, EnvelopeConfig, GossipMessage, PacketScratch, Ping,
+};
 use serfling::log_ring::LogRing;
 use serfling::model::{NetworkCommand, NetworkEvent};
 use serfling::node::Node;
@@ -64,9 +66,13 @@ const WORKLOADS: [(&str, fn()); 14] = [
         "session-members-filtered-cold",
         measure_members_filtered_cold,
     ),
-    ("session-event", || measure_events(node::fleet_node(1), 0)),
+    ("session-event", || {
+        measure_events(node::custom_backend_node(1), 0)
+    }),
     ("serf-event", || measure_events(serf_node(), 0)),
-    ("fan-out-100", || measure_events(node::fleet_node(1), 100)),
+    ("fan-out-100", || {
+        measure_events(node::custom_backend_node(1), 100)
+    }),
     ("timer-wheel", measure_timer_wheel),
     ("packets", measure_packets),
     ("probes", measure_probes),
@@ -160,7 +166,7 @@ fn measure_pipelined(member_count: usize, request: &[u8]) {
 
 /// Measures a client that sends each entry of `batches` as one pipelined batch and drains the responses.
 fn measure_batches(member_count: usize, batches: &[Vec<u8>]) {
-    let (mut node, now) = node::fleet_node(member_count);
+    let (mut node, now) = node::custom_backend_node(member_count);
     let id = node::connect_client(&mut node, now);
     let (mut sent_bytes, mut gather_buffer) = (0, GatherBuffer::default());
     measured(&mut || {
@@ -316,7 +322,7 @@ fn measure_probes() {
         0,
         &gossip::sealed_push_pull(uncompressed.clone(), 100),
     );
-    let (envelope, mut scratch) = (Envelope::new(uncompressed), PacketScratch::default());
+    let (envelope, mut scratch) = (EnvelopeCodec::new(uncompressed), PacketScratch::default());
     let mut now = gossip::frozen_now();
     let mut run_iteration = |serf: &mut Serf| {
         now = serf
@@ -332,9 +338,10 @@ fn measure_probes() {
                 .open_packet(&payload, &mut scratch)
                 .expect("the packet is valid");
             // Piggybacked broadcasts may follow the ping.
-            if let Some(Ok(Message::Ping(ping))) = messages.next().map(Message::decode) {
-                let ack = Message::Ack(Ack::new(ping.seq, b""));
-                let reverse_ping = Message::Ping(Ping {
+            if let Some(Ok(GossipMessage::Ping(ping))) = messages.next().map(GossipMessage::decode)
+            {
+                let ack = GossipMessage::Ack(Ack::new(ping.seq, b""));
+                let reverse_ping = GossipMessage::Ping(Ping {
                     seq: 1,
                     node: "me".into(),
                     source_addr: Some(to.ip()),
@@ -354,7 +361,11 @@ fn measure_probes() {
         ack_count
     };
     // Send the broadcasts from the merge first, so that only the steady state is measured.
-    while serf.gossip().queue_len(BroadcastKind::Membership) > 0 {
+    while serf
+        .gossip()
+        .queued_broadcast_count(BroadcastKind::Membership)
+        > 0
+    {
         run_iteration(&mut serf);
     }
     measured(&mut || {

@@ -23,7 +23,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serfling::cluster::Cluster;
 use serfling::gossip::BroadcastKind;
-use serfling::gossip::internals::{Ack, Envelope, EnvelopeConfig, Message, StreamRole};
+use serfling::gossip::internals::{Ack, EnvelopeCodec, EnvelopeConfig, GossipMessage, StreamRole};
 use serfling::model::{NetworkCommand, NetworkEvent, Operation};
 use serfling::serf::{Serf, SerfConfig};
 
@@ -74,8 +74,8 @@ fn measure_and_print_row(direction: &str, member_count: u32) {
     // Disable regular probes, which could mark the simulated members as failed. The node still pings each new member
     // once to verify that it exists. Lift the limits on members that await this check, so that all are admitted.
     config.gossip.timing.probe_interval = Duration::from_secs(24 * 60 * 60);
-    config.gossip.unverified.count = usize::MAX / 2;
-    config.gossip.unverified.bytes = usize::MAX / 2;
+    config.gossip.unverified_limits.count_max = usize::MAX / 2;
+    config.gossip.unverified_limits.bytes_max = usize::MAX / 2;
     config.gossip.envelope = uncompressed_envelope();
     let mut serf = Serf::new(Instant::now(), config, StdRng::seed_from_u64(3))
         .expect("the configuration is valid");
@@ -92,7 +92,11 @@ fn measure_and_print_row(direction: &str, member_count: u32) {
         );
     }
     let mut now = Instant::now();
-    while serf.gossip().queue_len(BroadcastKind::Membership) > 0 {
+    while serf
+        .gossip()
+        .queued_broadcast_count(BroadcastKind::Membership)
+        > 0
+    {
         now = now.max(
             serf.poll_timeout()
                 .expect("queued broadcasts keep a timer armed"),
@@ -116,10 +120,10 @@ fn measure_and_print_row(direction: &str, member_count: u32) {
 fn ack_pings(serf: &mut Serf, now: Instant) {
     while let Some(command) = serf.poll_network() {
         if let NetworkCommand::SendPacket { to, payload } = command
-            && let Ok(Message::Ping(ping)) = Message::decode(&payload)
+            && let Ok(GossipMessage::Ping(ping)) = GossipMessage::decode(&payload)
         {
             let (seq, payload) = (ping.seq, b"");
-            let payload = &Message::Ack(Ack::new(seq, payload)).to_bytes();
+            let payload = &GossipMessage::Ack(Ack::new(seq, payload)).to_bytes();
             serf.handle_network(now, NetworkEvent::Packet { from: to, payload });
         }
     }
@@ -143,7 +147,7 @@ fn join_cluster(serf: &mut Serf, member_count: u32) {
     serf.handle_network(now, NetworkEvent::Connected { stream });
     while serf.poll_network().is_some() {}
     let mut rng = StdRng::seed_from_u64(1);
-    let bytes = Envelope::new(uncompressed_envelope()).seal_stream(
+    let bytes = EnvelopeCodec::new(uncompressed_envelope()).seal_stream(
         StreamRole::Acceptor,
         encode_push_pull_message(member_count),
         &mut rng,

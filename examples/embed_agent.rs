@@ -25,7 +25,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     let mut server = Server::serf(config, Default::default())?;
     // Send log records to the server's log ring, from which `serf monitor` streams them.
-    log::set_boxed_logger(Box::new(server.log()))?;
+    log::set_boxed_logger(Box::new(server.log_ring()))?;
     log::set_max_level(log::LevelFilter::Debug);
     server.listen(&rpc_address.parse()?)?;
     server.enable_events();

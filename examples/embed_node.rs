@@ -47,7 +47,7 @@ pub(crate) fn run(
                     // already sent.
                     let _ = server.with_cluster(|serf, now| serf.respond(now, query.id, b"here"));
                 }
-                NodeEvent::Output(Output::SeedAnswered { seed }) => writeln!(out, "found {seed}")?,
+                NodeEvent::Output(Output::SeedReached { seed }) => writeln!(out, "found {seed}")?,
                 NodeEvent::Output(Output::SeedFailed { seed, reason }) => {
                     writeln!(out, "{seed} does not answer: {reason}")?;
                 }

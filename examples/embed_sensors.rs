@@ -51,7 +51,7 @@ fn initial_members() -> MemberTable {
         let site = ["north", "south"][usize::from(number % 2)];
         let name = format!("sensor-{number:03}");
         let sensor = Member::alive(name, [10, 0, high_octet, low_octet].into(), MEMBER_PORT);
-        members.put(sensor.with_tags([("site", site)].into()));
+        members.upsert(sensor.with_tags([("site", site)].into()));
     }
     members
 }
@@ -64,14 +64,17 @@ impl SensorGateway {
             match address.parse::<IpAddr>() {
                 Ok(ip) => {
                     self.0
-                        .put(Member::alive(format!("sensor-{ip}"), ip, MEMBER_PORT));
+                        .upsert(Member::alive(format!("sensor-{ip}"), ip, MEMBER_PORT));
                     count += 1;
                 }
                 Err(error) => failures.push(format!("Failed to join {address}: {error}")),
             }
         }
         let failures = (!failures.is_empty()).then_some(JoinFailures(failures));
-        OperationOutcome::Joined { count, failures }
+        OperationOutcome::Joined {
+            joined_count: count,
+            failures,
+        }
     }
 
     /// Marks a sensor as having left or, with `prune`, removes it from the member list.
@@ -82,14 +85,14 @@ impl SensorGateway {
         if prune {
             self.0.remove(name);
         } else {
-            self.0.put(sensor.with_status(MemberStatus::Left));
+            self.0.upsert(sensor.with_status(MemberStatus::Left));
         }
         Ok(())
     }
 }
 
 impl Cluster for SensorGateway {
-    fn local(&self) -> &Member {
+    fn local_member(&self) -> &Member {
         self.0.local()
     }
 
@@ -143,7 +146,7 @@ impl Cluster for SensorGateway {
                 OperationOutcome::Done(self.force_leave(&node, prune))
             }
             Operation::SetTags(tags) => {
-                self.0.put(self.0.local().clone().with_tags(tags));
+                self.0.upsert(self.0.local().clone().with_tags(tags));
                 OperationOutcome::Done(Ok(()))
             }
             _ => OperationOutcome::Done(Err(ClusterError::Other("sensors have no keys".into()))),

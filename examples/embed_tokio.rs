@@ -3,8 +3,8 @@
 //! Run `cargo run --example embed_tokio 127.0.0.1:7373`, then try `serfling members`, `serfling monitor` or
 //! `serfling query load`.
 
-#[path = "embed/fleet.rs"]
-mod fleet;
+#[path = "embed/custom_backend.rs"]
+mod custom_backend;
 
 use std::error::Error;
 use std::os::fd::AsFd;
@@ -18,7 +18,7 @@ use serfling::rpc::Config;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use fleet::Fleet;
+use custom_backend::CustomBackend;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let address = std::env::args().nth(1);
@@ -27,7 +27,11 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn serve(address: &RpcAddr) -> Result<(), Box<dyn Error>> {
-    let mut server = Server::new(Config::default(), Fleet::new("host"), Default::default())?;
+    let mut server = Server::new(
+        Config::default(),
+        CustomBackend::new("host"),
+        Default::default(),
+    )?;
     server.listen(address)?;
     server.enable_events();
     server.watch_signals(&TERMINATION_SIGNALS)?;
@@ -37,7 +41,7 @@ pub(crate) async fn serve(address: &RpcAddr) -> Result<(), Box<dyn Error>> {
     let handle = server.handle();
     tokio::spawn(async move {
         let truck = Member::alive("truck-1", [10, 0, 0, 1].into(), 7946);
-        let _ = handle.call(move |fleet, _| fleet.put(truck));
+        let _ = handle.call(move |backend, _| backend.put(truck));
         while handle.user_event("tick", "", false).is_ok() {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
@@ -61,7 +65,8 @@ pub(crate) async fn serve(address: &RpcAddr) -> Result<(), Box<dyn Error>> {
             match event {
                 NodeEvent::Event(Event::Query(query)) => {
                     // Ignore the error, which means that the query's deadline has passed.
-                    let _ = server.with_cluster(|fleet, now| fleet.respond(now, query.id, b"0.5"));
+                    let _ =
+                        server.with_cluster(|backend, now| backend.respond(now, query.id, b"0.5"));
                 }
                 NodeEvent::Signal(_) => server.leave(),
                 _ => {}

@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::io::Write;
 
-use serfling::client::{Client, Options, ReconnectingStream, StreamEvent, StreamUpdate};
+use serfling::client::{Client, ClientOptions, ReconnectingStream, StreamEvent, StreamUpdate};
 
 const MEMBER_EVENT_FILTER: &str =
     "member-join,member-leave,member-failed,member-update,member-reap";
@@ -11,11 +11,14 @@ const MEMBER_EVENT_FILTER: &str =
 fn main() -> Result<(), Box<dyn Error>> {
     let address = std::env::args().nth(1);
     let address = address.as_deref().unwrap_or("127.0.0.1:7373");
-    watch(&Options::new(address.parse()?), &mut std::io::stdout())
+    watch(
+        &ClientOptions::new(address.parse()?),
+        &mut std::io::stdout(),
+    )
 }
 
 /// Prints the member list after each (re)connection, followed by every membership change.
-pub(crate) fn watch(options: &Options, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+pub(crate) fn watch(options: &ClientOptions, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
     let mut stream = ReconnectingStream::new(options, MEMBER_EVENT_FILTER);
     while let Some(update) = stream.next_update(None)? {
         match update {

@@ -20,11 +20,11 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rustix::time::{ClockId, clock_gettime};
 use serfling::cluster::Clock;
-use serfling::gossip::internals::{Envelope, EnvelopeConfig};
+use serfling::gossip::internals::{EnvelopeCodec, EnvelopeConfig};
 use serfling::log_ring::LogRing;
 use serfling::model::{NetworkEvent, StreamId};
 use serfling::node::Node;
-use serfling::rpc::{Config, GatherBuffer, Peer, Service, SessionId, Sessions};
+use serfling::rpc::{ClientAddr, Config, GatherBuffer, Service, SessionId, Sessions};
 use serfling::serf::{Serf, SerfConfig};
 
 /// Maximum CPU time per call. Instrumented builds are many times slower than normal builds.
@@ -117,7 +117,7 @@ impl Fixture {
             .expect("the configuration is valid");
         let mut node = Node::new(now, serf, sessions);
         node.set_clock(Clock::Real(Instant::now));
-        let client = node.accept(now, Peer::Unix(0), Service::Rpc);
+        let client = node.accept(now, ClientAddr::Unix(0), Service::Rpc);
         node.handle_client_bytes(now, client, HANDSHAKE_REQUEST);
         initial_push_pull::complete_push_pull(|event| node.handle_network(now, event));
         node.handle_timeout(now);
@@ -152,7 +152,7 @@ impl Fixture {
                 1 + usize::from(opcode / 8)
             ])),
             3 => {
-                let envelope = Envelope::new(EnvelopeConfig::default());
+                let envelope = EnvelopeCodec::new(EnvelopeConfig::default());
                 let message = encode_compound(&vec![
                     encode_compound(&messages);
                     1 + usize::from(opcode / 8)

@@ -13,18 +13,19 @@ use rand::rngs::StdRng;
 use serde::Serialize;
 use serfling::address::{HostPort, RpcAddr};
 use serfling::agent::config::{
-    Config, ConfigReport, EventScript, PipePolicy, Settings, format_duration, parse_duration,
+    Config, ConfigReport, EventHandler, PipePolicy, RawSettings, format_duration, parse_duration,
 };
 use serfling::gossip::internals::{
-    Envelope, EnvelopeConfig, Key, Keyring, Label, Message, PacketScratch, StreamMessage,
-    StreamReader, StreamRole, decode_base64, encode_push_pull, encode_request, encode_user_message,
+    ClusterLabel, EncryptionKey, EnvelopeCodec, EnvelopeConfig, GossipMessage, Keyring,
+    PacketScratch, StreamMessage, StreamReader, StreamRole, decode_base64, encode_delegate_request,
+    encode_push_pull, encode_user_message,
 };
 use serfling::model::EventFilter;
 use serfling::model::JoinAddress;
 use serfling::model::Tags;
 use serfling::serf::internals::{
-    ConflictResponse, Filter, JoinMessage, LeaveMessage, NodeKeyRequest, NodeKeyResponse,
-    QueryMessage, QueryResponseMessage, RelayMessage, StateReader, TagFilter, UserEventMessage,
+    ConflictResponse, DecodedFilter, JoinMessage, LeaveMessage, NodeKeyRequest, NodeKeyResponse,
+    PushPullReader, QueryMessage, QueryResponseMessage, RelayMessage, TagFilter, UserEventMessage,
     decode_payload, encode_node_filter, encode_payload, encode_tag_filter,
 };
 use serfling::util::lossless;
@@ -38,15 +39,15 @@ const BUFFERED_BYTES_MAX: usize = 33 * 1024 * 1024;
 
 /// Builds an envelope from the low four bits of `flags`, which enable a label, encryption, compression and the
 /// acceptance of plaintext.
-fn build_envelope(flags: u8) -> Envelope {
+fn build_envelope(flags: u8) -> EnvelopeCodec {
     let label = if flags & 1 != 0 { "fuzz" } else { "" };
-    let key = Key::new(&[7; 16]).expect("the key length is valid");
+    let key = EncryptionKey::new(&[7; 16]).expect("the key length is valid");
     let mut config = EnvelopeConfig::default();
-    config.label = Label::new(label).expect("the label is valid");
+    config.label = ClusterLabel::new(label).expect("the label is valid");
     config.keyring = (flags & 2 != 0).then(|| Keyring::new(key));
     config.compress = flags & 4 != 0;
     config.verify_incoming = flags & 8 == 0;
-    Envelope::new(config)
+    EnvelopeCodec::new(config)
 }
 
 fn encode_rpc<T: Serialize>(value: &T) -> Vec<u8> {
@@ -133,11 +134,11 @@ pub(crate) fn packet(data: &[u8]) {
 
 /// Checks that a gossip message, if it is valid, has a stable encoding.
 fn check_gossip_round_trip(bytes: &[u8]) {
-    if let Ok(message) = Message::decode(bytes) {
+    if let Ok(message) = GossipMessage::decode(bytes) {
         // Compare encodings rather than values, because fields that belong to another message type are decoded but
         // not encoded.
         let encoded = message.to_bytes();
-        let round_tripped = Message::decode(&encoded).map(|message| message.to_bytes());
+        let round_tripped = GossipMessage::decode(&encoded).map(|message| message.to_bytes());
         assert_eq!(round_tripped.ok(), Some(encoded));
     }
 }
@@ -176,7 +177,7 @@ pub(crate) fn stream(data: &[u8]) {
 
 /// Decodes a stream's message and re-encodes it. Returns `None` if the message is rejected or incomplete.
 fn read_stream(
-    envelope: &Envelope,
+    envelope: &EnvelopeCodec,
     sender: StreamRole,
     bytes: &[u8],
     fragment_len: usize,
@@ -218,7 +219,7 @@ fn encode_stream_message(message: StreamMessage) -> Option<Vec<u8>> {
             );
             let state = push_pull.user_state().to_vec();
             serf_message(&state);
-            let mut remaining_node_count = push_pull.nodes_left();
+            let mut remaining_node_count = push_pull.remaining_node_count();
             while push_pull.next_node().is_some() {
                 remaining_node_count -= 1;
             }
@@ -228,7 +229,7 @@ fn encode_stream_message(message: StreamMessage) -> Option<Vec<u8>> {
             serf_message(&message);
             encode_user_message(&message, &mut out);
         }
-        StreamMessage::Request(message) => return Some(encode_request(&message)),
+        StreamMessage::DelegateRequest(message) => return Some(encode_delegate_request(&message)),
         StreamMessage::Ping { .. } | StreamMessage::Ack { .. } | StreamMessage::Error(_) => {
             return None;
         }
@@ -261,27 +262,30 @@ pub(crate) fn serf_message(data: &[u8]) {
         NodeKeyRequest<'_>,
         NodeKeyResponse,
     );
-    if let Ok(mut reader) = StateReader::new(data.to_vec()) {
+    if let Ok(mut reader) = PushPullReader::new(data.to_vec()) {
         while !reader.is_done() && reader.step().is_ok() {}
     }
     let _ = ConflictResponse::decode(data);
     if let Ok(tags) = Tags::from_meta(data) {
         assert_eq!(Tags::from_meta(&tags.to_meta()).ok(), Some(tags));
     }
-    match Filter::decode(data) {
-        Ok(Filter::Nodes(nodes)) => {
+    match DecodedFilter::decode(data) {
+        Ok(DecodedFilter::Nodes(nodes)) => {
             let names: Vec<String> = nodes
                 .iter()
                 .map(|node| lossless::from_bytes(node).into_owned())
                 .collect();
             let encoded = encode_node_filter(&names);
             assert!(
-                matches!(Filter::decode(&encoded), Ok(Filter::Nodes(round_tripped)) if round_tripped == nodes)
+                matches!(DecodedFilter::decode(&encoded), Ok(DecodedFilter::Nodes(round_tripped)) if round_tripped == nodes)
             );
         }
-        Ok(Filter::Tag(TagFilter { tag, expression })) => {
+        Ok(DecodedFilter::Tag(TagFilter { tag, expression })) => {
             let encoded = encode_tag_filter(&tag, &expression);
-            assert!(matches!(Filter::decode(&encoded), Ok(Filter::Tag(_))));
+            assert!(matches!(
+                DecodedFilter::decode(&encoded),
+                Ok(DecodedFilter::Tag(_))
+            ));
         }
         Err(_) => {}
     }
@@ -296,7 +300,7 @@ pub(crate) fn serf_message(data: &[u8]) {
 /// Fuzzes configuration parsing. Every error must name the file, and loading must not block.
 pub(crate) fn config(data: &[u8]) {
     let mut report = ConfigReport::default();
-    let settings = Settings::from_json(Path::new("fuzz.json"), data, &mut report);
+    let settings = RawSettings::from_json(Path::new("fuzz.json"), data, &mut report);
     for error in report.errors {
         assert!(error.to_string().starts_with("fuzz.json:"), "{error}");
     }
@@ -317,7 +321,7 @@ pub(crate) fn text(data: &[u8]) {
             "{formatted}"
         );
     }
-    if let Ok(script) = text.parse::<EventScript>() {
+    if let Ok(script) = text.parse::<EventHandler>() {
         assert!(text.ends_with(&*script.script));
         assert!(!script.filters.is_empty());
     }
@@ -346,7 +350,7 @@ pub(crate) fn text(data: &[u8]) {
         );
     }
     if let Ok(bytes) = decode_base64(text)
-        && let Ok(key) = Key::new(&bytes)
+        && let Ok(key) = EncryptionKey::new(&bytes)
     {
         assert_eq!(decode_base64(&key.to_base64()), Ok(bytes));
     }

@@ -2,7 +2,7 @@
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use serfling::dns::{AMPLIFICATION_MAX, DnsServer, PACKET_BYTES_MAX, QuerySource};
+use serfling::dns::{AMPLIFICATION_FACTOR_MAX, DnsQuerySource, DnsServer, PACKET_BYTES_MAX};
 use serfling::rpc::Service;
 
 use super::harness::run_session;
@@ -14,8 +14,8 @@ pub(crate) fn dns(data: &[u8]) {
     run_session(data, Service::Dns, |node| {
         let dns = DnsServer::new("serf", 1, StdRng::seed_from_u64(5));
         node.set_dns(dns.expect("the domain is valid"));
-        let response = node.handle_dns_packet(QuerySource::RemoteUdp, data);
+        let response = node.handle_dns_packet(DnsQuerySource::RemoteUdp, data);
         let response_len = response.map_or(0, |response| response.len());
-        assert!(response_len <= PACKET_BYTES_MAX.min(AMPLIFICATION_MAX * data.len()));
+        assert!(response_len <= PACKET_BYTES_MAX.min(AMPLIFICATION_FACTOR_MAX * data.len()));
     });
 }

@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use serfling::util::expression::{
-    Anchors, Budget, Expression, ExpressionError, Matcher, PROGRAM_BYTES_MAX,
+use serfling::util::go_regex::{
+    Anchoring, COMPILED_BYTES_MAX, GoRegex, RegexBudget, RegexError, RegexMatcher,
 };
 use serfling::util::lossless::{from_bytes, to_display};
 
@@ -14,13 +14,13 @@ pub(crate) fn expression(data: &[u8]) {
     let mut parts = data.split(|byte| *byte == 0);
     let pattern = String::from_utf8_lossy(parts.next().unwrap_or_default());
     let samples: Vec<_> = parts.map(from_bytes).collect();
-    let unanchored = compile(&pattern, Anchors::None);
-    let anchored = compile(&pattern, Anchors::Both);
+    let unanchored = compile(&pattern, Anchoring::None);
+    let anchored = compile(&pattern, Anchoring::Both);
     assert_eq!(unanchored.as_ref().err(), anchored.as_ref().err());
     if let (Ok(unanchored), Ok(anchored)) = (&unanchored, &anchored) {
-        // This form is equivalent to `Anchors::Both`. It fails to compile if an unterminated `\Q` swallows the
+        // This form is equivalent to `Anchoring::Both`. It fails to compile if an unterminated `\Q` swallows the
         // suffix.
-        let explicitly_anchored = compile(&format!(r"\A(?:{pattern})\z"), Anchors::None).ok();
+        let explicitly_anchored = compile(&format!(r"\A(?:{pattern})\z"), Anchoring::None).ok();
         for sample in &samples {
             let anchored_match = try_match(anchored, sample);
             if anchored_match == Some(true) {
@@ -41,21 +41,21 @@ pub(crate) fn expression(data: &[u8]) {
     check_quoted_literals(&samples);
 }
 
-fn compile(pattern: &str, anchors: Anchors) -> Result<Expression, ExpressionError> {
-    let mut budget = Budget::for_request();
-    let compiled = Expression::compile(pattern, anchors, &mut budget);
+fn compile(pattern: &str, anchors: Anchoring) -> Result<GoRegex, RegexError> {
+    let mut budget = RegexBudget::for_request();
+    let compiled = GoRegex::compile(pattern, anchors, &mut budget);
     if let Ok(compiled) = &compiled {
-        assert!(compiled.memory_usage() <= PROGRAM_BYTES_MAX);
+        assert!(compiled.memory_bytes() <= COMPILED_BYTES_MAX);
     }
     compiled
 }
 
 /// Returns whether the expression matches, or `None` if the budget is exceeded. Also checks that the step count is
 /// at most the product of the text's length and the expression's size.
-fn try_match(expression: &Expression, text: &str) -> Option<bool> {
-    let mut budget = Budget::for_request();
-    let matched = Matcher::default().matches(expression, text, &mut budget);
-    let steps_max = (text.len() + 1) * expression.memory_usage();
+fn try_match(expression: &GoRegex, text: &str) -> Option<bool> {
+    let mut budget = RegexBudget::for_request();
+    let matched = RegexMatcher::default().matches(expression, text, &mut budget);
+    let steps_max = (text.len() + 1) * expression.memory_bytes();
     assert!(
         budget.charged_steps() <= steps_max as u64,
         "{} steps",
@@ -71,10 +71,10 @@ fn check_quoted_literals(samples: &[Cow<'_, str>]) {
         if literal.contains(r"\E") || literal.ends_with('\\') {
             continue;
         }
-        let expression = match compile(&format!(r"\Q{literal}\E"), Anchors::Both) {
+        let expression = match compile(&format!(r"\Q{literal}\E"), Anchoring::Both) {
             Ok(expression) => expression,
             Err(error) => {
-                assert_eq!(error, ExpressionError::TooLarge, "{literal}");
+                assert_eq!(error, RegexError::TooLarge, "{literal}");
                 continue;
             }
         };

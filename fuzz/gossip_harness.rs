@@ -16,9 +16,9 @@ use std::time::{Duration, Instant};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serfling::cluster::{Cluster, Output};
-use serfling::gossip::internals::{Extensions, Keyring, Message, encode_request};
+use serfling::gossip::internals::{Extensions, GossipMessage, Keyring, encode_delegate_request};
 use serfling::model::{Event, NetworkCommand, NetworkEvent, StreamId};
-use serfling::serf::internals::{AfterLeave, Snapshot, SnapshotCommand, UserEventMessage};
+use serfling::serf::internals::{RejoinPolicy, Snapshot, SnapshotCommand, UserEventMessage};
 use serfling::serf::{Serf, SerfConfig};
 
 /// Maximum number of bytes that a node may send in response to one input step, including full push/pull states.
@@ -111,7 +111,7 @@ pub(crate) fn gossip(data: &[u8]) {
             ),
         }
         assert!(drain_output(&mut serf, now) <= SENT_BYTES_MAX);
-        assert_eq!(serf.local().name.as_ref(), "front");
+        assert_eq!(serf.local_member().name.as_ref(), "front");
     }
     // Let any stream that is still open time out.
     advance_time(&mut serf, &mut now, Duration::from_secs(20));
@@ -189,7 +189,7 @@ pub(crate) fn sync(data: &[u8]) {
             3..=7 => items.extend(sync_item(7, &[a], &identified_event(origin, b, c))),
             8 => items.extend(sync_item(step[6] % 10, &[a, b, c, d, a], &step[6..])),
             9 | 10 => {
-                let payload = &Message::User(&identified_event(origin, a, b)).to_bytes();
+                let payload = &GossipMessage::User(&identified_event(origin, a, b)).to_bytes();
                 serf.handle_network(now, NetworkEvent::Packet { from, payload });
             }
             11 => now += Duration::from_millis(u64::from(step[2]).pow(2)),
@@ -204,7 +204,7 @@ pub(crate) fn sync(data: &[u8]) {
                     std::mem::take(&mut items),
                 ];
                 let stream = StreamId::inbound(index as u64);
-                let (bytes, error) = (&encode_request(&message.concat()), None);
+                let (bytes, error) = (&encode_delegate_request(&message.concat()), None);
                 serf.handle_network(now, NetworkEvent::Accepted { stream, from });
                 serf.handle_network(now, NetworkEvent::Received { stream, bytes });
                 serf.handle_network(now, NetworkEvent::Closed { stream, error });
@@ -246,19 +246,19 @@ fn request_nonce(message: &[u8]) -> Option<u64> {
 /// again.
 pub(crate) fn snapshot(data: &[u8]) {
     let now = Instant::now();
-    let mut snapshot = Snapshot::new(now, data, AfterLeave::Rejoin);
-    let recovered = snapshot.recovered().clone();
+    let mut snapshot = Snapshot::new(now, data, RejoinPolicy::Rejoin);
+    let recovered = snapshot.state().clone();
     snapshot.flush(now);
     let mut file_contents = data.to_vec();
     while let Some(command) = snapshot.poll_command() {
         match command {
             SnapshotCommand::Append(lines) => file_contents.extend(lines),
             SnapshotCommand::Replace(lines) => file_contents = lines,
-            SnapshotCommand::Sync => {}
+            SnapshotCommand::Fsync => {}
         }
     }
-    let replayed = Snapshot::new(now, &file_contents, AfterLeave::Rejoin);
-    assert_eq!(recovered, *replayed.recovered());
+    let replayed = Snapshot::new(now, &file_contents, RejoinPolicy::Rejoin);
+    assert_eq!(recovered, *replayed.state());
 }
 
 /// Fuzzes the keyring file parser: every accepted keyring must survive a JSON round trip.

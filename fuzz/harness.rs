@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use serfling::log_ring::LogRing;
 use serfling::model::RpcStats;
 use serfling::node::Node;
-use serfling::rpc::{Config, GatherBuffer, Peer, Service, SessionId, Sessions};
+use serfling::rpc::{ClientAddr, Config, GatherBuffer, Service, SessionId, Sessions};
 use serfling::serf::{Serf, SerfConfig};
 use serfling::util::msgpack::frame::FrameScanner;
 
@@ -59,7 +59,7 @@ pub(crate) fn run_session(data: &[u8], service: Service, configure: impl FnOnce(
     };
     let mut now = Instant::now();
     let mut config = Config::default();
-    config.auth_key = (flags & 2 != 0).then(|| "key".into());
+    config.auth_token = (flags & 2 != 0).then(|| "key".into());
     config.request_bytes_max = REQUEST_BYTES_MAX;
     config.outbox_bytes_max = OUTBOX_BYTES_MAX;
     let local_addr = ([127, 0, 0, 1], 7946).into();
@@ -70,7 +70,7 @@ pub(crate) fn run_session(data: &[u8], service: Service, configure: impl FnOnce(
         Sessions::new(now, config, Arc::new(LogRing::new())).expect("the configuration is valid");
     let mut node = Node::new(now, cluster, sessions);
     configure(&mut node);
-    let mut accept = |service| node.accept(now, Peer::Unix(0), service);
+    let mut accept = |service| node.accept(now, ClientAddr::Unix(0), service);
     let (fuzzed_client, bystander_client) = (accept(service), accept(Service::Rpc));
     if flags & 1 != 0 && service == Service::Rpc {
         node.handle_client_bytes(now, fuzzed_client, HANDSHAKE_REQUEST);

@@ -22,16 +22,17 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serfling::cluster::{Cluster, Output};
 use serfling::gossip::internals::{
-    Ack, Key, Keyring, MembershipUpdate, Message, NodeState, Ping, Versions, encode_push_pull,
+    Ack, EncryptionKey, GossipMessage, Keyring, MembershipUpdate, NodeState, Ping,
+    ProtocolVersions, encode_push_pull,
 };
 use serfling::model::{
     Event, KeyOperation, MemberStatus, NetworkCommand, NetworkEvent, Operation, OperationId,
     QueryId, QueryRequest, StatValue, StreamId, Tags,
 };
 use serfling::serf::internals::{
-    AfterLeave, FLAG_ACK, JoinMessage, LeaveMessage, NodeKeyRequest, PushPullMessage, QueryMessage,
-    QueryResponseMessage, RelayMessage, Snapshot, UserEventMessage, encode_node_filter,
-    encode_tag_filter,
+    FLAG_ACK, JoinMessage, LeaveMessage, NodeKeyRequest, PushPullMessage, QueryMessage,
+    QueryResponseMessage, RejoinPolicy, RelayMessage, Snapshot, UserEventMessage,
+    encode_node_filter, encode_tag_filter,
 };
 use serfling::serf::{FileCommand, Serf, SerfConfig};
 
@@ -145,12 +146,12 @@ impl Fixture {
         let mut config = SerfConfig::new(NODE_NAMES[0], node_addr(0));
         config.keyring_file = (flags & 1 != 0).then(|| "keyring".into());
         config.tags_file = (flags & 2 != 0).then(|| "tags".into());
-        config.early_done = flags & 4 != 0;
+        config.complete_queries_early = flags & 4 != 0;
         if flags & 8 != 0 {
-            config.snapshot = Some(Snapshot::new(now, b"", AfterLeave::DoNotRejoin));
+            config.snapshot = Some(Snapshot::new(now, b"", RejoinPolicy::DoNotRejoin));
         }
         if flags & 16 != 0 {
-            let key = Key::new(&[7; 16]).expect("the key length is valid");
+            let key = EncryptionKey::new(&[7; 16]).expect("the key length is valid");
             config.gossip.envelope.keyring = Some(Keyring::new(key));
             // Accept plaintext, so that this harness need not encrypt its packets.
             config.gossip.envelope.verify_incoming = false;
@@ -203,7 +204,7 @@ impl Fixture {
     }
 
     fn receive_serf_message(&mut self, message: &[u8]) {
-        self.receive_packet(&Message::User(message).to_bytes());
+        self.receive_packet(&GossipMessage::User(message).to_bytes());
     }
 
     /// Receives an alive, suspect or dead message. The metadata is empty, valid tags, malformed tags or a legacy
@@ -214,18 +215,18 @@ impl Fixture {
         let message = match input.byte() % 4 {
             0 | 1 => {
                 let claimed_addr = node_addr(usize::from(input.byte() % 8));
-                Message::Update(MembershipUpdate {
+                GossipMessage::Update(MembershipUpdate {
                     incarnation,
                     node: node.into(),
                     addr: Some(claimed_addr.ip()),
                     port: claimed_addr.port(),
                     meta: input.choose(&[&b""[..], b"\xff\x81\xa4role\xa3web", b"\xff\xc1", b"db"]),
-                    versions: input.choose(&[Some(Versions::CURRENT), None]),
+                    versions: input.choose(&[Some(ProtocolVersions::CURRENT), None]),
                     ..MembershipUpdate::default()
                 })
             }
-            2 => Message::Update(MembershipUpdate::suspect(node, incarnation, from)),
-            _ => Message::Update(MembershipUpdate::dead(node, incarnation, from)),
+            2 => GossipMessage::Update(MembershipUpdate::suspect(node, incarnation, from)),
+            _ => GossipMessage::Update(MembershipUpdate::dead(node, incarnation, from)),
         };
         self.receive_packet(&message.to_bytes());
     }
@@ -241,12 +242,12 @@ impl Fixture {
             ..Ping::default()
         };
         let message = match input.byte() % 4 {
-            0 => Message::Ping(Ping {
+            0 => GossipMessage::Ping(Ping {
                 seq,
                 node: node.into(),
                 ..ping_template
             }),
-            1 => Message::IndirectPing(Ping {
+            1 => GossipMessage::IndirectPing(Ping {
                 seq,
                 target: input.choose(&[Some(node_addr(3).ip()), None]),
                 port: 7946,
@@ -254,11 +255,11 @@ impl Fixture {
                 nack: true,
                 ..ping_template
             }),
-            2 => Message::Ack(Ack::new(
+            2 => GossipMessage::Ack(Ack::new(
                 seq,
                 input.choose(&[&b""[..], b"\x01\x80", b"\x01"]),
             )),
-            _ => Message::Nack(seq),
+            _ => GossipMessage::Nack(seq),
         };
         self.receive_packet(&message.to_bytes());
     }
@@ -302,7 +303,7 @@ impl Fixture {
             encode_node_filter(&[NODE_NAMES[0].to_owned()]),
             encode_tag_filter("role", input.choose(&["web", "(", ""])),
         ];
-        let key = Key::new(&[input.byte(); 16]).expect("the key length is valid");
+        let key = EncryptionKey::new(&[input.byte(); 16]).expect("the key length is valid");
         let mut payload = Vec::new();
         NodeKeyRequest {
             key: key.as_bytes(),
@@ -313,9 +314,9 @@ impl Fixture {
         let (filter_count, flags) = (input.byte(), input.byte());
         let extensions = match flags >> 6 {
             0 => Default::default(),
-            1 => QueryMessage::OUTCOME_REQUEST,
-            2 => QueryMessage::RETRANSMISSION,
-            _ => QueryMessage::OUTCOME_POLL,
+            1 => QueryMessage::OUTCOME_REQUEST_EXTENSIONS,
+            2 => QueryMessage::RETRANSMISSION_EXTENSIONS,
+            _ => QueryMessage::OUTCOME_POLL_EXTENSIONS,
         };
         QueryMessage {
             addr: source_addr.ip(),
@@ -386,7 +387,7 @@ impl Fixture {
                     NodeState::Dead,
                     NodeState::Left,
                 ]),
-                versions: input.choose(&[Some(Versions::CURRENT), None]),
+                versions: input.choose(&[Some(ProtocolVersions::CURRENT), None]),
                 ..MembershipUpdate::default()
             })
             .collect();
@@ -431,7 +432,7 @@ impl Fixture {
     }
 
     fn start_operation(&mut self, input: &mut FuzzInput<'_>) {
-        let key = Key::new(&[input.byte() % 3; 16])
+        let key = EncryptionKey::new(&[input.byte() % 3; 16])
             .expect("the key length is valid")
             .to_base64();
         let operation = match input.byte() % 12 {
@@ -527,10 +528,18 @@ impl Fixture {
                         },
                     );
                 }
-                NetworkCommand::Resolve { request, .. } => {
+                NetworkCommand::Resolve {
+                    request_id: request,
+                    ..
+                } => {
                     let result = Ok(vec![node_addr(3).ip()]);
-                    self.serf
-                        .handle_network(now, NetworkEvent::Resolved { request, result });
+                    self.serf.handle_network(
+                        now,
+                        NetworkEvent::Resolved {
+                            request_id: request,
+                            result,
+                        },
+                    );
                 }
                 NetworkCommand::Compute(task) => {
                     self.serf
@@ -541,7 +550,7 @@ impl Fixture {
                 | NetworkCommand::Reset { .. } => {}
             }
         }
-        while let Some(file_command) = self.serf.poll_file() {
+        while let Some(file_command) = self.serf.poll_file_command() {
             let result = match file_command {
                 FileCommand::Keyring(_) => Ok(()),
                 FileCommand::Tags(_) | FileCommand::Snapshot(_) => {
@@ -591,7 +600,7 @@ impl Fixture {
     }
 
     fn check_invariants(&mut self) {
-        let local = self.serf.local();
+        let local = self.serf.local_member();
         assert_eq!(&*local.name, NODE_NAMES[0]);
         if !self.is_leaving {
             assert_eq!(local.status, MemberStatus::Alive);

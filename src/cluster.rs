@@ -9,7 +9,7 @@
 //! [`Output::Completed`].
 //!
 //! `serf::Serf` is the standard implementation. To write a custom backend, start with a [`MemberTable`] and see
-//! `examples/embed/fleet.rs`.
+//! `examples/embed/custom_backend.rs`.
 
 mod filter;
 mod member_table;
@@ -23,13 +23,13 @@ pub use member_table::MemberTable;
 use std::time::{Duration, Instant};
 
 use crate::model::{
-    ClusterError, Coordinate, Event, Histogram, Member, NetworkCommand, NetworkEvent, NodeName,
-    Operation, OperationId, OperationOutcome, QueryId, QueryOutcome, QueryRequest, StatVisitor,
-    StatusChange,
+    ClusterError, Coordinate, DurationHistogram, Event, Member, NetworkCommand, NetworkEvent,
+    NodeName, Operation, OperationId, OperationOutcome, QueryId, QueryOutcome, QueryRequest,
+    StatVisitor, StatusChange,
 };
 
 /// Callback that receives a histogram's metric name, description and data.
-pub type HistogramVisitor<'a> = dyn FnMut(&'static str, &'static str, &Histogram) + 'a;
+pub type HistogramVisitor<'a> = dyn FnMut(&'static str, &'static str, &DurationHistogram) + 'a;
 
 /// Callback for the counts of rejected packets and streams. The arguments are the source address, the transport, the
 /// reason and the count. If there are too many distinct sources to list, the remainder is reported under
@@ -99,7 +99,7 @@ pub enum Output {
     /// This is reported once by a node that has seeds (configured addresses to join) or knows other nodes from its
     /// snapshot. If there is a name conflict, it is reported after the members have voted, and never on the node
     /// that is [evicted](Self::Evicted). A seed that refers to the node itself does not count.
-    SeedAnswered {
+    SeedReached {
         /// The seed as configured, or the name of a member that was in the snapshot or contacted this node first.
         seed: NodeName,
     },
@@ -112,7 +112,7 @@ pub enum Output {
         reason: String,
     },
     /// This node lost a name conflict and must shut down.
-    Evicted {
+    NameConflictLost {
         /// A human-readable reason.
         reason: String,
     },
@@ -134,14 +134,14 @@ pub enum Output {
 /// A panic in any method terminates the server's thread, after which calls through a `Handle` return errors.
 ///
 /// Override the provided methods only if the backend has timers, a network, coordinates or counters. See
-/// `examples/embed/fleet.rs` for a minimal backend.
+/// `examples/embed/custom_backend.rs` for a minimal backend.
 #[expect(
     unused_variables,
     reason = "the provided methods ignore their arguments"
 )]
 pub trait Cluster {
     /// Returns the local node's member entry.
-    fn local(&self) -> &Member;
+    fn local_member(&self) -> &Member;
 
     /// Returns a counter that increases with every change visible through [`visit_members`](Self::visit_members).
     ///
@@ -253,7 +253,10 @@ pub trait Cluster {
     fn set_tag(&mut self, now: Instant, tag: &str, value: Option<&str>) -> OperationId {
         let removed_tag = value.is_none().then_some(tag);
         let new_entry = value.map(|value| (tag, value));
-        let tags = self.local().tags.with_changes(removed_tag, new_entry);
+        let tags = self
+            .local_member()
+            .tags
+            .with_changes(removed_tag, new_entry);
         self.start(now, Operation::SetTags(tags))
     }
 
@@ -286,7 +289,7 @@ pub trait Cluster {
     ///
     /// The callback receives the node's name and the names of the members that suspect it of having failed. That
     /// list is empty for a node that was known before this node started and has not rejoined.
-    fn visit_missing(&self, visit: &mut dyn FnMut(&str, &[Box<str>])) {}
+    fn visit_missing_peers(&self, visit: &mut dyn FnMut(&str, &[Box<str>])) {}
 
     /// Returns a node's network coordinate, if known.
     fn coordinate(&self, node: &str) -> Option<&Coordinate> {

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serfling::cluster::{Cluster, Output};
-use serfling::gossip::internals::{EnvelopeConfig, Message, Ping};
+use serfling::gossip::internals::{EnvelopeConfig, GossipMessage, Ping};
 use serfling::log_ring::LogRing;
 use serfling::model::{Event, NetworkCommand, NetworkEvent, StreamId};
 use serfling::node::Node;
@@ -57,7 +57,7 @@ fn allocations_per_round(mut run_round: impl FnMut()) -> usize {
 }
 
 fn allocations_per_request(request: &[u8]) -> usize {
-    let (mut node, now) = node::fleet_node(10);
+    let (mut node, now) = node::custom_backend_node(10);
     let session_id = node::connect_client(&mut node, now);
     let mut gather_buf = GatherBuffer::default();
     allocations_per_round(|| {
@@ -67,7 +67,7 @@ fn allocations_per_request(request: &[u8]) -> usize {
 }
 
 fn allocations_per_event(subscriber_count: usize) -> usize {
-    let (mut node, now) = node::fleet_node(1);
+    let (mut node, now) = node::custom_backend_node(1);
     let publisher = node::connect_client(&mut node, now);
     let subscribers: Vec<_> = (0..subscriber_count)
         .map(|_| node::connect_subscriber(&mut node, now, "user:deploy"))
@@ -231,12 +231,12 @@ fn event_message(ltime: u64) -> Vec<u8> {
         ..UserEventMessage::default()
     }
     .encode(&mut event);
-    Message::User(&event).to_bytes()
+    GossipMessage::User(&event).to_bytes()
 }
 
 fn ping_message(seq: u32) -> Vec<u8> {
     let (node, defaults) = ("me".into(), Ping::default());
-    Message::Ping(Ping {
+    GossipMessage::Ping(Ping {
         seq,
         node,
         ..defaults
@@ -248,7 +248,7 @@ fn ping_message(seq: u32) -> Vec<u8> {
 /// node's heap has grown.
 fn bytes_held_for_stalled_clients(stalled_count: usize, event_count: usize) -> isize {
     const READER_COUNT: usize = 3;
-    let (mut node, now) = node::fleet_node(1);
+    let (mut node, now) = node::custom_backend_node(1);
     let publisher = node::connect_client(&mut node, now);
     let [_, readers] = [stalled_count, READER_COUNT].map(|count| {
         let subscribe = |_| node::connect_subscriber(&mut node, now, "user:deploy");

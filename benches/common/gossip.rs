@@ -13,8 +13,8 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use serfling::cluster::Cluster;
 use serfling::gossip::internals::{
-    Envelope, EnvelopeConfig, Key, Keyring, MembershipUpdate, Message, NodeState, PacketScratch,
-    Ping, StreamRole, Versions, encode_push_pull,
+    EncryptionKey, EnvelopeCodec, EnvelopeConfig, GossipMessage, Keyring, MembershipUpdate,
+    NodeState, PacketScratch, Ping, ProtocolVersions, StreamRole, encode_push_pull,
 };
 use serfling::model::{NetworkCommand, NetworkEvent, StreamId};
 use serfling::serf::internals::{PushPullMessage, QueryMessage, UserEventMessage};
@@ -64,8 +64,8 @@ pub(crate) enum EnvelopeKind {
 impl EnvelopeKind {
     pub(crate) fn config(self) -> EnvelopeConfig {
         let mut config = EnvelopeConfig::default();
-        config.keyring =
-            matches!(self, Self::Encrypted).then(|| Keyring::new(Key::new(&[7; 32]).unwrap()));
+        config.keyring = matches!(self, Self::Encrypted)
+            .then(|| Keyring::new(EncryptionKey::new(&[7; 32]).unwrap()));
         config.compress = matches!(self, Self::Compressed);
         config
     }
@@ -76,14 +76,14 @@ const PROTOCOL_VERSION: u8 = 5;
 
 /// Builds typical gossip packets, each with a ping, eight alive messages, a user event and a suspect message.
 pub(crate) fn typical_packets(envelope_kind: EnvelopeKind, packet_count: u32) -> Vec<Vec<u8>> {
-    let envelope = Envelope::new(envelope_kind.config());
+    let envelope = EnvelopeCodec::new(envelope_kind.config());
     let mut rng = StdRng::seed_from_u64(1);
     let mut packets = Vec::new();
     for index in 0..packet_count {
         let seq = index;
         let node = "me";
         let mut messages = vec![
-            Message::Ping(Ping {
+            GossipMessage::Ping(Ping {
                 seq,
                 node: node.into(),
                 ..Ping::default()
@@ -93,7 +93,7 @@ pub(crate) fn typical_packets(envelope_kind: EnvelopeKind, packet_count: u32) ->
         for offset in 0..8 {
             let name = format!("node-{:04}", (index * 8 + offset) % 1000);
             messages.push(
-                Message::Update(MembershipUpdate {
+                GossipMessage::Update(MembershipUpdate {
                     // 125 packets cover all 1,000 names. The incarnation then increases, so that the messages remain
                     // updates.
                     incarnation: 1 + index / 125,
@@ -101,7 +101,7 @@ pub(crate) fn typical_packets(envelope_kind: EnvelopeKind, packet_count: u32) ->
                     addr: Some(node_addr(1 + offset).ip()),
                     port: 7946,
                     meta: b"\xff\x81\xa4role\xa3web",
-                    versions: Some(Versions::CURRENT),
+                    versions: Some(ProtocolVersions::CURRENT),
                     ..MembershipUpdate::default()
                 })
                 .to_bytes(),
@@ -116,9 +116,9 @@ pub(crate) fn typical_packets(envelope_kind: EnvelopeKind, packet_count: u32) ->
             ..UserEventMessage::default()
         }
         .encode(&mut event);
-        messages.push(Message::User(&event).to_bytes());
+        messages.push(GossipMessage::User(&event).to_bytes());
         let suspect = MembershipUpdate::suspect("node-0000", 0, "node-0001");
-        messages.push(Message::Update(suspect).to_bytes());
+        messages.push(GossipMessage::Update(suspect).to_bytes());
         envelope
             .seal_packets(&messages, PROTOCOL_VERSION, &mut rng, |packet| {
                 packets.push(packet);
@@ -145,7 +145,7 @@ pub(crate) fn encode_push_pull_message(member_count: u32) -> Vec<u8> {
             meta: b"\xff\x82\xa2dc\xa4east\xa4role\xa3web",
             incarnation: 1,
             state: NodeState::Alive,
-            versions: Some(Versions::CURRENT),
+            versions: Some(ProtocolVersions::CURRENT),
             ..MembershipUpdate::default()
         });
     let serf_state = PushPullMessage {
@@ -207,7 +207,7 @@ pub(crate) fn merge_push_pull(serf: &mut Serf, stream_id: u64, bytes: &[u8]) {
 /// Returns a push/pull with `member_count` members, sealed for a stream.
 pub(crate) fn sealed_push_pull(envelope: EnvelopeConfig, member_count: u32) -> Vec<u8> {
     let mut rng = StdRng::seed_from_u64(1);
-    Envelope::new(envelope).seal_stream(
+    EnvelopeCodec::new(envelope).seal_stream(
         StreamRole::Initiator,
         encode_push_pull_message(member_count),
         &mut rng,
@@ -242,7 +242,7 @@ pub(crate) fn encode_unknown_fields(field_count: usize) -> Vec<u8> {
 pub(crate) fn poll_sent_query(serf: &mut Serf) -> (u32, u64) {
     serf.handle_timeout(frozen_now());
     let (envelope, mut scratch) = (
-        Envelope::new(EnvelopeConfig::default()),
+        EnvelopeCodec::new(EnvelopeConfig::default()),
         PacketScratch::default(),
     );
     while let Some(command) = serf.poll_network() {
@@ -251,7 +251,7 @@ pub(crate) fn poll_sent_query(serf: &mut Serf) -> (u32, u64) {
                 .open_packet(&payload, &mut scratch)
                 .expect("the packet is valid")
             {
-                if let Ok(Message::User(message)) = Message::decode(message)
+                if let Ok(GossipMessage::User(message)) = GossipMessage::decode(message)
                     && let Ok(query) = QueryMessage::decode(message)
                 {
                     return (query.id, query.ltime);

@@ -1,7 +1,7 @@
 //! Benchmark fixtures for RPC: a server without sockets, its clients and their requests.
 
-#[path = "../../examples/embed/fleet.rs"]
-pub(crate) mod fleet;
+#[path = "../../examples/embed/custom_backend.rs"]
+pub(crate) mod custom_backend;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,16 +10,16 @@ use serfling::cluster::Cluster;
 use serfling::log_ring::LogRing;
 use serfling::model::Member;
 use serfling::node::Node;
-use serfling::rpc::{Config, GatherBuffer, Peer, Service, SessionId, Sessions};
+use serfling::rpc::{ClientAddr, Config, GatherBuffer, Service, SessionId, Sessions};
 use serfling::wire::rpc::{Command, EventRequest, StreamRequest, Text, push_request};
 
-use fleet::Fleet;
+use custom_backend::CustomBackend;
 
-/// Creates an RPC server with `member_count` members, and returns it with its start time. The backend is `Fleet`, the
+/// Creates an RPC server with `member_count` members, and returns it with its start time. The backend is `CustomBackend`, the
 /// embedding example's cluster without a network, so measurements exclude the cost of gossip.
-pub(crate) fn fleet_node(member_count: usize) -> (Node<Fleet>, Instant) {
+pub(crate) fn custom_backend_node(member_count: usize) -> (Node<CustomBackend>, Instant) {
     let now = Instant::now();
-    let mut cluster = Fleet::new("n1");
+    let mut cluster = CustomBackend::new("n1");
     for number in 1..member_count {
         cluster.put(Member::alive(
             format!("node-{number}"),
@@ -48,7 +48,7 @@ pub(crate) fn connect_client<C: Cluster>(node: &mut Node<C>, now: Instant) -> Se
     struct Handshake {
         version: i32,
     }
-    let id = node.accept(now, Peer::Unix(1), Service::Rpc);
+    let id = node.accept(now, ClientAddr::Unix(1), Service::Rpc);
     node.handle_client_bytes(
         now,
         id,

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use serfling::dns::{DnsServer, QuerySource};
+use serfling::dns::{DnsQuerySource, DnsServer};
 use serfling::mdns::{Mdns, SocketKind};
 use serfling::model::{Member, Tags};
 
 use crate::Case;
 use crate::counting::measured;
-use crate::node::fleet::Fleet;
+use crate::node::custom_backend::CustomBackend;
 
 /// The DNS type code of A records.
 const TYPE_A: u8 = 1;
@@ -126,7 +126,7 @@ fn encode_message(flags: u8, questions: &[Vec<u8>], records: &[Vec<u8>]) -> Vec<
 
 /// Measures a DNS lookup over TCP in a cluster of `member_count` members.
 fn measure_lookup(member_count: usize, message: &[u8]) {
-    let mut cluster = Fleet::new("me");
+    let mut cluster = CustomBackend::new("me");
     let mut tags = Tags::new();
     tags.insert("role", "web");
     tags.insert("port", "80");
@@ -136,8 +136,8 @@ fn measure_lookup(member_count: usize, message: &[u8]) {
     }
     let mut dns = DnsServer::new("serf", 1, StdRng::seed_from_u64(1)).expect("the domain is valid");
     // The first lookup builds the member index, so it is not measured.
-    dns.respond(message, QuerySource::Tcp, &cluster);
-    measured(&mut || drop(dns.respond(message, QuerySource::Tcp, &cluster)));
+    dns.respond(message, DnsQuerySource::Tcp, &cluster);
+    measured(&mut || drop(dns.respond(message, DnsQuerySource::Tcp, &cluster)));
 }
 
 /// Measures receiving the same mDNS message as a query and as a response.

@@ -8,11 +8,11 @@ use std::hint::black_box;
 use std::path::Path;
 use std::time::Instant;
 
-use serfling::agent::config::{ConfigReport, EventScript, Settings};
-use serfling::gossip::internals::{Key, Keyring};
+use serfling::agent::config::{ConfigReport, EventHandler, RawSettings};
+use serfling::gossip::internals::{EncryptionKey, Keyring};
 use serfling::model::EventFilter;
-use serfling::serf::internals::{AfterLeave, Snapshot};
-use serfling::util::expression::{Anchors, Budget, Expression};
+use serfling::serf::internals::{RejoinPolicy, Snapshot};
+use serfling::util::go_regex::{Anchoring, GoRegex, RegexBudget};
 
 use crate::Case;
 use crate::counting::measured;
@@ -43,7 +43,7 @@ pub(crate) const CASES: &[Case] = &[
     }),
     ("keyring-file", 50, |n| {
         let base64_key = |number: u32| {
-            Key::new(&[number.to_be_bytes(); 4].concat())
+            EncryptionKey::new(&[number.to_be_bytes(); 4].concat())
                 .unwrap()
                 .to_base64()
         };
@@ -83,7 +83,7 @@ pub(crate) const CASES: &[Case] = &[
     ("handler-filters", 2000, |n| {
         let filters: Vec<String> = (0..n).map(|i| format!("user:e{i}")).collect();
         let text = format!("{}=/bin/true", filters.join(","));
-        measured(&mut || drop(black_box(text.parse::<EventScript>())));
+        measured(&mut || drop(black_box(text.parse::<EventHandler>())));
     }),
     ("event-filters", 2000, |n| {
         let text = "member-join,".repeat(n);
@@ -115,8 +115,8 @@ fn measure_snapshot_replay(
     }
     measured(&mut || {
         let now = Instant::now();
-        let mut snapshot = Snapshot::new(now, lines.as_bytes(), AfterLeave::Rejoin);
-        black_box(snapshot.recovered());
+        let mut snapshot = Snapshot::new(now, lines.as_bytes(), RejoinPolicy::Rejoin);
+        black_box(snapshot.state());
         snapshot.flush(now);
         while snapshot.poll_command().is_some() {}
     });
@@ -127,14 +127,14 @@ fn measure_config_parse(json: &str) {
     measured(&mut || {
         let mut report = ConfigReport::default();
         let path = Path::new("agent.json");
-        let _ = black_box(Settings::from_json(path, json.as_bytes(), &mut report));
+        let _ = black_box(RawSettings::from_json(path, json.as_bytes(), &mut report));
     });
 }
 
 /// Measures compiling `pattern` under the resource budget of a single client request.
 fn measure_regex_compile(pattern: &str) {
     measured(&mut || {
-        let mut budget = Budget::for_request();
-        let _ = black_box(Expression::compile(pattern, Anchors::Both, &mut budget));
+        let mut budget = RegexBudget::for_request();
+        let _ = black_box(GoRegex::compile(pattern, Anchoring::Both, &mut budget));
     });
 }

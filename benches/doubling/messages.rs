@@ -9,7 +9,8 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serfling::cluster::Cluster;
 use serfling::gossip::internals::{
-    Ack, Envelope, EnvelopeConfig, Key, Keyring, MembershipUpdate, Message, Ping, Versions,
+    Ack, EncryptionKey, EnvelopeCodec, EnvelopeConfig, GossipMessage, Keyring, MembershipUpdate,
+    Ping, ProtocolVersions,
 };
 use serfling::model::{KeyOperation, Operation};
 use serfling::serf::Serf;
@@ -34,7 +35,7 @@ pub(crate) const CASES: &[Case] = &[
         let (seq, node) = (1, "me");
         measure_messages(n, |_| {
             let ping_template = Ping::default();
-            Message::Ping(Ping {
+            GossipMessage::Ping(Ping {
                 seq,
                 node: node.into(),
                 ..ping_template
@@ -45,7 +46,7 @@ pub(crate) const CASES: &[Case] = &[
     }),
     ("indirect-pings", 400, |n| {
         measure_messages(n, |i| {
-            Message::IndirectPing(Ping {
+            GossipMessage::IndirectPing(Ping {
                 seq: i as u32,
                 target: Some(gossip::node_addr(5).ip()),
                 port: 7946,
@@ -60,13 +61,13 @@ pub(crate) const CASES: &[Case] = &[
     ("acks", 1000, |n| {
         let payload = b"";
         measure_messages(n, |i| {
-            Message::Ack(Ack::new(i as u32, payload))
+            GossipMessage::Ack(Ack::new(i as u32, payload))
                 .to_bytes()
                 .to_vec()
         });
     }),
     ("nacks", 1000, |n| {
-        measure_messages(n, |i| Message::Nack(i as u32).to_bytes().to_vec());
+        measure_messages(n, |i| GossipMessage::Nack(i as u32).to_bytes().to_vec());
     }),
     ("alive-new-members", 1000, |n| {
         measure_messages(n, |i| encode_alive(&format!("node-{i:05}"), i, 1));
@@ -81,7 +82,7 @@ pub(crate) const CASES: &[Case] = &[
     ("suspects", 500, |n| {
         measure_messages_per_member(n, |i| {
             let (node, from, incarnation) = (&*format!("node-{i:05}"), "node-00000", 1);
-            Message::Update(MembershipUpdate::suspect(node, incarnation, from))
+            GossipMessage::Update(MembershipUpdate::suspect(node, incarnation, from))
                 .to_bytes()
                 .to_vec()
         });
@@ -89,7 +90,7 @@ pub(crate) const CASES: &[Case] = &[
     ("deads", 1000, |n| {
         measure_messages_per_member(n, |i| {
             let (node, from, incarnation) = (&*format!("node-{i:05}"), "node-00000", 1);
-            Message::Update(MembershipUpdate::dead(node, incarnation, from))
+            GossipMessage::Update(MembershipUpdate::dead(node, incarnation, from))
                 .to_bytes()
                 .to_vec()
         });
@@ -99,7 +100,7 @@ pub(crate) const CASES: &[Case] = &[
         let mut serf = serf_with_members(n);
         let suspects = (0..n).map(|i| {
             let (node, from, incarnation) = (&*format!("node-{i:05}"), "node-00000", 1);
-            Message::Update(MembershipUpdate::suspect(node, incarnation, from))
+            GossipMessage::Update(MembershipUpdate::suspect(node, incarnation, from))
                 .to_bytes()
                 .to_vec()
         });
@@ -274,7 +275,7 @@ pub(crate) const CASES: &[Case] = &[
                 meta: &meta,
                 ..alive_update(node, i, 1)
             };
-            Message::Update(tagged_update).to_bytes()
+            GossipMessage::Update(tagged_update).to_bytes()
         });
     }),
     // A response to `list-keys` that contains `n` encryption keys.
@@ -321,7 +322,8 @@ pub(crate) const CASES: &[Case] = &[
     // Packets that none of the keyring's `n` keys can decrypt, so that every key is tried.
     ("undecryptable-packets", 50, |n| {
         let build_keyring = |first: u32, count: u32| {
-            let key = |number: u32| Key::new(&[number.to_be_bytes(); 4].concat()).unwrap();
+            let key =
+                |number: u32| EncryptionKey::new(&[number.to_be_bytes(); 4].concat()).unwrap();
             let mut keyring = Keyring::new(key(first));
             for number in first..first + count {
                 let _ = keyring.install(key(number));
@@ -335,7 +337,7 @@ pub(crate) const CASES: &[Case] = &[
             config
         };
         let mut serf = gossip::new_serf(envelope_config(build_keyring(1, n as u32)));
-        let foreign_envelope = Envelope::new(envelope_config(build_keyring(1 << 20, 1)));
+        let foreign_envelope = EnvelopeCodec::new(envelope_config(build_keyring(1 << 20, 1)));
         let packets = seal_packets(&foreign_envelope, &[vec![USER_TYPE; 1000]]);
         measure_serf(&mut serf, &mut |serf| {
             for _ in 0..20 {
@@ -353,20 +355,20 @@ fn alive_update(node: &str, index: usize, incarnation: u32) -> MembershipUpdate<
         addr: Some(gossip::node_addr(1 + index as u32).ip()),
         port: 7946,
         meta: b"\xff\x81\xa4role\xa3web",
-        versions: Some(Versions::CURRENT),
+        versions: Some(ProtocolVersions::CURRENT),
         ..MembershipUpdate::default()
     }
 }
 
 fn encode_alive(node: &str, index: usize, incarnation: u32) -> Vec<u8> {
-    Message::Update(alive_update(node, index, incarnation)).to_bytes()
+    GossipMessage::Update(alive_update(node, index, incarnation)).to_bytes()
 }
 
 /// Wraps the Serf message that `encode` writes in a memberlist user message.
 fn encode_serf_message(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut message = Vec::new();
     encode(&mut message);
-    Message::User(&message).to_bytes().to_vec()
+    GossipMessage::User(&message).to_bytes().to_vec()
 }
 
 /// Encodes a query that requests an ack. Every 20 queries share a Lamport time.
@@ -391,7 +393,7 @@ fn encode_query(index: usize, filters: &[&[u8]]) -> Vec<u8> {
 }
 
 /// Combines `messages` into packets, applying the envelope's compression and encryption.
-fn seal_packets(envelope: &Envelope, messages: &[Vec<u8>]) -> Vec<Vec<u8>> {
+fn seal_packets(envelope: &EnvelopeCodec, messages: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut rng = StdRng::seed_from_u64(1);
     let mut packets = Vec::new();
     let result = envelope.seal_packets(messages, 0, &mut rng, |packet| packets.push(packet));
@@ -403,7 +405,7 @@ fn seal_packets(envelope: &Envelope, messages: &[Vec<u8>]) -> Vec<Vec<u8>> {
 fn batch_into_packets(messages: impl Iterator<Item = Vec<u8>>) -> Vec<Vec<u8>> {
     let mut config = EnvelopeConfig::default();
     config.compress = false;
-    let envelope = Envelope::new(config);
+    let envelope = EnvelopeCodec::new(config);
     let messages: Vec<_> = messages.collect();
     let batches = messages.chunks(MESSAGES_PER_PACKET);
     batches
@@ -441,7 +443,7 @@ fn measure_messages_per_member(peer_count: usize, make_message: impl Fn(usize) -
 fn measure_decompression(len: usize, byte_at: impl Fn(usize) -> u8) {
     let mut serf = gossip::new_serf(EnvelopeConfig::default());
     let message = [vec![USER_TYPE], (0..len).map(byte_at).collect()].concat();
-    let packets = seal_packets(&Envelope::new(EnvelopeConfig::default()), &[message]);
+    let packets = seal_packets(&EnvelopeCodec::new(EnvelopeConfig::default()), &[message]);
     measure_serf(&mut serf, &mut |serf| {
         for _ in 0..10 {
             gossip::receive_packets(serf, &packets);

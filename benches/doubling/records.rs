@@ -10,7 +10,7 @@ use serfling::cluster::Cluster;
 use serfling::http::{self, HttpServer};
 use serfling::log_ring::Level;
 use serfling::node::Node;
-use serfling::rpc::{GatherBuffer, Peer, Service, SessionId};
+use serfling::rpc::{ClientAddr, GatherBuffer, Service, SessionId};
 use serfling::serf::Serf;
 
 use crate::counting::measured;
@@ -31,7 +31,7 @@ fn http_node(member_count: usize) -> (Node<Serf>, Instant) {
 
 /// Connects an HTTP client, requests `path` and drains the initial output.
 fn connect_http_client(node: &mut Node<Serf>, now: Instant, path: &str) -> SessionId {
-    let id = node.accept(now, Peer::Unix(1), Service::Http);
+    let id = node.accept(now, ClientAddr::Unix(1), Service::Http);
     let request = format!("GET {path} HTTP/1.1\r\nHost: ::1\r\n\r\n");
     receive_from_client(node, now, id, request.as_bytes());
     node::drain_output(node, id, &mut GatherBuffer::default());

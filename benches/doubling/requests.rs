@@ -13,7 +13,7 @@ use serfling::gossip::internals::EnvelopeConfig;
 use serfling::log_ring::LogRing;
 use serfling::model::{NetworkCommand, NetworkEvent};
 use serfling::node::Node;
-use serfling::rpc::{Config, GatherBuffer, Peer, Service, SessionId, Sessions};
+use serfling::rpc::{ClientAddr, Config, GatherBuffer, Service, SessionId, Sessions};
 use serfling::serf::Serf;
 
 use crate::counting::measured;
@@ -362,7 +362,7 @@ pub(crate) const CASES: &[Case] = &[
         let (mut node, now) = serf_node(1);
         measured(&mut || {
             for _ in 0..n {
-                let _ = node.accept(now, Peer::Unix(1), Service::Rpc);
+                let _ = node.accept(now, ClientAddr::Unix(1), Service::Rpc);
                 while let Some(id) = node.connections_mut().poll_close() {
                     node.handle_disconnect(now, id);
                 }

@@ -10,7 +10,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serfling::cluster::Cluster;
 use serfling::gossip::internals::{
-    Envelope, EnvelopeConfig, StreamRole, encode_push_pull, encode_user_message,
+    EnvelopeCodec, EnvelopeConfig, StreamRole, encode_push_pull, encode_user_message,
 };
 use serfling::model::{NetworkEvent, StreamId};
 use serfling::serf::Serf;
@@ -198,7 +198,7 @@ fn measure_stream(message: &[u8]) {
     let envelope = EnvelopeConfig::default();
     let mut rng = StdRng::seed_from_u64(1);
     let bytes =
-        Envelope::new(envelope.clone()).seal_stream(StreamRole::Initiator, message, &mut rng);
+        EnvelopeCodec::new(envelope.clone()).seal_stream(StreamRole::Initiator, message, &mut rng);
     let mut serf = gossip::new_serf(envelope);
     measure_serf(&mut serf, &mut |serf| {
         gossip::merge_push_pull(serf, 0, &bytes);

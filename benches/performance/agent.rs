@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serfling::bench::{Chart, Plan, Report, RequestTemplate, Series, Workload};
+use serfling::bench::{BenchPlan, BenchReport, LatencyChart, RequestTemplate, Series, Workload};
 
 use crate::page::{self, format_number};
 use crate::server::{SERF, SERFLING, ServerProcess, pin_to_cpus};
@@ -19,21 +19,21 @@ const RESPONSE_HEADER_BYTES: u64 = 17;
 /// The request rates at which the chart plots latency, per second.
 const CHART_RATES: [u64; 6] = [1_000, 10_000, 30_000, 100_000, 300_000, 1_000_000];
 
-fn default_plan(server: &ServerProcess, workload: Workload) -> Plan {
-    Plan {
+fn default_plan(server: &ServerProcess, workload: Workload) -> BenchPlan {
+    BenchPlan {
         clients: CLIENT_COUNT,
         depth: PIPELINE_DEPTH,
         duration: RUN_DURATION,
         timeout: Duration::from_secs(2),
         coordinate_node: "n1".to_owned(),
-        ..Plan::new(server.options(), workload)
+        ..BenchPlan::new(server.options(), workload)
     }
 }
 
 /// Starts a bare mio server whose responses are as long as `agent`'s responses to `workload`. Returns the server and
 /// the length of a response body.
 fn start_matching_bare_server(agent: &ServerProcess, workload: Workload) -> (ServerProcess, usize) {
-    let plan = Plan {
+    let plan = BenchPlan {
         request_limit: Some(10),
         ..default_plan(agent, workload)
     };
@@ -120,7 +120,7 @@ pub(crate) fn measure_requests() {
 
     let (bare, _) = start_matching_bare_server(&serfling, Workload::Members);
     let latency = |server| {
-        let sequential = Plan {
+        let sequential = BenchPlan {
             clients: 1,
             depth: 1,
             ..default_plan(server, Workload::Members)
@@ -166,14 +166,14 @@ pub(crate) fn measure_requests() {
 fn write_chart(servers: [(&str, &ServerProcess); 3]) {
     let series = servers.map(|(name, server)| {
         let reports = CHART_RATES.into_iter().map(|rate| {
-            run_plan(&Plan {
+            run_plan(&BenchPlan {
                 rate: Some(rate),
                 depth: 256,
                 ..default_plan(server, Workload::Members)
             })
         });
         let totals = reports
-            .take_while(Report::has_reached_rate)
+            .take_while(BenchReport::has_reached_rate)
             .map(|report| report.total);
         let points = totals.map(|total| (total.answered_per_second, total.response.p99));
         Series {
@@ -181,7 +181,7 @@ fn write_chart(servers: [(&str, &ServerProcess); 3]) {
             points: points.collect(),
         }
     });
-    let chart = Chart {
+    let chart = LatencyChart {
         title: "members requests to a single agent".to_owned(),
         throughput_label: "requests per second".to_owned(),
         latency_label: "p99 latency".to_owned(),

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use serfling::bench::{Chart, LatencySummary, Plan, Series, Workload};
+use serfling::bench::{BenchPlan, LatencyChart, LatencySummary, Series, Workload};
 use serfling::model::MemberStatus;
 
 use crate::baseline::{self, BrokerTransport, RelayTransport, Transport, UdpTransport};
@@ -92,7 +92,7 @@ impl AgentCluster {
 
     /// Sends `rate` events per second or, if `rate` is `None`, as many as the agent accepts.
     fn send_events(&self, rate: Option<u64>) -> StepResult {
-        let report = run_plan(&Plan {
+        let report = run_plan(&BenchPlan {
             listeners: self.0[1..].iter().map(ServerProcess::options).collect(),
             clients: 1,
             depth: 256,
@@ -101,7 +101,7 @@ impl AgentCluster {
             rate,
             duration: STEP_DURATION,
             timeout: Duration::from_secs(3),
-            ..Plan::new(self.0[0].options(), Workload::Event)
+            ..BenchPlan::new(self.0[0].options(), Workload::Event)
         });
         // Slow deliveries extend the run, but do not lower the rate at which events were accepted.
         let achieved_rate = match rate {
@@ -211,7 +211,7 @@ fn write_results(size: usize, systems: &[(&str, Vec<StepResult>)]) {
             points: points.collect(),
         }
     });
-    let chart = Chart {
+    let chart = LatencyChart {
         title: format!("Events of {PAYLOAD_BYTES} bytes in a cluster of {size}"),
         throughput_label: "accepted events per second".to_owned(),
         latency_label: "p99 end-to-end latency".to_owned(),

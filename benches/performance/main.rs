@@ -26,7 +26,7 @@ mod page;
 mod ports;
 mod server;
 
-use serfling::bench::{Plan, Report};
+use serfling::bench::{BenchPlan, BenchReport};
 
 fn main() {
     // Ignore the `--bench` flag that `cargo bench` passes.
@@ -60,7 +60,7 @@ fn main() {
 }
 
 /// Runs the load generator of `serfling bench`, and panics if it fails.
-fn run_plan(plan: &Plan) -> Report {
+fn run_plan(plan: &BenchPlan) -> BenchReport {
     let report = serfling::bench::run(plan, &mut |_| true);
     report.unwrap_or_else(|error| panic!("{}: {error}", plan.format_mix()))
 }

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use serfling::bench::Chart;
+use serfling::bench::LatencyChart;
 
 fn docs_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("docs")
@@ -38,7 +38,7 @@ pub(crate) fn replace_table<S: AsRef<str>>(name: &str, headings: &[S], rows: &[V
     replace_block(name, &text);
 }
 
-pub(crate) fn write_chart(file_name: &str, chart: &Chart) {
+pub(crate) fn write_chart(file_name: &str, chart: &LatencyChart) {
     std::fs::write(docs_dir().join(file_name), chart.to_string()).unwrap();
 }
 

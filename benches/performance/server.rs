@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serfling::bench::RequestTemplate;
-use serfling::client::{Client, Options};
+use serfling::client::{Client, ClientOptions};
 
 use crate::bare;
 use crate::ports::free_port;
@@ -121,8 +121,8 @@ impl ServerProcess {
         self
     }
 
-    pub(crate) fn options(&self) -> Options {
-        Options::new(self.address.into())
+    pub(crate) fn options(&self) -> ClientOptions {
+        ClientOptions::new(self.address.into())
     }
 
     pub(crate) fn connect(&self) -> Client {

@@ -22,7 +22,7 @@ use crate::cluster::Cluster;
 use crate::model::NodeInfo;
 use crate::node::Server;
 use crate::reactor::GossipPort;
-use crate::reactor::helpers::Resolver;
+use crate::reactor::helper_pool::Resolver;
 use crate::serf::Serf;
 
 /// How long to wait after a change notification before checking, because addresses and routes usually change in
@@ -52,7 +52,7 @@ pub(super) struct AddressWatcher {
     /// Whether gossip is bound to the chosen address (`-iface`), and must be rebound when that address changes.
     is_bound_to_interface: bool,
     /// Whether the node advertises the chosen address rather than a configured address.
-    advertises_chosen_address: bool,
+    advertises_selected_addr: bool,
     advertised_hostname: Option<AdvertisedHostname>,
     /// The gossip bind address.
     bind_addr: Option<SocketAddr>,
@@ -69,13 +69,13 @@ impl AddressWatcher {
     pub(super) fn new(config: &Config, bind_addr: SocketAddr, server: &mut Server<Serf>) -> Self {
         let advertise = config.advertise.as_ref();
         let is_bound_to_interface = config.interface.is_some() && config.bind.is_wildcard();
-        let advertises_chosen_address = match advertise {
+        let advertises_selected_addr = match advertise {
             Some(advertise) => advertise.is_wildcard(),
             None => is_bound_to_interface || config.bind.is_wildcard(),
         };
         let hostname = advertise.filter(|advertise| advertise.is_hostname());
         if !is_bound_to_interface
-            && !advertises_chosen_address
+            && !advertises_selected_addr
             && hostname.is_none()
             && config.discover.is_none()
         {
@@ -83,26 +83,26 @@ impl AddressWatcher {
         }
         let now = Instant::now();
         let has_notifications = server.watch_addresses().is_ok();
-        let host_addresses = HostAddresses::query()
+        let host_addresses = HostAddresses::from_system()
             .ok()
-            .filter(|_| is_bound_to_interface || advertises_chosen_address);
+            .filter(|_| is_bound_to_interface || advertises_selected_addr);
         let history = host_addresses.map(|host_addresses| match &config.interface {
             Some(interface) if is_bound_to_interface => {
                 let scope = AddressScope::Interface(interface.clone());
                 AdvertiseHistory::new(scope, bind_addr.ip(), &host_addresses)
             }
             _ => {
-                let ip = server.node().cluster().local().addr;
+                let ip = server.node().cluster().local_member().addr;
                 AdvertiseHistory::new(AddressScope::Private, ip, &host_addresses)
             }
         });
         Self {
             history,
             is_bound_to_interface,
-            advertises_chosen_address,
+            advertises_selected_addr,
             advertised_hostname: hostname.map(|hostname| AdvertisedHostname {
                 host: hostname.host.clone(),
-                resolver: Resolver::new_resolver(server.waker()),
+                resolver: Resolver::for_name_resolution(server.waker()),
                 next_resolve_at: now + RESOLVE_INTERVAL,
             }),
             bind_addr: Some(bind_addr),
@@ -148,7 +148,7 @@ impl AddressWatcher {
         {
             self.first_change_at = None;
             self.next_check_at = (!self.has_notifications).then(|| now + POLL_INTERVAL);
-            if let Err(error) = self.reselect_address(now, server) {
+            if let Err(error) = self.reselect_advertise_addr(now, server) {
                 warn!("agent: Failed to watch for address changes: {error}");
                 self.next_check_at = Some(now + RETRY_DELAY);
             }
@@ -176,11 +176,15 @@ impl AddressWatcher {
 
     /// Chooses an address from the host's current ones. If it differs from the previous choice, rebinds the gossip
     /// sockets (with `-iface`) and advertises the new address (unless one is configured).
-    fn reselect_address(&mut self, now: Instant, server: &mut Server<Serf>) -> io::Result<()> {
+    fn reselect_advertise_addr(
+        &mut self,
+        now: Instant,
+        server: &mut Server<Serf>,
+    ) -> io::Result<()> {
         let Some(history) = &self.history else {
             return Ok(());
         };
-        let next_history = history.with_next_address(&HostAddresses::query()?);
+        let next_history = history.with_next_address(&HostAddresses::from_system()?);
         let ip = next_history.ip();
         if ip != history.ip() {
             if let Some(bind_addr) = self
@@ -195,7 +199,7 @@ impl AddressWatcher {
                 );
                 *bind_addr = new_bind_addr;
             }
-            if self.advertises_chosen_address {
+            if self.advertises_selected_addr {
                 set_advertise_ip(now, server, ip);
             }
         }
@@ -218,7 +222,7 @@ impl AdvertisedHostname {
         // Keep the current address if the lookup fails.
         let (_, resolved) = self.resolver.poll()?;
         let resolved = resolved.ok()?;
-        let advertised = server.node().cluster().local().addr;
+        let advertised = server.node().cluster().local_member().addr;
         if resolved.contains(&advertised) {
             return None;
         }
@@ -230,10 +234,10 @@ impl AdvertisedHostname {
 /// Changes the node's advertised address.
 fn set_advertise_ip(now: Instant, server: &mut Server<Serf>, ip: IpAddr) {
     server.node_mut().with_cluster(now, |serf| {
-        let NodeInfo { addr, port, .. } = **serf.local();
+        let NodeInfo { addr, port, .. } = **serf.local_member();
         if addr != ip {
             info!("agent: Host address changed; advertising {ip} instead of {addr}");
-            serf.set_advertise(now, SocketAddr::new(ip, port));
+            serf.set_advertise_addr(now, SocketAddr::new(ip, port));
         }
     });
 }

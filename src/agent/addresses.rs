@@ -38,7 +38,7 @@ const CONTAINER_INTERFACE_PREFIXES: [&str; 12] = [
     "vboxnet", "vmnet",
 ];
 /// The maximum number of previously advertised addresses that are remembered.
-const HISTORY_LEN_MAX: usize = 8;
+const PREVIOUS_ADDRS_MAX: usize = 8;
 
 /// Returns the IP address to bind on the named interface.
 ///
@@ -83,8 +83,8 @@ pub(super) fn interface_addresses(name: &str) -> Result<Vec<Interface>, StartErr
 
 /// Chooses the address to advertise at startup. If the network is not up yet, the node advertises the loopback
 /// address until another address appears.
-pub(super) fn choose_advertise_ip() -> Result<IpAddr, StartError> {
-    let host_addresses = HostAddresses::query().map_err(StartError::ListAddresses)?;
+pub(super) fn select_advertise_ip() -> Result<IpAddr, StartError> {
+    let host_addresses = HostAddresses::from_system().map_err(StartError::ListAddresses)?;
     if host_addresses.is_offline() {
         warn!(
             "agent: This host has no network address yet; the agent will advertise one as soon as it is available"
@@ -123,13 +123,13 @@ impl AddressScope {
 
 /// An advertised address, with its interface and subnet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct HistoryEntry {
+struct AdvertisedAddr {
     ip: IpAddr,
     interface: String,
     network: Option<Cidr>,
 }
 
-impl HistoryEntry {
+impl AdvertisedAddr {
     fn new(address: &Interface) -> Self {
         let network = format!("{}/{}", address.ip(), prefix_len(address));
         Self {
@@ -151,9 +151,9 @@ impl HistoryEntry {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct AdvertiseHistory {
     scope: AddressScope,
-    current: HistoryEntry,
+    current: AdvertisedAddr,
     /// The previously advertised addresses, oldest first.
-    previous: Vec<HistoryEntry>,
+    previous: Vec<AdvertisedAddr>,
 }
 
 impl AdvertiseHistory {
@@ -163,14 +163,14 @@ impl AdvertiseHistory {
             .interfaces
             .iter()
             .find(|address| address.ip() == ip);
-        let entry_without_interface = || HistoryEntry {
+        let entry_without_interface = || AdvertisedAddr {
             ip,
             interface: String::new(),
             network: None,
         };
         Self {
             scope,
-            current: address.map_or_else(entry_without_interface, HistoryEntry::new),
+            current: address.map_or_else(entry_without_interface, AdvertisedAddr::new),
             previous: Vec::new(),
         }
     }
@@ -202,7 +202,7 @@ impl AdvertiseHistory {
             }
         };
         candidates.retain(|address| !has_routable_address || !is_ipv4_link_local(address));
-        let find_current_address = |entry: &HistoryEntry| {
+        let find_current_address = |entry: &AdvertisedAddr| {
             let exact = candidates.iter().find(|address| address.ip() == entry.ip);
             exact.or_else(|| {
                 candidates
@@ -231,12 +231,12 @@ impl AdvertiseHistory {
         let mut previous = self.previous.clone();
         previous.push(self.current.clone());
         previous.truncate(keep_count);
-        if previous.len() > HISTORY_LEN_MAX {
+        if previous.len() > PREVIOUS_ADDRS_MAX {
             previous.remove(0);
         }
         Self {
             scope: self.scope.clone(),
-            current: HistoryEntry::new(address),
+            current: AdvertisedAddr::new(address),
             previous,
         }
     }
@@ -255,7 +255,7 @@ impl HostAddresses {
     /// # Errors
     ///
     /// Fails if the addresses cannot be listed.
-    pub(super) fn query() -> io::Result<Self> {
+    pub(super) fn from_system() -> io::Result<Self> {
         // If the routing table is unavailable, there is no default interface to prefer.
         let routes = std::fs::read_to_string(ROUTE_TABLE_PATH).unwrap_or_default();
         let mut interfaces = if_addrs::get_if_addrs()?;

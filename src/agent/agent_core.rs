@@ -13,9 +13,9 @@ use log::{error, info, warn};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGUSR1};
 
 use super::StartError;
-use super::config::{Config, RPC_AUTH_ENV};
+use super::config::{AGENT_AUTH_TOKEN_ENV, Config};
 #[cfg(feature = "mdns")]
-use super::discovery::Discovery;
+use super::discovery::PeerDiscovery;
 use super::handlers::{HandlerCommand, HandlerScheduler, build_child_spec};
 use super::log::{Logger, print_to_stderr};
 use super::metrics::{self, MetricsReporter};
@@ -26,7 +26,7 @@ use crate::model::{Event, Operation, OperationId, OperationOutcome, QueryOutcome
 use crate::node::{Node, NodeEvent};
 use crate::reactor::ChildSpec;
 #[cfg(feature = "mdns")]
-use crate::reactor::MulticastPort;
+use crate::reactor::MulticastSockets;
 use crate::serf::Serf;
 use crate::util::log_ring::{Level, level_name};
 
@@ -45,11 +45,11 @@ const PENDING_RELOADS_MAX: u8 = 2;
 /// The options that take effect on a reload. Changing any other option requires a restart.
 const RELOADABLE_OPTIONS: [&str; 4] = ["log_level", "event_handlers", "tags", "role"];
 /// Environment variables that are private to the agent, and that handlers do not inherit.
-const PRIVATE_ENV_VARS: &[&str] = &[RPC_AUTH_ENV, NOTIFY_SOCKET_ENV];
+const ENV_VARS_HIDDEN_FROM_HANDLERS: &[&str] = &[AGENT_AUTH_TOKEN_ENV, NOTIFY_SOCKET_ENV];
 
 /// How the agent exited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum ExitReason {
+pub enum AgentExit {
     /// The agent left the cluster.
     #[default]
     Graceful,
@@ -80,13 +80,13 @@ pub struct AgentCore {
     startup_joins: StartupJoins,
     handlers: HandlerScheduler,
     config: Config,
-    log: Option<&'static Logger>,
+    logger: Option<&'static Logger>,
     /// Number of unfinished reloads, including the one in progress.
     pending_reload_count: u8,
     /// The periodic metrics reporter, or `None` if no collector is configured.
     pub(super) metrics_reporter: Option<MetricsReporter>,
     #[cfg(feature = "mdns")]
-    discovery: Option<Discovery>,
+    discovery: Option<PeerDiscovery>,
     /// The tag change that a reload has started, with the previously configured tags to restore if it fails.
     pending_tag_change: Option<(OperationId, Tags)>,
     /// When to give up on a graceful leave and exit abruptly. Only set while a signal-triggered leave is in
@@ -98,7 +98,7 @@ pub struct AgentCore {
     /// When to save the queued user events in the snapshot. Set when shutdown begins, and cleared when it expires.
     save_unhandled_at: Option<Instant>,
     /// How the agent will exit.
-    pub(super) exit_reason: ExitReason,
+    pub(super) exit_reason: AgentExit,
     commands: VecDeque<AgentCommand>,
 }
 
@@ -120,19 +120,24 @@ impl AgentCore {
             info!("agent: Restored {count} events that were waiting for handlers at shutdown");
         }
         agent_core.handlers.restore_unhandled_events(now, unhandled);
-        agent_core.sync_config_to_node(node);
+        agent_core.apply_config_to_node(node);
         agent_core
     }
 
     /// Attaches the log and prints the rest of the startup banner.
-    pub(super) fn finish_banner(&mut self, log: &'static Logger) {
-        self.log = Some(log);
-        self.startup_joins.finish_banner(log);
+    pub(super) fn finish_banner(&mut self, logger: &'static Logger) {
+        self.logger = Some(logger);
+        self.startup_joins.finish_banner(logger);
     }
 
     /// Starts mDNS discovery.
     #[cfg(feature = "mdns")]
-    pub(super) fn start_discovery(&mut self, now: Instant, serf: &mut Serf, discovery: Discovery) {
+    pub(super) fn start_discovery(
+        &mut self,
+        now: Instant,
+        serf: &mut Serf,
+        discovery: PeerDiscovery,
+    ) {
         self.discovery = Some(discovery);
         self.advance_discovery(now, serf);
     }
@@ -147,8 +152,8 @@ impl AgentCore {
         now: Instant,
         bind_ip: &IpAddr,
         node: &mut Node<Serf>,
-    ) -> Option<MulticastPort> {
-        let advertise_addr = node.cluster().local().socket_addr();
+    ) -> Option<MulticastSockets> {
+        let advertise_addr = node.cluster().local_member().socket_addr();
         let port = self.discovery.as_mut()?.handle_address_change(
             &self.config,
             bind_ip,
@@ -171,8 +176,8 @@ impl AgentCore {
 
     /// Prints a status line, unless no log is attached yet.
     fn print_status(&self, text: &str) {
-        if let Some(log) = &self.log {
-            log.print_status(text);
+        if let Some(logger) = &self.logger {
+            logger.print_status(text);
         }
     }
 
@@ -247,7 +252,7 @@ impl AgentCore {
     }
 
     fn stop_abruptly(&mut self) {
-        self.exit_reason = ExitReason::Abrupt;
+        self.exit_reason = AgentExit::Abrupt;
         self.leave_deadline = None;
         self.commands.push_back(AgentCommand::Stop);
     }
@@ -267,7 +272,7 @@ impl AgentCore {
         node.with_cluster(now, |serf| {
             self.apply_reloaded_config(now, load_result, serf)
         });
-        self.sync_config_to_node(node);
+        self.apply_config_to_node(node);
     }
 
     /// Applies the reloadable options of a new configuration.
@@ -297,7 +302,7 @@ impl AgentCore {
         }
         let new_tags = self
             .config
-            .tags_after_reload(&new_config, &serf.local().tags);
+            .tags_after_reload(&new_config, &serf.local_member().tags);
         if !changes.is_empty() {
             info!("agent: Reloaded {}", changes.join(", "));
         } else if new_tags.is_none() {
@@ -312,10 +317,10 @@ impl AgentCore {
                 options_requiring_restart.join(", ")
             );
         }
-        if let Some(log) = &self.log {
-            log.set_level(level);
+        if let Some(logger) = &self.logger {
+            logger.set_level(level);
         }
-        self.handlers.set_scripts(&new_config.event_handlers);
+        self.handlers.set_handlers(&new_config.event_handlers);
         // `handler_stdout_only` is read whenever a handler starts, but is not reloadable, so keep its old value.
         new_config.handler_stdout_only = self.config.handler_stdout_only;
         let previous_tags = std::mem::replace(&mut self.config, new_config).tags;
@@ -327,7 +332,7 @@ impl AgentCore {
     }
 
     /// Logs the result of the tag change that a reload started. Other operations are ignored.
-    fn handle_tag_change_result(&mut self, operation_id: OperationId, outcome: &OperationOutcome) {
+    fn handle_tag_change_outcome(&mut self, operation_id: OperationId, outcome: &OperationOutcome) {
         let Some((_, previous_tags)) = self
             .pending_tag_change
             .take_if(|(id, _)| *id == operation_id)
@@ -348,12 +353,12 @@ impl AgentCore {
     ///
     /// This enables event delivery if handlers or collectors need it, and updates the event handlers listed in
     /// `stats`. If HTTP is enabled, it also stores the effective configuration as JSON.
-    fn sync_config_to_node(&self, node: &mut Node<Serf>) {
+    fn apply_config_to_node(&self, node: &mut Node<Serf>) {
         let handlers = &self.config.event_handlers;
         if !handlers.is_empty() || !self.config.collectors.is_empty() {
             node.enable_events();
         }
-        let stats = node.owner_stats_mut();
+        let stats = node.app_stats_mut();
         let filters_and_scripts = handlers.iter().flat_map(|handler| {
             let filters = handler.filters.iter();
             filters.map(|filter| (filter.to_string(), handler.script.to_string()))
@@ -368,7 +373,7 @@ impl AgentCore {
     /// Handles an event from the node.
     pub fn handle_event(&mut self, now: Instant, event: NodeEvent, node: &mut Node<Serf>) {
         if let NodeEvent::Event(query_event @ Event::Query(query)) = &event {
-            if self.handlers.matches(query_event) {
+            if self.handlers.has_handler_for(query_event) {
                 // Defer the query's outcome until all matching handlers have finished, because one handler may
                 // respond before another one fails.
                 node.with_cluster(now, |serf| serf.defer_outcome(query.id));
@@ -405,11 +410,11 @@ impl AgentCore {
                 self.handlers.handle_event(now, event);
             }
             NodeEvent::Child(job_id, event) => self.handlers.handle_child_event(now, job_id, event),
-            NodeEvent::Output(Output::Evicted { reason }) => {
+            NodeEvent::Output(Output::NameConflictLost { reason }) => {
                 error!(
                     "agent: {reason}: restart this agent with a different name (-node=NAME), or stop the other agent"
                 );
-                self.exit_reason = ExitReason::Abrupt;
+                self.exit_reason = AgentExit::Abrupt;
             }
             NodeEvent::Output(Output::Completed {
                 operation_id,
@@ -419,13 +424,16 @@ impl AgentCore {
                 if let Some(discovery) = &mut self.discovery {
                     discovery.log_join_outcome(operation_id, &outcome);
                 }
-                if self
-                    .startup_joins
-                    .handle_completed(now, operation_id, &outcome, self.log, serf)
-                {
+                if self.startup_joins.handle_operation_completed(
+                    now,
+                    operation_id,
+                    &outcome,
+                    self.logger,
+                    serf,
+                ) {
                     self.stop_abruptly();
                 }
-                self.handle_tag_change_result(operation_id, &outcome);
+                self.handle_tag_change_outcome(operation_id, &outcome);
             }
             NodeEvent::Dropped(count) => {
                 warn!("agent: Dropped {count} events: the event queue overflowed");
@@ -491,13 +499,17 @@ impl AgentCore {
     pub fn poll_command(&mut self, now: Instant, node: &mut Node<Serf>) -> Option<AgentCommand> {
         while let Some(command) = self.handlers.poll_command() {
             match command {
-                HandlerCommand::Launch { job, script, event } => {
+                HandlerCommand::Start {
+                    invocation_id: job,
+                    script,
+                    event,
+                } => {
                     return Some(AgentCommand::StartChild(ChildSpec {
                         id: job,
                         script,
-                        removed_env: PRIVATE_ENV_VARS,
+                        removed_env: ENV_VARS_HIDDEN_FROM_HANDLERS,
                         separate_stderr: self.config.handler_stdout_only,
-                        ..build_child_spec(&event, node.cluster().local())
+                        ..build_child_spec(&event, node.cluster().local_member())
                     }));
                 }
                 HandlerCommand::Signal(job_id, signal) => {
@@ -516,15 +528,15 @@ impl AgentCore {
                         );
                     }
                 }
-                HandlerCommand::Outcome(query, outcome) => {
+                HandlerCommand::ReportOutcome(query, outcome) => {
                     node.with_cluster(now, |serf| serf.report_outcome(now, query, &outcome));
                 }
             }
         }
-        let (handler_stats, stats) = (self.handlers.stats(), node.owner_stats_mut());
+        let (handler_stats, stats) = (self.handlers.stats(), node.app_stats_mut());
         if stats.handlers != Some(handler_stats) {
             stats.handlers = Some(handler_stats);
-            stats.handler_durations = self.handlers.run_times;
+            stats.handler_durations = self.handlers.durations;
         }
         self.commands.pop_front()
     }

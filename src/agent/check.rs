@@ -16,15 +16,17 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{Access, access};
 
-use super::config::{Config, ConfigReport, PipePolicy, Settings};
+use super::config::{Config, ConfigReport, PipePolicy, RawSettings};
 #[cfg(feature = "mdns")]
-use super::discovery::Discovery;
+use super::discovery::PeerDiscovery;
 use super::syslog::Syslog;
 use super::{StartError, daemon};
 use super::{keys, serf_config};
-use crate::client::{Client, Options};
+use crate::client::{Client, ClientOptions};
 use crate::model::JoinAddress;
-use crate::node::files::{check_replaceable, check_unlocked, error_with_path, is_unwritable};
+use crate::node::files::{
+    check_replaceable, check_snapshot_unlocked, error_with_path, is_unwritable,
+};
 use crate::node::{ServerError, exposure_warning};
 use crate::reactor::socket::PacketSocket;
 use crate::reactor::{GossipPort, Listener, system_random};
@@ -41,16 +43,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Checks whether an agent would start with this configuration, and returns all errors and warnings.
-pub fn check_config(config_paths: &[PathBuf], flags: &Settings) -> ConfigReport {
+pub fn check_config(config_paths: &[PathBuf], flags: &RawSettings) -> ConfigReport {
     let (config, mut report) =
         Config::load_with_report(flags.clone(), config_paths, PipePolicy::Read);
     // An invalid option falls back to its default. If loading reported errors, a default address may therefore stand
     // in for the address that the user intended. Binding it could cause a misleading error, so it is skipped.
-    let (has_errors, defaults) = (!report.errors.is_empty(), Settings::defaults());
+    let (has_errors, defaults) = (!report.errors.is_empty(), RawSettings::defaults());
     let should_check_address =
         |option: &str| !has_errors || config.settings.scalar(option) != defaults.scalar(option);
     report.errors.append(&mut report.tolerated_errors);
-    report.run_checks(&config, &should_check_address);
+    report.dry_run_startup(&config, &should_check_address);
     report
 }
 
@@ -68,7 +70,7 @@ impl ConfigReport {
 
     /// Performs the steps of startup without running the agent. `should_check_address` says whether to bind the
     /// address of the named option.
-    fn run_checks(&mut self, config: &Config, should_check_address: &dyn Fn(&str) -> bool) {
+    fn dry_run_startup(&mut self, config: &Config, should_check_address: &dyn Fn(&str) -> bool) {
         // Exceeding the file size limit raises SIGXFSZ, which must not kill the check.
         self.record_error(daemon::catch_unused_signals());
         self.record_error(daemon::ensure_descriptor_limit());
@@ -113,7 +115,7 @@ impl ConfigReport {
         if let Some(local_addr) = local_addr
             && let Ok(advertised) = serf_config::advertised_address(config, local_addr)
         {
-            self.record_error(Discovery::open(config, &local_addr.ip(), advertised));
+            self.record_error(PeerDiscovery::open(config, &local_addr.ip(), advertised));
         }
         // Close the listeners so that the following connections reach the intended agent instead of this process.
         drop(listeners);
@@ -129,7 +131,7 @@ impl ConfigReport {
         match config.snapshot_path.as_ref().map(|path| {
             (
                 path,
-                check_replaceable(path).and_then(|()| check_unlocked(path)),
+                check_replaceable(path).and_then(|()| check_snapshot_unlocked(path)),
             )
         }) {
             Some((path, Err(error))) if !is_unwritable(&error) => {
@@ -175,7 +177,7 @@ impl ConfigReport {
         let mut sockets = Vec::new();
         let should_check =
             |&(_, flag, _): &(_, &str, _)| should_check_address(&flag.replace('-', "_"));
-        let has_auth_token = daemon::rpc_config(config).auth_key.is_some();
+        let has_auth_token = daemon::build_rpc_config(config).auth_token.is_some();
         for (service, flag, address) in daemon::listen_addresses(config).filter(should_check) {
             let result = Listener::open(&address).and_then(|listener| {
                 let dns_udp_socket = match &address {
@@ -184,7 +186,7 @@ impl ConfigReport {
                     }
                     _ => None,
                 };
-                let local_addr = listener.local_address();
+                let local_addr = listener.local_addr();
                 self.warnings
                     .extend(exposure_warning(service, &local_addr, has_auth_token));
                 Ok((listener, dns_udp_socket))
@@ -241,13 +243,13 @@ impl ConfigReport {
                 .io_kind()
                 .is_some_and(|kind| in_use_kinds.contains(&kind))
         };
-        let options = Options {
+        let options = ClientOptions {
             connect_timeout: CONNECT_TIMEOUT,
             request_timeout: REQUEST_TIMEOUT,
-            ..Options::new(rpc_addr.clone())
+            ..ClientOptions::new(rpc_addr.clone())
         };
-        let auth_token = daemon::rpc_config(config).auth_key;
-        let options = options.auth_key(auth_token.as_ref().map_or("", Secret::as_str));
+        let auth_token = daemon::build_rpc_config(config).auth_token;
+        let options = options.auth_token(auth_token.as_ref().map_or("", Secret::as_str));
         if self.errors.iter_mut().any(is_in_use)
             && let Ok(mut client) = Client::connect(&options)
             && !(is_gossip_port_free && has_different_name(&mut client, &config.node_name))

@@ -1,6 +1,6 @@
 //! Loads and validates the agent's configuration from files and flags.
 //!
-//! Each source produces unparsed [`Settings`]. [`Config::load`] merges the files in order, then the flags, and
+//! Each source produces unparsed [`RawSettings`]. [`Config::load`] merges the files in order, then the flags, and
 //! parses the result into values that the rest of the agent need not validate again. Errors identify the file and
 //! line, or the option. Settings that are unusual but work produce warnings, which the caller prints.
 //!
@@ -17,9 +17,9 @@ mod duration;
 mod error;
 mod files;
 mod memory;
+mod options;
 mod owned_paths;
 mod profile;
-mod table;
 #[cfg(test)]
 mod tests;
 
@@ -34,12 +34,12 @@ pub use self::error::{ConfigFileError, OptionError, ValueError};
 pub use self::files::PipePolicy;
 pub(super) use self::files::decode_utf8_lossy;
 pub(crate) use self::files::similar_names;
+pub(crate) use self::options::all_options;
+pub use self::options::{Config, OPTION_GROUPS, OptionGroup, OptionSpec, RawSettings, ValueKind};
 pub use self::profile::{Profile, UnknownProfile};
-pub(crate) use self::table::all_options;
-pub use self::table::{Config, OPTION_GROUPS, OptionGroup, OptionSpec, Settings, ValueKind};
 use super::StartError;
-pub use super::handlers::EventScript;
-use super::syslog::Facility;
+pub use super::handlers::EventHandler;
+use super::syslog::SyslogFacility;
 use crate::gossip::Timing;
 use crate::gossip::codec::keyring::{self, decode_base64};
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
@@ -49,10 +49,10 @@ use crate::util::address::{AddrError, DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};
 use crate::util::log_ring::{Level, parse_level};
 
 /// Environment variable for the RPC auth token. It is not passed on to event handlers.
-pub const RPC_AUTH_ENV: &str = "SERFLING_RPC_AUTH";
+pub const AGENT_AUTH_TOKEN_ENV: &str = "SERFLING_RPC_AUTH";
 /// Environment variable from which the CLI reads the auth token. The agent uses it as a fallback, because a user who
 /// sets it expects authentication. It is passed on to event handlers, so that they can run CLI commands.
-pub const CLIENT_AUTH_ENV: &str = "SERF_RPC_AUTH";
+pub const CLIENT_AUTH_TOKEN_ENV: &str = "SERF_RPC_AUTH";
 /// The longest node name that [`Config::validate_node_names`] allows, in bytes.
 const NODE_NAME_BYTES_MAX: usize = 128;
 /// The lower bound for `retry_interval` and `broadcast_timeout`. Faster retries only add traffic, and a leave needs
@@ -105,7 +105,7 @@ impl ConfigReport {
     }
 
     /// Records an error in the value of an option.
-    fn reject(&mut self, option: &str, error: impl Into<OptionError>) {
+    fn reject_option(&mut self, option: &str, error: impl Into<OptionError>) {
         let (option, error) = (option.to_owned(), error.into());
         self.errors
             .push(StartError::InvalidOption { option, error });
@@ -131,7 +131,7 @@ impl Config {
     ///
     /// Fails if a file is unreadable or invalid, or if options conflict.
     pub fn load(
-        command_line: Settings,
+        command_line: RawSettings,
         paths: &[PathBuf],
         pipes: PipePolicy,
     ) -> Result<(Self, Vec<String>), StartError> {
@@ -157,7 +157,7 @@ impl Config {
     /// read in alphabetical order. A path can also be a pipe, such as a shell's `<(command)`, which is read until
     /// the writer closes it.
     pub fn load_with_report(
-        command_line: Settings,
+        command_line: RawSettings,
         paths: &[PathBuf],
         pipes: PipePolicy,
     ) -> (Self, ConfigReport) {
@@ -166,7 +166,7 @@ impl Config {
         explicit_settings.merge(command_line);
         let defaults = derived::derive_defaults(&explicit_settings);
         let mut merged = defaults.clone();
-        merged.set_scalar("node_name", host_name());
+        merged.set_scalar("node_name", system_hostname());
         merged.merge(explicit_settings);
         clamp_unusable_values(&mut merged, &mut report);
         let mut config = Self::from_settings(merged, &defaults, &mut report);
@@ -222,10 +222,10 @@ impl Config {
                 (profile_timing.probe_interval, profile_timing.probe_timeout);
             self.gossip_interval = profile_timing.gossip_interval;
             self.push_pull_interval = profile_timing.push_pull_interval;
-        } else if timing.gossip_interval > timing.suspicion_min(1) {
+        } else if timing.gossip_interval > timing.suspicion_timeout_min(1) {
             // The suspicion timeout grows with the cluster size, so a cluster of one node has the shortest.
-            let (interval, timeout) = (timing.gossip_interval, timing.suspicion_min(1));
-            report.reject(
+            let (interval, timeout) = (timing.gossip_interval, timing.suspicion_timeout_min(1));
+            report.reject_option(
                 "gossip_interval",
                 OptionError::GossipSlowerThanSuspicion { interval, timeout },
             );
@@ -236,7 +236,7 @@ impl Config {
     fn check_memory_budget(&self, report: &mut ConfigReport) {
         let (budget, min) = (self.memory_budget().bytes(), MemoryBudget::MIN.bytes());
         if let Some(bytes) = self.memory_budget_bytes.filter(|bytes| *bytes < min) {
-            report.reject("memory_budget_bytes", OptionError::BudgetTooSmall(bytes));
+            report.reject_option("memory_budget_bytes", OptionError::BudgetTooSmall(bytes));
         } else if let Some(limit) =
             memory::cgroup_memory_limit().filter(|limit| *limit < budget as u64)
         {
@@ -255,9 +255,9 @@ impl Config {
             ));
             self.tags.insert("role", role);
         }
-        match Facility::parse(&self.syslog_facility) {
+        match SyslogFacility::parse(&self.syslog_facility) {
             Ok(facility) => self.syslog = self.enable_syslog.then_some(facility),
-            Err(error) if self.enable_syslog => report.reject("syslog_facility", error),
+            Err(error) if self.enable_syslog => report.reject_option("syslog_facility", error),
             Err(error) => report.warn(format!("syslog_facility: {error}")),
         }
         for (protocol, address) in [
@@ -273,7 +273,7 @@ impl Config {
                 Err(error) => report.record_tolerated_error(protocol.option_name(), error),
             }
         }
-        let has_no_command = |handler: &mut EventScript| handler.script.is_empty();
+        let has_no_command = |handler: &mut EventHandler| handler.script.is_empty();
         for handler in self.event_handlers.extract_if(.., has_no_command) {
             let filters = handler.filters.iter().map(ToString::to_string);
             let filters = filters.collect::<Vec<_>>().join(",");
@@ -334,11 +334,11 @@ impl Config {
             ("dns_addr", cfg!(feature = "dns")),
         ] {
             if !is_compiled_in && self.settings.scalar(option).is_some() {
-                report.reject(option, OptionError::FeatureDisabled);
+                report.reject_option(option, OptionError::FeatureDisabled);
             }
         }
         if self.tags_file.is_some() && !self.tags.is_empty() {
-            report.reject("tags_file", OptionError::ConflictsWithTags);
+            report.reject_option("tags_file", OptionError::ConflictsWithTags);
         }
         self.settings.check_owned_paths(report);
         #[cfg(feature = "dns")]
@@ -346,23 +346,23 @@ impl Config {
             report.errors.push(error.into());
         }
         if self.http_allowed_names.iter().any(String::is_empty) {
-            report.reject("http_allowed_names", OptionError::EmptyName);
+            report.reject_option("http_allowed_names", OptionError::EmptyName);
         }
         if self.mdns_interface.is_some() && self.discover.is_none() {
-            report.reject("mdns.interface", OptionError::RequiresDiscover);
+            report.reject_option("mdns.interface", OptionError::RequiresDiscover);
         }
         if self.discover.is_some() && self.mdns_disable_ipv4 && self.mdns_disable_ipv6 {
-            report.reject("mdns", OptionError::NoIpVersion);
+            report.reject_option("mdns", OptionError::NoIpVersion);
         }
         if self
             .advertise
             .as_ref()
             .is_some_and(|address| address.host.is_empty())
         {
-            report.reject("advertise", OptionError::MissingHost);
+            report.reject_option("advertise", OptionError::MissingHost);
         }
         if self.validate_node_names && !is_valid_node_name(&self.node_name) {
-            report.reject(
+            report.reject_option(
                 "node_name",
                 OptionError::InvalidNodeName(self.node_name.clone()),
             );
@@ -412,7 +412,7 @@ impl Config {
 
 /// Clamps values that Serf accepts but that cannot work, with a warning: size limits above the largest UDP packet,
 /// and durations that are too short.
-fn clamp_unusable_values(settings: &mut Settings, report: &mut ConfigReport) {
+fn clamp_unusable_values(settings: &mut RawSettings, report: &mut ConfigReport) {
     for option in [
         "query_response_size_limit",
         "query_size_limit",
@@ -439,7 +439,7 @@ fn clamp_unusable_values(settings: &mut Settings, report: &mut ConfigReport) {
     }
 }
 
-pub(super) fn host_name() -> String {
+pub(super) fn system_hostname() -> String {
     let uname = rustix::system::uname();
     uname.nodename().to_string_lossy().into_owned()
 }
@@ -469,11 +469,11 @@ fn parse_rpc_addr(text: &str) -> Result<Option<RpcAddr>, AddrError> {
     is_enabled.then(|| RpcAddr::parse(text)).transpose()
 }
 
-fn parse_encrypt_key(base64: &str) -> Result<Option<keyring::Key>, ValueError> {
+fn parse_encrypt_key(base64: &str) -> Result<Option<keyring::EncryptionKey>, ValueError> {
     let key_bytes =
         Zeroizing::new(decode_base64(base64).map_err(|_| ValueError::InvalidKeyEncoding)?);
     let length_error = |_| ValueError::InvalidKeyLength(key_bytes.len());
-    keyring::Key::new(&key_bytes)
+    keyring::EncryptionKey::new(&key_bytes)
         .map(Some)
         .map_err(length_error)
 }

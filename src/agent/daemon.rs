@@ -23,11 +23,11 @@ use signal_hook::consts::{
 
 use super::StartError;
 use super::address_watcher::AddressWatcher;
-use super::agent_core::{AgentCommand, AgentCore, ExitReason};
-use super::config::{CLIENT_AUTH_ENV, Config, PipePolicy, RPC_AUTH_ENV, Settings};
+use super::agent_core::{AgentCommand, AgentCore, AgentExit};
+use super::config::{AGENT_AUTH_TOKEN_ENV, CLIENT_AUTH_TOKEN_ENV, Config, PipePolicy, RawSettings};
 #[cfg(feature = "mdns")]
-use super::discovery::Discovery;
-use super::error::FD_LIMIT_MIN;
+use super::discovery::PeerDiscovery;
+use super::error::DESCRIPTOR_LIMIT_MIN;
 use super::heap::HeapTrimmer;
 use super::log::{Logger, install_logger};
 use super::metrics::{self, MetricsReporter};
@@ -35,10 +35,10 @@ use super::serf_config;
 use super::systemd::notify_service_manager;
 use crate::node::files::{FileAccess, write_atomically};
 use crate::node::{NodeEvent, RunError, Server};
-use crate::reactor::helpers::HelperPool;
+use crate::reactor::helper_pool::HelperPool;
 use crate::reactor::{descriptor_limit, raise_descriptor_limit};
 use crate::rpc::{self, OverflowPolicy, Service};
-use crate::serf::{AfterLeave, Serf};
+use crate::serf::{RejoinPolicy, Serf};
 use crate::util::address::{HostPort, RpcAddr};
 use crate::util::secret::Secret;
 
@@ -66,9 +66,9 @@ const REAL_TIME_SIGNALS: std::ops::RangeInclusive<i32> = 35..=64;
 /// [`print_fatal_error`](super::log::print_fatal_error).
 pub fn run(
     config_paths: &[PathBuf],
-    flags: &Settings,
+    flags: &RawSettings,
     flag_warnings: &[String],
-) -> Result<ExitReason, StartError> {
+) -> Result<AgentExit, StartError> {
     catch_unused_signals()?;
     let (mut config, warnings) = Config::load(flags.clone(), config_paths, PipePolicy::Read)?;
     let log = install_logger(&config)?;
@@ -83,13 +83,13 @@ pub fn run(
     config.discard_encrypt_key(&key_hasher);
     let bind_addr = gossip_port.local_addr();
     #[cfg(feature = "mdns")]
-    let advertise_addr = node_config.advertise;
+    let advertise_addr = node_config.advertise_addr;
     let after_leave = if config.rejoin_after_leave {
-        AfterLeave::Rejoin
+        RejoinPolicy::Rejoin
     } else {
-        AfterLeave::DoNotRejoin
+        RejoinPolicy::DoNotRejoin
     };
-    let (rpc_server_config, log_ring) = (rpc_config(&config), Arc::clone(&log.ring));
+    let (rpc_server_config, log_ring) = (build_rpc_config(&config), Arc::clone(&log.ring));
     let server = Server::serf_with_port(
         gossip_port,
         node_config,
@@ -98,8 +98,7 @@ pub fn run(
         log_ring,
     );
     let mut server = server?;
-    server.node_mut().owner_stats_mut().process =
-        Some(metrics::process_stats_callback(log, &config));
+    server.node_mut().app_stats_mut().process = Some(metrics::process_stats_callback(log, &config));
     let mut agent_core = AgentCore::new(Instant::now(), config.clone(), server.node_mut());
     if !config.collectors.is_empty() {
         agent_core.metrics_reporter =
@@ -107,7 +106,7 @@ pub fn run(
     }
     #[cfg(feature = "http")]
     if config.http_addr.is_some() || config.metrics_addr.is_some() {
-        server.serve_http(http_config(&config))?;
+        server.serve_http(build_http_config(&config))?;
     }
     #[cfg(feature = "dns")]
     if config.dns_addr.is_some() {
@@ -143,7 +142,8 @@ pub fn run(
         })?;
     }
     #[cfg(feature = "mdns")]
-    if let Some((discovery, port)) = Discovery::open(&config, &bind_addr.ip(), advertise_addr)? {
+    if let Some((discovery, port)) = PeerDiscovery::open(&config, &bind_addr.ip(), advertise_addr)?
+    {
         server.open_multicast(port)?;
         server.with_cluster(|serf, now| agent_core.start_discovery(now, serf, discovery));
     }
@@ -165,20 +165,20 @@ pub fn run(
 ///
 /// # Errors
 ///
-/// Fails if the resulting limit is below `FD_LIMIT_MIN`.
+/// Fails if the resulting limit is below `DESCRIPTOR_LIMIT_MIN`.
 pub(super) fn ensure_descriptor_limit() -> Result<(), StartError> {
     if let Err(error) = raise_descriptor_limit() {
         warn!("agent: Failed to raise the file descriptor limit: {error}");
     }
     match descriptor_limit() {
-        Some(limit) if limit < FD_LIMIT_MIN => Err(StartError::DescriptorLimit(limit)),
+        Some(limit) if limit < DESCRIPTOR_LIMIT_MIN => Err(StartError::DescriptorLimit(limit)),
         _ => Ok(()),
     }
 }
 
 /// Returns the RPC auth token from the environment, together with the name of the variable that holds it.
 fn auth_token_from_environment() -> Option<(&'static str, Secret)> {
-    let mut env_vars = [RPC_AUTH_ENV, CLIENT_AUTH_ENV].into_iter();
+    let mut env_vars = [AGENT_AUTH_TOKEN_ENV, CLIENT_AUTH_TOKEN_ENV].into_iter();
     env_vars.find_map(|name| {
         let token = std::env::var(name).ok().filter(|token| !token.is_empty());
         Some((name, token?.into()))
@@ -187,26 +187,28 @@ fn auth_token_from_environment() -> Option<(&'static str, Secret)> {
 
 /// Builds the RPC server's settings from the configuration. Limits without an option of their own are capped by the
 /// memory budget.
-pub(super) fn rpc_config(config: &Config) -> rpc::Config {
+pub(super) fn build_rpc_config(config: &Config) -> rpc::Config {
     let configured_token = Some(config.rpc_auth.clone()).filter(|token| !token.is_empty());
     let (budget, defaults) = (config.memory_budget(), rpc::Config::default());
     rpc::Config {
-        auth_key: configured_token
+        auth_token: configured_token
             .or_else(|| auth_token_from_environment().map(|(_, token)| token)),
         clients_max: config.rpc_max_clients,
         handshake_timeout: config.rpc_handshake_timeout,
         outbox_bytes_max: config.rpc_queue_bytes,
         memory_bytes_max: config.rpc_memory_bytes,
-        overflow: match &*config.rpc_overflow {
+        overflow_policy: match &*config.rpc_overflow {
             "disconnect" => OverflowPolicy::Disconnect,
             _ => OverflowPolicy::Drop,
         },
         metrics_members_max: config.metrics_members_max,
         handshakes_max: config.rpc_max_handshakes,
         filters_max: config.rpc_filters_max,
-        queries_max: defaults.queries_max.min(budget.connections()),
+        queries_max: defaults.queries_max.min(budget.connections_max()),
         // A single request may use a quarter of the memory that is reserved for all clients.
-        request_bytes_max: defaults.request_bytes_max.min(budget.client_bytes() / 4),
+        request_bytes_max: defaults
+            .request_bytes_max
+            .min(budget.client_bytes_max() / 4),
         socket_buffer_bytes: budget.socket_buffer_bytes(),
     }
 }
@@ -233,9 +235,9 @@ pub(super) fn listen_addresses(
 
 /// Builds the HTTP server's settings, including the host names under which clients may address this agent.
 #[cfg(feature = "http")]
-fn http_config(config: &Config) -> crate::http::Config {
+fn build_http_config(config: &Config) -> crate::http::Config {
     use rand::RngExt;
-    let mut host_names = vec![config.node_name.clone(), super::config::host_name()];
+    let mut host_names = vec![config.node_name.clone(), super::config::system_hostname()];
     let http_addr = match &config.http_addr {
         Some(RpcAddr::Tcp(address)) => Some(address),
         _ => None,
@@ -247,8 +249,8 @@ fn http_config(config: &Config) -> crate::http::Config {
     let run_id = crate::reactor::system_random().random();
     let configured_proxy_names = config.http_allowed_names.clone();
     crate::http::Config {
-        local_host_names: host_names,
-        proxy_host_names: configured_proxy_names,
+        local_hostnames: host_names,
+        proxy_hostnames: configured_proxy_names,
         run_id,
     }
 }
@@ -311,7 +313,7 @@ struct Daemon {
     /// Reloads the configuration on a helper thread, so that a slow disk cannot stall the event loop.
     config_loader: HelperPool<Result<Config, StartError>>,
     /// The command-line flags and the configuration paths, kept for reloads.
-    config_sources: (Settings, Vec<PathBuf>),
+    config_sources: (RawSettings, Vec<PathBuf>),
     /// Hashes the encryption key, so that a reload can detect a changed key without keeping the key in memory; see
     /// [`Config::discard_encrypt_key`].
     key_hasher: RandomState,
@@ -319,13 +321,13 @@ struct Daemon {
 
 impl Daemon {
     /// Runs the event loop until a client, a signal or the cluster stops the agent.
-    fn run_event_loop(mut self, mut server: Server<Serf>, log: &Logger) -> io::Result<ExitReason> {
+    fn run_event_loop(mut self, mut server: Server<Serf>, log: &Logger) -> io::Result<AgentExit> {
         notify_service_manager("READY=1");
         log.register_event_loop_thread();
         loop {
             self.process_events(&mut server);
             // Keep the server running until the queued event handlers have finished.
-            server.defer_stop(!self.agent_core.is_drained());
+            server.set_stop_deferred(!self.agent_core.is_drained());
             log.handle_timeout(Instant::now());
             if server.is_stopped() {
                 break;
@@ -338,7 +340,7 @@ impl Daemon {
             {
                 // An eviction (losing a name conflict) needs no handling here, because `AgentCore` also receives it
                 // as an event.
-                Ok(()) | Err(RunError::Evicted(_)) => {}
+                Ok(()) | Err(RunError::NameConflictLost(_)) => {}
                 Err(RunError::Poll(error)) => return Err(error),
             }
         }
@@ -347,7 +349,7 @@ impl Daemon {
         log.flush_startup_buffer();
         self.agent_core.log_unhandled_events();
         info!("agent: requesting serf shutdown");
-        if self.agent_core.exit_reason == ExitReason::Abrupt {
+        if self.agent_core.exit_reason == AgentExit::Abrupt {
             warn!("serf: Shutdown without a Leave");
         }
         info!("agent: shutdown complete");

@@ -25,27 +25,27 @@ use crate::cluster::Cluster;
 use crate::mdns::{self, Mdns};
 use crate::model::{MemberStatus, Operation, OperationId, OperationOutcome};
 use crate::reactor::bind::source_ip;
-use crate::reactor::{MulticastInterface, MulticastPort, system_random};
+use crate::reactor::{MulticastInterface, MulticastSockets, system_random};
 use crate::serf::Serf;
 
 /// The maximum number of discovered nodes to join per round of mDNS queries.
 const JOINS_PER_ROUND_MAX: usize = 16;
 
 /// The interface that discovery uses, and the address that it advertises.
-type InterfaceAndAddress = (MulticastInterface, SocketAddr);
+type MdnsBinding = (MulticastInterface, SocketAddr);
 
 /// The agent's discovery state. The owner passes timeouts and received packets directly to the `mdns` field.
-pub(super) struct Discovery {
+pub(super) struct PeerDiscovery {
     pub(super) mdns: Mdns,
     /// The interface and address in use, or `None` while no usable interface exists.
-    binding: Option<InterfaceAndAddress>,
+    binding: Option<MdnsBinding>,
     /// Whether joins replay past user events (`-replay`).
     replay: bool,
     /// The joins in progress, with their addresses.
     pending_joins: HashMap<OperationId, Vec<SocketAddr>>,
 }
 
-impl Discovery {
+impl PeerDiscovery {
     /// Starts discovery, or returns `None` if it is not configured.
     ///
     /// `bind_ip` is the address that gossip is bound to. The caller must register the returned port with the event
@@ -54,7 +54,7 @@ impl Discovery {
         config: &Config,
         bind_ip: &IpAddr,
         advertise_addr: SocketAddr,
-    ) -> Result<Option<(Self, MulticastPort)>, StartError> {
+    ) -> Result<Option<(Self, MulticastSockets)>, StartError> {
         if config.discover.is_none() {
             return Ok(None);
         }
@@ -84,7 +84,7 @@ impl Discovery {
         config: &Config,
         bind_ip: &IpAddr,
         advertise_addr: SocketAddr,
-    ) -> Option<MulticastPort> {
+    ) -> Option<MulticastSockets> {
         let previous_binding = self.binding.take();
         match self.rebind(config, bind_ip, advertise_addr, previous_binding.as_ref()) {
             Ok((binding, port)) => {
@@ -107,8 +107,8 @@ impl Discovery {
         config: &Config,
         bind_ip: &IpAddr,
         advertise_addr: SocketAddr,
-        previous_binding: Option<&InterfaceAndAddress>,
-    ) -> Result<(InterfaceAndAddress, MulticastPort), StartError> {
+        previous_binding: Option<&MdnsBinding>,
+    ) -> Result<(MdnsBinding, MulticastSockets), StartError> {
         let binding = (
             select_interface(config, bind_ip, advertise_addr)?,
             advertise_addr,
@@ -163,7 +163,10 @@ impl Discovery {
         operation_id: OperationId,
         outcome: &OperationOutcome,
     ) {
-        if let OperationOutcome::Joined { count, failures } = outcome
+        if let OperationOutcome::Joined {
+            joined_count: count,
+            failures,
+        } = outcome
             && self.pending_joins.remove(&operation_id).is_some()
         {
             if let Some(failures) = failures {
@@ -189,8 +192,8 @@ fn new_mdns(config: &Config, advertise_addr: SocketAddr) -> Result<Mdns, StartEr
     .map_err(StartError::Mdns)
 }
 
-fn open_multicast_port(interface: &MulticastInterface) -> Result<MulticastPort, StartError> {
-    MulticastPort::open(interface).map_err(|source| {
+fn open_multicast_port(interface: &MulticastInterface) -> Result<MulticastSockets, StartError> {
+    MulticastSockets::open(interface).map_err(|source| {
         let interface = interface.name.clone();
         StartError::Multicast(MulticastError::Open { interface, source })
     })
@@ -222,8 +225,8 @@ fn infer_interface_name(
 
 /// The source address that the system uses for the mDNS multicast groups.
 fn multicast_source_ip() -> io::Result<IpAddr> {
-    let v4 = source_ip(Ipv4Addr::UNSPECIFIED.into(), mdns::GROUP_V4.into());
-    let v6 = || source_ip(Ipv6Addr::UNSPECIFIED.into(), mdns::GROUP_V6.into());
+    let v4 = source_ip(Ipv4Addr::UNSPECIFIED.into(), mdns::MDNS_GROUP_V4.into());
+    let v6 = || source_ip(Ipv6Addr::UNSPECIFIED.into(), mdns::MDNS_GROUP_V6.into());
     v4.or_else(|error| v6().map_err(|_| error))
 }
 

@@ -15,7 +15,7 @@ use crate::util::os_error::os_error_message;
 
 /// Minimum file descriptor limit. With fewer descriptors, the agent could not open its sockets and files and still
 /// serve clients.
-pub(super) const FD_LIMIT_MIN: u64 = 32;
+pub(super) const DESCRIPTOR_LIMIT_MIN: u64 = 32;
 
 /// An error that prevents the agent from starting, or makes it exit.
 ///
@@ -104,7 +104,7 @@ pub enum StartError {
     Multicast(MulticastError),
 
     #[error(
-        "the file descriptor limit is {0}, but the agent needs at least {FD_LIMIT_MIN}; raise the limit (LimitNOFILE or ulimit -n)"
+        "the file descriptor limit is {0}, but the agent needs at least {DESCRIPTOR_LIMIT_MIN}; raise the limit (LimitNOFILE or ulimit -n)"
     )]
     DescriptorLimit(u64),
     #[error("cannot write the log to standard output: {0}")]

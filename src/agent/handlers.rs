@@ -5,7 +5,7 @@
 //! command counts as finished when it has exited and its output is closed; background jobs that keep the output open
 //! are waited for only briefly. Unlike in Serf, a slow command does not cause indefinite head-of-line blocking:
 //!
-//! - After `max_delay`, other handlers run concurrently with the slow command.
+//! - After `delay_max`, other handlers run concurrently with the slow command.
 //! - A query handler starts shortly before the query's deadline, even if another command is still running.
 //!
 //! Invariants: a command never runs concurrently with itself for user and member events, and receives those events in
@@ -17,10 +17,10 @@
 //!
 //! Source: hashicorp/serf, `cmd/serf/command/agent/event_handler.go` and `invoke.go`.
 
-mod invocation;
-mod job;
+mod invocations;
 mod outcomes;
 mod queue;
+mod script;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,31 +29,32 @@ use std::time::{Duration, Instant};
 use log::{debug, error, warn};
 use signal_hook::consts::{SIGKILL, SIGTERM};
 
-pub(super) use self::invocation::build_child_spec;
-pub(crate) use self::invocation::format_tags;
-pub use self::invocation::{EventScript, InvalidHandler};
-use self::job::{
-    Job, JobRun, OUTPUT_BYTES_MAX, OutputTail, TimerAction, must_wait_for_running_job,
+use self::invocations::{
+    ActiveInvocation, DeadlineAction, Invocation, OUTPUT_BYTES_MAX, OutputTail,
+    must_wait_for_running_invocation,
 };
 use self::outcomes::{PendingOutcomes, outcome_from_exit};
-use self::queue::{HandlerQueue, ReadyCommand, matching_commands};
-use crate::model::{Event, HandlerStats, Histogram, MemoryBudget, QueryId, QueryOutcome};
+use self::queue::{HandlerQueue, ReadyScript, matching_scripts};
+pub(super) use self::script::build_child_spec;
+pub(crate) use self::script::format_tags;
+pub use self::script::{EventHandler, InvalidHandler};
+use crate::model::{DurationHistogram, Event, HandlerStats, MemoryBudget, QueryId, QueryOutcome};
 use crate::reactor::{ChildError, ChildEvent};
 use crate::serf::UnhandledEvent;
 use crate::util::log_batch::LogBatch;
 use crate::util::slab_map::SlabMap;
 
 /// A command that runs longer than this is logged as slow (Serf's `warnSlow`).
-const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
+const SLOW_HANDLER_THRESHOLD: Duration = Duration::from_secs(1);
 /// How long the next command waits for a command's output to close after its exit. Serf waits indefinitely, but most
 /// background jobs finish within this time.
-const BACKGROUND_WAIT: Duration = Duration::from_millis(1500);
+const OUTPUT_CLOSE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// A query's handler starts this long before the query's deadline, even if another command is still running. The
 /// margin is capped at half of the remaining time.
 const QUERY_START_MARGIN: Duration = Duration::from_secs(2);
 /// If background jobs keep a handler's output open, the output so far is sent as the response this long before the
 /// query's deadline. The margin is capped at a quarter of the remaining time.
-const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
+const QUERY_RESPONSE_MARGIN: Duration = Duration::from_millis(500);
 /// This many bytes of a failed command's output are logged with the failure.
 const LOGGED_OUTPUT_BYTES_MAX: usize = 512;
 /// Time between SIGTERM and SIGKILL.
@@ -65,9 +66,9 @@ const QUEUED_EVENTS_MAX: usize = 16_384;
 #[derive(Debug, Clone, PartialEq)]
 pub enum HandlerCommand {
     /// Start a command.
-    Launch {
+    Start {
         /// Identifies the command in later calls.
-        job: u64,
+        invocation_id: u64,
         /// The command line, for the shell.
         script: Arc<str>,
         /// The event that it handles.
@@ -85,53 +86,53 @@ pub enum HandlerCommand {
         payload: Vec<u8>,
     },
     /// Report the outcome of a query whose handlers have all finished.
-    Outcome(QueryId, QueryOutcome),
+    ReportOutcome(QueryId, QueryOutcome),
 }
 
 /// The event handler scheduler.
 #[derive(Debug, Default)]
 pub struct HandlerScheduler {
     /// Maximum time that other handlers wait for a running command.
-    max_delay: Duration,
+    delay_max: Duration,
     /// Maximum run time of a command; `None` for no limit.
     timeout: Option<Duration>,
     /// The configured handlers, in configuration order.
-    scripts: Vec<EventScript>,
+    handlers: Vec<EventHandler>,
     /// User and member events.
     events: HandlerQueue,
     queries: HandlerQueue,
     /// Limits the bytes in both queues.
     memory_budget: MemoryBudget,
-    next_sequence: u64,
+    next_seq: u64,
     /// The sequence number of the latest event whose handlers have started. A command for an earlier event is part of
     /// a slow handler's backlog, and does not block other handlers.
-    latest_started_sequence: u64,
+    last_started_seq: u64,
     /// The ID of the job that the next command waits for, and the deadline of that wait.
-    blocking_job: Option<(u64, Instant)>,
+    blocking_invocation: Option<(u64, Instant)>,
     /// When the next query's handler starts even if the blocking job is still running, to meet the query's deadline.
     forced_query_start_at: Option<Instant>,
     /// The jobs whose output is still open, by job ID.
-    jobs: SlabMap<u64, Job>,
+    invocations: SlabMap<u64, Invocation>,
     outcomes: PendingOutcomes,
-    next_job_id: u64,
+    next_invocation_id: u64,
     /// The lowest job ID that shutdown waits for. `None` until shutdown begins.
-    first_awaited_job_id: Option<u64>,
-    counters: HandlerStats,
+    first_awaited_invocation_id: Option<u64>,
+    stats: HandlerStats,
     /// Number of events that the full queue has dropped since the last log line.
     unlogged_drops: LogBatch<u64>,
     /// Run times of the commands that have exited.
-    pub(super) run_times: Histogram,
+    pub(super) durations: DurationHistogram,
     commands: VecDeque<HandlerCommand>,
 }
 
 impl HandlerScheduler {
-    /// Creates a scheduler for `scripts`. Other handlers wait at most `max_delay` for a running command, which is
+    /// Creates a scheduler for `handlers`. Other handlers wait at most `delay_max` for a running command, which is
     /// killed after `timeout`.
-    pub fn new(scripts: &[EventScript], max_delay: Duration, timeout: Option<Duration>) -> Self {
+    pub fn new(handlers: &[EventHandler], delay_max: Duration, timeout: Option<Duration>) -> Self {
         Self {
-            max_delay,
+            delay_max,
             timeout,
-            scripts: scripts.to_vec(),
+            handlers: handlers.to_vec(),
             ..Self::default()
         }
     }
@@ -146,28 +147,30 @@ impl HandlerScheduler {
     }
 
     /// Replaces the handlers. The new handlers also receive the queued events.
-    pub fn set_scripts(&mut self, scripts: &[EventScript]) {
-        self.scripts = scripts.to_vec();
+    pub fn set_handlers(&mut self, handlers: &[EventHandler]) {
+        self.handlers = handlers.to_vec();
     }
 
     /// The `handlers` section of `stats`.
     pub fn stats(&self) -> HandlerStats {
         HandlerStats {
             queued: self.queued_count() as u64,
-            ..self.counters
+            ..self.stats
         }
     }
 
     /// Records that the agent has begun to shut down.
     pub(super) const fn start_draining(&mut self) {
-        self.first_awaited_job_id = Some(self.next_job_id);
+        self.first_awaited_invocation_id = Some(self.next_invocation_id);
     }
 
     /// Whether no event is queued, and the commands that were started during shutdown have exited. Earlier commands
     /// may outlive the agent, as in Serf.
     pub(super) fn is_drained(&self) -> bool {
-        let mut jobs = self.jobs.range(self.first_awaited_job_id.unwrap_or(0)..);
-        self.stats().queued == 0 && !jobs.any(|(_, job)| job.active_run().is_some())
+        let mut invocations = self
+            .invocations
+            .range(self.first_awaited_invocation_id.unwrap_or(0)..);
+        self.stats().queued == 0 && !invocations.any(|(_, job)| job.running().is_some())
     }
 
     /// Removes the queued user events, so that the next run of the agent can [restore](Self::restore) them. Shutdown
@@ -175,7 +178,7 @@ impl HandlerScheduler {
     pub(super) fn take_unhandled_events(&mut self) -> Vec<UnhandledEvent> {
         let events = self.events.take_user_events();
         if !events.is_empty() {
-            self.first_awaited_job_id = Some(0);
+            self.first_awaited_invocation_id = Some(0);
         }
         events
     }
@@ -193,7 +196,7 @@ impl HandlerScheduler {
             .take()
             .into_iter()
             .for_each(log_dropped_events);
-        let (queued, running) = (self.queued_count(), self.counters.running);
+        let (queued, running) = (self.queued_count(), self.stats.running);
         if running > 0 && !self.is_drained() {
             warn!(
                 "agent: Exiting while {running} handlers are still running; they will not be repeated"
@@ -205,8 +208,8 @@ impl HandlerScheduler {
     }
 
     /// Whether any handler matches the event.
-    pub fn matches(&self, event: &Event) -> bool {
-        self.scripts.iter().any(|script| script.matches(event))
+    pub fn has_handler_for(&self, event: &Event) -> bool {
+        self.handlers.iter().any(|script| script.matches(event))
     }
 
     /// Queues an event for the handlers that match it.
@@ -216,37 +219,36 @@ impl HandlerScheduler {
 
     /// Queues an event for the matching commands, except those that started before a restart (`started_ids`).
     fn enqueue(&mut self, now: Instant, event: Event, started_ids: Vec<u32>) {
-        if !self.matches(&event) {
+        if !self.has_handler_for(&event) {
             return;
         }
-        let sequence = self.next_sequence;
-        self.next_sequence += 1;
+        let sequence = self.next_seq;
+        self.next_seq += 1;
         // A query keeps the handlers that it had on arrival, because its outcome waits for exactly those.
         let mut commands = None;
         if let Event::Query(query) = &event {
-            let matching = commands.insert(matching_commands(&self.scripts, &event));
+            let matching = commands.insert(matching_scripts(&self.handlers, &event));
             self.outcomes.register(query.id, matching.len());
         }
         self.queue_for(&event)
             .push(sequence, event, commands, started_ids);
         // Drop the oldest events until the queues fit their limits. A dropped query is reported as failed.
         while self.queued_count() > QUEUED_EVENTS_MAX
-            || self.queued_bytes() > self.memory_budget.handler_queue_bytes()
+            || self.queued_bytes() > self.memory_budget.handler_queue_bytes_max()
         {
             let queues = [&mut self.events, &mut self.queries].into_iter();
-            let oldest_queue =
-                queues.min_by_key(|queue| queue.oldest_sequence().unwrap_or(u64::MAX));
+            let oldest_queue = queues.min_by_key(|queue| queue.oldest_seq().unwrap_or(u64::MAX));
             if let Some(Event::Query(query)) =
-                oldest_queue.and_then(HandlerQueue::drop_oldest).as_deref()
+                oldest_queue.and_then(HandlerQueue::pop_oldest).as_deref()
             {
                 let outcome = self.outcomes.discard(query.id);
                 self.commands
-                    .push_back(HandlerCommand::Outcome(query.id, outcome));
+                    .push_back(HandlerCommand::ReportOutcome(query.id, outcome));
             }
-            self.counters.dropped += 1;
+            self.stats.dropped += 1;
             *self.unlogged_drops.pending_mut(now) += 1;
         }
-        self.start_ready_commands(now);
+        self.start_ready_scripts(now);
     }
 
     fn queued_count(&self) -> usize {
@@ -254,7 +256,7 @@ impl HandlerScheduler {
     }
 
     const fn queued_bytes(&self) -> usize {
-        self.events.bytes() + self.queries.bytes()
+        self.events.memory_bytes() + self.queries.memory_bytes()
     }
 
     const fn queue_for(&mut self, event: &Event) -> &mut HandlerQueue {
@@ -265,14 +267,15 @@ impl HandlerScheduler {
     }
 
     /// Starts all commands that need not wait any longer.
-    fn start_ready_commands(&mut self, now: Instant) {
+    fn start_ready_scripts(&mut self, now: Instant) {
         while self.queued_count() > 0 {
-            self.expire_blocking_job(now);
-            let jobs = &self.jobs;
-            let is_command_busy =
-                |command: &str, event: &Event| must_wait_for_running_job(jobs, command, event);
-            let query_candidate = self.queries.find_ready(&self.scripts, is_command_busy);
-            if self.blocking_job.is_some() {
+            self.expire_blocking_invocation(now);
+            let invocations = &self.invocations;
+            let is_command_busy = |command: &str, event: &Event| {
+                must_wait_for_running_invocation(invocations, command, event)
+            };
+            let query_candidate = self.queries.find_ready(&self.handlers, is_command_busy);
+            if self.blocking_invocation.is_some() {
                 let Some(query) = query_candidate else { break };
                 let start_at = forced_query_start_time(now, &query.event);
                 let start_at = self
@@ -282,55 +285,63 @@ impl HandlerScheduler {
                     self.forced_query_start_at = Some(start_at);
                     return;
                 }
-                self.start(now, query);
+                self.start_invocation(now, query);
                 continue;
             }
-            let event_candidate = self.events.find_ready(&self.scripts, is_command_busy);
+            let event_candidate = self.events.find_ready(&self.handlers, is_command_busy);
             let candidates = event_candidate.into_iter().chain(query_candidate);
-            let Some(next) = candidates.min_by_key(|candidate| candidate.sequence) else {
+            let Some(next) = candidates.min_by_key(|candidate| candidate.seq) else {
                 break;
             };
             // Only a command for the newest event blocks other handlers. Otherwise, a slow handler that is working
             // through its backlog would delay them again with every run.
-            if next.sequence >= self.latest_started_sequence {
-                self.latest_started_sequence = next.sequence;
-                self.blocking_job = Some((self.next_job_id, now + self.max_delay));
+            if next.seq >= self.last_started_seq {
+                self.last_started_seq = next.seq;
+                self.blocking_invocation = Some((self.next_invocation_id, now + self.delay_max));
             }
-            self.start(now, next);
+            self.start_invocation(now, next);
         }
         self.forced_query_start_at = None;
     }
 
     /// Stops waiting for the blocking job once its deadline has passed.
-    fn expire_blocking_job(&mut self, now: Instant) {
-        if let Some((job_id, _)) = self.blocking_job.take_if(|(_, deadline)| *deadline <= now)
-            && let Some(job) = self.jobs.get(&job_id)
-            && let Some(run) = job.active_run()
+    fn expire_blocking_invocation(&mut self, now: Instant) {
+        if let Some((invocation_id, _)) = self
+            .blocking_invocation
+            .take_if(|(_, deadline)| *deadline <= now)
+            && let Some(job) = self.invocations.get(&invocation_id)
+            && let Some(run) = job.running()
         {
             warn!(
                 "agent: Script '{}' is still running after {:.1?}: other handlers no longer wait for it",
-                job.command,
+                job.script,
                 now.saturating_duration_since(run.started_at)
             );
         }
     }
 
     /// Removes a command from its queue, creates its job and asks the owner to launch the process.
-    fn start(&mut self, now: Instant, candidate: ReadyCommand) {
+    fn start_invocation(&mut self, now: Instant, candidate: ReadyScript) {
         self.queue_for(&candidate.event).mark_started(&candidate);
-        let ReadyCommand { command, event, .. } = candidate;
+        let ReadyScript {
+            script: command,
+            event,
+            ..
+        } = candidate;
         if matches!(*event, Event::Query(_)) {
             self.forced_query_start_at = None;
         }
-        let job_id = self.next_job_id;
-        self.next_job_id += 1;
-        self.counters.started += 1;
-        self.counters.running += 1;
+        let invocation_id = self.next_invocation_id;
+        self.next_invocation_id += 1;
+        self.stats.started += 1;
+        self.stats.running += 1;
         let timer = match self.timeout {
-            Some(timeout) if timeout <= SLOW_THRESHOLD => (now + timeout, TimerAction::Terminate),
-            _ => (now + SLOW_THRESHOLD, TimerAction::WarnSlow),
+            Some(timeout) if timeout <= SLOW_HANDLER_THRESHOLD => {
+                (now + timeout, DeadlineAction::Terminate)
+            }
+            _ => (now + SLOW_HANDLER_THRESHOLD, DeadlineAction::WarnSlow),
         };
-        let run = JobRun {
+        let run = ActiveInvocation {
             event: Arc::clone(&event),
             output: OutputTail::default(),
             stderr: OutputTail::default(),
@@ -340,107 +351,122 @@ impl HandlerScheduler {
             is_timed_out: false,
             timer: Some(timer),
         };
-        self.commands.push_back(HandlerCommand::Launch {
-            job: job_id,
+        self.commands.push_back(HandlerCommand::Start {
+            invocation_id,
             script: Arc::clone(&command),
             event,
         });
         let run = Some(run);
-        self.jobs.insert(job_id, Job { command, run });
+        self.invocations.insert(
+            invocation_id,
+            Invocation {
+                script: command,
+                active: run,
+            },
+        );
     }
 
     /// How long to wait for the background jobs that a command has left. The time halves with each earlier run of the
     /// same command whose background jobs are still alive, so a handler that starts a daemon for every event soon
     /// stops delaying the queue.
-    fn background_wait(&self, job_id: u64, command: &str) -> Duration {
-        let other_jobs = self.jobs.iter().filter(|(other, _)| **other != job_id);
+    fn output_close_timeout(&self, invocation_id: u64, command: &str) -> Duration {
+        let other_jobs = self
+            .invocations
+            .iter()
+            .filter(|(other, _)| **other != invocation_id);
         let lingering =
-            other_jobs.filter(|(_, job)| *job.command == *command && job.active_run().is_none());
+            other_jobs.filter(|(_, job)| *job.script == *command && job.running().is_none());
         // Cap the shift so that the `u32` divisor cannot overflow.
-        BACKGROUND_WAIT / (1 << lingering.count().min(31))
+        OUTPUT_CLOSE_TIMEOUT / (1 << lingering.count().min(31))
     }
 
     /// Handles an event from a command's process.
-    pub fn handle_child_event(&mut self, now: Instant, job_id: u64, event: ChildEvent) {
-        let run = self.jobs.get_mut(&job_id).and_then(|job| job.run.as_mut());
+    pub fn handle_child_event(&mut self, now: Instant, invocation_id: u64, event: ChildEvent) {
+        let run = self
+            .invocations
+            .get_mut(&invocation_id)
+            .and_then(|job| job.active.as_mut());
         match (event, run) {
             (ChildEvent::Stdout(bytes), Some(run)) => run.output.extend(&bytes),
             (ChildEvent::Stderr(bytes), Some(run)) => run.stderr.extend(&bytes),
-            (ChildEvent::Exited(result), _) => self.handle_exit(now, job_id, result),
-            (ChildEvent::Closed, _) => self.handle_output_closed(now, job_id),
+            (ChildEvent::Exited(result), _) => self.handle_exit(now, invocation_id, result),
+            (ChildEvent::Closed, _) => self.handle_output_closed(now, invocation_id),
             _ => {}
         }
     }
 
     /// Handles the exit of a command's process. Background jobs may continue to produce output.
-    fn handle_exit(&mut self, now: Instant, job_id: u64, result: Result<(), ChildError>) {
+    fn handle_exit(&mut self, now: Instant, invocation_id: u64, result: Result<(), ChildError>) {
         let job = self
-            .jobs
-            .get_mut(&job_id)
-            .filter(|job| job.active_run().is_some());
-        let Some(Job {
-            command,
-            run: Some(run),
+            .invocations
+            .get_mut(&invocation_id)
+            .filter(|job| job.running().is_some());
+        let Some(Invocation {
+            script: command,
+            active: Some(run),
         }) = job
         else {
             return;
         };
-        self.counters.running -= 1;
-        self.counters.failed += u64::from(result.is_err());
+        self.stats.running -= 1;
+        self.stats.failed += u64::from(result.is_err());
         let elapsed = now.saturating_duration_since(run.started_at);
-        self.run_times.record(elapsed);
-        let background_deadline = now + BACKGROUND_WAIT;
+        self.durations.record(elapsed);
+        let background_deadline = now + OUTPUT_CLOSE_TIMEOUT;
         // Bound the wait for the output to close. A successful query handler may take until shortly before the
         // query's deadline, because the output is the response, but its outcome is reported sooner.
         run.timer = Some(match &*run.event {
             Event::Query(query) if result.is_ok() => {
                 let remaining = query.deadline.saturating_duration_since(now);
-                let response_deadline = now + remaining - RESPONSE_MARGIN.min(remaining / 4);
+                let response_deadline = now + remaining - QUERY_RESPONSE_MARGIN.min(remaining / 4);
                 if background_deadline < response_deadline {
                     (
                         background_deadline,
-                        TimerAction::ReportOutcome(response_deadline),
+                        DeadlineAction::ReportOutcome(response_deadline),
                     )
                 } else {
-                    (response_deadline, TimerAction::Finish)
+                    (response_deadline, DeadlineAction::Finish)
                 }
             }
-            _ => (background_deadline, TimerAction::Finish),
+            _ => (background_deadline, DeadlineAction::Finish),
         });
         run.result = Some(result);
         let (command, event) = (Arc::clone(command), Arc::clone(&run.event));
-        let blocking_job = self.blocking_job.filter(|(id, _)| *id == job_id);
-        if let Some((_, deadline)) = blocking_job {
-            let wait = self.background_wait(job_id, &command);
-            self.blocking_job = Some((job_id, deadline.min(now + wait)));
+        let blocking_invocation = self
+            .blocking_invocation
+            .filter(|(id, _)| *id == invocation_id);
+        if let Some((_, deadline)) = blocking_invocation {
+            let wait = self.output_close_timeout(invocation_id, &command);
+            self.blocking_invocation = Some((invocation_id, deadline.min(now + wait)));
         }
         // The command is no longer busy, so rescan the entries that were skipped because of it. This is unnecessary
         // for the blocking job of a user or member event, because the event queue is not scanned while a job is
         // blocking.
-        if blocking_job.is_none() || matches!(*event, Event::Query(_)) {
+        if blocking_invocation.is_none() || matches!(*event, Event::Query(_)) {
             self.queue_for(&event).reset_scan();
         }
-        self.start_ready_commands(now);
+        self.start_ready_scripts(now);
     }
 
     /// Handles the final event of a job: the command has exited, and all of its background jobs have closed the output.
-    fn handle_output_closed(&mut self, now: Instant, job_id: u64) {
-        self.finish_run(job_id);
-        self.jobs.remove(&job_id);
-        self.blocking_job.take_if(|(id, _)| *id == job_id);
-        self.start_ready_commands(now);
+    fn handle_output_closed(&mut self, now: Instant, invocation_id: u64) {
+        self.finish_invocation(invocation_id);
+        self.invocations.remove(&invocation_id);
+        self.blocking_invocation
+            .take_if(|(id, _)| *id == invocation_id);
+        self.start_ready_scripts(now);
     }
 
     /// Finishes a run: logs its errors and output, and emits the response and the outcome if the event is a query.
-    fn finish_run(&mut self, job_id: u64) {
-        let outcome = self.record_outcome(job_id);
-        let Some(job) = self.jobs.get_mut(&job_id) else {
+    fn finish_invocation(&mut self, invocation_id: u64) {
+        let outcome = self.record_outcome(invocation_id);
+        let Some(job) = self.invocations.get_mut(&invocation_id) else {
             return;
         };
-        let Some(run) = job.run.take() else {
+        let Some(run) = job.active.take() else {
             return;
         };
-        let command = &job.command;
+        let command = &job.script;
         if run.output.total_bytes > OUTPUT_BYTES_MAX as u64 {
             warn!(
                 "agent: Script '{command}' generated {} bytes of output, truncated to {OUTPUT_BYTES_MAX}",
@@ -450,7 +476,7 @@ impl HandlerScheduler {
         let (output, stderr) = (Vec::from(run.output.bytes), Vec::from(run.stderr.bytes));
         debug!(
             "agent: Event '{}' script output: {}",
-            invocation::event_type(&run.event),
+            script::event_type(&run.event),
             String::from_utf8_lossy(&output)
         );
         let response = match run.result {
@@ -465,7 +491,7 @@ impl HandlerScheduler {
                     let excerpt = format_output_excerpt(&stderr);
                     warn!(subject = *command; "agent: Script '{command}' printed errors{excerpt}");
                 }
-                (!output.is_empty() && !self.has_earlier_responder(job_id, &run.event))
+                (!output.is_empty() && !self.has_earlier_responder(invocation_id, &run.event))
                     .then_some(output)
             }
         };
@@ -482,8 +508,8 @@ impl HandlerScheduler {
 
     /// Adds the result of an exited handler to the outcome of its query, at most once. Returns the command that
     /// reports the outcome if this was the last handler.
-    fn record_outcome(&mut self, job_id: u64) -> Option<HandlerCommand> {
-        let run = self.jobs.get_mut(&job_id)?.run.as_mut()?;
+    fn record_outcome(&mut self, invocation_id: u64) -> Option<HandlerCommand> {
+        let run = self.invocations.get_mut(&invocation_id)?.active.as_mut()?;
         let (Event::Query(query), Some(result)) = (&*run.event, &run.result) else {
             return None;
         };
@@ -499,18 +525,20 @@ impl HandlerScheduler {
         let outcome =
             outcome_from_exit(result, run.is_timed_out).with_output(tail.bytes.make_contiguous());
         let combined = self.outcomes.record(query.id, outcome)?;
-        Some(HandlerCommand::Outcome(query.id, combined))
+        Some(HandlerCommand::ReportOutcome(query.id, combined))
     }
 
     /// Whether an earlier handler of the same event has succeeded with output, and will respond once that output is
     /// complete.
-    fn has_earlier_responder(&self, job_id: u64, event: &Arc<Event>) -> bool {
-        let earlier = self.jobs.range(..job_id);
-        earlier.filter_map(|(_, job)| job.run.as_ref()).any(|run| {
-            Arc::ptr_eq(&run.event, event)
-                && run.result == Some(Ok(()))
-                && run.output.total_bytes > 0
-        })
+    fn has_earlier_responder(&self, invocation_id: u64, event: &Arc<Event>) -> bool {
+        let earlier = self.invocations.range(..invocation_id);
+        earlier
+            .filter_map(|(_, job)| job.active.as_ref())
+            .any(|run| {
+                Arc::ptr_eq(&run.event, event)
+                    && run.result == Some(Ok(()))
+                    && run.output.total_bytes > 0
+            })
     }
 
     /// Fires the timers that are due.
@@ -519,58 +547,63 @@ impl HandlerScheduler {
             .take_due(now)
             .into_iter()
             .for_each(log_dropped_events);
-        let expired_timer = |(job_id, job): (&u64, &Job)| {
-            let (_, action) = job.run.as_ref()?.timer.filter(|(at, _)| *at <= now)?;
-            Some((*job_id, action))
+        let expired_timer = |(invocation_id, job): (&u64, &Invocation)| {
+            let (_, action) = job.active.as_ref()?.timer.filter(|(at, _)| *at <= now)?;
+            Some((*invocation_id, action))
         };
-        while let Some((job_id, action)) = self.jobs.iter().find_map(expired_timer) {
-            if let TimerAction::Finish = action {
-                self.finish_run(job_id);
+        while let Some((invocation_id, action)) = self.invocations.iter().find_map(expired_timer) {
+            if let DeadlineAction::Finish = action {
+                self.finish_invocation(invocation_id);
                 continue;
             }
-            if let TimerAction::ReportOutcome(_) = action {
-                let outcome = self.record_outcome(job_id);
+            if let DeadlineAction::ReportOutcome(_) = action {
+                let outcome = self.record_outcome(invocation_id);
                 self.commands.extend(outcome);
             }
-            let Some(Job {
-                command,
-                run: Some(run),
-            }) = self.jobs.get_mut(&job_id)
+            let Some(Invocation {
+                script: command,
+                active: Some(run),
+            }) = self.invocations.get_mut(&invocation_id)
             else {
                 break;
             };
             run.timer = match action {
-                TimerAction::WarnSlow => {
-                    warn!("agent: Script '{command}' slow, execution exceeding {SLOW_THRESHOLD:?}");
+                DeadlineAction::WarnSlow => {
+                    warn!(
+                        "agent: Script '{command}' slow, execution exceeding {SLOW_HANDLER_THRESHOLD:?}"
+                    );
                     self.timeout
-                        .map(|timeout| (run.started_at + timeout, TimerAction::Terminate))
+                        .map(|timeout| (run.started_at + timeout, DeadlineAction::Terminate))
                 }
-                TimerAction::Terminate => {
+                DeadlineAction::Terminate => {
                     error!("agent: Script '{command}' exceeded handler_timeout: terminating it");
-                    self.counters.timeouts += 1;
+                    self.stats.timeouts += 1;
                     run.is_timed_out = true;
                     self.commands
-                        .push_back(HandlerCommand::Signal(job_id, SIGTERM));
-                    Some((now + KILL_GRACE_PERIOD, TimerAction::Kill))
+                        .push_back(HandlerCommand::Signal(invocation_id, SIGTERM));
+                    Some((now + KILL_GRACE_PERIOD, DeadlineAction::Kill))
                 }
-                TimerAction::ReportOutcome(response_deadline) => {
-                    Some((response_deadline, TimerAction::Finish))
+                DeadlineAction::ReportOutcome(response_deadline) => {
+                    Some((response_deadline, DeadlineAction::Finish))
                 }
-                TimerAction::Kill | TimerAction::Finish => {
+                DeadlineAction::Kill | DeadlineAction::Finish => {
                     self.commands
-                        .push_back(HandlerCommand::Signal(job_id, SIGKILL));
+                        .push_back(HandlerCommand::Signal(invocation_id, SIGKILL));
                     None
                 }
             };
         }
-        self.start_ready_commands(now);
+        self.start_ready_scripts(now);
     }
 
     /// When to call [`handle_timeout`](Self::handle_timeout).
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let blocking_job = self.blocking_job.filter(|_| self.queued_count() > 0);
-        let deadline = blocking_job.map(|(_, deadline)| deadline);
-        let runs = self.jobs.values().filter_map(|job| job.run.as_ref());
+        let blocking_invocation = self.blocking_invocation.filter(|_| self.queued_count() > 0);
+        let deadline = blocking_invocation.map(|(_, deadline)| deadline);
+        let runs = self
+            .invocations
+            .values()
+            .filter_map(|job| job.active.as_ref());
         let timers = runs.filter_map(|run| Some(run.timer?.0));
         let log_at = self.unlogged_drops.poll_timeout();
         timers

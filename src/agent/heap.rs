@@ -13,7 +13,7 @@ use super::glibc_heap::{allocated_bytes, trim_heap};
 use crate::reactor::resident_bytes;
 
 /// Minimum interval between checks.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const TRIM_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How far the overhead must exceed its baseline before the heap is trimmed, in bytes.
 const TRIM_THRESHOLD_BYTES: usize = 1024 * 1024;
 
@@ -30,7 +30,7 @@ pub(super) struct HeapTrimmer {
 impl HeapTrimmer {
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            next_check_at: now + CHECK_INTERVAL,
+            next_check_at: now + TRIM_CHECK_INTERVAL,
             baseline_overhead_bytes: 0,
         }
     }
@@ -38,7 +38,7 @@ impl HeapTrimmer {
     /// Checks the heap if the interval has elapsed. Call this once per event loop iteration.
     pub(super) fn trim_if_due(&mut self, now: Instant) {
         if now >= self.next_check_at {
-            self.next_check_at = now + CHECK_INTERVAL;
+            self.next_check_at = now + TRIM_CHECK_INTERVAL;
             self.trim_if_overhead_grew(unallocated_resident_bytes, trim_heap);
         }
     }

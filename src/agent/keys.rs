@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 
 use super::StartError;
 use super::config::Config;
-use crate::gossip::codec::keyring::{Key, Keyring};
+use crate::gossip::codec::keyring::{EncryptionKey, Keyring};
 use crate::node::files::{FileAccess, regular_file, write_atomically};
 use crate::util::os_error::os_error_message;
 
@@ -65,7 +65,7 @@ fn unused_keyring_warning(config: &Config) -> Option<String> {
 /// is ignored.
 fn reconcile_with_encrypt_key(
     keyring: Keyring,
-    key: Key,
+    key: EncryptionKey,
     path: &Path,
     warnings: &mut Vec<String>,
 ) -> Result<Keyring, StartError> {

@@ -8,7 +8,7 @@
 //!
 //! Logging never blocks, even if nothing reads the output (see [`OutputStream`]).
 
-mod stream;
+mod output_stream;
 
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};
@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
-use self::stream::OutputStream;
+use self::output_stream::OutputStream;
 use super::StartError;
 use super::calendar::ZonedTime;
 use super::config::Config;
@@ -62,13 +62,13 @@ pub struct Logger {
     level: AtomicU8,
     is_json: bool,
     stdout: OutputStream,
-    writer: Mutex<WriterState>,
+    writer: Mutex<LoggerState>,
     /// The thread that calls [`handle_timeout`](Self::handle_timeout).
     event_loop_thread: OnceLock<ThreadId>,
 }
 
 /// The logger's mutable state. Holding its lock while writing keeps lines in the same order in all destinations.
-struct WriterState {
+struct LoggerState {
     syslog: Option<Syslog>,
     mode: OutputMode,
 }
@@ -81,7 +81,7 @@ impl Logger {
             level: AtomicU8::new(Level::Info as u8),
             is_json,
             stdout,
-            writer: Mutex::new(WriterState { syslog, mode }),
+            writer: Mutex::new(LoggerState { syslog, mode }),
             event_loop_thread: OnceLock::new(),
         }
     }
@@ -282,7 +282,7 @@ impl ::log::Log for Logger {
     fn flush(&self) {}
 }
 
-impl WriterState {
+impl LoggerState {
     /// Prints, buffers or discards a line, depending on the output mode.
     fn print(&mut self, level: Level, line: String, output: &OutputStream) {
         match &mut self.mode {
@@ -354,7 +354,7 @@ fn format_for_stdout(
     if !is_json {
         return format!("    {line}\n");
     }
-    let mut object = json_record(now, level, strip_time_and_level(line));
+    let mut object = json_log_entry(now, level, strip_time_and_level(line));
     if let (Some(client_id), Some(fields)) = (client_id, object.as_object_mut()) {
         fields.insert(CLIENT_KEY.to_owned(), client_id.into());
     }
@@ -367,11 +367,11 @@ fn status_to_json(now: &ZonedTime, level: Level, text: &str) -> String {
     let messages = messages.map(|line| line.strip_prefix("==> ").unwrap_or(line));
     let messages = messages.filter(|line| !line.is_empty());
     messages
-        .map(|line| format!("{}\n", json_record(now, level, line)))
+        .map(|line| format!("{}\n", json_log_entry(now, level, line)))
         .collect()
 }
 
-fn json_record(now: &ZonedTime, level: Level, message: &str) -> serde_json::Value {
+fn json_log_entry(now: &ZonedTime, level: Level, message: &str) -> serde_json::Value {
     serde_json::json!({
         "time": now.to_rfc3339(),
         "level": level_name(level),

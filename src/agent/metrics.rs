@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use log::warn;
 
 use super::calendar::ZonedTime;
-use super::config::{CollectorProtocol, Config, host_name};
+use super::config::{CollectorProtocol, Config, system_hostname};
 use super::log::Logger;
 use crate::gossip::{BroadcastKind, Gossip};
 use crate::model::{Event, MemberEventKind, RpcStats, StatValue};
@@ -41,7 +41,7 @@ const METRIC_PREFIX: &str = "serf-agent";
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of distinct event and query names that get their own counter in one report. Names come from
 /// the network, so their number must be bounded.
-const EVENT_NAMES_MAX: usize = 256;
+const COUNTED_EVENT_NAMES_MAX: usize = 256;
 /// The maximum size of a statsd datagram in bytes, chosen to fit in an Ethernet frame.
 const DATAGRAM_BYTES_MAX: usize = 1400;
 /// Timeout for connecting and writing to a collector.
@@ -56,7 +56,7 @@ const CLOCK_ADJUSTMENT_TOLERANCE_SECS: u64 = 10;
 
 /// Returns the cumulative value of each counter.
 fn counter_totals(rpc: &RpcStats, serf: &Serf) -> [(&'static str, u64); 16] {
-    let (gossip, event_counts) = (serf.gossip().counters(), serf.event_counts());
+    let (gossip, event_counts) = (serf.gossip().stats(), serf.event_counts());
     let member_events = |kind: MemberEventKind| event_counts.member_events[kind as usize];
     [
         ("agent.ipc.accept", rpc.accepted),
@@ -84,15 +84,15 @@ fn gauge_values(gossip: &Gossip) -> [(&'static str, u64); 4] {
         ("memberlist.health.score", u64::from(gossip.health_score())),
         (
             "serf.queue.Event",
-            gossip.queue_len(BroadcastKind::Events) as u64,
+            gossip.queued_broadcast_count(BroadcastKind::Events) as u64,
         ),
         (
             "serf.queue.Intent",
-            gossip.queue_len(BroadcastKind::Intents) as u64,
+            gossip.queued_broadcast_count(BroadcastKind::Intents) as u64,
         ),
         (
             "serf.queue.Query",
-            gossip.queue_len(BroadcastKind::Queries) as u64,
+            gossip.queued_broadcast_count(BroadcastKind::Queries) as u64,
         ),
     ]
 }
@@ -107,7 +107,7 @@ pub(super) fn format_signal_dump(node: &Node<Serf>) -> String {
     for (name, value) in gauge_values(gossip) {
         let _ = writeln!(dump, "{timestamp}[G] '{METRIC_PREFIX}.{name}': {value}.000");
     }
-    let counters = gossip.counters();
+    let counters = gossip.stats();
     for (name, total) in counter_totals(&sessions.rpc_stats(), serf) {
         let _ = writeln!(
             dump,
@@ -172,7 +172,7 @@ struct ProcessSample {
     cpu_time: Option<Duration>,
     descriptor_limit: Option<u64>,
     /// In seconds since the Unix epoch.
-    start_time: u64,
+    start_unix_secs: u64,
 }
 
 impl ProcessSample {
@@ -183,7 +183,7 @@ impl ProcessSample {
             taken_at: Instant::now(),
             cpu_time: cpu_time(),
             descriptor_limit: descriptor_limit(),
-            start_time: start.start_unix_secs(ZonedTime::now().unix_secs(), system_uptime()),
+            start_unix_secs: start.start_unix_secs(ZonedTime::now().unix_secs(), system_uptime()),
         }
     }
 }
@@ -216,7 +216,7 @@ pub(super) fn process_stats_callback(log: &'static Logger, config: &Config) -> P
         visit("log_lines_lost_syslog", syslog_dropped.into());
         visit("log_lines_suppressed", log.ring.suppressed_count().into());
         visit("memory_budget_bytes", memory_budget.into());
-        visit("start_time", sample.start_time.into());
+        visit("start_time", sample.start_unix_secs.into());
         visit("version", StatValue::Text(env!("CARGO_PKG_VERSION")));
     })
 }
@@ -253,7 +253,7 @@ impl MetricsReporter {
             Ok(sender)
         };
         Ok(Self {
-            hostname: host_name(),
+            hostname: system_hostname(),
             collectors: collectors
                 .iter()
                 .map(spawn_collector)
@@ -271,7 +271,7 @@ impl MetricsReporter {
             Event::User(event) => ("serf.events", &event.name),
             Event::Query(event) => ("serf.queries", &event.name),
         };
-        if self.pending_counts.len() < EVENT_NAMES_MAX {
+        if self.pending_counts.len() < COUNTED_EVENT_NAMES_MAX {
             // These characters are delimiters in the statsd protocol.
             let name = name.replace([':', ' ', '|', '@', '\n'], "_");
             *self

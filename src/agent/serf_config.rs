@@ -11,7 +11,7 @@ use std::path::Path;
 use log::{info, warn};
 
 use super::StartError;
-use super::addresses::{bind_ip_on_interface, choose_advertise_ip, interface_addresses};
+use super::addresses::{bind_ip_on_interface, interface_addresses, select_advertise_ip};
 use super::config::{Config, decode_utf8_lossy};
 use super::error::TagsFileError;
 use super::keys;
@@ -52,11 +52,13 @@ pub(super) fn prepare_node(
         .advertise
         .as_mut()
         .filter(|address| address.is_hostname())
-        && serf_config.advertise.ip().is_loopback()
+        && serf_config.advertise_addr.ip().is_loopback()
         && !bind_ip.is_loopback()
     {
-        serf_config.advertise.set_ip(advertise_ip_for(bind_ip)?);
-        let (ip, name) = (serf_config.advertise.ip(), &advertise.host);
+        serf_config
+            .advertise_addr
+            .set_ip(advertise_ip_for(bind_ip)?);
+        let (ip, name) = (serf_config.advertise_addr.ip(), &advertise.host);
         info!("agent: {name} resolves to a loopback address; advertising {ip} instead");
         // Replace the host name, so that the address watcher does not resolve it again.
         advertise.host = bind_ip.to_string();
@@ -97,9 +99,9 @@ pub(super) fn build_serf_config(
     let mut serf_config = SerfConfig::new(config.node_name.clone(), advertise_addr);
     serf_config.tags = tags;
     serf_config.gossip.default_port = local_addr.port();
-    serf_config.protocol = config.protocol;
+    serf_config.protocol_version = config.protocol;
     serf_config.gossip.timing = config.timing();
-    serf_config.gossip.memory = config.memory_budget();
+    serf_config.gossip.memory_budget = config.memory_budget();
     serf_config.gossip.envelope = EnvelopeConfig {
         label: config.gossip_label.clone(),
         keyring,
@@ -123,15 +125,16 @@ pub(super) fn build_serf_config(
     serf_config.query_bytes_max = config.query_size_limit;
     serf_config.received_queries_max = config.received_queries_max;
     serf_config.event_history_bytes_max = config.event_history_bytes;
-    serf_config.gossip.unverified.count = config.unverified_nodes_max;
-    serf_config.gossip.unverified.bytes = BYTES_PER_UNVERIFIED_NODE * config.unverified_nodes_max;
+    serf_config.gossip.unverified_limits.count_max = config.unverified_nodes_max;
+    serf_config.gossip.unverified_limits.bytes_max =
+        BYTES_PER_UNVERIFIED_NODE * config.unverified_nodes_max;
     serf_config.query_response_bytes_max = config.query_response_size_limit;
     serf_config.reconnect_timeout = config.reconnect_timeout;
     serf_config.tombstone_timeout = config.tombstone_timeout;
     serf_config.broadcast_timeout = config.broadcast_timeout;
     serf_config.resolve_conflicts = !config.disable_name_resolution;
-    serf_config.early_done = config.query_early_done;
-    serf_config.coordinates = !config.disable_coordinates;
+    serf_config.complete_queries_early = config.query_early_done;
+    serf_config.enable_coordinates = !config.disable_coordinates;
     Ok(serf_config)
 }
 
@@ -159,7 +162,7 @@ pub(super) fn advertised_address(
 /// reach.
 fn advertise_ip_for(bind_ip: IpAddr) -> Result<IpAddr, StartError> {
     if bind_ip.to_canonical().is_unspecified() {
-        choose_advertise_ip()
+        select_advertise_ip()
     } else {
         Ok(bind_ip.to_canonical())
     }

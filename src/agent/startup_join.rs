@@ -100,7 +100,7 @@ impl StartupJoins {
     /// Handles a completed operation, ignoring any that is not a startup join.
     ///
     /// Returns `true` if the agent must exit, because `-join` failed or `-retry-join` has used up its attempts.
-    pub(super) fn handle_completed<C: Cluster>(
+    pub(super) fn handle_operation_completed<C: Cluster>(
         &mut self,
         now: Instant,
         operation_id: OperationId,
@@ -108,7 +108,11 @@ impl StartupJoins {
         log: Option<&Logger>,
         cluster: &C,
     ) -> bool {
-        let OperationOutcome::Joined { count, failures } = outcome else {
+        let OperationOutcome::Joined {
+            joined_count: count,
+            failures,
+        } = outcome
+        else {
             return false;
         };
         let is_this_operation = |id: &mut OperationId| *id == operation_id;

@@ -29,16 +29,16 @@ const FACILITY_NAMES: [&str; 24] = [
 
 /// A syslog facility, stored as its numerical code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Facility(u8);
+pub struct SyslogFacility(u8);
 
-impl Default for Facility {
+impl Default for SyslogFacility {
     /// LOCAL0, as in Serf.
     fn default() -> Self {
         Self(16)
     }
 }
 
-impl Facility {
+impl SyslogFacility {
     /// Parses a facility name, ignoring case.
     ///
     /// # Errors
@@ -63,7 +63,7 @@ pub struct UnknownFacility(String);
 #[derive(Debug)]
 pub(super) struct Syslog {
     socket_paths: Vec<PathBuf>,
-    facility: Facility,
+    facility: SyslogFacility,
     socket: UnixDatagram,
     /// The number of dropped lines that no notice has reported yet.
     unreported_drop_count: u64,
@@ -73,11 +73,11 @@ pub(super) struct Syslog {
 
 impl Syslog {
     /// Connects to syslog.
-    pub(super) fn connect(facility: Facility) -> io::Result<Self> {
+    pub(super) fn connect(facility: SyslogFacility) -> io::Result<Self> {
         Self::connect_to(SOCKET_PATHS.map(PathBuf::from).to_vec(), facility)
     }
 
-    fn connect_to(socket_paths: Vec<PathBuf>, facility: Facility) -> io::Result<Self> {
+    fn connect_to(socket_paths: Vec<PathBuf>, facility: SyslogFacility) -> io::Result<Self> {
         Ok(Self {
             socket: connect_to_first_listening(&socket_paths)?,
             socket_paths,
@@ -149,7 +149,7 @@ mod tests {
     fn connect(path: &Path) -> io::Result<Syslog> {
         // No process listens on the first path.
         let paths = vec![path.with_extension("never"), path.to_owned()];
-        Syslog::connect_to(paths, Facility::parse("local3").unwrap())
+        Syslog::connect_to(paths, SyslogFacility::parse("local3").unwrap())
     }
 
     fn receive(listener: &UnixDatagram) -> String {
@@ -229,9 +229,12 @@ mod tests {
 
     #[test]
     fn facility_names_parse_case_insensitively() {
-        assert_eq!(Facility::parse("LOCAL0"), Ok(Facility(16)));
-        assert_eq!(Facility::parse("daemon"), Ok(Facility(3)));
-        assert_eq!(Facility::parse("LOCAL0"), Ok(Facility::default()));
-        assert!(Facility::parse("LOCAL8").is_err());
+        assert_eq!(SyslogFacility::parse("LOCAL0"), Ok(SyslogFacility(16)));
+        assert_eq!(SyslogFacility::parse("daemon"), Ok(SyslogFacility(3)));
+        assert_eq!(
+            SyslogFacility::parse("LOCAL0"),
+            Ok(SyslogFacility::default())
+        );
+        assert!(SyslogFacility::parse("LOCAL8").is_err());
     }
 }

@@ -29,7 +29,7 @@ pub struct Series {
 
 /// A chart of latency against throughput. `Display` writes it as an SVG document.
 #[derive(Debug, Clone)]
-pub struct Chart {
+pub struct LatencyChart {
     /// The heading above the plot area.
     pub title: String,
     /// The label of the horizontal axis.
@@ -41,7 +41,7 @@ pub struct Chart {
 }
 
 /// A logarithmic axis that spans whole decades.
-struct Axis {
+struct LogAxis {
     /// The axis runs from 10^`min_exponent` to 10^`max_exponent`.
     min_exponent: i32,
     max_exponent: i32,
@@ -49,7 +49,7 @@ struct Axis {
     pixel_range: (f64, f64),
 }
 
-impl Axis {
+impl LogAxis {
     /// Returns the smallest axis that contains all `values` and spans at least one decade.
     fn covering(values: impl Iterator<Item = f64> + Clone, pixel_range: (f64, f64)) -> Self {
         let exponents = values.map(libm::log10);
@@ -108,12 +108,12 @@ fn write_text(
     )
 }
 
-impl fmt::Display for Chart {
+impl fmt::Display for LatencyChart {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const CENTERED: &str = r#"text-anchor="middle""#;
         let points = self.series.iter().flat_map(Series::drawable_points);
-        let x_axis = Axis::covering(points.clone().map(|(x, _)| x), (PLOT_LEFT, PLOT_RIGHT));
-        let y_axis = Axis::covering(points.map(|(_, y)| y), (PLOT_BOTTOM, PLOT_TOP));
+        let x_axis = LogAxis::covering(points.clone().map(|(x, _)| x), (PLOT_LEFT, PLOT_RIGHT));
+        let y_axis = LogAxis::covering(points.map(|(_, y)| y), (PLOT_BOTTOM, PLOT_TOP));
         writeln!(
             f,
             r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {CHART_WIDTH} {CHART_HEIGHT}" width="{CHART_WIDTH}" font-family="sans-serif" font-size="13">"#
@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn points_are_placed_on_logarithmic_axes() {
-        let chart = Chart {
+        let chart = LatencyChart {
             title: "p99 < 1 ms".to_owned(),
             throughput_label: String::new(),
             latency_label: String::new(),

@@ -37,7 +37,7 @@ pub(super) struct OpenQuery {
 
 /// The state of a connection that sends requests.
 #[derive(Debug)]
-pub(super) struct ClientState {
+pub(super) struct RequesterState {
     /// The index among all clients of the run.
     pub(super) index: usize,
     pub(super) next_seq: u32,
@@ -52,7 +52,7 @@ pub(super) struct ClientState {
 #[derive(Debug)]
 pub(super) enum ConnectionRole {
     /// Sends the requests of the workload mix.
-    Client(Box<ClientState>),
+    Client(Box<RequesterState>),
     /// Receives the run's events. Holds one sequence tracker per sending client, indexed by client.
     Subscriber(Vec<SequenceTracker>),
     /// Responds to the queries of the run.
@@ -65,7 +65,7 @@ pub(super) enum ConnectionRole {
 
 impl ConnectionRole {
     pub(super) fn client(index: usize) -> Self {
-        Self::Client(Box::new(ClientState {
+        Self::Client(Box::new(RequesterState {
             index,
             next_seq: FIRST_REQUEST_SEQ,
             in_flight: VecDeque::new(),
@@ -77,7 +77,7 @@ impl ConnectionRole {
 
 /// One connection to an agent.
 #[derive(Debug)]
-pub(super) struct Connection {
+pub(super) struct AgentConnection {
     pub(super) role: ConnectionRole,
     /// `None` between two requests of the `connect` workload, and after the agent has closed an idle connection.
     pub(super) socket: Option<StreamSocket>,
@@ -86,7 +86,7 @@ pub(super) struct Connection {
     pub(super) read_buffer: Vec<u8>,
 }
 
-impl Connection {
+impl AgentConnection {
     /// A connection that has no socket yet.
     pub(super) const fn new(role: ConnectionRole) -> Self {
         Self {

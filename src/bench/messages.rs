@@ -6,27 +6,27 @@
 
 use serde::Serialize;
 
-use super::plan::{Plan, STAMP_BYTES, Workload};
+use super::plan::{BenchPlan, EVENT_STAMP_BYTES, Workload};
 use crate::client::{ClientError, Result, decode};
 use crate::util::msgpack::frame::FrameScanner;
 use crate::util::sort;
-use crate::wire::encode::SUCCESS_HEADER_PREFIX;
 use crate::wire::rpc::{
     Command, CoordinateRequest, EventRequest, HandshakeRequest, JoinRequest,
     MembersFilteredRequest, PROTOCOL_VERSION, Payload, QueryRequest, RespondRequest,
     ResponseHeader, TagsRequest, Text, UserEventRecord, push_request,
 };
+use crate::wire::rpc_encode::SUCCESS_HEADER_PREFIX;
 
 /// The name of all events, queries and tags of a run.
 pub(super) const BENCH_NAME: &str = "serfling-bench";
 /// Maximum size of a response: enough for several hundred thousand members.
-const MESSAGE_BYTES_MAX: usize = 256 * 1024 * 1024;
+const RESPONSE_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// The MessagePack encoding of a benchmark event record up to its Lamport time: a map of five entries, starting with
 /// `Coalesce: false`, `Event: "user"` and the key `LTime`.
-const EVENT_BYTES_BEFORE_LTIME: &[u8] = b"\x85\xa8Coalesce\xc2\xa5Event\xa4user\xa5LTime";
+const EVENT_RECORD_PREFIX: &[u8] = b"\x85\xa8Coalesce\xc2\xa5Event\xa4user\xa5LTime";
 /// The MessagePack encoding between the Lamport time and the payload: `Name: "serfling-bench"` and the key
 /// `Payload`.
-const EVENT_BYTES_AFTER_LTIME: &[u8] = b"\xa4Name\xaeserfling-bench\xa7Payload";
+const EVENT_RECORD_NAME_FIELD: &[u8] = b"\xa4Name\xaeserfling-bench\xa7Payload";
 
 /// A pre-encoded request whose sequence number (`Seq`) is overwritten for each use.
 #[derive(Debug, Clone)]
@@ -53,7 +53,7 @@ impl RequestTemplate {
     }
 
     /// Builds the request template for a workload.
-    pub fn for_workload(plan: &Plan, workload: Workload) -> Self {
+    pub fn for_workload(plan: &BenchPlan, workload: Workload) -> Self {
         let (name, payload) = (Text::new(BENCH_NAME), vec![b'x'; plan.payload_bytes]);
         let payload = Payload::nil_if_empty(&payload);
         match workload {
@@ -146,12 +146,12 @@ pub(super) struct EventStamp {
 }
 
 impl EventStamp {
-    /// Overwrites the start of a payload, which must have at least [`STAMP_BYTES`] bytes.
+    /// Overwrites the start of a payload, which must have at least [`EVENT_STAMP_BYTES`] bytes.
     pub(super) fn write(self, payload: &mut [u8]) {
         payload[..4].copy_from_slice(&self.run_id.to_be_bytes());
         payload[4..8].copy_from_slice(&self.client_index.to_be_bytes());
         payload[8..12].copy_from_slice(&self.seq.to_be_bytes());
-        payload[12..STAMP_BYTES].copy_from_slice(&self.due_at_nanos.to_be_bytes());
+        payload[12..EVENT_STAMP_BYTES].copy_from_slice(&self.due_at_nanos.to_be_bytes());
     }
 
     fn read(payload: &[u8]) -> Option<Self> {
@@ -178,7 +178,7 @@ pub(super) struct WorkloadCodec {
 }
 
 impl WorkloadCodec {
-    pub(super) fn new(plan: &Plan, workload: Workload) -> Self {
+    pub(super) fn new(plan: &BenchPlan, workload: Workload) -> Self {
         Self {
             workload,
             request: RequestTemplate::for_workload(plan, workload),
@@ -187,7 +187,7 @@ impl WorkloadCodec {
     }
 
     /// The length of the response body at the start of `bytes`; `None` if it is incomplete.
-    pub(super) fn body_length(&mut self, bytes: &[u8]) -> Result<Option<usize>> {
+    pub(super) fn body_len(&mut self, bytes: &[u8]) -> Result<Option<usize>> {
         let previous_body = &mut self.previous_body;
         if !self.request.response_has_body {
             return Ok(Some(0));
@@ -195,7 +195,7 @@ impl WorkloadCodec {
         // No MessagePack object is a prefix of another, so input that starts with the previous body contains exactly
         // that body and need not be scanned.
         if previous_body.is_empty() || !bytes.starts_with(previous_body) {
-            let Some(length) = object_length(bytes)? else {
+            let Some(length) = object_len(bytes)? else {
                 return Ok(None);
             };
             previous_body.clear();
@@ -207,7 +207,7 @@ impl WorkloadCodec {
 
 /// The header of a response or record.
 #[derive(Debug)]
-pub(super) struct Header {
+pub(super) struct ParsedHeader {
     pub(super) seq: u64,
     pub(super) error: Option<String>,
     /// The encoded length, in bytes.
@@ -215,23 +215,23 @@ pub(super) struct Header {
 }
 
 /// Parses the header at the start of `bytes`; `None` if it is incomplete.
-pub(super) fn parse_header(bytes: &[u8]) -> Result<Option<Header>> {
+pub(super) fn parse_header(bytes: &[u8]) -> Result<Option<ParsedHeader>> {
     if let Some(mut rest) = bytes.strip_prefix(SUCCESS_HEADER_PREFIX)
         && let Ok(seq) = rmp::decode::read_int(&mut rest)
     {
         let (error, length) = (None, bytes.len() - rest.len());
-        return Ok(Some(Header {
+        return Ok(Some(ParsedHeader {
             seq,
             error,
             encoded_len: length,
         }));
     }
-    let Some(length) = object_length(bytes)? else {
+    let Some(length) = object_len(bytes)? else {
         return Ok(None);
     };
     let ResponseHeader { error, seq } = decode(bytes)?;
     let error = Some(error.into_owned()).filter(|error| !error.is_empty());
-    Ok(Some(Header {
+    Ok(Some(ParsedHeader {
         seq,
         error,
         encoded_len: length,
@@ -243,7 +243,7 @@ pub(super) fn parse_event(bytes: &[u8]) -> Result<Option<(usize, Option<EventSta
     if let Some((payload, rest)) = split_canonical_event(bytes) {
         return Ok(Some((bytes.len() - rest.len(), EventStamp::read(payload))));
     }
-    let Some(length) = object_length(bytes)? else {
+    let Some(length) = object_len(bytes)? else {
         return Ok(None);
     };
     let record = decode::<UserEventRecord<'_>>(bytes).ok();
@@ -254,16 +254,16 @@ pub(super) fn parse_event(bytes: &[u8]) -> Result<Option<(usize, Option<EventSta
 /// The fast path for an event record that is encoded exactly as Serf encodes it. Returns the payload and the bytes
 /// after the record, or `None` for any other input.
 fn split_canonical_event(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let mut rest = bytes.strip_prefix(EVENT_BYTES_BEFORE_LTIME)?;
+    let mut rest = bytes.strip_prefix(EVENT_RECORD_PREFIX)?;
     rmp::decode::read_int::<u64, _>(&mut rest).ok()?;
-    rest = rest.strip_prefix(EVENT_BYTES_AFTER_LTIME)?;
+    rest = rest.strip_prefix(EVENT_RECORD_NAME_FIELD)?;
     let length = rmp::decode::read_bin_len(&mut rest).ok()?;
     rest.split_at_checked(length as usize)
 }
 
 /// The length of the MessagePack object at the start of `bytes`; `None` if it is incomplete.
-pub(super) fn object_length(bytes: &[u8]) -> Result<Option<usize>> {
-    let length = FrameScanner::new(MESSAGE_BYTES_MAX).scan(bytes);
+pub(super) fn object_len(bytes: &[u8]) -> Result<Option<usize>> {
+    let length = FrameScanner::new(RESPONSE_BYTES_MAX).scan(bytes);
     length.map_err(|error| ClientError::Protocol(error.to_string()))
 }
 
@@ -271,7 +271,7 @@ pub(super) fn object_length(bytes: &[u8]) -> Result<Option<usize>> {
 mod tests {
     use super::*;
     use crate::model::UserEvent;
-    use crate::wire::encode::push_user_event;
+    use crate::wire::rpc_encode::push_user_event;
 
     #[test]
     fn stamp_is_parsed_on_fast_path_and_by_fallback_decoder() {

@@ -31,12 +31,12 @@ mod sequence;
 mod sweep;
 mod worker;
 
-pub use chart::{Chart, Series};
+pub use chart::{LatencyChart, Series};
 pub use latency::{LatencyHistogram, LatencySummary};
 pub use messages::RequestTemplate;
-pub use plan::{Plan, PlanError, Workload};
-pub use report::{PeriodStats, Report, RunCounters, RunWarning, WorkloadStats};
-pub use runner::{Progress, ProgressObserver, run};
+pub use plan::{BenchPlan, PlanError, Workload};
+pub use report::{BenchReport, PeriodStats, RunCounters, RunWarning, WorkloadStats};
+pub use runner::{ProgressObserver, RunProgress, run};
 pub use sweep::RateSearch;
 
 use crate::client::ClientError;

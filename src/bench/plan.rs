@@ -1,6 +1,6 @@
 //! The settings of a load test, and their validation.
 //!
-//! A [`Plan`] combines one or more weighted workloads (the mix) with the agents to connect to, the number of
+//! A [`BenchPlan`] combines one or more weighted workloads (the mix) with the agents to connect to, the number of
 //! connections of each kind, and the load model.
 
 use std::fmt;
@@ -8,21 +8,21 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::client::Options;
+use crate::client::ClientOptions;
 
 /// The size of the stamp at the start of an event's payload, which identifies the event to subscribers. This is also
 /// the minimum payload size when deliveries are measured.
-pub(super) const STAMP_BYTES: usize = 20;
+pub(super) const EVENT_STAMP_BYTES: usize = 20;
 const CONNECTIONS_MAX: usize = 100_000;
 /// The maximum number of client-subscriber pairs. Every subscriber tracks the sequence numbers of every client,
 /// which takes 32 bytes per pair.
-const TRACKER_PAIRS_MAX: usize = 4_000_000;
+const CLIENT_SUBSCRIBER_PAIRS_MAX: usize = 4_000_000;
 /// The maximum number of requests in flight per client.
-const DEPTH_MAX: usize = 65_536;
+const PIPELINE_DEPTH_MAX: usize = 65_536;
 const PAYLOAD_BYTES_MAX: usize = 65_536;
 const THREADS_MAX: usize = 256;
 /// The shortest reporting interval.
-const INTERVAL_MIN: Duration = Duration::from_millis(50);
+const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// Why a plan is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -40,9 +40,9 @@ pub enum PlanError {
     TooFewClients,
     #[error("too many connections; the limit is {CONNECTIONS_MAX}")]
     TooManyConnections,
-    #[error("clients times subscribers must not exceed {TRACKER_PAIRS_MAX}")]
-    TooManyTrackerPairs,
-    #[error("-depth must be between 1 and {DEPTH_MAX}")]
+    #[error("clients times subscribers must not exceed {CLIENT_SUBSCRIBER_PAIRS_MAX}")]
+    TooManyClientSubscriberPairs,
+    #[error("-depth must be between 1 and {PIPELINE_DEPTH_MAX}")]
     InvalidDepth,
     #[error("-threads must be between 1 and {THREADS_MAX}")]
     InvalidThreadCount,
@@ -52,7 +52,7 @@ pub enum PlanError {
     ZeroRate,
     #[error("-poisson needs -rate")]
     PoissonWithoutRate,
-    #[error("-interval must be at least {INTERVAL_MIN:?}")]
+    #[error("-interval must be at least {REPORT_INTERVAL_MIN:?}")]
     IntervalTooShort,
     #[error("-idle-streams must not exceed -idle")]
     TooManyIdleStreams,
@@ -78,7 +78,7 @@ pub enum Workload {
     FanOut,
     /// Set one tag to the same value repeatedly.
     Tags,
-    /// Join the cluster at [`Plan::join_address`].
+    /// Join the cluster at [`BenchPlan::join_address`].
     Join,
     /// Connect, perform the handshake, and disconnect.
     Connect,
@@ -95,19 +95,19 @@ impl fmt::Display for Workload {
 
 /// The settings of a load test. The fields that are serialized appear in the JSON report.
 #[derive(Debug, Clone, Serialize)]
-pub struct Plan {
+pub struct BenchPlan {
     /// The workloads and their weights.
     #[serde(skip)]
     pub mix: Vec<(Workload, u32)>,
     /// The agent that receives requests.
     #[serde(serialize_with = "serialize_address")]
-    pub agent: Options,
+    pub agent: ClientOptions,
     /// Additional agents that receive requests. Clients are assigned to all agents round-robin.
     #[serde(serialize_with = "serialize_addresses")]
-    pub senders: Vec<Options>,
+    pub senders: Vec<ClientOptions>,
     /// The agents on which subscribers and query responders listen. If empty, they listen on `agent`.
     #[serde(serialize_with = "serialize_addresses")]
-    pub listeners: Vec<Options>,
+    pub listeners: Vec<ClientOptions>,
     /// Number of connections that send requests.
     pub clients: usize,
     /// Maximum number of requests in flight per client.
@@ -154,21 +154,24 @@ pub struct Plan {
     pub member_filter: (String, String, Vec<(String, String)>),
 }
 
-fn serialize_address<S: Serializer>(agent: &Options, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_address<S: Serializer>(
+    agent: &ClientOptions,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     serializer.collect_str(&agent.address)
 }
 
 fn serialize_addresses<S: Serializer>(
-    agents: &[Options],
+    agents: &[ClientOptions],
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     serializer.collect_seq(agents.iter().map(|agent| agent.address.to_string()))
 }
 
-impl Plan {
+impl BenchPlan {
     /// Creates the default plan for a workload: a closed loop of ten seconds, with 16 clients that each have one
     /// request in flight.
-    pub fn new(agent: Options, workload: Workload) -> Self {
+    pub fn new(agent: ClientOptions, workload: Workload) -> Self {
         Self {
             mix: vec![(workload, 1)],
             agent,
@@ -222,13 +225,13 @@ impl Plan {
 
     /// Returns the agent that a client connects to. Clients are assigned round-robin, first to `agent` and then to
     /// each of `senders`.
-    pub(super) fn agent_for_client(&self, client_index: usize) -> &Options {
+    pub(super) fn agent_for_client(&self, client_index: usize) -> &ClientOptions {
         let sender_index = (client_index % (self.senders.len() + 1)).checked_sub(1);
         sender_index.map_or(&self.agent, |sender_index| &self.senders[sender_index])
     }
 
     /// The agents on which subscribers and responders listen.
-    pub(super) fn listening_agents(&self) -> &[Options] {
+    pub(super) fn listening_agents(&self) -> &[ClientOptions] {
         match &self.listeners[..] {
             [] => std::slice::from_ref(&self.agent),
             listeners => listeners,
@@ -247,7 +250,7 @@ impl Plan {
         let mut plan = self.clone();
         let has_subscribers = plan.stamped_workload_index().is_some();
         if has_subscribers {
-            plan.payload_bytes = plan.payload_bytes.max(STAMP_BYTES);
+            plan.payload_bytes = plan.payload_bytes.max(EVENT_STAMP_BYTES);
         } else {
             plan.subscribers = 0;
         }
@@ -280,11 +283,11 @@ impl Plan {
                 PlanError::TooManyConnections,
             ),
             (
-                plan.clients.saturating_mul(subscriber_count) > TRACKER_PAIRS_MAX,
-                PlanError::TooManyTrackerPairs,
+                plan.clients.saturating_mul(subscriber_count) > CLIENT_SUBSCRIBER_PAIRS_MAX,
+                PlanError::TooManyClientSubscriberPairs,
             ),
             (
-                !(1..=DEPTH_MAX).contains(&plan.depth),
+                !(1..=PIPELINE_DEPTH_MAX).contains(&plan.depth),
                 PlanError::InvalidDepth,
             ),
             (
@@ -302,7 +305,7 @@ impl Plan {
             ),
             (
                 plan.interval
-                    .is_some_and(|interval| interval < INTERVAL_MIN),
+                    .is_some_and(|interval| interval < REPORT_INTERVAL_MIN),
                 PlanError::IntervalTooShort,
             ),
             (plan.idle_streams > plan.idle, PlanError::TooManyIdleStreams),
@@ -321,7 +324,7 @@ mod tests {
     #[test]
     fn contradictory_mixes_are_rejected() {
         use Workload::{Connect, Event, FanOut, Idle, Join, Members, Query, Tags};
-        let plan = Plan::new(Options::new("127.0.0.1:1".parse().unwrap()), Members);
+        let plan = BenchPlan::new(ClientOptions::new("127.0.0.1:1".parse().unwrap()), Members);
         for (mix, expected_error) in [
             (&[Members, Event, Query, Tags, Join][..], None),
             (&[Members, Idle], Some(PlanError::ExclusiveWorkload)),
@@ -329,7 +332,7 @@ mod tests {
             (&[Event, FanOut], Some(PlanError::EventWithFanOut)),
             (&[Idle], None),
         ] {
-            let plan = Plan {
+            let plan = BenchPlan {
                 mix: mix.iter().map(|workload| (*workload, 1)).collect(),
                 ..plan.clone()
             };

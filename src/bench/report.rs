@@ -1,7 +1,7 @@
 //! The results of a benchmark run.
 //!
-//! Each worker thread collects measurements in its own `Recorder`. When the run is over, the recorders are merged
-//! and converted into a `Report`, whose field names are those of the JSON output.
+//! Each worker thread collects measurements in its own `SampleRecorder`. When the run is over, the recorders are merged
+//! and converted into a `BenchReport`, whose field names are those of the JSON output.
 //!
 //! Two latencies are distinguished. Response time is measured from when a request was due, and service time from
 //! when it was actually sent. They differ when an open loop falls behind its schedule.
@@ -12,7 +12,7 @@ use std::time::Duration;
 use serde::{Serialize, Serializer};
 
 use super::latency::{LatencyHistogram, LatencySummary};
-use super::plan::Plan;
+use super::plan::BenchPlan;
 
 /// An open-loop run has reached its rate if the agent completes at least this fraction of the offered requests per
 /// second.
@@ -100,7 +100,7 @@ impl RunCounters {
 
 /// The measurements of one worker, or of all workers after merging. Times are in nanoseconds since the start of the run.
 #[derive(Debug)]
-pub(super) struct Recorder {
+pub(super) struct SampleRecorder {
     pub(super) all_samples: Samples,
     /// The samples of the current interval, if intervals are reported.
     pub(super) interval_samples: Option<Samples>,
@@ -112,17 +112,17 @@ pub(super) struct Recorder {
     /// The first error response.
     pub(super) first_error: Option<String>,
     /// The times of the first and the last completed request.
-    completion_span: Option<(u64, u64)>,
+    completion_span_nanos: Option<(u64, u64)>,
     /// The time of the last sample, or the end of the load if that is later.
-    pub(super) ended_at: u64,
+    pub(super) ended_at_nanos: u64,
     /// The fraction of the time in which the busiest worker was not waiting.
     pub(super) utilization: f64,
     /// The fraction of the run that was lost because the operating system woke a worker late, for the worst worker.
     pub(super) oversleep_fraction: f64,
 }
 
-impl Recorder {
-    pub(super) fn new(plan: &Plan) -> Self {
+impl SampleRecorder {
+    pub(super) fn new(plan: &BenchPlan) -> Self {
         let workload_samples = plan.mix.iter().filter(|_| plan.mix.len() > 1);
         Self {
             all_samples: Samples::default(),
@@ -131,8 +131,8 @@ impl Recorder {
             service_latencies: plan.rate.map(|_| LatencyHistogram::default()),
             counters: RunCounters::default(),
             first_error: None,
-            completion_span: None,
-            ended_at: 0,
+            completion_span_nanos: None,
+            ended_at_nanos: 0,
             utilization: 0.0,
             oversleep_fraction: 0.0,
         }
@@ -160,11 +160,11 @@ impl Recorder {
             }
         }
         match kind {
-            SampleKind::Completed => self.completion_span.get_or_insert((now, now)).1 = now,
+            SampleKind::Completed => self.completion_span_nanos.get_or_insert((now, now)).1 = now,
             SampleKind::Delivered => {}
             SampleKind::TimedOut => return self.counters.unanswered += count,
         }
-        self.ended_at = now;
+        self.ended_at_nanos = now;
     }
 
     /// Records the time between sending a request and its response.
@@ -191,23 +191,23 @@ impl Recorder {
         self.counters.merge(&other.counters);
         self.first_error = self.first_error.take().or(other.first_error);
         let spans = self
-            .completion_span
+            .completion_span_nanos
             .into_iter()
-            .chain(other.completion_span);
-        self.completion_span = spans.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
-        self.ended_at = self.ended_at.max(other.ended_at);
+            .chain(other.completion_span_nanos);
+        self.completion_span_nanos = spans.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
+        self.ended_at_nanos = self.ended_at_nanos.max(other.ended_at_nanos);
         self.utilization = self.utilization.max(other.utilization);
         self.oversleep_fraction = self.oversleep_fraction.max(other.oversleep_fraction);
     }
 
     /// Returns the warnings for the run. `load_end` is when the schedule ended.
-    fn warnings(&self, plan: &Plan, load_end: u64) -> Vec<RunWarning> {
+    fn warnings(&self, plan: &BenchPlan, load_end: u64) -> Vec<RunWarning> {
         let mut warnings = Vec::new();
         if let Some(requested) = plan.rate {
             // The period starts at the first completion, so that a high but constant latency is not mistaken for a
             // low rate.
             let (first_completion_at, last_completion_at) =
-                self.completion_span.unwrap_or_default();
+                self.completion_span_nanos.unwrap_or_default();
             let seconds = (last_completion_at - first_completion_at)
                 .max(load_end)
                 .max(1) as f64
@@ -238,18 +238,23 @@ impl Recorder {
     }
 
     /// Builds the report. The coordinator fills in `intervals` and `ended` afterwards.
-    pub(super) fn into_report(self, plan: Plan, setup_time: Duration, load_end: u64) -> Report {
+    pub(super) fn into_report(
+        self,
+        plan: BenchPlan,
+        setup_time: Duration,
+        load_end: u64,
+    ) -> BenchReport {
         let workload_stats = plan.mix.iter().zip(&self.workload_samples);
         let workload_stats = workload_stats.map(|((workload, _), samples)| WorkloadStats {
             workload: workload.to_string(),
-            figures: samples.summarize(0, self.ended_at),
+            figures: samples.summarize(0, self.ended_at_nanos),
         });
-        Report {
+        BenchReport {
             workload: plan.format_mix(),
             parts: workload_stats.collect(),
             warnings: self.warnings(&plan, load_end),
             plan,
-            total: self.all_samples.summarize(0, self.ended_at),
+            total: self.all_samples.summarize(0, self.ended_at_nanos),
             setup_seconds: setup_time.as_secs_f64(),
             totals: self.counters,
             generator_utilization: self.utilization,
@@ -343,11 +348,11 @@ pub struct WorkloadStats {
 
 /// The results of a run.
 #[derive(Debug, Clone, Serialize)]
-pub struct Report {
+pub struct BenchReport {
     /// The workload mix in command-line syntax, such as `members:3,event:1`.
     pub workload: String,
     /// The plan that was run, after validation.
-    pub plan: Plan,
+    pub plan: BenchPlan,
     /// The results of all workloads together.
     #[serde(flatten)]
     pub total: PeriodStats,
@@ -381,7 +386,7 @@ pub struct Report {
     pub latencies: LatencyHistogram,
 }
 
-impl Report {
+impl BenchReport {
     /// Whether an open loop kept up with its schedule. Always true for a closed loop.
     pub fn has_reached_rate(&self) -> bool {
         let mut warnings = self.warnings.iter();
@@ -402,7 +407,7 @@ impl Report {
 mod tests {
     use super::*;
     use crate::bench::Workload;
-    use crate::client::Options;
+    use crate::client::ClientOptions;
 
     const SECOND: u64 = 1_000_000_000;
 
@@ -413,12 +418,12 @@ mod tests {
         last_completion_at: u64,
         utilization: f64,
     ) -> Vec<RunWarning> {
-        let agent = Options::new("127.0.0.1:1".parse().unwrap());
-        let plan = Plan {
+        let agent = ClientOptions::new("127.0.0.1:1".parse().unwrap());
+        let plan = BenchPlan {
             rate: Some(1000),
-            ..Plan::new(agent, Workload::Members)
+            ..BenchPlan::new(agent, Workload::Members)
         };
-        let mut recorder = Recorder::new(&plan);
+        let mut recorder = SampleRecorder::new(&plan);
         recorder.counters.sent = 1000;
         recorder.utilization = utilization;
         recorder.record(first_completion_at, 0, SampleKind::Completed, None, 1);

@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::BenchError;
-use super::connection::{Connection, ConnectionRole};
+use super::connection::{AgentConnection, ConnectionRole};
 use super::messages::BENCH_NAME;
-use super::plan::{Plan, Workload};
-use super::report::{PeriodStats, Recorder, Report, Samples};
-use super::schedule::Schedule;
+use super::plan::{BenchPlan, Workload};
+use super::report::{BenchReport, PeriodStats, SampleRecorder, Samples};
+use super::schedule::ArrivalSchedule;
 use super::sequence::{SentEvents, SequenceTracker};
 use super::worker::{RunContext, Worker, WorkerStatus, WorkerUpdate, as_nanos_saturating};
-use crate::client::{Client, ClientError, Options, Result};
+use crate::client::{Client, ClientError, ClientOptions, Result};
 use crate::reactor::raise_descriptor_limit;
 use crate::util::slab_map::SlabMap;
 use crate::util::thread::{Receiver, channel};
@@ -25,7 +25,7 @@ const INTERRUPT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of a run, for a progress display.
 #[derive(Debug, Clone, Copy)]
-pub struct Progress<'a> {
+pub struct RunProgress<'a> {
     /// The number of open connections.
     pub connection_count: usize,
     /// The number of responses and deliveries so far.
@@ -35,7 +35,7 @@ pub struct Progress<'a> {
 }
 
 /// A progress callback, called several times per second. Returning `false` interrupts the run.
-pub type ProgressObserver<'a> = dyn FnMut(Progress<'_>) -> bool + 'a;
+pub type ProgressObserver<'a> = dyn FnMut(RunProgress<'_>) -> bool + 'a;
 
 /// Runs a load test. If a connection fails after at least one request has succeeded, the report covers the time
 /// until then.
@@ -43,12 +43,15 @@ pub type ProgressObserver<'a> = dyn FnMut(Progress<'_>) -> bool + 'a;
 /// # Errors
 ///
 /// Fails if the plan is invalid, if a connection cannot be opened, or if requests were attempted and none succeeded.
-pub fn run(plan: &Plan, observer: &mut ProgressObserver<'_>) -> Result<Report, BenchError> {
+pub fn run(
+    plan: &BenchPlan,
+    observer: &mut ProgressObserver<'_>,
+) -> Result<BenchReport, BenchError> {
     let context = RunContext {
         plan: plan.validated()?,
         run_id: RandomState::new().hash_one(()) as u32,
-        interrupted: AtomicBool::new(false),
-        stopped: AtomicBool::new(false),
+        is_interrupted: AtomicBool::new(false),
+        is_stopped: AtomicBool::new(false),
     };
     // Best effort: if the limit cannot be raised, opening too many connections fails with a clear error.
     let _ = raise_descriptor_limit();
@@ -105,7 +108,7 @@ impl<'a> Coordinator<'a, '_> {
         let client_range = worker_range(plan.clients);
         for client_index in client_range.clone() {
             connections.push(if plan.has_workload(Workload::Connect) {
-                Connection::new(ConnectionRole::client(client_index))
+                AgentConnection::new(ConnectionRole::client(client_index))
             } else if plan.has_workload(Workload::Idle) {
                 self.connect(
                     plan.agent_for_client(client_index),
@@ -138,7 +141,7 @@ impl<'a> Coordinator<'a, '_> {
             let filter = (idle_index < plan.idle_streams).then_some("user:serfling-bench-nothing");
             connections.push(self.connect(&plan.agent, ConnectionRole::Idle, filter)?);
         }
-        let schedule = Schedule::new(plan, client_range.start, client_range.len());
+        let schedule = ArrivalSchedule::new(plan, client_range.start, client_range.len());
         Worker::new(self.context, index, schedule, connections)
     }
 
@@ -147,12 +150,12 @@ impl<'a> Coordinator<'a, '_> {
     /// After an interrupt, this returns an idle connection without a socket, so that the setup finishes quickly.
     fn connect(
         &mut self,
-        agent: &Options,
+        agent: &ClientOptions,
         role: ConnectionRole,
         filter: Option<&str>,
-    ) -> Result<Connection> {
+    ) -> Result<AgentConnection> {
         if self.is_interrupted() {
-            return Ok(Connection::new(ConnectionRole::Idle));
+            return Ok(AgentConnection::new(ConnectionRole::Idle));
         }
         let mut client = Client::connect(agent)?;
         if let Some(filter) = filter {
@@ -161,7 +164,7 @@ impl<'a> Coordinator<'a, '_> {
         if matches!(role, ConnectionRole::Monitor) {
             client.monitor("DEBUG")?;
         }
-        let mut connection = Connection::new(role);
+        let mut connection = AgentConnection::new(role);
         connection.attach(client)?;
         self.connection_count += 1;
         self.report_progress(None);
@@ -169,7 +172,7 @@ impl<'a> Coordinator<'a, '_> {
     }
 
     fn is_interrupted(&self) -> bool {
-        self.context.interrupted.load(Ordering::Relaxed)
+        self.context.is_interrupted.load(Ordering::Relaxed)
     }
 
     /// Calls the observer, at most once per `PROGRESS_INTERVAL` unless a reporting interval has just ended.
@@ -178,14 +181,14 @@ impl<'a> Coordinator<'a, '_> {
             return;
         }
         self.last_progress_at = Instant::now();
-        let progress = Progress {
+        let progress = RunProgress {
             connection_count: self.connection_count,
             completed_count: self
                 .sum_statuses(|status| status.completed_count + status.delivered_count),
             interval,
         };
         if !(self.observer)(progress) {
-            self.context.interrupted.store(true, Ordering::Relaxed);
+            self.context.is_interrupted.store(true, Ordering::Relaxed);
         }
     }
 
@@ -203,7 +206,7 @@ impl<'a> Coordinator<'a, '_> {
                 scope.spawn(move || {
                     // A worker returns early only if a connection fails, which ends the run for all workers.
                     let result = Worker::run(worker, start, &sender);
-                    context.stopped.store(true, Ordering::Relaxed);
+                    context.is_stopped.store(true, Ordering::Relaxed);
                     result
                 })
             };
@@ -235,7 +238,7 @@ impl<'a> Coordinator<'a, '_> {
             }
             self.report_progress(None);
             if self.is_finished(as_nanos_saturating(start.elapsed())) {
-                self.context.stopped.store(true, Ordering::Relaxed);
+                self.context.is_stopped.store(true, Ordering::Relaxed);
             }
         }
     }
@@ -279,9 +282,9 @@ impl<'a> Coordinator<'a, '_> {
 
     /// Merges the workers' measurements into the report, and closes the remaining intervals. The last interval
     /// extends to the end of the run.
-    fn build_report(mut self, workers: Vec<Worker<'_>>, setup_time: Duration) -> Report {
+    fn build_report(mut self, workers: Vec<Worker<'_>>, setup_time: Duration) -> BenchReport {
         let plan = &self.context.plan;
-        let mut recorder = Recorder::new(plan);
+        let mut recorder = SampleRecorder::new(plan);
         recorder.counters.lost = count_lost_events(plan, &workers);
         let load_end = workers.iter().map(Worker::load_end).max().unwrap_or(0);
         for worker in workers {
@@ -295,11 +298,11 @@ impl<'a> Coordinator<'a, '_> {
             let is_last = self.open_intervals.len() == 1;
             let regular_end = interval_nanos * (index + 1);
             self.close_interval(match is_last {
-                true => recorder.ended_at.max(regular_end - interval_nanos),
+                true => recorder.ended_at_nanos.max(regular_end - interval_nanos),
                 false => regular_end,
             });
         }
-        Report {
+        BenchReport {
             intervals: self.closed_intervals,
             ..recorder.into_report(plan.clone(), setup_time, load_end)
         }
@@ -307,7 +310,7 @@ impl<'a> Coordinator<'a, '_> {
 }
 
 /// Counts, over all subscribers, the events that an agent accepted but the subscriber never received.
-fn count_lost_events(plan: &Plan, workers: &[Worker<'_>]) -> u64 {
+fn count_lost_events(plan: &BenchPlan, workers: &[Worker<'_>]) -> u64 {
     let connections = workers.iter().flat_map(|worker| &worker.connections);
     let roles = connections.map(|connection| &connection.role);
     let no_events = SentEvents::default();

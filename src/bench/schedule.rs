@@ -7,7 +7,7 @@
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::plan::Plan;
+use super::plan::BenchPlan;
 
 /// The maximum number of batches in which unsent requests are reported. This bounds the cost of recording a large
 /// backlog.
@@ -15,24 +15,24 @@ const BACKLOG_BATCHES_MAX: u64 = 1024;
 
 /// Generates the due times of one worker's requests.
 #[derive(Debug)]
-pub(super) struct Schedule {
+pub(super) struct ArrivalSchedule {
     /// Mean time between requests; `None` in a closed loop.
     mean_gap_nanos: Option<f64>,
     /// The random source for Poisson arrivals, or `None` for evenly spaced ones. The seed is fixed, so that runs are
     /// comparable.
     poisson_rng: Option<StdRng>,
     /// When the next request of an open loop is due. A float, so that rounding errors do not distort the rate.
-    next_due_at: f64,
+    next_due_at_nanos: f64,
     /// The number of requests left in this worker's part of the plan's request limit.
     remaining_requests: u64,
     /// The end of the load. Only requests that are due before this time are sent.
-    end: u64,
+    load_end_nanos: u64,
 }
 
-impl Schedule {
+impl ArrivalSchedule {
     /// Creates the schedule for the worker that owns `client_count` clients, starting at index `first_client`. The
     /// worker gets a proportional part of the rate and of the request limit.
-    pub(super) fn new(plan: &Plan, first_client: usize, client_count: usize) -> Self {
+    pub(super) fn new(plan: &BenchPlan, first_client: usize, client_count: usize) -> Self {
         // Returns the part of `total` that belongs to the clients with an index below `client`. A worker's quota is
         // the difference between two such values, so the quotas add up to exactly `total` despite rounding.
         let cumulative_quota = |total: u64, client: usize| {
@@ -51,16 +51,18 @@ impl Schedule {
             poisson_rng: plan
                 .poisson
                 .then(|| StdRng::seed_from_u64(first_client as u64)),
-            next_due_at: overall_gap.map_or(0.0, |gap| gap * phase),
+            next_due_at_nanos: overall_gap.map_or(0.0, |gap| gap * phase),
             remaining_requests,
-            end: if remaining_requests > 0 { duration } else { 0 },
+            load_end_nanos: if remaining_requests > 0 { duration } else { 0 },
         }
     }
 
     /// When the next request is due, which may be in the past; `None` if there are no more.
     pub(super) fn peek_due_time(&self, now: u64) -> Option<u64> {
-        let due_at = self.mean_gap_nanos.map_or(now, |_| self.next_due_at as u64);
-        (self.remaining_requests > 0 && due_at < self.end).then_some(due_at)
+        let due_at = self
+            .mean_gap_nanos
+            .map_or(now, |_| self.next_due_at_nanos as u64);
+        (self.remaining_requests > 0 && due_at < self.load_end_nanos).then_some(due_at)
     }
 
     /// Takes the next request if it is due, and returns the time at which it became due.
@@ -68,34 +70,35 @@ impl Schedule {
         let due_at = self.peek_due_time(now).filter(|due_at| *due_at <= now)?;
         self.remaining_requests -= 1;
         if self.remaining_requests == 0 {
-            self.end = due_at;
+            self.load_end_nanos = due_at;
         }
         // Poisson arrivals have exponentially distributed gaps (inverse transform sampling). The random number is
         // below 1, so the logarithm is finite.
         let poisson_factor =
             (self.poisson_rng.as_mut()).map_or(1.0, |rng| -libm::log(1.0 - rng.random::<f64>()));
-        self.next_due_at += poisson_factor * self.mean_gap_nanos.unwrap_or_default();
+        self.next_due_at_nanos += poisson_factor * self.mean_gap_nanos.unwrap_or_default();
         Some(due_at)
     }
 
     /// The time at which the load ends.
-    pub(super) const fn end(&self) -> u64 {
-        self.end
+    pub(super) const fn load_end_nanos(&self) -> u64 {
+        self.load_end_nanos
     }
 
     /// Ends the load at `now`, unless it has already ended. Requests that were due earlier can still be sent.
     pub(super) fn end_early(&mut self, now: u64) {
-        self.end = self.end.min(now);
+        self.load_end_nanos = self.load_end_nanos.min(now);
     }
 
     /// Removes the backlog: the requests that were due but never sent. Returns them in batches of `(due time,
     /// request count)`. A closed loop has no backlog.
     pub(super) fn take_backlog(&mut self) -> impl Iterator<Item = (u64, u64)> + use<> {
         let (first_due, mean_gap_nanos) = (
-            self.next_due_at,
+            self.next_due_at_nanos,
             self.mean_gap_nanos.unwrap_or(f64::INFINITY),
         );
-        let backlog_count = libm::ceil((self.end as f64 - first_due) / mean_gap_nanos) as u64;
+        let backlog_count =
+            libm::ceil((self.load_end_nanos as f64 - first_due) / mean_gap_nanos) as u64;
         let backlog_count = backlog_count.min(std::mem::take(&mut self.remaining_requests));
         let batch_size = backlog_count.div_ceil(BACKLOG_BATCHES_MAX).max(1);
         (0..backlog_count.div_ceil(batch_size)).map(move |index| {
@@ -112,20 +115,20 @@ mod tests {
 
     use super::*;
     use crate::bench::Workload;
-    use crate::client::Options;
+    use crate::client::ClientOptions;
 
-    fn plan_with_rate(rate: u64) -> Plan {
-        let agent = Options::new("127.0.0.1:1".parse().unwrap());
-        Plan {
+    fn plan_with_rate(rate: u64) -> BenchPlan {
+        let agent = ClientOptions::new("127.0.0.1:1".parse().unwrap());
+        BenchPlan {
             rate: Some(rate),
             duration: Duration::from_secs(3),
-            ..Plan::new(agent, Workload::Members)
+            ..BenchPlan::new(agent, Workload::Members)
         }
     }
 
     #[test]
     fn sent_requests_and_backlog_add_up_to_the_planned_load() {
-        let mut schedule = Schedule::new(&plan_with_rate(1_000_000), 0, 16);
+        let mut schedule = ArrivalSchedule::new(&plan_with_rate(1_000_000), 0, 16);
         // One request is due per microsecond, so 2,000 of the 3 million requests are due in the first 2 ms.
         let sent = std::iter::from_fn(|| schedule.pop_due(1_999_999)).count();
         assert_eq!(sent, 2000);
@@ -138,13 +141,13 @@ mod tests {
 
     #[test]
     fn workers_divide_a_request_limit_exactly() {
-        let plan = Plan {
+        let plan = BenchPlan {
             request_limit: Some(101),
             ..plan_with_rate(1000)
         };
         // Three workers own 5, 0 and 11 of the 16 clients.
         let sent = [(0, 5), (5, 0), (5, 11)].map(|(first, count)| {
-            let mut schedule = Schedule::new(&plan, first, count);
+            let mut schedule = ArrivalSchedule::new(&plan, first, count);
             std::iter::from_fn(|| schedule.pop_due(u64::MAX)).count()
         });
         assert_eq!(sent, [31, 0, 70]);

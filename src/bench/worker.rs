@@ -6,7 +6,7 @@
 //! it was due.
 //!
 //! A worker shares no measurements with other threads. It sends [`WorkerUpdate`]s to the coordinator, which controls
-//! it through the `interrupted` and `stopped` flags. All times are in nanoseconds since the start of the run.
+//! it through the `is_interrupted` and `is_stopped` flags. All times are in nanoseconds since the start of the run.
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,13 +22,15 @@ use rustix::io::Errno;
 use rustix::net::sockopt::set_socket_linger;
 
 use super::BenchError;
-use super::connection::{ClientState, Connection, ConnectionRole, InFlightRequest, OpenQuery};
-use super::messages::{
-    EventStamp, Header, RequestTemplate, WorkloadCodec, object_length, parse_event, parse_header,
+use super::connection::{
+    AgentConnection, ConnectionRole, InFlightRequest, OpenQuery, RequesterState,
 };
-use super::plan::{Plan, PlanError, Workload};
-use super::report::{Recorder, SampleKind, Samples};
-use super::schedule::Schedule;
+use super::messages::{
+    EventStamp, ParsedHeader, RequestTemplate, WorkloadCodec, object_len, parse_event, parse_header,
+};
+use super::plan::{BenchPlan, PlanError, Workload};
+use super::report::{SampleKind, SampleRecorder, Samples};
+use super::schedule::ArrivalSchedule;
 use super::sequence::ArrivalOrder;
 use crate::client::{Client, ClientError, Result, decode, is_error_without_body};
 use crate::util::thread::Sender;
@@ -51,13 +53,13 @@ const POLL_EVENTS_MAX: usize = 1024;
 /// State shared by the coordinator and all workers of a run.
 #[derive(Debug)]
 pub(super) struct RunContext {
-    pub(super) plan: Plan,
+    pub(super) plan: BenchPlan,
     /// A random ID that is stamped on events to distinguish them from those of other runs.
     pub(super) run_id: u32,
     /// Tells workers to stop scheduling requests and to wait only for the outstanding ones.
-    pub(super) interrupted: AtomicBool,
+    pub(super) is_interrupted: AtomicBool,
     /// Tells workers to return immediately.
-    pub(super) stopped: AtomicBool,
+    pub(super) is_stopped: AtomicBool,
 }
 
 /// The progress of a worker.
@@ -88,13 +90,13 @@ pub(super) struct Worker<'a> {
     started_at: Instant,
     poll: Poll,
     /// The worker's connections, indexed by mio token.
-    pub(super) connections: Vec<Connection>,
+    pub(super) connections: Vec<AgentConnection>,
     codecs: Vec<WorkloadCodec>,
     /// Index of the workload whose events are stamped, so that subscribers can measure their delivery.
     stamped_workload_index: Option<usize>,
     workload_weights: WeightedIndex<u32>,
     rng: StdRng,
-    schedule: Schedule,
+    schedule: ArrivalSchedule,
     /// The free request slots. Each entry is the token of a client connection that may send one more request.
     free_slots: VecDeque<usize>,
     /// The total number of request slots: `depth` for each of this worker's clients.
@@ -104,7 +106,7 @@ pub(super) struct Worker<'a> {
     /// When the worker last woke up to send a request, capped at the sleep's deadline plus `TIMER_SLACK_NANOS`. A
     /// request that fell due during the sleep is timed from here, so that normal timer inaccuracy is not counted as
     /// the agent's latency.
-    woke_at: u64,
+    woke_at_nanos: u64,
     /// The total time spent sleeping, from which the worker's utilization is computed.
     idle_nanos: u64,
     /// The total time by which sleeps exceeded their deadline plus the timer slack.
@@ -114,15 +116,15 @@ pub(super) struct Worker<'a> {
     /// The index of the interval that is being recorded.
     pub(super) interval_index: usize,
     response_payload: Vec<u8>,
-    pub(super) recorder: Recorder,
+    pub(super) recorder: SampleRecorder,
 }
 
 impl<'a> Worker<'a> {
     pub(super) fn new(
         context: &'a RunContext,
         index: usize,
-        schedule: Schedule,
-        mut connections: Vec<Connection>,
+        schedule: ArrivalSchedule,
+        mut connections: Vec<AgentConnection>,
     ) -> Result<Self, BenchError> {
         let plan = &context.plan;
         let poll = Poll::new().map_err(ClientError::Io)?;
@@ -153,13 +155,13 @@ impl<'a> Worker<'a> {
             free_slots: client_tokens.repeat(plan.depth).into(),
             slot_count: client_tokens.len() * plan.depth,
             unflushed_tokens: Vec::new(),
-            woke_at: 0,
+            woke_at_nanos: 0,
             idle_nanos: 0,
             overslept_nanos: 0,
             accepted_event_count: 0,
             interval_index: 0,
             response_payload: vec![b'x'; plan.payload_bytes],
-            recorder: Recorder::new(plan),
+            recorder: SampleRecorder::new(plan),
         })
     }
 
@@ -176,13 +178,13 @@ impl<'a> Worker<'a> {
         updates: &Sender<WorkerUpdate>,
     ) -> Result<()> {
         self.started_at = started_at;
-        let result = self.event_loop(updates);
-        self.record_outstanding();
+        let result = self.run_event_loop(updates);
+        self.record_timeouts();
         result
     }
 
     /// Alternates between sending due requests and handling responses until the run is stopped.
-    fn event_loop(&mut self, updates: &Sender<WorkerUpdate>) -> Result<()> {
+    fn run_event_loop(&mut self, updates: &Sender<WorkerUpdate>) -> Result<()> {
         let mut events = Events::with_capacity(POLL_EVENTS_MAX);
         let mut scratch = vec![0; READ_BUFFER_BYTES];
         // Process any messages that were already buffered while the connections were being set up.
@@ -190,17 +192,17 @@ impl<'a> Worker<'a> {
             self.handle_received_bytes(token, &[])?;
         }
         let mut next_status_at = 0;
-        while !self.context.stopped.load(Ordering::Relaxed) {
+        while !self.context.is_stopped.load(Ordering::Relaxed) {
             let now = self.now();
             if now >= next_status_at {
                 next_status_at = now + STATUS_INTERVAL_NANOS;
-                if self.context.interrupted.load(Ordering::Relaxed) {
+                if self.context.is_interrupted.load(Ordering::Relaxed) {
                     self.schedule.end_early(now);
                 }
                 // Send errors are ignored, here and below, because the coordinator outlives its workers.
                 updates.send(WorkerUpdate::Progress(self.index, self.status(now)));
             }
-            while self.interval_end().is_some_and(|end| end <= now) {
+            while self.interval_end_nanos().is_some_and(|end| end <= now) {
                 let samples = self.recorder.interval_samples.replace(Samples::default());
                 let update =
                     WorkerUpdate::Interval(self.interval_index, samples.unwrap_or_default());
@@ -222,7 +224,7 @@ impl<'a> Worker<'a> {
 
     /// When the current reporting interval ends. Returns `None` if there are no intervals or this is the last one,
     /// which lasts until the run is over.
-    fn interval_end(&self) -> Option<u64> {
+    fn interval_end_nanos(&self) -> Option<u64> {
         let plan = &self.context.plan;
         let end =
             as_nanos_saturating(plan.interval?).checked_mul(self.interval_index as u64 + 1)?;
@@ -244,7 +246,7 @@ impl<'a> Worker<'a> {
 
     /// When the schedule ends. No request is due after this time.
     pub(super) const fn load_end(&self) -> u64 {
-        self.schedule.end()
+        self.schedule.load_end_nanos()
     }
 
     /// Whether a request could be sent now.
@@ -253,7 +255,8 @@ impl<'a> Worker<'a> {
     /// still have time to complete.
     fn can_send_request(&self, now: u64) -> bool {
         let grace_nanos = as_nanos_saturating(self.context.plan.timeout) / 2;
-        !self.free_slots.is_empty() && now < self.schedule.end().saturating_add(grace_nanos)
+        !self.free_slots.is_empty()
+            && now < self.schedule.load_end_nanos().saturating_add(grace_nanos)
     }
 
     /// Sleeps until a socket is ready, the next request is due, or `deadline`.
@@ -263,7 +266,7 @@ impl<'a> Worker<'a> {
             .schedule
             .peek_due_time(sleep_start)
             .filter(|_| self.can_send_request(sleep_start));
-        let deadlines = [next_due, self.interval_end()].into_iter().flatten();
+        let deadlines = [next_due, self.interval_end_nanos()].into_iter().flatten();
         let deadline = deadlines.fold(deadline, u64::min);
         if deadline <= sleep_start {
             return Ok(());
@@ -277,11 +280,11 @@ impl<'a> Worker<'a> {
             Err(error) => return Err(io::Error::from(error).into()),
         }
         let sleep_end = self.now();
-        let woke_at = sleep_end.min(deadline + TIMER_SLACK_NANOS);
+        let woke_at_nanos = sleep_end.min(deadline + TIMER_SLACK_NANOS);
         self.idle_nanos += sleep_end - sleep_start;
         if next_due.is_some() {
-            self.woke_at = woke_at;
-            self.overslept_nanos += sleep_end - woke_at;
+            self.woke_at_nanos = woke_at_nanos;
+            self.overslept_nanos += sleep_end - woke_at_nanos;
         }
         Ok(())
     }
@@ -292,7 +295,7 @@ impl<'a> Worker<'a> {
             && let Some(due_at) = self.schedule.pop_due(now)
             && let Some(token) = self.free_slots.pop_front()
         {
-            self.queue_request(token, due_at.max(self.woke_at), now)?;
+            self.queue_request(token, due_at.max(self.woke_at_nanos), now)?;
         }
         while let Some(token) = self.unflushed_tokens.pop() {
             self.connections[token].flush()?;
@@ -403,11 +406,11 @@ impl<'a> Worker<'a> {
                 ConnectionRole::Responder if header.seq == u64::from(RESPOND_SEQ) => Some(0),
                 ConnectionRole::Responder => self.handle_query(token, body)?,
                 ConnectionRole::Monitor => {
-                    let body_len = object_length(body)?;
+                    let body_len = object_len(body)?;
                     self.recorder.counters.log_lines += u64::from(body_len.is_some());
                     body_len
                 }
-                ConnectionRole::Idle => object_length(body)?,
+                ConnectionRole::Idle => object_len(body)?,
             };
             let Some(body_len) = body_len else { break };
             remaining = body.get(body_len..).unwrap_or_default();
@@ -423,7 +426,7 @@ impl<'a> Worker<'a> {
         &mut self,
         now: u64,
         token: usize,
-        header: Header,
+        header: ParsedHeader,
         body: &[u8],
     ) -> Result<Option<usize>> {
         let connection = &mut self.connections[token];
@@ -444,7 +447,7 @@ impl<'a> Worker<'a> {
             }
             error => error.filter(|_| !is_failure_expected),
         };
-        let Some(length) = codec.body_length(body)? else {
+        let Some(length) = codec.body_len(body)? else {
             return Ok(None);
         };
         client.in_flight.pop_front();
@@ -530,7 +533,7 @@ impl<'a> Worker<'a> {
                 format!("a response with Seq {seq}, which is not the oldest open request");
             return Err(ClientError::Protocol(message));
         }
-        let Some(length) = object_length(body)? else {
+        let Some(length) = object_len(body)? else {
             return Ok(None);
         };
         let record: QueryRecord<'_> = decode(body)?;
@@ -563,7 +566,7 @@ impl<'a> Worker<'a> {
 
     /// Handles a query that has reached a responder connection by queuing a `respond` request.
     fn handle_query(&mut self, token: usize, body: &[u8]) -> Result<Option<usize>> {
-        let length = object_length(body)?;
+        let length = object_len(body)?;
         if length.is_some() {
             let QueryEventRecord { id, .. } = decode(body)?;
             let buffer = &mut self.connections[token].write_buffer;
@@ -600,7 +603,7 @@ impl<'a> Worker<'a> {
     }
 
     /// Records the requests that are still in flight or were never sent, using their wait so far as the latency.
-    fn record_outstanding(&mut self) {
+    fn record_timeouts(&mut self) {
         let now = self.now();
         self.schedule.end_early(now);
         let expected_responses = self.context.plan.listening_agents().len();
@@ -629,12 +632,12 @@ impl<'a> Worker<'a> {
                 );
             }
         }
-        recorder.ended_at = recorder.ended_at.max(load_end);
+        recorder.ended_at_nanos = recorder.ended_at_nanos.max(load_end);
         // Utilization is relative to the time of the last sample. Including the idle wait for the timeout would
         // understate it.
         let (busy_nanos, active_nanos) = (
             now.saturating_sub(self.idle_nanos),
-            recorder.ended_at.max(1),
+            recorder.ended_at_nanos.max(1),
         );
         recorder.utilization = (busy_nanos as f64 / active_nanos as f64).min(1.0);
         recorder.oversleep_fraction = self.overslept_nanos as f64 / active_nanos as f64;
@@ -643,7 +646,7 @@ impl<'a> Worker<'a> {
 
 /// Records the agent's response to a client's oldest unacknowledged event. Responses arrive in order, so
 /// `acked_count` is that event's sequence number.
-fn record_event_ack(client: &mut ClientState, is_rejected: bool) {
+fn record_event_ack(client: &mut RequesterState, is_rejected: bool) {
     let events = &mut client.sent_events;
     if is_rejected {
         events.rejected_seqs.push(events.acked_count);

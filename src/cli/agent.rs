@@ -3,14 +3,14 @@
 
 use std::path::PathBuf;
 
-use super::arguments::{Arguments, invalid_flag_value};
+use super::arguments::{Arguments, invalid_flag_value_error};
 use super::messages::with_hint;
-use super::output::{print, print_error};
-use super::{CliError, Result, printable, service};
+use super::output::{print_error, print_line};
+use super::{CliError, Result, printable, service_check};
 use crate::agent::StartError;
-use crate::agent::agent_core::ExitReason;
+use crate::agent::agent_core::AgentExit;
 use crate::agent::check::check_config;
-use crate::agent::config::{ConfigReport, Settings, ValueKind, all_options};
+use crate::agent::config::{ConfigReport, RawSettings, ValueKind, all_options};
 use crate::agent::daemon;
 use crate::agent::log::print_fatal_error;
 
@@ -19,7 +19,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let mut flag_errors = Vec::new();
     let (config_paths, flag_overrides) = config_sources(arguments, &mut flag_errors);
     if arguments.is_enabled("check") {
-        if let Some(result) = service::check_as_service(arguments, |service_arguments| {
+        if let Some(result) = service_check::check_as_service(arguments, |service_arguments| {
             config_sources(service_arguments, &mut Vec::new())
         }) {
             return result;
@@ -35,8 +35,8 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         return Err(error);
     }
     match daemon::run(&config_paths, &flag_overrides, &arguments.warnings) {
-        Ok(ExitReason::Graceful) => Ok(()),
-        Ok(ExitReason::Abrupt) => Err(CliError::AlreadyReported),
+        Ok(AgentExit::Graceful) => Ok(()),
+        Ok(AgentExit::Abrupt) => Err(CliError::AlreadyReported),
         Err(error) => {
             // Like Serf, the agent prints startup errors to standard output.
             let message = with_hint(&format!("==> {error}"), rpc_addr_in_use_hint(&error));
@@ -50,8 +50,8 @@ pub(super) fn run(arguments: &Arguments) -> Result {
 fn config_sources(
     arguments: &Arguments,
     flag_errors: &mut Vec<CliError>,
-) -> (Vec<PathBuf>, Settings) {
-    let config_paths = arguments.values(&["config-file", "config-dir"]);
+) -> (Vec<PathBuf>, RawSettings) {
+    let config_paths = arguments.all_values(&["config-file", "config-dir"]);
     let config_paths = config_paths.into_iter().map(PathBuf::from).collect();
     (config_paths, settings_from_flags(arguments, flag_errors))
 }
@@ -64,10 +64,10 @@ fn print_check_report(
     report: &ConfigReport,
 ) -> Result {
     for warning in arguments.warnings.iter().chain(&report.warnings) {
-        print(&format!("warning: {warning}"));
+        print_line(&format!("warning: {warning}"));
     }
     if flag_errors.is_empty() && report.errors.is_empty() {
-        print("The configuration is valid");
+        print_line("The configuration is valid");
         return Ok(());
     }
     let error_messages = report.errors.iter().map(|error| {
@@ -96,8 +96,8 @@ fn rpc_addr_in_use_hint(error: &StartError) -> Option<&'static str> {
 }
 
 /// Converts flags to settings. Errors for invalid flags are added to `flag_errors`.
-fn settings_from_flags(arguments: &Arguments, flag_errors: &mut Vec<CliError>) -> Settings {
-    let mut settings = Settings::default();
+fn settings_from_flags(arguments: &Arguments, flag_errors: &mut Vec<CliError>) -> RawSettings {
+    let mut settings = RawSettings::default();
     for option in all_options().filter(|option| !option.flag.is_empty()) {
         // A boolean flag inverts its option's default: if the option defaults to true, the flag disables it.
         let (flag, enabled_value) = (option.flag, option.default != "true");
@@ -116,13 +116,13 @@ fn settings_from_flags(arguments: &Arguments, flag_errors: &mut Vec<CliError>) -
                 duration
                     .transpose()
                     .map(Vec::from_iter)
-                    .map_err(invalid_flag_value(flag))
+                    .map_err(invalid_flag_value_error(flag))
             }
             ValueKind::Text | ValueKind::Secret => Ok(Vec::from_iter(
                 arguments.non_empty_value(flag).map(str::to_owned),
             )),
-            ValueKind::List => Ok(arguments.values(&[flag])),
-            // `Settings::set` takes a map as a flat list of alternating keys and values.
+            ValueKind::List => Ok(arguments.all_values(&[flag])),
+            // `RawSettings::set` takes a map as a flat list of alternating keys and values.
             ValueKind::Map => arguments.key_value_pairs(flag).map(|pairs| {
                 let pairs = pairs.into_iter();
                 pairs.flat_map(|(key, value)| [key, value]).collect()

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use super::error::{CommandError, UsageError};
 use super::messages::suggest_similar;
-use super::spec::{CommandSpec, FlagSpec, Positionals};
+use super::spec::{CommandSpec, FlagSpec, PositionalSpec};
 use super::{CliError, Result, fail, usage_error};
 use crate::agent::config::{ValueKind, parse_duration};
 use crate::util::lossless;
@@ -30,7 +30,9 @@ pub(super) enum ParseOutcome {
 }
 
 /// Returns a function that converts an error in the value of `flag` into a usage error.
-pub(super) fn invalid_flag_value<E: Into<Box<dyn Error>>>(flag: &str) -> impl Fn(E) -> CliError {
+pub(super) fn invalid_flag_value_error<E: Into<Box<dyn Error>>>(
+    flag: &str,
+) -> impl Fn(E) -> CliError {
     move |error| {
         CliError::Usage(UsageError::InvalidValue {
             flag: flag.to_owned(),
@@ -70,7 +72,7 @@ pub(super) fn parse(spec: &'static CommandSpec, args: &[OsString]) -> Result<Par
         warnings: Vec::new(),
     };
     let mut remaining_args = args.iter();
-    if spec.positionals != Positionals::Ignored {
+    if spec.positionals != PositionalSpec::Ignored {
         while let Some(flag) = remaining_args
             .as_slice()
             .first()
@@ -222,13 +224,13 @@ impl Arguments {
             .filter(|arg| self.is_known_flag(arg));
         let misplaced_flags: Vec<OsString> = misplaced_flags.cloned().collect();
         let rejection = match self.spec.positionals {
-            Positionals::Rejected(advice) => {
+            PositionalSpec::Rejected(advice) => {
                 let mut positionals = positionals.iter();
                 positionals
                     .find(|arg| !arg.is_empty())
                     .map(|arg| (arg, advice))
             }
-            Positionals::None if !self.spec.is_agent() => misplaced_flags
+            PositionalSpec::None if !self.spec.is_agent() => misplaced_flags
                 .first()
                 .map(|arg| (arg, "flags must come before arguments")),
             _ => None,
@@ -241,7 +243,7 @@ impl Arguments {
                 advice,
             });
         }
-        if let Positionals::Named(_) = self.spec.positionals {
+        if let PositionalSpec::Named(_) = self.spec.positionals {
             let message = "is treated as an argument, because flags must come before arguments";
             let is_intentional = self.has_separator || positionals.iter().any(|arg| arg == "--");
             let warning = (!misplaced_flags.is_empty() && !is_intentional)
@@ -307,7 +309,7 @@ impl Arguments {
     }
 
     /// Returns all values of the named flags, in command-line order.
-    pub(super) fn values(&self, names: &[&str]) -> Vec<String> {
+    pub(super) fn all_values(&self, names: &[&str]) -> Vec<String> {
         let matching = self
             .flag_values
             .iter()
@@ -321,7 +323,10 @@ impl Arguments {
             Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
             _ => fail(CommandError::InvalidTag(text)),
         };
-        self.values(&[name]).into_iter().map(parse_pair).collect()
+        self.all_values(&[name])
+            .into_iter()
+            .map(parse_pair)
+            .collect()
     }
 
     /// Returns the value of an integer flag, if present.
@@ -332,7 +337,7 @@ impl Arguments {
     /// Parses the value of a duration flag, if present.
     pub(super) fn duration(&self, name: &str) -> Result<Option<Duration>> {
         let parsed = self.value(name).map(parse_duration).transpose();
-        parsed.map_err(invalid_flag_value(name))
+        parsed.map_err(invalid_flag_value_error(name))
     }
 
     /// Returns the positional arguments as strings. Bytes that are not valid UTF-8 are preserved by the `lossless`
@@ -416,8 +421,8 @@ Flags
         )
         .unwrap();
         assert_eq!(arguments.non_empty_value("node"), Some("a"));
-        assert_eq!(arguments.values(&["tag"]), ["k=v", "x=y"]);
-        assert_eq!(arguments.values(&["tag", "node"]), ["a", "k=v", "x=y"]);
+        assert_eq!(arguments.all_values(&["tag"]), ["k=v", "x=y"]);
+        assert_eq!(arguments.all_values(&["tag", "node"]), ["a", "k=v", "x=y"]);
         assert!(arguments.is_enabled("replay") && arguments.is_enabled("coalesce"));
         assert_eq!(arguments.integer("max"), Some(16));
         assert_eq!(arguments.positionals, ["w", "-v"]);

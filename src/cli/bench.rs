@@ -19,13 +19,13 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 pub(super) use self::error::{BenchFailure, BenchUsageError};
 use self::threshold::Threshold;
-use super::arguments::{Arguments, invalid_flag_value};
+use super::arguments::{Arguments, invalid_flag_value_error};
 use super::error::{CommandError, UsageError};
-use super::output::{Format, StatusLine, print, print_error, to_json};
-use super::rpc::{client_options, fetch_local_name, register_signal_flag, rpc_error};
+use super::output::{OutputFormat, StatusLine, print_error, print_line, to_json};
+use super::rpc::{client_options, fetch_local_name, register_signal_flag, rpc_error_with_prefix};
 use super::{CliError, Result, fail, usage_error};
-use crate::bench::{self, BenchError, Plan, Report, Workload};
-use crate::client::{Client, Options};
+use crate::bench::{self, BenchError, BenchPlan, BenchReport, Workload};
+use crate::client::{Client, ClientOptions};
 
 /// The exit code if a threshold is not met. The k6 load testing tool uses the same code.
 const THRESHOLD_EXIT_CODE: u8 = 99;
@@ -44,7 +44,7 @@ enum ReportFormat {
 }
 
 /// The settings and the interrupt flag that all runs of one `bench` invocation share.
-struct BenchSession {
+struct BenchRunner {
     format: ReportFormat,
     thresholds: Vec<Threshold>,
     interrupted: Arc<AtomicBool>,
@@ -54,11 +54,11 @@ struct BenchSession {
 pub(super) fn run(arguments: &Arguments) -> Result {
     let format = match arguments.value("format") {
         Some("csv") => ReportFormat::Csv,
-        _ if Format::from_arguments(arguments)? == Format::Json => ReportFormat::Json,
+        _ if OutputFormat::from_arguments(arguments)? == OutputFormat::Json => ReportFormat::Json,
         _ => ReportFormat::Text,
     };
     check_flag_conflicts(arguments)?;
-    let thresholds = arguments.values(&["threshold"]);
+    let thresholds = arguments.all_values(&["threshold"]);
     let thresholds = thresholds.iter().map(|text| text.parse());
     let thresholds = thresholds.collect::<Result<_, _>>();
     let agent = client_options(arguments)?;
@@ -66,9 +66,9 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     agents.insert(0, agent);
     let plans = agents.iter().map(|agent| build_plan(arguments, agent));
     let plans = plans.collect::<Result<Vec<_>, _>>()?;
-    let session = BenchSession {
+    let session = BenchRunner {
         format,
-        thresholds: thresholds.map_err(invalid_flag_value("threshold"))?,
+        thresholds: thresholds.map_err(invalid_flag_value_error("threshold"))?,
         // SIGTERM is included so that a run stopped by `timeout(1)` still prints its report.
         interrupted: register_signal_flag(&[SIGINT, SIGTERM, SIGHUP])?,
     };
@@ -114,7 +114,7 @@ fn check_flag_conflicts(arguments: &Arguments) -> Result {
 /// Runs every plan once per round, for `-repeat` rounds, then prints the results and checks the thresholds.
 ///
 /// Without `-repeat`, a comparison runs `DEFAULT_COMPARISON_ROUNDS` rounds and a single plan runs once.
-fn run_rounds(session: &BenchSession, arguments: &Arguments, plans: &[Plan]) -> Result {
+fn run_rounds(session: &BenchRunner, arguments: &Arguments, plans: &[BenchPlan]) -> Result {
     let round_count = unsigned_flag(arguments, "repeat")?.unwrap_or(if plans.len() > 1 {
         DEFAULT_COMPARISON_ROUNDS
     } else {
@@ -122,14 +122,14 @@ fn run_rounds(session: &BenchSession, arguments: &Arguments, plans: &[Plan]) -> 
     });
     let histogram_file = OutputFile::open(arguments, "histogram")?;
     session.warm_up(arguments, plans)?;
-    let mut runs: Vec<Report> = Vec::new();
+    let mut runs: Vec<BenchReport> = Vec::new();
     for plan in std::iter::repeat_n(plans, round_count).flatten() {
         if session.is_interrupted() || runs.last().is_some_and(|run| run.ended.is_some()) {
             break;
         }
         runs.push(session.run_plan(plan)?);
     }
-    print(&match (session.format, &runs[..]) {
+    print_line(&match (session.format, &runs[..]) {
         (ReportFormat::Csv, runs) => report::render_csv(runs),
         (ReportFormat::Json, [run]) => to_json(run)?,
         (ReportFormat::Json, runs) => to_json(&runs)?,
@@ -162,7 +162,7 @@ fn run_rounds(session: &BenchSession, arguments: &Arguments, plans: &[Plan]) -> 
 }
 
 /// Fails if the run ended early, or if the agent rejected or ignored requests.
-fn check_all_requests_succeeded(run: &Report) -> Result {
+fn check_all_requests_succeeded(run: &BenchReport) -> Result {
     check_not_aborted(run)?;
     let totals = &run.totals;
     if let Some(first_error) = &run.first_error {
@@ -175,31 +175,31 @@ fn check_all_requests_succeeded(run: &Report) -> Result {
     }
     if totals.unanswered > 0 {
         let (count, timeout) = (totals.unanswered, run.plan.timeout);
-        return fail(BenchFailure::Unanswered { count, timeout });
+        return fail(BenchFailure::TimedOut { count, timeout });
     }
     Ok(())
 }
 
 /// Fails if the run ended early because a connection to an agent failed.
-fn check_not_aborted(run: &Report) -> Result {
+fn check_not_aborted(run: &BenchReport) -> Result {
     match &run.ended {
-        Some(cause) => fail(BenchFailure::EndedEarly(cause.clone())),
+        Some(cause) => fail(BenchFailure::Aborted(cause.clone())),
         None => Ok(()),
     }
 }
 
-impl BenchSession {
+impl BenchRunner {
     fn is_interrupted(&self) -> bool {
         self.interrupted.load(Ordering::Relaxed)
     }
 
     /// Runs each plan for the `-warmup` duration, if that flag is set, and discards the results.
-    fn warm_up(&self, arguments: &Arguments, plans: &[Plan]) -> Result {
+    fn warm_up(&self, arguments: &Arguments, plans: &[BenchPlan]) -> Result {
         let Some(duration) = arguments.duration("warmup")? else {
             return Ok(());
         };
         for plan in plans {
-            self.run_plan(&Plan {
+            self.run_plan(&BenchPlan {
                 duration,
                 request_limit: None,
                 interval: None,
@@ -210,12 +210,12 @@ impl BenchSession {
     }
 
     /// Runs one plan and displays its progress.
-    fn run_plan(&self, plan: &Plan) -> Result<Report> {
+    fn run_plan(&self, plan: &BenchPlan) -> Result<BenchReport> {
         let progress_line = StatusLine::new();
         let report = bench::run(plan, &mut |progress| {
             if let (Some(interval), ReportFormat::Text) = (progress.interval, self.format) {
                 progress_line.clear();
-                print(&report::format_interval(interval));
+                print_line(&report::format_interval(interval));
             }
             progress_line.show(&format!(
                 "{} connections, {} responses and deliveries",
@@ -225,12 +225,12 @@ impl BenchSession {
         });
         report.map_err(|error| match error {
             BenchError::Plan(error) => CliError::Usage(BenchUsageError::Plan(error).into()),
-            BenchError::Client(error) => rpc_error("Error")(error).into(),
+            BenchError::Client(error) => rpc_error_with_prefix("Error")(error).into(),
         })
     }
 
     /// Returns a message for each threshold that the run does not meet.
-    fn threshold_violations(&self, run: &Report) -> Vec<String> {
+    fn threshold_violations(&self, run: &BenchReport) -> Vec<String> {
         let thresholds = self.thresholds.iter();
         thresholds
             .filter_map(|threshold| threshold.describe_violation(run))
@@ -272,7 +272,7 @@ fn write_error(path: &str, source: std::io::Error) -> CliError {
 }
 
 /// Deletes the tag that the `tags` workload set on the agent. Errors are ignored, because the agent may have exited.
-fn delete_bench_tag(agent: &Options) {
+fn delete_bench_tag(agent: &ClientOptions) {
     if let Ok(mut client) = Client::connect(agent) {
         let _ = client.update_tags(&[], &["serfling-bench"]);
     }
@@ -283,13 +283,13 @@ fn delete_bench_tag(agent: &Options) {
 fn agents_from_flag(
     arguments: &Arguments,
     flag: &str,
-    main_agent: &Options,
-) -> Result<Vec<Options>> {
-    let values = arguments.values(&[flag]);
+    main_agent: &ClientOptions,
+) -> Result<Vec<ClientOptions>> {
+    let values = arguments.all_values(&[flag]);
     let agent_addresses = values.iter().flat_map(|list| list.split(','));
     let options_for_address = |address: &str| {
-        Ok(Options {
-            address: address.parse().map_err(invalid_flag_value(flag))?,
+        Ok(ClientOptions {
+            address: address.parse().map_err(invalid_flag_value_error(flag))?,
             ..main_agent.clone()
         })
     };
@@ -298,8 +298,8 @@ fn agents_from_flag(
 
 /// Builds the load test plan for `agent`. `-listen` and `-sweep` change some defaults, and explicit flags override
 /// them.
-fn build_plan(arguments: &Arguments, agent: &Options) -> Result<Plan> {
-    let mut plan = Plan::new(agent.clone(), Workload::Members);
+fn build_plan(arguments: &Arguments, agent: &ClientOptions) -> Result<BenchPlan> {
+    let mut plan = BenchPlan::new(agent.clone(), Workload::Members);
     plan.senders = agents_from_flag(arguments, "send", agent)?;
     plan.listeners = agents_from_flag(arguments, "listen", agent)?;
     if !plan.listeners.is_empty() {

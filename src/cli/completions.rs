@@ -15,9 +15,9 @@ use std::time::Duration;
 use super::arguments::{Arguments, ParseOutcome, parse};
 use super::error::{CommandError, UsageError};
 use super::messages::expand_binary_name;
-use super::output::print;
+use super::output::print_line;
 use super::rpc::client_options;
-use super::spec::{COMMANDS, CommandSpec, FlagSpec, Positionals};
+use super::spec::{COMMANDS, CommandSpec, FlagSpec, PositionalSpec};
 use super::{CliError, Result, man_pages, usage_error};
 use crate::client::Client;
 use crate::model::{Member, MemberStatus};
@@ -61,14 +61,14 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     // The command line starts with the binary name, which is skipped. Without a command line, print the script
     // itself.
     let Some((_, line)) = line.split_first() else {
-        print(script.trim_end());
+        print_line(script.trim_end());
         return Ok(());
     };
     let (line, prefix_len) = match &**shell {
         "bash" => rejoin_bash_words(line),
         _ => (line.to_vec(), 0),
     };
-    let Some(candidates) = find_candidates(&line) else {
+    let Some(candidates) = find_completions(&line) else {
         // A failure without output tells the shell script to complete a file name instead.
         return Err(CliError::AlreadyReported);
     };
@@ -84,7 +84,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     });
     let output_lines: Vec<String> = output_lines.collect();
     if !output_lines.is_empty() {
-        print(&output_lines.join("\n"));
+        print_line(&output_lines.join("\n"));
     }
     Ok(())
 }
@@ -99,7 +99,7 @@ fn install(prefix: &Path) -> Result {
         write_world_readable(&path, content.as_bytes())
             .map_err(|source| CommandError::WriteFile { path, source })?;
     }
-    print(&format!("Installed under {}/share", prefix.display()));
+    print_line(&format!("Installed under {}/share", prefix.display()));
     Ok(())
 }
 
@@ -142,22 +142,22 @@ fn rejoin_bash_words(parts: &[String]) -> (Vec<String>, usize) {
 }
 
 /// A completion and its description.
-type Candidate = (String, String);
+type Completion = (String, String);
 
-fn new_candidate(word: &str, description: impl ToString) -> Candidate {
+fn new_completion(word: &str, description: impl ToString) -> Completion {
     (word.to_owned(), description.to_string())
 }
 
 /// Returns the candidates for the last word of `line`, or `None` to let the shell complete a file name.
-fn find_candidates(line: &[String]) -> Option<Vec<Candidate>> {
+fn find_completions(line: &[String]) -> Option<Vec<Completion>> {
     let (current_word, preceding_words) = line.split_last()?;
     let command_candidates = || {
         COMMANDS
             .iter()
-            .map(|spec| new_candidate(spec.name, spec.summary))
+            .map(|spec| new_completion(spec.name, spec.summary))
     };
     let Some((command, preceding_words)) = preceding_words.split_first() else {
-        let help = new_candidate("help", "Show help for a command");
+        let help = new_completion("help", "Show help for a command");
         return Some(command_candidates().chain([help]).collect());
     };
     if command == "help" {
@@ -177,7 +177,7 @@ fn find_candidates(line: &[String]) -> Option<Vec<Candidate>> {
         let (flag, preceding_words) = preceding_words.split_last()?;
         return match parse(spec, preceding_words) {
             Ok(ParseOutcome::Arguments(arguments)) => {
-                flag_value_candidates(spec, flag.to_str()?, &arguments)
+                flag_value_completions(spec, flag.to_str()?, &arguments)
             }
             _ => Some(Vec::new()),
         };
@@ -187,7 +187,7 @@ fn find_candidates(line: &[String]) -> Option<Vec<Candidate>> {
         && preceding_words.iter().all(|word| word != "--");
     match (current_word.split_once('='), spec.positionals) {
         (Some((flag, _)), _) if is_flag => {
-            let value_candidates = flag_value_candidates(spec, flag, &arguments)?.into_iter();
+            let value_candidates = flag_value_completions(spec, flag, &arguments)?.into_iter();
             let value_candidates = value_candidates
                 .map(|(value, description)| (format!("{flag}={value}"), description));
             Some(value_candidates.collect())
@@ -209,8 +209,8 @@ fn find_candidates(line: &[String]) -> Option<Vec<Candidate>> {
             });
             Some(flags.collect())
         }
-        (_, Positionals::Named(placeholder)) => {
-            placeholder_candidates(placeholder, spec, &arguments)
+        (_, PositionalSpec::Named(placeholder)) => {
+            placeholder_completions(placeholder, spec, &arguments)
         }
         _ => Some(Vec::new()),
     }
@@ -223,11 +223,11 @@ fn short_help(flag: &FlagSpec) -> String {
 }
 
 /// Returns the candidate values for `flag`, which includes its leading dashes.
-fn flag_value_candidates(
+fn flag_value_completions(
     spec: &CommandSpec,
     flag: &str,
     arguments: &Arguments,
-) -> Option<Vec<Candidate>> {
+) -> Option<Vec<Completion>> {
     let name = flag.trim_start_matches('-');
     let Some(flag) = spec.all_flags().find(|flag| flag.name == name) else {
         return Some(Vec::new());
@@ -237,15 +237,15 @@ fn flag_value_candidates(
         "status" => "alive|leaving|left|failed",
         _ => flag.placeholder.trim_end_matches("..."),
     };
-    placeholder_candidates(placeholder, spec, arguments)
+    placeholder_completions(placeholder, spec, arguments)
 }
 
 /// Returns the candidates for a help placeholder such as `NODE` or `LEVEL`, or `None` for a path.
-fn placeholder_candidates(
+fn placeholder_completions(
     placeholder: &str,
     spec: &CommandSpec,
     arguments: &Arguments,
-) -> Option<Vec<Candidate>> {
+) -> Option<Vec<Completion>> {
     let placeholder = placeholder.trim_matches(['[', ']']);
     let choices = match placeholder {
         "PATH" => return None,
@@ -258,7 +258,7 @@ fn placeholder_candidates(
             let members = members.filter(|member| is_shell_safe(&member.name));
             return Some(
                 members
-                    .map(|member| new_candidate(&member.name, member.status))
+                    .map(|member| new_completion(&member.name, member.status))
                     .collect(),
             );
         }
@@ -266,7 +266,7 @@ fn placeholder_candidates(
         _ => "",
     };
     let choices = choices.split('|').filter(|word| !word.is_empty());
-    Some(choices.map(|word| new_candidate(word, "")).collect())
+    Some(choices.map(|word| new_completion(word, "")).collect())
 }
 
 /// Whether a name can be inserted into a command line without quoting. Member names are untrusted input, so a name

@@ -196,7 +196,7 @@ pub(super) enum CommandError {
     NoRecordOfNode { name: String, hint: String },
     #[cfg(feature = "dns")]
     #[error(transparent)]
-    Resolve(#[from] ResolveFailure),
+    Resolve(#[from] DnsLookupFailure),
     #[cfg(feature = "bench")]
     #[error(transparent)]
     Bench(#[from] super::bench::BenchFailure),
@@ -287,7 +287,7 @@ fn rollback_advice(key: &str, is_in_use: bool) -> String {
 /// Why the agent's DNS server would not resolve a name.
 #[cfg(feature = "dns")]
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ResolveFailure {
+pub(super) enum DnsLookupFailure {
     #[error("The agent's DNS server is not enabled")]
     Disabled,
     #[error("The agent's DNS server only serves names that end in .{}", escape_line(.domain))]
@@ -299,7 +299,7 @@ pub(super) enum ResolveFailure {
 }
 
 #[cfg(feature = "dns")]
-impl ResolveFailure {
+impl DnsLookupFailure {
     /// What the user can do next.
     pub(super) const fn hint(&self) -> &'static str {
         match self {

@@ -12,32 +12,32 @@ use super::arguments::Arguments;
 use super::error::{CommandError, OverbroadFilter};
 use super::messages::summarize_names;
 use super::output::{
-    Format, is_stdout_open, print, print_error, print_with_control_prefix, to_json,
+    OutputFormat, is_stdout_open, print_error, print_line, print_with_control_prefix, to_json,
 };
 use super::printable::{escape_line, quote_like_go};
 use super::rpc::{
-    POLL_INTERVAL, QueryReplies, connect, parse_name_and_payload, register_interrupt_flag,
-    rpc_error, run_query,
+    QueryReplies, WAIT_POLL_INTERVAL, collect_query_replies, connect, parse_name_and_payload,
+    register_interrupt_flag, rpc_error_with_prefix,
 };
 use super::{CliError, Result, fail, outcomes, printable};
 use crate::client::{Client, ClientError, QueryReply, StreamEvent, Subscription};
 use crate::model::{Member, QueryRequest, VersionRange};
 
 /// `event`: broadcasts a user event.
-pub(super) fn send_event(arguments: &Arguments) -> Result {
+pub(super) fn run_event_command(arguments: &Arguments) -> Result {
     let (name, payload) = parse_name_and_payload(arguments, "An event")?;
     let coalesce = arguments.is_enabled("coalesce");
     connect(arguments)?.user_event(&name, &payload.unwrap_or_default(), coalesce)?;
     let name = escape_line(&name);
-    print(&format!(
+    print_line(&format!(
         "Event '{name}' dispatched! Coalescing enabled: {coalesce}"
     ));
     Ok(())
 }
 
 /// `query`: sends a query and prints the acks and responses as they arrive, followed by their totals.
-pub(super) fn query(arguments: &Arguments) -> Result {
-    let Ok(format) = Format::from_arguments(arguments) else {
+pub(super) fn run_query_command(arguments: &Arguments) -> Result {
+    let Ok(format) = OutputFormat::from_arguments(arguments) else {
         let format = arguments.value("format").unwrap_or_default();
         return fail(CommandError::InvalidQueryFormat(format.to_owned()));
     };
@@ -48,12 +48,12 @@ pub(super) fn query(arguments: &Arguments) -> Result {
     }
     let all_targets_unknown = are_all_targets_unknown(&mut client, &request)?;
     let print_if_text = |line: String| {
-        if format == Format::Text {
-            print(&line);
+        if format == OutputFormat::Text {
+            print_line(&line);
         }
     };
     let mut is_first_callback = true;
-    let replies = run_query(&mut client, &request, |reply, _| {
+    let replies = collect_query_replies(&mut client, &request, |reply, _| {
         match reply {
             None if std::mem::take(&mut is_first_callback) => {
                 print_if_text(format!("Query '{}' dispatched", escape_line(&request.name)));
@@ -81,8 +81,8 @@ pub(super) fn query(arguments: &Arguments) -> Result {
         ControlFlow::Continue(())
     })?;
     let (acks, responses) = (&replies.acks, &replies.responses);
-    if format == Format::Json {
-        print(&to_json(&replies.to_json())?);
+    if format == OutputFormat::Json {
+        print_line(&to_json(&replies.to_json())?);
         return check_query_delivered(&request, &replies, all_targets_unknown);
     }
     // On a terminal, list the nodes that acked without responding. This is skipped if no node responded at all,
@@ -99,9 +99,9 @@ pub(super) fn query(arguments: &Arguments) -> Result {
         print_error(&format!("Acknowledged without a response: {names}"));
     }
     if request.request_ack {
-        print(&format!("Total Acks: {}", acks.values().sum::<usize>()));
+        print_line(&format!("Total Acks: {}", acks.values().sum::<usize>()));
     }
-    print(&format!("Total Responses: {}", responses.len()));
+    print_line(&format!("Total Responses: {}", responses.len()));
     check_query_delivered(&request, &replies, all_targets_unknown)
 }
 
@@ -158,7 +158,7 @@ fn build_query_request(arguments: &Arguments) -> Result<QueryRequest> {
     Ok(QueryRequest {
         name,
         payload,
-        filter_nodes: arguments.values(&["node"]),
+        filter_nodes: arguments.all_values(&["node"]),
         filter_tags,
         request_ack: !arguments.is_enabled("no-ack"),
         request_outcomes,
@@ -183,18 +183,18 @@ fn find_overbroad_tag_filter(filters: &[(String, String)]) -> Option<OverbroadFi
 }
 
 /// `monitor`: prints the agent's log and events until interrupted.
-pub(super) fn monitor(arguments: &Arguments) -> Result {
+pub(super) fn run_monitor_command(arguments: &Arguments) -> Result {
     let mut client = connect(arguments)?;
     let events = client
         .stream("*")
-        .map_err(rpc_error("Error starting stream"))?;
+        .map_err(rpc_error_with_prefix("Error starting stream"))?;
     let log_lines = client
         .monitor(arguments.non_empty_value("log-level").unwrap_or("INFO"))
-        .map_err(rpc_error("Error starting monitor"))?;
+        .map_err(rpc_error_with_prefix("Error starting monitor"))?;
     let interrupted = register_interrupt_flag()?;
     match print_streams(&mut client, &events, &log_lines, &interrupted) {
         Err(ClientError::Closed) => {
-            print(
+            print_line(
                 "\nRemote side ended the monitor! This usually means that the\nremote side has exited or crashed.",
             );
             Err(CliError::AlreadyReported)
@@ -212,7 +212,7 @@ fn print_streams(
 ) -> Result<(), ClientError> {
     let mut writes_succeeded = true;
     while writes_succeeded && is_stdout_open() && !interrupted.load(Ordering::Relaxed) {
-        client.wait(Some(POLL_INTERVAL))?;
+        client.wait(Some(WAIT_POLL_INTERVAL))?;
         while let Some(line) = client.next(log_lines, Some(Duration::ZERO))? {
             writes_succeeded &= print_with_control_prefix("", &line);
         }
@@ -293,7 +293,7 @@ fn format_go_member(member: &Member) -> String {
     let tags = member.tags.iter();
     let tags = tags.map(|(key, value)| format!("{}:{}", quote_like_go(key), quote_like_go(value)));
     let format_versions = |prefix: &str, versions: &VersionRange| {
-        let [cur, max, min] = [versions.cur, versions.max, versions.min].map(format_go_number);
+        let [cur, max, min] = [versions.current, versions.max, versions.min].map(format_go_number);
         format!("\"{prefix}Cur\":{cur}, \"{prefix}Max\":{max}, \"{prefix}Min\":{min}")
     };
     format!(

@@ -13,7 +13,7 @@ use crate::util::address::RpcAddr;
 /// Returns the hint for an error message from an agent, or `None` if the message is not recognized or the user cannot
 /// act on it.
 pub(super) fn agent_error_hint(message: &str) -> Option<&'static str> {
-    Some(match AgentErrorKind::parse(message)? {
+    Some(match AgentErrorKind::classify(message)? {
         AgentErrorKind::HandshakeRequired => return None,
         AgentErrorKind::TooManyClients => {
             "close some connections, or raise the agent's rpc_max_clients"
@@ -68,7 +68,7 @@ pub(super) fn client_error_hint(error: &ClientError) -> Option<&'static str> {
     Some(match error {
         ClientError::Agent(message) => return agent_error_hint(message),
         ClientError::Connect { source, .. } | ClientError::Io(source)
-            if is_fd_limit_error(source) =>
+            if is_descriptor_limit_error(source) =>
         {
             "raise the file descriptor limit with `ulimit -n`, or use fewer connections (-clients, -idle, -subscribers)"
         }
@@ -94,14 +94,14 @@ pub(super) fn client_error_hint(error: &ClientError) -> Option<&'static str> {
         ClientError::Protocol(_) => {
             "this is not an agent's RPC address. Check -rpc-addr and SERF_RPC_ADDR; the default port is 7373"
         }
-        ClientError::Backlog(_) => {
+        ClientError::BacklogFull(_) => {
             "the agent is sending data faster than this command can process it; check its log"
         }
     })
 }
 
 /// Whether the process (`EMFILE`) or the system (`ENFILE`) has run out of file descriptors.
-fn is_fd_limit_error(error: &io::Error) -> bool {
+fn is_descriptor_limit_error(error: &io::Error) -> bool {
     let errno = error.raw_os_error().map(Errno::from_raw_os_error);
     matches!(errno, Some(Errno::MFILE | Errno::NFILE))
 }

@@ -2,10 +2,10 @@
 
 use super::arguments::Arguments;
 #[cfg(feature = "dns")]
-use super::error::ResolveFailure;
+use super::error::DnsLookupFailure;
 use super::error::{CommandError, UsageError};
 use super::messages::binary_name;
-use super::output::{Format, print, to_json};
+use super::output::{OutputFormat, print_line, to_json};
 use super::printable::escape_line;
 use super::rpc::{connect, fetch_local_name};
 use super::{Result, fail, usage_error};
@@ -13,11 +13,11 @@ use crate::client::Client;
 use crate::model::{Coordinate, VersionRange};
 
 /// `info`: prints the agent's stats, section by section.
-pub(super) fn info(arguments: &Arguments) -> Result {
-    let format = Format::from_arguments(arguments)?;
+pub(super) fn run_info_command(arguments: &Arguments) -> Result {
+    let format = OutputFormat::from_arguments(arguments)?;
     let stats = connect(arguments)?.stats()?;
-    if format == Format::Json {
-        print(&to_json(&stats)?);
+    if format == OutputFormat::Json {
+        print_line(&to_json(&stats)?);
         return Ok(());
     }
     let mut output = String::new();
@@ -31,13 +31,13 @@ pub(super) fn info(arguments: &Arguments) -> Result {
             ));
         }
     }
-    print(output.trim());
+    print_line(output.trim());
     Ok(())
 }
 
 /// `rtt`: estimates the round-trip time between two nodes from their network coordinates. The second node defaults
 /// to the local one.
-pub(super) fn rtt(arguments: &Arguments) -> Result {
+pub(super) fn run_rtt_command(arguments: &Arguments) -> Result {
     let nodes = arguments.positional_strings();
     let (source, target) = match &nodes[..] {
         [source] => (source, None),
@@ -59,7 +59,7 @@ pub(super) fn rtt(arguments: &Arguments) -> Result {
         escape_line(&target),
         estimated_rtt.as_secs_f64() * 1000.0,
     );
-    print(&format!(
+    print_line(&format!(
         "Estimated {source} <-> {target} rtt: {rtt_ms:.3} ms"
     ));
     Ok(())
@@ -73,8 +73,8 @@ fn fetch_coordinate(client: &mut Client, node: &str) -> Result<Coordinate> {
 /// `resolve`: prints the members that a name matches on the agent's DNS server. The name is evaluated against the
 /// member list, so no DNS request is sent.
 #[cfg(feature = "dns")]
-pub(super) fn resolve(arguments: &Arguments) -> Result {
-    use crate::dns::name::{self, NameTarget, QueryName};
+pub(super) fn run_resolve_command(arguments: &Arguments) -> Result {
+    use crate::dns::name::{self, NameTarget, QuestionName};
     use crate::model::{Member, MemberStatus};
     let [name] = &arguments.positional_strings()[..] else {
         return usage_error(UsageError::ResolveArgumentCount);
@@ -83,12 +83,12 @@ pub(super) fn resolve(arguments: &Arguments) -> Result {
     let stats = client.stats()?;
     let lookup_stat = |section: &str, key: &str| stats.get(section)?.get(key);
     let Some(domain) = lookup_stat("process", "dns_domain") else {
-        return fail(ResolveFailure::Disabled);
+        return fail(DnsLookupFailure::Disabled);
     };
     let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
     let local_name = lookup_stat("agent", "name").map_or("", |local_name| local_name);
-    let Some(query_name) = QueryName::parse(&name, domain, local_name) else {
-        return fail(ResolveFailure::OutsideDomain {
+    let Some(query_name) = QuestionName::parse(&name, domain, local_name) else {
+        return fail(DnsLookupFailure::OutsideDomain {
             domain: domain.clone(),
         });
     };
@@ -112,18 +112,18 @@ pub(super) fn resolve(arguments: &Arguments) -> Result {
             .port(member)
             .map(|(port, _)| format!("port {port}, "));
         let port_label = port_label.unwrap_or_default();
-        print(&escape_line(&format!(
+        print_line(&escape_line(&format!(
             "{host}{domain}: {addr}, {port_label}{status}"
         )));
     }
     if is_ambiguous {
-        return fail(ResolveFailure::Ambiguous);
+        return fail(DnsLookupFailure::Ambiguous);
     }
     let mut matching_members = matching_members.iter();
     if matching_members.any(|member| member.status == MemberStatus::Alive) {
         return Ok(());
     }
-    fail(ResolveFailure::NoLiveMember)
+    fail(DnsLookupFailure::NoLiveMember)
 }
 
 /// The version reported when the binary is invoked as `serf`. Scripts match `Serf vX.Y.Z`, as printed by HashiCorp's
@@ -131,13 +131,13 @@ pub(super) fn resolve(arguments: &Arguments) -> Result {
 const EMULATED_SERF_VERSION: &str = "0.8.2";
 
 /// `version`: prints the binary's version and the protocol versions that it supports.
-pub(super) fn version(_: &Arguments) -> Result {
+pub(super) fn run_version_command(_: &Arguments) -> Result {
     print_version();
     Ok(())
 }
 
 pub(super) fn print_version() {
-    print(&version_text(binary_name()));
+    print_line(&version_text(binary_name()));
 }
 
 /// Formats the version output. When the binary is invoked as `serf`, the first two lines imitate Serf's.

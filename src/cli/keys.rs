@@ -6,8 +6,8 @@ use rand::RngExt;
 use super::arguments::Arguments;
 use super::error::{CommandError, UsageError};
 use super::messages::summarize_names;
-use super::output::{format_columns, print, print_error, wait_with_progress};
-use super::rpc::{connect, rpc_error};
+use super::output::{format_columns, print_error, print_line, wait_with_progress};
+use super::rpc::{connect, rpc_error_with_prefix};
 use super::{CliError, Result, fail, usage_error};
 use crate::client::Client;
 use crate::model::{KeyOperation, KeyReport, MemberStatus};
@@ -90,20 +90,23 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         let rows = keys.iter().map(|(key, installed_count)| {
             let usage_label = match primary_key_count(&report, key) {
                 0 => String::new(),
-                primary_count if primary_count == report.responses => "in use".to_owned(),
+                primary_count if primary_count == report.response_count => "in use".to_owned(),
                 primary_count => format!("in use by {primary_count}"),
             };
             vec![
                 key.clone(),
-                format!("[{installed_count}/{}]", report.nodes),
+                format!("[{installed_count}/{}]", report.node_count),
                 usage_label,
             ]
         });
-        print(&format!("\n{}", format_columns(&rows.collect::<Vec<_>>())));
+        print_line(&format!("\n{}", format_columns(&rows.collect::<Vec<_>>())));
     }
     warn_if_not_persisted(&report);
     let unknown_count = unknown_persistence_count(&report);
-    if *operation == KeyOperation::List && unknown_count > 0 && unknown_count < report.responses {
+    if *operation == KeyOperation::List
+        && unknown_count > 0
+        && unknown_count < report.response_count
+    {
         print_error(&format!(
             "Warning: {unknown_count} members do not report whether they have a keyring file"
         ));
@@ -122,13 +125,13 @@ fn primary_key_count(report: &KeyReport, key: &str) -> u64 {
 /// Runs an operation on all members and prints the outcome.
 fn execute_operation(client: &mut Client, operation: &KeyOperation) -> Result<KeyReport> {
     let [progress, success, error_prefix] = operation_messages(operation);
-    print(&format!("==> {progress}"));
+    print_line(&format!("==> {progress}"));
     let (report, error) = client
         .begin_keys(operation)
         .and_then(|pending| wait_with_progress(client, &pending, "Waiting for all members"))
-        .map_err(rpc_error(&error_prefix))?;
+        .map_err(rpc_error_with_prefix(&error_prefix))?;
     let Some(error) = error else {
-        print(&format!("==> {success}"));
+        print_line(&format!("==> {success}"));
         return Ok(report);
     };
     let rows = report.messages.iter();
@@ -147,11 +150,11 @@ fn execute_operation(client: &mut Client, operation: &KeyOperation) -> Result<Ke
 
 /// Warns about members without a keyring file, which lose key changes when they restart.
 fn warn_if_not_persisted(report: &KeyReport) {
-    let (names, count) = (&report.not_persisted, report.not_persisted.len());
+    let (names, count) = (&report.unpersisted_nodes, report.unpersisted_nodes.len());
     if count > 0 {
         print_error(&format!(
             "Warning: {count} of {} members have no keyring file and will revert to their -encrypt key after a restart: {}",
-            report.nodes,
+            report.node_count,
             summarize_names(names.iter().map(String::as_str))
         ));
     }
@@ -159,8 +162,8 @@ fn warn_if_not_persisted(report: &KeyReport) {
 
 /// Counts the members that do not report whether they have a keyring file, such as Serf agents.
 fn unknown_persistence_count(report: &KeyReport) -> u64 {
-    let reported_count = report.persisted + report.not_persisted.len() as u64;
-    report.responses.saturating_sub(reported_count)
+    let reported_count = report.persisted_count + report.unpersisted_nodes.len() as u64;
+    report.response_count.saturating_sub(reported_count)
 }
 
 /// Replaces all encryption keys with a newly generated one.
@@ -170,7 +173,7 @@ fn unknown_persistence_count(report: &KeyReport) -> u64 {
 fn rotate_keys(client: &mut Client) -> Result {
     let mut report = execute_operation(client, &KeyOperation::List)?;
     let new_key = generate_key();
-    print(&format!("==> The new key is {new_key}"));
+    print_line(&format!("==> The new key is {new_key}"));
     let old_keys = report.keys.take().into_iter().flatten();
     let removals = old_keys.map(|(old_key, _)| KeyOperation::Remove(old_key));
     let activation_steps = [
@@ -192,16 +195,16 @@ fn rotate_keys(client: &mut Client) -> Result {
             step_result => step_result?,
         };
     }
-    print("==> All members now use only the new key. Set it as encrypt_key on new members");
-    let names = summarize_names(report.not_persisted.iter().map(String::as_str));
+    print_line("==> All members now use only the new key. Set it as encrypt_key on new members");
+    let names = summarize_names(report.unpersisted_nodes.iter().map(String::as_str));
     if !names.is_empty() {
-        print(&format!(
+        print_line(&format!(
             "Update encrypt_key on {names}; otherwise they cannot rejoin after a restart"
         ));
     }
     match unknown_persistence_count(&report) {
         0 => {}
-        count => print(&format!(
+        count => print_line(&format!(
             "{count} other members do not report whether they have a keyring file; update encrypt_key on those that have none"
         )),
     }
@@ -224,10 +227,10 @@ fn verify_key_on_all_members(
         let entry = keys.find(|(installed_key, _)| installed_key == key);
         (entry.map_or(0, |(_, count)| *count), "have")
     };
-    if count < report.nodes {
+    if count < report.node_count {
         return fail(CommandError::RotationIncomplete {
             count,
-            nodes: report.nodes,
+            nodes: report.node_count,
             verb,
         });
     }
@@ -241,7 +244,7 @@ fn generate_key() -> String {
 }
 
 /// `keygen`: prints a new encryption key.
-pub(super) fn run_keygen(_: &Arguments) -> Result {
-    print(&generate_key());
+pub(super) fn run_keygen_command(_: &Arguments) -> Result {
+    print_line(&generate_key());
     Ok(())
 }

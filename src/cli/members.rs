@@ -1,6 +1,6 @@
 //! `members`: prints the member list once, on every change (`-watch`), or when it reaches a given size (`-wait`).
 //!
-//! `-wait` polls the agent every [`POLL_INTERVAL`]. It also retries the connection, so a script can run it right
+//! `-wait` polls the agent every [`WAIT_POLL_INTERVAL`]. It also retries the connection, so a script can run it right
 //! after starting the agent.
 //!
 //! `-watch` subscribes to member events and fetches the list again after each event, which leaves the filtering to
@@ -17,14 +17,14 @@ use serde::Serialize;
 use super::arguments::Arguments;
 use super::error::CommandError;
 use super::output::{
-    Format, StatusLine, format_columns, is_stdout_open, print, print_error,
+    OutputFormat, StatusLine, format_columns, is_stdout_open, print_error, print_line,
     print_with_control_prefix, to_json, to_json_line,
 };
-use super::rpc::{POLL_INTERVAL, connect};
+use super::rpc::{WAIT_POLL_INTERVAL, connect};
 use super::{Result, fail};
 use crate::agent::config::format_duration;
 use crate::agent::handlers::format_tags;
-use crate::client::{Client, Stats};
+use crate::client::{AgentStats, Client};
 use crate::model::{Member, MemberStatus, Tags};
 use crate::util::sort;
 
@@ -41,7 +41,7 @@ const MEMBER_EVENT_FILTER: &str =
 
 /// When and why a member failed, as reported in the agent's stats. The field names appear in the JSON output.
 #[derive(Debug, Clone, Serialize)]
-pub(super) struct FailureInfo {
+pub(super) struct FailureDetails {
     /// The number of seconds since the member failed.
     pub(super) failed_seconds: u64,
     /// The member that reported the failure; empty if unknown.
@@ -51,12 +51,12 @@ pub(super) struct FailureInfo {
     pub(super) failed_why: Option<String>,
 }
 
-impl FailureInfo {
+impl FailureDetails {
     /// Parses the `failed` section of `stats` into a map keyed by member name. Serf agents do not report this
     /// section.
     ///
     /// Each entry has the form `seconds=N from=NODE`, optionally followed by `why=CAUSE`.
-    pub(super) fn parse_all(stats: &Stats) -> HashMap<String, Self> {
+    pub(super) fn parse_all(stats: &AgentStats) -> HashMap<String, Self> {
         let entries = stats.get("failed").into_iter().flatten();
         let parse_entry = |(name, text): (&String, &String)| {
             let (seconds, rest) = text.strip_prefix("seconds=")?.split_once(" from=")?;
@@ -75,7 +75,7 @@ impl FailureInfo {
     }
 }
 
-impl fmt::Display for FailureInfo {
+impl fmt::Display for FailureDetails {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let elapsed = format_duration(Duration::from_secs(self.failed_seconds));
         write!(f, "Failed for: {elapsed}")?;
@@ -110,21 +110,21 @@ struct JsonMember<'a> {
     status: &'static str,
     protocol: JsonProtocol,
     #[serde(flatten)]
-    failure: Option<&'a FailureInfo>,
+    failure: Option<&'a FailureDetails>,
 }
 
 /// Prints the members that match the filters.
 pub(super) fn run(arguments: &Arguments) -> Result {
     let mut tags = arguments.key_value_pairs("tag")?;
     if let Some(role) = arguments.non_empty_value("role") {
-        print("Deprecation warning: 'Role' has been replaced with 'Tags'");
+        print_line("Deprecation warning: 'Role' has been replaced with 'Tags'");
         tags.push(("role".to_owned(), role.to_owned()));
     }
-    let options = ListOptions {
+    let options = MemberListOptions {
         tags,
         status: arguments.non_empty_value("status").unwrap_or_default(),
         name: arguments.non_empty_value("name").unwrap_or_default(),
-        format: Format::from_arguments(arguments)?,
+        format: OutputFormat::from_arguments(arguments)?,
         is_detailed: arguments.is_enabled("detailed"),
         is_watching: arguments.is_enabled("watch"),
     };
@@ -132,7 +132,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     if let Some(min_count) = arguments.integer("wait") {
         let min_count = usize::try_from(min_count).unwrap_or_default();
         let members = wait_for_members(arguments, &options, min_count)?;
-        print(&options.render(&members, &HashMap::new())?);
+        print_line(&options.render(&members, &HashMap::new())?);
         return Ok(());
     }
     if options.is_watching {
@@ -144,10 +144,10 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let has_failed_members = members
         .iter()
         .any(|member| member.status == MemberStatus::Failed);
-    if has_failed_members && (options.is_detailed || options.format == Format::Json) {
-        failures = FailureInfo::parse_all(&client.stats()?);
+    if has_failed_members && (options.is_detailed || options.format == OutputFormat::Json) {
+        failures = FailureDetails::parse_all(&client.stats()?);
     }
-    print(&options.render(&members, &failures)?);
+    print_line(&options.render(&members, &failures)?);
     Ok(())
 }
 
@@ -164,19 +164,19 @@ fn warn_if_unknown_status(status: &str) {
 }
 
 /// The filters and output format of the member list.
-struct ListOptions<'a> {
+struct MemberListOptions<'a> {
     /// Pairs of a tag name and a regular expression for its value.
     tags: Vec<(String, String)>,
     /// A regular expression for the status, or empty to match any status.
     status: &'a str,
     /// A regular expression for the name, or empty to match any name.
     name: &'a str,
-    format: Format,
+    format: OutputFormat,
     is_detailed: bool,
     is_watching: bool,
 }
 
-impl ListOptions<'_> {
+impl MemberListOptions<'_> {
     /// Fetches the members that match the filters.
     fn fetch_members(&self, client: &mut Client) -> Result<Vec<Member>> {
         let tags = self.tags.iter().map(|(key, regex)| (&**key, &**regex));
@@ -188,15 +188,15 @@ impl ListOptions<'_> {
     fn render(
         &self,
         members: &[Member],
-        failures: &HashMap<String, FailureInfo>,
+        failures: &HashMap<String, FailureDetails>,
     ) -> Result<String> {
         let members = members
             .iter()
             .map(|member| (member, failures.get(&*member.name)));
-        if self.format == Format::Text {
+        if self.format == OutputFormat::Text {
             let rows = members.map(|(member, failure)| {
                 let mut row = member_row(member, self.is_detailed);
-                row.extend(failure.map(FailureInfo::to_string));
+                row.extend(failure.map(FailureDetails::to_string));
                 row.extend(failure.and_then(|failure| failure.failed_why.clone()));
                 row
             });
@@ -204,7 +204,7 @@ impl ListOptions<'_> {
         }
         let members = members.map(|(member, failure)| {
             let versions = member.delegate;
-            let (min, max, version) = (versions.min, versions.max, versions.cur);
+            let (min, max, version) = (versions.min, versions.max, versions.current);
             JsonMember {
                 name: &member.name,
                 addr: member.socket_addr().to_string(),
@@ -230,7 +230,7 @@ impl ListOptions<'_> {
 /// defaults to `DEFAULT_WAIT_TIMEOUT`.
 fn wait_for_members(
     arguments: &Arguments,
-    options: &ListOptions<'_>,
+    options: &MemberListOptions<'_>,
     min_count: usize,
 ) -> Result<Vec<Member>> {
     let timeout = arguments.duration("timeout")?;
@@ -266,7 +266,7 @@ fn wait_for_members(
             });
         }
         progress.show(&format!("{member_count} of {min_count} members"));
-        std::thread::sleep(POLL_INTERVAL.min(timeout.saturating_sub(started_at.elapsed())));
+        std::thread::sleep(WAIT_POLL_INTERVAL.min(timeout.saturating_sub(started_at.elapsed())));
     }
 }
 
@@ -292,7 +292,7 @@ fn missing_members_hint(client: &mut Client, min_count: usize) -> String {
 }
 
 /// Prints the list whenever it changes, until the agent exits or standard output is closed.
-fn watch(arguments: &Arguments, options: &ListOptions<'_>) -> Result {
+fn watch(arguments: &Arguments, options: &MemberListOptions<'_>) -> Result {
     // Receive events on a separate connection. On a shared connection, the client would have to buffer every event
     // that arrives while it waits for the member list.
     let (mut client, mut event_client) = (connect(arguments)?, connect(arguments)?);
@@ -304,8 +304,8 @@ fn watch(arguments: &Arguments, options: &ListOptions<'_>) -> Result {
         let output = options.render(&members, &HashMap::new())?;
         if last_output.as_ref() != Some(&output) {
             let escape_sequence = match options.format {
-                Format::Text if std::io::stdout().is_terminal() => CLEAR_SCREEN,
-                Format::Text if last_output.is_some() => "\n",
+                OutputFormat::Text if std::io::stdout().is_terminal() => CLEAR_SCREEN,
+                OutputFormat::Text if last_output.is_some() => "\n",
                 _ => "",
             };
             if !print_with_control_prefix(escape_sequence, &output) {
@@ -314,7 +314,7 @@ fn watch(arguments: &Arguments, options: &ListOptions<'_>) -> Result {
             last_output = Some(output);
         }
         while event_client
-            .next(&subscription, Some(POLL_INTERVAL))?
+            .next(&subscription, Some(WAIT_POLL_INTERVAL))?
             .is_none()
         {
             if !is_stdout_open() {
@@ -340,7 +340,7 @@ pub(super) fn member_row(member: &Member, is_detailed: bool) -> Vec<String> {
     ];
     if is_detailed {
         let versions = member.delegate;
-        row.push(format!("Protocol Version: {}", versions.cur));
+        row.push(format!("Protocol Version: {}", versions.current));
         row.push(format!(
             "Available Protocol Range: [{}, {}]",
             versions.min, versions.max

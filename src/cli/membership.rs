@@ -3,15 +3,15 @@
 use super::arguments::Arguments;
 use super::error::{CommandError, UsageError};
 use super::messages::binary_name;
-use super::output::{print, print_error, wait_with_progress};
-use super::rpc::{connect, fetch_unrejoined_nodes};
+use super::output::{print_error, print_line, wait_with_progress};
+use super::rpc::{connect, fetch_missing_peers};
 use super::{Result, fail, usage_error};
 use crate::client::Client;
 use crate::model::MemberStatus;
 use crate::util::printable::quote_like_go;
 
 /// `join`: makes the agent join a cluster through the given addresses.
-pub(super) fn join(arguments: &Arguments) -> Result {
+pub(super) fn run_join_command(arguments: &Arguments) -> Result {
     let addresses = arguments.positional_strings();
     if addresses.is_empty() {
         return usage_error(UsageError::MissingJoinAddress);
@@ -23,12 +23,12 @@ pub(super) fn join(arguments: &Arguments) -> Result {
     if let Some(message) = outcome.error {
         return fail(CommandError::Join {
             message,
-            responded: outcome.count,
+            responded: outcome.joined_count,
             addresses: addresses.len(),
         });
     }
-    let contacted_count = outcome.count;
-    print(&format!(
+    let contacted_count = outcome.joined_count;
+    print_line(&format!(
         "Successfully joined cluster by contacting {contacted_count} nodes."
     ));
     // As in Serf, joining the agent's own address counts as a success, so warn if the agent is still alone.
@@ -45,9 +45,9 @@ pub(super) fn join(arguments: &Arguments) -> Result {
 }
 
 /// `leave`: makes the agent leave the cluster gracefully and exit.
-pub(super) fn leave(arguments: &Arguments) -> Result {
+pub(super) fn run_leave_command(arguments: &Arguments) -> Result {
     let unconfirmed_count = connect(arguments)?.leave()?.unconfirmed_events;
-    print("Graceful leave complete");
+    print_line("Graceful leave complete");
     if unconfirmed_count > 0 {
         print_error(&format!(
             "Warning: no other member has confirmed the last {unconfirmed_count} user events from this agent; if they matter, send them again through another node"
@@ -57,7 +57,7 @@ pub(super) fn leave(arguments: &Arguments) -> Result {
 }
 
 /// `force-leave`: marks a failed member as left or, with `-prune`, removes it from the member list.
-pub(super) fn force_leave(arguments: &Arguments) -> Result {
+pub(super) fn run_force_leave_command(arguments: &Arguments) -> Result {
     let nodes = arguments.positional_strings();
     let [node] = &nodes[..] else {
         return usage_error(UsageError::ForceLeaveArgumentCount(nodes.len()));
@@ -67,7 +67,7 @@ pub(super) fn force_leave(arguments: &Arguments) -> Result {
     // After a restart, the agent remembers its former peers from the snapshot. A peer that has not rejoined is
     // missing from the member list, but can still be forced to leave.
     let is_awaiting_rejoin =
-        previous_status.is_none() && fetch_unrejoined_nodes(&mut client)?.contains(node);
+        previous_status.is_none() && fetch_missing_peers(&mut client)?.contains(node);
     let prune = arguments.is_enabled("prune");
     client.force_leave(node, prune)?;
     // As in Serf, the command succeeds without waiting for the outcome. The cases below are only warnings because
@@ -94,10 +94,10 @@ fn fetch_member_status(client: &mut Client, node: &str) -> Result<Option<MemberS
 }
 
 /// `tags`: sets and deletes tags on the agent's node.
-pub(super) fn update_tags(arguments: &Arguments) -> Result {
+pub(super) fn run_tags_command(arguments: &Arguments) -> Result {
     let (tags_to_set, tags_to_delete) = (
         arguments.key_value_pairs("set")?,
-        arguments.values(&["delete"]),
+        arguments.all_values(&["delete"]),
     );
     if tags_to_set.is_empty() && tags_to_delete.is_empty() {
         return usage_error(UsageError::MissingTagChanges);
@@ -108,6 +108,6 @@ pub(super) fn update_tags(arguments: &Arguments) -> Result {
         .collect();
     let tags_to_delete: Vec<&str> = tags_to_delete.iter().map(String::as_str).collect();
     connect(arguments)?.update_tags(&tags_to_set, &tags_to_delete)?;
-    print("Successfully updated agent tags");
+    print_line("Successfully updated agent tags");
     Ok(())
 }

@@ -29,14 +29,14 @@ mod outcomes;
 mod output;
 mod reachability;
 mod rpc;
-mod service;
+mod service_check;
 mod spec;
 #[cfg(feature = "top")]
 mod top;
 mod why;
 
 #[doc(hidden)]
-pub use spec::{CommandSpec, FlagSpec, Positionals};
+pub use spec::{CommandSpec, FlagSpec, PositionalSpec};
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -44,7 +44,7 @@ use std::process::ExitCode;
 use self::arguments::{Arguments, ParseOutcome};
 use self::error::{CliError, CommandError, UsageError};
 use self::messages::expand_binary_name;
-use self::output::{print, print_error};
+use self::output::{print_error, print_line};
 use self::spec::COMMANDS;
 use crate::agent::config::similar_names;
 use crate::util::printable;
@@ -76,24 +76,24 @@ fn command_entry_point(name: &str) -> Option<(CommandFn, &'static str)> {
         #[cfg(feature = "bench")]
         "bench" => (bench::run, "Error"),
         "completions" => (completions::run, "Error"),
-        "event" => (events::send_event, "Error sending event"),
-        "force-leave" => (membership::force_leave, "Error force leaving"),
-        "info" => (info::info, "Error querying agent"),
-        "join" => (membership::join, "Error joining the cluster"),
-        "keygen" => (keys::run_keygen, "Error"),
+        "event" => (events::run_event_command, "Error sending event"),
+        "force-leave" => (membership::run_force_leave_command, "Error force leaving"),
+        "info" => (info::run_info_command, "Error querying agent"),
+        "join" => (membership::run_join_command, "Error joining the cluster"),
+        "keygen" => (keys::run_keygen_command, "Error"),
         "keys" => (keys::run, "Error querying agent"),
-        "leave" => (membership::leave, "Error leaving"),
+        "leave" => (membership::run_leave_command, "Error leaving"),
         "members" => (members::run, "Error retrieving members"),
-        "monitor" => (events::monitor, "Error reading from the agent"),
-        "query" => (events::query, "Error sending query"),
+        "monitor" => (events::run_monitor_command, "Error reading from the agent"),
+        "query" => (events::run_query_command, "Error sending query"),
         "reachability" => (reachability::run, "Error sending query"),
         #[cfg(feature = "dns")]
-        "resolve" => (info::resolve, "Error querying agent"),
-        "rtt" => (info::rtt, "Error getting coordinates"),
-        "tags" => (membership::update_tags, "Error setting tags"),
+        "resolve" => (info::run_resolve_command, "Error querying agent"),
+        "rtt" => (info::run_rtt_command, "Error getting coordinates"),
+        "tags" => (membership::run_tags_command, "Error setting tags"),
         #[cfg(feature = "top")]
         "top" => (top::run, "Error connecting to Serf agent"),
-        "version" => (info::version, "Error"),
+        "version" => (info::run_version_command, "Error"),
         "why" => (why::run, "Error sending query"),
         _ => return None,
     };
@@ -189,13 +189,13 @@ fn run() -> ExitCode {
     } else {
         Some(first_arg)
     }) else {
-        print(&spec::render_overview());
+        print_line(&spec::render_overview());
         return ExitCode::SUCCESS;
     };
     let name = name.to_string_lossy();
     match COMMANDS.iter().find(|command| command.name == name) {
         Some(command) if wants_help => {
-            print(&spec::render_help(command));
+            print_line(&spec::render_help(command));
             ExitCode::SUCCESS
         }
         Some(command) => run_command(command, command_args),
@@ -234,7 +234,7 @@ fn run_command(command: &'static CommandSpec, raw_args: &[OsString]) -> ExitCode
     };
     let result = match arguments::parse(command, raw_args) {
         Ok(ParseOutcome::Help) => {
-            print(&spec::render_help(command));
+            print_line(&spec::render_help(command));
             return ExitCode::SUCCESS;
         }
         Ok(ParseOutcome::Arguments(arguments)) => {
@@ -256,7 +256,9 @@ fn run_command(command: &'static CommandSpec, raw_args: &[OsString]) -> ExitCode
             ));
         }
         Err(CliError::Failed(failure)) => print_error(&failure.render()),
-        Err(CliError::Client(error)) => print_error(&rpc::rpc_error(error_prefix)(error).render()),
+        Err(CliError::Client(error)) => {
+            print_error(&rpc::rpc_error_with_prefix(error_prefix)(error).render())
+        }
         Err(CliError::AlreadyReported) => {}
         Err(CliError::ExitCode(code)) => return ExitCode::from(code),
     }

@@ -9,8 +9,8 @@
 use std::ops::ControlFlow;
 
 use super::error::CommandError;
-use super::output::{Format, StatusLine, print, to_json};
-use super::rpc::{QueryReplies, rpc_error, run_query};
+use super::output::{OutputFormat, StatusLine, print_line, to_json};
+use super::rpc::{QueryReplies, collect_query_replies, rpc_error_with_prefix};
 use super::{CliError, Result, fail, printable};
 use crate::client::{Client, QueryReply};
 use crate::model::{OutcomeStatus, QueryOutcome, QueryRequest};
@@ -24,19 +24,19 @@ const STATUS_WIDTH: usize = 11;
 const NAME_WIDTH_MAX: usize = 40;
 
 /// Sends the query and prints each node's outcome. With JSON output, nothing is printed until the query completes.
-pub(super) fn run(client: &mut Client, request: &QueryRequest, format: Format) -> Result {
+pub(super) fn run(client: &mut Client, request: &QueryRequest, format: OutputFormat) -> Result {
     require_serfling_agent(client)?;
     let progress = StatusLine::new();
     let mut name_width = 0;
-    let replies = run_query(client, request, |reply, replies| {
+    let replies = collect_query_replies(client, request, |reply, replies| {
         match reply {
             Some(QueryReply::Targets { nodes }) => {
                 let widths = nodes.iter().map(|node| node.chars().count());
                 name_width = widths.max().unwrap_or_default().min(NAME_WIDTH_MAX);
             }
-            Some(QueryReply::Outcome { from, outcome }) if format == Format::Text => {
+            Some(QueryReply::Outcome { from, outcome }) if format == OutputFormat::Text => {
                 progress.clear();
-                print(&format_row(from, outcome, name_width));
+                print_line(&format_row(from, outcome, name_width));
             }
             _ => {}
         }
@@ -51,13 +51,13 @@ pub(super) fn run(client: &mut Client, request: &QueryRequest, format: Format) -
     })?;
     drop(progress);
     match format {
-        Format::Text => print(&format!("\n{}", format_summary(&replies))),
-        Format::Json => {
+        OutputFormat::Text => print_line(&format!("\n{}", format_summary(&replies))),
+        OutputFormat::Json => {
             let rows = replies.outcomes.iter();
             let rows: Vec<_> = rows.map(|(node, outcome)| outcome.to_json(node)).collect();
             let mut json = replies.to_json();
             json["Outcomes"] = serde_json::json!(rows);
-            print(&to_json(&json)?);
+            print_line(&to_json(&json)?);
         }
     }
     check_outcomes(&replies)
@@ -66,7 +66,9 @@ pub(super) fn run(client: &mut Client, request: &QueryRequest, format: Format) -
 /// Fails unless the agent is a serfling agent. A Serf agent would run the query without reporting outcomes, so this
 /// check comes before the query is sent.
 fn require_serfling_agent(client: &mut Client) -> Result {
-    let stats = client.stats().map_err(rpc_error("Error querying agent"))?;
+    let stats = client
+        .stats()
+        .map_err(rpc_error_with_prefix("Error querying agent"))?;
     // Only serfling agents include a `gossip` section in their stats.
     if stats.contains_key("gossip") {
         return Ok(());

@@ -16,11 +16,11 @@ use serde::Serialize;
 use super::arguments::Arguments;
 use super::error::CommandError;
 use super::{Result, fail, printable};
-use crate::client::{Client, ClientError, Pending};
+use crate::client::{Client, ClientError, RequestHandle};
 use crate::util::lossless;
 
 /// Prints `text` and a newline to standard output.
-pub(super) fn print(text: &str) {
+pub(super) fn print_line(text: &str) {
     print_with_control_prefix("", text);
 }
 
@@ -75,12 +75,12 @@ pub(super) fn print_error(text: &str) {
 
 /// The output format selected by `-format`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Format {
+pub(super) enum OutputFormat {
     Text,
     Json,
 }
 
-impl Format {
+impl OutputFormat {
     /// Parses the `-format` flag.
     pub(super) fn from_arguments(arguments: &Arguments) -> Result<Self> {
         match arguments.value("format") {
@@ -204,7 +204,7 @@ impl Drop for StatusLine {
 /// Waits for a response while showing a status line. As in Serf, there is no timeout.
 pub(super) fn wait_with_progress<T>(
     client: &mut Client,
-    pending: &Pending<T>,
+    pending: &RequestHandle<T>,
     activity: &str,
 ) -> Result<T, ClientError> {
     let progress = StatusLine::new();

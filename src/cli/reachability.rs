@@ -9,9 +9,9 @@ use std::ops::ControlFlow;
 use std::time::Instant;
 
 use super::arguments::Arguments;
-use super::output::{StatusLine, print};
+use super::output::{StatusLine, print_line};
 use super::printable::escape_line;
-use super::rpc::{connect, rpc_error, run_query};
+use super::rpc::{collect_query_replies, connect, rpc_error_with_prefix};
 use super::{CliError, Result};
 use crate::client::QueryReply;
 use crate::model::{MemberStatus, QueryRequest};
@@ -31,16 +31,16 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let mut client = connect(arguments)?;
     let members = client
         .members()
-        .map_err(rpc_error("Error getting members"))?;
+        .map_err(rpc_error_with_prefix("Error getting members"))?;
     let live_members = members
         .iter()
         .filter(|member| member.status == MemberStatus::Alive);
     let live_names: HashSet<&str> = live_members.map(|member| &*member.name).collect();
     let (member_count, live_count) = (members.len(), live_names.len());
-    print(&format!(
+    print_line(&format!(
         "Total members: {member_count}, live members: {live_count}"
     ));
-    print("Starting reachability test...");
+    print_line("Starting reachability test...");
     let request = QueryRequest {
         name: PING_QUERY.to_owned(),
         request_ack: true,
@@ -49,19 +49,19 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let started_at = Instant::now();
     let mut last_ack_at = started_at;
     let progress = StatusLine::new();
-    let replies = run_query(&mut client, &request, |reply, replies| {
+    let replies = collect_query_replies(&mut client, &request, |reply, replies| {
         if let Some(QueryReply::Ack { from }) = reply {
             progress.clear();
             last_ack_at = Instant::now();
             if is_verbose {
-                print(&format!("\tAck from '{}'", escape_line(from)));
+                print_line(&format!("\tAck from '{}'", escape_line(from)));
             }
             if replies
                 .acks
                 .get(from)
                 .is_some_and(|ack_count| *ack_count > 1)
             {
-                print(&format!("Duplicate response from '{}'", escape_line(from)));
+                print_line(&format!("Duplicate response from '{}'", escape_line(from)));
             }
         }
         let acked_node_count = replies.acks.len();
@@ -76,48 +76,48 @@ pub(super) fn run(arguments: &Arguments) -> Result {
             started_at.elapsed().as_secs_f64(),
             (last_ack_at - started_at).as_secs_f64(),
         );
-        print(&format!(
+        print_line(&format!(
             "Query time: {query_secs:.2} sec, time to last response: {last_ack_secs:.2} sec"
         ));
     }
     let ack_count: usize = replies.acks.values().sum();
     let has_duplicates = ack_count > replies.acks.len();
     if has_duplicates {
-        print("Several nodes have the same name. Give each node a unique name (-node).");
+        print_line("Several nodes have the same name. Give each node a unique name (-node).");
     }
     let acked_names: HashSet<&str> = replies.acks.keys().map(String::as_str).collect();
     let print_names_not_in = |names: &HashSet<&str>, excluded: &HashSet<&str>| {
         let mut names: Vec<_> = names.difference(excluded).collect();
         sort::by(&mut names, Ord::cmp);
         for name in names {
-            print(&format!("\t{}", escape_line(name)));
+            print_line(&format!("\t{}", escape_line(name)));
         }
     };
     if ack_count > live_count {
-        print("Received more acks than live nodes! Acks from non-live nodes:");
+        print_line("Received more acks than live nodes! Acks from non-live nodes:");
         print_names_not_in(&acked_names, &live_names);
-        print(&format!(
+        print_line(&format!(
             "Some members responded even though they are marked as failed. This can be caused by misconfiguration or packet loss.\n{TROUBLESHOOTING_TIPS}"
         ));
     } else if ack_count < live_count {
-        print("Received less acks than live nodes! Missing acks from:");
+        print_line("Received less acks than live nodes! Missing acks from:");
         print_names_not_in(&live_names, &acked_names);
-        print(&format!(
+        print_line(&format!(
             "Either the query did not reach these members, or their acks were lost.\n{TROUBLESHOOTING_TIPS}"
         ));
     } else {
-        print("Successfully contacted all live nodes");
+        print_line("Successfully contacted all live nodes");
     }
     // Nodes normally only ack the ping. As an extension, a serfling node also sends a response if it can reach some
     // peer over only UDP or only TCP. The payload describes the affected paths as text.
     if !replies.responses.is_empty() {
-        print(
+        print_line(
             "Some nodes can communicate over only UDP or only TCP. Check firewalls and routers on these paths:",
         );
     }
     for (from, paths) in &replies.responses {
         let paths = String::from_utf8_lossy(paths);
-        print(&format!("\t{}", escape_line(&format!("{from}: {paths}"))));
+        print_line(&format!("\t{}", escape_line(&format!("{from}: {paths}"))));
     }
     if ack_count == live_count && !has_duplicates && replies.responses.is_empty() {
         Ok(())

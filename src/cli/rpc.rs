@@ -14,7 +14,7 @@ use signal_hook::consts::SIGINT;
 use super::arguments::Arguments;
 use super::error::{CommandError, UsageError};
 use super::{Result, fail, usage_error};
-use crate::client::{Client, ClientError, Options, QueryReply};
+use crate::client::{Client, ClientError, ClientOptions, QueryReply};
 use crate::model::{QueryOutcome, QueryRequest};
 use crate::util::lossless;
 use crate::util::secret::Secret;
@@ -25,7 +25,7 @@ use crate::util::sort;
 const DEFAULT_RPC_ADDR: &str = "127.0.0.1:7373";
 
 /// Returns the agent's RPC address and auth token, from flags or else from the environment.
-pub(super) fn client_options(arguments: &Arguments) -> Result<Options> {
+pub(super) fn client_options(arguments: &Arguments) -> Result<ClientOptions> {
     let env_var = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let flag_value = |name: &str| arguments.value(name).map(str::to_owned);
     let address = flag_value("rpc-addr").or_else(|| env_var("SERF_RPC_ADDR"));
@@ -33,7 +33,7 @@ pub(super) fn client_options(arguments: &Arguments) -> Result<Options> {
     let auth_token = flag_value("rpc-auth").or_else(|| env_var("SERF_RPC_AUTH"));
     let auth_token = Secret::from(auth_token.unwrap_or_default());
     match address.parse() {
-        Ok(address) => Ok(Options::new(address).auth_key(auth_token.as_str())),
+        Ok(address) => Ok(ClientOptions::new(address).auth_token(auth_token.as_str())),
         Err(error) => fail(CommandError::InvalidRpcAddress(error)),
     }
 }
@@ -41,12 +41,14 @@ pub(super) fn client_options(arguments: &Arguments) -> Result<Options> {
 /// Connects to the agent that the flags or the environment select.
 pub(super) fn connect(arguments: &Arguments) -> Result<Client> {
     let client = Client::connect(&client_options(arguments)?);
-    Ok(client.map_err(rpc_error("Error connecting to Serf agent"))?)
+    Ok(client.map_err(rpc_error_with_prefix("Error connecting to Serf agent"))?)
 }
 
 /// Returns the nodes that the agent remembers from before its restart, and that have not rejoined the cluster since.
-pub(super) fn fetch_unrejoined_nodes(client: &mut Client) -> Result<Vec<String>> {
-    let mut stats = client.stats().map_err(rpc_error("Error querying agent"))?;
+pub(super) fn fetch_missing_peers(client: &mut Client) -> Result<Vec<String>> {
+    let mut stats = client
+        .stats()
+        .map_err(rpc_error_with_prefix("Error querying agent"))?;
     let unrejoined_nodes = stats.remove("missing").into_iter().flatten();
     // The `missing` section has two kinds of entries. A suspected member has the value `from=NODE`, which names the
     // node that suspects it. A node that has not rejoined has the value `from=`.
@@ -56,7 +58,9 @@ pub(super) fn fetch_unrejoined_nodes(client: &mut Client) -> Result<Vec<String>>
 
 /// Returns the agent's node name.
 pub(super) fn fetch_local_name(client: &mut Client) -> Result<String> {
-    let stats = client.stats().map_err(rpc_error("Error querying agent"))?;
+    let stats = client
+        .stats()
+        .map_err(rpc_error_with_prefix("Error querying agent"))?;
     let name = stats.get("agent").and_then(|agent| agent.get("name"));
     Ok(name.cloned().ok_or(CommandError::MissingNodeName)?)
 }
@@ -100,7 +104,7 @@ const REPLY_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Estimated memory per reply, in addition to its content.
 const REPLY_OVERHEAD_BYTES: usize = 96;
 /// How often a waiting command checks for changes and signals.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns a flag that is set on SIGINT.
 pub(super) fn register_interrupt_flag() -> Result<Arc<AtomicBool>> {
@@ -130,7 +134,7 @@ pub(super) struct QueryReplies {
     /// The outcome for each node. Unless outcomes were requested, the agent reports only failures.
     pub(super) outcomes: SlabMap<String, QueryOutcome>,
     /// Estimated memory used by all replies.
-    size_bytes: usize,
+    memory_bytes: usize,
 }
 
 impl QueryReplies {
@@ -167,8 +171,8 @@ impl QueryReplies {
                 from.len() + payload.len()
             }
         };
-        self.size_bytes += content_bytes + REPLY_OVERHEAD_BYTES;
-        if self.size_bytes <= REPLY_BYTES_MAX {
+        self.memory_bytes += content_bytes + REPLY_OVERHEAD_BYTES;
+        if self.memory_bytes <= REPLY_BYTES_MAX {
             return Ok(());
         }
         fail(CommandError::RepliesTooLarge {
@@ -182,7 +186,7 @@ impl QueryReplies {
 /// `on_reply` receives each reply together with all replies so far. It is also called with `None` right after the
 /// query is sent and on each poll timeout, so that it can report progress. Returning `Break` stops the collection
 /// early.
-pub(super) fn run_query(
+pub(super) fn collect_query_replies(
     client: &mut Client,
     request: &QueryRequest,
     mut on_reply: impl FnMut(Option<&QueryReply>, &QueryReplies) -> ControlFlow<()>,
@@ -199,13 +203,13 @@ pub(super) fn run_query(
         {
             return Ok(collected_replies);
         }
-        reply = client.next(&subscription, Some(POLL_INTERVAL))?;
+        reply = client.next(&subscription, Some(WAIT_POLL_INTERVAL))?;
     }
     fail(CommandError::Interrupted)
 }
 
 /// Returns a function that converts an RPC error into a command failure with `error_prefix` and a hint.
-pub(super) fn rpc_error(error_prefix: &str) -> impl Fn(ClientError) -> CommandError {
+pub(super) fn rpc_error_with_prefix(error_prefix: &str) -> impl Fn(ClientError) -> CommandError {
     move |source| CommandError::Rpc {
         context: error_prefix.to_owned(),
         source,
@@ -248,7 +252,7 @@ mod tests {
                 "-rpc-auth",
             ),
         ] {
-            let message = rpc_error("Error")(error).render();
+            let message = rpc_error_with_prefix("Error")(error).render();
             let (error_line, hint) = message.split_once("\nHint: ").unwrap();
             assert!(error_line.starts_with("Error: "), "{message}");
             assert!(hint.contains(expected_hint), "{message}");
@@ -260,7 +264,7 @@ mod tests {
         // The second error concerns a file on the agent's host, so a connection hint would mislead.
         for agent_error in ["unrecognized", "/etc/tags: No such file or directory"] {
             let error = ClientError::Agent(agent_error.to_owned());
-            let message = rpc_error("Error")(error).render();
+            let message = rpc_error_with_prefix("Error")(error).render();
             assert_eq!(message, format!("Error: {agent_error}"));
         }
     }

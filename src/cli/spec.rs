@@ -51,7 +51,7 @@ pub(super) static DEFINITIONS: LazyLock<Vec<CommandSpec>> = LazyLock::new(|| {
 });
 
 /// The items of a list, as pairs of term and description.
-pub(super) type ListItems = Vec<(&'static str, &'static str)>;
+pub(super) type DefinitionList = Vec<(&'static str, &'static str)>;
 
 /// The definition of a command.
 #[derive(Debug, Clone, Copy)]
@@ -59,7 +59,7 @@ pub struct CommandSpec {
     /// The command name.
     pub name: &'static str,
     /// The positional arguments that the command accepts.
-    pub positionals: Positionals,
+    pub positionals: PositionalSpec,
     /// A one-line summary without a final period.
     pub summary: &'static str,
     /// The unparsed rest of the definition: paragraphs and titled lists, separated by blank lines.
@@ -68,7 +68,7 @@ pub struct CommandSpec {
 
 /// The positional arguments that a command accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Positionals {
+pub enum PositionalSpec {
     /// The command takes no positional arguments. Any that are passed cause a warning and are ignored, as in Serf.
     None,
     /// The command takes no positional arguments and rejects them, because it changes state and ignoring them could
@@ -112,10 +112,10 @@ impl CommandSpec {
         let (usage, summary) = header.split_once(" | ")?;
         let (name, positionals) = usage.split_once(' ').unwrap_or((usage, ""));
         let positionals = match positionals.strip_prefix('!') {
-            Some(advice) => Positionals::Rejected(advice),
-            None if positionals.is_empty() => Positionals::None,
-            None if positionals == "*" => Positionals::Ignored,
-            None => Positionals::Named(positionals),
+            Some(advice) => PositionalSpec::Rejected(advice),
+            None if positionals.is_empty() => PositionalSpec::None,
+            None if positionals == "*" => PositionalSpec::Ignored,
+            None => PositionalSpec::Named(positionals),
         };
         Some(Self {
             name,
@@ -145,7 +145,7 @@ impl CommandSpec {
     }
 
     /// Returns the titled lists that do not define flags, such as the examples.
-    pub fn titled_lists(&self) -> impl Iterator<Item = (&'static str, ListItems)> {
+    pub fn titled_lists(&self) -> impl Iterator<Item = (&'static str, DefinitionList)> {
         let lists = self.blocks().filter_map(parse_list);
         lists.filter(|list| !is_flag_list(list))
     }
@@ -204,21 +204,21 @@ impl CommandSpec {
         let has_flags = !self.flag_groups().is_empty();
         let flags = if has_flags { " [flags]" } else { "" };
         match self.positionals {
-            Positionals::Named(positionals) => format!("{}{flags} {positionals}", self.name),
+            PositionalSpec::Named(positionals) => format!("{}{flags} {positionals}", self.name),
             _ => format!("{}{flags}", self.name),
         }
     }
 }
 
 /// Parses a block as a title followed by one `TERM | DESCRIPTION` item per line. Returns `None` for a paragraph.
-fn parse_list(block: &'static str) -> Option<(&'static str, ListItems)> {
+fn parse_list(block: &'static str) -> Option<(&'static str, DefinitionList)> {
     let (title, items) = block.split_once('\n')?;
     let items = items.lines().map(|item| item.split_once(" | "));
     Some((title, items.collect::<Option<_>>()?))
 }
 
 /// Whether a titled list defines flags, which is the case if every term starts with a dash.
-fn is_flag_list((_, items): &(&str, ListItems)) -> bool {
+fn is_flag_list((_, items): &(&str, DefinitionList)) -> bool {
     items.iter().all(|(term, _)| term.starts_with('-'))
 }
 
@@ -447,7 +447,7 @@ mod tests {
                 assert_eq!(args.next().as_deref(), Some(spec.name));
                 let line: Vec<OsString> = args.map(OsString::from).collect();
                 let arguments = parse_without_warnings(spec, line);
-                let takes_positionals = matches!(spec.positionals, Positionals::Named(_));
+                let takes_positionals = matches!(spec.positionals, PositionalSpec::Named(_));
                 assert!(
                     takes_positionals || arguments.positionals.is_empty(),
                     "{example}"

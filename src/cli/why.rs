@@ -19,13 +19,15 @@ use self::port_check::check_ports;
 use super::arguments::Arguments;
 use super::error::{CommandError, UsageError};
 use super::messages::{suggest_similar, summarize_names};
-use super::output::{Format, StatusLine, print, to_json};
-use super::rpc::{client_options, connect, fetch_unrejoined_nodes, rpc_error, run_query};
+use super::output::{OutputFormat, StatusLine, print_line, to_json};
+use super::rpc::{
+    client_options, collect_query_replies, connect, fetch_missing_peers, rpc_error_with_prefix,
+};
 use super::{CliError, Result, fail, usage_error};
 use crate::agent::calendar::ZonedTime;
 use crate::client::{Client, ClientError, QueryReply};
 use crate::gossip::diagnostics::journal::Observation;
-use crate::gossip::diagnostics::rejections::Reason;
+use crate::gossip::diagnostics::rejections::RejectionReason;
 use crate::model::{Member, MemberStatus, QueryRequest};
 use crate::util::sort;
 use crate::why::{self, Finding, INCIDENT_WINDOW_MILLIS, PING_QUERY, Report, Symptom};
@@ -40,13 +42,13 @@ const RESPONSE_GRACE_PERIOD: Duration = Duration::from_millis(100);
 /// Diagnoses the named member, or the whole cluster if no name is given.
 pub(super) fn run(arguments: &Arguments) -> Result {
     let names = arguments.positional_strings();
-    let format = Format::from_arguments(arguments)?;
+    let format = OutputFormat::from_arguments(arguments)?;
     let mut client = connect(arguments)?;
-    let mut members = (client.members()).map_err(rpc_error("Error getting members"))?;
+    let mut members = (client.members()).map_err(rpc_error_with_prefix("Error getting members"))?;
     sort::by(&mut members, |a, b| str::cmp(&a.name, &b.name));
     let (mut diagnoses, down_names) = match &names[..] {
         [] => {
-            let mut down_names = fetch_unrejoined_nodes(&mut client)?;
+            let mut down_names = fetch_missing_peers(&mut client)?;
             down_names.extend(names_with_status(&members, MemberStatus::Failed).map(str::to_owned));
             let reports = collect_reports(&mut client, None, &members)?;
             (diagnose_cluster(reports, &members, &down_names), down_names)
@@ -67,11 +69,11 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let is_agent_local = client_options(arguments)?.address.is_local();
     check_ports(&mut diagnoses, is_agent_local);
     let views = Vec::from_iter(diagnoses.iter().map(|diagnosis| diagnosis.to_view(&now)));
-    print(&match (format, &names[..], &views[..]) {
-        (Format::Text, [_], [view]) => view.to_text(),
-        (Format::Json, [_], [view]) => to_json(view)?,
-        (Format::Text, ..) => format_summary(&views, &down_names),
-        (Format::Json, ..) => to_json(&views)?,
+    print_line(&match (format, &names[..], &views[..]) {
+        (OutputFormat::Text, [_], [view]) => view.to_text(),
+        (OutputFormat::Json, [_], [view]) => to_json(view)?,
+        (OutputFormat::Text, ..) => format_summary(&views, &down_names),
+        (OutputFormat::Json, ..) => to_json(&views)?,
     });
     match down_names[..] {
         [] => Ok(()),
@@ -189,7 +191,7 @@ fn collect_reports(
     };
     let progress = StatusLine::new();
     let (mut arrivals, mut deadline, mut is_isolated) = (Vec::new(), None, false);
-    let result = run_query(client, &request, |reply, replies| {
+    let result = collect_query_replies(client, &request, |reply, replies| {
         let now = Instant::now();
         if let Some(QueryReply::Response { from, payload }) = reply {
             for report in Report::decode(from, subject, payload) {
@@ -242,10 +244,10 @@ fn fail_with_unknown_member(client: &mut Client, name: &str, members: &[Member])
 /// Describes a `stats` key of the form `ADDRESS TRANSPORT REASON`, if the reason is a configuration mismatch.
 fn describe_rejection(key: &str) -> Option<String> {
     let (address, _) = key.split_once(' ')?;
-    let reason = match Reason::from_name(key.rsplit_once(' ')?.1)? {
-        Reason::Decrypt => "encryption key mismatch",
-        Reason::Label => "gossip_label mismatch",
-        Reason::NotAllowed => "not in gossip_allowed_cidrs",
+    let reason = match RejectionReason::from_name(key.rsplit_once(' ')?.1)? {
+        RejectionReason::DecryptionFailed => "encryption key mismatch",
+        RejectionReason::LabelMismatch => "gossip_label mismatch",
+        RejectionReason::NotAllowed => "not in gossip_allowed_cidrs",
         _ => return None,
     };
     Some(format!("{address} ({reason})"))

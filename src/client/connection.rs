@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use super::socket::Socket;
-use super::{Client, ClientError, Options, Result, decode};
+use super::socket::AgentSocket;
+use super::{Client, ClientError, ClientOptions, Result, decode};
 use crate::model::AgentErrorKind;
 use crate::util::msgpack::frame::FrameScanner;
 use crate::wire::rpc::{Command, ResponseHeader, push_request};
@@ -39,7 +39,7 @@ const READ_GRACE_PERIOD: Duration = Duration::from_secs(1);
 pub(crate) fn is_error_without_body(error: &str) -> bool {
     use AgentErrorKind::{AuthRequired, HandshakeRequired, UnsupportedCommand};
     matches!(
-        AgentErrorKind::parse(error),
+        AgentErrorKind::classify(error),
         Some(AuthRequired | HandshakeRequired | UnsupportedCommand)
     )
 }
@@ -58,7 +58,7 @@ fn text_protocol_banner(bytes: &[u8]) -> Option<&str> {
 
 /// A message from the agent: either the response to a request, or a record that a subscription delivers afterwards.
 #[derive(Debug)]
-pub(super) struct Message {
+pub(super) struct AgentMessage {
     /// The error message from the header, or `None` on success.
     pub(super) error: Option<String>,
     /// The encoded body, or empty if there is none. The response to a leave carries its fields in the header, so for
@@ -66,9 +66,9 @@ pub(super) struct Message {
     pub(super) body: Vec<u8>,
 }
 
-impl Message {
+impl AgentMessage {
     /// Returns the memory used while the message is buffered, in bytes.
-    fn memory_usage(&self) -> usize {
+    fn memory_bytes(&self) -> usize {
         self.error.as_ref().map_or(0, String::len) + self.body.len() + MESSAGE_OVERHEAD_BYTES
     }
 }
@@ -83,19 +83,19 @@ pub(super) struct InFlightRequest {
     /// discarded.
     pub(super) is_awaited: bool,
     /// Buffered messages, oldest first.
-    messages: VecDeque<Message>,
+    messages: VecDeque<AgentMessage>,
 }
 
 impl Client {
     /// Opens the connection without performing the handshake.
-    pub(crate) fn open(options: &Options) -> Result<Self> {
-        let socket = Socket::connect(options).map_err(|source| ClientError::Connect {
+    pub(crate) fn open(options: &ClientOptions) -> Result<Self> {
+        let socket = AgentSocket::connect(options).map_err(|source| ClientError::Connect {
             address: options.address.clone(),
             source,
         })?;
         Ok(Self {
             socket,
-            timeout: options.request_timeout,
+            request_timeout: options.request_timeout,
             next_seq: 0,
             read_buffer: Vec::new(),
             read_offset: 0,
@@ -108,7 +108,7 @@ impl Client {
 
     /// Returns the socket and any bytes read past the last response, for callers that take over the connection.
     #[cfg(feature = "bench")]
-    pub(crate) fn into_parts(mut self) -> (Socket, Vec<u8>) {
+    pub(crate) fn into_parts(mut self) -> (AgentSocket, Vec<u8>) {
         (self.socket, self.read_buffer.split_off(self.read_offset))
     }
 
@@ -125,7 +125,7 @@ impl Client {
     fn send_encoded(&mut self, command: Command, request: &[u8]) -> Result<u64> {
         let seq = self.next_seq;
         self.next_seq += 1;
-        self.socket.set_write_timeout(Some(self.timeout))?;
+        self.socket.set_write_timeout(Some(self.request_timeout))?;
         self.socket.write_all(request)?;
         let in_flight = InFlightRequest {
             pending_command: Some(command),
@@ -147,7 +147,7 @@ impl Client {
         &mut self,
         seq: u64,
         deadline: Option<Instant>,
-    ) -> Result<Option<Message>> {
+    ) -> Result<Option<AgentMessage>> {
         while self.requests.contains_key(&seq) {
             if let Some(message) = self.pop_message(seq) {
                 return Ok(Some(message));
@@ -159,9 +159,9 @@ impl Client {
         Ok(None)
     }
 
-    fn pop_message(&mut self, seq: u64) -> Option<Message> {
+    fn pop_message(&mut self, seq: u64) -> Option<AgentMessage> {
         let message = self.requests.get_mut(&seq)?.messages.pop_front()?;
-        self.buffered_bytes = self.buffered_bytes.saturating_sub(message.memory_usage());
+        self.buffered_bytes = self.buffered_bytes.saturating_sub(message.memory_bytes());
         Some(message)
     }
 
@@ -188,7 +188,7 @@ impl Client {
     /// complete message is available.
     fn dispatch_next_message(&mut self) -> Result<bool> {
         if self.buffered_bytes > BUFFERED_BYTES_MAX {
-            return Err(ClientError::Backlog(BUFFERED_BYTES_MAX));
+            return Err(ClientError::BacklogFull(BUFFERED_BYTES_MAX));
         }
         let mut body = Vec::new();
         let (seq, error) = match self.pending_header.take() {
@@ -231,8 +231,8 @@ impl Client {
         if let Some(request) = self.requests.get_mut(&seq) {
             request.pending_command = None;
             if request.is_awaited {
-                let message = Message { error, body };
-                self.buffered_bytes += message.memory_usage();
+                let message = AgentMessage { error, body };
+                self.buffered_bytes += message.memory_bytes();
                 request.messages.push_back(message);
             } else {
                 self.requests.remove(&seq);

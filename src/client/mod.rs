@@ -56,7 +56,7 @@ mod socket;
 
 pub use reconnect::{ReconnectingStream, StreamUpdate};
 pub use record::{QueryReply, StreamEvent};
-pub use requests::{JoinOutcome, KeyReply, LeaveOutcome, Stats};
+pub use requests::{AgentStats, JoinOutcome, KeyOperationResponse, LeaveOutcome};
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -65,10 +65,9 @@ use serde::Deserialize;
 
 #[cfg(feature = "bench")]
 pub(crate) use self::connection::is_error_without_body;
-use self::connection::{InFlightRequest, Message};
+use self::connection::{AgentMessage, InFlightRequest};
 #[cfg(feature = "bench")]
-pub(crate) use self::socket::Socket as AgentSocket;
-use self::socket::Socket;
+pub(crate) use self::socket::AgentSocket;
 use crate::util::address::RpcAddr;
 use crate::util::msgpack::{self, frame::FrameScanner};
 use crate::util::secret::Secret;
@@ -79,23 +78,23 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The address, auth token and timeouts for a connection to an agent.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
-pub struct Options {
+pub struct ClientOptions {
     /// `host:port` or `unix:/path`.
     pub address: RpcAddr,
     /// The agent's auth token, if it requires one.
-    pub auth_key: Option<Secret>,
+    pub auth_token: Option<Secret>,
     /// Timeout for connecting.
     pub connect_timeout: Duration,
     /// Timeout for the response to a request.
     pub request_timeout: Duration,
 }
 
-impl Options {
+impl ClientOptions {
     /// Creates default options for the agent at `address`.
     pub const fn new(address: RpcAddr) -> Self {
         Self {
             address,
-            auth_key: None,
+            auth_token: None,
             connect_timeout: DEFAULT_TIMEOUT,
             request_timeout: DEFAULT_TIMEOUT,
         }
@@ -103,8 +102,8 @@ impl Options {
 
     /// Sets the auth token. An empty string disables authentication.
     #[must_use]
-    pub fn auth_key(mut self, token: &str) -> Self {
-        self.auth_key = (!token.is_empty()).then(|| token.into());
+    pub fn auth_token(mut self, token: &str) -> Self {
+        self.auth_token = (!token.is_empty()).then(|| token.into());
         self
     }
 }
@@ -143,15 +142,15 @@ pub enum ClientError {
     #[error(
         "more than {0} bytes of records and responses are buffered; read them before sending more requests"
     )]
-    Backlog(usize),
+    BacklogFull(usize),
 }
 
 /// A handle to an in-flight request whose response decodes to a `T`.
 #[derive(Debug)]
-pub struct Pending<T> {
+pub struct RequestHandle<T> {
     seq: u64,
     /// Decodes each response or record that arrives for the request.
-    decoder: fn(&Message) -> Result<T>,
+    decoder: fn(&AgentMessage) -> Result<T>,
     /// Returns whether a decoded message is the last that the agent sends for this request.
     is_last: fn(&T) -> bool,
     /// Whether a decoded message is spurious and must not be returned to the caller.
@@ -159,14 +158,14 @@ pub struct Pending<T> {
 }
 
 /// A handle to an accepted request that yields records: a stream, a monitor or a query.
-pub type Subscription<T> = Pending<T>;
+pub type Subscription<T> = RequestHandle<T>;
 
 /// A connection to an agent.
 #[derive(Debug)]
 pub struct Client {
-    socket: Socket,
+    socket: AgentSocket,
     /// How long to wait for the response to a request, and for a write to complete.
-    timeout: Duration,
+    request_timeout: Duration,
     next_seq: u64,
     /// Bytes received from the socket. Those before `read_offset` have already been consumed.
     read_buffer: Vec<u8>,
@@ -190,10 +189,11 @@ impl Client {
     /// Returns a [`ClientError`] if the connection fails, the message cannot be decoded, or the agent reports an error.
     pub fn next<T>(
         &mut self,
-        pending: &Pending<T>,
-        timeout: Option<Duration>,
+        pending: &RequestHandle<T>,
+        request_timeout: Option<Duration>,
     ) -> Result<Option<T>> {
-        let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        let deadline =
+            request_timeout.and_then(|request_timeout| Instant::now().checked_add(request_timeout));
         while let Some(message) = self.next_message(pending.seq, deadline)? {
             let decoded = (pending.decoder)(&message);
             // An error also completes the request.

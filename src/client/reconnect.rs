@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::{Client, ClientError, Options, Result, StreamEvent, Subscription};
+use super::{Client, ClientError, ClientOptions, Result, StreamEvent, Subscription};
 
 /// Time between attempts to reconnect.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -19,11 +19,11 @@ pub enum StreamUpdate {
     Disconnected(ClientError),
     /// User events may have been missed while disconnected. Any missed event has a Lamport time strictly between
     /// `after` and `before`. The gap may also consist only of events that the filter excludes.
-    Missed {
+    EventsMissed {
         /// Lamport time of the last user event before the disconnect.
-        after: u64,
+        after_ltime: u64,
         /// Lamport time of the first user event after reconnecting.
-        before: u64,
+        before_ltime: u64,
     },
     /// An event from the stream.
     Event(StreamEvent),
@@ -33,14 +33,14 @@ pub enum StreamUpdate {
 /// events are reported where they can be detected.
 #[derive(Debug)]
 pub struct ReconnectingStream {
-    options: Options,
+    options: ClientOptions,
     filter: String,
     /// The client and its event subscription, or `None` while disconnected.
     connection: Option<(Client, Subscription<StreamEvent>)>,
     /// The event that revealed a gap. It is held back so that the `Missed` update is returned first.
     deferred_event: Option<StreamEvent>,
     /// Lamport time of the last user event.
-    last_ltime: Option<u64>,
+    last_event_ltime: Option<u64>,
     /// Whether no user event has arrived on this connection yet.
     awaits_first_user_event: bool,
     /// Whether an earlier connection succeeded. If so, the auth token and filter are known to be valid, and later
@@ -51,13 +51,13 @@ pub struct ReconnectingStream {
 impl ReconnectingStream {
     /// Creates a stream without connecting, so the agent does not need to be running yet. `filter` is a comma-separated list of
     /// event filters, or empty for all events.
-    pub fn new(options: &Options, filter: &str) -> Self {
+    pub fn new(options: &ClientOptions, filter: &str) -> Self {
         Self {
             options: options.clone(),
             filter: filter.to_owned(),
             connection: None,
             deferred_event: None,
-            last_ltime: None,
+            last_event_ltime: None,
             awaits_first_user_event: false,
             has_connected: false,
         }
@@ -116,10 +116,13 @@ impl ReconnectingStream {
         };
         let before = user_event.ltime;
         let is_first_on_connection = std::mem::take(&mut self.awaits_first_user_event);
-        match self.last_ltime.replace(before) {
+        match self.last_event_ltime.replace(before) {
             Some(after) if is_first_on_connection && before > after.saturating_add(1) => {
                 self.deferred_event = Some(event);
-                StreamUpdate::Missed { after, before }
+                StreamUpdate::EventsMissed {
+                    after_ltime: after,
+                    before_ltime: before,
+                }
             }
             _ => StreamUpdate::Event(event),
         }
@@ -150,7 +153,7 @@ mod tests {
     #[test]
     fn lamport_gap_is_reported_only_after_reconnect() {
         let mut stream = ReconnectingStream::new(
-            &Options::new("127.0.0.1:7373".parse().unwrap()),
+            &ClientOptions::new("127.0.0.1:7373".parse().unwrap()),
             "user:deploy",
         );
         let mut gaps = Vec::new();
@@ -163,7 +166,11 @@ mod tests {
                 payload: Vec::new(),
                 coalesce: false,
             });
-            if let StreamUpdate::Missed { after, before } = stream.update_for_event(event) {
+            if let StreamUpdate::EventsMissed {
+                after_ltime: after,
+                before_ltime: before,
+            } = stream.update_for_event(event)
+            {
                 gaps.push((after, before));
             }
         }

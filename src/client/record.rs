@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::connection::Message;
+use super::connection::AgentMessage;
 use super::{ClientError, Result, decode};
 use crate::model::{MemberEvent, MemberEventKind, OutcomeStatus, QueryOutcome, UserEvent};
 use crate::wire::rpc::{
@@ -47,7 +47,7 @@ pub enum StreamEvent {
 
 impl StreamEvent {
     /// Decodes a record of an event stream. Members without a valid address are omitted from member events.
-    pub(super) fn decode(message: &Message) -> Result<Self> {
+    pub(super) fn decode(message: &AgentMessage) -> Result<Self> {
         /// The field that all stream records have in common. It is decoded first to determine the type of the
         /// record.
         #[derive(serde::Deserialize)]
@@ -145,7 +145,7 @@ impl QueryReply {
     }
 
     /// Decodes a record of a query. An unrecognized outcome status becomes `OutcomeStatus::Unknown`.
-    pub(super) fn decode(message: &Message) -> Result<Self> {
+    pub(super) fn decode(message: &AgentMessage) -> Result<Self> {
         let record: QueryRecord<'_> = decode(&message.body)?;
         let from = record.from.into_owned();
         match &*record.r#type {

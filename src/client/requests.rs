@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::connection::Message;
+use super::connection::AgentMessage;
 use super::{
-    Client, ClientError, Options, Pending, QueryReply, Result, StreamEvent, Subscription, decode,
+    Client, ClientError, ClientOptions, QueryReply, RequestHandle, Result, StreamEvent,
+    Subscription, decode,
 };
 use crate::model::{Coordinate, KeyOperation, KeyReport, Member, QueryRequest};
 use crate::util::sort;
@@ -30,17 +31,17 @@ const LEAVE_EXTRA_TIMEOUT: Duration = Duration::from_secs(60);
 const NO_BODY: Option<&()> = None;
 
 /// The aggregated responses to a key operation, and the agent's error message if the operation failed on any node.
-pub type KeyReply = (KeyReport, Option<String>);
+pub type KeyOperationResponse = (KeyReport, Option<String>);
 
 /// The agent's statistics, by section and key.
-pub type Stats = BTreeMap<String, BTreeMap<String, String>>;
+pub type AgentStats = BTreeMap<String, BTreeMap<String, String>>;
 
 /// The result of a join.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JoinOutcome {
     /// Number of nodes that were contacted successfully.
-    pub count: usize,
+    pub joined_count: usize,
     /// The error message for the addresses that failed, if any.
     pub error: Option<String>,
 }
@@ -59,16 +60,20 @@ impl Client {
     ///
     /// # Errors
     /// Returns a [`ClientError`] if any of these steps fails.
-    pub fn connect(options: &Options) -> Result<Self> {
+    pub fn connect(options: &ClientOptions) -> Result<Self> {
         let mut client = Self::open(options)?;
         let handshake = HandshakeRequest {
             version: PROTOCOL_VERSION,
             extended: true,
         };
         client.call(Command::Handshake, Some(&handshake), decode_empty)?;
-        if let Some(token) = &options.auth_key {
-            let auth_key = Bytes(token.as_str().as_bytes());
-            client.call(Command::Auth, Some(&AuthRequest { auth_key }), decode_empty)?;
+        if let Some(token) = &options.auth_token {
+            let auth_token = Bytes(token.as_str().as_bytes());
+            client.call(
+                Command::Auth,
+                Some(&AuthRequest { auth_token }),
+                decode_empty,
+            )?;
         }
         Ok(client)
     }
@@ -79,14 +84,14 @@ impl Client {
     /// Returns a [`ClientError`] if the request fails.
     pub fn members(&mut self) -> Result<Vec<Member>> {
         self.begin_members()
-            .and_then(|pending| self.wait_for_response(&pending))
+            .and_then(|handle| self.wait_for_response(&handle))
     }
 
     /// Requests the member list without waiting for the response.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request cannot be sent.
-    pub fn begin_members(&mut self) -> Result<Pending<Vec<Member>>> {
+    pub fn begin_members(&mut self) -> Result<RequestHandle<Vec<Member>>> {
         self.begin_call(Command::Members, NO_BODY, decode_members)
     }
 
@@ -113,16 +118,16 @@ impl Client {
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails.
-    pub fn stats(&mut self) -> Result<Stats> {
+    pub fn stats(&mut self) -> Result<AgentStats> {
         self.begin_stats()
-            .and_then(|pending| self.wait_for_response(&pending))
+            .and_then(|handle| self.wait_for_response(&handle))
     }
 
     /// Requests the agent's statistics without waiting for the response.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request cannot be sent.
-    pub fn begin_stats(&mut self) -> Result<Pending<Stats>> {
+    pub fn begin_stats(&mut self) -> Result<RequestHandle<AgentStats>> {
         self.begin_call(Command::Stats, NO_BODY, |response| {
             let sections: StatsResponse<'_> = response.error_for_status()?.decode_body()?;
             let into_owned_pair =
@@ -143,14 +148,14 @@ impl Client {
     /// Returns a [`ClientError`] if the request fails.
     pub fn coordinate(&mut self, node: &str) -> Result<Option<Coordinate>> {
         self.begin_coordinate(node)
-            .and_then(|pending| self.wait_for_response(&pending))
+            .and_then(|handle| self.wait_for_response(&handle))
     }
 
     /// Requests a node's network coordinate without waiting for the response.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request cannot be sent.
-    pub fn begin_coordinate(&mut self, node: &str) -> Result<Pending<Option<Coordinate>>> {
+    pub fn begin_coordinate(&mut self, node: &str) -> Result<RequestHandle<Option<Coordinate>>> {
         let node = Text::new(node);
         let request = CoordinateRequest { node };
         self.begin_call(Command::GetCoordinate, Some(&request), |response| {
@@ -165,7 +170,7 @@ impl Client {
     /// Returns [`ClientError::Agent`] if none of the addresses responded, or another error if the request fails.
     pub fn join<S: AsRef<str>>(&mut self, addresses: &[S], replay: bool) -> Result<JoinOutcome> {
         self.begin_join(addresses, replay)
-            .and_then(|pending| self.wait_for_response(&pending))
+            .and_then(|handle| self.wait_for_response(&handle))
     }
 
     /// Starts a join without waiting for the response.
@@ -176,7 +181,7 @@ impl Client {
         &mut self,
         addresses: &[S],
         replay: bool,
-    ) -> Result<Pending<JoinOutcome>> {
+    ) -> Result<RequestHandle<JoinOutcome>> {
         let existing = addresses.iter();
         let existing = existing
             .map(|address| Text::new(address.as_ref()))
@@ -188,7 +193,10 @@ impl Client {
             let error = response.error.clone();
             match error {
                 Some(error) if count == 0 => Err(ClientError::Agent(error)),
-                error => Ok(JoinOutcome { count, error }),
+                error => Ok(JoinOutcome {
+                    joined_count: count,
+                    error,
+                }),
             }
         })
     }
@@ -199,7 +207,7 @@ impl Client {
     /// Returns a [`ClientError`] if the request fails.
     pub fn user_event(&mut self, name: &str, payload: &[u8], coalesce: bool) -> Result<()> {
         self.begin_user_event(name, payload, coalesce)
-            .and_then(|pending| self.wait_for_response(&pending))
+            .and_then(|handle| self.wait_for_response(&handle))
     }
 
     /// Broadcasts a user event without waiting for the response.
@@ -214,7 +222,7 @@ impl Client {
         name: &str,
         payload: &[u8],
         coalesce: bool,
-    ) -> Result<Pending<()>> {
+    ) -> Result<RequestHandle<()>> {
         let request = EventRequest {
             coalesce,
             name: Text::new(name),
@@ -251,12 +259,15 @@ impl Client {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails.
     pub fn leave(&mut self) -> Result<LeaveOutcome> {
-        let pending = self.begin_call(Command::Leave, NO_BODY, |response| {
+        let handle = self.begin_call(Command::Leave, NO_BODY, |response| {
             let header: LeaveResponseHeader<'_> = response.error_for_status()?.decode_body()?;
             let unconfirmed_events = header.unconfirmed_events;
             Ok(LeaveOutcome { unconfirmed_events })
         })?;
-        self.wait_for_response_within(&pending, self.timeout.saturating_add(LEAVE_EXTRA_TIMEOUT))
+        self.wait_for_response_within(
+            &handle,
+            self.request_timeout.saturating_add(LEAVE_EXTRA_TIMEOUT),
+        )
     }
 
     /// Subscribes to events. `filter` is a comma-separated list of event filters, or empty for all events.
@@ -344,16 +355,19 @@ impl Client {
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails. Errors reported by the agent are part of the reply instead.
-    pub fn keys(&mut self, operation: &KeyOperation) -> Result<KeyReply> {
+    pub fn keys(&mut self, operation: &KeyOperation) -> Result<KeyOperationResponse> {
         self.begin_keys(operation)
-            .and_then(|pending| self.wait_for_response(&pending))
+            .and_then(|handle| self.wait_for_response(&handle))
     }
 
     /// Starts a key operation on all nodes without waiting for the response.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request cannot be sent.
-    pub fn begin_keys(&mut self, operation: &KeyOperation) -> Result<Pending<KeyReply>> {
+    pub fn begin_keys(
+        &mut self,
+        operation: &KeyOperation,
+    ) -> Result<RequestHandle<KeyOperationResponse>> {
         let (command, key) = match operation {
             KeyOperation::Install(key) => (Command::InstallKey, Some(key)),
             KeyOperation::Use(key) => (Command::UseKey, Some(key)),
@@ -362,7 +376,7 @@ impl Client {
         };
         let key = key.map(|key| Text::new(key));
         let request = key.map(|key| KeyRequest { key });
-        self.begin_call(command, request.as_ref(), decode_key_reply)
+        self.begin_call(command, request.as_ref(), decode_key_response)
     }
 
     /// Sends a request without waiting for the response.
@@ -370,9 +384,9 @@ impl Client {
         &mut self,
         command: Command,
         body: Option<&impl Serialize>,
-        decoder: fn(&Message) -> Result<T>,
-    ) -> Result<Pending<T>> {
-        Ok(Pending {
+        decoder: fn(&AgentMessage) -> Result<T>,
+    ) -> Result<RequestHandle<T>> {
+        Ok(RequestHandle {
             seq: self.send(command, body)?,
             decoder,
             is_last: |_| true,
@@ -381,22 +395,22 @@ impl Client {
     }
 
     /// Waits for a response, up to the request timeout.
-    fn wait_for_response<T>(&mut self, pending: &Pending<T>) -> Result<T> {
-        self.wait_for_response_within(pending, self.timeout)
+    fn wait_for_response<T>(&mut self, handle: &RequestHandle<T>) -> Result<T> {
+        self.wait_for_response_within(handle, self.request_timeout)
     }
 
     /// Waits up to `timeout` for a response. After a timeout, the response is discarded when it arrives.
     fn wait_for_response_within<T>(
         &mut self,
-        pending: &Pending<T>,
+        handle: &RequestHandle<T>,
         timeout: Duration,
     ) -> Result<T> {
-        if let Some(response) = self.next(pending, Some(timeout))? {
+        if let Some(response) = self.next(handle, Some(timeout))? {
             return Ok(response);
         }
         // Keep tracking the request. To skip a late response, the client must know whether it has a body, and that
         // depends on the request's command.
-        if let Some(request) = self.requests.get_mut(&pending.seq) {
+        if let Some(request) = self.requests.get_mut(&handle.seq) {
             request.is_awaited = false;
         }
         Err(ClientError::Timeout)
@@ -407,10 +421,10 @@ impl Client {
         &mut self,
         command: Command,
         body: Option<&impl Serialize>,
-        decoder: fn(&Message) -> Result<T>,
+        decoder: fn(&AgentMessage) -> Result<T>,
     ) -> Result<T> {
-        let pending = self.begin_call(command, body, decoder)?;
-        self.wait_for_response(&pending)
+        let handle = self.begin_call(command, body, decoder)?;
+        self.wait_for_response(&handle)
     }
 
     /// Sends a request, waits for the agent to accept it, and returns a handle to the records that follow.
@@ -418,13 +432,13 @@ impl Client {
         &mut self,
         command: Command,
         body: &impl Serialize,
-        decoder: fn(&Message) -> Result<T>,
+        decoder: fn(&AgentMessage) -> Result<T>,
     ) -> Result<Subscription<T>> {
         let mut confirmation = self.begin_call(command, Some(body), decode_empty)?;
         // Keep the request registered after the response, because its records use the same sequence number.
         confirmation.is_last = |()| false;
         self.wait_for_response(&confirmation)?;
-        Ok(Pending {
+        Ok(RequestHandle {
             seq: confirmation.seq,
             decoder,
             is_last: |_| false,
@@ -433,7 +447,7 @@ impl Client {
     }
 }
 
-impl Message {
+impl AgentMessage {
     /// Decodes the body of a response other than a member list. A missing body, as with some errors, decodes as the default
     /// value.
     fn decode_body<'a, T: Deserialize<'a> + Default>(&'a self) -> Result<T> {
@@ -461,11 +475,11 @@ fn to_text_map<'a>(pairs: &[(&'a str, &'a str)]) -> TextMap<'a> {
     sort::collect(pairs.map(|(key, value)| (Text::new(key), Text::new(value))))
 }
 
-fn decode_empty(response: &Message) -> Result<()> {
+fn decode_empty(response: &AgentMessage) -> Result<()> {
     response.error_for_status().map(drop)
 }
 
-fn decode_members(response: &Message) -> Result<Vec<Member>> {
+fn decode_members(response: &AgentMessage) -> Result<Vec<Member>> {
     let MembersResponse { members } = decode(&response.error_for_status()?.body)?;
     let invalid_address_error =
         |name: &str| ClientError::Protocol(format!("member '{name}' has no valid address"));
@@ -478,7 +492,7 @@ fn decode_members(response: &Message) -> Result<Vec<Member>> {
     members.collect()
 }
 
-fn decode_key_reply(response: &Message) -> Result<KeyReply> {
+fn decode_key_response(response: &AgentMessage) -> Result<KeyOperationResponse> {
     fn with_owned_keys<T>(pairs: TextMap<'_, T>) -> impl Iterator<Item = (String, T)> {
         let pairs = pairs.into_iter();
         pairs.map(|(key, value)| (key.into_owned(), value))
@@ -491,15 +505,15 @@ fn decode_key_reply(response: &Message) -> Result<KeyReply> {
             .collect(),
         keys: body.keys.map(|keys| with_owned_keys(keys).collect()),
         primary_keys: with_owned_keys(keyrings.primary).collect(),
-        persisted: keyrings.persisted,
-        not_persisted: keyrings
+        persisted_count: keyrings.persisted,
+        unpersisted_nodes: keyrings
             .not_persisted
             .into_iter()
             .map(Text::into_owned)
             .collect(),
-        nodes: body.num_nodes,
-        errors: body.num_err,
-        responses: body.num_resp,
+        node_count: body.num_nodes,
+        error_count: body.num_err,
+        response_count: body.num_resp,
         ..KeyReport::default()
     };
     Ok((report, response.error.clone()))
@@ -511,13 +525,13 @@ mod tests {
     use std::net::TcpListener;
     use std::time::Duration;
 
-    use super::super::{Client, ClientError, Options, QueryReply};
+    use super::super::{Client, ClientError, ClientOptions, QueryReply};
     use crate::model::QueryRequest;
 
     /// Starts a fake agent that writes the next entry of `responses` after each MessagePack object it receives, and
     /// returns the options for connecting to it. A request with a body is two objects, so the entry for its header
     /// is empty. The first two entries always belong to the handshake.
-    fn spawn_fake_agent(responses: Vec<Vec<u8>>) -> Options {
+    fn spawn_fake_agent(responses: Vec<Vec<u8>>) -> ClientOptions {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         std::thread::spawn(move || {
@@ -527,7 +541,7 @@ mod tests {
                 stream.write_all(&response).unwrap();
             }
         });
-        Options::new(address.parse().unwrap())
+        ClientOptions::new(address.parse().unwrap())
     }
 
     /// Encodes a successful response: the header `{"Error": "", "Seq": seq}`, followed by the encoded `body`.
@@ -590,9 +604,10 @@ mod tests {
             late_responses,
         ]);
         let mut client = Client::connect(&options).unwrap();
-        let default_timeout = std::mem::replace(&mut client.timeout, Duration::from_millis(20));
+        let default_timeout =
+            std::mem::replace(&mut client.request_timeout, Duration::from_millis(20));
         assert!(matches!(client.stats(), Err(ClientError::Timeout)));
-        client.timeout = default_timeout;
+        client.request_timeout = default_timeout;
         client.user_event("deploy", b"", false).unwrap();
     }
 
@@ -615,8 +630,9 @@ mod tests {
                 }
                 while stream.write_all(&filler).is_ok() {}
             });
-            let mut client = Client::connect(&Options::new(address.parse().unwrap())).unwrap();
-            client.timeout = Duration::from_millis(50);
+            let mut client =
+                Client::connect(&ClientOptions::new(address.parse().unwrap())).unwrap();
+            client.request_timeout = Duration::from_millis(50);
             assert!(matches!(client.members(), Err(ClientError::Timeout)));
             drop(client);
             agent.join().unwrap();

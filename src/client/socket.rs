@@ -8,22 +8,22 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use super::Options;
+use super::ClientOptions;
 #[cfg(unix)]
 use crate::util::address::RpcAddr;
 use crate::util::keepalive::connect;
 
 /// A connected, blocking socket that hides the difference between TCP and Unix sockets.
 #[derive(Debug)]
-pub(crate) enum Socket {
+pub(crate) enum AgentSocket {
     Tcp(TcpStream),
     #[cfg(unix)]
     Unix(UnixStream),
 }
 
-impl Socket {
+impl AgentSocket {
     /// Connects to the address in `options`. The connect timeout applies only to TCP.
-    pub(super) fn connect(options: &Options) -> io::Result<Self> {
+    pub(super) fn connect(options: &ClientOptions) -> io::Result<Self> {
         #[cfg(unix)]
         if let RpcAddr::Unix(path) = &options.address {
             return UnixStream::connect(path).map(Self::Unix);
@@ -51,7 +51,7 @@ impl Socket {
     }
 }
 
-impl Read for Socket {
+impl Read for AgentSocket {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Tcp(stream) => stream.read(buffer),
@@ -61,7 +61,7 @@ impl Read for Socket {
     }
 }
 
-impl Write for Socket {
+impl Write for AgentSocket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Self::Tcp(stream) => stream.write(bytes),
@@ -76,7 +76,7 @@ impl Write for Socket {
 }
 
 #[cfg(unix)]
-impl AsFd for Socket {
+impl AsFd for AgentSocket {
     fn as_fd(&self) -> BorrowedFd<'_> {
         match self {
             Self::Tcp(stream) => stream.as_fd(),

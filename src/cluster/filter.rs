@@ -4,7 +4,7 @@
 //! Filters come from clients, so compiling and matching their regular expressions share one work budget.
 
 use crate::model::{ClusterError, Member, QueryRequest};
-use crate::util::expression::{Anchors, Budget, Expression, ExpressionError, Matcher};
+use crate::util::go_regex::{Anchoring, GoRegex, RegexBudget, RegexError, RegexMatcher};
 
 /// Determines which members a query applies to.
 ///
@@ -28,9 +28,9 @@ use crate::util::expression::{Anchors, Budget, Expression, ExpressionError, Matc
 #[derive(Debug)]
 pub struct QueryFilter<'a> {
     node_names: &'a [String],
-    tag_patterns: Vec<(&'a str, Expression)>,
-    matcher: Matcher,
-    budget: Budget,
+    tag_patterns: Vec<(&'a str, GoRegex)>,
+    matcher: RegexMatcher,
+    budget: RegexBudget,
 }
 
 impl<'a> QueryFilter<'a> {
@@ -40,16 +40,16 @@ impl<'a> QueryFilter<'a> {
     ///
     /// Returns [`ClusterError::InvalidFilter`] if a regular expression is invalid or too large.
     pub fn new(request: &'a QueryRequest) -> Result<Self, ClusterError> {
-        let mut budget = Budget::for_request();
+        let mut budget = RegexBudget::for_request();
         let tag_patterns = request.filter_tags.iter().map(|(tag, expression)| {
-            let compiled = Expression::compile(expression, Anchors::None, &mut budget);
-            Ok::<_, ExpressionError>((&**tag, compiled?))
+            let compiled = GoRegex::compile(expression, Anchoring::None, &mut budget);
+            Ok::<_, RegexError>((&**tag, compiled?))
         });
         let tag_patterns: Result<_, _> = tag_patterns.collect();
         Ok(Self {
             node_names: &request.filter_nodes,
             tag_patterns: tag_patterns.map_err(invalid_filter_error)?,
-            matcher: Matcher::default(),
+            matcher: RegexMatcher::default(),
             budget,
         })
     }

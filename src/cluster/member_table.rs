@@ -87,7 +87,7 @@ impl MemberTable {
 
     /// Adds or updates a member, which may be the local node, and emits the corresponding event. Does nothing if the
     /// member is unchanged.
-    pub fn put(&mut self, member: Member) {
+    pub fn upsert(&mut self, member: Member) {
         let existing = self.get(&member.name);
         if existing == Some(&member) {
             return;
@@ -226,7 +226,7 @@ mod tests {
                     MemberTable::new(Member::alive("gateway", [10, 0, 0, 1].into(), 4000));
                 let mut differ = MemberDiffer::default();
                 let mut apply = |status| {
-                    table.put(sensor_with_status(status));
+                    table.upsert(sensor_with_status(status));
                     let emitted = table.poll_output().map(|output| match output {
                         Output::Event(Event::Member(event)) => event.kind,
                         output => panic!("{output:?}"),
@@ -263,7 +263,7 @@ mod tests {
             (sensor_with_status(alive), Some(MemberEventKind::Join)),
         ] {
             let old_version = members.version();
-            members.put(new_state.clone());
+            members.upsert(new_state.clone());
             assert_eq!(members.get("sensor"), Some(&new_state));
             let emitted_kind = members.poll_output().map(|output| match output {
                 Output::Event(Event::Member(event)) => event.kind,

@@ -24,12 +24,12 @@ impl FakeCluster {
 
     /// Adds or updates a member and notifies subscribers.
     pub(crate) fn put(&mut self, member: Member) {
-        self.members.put(member);
+        self.members.upsert(member);
     }
 }
 
 impl Cluster for FakeCluster {
-    fn local(&self) -> &Member {
+    fn local_member(&self) -> &Member {
         self.members.local()
     }
 

@@ -11,7 +11,7 @@ use crate::model::{Member, MemberStatus, NodeName};
 
 /// The members that a query might match.
 #[derive(Debug)]
-pub(super) enum Candidates {
+pub(super) enum MemberCandidates {
     /// The index has resolved the name to this member, or to none.
     AtMostOne(Option<Member>),
     /// The index cannot resolve the name, so all members must be scanned.
@@ -20,7 +20,7 @@ pub(super) enum Candidates {
 
 /// A lazily built index of member names.
 #[derive(Debug, Default)]
-pub(super) struct NameIndex {
+pub(super) struct MemberNameIndex {
     /// The member list version at the time of the last query.
     members_version: Option<u64>,
     /// Names, keyed by the hash of their lowercase form. An entry is `None` if several members share the hash. The map is empty
@@ -31,18 +31,18 @@ pub(super) struct NameIndex {
     has_dotted_names: bool,
 }
 
-impl NameIndex {
+impl MemberNameIndex {
     /// Returns the members that might have this name, ignoring case.
     pub(super) fn candidates<C: Cluster + ?Sized>(
         &mut self,
         name: &str,
         cluster: &C,
-    ) -> Candidates {
+    ) -> MemberCandidates {
         let members_version = cluster.members_version();
         // The members have changed since the last query, so discard the index and scan instead.
         if self.members_version.replace(members_version) != Some(members_version) {
             self.names_by_hash = HashMap::new();
-            return Candidates::All;
+            return MemberCandidates::All;
         }
         if self.names_by_hash.is_empty() {
             self.rebuild(cluster);
@@ -63,9 +63,11 @@ impl NameIndex {
                 && (member.status == MemberStatus::Alive || !self.has_dotted_names)
         };
         match indexed_member {
-            Some(Some(member)) if is_conclusive(&member) => Candidates::AtMostOne(Some(member)),
-            None if !self.has_dotted_names => Candidates::AtMostOne(None),
-            _ => Candidates::All,
+            Some(Some(member)) if is_conclusive(&member) => {
+                MemberCandidates::AtMostOne(Some(member))
+            }
+            None if !self.has_dotted_names => MemberCandidates::AtMostOne(None),
+            _ => MemberCandidates::All,
         }
     }
 

@@ -17,7 +17,7 @@
 //!
 //! A query scans all members unless the index can resolve it. Records that do not fit are omitted and the response is marked as
 //! truncated, so that resolvers retry over TCP. To limit reflection attacks with spoofed source addresses, a UDP response to
-//! another host is at most [`AMPLIFICATION_MAX`] times the size of the query.
+//! another host is at most [`AMPLIFICATION_FACTOR_MAX`] times the size of the query.
 
 mod index;
 pub(crate) mod name;
@@ -34,9 +34,9 @@ use domain::rdata::{Soa, Srv};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
-use self::index::{Candidates, NameIndex};
-use self::name::{NameTarget, QueryName};
-use self::request::Request;
+use self::index::{MemberCandidates, MemberNameIndex};
+use self::name::{NameTarget, QuestionName};
+use self::request::DnsRequest;
 use crate::cluster::Cluster;
 use crate::model::{InvalidField, InvalidValue, Member, MemberStatus};
 use crate::sessions::{SessionId, Sessions};
@@ -46,7 +46,7 @@ use crate::wire::dns::{CompressedRecord, Name, Rdata, labels, name_from_labels, 
 /// Maximum UDP payload size in either direction, in bytes. This avoids fragmentation on typical paths (DNS Flag Day 2020).
 pub const PACKET_BYTES_MAX: usize = 1232;
 /// Maximum ratio of response size to query size for UDP responses to other hosts.
-pub const AMPLIFICATION_MAX: usize = 8;
+pub const AMPLIFICATION_FACTOR_MAX: usize = 8;
 /// Maximum length of the domain, in bytes. The rest of a name's 255 bytes is left for the member's name.
 const DOMAIN_BYTES_MAX: usize = 100;
 /// The SOA refresh, retry and expire times. They only matter to secondary servers, and this zone has none.
@@ -62,7 +62,7 @@ const QUESTION_OFFSET: usize = size_of::<HeaderSection>();
 
 /// The transport and origin of a query, which determine the maximum response size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum QuerySource {
+pub enum DnsQuerySource {
     /// A query over TCP, whose source address cannot be spoofed.
     Tcp,
     /// A query over UDP from the local host. Remote senders cannot spoof these addresses.
@@ -77,7 +77,7 @@ pub struct DnsServer {
     domain: String,
     ttl: Ttl,
     rng: StdRng,
-    name_index: NameIndex,
+    name_index: MemberNameIndex,
 }
 
 impl DnsServer {
@@ -87,7 +87,7 @@ impl DnsServer {
     /// Fails if `domain` is not a valid domain name.
     pub fn new(domain: &str, ttl: u32, rng: StdRng) -> Result<Self, InvalidField> {
         let domain = domain.strip_suffix('.').unwrap_or(domain);
-        if domain.len() > DOMAIN_BYTES_MAX || !name::is_valid_host_name(domain) {
+        if domain.len() > DOMAIN_BYTES_MAX || !name::is_valid_hostname(domain) {
             let reason = InvalidValue::MalformedDomain {
                 domain: domain.to_owned(),
                 bytes_max: DOMAIN_BYTES_MAX,
@@ -99,7 +99,7 @@ impl DnsServer {
             domain,
             ttl: Ttl::from_secs(ttl),
             rng,
-            name_index: NameIndex::default(),
+            name_index: MemberNameIndex::default(),
         })
     }
 
@@ -114,7 +114,7 @@ impl DnsServer {
     ) -> Option<usize> {
         let (length_prefix, after_prefix) = input.split_first_chunk()?;
         let message = after_prefix.get(..u16::from_be_bytes(*length_prefix).into())?;
-        let Some(response) = self.respond(message, QuerySource::Tcp, cluster) else {
+        let Some(response) = self.respond(message, DnsQuerySource::Tcp, cluster) else {
             sessions.connections.close(id);
             return None;
         };
@@ -131,10 +131,10 @@ impl DnsServer {
     pub fn respond<C: Cluster + ?Sized>(
         &mut self,
         message: &[u8],
-        source: QuerySource,
+        source: DnsQuerySource,
         cluster: &C,
     ) -> Option<Vec<u8>> {
-        let request = Request::parse(message)?;
+        let request = DnsRequest::parse(message)?;
         let bytes_max = request.response_bytes_max(message.len(), source);
         Some(self.build_response(&request, bytes_max, cluster))
     }
@@ -142,14 +142,14 @@ impl DnsServer {
     /// Builds the response, with as many records as fit.
     fn build_response<C: Cluster + ?Sized>(
         &mut self,
-        request: &Request,
+        request: &DnsRequest,
         bytes_max: usize,
         cluster: &C,
     ) -> Vec<u8> {
         let (mut response, available_bytes) = request.begin_response(bytes_max);
         let name = request.lowercase_name();
-        let query_name =
-            QueryName::parse(&name, &self.domain, &cluster.local().name).ok_or(Rcode::REFUSED);
+        let query_name = QuestionName::parse(&name, &self.domain, &cluster.local_member().name)
+            .ok_or(Rcode::REFUSED);
         let resolution = request
             .check_supported()
             .and(query_name)
@@ -223,28 +223,28 @@ impl DnsServer {
     /// server is not authoritative for the name.
     fn lookup<C: Cluster + ?Sized>(
         &mut self,
-        request: &Request,
-        query_name: &QueryName,
+        request: &DnsRequest,
+        query_name: &QuestionName,
         bytes_max: usize,
         cluster: &C,
-    ) -> Result<LookupResult, Rcode> {
+    ) -> Result<LookupAnswer, Rcode> {
         let node_pattern = match &query_name.target {
             NameTarget::Node(pattern) => Some(pattern),
             _ => None,
         };
         let candidates = match node_pattern {
             Some(pattern) if pattern.is_case_sensitive() => {
-                Candidates::AtMostOne(cluster.member(pattern.text()))
+                MemberCandidates::AtMostOne(cluster.member(pattern.text()))
             }
             Some(pattern) => self.name_index.candidates(pattern.text(), cluster),
-            None => Candidates::All,
+            None => MemberCandidates::All,
         };
-        let mut lookup = LookupResult {
+        let mut lookup = LookupAnswer {
             name_exists: matches!(
                 query_name.target,
                 NameTarget::EmptyNonTerminal | NameTarget::Network(_)
             ),
-            ..LookupResult::default()
+            ..LookupAnswer::default()
         };
         let (mut match_count, mut remaining_bytes) = (0, bytes_max);
         // Deduplicate addresses, because several nodes can run on one host.
@@ -288,7 +288,7 @@ impl DnsServer {
                     continue;
                 }
                 let Some(remaining) =
-                    remaining_bytes.checked_sub(CompressedRecord::wire_len(&rdata))
+                    remaining_bytes.checked_sub(CompressedRecord::encoded_len(&rdata))
                 else {
                     lookup.is_truncated = true;
                     break;
@@ -298,8 +298,8 @@ impl DnsServer {
             }
         };
         match candidates {
-            Candidates::AtMostOne(member) => member.iter().for_each(visit_member),
-            Candidates::All => cluster.visit_members(&mut visit_member),
+            MemberCandidates::AtMostOne(member) => member.iter().for_each(visit_member),
+            MemberCandidates::All => cluster.visit_members(&mut visit_member),
         }
         // Several members' names differ only in case, so the name is ambiguous and gets no records.
         if node_pattern.is_some() && match_count > 1 {
@@ -308,7 +308,7 @@ impl DnsServer {
         if let NameTarget::Address(ip) | NameTarget::Network(ip) = query_name.target
             && lookup.records.is_empty()
             && !request.is_non_recursive()
-            && !name::is_private_address(ip)
+            && !name::is_private_ip(ip)
         {
             // Refuse the query instead of returning NXDOMAIN, because another server may know this public address.
             return Err(Rcode::REFUSED);
@@ -321,7 +321,7 @@ impl DnsServer {
     ///
     /// The agent does not know which part of the reverse tree was delegated to it, and resolvers ignore an SOA record above the
     /// delegation point. Reverse lookups therefore use the smallest network that encloses the queried name.
-    fn zone_name(&self, request: &Request, query_name: &QueryName) -> Option<Name> {
+    fn zone_name(&self, request: &DnsRequest, query_name: &QuestionName) -> Option<Name> {
         let labels = labels(request.question.qname());
         match query_name.target {
             NameTarget::Address(_) => name_from_labels(labels.skip(1)),
@@ -349,7 +349,7 @@ impl DnsServer {
 
 /// The result of looking up a name.
 #[derive(Debug, Default)]
-struct LookupResult {
+struct LookupAnswer {
     /// Whether the name exists, even if it has no records of the requested type. If not, the response is NXDOMAIN.
     name_exists: bool,
     /// Whether any member has a service-specific port tag. If so, members that have only the generic `port` tag are excluded.
@@ -363,8 +363,8 @@ struct LookupResult {
 
 /// Returns a member's records that match the query.
 fn member_records(
-    request: &Request,
-    query_name: &QueryName,
+    request: &DnsRequest,
+    query_name: &QuestionName,
     member: &Member,
     domain: &str,
 ) -> Vec<Rdata> {

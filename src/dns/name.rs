@@ -21,7 +21,7 @@ const HEX_BYTES_PER_LABEL: usize = 30;
 
 /// A parsed query name.
 #[derive(Debug)]
-pub(crate) struct QueryName {
+pub(crate) struct QuestionName {
     /// The service prefix, if any: `http` for `_http._tcp.`, and empty for `_tcp.` alone.
     pub(crate) service: Option<String>,
     pub(crate) target: NameTarget,
@@ -54,7 +54,7 @@ pub(crate) struct NamePattern {
     is_case_sensitive: bool,
 }
 
-impl QueryName {
+impl QuestionName {
     /// Parses a lowercase query name. Returns `None` if the name is outside this server's zones. `local_name` is the
     /// member that `self` resolves to.
     pub(crate) fn parse(name: &str, domain: &str, local_name: &str) -> Option<Self> {
@@ -216,7 +216,7 @@ impl NamePattern {
 
 /// Returns a member's DNS name without the domain.
 pub(crate) fn member_dns_name(name: &str) -> String {
-    if is_valid_host_name(name) && !name.starts_with(HEX_PREFIX) {
+    if is_valid_hostname(name) && !name.starts_with(HEX_PREFIX) {
         return format!("{name}.node.");
     }
     hex_member_dns_name(name)
@@ -267,7 +267,7 @@ fn parse_reverse_name(name: &str) -> Option<NameTarget> {
 }
 
 /// Whether an address is not globally unique, so that only a local server can resolve it (RFC 6303).
-pub(crate) fn is_private_address(ip: IpAddr) -> bool {
+pub(crate) fn is_private_ip(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => {
             let [first_octet, second_octet, ..] = ip.octets();
@@ -291,7 +291,7 @@ pub(crate) fn is_private_address(ip: IpAddr) -> bool {
 }
 
 /// Whether `name` is a valid hostname. Underscores are also accepted, because many hosts use them.
-pub(crate) fn is_valid_host_name(name: &str) -> bool {
+pub(crate) fn is_valid_hostname(name: &str) -> bool {
     let is_valid_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
     name.split('.').all(|label| {
         (1..=LABEL_BYTES_MAX).contains(&label.len()) && label.bytes().all(is_valid_byte)

@@ -4,9 +4,9 @@ use domain::base::Header;
 use domain::base::iana::{Class, Opcode, Rcode, Rtype};
 use domain::base::message_builder::{AdditionalBuilder, AnswerBuilder};
 
-use super::{AMPLIFICATION_MAX, PACKET_BYTES_MAX, QuerySource};
+use super::{AMPLIFICATION_FACTOR_MAX, DnsQuerySource, PACKET_BYTES_MAX};
 use crate::util::lossless;
-use crate::wire::dns::{MessageReader, Question, labels, start_message};
+use crate::wire::dns::{MessageReader, Question, begin_message, labels};
 
 /// Maximum UDP response size for a client without EDNS, in bytes (RFC 1035, section 2.3.4).
 const NON_EDNS_RESPONSE_BYTES_MAX: usize = 512;
@@ -17,14 +17,14 @@ const OPT_RECORD_BYTES: usize = 11;
 
 /// A query with a single question.
 #[derive(Debug)]
-pub(super) struct Request {
+pub(super) struct DnsRequest {
     header: Header,
     pub(super) question: Question,
     /// The client's advertised UDP payload size, if it uses EDNS.
     edns_payload_size: Option<u16>,
 }
 
-impl Request {
+impl DnsRequest {
     /// Parses a query. Returns `None` for responses and malformed messages, which get no reply.
     pub(super) fn parse(message: &[u8]) -> Option<Self> {
         let (header_section, mut reader) = MessageReader::new(message)?;
@@ -72,17 +72,17 @@ impl Request {
     }
 
     /// Returns the maximum response size for a query of `query_len` bytes.
-    pub(super) fn response_bytes_max(&self, query_len: usize, source: QuerySource) -> usize {
+    pub(super) fn response_bytes_max(&self, query_len: usize, source: DnsQuerySource) -> usize {
         let client_limit = self
             .edns_payload_size
             .map_or(NON_EDNS_RESPONSE_BYTES_MAX, usize::from);
         let client_limit = client_limit.max(NON_EDNS_RESPONSE_BYTES_MAX);
         match source {
-            QuerySource::Tcp => u16::MAX.into(),
-            QuerySource::LocalUdp => client_limit.min(LOCAL_RESPONSE_BYTES_MAX),
-            QuerySource::RemoteUdp => client_limit
+            DnsQuerySource::Tcp => u16::MAX.into(),
+            DnsQuerySource::LocalUdp => client_limit.min(LOCAL_RESPONSE_BYTES_MAX),
+            DnsQuerySource::RemoteUdp => client_limit
                 .min(PACKET_BYTES_MAX)
-                .min(query_len * AMPLIFICATION_MAX),
+                .min(query_len * AMPLIFICATION_FACTOR_MAX),
         }
     }
 
@@ -91,7 +91,7 @@ impl Request {
     pub(super) fn begin_response(&self, bytes_max: usize) -> (AnswerBuilder<Vec<u8>>, usize) {
         let bytes_max =
             bytes_max.saturating_sub(self.edns_payload_size.map_or(0, |_| OPT_RECORD_BYTES));
-        let mut response = start_message(bytes_max);
+        let mut response = begin_message(bytes_max);
         let header = response.header_mut();
         header.set_id(self.header.id());
         header.set_qr(true);

@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use simple_dns::rdata::{OPT, RData};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, TYPE};
 
-use super::{DnsServer, QuerySource};
+use super::{DnsQuerySource, DnsServer};
 use crate::cluster::testing::FakeCluster;
 use crate::model::{Member, MemberStatus, Tags};
 
@@ -57,7 +57,7 @@ fn send_query(
     members: &FakeCluster,
     name: &str,
     record_type: TYPE,
-    source: QuerySource,
+    source: DnsQuerySource,
 ) -> Packet<'static> {
     let message = query_packet(name, record_type.into())
         .build_bytes_vec()
@@ -77,7 +77,7 @@ fn send_query(
 /// Resolves a name over TCP, and checks the response's SOA record and authoritative flag. Returns the sorted record
 /// data, or the response code if there are no records.
 fn resolve(members: &FakeCluster, name: &str, record_type: TYPE) -> String {
-    let response = send_query(members, name, record_type, QuerySource::Tcp);
+    let response = send_query(members, name, record_type, DnsQuerySource::Tcp);
     let is_refused = response.rcode() == RCODE::Refused;
     let has_soa = response
         .name_servers
@@ -244,7 +244,7 @@ fn reverse_lookups_resolve_only_members() {
         }
         let message = packet.build_bytes_vec().unwrap();
         let response = new_server()
-            .respond(&message, QuerySource::Tcp, &members)
+            .respond(&message, DnsQuerySource::Tcp, &members)
             .unwrap();
         let response = Packet::parse(&response).unwrap();
         let records = response
@@ -280,7 +280,7 @@ fn srv_records_take_ports_from_tags() {
     ] {
         assert_eq!(resolve(&members, name, TYPE::SRV), expected, "{name}");
     }
-    let response = send_query(&members, "web1.node.serf", TYPE::SRV, QuerySource::Tcp);
+    let response = send_query(&members, "web1.node.serf", TYPE::SRV, DnsQuerySource::Tcp);
     assert_eq!(
         format_rdata(&response.additional_records[0].rdata),
         "10.0.0.1"
@@ -378,12 +378,12 @@ fn response_is_truncated_to_size_limit() {
     let members = cluster(many_members);
     // A remote client gets at most 8 times the size of its query, which is 26 bytes, or 37 with EDNS.
     for (source, edns_size, bytes_max) in [
-        (QuerySource::LocalUdp, None, 512),
-        (QuerySource::LocalUdp, Some(8192), 8192),
-        (QuerySource::RemoteUdp, Some(65_535), 8 * 37),
-        (QuerySource::RemoteUdp, None, 8 * 26),
-        (QuerySource::RemoteUdp, Some(4096), 8 * 37),
-        (QuerySource::Tcp, None, 65_535),
+        (DnsQuerySource::LocalUdp, None, 512),
+        (DnsQuerySource::LocalUdp, Some(8192), 8192),
+        (DnsQuerySource::RemoteUdp, Some(65_535), 8 * 37),
+        (DnsQuerySource::RemoteUdp, None, 8 * 26),
+        (DnsQuerySource::RemoteUdp, Some(4096), 8 * 37),
+        (DnsQuerySource::Tcp, None, 65_535),
     ] {
         let mut packet = query_packet("all.serf", TYPE::A.into());
         *packet.opt_mut() = edns_size.map(|edns_size| OPT {
@@ -422,7 +422,7 @@ fn truncated_response_has_stable_record_set() {
         });
         let message = packet.build_bytes_vec().unwrap();
         let response = server
-            .respond(&message, QuerySource::LocalUdp, &members)
+            .respond(&message, DnsQuerySource::LocalUdp, &members)
             .unwrap();
         // The OPT record (11 bytes, starting with the root name and type 41) must be last, because HAProxy ignores
         // any addresses after it.
@@ -459,7 +459,9 @@ fn name_index_tracks_membership_changes() {
         let message = query_packet(name, TYPE::A.into())
             .build_bytes_vec()
             .unwrap();
-        let response = server.respond(&message, QuerySource::Tcp, members).unwrap();
+        let response = server
+            .respond(&message, DnsQuerySource::Tcp, members)
+            .unwrap();
         let response = Packet::parse(&response).unwrap();
         let answer = response.answers.first();
         let answer = answer.map_or_else(
@@ -511,7 +513,7 @@ fn overlong_query_name_is_ignored() {
         let name = b"\x01a".repeat(label_count);
         // The 12-byte header and the labels are followed by the root label, type A (1) and class IN (1).
         let message = [&header[..12], &name, &[0, 0, 1, 0, 1]].concat();
-        let response = new_server().respond(&message, QuerySource::Tcp, &members);
+        let response = new_server().respond(&message, DnsQuerySource::Tcp, &members);
         assert_eq!(response.is_some(), label_count <= 127, "{label_count}");
     }
 }
@@ -523,7 +525,7 @@ fn rare_record_types_are_found_in_large_cluster() {
         members.put(member(&format!("m{index}"), "10.1.1.1", &[]));
     }
     for (record_type, count) in [(TYPE::AAAA, 1), (TYPE::SRV, 1), (TYPE::TXT, 8)] {
-        let response = send_query(&members, "all.serf", record_type, QuerySource::LocalUdp);
+        let response = send_query(&members, "all.serf", record_type, DnsQuerySource::LocalUdp);
         assert_eq!(response.answers.len(), count, "{record_type:?}");
     }
 }
@@ -536,7 +538,7 @@ fn unsupported_queries_and_invalid_domains_are_rejected() {
             .build_bytes_vec()
             .unwrap();
         mutate(&mut message);
-        let response = new_server().respond(&message, QuerySource::Tcp, &members)?;
+        let response = new_server().respond(&message, DnsQuerySource::Tcp, &members)?;
         Some(Packet::parse(&response).unwrap().rcode())
     };
     assert_eq!(rcode_for(&|_| {}), Some(RCODE::NoError));
@@ -561,7 +563,7 @@ fn unsupported_queries_and_invalid_domains_are_rejected() {
         .unwrap();
     message[22..24].copy_from_slice(&[0xfd, 0xe8]);
     let raw_response = new_server()
-        .respond(&message, QuerySource::Tcp, &members)
+        .respond(&message, DnsQuerySource::Tcp, &members)
         .unwrap();
     assert_eq!(
         (&raw_response[3..8], &raw_response[12..message.len()]),

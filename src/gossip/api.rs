@@ -14,18 +14,18 @@ use zeroize::Zeroizing;
 use super::Gossip;
 use super::action::{PushPullKind, StreamPurpose};
 use super::codec::keyring::Keyring;
-use super::codec::message::Message;
+use super::codec::message::GossipMessage;
 use super::codec::shared_message::SharedMessage;
 use super::diagnostics::journal::{Journal, Observation};
-use super::diagnostics::rejections::Rejections;
+use super::diagnostics::rejections::RejectionTable;
 use super::dissemination::{BroadcastKind, BroadcastOptions};
 use super::event::GossipEvent;
-use super::failure_detector::paths::UdpPath;
-use super::join::JoinOrigin;
+use super::failure_detector::paths::UdpPathState;
+use super::join::JoinInitiator;
 use super::join::nonce_challenge;
-use super::membership::table::{LOCAL_ID, Node};
+use super::membership::table::{LOCAL_ID, NodeEntry};
 use super::timing::Timing;
-use crate::model::{GossipStats, Histogram, NodeInfo, NodeName};
+use crate::model::{DurationHistogram, GossipStats, NodeInfo, NodeName};
 
 /// Current resource usage of the gossip layer. On an idle node, only `nodes` and `timers` are nonzero.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -62,12 +62,13 @@ impl Gossip {
         options: BroadcastOptions,
     ) {
         self.cx.now = now;
-        if options.direct && kind.is_transient() && self.unknown_implementation_count() > 0 {
+        if options.direct && kind.is_event_or_query() && self.unknown_implementation_count() > 0 {
             // Direct sends are slowed down while any member may be a Serf agent. Ping the members whose
             // implementation is unknown, because their acks show whether they run Serf or serfling.
-            self.announcer.identify_members(&mut self.cx, &self.members);
+            self.announcer
+                .probe_implementations(&mut self.cx, &self.members);
         }
-        let message = SharedMessage::user(message);
+        let message = SharedMessage::from_user_body(message);
         self.dissemination
             .broadcast(&mut self.cx, &self.members, kind, message, options);
         self.execute_actions();
@@ -76,13 +77,13 @@ impl Gossip {
     /// Whether the direct send queue has capacity for another message of this kind.
     ///
     /// The queue never drops a message, so callers must apply backpressure or fail while this is false.
-    pub fn has_capacity(&self, kind: BroadcastKind) -> bool {
+    pub fn has_broadcast_capacity(&self, kind: BroadcastKind) -> bool {
         self.dissemination
             .has_capacity(&self.cx, &self.members, kind)
     }
 
     /// Whether every direct broadcast of this kind has been sent to all of its receivers.
-    pub fn is_flushed(&self, kind: BroadcastKind) -> bool {
+    pub fn are_direct_sends_flushed(&self, kind: BroadcastKind) -> bool {
         self.dissemination.is_flushed(kind)
     }
 
@@ -93,7 +94,7 @@ impl Gossip {
     pub fn send_user_message(&mut self, now: Instant, to: SocketAddr, name: &str, message: &[u8]) {
         self.cx.now = now;
         let is_oversized = self.cx.is_oversized(message);
-        let needs_stream = is_oversized || self.paths.udp_path_to(to) != UdpPath::Direct;
+        let needs_stream = is_oversized || self.paths.udp_path_to(to) != UdpPathState::Direct;
         let use_stream = needs_stream && self.members.find_by_name_and_addr(name, to).is_some();
         if use_stream {
             self.reliable_sender.send(&mut self.cx, message, &[to]);
@@ -101,18 +102,18 @@ impl Gossip {
         // A message that fits is also sent over UDP, even if a stream is used. An oversized one falls back to UDP
         // only if no stream is allowed.
         if !is_oversized || !use_stream {
-            let message = Zeroizing::new(Message::User(message).to_bytes());
+            let message = Zeroizing::new(GossipMessage::User(message).to_bytes());
             self.cx.send_without_rumors(to, &message);
         }
         self.execute_actions();
     }
 
-    /// Joins a cluster through the nodes at these addresses, and returns the join's ID. A [`GossipEvent::Joined`]
+    /// Joins a cluster through the nodes at these addresses, and returns the join's ID. A [`GossipEvent::JoinCompleted`]
     /// with this ID follows, unless [`Self::cancel_join`] is called first.
-    pub fn join(&mut self, now: Instant, origin: JoinOrigin, addresses: &[String]) -> u64 {
+    pub fn join(&mut self, now: Instant, initiator: JoinInitiator, addresses: &[String]) -> u64 {
         self.cx.now = now;
         let (cx, members) = (&mut self.cx, &self.members);
-        let join_id = self.joins.start(cx, members, origin, None, addresses);
+        let join_id = self.joins.start(cx, members, initiator, None, addresses);
         self.execute_actions();
         join_id
     }
@@ -157,7 +158,7 @@ impl Gossip {
     }
 
     /// Stops reconnecting to departed members and validating membership updates, because this node is leaving.
-    pub fn stop_discovery(&mut self) {
+    pub fn stop_reconnects_and_validation(&mut self) {
         self.validator.stop(&mut self.cx);
         self.reconnector.stop();
     }
@@ -171,11 +172,11 @@ impl Gossip {
         }
     }
 
-    /// Checks, beginning at `start`, whether the node at `rival_addr` really has this node's name. If so,
+    /// Checks, beginning at `start`, whether the node at `conflicting_addr` really has this node's name. If so,
     /// [`GossipEvent::NameConflictLost`] follows, and otherwise [`GossipEvent::NameUncontested`].
-    pub fn check_name_conflict(&mut self, start: Instant, rival_addr: SocketAddr) {
+    pub fn check_name_conflict(&mut self, start: Instant, conflicting_addr: SocketAddr) {
         self.validator
-            .check_name_conflict(&mut self.cx, &self.members, start, rival_addr);
+            .check_name_conflict(&mut self.cx, &self.members, start, conflicting_addr);
     }
 
     /// Marks a node as verified, because it has acked a ping.
@@ -202,7 +203,7 @@ impl Gossip {
     }
 
     /// Sends a nonce challenge to the node with this name and address, because the delegate suspects that a message
-    /// was replayed. A [`GossipEvent::ChallengeCompleted`] with `challenge_id` follows.
+    /// was replayed. A [`GossipEvent::NonceChallengeCompleted`] with `challenge_id` follows.
     pub fn send_nonce_challenge(
         &mut self,
         now: Instant,
@@ -221,8 +222,11 @@ impl Gossip {
         let (cx, members) = (&mut self.cx, &self.members);
         if let Some(node) = members.live_member(name) {
             let kind = PushPullKind::AntiEntropy(node.info.name.clone());
-            let purpose =
-                nonce_challenge::wrap_in_challenge(cx, members, StreamPurpose::PushPull(kind));
+            let purpose = nonce_challenge::wrap_in_nonce_challenge(
+                cx,
+                members,
+                StreamPurpose::PushPull(kind),
+            );
             cx.open_stream(node.info.socket_addr(), purpose);
         }
         self.execute_actions();
@@ -230,7 +234,7 @@ impl Gossip {
 
     /// Sets the payload of this node's responses to nonce challenges. `encode` appends the payload to an empty
     /// buffer.
-    pub fn set_challenge_payload(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
+    pub fn set_nonce_challenge_payload(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
         self.streams.challenge_response_payload.clear();
         encode(&mut self.streams.challenge_response_payload);
     }
@@ -241,10 +245,10 @@ impl Gossip {
     }
 
     /// Sets the encoded extension records (serfling-only fields) that the delegate adds to acks for serfling members.
-    /// The prober receives them in [`GossipEvent::Acked`]. They share a packet with the ack, so they should stay
+    /// The prober receives them in [`GossipEvent::ProbeAcked`]. They share a packet with the ack, so they should stay
     /// below 512 bytes.
-    pub fn set_ack_records(&mut self, records: &[u8]) {
-        records.clone_into(&mut self.responder.ack_records);
+    pub fn set_ack_extensions(&mut self, records: &[u8]) {
+        records.clone_into(&mut self.responder.ack_extensions);
     }
 
     /// Sets the delegate's part of the digest. Nodes whose values keep differing start a push/pull, so the value must
@@ -257,7 +261,7 @@ impl Gossip {
     pub fn pick_serfling_members(&mut self, count: usize) -> Vec<Arc<NodeInfo>> {
         let nodes = &self.members.nodes;
         let is_eligible =
-            |id, node: &Node| id != LOCAL_ID && !node.is_departed() && node.is_serfling();
+            |id, node: &NodeEntry| id != LOCAL_ID && !node.is_departed() && node.is_serfling();
         let picked =
             nodes.pick_verified_first(&mut self.cx.rng, count.min(nodes.len()), is_eligible);
         let picked = picked.into_iter().filter_map(|id| nodes.get(id));
@@ -298,7 +302,7 @@ impl Gossip {
     pub fn is_serfling(&self, name: &str) -> bool {
         self.members
             .live_member(name)
-            .is_some_and(Node::is_serfling)
+            .is_some_and(NodeEntry::is_serfling)
     }
 
     /// Number of live members that are known to be Serf agents. Takes constant time.
@@ -336,7 +340,7 @@ impl Gossip {
     }
 
     /// Describes each live member that this node cannot reach over direct UDP or over TCP, as in `no TCP to web-1`.
-    pub fn broken_paths(&self) -> impl Iterator<Item = String> + '_ {
+    pub fn describe_broken_paths(&self) -> impl Iterator<Item = String> + '_ {
         self.paths.describe_broken_paths()
     }
 
@@ -379,17 +383,17 @@ impl Gossip {
     }
 
     /// The counters since this node started. The gauge fields of the result are zero; see [`Self::gauges`].
-    pub const fn counters(&self) -> &GossipStats {
-        &self.cx.counters
+    pub const fn stats(&self) -> &GossipStats {
+        &self.cx.stats
     }
 
     /// Round-trip times of directly acked probes.
-    pub const fn probe_round_trips(&self) -> &Histogram {
-        self.prober.round_trips()
+    pub const fn probe_rtts(&self) -> &DurationHistogram {
+        self.prober.rtts()
     }
 
     /// Counts of rejected packets and streams, by source and reason.
-    pub const fn rejections(&self) -> &Rejections {
+    pub const fn rejections(&self) -> &RejectionTable {
         &self.cx.rejections
     }
 
@@ -399,13 +403,13 @@ impl Gossip {
     }
 
     /// Number of broadcasts in a queue.
-    pub fn queue_len(&self, kind: BroadcastKind) -> usize {
+    pub fn queued_broadcast_count(&self, kind: BroadcastKind) -> usize {
         self.dissemination.queue_len(kind)
     }
 
     /// The memory budget of this node.
-    pub const fn memory(&self) -> crate::model::MemoryBudget {
-        self.cx.memory
+    pub const fn memory_budget(&self) -> crate::model::MemoryBudget {
+        self.cx.memory_budget
     }
 
     /// Bytes held for streams, and for push/pulls that are being merged.

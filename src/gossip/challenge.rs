@@ -5,19 +5,19 @@
 //! `ackHandlers`, and the technique to QUIC's path validation (RFC 9000, section 8.2). As in QUIC, the ack may come
 //! from any address, because it may be relayed or pass through NAT.
 //!
-//! The table applies the same rules to every [`ChallengeGoal`]:
+//! The table applies the same rules to every [`ChallengePurpose`]:
 //!
 //! - **Nonces** come from the operating system, through
 //!   [`Context::register_challenge`](super::context::Context::register_challenge).
 //! - **Retries.** If a missing ack leads to a decision, the ping is [retried](PingSchedule::Retried). Otherwise the
 //!   ping is sent [once](PingSchedule::Once), and the component that sent it tries again on its own schedule.
-//! - **Capacity.** Each goal has [`CHALLENGES_PER_GOAL_MAX`] slots, so a flood of one kind of message cannot starve
+//! - **Capacity.** Each goal has [`CHALLENGES_PER_PURPOSE_MAX`] slots, so a flood of one kind of message cannot starve
 //!   the other goals.
 //! - **Stalls.** An ack that waited in the socket while this node was suspended does not prove who owns the address
 //!   now. After a stall, [all nonces are invalidated](ChallengeTable::drain_retried), and retried challenges start
 //!   over.
 //!
-//! Invariant: `deadlines` and `goal_counts` are indexes over `entries`, and change together with it.
+//! Invariant: `deadlines` and `purpose_counts` are indexes over `entries`, and change together with it.
 
 use std::collections::VecDeque;
 use std::mem::{Discriminant, discriminant};
@@ -28,17 +28,17 @@ use crate::model::NodeName;
 use crate::util::slab_map::SlabMap;
 
 /// Maximum number of outstanding challenges with the same goal.
-pub(crate) const CHALLENGES_PER_GOAL_MAX: usize = 256;
+pub(crate) const CHALLENGES_PER_PURPOSE_MAX: usize = 256;
 /// Maximum number of pings in a retried challenge. At 20% packet loss, one in 200 live nodes acks none of them.
 pub(crate) const PING_ATTEMPTS_MAX: u32 = 5;
 /// The attempt, counting from 1, whose ping is also relayed through other members, as in an indirect probe.
-const INDIRECT_ATTEMPT: u32 = 3;
+const INDIRECT_PING_ATTEMPT: u32 = 3;
 /// Number of pings that a retried challenge sends per `probe_timeout`.
-const ATTEMPTS_PER_TIMEOUT: u32 = 3;
+const PINGS_PER_PROBE_TIMEOUT: u32 = 3;
 
 /// The question that a challenge answers. The goal determines which component handles the result.
 #[derive(Debug)]
-pub(crate) enum ChallengeGoal {
+pub(crate) enum ChallengePurpose {
     /// Whether a member is alive, for the [failure detector](super::failure_detector::probe).
     Probe,
     /// Whether a member is alive, on behalf of another node (an indirect probe).
@@ -67,7 +67,7 @@ pub(crate) enum ChallengeGoal {
 pub(crate) struct RelayRequester {
     pub(crate) addr: SocketAddr,
     /// The sequence number that the requester expects in the ack or nack.
-    pub(crate) sequence: u32,
+    pub(crate) seq: u32,
     /// Whether the requester expects a nack if the target does not ack.
     pub(crate) wants_nack: bool,
     /// Whether the requester is a serfling member, which gets this node's digest with the ack.
@@ -87,7 +87,7 @@ pub(crate) struct PendingUpdate {
 /// A check that the node with this name is reachable at this address.
 #[derive(Debug)]
 pub(crate) struct Challenge {
-    pub(crate) goal: ChallengeGoal,
+    pub(crate) purpose: ChallengePurpose,
     pub(crate) name: NodeName,
     pub(crate) addr: SocketAddr,
 }
@@ -133,8 +133,8 @@ pub(crate) struct ChallengeTable {
     /// The deadline and nonce of each entry, earliest first. A sorted queue suffices, because the table is bounded
     /// and most deadlines are added near the back and removed near the front.
     deadlines: VecDeque<(Instant, u32)>,
-    /// Number of entries for each variant of `ChallengeGoal`.
-    goal_counts: Vec<(Discriminant<ChallengeGoal>, usize)>,
+    /// Number of entries for each variant of `ChallengePurpose`.
+    purpose_counts: Vec<(Discriminant<ChallengePurpose>, usize)>,
 }
 
 impl ChallengeTable {
@@ -146,8 +146,8 @@ impl ChallengeTable {
         challenge: Challenge,
         schedule: PingSchedule,
     ) -> Option<u32> {
-        let count = self.count_mut(&challenge.goal);
-        if *count >= CHALLENGES_PER_GOAL_MAX {
+        let count = self.count_mut(&challenge.purpose);
+        if *count >= CHALLENGES_PER_PURPOSE_MAX {
             return None;
         }
         *count += 1;
@@ -178,36 +178,43 @@ impl ChallengeTable {
     }
 
     /// Removes and returns the challenge with this nonce.
-    pub(crate) fn take(&mut self, nonce: u32) -> Option<Challenge> {
+    pub(crate) fn remove(&mut self, nonce: u32) -> Option<Challenge> {
         let entry = self.entries.remove(&nonce.into())?;
         if let Ok(index) = self.deadlines.binary_search(&(entry.deadline, nonce)) {
             self.deadlines.remove(index);
         }
-        *self.count_mut(&entry.challenge.goal) -= 1;
+        *self.count_mut(&entry.challenge.purpose) -= 1;
         Some(entry.challenge)
     }
 
-    /// Finds a challenge to the node `name` whose goal is the same variant as `goal`.
-    pub(crate) fn find_mut(&mut self, goal: &ChallengeGoal, name: &str) -> Option<&mut Challenge> {
+    /// Finds a challenge to the node `name` whose goal is the same variant as `purpose`.
+    pub(crate) fn find_mut(
+        &mut self,
+        purpose: &ChallengePurpose,
+        name: &str,
+    ) -> Option<&mut Challenge> {
         let mut challenges = self
             .entries
             .unordered_values_mut()
             .map(|entry| &mut entry.challenge);
         challenges.find(|challenge| {
-            discriminant(&challenge.goal) == discriminant(goal) && *challenge.name == *name
+            discriminant(&challenge.purpose) == discriminant(purpose) && *challenge.name == *name
         })
     }
 
     /// Cancels the challenges that match `predicate`. The predicate receives the goal and, if the first ping has not
     /// been sent yet, the scheduled start time.
-    pub(crate) fn cancel(&mut self, predicate: impl Fn(&ChallengeGoal, Option<Instant>) -> bool) {
+    pub(crate) fn cancel(
+        &mut self,
+        predicate: impl Fn(&ChallengePurpose, Option<Instant>) -> bool,
+    ) {
         let pending_start =
             |entry: &ChallengeEntry| (entry.attempt_count == Some(0)).then_some(entry.deadline);
         let entries = self.entries.values();
         let matching =
-            entries.filter(|entry| predicate(&entry.challenge.goal, pending_start(entry)));
+            entries.filter(|entry| predicate(&entry.challenge.purpose, pending_start(entry)));
         for nonce in matching.map(|entry| entry.nonce).collect::<Vec<_>>() {
-            self.take(nonce);
+            self.remove(nonce);
         }
     }
 
@@ -225,14 +232,14 @@ impl ChallengeTable {
     /// Number of indirect probes that this node is running for other nodes.
     pub(crate) fn relay_count(&self) -> usize {
         let is_relay =
-            |entry: &&ChallengeEntry| matches!(entry.challenge.goal, ChallengeGoal::Relay(_));
+            |entry: &&ChallengeEntry| matches!(entry.challenge.purpose, ChallengePurpose::Relay(_));
         self.entries.values().filter(is_relay).count()
     }
 
-    /// Number of outstanding challenges whose goal is the same variant as `goal`.
-    pub(crate) fn count_with_goal(&self, goal: &ChallengeGoal) -> usize {
-        let mut goal_counts = self.goal_counts.iter();
-        let entry = goal_counts.find(|(kind, _)| *kind == discriminant(goal));
+    /// Number of outstanding challenges whose goal is the same variant as `purpose`.
+    pub(crate) fn count_with_purpose(&self, purpose: &ChallengePurpose) -> usize {
+        let mut purpose_counts = self.purpose_counts.iter();
+        let entry = purpose_counts.find(|(kind, _)| *kind == discriminant(purpose));
         entry.map_or(0, |(_, count)| *count)
     }
 
@@ -241,17 +248,17 @@ impl ChallengeTable {
         self.deadlines.insert(index, (deadline, nonce));
     }
 
-    fn count_mut(&mut self, goal: &ChallengeGoal) -> &mut usize {
-        let kind = discriminant(goal);
+    fn count_mut(&mut self, purpose: &ChallengePurpose) -> &mut usize {
+        let kind = discriminant(purpose);
         let position = self
-            .goal_counts
+            .purpose_counts
             .iter()
             .position(|(counted_kind, _)| *counted_kind == kind);
         let index = position.unwrap_or_else(|| {
-            self.goal_counts.push((kind, 0));
-            self.goal_counts.len() - 1
+            self.purpose_counts.push((kind, 0));
+            self.purpose_counts.len() - 1
         });
-        &mut self.goal_counts[index].1
+        &mut self.purpose_counts[index].1
     }
 
     /// When to call [`poll_event`](Self::poll_event) next.
@@ -275,19 +282,19 @@ impl ChallengeTable {
             .attempt_count
             .map(|sent_count| sent_count + 1);
         let Some(attempt) = attempt.filter(|attempt| *attempt <= PING_ATTEMPTS_MAX) else {
-            return self.take(nonce).map(ChallengeEvent::Expired);
+            return self.remove(nonce).map(ChallengeEvent::Expired);
         };
         let entry = self.entries.get_mut(&nonce.into())?;
         entry.attempt_count = Some(attempt);
-        let deadline = now + probe_timeout / ATTEMPTS_PER_TIMEOUT;
+        let deadline = now + probe_timeout / PINGS_PER_PROBE_TIMEOUT;
         entry.deadline = deadline;
         // A push/pull needs a direct connection, and a relayed ack does not show that one is possible.
-        let needs_stream = matches!(entry.challenge.goal, ChallengeGoal::PushPull);
+        let needs_stream = matches!(entry.challenge.purpose, ChallengePurpose::PushPull);
         let ping = ChallengeEvent::Ping {
             nonce,
             name: entry.challenge.name.clone(),
             addr: entry.challenge.addr,
-            indirect: attempt == INDIRECT_ATTEMPT && !needs_stream,
+            indirect: attempt == INDIRECT_PING_ATTEMPT && !needs_stream,
         };
         self.deadlines.pop_front();
         self.insert_deadline(deadline, nonce);
@@ -303,9 +310,13 @@ mod tests {
 
     const PROBE_TIMEOUT: Duration = Duration::from_millis(600);
 
-    fn challenge(goal: ChallengeGoal) -> Challenge {
+    fn challenge(purpose: ChallengePurpose) -> Challenge {
         let (name, addr) = ("n2".into(), ([10, 0, 0, 2], 7946).into());
-        Challenge { goal, name, addr }
+        Challenge {
+            purpose,
+            name,
+            addr,
+        }
     }
 
     /// Advances time until the table is empty. Returns each event with the milliseconds since `start`.
@@ -327,7 +338,7 @@ mod tests {
         let (now, mut table) = (Instant::now(), ChallengeTable::default());
         table.insert(
             7,
-            challenge(ChallengeGoal::VerifyMember),
+            challenge(ChallengePurpose::VerifyMember),
             PingSchedule::Retried { start: now },
         );
         let expected = [
@@ -339,7 +350,7 @@ mod tests {
             (1000, "expired"),
         ];
         assert_eq!(run_until_empty(&mut table, now), expected);
-        assert_eq!(table.count_with_goal(&ChallengeGoal::VerifyMember), 0);
+        assert_eq!(table.count_with_purpose(&ChallengePurpose::VerifyMember), 0);
     }
 
     #[test]
@@ -347,19 +358,19 @@ mod tests {
         let (now, mut table) = (Instant::now(), ChallengeTable::default());
         let once = PingSchedule::Once { expiry: now };
         let nonces =
-            (0..1000).filter_map(|_| table.insert(7, challenge(ChallengeGoal::Reconnect), once));
+            (0..1000).filter_map(|_| table.insert(7, challenge(ChallengePurpose::Reconnect), once));
         assert_eq!(
             nonces.collect::<BTreeSet<_>>().len(),
-            CHALLENGES_PER_GOAL_MAX
+            CHALLENGES_PER_PURPOSE_MAX
         );
         let nonce = table
-            .insert(7, challenge(ChallengeGoal::Probe), once)
+            .insert(7, challenge(ChallengePurpose::Probe), once)
             .unwrap();
         assert!(matches!(
-            table.take(nonce).unwrap().goal,
-            ChallengeGoal::Probe
+            table.remove(nonce).unwrap().purpose,
+            ChallengePurpose::Probe
         ));
-        assert!(table.take(nonce).is_none());
+        assert!(table.remove(nonce).is_none());
     }
 
     #[test]
@@ -367,19 +378,19 @@ mod tests {
         let (now, mut table) = (Instant::now(), ChallengeTable::default());
         table.insert(
             1,
-            challenge(ChallengeGoal::Probe),
+            challenge(ChallengePurpose::Probe),
             PingSchedule::Once { expiry: now },
         );
         table.insert(
             2,
-            challenge(ChallengeGoal::NameConflict),
+            challenge(ChallengePurpose::NameConflict),
             PingSchedule::Retried { start: now },
         );
         let goals: Vec<_> = table
             .drain_retried()
-            .map(|(challenge, _)| challenge.goal)
+            .map(|(challenge, _)| challenge.purpose)
             .collect();
-        assert!(matches!(goals[..], [ChallengeGoal::NameConflict]));
+        assert!(matches!(goals[..], [ChallengePurpose::NameConflict]));
         assert!(table.get(1).is_none() && table.poll_timeout().is_none());
     }
 }

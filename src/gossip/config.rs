@@ -6,13 +6,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::codec::envelope::EnvelopeConfig;
-use super::codec::message::{META_BYTES_MAX, NAME_BYTES_MAX};
+use super::codec::message::{META_BYTES_MAX, NODE_NAME_BYTES_MAX};
 use super::codec::packet::PACKET_BYTES_RANGE;
 use super::timing::Timing;
-use crate::model::agent_error::NETWORK_NOT_ALLOWED;
+use crate::model::agent_error::NETWORK_NOT_ALLOWED_SUFFIX;
 use crate::model::{
-    Cidr, InvalidField, InvalidValue, MemoryBudget, NodeInfo, NodeInfoInterner, check_address,
-    check_capacity, check_name, check_within,
+    Cidr, InvalidField, InvalidValue, MemoryBudget, NodeInfo, NodeInfoInterner,
+    check_advertise_addr, check_capacity, check_in_range, check_node_name,
 };
 
 /// Limits on unverified nodes, which have never acked a ping from this node.
@@ -21,16 +21,16 @@ use crate::model::{
 pub struct UnverifiedLimits {
     /// Maximum number of unverified nodes. This must exceed the cluster size, because most members are unverified
     /// right after a join.
-    pub count: usize,
+    pub count_max: usize,
     /// Maximum total size of the unverified nodes, in bytes (approximate).
-    pub bytes: usize,
+    pub bytes_max: usize,
 }
 
 impl Default for UnverifiedLimits {
     fn default() -> Self {
         Self {
-            count: 16 * 1024,
-            bytes: 16 * 1024 * 1024,
+            count_max: 16 * 1024,
+            bytes_max: 16 * 1024 * 1024,
         }
     }
 }
@@ -49,11 +49,11 @@ pub struct GossipConfig {
     /// until it leads to a member, and again while this node is alone.
     pub seeds: Vec<String>,
     /// Limits on nodes that have never acked a ping from this node.
-    pub unverified: UnverifiedLimits,
+    pub unverified_limits: UnverifiedLimits,
     /// The memory budget from which the limits of streams, queues and tables are derived. The budget does not change
     /// limits that have their own field, such as `unverified`. Set those from the corresponding methods of
     /// [`MemoryBudget`].
-    pub memory: MemoryBudget,
+    pub memory_budget: MemoryBudget,
     /// Allowlist of networks (memberlist's `CIDRsAllowed`); empty allows all. Nodes outside these networks cannot
     /// become members, and their traffic is rejected.
     pub allowed_cidrs: Vec<Cidr>,
@@ -67,18 +67,24 @@ pub struct GossipConfig {
 impl GossipConfig {
     /// Validates the local node and the individual fields.
     pub(crate) fn validate(&self, node: &NodeInfo) -> Result<(), InvalidField> {
-        check_name("node.name", &node.name, NAME_BYTES_MAX)?;
-        check_address("node.addr", node.socket_addr())?;
-        check_within("node.meta", node.meta().len(), 0..=META_BYTES_MAX)?;
+        check_node_name("node.name", &node.name, NODE_NAME_BYTES_MAX)?;
+        check_advertise_addr("node.addr", node.socket_addr())?;
+        check_in_range("node.meta", node.meta().len(), 0..=META_BYTES_MAX)?;
         check_ip_allowed(&self.allowed_cidrs, node.addr).map_err(|_| {
             let reason = InvalidValue::LocalAddressNotAllowed(node.addr.to_canonical());
             InvalidField::new("allowed_cidrs", reason)
         })?;
         self.timing.validate()?;
         let packet_bytes = self.envelope.packet_bytes;
-        check_within("envelope.packet_bytes", packet_bytes, PACKET_BYTES_RANGE)?;
-        check_capacity("unverified.count", self.unverified.count)?;
-        check_capacity("unverified.bytes", self.unverified.bytes)
+        check_in_range("envelope.packet_bytes", packet_bytes, PACKET_BYTES_RANGE)?;
+        check_capacity(
+            "unverified_limits.count_max",
+            self.unverified_limits.count_max,
+        )?;
+        check_capacity(
+            "unverified_limits.bytes_max",
+            self.unverified_limits.bytes_max,
+        )
     }
 }
 
@@ -100,9 +106,9 @@ pub trait MergeDelegate: fmt::Debug + Send + Sync {
 
 /// Why admission control rejected a node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum AdmissionError {
+pub(crate) enum MemberAdmissionError {
     /// The address is outside the allowed networks.
-    #[error("{0} {NETWORK_NOT_ALLOWED}")]
+    #[error("{0} {NETWORK_NOT_ALLOWED_SUFFIX}")]
     NetworkNotAllowed(IpAddr),
     /// The merge delegate rejected the node with this message.
     #[error("{0}")]
@@ -118,30 +124,30 @@ pub(crate) enum AdmissionError {
 /// Source: hashicorp/memberlist, `config.go` (`IPAllowed`), `state.go` (`aliveNode`), `net.go` (`mergeRemoteState`);
 /// hashicorp/serf, `serf/merge_delegate.go`.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct AdmissionControl {
+pub(crate) struct MemberAdmission {
     /// An empty list allows all networks.
     pub(crate) allowed_cidrs: Vec<Cidr>,
     pub(crate) merge_delegate: Option<Arc<dyn MergeDelegate>>,
 }
 
-impl AdmissionControl {
+impl MemberAdmission {
     /// Checks that an address is in an allowed network.
-    pub(crate) fn check_ip(&self, ip: IpAddr) -> Result<(), AdmissionError> {
+    pub(crate) fn check_ip(&self, ip: IpAddr) -> Result<(), MemberAdmissionError> {
         check_ip_allowed(&self.allowed_cidrs, ip)
     }
 
     /// Consults the merge delegate about a node.
-    pub(crate) fn check_node(&self, node: &NodeInfo) -> Result<(), AdmissionError> {
+    pub(crate) fn check_node(&self, node: &NodeInfo) -> Result<(), MemberAdmissionError> {
         let delegate = self.merge_delegate.as_ref();
         let verdict = delegate.map_or(Ok(()), |delegate| delegate.notify_merge(node));
-        verdict.map_err(|error| AdmissionError::Delegate(error.to_string()))
+        verdict.map_err(|error| MemberAdmissionError::Delegate(error.to_string()))
     }
 }
 
 /// Checks that `ip` is in one of the networks. An empty list allows every address.
-pub(crate) fn check_ip_allowed(cidrs: &[Cidr], ip: IpAddr) -> Result<(), AdmissionError> {
+pub(crate) fn check_ip_allowed(cidrs: &[Cidr], ip: IpAddr) -> Result<(), MemberAdmissionError> {
     if cidrs.is_empty() || cidrs.iter().any(|cidr| cidr.contains(ip)) {
         return Ok(());
     }
-    Err(AdmissionError::NetworkNotAllowed(ip.to_canonical()))
+    Err(MemberAdmissionError::NetworkNotAllowed(ip.to_canonical()))
 }

@@ -14,16 +14,16 @@ use log::{error, warn};
 use zeroize::Zeroizing;
 
 use super::Gossip;
-use super::challenge::{Challenge, ChallengeEvent, ChallengeGoal};
-use super::codec::message::{Ack, MembershipUpdate, Message, NodeState, Ping};
+use super::challenge::{Challenge, ChallengeEvent, ChallengePurpose};
+use super::codec::message::{Ack, GossipMessage, MembershipUpdate, NodeState, Ping};
 use super::codec::packet::{NestingBudget, PacketError, PacketMessages};
 use super::diagnostics::journal::Observation;
-use super::diagnostics::rejections::{Reason, Transport};
+use super::diagnostics::rejections::{RejectionReason, Transport};
 use super::event::GossipEvent;
 use super::failure_detector::probe::send_indirect_pings;
 use super::failure_detector::responder::PingResponder;
 use super::join::reconnect::Reconnector;
-use super::membership::state::{Members, UpdateTrust};
+use super::membership::state::{Membership, UpdateTrust};
 use super::membership::table::Implementation;
 use super::membership::updates::RebroadcastPolicy;
 use super::membership::validation::UpdateValidator;
@@ -41,7 +41,7 @@ struct PacketSender {
 
 impl PacketSender {
     /// Whether an update from this sender is plausibly about this node's cluster.
-    fn is_plausible_update(&self, members: &Members, update: &MembershipUpdate<'_>) -> bool {
+    fn is_plausible_update(&self, members: &Membership, update: &MembershipUpdate<'_>) -> bool {
         update.state != NodeState::Alive
             || self.has_pinged_by_name
             || members.get_by_name(&update.node).is_some()
@@ -54,11 +54,11 @@ impl Gossip {
     /// Opens a received packet and dispatches its messages, unless the sender or the envelope is rejected.
     pub(super) fn handle_packet(&mut self, from: SocketAddr, packet: &[u8]) {
         let cx = &mut self.cx;
-        cx.counters.packets_in += 1;
-        cx.counters.bytes_in += packet.len() as u64;
+        cx.stats.packets_in += 1;
+        cx.stats.bytes_in += packet.len() as u64;
         if let Err(error) = self.members.admission.check_ip(from.ip()) {
             cx.rejections
-                .add(cx.now, from, Transport::Packet, Reason::NotAllowed);
+                .record(cx.now, from, Transport::Packet, RejectionReason::NotAllowed);
             warn!("memberlist: Rejecting a packet: {error} from={from}");
             return;
         }
@@ -124,44 +124,52 @@ impl Gossip {
 
     /// Counts and logs an invalid packet or message.
     fn reject_packet(&mut self, from: SocketAddr, error: &PacketError) {
-        let counters = &mut self.cx.counters;
+        let counters = &mut self.cx.stats;
         let (counter, reason) = match error {
-            PacketError::Label(_) => (&mut counters.label_errors, Reason::Label),
-            PacketError::Decrypt(_) => (&mut counters.decrypt_errors, Reason::Decrypt),
-            PacketError::Checksum { .. } => (&mut counters.checksum_errors, Reason::Checksum),
-            _ => (&mut counters.malformed, Reason::Malformed),
+            PacketError::Label(_) => (&mut counters.label_errors, RejectionReason::LabelMismatch),
+            PacketError::Decrypt(_) => (
+                &mut counters.decrypt_errors,
+                RejectionReason::DecryptionFailed,
+            ),
+            PacketError::ChecksumMismatch { .. } => (
+                &mut counters.checksum_errors,
+                RejectionReason::ChecksumMismatch,
+            ),
+            _ => (&mut counters.malformed, RejectionReason::Malformed),
         };
         *counter += 1;
         self.cx
             .rejections
-            .add(self.cx.now, from, Transport::Packet, reason);
+            .record(self.cx.now, from, Transport::Packet, reason);
         error!("memberlist: {error} from={from}");
     }
 
     /// Handles one message. Returns whether the rest of the packet is meant for this node.
     fn handle_message(&mut self, sender: &mut PacketSender, message: &[u8]) -> bool {
         let (cx, members, from) = (&mut self.cx, &self.members, sender.addr);
-        match Message::decode(message) {
-            Ok(Message::Ping(ping)) if !ping.node.is_empty() && *ping.node != *members.name => {
+        match GossipMessage::decode(message) {
+            Ok(GossipMessage::Ping(ping))
+                if !ping.node.is_empty() && *ping.node != *members.name =>
+            {
                 let target_name = &ping.node;
                 warn!("memberlist: Got ping for unexpected node '{target_name}' from={from}");
                 cx.record_in_journal(members, target_name, Observation::MisdirectedPing);
                 return false;
             }
-            Ok(Message::Ping(ping)) => self.handle_ping(sender, &ping),
-            Ok(Message::IndirectPing(request)) => {
+            Ok(GossipMessage::Ping(ping)) => self.handle_ping(sender, &ping),
+            Ok(GossipMessage::IndirectPing(request)) => {
                 self.responder
                     .handle_indirect_ping(cx, members, from, &request);
             }
-            Ok(Message::Ack(ack)) => self.handle_ack(from, &ack),
-            Ok(Message::Nack(nonce)) => self.prober.handle_nack(cx, nonce),
-            Ok(Message::Update(update)) if sender.is_plausible_update(members, &update) => {
+            Ok(GossipMessage::Ack(ack)) => self.handle_ack(from, &ack),
+            Ok(GossipMessage::Nack(nonce)) => self.prober.handle_nack(cx, nonce),
+            Ok(GossipMessage::Update(update)) if sender.is_plausible_update(members, &update) => {
                 self.handle_update(&update, UpdateTrust::ThirdParty, RebroadcastPolicy::All);
             }
             // Drop the update, but let anti-entropy repair the loss: the sender may be a member behind NAT, whose
             // packets do not come from its advertised address.
-            Ok(Message::Update(_)) => self.push_pull_scheduler.record_dropped_update(),
-            Ok(Message::User(body)) => cx.emit_message(from, body),
+            Ok(GossipMessage::Update(_)) => self.push_pull_scheduler.record_dropped_update(),
+            Ok(GossipMessage::User(body)) => cx.emit_message(from, body),
             Err(error) => self.reject_packet(from, &error.into()),
         }
         true
@@ -171,11 +179,12 @@ impl Gossip {
     fn handle_ping(&mut self, sender: &mut PacketSender, ping: &Ping<'_>) {
         let (cx, members) = (&mut self.cx, &mut self.members);
         let challenge = cx.challenges.get(ping.seq);
-        if challenge.is_some_and(|challenge| matches!(challenge.goal, ChallengeGoal::NameConflict))
+        if challenge
+            .is_some_and(|challenge| matches!(challenge.purpose, ChallengePurpose::NameConflict))
         {
             // This node has received its own challenge, so the suspected name conflict is with another address of
             // the same host.
-            cx.challenges.take(ping.seq);
+            cx.challenges.remove(ping.seq);
             return cx.emit(GossipEvent::NameUncontested);
         }
         sender.has_pinged_by_name |= !ping.node.is_empty();
@@ -200,7 +209,7 @@ impl Gossip {
         if known_node.is_some_and(|node| node.state != NodeState::Alive) {
             cx.record_in_journal(members, name, Observation::HeardFrom(sender.addr));
         }
-        self.prober.record_incoming_ping(cx);
+        self.prober.record_ping_received(cx);
         self.responder
             .handle_ping(cx, members, (addr, member_id), ping);
     }
@@ -211,20 +220,24 @@ impl Gossip {
     /// Routes an ack to the component that sent the ping. An ack with an unknown nonce is ignored.
     fn handle_ack(&mut self, from: SocketAddr, ack: &Ack<'_>) {
         let (cx, members) = (&mut self.cx, &mut self.members);
-        let Some(challenge) = cx.challenges.take(ack.seq) else {
+        let Some(challenge) = cx.challenges.remove(ack.seq) else {
             return;
         };
         self.prober.record_response(cx);
-        let Challenge { goal, name, addr } = &challenge;
+        let Challenge {
+            purpose: goal,
+            name,
+            addr,
+        } = &challenge;
         match goal {
-            ChallengeGoal::Probe => self.prober.handle_ack(cx, members, from, ack),
-            ChallengeGoal::Relay(requester) => {
+            ChallengePurpose::Probe => self.prober.handle_ack(cx, members, from, ack),
+            ChallengePurpose::Relay(requester) => {
                 self.responder.relay_ack(cx, members, requester);
                 if let Some(id) = members.find_by_name_and_addr(name, *addr) {
                     self.dissemination.record_relayed_ack(cx, members, id);
                 }
             }
-            ChallengeGoal::JoinAnnouncement => {
+            ChallengePurpose::JoinAnnouncement => {
                 self.announcer.fill_window(cx, members);
                 if members.find_by_name_and_addr(name, *addr).is_some() {
                     members
@@ -232,7 +245,7 @@ impl Gossip {
                     self.mark_verified(name);
                 }
             }
-            ChallengeGoal::Reconnect => Reconnector::handle_ack(cx, name, *addr),
+            ChallengePurpose::Reconnect => Reconnector::handle_ack(cx, name, *addr),
             _ => UpdateValidator::handle_ack(cx, challenge),
         }
     }
@@ -240,7 +253,7 @@ impl Gossip {
     /// Retries or expires the challenges whose deadline has passed, for one time slice.
     pub(super) fn handle_challenge_timeouts(&mut self) {
         let (now, probe_timeout) = (self.cx.now, self.cx.timing.probe_timeout);
-        let mut slice = self.cx.time_slice();
+        let mut slice = self.cx.new_time_slice();
         while let Some(event) = self.cx.challenges.poll_event(now, probe_timeout) {
             let (cx, members) = (&mut self.cx, &self.members);
             match event {
@@ -256,10 +269,10 @@ impl Gossip {
                         send_indirect_pings(cx, members, &self.paths, (&name, addr), nonce);
                     }
                 }
-                ChallengeEvent::Expired(challenge) => match &challenge.goal {
-                    ChallengeGoal::Probe | ChallengeGoal::Reconnect => {}
-                    ChallengeGoal::Relay(requester) => PingResponder::relay_nack(cx, requester),
-                    ChallengeGoal::JoinAnnouncement => self.announcer.fill_window(cx, members),
+                ChallengeEvent::Expired(challenge) => match &challenge.purpose {
+                    ChallengePurpose::Probe | ChallengePurpose::Reconnect => {}
+                    ChallengePurpose::Relay(requester) => PingResponder::relay_nack(cx, requester),
+                    ChallengePurpose::JoinAnnouncement => self.announcer.fill_window(cx, members),
                     _ => self.validator.handle_timeout(cx, members, challenge),
                 },
             }

@@ -10,22 +10,22 @@ use std::time::Instant;
 use log::{debug, error, warn};
 
 use super::action::{
-    ChallengeSubject, FailedStream, JoinResult, PushPullKind, ReceivedMessage, RejoinReason,
-    StreamPurpose,
+    FailedStream, JoinReport, NonceChallengeSubject, PushPullKind, ReceivedStreamMessage,
+    ReconnectReason, StreamPurpose,
 };
 use super::anti_entropy::push_pull::{SHARED_STATE_BYTES_MAX, encode_state};
-use super::codec::message::{Ack, Message};
+use super::codec::message::{Ack, GossipMessage};
 use super::codec::stream::{RemoteState, StreamMessage};
 use super::diagnostics::journal::{Observation, TcpOutcome};
-use super::diagnostics::rejections::Reason;
-use super::{Gossip, GossipEvent, PushPullPeer, RequestEvent};
+use super::diagnostics::rejections::RejectionReason;
+use super::{DelegateRequestEvent, Gossip, GossipEvent, PushPullPeer};
 use crate::model::StreamId;
-use crate::model::agent_error::KEY_MISMATCH;
+use crate::model::agent_error::KEY_MISMATCH_SUFFIX;
 
 impl Gossip {
     /// Dispatches a message that arrived on a stream. The purpose is `None` for an inbound stream.
-    pub(super) fn handle_stream_message(&mut self, received: ReceivedMessage) {
-        let ReceivedMessage {
+    pub(super) fn handle_stream_message(&mut self, received: ReceivedStreamMessage) {
+        let ReceivedStreamMessage {
             stream,
             from,
             purpose,
@@ -43,16 +43,18 @@ impl Gossip {
                 Some(StreamPurpose::NonceChallenge { subject, .. }),
                 StreamMessage::Ack { payload, .. },
             ) => {
-                self.handle_challenge_response(from, subject, payload);
+                self.handle_nonce_challenge_response(from, subject, payload);
             }
-            (Some(StreamPurpose::Request), StreamMessage::Request(reply)) => {
-                cx.emit(GossipEvent::Request(
+            (Some(StreamPurpose::DelegateRequest), StreamMessage::DelegateRequest(reply)) => {
+                cx.emit(GossipEvent::DelegateRequest(
                     stream,
-                    RequestEvent::Replied(Some(reply)),
+                    DelegateRequestEvent::Responded(Some(reply)),
                 ));
             }
-            (None, StreamMessage::Request(request)) => self.accept_request(stream, request),
-            (Some(StreamPurpose::FallbackPing { sequence, .. }), _) => {
+            (None, StreamMessage::DelegateRequest(request)) => {
+                self.accept_delegate_request(stream, request)
+            }
+            (Some(StreamPurpose::TcpPing { seq: sequence, .. }), _) => {
                 self.prober
                     .handle_tcp_outcome(cx, sequence, TcpOutcome::Acked);
             }
@@ -63,13 +65,13 @@ impl Gossip {
             }
             (None, StreamMessage::User(message)) => {
                 let message = message.into();
-                cx.emit(GossipEvent::Message { from, message });
+                cx.emit(GossipEvent::UserMessage { from, message });
                 self.streams.close(&mut self.cx, stream);
             }
             (None, StreamMessage::Ping { seq, node }) => {
                 if node.is_empty() || *node == *members.name {
                     let payload = &*self.streams.challenge_response_payload;
-                    let ack = Message::Ack(Ack::new(seq, payload)).to_bytes();
+                    let ack = GossipMessage::Ack(Ack::new(seq, payload)).to_bytes();
                     self.streams.write(cx, stream, &ack);
                 } else {
                     warn!("memberlist: Got ping for unexpected node {node} from={from}");
@@ -83,23 +85,23 @@ impl Gossip {
 
     /// Reports a passed nonce challenge to the delegate, and starts the push/pull that was waiting for it, if any.
     /// `payload` comes from the peer's delegate.
-    fn handle_challenge_response(
+    fn handle_nonce_challenge_response(
         &mut self,
         from: SocketAddr,
-        subject: ChallengeSubject,
+        subject: NonceChallengeSubject,
         payload: Vec<u8>,
     ) {
         let (cx, payload) = (&mut self.cx, Some(payload));
         match subject {
-            ChallengeSubject::Message(id) => {
+            NonceChallengeSubject::Message(id) => {
                 let id = Some(id);
-                cx.emit(GossipEvent::ChallengeCompleted { id, payload });
+                cx.emit(GossipEvent::NonceChallengeCompleted { id, payload });
             }
-            ChallengeSubject::PushPull(kind) => {
-                cx.emit(GossipEvent::ChallengeCompleted { id: None, payload });
-                let stream = cx.next_stream_id();
+            NonceChallengeSubject::PushPull(kind) => {
+                cx.emit(GossipEvent::NonceChallengeCompleted { id: None, payload });
+                let stream = cx.allocate_stream_id();
                 if let PushPullKind::Join(attempt_id) = kind {
-                    self.joins.handle_challenge_passed(attempt_id, stream);
+                    self.joins.handle_nonce_challenge_passed(attempt_id, stream);
                 }
                 let purpose = StreamPurpose::PushPull(kind);
                 self.streams.open(cx, stream, from, purpose);
@@ -122,7 +124,7 @@ impl Gossip {
         // A failed challenge counts as a failure of the push/pull that it precedes.
         let purpose = match purpose {
             StreamPurpose::NonceChallenge {
-                subject: ChallengeSubject::PushPull(kind),
+                subject: NonceChallengeSubject::PushPull(kind),
                 ..
             } => StreamPurpose::PushPull(kind),
             purpose => purpose,
@@ -138,25 +140,28 @@ impl Gossip {
                 {
                     self.paths.record_push_pull(name, to, false);
                 }
-                if reason == Reason::Decrypt {
-                    self.handle_push_pull_failure(kind, &format!("{error}: {KEY_MISMATCH}"));
+                if reason == RejectionReason::DecryptionFailed {
+                    self.handle_push_pull_failure(kind, &format!("{error}: {KEY_MISMATCH_SUFFIX}"));
                 } else {
                     self.handle_push_pull_failure(kind, &error);
                 }
             }
-            StreamPurpose::FallbackPing { sequence, .. } => {
+            StreamPurpose::TcpPing { seq: sequence, .. } => {
                 debug!("memberlist: Failed fallback TCP ping: {error}");
                 self.prober.handle_tcp_outcome(cx, sequence, tcp_outcome);
             }
-            StreamPurpose::Request => {
+            StreamPurpose::DelegateRequest => {
                 debug!("memberlist: Request to {to} failed: {error}");
-                cx.emit(GossipEvent::Request(stream, RequestEvent::Replied(None)));
+                cx.emit(GossipEvent::DelegateRequest(
+                    stream,
+                    DelegateRequestEvent::Responded(None),
+                ));
             }
             StreamPurpose::UserMessage(_) => self.reliable_sender.handle_failed(cx, stream, &error),
             StreamPurpose::NonceChallenge { subject, .. } => {
-                if let ChallengeSubject::Message(id) = subject {
+                if let NonceChallengeSubject::Message(id) = subject {
                     let id = Some(id);
-                    cx.emit(GossipEvent::ChallengeCompleted { id, payload: None });
+                    cx.emit(GossipEvent::NonceChallengeCompleted { id, payload: None });
                 }
             }
         }
@@ -171,7 +176,7 @@ impl Gossip {
     ) {
         let buffered_bytes = self.buffered_bytes() + state.buffered_bytes();
         let merges = &mut self.push_pull_server.merges;
-        if merges.is_full() || buffered_bytes > self.cx.memory.stream_bytes() {
+        if merges.is_full() || buffered_bytes > self.cx.memory_budget.received_stream_bytes_max() {
             return self.handle_push_pull_failure(kind, "too many state merges are in progress");
         }
         merges.enqueue(&self.cx, &self.members, state, kind, dialed_addr);
@@ -187,9 +192,9 @@ impl Gossip {
             PushPullKind::FirstContact { .. } => self.push_pull_server.finish_first_contact(),
             PushPullKind::AntiEntropy(name) => {
                 error!("memberlist: Push/Pull with {name} failed: {error}");
-                self.push_pull_server.record_failed_pull();
+                self.push_pull_server.record_failed_push_pull();
             }
-            PushPullKind::Incoming(from) => {
+            PushPullKind::Inbound(from) => {
                 error!("memberlist: Failed push/pull merge: {error} from={from}");
             }
         }
@@ -197,24 +202,24 @@ impl Gossip {
 
     /// Handles a completed join. A join that the reconnector started is reported to the delegate only if it reached a
     /// node that this node was not connected to.
-    pub(super) fn finish_join(&mut self, result: JoinResult) {
-        let JoinResult {
+    pub(super) fn finish_join(&mut self, result: JoinReport) {
+        let JoinReport {
             join_id,
-            rejoin_reason,
-            entries,
+            reconnect_reason: rejoin_reason,
+            targets: entries,
             joined_count,
             failures,
         } = result;
         let (cx, members) = (&mut self.cx, &self.members);
-        let mut is_new_contact = rejoin_reason == Some(RejoinReason::Member) && joined_count > 0;
+        let mut is_new_contact = rejoin_reason == Some(ReconnectReason::Member) && joined_count > 0;
         for entry in &entries {
-            is_new_contact |= self.reconnector.handle_joined(cx, members, entry);
+            is_new_contact |= self.reconnector.handle_join_completed(cx, members, entry);
         }
         if joined_count > 0 {
             self.announcer.handle_joined(cx, members);
         }
         if rejoin_reason.is_none() || is_new_contact {
-            cx.emit(GossipEvent::Joined {
+            cx.emit(GossipEvent::JoinCompleted {
                 join: join_id,
                 joined_count,
                 failures,
@@ -251,7 +256,8 @@ impl Gossip {
         let encoded_state = encode_state(&self.members, is_join, user_state);
         self.push_pull_server
             .record_encoded_size(encoded_state.len());
-        let shared_bytes_max = SHARED_STATE_BYTES_MAX.min(self.cx.memory.unsent_stream_bytes());
+        let shared_bytes_max =
+            SHARED_STATE_BYTES_MAX.min(self.cx.memory_budget.unsent_stream_bytes_max());
         let can_share_encoding = |other_state: &RemoteState| {
             other_state.is_join() == is_join
                 && other_state.extensions().is_present() == is_serfling
@@ -267,7 +273,7 @@ impl Gossip {
         for stream in streams {
             if let Some((from, remote_state)) = self.push_pull_server.complete_request(stream) {
                 self.streams.close(&mut self.cx, stream);
-                self.enqueue_merge(remote_state, PushPullKind::Incoming(from), None);
+                self.enqueue_merge(remote_state, PushPullKind::Inbound(from), None);
             }
         }
         self.execute_actions();
@@ -291,7 +297,7 @@ impl Gossip {
 
     /// Pauses or resumes the merging of push/pulls. The delegate pauses merging while it is busy with earlier
     /// states.
-    pub const fn pause_merges(&mut self, paused: bool) {
+    pub const fn set_merges_paused(&mut self, paused: bool) {
         self.push_pull_server.merges.set_paused(paused);
     }
 }

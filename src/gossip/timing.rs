@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::membership::table::NodeId;
-use crate::model::{InvalidField, InvalidValue, StreamId, check_duration_within, check_within};
+use crate::model::{InvalidField, InvalidValue, StreamId, check_duration_within, check_in_range};
 use crate::util::timer_wheel::TimerWheel;
 
 /// Shortest valid interval or timeout. The timer wheel has millisecond resolution.
@@ -15,7 +15,7 @@ pub(crate) const TIMING_DURATION_MIN: Duration = Duration::from_millis(1);
 /// Longest valid interval or timeout. A year does not overflow even when scaled by all multipliers.
 pub(crate) const TIMING_DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// Upper bound for multipliers, and for the fan-out of gossip rounds and indirect probes.
-const FACTOR_MAX: u32 = 1000;
+const MULTIPLIER_MAX: u32 = 1000;
 /// Cluster size above which the push/pull interval grows (memberlist's `pushPullScaleThreshold`).
 const PUSH_PULL_SCALE_THRESHOLD: usize = 32;
 /// Valid values of [`Timing::broadcast_rate`].
@@ -177,13 +177,13 @@ impl Timing {
             ("timing.retransmit_mult", self.retransmit_mult),
             ("timing.awareness_max", self.awareness_max),
         ] {
-            check_within(field, multiplier as usize, 1..=FACTOR_MAX as usize)?;
+            check_in_range(field, multiplier as usize, 1..=MULTIPLIER_MAX as usize)?;
         }
-        let fan_out_max = FACTOR_MAX as usize;
-        check_within("timing.gossip_nodes", self.gossip_nodes, 1..=fan_out_max)?;
+        let fan_out_max = MULTIPLIER_MAX as usize;
+        check_in_range("timing.gossip_nodes", self.gossip_nodes, 1..=fan_out_max)?;
         let indirect_checks = self.indirect_checks;
-        check_within("timing.indirect_checks", indirect_checks, 0..=fan_out_max)?;
-        check_within(
+        check_in_range("timing.indirect_checks", indirect_checks, 0..=fan_out_max)?;
+        check_in_range(
             "timing.broadcast_rate",
             self.broadcast_rate,
             BROADCAST_RATE_RANGE,
@@ -199,7 +199,7 @@ impl Timing {
     }
 
     /// Minimum suspicion timeout for a cluster size.
-    pub fn suspicion_min(&self, cluster_size: usize) -> Duration {
+    pub fn suspicion_timeout_min(&self, cluster_size: usize) -> Duration {
         let scale = libm::log10(cluster_size.max(1) as f64).max(1.0);
         // Rounded down to thousandths, as in memberlist.
         let thousandths = (scale * 1000.0) as u32;
@@ -207,8 +207,8 @@ impl Timing {
     }
 
     /// Maximum suspicion timeout for a cluster size. It applies while there are no confirmations.
-    pub fn suspicion_max(&self, cluster_size: usize) -> Duration {
-        self.suspicion_min(cluster_size) * self.suspicion_max_mult
+    pub fn suspicion_timeout_max(&self, cluster_size: usize) -> Duration {
+        self.suspicion_timeout_min(cluster_size) * self.suspicion_max_mult
     }
 
     /// Number of confirmations that reduce the suspicion timeout to its minimum; 0 if the cluster is too small for
@@ -251,11 +251,11 @@ pub fn decimal_digit_count(cluster_size: usize) -> u32 {
 }
 
 /// The timers of a node.
-pub(crate) type Timers = TimerWheel<Timer>;
+pub(crate) type GossipTimers = TimerWheel<GossipTimer>;
 
 /// The purpose of a timer.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Timer {
+pub(crate) enum GossipTimer {
     /// Begin the next probe.
     Probe,
     /// The direct ping with this nonce has timed out: start the indirect probes and the TCP ping.
@@ -295,7 +295,7 @@ mod tests {
             (10_000, 16_000, 20, 300),
         ] {
             assert_eq!(
-                lan.suspicion_min(cluster_size).as_millis(),
+                lan.suspicion_timeout_min(cluster_size).as_millis(),
                 suspicion_millis,
                 "{cluster_size}"
             );
@@ -310,7 +310,7 @@ mod tests {
                 "{cluster_size}"
             );
         }
-        assert_eq!(lan.suspicion_max(10), Duration::from_secs(24));
+        assert_eq!(lan.suspicion_timeout_max(10), Duration::from_secs(24));
     }
 
     /// Rebuilds each row of the table in the documentation of `Timing` from the profiles' `Debug` output, and looks

@@ -11,13 +11,13 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use super::queries::parse_duration;
-use super::request::Fields;
+use super::request::NameValuePairs;
 use super::response::{Response, bad_request};
 use super::router::ListKind;
 use crate::sessions::{Connections, PauseReason, SessionId};
 
 /// Default wait time for a blocking query.
-const DEFAULT_WAIT: Duration = Duration::from_secs(5 * 60);
+const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// Interval at which the index of the coordinate list advances, in seconds. Coordinates change with every probe, so their index
 /// is based on time.
 const COORDINATE_INDEX_INTERVAL_SECS: f64 = 5.0;
@@ -37,9 +37,14 @@ pub(super) struct BlockingQueryParams {
 impl BlockingQueryParams {
     /// Parses the blocking query parameters. Returns `None` if the request should not block, and a `400 Bad Request`
     /// response as the error if a parameter is invalid.
-    pub(super) fn parse(now: Instant, parameters: &Fields) -> Result<Option<Self>, Response> {
+    pub(super) fn parse(
+        now: Instant,
+        parameters: &NameValuePairs,
+    ) -> Result<Option<Self>, Response> {
         let wait = parameters.get("wait").filter(|wait| !wait.is_empty());
-        let wait = wait.map_or(Ok(DEFAULT_WAIT), |wait| parse_duration("wait", wait))?;
+        let wait = wait.map_or(Ok(DEFAULT_WAIT_TIMEOUT), |wait| {
+            parse_duration("wait", wait)
+        })?;
         let Some(last_index) = parameters.get("index").filter(|index| !index.is_empty()) else {
             return Ok(None);
         };
@@ -74,7 +79,7 @@ pub(super) fn list_index(
 
 /// The clients with parked blocking queries.
 #[derive(Debug, Default)]
-pub(super) struct BlockingQueries {
+pub(super) struct ParkedRequests {
     /// When to reevaluate each client's request.
     wakeup_queue: BTreeSet<(Instant, SessionId)>,
     wakeup_by_client: HashMap<SessionId, Instant>,
@@ -82,7 +87,7 @@ pub(super) struct BlockingQueries {
     members_version: u64,
 }
 
-impl BlockingQueries {
+impl ParkedRequests {
     /// Parks a client if the list's current `index` equals the one that the client last saw and the request has not
     /// timed out. Returns whether the client was parked.
     pub(super) fn park_if_unchanged(

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::queries::{self, QueryReplies};
-use super::request::Fields;
+use super::queries::{self, QueryReplyCollector};
+use super::request::NameValuePairs;
 use super::response::{Response, bad_request, media_type, push_stream_head};
 use super::router::Endpoint;
 use super::streams::{EventStream, FILTERS_PER_STREAM_MAX};
@@ -37,7 +37,7 @@ impl HttpServer {
         body: Vec<u8>,
     ) -> Result<Option<Response>, Response> {
         let PendingRequest { head, route, .. } = request;
-        let (argument, parameters) = (route.argument, &route.parameters);
+        let (argument, parameters) = (route.path_argument, &route.parameters);
         // HTTP has no sequence numbers, because a client has only one request in progress.
         let requester = RequestId {
             session: id,
@@ -55,11 +55,12 @@ impl HttpServer {
                 let (node, prune) = (argument, parameters.flag("prune")?);
                 Operation::ForceLeave { node, prune }
             }
-            Endpoint::Tags => Operation::SetTags(patch_tags(&cluster.local().tags, &body)?),
+            Endpoint::Tags => Operation::SetTags(patch_tags(&cluster.local_member().tags, &body)?),
             Endpoint::Query => {
                 // Consul's `dc` parameter is normally ignored. If this node has a `dc` tag, however, the client
                 // probably means the parameter as a filter, and ignoring it would send the query to too many nodes.
-                if let (Some(dc), Some(_)) = (parameters.get("dc"), cluster.local().tags.get("dc"))
+                if let (Some(dc), Some(_)) =
+                    (parameters.get("dc"), cluster.local_member().tags.get("dc"))
                 {
                     return Err(bad_request(format!("dc is not a filter; use tag=dc={dc}")));
                 }
@@ -68,23 +69,23 @@ impl HttpServer {
                 let is_streaming = head
                     .headers
                     .get_all("accept")
-                    .any(|accept| accept.contains(media_type::EVENT_STREAM));
+                    .any(|accept| accept.contains(media_type::CONTENT_TYPE_EVENT_STREAM));
                 self.start_query(sessions, cluster, requester, request, is_streaming)?;
                 return Ok(None);
             }
             Endpoint::EventStream if head.method == "HEAD" => {
                 return Ok(Some(Response::new(
                     "200 OK",
-                    media_type::EVENT_STREAM,
+                    media_type::CONTENT_TYPE_EVENT_STREAM,
                     Vec::new(),
                 )));
             }
             Endpoint::EventStream => {
                 let replay = parameters.flag("replay")?;
                 let next_event_number = match head.headers.get("last-event-id") {
-                    Some(last_event_id) => self.event_log.resume_number_after(last_event_id),
-                    None if replay => self.event_log.oldest_number(),
-                    None => self.event_log.next_number(),
+                    Some(last_event_id) => self.event_log.resume_seq_after(last_event_id),
+                    None if replay => self.event_log.oldest_seq(),
+                    None => self.event_log.next_seq(),
                 };
                 let filters = parse_event_filters(parameters)?;
                 let close_when_idle = parameters.flag("once")?;
@@ -96,7 +97,7 @@ impl HttpServer {
                 return Ok(None);
             }
             Endpoint::List(list_kind) => {
-                let uptime_secs = self.uptime_seconds(sessions.now());
+                let uptime_secs = self.uptime_secs(sessions.now());
                 let cache_key = lists::cache_key(&head.target, uptime_secs);
                 let members_version = cluster.members_version();
                 let index = blocking::list_index(
@@ -122,8 +123,8 @@ impl HttpServer {
             }
             Endpoint::StatusPage => return Ok(Some(status_page())),
             Endpoint::AgentSelf => return Ok(Some(agent_self_response(sessions, cluster))),
-            Endpoint::History => {
-                let uptime_secs = self.uptime_seconds(sessions.now());
+            Endpoint::StatsHistory => {
+                let uptime_secs = self.uptime_secs(sessions.now());
                 let history = self.stats_history.to_json(uptime_secs, sessions, cluster);
                 return Ok(Some(Response::json(&history)));
             }
@@ -150,7 +151,7 @@ impl HttpServer {
         is_streaming: bool,
     ) -> Result<(), Response> {
         let id = requester.session;
-        let replies = QueryReplies::new(is_streaming, request.request_outcomes);
+        let replies = QueryReplyCollector::new(is_streaming, request.request_outcomes);
         let result = sessions.send_query(cluster, requester, request);
         result.map_err(|error| cluster_error_response(&error))?;
         let connections = &mut sessions.connections;
@@ -171,9 +172,9 @@ impl HttpServer {
 pub(super) fn operation_response(outcome: &OperationOutcome) -> Response {
     match outcome {
         OperationOutcome::Done(Ok(())) | OperationOutcome::Left => Response::empty("200 OK"),
-        OperationOutcome::LeftUnconfirmed { events } => {
-            Response::json(&json!({"UnconfirmedEvents": events}))
-        }
+        OperationOutcome::LeftUnconfirmed {
+            event_count: events,
+        } => Response::json(&json!({"UnconfirmedEvents": events})),
         // Some nodes failed or did not respond, so the key counts would be incomplete. Report an error instead, with
         // the first node's message as an example.
         OperationOutcome::Keys {
@@ -202,10 +203,13 @@ pub(super) fn operation_response(outcome: &OperationOutcome) -> Response {
             error: Some(error), ..
         } => cluster_error_response(error),
         OperationOutcome::Joined {
-            count: 0,
+            joined_count: 0,
             failures: Some(failures),
         } => Response::error("502 Bad Gateway", &failures.to_string()),
-        OperationOutcome::Joined { count, .. } => Response::json(&json!({ "Joined": count })),
+        OperationOutcome::Joined {
+            joined_count: count,
+            ..
+        } => Response::json(&json!({ "Joined": count })),
     }
 }
 
@@ -233,7 +237,7 @@ fn keyring_summary(report: &KeyReport) -> Value {
     json!([{
         "Keys": counts_by_label(installed_keys),
         "PrimaryKeys": counts_by_label(&report.primary_keys),
-        "NumNodes": report.nodes,
+        "NumNodes": report.node_count,
     }])
 }
 
@@ -261,14 +265,18 @@ fn cluster_error_response(error: &ClusterError) -> Response {
 }
 
 fn prometheus_response<C: Cluster>(sessions: &mut Sessions, cluster: &C) -> Response {
-    Response::new("200 OK", media_type::PROMETHEUS, sessions.metrics(cluster))
+    Response::new(
+        "200 OK",
+        media_type::CONTENT_TYPE_PROMETHEUS,
+        sessions.render_prometheus_metrics(cluster),
+    )
 }
 
 /// Returns the metrics in the requested format, or an error response if the format is unknown.
 fn metrics_response<C: Cluster>(
     sessions: &mut Sessions,
     cluster: &C,
-    parameters: &Fields,
+    parameters: &NameValuePairs,
 ) -> Result<Response, Response> {
     match parameters.get("format") {
         Some("prometheus") => Ok(prometheus_response(sessions, cluster)),
@@ -284,7 +292,7 @@ fn metrics_response<C: Cluster>(
 /// Describes the local node: its configuration, member entry, coordinate and statistics. A few fields that Consul clients expect
 /// are added to the configuration.
 fn agent_self_response<C: Cluster>(sessions: &Sessions, cluster: &C) -> Response {
-    let config_json = sessions.owner_stats.config_json.as_deref();
+    let config_json = sessions.app_stats.config_json.as_deref();
     let config = config_json.and_then(|config_json| serde_json::from_str(config_json).ok());
     let mut config: serde_json::Map<String, Value> = config.unwrap_or_default();
     let mut stats = serde_json::Map::new();
@@ -296,7 +304,7 @@ fn agent_self_response<C: Cluster>(sessions: &Sessions, cluster: &C) -> Response
         });
         stats.insert(name.to_owned(), Value::Object(section));
     }
-    let local = cluster.local();
+    let local = cluster.local_member();
     let coordinate = cluster.coordinate(&local.name);
     let last_change = cluster.last_status_change(&local.name);
     let member = MemberView::from(local).with_status_change(sessions.now(), last_change);
@@ -318,7 +326,7 @@ fn fire_event<C: Cluster>(
     cluster: &mut C,
     name: &str,
     payload: &[u8],
-    parameters: &Fields,
+    parameters: &NameValuePairs,
 ) -> Result<Response, Response> {
     let coalesce = parameters.flag("coalesce")?;
     sessions
@@ -351,7 +359,7 @@ fn patch_tags(tags: &Tags, body: &[u8]) -> Result<Tags, Response> {
 }
 
 /// Parses event filters from repeated parameters (`?event=member-join&event=user:deploy`) or a comma-separated list, as in RPC.
-fn parse_event_filters(parameters: &Fields) -> Result<Vec<EventFilter>, Response> {
+fn parse_event_filters(parameters: &NameValuePairs) -> Result<Vec<EventFilter>, Response> {
     let filter_lists: Vec<&str> = parameters.get_all("event").collect();
     let filters = EventFilter::parse_list(&filter_lists.join(","));
     let filters = filters.map_err(|error| bad_request(error.to_string()))?;
@@ -366,7 +374,7 @@ fn parse_event_filters(parameters: &Fields) -> Result<Vec<EventFilter>, Response
 /// Returns the path prefix under which a reverse proxy serves this server, with a trailing slash, or an empty string if the
 /// proxy does not report one. Without the prefix, a browser that requested `/serf` would resolve a relative redirect outside of
 /// that path.
-fn forwarded_prefix(headers: &Fields) -> String {
+fn forwarded_prefix(headers: &NameValuePairs) -> String {
     let prefix = headers.get("x-forwarded-prefix").unwrap_or_default();
     let is_safe =
         |character: char| character.is_ascii_alphanumeric() || "/-._~".contains(character);

@@ -37,33 +37,33 @@ struct LoggedEvent {
 
 /// A size-limited log of recent events, numbered from 1 and encoded as server-sent events.
 #[derive(Debug)]
-pub(super) struct EventLog {
+pub(super) struct SseEventLog {
     /// Distinguishes this run's event IDs from those of earlier runs.
     run_id: u32,
     records: VecDeque<LoggedEvent>,
     /// Sequence number of the oldest stored event.
-    first_number: u64,
+    first_seq: u64,
     total_bytes: usize,
 }
 
-impl EventLog {
+impl SseEventLog {
     pub(super) const fn new(run_id: u32) -> Self {
         Self {
             run_id,
             records: VecDeque::new(),
-            first_number: 1,
+            first_seq: 1,
             total_bytes: 0,
         }
     }
 
     /// Sequence number of the oldest stored event.
-    pub(super) const fn oldest_number(&self) -> u64 {
-        self.first_number
+    pub(super) const fn oldest_seq(&self) -> u64 {
+        self.first_seq
     }
 
     /// Sequence number that the next event will get.
-    pub(super) fn next_number(&self) -> u64 {
-        self.first_number + self.records.len() as u64
+    pub(super) fn next_seq(&self) -> u64 {
+        self.first_seq + self.records.len() as u64
     }
 
     /// Stores an event that occurred `uptime_secs` after startup.
@@ -118,7 +118,7 @@ impl EventLog {
     fn push(&mut self, topic: EventFilter, event_type: &str, event: &impl Serialize) {
         let mut encoded = Vec::new();
         // Writing to a `Vec` cannot fail.
-        let _ = writeln!(encoded, "id: {}-{}", self.run_id, self.next_number());
+        let _ = writeln!(encoded, "id: {}-{}", self.run_id, self.next_seq());
         push_sse_event(&mut encoded, event_type, event);
         self.total_bytes += encoded.len();
         let encoded = encoded.into_boxed_slice();
@@ -127,46 +127,46 @@ impl EventLog {
             && let Some(oldest) = self.records.pop_front()
         {
             self.total_bytes -= oldest.encoded.len();
-            self.first_number += 1;
+            self.first_seq += 1;
         }
     }
 
     /// Returns the sequence number at which to resume after the event whose ID (`RUN-NUMBER`) a client sent as
     /// `Last-Event-ID`. Returns 0 for an ID from another run, for which the number of missed events is unknown.
-    pub(super) fn resume_number_after(&self, event_id: &str) -> u64 {
+    pub(super) fn resume_seq_after(&self, event_id: &str) -> u64 {
         let parse_number = |(run_id, number): (&str, &str)| {
             let is_current_run = run_id.parse() == Ok(self.run_id);
             number.parse::<u64>().ok().filter(|_| is_current_run)
         };
         let number = event_id.split_once('-').and_then(parse_number);
-        number.map_or(0, |number| number.saturating_add(1).min(self.next_number()))
+        number.map_or(0, |number| number.saturating_add(1).min(self.next_seq()))
     }
 
-    /// Returns the topics of the events from `start_number` onward.
-    pub(super) fn topics_from(&self, start_number: u64) -> impl Iterator<Item = &EventFilter> {
-        self.iter_from(start_number).map(|record| &record.topic)
+    /// Returns the topics of the events from `start_seq` onward.
+    pub(super) fn topics_from(&self, start_seq: u64) -> impl Iterator<Item = &EventFilter> {
+        self.iter_from(start_seq).map(|record| &record.topic)
     }
 
-    fn iter_from(&self, start_number: u64) -> impl Iterator<Item = &LoggedEvent> {
+    fn iter_from(&self, start_seq: u64) -> impl Iterator<Item = &LoggedEvent> {
         let skip_count =
-            usize::try_from(start_number.saturating_sub(self.first_number)).unwrap_or(usize::MAX);
+            usize::try_from(start_seq.saturating_sub(self.first_seq)).unwrap_or(usize::MAX);
         self.records.iter().skip(skip_count)
     }
 
-    /// Appends the events from `start_number` onward that match any of `filters`, until `out` reaches `target_len`
+    /// Appends the events from `start_seq` onward that match any of `filters`, until `out` reaches `target_len`
     /// bytes. Starts with a `gap` event if some have been evicted. Returns the sequence number of the next event to
     /// examine.
     pub(super) fn read_matching(
         &self,
         filters: &[EventFilter],
-        start_number: u64,
+        start_seq: u64,
         out: &mut Vec<u8>,
         target_len: usize,
     ) -> u64 {
-        let (mut cursor, mut comparison_count) = (start_number.max(self.first_number), 0);
-        if start_number < cursor {
+        let (mut cursor, mut comparison_count) = (start_seq.max(self.first_seq), 0);
+        if start_seq < cursor {
             // A start of 0 stands for an event ID from another run, so the number of missed events is unknown.
-            let missed_count = (start_number > 0).then(|| cursor - start_number);
+            let missed_count = (start_seq > 0).then(|| cursor - start_seq);
             push_sse_event(out, "gap", &json!({ "Missed": missed_count }));
         }
         for record in self.iter_from(cursor) {
@@ -206,12 +206,12 @@ fn filter_matches_topic(filter: &EventFilter, topic: &EventFilter) -> bool {
     }
 }
 
-/// Maximum number of samples. Each takes 96 bytes: a timestamp and one value for each of `SAMPLED_KEYS`.
+/// Maximum number of samples. Each takes 96 bytes: a timestamp and one value for each of `SAMPLED_STATS`.
 const SAMPLES_MAX: usize = 128;
 /// Minimum interval between samples, in seconds.
 const SAMPLE_INTERVAL_SECS: f64 = 5.0;
 /// Keys of the sampled values in the `gossip`, `serf` and `rpc` sections of `stats`.
-const SAMPLED_KEYS: [&str; 11] = [
+const SAMPLED_STATS: [&str; 11] = [
     "packets_in",
     "packets_out",
     "probe_ack_micros",
@@ -226,11 +226,11 @@ const SAMPLED_KEYS: [&str; 11] = [
 ];
 
 /// A timestamp in seconds since startup, and the values at that time.
-type Sample = (f64, [u64; SAMPLED_KEYS.len()]);
+type StatsSample = (f64, [u64; SAMPLED_STATS.len()]);
 
 /// Samples of selected `stats` values, oldest first, for the charts on the status page.
 #[derive(Debug, Default)]
-pub(super) struct StatsHistory(Vec<Sample>);
+pub(super) struct StatsHistory(Vec<StatsSample>);
 
 impl StatsHistory {
     /// Adds a sample, unless the last one is recent.
@@ -248,7 +248,7 @@ impl StatsHistory {
     }
 
     /// Appends a sample. If the history is full, first evicts the sample that contributes the least detail.
-    fn add(&mut self, sample: Sample) {
+    fn add(&mut self, sample: StatsSample) {
         if self.0.len() == SAMPLES_MAX {
             // Removing a sample leaves a gap between its neighbors. Evict the sample that leaves the smallest gap
             // relative to its age, so that recent history keeps the most detail. The first and last samples are
@@ -273,15 +273,15 @@ impl StatsHistory {
         sessions: &Sessions,
         cluster: &C,
     ) -> Value {
-        json!({"Keys": SAMPLED_KEYS, "Samples": self.0, "Now": take_sample(uptime_secs, sessions, cluster)})
+        json!({"Keys": SAMPLED_STATS, "Samples": self.0, "Now": take_sample(uptime_secs, sessions, cluster)})
     }
 }
 
-/// Reads the current values of `SAMPLED_KEYS`.
-fn take_sample<C: Cluster>(uptime_secs: f64, sessions: &Sessions, cluster: &C) -> Sample {
-    let mut values = [0; SAMPLED_KEYS.len()];
+/// Reads the current values of `SAMPLED_STATS`.
+fn take_sample<C: Cluster>(uptime_secs: f64, sessions: &Sessions, cluster: &C) -> StatsSample {
+    let mut values = [0; SAMPLED_STATS.len()];
     let mut record_value = |key: &str, value: StatValue<'_>| {
-        let mut slots = SAMPLED_KEYS.iter().zip(&mut values);
+        let mut slots = SAMPLED_STATS.iter().zip(&mut values);
         if let StatValue::Count(count) = value
             && let Some((_, slot)) = slots.find(|(sampled_key, _)| **sampled_key == key)
         {

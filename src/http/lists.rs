@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::queries::parse_tag_filters;
-use super::request::Fields;
+use super::request::NameValuePairs;
 use super::response::{Response, ResponseOptions, bad_request, push_list_head};
 use super::router::ListKind;
 use super::view::{LossyStr, MemberView, NodeCoordinate};
@@ -26,7 +26,7 @@ use crate::wire::rpc::{self as message, MembersFilteredRequest};
 
 impl ListKind {
     /// Whether the request needs a filter pass over the members. Coordinate and scrape target lists always do.
-    pub(super) fn is_filtered(self, parameters: &Fields) -> bool {
+    pub(super) fn is_filtered(self, parameters: &NameValuePairs) -> bool {
         let is_present = |name: &&str| parameters.get(name).is_some();
         self != Self::Members || ["name", "status", "tag"].iter().any(is_present)
     }
@@ -40,7 +40,7 @@ pub(super) fn cache_key(target: &str, uptime_secs: f64) -> Vec<u8> {
 /// Returns the member filter for a request, or `None` to list all members.
 pub(super) fn list_filter(
     list_kind: ListKind,
-    parameters: &Fields,
+    parameters: &NameValuePairs,
 ) -> Result<Option<MemberFilter>, Response> {
     Ok(match list_kind {
         ListKind::Members if !list_kind.is_filtered(parameters) => None,
@@ -57,7 +57,10 @@ pub(super) fn list_filter(
 
 /// Compiles the parameters `name`, `status` and `tag`, which have the same meaning as the flags of the `members`
 /// command.
-fn member_filter(parameters: &Fields, default_status: &str) -> Result<MemberFilter, Response> {
+fn member_filter(
+    parameters: &NameValuePairs,
+    default_status: &str,
+) -> Result<MemberFilter, Response> {
     let to_text = message::Text::new;
     let request = MembersFilteredRequest {
         name: to_text(parameters.get("name").unwrap_or_default()),
@@ -68,7 +71,7 @@ fn member_filter(parameters: &Fields, default_status: &str) -> Result<MemberFilt
 }
 
 /// Returns the name of the tag that holds a target's port.
-fn port_tag(parameters: &Fields) -> &str {
+fn port_tag(parameters: &NameValuePairs) -> &str {
     parameters.get("port").unwrap_or("port")
 }
 
@@ -90,7 +93,7 @@ impl MemberListResponse {
     pub(super) fn new(
         as_of: Instant,
         list_kind: ListKind,
-        parameters: &Fields,
+        parameters: &NameValuePairs,
         index: u64,
     ) -> Self {
         Self {

@@ -33,12 +33,12 @@ use std::time::Instant;
 use log::debug;
 use serde_json::json;
 
-use self::blocking::{BlockingQueries, BlockingQueryParams};
+use self::blocking::{BlockingQueryParams, ParkedRequests};
 use self::dispatch::operation_response;
-use self::history::{EventLog, StatsHistory, push_sse_event};
+use self::history::{SseEventLog, StatsHistory, push_sse_event};
 use self::lists::MemberListResponse;
-use self::queries::QueryReplies;
-use self::request::{ParseResult, RequestHead, RequestParser};
+use self::queries::QueryReplyCollector;
+use self::request::{ParseProgress, RequestHead, RequestParser};
 use self::response::{Response, ResponseOptions, push_stream_head};
 use self::router::{Endpoint, Route, resolve_route};
 use self::streams::{EventStream, EventStreams};
@@ -54,9 +54,9 @@ const SSE_HEARTBEAT: &[u8] = b":\n\n";
 #[non_exhaustive]
 pub struct Config {
     /// Hostnames that browsers may use for this server, in addition to IP addresses and `localhost`.
-    pub local_host_names: Vec<String>,
+    pub local_hostnames: Vec<String>,
     /// Hostnames under which a reverse proxy serves the status page, on any port.
-    pub proxy_host_names: Vec<String>,
+    pub proxy_hostnames: Vec<String>,
     /// A number that differs between runs of this node with high probability. It is included in event IDs and
     /// blocking query indexes, so that values from an earlier run are not mistaken for current ones.
     pub run_id: u32,
@@ -84,7 +84,7 @@ impl PendingRequest {
             Endpoint::Metrics
             | Endpoint::AgentMetrics
             | Endpoint::AgentSelf
-            | Endpoint::History => true,
+            | Endpoint::StatsHistory => true,
             _ => self.head.target.len() > CHEAP_REQUEST_BYTES_MAX,
         }
     }
@@ -95,7 +95,7 @@ impl PendingRequest {
 enum ActiveResponse {
     #[default]
     Idle,
-    Query(QueryReplies),
+    Query(QueryReplyCollector),
     List(Box<MemberListResponse>),
     Stream(EventStream),
 }
@@ -115,11 +115,11 @@ struct HttpSession {
 pub struct HttpServer {
     config: Config,
     started_at: Instant,
-    event_log: EventLog,
+    event_log: SseEventLog,
     stats_history: StatsHistory,
     http_sessions: HashMap<SessionId, HttpSession>,
     streams: EventStreams,
-    blocking_queries: BlockingQueries,
+    blocking_queries: ParkedRequests,
 }
 
 impl HttpServer {
@@ -129,27 +129,27 @@ impl HttpServer {
     /// Returns the offending field if the configuration is invalid.
     pub fn new(now: Instant, config: Config) -> Result<Self, InvalidField> {
         for (field, names) in [
-            ("local_host_names", &config.local_host_names),
-            ("proxy_host_names", &config.proxy_host_names),
+            ("local_host_names", &config.local_hostnames),
+            ("proxy_host_names", &config.proxy_hostnames),
         ] {
             if names.iter().any(String::is_empty) {
                 return Err(InvalidField::new(field, InvalidValue::EmptyHostName));
             }
         }
         Ok(Self {
-            event_log: EventLog::new(config.run_id),
+            event_log: SseEventLog::new(config.run_id),
             stats_history: StatsHistory::default(),
             config,
             started_at: now,
             http_sessions: HashMap::new(),
             streams: EventStreams::default(),
-            blocking_queries: BlockingQueries::default(),
+            blocking_queries: ParkedRequests::default(),
         })
     }
 
     /// Sends the next batch of events if the client has an event stream. Returns whether the client has a stream, in
     /// which case it can make no further requests.
-    pub(crate) fn feed_stream(&mut self, sessions: &mut Sessions, id: SessionId) -> bool {
+    pub(crate) fn send_stream_batch(&mut self, sessions: &mut Sessions, id: SessionId) -> bool {
         if let Some(http_session) = self.http_sessions.get_mut(&id)
             && let ActiveResponse::Stream(stream) = &mut http_session.active_response
         {
@@ -161,7 +161,7 @@ impl HttpServer {
     }
 
     /// Returns the memory used by a client's partially received request, in bytes.
-    pub(crate) fn request_bytes(&self, id: SessionId) -> usize {
+    pub(crate) fn partial_request_bytes(&self, id: SessionId) -> usize {
         let http_session = self.http_sessions.get(&id);
         http_session.map_or(0, |http_session| http_session.parser.body_bytes())
     }
@@ -191,7 +191,7 @@ impl HttpServer {
         cluster: &C,
     ) {
         self.stats_history
-            .sample_if_due(self.uptime_seconds(now), sessions, cluster);
+            .sample_if_due(self.uptime_secs(now), sessions, cluster);
         self.blocking_queries
             .wake(now, &mut sessions.connections, cluster.members_version());
     }
@@ -203,14 +203,14 @@ impl HttpServer {
 
     /// Appends a cluster event to the event log, from which the event streams read it.
     pub fn handle_event(&mut self, now: Instant, event: &Event) {
-        self.event_log.add(self.uptime_seconds(now), event);
+        self.event_log.add(self.uptime_secs(now), event);
     }
 
     /// Records that this node never received `count` user events from `sender`. Every stream of user events receives
     /// the report.
     pub(crate) fn handle_events_lost(&mut self, now: Instant, sender: &str, count: u64) {
         self.event_log
-            .add_events_lost(self.uptime_seconds(now), sender, count);
+            .add_events_lost(self.uptime_secs(now), sender, count);
     }
 
     /// Whether new events or membership changes are waiting to be passed on to streams or blocking queries.
@@ -287,7 +287,7 @@ impl HttpServer {
         id: SessionId,
         input: &[u8],
     ) -> Option<usize> {
-        let uptime_secs = self.uptime_seconds(sessions.now());
+        let uptime_secs = self.uptime_secs(sessions.now());
         let http_session = self.http_sessions.entry(id).or_default();
         if let Some(request) = &http_session.pending_request
             && let (Endpoint::List(list_kind), Some(blocking)) =
@@ -332,10 +332,10 @@ impl HttpServer {
             }
         };
         match parse_result {
-            ParseResult::Incomplete if consumed == 0 => return None,
-            ParseResult::Incomplete => {}
-            ParseResult::Head(head) => self.handle_head(sessions, id, *head),
-            ParseResult::Body(body) => self.handle_body(sessions, cluster, id, body),
+            ParseProgress::Incomplete if consumed == 0 => return None,
+            ParseProgress::Incomplete => {}
+            ParseProgress::Head(head) => self.handle_head(sessions, id, *head),
+            ParseProgress::Body(body) => self.handle_body(sessions, cluster, id, body),
         }
         Some(consumed)
     }
@@ -428,23 +428,23 @@ impl HttpServer {
     /// Starts an event stream. The initial `hello` event carries the server's uptime, from which the client can
     /// convert event timestamps to wall-clock time.
     fn open_stream(&mut self, sessions: &mut Sessions, id: SessionId, stream: EventStream) {
-        let uptime_secs = self.uptime_seconds(sessions.now());
+        let uptime_secs = self.uptime_secs(sessions.now());
         let Some(http_session) = self.http_sessions.get_mut(&id) else {
             return;
         };
         self.streams.open(&self.event_log, id, &stream);
         http_session.active_response = ActiveResponse::Stream(stream);
         let connections = &mut sessions.connections;
-        connections.pause(id, PauseReason::Stream, SSE_HEARTBEAT);
+        connections.pause(id, PauseReason::EventStream, SSE_HEARTBEAT);
         connections.append(id, |out| {
             push_stream_head(out);
             push_sse_event(out, "hello", &json!({ "At": uptime_secs }));
         });
-        self.feed_stream(sessions, id);
+        self.send_stream_batch(sessions, id);
     }
 
     /// Returns the seconds since the server started, with millisecond precision.
-    fn uptime_seconds(&self, now: Instant) -> f64 {
+    fn uptime_secs(&self, now: Instant) -> f64 {
         let millis = now.saturating_duration_since(self.started_at).as_millis();
         millis as f64 / 1000.0
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::history::push_sse_event;
-use super::request::Fields;
+use super::request::NameValuePairs;
 use super::response::{JsonArrayWriter, Response, bad_request, media_type};
 use super::view::{LossyStr, with_payload};
 use crate::cluster::Output;
@@ -17,11 +17,11 @@ use crate::sessions::{Connections, SessionId};
 /// The approximate size of a reply's JSON keys and punctuation, in bytes.
 const REPLY_OVERHEAD_BYTES: usize = 64;
 /// The maximum timeout of a query or a blocking request.
-const TIMEOUT_MAX: Duration = Duration::from_secs(600);
+const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
 /// The replies to one client's query: acks, responses and, if requested, each node's handler outcome.
 #[derive(Debug, Default)]
-pub(super) struct QueryReplies {
+pub(super) struct QueryReplyCollector {
     /// Whether replies are sent immediately as server-sent events, instead of being collected.
     is_streaming: bool,
     acks: JsonArrayWriter,
@@ -32,7 +32,7 @@ pub(super) struct QueryReplies {
     dropped_count: u64,
 }
 
-impl QueryReplies {
+impl QueryReplyCollector {
     pub(super) fn new(is_streaming: bool, wants_outcomes: bool) -> Self {
         Self {
             is_streaming,
@@ -73,7 +73,11 @@ impl QueryReplies {
         };
         // Estimate the encoded size as twice the raw size. JSON escaping can expand unusual bytes further, but only
         // by a small factor.
-        if !connections.has_capacity(id, buffered_bytes, REPLY_OVERHEAD_BYTES + 2 * raw_bytes) {
+        if !connections.has_outbox_capacity(
+            id,
+            buffered_bytes,
+            REPLY_OVERHEAD_BYTES + 2 * raw_bytes,
+        ) {
             self.dropped_count += 1;
         } else if self.is_streaming {
             connections.append(id, |out| push_sse_event(out, event_type, &reply));
@@ -85,9 +89,12 @@ impl QueryReplies {
 
     /// The size of the collected replies, in bytes.
     fn buffered_bytes(&self) -> usize {
-        self.acks.byte_len()
-            + self.responses.byte_len()
-            + self.outcomes.as_ref().map_or(0, JsonArrayWriter::byte_len)
+        self.acks.encoded_len()
+            + self.responses.encoded_len()
+            + self
+                .outcomes
+                .as_ref()
+                .map_or(0, JsonArrayWriter::encoded_len)
     }
 
     /// Returns the memory of the collected replies to the budget.
@@ -113,7 +120,7 @@ impl QueryReplies {
             body.append(&mut outcomes.finish());
         }
         let _ = writeln!(body, ",\"Dropped\":{dropped_count}}}");
-        Some(Response::new("200 OK", media_type::JSON, body))
+        Some(Response::new("200 OK", media_type::CONTENT_TYPE_JSON, body))
     }
 }
 
@@ -122,7 +129,7 @@ impl QueryReplies {
 pub(super) fn parse_query(
     name: String,
     payload: Vec<u8>,
-    parameters: &Fields,
+    parameters: &NameValuePairs,
 ) -> Result<QueryRequest, Response> {
     let relay_factor = parameters.get("relay-factor").map(|text| {
         let factor = text.parse::<u8>();
@@ -154,7 +161,7 @@ pub(super) fn parse_query(
 
 /// Parses the `tag=NAME=REGEXP` parameters, converting each tag name and pattern with `convert`.
 pub(super) fn parse_tag_filters<'a, T>(
-    parameters: &'a Fields,
+    parameters: &'a NameValuePairs,
     convert: impl Fn(&'a str) -> T,
 ) -> Result<Vec<(T, T)>, Response> {
     let filters = parameters.get_all("tag").map(|text| {
@@ -167,7 +174,7 @@ pub(super) fn parse_tag_filters<'a, T>(
 }
 
 /// Parses a duration such as `5s`, `500ms` or `2m`. A bare number is in seconds. Zero and durations above
-/// [`TIMEOUT_MAX`] are rejected.
+/// [`REQUEST_TIMEOUT_MAX`] are rejected.
 pub(super) fn parse_duration(parameter_name: &str, text: &str) -> Result<Duration, Response> {
     let digit_count = text.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = text.split_at(digit_count);
@@ -183,7 +190,7 @@ pub(super) fn parse_duration(parameter_name: &str, text: &str) -> Result<Duratio
         .and_then(|(number, unit_millis)| number.checked_mul(unit_millis));
     total_millis
         .map(Duration::from_millis)
-        .filter(|duration| !duration.is_zero() && *duration <= TIMEOUT_MAX)
+        .filter(|duration| !duration.is_zero() && *duration <= REQUEST_TIMEOUT_MAX)
         .ok_or_else(|| {
             bad_request(format!(
                 "{parameter_name} must be a duration of at most 10 minutes, such as 5s, 500ms or 2m"

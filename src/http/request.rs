@@ -30,7 +30,7 @@ pub(super) struct RequestHead {
     /// Path and query as the client sent them.
     pub(super) target: String,
     /// All headers except those that carry credentials, with lowercase names.
-    pub(super) headers: Fields,
+    pub(super) headers: NameValuePairs,
     /// The bearer token from `Authorization`, or the value of Consul's `X-Consul-Token`.
     pub(super) auth_token: Option<Secret>,
     /// Whether the connection stays open after the response.
@@ -42,9 +42,9 @@ pub(super) struct RequestHead {
 
 /// An ordered list of name-value pairs, used for headers and query parameters.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Fields(pub(super) Vec<(String, String)>);
+pub(super) struct NameValuePairs(pub(super) Vec<(String, String)>);
 
-impl Fields {
+impl NameValuePairs {
     /// Returns the first value with this name.
     pub(super) fn get(&self, name: &str) -> Option<&str> {
         self.get_all(name).next()
@@ -62,7 +62,7 @@ impl Fields {
 
 /// The result of parsing a client's bytes.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum ParseResult {
+pub(super) enum ParseProgress {
     /// More bytes are needed.
     Incomplete,
     /// The head of a request. Its body follows, even if it is empty.
@@ -117,7 +117,7 @@ impl RequestParser {
     ///
     /// If any bytes were consumed, call this again immediately with the remainder. Otherwise, call it again once more input has
     /// arrived.
-    pub(super) fn advance(&mut self, input: &[u8]) -> Result<(usize, ParseResult), Response> {
+    pub(super) fn advance(&mut self, input: &[u8]) -> Result<(usize, ParseProgress), Response> {
         match self.state {
             ParserState::Head => self.advance_head(input),
             ParserState::Data {
@@ -139,13 +139,13 @@ impl RequestParser {
     }
 
     /// Parses one framing line of a chunked body: a chunk size, the CRLF after a chunk's data, or a trailer.
-    fn advance_chunk_framing(&mut self, input: &[u8]) -> Result<(usize, ParseResult), Response> {
+    fn advance_chunk_framing(&mut self, input: &[u8]) -> Result<(usize, ParseProgress), Response> {
         let max_len = match self.state {
             ParserState::Trailers(remaining) => remaining,
             _ => CHUNK_SIZE_LINE_BYTES_MAX,
         };
         let Some(line) = next_line(input, max_len)? else {
-            return Ok((0, ParseResult::Incomplete));
+            return Ok((0, ParseProgress::Incomplete));
         };
         let consumed = line.len() + CRLF.len();
         self.state = match self.state {
@@ -157,7 +157,9 @@ impl RequestParser {
             }
             ParserState::ChunkSize => match parse_chunk_size(line)? {
                 0 => ParserState::Trailers(TRAILERS_BYTES_MAX),
-                size if size > BODY_BYTES_MAX - self.body.len() => return Err(body_too_large()),
+                size if size > BODY_BYTES_MAX - self.body.len() => {
+                    return Err(body_too_large_error());
+                }
                 remaining => ParserState::Data {
                     remaining,
                     is_chunked: true,
@@ -167,20 +169,20 @@ impl RequestParser {
             _ if line.is_empty() => ParserState::ChunkSize,
             _ => return Err(bad_request("a chunk is longer than its declared size")),
         };
-        Ok((consumed, ParseResult::Incomplete))
+        Ok((consumed, ParseProgress::Incomplete))
     }
 
     /// If `is_complete`, returns the body and resets the parser for the next request.
-    fn finish_body_if(&mut self, is_complete: bool) -> ParseResult {
+    fn finish_body_if(&mut self, is_complete: bool) -> ParseProgress {
         if !is_complete {
-            return ParseResult::Incomplete;
+            return ParseProgress::Incomplete;
         }
         self.state = ParserState::Head;
-        ParseResult::Body(std::mem::take(&mut self.body))
+        ParseProgress::Body(std::mem::take(&mut self.body))
     }
 
     /// Parses the request head once all of it has arrived. Until then, consumes only leading empty lines.
-    fn advance_head(&mut self, input: &[u8]) -> Result<(usize, ParseResult), Response> {
+    fn advance_head(&mut self, input: &[u8]) -> Result<(usize, ParseProgress), Response> {
         // Skip empty lines before a request (RFC 9112, 2.2).
         let leading_newlines = input
             .iter()
@@ -196,22 +198,22 @@ impl RequestParser {
         }
         let Some(head_len) = find_head_end(input, self.scanned_len) else {
             if input.len() > HEAD_BYTES_MAX {
-                return Err(head_too_large());
+                return Err(head_too_large_error());
             }
             self.scanned_len = input.len();
-            return Ok((skipped_len, ParseResult::Incomplete));
+            return Ok((skipped_len, ParseProgress::Incomplete));
         };
         self.scanned_len = 0;
         if head_len > HEAD_BYTES_MAX {
-            return Err(head_too_large());
+            return Err(head_too_large_error());
         }
         let (head, state) = parse_head(input.get(..head_len).unwrap_or_default())?;
         self.state = state;
-        Ok((skipped_len + head_len, ParseResult::Head(Box::new(head))))
+        Ok((skipped_len + head_len, ParseProgress::Head(Box::new(head))))
     }
 }
 
-fn head_too_large() -> Response {
+fn head_too_large_error() -> Response {
     let message =
         format!("the request line and headers exceed the limit of {HEAD_BYTES_MAX} bytes");
     Response::error("431 Request Header Fields Too Large", &message)
@@ -328,7 +330,7 @@ fn parse_head(bytes: &[u8]) -> Result<(RequestHead, ParserState), Response> {
 }
 
 /// Returns the error response for an oversized body.
-fn body_too_large() -> Response {
+fn body_too_large_error() -> Response {
     let message = format!("the request body exceeds the limit of {BODY_BYTES_MAX} bytes");
     Response::error("413 Content Too Large", &message)
 }
@@ -341,7 +343,7 @@ fn parse_content_length(value: &str) -> Result<usize, Response> {
     let length = value.parse().ok();
     length
         .filter(|length| *length <= BODY_BYTES_MAX)
-        .ok_or_else(body_too_large)
+        .ok_or_else(body_too_large_error)
 }
 
 /// Converts a token to a secret. Auth tokens are UTF-8, so invalid UTF-8 is treated as an empty token.
@@ -390,5 +392,5 @@ fn parse_chunk_size(line: &[u8]) -> Result<usize, Response> {
     let is_number = !digits.is_empty() && digits.iter().all(u8::is_ascii_hexdigit);
     let text = std::str::from_utf8(digits).ok().filter(|_| is_number);
     let text = text.ok_or_else(|| bad_request("the chunk size is not a hexadecimal number"))?;
-    usize::from_str_radix(text, 16).map_err(|_| body_too_large())
+    usize::from_str_radix(text, 16).map_err(|_| body_too_large_error())
 }

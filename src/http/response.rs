@@ -18,11 +18,12 @@ pub(super) struct ResponseOptions {
 
 /// Response media types.
 pub(super) mod media_type {
-    pub(in crate::http) const JSON: &str = "application/json";
-    pub(in crate::http) const HTML: &str = "text/html; charset=utf-8";
-    pub(in crate::http) const EVENT_STREAM: &str = "text/event-stream";
+    pub(in crate::http) const CONTENT_TYPE_JSON: &str = "application/json";
+    pub(in crate::http) const CONTENT_TYPE_HTML: &str = "text/html; charset=utf-8";
+    pub(in crate::http) const CONTENT_TYPE_EVENT_STREAM: &str = "text/event-stream";
     /// The Prometheus text format.
-    pub(in crate::http) const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
+    pub(in crate::http) const CONTENT_TYPE_PROMETHEUS: &str =
+        "text/plain; version=0.0.4; charset=utf-8";
 }
 
 /// Headers included in every response. They disable caching, MIME sniffing and cross-origin embedding.
@@ -61,7 +62,7 @@ impl Response {
         // All maps have string keys, so serialization cannot fail.
         let mut body = serde_json::to_vec(value).unwrap_or_default();
         body.push(b'\n');
-        Self::new("200 OK", media_type::JSON, body)
+        Self::new("200 OK", media_type::CONTENT_TYPE_JSON, body)
     }
 
     /// Creates a JSON error response. `message` should suggest a fix.
@@ -115,7 +116,7 @@ impl Response {
 pub(super) struct JsonArrayWriter(Vec<u8>);
 
 impl JsonArrayWriter {
-    pub(super) const fn byte_len(&self) -> usize {
+    pub(super) const fn encoded_len(&self) -> usize {
         self.0.len()
     }
 
@@ -152,7 +153,7 @@ pub(super) fn push_list_head(
     content_length: Option<usize>,
 ) {
     let index_header = format!("X-Consul-Index: {index}\r\n");
-    push_head(out, "200 OK", media_type::JSON, &index_header);
+    push_head(out, "200 OK", media_type::CONTENT_TYPE_JSON, &index_header);
     // Writing to a `Vec` cannot fail.
     let _ = match content_length {
         Some(content_length) => write!(out, "Content-Length: {content_length}\r\n"),
@@ -169,7 +170,12 @@ pub(super) fn push_list_head(
 pub(super) fn push_stream_head(out: &mut Vec<u8>) {
     // `X-Accel-Buffering` keeps nginx from buffering the events.
     let headers = "X-Accel-Buffering: no\r\nConnection: close\r\n";
-    push_head(out, "200 OK", media_type::EVENT_STREAM, headers);
+    push_head(
+        out,
+        "200 OK",
+        media_type::CONTENT_TYPE_EVENT_STREAM,
+        headers,
+    );
     out.extend_from_slice(b"\r\n");
 }
 

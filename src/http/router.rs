@@ -9,9 +9,9 @@ use std::net::IpAddr;
 use percent_encoding::percent_decode;
 
 use super::Config;
-use super::request::{Fields, RequestHead};
+use super::request::{NameValuePairs, RequestHead};
 use super::response::{Response, bad_request};
-use crate::sessions::{AuthResult, Service, SessionId, Sessions};
+use crate::sessions::{AuthOutcome, Service, SessionId, Sessions};
 use crate::util::address::HostPort;
 use crate::util::lossless;
 
@@ -55,7 +55,7 @@ pub(super) enum Endpoint {
     AgentMetrics,
     List(ListKind),
     AgentSelf,
-    History,
+    StatsHistory,
     Join,
     Leave,
     ForceLeave,
@@ -89,7 +89,7 @@ const ROUTES: [(&str, &str, Endpoint); 18] = [
     ),
     ("/v1/agent/self", READ_METHODS, Endpoint::AgentSelf),
     ("/v1/agent/metrics", READ_METHODS, Endpoint::AgentMetrics),
-    ("/v1/agent/history", READ_METHODS, Endpoint::History),
+    ("/v1/agent/history", READ_METHODS, Endpoint::StatsHistory),
     ("/v1/agent/join/", WRITE_METHODS, Endpoint::Join),
     ("/v1/agent/leave", WRITE_METHODS, Endpoint::Leave),
     (
@@ -121,8 +121,8 @@ pub(super) struct Route {
     /// The allowed methods, if this is an `OPTIONS` request.
     pub(super) allowed_methods: Option<&'static str>,
     /// The rest of the path: a node, an address or a name. Empty if the endpoint has no argument.
-    pub(super) argument: String,
-    pub(super) parameters: Fields,
+    pub(super) path_argument: String,
+    pub(super) parameters: NameValuePairs,
 }
 
 impl Route {
@@ -162,7 +162,7 @@ impl Route {
     }
 }
 
-impl Fields {
+impl NameValuePairs {
     /// Parses a boolean parameter such as `?prune` or `?prune=true`. Returns `None` if the parameter is absent.
     pub(super) fn optional_flag(&self, name: &str) -> Result<Option<bool>, Response> {
         self.get(name)
@@ -212,7 +212,7 @@ pub(super) fn resolve_route(method: &str, target: &str) -> Result<Route, Respons
     Ok(Route {
         endpoint,
         allowed_methods: (method == "OPTIONS").then_some(allowed_methods),
-        argument: percent_decode_lossless(argument),
+        path_argument: percent_decode_lossless(argument),
         parameters: parse_parameters(query)?,
     })
 }
@@ -229,7 +229,7 @@ fn strip_origin(target: &str) -> &str {
 }
 
 /// Parses a query string into percent-decoded name-value pairs.
-fn parse_parameters(query: &str) -> Result<Fields, Response> {
+fn parse_parameters(query: &str) -> Result<NameValuePairs, Response> {
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
     let decode_pair = |pair: &str| {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -241,7 +241,7 @@ fn parse_parameters(query: &str) -> Result<Fields, Response> {
         let message = format!("too many query parameters; the limit is {PARAMETERS_MAX}");
         return Err(bad_request(message));
     }
-    Ok(Fields(pairs))
+    Ok(NameValuePairs(pairs))
 }
 
 /// Percent-decodes a path segment or parameter. Names can contain arbitrary bytes, so invalid UTF-8 is preserved.
@@ -332,13 +332,13 @@ impl Config {
         };
         host.parse::<IpAddr>().is_ok()
             || host.eq_ignore_ascii_case("localhost")
-            || self.local_host_names.iter().any(matches_host)
+            || self.local_hostnames.iter().any(matches_host)
             || self.is_proxy_host(host)
     }
 
     /// Whether `host` is one of the configured reverse proxy hostnames.
     fn is_proxy_host(&self, host: &str) -> bool {
-        let mut names = self.proxy_host_names.iter();
+        let mut names = self.proxy_hostnames.iter();
         names.any(|name| host.eq_ignore_ascii_case(name))
     }
 
@@ -400,9 +400,9 @@ fn check_auth_token(
             "authentication required; send the auth token (rpc_auth) as \"Authorization: Bearer TOKEN\""
         }
         Some(token) => match sessions.check_auth_token(id, token.as_str().as_bytes()) {
-            AuthResult::Valid => return Ok(()),
-            AuthResult::Invalid => "invalid auth token (rpc_auth)",
-            AuthResult::TooManyAttempts => {
+            AuthOutcome::Valid => return Ok(()),
+            AuthOutcome::Invalid => "invalid auth token (rpc_auth)",
+            AuthOutcome::TooManyAttempts => {
                 sessions.connections.close_after_flush(id);
                 "too many failed authentication attempts"
             }

@@ -1,6 +1,6 @@
 //! Scheduling and delivery for server-sent event streams.
 //!
-//! A stream is a cursor into the [`EventLog`]. Once per event loop iteration, the streams that match any new event
+//! A stream is a cursor into the [`SseEventLog`]. Once per event loop iteration, the streams that match any new event
 //! are looked up by topic, as in RPC, and scheduled. Streams with the same filters and position share one batch of
 //! bytes, which is assembled and stored once. A stalled stream holds only a single batch. When it resumes, it reads
 //! the missed events from the log or receives a count of those that were evicted.
@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::history::EventLog;
+use super::history::SseEventLog;
 use crate::model::EventFilter;
 use crate::sessions::{RequestId, SessionId, Sessions, SharedResponsePart, Subscriptions};
 
@@ -24,7 +24,7 @@ const CACHED_BATCHES_MAX: usize = 64;
 pub(super) struct EventStream {
     filters: Arc<[EventFilter]>,
     /// Sequence number of the next event.
-    next_event_number: u64,
+    next_event_seq: u64,
     /// Whether the stream has read to the end of the log and is waiting for a matching event.
     is_idle: bool,
     /// Whether the stream closes once it has caught up, which lets clients poll.
@@ -34,23 +34,23 @@ pub(super) struct EventStream {
 impl EventStream {
     pub(super) fn new(
         filters: Vec<EventFilter>,
-        next_event_number: u64,
+        next_event_seq: u64,
         close_when_idle: bool,
     ) -> Self {
         Self {
             filters: filters.into(),
-            next_event_number,
+            next_event_seq,
             is_idle: false,
             close_when_idle,
         }
     }
 
-    /// Wakes the stream because an event at or after `first_new_number` matches its filters. Returns whether the
-    /// stream was idle. An idle stream skips ahead to `first_new_number`: none of the events in between can match,
+    /// Wakes the stream because an event at or after `first_new_seq` matches its filters. Returns whether the
+    /// stream was idle. An idle stream skips ahead to `first_new_seq`: none of the events in between can match,
     /// or the stream would already have been woken.
-    pub(super) fn wake(&mut self, first_new_number: u64) -> bool {
+    pub(super) fn wake(&mut self, first_new_seq: u64) -> bool {
         if self.is_idle {
-            self.next_event_number = self.next_event_number.max(first_new_number);
+            self.next_event_seq = self.next_event_seq.max(first_new_seq);
         }
         std::mem::take(&mut self.is_idle)
     }
@@ -64,7 +64,7 @@ type BatchKey = (Arc<[EventFilter]>, u64);
 pub(super) struct EventStreams {
     subscriptions: Subscriptions,
     /// Sequence number of the first event that has not yet been matched against the streams' filters.
-    first_new_number: u64,
+    first_new_seq: u64,
     /// Batches encoded since the last call to `take_updates`, each with the sequence number at which a stream
     /// continues after that batch.
     batch_cache: HashMap<BatchKey, (SharedResponsePart, u64)>,
@@ -72,9 +72,9 @@ pub(super) struct EventStreams {
 
 impl EventStreams {
     /// Adds a client's stream.
-    pub(super) fn open(&mut self, event_log: &EventLog, id: SessionId, stream: &EventStream) {
+    pub(super) fn open(&mut self, event_log: &SseEventLog, id: SessionId, stream: &EventStream) {
         if self.subscriptions.is_empty() {
-            self.first_new_number = event_log.next_number();
+            self.first_new_seq = event_log.next_seq();
         }
         // HTTP has no request sequence numbers, so every stream uses 0.
         let subscriber = RequestId {
@@ -93,68 +93,66 @@ impl EventStreams {
     }
 
     /// Whether there are new events that have not yet been matched against the streams' filters.
-    pub(super) fn has_updates(&self, event_log: &EventLog) -> bool {
-        self.first_new_number < event_log.next_number() && !self.subscriptions.is_empty()
+    pub(super) fn has_updates(&self, event_log: &SseEventLog) -> bool {
+        self.first_new_seq < event_log.next_seq() && !self.subscriptions.is_empty()
     }
 
     /// Matches the events logged since the last call against all streams. Returns the sequence number of the first of
     /// those events, and the clients whose streams must be woken.
-    pub(super) fn take_updates(&mut self, event_log: &EventLog) -> (u64, Vec<SessionId>) {
-        let first_new_number =
-            std::mem::replace(&mut self.first_new_number, event_log.next_number());
+    pub(super) fn take_updates(&mut self, event_log: &SseEventLog) -> (u64, Vec<SessionId>) {
+        let first_new_seq = std::mem::replace(&mut self.first_new_seq, event_log.next_seq());
         self.batch_cache.clear();
         // The topic `User(None)` marks a report of lost user events.
         let has_lost_events = event_log
-            .topics_from(first_new_number)
+            .topics_from(first_new_seq)
             .any(|topic| *topic == EventFilter::User(None));
-        let clients = if first_new_number < event_log.oldest_number() || has_lost_events {
+        let clients = if first_new_seq < event_log.oldest_seq() || has_lost_events {
             // The topics of evicted or lost events are unknown, so wake every stream.
             self.subscriptions.clients().collect()
         } else {
             let streams = self
                 .subscriptions
-                .find_by_topics(event_log.topics_from(first_new_number));
+                .find_by_topics(event_log.topics_from(first_new_seq));
             let streams = streams.into_iter();
             streams.map(|stream| stream.session).collect()
         };
-        (first_new_number, clients)
+        (first_new_seq, clients)
     }
 
     /// Sends the next batch to a stream, provided that it has read the previous batch.
     pub(super) fn send_next_batch(
         &mut self,
-        event_log: &EventLog,
+        event_log: &SseEventLog,
         sessions: &mut Sessions,
         id: SessionId,
         stream: &mut EventStream,
     ) {
         let connections = &mut sessions.connections;
-        if connections.sendable_bytes(id) == 0 && stream.next_event_number < event_log.next_number()
-        {
-            let key = (Arc::clone(&stream.filters), stream.next_event_number);
+        if connections.sendable_bytes(id) == 0 && stream.next_event_seq < event_log.next_seq() {
+            let key = (Arc::clone(&stream.filters), stream.next_event_seq);
             if !self.batch_cache.contains_key(&key) {
                 if !connections.has_memory_for_part(BATCH_TARGET_BYTES) {
                     return connections.wait_for_memory(id);
                 }
                 let mut bytes = Vec::new();
-                let next_event_number = event_log.read_matching(
+                let next_event_seq = event_log.read_matching(
                     &stream.filters,
-                    stream.next_event_number,
+                    stream.next_event_seq,
                     &mut bytes,
                     BATCH_TARGET_BYTES,
                 );
                 if self.batch_cache.len() >= CACHED_BATCHES_MAX {
                     self.batch_cache.clear();
                 }
-                let batch = (connections.share_part(bytes), next_event_number);
+                let batch = (connections.share_response_part(bytes), next_event_seq);
                 self.batch_cache.insert(key.clone(), batch);
             }
-            if let Some((batch, next_event_number)) = self.batch_cache.get(&key) {
+            if let Some((batch, next_event_seq)) = self.batch_cache.get(&key) {
                 connections.append_part(id, batch);
-                stream.next_event_number = *next_event_number;
+                stream.next_event_seq = *next_event_seq;
             }
         }
-        stream.is_idle = stream.next_event_number >= event_log.next_number();
+        stream.is_idle = stream.next_event_seq >= event_log.next_seq();
         connections.set_has_more_output(id, !stream.is_idle);
         if stream.is_idle && stream.close_when_idle {
             connections.close_after_flush(id);

@@ -12,7 +12,7 @@ use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 use super::response::{Response, media_type};
-use crate::model::{self, Histogram, StatusChange};
+use crate::model::{self, DurationHistogram, StatusChange};
 use crate::sessions::{MetricKind, MetricValue, MetricsFormat};
 use crate::util::lossless;
 use crate::util::sort;
@@ -96,10 +96,10 @@ impl<'a> From<&'a model::Member> for MemberView<'a> {
             status: member.status as u8,
             protocol_min: member.protocol.min,
             protocol_max: member.protocol.max,
-            protocol_cur: member.protocol.cur,
+            protocol_cur: member.protocol.current,
             delegate_min: member.delegate.min,
             delegate_max: member.delegate.max,
-            delegate_cur: member.delegate.cur,
+            delegate_cur: member.delegate.current,
             status_seconds: None,
             status_from: None,
             status_why: None,
@@ -156,7 +156,7 @@ impl MetricsFormat for JsonMetrics {
     }
 
     /// Adds a histogram's count, along with its sum and mean in seconds.
-    fn add_histogram(&mut self, name: &str, histogram: &Histogram) {
+    fn add_histogram(&mut self, name: &str, histogram: &DurationHistogram) {
         let (count, sum) = (histogram.count() as f64, histogram.sum().as_secs_f64());
         let mean = if count > 0.0 { sum / count } else { 0.0 };
         let sample = json!({"Name": name, "Count": count, "Sum": sum, "Mean": mean});
@@ -186,7 +186,7 @@ const CONTENT_SECURITY_POLICY: &str = concat!(
 );
 
 pub(super) fn status_page() -> Response {
-    Response::new("200 OK", media_type::HTML, STATUS_PAGE_HTML)
+    Response::new("200 OK", media_type::CONTENT_TYPE_HTML, STATUS_PAGE_HTML)
         .with_header("Content-Security-Policy", CONTENT_SECURITY_POLICY)
         .with_header("Referrer-Policy", "no-referrer")
 }

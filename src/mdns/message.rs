@@ -14,8 +14,8 @@ use domain::rdata::Srv;
 
 use super::{MdnsError, PACKET_BYTES_MAX};
 use crate::wire::dns::{
-    LABEL_BYTES_MAX, MessageReader, NAME_BYTES_MAX, Name, Question, Rdata, Record, labels,
-    name_from_labels, name_from_text, start_message,
+    LABEL_BYTES_MAX, MessageReader, NAME_BYTES_MAX, Name, Question, Rdata, Record, begin_message,
+    labels, name_from_labels, name_from_text,
 };
 
 /// Maximum number of questions parsed per packet.
@@ -31,20 +31,20 @@ const UNICAST_RESPONSE_BIT: u16 = 0x8000;
 /// The cache-flush bit in a record's class (RFC 6762, section 10.2).
 const CACHE_FLUSH_BIT: u16 = 0x8000;
 /// TTL of this node's records, in seconds, as in hashicorp/mdns.
-const TTL_SECONDS: u32 = 120;
+const TTL_SECS: u32 = 120;
 /// TTL in responses to legacy resolvers, which are ordinary DNS clients that query from a port other than 5353. The
 /// TTL is short because they never see multicast updates (RFC 6762, section 6.7).
-const LEGACY_TTL_SECONDS: u32 = 10;
+const LEGACY_TTL_SECS: u32 = 10;
 /// Priority and weight of the SRV record, as in hashicorp/mdns.
 const SRV_PRIORITY: u16 = 10;
 const SRV_WEIGHT: u16 = 1;
 
-/// A bitmask of records, indexed by position in [`Service::records`].
+/// A bitmask of records, indexed by position in [`LocalService::records`].
 pub(super) type RecordMask = u8;
 
 /// The DNS-SD service that the local node advertises, and its records.
 #[derive(Debug)]
-pub(super) struct Service {
+pub(super) struct LocalService {
     /// The service name, `_serf_CLUSTER._tcp.local`.
     name: Name,
     /// The local node's instance name: the node name followed by the service name.
@@ -57,7 +57,7 @@ pub(super) struct Service {
 
 /// A received packet.
 #[derive(Debug)]
-pub(super) enum Packet {
+pub(super) enum MdnsMessage {
     Query(Query),
     Response(Vec<Record>),
 }
@@ -81,7 +81,7 @@ pub(super) struct RequestedRecords {
 
 /// Parses a packet, up to the limits on questions and records. Returns `None` if the packet is not valid multicast
 /// DNS.
-pub(super) fn parse(payload: &[u8]) -> Option<Packet> {
+pub(super) fn parse_message(payload: &[u8]) -> Option<MdnsMessage> {
     let (header_section, mut reader) = MessageReader::new(payload)?;
     let (header, counts) = (header_section.header(), header_section.counts());
     if header.opcode() != Opcode::QUERY || header.rcode() != Rcode::NOERROR {
@@ -108,9 +108,9 @@ pub(super) fn parse(payload: &[u8]) -> Option<Packet> {
     let records = (0..record_count.min(RECORDS_MAX)).map(|_| reader.read_record());
     let records = records.collect::<Option<Vec<_>>>()?;
     Some(if is_response {
-        Packet::Response(records)
+        MdnsMessage::Response(records)
     } else {
-        Packet::Query(Query {
+        MdnsMessage::Query(Query {
             id: header.id(),
             questions,
             known_answers: records,
@@ -123,7 +123,7 @@ pub(super) fn service_name(cluster: &str) -> Result<Name, MdnsError> {
     // The name must leave space for an instance label of maximum length and its length byte.
     name_from_text(&format!("_serf_{cluster}._tcp.local"))
         .filter(|name| 1 + LABEL_BYTES_MAX + name.len() <= NAME_BYTES_MAX)
-        .ok_or_else(|| MdnsError::Name(cluster.to_owned()))
+        .ok_or_else(|| MdnsError::InvalidServiceName(cluster.to_owned()))
 }
 
 /// Converts a node name to a label. A name over 63 bytes is truncated and suffixed with a checksum to keep it unique.
@@ -138,9 +138,9 @@ fn node_label(node: &str) -> Cow<'_, str> {
         .into()
 }
 
-impl Service {
+impl LocalService {
     pub(super) fn new(cluster: &str, node: &str, addr: SocketAddr) -> Result<Self, MdnsError> {
-        let invalid_name_error = || MdnsError::Name(cluster.to_owned());
+        let invalid_name_error = || MdnsError::InvalidServiceName(cluster.to_owned());
         let name = service_name(cluster)?;
         let label = node_label(node);
         let instance = name_from_labels([label.as_bytes()].into_iter().chain(labels(&name)));
@@ -204,7 +204,7 @@ impl Service {
         // Known-answer suppression: skip records that the sender has cached with at least half of their TTL left (RFC 6762,
         // section 7.1).
         let known_answers = query.known_answers.iter();
-        for cached in known_answers.filter(|cached| cached.ttl().as_secs() >= TTL_SECONDS / 2) {
+        for cached in known_answers.filter(|cached| cached.ttl().as_secs() >= TTL_SECS / 2) {
             let local_records = self.records.iter();
             let mut matches =
                 local_records.map(|(name, data)| name == cached.owner() && data == cached.data());
@@ -225,7 +225,7 @@ impl Service {
         legacy_query: Option<&Query>,
     ) -> Vec<u8> {
         // The packet has capacity for all of these entries, so adding them cannot fail.
-        let mut response = start_message(PACKET_BYTES_MAX);
+        let mut response = begin_message(PACKET_BYTES_MAX);
         let header = response.header_mut();
         header.set_id(legacy_query.map_or(0, |query| query.id));
         header.set_qr(true);
@@ -241,13 +241,13 @@ impl Service {
         for (index, (name, data)) in self.records.iter().enumerate().skip(first_requested_index) {
             let is_instance_record = *name == self.instance;
             let (class, ttl) = match legacy_query {
-                Some(_) => (Class::IN, LEGACY_TTL_SECONDS),
+                Some(_) => (Class::IN, LEGACY_TTL_SECS),
                 // Only this node owns the instance name, so tell receivers to replace what they have cached for it.
                 None if is_instance_record => (
                     Class::from_int(Class::IN.to_int() | CACHE_FLUSH_BIT),
-                    TTL_SECONDS,
+                    TTL_SECS,
                 ),
-                None => (Class::IN, TTL_SECONDS),
+                None => (Class::IN, TTL_SECS),
             };
             let record = (name, class, Ttl::from_secs(ttl), data);
             if requested_mask & 1 << index != 0 {
@@ -304,7 +304,7 @@ fn is_joinable(ip: IpAddr) -> bool {
 
 /// Builds a query for as many of `names` as fit in one packet.
 pub(super) fn build_query<'a>(names: impl Iterator<Item = &'a Name>, rtype: Rtype) -> Vec<u8> {
-    let mut query = start_message(QUERY_BYTES_MAX);
+    let mut query = begin_message(QUERY_BYTES_MAX);
     for name in names {
         // Skip a name that does not fit. A later, shorter name may still fit.
         let _ = query.push((name, rtype));

@@ -26,16 +26,16 @@ use log::{debug, warn};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use self::message::{Packet, Query, RecordMask, RequestedRecords, Service};
+use self::message::{LocalService, MdnsMessage, Query, RecordMask, RequestedRecords};
 use crate::util::backoff::{Backoff, BackoffPolicy};
 use crate::wire::dns::{Name, Record};
 
 /// The multicast DNS port.
-pub const PORT: u16 = 5353;
+pub const MDNS_PORT: u16 = 5353;
 /// The IPv4 multicast group for multicast DNS.
-pub const GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
+pub const MDNS_GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
 /// The IPv6 multicast group for multicast DNS.
-pub const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
+pub const MDNS_GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
 /// Steady-state interval between rounds (Serf's `mdnsPollInterval`).
 const ROUND_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// The interval between rounds doubles (RFC 6762, section 5.2). Each round also gives the caller a chance to retry
@@ -50,7 +50,7 @@ const ROUND_DURATION: Duration = Duration::from_secs(1);
 /// The initial interval between rounds, before any backoff.
 const ROUND_INTERVAL_MIN: Duration = ROUND_DURATION;
 /// Discovered nodes are reported once no new node has been found for this long (Serf's `mdnsQuietInterval`).
-const QUIET_INTERVAL: Duration = Duration::from_millis(100);
+const REPORT_DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of instances tracked per round.
 const INSTANCES_MAX: usize = 1024;
 /// Maximum number of instances in a round's follow-up query.
@@ -63,7 +63,7 @@ const UNICAST_RATE_WINDOW: Duration = Duration::from_secs(1);
 const MULTICAST_RESPONSE_INTERVAL: Duration = Duration::from_secs(1);
 /// Range of the random delay before a multicast response, in milliseconds. The delay avoids collisions between responders (RFC
 /// 6762, section 6).
-const MULTICAST_RESPONSE_DELAY_MS: std::ops::Range<u64> = 20..120;
+const MULTICAST_RESPONSE_DELAY_MILLIS: std::ops::Range<u64> = 20..120;
 /// Maximum packet size, in bytes (RFC 6762, section 17).
 const PACKET_BYTES_MAX: usize = 9000;
 /// Maximum number of queued outgoing packets.
@@ -77,13 +77,13 @@ pub enum MdnsError {
     #[error(
         "{0:?} is not a valid DNS service name: it must be 1 to 57 bytes long, without empty labels"
     )]
-    Name(String),
+    InvalidServiceName(String),
 }
 
 /// Checks whether a cluster name can be used for discovery.
 ///
 /// # Errors
-/// Returns [`MdnsError::Name`] if the name is not valid as a service name.
+/// Returns [`MdnsError::InvalidServiceName`] if the name is not valid as a service name.
 pub fn validate_cluster_name(cluster: &str) -> Result<(), MdnsError> {
     message::service_name(cluster).map(drop)
 }
@@ -147,7 +147,7 @@ struct MulticastResponse {
 /// A multicast DNS querier and responder for one node.
 #[derive(Debug)]
 pub struct Mdns {
-    service: Service,
+    service: LocalService,
     rng: StdRng,
     next_round_at: Instant,
     backoff: Backoff,
@@ -166,7 +166,7 @@ impl Mdns {
     /// Advertises `node` at `addr` as a member of `cluster`, and starts discovering other nodes.
     ///
     /// # Errors
-    /// Returns [`MdnsError::Name`] if `cluster` is not valid as a service name.
+    /// Returns [`MdnsError::InvalidServiceName`] if `cluster` is not valid as a service name.
     pub fn new(
         now: Instant,
         cluster: &str,
@@ -175,7 +175,7 @@ impl Mdns {
         seed: [u8; 32],
     ) -> Result<Self, MdnsError> {
         Ok(Self {
-            service: Service::new(cluster, node, addr)?,
+            service: LocalService::new(cluster, node, addr)?,
             rng: StdRng::from_seed(seed),
             next_round_at: now,
             backoff: Backoff::new(ROUND_INTERVAL_MIN),
@@ -199,12 +199,12 @@ impl Mdns {
         if payload.len() > PACKET_BYTES_MAX {
             return;
         }
-        match message::parse(payload) {
-            Some(Packet::Response(records)) => self.handle_response(now, &records),
-            Some(Packet::Query(query)) if socket == SocketKind::Group => {
+        match message::parse_message(payload) {
+            Some(MdnsMessage::Response(records)) => self.handle_response(now, &records),
+            Some(MdnsMessage::Query(query)) if socket == SocketKind::Group => {
                 self.handle_query(now, from, &query)
             }
-            Some(Packet::Query(_)) => {}
+            Some(MdnsMessage::Query(_)) => {}
             None => debug!("agent.mdns: {from} sent an invalid packet"),
         }
     }
@@ -218,7 +218,7 @@ impl Mdns {
         } = self.service.requested_records(query);
         // A query from any other port comes from a legacy resolver, which can only receive unicast responses (RFC
         // 6762, section 6.7).
-        let is_legacy = from.port() != PORT;
+        let is_legacy = from.port() != MDNS_PORT;
         if is_legacy {
             unicast |= std::mem::take(&mut multicast);
         }
@@ -230,7 +230,8 @@ impl Mdns {
         }
         if multicast != 0 {
             self.multicast_response.records |= multicast;
-            let delay = Duration::from_millis(self.rng.random_range(MULTICAST_RESPONSE_DELAY_MS));
+            let delay =
+                Duration::from_millis(self.rng.random_range(MULTICAST_RESPONSE_DELAY_MILLIS));
             let next_allowed_at = self
                 .multicast_response
                 .last_sent_at
@@ -275,7 +276,7 @@ impl Mdns {
                 if round.seen_addrs.insert(addr) {
                     round.unreported_addrs.push(addr);
                 }
-                round.report_deadline = Some(now + QUIET_INTERVAL);
+                round.report_deadline = Some(now + REPORT_DEBOUNCE_DELAY);
             }
         }
     }
@@ -325,12 +326,12 @@ impl Mdns {
                 .push_back(std::mem::take(&mut round.unreported_addrs));
         }
         if self.next_round_at <= now {
-            self.begin_round(now);
+            self.start_round(now);
         }
     }
 
     /// Sends the query that starts a new round, and schedules the next round.
-    fn begin_round(&mut self, now: Instant) {
+    fn start_round(&mut self, now: Instant) {
         self.queue_transmit(
             Destination::MulticastQuery,
             self.service.build_browse_query(),

@@ -144,7 +144,7 @@ fn serf_response_yields_node_address() {
         &decode_hex(SERF_RESPONSE_HEX),
     );
     assert_eq!(fixture.drain_discovered(), []);
-    fixture.advance(QUIET_INTERVAL);
+    fixture.advance(REPORT_DEBOUNCE_DELAY);
     assert_eq!(fixture.drain_discovered(), [parse_addr("127.0.0.1:17946")]);
     // A node is reported once per round.
     fixture.receive(
@@ -152,7 +152,7 @@ fn serf_response_yields_node_address() {
         "127.0.0.1:5353",
         &decode_hex(SERF_RESPONSE_HEX),
     );
-    fixture.advance(QUIET_INTERVAL);
+    fixture.advance(REPORT_DEBOUNCE_DELAY);
     assert_eq!(fixture.drain_discovered(), []);
 }
 
@@ -189,7 +189,7 @@ fn serf_query_gets_compatible_response() {
         parse_addr("10.0.0.1:5353"),
         &transmits[0].payload,
     );
-    peer.handle_timeout(fixture.now + QUIET_INTERVAL);
+    peer.handle_timeout(fixture.now + REPORT_DEBOUNCE_DELAY);
     assert_eq!(
         peer.poll_discovered(),
         Some(vec![parse_addr("10.0.0.1:7946")])
@@ -408,7 +408,7 @@ fn instance_without_address_gets_one_follow_up_query() {
         address_record("host.local", "10.0.0.9"),
     ]);
     fixture.receive(SocketKind::Query, "10.0.0.2:5353", &response);
-    fixture.advance(QUIET_INTERVAL);
+    fixture.advance(REPORT_DEBOUNCE_DELAY);
     assert_eq!(fixture.drain_discovered(), [parse_addr("10.0.0.9:7")]);
 }
 
@@ -434,7 +434,7 @@ fn discovery_skips_unjoinable_addresses_and_prefers_own_family() {
             "10.0.0.2:5353",
             &encode_response(records),
         );
-        fixture.advance(QUIET_INTERVAL);
+        fixture.advance(REPORT_DEBOUNCE_DELAY);
         let expected: Vec<SocketAddr> = expected.into_iter().map(parse_addr).collect();
         assert_eq!(fixture.drain_discovered(), expected, "{port} {addresses:?}");
     }
@@ -453,7 +453,7 @@ fn response_after_round_deadline_is_ignored() {
         "127.0.0.1:5353",
         &decode_hex(SERF_RESPONSE_HEX),
     );
-    fixture.advance(QUIET_INTERVAL);
+    fixture.advance(REPORT_DEBOUNCE_DELAY);
     assert_eq!(fixture.drain_discovered(), []);
 }
 
@@ -470,7 +470,7 @@ fn instance_flood_is_capped_per_round() {
         let packet = encode_response(records);
         fixture.receive(SocketKind::Query, "10.0.0.2:5353", &packet);
     }
-    fixture.advance(QUIET_INTERVAL);
+    fixture.advance(REPORT_DEBOUNCE_DELAY);
     assert_eq!(fixture.drain_discovered().len(), INSTANCES_MAX);
     let round = fixture.mdns.round.as_ref().unwrap();
     assert_eq!(round.instances.len(), INSTANCES_MAX);
@@ -569,10 +569,10 @@ fn instances_sharing_an_address_are_reported_once() {
 #[test]
 fn inflated_counts_and_overlong_names_are_rejected() {
     let mut packet = decode_hex(SERF_QUERY_HEX);
-    assert!(message::parse(&packet).is_some());
+    assert!(message::parse_message(&packet).is_some());
     // Byte 4 is the high byte of the question count, so the header now lists 256 questions too many.
     packet[4] = 1;
-    assert!(message::parse(&packet).is_none());
+    assert!(message::parse_message(&packet).is_none());
     // Once `_serf_`, `_tcp`, `local` and an instance label are added, one more byte exceeds the 255-byte limit on
     // names.
     let longest_cluster = ["x".repeat(57), "x".repeat(63), "x".repeat(50)].join(".");

@@ -4,29 +4,30 @@
 //! The agent builds its messages from the constants below, so a message cannot change without the classification
 //! following it. Where Serf has the same error, the constant is Serf's text.
 
-pub(crate) const HANDSHAKE_REQUIRED: &str = "Handshake required";
-pub(crate) const AUTH_REQUIRED: &str = "Authentication required";
-pub(crate) const AUTH_INVALID: &str = "Invalid authentication token";
-pub(crate) const UNSUPPORTED_COMMAND: &str = "Unsupported command";
-pub(crate) const TOO_MANY_CLIENTS: &str = "Too many clients";
-pub(crate) const TOO_MANY_QUERIES: &str =
+pub(crate) const HANDSHAKE_REQUIRED_MESSAGE: &str = "Handshake required";
+pub(crate) const AUTH_REQUIRED_MESSAGE: &str = "Authentication required";
+pub(crate) const AUTH_INVALID_MESSAGE: &str = "Invalid authentication token";
+pub(crate) const UNSUPPORTED_COMMAND_MESSAGE: &str = "Unsupported command";
+pub(crate) const TOO_MANY_CLIENTS_PREFIX: &str = "Too many clients";
+pub(crate) const TOO_MANY_QUERIES_SUFFIX: &str =
     "queries are still open; wait for some to complete, or use a shorter timeout";
-pub(crate) const NETWORK_NOT_ALLOWED: &str = "is not in an allowed network";
-pub(crate) const KEY_MISMATCH: &str =
+pub(crate) const NETWORK_NOT_ALLOWED_SUFFIX: &str = "is not in an allowed network";
+pub(crate) const KEY_MISMATCH_SUFFIX: &str =
     "both nodes need the same encryption key (-encrypt or -keyring-file)";
-pub(crate) const JOIN_FAILED: &str = "Failed to join";
-pub(crate) const INVALID_REGEX: &str = "Failed to compile regex";
-pub(crate) const EVENT_TOO_LARGE: &str = "user event exceeds";
-pub(crate) const ENCODED_EVENT_TOO_LARGE: &str = "encoded user event exceeds";
-pub(crate) const QUERY_TOO_LARGE: &str = "query exceeds";
-pub(crate) const UNKNOWN_LOG_LEVEL: &str = "Unknown log level";
-pub(crate) const INVALID_BASE64: &str = "illegal base64 data";
-pub(crate) const NO_KEYRING_TO_LIST: &str = "Keyring is empty (encryption not enabled)";
-pub(crate) const NO_KEYRING_TO_MODIFY: &str = "No keyring to modify (encryption not enabled)";
-pub(crate) const KEY_IS_PRIMARY: &str = "Removing the primary key is not allowed";
-pub(crate) const KEY_NOT_INSTALLED: &str = "Requested key is not in the keyring";
+pub(crate) const JOIN_FAILED_PREFIX: &str = "Failed to join";
+pub(crate) const INVALID_REGEX_PREFIX: &str = "Failed to compile regex";
+pub(crate) const EVENT_TOO_LARGE_PREFIX: &str = "user event exceeds";
+pub(crate) const ENCODED_EVENT_TOO_LARGE_PREFIX: &str = "encoded user event exceeds";
+pub(crate) const QUERY_TOO_LARGE_PREFIX: &str = "query exceeds";
+pub(crate) const UNKNOWN_LOG_LEVEL_PREFIX: &str = "Unknown log level";
+pub(crate) const INVALID_BASE64_PREFIX: &str = "illegal base64 data";
+pub(crate) const NO_KEYRING_TO_LIST_MESSAGE: &str = "Keyring is empty (encryption not enabled)";
+pub(crate) const NO_KEYRING_TO_MODIFY_MESSAGE: &str =
+    "No keyring to modify (encryption not enabled)";
+pub(crate) const KEY_IS_PRIMARY_MESSAGE: &str = "Removing the primary key is not allowed";
+pub(crate) const KEY_NOT_INSTALLED_MESSAGE: &str = "Requested key is not in the keyring";
 /// Starts each entry in a list of join failures.
-pub(super) const LIST_MARKER: &str = "\t* ";
+pub(super) const JOIN_FAILURE_BULLET: &str = "\t* ";
 
 /// The kind of error that a serfling or Serf agent reported over RPC.
 ///
@@ -77,12 +78,12 @@ pub enum AgentErrorKind {
 
 /// The part of an error message that identifies its kind. The rest of the message varies.
 #[derive(Clone, Copy)]
-enum Pattern {
+enum MessagePattern {
     Prefix(&'static str),
     Suffix(&'static str),
 }
 
-impl Pattern {
+impl MessagePattern {
     /// Whether `message` has this prefix or suffix. Ignores ASCII case, because the capitalization of Serf's messages
     /// depends on its version.
     fn matches(self, message: &str) -> bool {
@@ -99,50 +100,89 @@ impl Pattern {
 
 impl AgentErrorKind {
     /// The first match wins, so the specific join failures come before the general one.
-    const PATTERNS: &[(Pattern, Self)] = &[
-        (Pattern::Prefix(HANDSHAKE_REQUIRED), Self::HandshakeRequired),
-        (Pattern::Prefix(AUTH_REQUIRED), Self::AuthRequired),
-        (Pattern::Prefix(AUTH_INVALID), Self::AuthInvalid),
+    const PATTERNS: &[(MessagePattern, Self)] = &[
         (
-            Pattern::Prefix(UNSUPPORTED_COMMAND),
+            MessagePattern::Prefix(HANDSHAKE_REQUIRED_MESSAGE),
+            Self::HandshakeRequired,
+        ),
+        (
+            MessagePattern::Prefix(AUTH_REQUIRED_MESSAGE),
+            Self::AuthRequired,
+        ),
+        (
+            MessagePattern::Prefix(AUTH_INVALID_MESSAGE),
+            Self::AuthInvalid,
+        ),
+        (
+            MessagePattern::Prefix(UNSUPPORTED_COMMAND_MESSAGE),
             Self::UnsupportedCommand,
         ),
-        (Pattern::Prefix(TOO_MANY_CLIENTS), Self::TooManyClients),
-        (Pattern::Prefix(INVALID_REGEX), Self::InvalidRegex),
-        (Pattern::Prefix(EVENT_TOO_LARGE), Self::EventTooLarge),
         (
-            Pattern::Prefix(ENCODED_EVENT_TOO_LARGE),
+            MessagePattern::Prefix(TOO_MANY_CLIENTS_PREFIX),
+            Self::TooManyClients,
+        ),
+        (
+            MessagePattern::Prefix(INVALID_REGEX_PREFIX),
+            Self::InvalidRegex,
+        ),
+        (
+            MessagePattern::Prefix(EVENT_TOO_LARGE_PREFIX),
             Self::EventTooLarge,
         ),
-        (Pattern::Prefix(QUERY_TOO_LARGE), Self::QueryTooLarge),
-        (Pattern::Prefix(UNKNOWN_LOG_LEVEL), Self::UnknownLogLevel),
-        (Pattern::Prefix(INVALID_BASE64), Self::InvalidBase64),
         (
-            Pattern::Prefix(NO_KEYRING_TO_LIST),
+            MessagePattern::Prefix(ENCODED_EVENT_TOO_LARGE_PREFIX),
+            Self::EventTooLarge,
+        ),
+        (
+            MessagePattern::Prefix(QUERY_TOO_LARGE_PREFIX),
+            Self::QueryTooLarge,
+        ),
+        (
+            MessagePattern::Prefix(UNKNOWN_LOG_LEVEL_PREFIX),
+            Self::UnknownLogLevel,
+        ),
+        (
+            MessagePattern::Prefix(INVALID_BASE64_PREFIX),
+            Self::InvalidBase64,
+        ),
+        (
+            MessagePattern::Prefix(NO_KEYRING_TO_LIST_MESSAGE),
             Self::EncryptionDisabled,
         ),
         (
-            Pattern::Prefix(NO_KEYRING_TO_MODIFY),
+            MessagePattern::Prefix(NO_KEYRING_TO_MODIFY_MESSAGE),
             Self::EncryptionDisabled,
         ),
-        (Pattern::Prefix(KEY_IS_PRIMARY), Self::KeyIsPrimary),
-        (Pattern::Prefix(KEY_NOT_INSTALLED), Self::KeyNotInstalled),
-        (Pattern::Suffix(TOO_MANY_QUERIES), Self::TooManyQueries),
         (
-            Pattern::Suffix(NETWORK_NOT_ALLOWED),
+            MessagePattern::Prefix(KEY_IS_PRIMARY_MESSAGE),
+            Self::KeyIsPrimary,
+        ),
+        (
+            MessagePattern::Prefix(KEY_NOT_INSTALLED_MESSAGE),
+            Self::KeyNotInstalled,
+        ),
+        (
+            MessagePattern::Suffix(TOO_MANY_QUERIES_SUFFIX),
+            Self::TooManyQueries,
+        ),
+        (
+            MessagePattern::Suffix(NETWORK_NOT_ALLOWED_SUFFIX),
             Self::NetworkNotAllowed,
         ),
-        (Pattern::Suffix(KEY_MISMATCH), Self::KeyMismatch),
-        (Pattern::Prefix(JOIN_FAILED), Self::JoinFailed),
+        (
+            MessagePattern::Suffix(KEY_MISMATCH_SUFFIX),
+            Self::KeyMismatch,
+        ),
+        (MessagePattern::Prefix(JOIN_FAILED_PREFIX), Self::JoinFailed),
     ];
 
     /// Classifies the error of an RPC response, or a node's message in a [`KeyReport`](super::KeyReport). Returns
     /// `None` for any other message. A list of [join failures](super::JoinFailures) is classified by its most
     /// specific entry.
-    pub fn parse(message: &str) -> Option<Self> {
+    pub fn classify(message: &str) -> Option<Self> {
         let entries = message
             .lines()
-            .filter_map(|line| line.strip_prefix(LIST_MARKER));
+            .filter_map(|line| line.strip_prefix(JOIN_FAILURE_BULLET));
         let mut patterns = Self::PATTERNS.iter();
         let found = patterns.find(|(pattern, _)| {
             pattern.matches(message) || entries.clone().any(|entry| pattern.matches(entry))
@@ -170,7 +210,11 @@ mod tests {
                 None,
             ),
         ] {
-            assert_eq!(AgentErrorKind::parse(&error.to_string()), kind, "{error}");
+            assert_eq!(
+                AgentErrorKind::classify(&error.to_string()),
+                kind,
+                "{error}"
+            );
         }
     }
 
@@ -184,7 +228,7 @@ mod tests {
             ("Removing the primary key is not allowed", KeyIsPrimary),
             ("removing the primary key is not allowed", KeyIsPrimary),
         ] {
-            assert_eq!(AgentErrorKind::parse(message), Some(kind), "{message}");
+            assert_eq!(AgentErrorKind::classify(message), Some(kind), "{message}");
         }
     }
 
@@ -201,7 +245,7 @@ mod tests {
         ] {
             let failures = JoinFailures(entries.iter().map(ToString::to_string).collect());
             assert_eq!(
-                AgentErrorKind::parse(&failures.to_string()),
+                AgentErrorKind::classify(&failures.to_string()),
                 kind,
                 "{failures}"
             );

@@ -165,12 +165,12 @@ impl QueryRequest {
     /// Name prefix reserved for internal queries.
     pub const INTERNAL_PREFIX: &str = "_serf_";
     /// The name, without the prefix, of the only internal query that clients may send.
-    pub const PING: &str = "ping";
+    pub const PING_NAME: &str = "ping";
 
     /// Whether the name is reserved for internal queries between nodes, which clients may not send.
     pub fn has_reserved_name(&self) -> bool {
         let internal_name = self.name.strip_prefix(Self::INTERNAL_PREFIX);
-        internal_name.is_some_and(|name| name != Self::PING)
+        internal_name.is_some_and(|name| name != Self::PING_NAME)
     }
 }
 
@@ -194,7 +194,7 @@ pub enum EventFilter {
     "invalid event filter '{0}': expected '*', 'user', 'user:NAME', 'query', 'query:NAME', 'member-join', \
      'member-leave', 'member-failed', 'member-update' or 'member-reap'"
 )]
-pub struct InvalidFilter(pub String);
+pub struct InvalidEventFilter(pub String);
 
 impl fmt::Display for EventFilter {
     /// Formats the filter as in the `event_handlers` section of `stats`: the event type, a colon, and the name if
@@ -215,8 +215,8 @@ impl EventFilter {
     ///
     /// # Errors
     ///
-    /// Returns [`InvalidFilter`] if the filter is unknown.
-    pub fn parse(text: &str) -> Result<Self, InvalidFilter> {
+    /// Returns [`InvalidEventFilter`] if the filter is unknown.
+    pub fn parse(text: &str) -> Result<Self, InvalidEventFilter> {
         let (event_type, name) = text.split_once(':').unwrap_or((text, ""));
         let name = Some(name).filter(|name| !name.is_empty()).map(Into::into);
         let mut kinds = MemberEventKind::ALL.into_iter();
@@ -227,7 +227,7 @@ impl EventFilter {
             _ => kinds
                 .find(|kind| kind.as_str() == text)
                 .map(Self::Member)
-                .ok_or_else(|| InvalidFilter(text.to_owned())),
+                .ok_or_else(|| InvalidEventFilter(text.to_owned())),
         }
     }
 
@@ -235,8 +235,8 @@ impl EventFilter {
     ///
     /// # Errors
     ///
-    /// Returns [`InvalidFilter`] for the first unknown filter.
-    pub fn parse_list(text: &str) -> Result<Vec<Self>, InvalidFilter> {
+    /// Returns [`InvalidEventFilter`] for the first unknown filter.
+    pub fn parse_list(text: &str) -> Result<Vec<Self>, InvalidEventFilter> {
         if text.is_empty() {
             return Ok(vec![Self::All]);
         }

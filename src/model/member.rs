@@ -14,7 +14,7 @@ use serde::ser::SerializeStruct as _;
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::tags::Tags;
-use crate::util::msgpack::value::{nil_if_empty, or_zero};
+use crate::util::msgpack::value::{nil_as_default, nil_if_empty};
 
 /// A member's status as seen by the cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -66,7 +66,7 @@ pub struct VersionRange {
     /// Highest version understood.
     pub max: u8,
     /// Version currently in use.
-    pub cur: u8,
+    pub current: u8,
 }
 
 impl VersionRange {
@@ -74,13 +74,13 @@ impl VersionRange {
     pub const MEMBERLIST: Self = Self {
         min: 1,
         max: 5,
-        cur: 2,
+        current: 2,
     };
     /// The Serf protocol versions that current Serf nodes advertise. memberlist calls these the delegate versions.
     pub const SERF: Self = Self {
         min: 2,
         max: 5,
-        cur: 5,
+        current: 5,
     };
 }
 
@@ -258,17 +258,21 @@ impl Deref for Member {
 #[serde(rename_all = "PascalCase")]
 pub struct Coordinate {
     /// A correction in seconds for deviations from the model.
-    #[serde(default, deserialize_with = "or_zero")]
+    #[serde(default, deserialize_with = "nil_as_default")]
     pub adjustment: f64,
     /// The error estimate, from 0 (certain) to 1.5 (unknown). This value is dimensionless.
-    #[serde(default, deserialize_with = "or_zero")]
+    #[serde(default, deserialize_with = "nil_as_default")]
     pub error: f64,
     /// The latency of the node's own link to the network, in seconds. It adds to the distance to every other node.
-    #[serde(default, deserialize_with = "or_zero")]
+    #[serde(default, deserialize_with = "nil_as_default")]
     pub height: f64,
     /// The Euclidean component, in seconds. An empty vector is encoded as nil, which Serf clients expect for a node
     /// without a coordinate.
-    #[serde(default, serialize_with = "nil_if_empty", deserialize_with = "or_zero")]
+    #[serde(
+        default,
+        serialize_with = "nil_if_empty",
+        deserialize_with = "nil_as_default"
+    )]
     pub vec: Vec<f64>,
 }
 
@@ -278,7 +282,7 @@ impl Default for Coordinate {
             vec: vec![0.0; Self::DIMENSIONS],
             error: Self::ERROR_MAX,
             adjustment: 0.0,
-            height: Self::HEIGHT_MIN,
+            height: Self::HEIGHT_SECS_MIN,
         }
     }
 }
@@ -287,7 +291,7 @@ impl Coordinate {
     /// Dimensionality of the Euclidean component (Serf's `coordinate/config.go`).
     pub(crate) const DIMENSIONS: usize = 8;
     /// Initial and minimum height, in seconds.
-    pub(crate) const HEIGHT_MIN: f64 = 10.0e-6;
+    pub(crate) const HEIGHT_SECS_MIN: f64 = 10.0e-6;
     /// Initial and maximum error.
     pub(crate) const ERROR_MAX: f64 = 1.5;
 
@@ -296,12 +300,12 @@ impl Coordinate {
         if self.vec.len() != other.vec.len() {
             return None;
         }
-        Duration::try_from_secs_f64(self.distance_seconds_to(other)).ok()
+        Duration::try_from_secs_f64(self.distance_secs_to(other)).ok()
     }
 
     /// Returns the estimated round-trip time in seconds, without checking dimensionality or range.
-    pub(crate) fn distance_seconds_to(&self, other: &Self) -> f64 {
-        let raw_distance = self.raw_distance_to(other);
+    pub(crate) fn distance_secs_to(&self, other: &Self) -> f64 {
+        let raw_distance = self.raw_distance_secs_to(other);
         let adjusted_distance = raw_distance + self.adjustment + other.adjustment;
         // Adjustments can be negative. Ignore them if they would make the distance zero or negative.
         if adjusted_distance > 0.0 {
@@ -312,7 +316,7 @@ impl Coordinate {
     }
 
     /// The distance in seconds before adjustments.
-    pub(crate) fn raw_distance_to(&self, other: &Self) -> f64 {
+    pub(crate) fn raw_distance_secs_to(&self, other: &Self) -> f64 {
         let sum_of_squares: f64 = self
             .vec
             .iter()

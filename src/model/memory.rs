@@ -18,12 +18,12 @@ const RESERVE_BYTES: usize = 4 * MIB;
 /// consumers.
 const SHARE_COUNT: usize = 32;
 /// Approximate size of a node, an open query or a queued broadcast.
-const ENTRY_BYTES: usize = KIB;
+const ENTRY_BYTES_ESTIMATE: usize = KIB;
 /// Approximate size of an entry that stores only a name or a hash.
-const INDEX_ENTRY_BYTES: usize = 256;
+const INDEX_ENTRY_BYTES_ESTIMATE: usize = 256;
 /// Budget per connection. This is mostly for the socket's kernel buffers, which count toward a cgroup's memory
 /// limit.
-const CONNECTION_BYTES: usize = 64 * KIB;
+const BYTES_PER_CONNECTION: usize = 64 * KIB;
 
 /// The memory that a node may use, and the limits that follow from it.
 ///
@@ -61,38 +61,38 @@ impl MemoryBudget {
     }
 
     /// Maximum bytes received on gossip streams that have not been processed yet.
-    pub fn stream_bytes(self) -> usize {
+    pub fn received_stream_bytes_max(self) -> usize {
         self.capped_share_bytes(8, 64 * MIB)
     }
 
     /// Maximum size of one message on a gossip stream, such as a peer's state, in bytes. This is half of the stream
     /// budget, because both forms of a message are in memory during decompression.
-    pub fn stream_message_bytes(self) -> usize {
-        self.stream_bytes() / 2
+    pub fn stream_message_bytes_max(self) -> usize {
+        self.received_stream_bytes_max() / 2
     }
 
     /// Maximum bytes queued for sending on gossip streams. Beyond this limit, push/pull requests are rejected.
-    pub fn unsent_stream_bytes(self) -> usize {
+    pub fn unsent_stream_bytes_max(self) -> usize {
         self.capped_share_bytes(2, 64 * MIB)
     }
 
     /// Maximum bytes of queued events and queries that are too large for a packet and need a stream.
-    pub fn large_message_bytes(self) -> usize {
+    pub fn large_message_bytes_max(self) -> usize {
         self.capped_share_bytes(1, 8 * MIB)
     }
 
     /// Maximum entries in each of the three gossip queues that other nodes can fill: intents, events and queries.
-    pub fn queued_broadcasts(self) -> usize {
-        self.capped_share_bytes(1, 4096 * ENTRY_BYTES) / ENTRY_BYTES
+    pub fn queued_broadcasts_max(self) -> usize {
+        self.capped_share_bytes(1, 4096 * ENTRY_BYTES_ESTIMATE) / ENTRY_BYTES_ESTIMATE
     }
 
     /// Maximum number of nodes that peers have reported, but that have not acked a probe yet.
-    pub fn unverified_nodes(self) -> usize {
-        self.capped_share_bytes(4, 16_384 * ENTRY_BYTES) / ENTRY_BYTES
+    pub fn unverified_nodes_max(self) -> usize {
+        self.capped_share_bytes(4, 16_384 * ENTRY_BYTES_ESTIMATE) / ENTRY_BYTES_ESTIMATE
     }
 
     /// Maximum size of the user event history, in bytes.
-    pub fn event_history_bytes(self) -> usize {
+    pub fn event_history_bytes_max(self) -> usize {
         self.capped_share_bytes(2, 4 * MIB)
     }
 
@@ -101,42 +101,42 @@ impl MemoryBudget {
     /// Senders are rate limited in proportion to the size of the history, so that an event stays available long
     /// enough to be repaired. A small history would therefore throttle a high broadcast rate, so the ceiling grows
     /// with the rate.
-    pub fn event_history_bytes_at(self, broadcast_rate: usize) -> usize {
+    pub fn event_history_bytes_max_at_rate(self, broadcast_rate: usize) -> usize {
         let scaled_bytes = self.capped_share_bytes(2, broadcast_rate / 2);
-        scaled_bytes.max(self.event_history_bytes())
+        scaled_bytes.max(self.event_history_bytes_max())
     }
 
     /// Maximum entries in each table that stores only names or hashes, such as the table of tombstones. An entry is
     /// budgeted at 256 bytes.
-    pub fn index_entries(self) -> usize {
-        self.capped_share_bytes(2, 8 * MIB) / INDEX_ENTRY_BYTES
+    pub fn index_entries_max(self) -> usize {
+        self.capped_share_bytes(2, 8 * MIB) / INDEX_ENTRY_BYTES_ESTIMATE
     }
 
     /// Maximum number of open queries from other nodes.
-    pub fn received_queries(self) -> usize {
-        self.capped_share_bytes(2, 8192 * ENTRY_BYTES) / ENTRY_BYTES
+    pub fn received_queries_max(self) -> usize {
+        self.capped_share_bytes(2, 8192 * ENTRY_BYTES_ESTIMATE) / ENTRY_BYTES_ESTIMATE
     }
 
     /// Maximum bytes of events queued for event handlers.
-    pub fn handler_queue_bytes(self) -> usize {
+    pub fn handler_queue_bytes_max(self) -> usize {
         self.capped_share_bytes(4, 32 * MIB)
     }
 
     /// Maximum bytes of requests, responses and events buffered for all clients together.
-    pub fn client_bytes(self) -> usize {
+    pub fn client_bytes_max(self) -> usize {
         self.capped_share_bytes(4, 8 * MIB)
     }
 
     /// Maximum connections of each kind: authenticated clients, clients in their handshake, and inbound gossip
     /// streams. Each kind also has its own ceiling.
-    pub const fn connections(self) -> usize {
-        (self.bytes - RESERVE_BYTES) / CONNECTION_BYTES
+    pub const fn connections_max(self) -> usize {
+        (self.bytes - RESERVE_BYTES) / BYTES_PER_CONNECTION
     }
 
     /// The size to which the kernel buffers of a client socket should be fixed, or `None` if the budget is large
     /// enough to let them grow. Left alone, the buffers can reach several MiB for a client that does not read.
     pub fn socket_buffer_bytes(self) -> Option<usize> {
-        (self.bytes < 64 * MIB).then_some(CONNECTION_BYTES)
+        (self.bytes < 64 * MIB).then_some(BYTES_PER_CONNECTION)
     }
 }
 
@@ -149,17 +149,17 @@ mod tests {
         for mib in [0, 6, 8, 16, 32, 100, 1000] {
             let budget = MemoryBudget::new(mib * MIB);
             // There are three gossip queues: intents, events and queries.
-            let entry_count = 3 * budget.queued_broadcasts()
-                + budget.unverified_nodes()
-                + budget.received_queries();
-            let total_bytes = budget.stream_bytes()
-                + budget.unsent_stream_bytes()
-                + budget.large_message_bytes()
-                + budget.event_history_bytes()
-                + budget.handler_queue_bytes()
-                + budget.client_bytes()
-                + budget.index_entries() * INDEX_ENTRY_BYTES
-                + entry_count * ENTRY_BYTES;
+            let entry_count = 3 * budget.queued_broadcasts_max()
+                + budget.unverified_nodes_max()
+                + budget.received_queries_max();
+            let total_bytes = budget.received_stream_bytes_max()
+                + budget.unsent_stream_bytes_max()
+                + budget.large_message_bytes_max()
+                + budget.event_history_bytes_max()
+                + budget.handler_queue_bytes_max()
+                + budget.client_bytes_max()
+                + budget.index_entries_max() * INDEX_ENTRY_BYTES_ESTIMATE
+                + entry_count * ENTRY_BYTES_ESTIMATE;
             assert!(total_bytes + RESERVE_BYTES <= budget.bytes(), "{mib} MiB");
         }
     }

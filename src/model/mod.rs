@@ -4,9 +4,9 @@
 //! helpers that validate configuration structs, each of which reports an `InvalidField`.
 
 pub(crate) mod agent_error;
-mod changes;
 mod event;
 mod member;
+mod member_diff;
 mod memory;
 mod network;
 mod operation;
@@ -20,18 +20,18 @@ mod validation;
 mod wrong_port;
 
 pub use agent_error::AgentErrorKind;
-pub use changes::MemberDiffer;
 pub use event::{
-    Event, EventFilter, InvalidFilter, MemberEvent, MemberEventKind, QueryEvent, QueryId,
+    Event, EventFilter, InvalidEventFilter, MemberEvent, MemberEventKind, QueryEvent, QueryId,
     QueryRequest, UserEvent,
 };
 pub use member::{
     Coordinate, Member, MemberStatus, NodeInfo, NodeInfoInterner, NodeName, StatusChange,
     VersionRange,
 };
+pub use member_diff::MemberDiffer;
 pub use memory::MemoryBudget;
 pub use network::{
-    Cidr, InvalidAddress, InvalidCidr, JoinAddress, NetworkCommand, NetworkEvent, ResolveError,
+    Cidr, InvalidCidr, InvalidJoinAddress, JoinAddress, NetworkCommand, NetworkEvent, ResolveError,
     SocketError, StreamId,
 };
 pub use operation::{
@@ -40,20 +40,21 @@ pub use operation::{
 pub use query_outcome::{OutcomeStatus, QueryOutcome};
 #[cfg(feature = "serf")]
 pub(crate) use stats::SerfStats;
-pub use stats::{GossipStats, HandlerStats, Histogram, RpcStats, StatValue, StatVisitor};
+pub use stats::{DurationHistogram, GossipStats, HandlerStats, RpcStats, StatValue, StatVisitor};
 #[cfg(feature = "reactor")]
 pub(crate) use stats::{StatKind, StatSpec};
 pub use tags::{Tags, TagsError};
-pub use task::{Task, TaskOutput};
+pub use task::{ComputeOutput, ComputeTask};
 #[cfg(feature = "reactor")]
 pub(crate) use validation::check_auth_token;
 #[cfg(any(feature = "reactor", feature = "serf"))]
 pub use validation::{InvalidField, InvalidValue};
 #[cfg(feature = "serf")]
 pub(crate) use validation::{
-    check_address, check_delay, check_duration_within, check_name, check_within,
+    check_advertise_addr, check_duration_or_zero, check_duration_within, check_in_range,
+    check_node_name,
 };
 #[cfg(any(feature = "reactor", feature = "serf"))]
-pub(crate) use validation::{check_capacity, check_duration};
+pub(crate) use validation::{check_capacity, check_nonzero_duration};
 #[cfg(any(feature = "reactor", feature = "serf"))]
 pub(crate) use wrong_port::{HTTP_WRONG_PORT_RESPONSE, is_http_request, rpc_wrong_port_response};

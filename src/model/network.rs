@@ -8,7 +8,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
-use super::task::{Task, TaskOutput};
+use super::task::{ComputeOutput, ComputeTask};
 use crate::util::address::{AddrError, HostPort};
 use crate::util::os_error::os_error_message;
 
@@ -52,7 +52,7 @@ pub enum NetworkCommand {
     /// Resolve a hostname without caching. The result is reported as [`NetworkEvent::Resolved`].
     Resolve {
         /// A request ID that is echoed in the result.
-        request: u64,
+        request_id: u64,
         /// The hostname, without a port.
         host: String,
     },
@@ -81,9 +81,9 @@ pub enum NetworkCommand {
         /// The ID from [`NetworkCommand::Connect`] or [`NetworkEvent::Accepted`].
         stream: StreamId,
     },
-    /// [Run](Task::run) a task, preferably on another thread, and report the output as [`NetworkEvent::Computed`].
+    /// [Run](ComputeTask::run) a task, preferably on another thread, and report the output as [`NetworkEvent::Computed`].
     /// The cluster issues one task at a time.
-    Compute(Task),
+    Compute(ComputeTask),
 }
 
 /// An event from the network driver.
@@ -106,7 +106,7 @@ pub enum NetworkEvent<'a> {
     /// A hostname lookup completed.
     Resolved {
         /// The ID from [`NetworkCommand::Resolve`].
-        request: u64,
+        request_id: u64,
         /// All resolved addresses, of which there is at least one.
         result: Result<Vec<IpAddr>, ResolveError>,
     },
@@ -143,7 +143,7 @@ pub enum NetworkEvent<'a> {
         error: Option<SocketError>,
     },
     /// The task of the last [`NetworkCommand::Compute`] has completed.
-    Computed(TaskOutput),
+    Computed(ComputeOutput),
 }
 
 /// Why a socket operation failed.
@@ -281,12 +281,12 @@ pub struct JoinAddress {
 /// An error from parsing a [`JoinAddress`]. The message starts like Serf's, which clients match.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("Failed to resolve {text}: {reason}")]
-pub struct InvalidAddress {
+pub struct InvalidJoinAddress {
     text: String,
     reason: AddrError,
 }
 
-impl InvalidAddress {
+impl InvalidJoinAddress {
     /// Why the address is invalid.
     pub const fn reason(&self) -> &AddrError {
         &self.reason
@@ -298,8 +298,8 @@ impl JoinAddress {
     ///
     /// # Errors
     ///
-    /// Returns [`InvalidAddress`] if the input is malformed, the host is missing or the port is 0.
-    pub fn parse(text: &str, default_port: u16) -> Result<Self, InvalidAddress> {
+    /// Returns [`InvalidJoinAddress`] if the input is malformed, the host is missing or the port is 0.
+    pub fn parse(text: &str, default_port: u16) -> Result<Self, InvalidJoinAddress> {
         // The slash in a URL such as `http://host` does not separate a node name.
         let (name, address) = match text.split_once('/') {
             Some((name, address)) if !text.contains("://") => (Some(name.to_owned()), address),
@@ -313,7 +313,7 @@ impl JoinAddress {
             Err(reason) => reason,
         };
         let text = text.to_owned();
-        Err(InvalidAddress { text, reason })
+        Err(InvalidJoinAddress { text, reason })
     }
 
     /// Returns the IP addresses that are known without a DNS lookup. The result is empty for hostnames other than

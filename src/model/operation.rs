@@ -7,8 +7,8 @@ use std::fmt;
 use std::time::Duration;
 
 use super::agent_error::{
-    ENCODED_EVENT_TOO_LARGE, EVENT_TOO_LARGE, INVALID_BASE64, LIST_MARKER, QUERY_TOO_LARGE,
-    TOO_MANY_QUERIES,
+    ENCODED_EVENT_TOO_LARGE_PREFIX, EVENT_TOO_LARGE_PREFIX, INVALID_BASE64_PREFIX,
+    JOIN_FAILURE_BULLET, QUERY_TOO_LARGE_PREFIX, TOO_MANY_QUERIES_SUFFIX,
 };
 use super::tags::Tags;
 
@@ -80,12 +80,12 @@ pub enum OperationOutcome {
     /// This node has left the cluster, but no other member has confirmed its last user events, so they may be lost.
     LeftUnconfirmed {
         /// An upper bound on the number of events that may be lost.
-        events: u64,
+        event_count: u64,
     },
     /// A join completed. Some of the addresses may have failed.
     Joined {
         /// Number of addresses that responded.
-        count: usize,
+        joined_count: usize,
         /// The addresses that failed, with the reasons. A join succeeds if it reaches any address, so the server
         /// returns the failures only if no address responded, and otherwise logs them.
         failures: Option<JoinFailures>,
@@ -111,15 +111,15 @@ pub struct KeyReport {
     /// entry means that a key change has not reached every node. Serf agents do not report this to clients.
     pub primary_keys: Vec<(String, u64)>,
     /// Number of nodes that report saving their keyring to a file. Serf agents do not report this.
-    pub persisted: u64,
+    pub persisted_count: u64,
     /// Names of the nodes that report having no keyring file. They lose key changes when they restart.
-    pub not_persisted: Vec<String>,
+    pub unpersisted_nodes: Vec<String>,
     /// Number of nodes that were queried.
-    pub nodes: u64,
+    pub node_count: u64,
     /// Number of nodes that failed.
-    pub errors: u64,
+    pub error_count: u64,
     /// Number of nodes that responded.
-    pub responses: u64,
+    pub response_count: u64,
 }
 
 impl fmt::Debug for KeyReport {
@@ -128,9 +128,9 @@ impl fmt::Debug for KeyReport {
         f.debug_struct("KeyReport")
             .field("messages", &self.messages)
             .field("keys", &self.keys.as_ref().map(Vec::len))
-            .field("nodes", &self.nodes)
-            .field("errors", &self.errors)
-            .field("responses", &self.responses)
+            .field("nodes", &self.node_count)
+            .field("errors", &self.error_count)
+            .field("responses", &self.response_count)
             .finish_non_exhaustive()
     }
 }
@@ -150,7 +150,7 @@ impl fmt::Display for JoinFailures {
             if count == 1 { "error" } else { "errors" }
         )?;
         for failure in &self.0 {
-            writeln!(f, "{LIST_MARKER}{failure}")?;
+            writeln!(f, "{JOIN_FAILURE_BULLET}{failure}")?;
         }
         writeln!(f)
     }
@@ -164,10 +164,10 @@ impl std::error::Error for JoinFailures {}
 #[non_exhaustive]
 pub enum ClusterError {
     /// The combined size of the event's name and payload exceeds the limit.
-    #[error("{EVENT_TOO_LARGE} configured limit of {0} bytes before encoding")]
+    #[error("{EVENT_TOO_LARGE_PREFIX} configured limit of {0} bytes before encoding")]
     EventTooLarge(usize),
     /// The encoded event exceeds the limit.
-    #[error("{ENCODED_EVENT_TOO_LARGE} configured limit of {0} bytes after encoding")]
+    #[error("{ENCODED_EVENT_TOO_LARGE_PREFIX} configured limit of {0} bytes after encoding")]
     EncodedEventTooLarge(usize),
     /// The query's name starts with `_serf_`, which is reserved for internal queries.
     #[error("Queries cannot contain the '_serf_' prefix")]
@@ -185,7 +185,7 @@ pub enum ClusterError {
     #[error("this cluster does not report query outcomes")]
     OutcomesNotSupported,
     /// The encoded query exceeds the limit.
-    #[error("{QUERY_TOO_LARGE} limit of {0} bytes")]
+    #[error("{QUERY_TOO_LARGE_PREFIX} limit of {0} bytes")]
     QueryTooLarge(usize),
     /// This node is sending events as fast as its rate limits allow.
     #[error("event rate limit reached: try again shortly")]
@@ -200,7 +200,7 @@ pub enum ClusterError {
     #[error("query rate limit reached: try again shortly")]
     QueryRateExceeded,
     /// This node has too many outstanding queries.
-    #[error("{0} {TOO_MANY_QUERIES}")]
+    #[error("{0} {TOO_MANY_QUERIES_SUFFIX}")]
     TooManyQueries(usize),
     /// No query with this ID is awaiting a response.
     #[error("No pending queries matching ID")]
@@ -221,23 +221,23 @@ pub enum ClusterError {
     #[error("Error writing tags file: {0}")]
     TagsNotWritten(String),
     /// The encryption key is not valid base64. Holds the offset of the first invalid byte.
-    #[error("{INVALID_BASE64} at input byte {0}")]
+    #[error("{INVALID_BASE64_PREFIX} at input byte {0}")]
     InvalidBase64(usize),
     /// The key operation failed on some nodes.
-    #[error("{failed}/{nodes} nodes reported failure")]
+    #[error("{failed_count}/{node_count} nodes reported failure")]
     KeyFailures {
         /// Number of nodes that failed.
-        failed: u64,
+        failed_count: u64,
         /// Number of nodes that were queried.
-        nodes: u64,
+        node_count: u64,
     },
     /// Some nodes did not respond to the key operation.
-    #[error("{responses}/{nodes} nodes reported success")]
+    #[error("{response_count}/{node_count} nodes reported success")]
     KeyResponsesMissing {
         /// Number of nodes that responded.
-        responses: u64,
+        response_count: u64,
         /// Number of nodes that were queried.
-        nodes: u64,
+        node_count: u64,
     },
     /// A leave is already under way.
     #[error("Leave already in progress")]

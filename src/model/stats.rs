@@ -267,25 +267,25 @@ impl From<bool> for StatValue<'_> {
 pub type StatVisitor<'a> = dyn FnMut(&'static str, StatValue<'_>) + 'a;
 
 /// Upper bounds of the buckets in seconds, from 0.1 ms to one minute.
-const BUCKET_BOUNDS_SECONDS: [f64; 16] = [
+const BUCKET_BOUNDS_SECS: [f64; 16] = [
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0,
     15.0, 60.0,
 ];
 
 /// A histogram of durations with fixed buckets, from which a metrics collector can compute percentiles.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Histogram {
+pub struct DurationHistogram {
     /// Per-bucket counts, which are not cumulative. Durations above the last bound appear only in `count` and `sum`.
-    bucket_counts: [u64; BUCKET_BOUNDS_SECONDS.len()],
+    bucket_counts: [u64; BUCKET_BOUNDS_SECS.len()],
     count: u64,
     sum: Duration,
 }
 
-impl Histogram {
+impl DurationHistogram {
     /// Records a duration.
     pub fn record(&mut self, duration: Duration) {
         let seconds = duration.as_secs_f64();
-        let bucket = BUCKET_BOUNDS_SECONDS.partition_point(|bound| *bound < seconds);
+        let bucket = BUCKET_BOUNDS_SECS.partition_point(|bound| *bound < seconds);
         if let Some(count) = self.bucket_counts.get_mut(bucket) {
             *count += 1;
         }
@@ -299,7 +299,7 @@ impl Histogram {
             *total += count;
             Some(*total)
         });
-        BUCKET_BOUNDS_SECONDS.into_iter().zip(running_totals)
+        BUCKET_BOUNDS_SECS.into_iter().zip(running_totals)
     }
 
     /// Number of recorded durations, including those above the last bucket.
@@ -319,7 +319,7 @@ mod tests {
 
     #[test]
     fn histogram_bounds_are_inclusive_and_counts_are_cumulative() {
-        let mut histogram = Histogram::default();
+        let mut histogram = DurationHistogram::default();
         for micros in [0, 100, 101, 1_000_000, 90_000_000] {
             histogram.record(Duration::from_micros(micros));
         }

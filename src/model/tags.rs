@@ -19,9 +19,9 @@ use crate::util::msgpack::value::Text;
 use crate::util::sort;
 
 /// First byte of encoded tags. Very old nodes send only their role, which never starts with this byte.
-const MAGIC_BYTE: u8 = 255;
+const TAGS_MAGIC_BYTE: u8 = 255;
 /// The encoding of an empty set of tags. 0x80 is an empty MessagePack map.
-const EMPTY_TAGS_ENCODING: [u8; 2] = [MAGIC_BYTE, 0x80];
+const EMPTY_TAGS_ENCODING: [u8; 2] = [TAGS_MAGIC_BYTE, 0x80];
 
 /// A node's gossip metadata does not contain valid tags.
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +47,7 @@ impl Tags {
     ///
     /// Returns [`TagsError`] if the metadata is not a map of strings.
     pub fn from_meta(meta: &[u8]) -> Result<Self, TagsError> {
-        let Some((&MAGIC_BYTE, map)) = meta.split_first() else {
+        let Some((&TAGS_MAGIC_BYTE, map)) = meta.split_first() else {
             return Ok([("role", lossless::from_bytes(meta))].into_iter().collect());
         };
         let tags: BTreeMap<Text<'_>, Text<'_>> =
@@ -140,7 +140,7 @@ impl Tags {
 
 /// Encodes name-value pairs as the magic byte followed by a MessagePack map.
 fn encode_pairs<T: AsRef<[u8]>>(pairs: impl ExactSizeIterator<Item = (T, T)>) -> Box<[u8]> {
-    let mut out = vec![MAGIC_BYTE];
+    let mut out = vec![TAGS_MAGIC_BYTE];
     let mut writer = RawWriter(&mut out);
     writer.map(pairs.len());
     for (key, value) in pairs {
@@ -255,7 +255,7 @@ mod tests {
         // Metadata without the magic byte is a bare role.
         assert_eq!(Tags::from_meta(b"web").expect("valid metadata"), tags);
         assert!(Tags::from_meta(b"\xff\x81\xa4role").is_err());
-        let deeply_nested = [&[MAGIC_BYTE][..], &[0x91; 60_000]].concat();
+        let deeply_nested = [&[TAGS_MAGIC_BYTE][..], &[0x91; 60_000]].concat();
         assert!(Tags::from_meta(&deeply_nested).is_err());
         assert_eq!(*Tags::new().to_meta(), *b"\xff\x80");
     }

@@ -8,16 +8,16 @@ use std::fmt;
 use std::sync::Arc;
 
 /// Transforms a buffer in place, and returns whether that succeeded.
-type Work = dyn Fn(&mut Vec<u8>) -> bool + Send + Sync;
+type ComputeFn = dyn Fn(&mut Vec<u8>) -> bool + Send + Sync;
 
 /// A computation on a large buffer, such as the decryption of a stream.
 #[derive(Clone)]
-pub struct Task {
+pub struct ComputeTask {
     bytes: Vec<u8>,
-    work: Arc<Work>,
+    work: Arc<ComputeFn>,
 }
 
-impl Task {
+impl ComputeTask {
     #[cfg(feature = "serf")]
     pub(crate) fn new(
         bytes: Vec<u8>,
@@ -28,42 +28,42 @@ impl Task {
     }
 
     /// Size of the buffer, in bytes.
-    pub const fn size(&self) -> usize {
+    pub const fn buffer_len(&self) -> usize {
         self.bytes.len()
     }
 
     /// Runs the task on the current thread. This takes time proportional to the [size](Self::size), and performs no
     /// I/O.
-    pub fn run(self) -> TaskOutput {
+    pub fn run(self) -> ComputeOutput {
         let mut bytes = self.bytes;
         let succeeded = (self.work)(&mut bytes);
-        TaskOutput { bytes, succeeded }
+        ComputeOutput { bytes, succeeded }
     }
 }
 
-impl PartialEq for Task {
+impl PartialEq for ComputeTask {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.work, &other.work) && self.bytes == other.bytes
     }
 }
 
-impl Eq for Task {}
+impl Eq for ComputeTask {}
 
-impl fmt::Debug for Task {
+impl fmt::Debug for ComputeTask {
     /// The buffer is never printed, because it may hold plaintext.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Task({} bytes)", self.bytes.len())
     }
 }
 
-/// The result of a [`Task`], which the driver returns in [`NetworkEvent::Computed`](super::NetworkEvent::Computed).
+/// The result of a [`ComputeTask`], which the driver returns in [`NetworkEvent::Computed`](super::NetworkEvent::Computed).
 #[derive(Clone, PartialEq, Eq)]
-pub struct TaskOutput {
+pub struct ComputeOutput {
     pub(crate) bytes: Vec<u8>,
     pub(crate) succeeded: bool,
 }
 
-impl fmt::Debug for TaskOutput {
+impl fmt::Debug for ComputeOutput {
     /// The buffer is never printed, because it may hold plaintext.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "TaskOutput({} bytes)", self.bytes.len())

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use super::agent_error::NETWORK_NOT_ALLOWED;
+use super::agent_error::NETWORK_NOT_ALLOWED_SUFFIX;
 use crate::util::address::AddrError;
 
 /// Maximum configurable duration. This is Go's maximum `time.Duration`, about 292 years, so every value that is valid
@@ -104,7 +104,7 @@ pub enum InvalidValue {
     #[error("port 0 is not reachable; bind first, then pass the assigned port")]
     PortZero,
     /// The allowed networks exclude this node's own address.
-    #[error("this node's own address {0} {NETWORK_NOT_ALLOWED}")]
+    #[error("this node's own address {0} {NETWORK_NOT_ALLOWED_SUFFIX}")]
     LocalAddressNotAllowed(IpAddr),
     /// A snapshot path is set, but the snapshot has not been loaded.
     #[error("the file is not open; Server::serf opens it")]
@@ -115,7 +115,7 @@ pub enum InvalidValue {
 }
 
 /// Checks that a number is within bounds.
-pub(crate) fn check_within(
+pub(crate) fn check_in_range(
     field: &'static str,
     value: usize,
     bounds: RangeInclusive<usize>,
@@ -144,24 +144,30 @@ pub(crate) fn check_duration_within(
 
 /// Checks that a capacity is nonzero and at most `isize::MAX`.
 pub(crate) fn check_capacity(field: &'static str, value: usize) -> Result<(), InvalidField> {
-    check_within(field, value, 1..=isize::MAX.unsigned_abs())
+    check_in_range(field, value, 1..=isize::MAX.unsigned_abs())
 }
 
 /// Checks a duration that will be added to an `Instant`. It must be positive and at most 292 years, which covers
 /// every value that Serf accepts.
-pub(crate) fn check_duration(field: &'static str, value: Duration) -> Result<(), InvalidField> {
+pub(crate) fn check_nonzero_duration(
+    field: &'static str,
+    value: Duration,
+) -> Result<(), InvalidField> {
     check_duration_within(field, value, Duration::from_nanos(1)..=DURATION_MAX)
 }
 
-/// Like [`check_duration`], but also accepts zero.
+/// Like [`check_nonzero_duration`], but also accepts zero.
 #[cfg(feature = "serf")]
-pub(crate) fn check_delay(field: &'static str, value: Duration) -> Result<(), InvalidField> {
+pub(crate) fn check_duration_or_zero(
+    field: &'static str,
+    value: Duration,
+) -> Result<(), InvalidField> {
     check_duration_within(field, value, Duration::ZERO..=DURATION_MAX)
 }
 
 /// Checks a node name of at most `bytes_max` bytes.
 #[cfg(feature = "serf")]
-pub(crate) fn check_name(
+pub(crate) fn check_node_name(
     field: &'static str,
     name: &str,
     bytes_max: usize,
@@ -177,7 +183,10 @@ pub(crate) fn check_name(
 
 /// Checks an address that is advertised to other nodes.
 #[cfg(feature = "serf")]
-pub(crate) fn check_address(field: &'static str, addr: SocketAddr) -> Result<(), InvalidField> {
+pub(crate) fn check_advertise_addr(
+    field: &'static str,
+    addr: SocketAddr,
+) -> Result<(), InvalidField> {
     let ip = addr.ip().to_canonical();
     let reason = if ip.is_unspecified() || ip.is_multicast() {
         InvalidValue::NotUnicast(ip)

@@ -52,9 +52,9 @@ impl NodeEvent {
             Self::Output(output) => !matches!(
                 output,
                 Output::Completed { .. }
-                    | Output::SeedAnswered { .. }
+                    | Output::SeedReached { .. }
                     | Output::SeedFailed { .. }
-                    | Output::Evicted { .. }
+                    | Output::NameConflictLost { .. }
             ),
             _ => false,
         }
@@ -75,7 +75,7 @@ impl<C: Cluster> Node<C> {
             )));
         }
         let event = pop_and_shrink(&mut self.app_events);
-        self.offered_event_count = self.offered_event_count.min(self.app_events.len());
+        self.pollable_event_count = self.pollable_event_count.min(self.app_events.len());
         event
     }
 
@@ -83,23 +83,23 @@ impl<C: Cluster> Node<C> {
     pub fn push_event(&mut self, event: NodeEvent) {
         match &event {
             NodeEvent::Left => self.has_left = true,
-            NodeEvent::Output(Output::Evicted { reason }) => {
-                self.eviction_reason = Some(reason.clone())
+            NodeEvent::Output(Output::NameConflictLost { reason }) => {
+                self.name_conflict_reason = Some(reason.clone())
             }
             _ => {}
         }
         if self.app_events.len() >= UNPOLLED_EVENTS_MAX {
             let oldest_droppable = self.app_events.iter().position(NodeEvent::is_droppable);
             self.app_events.remove(oldest_droppable.unwrap_or_default());
-            self.offered_event_count = self.offered_event_count.saturating_sub(1);
+            self.pollable_event_count = self.pollable_event_count.saturating_sub(1);
             self.dropped_event_count += 1;
         }
         self.app_events.push_back(event);
     }
 
     /// Whether there are events that the application has not had a chance to poll.
-    pub(super) fn has_unoffered_events(&self) -> bool {
-        self.app_events.len() > self.offered_event_count
+    pub(super) fn has_new_app_events(&self) -> bool {
+        self.app_events.len() > self.pollable_event_count
     }
 }
 

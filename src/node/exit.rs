@@ -15,7 +15,7 @@ pub enum ExitReason {
     /// The node left gracefully, but no other member has confirmed its last user events, so they may be lost.
     LeftUnconfirmed {
         /// An upper bound on the number of events that may be lost.
-        events: u64,
+        event_count: u64,
     },
     /// The node stopped without leaving, so other members will consider it failed.
     Stopped,
@@ -30,5 +30,5 @@ pub enum RunError {
     Poll(#[from] io::Error),
     /// The node was evicted from the cluster because it lost a name conflict with another node. Holds the reason.
     #[error("{0}")]
-    Evicted(String),
+    NameConflictLost(String),
 }

@@ -29,8 +29,8 @@ use self::resolve::ResolvedPath;
 
 use super::persistence::Persistence;
 use crate::model::Tags;
-use crate::reactor::helpers::HelperPool;
-use crate::serf::{AfterLeave, FileCommand, Serf, SerfConfig, Snapshot, SnapshotCommand};
+use crate::reactor::helper_pool::HelperPool;
+use crate::serf::{FileCommand, RejoinPolicy, Serf, SerfConfig, Snapshot, SnapshotCommand};
 use crate::util::lossless;
 
 /// How long shutdown waits for pending writes.
@@ -44,7 +44,7 @@ pub(crate) struct NodeFiles {
     snapshot: Option<SnapshotFile>,
     /// Runs writes on a helper thread. Each job returns its result, along with the snapshot file if it took
     /// ownership of it.
-    disk_worker: HelperPool<(Option<SnapshotFile>, io::Result<()>)>,
+    writer_pool: HelperPool<(Option<SnapshotFile>, io::Result<()>)>,
 }
 
 impl NodeFiles {
@@ -52,11 +52,11 @@ impl NodeFiles {
     pub(crate) fn open(
         now: Instant,
         config: &mut SerfConfig,
-        after_leave: AfterLeave,
+        rejoin_policy: RejoinPolicy,
     ) -> io::Result<Self> {
         let mut snapshot = None;
         if let Some(path) = &config.snapshot_path {
-            let open_result = SnapshotFile::open(now, path, after_leave);
+            let open_result = SnapshotFile::open(now, path, rejoin_policy);
             let (file, recovered) = open_result.map_err(|error| error_with_path(path, &error))?;
             (snapshot, config.snapshot) = (Some(file), Some(recovered));
         }
@@ -65,13 +65,13 @@ impl NodeFiles {
             keyring_path: config.keyring_file.clone().unwrap_or_default(),
             tags_path: config.tags_file.clone().unwrap_or_default(),
             snapshot,
-            disk_worker: HelperPool::new("disk", 1, None),
+            writer_pool: HelperPool::new("disk", 1, None),
         })
     }
 
     /// Sets the waker that signals a completed write to the event loop. Call this before the first write.
     pub(super) fn set_waker(&mut self, waker: Arc<Waker>) {
-        self.disk_worker = HelperPool::new("disk", 1, Some(waker));
+        self.writer_pool = HelperPool::new("disk", 1, Some(waker));
     }
 
     /// Starts a write on the helper thread. A snapshot write moves the open file to that thread, and `complete_write`
@@ -80,7 +80,7 @@ impl NodeFiles {
         let (path, contents) = match command {
             FileCommand::Snapshot(command) => {
                 if let Some(mut file) = self.snapshot.take() {
-                    self.disk_worker.start(move |spawn_result| {
+                    self.writer_pool.start(move |spawn_result| {
                         let result = spawn_result.and_then(|()| file.execute(command));
                         (Some(file), result)
                     });
@@ -92,7 +92,7 @@ impl NodeFiles {
         };
         // Wipe the buffer after use, because it may contain encryption keys.
         let contents = Zeroizing::new(contents);
-        self.disk_worker.start(move |spawn_result| {
+        self.writer_pool.start(move |spawn_result| {
             let result = spawn_result
                 .and_then(|()| write_atomically(&path, contents.as_bytes(), FileAccess::Secret));
             (None, result.map_err(|error| error_with_path(&path, &error)))
@@ -119,9 +119,9 @@ impl Persistence<Serf> for NodeFiles {
     fn drive_writes(&mut self, now: Instant, serf: &mut Serf) -> bool {
         let mut made_progress = false;
         loop {
-            if let Some(completed) = self.disk_worker.poll() {
+            if let Some(completed) = self.writer_pool.poll() {
                 self.complete_write(now, serf, completed);
-            } else if let Some(command) = serf.poll_file() {
+            } else if let Some(command) = serf.poll_file_command() {
                 self.start_write(command);
             } else {
                 return made_progress;
@@ -135,8 +135,8 @@ impl Persistence<Serf> for NodeFiles {
         let deadline = now + SHUTDOWN_FLUSH_TIMEOUT;
         serf.flush_snapshot(now);
         self.drive_writes(now, serf);
-        while self.disk_worker.has_outstanding_jobs() {
-            let Some(completed) = self.disk_worker.wait(Some(deadline)) else {
+        while self.writer_pool.has_outstanding_jobs() {
+            let Some(completed) = self.writer_pool.wait(Some(deadline)) else {
                 let seconds = SHUTDOWN_FLUSH_TIMEOUT.as_secs();
                 log::error!(
                     "agent: Disk writes did not complete within {seconds}s; saved files may be out of date"
@@ -169,8 +169,12 @@ struct SnapshotFile {
 impl SnapshotFile {
     /// Opens or creates the file and reads it. An unwritable file is not fatal: the node starts anyway, and keeps
     /// trying to replace the file.
-    fn open(now: Instant, path: &Path, after_leave: AfterLeave) -> io::Result<(Self, Snapshot)> {
-        let (file, mut reader) = match open_locked(path) {
+    fn open(
+        now: Instant,
+        path: &Path,
+        rejoin_policy: RejoinPolicy,
+    ) -> io::Result<(Self, Snapshot)> {
+        let (file, mut reader) = match open_locked_snapshot(path) {
             Ok(file) => (Some(file.try_clone()?), Some(file)),
             Err(error) if is_unwritable(&error) => {
                 log::warn!(
@@ -193,7 +197,7 @@ impl SnapshotFile {
         let path = path.to_owned();
         Ok((
             Self { path, file },
-            Snapshot::new(now, &contents, after_leave),
+            Snapshot::new(now, &contents, rejoin_policy),
         ))
     }
 
@@ -204,7 +208,7 @@ impl SnapshotFile {
                 .file_if_still_linked()
                 .and_then(|mut file| file.write_all(&lines)),
             SnapshotCommand::Replace(lines) => self.replace(&lines),
-            SnapshotCommand::Sync => self.file_if_still_linked().and_then(File::sync_all),
+            SnapshotCommand::Fsync => self.file_if_still_linked().and_then(File::sync_all),
         };
         result.map_err(|error| error_with_path(&self.path, &error))
     }
@@ -226,19 +230,19 @@ impl SnapshotFile {
     fn replace(&mut self, lines: &[u8]) -> io::Result<()> {
         if self.file.is_none() {
             // Take the lock first, because another agent may be using the file by now.
-            self.file = Some(open_locked(&self.path)?);
+            self.file = Some(open_locked_snapshot(&self.path)?);
         }
         write_atomically(&self.path, lines, FileAccess::Secret)?;
         // Replacing by rename creates a new inode, which must be opened and locked again.
         if self.file_if_still_linked().is_err() {
-            self.file = Some(open_locked(&self.path)?);
+            self.file = Some(open_locked_snapshot(&self.path)?);
         }
         Ok(())
     }
 }
 
 /// Opens a snapshot for reading and appending, and locks it.
-fn open_locked(path: &Path) -> io::Result<File> {
+fn open_locked_snapshot(path: &Path) -> io::Result<File> {
     let flags = OFlags::RDWR | OFlags::APPEND | OFlags::CREATE;
     try_lock_exclusive(ResolvedPath::resolve(path)?.open(flags, FileAccess::Secret.mode())?)
 }
@@ -258,7 +262,7 @@ fn try_lock_exclusive(file: File) -> io::Result<File> {
 /// Checks that no other agent has locked the snapshot at `path`, if the file exists. A file that cannot be opened
 /// passes this check.
 #[cfg(feature = "cli")]
-pub(crate) fn check_unlocked(path: &Path) -> io::Result<()> {
+pub(crate) fn check_snapshot_unlocked(path: &Path) -> io::Result<()> {
     match regular_file::open(path, OpenOptions::new().read(true)) {
         Ok(file) => try_lock_exclusive(file).map(drop),
         Err(_) => Ok(()),

@@ -1,7 +1,7 @@
 //! Thread-safe access to a running node.
 //!
 //! A [`Handle`] pushes jobs onto a bounded queue and wakes the event loop, which runs each job with access to the cluster. The
-//! caller gets a [`Reply`] that it can await, block on or drop. If the queue is full, the call fails immediately.
+//! caller gets a [`CallFuture`] that it can await, block on or drop. If the queue is full, the call fails immediately.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -20,14 +20,14 @@ use crate::model::{ClusterError, Operation};
 use crate::util::log_ring::lock_ignoring_poison;
 
 /// Maximum number of queued jobs.
-pub(super) const JOBS_MAX: usize = 4096;
+pub(super) const QUEUED_CALLS_MAX: usize = 4096;
 
 /// A closure that runs on the event loop thread with access to the cluster.
-type JobFn<C> = Box<dyn FnOnce(&mut C, Instant) + Send>;
+type CallFn<C> = Box<dyn FnOnce(&mut C, Instant) + Send>;
 
 /// A closure that is waiting in the job queue.
-struct Job<C> {
-    callback: JobFn<C>,
+struct QueuedCall<C> {
+    callback: CallFn<C>,
     /// Whether the job sends a user event. Such a job stays queued while the cluster applies backpressure to events.
     sends_event: bool,
 }
@@ -37,7 +37,7 @@ struct Job<C> {
 #[non_exhaustive]
 pub enum HandleError {
     /// The job queue is full.
-    #[error("the node's queue is full: {JOBS_MAX} jobs are pending; try again later")]
+    #[error("the node's queue is full: {QUEUED_CALLS_MAX} jobs are pending; try again later")]
     QueueFull,
     /// The event loop has stopped.
     #[error("the node has stopped")]
@@ -51,25 +51,25 @@ pub enum HandleError {
 }
 
 /// Jobs waiting for the event loop.
-struct JobQueue<C> {
-    jobs: VecDeque<Job<C>>,
+struct CallQueue<C> {
+    calls: VecDeque<QueuedCall<C>>,
     /// Set when the event loop has stopped, after which new jobs are rejected.
     is_closed: bool,
 }
 
 /// The state shared by all clones of a [`Handle`] and the event loop.
 struct HandleState<C> {
-    queue: Mutex<JobQueue<C>>,
-    stop_requested: AtomicBool,
+    queue: Mutex<CallQueue<C>>,
+    is_stop_requested: AtomicBool,
     /// Whether a wakeup is pending, in which case further wakeups are skipped.
-    wakeup_pending: AtomicBool,
+    is_wakeup_pending: AtomicBool,
     waker: Arc<Waker>,
 }
 
 impl<C> HandleState<C> {
     /// Wakes the event loop, unless a wakeup is already pending. A burst of jobs thus costs one system call.
     fn wake(&self) {
-        if !self.wakeup_pending.swap(true, Ordering::AcqRel) {
+        if !self.is_wakeup_pending.swap(true, Ordering::AcqRel) {
             // This fails only after the event loop has shut down, when no wakeup is needed.
             let _ = self.waker.wake();
         }
@@ -95,20 +95,20 @@ impl<C> fmt::Debug for Handle<C> {
 
 /// The pending result of a job. Asynchronous code can `.await` it, and synchronous code can call [`wait`](Self::wait).
 #[derive(Debug)]
-pub struct Reply<T>(Arc<Mutex<ReplySlot<T>>>);
+pub struct CallFuture<T>(Arc<Mutex<ResultSlot<T>>>);
 
-/// The state shared by a [`Reply`] and its [`ReplySender`], which together form a one-shot channel.
+/// The state shared by a [`CallFuture`] and its [`ResultSender`], which together form a one-shot channel.
 #[derive(Debug)]
-struct ReplySlot<T> {
+struct ResultSlot<T> {
     result: Option<Result<T, HandleError>>,
     /// Wakes the task that awaits the result.
     waker: Option<task::Waker>,
 }
 
-/// The sending half of a [`Reply`]. Dropping it without a result signals that the event loop has stopped.
-struct ReplySender<T>(Arc<Mutex<ReplySlot<T>>>);
+/// The sending half of a [`CallFuture`]. Dropping it without a result signals that the event loop has stopped.
+struct ResultSender<T>(Arc<Mutex<ResultSlot<T>>>);
 
-impl<T> ReplySender<T> {
+impl<T> ResultSender<T> {
     /// Stores the result and wakes the waiting task. A result that is already stored is kept.
     fn send(&self, result: Result<T, HandleError>) {
         let mut slot = lock_ignoring_poison(&self.0);
@@ -121,14 +121,14 @@ impl<T> ReplySender<T> {
     }
 }
 
-impl<T> Drop for ReplySender<T> {
+impl<T> Drop for ResultSender<T> {
     fn drop(&mut self) {
         // This has no effect on a result that is already stored.
         self.send(Err(HandleError::Stopped));
     }
 }
 
-impl<T> Future for Reply<T> {
+impl<T> Future for CallFuture<T> {
     type Output = Result<T, HandleError>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
@@ -141,7 +141,7 @@ impl<T> Future for Reply<T> {
     }
 }
 
-/// Wakes a thread that waits for a [`Reply`].
+/// Wakes a thread that waits for a [`CallFuture`].
 struct ThreadWaker(Thread);
 
 impl Wake for ThreadWaker {
@@ -150,7 +150,7 @@ impl Wake for ThreadWaker {
     }
 }
 
-impl<T> Reply<T> {
+impl<T> CallFuture<T> {
     /// Blocks until the result is available. This deadlocks on the node's own thread, where you must use `.await` instead.
     ///
     /// # Errors
@@ -164,7 +164,7 @@ impl<T> Reply<T> {
     ///
     /// # Errors
     /// Fails like [`wait`](Self::wait), or with [`HandleError::TimedOut`]. A timeout does not cancel the job.
-    pub fn wait_for(self, timeout: Duration) -> Result<T, HandleError> {
+    pub fn wait_timeout(self, timeout: Duration) -> Result<T, HandleError> {
         self.wait_until(Instant::now().checked_add(timeout))
     }
 
@@ -188,19 +188,19 @@ impl<T> Reply<T> {
 impl<C> Handle<C> {
     pub(super) fn new(waker: Arc<Waker>) -> Self {
         Self(Arc::new(HandleState {
-            queue: Mutex::new(JobQueue {
-                jobs: VecDeque::new(),
+            queue: Mutex::new(CallQueue {
+                calls: VecDeque::new(),
                 is_closed: false,
             }),
-            stop_requested: AtomicBool::new(false),
-            wakeup_pending: AtomicBool::new(false),
+            is_stop_requested: AtomicBool::new(false),
+            is_wakeup_pending: AtomicBool::new(false),
             waker,
         }))
     }
 
     /// Stops the event loop. This is idempotent.
     pub fn stop(&self) {
-        self.0.stop_requested.store(true, Ordering::Release);
+        self.0.is_stop_requested.store(true, Ordering::Release);
         self.0.wake();
     }
 
@@ -212,7 +212,7 @@ impl<C> Handle<C> {
     pub fn call<T: Send + 'static>(
         &self,
         job: impl FnOnce(&mut C, Instant) -> T + Send + 'static,
-    ) -> Result<Reply<T>, HandleError> {
+    ) -> Result<CallFuture<T>, HandleError> {
         self.submit(false, job)
     }
 
@@ -222,12 +222,12 @@ impl<C> Handle<C> {
         &self,
         sends_event: bool,
         job: impl FnOnce(&mut C, Instant) -> T + Send + 'static,
-    ) -> Result<Reply<T>, HandleError> {
-        let slot = Arc::new(Mutex::new(ReplySlot {
+    ) -> Result<CallFuture<T>, HandleError> {
+        let slot = Arc::new(Mutex::new(ResultSlot {
             result: None,
             waker: None,
         }));
-        let reply_sender = ReplySender(Arc::clone(&slot));
+        let reply_sender = ResultSender(Arc::clone(&slot));
         let run_and_reply = move |cluster: &mut C, now| {
             // After a panic, the cluster remains in whatever state the job left it.
             let result = catch_unwind(AssertUnwindSafe(|| job(cluster, now)));
@@ -237,27 +237,27 @@ impl<C> Handle<C> {
         if queue.is_closed {
             return Err(HandleError::Stopped);
         }
-        if queue.jobs.len() >= JOBS_MAX {
+        if queue.calls.len() >= QUEUED_CALLS_MAX {
             return Err(HandleError::QueueFull);
         }
         let callback = Box::new(run_and_reply);
-        queue.jobs.push_back(Job {
+        queue.calls.push_back(QueuedCall {
             callback,
             sends_event,
         });
         drop(queue);
         self.0.wake();
-        Ok(Reply(slot))
+        Ok(CallFuture(slot))
     }
 
     /// Whether a stop has been requested.
     pub(super) fn is_stop_requested(&self) -> bool {
-        self.0.stop_requested.load(Ordering::Acquire)
+        self.0.is_stop_requested.load(Ordering::Acquire)
     }
 
     /// Clears the pending wakeup flag, so that the next job wakes the event loop again.
     pub(super) fn clear_wakeup(&self) {
-        self.0.wakeup_pending.store(false, Ordering::Release);
+        self.0.is_wakeup_pending.store(false, Ordering::Release);
     }
 
     /// Rejects further jobs and drops the queued jobs.
@@ -265,13 +265,13 @@ impl<C> Handle<C> {
         let mut queue = lock_ignoring_poison(&self.0.queue);
         queue.is_closed = true;
         // Drop the jobs only after releasing the lock, because dropping a job wakes its caller.
-        let jobs = std::mem::take(&mut queue.jobs);
+        let calls = std::mem::take(&mut queue.calls);
         drop(queue);
-        drop(jobs);
+        drop(calls);
     }
 }
 
-impl<C: Cluster> Job<C> {
+impl<C: Cluster> QueuedCall<C> {
     /// Whether the job can run now, rather than wait for the cluster to accept user events again.
     fn can_run(&self, cluster: &C) -> bool {
         !self.sends_event || cluster.has_event_capacity()
@@ -280,18 +280,18 @@ impl<C: Cluster> Job<C> {
 
 impl<C: Cluster> Handle<C> {
     /// Removes the next job, unless it has to wait for capacity in the cluster.
-    pub(super) fn pop_job(&self, cluster: &C) -> Option<JobFn<C>> {
-        let jobs = &mut lock_ignoring_poison(&self.0.queue).jobs;
-        if jobs.front().is_some_and(|job| !job.can_run(cluster)) {
+    pub(super) fn pop_call(&self, cluster: &C) -> Option<CallFn<C>> {
+        let calls = &mut lock_ignoring_poison(&self.0.queue).calls;
+        if calls.front().is_some_and(|job| !job.can_run(cluster)) {
             return None;
         }
-        crate::util::queue::pop_and_shrink(jobs).map(|job| job.callback)
+        crate::util::queue::pop_and_shrink(calls).map(|job| job.callback)
     }
 
     /// Whether the job at the front of the queue can run now. Later jobs never overtake it.
-    pub(super) fn has_runnable_job(&self, cluster: &C) -> bool {
-        let jobs = &lock_ignoring_poison(&self.0.queue).jobs;
-        jobs.front().is_some_and(|job| job.can_run(cluster))
+    pub(super) fn has_runnable_call(&self, cluster: &C) -> bool {
+        let calls = &lock_ignoring_poison(&self.0.queue).calls;
+        calls.front().is_some_and(|job| job.can_run(cluster))
     }
 
     /// Leaves the cluster gracefully, then stops the event loop.
@@ -317,7 +317,7 @@ impl<C: Cluster> Handle<C> {
         name: impl Into<String>,
         payload: impl Into<Vec<u8>>,
         coalesce: bool,
-    ) -> Result<Reply<Result<(), ClusterError>>, HandleError> {
+    ) -> Result<CallFuture<Result<(), ClusterError>>, HandleError> {
         let (name, payload) = (name.into(), payload.into());
         self.submit(true, move |cluster, now| {
             cluster.user_event(now, &name, &payload, coalesce)

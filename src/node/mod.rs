@@ -22,7 +22,7 @@ mod server;
 
 pub use events::{NodeEvent, UNPOLLED_EVENTS_MAX};
 pub use exit::{ExitReason, RunError, TERMINATION_SIGNALS};
-pub use handle::{Handle, HandleError, Reply};
+pub use handle::{CallFuture, Handle, HandleError};
 #[cfg(feature = "cli")]
 pub(crate) use server::exposure_warning;
 pub use server::{Server, ServerError};
@@ -44,7 +44,7 @@ use crate::model::{
 use crate::rpc::RpcServer;
 #[cfg(feature = "http")]
 use crate::sessions::Service;
-use crate::sessions::{Connections, OwnerStats, RequestId, ResponseBodyKind, Sessions};
+use crate::sessions::{AppStats, Connections, RequestId, ResponseBodyKind, Sessions};
 use crate::util::address::RpcAddr;
 
 /// A sans-I/O node: a cluster, its client sessions, and an event queue for the application.
@@ -64,7 +64,7 @@ pub struct Node<C> {
     /// Number of events at the front of `app_events` that are *offered*: they were already queued when the last
     /// iteration ended, so the application has had a chance to poll them. Only newer events keep the event loop
     /// awake. Otherwise, an application that never polls would make the loop spin.
-    offered_event_count: usize,
+    pollable_event_count: usize,
     /// Number of events dropped since the last `Dropped` event.
     dropped_event_count: u64,
     /// Whether the node has left the cluster gracefully.
@@ -72,11 +72,11 @@ pub struct Node<C> {
     /// Number of user events that no member had confirmed when the node left.
     unconfirmed_event_count: u64,
     /// The reason for the node's eviction, if it was evicted.
-    eviction_reason: Option<String>,
+    name_conflict_reason: Option<String>,
     /// Whether a client requested the leave.
     leave_requested_by_client: bool,
     /// The RPC address, which is reported to RPC clients that connect to the wrong port.
-    pub(crate) rpc_address: Option<RpcAddr>,
+    pub(crate) rpc_addr: Option<RpcAddr>,
 }
 
 impl<C: Cluster> Node<C> {
@@ -85,11 +85,11 @@ impl<C: Cluster> Node<C> {
     pub fn new(now: Instant, cluster: C, mut sessions: Sessions) -> Self {
         #[cfg(unix)]
         {
-            sessions.owner_stats.read_resident_bytes = Some(crate::reactor::resident_bytes);
+            sessions.app_stats.read_resident_bytes = Some(crate::reactor::resident_bytes);
         }
         let mut node = Self {
             cluster,
-            rpc: RpcServer::new(Arc::clone(&sessions.log)),
+            rpc: RpcServer::new(Arc::clone(&sessions.log_ring)),
             sessions,
             #[cfg(feature = "http")]
             http: None,
@@ -97,13 +97,13 @@ impl<C: Cluster> Node<C> {
             dns: None,
             app_events: VecDeque::new(),
             forwards_cluster_events: false,
-            offered_event_count: 0,
+            pollable_event_count: 0,
             dropped_event_count: 0,
             has_left: false,
             unconfirmed_event_count: 0,
-            eviction_reason: None,
+            name_conflict_reason: None,
             leave_requested_by_client: false,
-            rpc_address: None,
+            rpc_addr: None,
         };
         node.process_pending(now);
         node
@@ -143,21 +143,21 @@ impl<C: Cluster> Node<C> {
     }
 
     /// Returns the statistics that the node's owner contributes to the `stats` response, so that it can update them.
-    pub const fn owner_stats_mut(&mut self) -> &mut OwnerStats {
-        &mut self.sessions.owner_stats
+    pub const fn app_stats_mut(&mut self) -> &mut AppStats {
+        &mut self.sessions.app_stats
     }
 
     /// Records the end of an event loop iteration, after which the application can poll the queued events.
     fn finish_iteration(&mut self, elapsed: Duration) {
-        let stats = self.owner_stats_mut();
+        let stats = self.app_stats_mut();
         stats.iteration_durations.record(elapsed);
         stats.longest_iteration = stats.longest_iteration.max(elapsed);
-        self.offered_event_count = self.app_events.len();
+        self.pollable_event_count = self.app_events.len();
     }
 
     /// Whether the node has left the cluster or been evicted, in which case the event loop must stop.
     pub const fn has_exited(&self) -> bool {
-        self.has_left || self.eviction_reason.is_some()
+        self.has_left || self.name_conflict_reason.is_some()
     }
 
     /// Runs `f` on the cluster, then dispatches the resulting outputs to clients and the application.
@@ -220,7 +220,7 @@ impl<C: Cluster> Node<C> {
     }
 
     /// Checks that the node's driver has drained the cluster's outputs and network commands, which
-    /// [`has_work`](Self::has_work) does not report.
+    /// [`has_pending_work`](Self::has_pending_work) does not report.
     ///
     /// Returns a description of what was left over, which indicates a bug in the driver. The check consumes the
     /// leftover item, so use it only in assertions.
@@ -232,11 +232,11 @@ impl<C: Cluster> Node<C> {
     }
 
     /// Whether work is pending, in which case the event loop must not sleep.
-    pub fn has_work(&self) -> bool {
+    pub fn has_pending_work(&self) -> bool {
         self.has_deferred_work()
             || self.rpc.has_pending_log_lines()
             || self.connections().needs_flush()
-            || self.has_unoffered_events()
+            || self.has_new_app_events()
     }
 
     /// Returns the client connections.
@@ -260,7 +260,7 @@ impl<C: Cluster> Node<C> {
     fn process_pending(&mut self, now: Instant) {
         // Many clients can disconnect together, each with an operation to cancel. Any left over are handled in the next
         // iteration.
-        let mut slice = self.sessions.phase_slice();
+        let mut slice = self.sessions.new_phase_slice();
         while let Some(id) = self.sessions.poll_disconnected(now, &mut self.cluster) {
             self.rpc.remove_client(&mut self.sessions, id);
             #[cfg(feature = "http")]
@@ -306,7 +306,10 @@ impl<C: Cluster> Node<C> {
                 self.push_event(NodeEvent::Left);
             }
             Output::Completed {
-                outcome: OperationOutcome::LeftUnconfirmed { events },
+                outcome:
+                    OperationOutcome::LeftUnconfirmed {
+                        event_count: events,
+                    },
                 ..
             } => {
                 self.leave_requested_by_client |= requester.is_some();
@@ -324,7 +327,7 @@ impl<C: Cluster> Node<C> {
     /// sender that there is no handler.
     fn publish_event(&mut self, now: Instant, event: Event) {
         info!("agent: Received event: {event}");
-        self.connections_mut().counters.events += 1;
+        self.connections_mut().stats.events += 1;
         self.rpc.publish_event(&mut self.sessions, &event);
         #[cfg(feature = "http")]
         if let Some(http) = &mut self.http {
@@ -381,10 +384,11 @@ impl<C: Cluster> Node<C> {
 /// as a success.
 fn log_and_clear_join_failures(output: &mut Output) {
     if let Output::Completed {
-        outcome: OperationOutcome::Joined {
-            count: 1..,
-            failures,
-        },
+        outcome:
+            OperationOutcome::Joined {
+                joined_count: 1..,
+                failures,
+            },
         ..
     } = output
     {

@@ -11,11 +11,11 @@ use crate::cluster::Cluster;
 use crate::dns;
 use crate::model::rpc_wrong_port_response;
 use crate::rpc::RpcServer;
-use crate::sessions::{Peer, Service, SessionId};
+use crate::sessions::{ClientAddr, Service, SessionId};
 
 impl<C: Cluster> Node<C> {
     /// Registers a new client connection.
-    pub fn accept(&mut self, now: Instant, peer: Peer, service: Service) -> SessionId {
+    pub fn accept(&mut self, now: Instant, peer: ClientAddr, service: Service) -> SessionId {
         let id = self.connections_mut().accept(now, peer, service);
         self.process_pending(now);
         id
@@ -33,7 +33,7 @@ impl<C: Cluster> Node<C> {
         let Some(service) = self.connections().service(id) else {
             return;
         };
-        if self.redirect_rpc_client(id, service, bytes)
+        if self.reject_misdirected_rpc_client(id, service, bytes)
             || self.resume_streaming_response(now, id, service, bytes)
         {
             return;
@@ -42,7 +42,7 @@ impl<C: Cluster> Node<C> {
             return;
         };
         let mut consumed = 0;
-        let mut slice = self.sessions.client_slice();
+        let mut slice = self.sessions.new_client_slice();
         while self.connections().can_execute(id) {
             let unprocessed = input.get(consumed..).unwrap_or_default();
             let Some(request_len) = self.process_next_request(id, service, unprocessed) else {
@@ -53,7 +53,7 @@ impl<C: Cluster> Node<C> {
             if std::mem::take(&mut self.sessions.has_undispatched_event) {
                 self.dispatch_outputs(now);
             }
-            self.rpc.after_request(&mut self.sessions);
+            self.rpc.finish_request(&mut self.sessions);
             if slice.is_expired() {
                 self.connections_mut().mark_ready(id);
                 break;
@@ -119,7 +119,7 @@ impl<C: Cluster> Node<C> {
         #[cfg(feature = "http")]
         if service == Service::Http
             && let Some(http) = &mut self.http
-            && http.feed_stream(&mut self.sessions, id)
+            && http.send_stream_batch(&mut self.sessions, id)
         {
             self.rpc.enforce_memory_budget(&mut self.sessions);
             return true;
@@ -135,14 +135,19 @@ impl<C: Cluster> Node<C> {
         if service != Service::Rpc
             && let Some(http) = &self.http
         {
-            return http.request_bytes(id);
+            return http.partial_request_bytes(id);
         }
         0
     }
 
     /// Detects an RPC handshake that was sent to the HTTP, metrics or DNS port, and responds with an error that
     /// contains the correct address. Returns whether such a response was sent.
-    fn redirect_rpc_client(&mut self, id: SessionId, service: Service, bytes: &[u8]) -> bool {
+    fn reject_misdirected_rpc_client(
+        &mut self,
+        id: SessionId,
+        service: Service,
+        bytes: &[u8],
+    ) -> bool {
         let service_name = match service {
             Service::Rpc => return false,
             Service::Http => "HTTP",
@@ -152,7 +157,7 @@ impl<C: Cluster> Node<C> {
         if !self.connections().awaits_first_request(id) {
             return false;
         }
-        let rpc_address = self.rpc_address.as_ref().map(ToString::to_string);
+        let rpc_address = self.rpc_addr.as_ref().map(ToString::to_string);
         let rpc_address = rpc_address.unwrap_or_else(|| "rpc_addr, which is disabled".to_owned());
         let Some(response) = rpc_wrong_port_response(bytes, service_name, &rpc_address) else {
             return false;
@@ -167,7 +172,7 @@ impl<C: Cluster> Node<C> {
     #[cfg(feature = "dns")]
     pub fn handle_dns_packet(
         &mut self,
-        source: dns::QuerySource,
+        source: dns::DnsQuerySource,
         packet: &[u8],
     ) -> Option<Vec<u8>> {
         let dns = self.dns.as_mut()?;
@@ -196,15 +201,15 @@ impl<C: Cluster> Node<C> {
     pub(crate) fn resume_requests(&mut self, now: Instant, allow_expensive: bool) -> bool {
         self.begin_iteration();
         self.rpc.report_drops(&mut self.sessions);
-        RpcServer::check_cluster_capacity(&mut self.sessions, &self.cluster);
+        RpcServer::resume_publishers_if_cluster_ready(&mut self.sessions, &self.cluster);
         #[cfg(feature = "http")]
         if let Some(http) = &mut self.http {
             http.wake_clients(now, &mut self.sessions, &self.cluster);
         }
         // A client in the ready queue may have many buffered requests, so check the time slice after every client.
-        let mut slice = self.sessions.phase_slice();
+        let mut slice = self.sessions.new_phase_slice();
         for _ in 0..self.connections().ready_count() {
-            if let Some(id) = self.rpc.poll_ready(&mut self.sessions) {
+            if let Some(id) = self.rpc.poll_ready_client(&mut self.sessions) {
                 self.process_requests(now, id, &[]);
             }
             if slice.is_expired() {

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 use log::warn;
 use mio::{Events, Poll, Token, Waker};
 
-use self::turn::CLOCK;
+use self::turn::SYSTEM_CLOCK;
 #[cfg(all(unix, feature = "serf"))]
 use super::files::NodeFiles;
 use super::persistence::Persistence;
@@ -40,7 +40,7 @@ use crate::model::{InvalidValue, JoinAddress};
 #[cfg(unix)]
 use crate::reactor::ChildSpec;
 #[cfg(target_os = "linux")]
-use crate::reactor::address_watch::AddressWatch;
+use crate::reactor::address_watch::AddressChangeSocket;
 #[cfg(unix)]
 use crate::reactor::children::ChildProcesses;
 use crate::reactor::clients::ClientSockets;
@@ -51,7 +51,7 @@ use crate::reactor::{GossipPort, ListenError, Listener, Signals};
 use crate::reactor::{bind, system_random};
 use crate::rpc;
 #[cfg(feature = "serf")]
-use crate::serf::{AfterLeave, Serf, SerfConfig};
+use crate::serf::{RejoinPolicy, Serf, SerfConfig};
 use crate::sessions::{Service, Sessions};
 use crate::util::address::RpcAddr;
 use crate::util::log_ring::LogRing;
@@ -72,7 +72,7 @@ const FIRST_CHILD_TOKEN: usize = 1 << 29;
 /// The multicast DNS sockets use the last few tokens of the child process range.
 #[cfg(feature = "mdns")]
 const FIRST_MULTICAST_TOKEN: usize =
-    FIRST_STREAM_TOKEN - crate::reactor::MulticastPort::TOKEN_COUNT;
+    FIRST_STREAM_TOKEN - crate::reactor::MulticastSockets::TOKEN_COUNT;
 /// The first token for TCP streams to other nodes.
 const FIRST_STREAM_TOKEN: usize = 1 << 30;
 /// Maximum number of readiness events per poll.
@@ -162,7 +162,7 @@ pub struct Server<C> {
     node: Box<Node<C>>,
     /// Writes the cluster's files, or `None` if the cluster does not persist any state.
     persistence: Option<Box<dyn Persistence<C>>>,
-    log: Arc<LogRing>,
+    log_ring: Arc<LogRing>,
     /// The client listeners, each with the protocol that it serves. A listener's index determines its poll token.
     listeners: Vec<(Listener, Service)>,
     client_sockets: ClientSockets,
@@ -171,21 +171,21 @@ pub struct Server<C> {
     #[cfg(unix)]
     children: ChildProcesses,
     #[cfg(feature = "mdns")]
-    multicast: Option<crate::reactor::MulticastPort>,
+    multicast: Option<crate::reactor::MulticastSockets>,
     /// The UDP socket of the DNS server.
     dns_socket: Option<PacketSocket>,
     signals: Option<Signals>,
     #[cfg(target_os = "linux")]
-    address_watch: Option<AddressWatch>,
+    address_watch: Option<AddressChangeSocket>,
     waker: Arc<Waker>,
     handle: Handle<C>,
     /// Whether jobs from a [`Handle`] run before client requests when both are waiting to send an event. The
     /// priority alternates, so that neither starves.
-    jobs_have_priority: bool,
+    calls_have_priority: bool,
     /// The buffer that all socket and pipe reads share.
     read_buffer: Vec<u8>,
     shutdown_state: ShutdownState,
-    /// Whether the application is holding off the final shutdown. See [`defer_stop`](Self::defer_stop).
+    /// Whether the application is holding off the final shutdown. See [`set_stop_deferred`](Self::set_stop_deferred).
     is_stop_deferred: bool,
 }
 
@@ -201,17 +201,19 @@ impl Server<Serf> {
     /// # Errors
     /// Returns [`ServerError::Gossip`], [`ServerError::Snapshot`], [`ServerError::Serf`], or any error from [`new`](Self::new).
     pub fn serf(mut config: SerfConfig, rpc_config: rpc::Config) -> Result<Self, ServerError> {
-        let addr = config.advertise;
+        let addr = config.advertise_addr;
         let gossip_error = |source| ServerError::Gossip { addr, source };
         let gossip_port = GossipPort::bind(addr).map_err(gossip_error)?;
-        config.advertise.set_port(gossip_port.local_addr().port());
+        config
+            .advertise_addr
+            .set_port(gossip_port.local_addr().port());
         if addr.ip().is_unspecified() {
             let outbound_ip = bind::default_route_ip(addr.ip()).map_err(gossip_error)?;
-            config.advertise.set_ip(outbound_ip);
+            config.advertise_addr.set_ip(outbound_ip);
         }
         // Validate the seed addresses now, so that a typo fails at startup instead of at the first join attempt.
         for seed in &config.gossip.seeds {
-            JoinAddress::parse(seed, config.advertise.port()).map_err(|error| {
+            JoinAddress::parse(seed, config.advertise_addr.port()).map_err(|error| {
                 let reason = InvalidValue::MalformedAddress(error.reason().clone());
                 InvalidField::new("seeds", reason)
             })?;
@@ -219,7 +221,7 @@ impl Server<Serf> {
         Self::serf_with_port(
             gossip_port,
             config,
-            AfterLeave::DoNotRejoin,
+            RejoinPolicy::DoNotRejoin,
             rpc_config,
             Arc::default(),
         )
@@ -234,9 +236,9 @@ impl Server<Serf> {
     pub(crate) fn serf_with_port(
         gossip_port: GossipPort,
         mut config: SerfConfig,
-        after_leave: AfterLeave,
+        rejoin_policy: RejoinPolicy,
         rpc_config: rpc::Config,
-        log: Arc<LogRing>,
+        log_ring: Arc<LogRing>,
     ) -> Result<Self, ServerError> {
         let now = Instant::now();
         if !cfg!(unix)
@@ -256,8 +258,12 @@ impl Server<Serf> {
             .get_or_insert(crate::reactor::suspended_time);
         #[cfg(unix)]
         let mut files =
-            NodeFiles::open(now, &mut config, after_leave).map_err(ServerError::Snapshot)?;
-        let mut server = Self::new(rpc_config, Serf::new(now, config, system_random())?, log)?;
+            NodeFiles::open(now, &mut config, rejoin_policy).map_err(ServerError::Snapshot)?;
+        let mut server = Self::new(
+            rpc_config,
+            Serf::new(now, config, system_random())?,
+            log_ring,
+        )?;
         #[cfg(unix)]
         {
             files.set_waker(Arc::clone(&server.waker));
@@ -274,23 +280,27 @@ impl<C: Cluster> Server<C> {
     ///
     /// # Errors
     /// Returns [`ServerError::EventLoop`] if the event loop cannot be set up, or [`ServerError::Config`] if `config` is invalid.
-    pub fn new(config: rpc::Config, cluster: C, log: Arc<LogRing>) -> Result<Self, ServerError> {
+    pub fn new(
+        config: rpc::Config,
+        cluster: C,
+        log_ring: Arc<LogRing>,
+    ) -> Result<Self, ServerError> {
         let poll = Poll::new()?;
         let waker = Arc::new(Waker::new(poll.registry(), WAKER_TOKEN)?);
         let now = Instant::now();
-        let sessions = Sessions::new(now, config, Arc::clone(&log))?;
+        let sessions = Sessions::new(now, config, Arc::clone(&log_ring))?;
         let mut node = Box::new(Node::new(now, cluster, sessions));
-        node.set_clock(CLOCK);
+        node.set_clock(SYSTEM_CLOCK);
         let log_waker = Arc::clone(&waker);
         // This fails only after the event loop has shut down, when no wakeup is needed.
-        log.set_waker(Box::new(move || drop(log_waker.wake())));
+        log_ring.set_waker(Box::new(move || drop(log_waker.wake())));
         Ok(Self {
             poll,
             poll_events: Events::with_capacity(POLL_EVENTS_MAX),
             has_more_poll_events: false,
             node,
             persistence: None,
-            log,
+            log_ring,
             listeners: Vec::new(),
             client_sockets: ClientSockets::new(FIRST_CLIENT_TOKEN),
             network: NetworkDriver::new(Arc::clone(&waker), FIRST_STREAM_TOKEN),
@@ -303,7 +313,7 @@ impl<C: Cluster> Server<C> {
             #[cfg(target_os = "linux")]
             address_watch: None,
             handle: Handle::new(Arc::clone(&waker)),
-            jobs_have_priority: false,
+            calls_have_priority: false,
             waker,
             read_buffer: vec![0; READ_BUFFER_BYTES],
             shutdown_state: ShutdownState::Serving,
@@ -334,7 +344,7 @@ impl<C: Cluster> Server<C> {
         let mut listener = Listener::open(address)?;
         let register_result = listener.register(self.poll.registry(), token);
         register_result.map_err(|error| ListenError::new(address.clone(), error))?;
-        let local_address = listener.local_address();
+        let local_address = listener.local_addr();
         if let Some(warning) = exposure_warning(
             service,
             &local_address,
@@ -356,7 +366,7 @@ impl<C: Cluster> Server<C> {
             self.dns_socket = Some(dns_socket);
         }
         if service == Service::Rpc {
-            self.node.rpc_address = Some(local_address.clone());
+            self.node.rpc_addr = Some(local_address.clone());
         }
         self.listeners.push((listener, service));
         Ok(local_address)
@@ -393,7 +403,7 @@ impl<C: Cluster> Server<C> {
     /// # Errors
     /// Fails if the sockets cannot be registered with the poller.
     #[cfg(feature = "mdns")]
-    pub fn open_multicast(&mut self, mut port: crate::reactor::MulticastPort) -> io::Result<()> {
+    pub fn open_multicast(&mut self, mut port: crate::reactor::MulticastSockets) -> io::Result<()> {
         port.register(self.poll.registry(), FIRST_MULTICAST_TOKEN)?;
         self.multicast = Some(port);
         Ok(())
@@ -403,7 +413,7 @@ impl<C: Cluster> Server<C> {
     pub fn local_addr(&self) -> Option<SocketAddr> {
         self.listeners
             .iter()
-            .find_map(|(listener, _)| listener.socket_address())
+            .find_map(|(listener, _)| listener.tcp_addr())
     }
 
     /// Reports the given signals as [`NodeEvent::Signal`] and disables their default action.
@@ -432,7 +442,7 @@ impl<C: Cluster> Server<C> {
     pub fn watch_addresses(&mut self) -> io::Result<()> {
         #[cfg(target_os = "linux")]
         {
-            self.address_watch = Some(AddressWatch::open(
+            self.address_watch = Some(AddressChangeSocket::open(
                 self.poll.registry(),
                 ADDRESS_WATCH_TOKEN,
             )?);
@@ -448,8 +458,8 @@ impl<C: Cluster> Server<C> {
     }
 
     /// Returns the log buffer whose lines are streamed to `monitor` clients.
-    pub fn log(&self) -> Arc<LogRing> {
-        Arc::clone(&self.log)
+    pub fn log_ring(&self) -> Arc<LogRing> {
+        Arc::clone(&self.log_ring)
     }
 
     /// Returns a waker that other threads can use to trigger an event loop iteration.
@@ -524,7 +534,7 @@ impl<C: Cluster> Server<C> {
 
     /// While set, keeps the event loop running after [`stop`](Self::stop) or a leave, so that the application can
     /// finish its own work, such as waiting for child processes.
-    pub const fn defer_stop(&mut self, is_deferred: bool) {
+    pub const fn set_stop_deferred(&mut self, is_deferred: bool) {
         self.is_stop_deferred = is_deferred;
     }
 
@@ -542,7 +552,7 @@ impl<C: Cluster> Server<C> {
     /// that is interrupted by a signal is not an error.
     ///
     /// # Errors
-    /// Returns [`RunError::Poll`] if polling fails. If the node was evicted, the final iteration returns [`RunError::Evicted`].
+    /// Returns [`RunError::Poll`] if polling fails. If the node was evicted, the final iteration returns [`RunError::NameConflictLost`].
     pub fn turn(&mut self, timeout: Option<Duration>) -> Result<(), RunError> {
         if self.is_stopped() {
             return Ok(());
@@ -555,8 +565,8 @@ impl<C: Cluster> Server<C> {
         self.drain_outputs(now);
         self.advance_shutdown(now);
         self.node.finish_iteration(now.elapsed());
-        match &self.node.eviction_reason {
-            Some(reason) if self.is_stopped() => Err(RunError::Evicted(reason.clone())),
+        match &self.node.name_conflict_reason {
+            Some(reason) if self.is_stopped() => Err(RunError::NameConflictLost(reason.clone())),
             _ => Ok(()),
         }
     }
@@ -587,14 +597,16 @@ impl<C: Cluster> Server<C> {
         Ok(match self.node.unconfirmed_event_count {
             _ if !self.node.has_left => ExitReason::Stopped,
             0 => ExitReason::Left,
-            events => ExitReason::LeftUnconfirmed { events },
+            events => ExitReason::LeftUnconfirmed {
+                event_count: events,
+            },
         })
     }
 
     /// Returns the maximum time to wait for I/O before the next [`turn`](Self::turn), or `None` if there is no deadline.
     pub fn poll_timeout(&self) -> Option<Duration> {
         let now = Instant::now();
-        if self.has_work(now) {
+        if self.has_pending_work(now) {
             return Some(Duration::ZERO);
         }
         let shutdown_deadline = match self.shutdown_state {
@@ -616,7 +628,7 @@ impl<C: Cluster> Server<C> {
     }
 }
 
-/// Returns a warning if listening on `local_address` exposes a service to other hosts without authentication.
+/// Returns a warning if listening on `local_addr` exposes a service to other hosts without authentication.
 pub(crate) fn exposure_warning(
     service: Service,
     local_address: &RpcAddr,

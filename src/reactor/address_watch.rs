@@ -17,9 +17,9 @@ const ADDRESS_CHANGE_GROUPS: u32 = 0x10 | 0x100;
 /// A netlink socket that becomes readable when an address is added or removed. The messages are not parsed: the owner queries
 /// the addresses again instead.
 #[derive(Debug)]
-pub(crate) struct AddressWatch(OwnedFd);
+pub(crate) struct AddressChangeSocket(OwnedFd);
 
-impl AddressWatch {
+impl AddressChangeSocket {
     /// Opens a netlink socket that subscribes to address changes, and registers it under `token`.
     pub(crate) fn open(registry: &Registry, token: Token) -> io::Result<Self> {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;

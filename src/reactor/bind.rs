@@ -105,7 +105,7 @@ fn bind_exact(addr: SocketAddr, socket_type: Type, ipv6_only: Option<bool>) -> i
 
 /// Returns the address to report for a bound socket. A request for `0.0.0.0` binds the dual-stack address `::`, but
 /// is still reported as `0.0.0.0`.
-pub(crate) fn reported_address(requested: SocketAddr, bound: SocketAddr) -> SocketAddr {
+pub(crate) fn reported_addr(requested: SocketAddr, bound: SocketAddr) -> SocketAddr {
     if unmap_ipv4(requested).ip().is_unspecified() {
         SocketAddr::new(requested.ip().to_canonical(), bound.port())
     } else {
@@ -277,13 +277,10 @@ mod tests {
         let listener = bind_tcp_listener(addr("[::ffff:127.0.0.1]:0")).unwrap();
         assert!(listener.local_addr().unwrap().is_ipv4());
         let bound = addr("[::]:7");
+        assert_eq!(reported_addr(addr("0.0.0.0:0"), bound), addr("0.0.0.0:7"));
+        assert_eq!(reported_addr(addr("[::]:0"), bound), bound);
         assert_eq!(
-            reported_address(addr("0.0.0.0:0"), bound),
-            addr("0.0.0.0:7")
-        );
-        assert_eq!(reported_address(addr("[::]:0"), bound), bound);
-        assert_eq!(
-            reported_address(addr("[::1]:0"), addr("[::1]:9")),
+            reported_addr(addr("[::1]:0"), addr("[::1]:9")),
             addr("[::1]:9")
         );
         let mapped_addr = map_ipv4(addr("10.0.0.1:5"));

@@ -26,13 +26,13 @@ use mio::{Interest, Registry, Token, Waker};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process_group};
 use slab::Slab;
 
-use super::helpers::HelperPool;
+use super::helper_pool::HelperPool;
 use super::process;
 use super::socket::{IoOutcome, try_io};
 use crate::util::lossless;
 
 /// Maximum bytes read from all children per event loop iteration. Pipes are served round-robin, one read at a time.
-const ITERATION_READ_BYTES_MAX: usize = 256 * 1024;
+const READ_BYTES_PER_ITERATION_MAX: usize = 256 * 1024;
 
 /// How long shutdown waits for pending spawns, which may be blocked on the disk.
 const SHUTDOWN_SPAWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ pub enum ChildEvent {
 pub enum ChildError {
     /// The process exited with this nonzero status.
     #[error("exit status {0}")]
-    Status(u8),
+    NonZeroExit(u8),
     /// The process was killed by this signal.
     #[error("signal {0}")]
     Signal(i32),
@@ -80,7 +80,7 @@ pub struct ChildSpec {
     /// The command to pass to `/bin/sh -c`.
     pub script: Arc<str>,
     /// Variables to add to the inherited environment. Non-UTF-8 bytes use the same lossless encoding as member names.
-    pub environment: Vec<(String, String)>,
+    pub added_env: Vec<(String, String)>,
     /// Variables to remove from the inherited environment.
     pub removed_env: &'static [&'static str],
     /// Data for the child's standard input.
@@ -115,7 +115,7 @@ impl ChildEntry {
     }
 
     /// Writes pending input until the pipe would block, and closes the pipe once everything is written.
-    fn write_input(&mut self) {
+    fn write_stdin(&mut self) {
         while let Some(stdin) = &mut self.stdin {
             match try_io(|| stdin.write(&self.pending_stdin)) {
                 IoOutcome::Transferred(written_len @ 1..) => {
@@ -180,7 +180,7 @@ impl ChildProcesses {
         }
     }
 
-    pub(crate) fn has_work(&self) -> bool {
+    pub(crate) fn has_pending_work(&self) -> bool {
         !self.readable_pipes.is_empty() || !self.events.is_empty()
     }
 
@@ -217,7 +217,7 @@ impl ChildProcesses {
                     if let ProcessState::Starting(Some(signal)) = previous {
                         child.signal(signal);
                     }
-                    self.write_input(slot);
+                    self.write_stdin(slot);
                 }
                 Err(error) => {
                     let child_id = self.children.remove(slot).id;
@@ -238,7 +238,7 @@ impl ChildProcesses {
         for name in spec.removed_env {
             command.env_remove(name);
         }
-        for (key, value) in &spec.environment {
+        for (key, value) in &spec.added_env {
             command.env(key, OsStr::from_bytes(&lossless::to_bytes(value)));
         }
         let (mut stdin_writer, child_stdin) = pipe::new()?;
@@ -310,7 +310,7 @@ impl ChildProcesses {
                     child.stdin = None;
                 }
             }
-            None => self.write_input(slot),
+            None => self.write_stdin(slot),
         }
     }
 
@@ -322,17 +322,17 @@ impl ChildProcesses {
 
     /// Writes pending input to a child. Input is withheld until the spawn completes, because the child's resource limits are not
     /// set before then.
-    fn write_input(&mut self, slot: usize) {
+    fn write_stdin(&mut self, slot: usize) {
         let is_spawned =
             |child: &&mut ChildEntry| !matches!(child.process, ProcessState::Starting(_));
         if let Some(child) = self.children.get_mut(slot).filter(is_spawned) {
-            child.write_input();
+            child.write_stdin();
         }
     }
 
     /// Reads from the pipes that may have output available.
     pub(crate) fn read_output(&mut self, read_buffer: &mut [u8]) {
-        let mut read_budget = ITERATION_READ_BYTES_MAX;
+        let mut read_budget = READ_BYTES_PER_ITERATION_MAX;
         while read_budget > 0
             && let Some((slot, output_index)) = self.readable_pipes.pop_front()
         {
@@ -480,7 +480,7 @@ impl Drop for ChildProcesses {
         // Write pending input now, so that children which are still being spawned find it in their pipes.
         self.children
             .iter_mut()
-            .for_each(|(_, child)| child.write_input());
+            .for_each(|(_, child)| child.write_stdin());
         let deadline = Instant::now() + SHUTDOWN_SPAWN_TIMEOUT;
         while self.spawner.has_outstanding_jobs() && self.spawner.wait(Some(deadline)).is_some() {}
         let children = self.children.drain();
@@ -518,6 +518,6 @@ fn exit_result(status: ExitStatus) -> Result<(), ChildError> {
     Err(match status.signal() {
         Some(signal) => ChildError::Signal(signal),
         // `wait` reports only the low eight bits of an exit status.
-        None => ChildError::Status(status.code().map_or(u8::MAX, |code| code as u8)),
+        None => ChildError::NonZeroExit(status.code().map_or(u8::MAX, |code| code as u8)),
     })
 }

@@ -15,12 +15,12 @@ use super::socket::{IoOutcome, SHORT_IO_MEANS_BLOCKED, StreamSocket};
 use crate::sessions::{Connections, FlushAction, GatherBuffer, SessionId};
 
 /// Maximum bytes written to one client before moving on to the next.
-const CLIENT_WRITE_BYTES_MAX: usize = 1024 * 1024;
+const WRITE_BYTES_PER_CLIENT_MAX: usize = 1024 * 1024;
 
 /// Maximum bytes written to all clients per event loop iteration.
-const ITERATION_WRITE_BYTES_MAX: usize = 4 * 1024 * 1024;
+const WRITE_BYTES_PER_ITERATION_MAX: usize = 4 * 1024 * 1024;
 /// Maximum number of clients written to per event loop iteration. The same limit applies to closing clients.
-const ITERATION_CLIENTS_MAX: usize = 256;
+const CLIENTS_PER_ITERATION_MAX: usize = 256;
 
 /// A client's socket and its cached readiness.
 #[derive(Debug)]
@@ -54,11 +54,11 @@ pub(crate) struct ClientSockets {
     /// Scratch buffer for coalescing output into a single write.
     gather_buffer: GatherBuffer,
     /// Number of bytes that may still be written in the current event loop iteration.
-    write_bytes_left: usize,
+    remaining_write_bytes: usize,
     /// Number of clients that may still be written to in the current iteration.
-    client_writes_left: usize,
+    remaining_client_writes: usize,
     /// Number of clients that may still be closed in the current iteration.
-    client_closes_left: usize,
+    remaining_client_closes: usize,
 }
 
 impl ClientSockets {
@@ -70,9 +70,9 @@ impl ClientSockets {
             read_pass_remaining: 0,
             write_queue: VecDeque::new(),
             gather_buffer: GatherBuffer::default(),
-            write_bytes_left: 0,
-            client_writes_left: 0,
-            client_closes_left: 0,
+            remaining_write_bytes: 0,
+            remaining_client_writes: 0,
+            remaining_client_closes: 0,
         }
     }
 
@@ -130,7 +130,7 @@ impl ClientSockets {
     }
 
     /// Whether work is pending that does not depend on a new readiness event.
-    pub(crate) fn has_work(&self) -> bool {
+    pub(crate) fn has_pending_work(&self) -> bool {
         !self.read_queue.is_empty() || !self.write_queue.is_empty()
     }
 
@@ -198,9 +198,11 @@ impl ClientSockets {
 
     /// Resets the write quotas and resumes incomplete writes. Call this once per event loop iteration.
     pub(crate) fn resume_writes(&mut self, connections: &mut Connections) {
-        (self.write_bytes_left, self.client_writes_left) =
-            (ITERATION_WRITE_BYTES_MAX / 2, ITERATION_CLIENTS_MAX / 2);
-        self.client_closes_left = ITERATION_CLIENTS_MAX;
+        (self.remaining_write_bytes, self.remaining_client_writes) = (
+            WRITE_BYTES_PER_ITERATION_MAX / 2,
+            CLIENTS_PER_ITERATION_MAX / 2,
+        );
+        self.remaining_client_closes = CLIENTS_PER_ITERATION_MAX;
         for _ in 0..self.write_queue.len() {
             if self.has_write_quota()
                 && let Some(id) = self.write_queue.pop_front()
@@ -210,12 +212,12 @@ impl ClientSockets {
         }
         // Release the second half of each quota only now. It is reserved for new output, so that clients with a large
         // backlog cannot starve the others.
-        self.write_bytes_left += ITERATION_WRITE_BYTES_MAX / 2;
-        self.client_writes_left += ITERATION_CLIENTS_MAX / 2;
+        self.remaining_write_bytes += WRITE_BYTES_PER_ITERATION_MAX / 2;
+        self.remaining_client_writes += CLIENTS_PER_ITERATION_MAX / 2;
     }
 
     const fn has_write_quota(&self) -> bool {
-        self.write_bytes_left > 0 && self.client_writes_left > 0
+        self.remaining_write_bytes > 0 && self.remaining_client_writes > 0
     }
 
     /// Writes new output and closes finished clients, within this iteration's quotas. Returns whether any progress was made.
@@ -227,9 +229,9 @@ impl ClientSockets {
             made_progress = true;
             self.flush_client(connections, id);
         }
-        while self.client_closes_left > 0 && self.close_next(connections) {
+        while self.remaining_client_closes > 0 && self.close_next(connections) {
             made_progress = true;
-            self.client_closes_left -= 1;
+            self.remaining_client_closes -= 1;
         }
         made_progress
     }
@@ -250,11 +252,11 @@ impl ClientSockets {
         }
     }
 
-    /// Writes a client's output until none is left, the socket would block, or [`CLIENT_WRITE_BYTES_MAX`] is
+    /// Writes a client's output until none is left, the socket would block, or [`WRITE_BYTES_PER_CLIENT_MAX`] is
     /// reached.
     fn flush_client(&mut self, connections: &mut Connections, id: SessionId) {
-        let mut remaining_bytes = CLIENT_WRITE_BYTES_MAX;
-        self.client_writes_left = self.client_writes_left.saturating_sub(1);
+        let mut remaining_bytes = WRITE_BYTES_PER_CLIENT_MAX;
+        self.remaining_client_writes = self.remaining_client_writes.saturating_sub(1);
         loop {
             if connections.sendable_bytes(id) == 0 {
                 break;
@@ -277,7 +279,8 @@ impl ClientSockets {
             match client.socket.write(chunk) {
                 IoOutcome::Transferred(written_len) => {
                     remaining_bytes -= written_len.min(remaining_bytes);
-                    self.write_bytes_left = self.write_bytes_left.saturating_sub(written_len);
+                    self.remaining_write_bytes =
+                        self.remaining_write_bytes.saturating_sub(written_len);
                     // A short write means that the send buffer is full.
                     client.is_writable = written_len == chunk.len() || !SHORT_IO_MEANS_BLOCKED;
                     connections.handle_sent(id, written_len);

@@ -27,7 +27,7 @@ use rustix::fs::Mode;
 
 use super::bind::{self, ListenError};
 use super::socket::StreamSocket;
-use crate::sessions::Peer;
+use crate::sessions::ClientAddr;
 use crate::util::address::{HostPort, RpcAddr};
 use crate::util::keepalive::enable_keepalive;
 
@@ -88,7 +88,7 @@ impl Listener {
     /// Binds a TCP listener to `addr`.
     pub(super) fn bind(addr: SocketAddr) -> io::Result<Self> {
         let listener = bind::bind_tcp_listener(addr)?;
-        let addr = bind::reported_address(addr, listener.local_addr()?);
+        let addr = bind::reported_addr(addr, listener.local_addr()?);
         Ok(Self::new(ListenerSocket::Tcp { listener, addr }))
     }
 
@@ -111,7 +111,7 @@ impl Listener {
     }
 
     /// Returns the bound address, including the assigned port. A wildcard is reported in the requested address family.
-    pub(crate) fn local_address(&self) -> RpcAddr {
+    pub(crate) fn local_addr(&self) -> RpcAddr {
         match &self.socket {
             ListenerSocket::Tcp { addr, .. } => (*addr).into(),
             #[cfg(unix)]
@@ -120,7 +120,7 @@ impl Listener {
     }
 
     /// Returns the bound TCP address, or `None` for a Unix socket.
-    pub(crate) fn socket_address(&self) -> Option<SocketAddr> {
+    pub(crate) fn tcp_addr(&self) -> Option<SocketAddr> {
         match &self.socket {
             ListenerSocket::Tcp { addr, .. } => Some(*addr),
             #[cfg(unix)]
@@ -145,7 +145,7 @@ impl Listener {
     }
 
     /// Accepts the next pending connection, if any.
-    pub(crate) fn accept(&mut self, now: Instant) -> Option<(StreamSocket, Peer)> {
+    pub(crate) fn accept(&mut self, now: Instant) -> Option<(StreamSocket, ClientAddr)> {
         self.backoff_until = None;
         loop {
             let accept_result = match &mut self.socket {
@@ -153,7 +153,7 @@ impl Listener {
                     // Responses are written whole, so Nagle's algorithm would only add latency.
                     let _ = stream.set_nodelay(true);
                     enable_keepalive(&stream);
-                    (stream.into(), Peer::Tcp(bind::unmap_ipv4(from)))
+                    (stream.into(), ClientAddr::Tcp(bind::unmap_ipv4(from)))
                 }),
                 #[cfg(unix)]
                 ListenerSocket::Unix {
@@ -162,7 +162,7 @@ impl Listener {
                     ..
                 } => listener.accept().map(|(stream, _)| {
                     *accepted_count += 1;
-                    (stream.into(), Peer::Unix(*accepted_count))
+                    (stream.into(), ClientAddr::Unix(*accepted_count))
                 }),
             };
             match accept_result {
@@ -177,7 +177,7 @@ impl Listener {
                     io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset => {}
                     _ => {
                         if self.start_accept_backoff(now) {
-                            let address = self.local_address();
+                            let address = self.local_addr();
                             error!(
                                 "agent: Failed to accept a connection at {address}: {error}; will retry"
                             );

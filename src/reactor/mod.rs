@@ -19,7 +19,7 @@ pub(crate) mod bind;
 #[cfg(unix)]
 pub(crate) mod children;
 pub(crate) mod clients;
-pub(crate) mod helpers;
+pub(crate) mod helper_pool;
 pub(crate) mod listener;
 #[cfg(feature = "mdns")]
 pub(crate) mod multicast;
@@ -34,7 +34,7 @@ pub use bind::ListenError;
 pub use children::{ChildError, ChildEvent, ChildSpec};
 pub(crate) use listener::Listener;
 #[cfg(feature = "mdns")]
-pub use multicast::{MulticastInterface, MulticastPort};
+pub use multicast::{MulticastInterface, MulticastSockets};
 pub use network::GossipPort;
 pub use process::descriptor_limit;
 #[cfg(all(unix, feature = "serf"))]

@@ -13,14 +13,14 @@ use mio::{Registry, Token};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::socket::PacketSocket;
-use crate::mdns::{Destination, GROUP_V4, GROUP_V6, PORT, SocketKind, Transmit};
+use crate::mdns::{Destination, MDNS_GROUP_V4, MDNS_GROUP_V6, MDNS_PORT, SocketKind, Transmit};
 
 /// Hop limit for outgoing packets. Receivers may ignore packets with a lower limit as coming from another network (RFC 6762,
 /// section 11).
 const HOP_LIMIT: u32 = 255;
 /// Maximum packets read per event loop iteration. A packet with the maximum number and length of names takes about 0.4 ms to
 /// process.
-pub(crate) const ITERATION_PACKETS_MAX: usize = 16;
+pub(crate) const PACKETS_PER_ITERATION_MAX: usize = 16;
 
 /// The network interface that multicast DNS uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,9 +48,9 @@ struct MdnsSocket {
 
 /// The set of sockets used for multicast DNS.
 #[derive(Debug)]
-pub struct MulticastPort(Vec<MdnsSocket>);
+pub struct MulticastSockets(Vec<MdnsSocket>);
 
-impl MulticastPort {
+impl MulticastSockets {
     /// Opens the multicast DNS sockets on an interface.
     ///
     /// # Errors
@@ -164,7 +164,7 @@ impl MdnsSocket {
 
 /// Opens the IPv4 group socket and query socket on the interface that has the address `addr`.
 fn open_ipv4_sockets(addr: Ipv4Addr) -> io::Result<[MdnsSocket; 2]> {
-    let group = SocketAddr::from((GROUP_V4, PORT));
+    let group = SocketAddr::from((MDNS_GROUP_V4, MDNS_PORT));
     let configure = |socket: &Socket| {
         socket.set_multicast_if_v4(&addr)?;
         socket.set_multicast_ttl_v4(HOP_LIMIT)
@@ -173,20 +173,25 @@ fn open_ipv4_sockets(addr: Ipv4Addr) -> io::Result<[MdnsSocket; 2]> {
         // Without this, Linux delivers packets for groups that other sockets have joined on other interfaces.
         #[cfg(any(target_os = "linux", target_os = "android"))]
         socket.set_multicast_all_v4(false)?;
-        socket.join_multicast_v4(&GROUP_V4, &addr)
+        socket.join_multicast_v4(&MDNS_GROUP_V4, &addr)
     })
 }
 
 /// Opens the IPv6 group socket and query socket on the given interface.
 fn open_ipv6_sockets(interface_index: u32) -> io::Result<[MdnsSocket; 2]> {
-    let group = SocketAddr::V6(SocketAddrV6::new(GROUP_V6, PORT, 0, interface_index));
+    let group = SocketAddr::V6(SocketAddrV6::new(
+        MDNS_GROUP_V6,
+        MDNS_PORT,
+        0,
+        interface_index,
+    ));
     let configure = |socket: &Socket| {
         socket.set_only_v6(true)?;
         socket.set_multicast_if_v6(interface_index)?;
         socket.set_multicast_hops_v6(HOP_LIMIT)
     };
     open_socket_pair(group, Ipv6Addr::UNSPECIFIED.into(), configure, |socket| {
-        socket.join_multicast_v6(&GROUP_V6, interface_index)
+        socket.join_multicast_v6(&MDNS_GROUP_V6, interface_index)
     })
 }
 

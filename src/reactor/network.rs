@@ -16,13 +16,13 @@ use std::time::Instant;
 use mio::net::TcpStream;
 use mio::{Registry, Token, Waker};
 
-use super::helpers::{HelperPool, Resolver};
+use super::helper_pool::{HelperPool, Resolver};
 use super::listener::Listener;
 use super::socket::{IoOutcome, PacketSocket, StreamSocket};
 use super::{bind, process};
-use crate::model::{NetworkCommand, NetworkEvent, SocketError, StreamId, TaskOutput};
-use crate::sessions::Peer;
-use crate::util::time_slice::{Clock, ITERATION_SLICE};
+use crate::model::{ComputeOutput, NetworkCommand, NetworkEvent, SocketError, StreamId};
+use crate::sessions::ClientAddr;
+use crate::util::time_slice::{Clock, PHASE_SLICE_DURATION};
 
 /// Maximum bytes written to a stream per event loop iteration. In a large cluster, the push/pull state can be several megabytes.
 const STREAM_WRITE_BYTES_MAX: usize = 256 * 1024;
@@ -53,7 +53,7 @@ pub(crate) struct NetworkDriver {
     pub(crate) port: Option<GossipPort>,
     resolver: Resolver,
     /// Runs the cluster's CPU-bound tasks, such as the encryption of large streams, off the event loop.
-    compute_pool: HelperPool<TaskOutput>,
+    compute_pool: HelperPool<ComputeOutput>,
     first_token: usize,
     streams: HashMap<StreamId, PeerStream>,
     /// Maps poll tokens to streams. Each stream gets a fresh token, so a stale readiness event never reaches a newer
@@ -69,7 +69,7 @@ impl NetworkDriver {
     pub(crate) fn new(waker: Arc<Waker>, first_token: usize) -> Self {
         Self {
             port: None,
-            resolver: Resolver::new_resolver(Arc::clone(&waker)),
+            resolver: Resolver::for_name_resolution(Arc::clone(&waker)),
             compute_pool: HelperPool::new("worker", 1, Some(waker)),
             first_token,
             streams: HashMap::new(),
@@ -80,7 +80,7 @@ impl NetworkDriver {
     }
 
     /// Whether work is pending that does not depend on a new readiness event.
-    pub(crate) fn has_work(&self, now: Instant) -> bool {
+    pub(crate) fn has_pending_work(&self, now: Instant) -> bool {
         let can_accept = |port: &GossipPort| port.listener.can_accept(now);
         !self.ready_queue.is_empty()
             || self.has_packets()
@@ -106,7 +106,7 @@ impl NetworkDriver {
         registry: &Registry,
         sink: NetworkSink<'_>,
     ) {
-        let mut slice = clock.slice(ITERATION_SLICE);
+        let mut slice = clock.new_slice(PHASE_SLICE_DURATION);
         while !slice.is_expired() {
             let port = self.port.as_mut();
             let port = port.filter(|port| port.listener.can_accept(now));
@@ -136,7 +136,7 @@ impl NetworkDriver {
         if !self.has_packets() {
             return;
         }
-        let mut slice = clock.slice(ITERATION_SLICE).started();
+        let mut slice = clock.new_slice(PHASE_SLICE_DURATION).started();
         while let Some(port) = &mut self.port
             && let Some((len, from)) = port.udp.receive(read_buffer)
         {
@@ -151,9 +151,12 @@ impl NetworkDriver {
     }
 
     /// Delivers completed name lookups and tasks to the cluster.
-    pub(crate) fn deliver_completed(&mut self, sink: NetworkSink<'_>) {
+    pub(crate) fn deliver_completed_jobs(&mut self, sink: NetworkSink<'_>) {
         while let Some((request, result)) = self.resolver.poll() {
-            sink(NetworkEvent::Resolved { request, result });
+            sink(NetworkEvent::Resolved {
+                request_id: request,
+                result,
+            });
         }
         while let Some(output) = self.compute_pool.poll() {
             sink(NetworkEvent::Computed(output));
@@ -168,7 +171,10 @@ impl NetworkDriver {
         sink: NetworkSink<'_>,
     ) {
         match command {
-            NetworkCommand::Resolve { request, host } => self.resolver.resolve(request, host),
+            NetworkCommand::Resolve {
+                request_id: request,
+                host,
+            } => self.resolver.resolve(request, host),
             // If no thread can be spawned, the task runs on the event loop, because a stall is better than a failed state sync.
             NetworkCommand::Compute(task) => self.compute_pool.start(move |_| task.run()),
             NetworkCommand::Connect { stream, to } => {
@@ -304,7 +310,7 @@ impl NetworkDriver {
         if self.ready_queue.is_empty() {
             return;
         }
-        let mut slice = clock.slice(ITERATION_SLICE).started();
+        let mut slice = clock.new_slice(PHASE_SLICE_DURATION).started();
         for _ in 0..self.ready_queue.len() {
             if let Some(id) = self.ready_queue.pop_front() {
                 self.serve_stream(sink, read_buffer, id);
@@ -425,7 +431,7 @@ impl GossipPort {
 
     fn bind_once(addr: SocketAddr) -> io::Result<Self> {
         let listener = Listener::bind(addr)?;
-        let addr = listener.socket_address().unwrap_or(addr);
+        let addr = listener.tcp_addr().unwrap_or(addr);
         let udp = PacketSocket::bind(addr)?;
         udp.request_recv_buffer(RECEIVE_BUFFER_BYTES);
         Ok(Self {
@@ -457,7 +463,7 @@ impl GossipPort {
 
     /// Accepts the next inbound stream from another node.
     pub(crate) fn accept(&mut self, now: Instant) -> Option<(StreamSocket, SocketAddr)> {
-        let (socket, Peer::Tcp(from)) = self.listener.accept(now)? else {
+        let (socket, ClientAddr::Tcp(from)) = self.listener.accept(now)? else {
             return None;
         };
         // Reject the stream to keep the last file descriptors for files and event handlers, which would fail without

@@ -35,7 +35,7 @@ fn reserved_descriptor_count(limit: u64) -> u64 {
 
 /// Number of file descriptors allowed for *orphan pipes*: an eighth of `limit`, capped at 1024. An orphan pipe is
 /// the output pipe of an exited child that one of its background processes still holds open.
-fn orphan_pipe_budget(limit: u64) -> u64 {
+fn orphan_pipes_max_for_limit(limit: u64) -> u64 {
     (limit / 8).min(1024)
 }
 
@@ -43,7 +43,7 @@ fn orphan_pipe_budget(limit: u64) -> u64 {
 #[cfg(unix)]
 pub(super) fn orphan_pipes_max() -> usize {
     let limit = descriptor_limit().unwrap_or(u64::MAX);
-    usize::try_from(orphan_pipe_budget(limit)).unwrap_or(usize::MAX)
+    usize::try_from(orphan_pipes_max_for_limit(limit)).unwrap_or(usize::MAX)
 }
 
 /// Number of file descriptors set aside for the event loop, listeners, log and metrics collectors.
@@ -57,7 +57,7 @@ pub(crate) fn clients_max() -> usize {
     let client_limit = descriptor_limit().map_or(u64::MAX, |limit| {
         let reserved = BASELINE_DESCRIPTOR_COUNT
             + reserved_descriptor_count(limit)
-            + orphan_pipe_budget(limit);
+            + orphan_pipes_max_for_limit(limit);
         limit.saturating_sub(reserved).max(CLIENT_LIMIT_MIN)
     });
     usize::try_from(client_limit).unwrap_or(usize::MAX)
@@ -77,7 +77,7 @@ mod unix {
     use super::reserved_descriptor_count;
 
     /// The process's original limits, set only if they were raised.
-    static ORIGINAL_LIMITS: OnceLock<Rlimit> = OnceLock::new();
+    static ORIGINAL_DESCRIPTOR_LIMITS: OnceLock<Rlimit> = OnceLock::new();
 
     /// Raises the soft file descriptor limit to the hard limit. Children spawned later get the original limit.
     ///
@@ -94,7 +94,7 @@ mod unix {
         };
         setrlimit(Resource::Nofile, raised)?;
         // Only the first call stores a value, which preserves the original limits.
-        let _ = ORIGINAL_LIMITS.set(original);
+        let _ = ORIGINAL_DESCRIPTOR_LIMITS.set(original);
         Ok(())
     }
 
@@ -114,7 +114,7 @@ mod unix {
     pub(in crate::reactor) fn spawn(command: &mut Command) -> std::io::Result<Child> {
         let child = command.spawn()?;
         #[cfg(target_os = "linux")]
-        if let Some(original) = ORIGINAL_LIMITS.get() {
+        if let Some(original) = ORIGINAL_DESCRIPTOR_LIMITS.get() {
             let pid = rustix::process::Pid::from_child(&child);
             // The limit is applied just after the child starts, but before it receives any input. If the child has
             // already exited, this fails harmlessly.

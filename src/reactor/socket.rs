@@ -214,7 +214,7 @@ impl PacketSocket {
 
     /// Whether `from` is known to be local. Only loopback addresses and the socket's bound address are recognized.
     #[cfg(feature = "dns")]
-    pub(crate) fn is_local_address(&self, from: IpAddr) -> bool {
+    pub(crate) fn is_local_addr(&self, from: IpAddr) -> bool {
         from.is_loopback() || from == self.local_ip
     }
 

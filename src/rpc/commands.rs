@@ -14,28 +14,30 @@ use super::requests::{ExecutionStatus, decode_frame, is_large_request};
 use crate::cluster::Cluster;
 use crate::model;
 use crate::model::agent_error::{
-    AUTH_INVALID, AUTH_REQUIRED, HANDSHAKE_REQUIRED, UNKNOWN_LOG_LEVEL, UNSUPPORTED_COMMAND,
+    AUTH_INVALID_MESSAGE, AUTH_REQUIRED_MESSAGE, HANDSHAKE_REQUIRED_MESSAGE,
+    UNKNOWN_LOG_LEVEL_PREFIX, UNSUPPORTED_COMMAND_MESSAGE,
 };
 use crate::model::{
     ClusterError, EventFilter, KeyOperation, KeyReport, Operation, OperationOutcome, StatValue,
 };
-use crate::sessions::subscriptions::StreamError;
+use crate::sessions::subscriptions::SubscribeError;
 use crate::sessions::{
-    AuthResult, AuthState, ExpectedFrame, RequestId, ResponseBodyKind, STATS_SECTIONS, SessionId,
+    AuthOutcome, AuthState, ExpectedFrame, RequestId, ResponseBodyKind, STATS_SECTIONS, SessionId,
     Sessions,
 };
 use crate::util::log_ring::parse_level;
 use crate::util::sort;
-use crate::wire::encode::{push_error_header, push_success_header};
 use crate::wire::rpc::{
     AuthRequest, Command, CoordinateRequest, CoordinateResponse, EventRequest, ForceLeaveRequest,
     HandshakeRequest, JoinRequest, JoinResponse, KeyRequest, KeyResponse, KeyringsInfo,
     LeaveResponseHeader, MonitorRequest, PROTOCOL_VERSION, QueryRequest, RequestHeader,
     RespondRequest, StopRequest, StreamRequest, TagsRequest, Text, TextMap, push_value,
 };
+use crate::wire::rpc_encode::{push_error_header, push_success_header};
 
 /// The error for a query that requests handler outcomes from a client that has not enabled protocol extensions.
-const OUTCOMES_REQUIRE_EXTENSIONS: &str = "Outcomes requires Extended: true in the handshake";
+const OUTCOMES_REQUIRE_EXTENSIONS_MESSAGE: &str =
+    "Outcomes requires Extended: true in the handshake";
 /// Typical size of a `stats` response, in bytes.
 const STATS_CAPACITY_HINT: usize = 4096;
 /// The MessagePack marker of a string of up to 31 bytes, whose low bits hold the length.
@@ -58,7 +60,7 @@ impl RpcServer {
         let command = Command::from_name(&header.command);
         match session.auth_state {
             AuthState::AwaitingHandshake if command != Some(Command::Handshake) => {
-                return Self::respond_and_close(sessions, requester, HANDSHAKE_REQUIRED);
+                return Self::respond_and_close(sessions, requester, HANDSHAKE_REQUIRED_MESSAGE);
             }
             AuthState::AwaitingAuth
                 if !matches!(command, Some(Command::Auth | Command::Handshake)) =>
@@ -67,19 +69,19 @@ impl RpcServer {
                 if command.is_some_and(Command::request_has_body) {
                     session.expected_frame = ExpectedFrame::SkippedBody;
                 }
-                return Self::respond_result(sessions, requester, Err(AUTH_REQUIRED));
+                return Self::respond_with_result(sessions, requester, Err(AUTH_REQUIRED_MESSAGE));
             }
             AuthState::AwaitingHandshake | AuthState::AwaitingAuth | AuthState::Authenticated => {}
         }
         let Some(command) = command else {
             let name = &*header.command;
             warn!(client = id.as_u64(); "agent.ipc: Closing client {peer}: command '{name}' not recognized");
-            return Self::respond_and_close(sessions, requester, UNSUPPORTED_COMMAND);
+            return Self::respond_and_close(sessions, requester, UNSUPPORTED_COMMAND_MESSAGE);
         };
         if command.request_has_body() {
             session.expected_frame = ExpectedFrame::Body { command, seq };
         }
-        sessions.connections.counters.requests += 1;
+        sessions.connections.stats.requests += 1;
         if command != Command::Stats {
             self.cached_stats = None;
         }
@@ -118,20 +120,22 @@ impl RpcServer {
         match command {
             Command::Handshake => Self::handle_handshake(sessions, requester, &decode_frame(body)?),
             Command::Auth => {
-                let AuthRequest { auth_key } = decode_frame(body)?;
-                match sessions.check_auth_token(requester.session, auth_key.0) {
-                    AuthResult::Valid => Self::admit_client(sessions, requester),
-                    AuthResult::Invalid => {
-                        Self::respond_result(sessions, requester, Err(AUTH_INVALID))
+                let AuthRequest { auth_token } = decode_frame(body)?;
+                match sessions.check_auth_token(requester.session, auth_token.0) {
+                    AuthOutcome::Valid => Self::admit_client(sessions, requester),
+                    AuthOutcome::Invalid => {
+                        Self::respond_with_result(sessions, requester, Err(AUTH_INVALID_MESSAGE))
                     }
-                    AuthResult::TooManyAttempts => {
-                        Self::respond_and_close(sessions, requester, AUTH_INVALID)
+                    AuthOutcome::TooManyAttempts => {
+                        Self::respond_and_close(sessions, requester, AUTH_INVALID_MESSAGE)
                     }
                 }
             }
-            Command::Members => Self::list_members(sessions, cluster, requester, body, None),
+            Command::Members => {
+                Self::respond_with_members(sessions, cluster, requester, body, None)
+            }
             Command::MembersFiltered => {
-                Self::list_members(
+                Self::respond_with_members(
                     sessions,
                     cluster,
                     requester,
@@ -150,7 +154,7 @@ impl RpcServer {
                         ..requester
                     },
                 );
-                Self::respond_result::<&str>(sessions, requester, Ok(()));
+                Self::respond_with_result::<&str>(sessions, requester, Ok(()));
             }
             Command::Stats => self.handle_stats(sessions, cluster, requester),
             Command::GetCoordinate => {
@@ -164,13 +168,17 @@ impl RpcServer {
                 let request: EventRequest<'_> = decode_frame(body)?;
                 let (payload, coalesce) = (request.payload.bytes(), request.coalesce);
                 let result = sessions.send_event(cluster, &request.name, payload, coalesce);
-                Self::respond_result(sessions, requester, result);
+                Self::respond_with_result(sessions, requester, result);
             }
             Command::Query => {
                 let request: QueryRequest<'_> = decode_frame(body)?;
                 let session = sessions.connections.get(requester.session);
                 if request.outcomes && !session.is_some_and(|session| session.supports_extensions) {
-                    Self::respond_result(sessions, requester, Err(OUTCOMES_REQUIRE_EXTENSIONS));
+                    Self::respond_with_result(
+                        sessions,
+                        requester,
+                        Err(OUTCOMES_REQUIRE_EXTENSIONS_MESSAGE),
+                    );
                     return Ok(ExecutionStatus::Completed);
                 }
                 // Tag filters and outcomes make a query expensive, so it must wait in the slow queue. A large
@@ -182,7 +190,7 @@ impl RpcServer {
                     return Ok(ExecutionStatus::Deferred);
                 }
                 let result = sessions.send_query(cluster, requester, to_query_request(request));
-                Self::respond_result(sessions, requester, result);
+                Self::respond_with_result(sessions, requester, result);
             }
             Command::Respond => {
                 let RespondRequest { id, payload } = decode_frame(body)?;
@@ -191,7 +199,7 @@ impl RpcServer {
                     Some(query) => cluster.respond(now, query, payload.bytes()),
                     None => Err(ClusterError::UnknownQuery),
                 };
-                Self::respond_result(sessions, requester, result);
+                Self::respond_with_result(sessions, requester, result);
             }
             Command::ForceLeave => {
                 let ForceLeaveRequest { node, prune } = decode_frame(body)?;
@@ -232,19 +240,19 @@ impl RpcServer {
 
     /// Responds with an error and closes the connection.
     fn respond_and_close(sessions: &mut Sessions, requester: RequestId, error: impl fmt::Display) {
-        sessions.connections.respond_error(requester, error);
+        sessions.connections.respond_with_error(requester, error);
         sessions.connections.close_after_flush(requester.session);
     }
 
     /// Sends a success or error response without a body.
-    fn respond_result<E: fmt::Display>(
+    fn respond_with_result<E: fmt::Display>(
         sessions: &mut Sessions,
         requester: RequestId,
         result: Result<(), E>,
     ) {
         match result {
             Ok(()) => sessions.connections.respond(requester, |_| {}),
-            Err(error) => sessions.connections.respond_error(requester, error),
+            Err(error) => sessions.connections.respond_with_error(requester, error),
         }
     }
 
@@ -257,12 +265,12 @@ impl RpcServer {
             session.supports_extensions = request.extended;
         }
         if request.version != PROTOCOL_VERSION {
-            Self::respond_result(sessions, requester, Err("Unsupported IPC version"));
+            Self::respond_with_result(sessions, requester, Err("Unsupported IPC version"));
         } else if session.auth_state != AuthState::AwaitingHandshake {
-            Self::respond_result(sessions, requester, Err("Handshake already performed"));
-        } else if sessions.config.auth_key.is_some() {
+            Self::respond_with_result(sessions, requester, Err("Handshake already performed"));
+        } else if sessions.config.auth_token.is_some() {
             session.auth_state = AuthState::AwaitingAuth;
-            Self::respond_result::<&str>(sessions, requester, Ok(()));
+            Self::respond_with_result::<&str>(sessions, requester, Ok(()));
         } else {
             Self::admit_client(sessions, requester);
         }
@@ -271,7 +279,7 @@ impl RpcServer {
     /// Grants access to all commands, unless the client limit has been reached. This is idempotent.
     fn admit_client(sessions: &mut Sessions, requester: RequestId) {
         match sessions.connections.mark_authenticated(requester.session) {
-            Ok(()) => Self::respond_result::<&str>(sessions, requester, Ok(())),
+            Ok(()) => Self::respond_with_result::<&str>(sessions, requester, Ok(())),
             Err(error) => Self::respond_and_close(sessions, requester, error),
         }
     }
@@ -327,18 +335,18 @@ impl RpcServer {
         // Check the count before parsing, so that an arbitrarily long list is cheap to reject.
         let filters_max = sessions.config.filters_max;
         if filter_list.split(',').nth(filters_max).is_some() {
-            return Self::respond_result(
+            return Self::respond_with_result(
                 sessions,
                 requester,
-                Err(StreamError::TooManyFilters { limit: filters_max }),
+                Err(SubscribeError::TooManyFilters { limit: filters_max }),
             );
         }
         let Ok(filters) = EventFilter::parse_list(filter_list) else {
-            return Self::respond_result(sessions, requester, Err("Invalid event filter"));
+            return Self::respond_with_result(sessions, requester, Err("Invalid event filter"));
         };
         self.reset_batch(sessions);
         let result = sessions.subscriptions.open(requester, filters, filters_max);
-        Self::respond_result(sessions, requester, result);
+        Self::respond_with_result(sessions, requester, result);
     }
 
     /// Subscribes the client to the log. A client can have only one monitor.
@@ -350,16 +358,16 @@ impl RpcServer {
     ) {
         let Some(level) = parse_level(&request.log_level) else {
             let level = request.log_level.to_uppercase();
-            return Self::respond_result(
+            return Self::respond_with_result(
                 sessions,
                 requester,
-                Err(format_args!("{UNKNOWN_LOG_LEVEL}: {level}")),
+                Err(format_args!("{UNKNOWN_LOG_LEVEL_PREFIX}: {level}")),
             );
         };
         if self.monitors.monitor_seq(requester.session).is_some() {
-            return Self::respond_result(sessions, requester, Err("Monitor already exists"));
+            return Self::respond_with_result(sessions, requester, Err("Monitor already exists"));
         }
-        Self::respond_result::<&str>(sessions, requester, Ok(()));
+        Self::respond_with_result::<&str>(sessions, requester, Ok(()));
         self.open_monitor(sessions, requester, level);
     }
 }
@@ -421,7 +429,10 @@ fn updated_tags<C: Cluster>(cluster: &C, request: &TagsRequest<'_>) -> model::Ta
     let deleted_tags = request.delete_tags.iter().map(|tag| &**tag);
     let new_tags = request.tags.iter();
     let new_tags = new_tags.map(|(tag, value)| (&**tag, &**value));
-    cluster.local().tags.with_changes(deleted_tags, new_tags)
+    cluster
+        .local_member()
+        .tags
+        .with_changes(deleted_tags, new_tags)
 }
 
 /// Converts a query from its wire format to the owned form that the cluster accepts.
@@ -472,7 +483,12 @@ impl RpcServer {
                 (Some(error), _) => push_error_header(out, seq, &error),
                 // The node has left, but some of its events were not confirmed. This is reported in an extra header
                 // field rather than as an error, so that scripts that stop an agent do not fail.
-                (None, &OperationOutcome::LeftUnconfirmed { events }) if supports_extensions => {
+                (
+                    None,
+                    &OperationOutcome::LeftUnconfirmed {
+                        event_count: events,
+                    },
+                ) if supports_extensions => {
                     let header = LeaveResponseHeader {
                         error: Text::default(),
                         seq,
@@ -484,7 +500,13 @@ impl RpcServer {
             }
             match (body_kind, outcome) {
                 (ResponseBodyKind::None, _) => {}
-                (ResponseBodyKind::Join, OperationOutcome::Joined { count, .. }) => {
+                (
+                    ResponseBodyKind::Join,
+                    OperationOutcome::Joined {
+                        joined_count: count,
+                        ..
+                    },
+                ) => {
                     let joined_count = i32::try_from(*count).unwrap_or(i32::MAX);
                     push_value(out, &JoinResponse { num: joined_count });
                 }
@@ -507,19 +529,19 @@ fn build_key_response(report: &KeyReport, supports_extensions: bool) -> KeyRespo
         sort::collect(keys.map(|(key, count)| (Text::new(key), *count)))
     }
     let messages = report.messages.iter();
-    let not_persisted = report.not_persisted.iter();
+    let not_persisted = report.unpersisted_nodes.iter();
     KeyResponse {
         keys: report.keys.as_deref().map(key_counts),
         rings: supports_extensions.then(|| KeyringsInfo {
             primary: key_counts(&report.primary_keys),
-            persisted: report.persisted,
+            persisted: report.persisted_count,
             not_persisted: not_persisted.map(|name| Text::new(name)).collect(),
         }),
         messages: sort::collect(
             messages.map(|(node, message)| (Text::new(node), Text::new(message))),
         ),
-        num_err: report.errors,
-        num_nodes: report.nodes,
-        num_resp: report.responses,
+        num_err: report.error_count,
+        num_nodes: report.node_count,
+        num_resp: report.response_count,
     }
 }

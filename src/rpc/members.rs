@@ -3,11 +3,11 @@
 use super::RpcServer;
 use crate::cluster::Cluster;
 use crate::model::Member;
-use crate::sessions::filter::{FilterError, MemberFilter};
+use crate::sessions::filter::{MemberFilter, MemberFilterError};
 use crate::sessions::member_lists::encode_members;
 use crate::sessions::{Connections, RequestId, Sessions};
-use crate::wire::encode::{push_error_header, push_member, push_success_header};
 use crate::wire::rpc::MembersFilteredRequest;
+use crate::wire::rpc_encode::{push_error_header, push_member, push_success_header};
 
 /// `{"Members": []}`, the response body for a rejected `members-filtered` request.
 const EMPTY_MEMBERS_BODY: &[u8] = b"\x81\xa7Members\x90";
@@ -15,7 +15,7 @@ const EMPTY_MEMBERS_BODY: &[u8] = b"\x81\xa7Members\x90";
 impl RpcServer {
     /// Responds with all members, or with the members that match `request`. `cache_key` is the encoded request body,
     /// so identical requests share one cached response.
-    pub(super) fn list_members<C: Cluster>(
+    pub(super) fn respond_with_members<C: Cluster>(
         sessions: &mut Sessions,
         cluster: &C,
         requester: RequestId,
@@ -27,7 +27,7 @@ impl RpcServer {
                 sessions.begin_list(cluster, requester, cache_key, filter);
                 Self::send_list(sessions, cluster, requester);
             }
-            Err(error) => respond_filter_error(&mut sessions.connections, requester, &error),
+            Err(error) => respond_with_filter_error(&mut sessions.connections, requester, &error),
         }
     }
 
@@ -45,7 +45,7 @@ impl RpcServer {
                     }
                     connections.append_part(requester.session, &part.bytes);
                 }
-                Err(error) => respond_filter_error(connections, requester, &error),
+                Err(error) => respond_with_filter_error(connections, requester, &error),
             }
         }
     }
@@ -66,7 +66,11 @@ pub(crate) fn encode_list_part(members: &[Member], start: usize, out: &mut Vec<u
 }
 
 /// Responds with `error` and an empty member list, because clients read a body even after an error.
-fn respond_filter_error(connections: &mut Connections, requester: RequestId, error: &FilterError) {
+fn respond_with_filter_error(
+    connections: &mut Connections,
+    requester: RequestId,
+    error: &MemberFilterError,
+) {
     connections.append(requester.session, |out| {
         push_error_header(out, requester.seq, &error.to_string());
         out.extend_from_slice(EMPTY_MEMBERS_BODY);

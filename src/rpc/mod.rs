@@ -34,15 +34,15 @@ mod requests;
 mod streams;
 
 pub use crate::sessions::{
-    Config, Connections, FAILED_AUTHS_MAX, FlushAction, GatherBuffer, OUTBOX_HIGH_WATER_BYTES,
-    OverflowPolicy, OwnerStats, Peer, ProcessStatsFn, Service, SessionId, Sessions,
+    AppStats, ClientAddr, Config, Connections, FAILED_AUTHS_MAX, FlushAction, GatherBuffer,
+    OUTBOX_HIGH_WATER_BYTES, OverflowPolicy, ProcessStatsFn, Service, SessionId, Sessions,
 };
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use self::monitors::{Monitors, PENDING_LINES_MAX};
-use self::pacing::Pacer;
+use self::pacing::QueryReplyPacer;
 use self::streams::EventBatch;
 use crate::cluster::Output;
 use crate::sessions::{RequestId, RequestKey, ResponseBodyKind};
@@ -53,7 +53,7 @@ use crate::wire::rpc::{Bytes, OutcomeInfo, QueryRecord, Text};
 /// The RPC protocol core: executes requests and fans out records to the subscribed clients in [`Sessions`].
 pub struct RpcServer {
     monitors: Monitors,
-    pacer: Pacer,
+    query_pacer: QueryReplyPacer,
     event_batch: EventBatch,
     /// For each stream, the number of dropped events that its client has not been told about yet. Only clients that
     /// requested serfling's protocol extensions in the handshake receive these `events-dropped` reports.
@@ -62,7 +62,7 @@ pub struct RpcServer {
     /// quota*, publishers wait for the next iteration, so that a burst of events cannot stall the event loop.
     fan_out_bytes: usize,
     /// Scratch buffer for encoding records.
-    record_buf: Vec<u8>,
+    record_buffer: Vec<u8>,
     /// The cached `stats` response and the time at which it was encoded. Any other command invalidates the cache.
     cached_stats: Option<(Instant, Vec<u8>)>,
 }
@@ -72,11 +72,11 @@ impl RpcServer {
     pub(crate) fn new(log: Arc<LogRing>) -> Self {
         Self {
             monitors: Monitors::new(log),
-            pacer: Pacer::default(),
+            query_pacer: QueryReplyPacer::default(),
             event_batch: EventBatch::default(),
             unreported_drops: SlabMap::new(),
             fan_out_bytes: 0,
-            record_buf: Vec::new(),
+            record_buffer: Vec::new(),
             cached_stats: None,
         }
     }
@@ -88,9 +88,9 @@ impl RpcServer {
 
     /// Returns the next client to resume in this event loop iteration, or `None` if none is ready or the fan-out
     /// quota is used up.
-    pub(crate) fn poll_ready(&mut self, sessions: &mut Sessions) -> Option<SessionId> {
+    pub(crate) fn poll_ready_client(&mut self, sessions: &mut Sessions) -> Option<SessionId> {
         // Leave the queue untouched, so that the client at its head goes first in the next iteration.
-        if self.fan_out_quota_reached() {
+        if self.is_fan_out_quota_exhausted() {
             return None;
         }
         sessions.connections.pop_ready()
@@ -99,7 +99,7 @@ impl RpcServer {
     /// Runs after each request of any protocol. Enforces the memory budget, and forwards log lines to monitors
     /// before the log's ring buffer can overwrite them.
     #[inline]
-    pub(crate) fn after_request(&mut self, sessions: &mut Sessions) {
+    pub(crate) fn finish_request(&mut self, sessions: &mut Sessions) {
         self.enforce_memory_budget(sessions);
         self.flush_log(sessions, PENDING_LINES_MAX);
     }

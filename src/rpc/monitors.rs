@@ -31,7 +31,7 @@ impl RpcServer {
     }
 
     pub(super) fn update_monitor_gauge(&mut self, sessions: &mut Sessions) {
-        sessions.connections.counters.monitors = self.monitors.len() as u64;
+        sessions.connections.stats.monitors = self.monitors.len() as u64;
     }
 
     /// Whether any log lines have yet to be sent to monitors.
@@ -48,10 +48,7 @@ impl RpcServer {
     /// Sends pending log lines to monitors if there are at least `min_lines` of them.
     pub(super) fn flush_log(&mut self, sessions: &mut Sessions, min_lines: u64) {
         if self.monitors.pending_line_count() >= min_lines {
-            let lines = self
-                .monitors
-                .log
-                .lines_since(self.monitors.next_line_number);
+            let lines = self.monitors.log.lines_since(self.monitors.next_line_seq);
             self.send_lines(sessions, &lines);
         }
     }
@@ -66,7 +63,7 @@ impl RpcServer {
         let mut lines = self.monitors.log.lines_since(0);
         // Replay only the lines that have already been forwarded. Newer lines reach every monitor, including this
         // one, through `flush_log` below.
-        lines.retain(|line| line.seq < self.monitors.next_line_number);
+        lines.retain(|line| line.seq < self.monitors.next_line_seq);
         self.monitors.add(subscriber, max_level);
         self.set_has_monitor(sessions, subscriber.session, true);
         for line in lines {
@@ -87,8 +84,8 @@ impl RpcServer {
         self.flush_batch(sessions, None);
         let (mut batch_audience, mut recipients) = (None, Vec::new());
         for line in lines {
-            self.monitors.next_line_number = line.seq + 1;
-            let line_audience = Some(self.monitors.audience_key(line));
+            self.monitors.next_line_seq = line.seq + 1;
+            let line_audience = Some(self.monitors.recipients_key(line));
             if line_audience != batch_audience {
                 self.deliver_stored_records(sessions, &recipients, None);
                 recipients = self.monitors.recipients(line);
@@ -96,8 +93,8 @@ impl RpcServer {
             }
             if !recipients.is_empty() {
                 let log = Text::new(&line.text);
-                self.record_buf.clear();
-                push_value(&mut self.record_buf, &LogRecord { log });
+                self.record_buffer.clear();
+                push_value(&mut self.record_buffer, &LogRecord { log });
                 self.store_record(sessions, recipients.len(), None);
             }
         }
@@ -114,7 +111,7 @@ pub(super) struct Monitors {
     /// The levels that have monitors, least verbose first, with those monitors.
     by_level: Vec<(Level, SlabMap<RequestKey, RequestId>)>,
     /// Sequence number of the next line to send.
-    next_line_number: u64,
+    next_line_seq: u64,
 }
 
 impl Monitors {
@@ -123,7 +120,7 @@ impl Monitors {
             log,
             by_client: SlabMap::new(),
             by_level: Vec::new(),
-            next_line_number: 0,
+            next_line_seq: 0,
         }
     }
 
@@ -182,14 +179,14 @@ impl Monitors {
         if self.by_client.is_empty() {
             0
         } else {
-            self.log.next_seq() - self.next_line_number
+            self.log.next_seq() - self.next_line_seq
         }
     }
 
     /// Returns a key that is equal for lines with the same recipients. The key has two parts. The first is the least
     /// verbose monitor level that includes the line. The second is the client that the line is about, if that client
     /// has a monitor, because it must not receive the line.
-    fn audience_key(&self, line: &LogLine) -> (Option<Level>, Option<u64>) {
+    fn recipients_key(&self, line: &LogLine) -> (Option<Level>, Option<u64>) {
         let least_verbose_level = self.by_level.iter().find(|(level, _)| *level >= line.level);
         let subject_client = line
             .client_id

@@ -45,7 +45,7 @@ impl HeldRecord {
 
 /// Pacing state for one query.
 #[derive(Debug, Default)]
-struct QueryPacing {
+struct PacingState {
     /// Number of records sent since the last pause.
     sent_count: usize,
     held_records: VecDeque<HeldRecord>,
@@ -53,7 +53,7 @@ struct QueryPacing {
     held_bytes: usize,
 }
 
-impl QueryPacing {
+impl PacingState {
     /// Takes a slot in the current burst, if one is free. The caller must send held-back records first.
     fn try_take_burst_slot(&mut self, is_done: bool) -> bool {
         // `done` must be the first record of its burst, so that the client has had a pause to drain the earlier
@@ -67,19 +67,19 @@ impl QueryPacing {
 
 /// Pacing state for the queries that recently sent a burst or have held-back records.
 #[derive(Debug, Default)]
-pub(super) struct Pacer {
-    queries: SlabMap<RequestKey, QueryPacing>,
+pub(super) struct QueryReplyPacer {
+    queries: SlabMap<RequestKey, PacingState>,
     /// When each query may send its next burst.
     burst_deadlines: BinaryHeap<Reverse<(Instant, RequestId)>>,
 }
 
-impl Pacer {
+impl QueryReplyPacer {
     /// Admits a record to the query's current burst. Returns `false` if the record must be held back.
     fn try_admit_record(&mut self, now: Instant, request: RequestId, is_done: bool) -> bool {
         let pacing = self.queries.get_or_insert_with(request.as_key(), || {
             self.burst_deadlines
                 .push(Reverse((now + BURST_INTERVAL, request)));
-            QueryPacing::default()
+            PacingState::default()
         });
         pacing.held_records.is_empty() && pacing.try_take_burst_slot(is_done)
     }
@@ -158,7 +158,7 @@ impl RpcServer {
         };
         if session.supports_extensions
             || self
-                .pacer
+                .query_pacer
                 .try_admit_record(sessions.connections.now, request, is_done)
         {
             return self.send_unpaced(sessions, request, is_done, |out| push_value(out, record));
@@ -167,14 +167,15 @@ impl RpcServer {
         push_value(&mut body, record);
         let body = body.into_boxed_slice();
         let record = HeldRecord { body, is_done };
-        let (record_bytes, held_bytes) = (record.memory_bytes(), self.pacer.held_bytes(request));
+        let (record_bytes, held_bytes) =
+            (record.memory_bytes(), self.query_pacer.held_bytes(request));
         if is_done
             || sessions
                 .connections
-                .has_capacity(request.session, held_bytes, record_bytes)
+                .has_outbox_capacity(request.session, held_bytes, record_bytes)
         {
             sessions.connections.account_external_bytes(0, record_bytes);
-            self.pacer.hold(request, record);
+            self.query_pacer.hold(request, record);
         } else {
             self.record_drops(sessions, request, 1);
         }
@@ -183,8 +184,8 @@ impl RpcServer {
     /// Sends the next burst of each query whose pause has ended. If the time slice expires first, the remaining
     /// queries are served on the next call.
     pub(crate) fn handle_timeout(&mut self, sessions: &mut Sessions, now: Instant) {
-        let mut slice = sessions.phase_slice();
-        while let Some((request, burst)) = self.pacer.pop_due_burst(now) {
+        let mut slice = sessions.new_phase_slice();
+        while let Some((request, burst)) = self.query_pacer.pop_due_burst(now) {
             for record in burst {
                 sessions
                     .connections
@@ -221,12 +222,12 @@ impl RpcServer {
 
     /// When to call `handle_timeout` next.
     pub fn poll_timeout(&self) -> Option<Instant> {
-        self.pacer.poll_timeout()
+        self.query_pacer.poll_timeout()
     }
 
     /// Drops the held-back records of a disconnected client.
     pub(super) fn drop_paced_records(&mut self, sessions: &mut Sessions, client: SessionId) {
-        let held_bytes = self.pacer.remove_client(client);
+        let held_bytes = self.query_pacer.remove_client(client);
         sessions.connections.account_external_bytes(held_bytes, 0);
     }
 }
@@ -246,7 +247,7 @@ mod tests {
             session: SessionId::new(0, 0),
             seq,
         });
-        let mut pacer = Pacer::default();
+        let mut pacer = QueryReplyPacer::default();
         let mut sent_count = 0;
         for index in 0..=RESPONSE_COUNT {
             let is_done = index == RESPONSE_COUNT;
@@ -290,7 +291,7 @@ mod tests {
             session: SessionId::new(slot, 0),
             seq: 7,
         };
-        let mut pacer = Pacer::default();
+        let mut pacer = QueryReplyPacer::default();
         for request in [request_of_client(1), request_of_client(2)] {
             assert!(pacer.try_admit_record(now, request, false));
             assert!(!pacer.try_admit_record(now, request, true));

@@ -173,7 +173,7 @@ impl RpcServer {
         if let Some(session) = sessions.connections.get(id) {
             let peer = session.peer;
             error!(client = id.as_u64(); "agent.ipc: {message}; closing client {peer}");
-            sessions.connections.counters.bad_requests += 1;
+            sessions.connections.stats.bad_requests += 1;
             sessions.connections.close_after_flush(id);
         }
     }

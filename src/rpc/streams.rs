@@ -12,14 +12,14 @@ use super::RpcServer;
 use crate::cluster::Cluster;
 use crate::model::{Event, QueryEvent};
 use crate::sessions::{OUTBOX_HIGH_WATER_BYTES, OverflowPolicy, RequestId, SessionId, Sessions};
-use crate::wire::encode::{
+use crate::wire::rpc::{MissingEventsRecord, Text, push_value};
+use crate::wire::rpc_encode::{
     push_member_event, push_query_event, push_user_event, success_header_len,
 };
-use crate::wire::rpc::{MissingEventsRecord, Text, push_value};
 
 /// The fan-out quota: the maximum bytes of records queued per event loop iteration, summed over all subscribers.
 /// With thousands of subscribers, copying a burst of events could otherwise stall the event loop.
-const FAN_OUT_BYTES_MAX: usize = 4 * 1024 * 1024;
+const FAN_OUT_BYTES_PER_ITERATION_MAX: usize = 4 * 1024 * 1024;
 /// A batch is flushed at this size even if more events follow, so that slow subscribers are detected early.
 const BATCH_BYTES_MAX: usize = 64 * 1024;
 
@@ -82,7 +82,10 @@ impl RpcServer {
     }
 
     /// Resumes publishers if the cluster has regained capacity. Call this once per event loop iteration.
-    pub(crate) fn check_cluster_capacity<C: Cluster>(sessions: &mut Sessions, cluster: &C) {
+    pub(crate) fn resume_publishers_if_cluster_ready<C: Cluster>(
+        sessions: &mut Sessions,
+        cluster: &C,
+    ) {
         if sessions.connections.awaits_cluster_capacity() {
             sessions
                 .connections
@@ -100,7 +103,7 @@ impl RpcServer {
         if sessions.connections.apply_backpressure(publisher) {
             return true;
         }
-        let is_over_quota = self.fan_out_quota_reached();
+        let is_over_quota = self.is_fan_out_quota_exhausted();
         if is_over_quota {
             sessions.connections.mark_ready(publisher);
         }
@@ -108,8 +111,8 @@ impl RpcServer {
     }
 
     /// Whether this iteration's fan-out quota is used up.
-    pub(super) const fn fan_out_quota_reached(&self) -> bool {
-        self.fan_out_bytes >= FAN_OUT_BYTES_MAX
+    pub(super) const fn is_fan_out_quota_exhausted(&self) -> bool {
+        self.fan_out_bytes >= FAN_OUT_BYTES_PER_ITERATION_MAX
     }
 
     /// Publishes an event to the matching streams. User events are batched until a different event arrives or
@@ -132,12 +135,12 @@ impl RpcServer {
         if self.event_batch.subscribers.is_empty() {
             return;
         }
-        self.record_buf.clear();
+        self.record_buffer.clear();
         match event {
-            Event::User(event) => push_user_event(&mut self.record_buf, event),
-            Event::Member(event) => push_member_event(&mut self.record_buf, event),
+            Event::User(event) => push_user_event(&mut self.record_buffer, event),
+            Event::Member(event) => push_member_event(&mut self.record_buffer, event),
             Event::Query(event) => {
-                let query_id_offset = push_query_event(&mut self.record_buf, event);
+                let query_id_offset = push_query_event(&mut self.record_buffer, event);
                 self.store_record(
                     sessions,
                     self.event_batch.subscribers.len(),
@@ -192,7 +195,7 @@ impl RpcServer {
         }
     }
 
-    /// Adds the record in `record_buf` to the shared record log, and counts one copy per subscriber toward the
+    /// Adds the record in `record_buffer` to the shared record log, and counts one copy per subscriber toward the
     /// fan-out quota. For a query, `query_id_offset` locates the query ID, which differs between clients.
     pub(super) fn store_record(
         &mut self,
@@ -202,14 +205,14 @@ impl RpcServer {
     ) {
         sessions
             .connections
-            .add_record(&self.record_buf, query_id_offset);
-        self.event_batch.bytes += self.record_buf.len();
-        self.fan_out_bytes += subscriber_count * (success_header_len(0) + self.record_buf.len());
+            .add_record(&self.record_buffer, query_id_offset);
+        self.event_batch.bytes += self.record_buffer.len();
+        self.fan_out_bytes += subscriber_count * (success_header_len(0) + self.record_buffer.len());
     }
 
     /// Queues the current batch for its streams. A query always forms a batch of its own.
     pub(crate) fn flush_batch(&mut self, sessions: &mut Sessions, query: Option<&QueryEvent>) {
-        if sessions.connections.undelivered_record_count() > 0 {
+        if sessions.connections.pending_record_count() > 0 {
             let subscribers = std::mem::take(&mut self.event_batch.subscribers);
             self.deliver_stored_records(sessions, &subscribers, query);
             self.event_batch.subscribers = subscribers;
@@ -232,8 +235,8 @@ impl RpcServer {
     ) {
         // Flush batched events first, so that records stay in order.
         self.flush_batch(sessions, None);
-        self.record_buf.clear();
-        encode(&mut self.record_buf);
+        self.record_buffer.clear();
+        encode(&mut self.record_buffer);
         self.store_record(sessions, subscribers.len(), None);
         self.deliver_stored_records(sessions, subscribers, None);
     }
@@ -246,7 +249,7 @@ impl RpcServer {
         subscribers: &[RequestId],
         query: Option<&QueryEvent>,
     ) {
-        let record_count = sessions.connections.undelivered_record_count();
+        let record_count = sessions.connections.pending_record_count();
         self.event_batch.bytes = 0;
         for subscriber in subscribers {
             let now = sessions.connections.now;
@@ -259,12 +262,12 @@ impl RpcServer {
             else {
                 continue;
             };
-            sessions.connections.counters.records += u64::from(queued_count);
+            sessions.connections.stats.records += u64::from(queued_count);
             if queued_count < record_count {
                 self.record_drops(sessions, *subscriber, (record_count - queued_count).into());
             }
         }
-        sessions.connections.finish_delivery();
+        sessions.connections.finish_fan_out();
         self.enforce_memory_budget(sessions);
     }
 
@@ -285,21 +288,21 @@ impl RpcServer {
             session.dropped_record_count,
             session.supports_extensions,
         );
-        sessions.connections.counters.dropped += dropped_count;
+        sessions.connections.stats.dropped += dropped_count;
         if sessions.subscriptions.contains(subscriber) {
-            sessions.connections.counters.dropped_events += dropped_count;
+            sessions.connections.stats.dropped_events += dropped_count;
             if supports_extensions {
                 let drops = &mut self.unreported_drops;
                 let (_, count) = drops.get_or_insert_with(subscriber.as_key(), || (subscriber, 0));
                 *count += dropped_count;
             }
         } else if self.monitors.monitor_seq(id) == Some(subscriber.seq) {
-            sessions.connections.counters.dropped_lines += dropped_count;
+            sessions.connections.stats.dropped_lines += dropped_count;
         } else {
-            sessions.connections.counters.dropped_responses += dropped_count;
+            sessions.connections.stats.dropped_responses += dropped_count;
         }
         // `total_dropped` equals `dropped_count` only on a client's first drop, so the client is closed only once.
-        match sessions.config.overflow {
+        match sessions.config.overflow_policy {
             OverflowPolicy::Disconnect if total_dropped == dropped_count => {
                 warn!(client = id.as_u64(); "agent.ipc: Closing client {peer}: the client is not reading and its queue is full");
                 sessions.connections.close(id);
@@ -321,15 +324,15 @@ impl RpcServer {
     /// [`memory_bytes_max`]: crate::sessions::Config::memory_bytes_max
     pub(crate) fn enforce_memory_budget(&mut self, sessions: &mut Sessions) {
         let budget = sessions.config.memory_bytes_max;
-        if sessions.connections.memory().total() <= budget {
+        if sessions.connections.memory_usage().total_bytes() <= budget {
             return;
         }
         // Free an extra eighth of the budget to amortize the scan over all clients.
         let target_bytes = budget - budget / 8;
         sessions
             .connections
-            .close_stalled(|memory| memory.total() <= target_bytes);
-        if sessions.connections.memory().total() <= budget {
+            .close_stalled(|memory| memory.total_bytes() <= target_bytes);
+        if sessions.connections.memory_usage().total_bytes() <= budget {
             return;
         }
         // Only queued records can be evicted, so flush the current batch first.

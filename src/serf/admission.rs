@@ -14,7 +14,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::context::Context;
+use super::context::SerfContext;
 use crate::gossip::BroadcastKind;
 use crate::model::{ClusterError, QueryRequest};
 use crate::util::token_bucket::TokenBucket;
@@ -73,12 +73,12 @@ impl AdmissionControl {
     }
 
     /// Whether the limits allow another event now.
-    pub(super) fn admits_event(&self, cx: &Context) -> bool {
-        self.poll_timeout(cx).is_none() && cx.gossip.has_capacity(BroadcastKind::Events)
+    pub(super) fn can_admit_event(&self, cx: &SerfContext) -> bool {
+        self.poll_timeout(cx).is_none() && cx.gossip.has_broadcast_capacity(BroadcastKind::Events)
     }
 
     /// Deducts the cost of an accepted event, which occupies `bytes` in the event history.
-    pub(super) fn charge_event(&mut self, cx: &Context, bytes: usize) {
+    pub(super) fn charge_event(&mut self, cx: &SerfContext, bytes: usize) {
         if cx.gossip.live_count() > 1 {
             self.event_bytes_bucket.spend(cx.now, bytes);
         }
@@ -88,17 +88,17 @@ impl AdmissionControl {
     }
 
     /// Checks whether the limits allow another query now.
-    pub(super) fn check_query(&self, cx: &Context) -> Result<(), ClusterError> {
+    pub(super) fn check_query(&self, cx: &SerfContext) -> Result<(), ClusterError> {
         let is_ready = self.response_bytes_bucket.is_ready(cx.now)
             && self.serf_query_bucket.is_ready(cx.now)
-            && cx.gossip.has_capacity(BroadcastKind::Queries);
+            && cx.gossip.has_broadcast_capacity(BroadcastKind::Queries);
         is_ready
             .then_some(())
             .ok_or(ClusterError::QueryRateExceeded)
     }
 
     /// Deducts the cost of an accepted query, based on the replies that it may cause.
-    pub(super) fn charge_query(&mut self, cx: &Context, request: &QueryRequest) {
+    pub(super) fn charge_query(&mut self, cx: &SerfContext, request: &QueryRequest) {
         let peer_count = cx.gossip.live_count() - 1;
         let responder_count = match request.filter_nodes.len() {
             0 => peer_count,
@@ -116,7 +116,7 @@ impl AdmissionControl {
     }
 
     /// When the token buckets will allow the next event, or `None` if they allow it now.
-    pub(super) fn poll_timeout(&self, cx: &Context) -> Option<Instant> {
+    pub(super) fn poll_timeout(&self, cx: &SerfContext) -> Option<Instant> {
         let buckets = [&self.event_bytes_bucket, &self.serf_event_bucket];
         let overdrawn = buckets
             .into_iter()

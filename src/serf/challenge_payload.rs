@@ -7,8 +7,8 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use super::message::records::{push_uint_record, read_uints};
-use crate::gossip::codec::extension::{Extensions, RecordType, push_record};
+use super::message::uint_extensions::{push_uint_extension, read_uints};
+use crate::gossip::codec::extension::{ExtensionType, Extensions, push_extension};
 use crate::util::lossless;
 
 /// Maximum number of query samples that are read from one message. A node sends at most about twenty: one sample per
@@ -18,7 +18,7 @@ pub(super) const QUERY_SAMPLES_MAX: usize = 32;
 /// The lowest Lamport times of events and queries that a newly started node should accept. Anything older was sent
 /// before the node started, or is a replay.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct LamportFloors {
+pub(super) struct MinLamportTimes {
     pub(super) event: u64,
     /// The default query floor, which excludes all queries that the sending node has seen.
     pub(super) query: u64,
@@ -31,68 +31,79 @@ pub(super) struct LamportFloors {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct QuerySample {
     /// Time since the query arrived, in milliseconds.
-    pub(super) age_ms: u64,
+    pub(super) age_millis: u64,
     pub(super) ltime: u64,
 }
 
-impl LamportFloors {
+impl MinLamportTimes {
     pub(super) fn encode(&self, records: &mut Vec<u8>) {
-        push_uint_record(records, RecordType::Floors, &[self.event, self.query]);
+        push_uint_extension(
+            records,
+            ExtensionType::MinLamportTimes,
+            &[self.event, self.query],
+        );
         for sample in &self.recent_queries {
-            push_uint_record(
+            push_uint_extension(
                 records,
-                RecordType::RecentQuery,
-                &[sample.age_ms, sample.ltime],
+                ExtensionType::RecentQuery,
+                &[sample.age_millis, sample.ltime],
             );
         }
     }
 
     pub(super) fn decode(records: Extensions<'_>) -> Option<Self> {
-        let [event, query] = read_uints(records.get(RecordType::Floors)?)?;
+        let [event, query] = read_uints(records.get(ExtensionType::MinLamportTimes)?)?;
         let samples = records
-            .get_all(RecordType::RecentQuery)
+            .get_all(ExtensionType::RecentQuery)
             .take(QUERY_SAMPLES_MAX);
         let samples = samples.filter_map(read_uints);
         Some(Self {
             event,
             query,
             recent_queries: samples
-                .map(|[age, ltime]| QuerySample { age_ms: age, ltime })
+                .map(|[age, ltime]| QuerySample {
+                    age_millis: age,
+                    ltime,
+                })
                 .collect(),
         })
     }
 
     /// The query floor for a node that has been running for `uptime`. It admits the queries since the node's start,
     /// but none that the node's previous run may have executed.
-    pub(super) fn query_floor(&self, uptime: Duration) -> u64 {
+    pub(super) fn min_query_ltime(&self, uptime: Duration) -> u64 {
         let mut samples = self.recent_queries.iter();
         let first_since_start =
-            samples.find(|sample| Duration::from_millis(sample.age_ms) <= uptime);
+            samples.find(|sample| Duration::from_millis(sample.age_millis) <= uptime);
         first_since_start.map_or(self.query, |sample| sample.ltime.min(self.query))
     }
 }
 
 /// A node's identity and state at the time of a challenge.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct ChallengePayload<'a> {
+pub(super) struct NonceChallengePayload<'a> {
     /// The node's name, which lets a node detect that it has challenged itself.
     pub(super) name: Cow<'a, str>,
-    pub(super) floors: Option<LamportFloors>,
+    pub(super) min_ltimes: Option<MinLamportTimes>,
     /// The query ID of the encryption key operation that the node is running, if any. A challenger that has received
     /// a key query with this ID thereby learns that the query is current, and not a replay.
     pub(super) key_query_id: Option<u32>,
 }
 
-impl<'a> ChallengePayload<'a> {
+impl<'a> NonceChallengePayload<'a> {
     /// Appends the encoded payload to `records`. The encoding is never empty, which distinguishes it from a Serf
     /// agent's.
     pub(super) fn encode(&self, records: &mut Vec<u8>) {
-        push_record(records, RecordType::Sender, &lossless::to_bytes(&self.name));
-        if let Some(floors) = &self.floors {
-            floors.encode(records);
+        push_extension(
+            records,
+            ExtensionType::Sender,
+            &lossless::to_bytes(&self.name),
+        );
+        if let Some(min_ltimes) = &self.min_ltimes {
+            min_ltimes.encode(records);
         }
         if let Some(id) = self.key_query_id {
-            push_uint_record(records, RecordType::KeyOperation, &[id.into()]);
+            push_uint_extension(records, ExtensionType::KeyOperation, &[id.into()]);
         }
     }
 
@@ -102,10 +113,12 @@ impl<'a> ChallengePayload<'a> {
     /// replay check that applies to the key operations of Serf agents.
     pub(super) fn decode(payload: &'a [u8]) -> Option<Self> {
         let records = Extensions::new(payload);
-        let key_query_id = records.get(RecordType::KeyOperation).and_then(read_uints);
+        let key_query_id = records
+            .get(ExtensionType::KeyOperation)
+            .and_then(read_uints);
         (!payload.is_empty()).then(|| Self {
-            name: lossless::from_bytes(records.get(RecordType::Sender).unwrap_or_default()),
-            floors: LamportFloors::decode(records),
+            name: lossless::from_bytes(records.get(ExtensionType::Sender).unwrap_or_default()),
+            min_ltimes: MinLamportTimes::decode(records),
             key_query_id: key_query_id.and_then(|[id]| id.try_into().ok()),
         })
     }
@@ -118,13 +131,13 @@ mod tests {
     #[test]
     fn payload_round_trips_among_unknown_records() {
         for key_query_id in [None, Some(0), Some(u32::MAX)] {
-            let original = ChallengePayload {
+            let original = NonceChallengePayload {
                 name: "n1".into(),
-                floors: Some(LamportFloors {
+                min_ltimes: Some(MinLamportTimes {
                     event: 5,
                     query: u64::MAX,
                     recent_queries: vec![QuerySample {
-                        age_ms: 3,
+                        age_millis: 3,
                         ltime: 4,
                     }],
                 }),
@@ -133,16 +146,16 @@ mod tests {
             // Start with a record of the unknown type 250, whose value is one byte long.
             let mut payload = vec![250, 1, 7];
             original.encode(&mut payload);
-            assert_eq!(ChallengePayload::decode(&payload), Some(original));
+            assert_eq!(NonceChallengePayload::decode(&payload), Some(original));
         }
     }
 
     #[test]
     fn only_an_empty_payload_counts_as_a_serf_agent() {
-        assert_eq!(ChallengePayload::decode(b""), None);
+        assert_eq!(NonceChallengePayload::decode(b""), None);
         assert_eq!(
-            ChallengePayload::decode(&[250; 9]),
-            Some(ChallengePayload::default())
+            NonceChallengePayload::decode(&[250; 9]),
+            Some(NonceChallengePayload::default())
         );
     }
 }

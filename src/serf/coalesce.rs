@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use crate::model::{
     Event, InvalidField, Member, MemberEvent, MemberEventKind, MemberStatus, NodeName, UserEvent,
-    check_delay,
+    check_duration_or_zero,
 };
 use crate::name_map::NameMap;
 use crate::util::slab_map::SlabMap;
@@ -84,13 +84,13 @@ struct MemberChanges {
     first: Member,
     /// The member as of its latest event.
     latest: Member,
-    joined: bool,
-    updated: bool,
-    /// Whether the member has failed since its latest join. Like `left` and `reaped`, this flag is cleared by a
+    has_joined: bool,
+    was_updated: bool,
+    /// Whether the member has failed since its latest join. Like `left` and `was_reaped`, this flag is cleared by a
     /// join.
-    failed: bool,
-    left: bool,
-    reaped: bool,
+    has_failed: bool,
+    has_left: bool,
+    was_reaped: bool,
 }
 
 impl MemberChanges {
@@ -98,11 +98,11 @@ impl MemberChanges {
         Self {
             latest: first.clone(),
             first,
-            joined: false,
-            updated: false,
-            failed: false,
-            left: false,
-            reaped: false,
+            has_joined: false,
+            was_updated: false,
+            has_failed: false,
+            has_left: false,
+            was_reaped: false,
         }
     }
 
@@ -110,22 +110,26 @@ impl MemberChanges {
         self.latest = member;
         match kind {
             MemberEventKind::Join => {
-                (self.failed, self.left, self.reaped) = (false, false, false);
-                self.joined = true;
+                (self.has_failed, self.has_left, self.was_reaped) = (false, false, false);
+                self.has_joined = true;
             }
-            MemberEventKind::Update => self.updated = true,
-            MemberEventKind::Failed => self.failed = true,
-            MemberEventKind::Leave => self.left = true,
-            MemberEventKind::Reap => self.reaped = true,
+            MemberEventKind::Update => self.was_updated = true,
+            MemberEventKind::Failed => self.has_failed = true,
+            MemberEventKind::Leave => self.has_left = true,
+            MemberEventKind::Reap => self.was_reaped = true,
         }
     }
 
     /// The member's final state in the window: `Join` if it is present, or the kind of its departure.
     const fn final_state(&self) -> MemberEventKind {
         match self {
-            Self { reaped: true, .. } => MemberEventKind::Reap,
-            Self { left: true, .. } => MemberEventKind::Leave,
-            Self { failed: true, .. } => MemberEventKind::Failed,
+            Self {
+                was_reaped: true, ..
+            } => MemberEventKind::Reap,
+            Self { has_left: true, .. } => MemberEventKind::Leave,
+            Self {
+                has_failed: true, ..
+            } => MemberEventKind::Failed,
             _ => MemberEventKind::Join,
         }
     }
@@ -153,22 +157,24 @@ impl MemberChanges {
 
         let (is_present, was_present) = (self.final_state() == Join, reported_state == Some(Join));
         // The member joined and was reaped before any event about it was emitted.
-        if reported_state.is_none() && self.reaped {
+        if reported_state.is_none() && self.was_reaped {
             return false;
         }
         // A join is emitted in two cases: consumers do not know the member yet, or they know it as departed and it
         // is present at the end of the window.
-        let emits_join = self.joined && !was_present && (is_present || reported_state.is_none());
+        let emits_join =
+            self.has_joined && !was_present && (is_present || reported_state.is_none());
         match kind {
             Join => emits_join,
             // A rejoin is suppressed, but still counts as an update if the member came back with different tags.
             Update => {
-                let has_changed = self.updated || self.joined && *self.first != *self.latest;
-                has_changed && was_present || self.updated && emits_join
+                let has_changed =
+                    self.was_updated || self.has_joined && *self.first != *self.latest;
+                has_changed && was_present || self.was_updated && emits_join
             }
-            Failed => self.failed && reported_state != Some(Failed),
-            Leave => self.left && reported_state != Some(Leave),
-            Reap => self.reaped,
+            Failed => self.has_failed && reported_state != Some(Failed),
+            Leave => self.has_left && reported_state != Some(Leave),
+            Reap => self.was_reaped,
         }
     }
 }
@@ -227,13 +233,13 @@ impl Coalescer {
     /// Checks that no period can overflow an `Instant`.
     pub(crate) fn validate(&self) -> Result<(), InvalidField> {
         for window in [self.member_event_window, self.user_event_window] {
-            check_delay("coalescer.period", window.period)?;
-            check_delay("coalescer.quiescent", window.quiescent_period)?;
+            check_duration_or_zero("coalescer.period", window.period)?;
+            check_duration_or_zero("coalescer.quiescent", window.quiescent_period)?;
         }
         Ok(())
     }
 
-    /// Adds an event to its window, or makes it available from `poll` immediately if it cannot be coalesced.
+    /// Adds an event to its window, or makes it available from `poll_event` immediately if it cannot be coalesced.
     pub fn handle_event(&mut self, now: Instant, event: Event) {
         // A window that has already expired must not include this event.
         self.handle_timeout(now);
@@ -314,7 +320,7 @@ impl Coalescer {
     }
 
     /// Returns the next event to emit.
-    pub fn poll(&mut self) -> Option<Event> {
+    pub fn poll_event(&mut self) -> Option<Event> {
         self.ready_events.pop_front()
     }
 
@@ -374,7 +380,7 @@ mod tests {
             Event::User(event) => format!("{} {}", event.name, event.ltime),
             Event::Query(event) => event.name,
         };
-        std::iter::from_fn(|| coalescer.poll())
+        std::iter::from_fn(|| coalescer.poll_event())
             .map(format_event)
             .collect()
     }
@@ -387,7 +393,7 @@ mod tests {
             let join_event = member_event(MemberEventKind::Join, &number.to_string());
             coalescer.handle_event(start, join_event);
         }
-        let emitted = std::iter::from_fn(|| coalescer.poll());
+        let emitted = std::iter::from_fn(|| coalescer.poll_event());
         let member_counts = emitted.map(|event| match event {
             Event::Member(event) => event.members.len(),
             other => panic!("{other:?}"),
@@ -398,7 +404,7 @@ mod tests {
             coalescer.handle_event(start, reap_event);
         }
         assert!(coalescer.reported_states.is_empty());
-        coalescer.poll();
+        coalescer.poll_event();
         for number in 0..1000u32 {
             let mut event = user_event(7, "large", true);
             if let Event::User(event) = &mut event {
@@ -409,7 +415,7 @@ mod tests {
             assert!(coalescer.user_event_bytes < PENDING_USER_EVENT_BYTES_MAX);
         }
         // A window holds about 100 of these events, so all but the last window have been flushed.
-        assert!(std::iter::from_fn(|| coalescer.poll()).count() > 800);
+        assert!(std::iter::from_fn(|| coalescer.poll_event()).count() > 800);
     }
 
     /// Checks the output for every pair of events in one window, given the member's previous state.
@@ -513,7 +519,7 @@ mod tests {
                     coalescer.flush(start);
                 }
             }
-            let emitted = std::iter::from_fn(|| coalescer.poll()).map(|event| match event {
+            let emitted = std::iter::from_fn(|| coalescer.poll_event()).map(|event| match event {
                 Event::Member(event) => (event.kind, event.members[0].port),
                 other => panic!("{other:?}"),
             });

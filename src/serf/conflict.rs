@@ -25,9 +25,9 @@ use std::time::Duration;
 
 use log::{debug, error, info, warn};
 
-use super::context::{Action, Context, QueryOrigin};
+use super::context::{QueryInitiator, SerfAction, SerfContext};
 use super::member_list::MemberList;
-use super::members::Members;
+use super::member_manager::MemberManager;
 use super::message::ConflictResponse;
 use super::queries::INTERNAL_PREFIX;
 use crate::cluster::Output;
@@ -47,7 +47,7 @@ const DEFERRED_VOTES_MAX: usize = 16;
 
 /// Progress in finding the cluster after startup.
 #[derive(Debug, Default, PartialEq, Eq)]
-enum DiscoveryState {
+enum BootstrapState {
     /// The cluster was found, or the node has no seeds or previous peers to contact.
     #[default]
     Complete,
@@ -55,7 +55,7 @@ enum DiscoveryState {
     /// A peer's push/pull state has been merged. Unless a seed responds first, any live member is reported in place
     /// of a seed.
     StateMerged,
-    /// This seed or member has responded. It is reported as `Output::SeedAnswered` once any conflict over the local
+    /// This seed or member has responded. It is reported as `Output::SeedReached` once any conflict over the local
     /// name is resolved.
     AwaitingNameCheck(NodeName),
 }
@@ -64,21 +64,21 @@ enum DiscoveryState {
 #[derive(Debug, Default, Clone, Copy)]
 struct VoteTally {
     /// Number of responses, including those from voters that know no node with the name.
-    total: u32,
+    total_votes: u32,
     /// Number of votes for the local node.
-    for_local: u32,
+    local_votes: u32,
 }
 
 impl VoteTally {
     /// Whether the local node has lost: more than half of the `voter_count` eligible voters have responded without
     /// voting for it.
     const fn is_lost(self, voter_count: u32) -> bool {
-        !self.is_won() && self.total - self.for_local > voter_count / 2
+        !self.is_won() && self.total_votes - self.local_votes > voter_count / 2
     }
 
     /// Whether more than half of the responses are for the local node.
     const fn is_won(self) -> bool {
-        self.for_local > self.total / 2
+        self.local_votes > self.total_votes / 2
     }
 }
 
@@ -96,12 +96,12 @@ enum VoteState {
 /// Resolves conflicts over the local node's name, and votes in the conflicts of other nodes.
 #[derive(Debug, Default)]
 pub(super) struct NameConflictResolver {
-    discovery: DiscoveryState,
+    bootstrap: BootstrapState,
     vote: VoteState,
     /// Number of voting rounds in the current conflict.
     round_count: u8,
     /// Address of the latest node seen with the local node's name.
-    rival_addr: Option<SocketAddr>,
+    conflicting_addr: Option<SocketAddr>,
     /// Conflict queries whose responses are deferred until the named node is verified.
     deferred_votes: Vec<(NodeName, QueryId)>,
 }
@@ -110,71 +110,71 @@ pub(super) struct NameConflictResolver {
 impl NameConflictResolver {
     /// Creates the initial state. `has_contacts` is set if the node has seeds, or members from a snapshot.
     pub(super) fn new(has_contacts: bool) -> Self {
-        let discovery = if has_contacts {
-            DiscoveryState::Searching
+        let bootstrap = if has_contacts {
+            BootstrapState::Searching
         } else {
-            DiscoveryState::Complete
+            BootstrapState::Complete
         };
         Self {
-            discovery,
+            bootstrap,
             ..Self::default()
         }
     }
 
     /// Whether the node has found its cluster and its name is undisputed.
     pub(super) fn has_found_cluster(&self) -> bool {
-        self.discovery == DiscoveryState::Complete
+        self.bootstrap == BootstrapState::Complete
     }
 
     /// Handles a response from a seed. The seed is reported once, and only after any conflict over the local name is
     /// resolved.
-    pub(super) fn handle_seed_response(
+    pub(super) fn handle_seed_reached(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut SerfContext,
+        members: &MemberManager,
         seed: NodeName,
     ) {
         if !matches!(
-            self.discovery,
-            DiscoveryState::Searching | DiscoveryState::StateMerged
+            self.bootstrap,
+            BootstrapState::Searching | BootstrapState::StateMerged
         ) {
             return;
         }
-        self.discovery = DiscoveryState::AwaitingNameCheck(seed);
-        if self.rival_addr.is_some() {
+        self.bootstrap = BootstrapState::AwaitingNameCheck(seed);
+        if self.conflicting_addr.is_some() {
             // A conflict that was detected earlier may have had no voters, so vote now.
             self.start_resolution(cx, members);
         } else {
-            self.finish_discovery(cx);
+            self.finish_bootstrap(cx);
         }
     }
 
     /// Records that a peer's state has been merged. This also counts as finding the cluster, because a node with a
     /// snapshot may have no seeds, and peers may contact this node first.
     pub(super) fn handle_state_merged(&mut self) {
-        if self.discovery == DiscoveryState::Searching {
-            self.discovery = DiscoveryState::StateMerged;
+        if self.bootstrap == BootstrapState::Searching {
+            self.bootstrap = BootstrapState::StateMerged;
         }
     }
 
     /// Advances discovery once a merged state has produced a live member. Call this after handling all gossip
     /// events.
-    pub(super) fn advance_discovery(&mut self, cx: &mut Context, members: &Members) {
-        if self.discovery == DiscoveryState::StateMerged
+    pub(super) fn advance_bootstrap(&mut self, cx: &mut SerfContext, members: &MemberManager) {
+        if self.bootstrap == BootstrapState::StateMerged
             && let Some(member) = members.list.any_live_peer()
         {
             let name = member.name.clone();
-            self.handle_seed_response(cx, members, name);
+            self.handle_seed_reached(cx, members, name);
         }
     }
 
     /// Reports the seed that responded, now that the name is undisputed.
-    fn finish_discovery(&mut self, cx: &mut Context) {
-        self.rival_addr = None;
-        if let DiscoveryState::AwaitingNameCheck(seed) = &mut self.discovery {
+    fn finish_bootstrap(&mut self, cx: &mut SerfContext) {
+        self.conflicting_addr = None;
+        if let BootstrapState::AwaitingNameCheck(seed) = &mut self.bootstrap {
             let seed = seed.clone();
-            cx.outputs.push(Output::SeedAnswered { seed });
-            self.discovery = DiscoveryState::Complete;
+            cx.outputs.push(Output::SeedReached { seed });
+            self.bootstrap = BootstrapState::Complete;
         }
     }
 }
@@ -185,8 +185,8 @@ impl NameConflictResolver {
     /// local node's.
     pub(super) fn handle_conflict(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut SerfContext,
+        members: &MemberManager,
         name: &str,
         (existing_addr, other_addr): (SocketAddr, SocketAddr),
     ) {
@@ -201,7 +201,7 @@ impl NameConflictResolver {
             "serf: Node name conflicts with another node at {other_addr}. Names must be unique! (Resolution enabled: {resolution_enabled})"
         );
         if resolution_enabled {
-            self.rival_addr = Some(other_addr);
+            self.conflicting_addr = Some(other_addr);
             self.start_resolution(cx, members);
         }
     }
@@ -211,20 +211,21 @@ impl NameConflictResolver {
     /// Without voters, the older node wins: each node waits for as long as it has been running, up to
     /// `STARTUP_PERIOD`, then pings its rival and leaves if the rival acks. Between equally old nodes, the one with
     /// the higher address pings first, and so loses.
-    fn start_resolution(&mut self, cx: &mut Context, members: &Members) {
-        let Some(rival_addr) = self.rival_addr else {
+    fn start_resolution(&mut self, cx: &mut SerfContext, members: &MemberManager) {
+        let Some(conflicting_addr) = self.conflicting_addr else {
             return;
         };
         if !members.list.has_live_peer() {
             let uptime = cx.uptime();
-            let has_lower_address = cx.gossip.advertise_addr() < rival_addr;
+            let has_lower_address = cx.gossip.advertise_addr() < conflicting_addr;
             let delay = uptime.min(STARTUP_PERIOD)
                 + if has_lower_address {
                     TIE_BREAK_DELAY
                 } else {
                     Duration::ZERO
                 };
-            cx.gossip.check_name_conflict(cx.now + delay, rival_addr);
+            cx.gossip
+                .check_name_conflict(cx.now + delay, conflicting_addr);
         } else if matches!(self.vote, VoteState::Idle) {
             self.round_count = 0;
             start_vote(cx);
@@ -232,30 +233,34 @@ impl NameConflictResolver {
     }
 
     /// Handles an ack from the rival. This node is evicted if it has lost the vote, or if there are no voters.
-    pub(super) fn handle_rival_ack(
+    pub(super) fn handle_conflicting_node_ack(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
-        rival_addr: SocketAddr,
+        cx: &mut SerfContext,
+        members: &MemberManager,
+        conflicting_addr: SocketAddr,
     ) {
         let name = &cx.config.name;
-        let reason = if let VoteState::Lost(VoteTally { total, for_local }) = self.vote {
+        let reason = if let VoteState::Lost(VoteTally {
+            total_votes: total,
+            local_votes: for_local,
+        }) = self.vote
+        {
             warn!("serf: minority in name conflict resolution, quiting [{for_local} / {total}]");
             format!(
-                "another node at {rival_addr} has the name '{name}' ({for_local} of {total} votes were for this node)"
+                "another node at {conflicting_addr} has the name '{name}' ({for_local} of {total} votes were for this node)"
             )
         } else if members.list.has_live_peer() {
-            self.rival_addr = Some(rival_addr);
+            self.conflicting_addr = Some(conflicting_addr);
             return self.start_resolution(cx, members);
         } else {
-            format!("another node at {rival_addr} has the name '{name}' and was there first")
+            format!("another node at {conflicting_addr} has the name '{name}' and was there first")
         };
-        cx.outputs.push(Output::Evicted { reason });
+        cx.outputs.push(Output::NameConflictLost { reason });
     }
 
     /// Handles a rival that has won the vote but does not ack. The cause may be packet loss, so another vote
     /// follows.
-    pub(super) fn handle_rival_timeout(&mut self, cx: &mut Context) {
+    pub(super) fn handle_conflicting_node_timeout(&mut self, cx: &mut SerfContext) {
         if matches!(self.vote, VoteState::Lost(_)) {
             info!(
                 "serf: The winner of the name conflict resolution is not responding; keeping the name"
@@ -268,7 +273,7 @@ impl NameConflictResolver {
     /// Handles the result of sending the conflict query.
     pub(super) fn handle_query_started(
         &mut self,
-        cx: &mut Context,
+        cx: &mut SerfContext,
         result: Result<(), ClusterError>,
     ) {
         match result {
@@ -278,19 +283,19 @@ impl NameConflictResolver {
             }
             Err(error) => {
                 error!("serf: Failed to start name resolution query: {error}");
-                self.finish_discovery(cx);
+                self.finish_bootstrap(cx);
             }
         }
     }
 
     /// Counts a response to the conflict query.
-    pub(super) fn handle_vote(&mut self, cx: &Context, payload: &[u8]) {
+    pub(super) fn handle_vote(&mut self, cx: &SerfContext, payload: &[u8]) {
         match ConflictResponse::decode(payload) {
             Ok(response) => {
                 if let VoteState::Open(tally, votes_by_rival) = &mut self.vote {
-                    tally.total += 1;
+                    tally.total_votes += 1;
                     match response.addr {
-                        Some(addr) if addr == cx.gossip.advertise_addr() => tally.for_local += 1,
+                        Some(addr) if addr == cx.gossip.advertise_addr() => tally.local_votes += 1,
                         Some(addr) => *votes_by_rival.entry(addr).or_default() += 1,
                         None => {}
                     }
@@ -302,14 +307,14 @@ impl NameConflictResolver {
 
     /// Evaluates a voting round once its query has finished. If the vote is lost, pings the winner; if it is won,
     /// keeps the name; otherwise votes again.
-    pub(super) fn handle_query_finished(&mut self, cx: &mut Context, members: &MemberList) {
+    pub(super) fn handle_query_completed(&mut self, cx: &mut SerfContext, members: &MemberList) {
         let VoteState::Open(tally, votes_by_rival) = std::mem::take(&mut self.vote) else {
             return;
         };
         let winner = votes_by_rival
             .into_iter()
             .max_by_key(|(addr, vote_count)| (*vote_count, *addr));
-        let winner = winner.map(|(addr, _)| addr).or(self.rival_addr);
+        let winner = winner.map(|(addr, _)| addr).or(self.conflicting_addr);
         let is_starting = cx.uptime() < STARTUP_PERIOD;
         let voters = members.iter().filter(|member| {
             // Failed members count too, because a forged message may have declared them dead.
@@ -324,12 +329,15 @@ impl NameConflictResolver {
             self.vote = VoteState::Lost(tally);
             return cx.gossip.check_name_conflict(cx.now, winner);
         }
-        let VoteTally { total, for_local } = tally;
+        let VoteTally {
+            total_votes: total,
+            local_votes: for_local,
+        } = tally;
         info!(
             "serf: {for_local} of {total} votes in name conflict resolution are for this node ({voter_count} eligible voters); keeping the name"
         );
         if tally.is_won() {
-            self.finish_discovery(cx);
+            self.finish_bootstrap(cx);
         } else {
             // The result is inconclusive, which is common for a new node that does not know all voters yet.
             self.retry_vote(cx);
@@ -337,23 +345,26 @@ impl NameConflictResolver {
     }
 
     /// Repeats an inconclusive vote, up to `VOTING_ROUNDS_MAX` rounds.
-    fn retry_vote(&mut self, cx: &mut Context) {
+    fn retry_vote(&mut self, cx: &mut SerfContext) {
         if self.round_count < VOTING_ROUNDS_MAX {
             start_vote(cx);
         } else {
-            self.finish_discovery(cx);
+            self.finish_bootstrap(cx);
         }
     }
 }
 
 /// Queries all members for the address that they associate with this node's name.
-fn start_vote(cx: &mut Context) {
+fn start_vote(cx: &mut SerfContext) {
     let request = QueryRequest {
         name: format!("{INTERNAL_PREFIX}conflict"),
         payload: Some(lossless::to_bytes(&cx.config.name).into_owned()),
         ..QueryRequest::default()
     };
-    cx.queue_action(Action::StartQuery(request, QueryOrigin::NameConflict));
+    cx.queue_action(SerfAction::StartQuery(
+        request,
+        QueryInitiator::NameConflict,
+    ));
 }
 
 /// Votes on the names of other nodes.
@@ -362,7 +373,7 @@ impl NameConflictResolver {
     /// The two rivals themselves do not vote. Returns whether a response is sent, now or later.
     pub(super) fn handle_conflict_query(
         &mut self,
-        cx: &mut Context,
+        cx: &mut SerfContext,
         members: &MemberList,
         query_id: QueryId,
         payload: &[u8],
@@ -378,7 +389,7 @@ impl NameConflictResolver {
             // The node may be spoofed, so the vote waits until the node is verified.
             if self.deferred_votes.len() == DEFERRED_VOTES_MAX {
                 let (_, oldest_query_id) = self.deferred_votes.remove(0);
-                cx.queue_action(Action::DiscardQuery(oldest_query_id));
+                cx.queue_action(SerfAction::DiscardQuery(oldest_query_id));
             }
             self.deferred_votes.push((name.into(), query_id));
             cx.gossip.verify_member(cx.now, name);
@@ -391,7 +402,7 @@ impl NameConflictResolver {
     /// Responds to the conflict queries that were waiting for `name` to be verified.
     pub(super) fn cast_deferred_votes(
         &mut self,
-        cx: &mut Context,
+        cx: &mut SerfContext,
         members: &MemberList,
         name: &str,
     ) {
@@ -404,10 +415,10 @@ impl NameConflictResolver {
     }
 }
 
-fn cast_vote(cx: &mut Context, members: &MemberList, query_id: QueryId, name: &str) {
+fn cast_vote(cx: &mut SerfContext, members: &MemberList, query_id: QueryId, name: &str) {
     let mut response = Vec::new();
     ConflictResponse::encode(members.get(name), &mut response);
-    cx.queue_action(Action::Respond(query_id, response.into()));
+    cx.queue_action(SerfAction::Respond(query_id, response.into()));
 }
 
 #[cfg(test)]
@@ -416,7 +427,10 @@ mod tests {
 
     #[test]
     fn eviction_requires_majority_of_eligible_voters() {
-        let tally = |total, for_local| VoteTally { total, for_local };
+        let tally = |total, for_local| VoteTally {
+            total_votes: total,
+            local_votes: for_local,
+        };
         assert!(tally(4, 1).is_lost(5));
         // The rival has most of the responses, but no majority of the eligible voters.
         assert!(!tally(4, 1).is_lost(6));

@@ -9,11 +9,11 @@ use std::mem::{Discriminant, discriminant};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use super::context::{Action, Context};
-use super::member_list::{EventCause, MemberList};
+use super::context::{SerfAction, SerfContext};
+use super::member_list::{MemberEventCause, MemberList};
 use super::message::QueryResponseMessage;
-use crate::gossip::diagnostics::journal::{Entry, Observation};
-use crate::gossip::diagnostics::rejections::{Reason, Rejection};
+use crate::gossip::diagnostics::journal::{JournalEntry, Observation};
+use crate::gossip::diagnostics::rejections::{RejectionEntry, RejectionReason};
 use crate::model::{Member, MemberEventKind, MemberStatus, NodeName, QueryId};
 use crate::util::lossless;
 use crate::util::sort;
@@ -32,11 +32,11 @@ const SUMMARY_ENTRY_BYTES: usize = 200;
 
 /// Records a member event in the journal.
 pub(super) fn record_member_event(
-    cx: &mut Context,
+    cx: &mut SerfContext,
     members: &MemberList,
     kind: MemberEventKind,
     name: &str,
-    cause: EventCause,
+    cause: MemberEventCause,
 ) {
     let observation = match (kind, cause) {
         (MemberEventKind::Join, _) if cx.gossip.journal().has_departed(name) => {
@@ -48,8 +48,8 @@ pub(super) fn record_member_event(
                 .and_then(|status| status.reported_by);
             Observation::Failed(reporter.map(|reporter| (&*reporter).into()))
         }
-        (MemberEventKind::Leave, EventCause::Observed) => Observation::Left,
-        (MemberEventKind::Leave | MemberEventKind::Reap, EventCause::Forced) => {
+        (MemberEventKind::Leave, MemberEventCause::Observed) => Observation::Left,
+        (MemberEventKind::Leave | MemberEventKind::Reap, MemberEventCause::Forced) => {
             Observation::Removed
         }
         _ => return,
@@ -59,7 +59,7 @@ pub(super) fn record_member_event(
 
 /// Records a join intent from a long-standing member, because the intent suggests that the member has restarted
 /// without being detected as failed.
-pub(super) fn record_join_intent(cx: &mut Context, members: &MemberList, name: &str) {
+pub(super) fn record_join_intent(cx: &mut SerfContext, members: &MemberList, name: &str) {
     let status = members.last_status_change(name);
     let membership_age_ms = status.map_or(0, |status| age_millis(cx.now, status.at));
     if membership_age_ms >= to_millis(INITIAL_JOIN_INTENT_WINDOW) && *name != *cx.config.name {
@@ -69,7 +69,11 @@ pub(super) fn record_join_intent(cx: &mut Context, members: &MemberList, name: &
 }
 
 /// Describes why a member failed, from this node's evidence alone. Returns `None` if the evidence is inconclusive.
-pub(super) fn describe_failure(cx: &Context, members: &MemberList, name: &str) -> Option<String> {
+pub(super) fn describe_failure(
+    cx: &SerfContext,
+    members: &MemberList,
+    name: &str,
+) -> Option<String> {
     let findings = why::diagnose(name, &[build_report(cx, members, name)]);
     let conclusive_finding = findings.first().filter(|finding| !finding.is_tentative);
     conclusive_finding.map(ToString::to_string)
@@ -78,12 +82,12 @@ pub(super) fn describe_failure(cx: &Context, members: &MemberList, name: &str) -
 /// Responds to an internal ping with the requested reports, or, if the ping requests none, with the network paths on
 /// which this node has detected a fault. Serf agents ignore such responses. Returns whether a response is sent.
 pub(super) fn respond_to_ping(
-    cx: &mut Context,
+    cx: &mut SerfContext,
     members: &MemberList,
     query: QueryId,
     payload: &[u8],
 ) -> bool {
-    let max_len = max_payload_len(cx, query);
+    let max_len = payload_bytes_max(cx, query);
     let response = match why::decode_request(payload).as_deref() {
         Some([]) => Some(encode_summary(cx, members, max_len)),
         Some(subject) => {
@@ -95,13 +99,13 @@ pub(super) fn respond_to_ping(
     let Some(response) = response else {
         return false;
     };
-    cx.queue_action(Action::Respond(query, response.into()));
+    cx.queue_action(SerfAction::Respond(query, response.into()));
     true
 }
 
 /// Encodes reports about this node, the members that are down, and the live members with a recent problem, in that
 /// order.
-fn encode_summary(cx: &Context, members: &MemberList, max_len: usize) -> Vec<u8> {
+fn encode_summary(cx: &SerfContext, members: &MemberList, max_len: usize) -> Vec<u8> {
     let local_name = members.local_name();
     let mut subjects: Vec<&NodeName> = members
         .iter_with_status(MemberStatus::Failed)
@@ -134,7 +138,7 @@ fn encode_summary(cx: &Context, members: &MemberList, max_len: usize) -> Vec<u8>
 }
 
 /// Builds this node's report about a member, or about itself.
-fn build_report(cx: &Context, members: &MemberList, subject: &str) -> Report {
+fn build_report(cx: &SerfContext, members: &MemberList, subject: &str) -> Report {
     let journal = cx.gossip.journal();
     let member = members.get(subject);
     let status = member.map_or(MemberStatus::None, |member| member.status);
@@ -182,7 +186,7 @@ fn build_report(cx: &Context, members: &MemberList, subject: &str) -> Report {
 }
 
 /// Describes the local agent's own health, which every report includes.
-fn agent_state(cx: &Context, members: &MemberList) -> AgentState {
+fn agent_state(cx: &SerfContext, members: &MemberList) -> AgentState {
     let uptime = age_millis(cx.now, cx.started_at);
     let peer_count = count_peers(members);
     // Counting takes linear time, and the number matters only to a node that has not rejoined anyone.
@@ -217,7 +221,9 @@ fn agent_state(cx: &Context, members: &MemberList) -> AgentState {
 
 /// Number of other members that have not left.
 fn count_peers(members: &MemberList) -> usize {
-    members.count().saturating_sub(members.left_count + 1)
+    members
+        .member_count()
+        .saturating_sub(members.left_count + 1)
 }
 
 fn has_live_member_at(members: &MemberList, ip: IpAddr) -> bool {
@@ -228,10 +234,10 @@ fn has_live_member_at(members: &MemberList, ip: IpAddr) -> bool {
 
 /// Sums up the packets and streams from matching sources that had a different encryption key or label.
 fn summarize_undecryptable_traffic(
-    cx: &Context,
+    cx: &SerfContext,
     matches_source: impl Fn(IpAddr) -> bool,
 ) -> Option<Record> {
-    let rejection_to_record = |rejection: &Rejection| Record {
+    let rejection_to_record = |rejection: &RejectionEntry| Record {
         first_age: age_millis(cx.now, rejection.first_at),
         last_age: age_millis(cx.now, rejection.last_at),
         count: saturating_u32(rejection.count),
@@ -240,7 +246,12 @@ fn summarize_undecryptable_traffic(
     cx.gossip
         .rejections()
         .iter()
-        .filter(|rejection| matches!(rejection.reason, Reason::Decrypt | Reason::Label))
+        .filter(|rejection| {
+            matches!(
+                rejection.reason,
+                RejectionReason::DecryptionFailed | RejectionReason::LabelMismatch
+            )
+        })
         .filter(|rejection| matches_source(rejection.source))
         .map(rejection_to_record)
         .reduce(|sum, record| Record {
@@ -275,7 +286,7 @@ fn sort_by_importance(records: &mut [Record]) {
 }
 
 /// The space available for the response payload, in bytes.
-fn max_payload_len(cx: &Context, query: QueryId) -> usize {
+fn payload_bytes_max(cx: &SerfContext, query: QueryId) -> usize {
     let empty_response = QueryResponseMessage::new(&cx.config.name, query, 0, &[]);
     let overhead = empty_response.encoded_len() + RESPONSE_OVERHEAD_BYTES;
     cx.config.query_response_bytes_max.saturating_sub(overhead)
@@ -283,9 +294,9 @@ fn max_payload_len(cx: &Context, query: QueryId) -> usize {
 
 /// Builds the response for `serfling reachability`: a comma-separated list of this node's faulty network paths, in
 /// at most `max_len` bytes.
-fn describe_broken_paths(cx: &Context, max_len: usize) -> Option<Vec<u8>> {
+fn describe_broken_paths(cx: &SerfContext, max_len: usize) -> Option<Vec<u8>> {
     let mut text = String::new();
-    for path in cx.gossip.broken_paths() {
+    for path in cx.gossip.describe_broken_paths() {
         if text.len() + path.len() + ", ".len() > max_len {
             break;
         }
@@ -297,7 +308,7 @@ fn describe_broken_paths(cx: &Context, max_len: usize) -> Option<Vec<u8>> {
     (!text.is_empty()).then(|| text.into_bytes())
 }
 
-fn to_record(now: Instant, entry: &Entry) -> Record {
+fn to_record(now: Instant, entry: &JournalEntry) -> Record {
     Record {
         first_age: age_millis(now, entry.first_at),
         last_age: age_millis(now, entry.last_at),

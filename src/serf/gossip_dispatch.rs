@@ -9,8 +9,8 @@ use log::{debug, error};
 
 use super::Serf;
 use super::coordinate::{decode_payload, encode_payload};
-use super::history::FloorTrust;
-use super::members::alive_member;
+use super::lamport_history::MinLtimeTrust;
+use super::member_manager::to_alive_member;
 use super::push_pull::{StateMerge, send_state};
 use crate::cluster::Output;
 use crate::gossip::GossipEvent;
@@ -24,13 +24,16 @@ impl Serf {
             GossipEvent::Alive(node) => members.handle_alive(cx, node),
             GossipEvent::Verified(name) => {
                 members.handle_verified(cx, &name);
-                self.conflict.cast_deferred_votes(cx, &members.list, &name);
+                self.conflict_resolver
+                    .cast_deferred_votes(cx, &members.list, &name);
             }
-            GossipEvent::NameConflictLost(rival) => {
-                self.conflict.handle_rival_ack(cx, members, rival)
+            GossipEvent::NameConflictLost(rival) => self
+                .conflict_resolver
+                .handle_conflicting_node_ack(cx, members, rival),
+            GossipEvent::NameUncontested => {
+                self.conflict_resolver.handle_conflicting_node_timeout(cx)
             }
-            GossipEvent::NameUncontested => self.conflict.handle_rival_timeout(cx),
-            GossipEvent::Updated(node) => members.list.handle_update(alive_member(node)),
+            GossipEvent::Updated(node) => members.list.handle_update(to_alive_member(node)),
             GossipEvent::Departed {
                 name,
                 has_left,
@@ -38,16 +41,17 @@ impl Serf {
             } => {
                 members.list.handle_departure(cx.now, &name, has_left, from);
             }
-            GossipEvent::Evicted(name) => members.list.evict(&name),
-            GossipEvent::Conflict {
+            GossipEvent::UnverifiedEvicted(name) => members.list.evict(&name),
+            GossipEvent::NameConflict {
                 name,
                 existing,
                 conflicting,
             } => {
                 let addresses = (existing, conflicting);
-                self.conflict.handle_conflict(cx, members, &name, addresses);
+                self.conflict_resolver
+                    .handle_conflict(cx, members, &name, addresses);
             }
-            GossipEvent::Message { from, message } => {
+            GossipEvent::UserMessage { from, message } => {
                 let age = self.delivery.socket_buffer_delay(cx);
                 self.handle_message(from, &message, age);
             }
@@ -62,38 +66,40 @@ impl Serf {
             } => {
                 // A state that this node did not request may be a replayed message.
                 let trust = if is_unsolicited {
-                    FloorTrust::Unverified
+                    MinLtimeTrust::Unverified
                 } else {
-                    FloorTrust::Verified
+                    MinLtimeTrust::Verified
                 };
                 self.start_state_merge(state, join, trust);
             }
-            GossipEvent::Request(stream, event) => {
+            GossipEvent::DelegateRequest(stream, event) => {
                 self.delivery
-                    .handle_sync(cx, &mut self.history, stream, event);
+                    .handle_sync_event(cx, &mut self.history, stream, event);
             }
-            GossipEvent::ChallengeCompleted {
+            GossipEvent::NonceChallengeCompleted {
                 id: challenge_id,
                 payload: response,
-            } => self.handle_challenge_result(challenge_id, response.as_deref()),
-            GossipEvent::Acked {
+            } => self.handle_nonce_challenge_result(challenge_id, response.as_deref()),
+            GossipEvent::ProbeAcked {
                 name,
-                round_trip,
+                rtt: round_trip,
                 payload,
-                records,
+                extensions: records,
             } => {
                 self.delivery
                     .handle_ack(cx, &name, Extensions::new(&records));
                 self.update_coordinate_from_ack(&name, round_trip, &payload);
             }
-            GossipEvent::SeedReached(seed) => self.conflict.handle_seed_response(cx, members, seed),
+            GossipEvent::SeedReached(seed) => self
+                .conflict_resolver
+                .handle_seed_reached(cx, members, seed),
             GossipEvent::SeedFailed { seed, reason } => {
                 cx.outputs.push(Output::SeedFailed { seed, reason });
             }
             GossipEvent::BroadcastDone(token) => {
                 self.operations.resume(cx, members, token, true);
             }
-            GossipEvent::Joined {
+            GossipEvent::JoinCompleted {
                 join,
                 joined_count,
                 failures,
@@ -104,7 +110,7 @@ impl Serf {
                     Some(merge) => merge.deferred_joins.push(join_result),
                     None => self
                         .operations
-                        .handle_join_finished(cx, members, join_result),
+                        .handle_join_completed(cx, members, join_result),
                 }
             }
         }
@@ -116,7 +122,7 @@ impl Serf {
             return;
         };
         let result = decode_payload(payload)
-            .and_then(|coordinate| coordinates.observe(name, coordinate, round_trip));
+            .and_then(|coordinate| coordinates.update(name, coordinate, round_trip));
         match result {
             Ok(()) => self.refresh_ack_payload(),
             Err(error) => debug!("serf: Rejected coordinate from {name}: {error}"),
@@ -132,7 +138,7 @@ impl Serf {
     }
 
     /// Starts merging the state that a peer sent in a push/pull. A large state takes several event loop iterations.
-    fn start_state_merge(&mut self, state: Vec<u8>, is_join: bool, trust: FloorTrust) {
+    fn start_state_merge(&mut self, state: Vec<u8>, is_join: bool, trust: MinLtimeTrust) {
         // Finish the previous merge first. This is rarely needed, because the gossip layer holds back further states
         // while a merge is in progress.
         while self.active_merge.is_some() {
@@ -158,13 +164,13 @@ impl Serf {
             return;
         };
         let is_finished = merge.merge_slice(cx, members, &mut self.history, &mut self.delivery);
-        cx.gossip.pause_merges(!is_finished);
+        cx.gossip.set_merges_paused(!is_finished);
         if is_finished && let Some(merge) = self.active_merge.take() {
             self.operations.handle_state_merged(cx, members);
-            self.conflict.handle_state_merged();
+            self.conflict_resolver.handle_state_merged();
             for join_result in merge.deferred_joins {
                 self.operations
-                    .handle_join_finished(cx, members, join_result);
+                    .handle_join_completed(cx, members, join_result);
             }
         }
     }

@@ -16,18 +16,18 @@ use std::net::SocketAddr;
 use log::{error, info, warn};
 use zeroize::Zeroizing;
 
-use super::challenge_payload::ChallengePayload;
-use super::context::{Action, Context, QueryOrigin};
-use super::files::FileWriteQueue;
+use super::challenge_payload::NonceChallengePayload;
+use super::context::{QueryInitiator, SerfAction, SerfContext};
+use super::file_writes::FileWriteQueue;
 use super::member_list::MemberList;
-use super::members::format_name_list;
+use super::member_manager::format_name_list;
 use super::message::{
     DecodeError, NodeKeyRequest, NodeKeyResponse, QueryMessage, QueryResponseMessage,
 };
 use super::queries::INTERNAL_PREFIX;
 use crate::gossip::KeyringError;
-use crate::gossip::codec::keyring::{Key, Keyring, decode_base64};
-use crate::model::agent_error::{NO_KEYRING_TO_LIST, NO_KEYRING_TO_MODIFY};
+use crate::gossip::codec::keyring::{EncryptionKey, Keyring, decode_base64};
+use crate::model::agent_error::{NO_KEYRING_TO_LIST_MESSAGE, NO_KEYRING_TO_MODIFY_MESSAGE};
 use crate::model::{
     ClusterError, KeyOperation, KeyReport, MemberStatus, NodeName, OperationId, OperationOutcome,
     QueryId, QueryRequest,
@@ -46,7 +46,7 @@ const KEY_BASE64_LEN_MAX: usize = 44;
 /// The message that a report shows for a node that did not respond.
 const NO_RESPONSE_MESSAGE: &str = "no response before the timeout";
 /// Maximum number of received key queries that await confirmation. The oldest is dropped beyond this limit.
-const UNCONFIRMED_QUERIES_MAX: usize = 64;
+const UNCONFIRMED_KEY_QUERIES_MAX: usize = 64;
 /// Maximum number of challenges per key query. Retries are needed because all nodes challenge the requester
 /// concurrently, which may cause packet loss.
 const CHALLENGE_ATTEMPTS_MAX: u32 = 3;
@@ -68,12 +68,12 @@ fn increment_key_count(counts: &mut Vec<(String, u64)>, key: String) {
 #[derive(Debug, Default)]
 pub(super) struct KeyManager {
     /// The running operation and the responses so far.
-    running: Option<(OperationId, KeyReport)>,
+    running_operation: Option<(OperationId, KeyReport)>,
     /// The query of the running operation.
     running_query_id: Option<QueryId>,
-    queued: VecDeque<(OperationId, KeyOperation)>,
+    queued_operations: VecDeque<(OperationId, KeyOperation)>,
     /// Received key queries that await confirmation by their requester, oldest first.
-    unconfirmed: VecDeque<UnconfirmedKeyQuery>,
+    unconfirmed_queries: VecDeque<UnconfirmedKeyQuery>,
 }
 
 /// A key query from another node, which is deferred until the requester responds to a nonce challenge.
@@ -114,11 +114,11 @@ fn record_response(report: &mut KeyReport, from: &str, payload: &[u8]) {
         ),
     };
     message.truncate(message.floor_char_boundary(REPORT_MESSAGE_BYTES_MAX));
-    report.responses += 1;
-    report.errors += u64::from(has_failed);
+    report.response_count += 1;
+    report.error_count += u64::from(has_failed);
     match persisted.filter(|_| !has_failed) {
-        Some(true) => report.persisted += 1,
-        Some(false) => report.not_persisted.push(from.to_owned()),
+        Some(true) => report.persisted_count += 1,
+        Some(false) => report.unpersisted_nodes.push(from.to_owned()),
         None => {}
     }
     if has_failed || !message.is_empty() {
@@ -134,9 +134,9 @@ fn record_response(report: &mut KeyReport, from: &str, payload: &[u8]) {
 enum KeyQueryError {
     #[error("Failed to decode key request: {0}")]
     Decode(#[from] DecodeError),
-    #[error("{NO_KEYRING_TO_LIST}")]
+    #[error("{NO_KEYRING_TO_LIST_MESSAGE}")]
     NoKeyringToList,
-    #[error("{NO_KEYRING_TO_MODIFY}")]
+    #[error("{NO_KEYRING_TO_MODIFY_MESSAGE}")]
     NoKeyringToModify,
     #[error("Failed to {operation}: {source}")]
     Keyring {
@@ -166,14 +166,18 @@ fn apply_key_query(
     };
     response.result = true;
     if is_list {
-        response.keys = keyring.keys().iter().map(Key::to_base64).collect();
+        response.keys = keyring
+            .keys()
+            .iter()
+            .map(EncryptionKey::to_base64)
+            .collect();
         response.primary_key = response.keys.first().cloned().unwrap_or_default();
         return Ok(None);
     }
     let mut new_keyring = keyring.clone();
     let (operation, result) = match name {
         "install-key" => {
-            let key = Key::new(request.key);
+            let key = EncryptionKey::new(request.key);
             ("install key", key.and_then(|key| new_keyring.install(key)))
         }
         "use-key" => ("change primary key", new_keyring.make_primary(request.key)),
@@ -189,40 +193,42 @@ fn apply_key_query(
 impl KeyManager {
     /// Number of running, queued and unconfirmed operations.
     pub(super) fn len(&self) -> usize {
-        usize::from(self.running.is_some()) + self.queued.len() + self.unconfirmed.len()
+        usize::from(self.running_operation.is_some())
+            + self.queued_operations.len()
+            + self.unconfirmed_queries.len()
     }
 
     /// Queues an operation, and starts it if no operation is running.
     pub(super) fn start(
         &mut self,
-        cx: &mut Context,
+        cx: &mut SerfContext,
         operation_id: OperationId,
         operation: KeyOperation,
     ) {
-        self.queued.push_back((operation_id, operation));
+        self.queued_operations.push_back((operation_id, operation));
         self.start_next_operation(cx);
     }
 
     /// Cancels an operation that has not started.
     pub(super) fn cancel(&mut self, operation_id: OperationId) {
-        self.queued.retain(|(id, _)| *id != operation_id);
+        self.queued_operations.retain(|(id, _)| *id != operation_id);
     }
 
     /// Starts the next operation unless an operation is running.
-    fn start_next_operation(&mut self, cx: &mut Context) {
-        while self.running.is_none()
-            && let Some((operation_id, operation)) = self.queued.pop_front()
+    fn start_next_operation(&mut self, cx: &mut SerfContext) {
+        while self.running_operation.is_none()
+            && let Some((operation_id, operation)) = self.queued_operations.pop_front()
         {
             let report = KeyReport {
-                nodes: cx.gossip.live_count() as u64,
+                node_count: cx.gossip.live_count() as u64,
                 // Only a list operation reports keys.
                 keys: (operation == KeyOperation::List).then(Vec::new),
                 ..KeyReport::default()
             };
             match build_key_query(operation) {
                 Ok(request) => {
-                    self.running = Some((operation_id, report));
-                    cx.queue_action(Action::StartQuery(request, QueryOrigin::KeyManager));
+                    self.running_operation = Some((operation_id, report));
+                    cx.queue_action(SerfAction::StartQuery(request, QueryInitiator::KeyManager));
                 }
                 Err(error) => fail_operation(cx, operation_id, error),
             }
@@ -236,7 +242,7 @@ impl KeyManager {
 
     /// The query ID of the running operation.
     pub(super) fn running_query_id(&self) -> Option<u32> {
-        let running_query_id = self.running.as_ref().and(self.running_query_id)?;
+        let running_query_id = self.running_operation.as_ref().and(self.running_query_id)?;
         Some(running_query_id.id)
     }
 
@@ -244,19 +250,19 @@ impl KeyManager {
     /// query.
     pub(super) fn challenge_requester(
         &mut self,
-        cx: &mut Context,
+        cx: &mut SerfContext,
         query: &QueryMessage<'_>,
         name: &str,
         supports_extensions: bool,
     ) {
-        if self.unconfirmed.len() >= UNCONFIRMED_QUERIES_MAX {
-            self.unconfirmed.pop_front();
+        if self.unconfirmed_queries.len() >= UNCONFIRMED_KEY_QUERIES_MAX {
+            self.unconfirmed_queries.pop_front();
         }
         let requester = query.source_node.clone().into_owned();
         let addr = SocketAddr::new(query.addr, query.port);
         cx.gossip
             .send_nonce_challenge(cx.now, &requester, addr, query.id);
-        self.unconfirmed.push_back(UnconfirmedKeyQuery {
+        self.unconfirmed_queries.push_back(UnconfirmedKeyQuery {
             query_id: query.query_id(),
             name: name.to_owned(),
             payload: Zeroizing::new(query.payload.to_vec()),
@@ -268,23 +274,24 @@ impl KeyManager {
 
     /// Handles the result of the nonce challenge for a deferred key query, and retries the challenge if there was no
     /// response. Returns the deferred query if the requester confirmed it.
-    pub(super) fn handle_challenge_result(
+    pub(super) fn handle_nonce_challenge_result(
         &mut self,
-        cx: &mut Context,
+        cx: &mut SerfContext,
         query_id: u32,
         has_responded: bool,
-        challenge_payload: Option<&ChallengePayload<'_>>,
+        challenge_payload: Option<&NonceChallengePayload<'_>>,
     ) -> Option<UnconfirmedKeyQuery> {
-        let has_query_id = |unconfirmed: &UnconfirmedKeyQuery| unconfirmed.query_id.id == query_id;
-        let mut unconfirmed = self
-            .unconfirmed
-            .remove(self.unconfirmed.iter().position(has_query_id)?)?;
-        let (requester, addr) = &unconfirmed.requester;
-        if !has_responded && unconfirmed.challenge_count < CHALLENGE_ATTEMPTS_MAX {
-            unconfirmed.challenge_count += 1;
+        let has_query_id =
+            |unconfirmed_queries: &UnconfirmedKeyQuery| unconfirmed_queries.query_id.id == query_id;
+        let mut unconfirmed_queries = self
+            .unconfirmed_queries
+            .remove(self.unconfirmed_queries.iter().position(has_query_id)?)?;
+        let (requester, addr) = &unconfirmed_queries.requester;
+        if !has_responded && unconfirmed_queries.challenge_count < CHALLENGE_ATTEMPTS_MAX {
+            unconfirmed_queries.challenge_count += 1;
             cx.gossip
                 .send_nonce_challenge(cx.now, requester, *addr, query_id);
-            self.unconfirmed.push_back(unconfirmed);
+            self.unconfirmed_queries.push_back(unconfirmed_queries);
             return None;
         }
         let is_confirmed = match challenge_payload {
@@ -292,21 +299,21 @@ impl KeyManager {
             // Serf agents do not report which operation they are running, so any response has to count as a
             // confirmation. This weaker check is allowed only for a query without extensions, since a query with
             // extensions came from a serfling node.
-            None => has_responded && !unconfirmed.supports_extensions,
+            None => has_responded && !unconfirmed_queries.supports_extensions,
         };
         if !is_confirmed {
-            let name = &unconfirmed.name;
+            let name = &unconfirmed_queries.name;
             warn!(
                 "serf: Ignoring a {name} query that {requester} {addr} did not confirm; it may have been replayed"
             );
-            cx.queue_action(Action::DiscardQuery(unconfirmed.query_id));
+            cx.queue_action(SerfAction::DiscardQuery(unconfirmed_queries.query_id));
         }
-        is_confirmed.then_some(unconfirmed)
+        is_confirmed.then_some(unconfirmed_queries)
     }
 
     /// Fails the running operation because its query could not be sent.
-    pub(super) fn handle_query_send_error(&mut self, cx: &mut Context, error: ClusterError) {
-        if let Some((operation_id, _)) = self.running.take() {
+    pub(super) fn handle_query_send_error(&mut self, cx: &mut SerfContext, error: ClusterError) {
+        if let Some((operation_id, _)) = self.running_operation.take() {
             fail_operation(cx, operation_id, error);
         }
         self.start_next_operation(cx);
@@ -314,17 +321,17 @@ impl KeyManager {
 
     /// Handles a response to the running operation. Returns whether all nodes have responded.
     pub(super) fn handle_response(&mut self, from: &str, payload: &[u8]) -> bool {
-        let Some((_, report)) = &mut self.running else {
+        let Some((_, report)) = &mut self.running_operation else {
             return false;
         };
         record_response(report, from, payload);
-        report.responses == report.nodes
+        report.response_count == report.node_count
     }
 
     /// Completes the running operation because its query has finished, and logs the members that did not respond.
-    pub(super) fn handle_query_finished(
+    pub(super) fn handle_query_completed(
         &mut self,
-        cx: &mut Context,
+        cx: &mut SerfContext,
         members: &MemberList,
         has_responded: impl Fn(&str) -> bool,
     ) {
@@ -345,33 +352,39 @@ impl KeyManager {
 
     /// Completes the running operation and starts the next. `unresponsive` lists the nodes that did not respond in
     /// time.
-    pub(super) fn complete_running(&mut self, cx: &mut Context, unresponsive: Vec<NodeName>) {
-        if let Some((operation_id, mut report)) = self.running.take() {
+    pub(super) fn complete_running(&mut self, cx: &mut SerfContext, unresponsive: Vec<NodeName>) {
+        if let Some((operation_id, mut report)) = self.running_operation.take() {
             let no_response_entry =
                 |name: NodeName| (name.to_string(), NO_RESPONSE_MESSAGE.to_owned());
             report
                 .messages
                 .extend(unresponsive.into_iter().map(no_response_entry));
-            let (nodes, responses, failed) = (report.nodes, report.responses, report.errors);
+            let (nodes, responses, failed) =
+                (report.node_count, report.response_count, report.error_count);
             let error = if failed > 0 {
-                Some(ClusterError::KeyFailures { failed, nodes })
+                Some(ClusterError::KeyFailures {
+                    failed_count: failed,
+                    node_count: nodes,
+                })
             } else {
-                (responses != nodes)
-                    .then_some(ClusterError::KeyResponsesMissing { responses, nodes })
+                (responses != nodes).then_some(ClusterError::KeyResponsesMissing {
+                    response_count: responses,
+                    node_count: nodes,
+                })
             };
             let outcome = OperationOutcome::Keys { report, error };
-            cx.outputs.complete(operation_id, outcome);
+            cx.outputs.complete_operation(operation_id, outcome);
         }
         self.start_next_operation(cx);
     }
 }
 
 /// Completes a key operation with an error and an empty report.
-fn fail_operation(cx: &mut Context, operation_id: OperationId, error: ClusterError) {
+fn fail_operation(cx: &mut SerfContext, operation_id: OperationId, error: ClusterError) {
     let report = KeyReport::default();
     let error = Some(error);
     let outcome = OperationOutcome::Keys { report, error };
-    cx.outputs.complete(operation_id, outcome);
+    cx.outputs.complete_operation(operation_id, outcome);
 }
 
 /// Builds the query for an operation.
@@ -395,7 +408,7 @@ fn build_key_query(operation: KeyOperation) -> Result<QueryRequest, ClusterError
 
 /// Executes a local or remote key query. The response is sent immediately, or after the keyring file has been written.
 pub(super) fn execute_key_query(
-    cx: &mut Context,
+    cx: &mut SerfContext,
     files: &mut FileWriteQueue,
     (query_id, name): (QueryId, &str),
     payload: &[u8],
@@ -435,7 +448,7 @@ pub(super) fn execute_key_query(
 /// Responds to a key query. If the response exceeds the size limit, keys are dropped from the list until it fits,
 /// and the response's message reports the truncation.
 pub(super) fn respond_to_key_query(
-    cx: &mut Context,
+    cx: &mut SerfContext,
     query_id: QueryId,
     mut response: NodeKeyResponse,
 ) {
@@ -452,7 +465,7 @@ pub(super) fn respond_to_key_query(
             );
             continue;
         }
-        return cx.queue_action(Action::Respond(query_id, payload));
+        return cx.queue_action(SerfAction::Respond(query_id, payload));
     }
 }
 
@@ -472,7 +485,7 @@ mod tests {
 
     #[test]
     fn error_message_starts_with_failed_operation() {
-        let keyring = Keyring::new(Key::new(&[1; 16]).unwrap());
+        let keyring = Keyring::new(EncryptionKey::new(&[1; 16]).unwrap());
         for (name, key, expected_prefix) in [
             ("install-key", &[2; 5][..], "Failed to install key: "),
             ("use-key", &[2; 16], "Failed to change primary key: "),
@@ -485,9 +498,12 @@ mod tests {
 
     #[test]
     fn key_queries_fail_without_keyring() {
-        assert_eq!(apply(None, "list-keys", b"").0.message, NO_KEYRING_TO_LIST);
+        assert_eq!(
+            apply(None, "list-keys", b"").0.message,
+            NO_KEYRING_TO_LIST_MESSAGE
+        );
         let (install_response, _) = apply(None, "install-key", &[1; 16]);
-        assert_eq!(install_response.message, NO_KEYRING_TO_MODIFY);
+        assert_eq!(install_response.message, NO_KEYRING_TO_MODIFY_MESSAGE);
         let mut response = NodeKeyResponse::default();
         // A malformed request leaves the response empty. 0xc1 is never valid in MessagePack.
         assert!(apply_key_query(None, "list-keys", b"\x07\xc1", &mut response).is_err());

@@ -5,7 +5,7 @@
 //! implausible, because the clock would wrap around. If a forged message has pushed a cluster to that limit, its
 //! clocks still accept times up to [`LTIME_LEAD_MAX`] ahead, so the cluster keeps working.
 //!
-//! A [`DedupIndex`] owns the clock of one kind of message, and indexes the messages of the last [`DEDUP_WINDOW`]
+//! A [`DedupIndex`] owns the clock of one kind of message, and indexes the messages of the last [`DEDUP_WINDOW_LTIMES`]
 //! Lamport times by hash. It implements **Serf's rule** (`handleUserEvent` and `handleQuery` in `serf/serf.go`): a
 //! message is new if it is not in the index, not older than that window, and not below the *floor*, a minimum
 //! Lamport time that a snapshot or a join has set. The rule applies to queries and to *anonymous* events, which lack
@@ -43,12 +43,12 @@ impl LamportClock {
     }
 
     /// The latest time that the clock has issued or witnessed, or 0 if there is none.
-    pub const fn last(&self) -> u64 {
+    pub const fn last_ltime(&self) -> u64 {
         self.0.saturating_sub(1)
     }
 
     /// Returns the time for a local message, and advances the clock.
-    pub const fn tick(&mut self) -> u64 {
+    pub const fn increment(&mut self) -> u64 {
         let time = self.0;
         self.0 = self.0.saturating_add(1);
         time
@@ -68,10 +68,10 @@ impl LamportClock {
 }
 
 /// A push/pull carries the user events of this many of the latest Lamport times. Serf agents reject older events.
-pub const PUSH_PULL_WINDOW: usize = 512;
+pub const PUSH_PULL_WINDOW_LTIMES: usize = 512;
 /// Number of Lamport times that the index covers. This is more than Serf's 512, because the last event of a large
 /// burst may arrive before the first.
-pub const DEDUP_WINDOW: u64 = 4096;
+pub const DEDUP_WINDOW_LTIMES: u64 = 4096;
 /// Maximum number of messages in the index.
 const INDEX_ENTRIES_MAX: usize = 32 * 1024;
 
@@ -81,7 +81,7 @@ pub struct DedupIndex {
     /// The Lamport clock, which every recorded message advances.
     pub clock: LamportClock,
     /// The lowest accepted Lamport time, as set by a snapshot or a join.
-    floor: u64,
+    min_ltime: u64,
     /// Messages below this time may have been evicted from the index.
     evicted_below: u64,
     /// The index, keyed by Lamport time and content hash. The value is `true` while the message has arrived only
@@ -97,22 +97,22 @@ impl DedupIndex {
         last.map_or(0, |((ltime, _), _)| *ltime)
     }
 
-    /// The highest value passed to [`raise_floor`](Self::raise_floor).
-    pub const fn floor(&self) -> u64 {
-        self.floor
+    /// The highest value passed to [`raise_min_ltime`](Self::raise_min_ltime).
+    pub const fn min_ltime(&self) -> u64 {
+        self.min_ltime
     }
 
     /// Rejects messages older than `ltime` from now on.
-    pub fn raise_floor(&mut self, ltime: u64) {
+    pub fn raise_min_ltime(&mut self, ltime: u64) {
         if self.clock.is_plausible(ltime) {
-            self.floor = self.floor.max(ltime);
+            self.min_ltime = self.min_ltime.max(ltime);
         }
     }
 
     /// The lowest Lamport time at which a message can still be accepted.
     pub fn oldest_accepted_ltime(&self) -> u64 {
-        let window_start = self.clock.time().saturating_sub(DEDUP_WINDOW);
-        window_start.max(self.floor).max(self.evicted_below)
+        let window_start = self.clock.time().saturating_sub(DEDUP_WINDOW_LTIMES);
+        window_start.max(self.min_ltime).max(self.evicted_below)
     }
 
     /// Records a message without an ID, and returns whether it is new. `content` distinguishes messages with the
@@ -129,7 +129,7 @@ impl DedupIndex {
         self.clock.witness(ltime);
         if ltime < self.oldest_accepted_ltime() {
             // Messages below the floor are expected after a restart or a join, and are not worth a warning.
-            if ltime >= self.floor.max(self.evicted_below) {
+            if ltime >= self.min_ltime.max(self.evicted_below) {
                 let time = self.clock.time();
                 warn!("serf: received old {description} from time {ltime} (current: {time})");
             }
@@ -157,7 +157,7 @@ impl DedupIndex {
 
     /// Evicts the messages that are older than the window, and the oldest messages while the index is over capacity.
     fn evict_old_messages(&mut self) {
-        let window_start = self.clock.time().saturating_sub(DEDUP_WINDOW);
+        let window_start = self.clock.time().saturating_sub(DEDUP_WINDOW_LTIMES);
         while let Some((&(ltime, _), _)) = self.messages.first_key_value()
             && (ltime < window_start || self.messages.len() > INDEX_ENTRIES_MAX)
         {
@@ -208,7 +208,7 @@ mod tests {
         let mut clock = LamportClock::default();
         clock.witness(LTIME_MAX + LTIME_LEAD_MAX);
         let time = LTIME_MAX + LTIME_LEAD_MAX + 1;
-        assert_eq!(clock.tick(), time);
+        assert_eq!(clock.increment(), time);
         assert!(clock.is_plausible(time) && clock.is_plausible(time + 1));
         assert!(!clock.is_plausible(u64::MAX));
         clock.witness(time + 1);
@@ -250,8 +250,8 @@ mod tests {
     #[test]
     fn message_below_floor_is_rejected_but_witnessed() {
         let mut index = new_index();
-        index.raise_floor(10);
-        index.raise_floor(5);
+        index.raise_min_ltime(10);
+        index.raise_min_ltime(5);
         assert!(!receive(&mut index, 9, "x"));
         assert_eq!(index.clock.time(), 10);
         assert!(receive(&mut index, 10, "x"));
@@ -261,7 +261,7 @@ mod tests {
     fn implausible_time_affects_neither_clock_nor_floor() {
         let mut index = new_index();
         assert!(!receive(&mut index, u64::MAX, "x"));
-        index.raise_floor(u64::MAX);
+        index.raise_min_ltime(u64::MAX);
         assert!(receive(&mut index, 1, "x"));
         assert_eq!(index.clock.time(), 2);
     }
@@ -285,7 +285,7 @@ mod tests {
             let mut index = new_index();
             let mut accepted = HashSet::new();
             for (step, content) in messages {
-                // Spread the times over more than `DEDUP_WINDOW`, so that messages get evicted.
+                // Spread the times over more than `DEDUP_WINDOW_LTIMES`, so that messages get evicted.
                 let ltime = 50 * step;
                 if index.record_anonymous(format_args!("event"), ltime, content) {
                     prop_assert!(accepted.insert((ltime, content)));

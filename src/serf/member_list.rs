@@ -49,11 +49,11 @@ const INTENT_CAPACITY_MIN: usize = 16 * 1024;
 /// readmit the node.
 const PRUNE_REFUTATION_WINDOW: Duration = Duration::from_secs(5);
 /// How long an intent about a non-member is kept.
-const INTENT_LIFETIME: Duration = Duration::from_secs(5 * 60);
+const BUFFERED_INTENT_TTL: Duration = Duration::from_secs(5 * 60);
 
 /// What the caller must do after the member list has handled an intent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum IntentReaction {
+pub enum IntentOutcome {
     /// Ignore the intent, which is a duplicate or stale.
     Ignore,
     /// Rebroadcast the intent.
@@ -66,7 +66,7 @@ pub enum IntentReaction {
 
 /// The cause of a member event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EventCause {
+pub enum MemberEventCause {
     /// A change in the node's own state, or an expired timeout.
     Observed,
     /// A leave or prune intent for the member, such as an operator's `force-leave`.
@@ -77,7 +77,7 @@ pub enum EventCause {
 
 /// A member, with the bookkeeping that clients do not see.
 #[derive(Debug)]
-struct MemberState {
+struct MemberEntry {
     member: Member,
     /// Lamport time of the last intent that was applied.
     status_ltime: u64,
@@ -95,7 +95,7 @@ struct Departure {
     pruned_at: Option<Instant>,
 }
 
-impl MemberState {
+impl MemberEntry {
     fn pruned_at(&self) -> Option<Instant> {
         self.departure.as_ref()?.pruned_at
     }
@@ -163,7 +163,7 @@ pub struct MemberList {
     initial_local_member: Member,
     /// Whether the local node is leaving. If not, it refutes leave intents about itself.
     pub is_leaving: bool,
-    members: SlabMap<NodeName, MemberState>,
+    members: SlabMap<NodeName, MemberEntry>,
     /// The latest intent or tombstone of each non-member. Keyed by name hash, because spoofed names can be long.
     buffered_intents: HashMap<u64, BufferedIntent>,
     /// [`INTENT_CAPACITY_MIN`], or less under a small memory budget.
@@ -177,7 +177,7 @@ pub struct MemberList {
     pub left_count: usize,
     /// Incremented by every change that is visible to clients.
     pub version: u64,
-    events: VecDeque<(MemberEvent, EventCause)>,
+    events: VecDeque<(MemberEvent, MemberEventCause)>,
 }
 
 impl MemberList {
@@ -276,13 +276,13 @@ impl MemberList {
     }
 
     /// Number of members of any status.
-    pub fn count(&self) -> usize {
+    pub fn member_count(&self) -> usize {
         self.members.len()
     }
 
     /// Number of members that are neither failed nor left.
     pub fn active_count(&self) -> usize {
-        self.count() - self.failed_count - self.left_count
+        self.member_count() - self.failed_count - self.left_count
     }
 
     /// Whether any remote member is alive.
@@ -297,7 +297,7 @@ impl MemberList {
     }
 
     /// Returns the next member event and its cause.
-    pub fn poll_event(&mut self) -> Option<(MemberEvent, EventCause)> {
+    pub fn poll_event(&mut self) -> Option<(MemberEvent, MemberEventCause)> {
         queue::pop_and_shrink(&mut self.events)
     }
 
@@ -344,7 +344,7 @@ impl MemberList {
                 MemberEventKind::Join,
                 member,
                 Some(old_status),
-                EventCause::Observed,
+                MemberEventCause::Observed,
             );
             return true;
         }
@@ -379,7 +379,7 @@ impl MemberList {
                 MemberEventKind::Update,
                 member,
                 Some(status),
-                EventCause::Observed,
+                MemberEventCause::Observed,
             );
         }
         let previous = previous.with_status(MemberStatus::Failed);
@@ -387,14 +387,14 @@ impl MemberList {
             MemberEventKind::Failed,
             previous,
             Some(status),
-            EventCause::AddressChange,
+            MemberEventCause::AddressChange,
         );
         let old_status = Some(MemberStatus::Failed);
         self.record_member_event(
             MemberEventKind::Join,
             member,
             old_status,
-            EventCause::AddressChange,
+            MemberEventCause::AddressChange,
         );
     }
 
@@ -420,7 +420,7 @@ impl MemberList {
         state.member.status = status;
         state.set_departure(now, from);
         let member = state.member.clone();
-        self.record_member_event(kind, member, Some(old_status), EventCause::Observed);
+        self.record_member_event(kind, member, Some(old_status), MemberEventCause::Observed);
     }
 
     /// When a member entered its current status, and which node reported the change. The `reason` field is left for
@@ -439,7 +439,7 @@ impl MemberList {
     /// Removes a node that the gossip layer has evicted.
     pub fn evict(&mut self, name: &str) {
         if *name != *self.local_name {
-            self.remove_member(name, EventCause::Observed);
+            self.remove_member(name, MemberEventCause::Observed);
             self.mark_pruned_node_departed(name);
         }
     }
@@ -464,9 +464,9 @@ impl MemberList {
         name: &str,
         ltime: u64,
         intent: Intent,
-    ) -> IntentReaction {
+    ) -> IntentOutcome {
         if !self.clock.is_plausible(ltime) {
-            return IntentReaction::Ignore;
+            return IntentOutcome::Ignore;
         }
         self.clock.witness(ltime);
         let is_local = *name == *self.local_name;
@@ -479,16 +479,16 @@ impl MemberList {
         let is_join = matches!(intent, Intent::Join | Intent::JoinOrRefute);
         let wins_tie = must_refute || is_join && state.member.status == MemberStatus::Leaving;
         if ltime < state.status_ltime || ltime == state.status_ltime && !wins_tie {
-            return IntentReaction::Ignore;
+            return IntentOutcome::Ignore;
         }
         if must_refute {
-            return IntentReaction::Refute;
+            return IntentOutcome::Refute;
         }
         // Stored even if the status does not change; otherwise two leave intents with different times would circulate
         // forever.
         state.status_ltime = ltime;
         if is_local && intent == Intent::Prune && !self.is_leaving {
-            return IntentReaction::LocalPruned;
+            return IntentOutcome::LocalPruned;
         }
         match (intent, state.member.status) {
             // A refutation does not cancel a pending prune; only a new join does.
@@ -511,7 +511,7 @@ impl MemberList {
                     MemberEventKind::Leave,
                     member,
                     Some(old_status),
-                    EventCause::Forced,
+                    MemberEventCause::Forced,
                 );
             }
             _ => {}
@@ -519,10 +519,10 @@ impl MemberList {
         if intent == Intent::Prune && !is_local {
             self.prune(now, name);
         }
-        IntentReaction::Rebroadcast
+        IntentOutcome::Rebroadcast
     }
 
-    fn remove_member(&mut self, name: &str, cause: EventCause) -> Option<MemberState> {
+    fn remove_member(&mut self, name: &str, cause: MemberEventCause) -> Option<MemberEntry> {
         let state = self.members.remove(name)?;
         let old_status = Some(state.member.status);
         self.record_member_event(
@@ -542,7 +542,7 @@ impl MemberList {
         name: &str,
         intent: Intent,
         ltime: u64,
-    ) -> IntentReaction {
+    ) -> IntentOutcome {
         let name_hash = self.name_hash(name);
         let has_capacity = self.has_intent_capacity();
         let existing = self.buffered_intents.get(&name_hash);
@@ -563,7 +563,7 @@ impl MemberList {
             ltime < existing.ltime || ltime == existing.ltime && !wins_tie
         };
         if existing.map_or(!has_capacity, is_stale) {
-            return IntentReaction::Ignore;
+            return IntentOutcome::Ignore;
         }
         // A refutation of the prune advances the tombstone's time, but does not readmit the node.
         let buffered = match (intent, existing) {
@@ -586,7 +586,7 @@ impl MemberList {
             _ => BufferedIntent::new(now, Intent::Leave, ltime),
         };
         self.buffered_intents.insert(name_hash, buffered);
-        IntentReaction::Rebroadcast
+        IntentOutcome::Rebroadcast
     }
 
     /// Lowers the minimum capacity for buffered intents and tombstones, to fit a small memory budget. Values above
@@ -600,7 +600,7 @@ impl MemberList {
     }
 
     fn insert_member(&mut self, now: Instant, member: Member, status_ltime: u64, is_leaving: bool) {
-        let mut state = MemberState {
+        let mut state = MemberEntry {
             member: member.clone(),
             status_ltime,
             alive_since: now,
@@ -610,7 +610,12 @@ impl MemberList {
             state.set_departure(now, None);
         }
         self.members.insert(member.name.clone(), state);
-        self.record_member_event(MemberEventKind::Join, member, None, EventCause::Observed);
+        self.record_member_event(
+            MemberEventKind::Join,
+            member,
+            None,
+            MemberEventCause::Observed,
+        );
     }
 
     /// Queues a member event, and updates the version and the failed and left counts. `old_status` is `None` for a
@@ -620,7 +625,7 @@ impl MemberList {
         kind: MemberEventKind,
         member: Member,
         old_status: Option<MemberStatus>,
-        cause: EventCause,
+        cause: MemberEventCause,
     ) {
         let new_status = (kind != MemberEventKind::Reap).then_some(member.status);
         for (status, count) in [
@@ -644,7 +649,7 @@ impl MemberList {
             (config.reconnect_timeout, config.tombstone_timeout);
         let prune_delay = config.broadcast_timeout + LEAVE_PROPAGATE_DELAY;
         let timeout_override = config.reconnect_timeout_override.as_deref();
-        let is_expired = |state: &MemberState, default_timeout| {
+        let is_expired = |state: &MemberEntry, default_timeout| {
             let member = &state.member;
             let timeout = timeout_override.map_or(default_timeout, |overrides| {
                 overrides.reconnect_timeout(member, default_timeout)
@@ -652,7 +657,7 @@ impl MemberList {
             state.time_since_departure(now) > timeout
         };
         let mut expired_members = Vec::new();
-        let is_not_alive = |state: &MemberState| state.member.status != MemberStatus::Alive;
+        let is_not_alive = |state: &MemberEntry| state.member.status != MemberStatus::Alive;
         let entries = self.members.iter_mut();
         for (name, state) in
             entries.filter(|(name, state)| is_not_alive(state) && **name != self.local_name)
@@ -688,7 +693,7 @@ impl MemberList {
             if is_pruned {
                 self.remove_pruned(now, &name);
             } else {
-                self.remove_member(&name, EventCause::Observed);
+                self.remove_member(&name, MemberEventCause::Observed);
             }
         }
         self.buffered_intents.retain(|_, buffered| {
@@ -696,7 +701,7 @@ impl MemberList {
             let lifetime = if is_tombstone {
                 left_member_timeout
             } else {
-                INTENT_LIFETIME
+                BUFFERED_INTENT_TTL
             };
             now.saturating_duration_since(buffered.recorded_at) <= lifetime
         });
@@ -721,7 +726,7 @@ impl MemberList {
 
     /// Removes a pruned member, and leaves a tombstone so that other nodes cannot resurrect it.
     fn remove_pruned(&mut self, now: Instant, name: &str) {
-        let Some(state) = self.remove_member(name, EventCause::Forced) else {
+        let Some(state) = self.remove_member(name, MemberEventCause::Forced) else {
             return;
         };
         if self.has_intent_capacity() {

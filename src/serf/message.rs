@@ -10,9 +10,9 @@
 mod internal;
 mod outcome;
 mod push_pull_state;
-pub(super) mod records;
 #[cfg(test)]
 mod tests;
+pub(super) mod uint_extensions;
 
 use std::borrow::Cow;
 use std::fmt;
@@ -23,16 +23,16 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
 use crate::gossip::codec::extension::Extensions;
-use crate::gossip::codec::message::NAME_BYTES_MAX;
+use crate::gossip::codec::message::NODE_NAME_BYTES_MAX;
 use crate::model::{QueryId, UserEvent};
 use crate::util::lossless;
 use crate::util::msgpack::frame::{FrameScanner, parse_item_header, split_text};
-use crate::util::msgpack::value::{Bytes, Payload, Text, or_zero};
+use crate::util::msgpack::value::{Bytes, Payload, Text, nil_as_default};
 use crate::util::msgpack::{self, RawWriter};
 
 pub use internal::{ConflictResponse, NodeKeyRequest, NodeKeyResponse};
 pub use outcome::OutcomeReporting;
-pub use push_pull_state::{LamportTimes, PushPullMessage, StateItem, StateReader};
+pub use push_pull_state::{LamportTimes, PushPullItem, PushPullMessage, PushPullReader};
 
 /// Maximum number of filters in a query: enough for one node name filter, plus a filter on every tag that a node can
 /// have.
@@ -44,7 +44,7 @@ const TAG_FILTER_TYPE: u8 = 1;
 
 /// A top-level message between nodes. The other message types are query payloads or part of a push/pull.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Message<'a> {
+pub enum SerfMessage<'a> {
     /// Announces that a node is leaving gracefully, or that an operator has forced it to leave.
     Leave(LeaveMessage<'a>),
     /// Announces that a node has joined. A node also sends this to refute a false leave message about itself.
@@ -59,7 +59,7 @@ pub enum Message<'a> {
     Relay(RelayMessage<'a>),
 }
 
-impl<'a> Message<'a> {
+impl<'a> SerfMessage<'a> {
     /// Decodes a message, including its type byte.
     ///
     /// Nested data, such as filters and relayed messages, is validated too. This node forwards the messages that it
@@ -176,9 +176,10 @@ fn deserialize_node_name<'de: 'a, 'a, D: Deserializer<'de>>(
 ) -> Result<Cow<'a, str>, D::Error> {
     let name = deserialize_text(deserializer)?;
     let length = lossless::decoded_len(&name);
-    if length > NAME_BYTES_MAX {
-        let error =
-            format_args!("a node name of {length} bytes exceeds the limit of {NAME_BYTES_MAX}");
+    if length > NODE_NAME_BYTES_MAX {
+        let error = format_args!(
+            "a node name of {length} bytes exceeds the limit of {NODE_NAME_BYTES_MAX}"
+        );
         return Err(D::Error::custom(error));
     }
     Ok(name)
@@ -190,7 +191,7 @@ const fn has_no_extensions(extensions: &Extensions<'_>) -> bool {
 
 /// Serde adapter for a byte string that is encoded as nil when empty.
 mod payload {
-    pub(super) use super::or_zero as deserialize;
+    pub(super) use super::nil_as_default as deserialize;
     use super::{Bytes, Serialize as _, Serializer};
 
     pub(super) fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
@@ -200,7 +201,7 @@ mod payload {
 
 /// Serde adapter for an IP address of 4 or 16 bytes.
 mod ip {
-    use super::{Deserializer, IpAddr, Serializer, or_zero};
+    use super::{Deserializer, IpAddr, Serializer, nil_as_default};
     use serde::de::Error as _;
 
     pub(super) fn serialize<S: Serializer>(
@@ -216,7 +217,7 @@ mod ip {
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<IpAddr, D::Error> {
-        let bytes: &[u8] = or_zero(deserializer)?;
+        let bytes: &[u8] = nil_as_default(deserializer)?;
         if let Ok(octets) = <[u8; 4]>::try_from(bytes) {
             Ok(octets.into())
         } else if let Ok(octets) = <[u8; 16]>::try_from(bytes) {
@@ -234,7 +235,7 @@ mod ip {
 #[serde(default)]
 pub struct JoinMessage<'a> {
     /// Lamport time on the member clock, which orders the intents about a node.
-    #[serde(rename = "LTime", deserialize_with = "or_zero")]
+    #[serde(rename = "LTime", deserialize_with = "nil_as_default")]
     pub ltime: u64,
     /// Name of the node that the intent is about.
     #[serde(rename = "Node", borrow, deserialize_with = "deserialize_node_name")]
@@ -253,17 +254,17 @@ pub struct JoinMessage<'a> {
 mod new_join_flag {
     use serde::{Deserialize, Deserializer, Serializer};
 
-    use crate::gossip::codec::extension::{Extensions, RecordType};
+    use crate::gossip::codec::extension::{ExtensionType, Extensions};
 
     pub(super) fn serialize<S: Serializer>(_: &bool, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(&[RecordType::Joining.into(), 0])
+        serializer.serialize_bytes(&[ExtensionType::NewJoin.into(), 0])
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<bool, D::Error> {
         let extensions = Extensions::deserialize(deserializer)?;
-        Ok(extensions.get(RecordType::Joining).is_some())
+        Ok(extensions.get(ExtensionType::NewJoin).is_some())
     }
 }
 
@@ -297,13 +298,13 @@ pub enum Intent {
 #[serde(default)]
 pub struct LeaveMessage<'a> {
     /// Lamport time on the member clock, which orders the intents about a node.
-    #[serde(rename = "LTime", deserialize_with = "or_zero")]
+    #[serde(rename = "LTime", deserialize_with = "nil_as_default")]
     pub ltime: u64,
     /// Name of the node that the intent is about.
     #[serde(rename = "Node", borrow, deserialize_with = "deserialize_node_name")]
     pub node: Cow<'a, str>,
     /// Whether to also remove the member from the member list, instead of keeping it as left.
-    #[serde(rename = "Prune", deserialize_with = "or_zero")]
+    #[serde(rename = "Prune", deserialize_with = "nil_as_default")]
     pub prune: bool,
 }
 
@@ -323,10 +324,10 @@ impl LeaveMessage<'_> {
 #[serde(default)]
 pub struct UserEventMessage<'a> {
     /// Whether a newer event with the same name may replace this event.
-    #[serde(rename = "CC", deserialize_with = "or_zero")]
+    #[serde(rename = "CC", deserialize_with = "nil_as_default")]
     pub coalesce: bool,
     /// Lamport time of the event.
-    #[serde(rename = "LTime", deserialize_with = "or_zero")]
+    #[serde(rename = "LTime", deserialize_with = "nil_as_default")]
     pub ltime: u64,
     /// The name that handlers and event streams filter on.
     #[serde(rename = "Name", borrow, deserialize_with = "deserialize_text")]
@@ -400,17 +401,17 @@ pub struct QueryMessage<'a> {
     /// The IP address to which replies are sent.
     #[serde(rename = "Addr", with = "ip")]
     pub addr: IpAddr,
-    /// Encoded [`Filter`]s.
+    /// Encoded [`DecodedFilter`]s.
     #[serde(rename = "Filters", borrow, default, with = "filters")]
     pub filters: Vec<&'a [u8]>,
     /// A combination of [`FLAG_ACK`] and [`FLAG_NO_BROADCAST`].
-    #[serde(rename = "Flags", default, deserialize_with = "or_zero")]
+    #[serde(rename = "Flags", default, deserialize_with = "nil_as_default")]
     pub flags: u32,
     /// Distinguishes queries with the same Lamport time.
-    #[serde(rename = "ID", default, deserialize_with = "or_zero")]
+    #[serde(rename = "ID", default, deserialize_with = "nil_as_default")]
     pub id: u32,
     /// Lamport time of the query.
-    #[serde(rename = "LTime", default, deserialize_with = "or_zero")]
+    #[serde(rename = "LTime", default, deserialize_with = "nil_as_default")]
     pub ltime: u64,
     /// The name that handlers filter on. Internal queries start with `_serf_`.
     #[serde(
@@ -424,10 +425,10 @@ pub struct QueryMessage<'a> {
     #[serde(rename = "Payload", borrow, default, with = "payload")]
     pub payload: &'a [u8],
     /// The port to which replies are sent.
-    #[serde(rename = "Port", default, deserialize_with = "or_zero")]
+    #[serde(rename = "Port", default, deserialize_with = "nil_as_default")]
     pub port: u16,
     /// Number of other nodes that relay each response.
-    #[serde(rename = "RelayFactor", default, deserialize_with = "or_zero")]
+    #[serde(rename = "RelayFactor", default, deserialize_with = "nil_as_default")]
     pub relay_factor: u8,
     /// Name of the querying node.
     #[serde(
@@ -441,7 +442,7 @@ pub struct QueryMessage<'a> {
     #[serde(rename = "Timeout", default, deserialize_with = "deserialize_duration")]
     pub timeout: u64,
     /// Extension records, which are present only if the sender is a serfling agent. They request outcomes; see
-    /// [`reporting`](Self::reporting).
+    /// [`outcome_reporting`](Self::outcome_reporting).
     #[serde(
         rename = "X",
         borrow,
@@ -501,7 +502,7 @@ mod filters {
 
 /// Decodes a Go duration, which is a signed number of nanoseconds. Negative values become 0.
 fn deserialize_duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
-    let nanos: i64 = or_zero(deserializer)?;
+    let nanos: i64 = nil_as_default(deserializer)?;
     Ok(u64::try_from(nanos).unwrap_or(0))
 }
 
@@ -517,7 +518,7 @@ impl QueryMessage<'_> {
     /// Checks the filters, and the payload of a query that must contain a key.
     fn validate(&self) -> Result<(), DecodeError> {
         for filter in &self.filters {
-            Filter::decode(filter)?;
+            DecodedFilter::decode(filter)?;
         }
         if let "_serf_install-key" | "_serf_use-key" | "_serf_remove-key" = &*self.name {
             NodeKeyRequest::decode(self.payload)?;
@@ -531,16 +532,16 @@ impl QueryMessage<'_> {
 #[serde(default)]
 pub struct QueryResponseMessage<'a> {
     /// [`FLAG_ACK`] for an ack.
-    #[serde(rename = "Flags", deserialize_with = "or_zero")]
+    #[serde(rename = "Flags", deserialize_with = "nil_as_default")]
     pub flags: u32,
     /// Name of the responding node.
     #[serde(rename = "From", borrow, deserialize_with = "deserialize_node_name")]
     pub from: Cow<'a, str>,
     /// ID of the query.
-    #[serde(rename = "ID", deserialize_with = "or_zero")]
+    #[serde(rename = "ID", deserialize_with = "nil_as_default")]
     pub id: u32,
     /// Lamport time of the query.
-    #[serde(rename = "LTime", deserialize_with = "or_zero")]
+    #[serde(rename = "LTime", deserialize_with = "nil_as_default")]
     pub ltime: u64,
     /// The response payload.
     #[serde(rename = "Payload", borrow, with = "payload")]
@@ -585,7 +586,7 @@ impl<'a> QueryResponseMessage<'a> {
 
 /// A query filter. A node must pass all filters of a query.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Filter<'a> {
+pub enum DecodedFilter<'a> {
     /// Matches nodes with these names. The names stay raw bytes, because there can be thousands.
     Nodes(Vec<&'a [u8]>),
     /// Matches nodes whose tag value matches a regular expression.
@@ -604,7 +605,7 @@ pub struct TagFilter<'a> {
     pub tag: Cow<'a, str>,
 }
 
-impl<'a> Filter<'a> {
+impl<'a> DecodedFilter<'a> {
     /// Decodes a filter.
     ///
     /// # Errors
@@ -686,7 +687,7 @@ struct RelayHeader<'a> {
 struct RelayAddress {
     #[serde(rename = "IP", with = "ip")]
     ip: IpAddr,
-    #[serde(rename = "Port", default, deserialize_with = "or_zero")]
+    #[serde(rename = "Port", default, deserialize_with = "nil_as_default")]
     port: u16,
     /// The IPv6 zone, which is always sent empty and ignored on receipt.
     #[serde(rename = "Zone", skip_deserializing)]

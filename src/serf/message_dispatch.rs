@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use log::{debug, warn};
 
-use super::challenge_payload::ChallengePayload;
-use super::context::QueryOrigin;
-use super::delivery::Delivery;
-use super::history::FloorTrust;
+use super::challenge_payload::NonceChallengePayload;
+use super::context::QueryInitiator;
+use super::delivery::EventDelivery;
 use super::keys::{UnconfirmedKeyQuery, execute_key_query};
+use super::lamport_history::MinLtimeTrust;
 use super::message::{
-    DecodeError, FLAG_ACK, FLAG_NO_BROADCAST, Message, QueryMessage, QueryResponseMessage,
+    DecodeError, FLAG_ACK, FLAG_NO_BROADCAST, QueryMessage, QueryResponseMessage, SerfMessage,
 };
-use super::queries::{INTERNAL_PREFIX, PING};
+use super::queries::{INTERNAL_PREFIX, PING_NAME};
 use super::{Serf, diagnostics};
 use crate::cluster::Output;
 use crate::gossip::BroadcastKind;
@@ -41,37 +41,37 @@ impl Serf {
         age: Duration,
     ) -> Result<(), DecodeError> {
         let mut options = BroadcastOptions::default();
-        let decoded = Message::decode(message);
+        let decoded = SerfMessage::decode(message);
         let (cx, members) = (&mut self.cx, &mut self.members);
         let rebroadcast_kind = match decoded? {
-            Message::Leave(leave) => {
+            SerfMessage::Leave(leave) => {
                 debug!("serf: messageLeaveType: {}", leave.node);
                 // Key the broadcast by node name, so that a later intent replaces an earlier one in the queue.
-                options.key = Some((*leave.node).into());
+                options.subject = Some((*leave.node).into());
                 members
                     .handle_intent(cx, &leave.node, leave.ltime, leave.intent())
                     .then_some(BroadcastKind::Intents)
             }
-            Message::Join(join) => {
+            SerfMessage::Join(join) => {
                 debug!("serf: messageJoinType: {}", join.node);
-                options.key = Some((*join.node).into());
+                options.subject = Some((*join.node).into());
                 members
                     .handle_intent(cx, &join.node, join.ltime, join.intent())
                     .then_some(BroadcastKind::Intents)
             }
-            Message::UserEvent(event) => {
+            SerfMessage::UserEvent(event) => {
                 debug!("serf: messageUserEventType: {}", event.name);
                 let history = &mut self.history;
                 // A node that has just started holds events in quarantine until it can tell old events from new
                 // ones. Events with an ID bypass the quarantine: they wait in the event log until a sync with a peer
                 // determines whether to deliver them.
-                let is_quarantined = !Delivery::has_event_id(&event)
+                let is_quarantined = !EventDelivery::has_event_id(&event)
                     && !history.replays_events()
-                    && history.quarantine.try_hold(cx.now, from, message);
+                    && history.startup_buffer.try_hold(cx.now, from, message);
                 (!is_quarantined && self.delivery.handle_event(cx, history, &event, message))
                     .then_some(BroadcastKind::Events)
             }
-            Message::Query(mut query) => {
+            SerfMessage::Query(mut query) => {
                 debug!("serf: messageQueryType: {}", query.name);
                 // Deduct the time that the query has waited here, and drop the query if it has expired.
                 let Some(remaining_timeout) = Duration::from_nanos(query.timeout).checked_sub(age)
@@ -80,16 +80,16 @@ impl Serf {
                 };
                 query.set_timeout(remaining_timeout);
                 options.deadline = Some(query.deadline(cx.now));
-                let is_quarantined = self.history.quarantine.try_hold(cx.now, from, message);
+                let is_quarantined = self.history.startup_buffer.try_hold(cx.now, from, message);
                 (!is_quarantined && self.handle_received_query(from.ip(), &query, message))
                     .then_some(BroadcastKind::Queries)
             }
-            Message::QueryResponse(response) => {
+            SerfMessage::QueryResponse(response) => {
                 debug!("serf: messageQueryResponseType: {}", response.from);
                 self.handle_query_reply(from, &response);
                 None
             }
-            Message::Relay(relay) => {
+            SerfMessage::Relay(relay) => {
                 debug!("serf: Relaying response to addr: {}", relay.to);
                 cx.gossip
                     .send_user_message(cx.now, relay.to, &relay.to_name, relay.message);
@@ -106,7 +106,7 @@ impl Serf {
     pub(super) fn start_query(
         &mut self,
         request: &QueryRequest,
-        origin: QueryOrigin,
+        origin: QueryInitiator,
     ) -> Result<QueryId, ClusterError> {
         let (cx, members) = (&mut self.cx, &self.members.list);
         let history = &self.history;
@@ -115,7 +115,7 @@ impl Serf {
             direct: true,
             ..BroadcastOptions::default()
         };
-        if let Ok(Message::Query(query)) = Message::decode(&encoded) {
+        if let Ok(SerfMessage::Query(query)) = SerfMessage::decode(&encoded) {
             options.deadline = Some(query.deadline(cx.now));
             let local_ip = cx.gossip.advertise_addr().ip();
             if self.history.record_query(self.cx.now, &query) {
@@ -135,7 +135,7 @@ impl Serf {
         message: &[u8],
     ) -> bool {
         let (cx, members) = (&mut self.cx, &self.members.list);
-        if self.queries.try_handle_poll(cx, members, query)
+        if self.queries.try_handle_outcome_poll(cx, members, query)
             || !self.history.record_query(cx.now, query)
         {
             return false;
@@ -153,7 +153,7 @@ impl Serf {
     /// Processes deferred queries for one time slice.
     pub(super) fn process_deferred_queries(&mut self) {
         while let Some((from, message, deadline)) = self.queries.deferred.pop(self.cx.now) {
-            if let Ok(Message::Query(mut query)) = Message::decode(&message) {
+            if let Ok(SerfMessage::Query(mut query)) = SerfMessage::decode(&message) {
                 query.set_timeout(deadline - self.cx.now);
                 self.dispatch_query(from, &query);
                 self.execute_actions();
@@ -166,28 +166,28 @@ impl Serf {
     /// queries go to the responsible component. Sends the ack, if the query requests one.
     fn dispatch_query(&mut self, from: IpAddr, query: &QueryMessage<'_>) {
         let (cx, members) = (&mut self.cx, &self.members.list);
-        if self.queries.receive(cx, members, from, query) {
+        if self.queries.handle_query(cx, members, from, query) {
             let query_id = query.query_id();
             let payload = query.payload;
             let will_respond = match query.name.strip_prefix(INTERNAL_PREFIX) {
                 None => true,
                 // Respond only to members: the response is large, so a spoofed reply address would allow
                 // amplification.
-                Some(PING) => {
+                Some(PING_NAME) => {
                     let requester_addr = SocketAddr::new(query.addr, query.port);
                     members.has_member_at(&query.source_node, requester_addr)
                         && diagnostics::respond_to_ping(cx, members, query_id, payload)
                 }
                 Some("conflict") => self
-                    .conflict
+                    .conflict_resolver
                     .handle_conflict_query(cx, members, query_id, payload),
                 Some(name @ ("install-key" | "use-key" | "remove-key" | "list-keys")) => {
                     let supports_extensions = query.extensions.is_present();
-                    let is_local = self.queries.outgoing.origin(query_id).is_some();
+                    let is_local = self.queries.outgoing.initiator(query_id).is_some();
                     // A remote query that modifies the keyring could be a replay, so its requester must confirm it
                     // first.
                     if is_local || name == "list-keys" || cx.gossip.keyring().is_none() {
-                        let files = &mut self.files;
+                        let files = &mut self.file_writes;
                         execute_key_query(
                             cx,
                             files,
@@ -196,7 +196,7 @@ impl Serf {
                             supports_extensions,
                         );
                     } else {
-                        self.keys
+                        self.key_manager
                             .challenge_requester(cx, query, name, supports_extensions);
                     }
                     true
@@ -216,24 +216,24 @@ impl Serf {
     ///
     /// A challenge with an ID asks the requester of a key query to confirm the query with that ID. The response to
     /// any other challenge supplies verified floors, the lowest Lamport times that this node should accept.
-    pub(super) fn handle_challenge_result(
+    pub(super) fn handle_nonce_challenge_result(
         &mut self,
         challenge_id: Option<u32>,
         response: Option<&[u8]>,
     ) {
-        let challenge_payload = response.and_then(ChallengePayload::decode);
+        let challenge_payload = response.and_then(NonceChallengePayload::decode);
         let cx = &mut self.cx;
         let Some(challenge_id) = challenge_id else {
             // A challenge sent to one of this node's own addresses comes back with the local name, and says nothing
             // about the cluster's floors.
             let remote_payload = challenge_payload.filter(|payload| payload.name != cx.config.name);
-            if let Some(floors) = remote_payload.and_then(|payload| payload.floors) {
+            if let Some(floors) = remote_payload.and_then(|payload| payload.min_ltimes) {
                 self.history
-                    .adopt_floors(cx.now, &floors, FloorTrust::Verified);
+                    .adopt_min_ltimes(cx.now, &floors, MinLtimeTrust::Verified);
             }
             return;
         };
-        if let Some(key_query) = self.keys.handle_challenge_result(
+        if let Some(key_query) = self.key_manager.handle_nonce_challenge_result(
             cx,
             challenge_id,
             response.is_some(),
@@ -248,7 +248,7 @@ impl Serf {
             } = key_query;
             execute_key_query(
                 cx,
-                &mut self.files,
+                &mut self.file_writes,
                 (query_id, &name),
                 &payload,
                 supports_extensions,
@@ -271,33 +271,36 @@ impl Serf {
         let query_id = reply.query_id();
         match origin {
             _ if reply.flags & FLAG_ACK != 0 => {}
-            QueryOrigin::Client => {}
-            QueryOrigin::KeyManager => {
-                if self.keys.handle_response(&reply.from, reply.payload) {
+            QueryInitiator::Client => {}
+            QueryInitiator::KeyManager => {
+                if self.key_manager.handle_response(&reply.from, reply.payload) {
                     self.queries.remove_outgoing(cx, query_id);
-                    return self.keys.complete_running(cx, Vec::new());
+                    return self.key_manager.complete_running(cx, Vec::new());
                 }
             }
-            QueryOrigin::NameConflict => self.conflict.handle_vote(cx, reply.payload),
+            QueryInitiator::NameConflict => self.conflict_resolver.handle_vote(cx, reply.payload),
         }
         if is_complete {
-            self.finish_query(query_id);
+            self.complete_query(query_id);
         }
     }
 
     /// Completes an outgoing query, because its deadline has passed or all nodes have responded.
-    pub(super) fn finish_query(&mut self, query_id: QueryId) {
+    pub(super) fn complete_query(&mut self, query_id: QueryId) {
         let (cx, members) = (&mut self.cx, &self.members.list);
         let Some(query) = self.queries.remove_outgoing(cx, query_id) else {
             return;
         };
-        match query.origin {
-            QueryOrigin::Client => cx.outputs.push(Output::QueryDone { query: query_id }),
-            QueryOrigin::KeyManager => {
+        match query.initiator {
+            QueryInitiator::Client => cx.outputs.push(Output::QueryDone { query: query_id }),
+            QueryInitiator::KeyManager => {
                 let has_responded = |name: &str| self.queries.outgoing.has_responded(&query, name);
-                self.keys.handle_query_finished(cx, members, has_responded);
+                self.key_manager
+                    .handle_query_completed(cx, members, has_responded);
             }
-            QueryOrigin::NameConflict => self.conflict.handle_query_finished(cx, members),
+            QueryInitiator::NameConflict => {
+                self.conflict_resolver.handle_query_completed(cx, members)
+            }
         }
     }
 }

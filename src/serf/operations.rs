@@ -13,15 +13,17 @@ use std::time::{Duration, Instant};
 use log::warn;
 
 use super::config::encode_meta;
-use super::context::{Context, Timer};
-use super::delivery::Handover;
-use super::files::{FileWriteQueue, TOO_MANY_PENDING_WRITES, reject_oversized_tags, tags_fit};
+use super::context::{SerfContext, SerfTimer};
+use super::delivery::HandoverStatus;
+use super::file_writes::{
+    FileWriteQueue, TOO_MANY_PENDING_WRITES_MESSAGE, reject_oversized_tags, tags_fit,
+};
 use super::member_list::LEAVE_PROPAGATE_DELAY;
-use super::members::Members;
+use super::member_manager::MemberManager;
 use super::message::LeaveMessage;
 use crate::gossip::diagnostics::journal::Observation;
 use crate::gossip::dissemination::{BroadcastOptions, BroadcastToken};
-use crate::gossip::{BroadcastKind, JoinOrigin};
+use crate::gossip::{BroadcastKind, JoinInitiator};
 use crate::model::{ClusterError, JoinFailures, MemberStatus, OperationId, OperationOutcome, Tags};
 use crate::util::slab_map::SlabMap;
 use crate::util::timer_wheel::TimerKey;
@@ -30,7 +32,7 @@ use crate::util::timer_wheel::TimerKey;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum LeaveState {
     #[default]
-    Alive,
+    NotLeaving,
     Leaving,
     Left,
 }
@@ -41,14 +43,14 @@ enum PendingStep {
     /// Sending the user events that this node has accepted from clients but not sent yet.
     FlushEvents(OperationId),
     /// Broadcasting the leave intent, which tells other members that the coming departure is not a failure.
-    LeaveIntent(OperationId),
+    BroadcastLeaveIntent(OperationId),
     /// Broadcasting the gossip layer's own leave message, which removes this node from the live members.
-    GossipLeave(OperationId),
+    BroadcastGossipLeave(OperationId),
     /// Staying up for `LEAVE_PROPAGATE_DELAY`, so that the leave can reach all members.
-    Propagation(OperationId),
+    AwaitPropagation(OperationId),
     /// Waiting for another member to confirm that it has this node's last user events. Skipped if the events are
     /// already confirmed, or if no member can confirm them.
-    Handover(OperationId),
+    AwaitHandover(OperationId),
     /// Broadcasting a force-leave or a tag change. If the broadcast times out, the operations fail with the given
     /// error.
     Broadcast(Vec<OperationId>, ClusterError),
@@ -56,7 +58,7 @@ enum PendingStep {
 
 /// The operations in progress.
 #[derive(Debug, Default)]
-pub(super) struct Operations {
+pub(super) struct OperationTracker {
     /// The joins in progress, keyed by the gossip layer's join ID. Each value is the operation that waits for the
     /// join, and whether the join replays past events.
     joins: SlabMap<u64, (OperationId, bool)>,
@@ -69,7 +71,7 @@ pub(super) struct Operations {
     /// The token of the `FlushEvents` step, while a leave is waiting in that step.
     flush_token: Option<BroadcastToken>,
     /// While this node is leaving: how many of its user events no other member has confirmed receiving.
-    handover: Handover,
+    handover: HandoverStatus,
     /// The token of the `Handover` step, while a leave is waiting in that step.
     handover_token: Option<BroadcastToken>,
     /// Operations that wait for a broadcast.
@@ -79,7 +81,7 @@ pub(super) struct Operations {
 }
 
 /// Joins.
-impl Operations {
+impl OperationTracker {
     /// Creates the tracker. `is_rejoining` is set if the snapshot lists other nodes.
     pub(super) fn new(is_rejoining: bool) -> Self {
         Self {
@@ -101,7 +103,7 @@ impl Operations {
 
     /// Whether a graceful leave has begun.
     pub(super) fn is_leaving(&self) -> bool {
-        self.leave_state != LeaveState::Alive
+        self.leave_state != LeaveState::NotLeaving
     }
 
     /// Whether a graceful leave has completed.
@@ -117,26 +119,29 @@ impl Operations {
     /// Starts a join, or fails it if this node has begun to leave.
     pub(super) fn start_join(
         &mut self,
-        cx: &mut Context,
+        cx: &mut SerfContext,
         operation_id: OperationId,
-        origin: JoinOrigin,
+        initiator: JoinInitiator,
         addresses: &[String],
         replay: bool,
     ) {
-        if self.leave_state != LeaveState::Alive {
+        if self.leave_state != LeaveState::NotLeaving {
             let failure = "Serf can't Join after Leave or Shutdown".to_owned();
             let failures = Some(JoinFailures(vec![failure]));
-            let outcome = OperationOutcome::Joined { count: 0, failures };
-            cx.outputs.complete(operation_id, outcome);
+            let outcome = OperationOutcome::Joined {
+                joined_count: 0,
+                failures,
+            };
+            cx.outputs.complete_operation(operation_id, outcome);
             return;
         }
         self.is_awaiting_first_peer = self.is_joining() || cx.gossip.live_count() == 1;
-        let join_id = cx.gossip.join(cx.now, origin, addresses);
+        let join_id = cx.gossip.join(cx.now, initiator, addresses);
         self.joins.insert(join_id, (operation_id, replay));
     }
 
     /// Cancels an operation if it is a join.
-    pub(super) fn cancel_join(&mut self, cx: &mut Context, operation_id: OperationId) {
+    pub(super) fn cancel_join(&mut self, cx: &mut SerfContext, operation_id: OperationId) {
         let joins = self.joins.remove_where(|_, (id, _)| *id == operation_id);
         for (join_id, _) in joins {
             cx.gossip.cancel_join(cx.now, join_id);
@@ -151,7 +156,11 @@ impl Operations {
     }
 
     /// Handles the completed merge of a peer's state.
-    pub(super) fn handle_state_merged(&mut self, cx: &mut Context, members: &mut Members) {
+    pub(super) fn handle_state_merged(
+        &mut self,
+        cx: &mut SerfContext,
+        members: &mut MemberManager,
+    ) {
         self.is_awaiting_first_peer &= cx.gossip.live_count() == 1;
         if !self.is_join_announced {
             self.announce_join(cx, members);
@@ -159,19 +168,19 @@ impl Operations {
     }
 
     /// Broadcasts a join intent, which overrides any earlier intent about this node.
-    fn announce_join(&mut self, cx: &mut Context, members: &mut Members) {
+    fn announce_join(&mut self, cx: &mut SerfContext, members: &mut MemberManager) {
         self.is_join_announced = true;
-        if self.leave_state == LeaveState::Alive {
+        if self.leave_state == LeaveState::NotLeaving {
             members.broadcast_join_intent(cx, true);
         }
     }
 
     /// Completes a join. `joined_count` is the number of nodes that responded, and `failures` describes the
     /// addresses that did not.
-    pub(super) fn handle_join_finished(
+    pub(super) fn handle_join_completed(
         &mut self,
-        cx: &mut Context,
-        members: &mut Members,
+        cx: &mut SerfContext,
+        members: &mut MemberManager,
         (join_id, joined_count, failures): (u64, usize, Vec<String>),
     ) {
         if joined_count > 0 {
@@ -183,26 +192,28 @@ impl Operations {
         };
         let failures = (!failures.is_empty()).then_some(JoinFailures(failures));
         let outcome = OperationOutcome::Joined {
-            count: joined_count,
+            joined_count,
             failures,
         };
-        cx.outputs.complete(operation_id, outcome);
+        cx.outputs.complete_operation(operation_id, outcome);
     }
 }
 
 /// Operations that wait for a broadcast.
-impl Operations {
+impl OperationTracker {
     /// Parks an operation's step under a new token, which is returned. The step resumes when `resume` is called with
     /// that token, or at `deadline`.
     fn park_step_until(
         &mut self,
-        cx: &mut Context,
+        cx: &mut SerfContext,
         deadline: Instant,
         step: PendingStep,
     ) -> BroadcastToken {
         self.last_token += 1;
         let token = BroadcastToken(self.last_token);
-        let timer = cx.timers.insert(deadline, Timer::BroadcastTimeout(token));
+        let timer = cx
+            .timers
+            .insert(deadline, SerfTimer::BroadcastTimeout(token));
         self.pending_steps.insert(token, (timer, step));
         token
     }
@@ -211,10 +222,10 @@ impl Operations {
     /// is nobody to broadcast to, so the step resumes immediately.
     fn broadcast_and_wait(
         &mut self,
-        cx: &mut Context,
-        members: &mut Members,
+        cx: &mut SerfContext,
+        members: &mut MemberManager,
         step: PendingStep,
-        send: impl FnOnce(&mut Context, BroadcastToken),
+        send: impl FnOnce(&mut SerfContext, BroadcastToken),
     ) {
         let deadline = cx.now + cx.broadcast_timeout();
         let token = self.park_step_until(cx, deadline, step);
@@ -228,8 +239,8 @@ impl Operations {
     /// false on a timeout.
     pub(super) fn resume(
         &mut self,
-        cx: &mut Context,
-        members: &mut Members,
+        cx: &mut SerfContext,
+        members: &mut MemberManager,
         token: BroadcastToken,
         succeeded: bool,
     ) {
@@ -247,16 +258,16 @@ impl Operations {
                 }
                 self.announce_leave(cx, members, operation_id);
             }
-            PendingStep::LeaveIntent(operation_id) => {
+            PendingStep::BroadcastLeaveIntent(operation_id) => {
                 if !succeeded {
                     warn!("serf: timeout while waiting for graceful leave");
                 }
-                let next_step = PendingStep::GossipLeave(operation_id);
+                let next_step = PendingStep::BroadcastGossipLeave(operation_id);
                 self.broadcast_and_wait(cx, members, next_step, |cx, token| {
                     cx.gossip.leave(cx.now, token);
                 });
             }
-            PendingStep::GossipLeave(operation_id) => {
+            PendingStep::BroadcastGossipLeave(operation_id) => {
                 if !succeeded {
                     warn!("serf: timeout waiting for leave broadcast");
                 }
@@ -265,29 +276,32 @@ impl Operations {
                 } else {
                     Duration::ZERO
                 };
-                let next_step = PendingStep::Propagation(operation_id);
+                let next_step = PendingStep::AwaitPropagation(operation_id);
                 let deadline = cx.now + propagation_delay;
                 self.park_step_until(cx, deadline, next_step);
             }
-            PendingStep::Propagation(operation_id) if self.handover.is_in_progress => {
+            PendingStep::AwaitPropagation(operation_id) if self.handover.is_in_progress => {
                 let deadline = cx.now + cx.broadcast_timeout();
-                let next_step = PendingStep::Handover(operation_id);
+                let next_step = PendingStep::AwaitHandover(operation_id);
                 self.handover_token = Some(self.park_step_until(cx, deadline, next_step));
             }
-            PendingStep::Propagation(operation_id) | PendingStep::Handover(operation_id) => {
+            PendingStep::AwaitPropagation(operation_id)
+            | PendingStep::AwaitHandover(operation_id) => {
                 self.handover.warn_if_unconfirmed();
                 let outcome = match self.handover.unconfirmed_count {
                     0 => OperationOutcome::Left,
-                    events => OperationOutcome::LeftUnconfirmed { events },
+                    events => OperationOutcome::LeftUnconfirmed {
+                        event_count: events,
+                    },
                 };
                 self.leave_state = LeaveState::Left;
                 cx.outputs.stop_coalescing(cx.now);
-                cx.outputs.complete(operation_id, outcome);
+                cx.outputs.complete_operation(operation_id, outcome);
             }
             PendingStep::Broadcast(operation_ids, error) => {
                 let outcome = OperationOutcome::Done(if succeeded { Ok(()) } else { Err(error) });
                 for operation_id in operation_ids {
-                    cx.outputs.complete(operation_id, outcome.clone());
+                    cx.outputs.complete_operation(operation_id, outcome.clone());
                 }
             }
         }
@@ -297,9 +311,9 @@ impl Operations {
     /// the `Handover` step, once there is nothing left to wait for.
     pub(super) fn update_handover(
         &mut self,
-        cx: &mut Context,
-        members: &mut Members,
-        handover: Handover,
+        cx: &mut SerfContext,
+        members: &mut MemberManager,
+        handover: HandoverStatus,
     ) {
         self.handover = handover;
         if let Some(token) = self.handover_token.take_if(|_| !handover.is_in_progress) {
@@ -310,25 +324,29 @@ impl Operations {
     /// Starts a graceful leave, which first flushes the events that this node has accepted.
     pub(super) fn start_leave(
         &mut self,
-        cx: &mut Context,
-        members: &mut Members,
+        cx: &mut SerfContext,
+        members: &mut MemberManager,
         files: &mut FileWriteQueue,
         operation_id: OperationId,
     ) {
         match self.leave_state {
-            LeaveState::Alive => self.leave_state = LeaveState::Leaving,
+            LeaveState::NotLeaving => self.leave_state = LeaveState::Leaving,
             LeaveState::Leaving => {
                 let error = ClusterError::LeaveInProgress;
-                return cx.outputs.fail(operation_id, error);
+                return cx.outputs.fail_operation(operation_id, error);
             }
-            LeaveState::Left => return cx.outputs.complete(operation_id, OperationOutcome::Left),
+            LeaveState::Left => {
+                return cx
+                    .outputs
+                    .complete_operation(operation_id, OperationOutcome::Left);
+            }
         }
         members.list.is_leaving = true;
-        cx.gossip.stop_discovery();
+        cx.gossip.stop_reconnects_and_validation();
         if let Some(snapshot) = &mut files.snapshot {
             snapshot.record_leave(cx.now);
         }
-        if cx.gossip.is_flushed(BroadcastKind::Events) {
+        if cx.gossip.are_direct_sends_flushed(BroadcastKind::Events) {
             return self.announce_leave(cx, members, operation_id);
         }
         let deadline = cx.now + cx.broadcast_timeout();
@@ -337,9 +355,9 @@ impl Operations {
     }
 
     /// Continues a leave once all accepted events have been sent.
-    pub(super) fn resume_if_flushed(&mut self, cx: &mut Context, members: &mut Members) {
+    pub(super) fn resume_if_flushed(&mut self, cx: &mut SerfContext, members: &mut MemberManager) {
         if let Some(token) = self.flush_token
-            && cx.gossip.is_flushed(BroadcastKind::Events)
+            && cx.gossip.are_direct_sends_flushed(BroadcastKind::Events)
         {
             self.resume(cx, members, token, true);
         }
@@ -348,12 +366,12 @@ impl Operations {
     /// Broadcasts the leave intent of the local node.
     fn announce_leave(
         &mut self,
-        cx: &mut Context,
-        members: &mut Members,
+        cx: &mut SerfContext,
+        members: &mut MemberManager,
         operation_id: OperationId,
     ) {
         let name = members.list.local_name().clone();
-        let next_step = PendingStep::LeaveIntent(operation_id);
+        let next_step = PendingStep::BroadcastLeaveIntent(operation_id);
         self.broadcast_leave_intent(cx, members, &name, false, next_step);
     }
 
@@ -362,14 +380,14 @@ impl Operations {
     /// a client is waiting.
     fn broadcast_leave_intent(
         &mut self,
-        cx: &mut Context,
-        members: &mut Members,
+        cx: &mut SerfContext,
+        members: &mut MemberManager,
         node: &str,
         prune: bool,
         next_step: PendingStep,
     ) {
         let leave_message = LeaveMessage {
-            ltime: members.list.clock.tick(),
+            ltime: members.list.clock.increment(),
             node: Cow::Borrowed(node),
             prune,
         };
@@ -381,7 +399,7 @@ impl Operations {
                 let mut message = Vec::new();
                 leave_message.encode(&mut message);
                 let options = BroadcastOptions {
-                    key: Some(node.into()),
+                    subject: Some(node.into()),
                     token: Some(token),
                     direct: true,
                     ..BroadcastOptions::default()
@@ -394,8 +412,8 @@ impl Operations {
     /// Broadcasts a leave intent on behalf of `node`. With `prune`, the node is also removed from all member lists.
     pub(super) fn force_leave(
         &mut self,
-        cx: &mut Context,
-        members: &mut Members,
+        cx: &mut SerfContext,
+        members: &mut MemberManager,
         operation_id: OperationId,
         node: &str,
         prune: bool,
@@ -414,31 +432,31 @@ impl Operations {
     /// the write succeeds.
     pub(super) fn start_set_tags(
         &mut self,
-        cx: &mut Context,
-        members: &mut Members,
+        cx: &mut SerfContext,
+        members: &mut MemberManager,
         files: &mut FileWriteQueue,
         operation_id: OperationId,
         tags: Tags,
     ) {
-        if !tags_fit(&tags, cx.config.protocol) {
+        if !tags_fit(&tags, cx.config.protocol_version) {
             reject_oversized_tags(cx, operation_id);
         } else if cx.config.tags_file.is_none() {
             self.set_tags(cx, members, vec![operation_id], tags);
         } else if !files.schedule_tags_write(operation_id, cx.config.tags.clone(), tags) {
-            let error = ClusterError::TagsNotWritten(TOO_MANY_PENDING_WRITES.to_owned());
-            cx.outputs.fail(operation_id, error);
+            let error = ClusterError::TagsNotWritten(TOO_MANY_PENDING_WRITES_MESSAGE.to_owned());
+            cx.outputs.fail_operation(operation_id, error);
         }
     }
 
     /// Applies and broadcasts new tags. The operations complete when the broadcast does.
     pub(super) fn set_tags(
         &mut self,
-        cx: &mut Context,
-        members: &mut Members,
+        cx: &mut SerfContext,
+        members: &mut MemberManager,
         operation_ids: Vec<OperationId>,
         tags: Tags,
     ) {
-        let meta = encode_meta(&tags, cx.config.protocol);
+        let meta = encode_meta(&tags, cx.config.protocol_version);
         cx.config.tags = tags;
         let step = PendingStep::Broadcast(operation_ids, ClusterError::UpdateTimedOut);
         self.broadcast_and_wait(cx, members, step, |cx, token| {

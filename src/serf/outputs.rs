@@ -25,7 +25,7 @@ pub struct EventCounts {
 
 /// Outputs that wait to be polled by the owner.
 #[derive(Debug)]
-pub(crate) struct Outputs {
+pub(crate) struct OutputQueue {
     queue: VecDeque<Output>,
     /// Coalesces bursts of events; `None` emits each event immediately.
     coalescer: Option<Coalescer>,
@@ -33,7 +33,7 @@ pub(crate) struct Outputs {
     next_operation_id: u64,
 }
 
-impl Outputs {
+impl OutputQueue {
     pub(crate) fn new(coalescer: Option<Coalescer>) -> Self {
         Self {
             queue: VecDeque::new(),
@@ -68,7 +68,7 @@ impl Outputs {
     fn with_coalescer(&mut self, update: impl FnOnce(&mut Coalescer)) {
         if let Some(coalescer) = &mut self.coalescer {
             update(coalescer);
-            let ready = std::iter::from_fn(|| coalescer.poll());
+            let ready = std::iter::from_fn(|| coalescer.poll_event());
             self.queue.extend(ready.map(Output::Event));
         }
     }
@@ -86,7 +86,11 @@ impl Outputs {
     }
 
     /// Emits the result of an operation.
-    pub(crate) fn complete(&mut self, operation_id: OperationId, outcome: OperationOutcome) {
+    pub(crate) fn complete_operation(
+        &mut self,
+        operation_id: OperationId,
+        outcome: OperationOutcome,
+    ) {
         self.push(Output::Completed {
             operation_id,
             outcome,
@@ -94,8 +98,8 @@ impl Outputs {
     }
 
     /// Completes an operation with an error.
-    pub(crate) fn fail(&mut self, operation_id: OperationId, error: ClusterError) {
-        self.complete(operation_id, OperationOutcome::Done(Err(error)));
+    pub(crate) fn fail_operation(&mut self, operation_id: OperationId, error: ClusterError) {
+        self.complete_operation(operation_id, OperationOutcome::Done(Err(error)));
     }
 
     /// Emits all coalesced events and stops coalescing, because the node is about to exit.
@@ -112,7 +116,7 @@ impl Outputs {
         self.coalescer.as_ref().and_then(Coalescer::poll_timeout)
     }
 
-    pub(crate) fn poll(&mut self) -> Option<Output> {
+    pub(crate) fn poll_output(&mut self) -> Option<Output> {
         queue::pop_and_shrink(&mut self.queue)
     }
 }

@@ -15,19 +15,19 @@ mod format;
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
-pub use self::format::{AfterLeave, Clocks, Recovered, SavedCursor, UnhandledEvent};
-use self::format::{SHUTDOWN_MARKER, START_MARKER};
+pub use self::format::{RejoinPolicy, SavedClocks, SavedCursor, SnapshotState, UnhandledEvent};
+use self::format::{SHUTDOWN_MARKER, STARTUP_MARKER};
 use crate::model::{MemberEvent, MemberEventKind, NodeName};
 use crate::util::lossless;
 use crate::util::slab_map::SlabMap;
 use crate::why::LastRun;
 
 /// The default for the maximum delay before new lines are appended.
-pub const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
+pub const DEFAULT_FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before the next attempt after a failed write.
-pub const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+pub const WRITE_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The file is compacted when it is larger than this, and larger than twice its size after the last compaction.
-pub const COMPACTION_THRESHOLD_MIN: u64 = 128 * 1024;
+pub const COMPACTION_THRESHOLD_BYTES_MIN: u64 = 128 * 1024;
 
 /// An operation on the snapshot file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,24 +37,24 @@ pub enum SnapshotCommand {
     /// Replace the content with these lines, atomically.
     Replace(Vec<u8>),
     /// Sync the file to disk.
-    Sync,
+    Fsync,
 }
 
 /// An in-memory copy of the snapshot, which tracks the changes that have not been written yet.
 #[derive(Debug)]
 pub struct Snapshot {
-    after_leave: AfterLeave,
+    rejoin_policy: RejoinPolicy,
     is_leaving: bool,
     last_run: LastRun,
     /// The latest startup or shutdown marker, which a compaction must preserve.
     marker: Option<&'static str>,
-    state: Recovered,
+    state: SnapshotState,
     /// The clocks as of the last write. A line is added only for a clock that has advanced since.
-    last_written_clocks: Clocks,
+    last_written_clocks: SavedClocks,
     /// Origins whose cursors have moved since they were last written.
     dirty_cursors: SlabMap<u64, ()>,
     /// The horizon as of the last write.
-    last_written_horizon: Option<u64>,
+    last_written_cutoff: Option<u64>,
     /// Lines for the next append.
     unwritten_lines: String,
     flush_interval: Duration,
@@ -68,38 +68,38 @@ pub struct Snapshot {
     /// Whether the next poll writes the unwritten changes.
     is_write_due: bool,
     /// Whether an fsync follows the next write.
-    is_sync_due: bool,
+    is_fsync_due: bool,
     /// Whether the last polled command replaces the file.
     is_replacing: bool,
 }
 
 impl Snapshot {
     /// Parses the content of an existing file, to which later changes are appended.
-    pub fn new(now: Instant, content: &[u8], after_leave: AfterLeave) -> Self {
-        let (state, needs_rewrite) = Recovered::parse(content, after_leave);
+    pub fn new(now: Instant, content: &[u8], rejoin_policy: RejoinPolicy) -> Self {
+        let (state, needs_rewrite) = SnapshotState::parse(content, rejoin_policy);
         Self {
-            after_leave,
+            rejoin_policy,
             is_leaving: false,
             last_run: LastRun::from_markers(content),
             marker: None,
             last_written_clocks: state.clocks,
             dirty_cursors: SlabMap::new(),
-            last_written_horizon: state.horizon,
+            last_written_cutoff: state.cutoff,
             state,
             unwritten_lines: String::new(),
-            flush_interval: FLUSH_INTERVAL,
+            flush_interval: DEFAULT_FLUSH_INTERVAL,
             flush_at: needs_rewrite.then_some(now),
             needs_rewrite,
             file_bytes: content.len() as u64,
-            compaction_threshold: COMPACTION_THRESHOLD_MIN,
+            compaction_threshold: COMPACTION_THRESHOLD_BYTES_MIN,
             is_write_due: false,
-            is_sync_due: false,
+            is_fsync_due: false,
             is_replacing: false,
         }
     }
 
     /// The current state: the parsed file, plus all changes since.
-    pub const fn recovered(&self) -> &Recovered {
+    pub const fn state(&self) -> &SnapshotState {
         &self.state
     }
 
@@ -115,7 +115,7 @@ impl Snapshot {
 
     /// Appends the startup marker, so that the next run can tell a crash from a clean shutdown.
     pub fn record_startup(&mut self, now: Instant) {
-        self.modify_unless_leaving(now, |snapshot| snapshot.write_marker(START_MARKER));
+        self.modify_unless_leaving(now, |snapshot| snapshot.write_marker(STARTUP_MARKER));
     }
 
     /// Appends the marker for a clean shutdown, and flushes the file.
@@ -140,14 +140,14 @@ impl Snapshot {
             let state = &snapshot.state;
             if state.alive.contains_key(name) || state.failed.contains_key(name) {
                 let line = format!("not-alive: {name}");
-                snapshot.state.apply_line(&line, snapshot.after_leave);
+                snapshot.state.apply_line(&line, snapshot.rejoin_policy);
                 snapshot.write_line(&line);
             }
         });
     }
 
     /// Records the latest Lamport times. A time that is lower than the recorded time is ignored.
-    pub fn record_clocks(&mut self, now: Instant, mut clocks: Clocks) {
+    pub fn record_clocks(&mut self, now: Instant, mut clocks: SavedClocks) {
         self.modify_if_resumable(now, |snapshot| {
             let saved = snapshot.state.clocks.fields_by_key().into_iter();
             for ((_, saved), (_, latest)) in saved.zip(clocks.fields_by_key()) {
@@ -176,14 +176,14 @@ impl Snapshot {
     }
 
     /// Records the horizon, the time before which events are stale, in milliseconds since the Unix epoch.
-    pub fn record_horizon(&mut self, now: Instant, horizon: u64) {
-        self.modify_if_resumable(now, |snapshot| snapshot.state.horizon = Some(horizon));
+    pub fn record_cutoff(&mut self, now: Instant, cutoff: u64) {
+        self.modify_if_resumable(now, |snapshot| snapshot.state.cutoff = Some(cutoff));
     }
 
     /// Whether the next run will use what is recorded now. After a leave, the next run ignores the file unless the
     /// node is configured to rejoin.
     pub fn is_resumable(&self) -> bool {
-        !self.is_leaving || self.after_leave == AfterLeave::Rejoin
+        !self.is_leaving || self.rejoin_policy == RejoinPolicy::Rejoin
     }
 
     /// Saves events for the next run. Only a compaction writes them, so this forces a rewrite of the file.
@@ -225,7 +225,7 @@ impl Snapshot {
         !self.unwritten_lines.is_empty()
             || self.state.clocks != self.last_written_clocks
             || !self.dirty_cursors.is_empty()
-            || self.state.horizon != self.last_written_horizon
+            || self.state.cutoff != self.last_written_cutoff
             || self.needs_rewrite
     }
 
@@ -236,7 +236,7 @@ impl Snapshot {
             return;
         }
         self.is_leaving = true;
-        if self.after_leave == AfterLeave::DoNotRejoin {
+        if self.rejoin_policy == RejoinPolicy::DoNotRejoin {
             self.state.alive = SlabMap::new();
             self.state.failed = SlabMap::new();
         }
@@ -249,7 +249,7 @@ impl Snapshot {
     pub fn flush(&mut self, now: Instant) {
         self.flush_at = Some(now);
         self.handle_timeout(now);
-        self.is_sync_due = true;
+        self.is_fsync_due = true;
     }
 
     /// Makes the pending changes due once the flush interval has passed.
@@ -279,23 +279,23 @@ impl Snapshot {
             }
         }
         let command = command
-            .or_else(|| std::mem::take(&mut self.is_sync_due).then_some(SnapshotCommand::Sync))?;
+            .or_else(|| std::mem::take(&mut self.is_fsync_due).then_some(SnapshotCommand::Fsync))?;
         self.is_replacing = matches!(command, SnapshotCommand::Replace(_));
         Some(command)
     }
 
     /// Whether [`poll_command`](Self::poll_command) would return a command.
     pub const fn has_command(&self) -> bool {
-        self.is_write_due || self.is_sync_due
+        self.is_write_due || self.is_fsync_due
     }
 
     /// Handles a failure of the last polled command. Nothing is lost, because the whole file is rewritten.
     ///
     /// The rewrite is immediate after a failed append or sync, or if a [`flush`](Self::flush) is pending. After a
-    /// failed rewrite, the next attempt otherwise waits for `RETRY_INTERVAL`.
+    /// failed rewrite, the next attempt otherwise waits for `WRITE_RETRY_DELAY`.
     pub fn handle_write_error(&mut self, now: Instant) {
-        self.is_write_due = std::mem::take(&mut self.is_sync_due) || !self.is_replacing;
-        self.flush_at = (!self.is_write_due).then_some(now + RETRY_INTERVAL);
+        self.is_write_due = std::mem::take(&mut self.is_fsync_due) || !self.is_replacing;
+        self.flush_at = (!self.is_write_due).then_some(now + WRITE_RETRY_DELAY);
         self.unwritten_lines = String::new();
         self.needs_rewrite = true;
     }
@@ -322,7 +322,7 @@ impl Snapshot {
                 _ => continue,
             };
             for line in lines.split('\n') {
-                self.state.apply_line(line, self.after_leave);
+                self.state.apply_line(line, self.rejoin_policy);
             }
             self.write_line(&lines);
         }
@@ -345,13 +345,13 @@ impl Snapshot {
     /// leaves an event clock that is ahead of the cursors.
     fn write_cursors(&mut self) {
         let state = &self.state;
-        if let Some(horizon) = state
-            .horizon
-            .filter(|_| state.horizon != self.last_written_horizon)
+        if let Some(cutoff) = state
+            .cutoff
+            .filter(|_| state.cutoff != self.last_written_cutoff)
         {
-            let _ = writeln!(self.unwritten_lines, "#horizon: {horizon}");
+            let _ = writeln!(self.unwritten_lines, "#horizon: {cutoff}");
         }
-        self.last_written_horizon = state.horizon;
+        self.last_written_cutoff = state.cutoff;
         let dirty_origins = std::mem::take(&mut self.dirty_cursors);
         for (origin, cursor) in dirty_origins
             .keys()
@@ -359,7 +359,7 @@ impl Snapshot {
         {
             let SavedCursor {
                 seq,
-                sent_at_unix_seconds: sent_at,
+                sent_at_unix_secs: sent_at,
                 sender,
             } = cursor;
             let _ = writeln!(
@@ -413,14 +413,14 @@ impl Snapshot {
                 let _ = writeln!(self.unwritten_lines, "{key}: {name} {addr}");
             }
         }
-        self.last_written_clocks = Clocks::default();
+        self.last_written_clocks = SavedClocks::default();
         self.dirty_cursors = self
             .state
             .cursors
             .keys()
             .map(|origin| (*origin, ()))
             .collect();
-        (self.last_written_horizon, self.state.cursor_clock) = (None, 0);
+        (self.last_written_cutoff, self.state.cursor_clock) = (None, 0);
         self.write_cursors_and_clocks();
         for event in &self.state.unhandled_events {
             event.write(&mut self.unwritten_lines);
@@ -434,7 +434,7 @@ impl Snapshot {
         self.needs_rewrite = false;
         let lines = self.take_lines();
         self.file_bytes = lines.len() as u64;
-        self.compaction_threshold = COMPACTION_THRESHOLD_MIN.max(2 * self.file_bytes);
+        self.compaction_threshold = COMPACTION_THRESHOLD_BYTES_MIN.max(2 * self.file_bytes);
         lines
     }
 }

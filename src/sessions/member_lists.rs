@@ -26,10 +26,10 @@ use super::Sessions;
 use super::connections::{
     OUTBOX_HIGH_WATER_BYTES, PauseReason, RequestId, SessionId, SharedResponsePart,
 };
-use super::filter::{FilterError, MemberFilter};
+use super::filter::{MemberFilter, MemberFilterError};
 use crate::cluster::Cluster;
 use crate::model::Member;
-use crate::util::time_slice::{CLIENT_SLICE, TimeSlice};
+use crate::util::time_slice::{CLIENT_SLICE_DURATION, TimeSlice};
 
 /// Target size of a part, in bytes. A part is a chunk of the encoded response that ends at a member boundary.
 const PART_TARGET_BYTES: usize = 64 * 1024;
@@ -145,7 +145,7 @@ impl Sessions {
         cluster: &dyn Cluster,
         id: SessionId,
         encode_part: impl FnOnce(&[Member], usize, &mut Vec<u8>) -> usize,
-    ) -> Option<Result<ListPart, FilterError>> {
+    ) -> Option<Result<ListPart, MemberFilterError>> {
         // Without a reader, the previous call returned the last part or an error, so the response is complete.
         let Some(mut reader) = self.member_lists.readers.remove(&id) else {
             self.connections.complete_response(id);
@@ -163,7 +163,7 @@ impl Sessions {
         }
         let slice = reader
             .slice
-            .get_or_insert_with(|| self.clock.slice(CLIENT_SLICE).started());
+            .get_or_insert_with(|| self.clock.new_slice(CLIENT_SLICE_DURATION).started());
         let cache = &mut self.member_lists.cache;
         let mut cursor = match reader.progress {
             ListProgress::Sending(cursor) => cursor,
@@ -201,7 +201,8 @@ impl Sessions {
         let id = reader.requester.session;
         reader.slice = None;
         self.member_lists.readers.insert(id, reader);
-        self.connections.pause(id, PauseReason::Response, b"");
+        self.connections
+            .pause(id, PauseReason::MultipartResponse, b"");
         None
     }
 }

@@ -7,7 +7,7 @@ use std::fmt::{self, Write as _};
 
 use super::Sessions;
 use crate::cluster::Cluster;
-use crate::model::{Histogram, Member, MemberStatus, StatKind, StatSpec, StatValue};
+use crate::model::{DurationHistogram, Member, MemberStatus, StatKind, StatSpec, StatValue};
 use crate::util::lossless;
 
 /// The type of a metric. Histograms measure durations in seconds.
@@ -58,7 +58,7 @@ pub(crate) trait MetricsFormat {
     fn add_sample(&mut self, name: &str, labels: &[(&str, &str)], value: MetricValue);
 
     /// Adds the buckets, sum and count of a histogram.
-    fn add_histogram(&mut self, name: &str, histogram: &Histogram);
+    fn add_histogram(&mut self, name: &str, histogram: &DurationHistogram);
 }
 
 /// A page in the Prometheus text format.
@@ -93,7 +93,7 @@ impl MetricsFormat for PrometheusText {
         let _ = writeln!(self.0, "{closing_brace} {value}");
     }
 
-    fn add_histogram(&mut self, name: &str, histogram: &Histogram) {
+    fn add_histogram(&mut self, name: &str, histogram: &DurationHistogram) {
         for (bound, count) in histogram.cumulative_buckets() {
             let _ = writeln!(self.0, "{name}_bucket{{le=\"{bound}\"}} {count}");
         }
@@ -120,7 +120,7 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
     }
 
     /// Adds a histogram of durations. Its name should end with `_seconds`.
-    fn add_histogram(&mut self, name: &str, help: &str, histogram: &Histogram) {
+    fn add_histogram(&mut self, name: &str, help: &str, histogram: &DurationHistogram) {
         self.begin_metric(name, MetricKind::Histogram, help);
         self.0.add_histogram(name, histogram);
     }
@@ -242,7 +242,7 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
         let name = "serfling_member_round_trip_seconds";
         let help = "Estimated round-trip time from this node to the member.";
         self.begin_metric(name, MetricKind::Gauge, help);
-        let local = cluster.local();
+        let local = cluster.local_member();
         let local_coordinate = cluster.coordinate(&local.name);
         for member in members.iter().filter(|member| member.name != local.name) {
             let member_coordinate = cluster.coordinate(&member.name);
@@ -279,7 +279,7 @@ impl fmt::Display for EscapedLabel<'_> {
 
 impl Sessions {
     /// Renders all metrics in the Prometheus text format.
-    pub fn metrics<C: Cluster>(&self, cluster: &C) -> String {
+    pub fn render_prometheus_metrics<C: Cluster>(&self, cluster: &C) -> String {
         let mut page = PrometheusText::default();
         self.write_metrics(cluster, &mut page);
         page.0
@@ -302,15 +302,15 @@ impl Sessions {
         });
         let help = "Run time of event handlers.";
         let name = "serfling_handlers_duration_seconds";
-        writer.add_histogram(name, help, &self.owner_stats.handler_durations);
+        writer.add_histogram(name, help, &self.app_stats.handler_durations);
         self.visit_section(cluster, "process", &mut |key, value| {
             writer.add_process_stat(key, value)
         });
         writer.add_rejections(cluster);
         let help = "Duration of event loop iterations, excluding time spent waiting for I/O.";
         let name = "serfling_loop_turn_seconds";
-        writer.add_histogram(name, help, &self.owner_stats.iteration_durations);
-        let longest_seconds = self.owner_stats.longest_iteration.as_secs_f64();
+        writer.add_histogram(name, help, &self.app_stats.iteration_durations);
+        let longest_seconds = self.app_stats.longest_iteration.as_secs_f64();
         let (name, help) = (
             "serfling_loop_longest_turn_seconds",
             "Duration of the longest event loop iteration since startup.",
@@ -322,7 +322,7 @@ impl Sessions {
             MetricValue::Seconds(longest_seconds),
         );
         if let Some(bytes) = self
-            .owner_stats
+            .app_stats
             .read_resident_bytes
             .and_then(|read_resident_bytes| read_resident_bytes())
         {

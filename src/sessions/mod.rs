@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 
 pub(crate) use self::connections::{AuthState, ExpectedFrame, RequestId, RequestKey};
 pub use self::connections::{
-    Connections, FAILED_AUTHS_MAX, FlushAction, GatherBuffer, OUTBOX_HIGH_WATER_BYTES, Peer,
+    ClientAddr, Connections, FAILED_AUTHS_MAX, FlushAction, GatherBuffer, OUTBOX_HIGH_WATER_BYTES,
     Service, SessionId,
 };
 #[cfg(feature = "http")]
@@ -40,12 +40,14 @@ use self::member_lists::MemberLists;
 #[cfg(feature = "http")]
 pub(crate) use self::metrics::{MetricKind, MetricValue, MetricsFormat};
 use self::requests::PendingOperation;
-pub(crate) use self::requests::{AuthResult, CHEAP_REQUEST_BYTES_MAX, ResponseBodyKind};
+pub(crate) use self::requests::{AuthOutcome, CHEAP_REQUEST_BYTES_MAX, ResponseBodyKind};
 pub(crate) use self::stats::STATS_SECTIONS;
-pub use self::stats::{OwnerStats, ProcessStatsFn};
-use self::subscriptions::QueryTable;
+pub use self::stats::{AppStats, ProcessStatsFn};
+use self::subscriptions::ClientQueryTable;
 pub(crate) use self::subscriptions::Subscriptions;
-use crate::model::{InvalidField, OperationId, check_auth_token, check_capacity, check_duration};
+use crate::model::{
+    InvalidField, OperationId, check_auth_token, check_capacity, check_nonzero_duration,
+};
 use crate::util::log_ring::LogRing;
 use crate::util::secret::Secret;
 use crate::util::time_slice::Clock;
@@ -54,19 +56,19 @@ use crate::util::time_slice::Clock;
 pub struct Sessions {
     pub(crate) config: Arc<Config>,
     /// The ring buffer of recent log lines, which clients can follow with the `monitor` command.
-    pub(crate) log: Arc<LogRing>,
+    pub(crate) log_ring: Arc<LogRing>,
     pub(crate) connections: Connections,
     /// The event streams that RPC clients have opened.
     pub(crate) subscriptions: Subscriptions,
     /// The queries that clients have issued, and the queries that they can respond to.
-    pub(crate) queries: QueryTable,
+    pub(crate) queries: ClientQueryTable,
     /// The joins, leaves, tag changes and keyring commands that clients are waiting for.
     operations: HashMap<OperationId, PendingOperation>,
     /// When the watchdog next checks for queries and operations that the cluster has not completed in time.
-    next_watchdog_check: Option<Instant>,
+    next_watchdog_check_at: Option<Instant>,
     pub(crate) member_lists: MemberLists,
     /// The `stats` values supplied by the embedding application.
-    pub(crate) owner_stats: OwnerStats,
+    pub(crate) app_stats: AppStats,
     /// Measures time slices: the limits on how long a client's requests may run before other clients are served.
     clock: Clock,
     /// Whether the current client may run one expensive request, such as a filtered member list. Expensive requests
@@ -82,19 +84,19 @@ impl Sessions {
     ///
     /// # Errors
     /// Returns the offending field if the configuration is invalid.
-    pub fn new(now: Instant, config: Config, log: Arc<LogRing>) -> Result<Self, InvalidField> {
+    pub fn new(now: Instant, config: Config, log_ring: Arc<LogRing>) -> Result<Self, InvalidField> {
         config.validate()?;
         let config = Arc::new(config);
         Ok(Self {
             connections: Connections::new(now, Arc::clone(&config)),
             config,
-            log,
+            log_ring,
             subscriptions: Subscriptions::default(),
-            queries: QueryTable::default(),
+            queries: ClientQueryTable::default(),
             operations: HashMap::new(),
-            next_watchdog_check: None,
+            next_watchdog_check_at: None,
             member_lists: MemberLists::default(),
-            owner_stats: OwnerStats::default(),
+            app_stats: AppStats::default(),
             clock: Clock::default(),
             may_run_expensive_request: false,
             has_undispatched_event: false,
@@ -113,12 +115,12 @@ impl Sessions {
 
     /// Whether clients must authenticate.
     pub fn requires_auth(&self) -> bool {
-        self.config.auth_key.is_some()
+        self.config.auth_token.is_some()
     }
 
     /// Fires expired connection timers and evicts unused member lists from the cache.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
-        let slice = self.phase_slice();
+        let slice = self.new_phase_slice();
         self.connections.handle_timeout(now, slice);
         self.member_lists.cache.handle_timeout(now);
     }
@@ -126,7 +128,7 @@ impl Sessions {
     /// When to call `handle_timeout` next.
     pub fn poll_timeout(&self) -> Option<Instant> {
         let connection_deadline = self.connections.poll_timeout().into_iter();
-        connection_deadline.chain(self.next_watchdog_check).min()
+        connection_deadline.chain(self.next_watchdog_check_at).min()
     }
 
     /// Starts an event loop iteration, revoking any unused permission to run an expensive request.
@@ -140,7 +142,7 @@ impl Sessions {
 #[non_exhaustive]
 pub struct Config {
     /// The auth token that clients must present, or `None` to disable authentication.
-    pub auth_key: Option<Secret>,
+    pub auth_token: Option<Secret>,
     /// Maximum number of clients that have completed the handshake and authentication.
     pub clients_max: usize,
     /// Maximum number of connections that have not completed the handshake and authentication. Beyond this limit, the oldest
@@ -165,14 +167,14 @@ pub struct Config {
     /// Size of the kernel's send and receive buffers of each TCP client, in bytes. `None` lets the kernel tune them.
     pub socket_buffer_bytes: Option<usize>,
     /// The policy for a client whose outbox is full.
-    pub overflow: OverflowPolicy,
+    pub overflow_policy: OverflowPolicy,
     /// Maximum number of members that get their own metric series. This bounds metric cardinality in large clusters.
     pub metrics_members_max: usize,
 }
 
 impl Config {
     fn validate(&self) -> Result<(), InvalidField> {
-        check_auth_token("auth_key", self.auth_key.as_ref().map(Secret::as_str))?;
+        check_auth_token("auth_token", self.auth_token.as_ref().map(Secret::as_str))?;
         for (field, value) in [
             ("clients_max", self.clients_max),
             ("handshakes_max", self.handshakes_max),
@@ -184,14 +186,14 @@ impl Config {
         ] {
             check_capacity(field, value)?;
         }
-        check_duration("handshake_timeout", self.handshake_timeout)
+        check_nonzero_duration("handshake_timeout", self.handshake_timeout)
     }
 }
 
 impl Default for Config {
     fn default() -> Self {
         Self {
-            auth_key: None,
+            auth_token: None,
             clients_max: 65_536,
             handshakes_max: 1024,
             filters_max: 4096,
@@ -201,7 +203,7 @@ impl Default for Config {
             outbox_bytes_max: 4 * 1024 * 1024,
             memory_bytes_max: 8 * 1024 * 1024,
             socket_buffer_bytes: None,
-            overflow: OverflowPolicy::Drop,
+            overflow_policy: OverflowPolicy::Drop,
             metrics_members_max: 100,
         }
     }

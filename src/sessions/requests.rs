@@ -16,7 +16,7 @@ use super::connections::{FAILED_AUTHS_MAX, PauseReason, RequestId, SessionId};
 use crate::cluster::{Cluster, Output};
 use crate::model::{self, ClusterError, KeyOperation, Operation, OperationOutcome};
 use crate::util::printable;
-use crate::util::time_slice::{CLIENT_SLICE, ITERATION_SLICE, TimeSlice};
+use crate::util::time_slice::{CLIENT_SLICE_DURATION, PHASE_SLICE_DURATION, TimeSlice};
 
 /// Requests larger than this many bytes are treated as expensive.
 pub(crate) const CHEAP_REQUEST_BYTES_MAX: usize = 1024;
@@ -27,7 +27,7 @@ const REQUESTS_PER_CLOCK_CHECK: u32 = 8;
 
 /// The result of checking an auth token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AuthResult {
+pub(crate) enum AuthOutcome {
     Valid,
     Invalid,
     /// The client has used its last attempt and must be closed.
@@ -57,7 +57,10 @@ impl PendingOperation {
     /// Logs the result of a join, or the error of a failed operation.
     fn log_outcome(&self, outcome: &OperationOutcome) {
         match outcome {
-            OperationOutcome::Joined { count, failures } => {
+            OperationOutcome::Joined {
+                joined_count: count,
+                failures,
+            } => {
                 if *count > 0 {
                     info!("agent: joined: {count} nodes");
                 }
@@ -76,17 +79,17 @@ impl PendingOperation {
 
 impl Sessions {
     /// Returns the time slice for a single client. Check it after each request.
-    pub(crate) fn client_slice(&self) -> TimeSlice {
+    pub(crate) fn new_client_slice(&self) -> TimeSlice {
         // Check only every few requests, so that pipelined events reach subscribers in batches.
         self.clock
-            .slice(CLIENT_SLICE)
-            .check_every(REQUESTS_PER_CLOCK_CHECK)
+            .new_slice(CLIENT_SLICE_DURATION)
+            .with_items_per_clock_read(REQUESTS_PER_CLOCK_CHECK)
     }
 
     /// Returns the time slice for one phase of an event loop iteration, such as firing timers. All clients served in
     /// that phase share the slice, so check it after each client.
-    pub fn phase_slice(&self) -> TimeSlice {
-        self.clock.slice(ITERATION_SLICE)
+    pub fn new_phase_slice(&self) -> TimeSlice {
+        self.clock.new_slice(PHASE_SLICE_DURATION)
     }
 
     /// Whether any requests are queued for execution.
@@ -99,7 +102,7 @@ impl Sessions {
     pub(crate) fn defer_to_slow_queue(&mut self, id: SessionId) -> bool {
         let must_defer = !std::mem::take(&mut self.may_run_expensive_request);
         if must_defer {
-            self.connections.push_slow_queue(id);
+            self.connections.push_slow(id);
         }
         must_defer
     }
@@ -108,7 +111,7 @@ impl Sessions {
     /// client returned by [`poll_slow_client`](Self::poll_slow_client).
     pub(crate) fn slow_queue_slice(&self) -> Option<TimeSlice> {
         let has_slow_requests = self.connections.has_slow_requests();
-        has_slow_requests.then(|| self.clock.slice(ITERATION_SLICE).started())
+        has_slow_requests.then(|| self.clock.new_slice(PHASE_SLICE_DURATION).started())
     }
 
     /// Returns the next client with an expensive request. When the client is resumed, it may execute that request and any cheap
@@ -121,26 +124,26 @@ impl Sessions {
 
     /// Checks the auth token presented by a client. If no token is configured, only an empty token is valid. Failures are
     /// counted and logged.
-    pub(crate) fn check_auth_token(&mut self, id: SessionId, token: &[u8]) -> AuthResult {
-        let is_valid = match &self.config.auth_key {
+    pub(crate) fn check_auth_token(&mut self, id: SessionId, token: &[u8]) -> AuthOutcome {
+        let is_valid = match &self.config.auth_token {
             Some(expected) => expected.matches(token),
             None => token.is_empty(),
         };
         if is_valid {
-            return AuthResult::Valid;
+            return AuthOutcome::Valid;
         }
         let Some(session) = self.connections.get_mut(id) else {
-            return AuthResult::Invalid;
+            return AuthOutcome::Invalid;
         };
         session.failed_auth_count = session.failed_auth_count.saturating_add(1);
         let (peer, failure_count) = (session.peer, session.failed_auth_count);
-        self.connections.counters.auth_failures += 1;
+        self.connections.stats.auth_failures += 1;
         if failure_count >= FAILED_AUTHS_MAX {
             warn!(client = id.as_u64(); "agent.ipc: Closing client {peer}: {FAILED_AUTHS_MAX} failed authentication attempts");
-            return AuthResult::TooManyAttempts;
+            return AuthOutcome::TooManyAttempts;
         }
         warn!(client = id.as_u64(); "agent.ipc: Invalid auth token from {peer}");
-        AuthResult::Invalid
+        AuthOutcome::Invalid
     }
 
     /// Sends a client's event to the cluster.
@@ -270,9 +273,9 @@ impl Sessions {
             Output::QueryDone { query } => self.queries.complete(*query),
             Output::Event(_)
             | Output::EventsLost { .. }
-            | Output::SeedAnswered { .. }
+            | Output::SeedReached { .. }
             | Output::SeedFailed { .. }
-            | Output::Evicted { .. } => None,
+            | Output::NameConflictLost { .. } => None,
         };
         requester.map(|requester| (requester, ResponseBodyKind::None))
     }

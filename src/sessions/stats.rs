@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use super::Sessions;
 use crate::cluster::Cluster;
 use crate::model::StatValue::Text;
-use crate::model::{HandlerStats, Histogram, MemberStatus, RpcStats, StatValue, StatVisitor};
+use crate::model::{
+    DurationHistogram, HandlerStats, MemberStatus, RpcStats, StatValue, StatVisitor,
+};
 use crate::util::sort;
 
 /// The names of all sections of the `stats` response, in alphabetical order.
@@ -30,9 +32,9 @@ pub(crate) const STATS_SECTIONS: [&str; 13] = [
     "tags",
 ];
 /// Maximum number of members listed in each of the `failed` and `missing` sections.
-const MEMBERS_LISTED_MAX: usize = 256;
+const LISTED_MEMBERS_MAX: usize = 256;
 /// Maximum number of clients listed individually in `stats`. Clients with the largest outboxes take priority.
-const CLIENTS_LISTED_MAX: usize = 64;
+const LISTED_CLIENTS_MAX: usize = 64;
 
 /// Callback that receives each key and value of a section.
 type SectionVisitor<'a> = dyn FnMut(&str, StatValue<'_>) + 'a;
@@ -40,19 +42,19 @@ type SectionVisitor<'a> = dyn FnMut(&str, StatValue<'_>) + 'a;
 /// Values that the embedding application adds to `stats`.
 #[derive(Default)]
 #[non_exhaustive]
-pub struct OwnerStats {
+pub struct AppStats {
     /// The configured event handlers, as `(event filter, command)` pairs.
     pub event_handlers: Vec<(String, String)>,
     /// Counters for the `handlers` section, which is empty if this is `None`.
     pub handlers: Option<HandlerStats>,
     /// Run times of event handlers.
-    pub handler_durations: Histogram,
+    pub handler_durations: DurationHistogram,
     /// Produces the `process` section, which is empty if this is `None`.
     pub process: Option<ProcessStatsFn>,
     /// The effective configuration as JSON, without secrets, for HTTP clients.
     pub config_json: Option<Arc<str>>,
     /// Durations of event loop iterations.
-    pub(crate) iteration_durations: Histogram,
+    pub(crate) iteration_durations: DurationHistogram,
     pub(crate) longest_iteration: Duration,
     /// Returns the process's resident set size, for metrics.
     pub(crate) read_resident_bytes: Option<fn() -> Option<usize>>,
@@ -94,23 +96,23 @@ impl Sessions {
         name: &str,
         emit: &mut SectionVisitor<'_>,
     ) {
-        let local = cluster.local();
+        let local = cluster.local_member();
         // Adapts `emit` to the visitors that pass `&'static str` keys.
         let mut emit_stat = |key: &'static str, value: StatValue<'_>| emit(key, value);
         match name {
             "agent" => emit("name", Text(&local.name)),
             "event_handlers" => {
-                let handlers = self.owner_stats.event_handlers.iter();
+                let handlers = self.app_stats.event_handlers.iter();
                 handlers.for_each(|(filter, command)| emit(filter, Text(command)));
             }
             "gossip" => cluster.visit_counters(&mut emit_stat),
             "handlers" => {
-                let handlers = self.owner_stats.handlers.iter();
+                let handlers = self.app_stats.handlers.iter();
                 let values = handlers.flat_map(HandlerStats::values);
                 values.for_each(|(key, value)| emit_stat(key, value.into()));
             }
             "process" => {
-                let process = self.owner_stats.process.iter();
+                let process = self.app_stats.process.iter();
                 process.for_each(|visit_process| visit_process(&mut emit_stat));
             }
             "rpc" => {
@@ -121,8 +123,8 @@ impl Sessions {
             "failed" => visit_failed_members(self.connections.now, cluster, emit),
             // Each entry is a missing member, along with the nodes that reported it.
             "missing" => {
-                let mut remaining = MEMBERS_LISTED_MAX;
-                cluster.visit_missing(&mut |name, reporters| {
+                let mut remaining = LISTED_MEMBERS_MAX;
+                cluster.visit_missing_peers(&mut |name, reporters| {
                     if remaining > 0 {
                         remaining -= 1;
                         emit(name, Text(&format!("from={}", reporters.join(","))));
@@ -144,7 +146,7 @@ impl Sessions {
     }
 
     /// Emits one entry for each client that has a subscription, queued output or dropped records. Entries are sorted
-    /// by outbox size, largest first, and limited to `CLIENTS_LISTED_MAX`.
+    /// by outbox size, largest first, and limited to `LISTED_CLIENTS_MAX`.
     fn visit_clients(&self, emit: &mut SectionVisitor<'_>) {
         let clients = self.connections.iter().map(|(id, session)| {
             let stream_count =
@@ -164,9 +166,9 @@ impl Sessions {
             .collect();
         sort::by_key(&mut clients, |(sort_key, _)| std::cmp::Reverse(*sort_key));
         for ([queued_bytes, dropped_records, stream_count], session) in
-            clients.into_iter().take(CLIENTS_LISTED_MAX)
+            clients.into_iter().take(LISTED_CLIENTS_MAX)
         {
-            let memory_bytes = session.outbox.memory().total();
+            let memory_bytes = session.outbox.memory_usage().total_bytes();
             let line = format!(
                 "queue_bytes={queued_bytes} dropped={dropped_records} streams={stream_count} memory_bytes={memory_bytes}"
             );
@@ -180,7 +182,7 @@ fn visit_failed_members<C: Cluster>(now: Instant, cluster: &C, emit: &mut Sectio
     let mut listed_count = 0;
     cluster.visit_members(&mut |member| {
         if member.status == MemberStatus::Failed
-            && listed_count < MEMBERS_LISTED_MAX
+            && listed_count < LISTED_MEMBERS_MAX
             && let Some(change) = cluster.last_status_change(&member.name)
         {
             listed_count += 1;

@@ -17,7 +17,7 @@ use crate::util::slab_map::SlabMap;
 
 /// The reason a stream could not be opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum StreamError {
+pub(crate) enum SubscribeError {
     /// The client already has a stream with this `Seq`.
     #[error("Stream with given sequence exists")]
     DuplicateSeq,
@@ -88,13 +88,13 @@ impl Subscriptions {
         stream: RequestId,
         filters: Vec<EventFilter>,
         filters_max: usize,
-    ) -> Result<(), StreamError> {
+    ) -> Result<(), SubscribeError> {
         if self.contains(stream) {
-            return Err(StreamError::DuplicateSeq);
+            return Err(SubscribeError::DuplicateSeq);
         }
         let client = self.clients.entry(stream.session).or_default();
         if client.filter_count + filters.len() > filters_max {
-            return Err(StreamError::TooManyFilters { limit: filters_max });
+            return Err(SubscribeError::TooManyFilters { limit: filters_max });
         }
         client.filter_count += filters.len();
         for topic in &filters {
@@ -235,13 +235,13 @@ struct ClientQueries {
 
 /// Tracks the queries that clients have issued and the queries that they can respond to.
 #[derive(Debug, Default)]
-pub(crate) struct QueryTable {
+pub(crate) struct ClientQueryTable {
     /// The request that issued each query, and the watchdog's deadline for the cluster to complete the query.
     requesters: HashMap<QueryId, (RequestId, Option<Instant>)>,
     clients: HashMap<SessionId, ClientQueries>,
 }
 
-impl QueryTable {
+impl ClientQueryTable {
     /// Number of outstanding queries issued by clients.
     pub(crate) fn issued_count(&self) -> usize {
         self.requesters.len()
@@ -359,7 +359,7 @@ mod tests {
             payload: vec![],
             deadline: now + Duration::from_secs(60),
         };
-        let mut queries = QueryTable::default();
+        let mut queries = ClientQueryTable::default();
         // Exceed the limit by 10, so that IDs 1 to 10 are evicted.
         let last_client_query_id = RECEIVED_QUERIES_MAX as u64 + 10;
         for client_query_id in 1..=last_client_query_id {
@@ -425,7 +425,7 @@ mod tests {
                     let filters = EventFilter::parse_list(&filters).unwrap();
                     let stream = RequestId { session: SessionId::new(seq % 3, 0), seq: seq as u64 };
                     prop_assert_eq!(subscriptions.open(stream, filters.clone(), 1000), Ok(()));
-                    prop_assert_eq!(subscriptions.open(stream, vec![], 1000), Err(StreamError::DuplicateSeq));
+                    prop_assert_eq!(subscriptions.open(stream, vec![], 1000), Err(SubscribeError::DuplicateSeq));
                     model.push((stream, filters));
                 }
                 for event in &events {

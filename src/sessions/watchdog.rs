@@ -26,9 +26,9 @@ impl Sessions {
             .checked_add(time_limit?)?
             .checked_add(GRACE_PERIOD)?;
         let next_check = self
-            .next_watchdog_check
+            .next_watchdog_check_at
             .map_or(deadline, |scheduled_check| scheduled_check.min(deadline));
-        self.next_watchdog_check = Some(next_check);
+        self.next_watchdog_check_at = Some(next_check);
         Some(deadline)
     }
 
@@ -36,7 +36,7 @@ impl Sessions {
     pub(crate) fn expire_overdue<C: Cluster>(&mut self, cluster: &mut C) -> Vec<Output> {
         let now = self.now();
         if self
-            .next_watchdog_check
+            .next_watchdog_check_at
             .take_if(|deadline| *deadline <= now)
             .is_none()
         {
@@ -58,7 +58,7 @@ impl Sessions {
                     .map(|(_, deadline)| deadline),
             )
             .min();
-        self.next_watchdog_check =
+        self.next_watchdog_check_at =
             next_check.map(|next_check| next_check.max(now + CHECK_INTERVAL_MIN));
         let time_limit = cluster.operation_timeout().unwrap_or_default();
         let query_outputs = overdue_queries.into_iter().map(|(query, _)| {

@@ -32,14 +32,14 @@ impl Backoff {
         }
     }
 
-    /// Returns the next delay, which is at most `ceiling`. The ceiling may change between calls.
+    /// Returns the next delay, which is at most `delay_max`. The ceiling may change between calls.
     pub(crate) fn next_delay(
         &mut self,
         policy: BackoffPolicy,
-        ceiling: Duration,
+        delay_max: Duration,
         rng: &mut StdRng,
     ) -> Duration {
-        let nominal_delay = self.nominal_delay.min(ceiling);
+        let nominal_delay = self.nominal_delay.min(delay_max);
         self.nominal_delay = nominal_delay.mul_f64(policy.multiplier);
         nominal_delay.mul_f64(1.0 - policy.jitter * rng.random::<f64>())
     }

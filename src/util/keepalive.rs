@@ -17,22 +17,22 @@ use socket2::{SockRef, TcpKeepalive};
 use crate::util::address::HostPort;
 
 /// How long a connection must be idle before the first keepalive probe, and the interval between further probes.
-const PROBE_INTERVAL: Duration = Duration::from_secs(15);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Number of unacknowledged probes after which the connection is dropped.
 const UNACKED_PROBES_MAX: u32 = 9;
 
 /// Enables keepalive on a best-effort basis. The connection still works if the operating system rejects an option.
 pub(crate) fn enable_keepalive<'a>(stream: impl Into<SockRef<'a>>) {
     let stream = stream.into();
-    let keepalive = TcpKeepalive::new().with_time(PROBE_INTERVAL);
+    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL);
     // OpenBSD has only system-wide settings for the probe interval and the probe count.
     #[cfg(not(target_os = "openbsd"))]
     let keepalive = keepalive
-        .with_interval(PROBE_INTERVAL)
+        .with_interval(KEEPALIVE_INTERVAL)
         .with_retries(UNACKED_PROBES_MAX);
     let _ = stream.set_tcp_keepalive(&keepalive);
     #[cfg(any(target_os = "linux", target_os = "android"))]
-    let _ = stream.set_tcp_user_timeout(Some(PROBE_INTERVAL * (UNACKED_PROBES_MAX + 1)));
+    let _ = stream.set_tcp_user_timeout(Some(KEEPALIVE_INTERVAL * (UNACKED_PROBES_MAX + 1)));
 }
 
 /// Resolves `address`, connects to the first IP address that accepts the connection, and enables keepalive.

@@ -29,9 +29,9 @@ const WARNINGS_PER_PERIOD_MAX: u32 = 8;
 const INFO_LINES_PER_PERIOD_MAX: u32 = 1024;
 /// Initial rate limiting period. Warnings and errors back off exponentially: after a period with suppressed lines, the next
 /// period is twice as long and admits a single line, which reports the suppressed count.
-const INITIAL_PERIOD: Duration = Duration::from_secs(10);
+const INITIAL_RATE_LIMIT_PERIOD: Duration = Duration::from_secs(10);
 /// Longest rate limiting period that the backoff can reach.
-const PERIOD_MAX: Duration = Duration::from_secs(60 * 60);
+const RATE_LIMIT_PERIOD_MAX: Duration = Duration::from_secs(60 * 60);
 /// A call site's backoff resets after it has been silent for this long.
 const BACKOFF_RESET_INTERVAL: Duration = Duration::from_secs(60);
 /// Structured logging key that identifies the RPC client a record is about.
@@ -71,8 +71,8 @@ pub struct LogLine {
 #[derive(Debug)]
 struct CallSiteLimiter {
     period: Duration,
-    period_start: Instant,
-    last_seen: Instant,
+    period_started_at: Instant,
+    last_seen_at: Instant,
     admitted_count: u32,
     suppressed_count: u64,
 }
@@ -81,18 +81,18 @@ impl CallSiteLimiter {
     /// Decides whether to log a line, given a limit of `lines_max` per period. Returns the number of lines
     /// suppressed since the last admitted line, or `None` if this line is suppressed too.
     fn admit(&mut self, now: Instant, lines_max: u32) -> Option<u64> {
-        let was_idle = now.saturating_duration_since(self.last_seen) >= BACKOFF_RESET_INTERVAL;
-        self.last_seen = now;
-        if was_idle || now.saturating_duration_since(self.period_start) >= self.period {
+        let was_idle = now.saturating_duration_since(self.last_seen_at) >= BACKOFF_RESET_INTERVAL;
+        self.last_seen_at = now;
+        if was_idle || now.saturating_duration_since(self.period_started_at) >= self.period {
             // Start a new period. Only warnings and errors back off, and only after lines were suppressed. Starting
             // the count at `lines_max - 1` leaves capacity for a single line.
             (self.period, self.admitted_count) =
                 if was_idle || self.suppressed_count == 0 || lines_max > WARNINGS_PER_PERIOD_MAX {
-                    (INITIAL_PERIOD, 0)
+                    (INITIAL_RATE_LIMIT_PERIOD, 0)
                 } else {
-                    ((self.period * 2).min(PERIOD_MAX), lines_max - 1)
+                    ((self.period * 2).min(RATE_LIMIT_PERIOD_MAX), lines_max - 1)
                 };
-            self.period_start = now;
+            self.period_started_at = now;
         }
         if self.admitted_count < lines_max {
             self.admitted_count += 1;
@@ -166,9 +166,9 @@ impl LogRing {
             .limiters
             .entry(limiter_key)
             .or_insert(CallSiteLimiter {
-                period: INITIAL_PERIOD,
-                period_start: now,
-                last_seen: now,
+                period: INITIAL_RATE_LIMIT_PERIOD,
+                period_started_at: now,
+                last_seen_at: now,
                 admitted_count: 0,
                 suppressed_count: 0,
             });

@@ -13,9 +13,9 @@
 use std::borrow::Cow;
 
 /// Escape character for the byte 0x80.
-const ESCAPE_FIRST: char = '\u{10fe80}';
+const FIRST_ESCAPE_CHAR: char = '\u{10fe80}';
 /// Escape character for the byte 0xff.
-const ESCAPE_LAST: char = '\u{10feff}';
+const LAST_ESCAPE_CHAR: char = '\u{10feff}';
 /// UTF-8 prefix shared by all escape characters. Text without this prefix encodes as itself, which is the common case.
 const ESCAPE_PREFIX: [u8; 2] = [0xf4, 0x8f];
 /// Replaces invalid bytes in human-readable output.
@@ -91,7 +91,7 @@ pub fn to_text(text: &str) -> Option<Cow<'_, str>> {
 
 /// Returns the byte that an escape character stands for, or `None` for an ordinary character.
 pub fn unescape_char(char: char) -> Option<u8> {
-    (ESCAPE_FIRST..=ESCAPE_LAST)
+    (FIRST_ESCAPE_CHAR..=LAST_ESCAPE_CHAR)
         .contains(&char)
         .then_some((u32::from(char) & 0xff) as u8)
 }
@@ -153,7 +153,7 @@ fn escape(bytes: &[u8]) -> String {
     let push_escaped = |text: &mut String, byte: u8| {
         // Bytes below 0x80 are always valid UTF-8 and never reach this point.
         let offset = u32::from(byte) - 0x80;
-        text.extend(char::from_u32(u32::from(ESCAPE_FIRST) + offset));
+        text.extend(char::from_u32(u32::from(FIRST_ESCAPE_CHAR) + offset));
     };
     for chunk in bytes.utf8_chunks() {
         for char in chunk.valid().chars() {
@@ -184,7 +184,7 @@ mod tests {
         let fragment = prop_oneof![
             ".{0,5}".prop_map(String::into_bytes),
             proptest::collection::vec(any::<u8>(), 0..6),
-            proptest::char::range(ESCAPE_FIRST, ESCAPE_LAST)
+            proptest::char::range(FIRST_ESCAPE_CHAR, LAST_ESCAPE_CHAR)
                 .prop_map(|char| char.to_string().into_bytes()),
             Just(vec![0xf4, 0x8f, 0xba]),
             Just(vec![0x80]),

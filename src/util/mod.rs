@@ -18,7 +18,7 @@ pub mod secret;
 
 // Public for tests, benchmarks and fuzzing, or because each Cargo feature uses a different part of the module.
 #[cfg(any(feature = "reactor", feature = "serf"))]
-pub mod expression;
+pub mod go_regex;
 pub mod lossless;
 pub mod msgpack;
 pub mod printable;

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 
 /// Time slice per event loop iteration for each class of externally triggered work, such as packets, streams, all clients
 /// together, and expensive requests.
-pub const ITERATION_SLICE: Duration = Duration::from_millis(1);
+pub const PHASE_SLICE_DURATION: Duration = Duration::from_millis(1);
 /// Time slice for a single client. Even if 100 clients send at full speed, a request from another client waits only
 /// a few milliseconds.
-pub const CLIENT_SLICE: Duration = Duration::from_micros(50);
+pub const CLIENT_SLICE_DURATION: Duration = Duration::from_micros(50);
 /// Simulated time that elapses per expiry check.
 const SIMULATED_ITEM_DURATION: Duration = Duration::from_micros(2);
 
@@ -31,7 +31,7 @@ pub enum Clock {
 
 impl Clock {
     /// Creates a time slice of the given length, which starts at the first expiry check.
-    pub const fn slice(self, duration: Duration) -> TimeSlice {
+    pub const fn new_slice(self, duration: Duration) -> TimeSlice {
         TimeSlice {
             clock: self,
             duration,
@@ -58,7 +58,7 @@ pub struct TimeSlice {
 impl TimeSlice {
     /// Reads the clock only once per `item_count` items. Use this for items that take less than 2 µs.
     #[must_use]
-    pub const fn check_every(self, item_count: u32) -> Self {
+    pub const fn with_items_per_clock_read(self, item_count: u32) -> Self {
         Self {
             items_per_clock_read: item_count,
             ..self
@@ -96,7 +96,7 @@ impl TimeSlice {
 /// A clock that sleeps on every read, so that any work overruns its time slice.
 #[cfg(test)]
 pub(crate) fn slow_clock() -> Instant {
-    std::thread::sleep(2 * ITERATION_SLICE);
+    std::thread::sleep(2 * PHASE_SLICE_DURATION);
     Instant::now()
 }
 
@@ -107,13 +107,15 @@ mod tests {
     #[test]
     fn time_slice_starts_lazily_and_expires() {
         // The slice starts at the first check, so the second item runs regardless of how long the first took.
-        let mut slice = Clock::Real(slow_clock).slice(Duration::from_millis(1));
+        let mut slice = Clock::Real(slow_clock).new_slice(Duration::from_millis(1));
         assert_eq!([slice.is_expired(), slice.is_expired()], [false, true]);
         let mut slice = Clock::Real(slow_clock)
-            .slice(Duration::from_millis(1))
+            .new_slice(Duration::from_millis(1))
             .started();
         assert!(slice.is_expired());
-        let mut slice = Clock::Real(slow_clock).slice(Duration::ZERO).check_every(4);
+        let mut slice = Clock::Real(slow_clock)
+            .new_slice(Duration::ZERO)
+            .with_items_per_clock_read(4);
         assert_eq!(
             [(); 5].map(|()| slice.is_expired()),
             [false, false, false, true, false]
@@ -122,7 +124,9 @@ mod tests {
 
     #[test]
     fn simulated_time_slice_counts_items() {
-        let mut slice = Clock::Simulated.slice(Duration::from_micros(10)).started();
+        let mut slice = Clock::Simulated
+            .new_slice(Duration::from_micros(10))
+            .started();
         assert_eq!((1..).find(|_| slice.is_expired()), Some(5));
     }
 }

@@ -34,7 +34,7 @@ pub struct TimerKey {
 }
 
 #[derive(Debug)]
-struct Entry<T> {
+struct TimerEntry<T> {
     generation: u32,
     /// The tick at which the timer expires.
     expiry_tick: u64,
@@ -48,8 +48,8 @@ struct Entry<T> {
 pub struct TimerWheel<T> {
     start: Instant,
     /// The current tick. No timer has an earlier tick.
-    tick: u64,
-    entries: Slab<Entry<T>>,
+    current_tick: u64,
+    entries: Slab<TimerEntry<T>>,
     /// The indices in `entries` of each slot's timers. The slots of level 0 come first, then those of level 1, and
     /// so on. Grows on demand up to the highest slot used.
     slots: Vec<Vec<usize>>,
@@ -64,7 +64,7 @@ impl<T> TimerWheel<T> {
     pub const fn new(start: Instant) -> Self {
         Self {
             start,
-            tick: 0,
+            current_tick: 0,
             entries: Slab::new(),
             slots: Vec::new(),
             occupied_slots: [0; LEVEL_COUNT],
@@ -85,12 +85,12 @@ impl<T> TimerWheel<T> {
     /// Schedules a timer. A deadline in the past fires at the current tick.
     pub fn insert(&mut self, deadline: Instant, value: T) -> TimerKey {
         let elapsed = deadline.saturating_duration_since(self.start);
-        let tick = elapsed.as_nanos().div_ceil(1_000_000) as u64;
+        let current_tick = elapsed.as_nanos().div_ceil(1_000_000) as u64;
         self.generation = self.generation.wrapping_add(1);
         let generation = self.generation;
-        let index = self.entries.insert(Entry {
+        let index = self.entries.insert(TimerEntry {
             generation,
-            expiry_tick: tick.max(self.tick),
+            expiry_tick: current_tick.max(self.current_tick),
             position_in_slot: 0,
             value,
         });
@@ -112,7 +112,7 @@ impl<T> TimerWheel<T> {
             .first_occupied_slot()
             .filter(|(_, slot_start)| *slot_start <= now_tick)
         {
-            self.tick = slot_start;
+            self.current_tick = slot_start;
             // A slot at level 0 spans a single tick, so all of its timers are due.
             if slot < SLOTS_PER_LEVEL {
                 let index = *self.slots[slot].last()?;
@@ -124,7 +124,7 @@ impl<T> TimerWheel<T> {
                 self.link(index);
             }
         }
-        self.tick = self.tick.max(now_tick);
+        self.current_tick = self.current_tick.max(now_tick);
         None
     }
 
@@ -135,14 +135,14 @@ impl<T> TimerWheel<T> {
     pub fn next_deadline(&self) -> Option<Instant> {
         let (slot, slot_start) = self.first_occupied_slot()?;
         let timers = &self.slots[slot];
-        let mut tick = slot_start;
+        let mut current_tick = slot_start;
         if timers.len() <= SCANNED_TIMERS_MAX {
-            tick = timers
+            current_tick = timers
                 .iter()
                 .map(|index| self.entries[*index].expiry_tick)
                 .min()?;
         }
-        self.start.checked_add(Duration::from_millis(tick))
+        self.start.checked_add(Duration::from_millis(current_tick))
     }
 
     /// Returns the index of the first occupied slot and the tick at which that slot starts.
@@ -151,7 +151,7 @@ impl<T> TimerWheel<T> {
         let slot = self.occupied_slots[level].trailing_zeros() as usize;
         let shift = SLOT_BITS * level as u32;
         // The slot's start tick shares its higher digits with the current tick, and its lower digits are zero.
-        let rotation_start = self.tick >> shift & !(SLOTS_PER_LEVEL as u64 - 1);
+        let rotation_start = self.current_tick >> shift & !(SLOTS_PER_LEVEL as u64 - 1);
         Some((
             level * SLOTS_PER_LEVEL + slot,
             (rotation_start | slot as u64) << shift,
@@ -160,9 +160,10 @@ impl<T> TimerWheel<T> {
 
     /// Returns the index of the slot for a timer that expires at `tick`. The XOR isolates the digits that differ
     /// from the current tick, and `| 1` maps equal ticks to level 0.
-    const fn slot_for_tick(&self, tick: u64) -> usize {
-        let level = (tick ^ self.tick | 1).ilog2() / SLOT_BITS;
-        level as usize * SLOTS_PER_LEVEL + (tick >> (level * SLOT_BITS)) as usize % SLOTS_PER_LEVEL
+    const fn slot_for_tick(&self, current_tick: u64) -> usize {
+        let level = (current_tick ^ self.current_tick | 1).ilog2() / SLOT_BITS;
+        level as usize * SLOTS_PER_LEVEL
+            + (current_tick >> (level * SLOT_BITS)) as usize % SLOTS_PER_LEVEL
     }
 
     /// Adds an entry to its slot.
@@ -179,13 +180,13 @@ impl<T> TimerWheel<T> {
 
     /// Removes an entry, moving the slot's last entry into its position.
     fn unlink(&mut self, index: usize) -> T {
-        let Entry {
-            expiry_tick: tick,
+        let TimerEntry {
+            expiry_tick: current_tick,
             position_in_slot: position,
             value,
             ..
         } = self.entries.remove(index);
-        let slot = self.slot_for_tick(tick);
+        let slot = self.slot_for_tick(current_tick);
         let indexes = &mut self.slots[slot];
         indexes.swap_remove(position);
         if let Some(moved_index) = indexes.get(position) {

@@ -42,7 +42,7 @@ pub(crate) use self::{
     evidence::{SETTLE_TIME_MILLIS, Span, is_down, is_unresponsive, latest, latest_age},
     finding::{Finding, format_names},
 };
-use crate::gossip::codec::extension::{Extensions, RecordType};
+use crate::gossip::codec::extension::{ExtensionType, Extensions};
 
 /// The internal query that carries a request for reports.
 #[cfg(any(test, feature = "cli"))]
@@ -53,25 +53,27 @@ pub(crate) const PING_QUERY: &str = "_serf_ping";
 /// The payload consists of extension records. A name that exceeds one record continues in the next.
 #[cfg(any(test, feature = "cli"))]
 pub(crate) fn encode_request(subject: &str) -> Vec<u8> {
-    use crate::gossip::codec::extension::push_record;
+    use crate::gossip::codec::extension::push_extension;
 
     let mut payload = Vec::new();
     for chunk in crate::util::lossless::to_bytes(subject).chunks(u8::MAX.into()) {
-        push_record(&mut payload, RecordType::Diagnose, chunk);
+        push_extension(&mut payload, ExtensionType::DiagnosticsRequest, chunk);
     }
     if payload.is_empty() {
-        push_record(&mut payload, RecordType::Diagnose, &[]);
+        push_extension(&mut payload, ExtensionType::DiagnosticsRequest, &[]);
     }
     payload
 }
 
 /// Whether a query payload is a request for reports.
 pub(crate) fn is_request(payload: &[u8]) -> bool {
-    Extensions::new(payload).get(RecordType::Diagnose).is_some()
+    Extensions::new(payload)
+        .get(ExtensionType::DiagnosticsRequest)
+        .is_some()
 }
 
 /// Returns the subject of a request, or `None` if the payload is not a request.
 pub(crate) fn decode_request(payload: &[u8]) -> Option<Vec<u8>> {
-    let chunks = Extensions::new(payload).get_all(RecordType::Diagnose);
+    let chunks = Extensions::new(payload).get_all(ExtensionType::DiagnosticsRequest);
     is_request(payload).then(|| chunks.flatten().copied().collect())
 }

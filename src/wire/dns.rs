@@ -201,7 +201,7 @@ impl<'a> MessageReader<'a> {
 }
 
 /// Starts a message. Adding an entry fails, and changes nothing, if the message would exceed `bytes_max`.
-pub fn start_message(bytes_max: usize) -> QuestionBuilder<Vec<u8>> {
+pub fn begin_message(bytes_max: usize) -> QuestionBuilder<Vec<u8>> {
     let mut message = MessageBuilder::new_vec();
     // The builder's limit is exclusive.
     message.set_push_limit(bytes_max + 1);
@@ -230,7 +230,7 @@ impl<'a> CompressedRecord<'a> {
     }
 
     /// Length of a record with this data in wire format, in bytes.
-    pub fn wire_len(data: &Rdata) -> usize {
+    pub fn encoded_len(data: &Rdata) -> usize {
         // The pointer (2 bytes), type (2), class (2), TTL (4) and data length (2).
         const RECORD_HEADER_BYTES: usize = 12;
         RECORD_HEADER_BYTES + usize::from(data.rdlen(false).unwrap_or(u16::MAX))

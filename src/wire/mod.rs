@@ -2,7 +2,7 @@
 
 #[cfg(any(feature = "dns", feature = "mdns"))]
 pub mod dns;
-#[cfg(feature = "reactor")]
-pub(crate) mod encode;
 #[cfg(any(feature = "client", feature = "reactor"))]
 pub mod rpc;
+#[cfg(feature = "reactor")]
+pub(crate) mod rpc_encode;

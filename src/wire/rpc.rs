@@ -17,7 +17,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{self, MemberStatus, VersionRange};
-use crate::util::msgpack::value::or_zero;
+use crate::util::msgpack::value::nil_as_default;
 pub use crate::util::msgpack::value::{Bytes, Payload, Text};
 
 /// A map with string keys.
@@ -126,7 +126,7 @@ macro_rules! messages {
         #[serde(default, rename_all = "PascalCase")]
         pub struct $name $(<$lifetime>)? { $(
             $(#[$field_attribute])*
-            #[serde(deserialize_with = "or_zero")]
+            #[serde(deserialize_with = "nil_as_default")]
             pub $field: $type,
         )* }
     )* };
@@ -450,8 +450,8 @@ messages! {
 #[serde(default, rename_all = "PascalCase")]
 pub struct AuthRequest<'a> {
     /// The auth token.
-    #[serde(borrow)]
-    pub auth_key: Bytes<'a>,
+    #[serde(borrow, rename = "AuthKey")]
+    pub auth_token: Bytes<'a>,
 }
 
 /// Body of [`Command::InstallKey`], [`Command::UseKey`] and [`Command::RemoveKey`].
@@ -468,8 +468,8 @@ pub struct KeyRequest<'a> {
 #[serde(default, rename_all = "PascalCase")]
 pub struct MembersResponse<'a> {
     /// All members, or those that match the filter.
-    #[serde(borrow, deserialize_with = "or_zero")]
-    pub members: Vec<Member<'a>>,
+    #[serde(borrow, deserialize_with = "nil_as_default")]
+    pub members: Vec<RpcMember<'a>>,
 }
 
 /// A member as decoded from responses and records. `push_member` is the matching encoder.
@@ -478,7 +478,7 @@ pub struct MembersResponse<'a> {
 /// would decode to a full-size struct.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Member<'a> {
+pub struct RpcMember<'a> {
     /// IP address, as 4 or 16 bytes.
     #[serde(borrow)]
     pub addr: Bytes<'a>,
@@ -501,11 +501,11 @@ pub struct Member<'a> {
     /// A [`MemberStatus`] as text.
     pub status: Text<'a>,
     /// Tags of the member.
-    #[serde(deserialize_with = "or_zero")]
+    #[serde(deserialize_with = "nil_as_default")]
     pub tags: TextMap<'a>,
 }
 
-impl Member<'_> {
+impl RpcMember<'_> {
     /// Converts to the model type, or returns `None` if the address is invalid. An unknown status becomes
     /// [`MemberStatus::None`].
     #[must_use]
@@ -519,12 +519,12 @@ impl Member<'_> {
         let protocol = VersionRange {
             min: self.protocol_min,
             max: self.protocol_max,
-            cur: self.protocol_cur,
+            current: self.protocol_cur,
         };
         let delegate = VersionRange {
             min: self.delegate_min,
             max: self.delegate_max,
-            cur: self.delegate_cur,
+            current: self.delegate_cur,
         };
         let mut member = model::Member::alive(&*self.name, addr, self.port)
             .with_tags(tags.map(|(key, value)| (key.0, value.0)).collect())
@@ -563,8 +563,8 @@ pub struct MemberEventRecord<'a> {
     #[serde(borrow)]
     pub event: Text<'a>,
     /// The members that the event applies to.
-    #[serde(deserialize_with = "or_zero")]
-    pub members: Vec<Member<'a>>,
+    #[serde(deserialize_with = "nil_as_default")]
+    pub members: Vec<RpcMember<'a>>,
 }
 
 #[cfg(test)]

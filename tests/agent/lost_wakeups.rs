@@ -25,7 +25,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rmpv::Value;
 use rustix::process::Signal;
-use serfling::client::{Client, Options, QueryReply};
+use serfling::client::{Client, ClientOptions, QueryReply};
 use serfling::model::{KeyOperation, QueryRequest};
 
 /// A lone agent has no timer for this long after startup. Its reap timer fires every 15 s.
@@ -74,7 +74,7 @@ impl IdleAgent {
 
     /// Opens an RPC connection. The handshake is complete on return, so the connection causes no further wakeups.
     fn connect(&self) -> Client {
-        let mut options = Options::new(
+        let mut options = ClientOptions::new(
             format!("127.0.0.1:{}", self.agent.rpc_port)
                 .parse()
                 .unwrap(),
@@ -384,7 +384,7 @@ fn rpc_join_completes_promptly() {
         let started = Instant::now();
         let join_result = client.join(&[address], false).unwrap();
         let elapsed = started.elapsed();
-        assert!(join_result.count > 0, "{join_result:?}");
+        assert!(join_result.joined_count > 0, "{join_result:?}");
         elapsed
     });
 }

@@ -5,7 +5,9 @@ use std::net::UdpSocket;
 use std::os::unix::fs::FileExt;
 
 use rmpv::Value;
-use serfling::gossip::internals::{MembershipUpdate, Message, Versions, decode_base64};
+use serfling::gossip::internals::{
+    GossipMessage, MembershipUpdate, ProtocolVersions, decode_base64,
+};
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
 use crate::common::raw::{RawClient, encode_request, map, str_field, u64_field};
@@ -182,13 +184,13 @@ fn forged_gossip_without_the_key_changes_nothing() {
     let mut client = agent.raw_client();
     assert_eq!(authenticate(&mut client, AUTH_TOKEN), "");
     let attacker = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let forged_claim = Message::Update(MembershipUpdate {
+    let forged_claim = GossipMessage::Update(MembershipUpdate {
         incarnation: 1,
         node: "attacker".into(),
         addr: Some([127, 0, 0, 1].into()),
         port: 1,
         meta: b"",
-        versions: Some(Versions::CURRENT),
+        versions: Some(ProtocolVersions::CURRENT),
         ..MembershipUpdate::default()
     })
     .to_bytes();

@@ -14,7 +14,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rmpv::Value;
 use serfling::gossip::internals::{
-    Envelope, EnvelopeConfig, Key, Keyring, StreamRole, decode_base64,
+    EncryptionKey, EnvelopeCodec, EnvelopeConfig, Keyring, StreamRole, decode_base64,
 };
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
@@ -48,7 +48,7 @@ pub(crate) struct AttackCluster {
     pub(crate) encrypted: bool,
     http_port: u16,
     dns_port: u16,
-    envelope: Envelope,
+    envelope: EnvelopeCodec,
     /// The attacker's socket, which sends gossip packets and receives the replies.
     socket: UdpSocket,
 }
@@ -279,15 +279,15 @@ pub(crate) fn connect_and_send(port: u16, bytes: &[u8]) -> Option<TcpStream> {
 }
 
 /// Creates the envelope, the layer of encryption and framing around gossip messages, that the cluster's members use.
-pub(crate) fn envelope(encrypted: bool) -> Envelope {
+pub(crate) fn envelope(encrypted: bool) -> EnvelopeCodec {
     let keyring = encrypted.then(|| {
         let key = decode_base64(ENCRYPTION_KEY).unwrap();
-        Keyring::new(Key::new(&key).unwrap())
+        Keyring::new(EncryptionKey::new(&key).unwrap())
     });
     let mut config = EnvelopeConfig::default();
     config.keyring = keyring;
     config.compress = false;
-    Envelope::new(config)
+    EnvelopeCodec::new(config)
 }
 
 fn rng() -> StdRng {
@@ -295,7 +295,7 @@ fn rng() -> StdRng {
 }
 
 /// Wraps `message` in a packet envelope.
-pub(crate) fn seal(envelope: &Envelope, message: &[u8]) -> Vec<u8> {
+pub(crate) fn seal(envelope: &EnvelopeCodec, message: &[u8]) -> Vec<u8> {
     let mut sealed = Vec::new();
     envelope
         .seal_packets(&[message], 0, &mut rng(), |packet| sealed = packet)
@@ -304,12 +304,12 @@ pub(crate) fn seal(envelope: &Envelope, message: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes a stream message from the connecting side.
-pub(crate) fn seal_stream(envelope: &Envelope, message: &[u8]) -> Vec<u8> {
+pub(crate) fn seal_stream(envelope: &EnvelopeCodec, message: &[u8]) -> Vec<u8> {
     envelope.seal_stream(StreamRole::Initiator, message, &mut rng())
 }
 
 /// Encodes a stream message from the accepting side.
-pub(crate) fn seal_stream_reply(envelope: &Envelope, message: &[u8]) -> Vec<u8> {
+pub(crate) fn seal_stream_reply(envelope: &EnvelopeCodec, message: &[u8]) -> Vec<u8> {
     envelope.seal_stream(StreamRole::Acceptor, message, &mut rng())
 }
 

@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use rmpv::Value;
-use serfling::gossip::internals::{Envelope, PacketScratch};
+use serfling::gossip::internals::{EnvelopeCodec, PacketScratch};
 
 use crate::cluster::{self, AttackCluster, unique_id};
 use crate::common::ports::free_port;
@@ -132,7 +132,7 @@ pub(crate) fn serve_tcp(listener: &TcpListener, behavior: Misbehavior, stop_flag
 /// Acks pings and responds to queries until the stop flag is set. Other messages are ignored.
 pub(crate) fn serve_udp(
     socket: &UdpSocket,
-    envelope: &Envelope,
+    envelope: &EnvelopeCodec,
     behavior: Misbehavior,
     stop_flag: &AtomicBool,
 ) {
@@ -173,7 +173,7 @@ pub(crate) fn serve_udp(
 /// Sends the forged responses to a query.
 fn send_forged_responses(
     socket: &UdpSocket,
-    envelope: &Envelope,
+    envelope: &EnvelopeCodec,
     behavior: Misbehavior,
     query: &Value,
 ) {

@@ -12,7 +12,7 @@ use crate::common::cli::run;
 use crate::common::mock_server::{encode_member, send_response, spawn_server};
 use crate::common::raw::map;
 use rmpv::Value;
-use serfling::client::{Client, ClientError, Options};
+use serfling::client::{Client, ClientError, ClientOptions};
 
 /// A terminal injection payload: sequences that set the clipboard and title, clear the screen (also with an 8-bit
 /// control character), overwrite the line, and reverse the text direction.
@@ -128,12 +128,12 @@ fn record_backlog_is_bounded_while_awaiting_response() {
             send_response(stream, seq, "", Some(&map([("Members", members)])));
         }
     });
-    let options = Options::new(format!("127.0.0.1:{port}").parse().unwrap());
+    let options = ClientOptions::new(format!("127.0.0.1:{port}").parse().unwrap());
     let mut client = Client::connect(&options).unwrap();
     let events = client.stream("*").unwrap();
     let pending_members = client.begin_members().unwrap();
     let error = client.next(&pending_members, None).unwrap_err();
-    assert!(matches!(error, ClientError::Backlog(_)), "{error}");
+    assert!(matches!(error, ClientError::BacklogFull(_)), "{error}");
     // Nothing is lost: reading resumes as the records are consumed.
     for _ in 0..66 {
         assert!(client.next(&events, None).unwrap().is_some());

@@ -12,7 +12,8 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use serfling::client::StreamEvent;
 use serfling::gossip::internals::{
-    Ack, Envelope, EnvelopeConfig, MembershipUpdate, Message, PacketScratch, Versions,
+    Ack, EnvelopeCodec, EnvelopeConfig, GossipMessage, MembershipUpdate, PacketScratch,
+    ProtocolVersions,
 };
 use serfling::model::MemberStatus;
 
@@ -51,14 +52,14 @@ impl ProbeOnlyMember {
             .unwrap();
         let weak_socket = Arc::downgrade(&socket);
         std::thread::spawn(move || Self::ack_probes(&weak_socket));
-        let alive = Message::Update(MembershipUpdate {
+        let alive = GossipMessage::Update(MembershipUpdate {
             incarnation: 1,
             node: name.into(),
             addr: Some(Ipv4Addr::LOCALHOST.into()),
             port: socket.local_addr().unwrap().port(),
             // Serf's magic byte for tags, followed by an empty map.
             meta: b"\xff\x80",
-            versions: Some(Versions::CURRENT),
+            versions: Some(ProtocolVersions::CURRENT),
             ..MembershipUpdate::default()
         });
         let mut client = agent.connect();
@@ -75,15 +76,15 @@ impl ProbeOnlyMember {
     }
 
     fn ack_probes(socket: &Weak<UdpSocket>) {
-        let envelope = Envelope::new(EnvelopeConfig::default());
+        let envelope = EnvelopeCodec::new(EnvelopeConfig::default());
         let (mut buffer, mut scratch) = (vec![0; 65536], PacketScratch::default());
         while let Some(socket) = socket.upgrade() {
             let Ok((len, from)) = socket.recv_from(&mut buffer) else {
                 continue;
             };
             for message in envelope.open_packet(&buffer[..len], &mut scratch).unwrap() {
-                if let Ok(Message::Ping(ping)) = Message::decode(message) {
-                    let ack = Message::Ack(Ack::new(ping.seq, b""));
+                if let Ok(GossipMessage::Ping(ping)) = GossipMessage::decode(message) {
+                    let ack = GossipMessage::Ack(Ack::new(ping.seq, b""));
                     socket.send_to(&ack.to_bytes(), from).unwrap();
                 }
             }

@@ -88,7 +88,7 @@ impl Node {
     /// Joins over RPC. Returns the number of nodes joined and any error.
     pub(crate) fn join(&mut self, addresses: &[String]) -> (usize, Option<String>) {
         match self.client.join(addresses, false) {
-            Ok(joined) => (joined.count, joined.error),
+            Ok(joined) => (joined.joined_count, joined.error),
             Err(error) => (0, Some(error.to_string())),
         }
     }

@@ -380,7 +380,7 @@ fn embedded_server_returns_the_unconfirmed_events_of_its_leave() {
     server.leave();
     assert_eq!(
         server.run().unwrap(),
-        ExitReason::LeftUnconfirmed { events: 1 }
+        ExitReason::LeftUnconfirmed { event_count: 1 }
     );
 }
 

@@ -113,10 +113,15 @@ fn key_rotation_works_from_serf_and_serfling() {
         let mut nodes = [a, b];
         wait_for_convergence(&mut nodes, 2);
         let client = &mut nodes[initiator].client;
-        let expect_success = |reply: serfling::client::KeyReply| {
+        let expect_success = |reply: serfling::client::KeyOperationResponse| {
             let (report, error) = reply;
             assert_eq!(
-                (error, report.nodes, report.responses, report.errors),
+                (
+                    error,
+                    report.node_count,
+                    report.response_count,
+                    report.error_count
+                ),
                 (None, 2, 2, 0)
             );
             report

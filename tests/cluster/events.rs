@@ -8,7 +8,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serfling::client::{QueryReply, StreamEvent, Subscription};
-use serfling::gossip::internals::{MembershipUpdate, Message, Versions, encode_push_pull};
+use serfling::gossip::internals::{
+    GossipMessage, MembershipUpdate, ProtocolVersions, encode_push_pull,
+};
 use serfling::model::QueryRequest;
 use serfling::serf::internals::{PushPullMessage, UserEventMessage};
 
@@ -401,7 +403,7 @@ fn replayed_push_pull_does_not_revive_old_events() {
         addr: Some([127, 0, 0, 1].into()),
         port: member.agent.gossip_port,
         incarnation: 1,
-        versions: Some(Versions::CURRENT),
+        versions: Some(ProtocolVersions::CURRENT),
         ..MembershipUpdate::default()
     };
     encode_push_pull(true, iter::once(claim), &state, &mut push_pull);
@@ -418,7 +420,7 @@ fn replayed_push_pull_does_not_revive_old_events() {
     }
     .encode(&mut event);
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let packet = Message::User(&event).to_bytes();
+    let packet = GossipMessage::User(&event).to_bytes();
     socket.send_to(&packet, newcomer.gossip_addr()).unwrap();
 
     let mut nodes = vec![member, newcomer];

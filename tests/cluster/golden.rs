@@ -6,14 +6,14 @@ use std::convert::Infallible;
 
 use rand::{TryCryptoRng, TryRng};
 use serfling::gossip::internals::{
-    Envelope, EnvelopeConfig, ErrorMessage, Key, Keyring, MembershipUpdate, Message, MessageType,
-    NodeState, PacketScratch, StreamMessage, StreamReader, StreamRole, decode_base64,
-    encode_push_pull,
+    EncryptionKey, EnvelopeCodec, EnvelopeConfig, ErrorMessage, GossipMessage, Keyring,
+    MembershipUpdate, MessageType, NodeState, PacketScratch, StreamMessage, StreamReader,
+    StreamRole, decode_base64, encode_push_pull,
 };
 use serfling::model::Tags;
 use serfling::serf::internals::{
-    ConflictResponse, Filter, JoinMessage, LeaveMessage, Message as SerfMessage, NodeKeyRequest,
-    NodeKeyResponse, QueryMessage, QueryResponseMessage, RelayMessage, StateItem, StateReader,
+    ConflictResponse, DecodedFilter, JoinMessage, LeaveMessage, NodeKeyRequest, NodeKeyResponse,
+    PushPullItem, PushPullReader, QueryMessage, QueryResponseMessage, RelayMessage, SerfMessage,
     TagFilter, UserEventMessage, decode_payload, encode_node_filter, encode_payload,
     encode_tag_filter,
 };
@@ -38,14 +38,15 @@ impl Capture {
         }
     }
 
-    fn envelope(&self) -> Envelope {
-        let parse_key = |text| Key::new(&decode_base64(text).expect("base64")).expect("a key");
+    fn envelope(&self) -> EnvelopeCodec {
+        let parse_key =
+            |text| EncryptionKey::new(&decode_base64(text).expect("base64")).expect("a key");
         let mut config = EnvelopeConfig::default();
         config.compress = self.is_compressed;
         config.keyring = self
             .encryption_key
             .map(|text| Keyring::new(parse_key(text)));
-        Envelope::new(config)
+        EnvelopeCodec::new(config)
     }
 
     /// Parses each line of the capture into its kind (`packet` or `stream`) and its bytes.
@@ -115,14 +116,14 @@ fn check_packet(capture: &Capture, packet: &[u8], seen_types: &mut SeenTypes) {
 }
 
 fn check_message(bytes: &[u8], seen_types: &mut SeenTypes) {
-    let message = Message::decode(bytes).expect("failed to decode");
+    let message = GossipMessage::decode(bytes).expect("failed to decode");
     assert_eq!(message.to_bytes(), bytes, "{message:?}");
     let message_type = MessageType::from_byte(bytes[0]).expect("unknown message type");
     seen_types.insert(format!("{message_type:?}"));
     match message {
-        Message::User(body) => check_serf_message(body, seen_types),
-        Message::Update(alive) if alive.state == NodeState::Alive => check_tags(alive.meta),
-        Message::Ack(ack) if !ack.payload.is_empty() => {
+        GossipMessage::User(body) => check_serf_message(body, seen_types),
+        GossipMessage::Update(alive) if alive.state == NodeState::Alive => check_tags(alive.meta),
+        GossipMessage::Ack(ack) if !ack.payload.is_empty() => {
             let coordinate =
                 decode_payload(ack.payload).expect("the coordinate has an unknown version");
             assert_eq!(encode_payload(&coordinate), ack.payload);
@@ -205,8 +206,8 @@ fn check_serf_message(bytes: &[u8], seen_types: &mut SeenTypes) {
 }
 
 fn check_filter(bytes: &[u8], seen_types: &mut SeenTypes) {
-    let reencoded = match Filter::decode(bytes).expect("a filter") {
-        Filter::Nodes(nodes) => {
+    let reencoded = match DecodedFilter::decode(bytes).expect("a filter") {
+        DecodedFilter::Nodes(nodes) => {
             seen_types.insert("Node filter".to_owned());
             encode_node_filter(
                 &nodes
@@ -215,7 +216,7 @@ fn check_filter(bytes: &[u8], seen_types: &mut SeenTypes) {
                     .collect::<Vec<_>>(),
             )
         }
-        Filter::Tag(TagFilter { tag, expression }) => {
+        DecodedFilter::Tag(TagFilter { tag, expression }) => {
             seen_types.insert("Tag filter".to_owned());
             encode_tag_filter(&tag, &expression)
         }
@@ -257,10 +258,10 @@ fn check_stream(capture: &Capture, bytes: &[u8], seen_types: &mut SeenTypes) {
         StreamMessage::Ping { .. } | StreamMessage::Ack { .. } => {
             let kind = MessageType::from_byte(bytes[0]).expect("unknown message type");
             seen_types.insert(format!("{kind:?} over TCP"));
-            let message = Message::decode(bytes).expect("failed to decode");
+            let message = GossipMessage::decode(bytes).expect("failed to decode");
             message.encode(&mut plaintext);
         }
-        StreamMessage::User(_) | StreamMessage::Request(_) => {
+        StreamMessage::User(_) | StreamMessage::DelegateRequest(_) => {
             panic!("the captures contain no such stream message")
         }
     }
@@ -272,13 +273,13 @@ fn check_stream(capture: &Capture, bytes: &[u8], seen_types: &mut SeenTypes) {
 
 /// Checks that a push/pull's user state decodes. It is not re-encoded, because Serf also writes empty event slots.
 fn check_user_state(bytes: &[u8]) {
-    let mut reader = StateReader::new(bytes.to_vec()).expect("failed to decode");
+    let mut reader = PushPullReader::new(bytes.to_vec()).expect("failed to decode");
     let mut member_clock_count = 0;
     while !reader.is_done() {
         match reader.step().expect("failed to decode") {
-            Some(StateItem::LamportTimes(times)) => member_clock_count += times.member.min(1),
-            Some(StateItem::Status { node, .. }) => assert!(!node.is_empty()),
-            Some(StateItem::Event(event)) => assert!(!event.name.is_empty()),
+            Some(PushPullItem::LamportTimes(times)) => member_clock_count += times.member.min(1),
+            Some(PushPullItem::Status { node, .. }) => assert!(!node.is_empty()),
+            Some(PushPullItem::Event(event)) => assert!(!event.name.is_empty()),
             None => {}
         }
     }

@@ -154,7 +154,7 @@ fn all_protocol_versions_interoperate() {
         wait_for_convergence(&mut nodes, 2);
         let members = nodes[1].members();
         assert_eq!(
-            (members["a"].delegate.cur, members["b"].delegate.cur),
+            (members["a"].delegate.current, members["b"].delegate.current),
             (go_serf_version, serfling_version)
         );
         for (name, role) in [("a", "web"), ("b", "db")] {

@@ -8,8 +8,8 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serfling::client::StreamEvent;
 use serfling::gossip::internals::{
-    Envelope, EnvelopeConfig, Extensions, Key, Keyring, MembershipUpdate, Message, StreamRole,
-    Versions, encode_push_pull,
+    EncryptionKey, EnvelopeCodec, EnvelopeConfig, Extensions, GossipMessage, Keyring,
+    MembershipUpdate, ProtocolVersions, StreamRole, encode_push_pull,
 };
 use serfling::model::KeyOperation;
 use serfling::reactor::system_random;
@@ -27,10 +27,10 @@ const SECONDARY_KEY: [u8; 16] = [2; 16];
 
 /// Returns an envelope with the cluster's key. The tests use it to produce the ciphertext that an attacker would
 /// have captured.
-fn cluster_envelope() -> Envelope {
+fn cluster_envelope() -> EnvelopeCodec {
     let mut config = EnvelopeConfig::default();
-    config.keyring = Some(Keyring::new(Key::new(&PRIMARY_KEY).unwrap()));
-    Envelope::new(config)
+    config.keyring = Some(Keyring::new(EncryptionKey::new(&PRIMARY_KEY).unwrap()));
+    EnvelopeCodec::new(config)
 }
 
 fn seal_stream(sender: StreamRole, message: &[u8]) -> Vec<u8> {
@@ -40,7 +40,7 @@ fn seal_stream(sender: StreamRole, message: &[u8]) -> Vec<u8> {
 /// Replays a captured user message in a packet.
 fn replay_packet(message: &[u8], target: &Node) {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let message = Message::User(message).to_bytes();
+    let message = GossipMessage::User(message).to_bytes();
     let send = |packet: Vec<u8>| assert!(socket.send_to(&packet, target.gossip_addr()).is_ok());
     let result = cluster_envelope().seal_packets(&[message], 0, &mut system_random(), send);
     result.unwrap();
@@ -55,7 +55,7 @@ fn encode_stale_push_pull(members: &[(&str, SocketAddr)]) -> Vec<u8> {
         addr: Some(addr.ip()),
         port: addr.port(),
         incarnation: 1,
-        versions: Some(Versions::CURRENT),
+        versions: Some(ProtocolVersions::CURRENT),
         ..MembershipUpdate::default()
     });
     encode_push_pull(true, claims, &state, &mut push_pull);
@@ -65,7 +65,10 @@ fn encode_stale_push_pull(members: &[(&str, SocketAddr)]) -> Vec<u8> {
 #[test]
 #[ignore = "needs serf"]
 fn replayed_response_of_former_member_does_not_revive_old_events() {
-    let encrypt_flag = format!("-encrypt={}", Key::new(&PRIMARY_KEY).unwrap().to_base64());
+    let encrypt_flag = format!(
+        "-encrypt={}",
+        EncryptionKey::new(&PRIMARY_KEY).unwrap().to_base64()
+    );
     for kind in [Serfling, GoSerf] {
         let mut member = Node::start(kind, "member", &[&encrypt_flag]);
         for index in 0..5 {
@@ -122,7 +125,8 @@ fn replayed_response_of_former_member_does_not_revive_old_events() {
 #[test]
 fn replayed_key_operation_is_ignored_after_full_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let keys = [PRIMARY_KEY, SECONDARY_KEY].map(|key| Key::new(&key).unwrap().to_base64());
+    let keys =
+        [PRIMARY_KEY, SECONDARY_KEY].map(|key| EncryptionKey::new(&key).unwrap().to_base64());
     let keyring_flag = |name: &str| {
         let path = dir.path().join(name);
         std::fs::write(&path, format!("{keys:?}")).unwrap();
@@ -183,7 +187,10 @@ fn replayed_key_operation_is_ignored_after_full_restart() {
 #[test]
 fn replayed_events_are_ignored_after_full_restart_with_snapshots() {
     let dir = tempfile::tempdir().unwrap();
-    let encrypt_flag = format!("-encrypt={}", Key::new(&PRIMARY_KEY).unwrap().to_base64());
+    let encrypt_flag = format!(
+        "-encrypt={}",
+        EncryptionKey::new(&PRIMARY_KEY).unwrap().to_base64()
+    );
     let ports = [(free_port(), free_port()), (free_port(), free_port())];
     let start_node = |index: usize| {
         let name = format!("n{index}");

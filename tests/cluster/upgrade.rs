@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::agent::{Agent, AgentKind, free_port};
 use rustix::process::Signal;
-use serfling::client::{Client, Options};
+use serfling::client::{Client, ClientOptions};
 
 /// Number of nodes in the default test.
 const NODE_COUNT: usize = 10;
@@ -210,7 +210,7 @@ impl LoadGenerator {
 
 fn connect(port: u16) -> Client {
     let address = format!("127.0.0.1:{port}").parse().unwrap();
-    Client::connect(&Options::new(address)).expect("failed to connect to the agent")
+    Client::connect(&ClientOptions::new(address)).expect("failed to connect to the agent")
 }
 
 fn wait_until(description: &str, hosts: &[Host], mut condition: impl FnMut() -> bool) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rustix::io::retry_on_intr;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
-use serfling::client::{Client, Options};
+use serfling::client::{Client, ClientOptions};
 
 pub(crate) use super::ports::free_port;
 use super::raw::RawClient;
@@ -227,7 +227,7 @@ impl Agent {
     /// Connects the library's RPC client.
     pub fn connect(&self) -> Client {
         let address = format!("127.0.0.1:{}", self.rpc_port).parse();
-        Client::connect(&Options::new(address.expect("invalid RPC address")))
+        Client::connect(&ClientOptions::new(address.expect("invalid RPC address")))
             .expect("failed to connect to the agent")
     }
 

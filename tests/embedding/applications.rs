@@ -17,7 +17,7 @@ use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
 use rustix::process::Signal;
 use serfling::address::RpcAddr;
-use serfling::client::{Client, Options, QueryReply, ReconnectingStream, StreamUpdate};
+use serfling::client::{Client, ClientOptions, QueryReply, ReconnectingStream, StreamUpdate};
 use serfling::cluster::Cluster;
 use serfling::model::{Event, Member, Operation, QueryRequest};
 use serfling::node::{
@@ -26,7 +26,7 @@ use serfling::node::{
 use serfling::serf::{Serf, SerfConfig};
 
 use super::example_process::ExampleProcess;
-use super::examples::embed_mio::fleet::Fleet;
+use super::examples::embed_mio::custom_backend::CustomBackend;
 use crate::common::agent::{Agent, AgentKind, free_port};
 use crate::common::{TEST_TIMEOUT, collect_query_replies, wait_for};
 
@@ -152,7 +152,12 @@ fn evicted_node_returns_the_reason() {
         let mut config = SerfConfig::new("twin", "127.0.0.1:0".parse().unwrap());
         config.gossip.seeds = seeds;
         let mut server = Server::serf(config, Default::default()).unwrap();
-        let address = server.node().cluster().local().socket_addr().to_string();
+        let address = server
+            .node()
+            .cluster()
+            .local_member()
+            .socket_addr()
+            .to_string();
         let (handle, sender) = (server.handle(), sender.clone());
         std::thread::spawn(move || sender.send(server.run()));
         (address, handle)
@@ -161,7 +166,7 @@ fn evicted_node_returns_the_reason() {
     let (_, second_handle) = start_node(vec![seed]);
     // The two nodes have the same name and have both just started, so either may lose the conflict.
     match exit_results.recv_timeout(TEST_TIMEOUT).unwrap() {
-        Err(RunError::Evicted(reason)) => assert!(reason.contains("'twin'"), "{reason}"),
+        Err(RunError::NameConflictLost(reason)) => assert!(reason.contains("'twin'"), "{reason}"),
         other => panic!("{other:?}"),
     }
     let leave_results = [first_handle, second_handle].map(|handle| handle.leave());
@@ -264,7 +269,7 @@ fn single_threaded_service_reads_members_for_each_request() {
 }
 
 /// A tool that prints events as lines of JSON, and reconnects whenever the agent restarts.
-fn print_events(options: &Options, lines: &Sender<String>) -> Result {
+fn print_events(options: &ClientOptions, lines: &Sender<String>) -> Result {
     let mut stream = ReconnectingStream::new(options, "user");
     while let Some(update) = stream.next_update(None)? {
         match update {
@@ -297,7 +302,7 @@ fn impersonate_agent(port: u16) {
 fn event_stream_survives_restart_and_pipelined_events_are_counted() {
     const EVENT_COUNT: u64 = 100_000;
     let ports = (free_port(), free_port());
-    let options = Options::new(format!("127.0.0.1:{}", ports.0).parse().unwrap());
+    let options = ClientOptions::new(format!("127.0.0.1:{}", ports.0).parse().unwrap());
     let (sender, lines) = channel();
     std::thread::spawn(move || print_events(&options, &sender));
     for run in 0..2 {
@@ -345,25 +350,25 @@ fn event_stream_survives_restart_and_pipelined_events_are_counted() {
 
 /// Serves a custom backend with 10,000 members to Serf clients, and responds to every query. Sends its RPC address
 /// on the channel once it listens.
-fn run_fleet_server(address_sender: &Sender<RpcAddr>) -> Result {
-    let mut fleet = Fleet::new("depot");
+fn run_custom_backend_server(address_sender: &Sender<RpcAddr>) -> Result {
+    let mut backend = CustomBackend::new("depot");
     for number in 0..10_000u32 {
         let [_, _, high_octet, low_octet] = number.to_be_bytes();
         let name = format!("truck-{number}");
-        fleet.put(Member::alive(
+        backend.put(Member::alive(
             name,
             [10, 0, high_octet, low_octet].into(),
             7946,
         ));
     }
-    let mut server = Server::new(Default::default(), fleet, Default::default())?;
+    let mut server = Server::new(Default::default(), backend, Default::default())?;
     server.enable_events();
     address_sender.send(server.listen(&"127.0.0.1:0".parse()?)?)?;
     while !server.is_stopped() {
         server.turn(None)?;
         while let Some(event) = server.poll_event() {
             if let NodeEvent::Event(Event::Query(query)) = event {
-                let _ = server.with_cluster(|fleet, now| fleet.respond(now, query.id, b"0.5"));
+                let _ = server.with_cluster(|backend, now| backend.respond(now, query.id, b"0.5"));
             }
         }
     }
@@ -373,10 +378,10 @@ fn run_fleet_server(address_sender: &Sender<RpcAddr>) -> Result {
 #[test]
 fn large_custom_backend_is_served_despite_junk_input() {
     let (sender, addresses) = channel();
-    let server_thread = std::thread::spawn(move || run_fleet_server(&sender));
+    let server_thread = std::thread::spawn(move || run_custom_backend_server(&sender));
     let address = addresses.recv_timeout(TEST_TIMEOUT).unwrap();
     send_junk(address.to_string().parse().unwrap());
-    let mut client = Client::connect(&Options::new(address)).unwrap();
+    let mut client = Client::connect(&ClientOptions::new(address)).unwrap();
     assert_eq!(client.members().unwrap().len(), 10_001);
     let load_query = |timeout| {
         let mut request = QueryRequest::default();

@@ -114,7 +114,7 @@ fn example() {
             embed_leader::run(name, address, seeds.collect(), out)
         }
         ["watch_members", address] => {
-            let options = serfling::client::Options::new(address.parse().unwrap());
+            let options = serfling::client::ClientOptions::new(address.parse().unwrap());
             watch_members::watch(&options, out)
         }
         ["meter", address, seed] => applications::run_meter(address, seed, out),

@@ -53,7 +53,7 @@ use rustix::process::Signal;
 use super::example_process::ExampleProcess;
 use crate::common::TEST_TIMEOUT;
 use crate::common::ports::free_port;
-use serfling::client::{Client, Options, QueryReply, StreamEvent};
+use serfling::client::{Client, ClientOptions, QueryReply, StreamEvent};
 use serfling::model::QueryRequest;
 
 /// Several times as many clients as a single poll can report as ready.
@@ -64,7 +64,7 @@ const HANDSHAKE: &[u8] = b"\x82\xa7Command\xa9handshake\xa3Seq\x00\x81\xa7Versio
 const STATS_REQUEST: &[u8] = b"\x82\xa7Command\xa5stats\xa3Seq\x01";
 
 fn connect(address: &str) -> Client {
-    Client::connect(&Options::new(address.parse().unwrap())).unwrap()
+    Client::connect(&ClientOptions::new(address.parse().unwrap())).unwrap()
 }
 
 fn assert_serves_events_queries_and_members(example_name: &str) {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token, Waker};
-use serfling::client::{Client, Options, StreamEvent};
+use serfling::client::{Client, ClientOptions, StreamEvent};
 use serfling::cluster::Cluster;
 use serfling::log_ring::{Level, LogRing};
 use serfling::model::{Event, Operation, QueryRequest};
@@ -39,7 +39,7 @@ fn bind_server() -> (Server<Serf>, String) {
 }
 
 fn connect(address: &str) -> Client {
-    Client::connect(&Options::new(address.parse().unwrap())).unwrap()
+    Client::connect(&ClientOptions::new(address.parse().unwrap())).unwrap()
 }
 
 #[test]
@@ -140,7 +140,8 @@ fn handle_publishes_updates_and_reads_from_another_thread() {
     let start_reply = handle.call(|cluster, now| cluster.start(now, set_tags));
     start_reply.unwrap().wait().unwrap();
     assert!(matches!(next_event(&mut client), StreamEvent::Member(_)));
-    let role_reply = handle.call(|cluster, _| cluster.local().tags.get("role").map(str::to_owned));
+    let role_reply =
+        handle.call(|cluster, _| cluster.local_member().tags.get("role").map(str::to_owned));
     assert_eq!(role_reply.unwrap().wait(), Ok(Some("web".to_owned())));
     handle.stop();
     server_thread.join().unwrap();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use serfling::client::{Client, ClientError, Options, QueryReply, StreamEvent};
+use serfling::client::{Client, ClientError, ClientOptions, QueryReply, StreamEvent};
 use serfling::gossip::Timing;
 use serfling::http::{self, HttpServer};
 use serfling::log_ring::LogRing;
@@ -36,7 +36,7 @@ fn spawn_server(config: Config) -> (String, Handle<Serf>, JoinHandle<RpcStats>) 
 }
 
 fn connect(address: &str) -> Client {
-    Client::connect(&Options::new(address.parse().unwrap())).unwrap()
+    Client::connect(&ClientOptions::new(address.parse().unwrap())).unwrap()
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn repeated_stop_is_harmless_and_frees_all_sessions() {
     handle.stop();
     assert!(matches!(client.members(), Err(ClientError::Closed)));
     assert!(matches!(
-        Client::connect(&Options::new(address.parse().unwrap())),
+        Client::connect(&ClientOptions::new(address.parse().unwrap())),
         Err(ClientError::Connect { .. })
     ));
 }
@@ -120,7 +120,7 @@ fn every_client_method_works() {
         matches!(client.members_filtered(&[], "(", ""), Err(ClientError::Agent(message)) if message.contains("regex"))
     );
     client.force_leave("nobody", true).unwrap();
-    assert_eq!(client.join::<&str>(&[], false).unwrap().count, 0);
+    assert_eq!(client.join::<&str>(&[], false).unwrap().joined_count, 0);
     assert!(matches!(
         client.join(&["127.0.0.1:1"], false),
         Err(ClientError::Agent(_))
@@ -133,7 +133,7 @@ fn every_client_method_works() {
     ] {
         let (report, error) = result.unwrap();
         assert_eq!(
-            (report.errors, error.as_deref()),
+            (report.error_count, error.as_deref()),
             (1, Some("1/1 nodes reported failure"))
         );
     }
@@ -159,7 +159,7 @@ fn unix_socket_with_auth_token_works() {
     let address = format!("unix://{}", dir.path().join("s").display());
     let cluster = standalone_node(Instant::now(), standalone_config("host"));
     let mut config = Config::default();
-    config.auth_key = Some("secret".into());
+    config.auth_token = Some("secret".into());
     let mut server = Server::new(config, cluster, Arc::new(LogRing::new())).unwrap();
     server.listen(&address.parse().unwrap()).unwrap();
     assert!(
@@ -172,9 +172,12 @@ fn unix_socket_with_auth_token_works() {
         connect(&address).members(),
         Err(ClientError::Agent(message)) if message == "Authentication required"
     ));
-    assert!(Client::connect(&Options::new(address.parse().unwrap()).auth_key("wrong")).is_err());
+    assert!(
+        Client::connect(&ClientOptions::new(address.parse().unwrap()).auth_token("wrong")).is_err()
+    );
     let mut client =
-        Client::connect(&Options::new(address.parse().unwrap()).auth_key("secret")).unwrap();
+        Client::connect(&ClientOptions::new(address.parse().unwrap()).auth_token("secret"))
+            .unwrap();
     assert_eq!(client.members().unwrap().len(), 1);
     handle.stop();
     server_thread.join().unwrap();
@@ -220,18 +223,18 @@ fn invalid_node_config_is_rejected_with_field_name() {
         ("name", |config| config.name.clear()),
         invalidate!(name = "n".repeat(1401)),
         ("name", |config| config.name.push('\n')),
-        ("advertise", |config| config.advertise.set_port(0)),
-        ("advertise", |config| {
-            config.advertise.set_ip([0, 0, 0, 0].into())
+        ("advertise_addr", |config| config.advertise_addr.set_port(0)),
+        ("advertise_addr", |config| {
+            config.advertise_addr.set_ip([0, 0, 0, 0].into())
         }),
-        ("advertise", |config| {
-            config.advertise.set_ip([0; 16].into())
+        ("advertise_addr", |config| {
+            config.advertise_addr.set_ip([0; 16].into())
         }),
-        ("advertise", |config| {
-            config.advertise.set_ip([224, 0, 0, 1].into())
+        ("advertise_addr", |config| {
+            config.advertise_addr.set_ip([224, 0, 0, 1].into())
         }),
-        invalidate!(protocol = 1),
-        invalidate!(protocol = 6),
+        invalidate!(protocol_version = 1),
+        invalidate!(protocol_version = 6),
         invalidate!(user_event_bytes_max = 0),
         invalidate!(user_event_bytes_max = 9217),
         invalidate!(query_bytes_max = 0),
@@ -248,8 +251,8 @@ fn invalid_node_config_is_rejected_with_field_name() {
         }),
         invalidate!(received_queries_max = 0),
         invalidate!(gossip: allowed_cidrs = vec!["10.0.0.0/8".parse().unwrap()]),
-        invalidate!(gossip: unverified.count = 0),
-        invalidate!(gossip: unverified.bytes = usize::MAX),
+        invalidate!(gossip: unverified_limits.count_max = 0),
+        invalidate!(gossip: unverified_limits.bytes_max = usize::MAX),
         invalidate!(snapshot_path = Some("/nobody/opened/it".into())),
         invalidate!(gossip: timing.probe_interval = Duration::ZERO),
         invalidate!(gossip: timing.probe_interval = HUNDRED_YEARS),
@@ -294,7 +297,7 @@ fn invalid_node_config_is_rejected_with_field_name() {
 #[test]
 fn invalid_server_config_is_rejected_with_field_name() {
     let rows: &[(&str, ConfigMutation<Config>)] = &[
-        invalidate!(auth_key = Some("".into())),
+        invalidate!(auth_token = Some("".into())),
         invalidate!(clients_max = 0),
         invalidate!(handshakes_max = 0),
         invalidate!(filters_max = 0),
@@ -310,7 +313,7 @@ fn invalid_server_config_is_rejected_with_field_name() {
         Server::new(config, cluster, Arc::new(LogRing::new())).map(drop)
     });
     let rows: &[(&str, ConfigMutation<http::Config>)] = &[("local_host_names", |config| {
-        config.local_host_names.push(String::new())
+        config.local_hostnames.push(String::new())
     })];
     assert_rejected(rows, http::Config::default, |config| {
         HttpServer::new(Instant::now(), config).map(drop)

@@ -6,7 +6,7 @@ use std::net::{TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use serfling::gossip::internals::{Message, Ping};
+use serfling::gossip::internals::{GossipMessage, Ping};
 use serfling::log_ring::LogRing;
 use serfling::node::Server;
 use serfling::reactor::{GossipPort, system_random};
@@ -23,7 +23,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// A compound datagram with the maximum number of pings, each of which needs an ack.
 fn compound_pings() -> Vec<u8> {
     let (seq, node, defaults) = (7, "", Ping::default());
-    let ping = Message::Ping(Ping {
+    let ping = GossipMessage::Ping(Ping {
         seq,
         node: node.into(),
         ..defaults
@@ -64,7 +64,7 @@ fn bind_server() -> (Server<Serf>, String, std::net::SocketAddr) {
 fn datagram_flood_does_not_starve_rpc_clients() {
     let (mut server, rpc_address, gossip_addr) = bind_server();
     let packets_in = |server: &Server<Serf>| {
-        let counters = server.node().cluster().gossip().counters();
+        let counters = server.node().cluster().gossip().stats();
         counters.packets_in
     };
     let mut client = TcpStream::connect(rpc_address).unwrap();

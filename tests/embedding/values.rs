@@ -9,7 +9,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde_json::json;
 use serfling::cluster::{Cluster, Output};
-use serfling::gossip::{Key, Keyring};
+use serfling::gossip::{EncryptionKey, Keyring};
 use serfling::model::{
     Event, KeyOperation, Member, MemberEvent, MemberEventKind, Operation, OperationOutcome, Tags,
 };
@@ -17,7 +17,7 @@ use serfling::node::{NodeEvent, Server, UNPOLLED_EVENTS_MAX};
 use serfling::rpc::Config;
 use serfling::serf::{Serf, SerfConfig};
 
-use super::examples::embed_mio::fleet::Fleet;
+use super::examples::embed_mio::custom_backend::CustomBackend;
 use crate::common::TEST_TIMEOUT;
 use crate::common::standalone::standalone_config;
 
@@ -85,8 +85,11 @@ fn run_operation(server: &mut Server<Serf>, operation: Operation) -> OperationOu
 fn keys_and_tags_round_trip_and_keys_are_never_printed() {
     let dir = tempfile::tempdir().unwrap();
     let (keyring_file, tags_file) = (dir.path().join("keyring"), dir.path().join("tags"));
-    let [initial_key, installed_key] = [1, 2].map(|byte| Key::new(&[byte; 16]).unwrap());
-    assert_eq!(initial_key.to_base64().parse::<Key>().unwrap(), initial_key);
+    let [initial_key, installed_key] = [1, 2].map(|byte| EncryptionKey::new(&[byte; 16]).unwrap());
+    assert_eq!(
+        initial_key.to_base64().parse::<EncryptionKey>().unwrap(),
+        initial_key
+    );
     let mut config = host_config();
     config.gossip.envelope.keyring = Some(Keyring::new(initial_key.clone()));
     config.keyring_file = Some(keyring_file.clone());
@@ -136,9 +139,14 @@ fn node_debug_output_does_not_leak_rng_state() {
 
 #[test]
 fn unpolled_outcomes_are_bounded_and_drops_are_reported() {
-    let mut server = Server::new(Config::default(), Fleet::new("host"), Arc::default()).unwrap();
+    let mut server = Server::new(
+        Config::default(),
+        CustomBackend::new("host"),
+        Arc::default(),
+    )
+    .unwrap();
     for _ in 0..UNPOLLED_EVENTS_MAX + 5 {
-        server.with_cluster(|fleet, now| fleet.start(now, Operation::SetTags(Tags::new())));
+        server.with_cluster(|backend, now| backend.start(now, Operation::SetTags(Tags::new())));
     }
     assert_eq!(server.poll_event(), Some(NodeEvent::Dropped(5)));
     assert_eq!(from_fn(|| server.poll_event()).count(), UNPOLLED_EVENTS_MAX);

@@ -9,7 +9,7 @@ use crate::reference_pages::{assert_current, markdown};
 const INTRODUCTION: &str = "\
 # Configuration
 
-<!-- Generated from the table in src/agent/config/table.rs by tests/repository/configuration_page.rs. -->
+<!-- Generated from the table in src/agent/config/options.rs by tests/repository/configuration_page.rs. -->
 
 You configure the agent with JSON files, command-line flags, or both. Every option has a default, so `serfling agent` also
 runs with no configuration at all.

@@ -13,7 +13,7 @@ mod generate;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rmpv::Value;
-use serfling::util::expression::{Anchors, Budget, Expression, Matcher};
+use serfling::util::go_regex::{Anchoring, GoRegex, RegexBudget, RegexMatcher};
 
 use crate::common::agent::{Agent, AgentKind};
 use crate::common::raw::{RawClient, field, map, str_field};
@@ -149,13 +149,13 @@ impl SerfEvaluator {
 /// Returns serfling's match mask for a pattern, in the format of `SerfEvaluator::match_mask`, or the compile error.
 fn evaluate_with_serfling(
     pattern: &str,
-    anchors: Anchors,
+    anchors: Anchoring,
     samples: &[String],
 ) -> Result<String, String> {
-    let mut budget = Budget::for_request();
-    let compiled = Expression::compile(pattern, anchors, &mut budget);
+    let mut budget = RegexBudget::for_request();
+    let compiled = GoRegex::compile(pattern, anchors, &mut budget);
     let compiled = compiled.map_err(|error| error.to_string())?;
-    let mut matcher = Matcher::default();
+    let mut matcher = RegexMatcher::default();
     let mask = samples.iter().map(|sample| {
         let matched = matcher.matches(&compiled, sample, &mut budget);
         if matched.unwrap() { 'x' } else { '.' }
@@ -266,10 +266,10 @@ fn random_regexes_match_serf() {
     let mut mismatches = Vec::new();
     for (pattern, serf_result) in patterns.iter().zip(&evaluations) {
         let serfling_result =
-            evaluate_with_serfling(pattern, Anchors::Both, &samples).and_then(|full| {
+            evaluate_with_serfling(pattern, Anchoring::Both, &samples).and_then(|full| {
                 Ok((
                     full,
-                    evaluate_with_serfling(pattern, Anchors::None, &samples)?,
+                    evaluate_with_serfling(pattern, Anchoring::None, &samples)?,
                 ))
             });
         valid_count += usize::from(serf_result.is_ok());

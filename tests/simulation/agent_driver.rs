@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 use std::time::Instant;
 
 use serfling::agent::agent_core::{AgentCommand, AgentCore};
-use serfling::agent::config::{Config, PipePolicy, Settings};
+use serfling::agent::config::{Config, PipePolicy, RawSettings};
 use serfling::node::{Node, NodeEvent};
 use serfling::serf::Serf;
 
@@ -28,7 +28,7 @@ impl AgentDriver {
     pub(crate) fn default_config() -> Config {
         static CONFIG: OnceLock<Config> = OnceLock::new();
         let load = || {
-            let loaded = Config::load(Settings::default(), &[], PipePolicy::Reject);
+            let loaded = Config::load(RawSettings::default(), &[], PipePolicy::Reject);
             loaded.expect("the default configuration is valid").0
         };
         CONFIG.get_or_init(load).clone()

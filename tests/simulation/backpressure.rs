@@ -6,7 +6,7 @@ use serde_json::json;
 use serfling::cluster::{Cluster, Output};
 use serfling::model::{ClusterError, Event, Operation, QueryRequest};
 use serfling::node::NodeEvent;
-use serfling::rpc::{Peer, Service};
+use serfling::rpc::{ClientAddr, Service};
 
 use super::simulator::Simulation;
 use super::{SECOND, converged_cluster, delivery_counts};
@@ -60,7 +60,7 @@ fn pipeline_events(sim: &mut Simulation, node: usize, name: &str, event_count: u
     let requests: Vec<u8> = objects
         .flat_map(|object| rmp_serde::to_vec(&object).unwrap())
         .collect();
-    let (now, peer) = (sim.now, Peer::Unix(0));
+    let (now, peer) = (sim.now, ClientAddr::Unix(0));
     let core = &mut sim.node(node).core;
     let session_id = core.accept(now, peer, Service::Rpc);
     core.handle_client_bytes(now, session_id, &requests);

@@ -10,7 +10,7 @@ mod leave;
 use std::time::Duration;
 
 use serfling::cluster::{Cluster, Output};
-use serfling::gossip::internals::{Key, Keyring};
+use serfling::gossip::internals::{EncryptionKey, Keyring};
 use serfling::model::{Event, Operation, OperationOutcome, QueryRequest, StatValue};
 use serfling::node::NodeEvent;
 use serfling::rpc;
@@ -35,7 +35,7 @@ struct Scenario {
 }
 
 fn enable_encryption(config: &mut SerfConfig) {
-    config.gossip.envelope.keyring = Some(Keyring::new(Key::new(&[7; 16]).unwrap()));
+    config.gossip.envelope.keyring = Some(Keyring::new(EncryptionKey::new(&[7; 16]).unwrap()));
 }
 
 impl Scenario {
@@ -79,7 +79,7 @@ impl Scenario {
             .entry(node)
             .or_default()
             .load_into_config(now, &mut config);
-        let recovered = config.snapshot.as_ref().unwrap().recovered().clone();
+        let recovered = config.snapshot.as_ref().unwrap().state().clone();
         self.sim.spawn_with(
             node,
             config,

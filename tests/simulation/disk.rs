@@ -10,7 +10,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use serfling::gossip::internals::Keyring;
 use serfling::model::Tags;
-use serfling::serf::internals::{AfterLeave, Snapshot, SnapshotCommand};
+use serfling::serf::internals::{RejoinPolicy, Snapshot, SnapshotCommand};
 use serfling::serf::{FileCommand, SerfConfig};
 
 /// One node's snapshot, keyring and tags files.
@@ -50,7 +50,7 @@ impl Disk {
                 self.snapshot = lines;
                 self.synced_len = self.snapshot.len();
             }
-            SnapshotCommand::Sync => self.synced_len = self.snapshot.len(),
+            SnapshotCommand::Fsync => self.synced_len = self.snapshot.len(),
         }
     }
 
@@ -67,8 +67,8 @@ impl Disk {
 
     /// Returns the addresses of all nodes in the snapshot except `local_name`.
     pub(crate) fn peer_addrs(&self, local_name: &str) -> Vec<SocketAddr> {
-        let snapshot = Snapshot::new(Instant::now(), &self.snapshot, AfterLeave::DoNotRejoin);
-        let recovered = snapshot.recovered();
+        let snapshot = Snapshot::new(Instant::now(), &self.snapshot, RejoinPolicy::DoNotRejoin);
+        let recovered = snapshot.state();
         let members = recovered.alive_nodes().chain(recovered.failed_nodes());
         members
             .filter(|(name, _)| ***name != *local_name)
@@ -92,7 +92,7 @@ impl Disk {
 
     /// Loads the snapshot, keyring and tags into `config`, as the agent does at startup.
     pub(crate) fn load_into_config(&self, now: Instant, config: &mut SerfConfig) {
-        let snapshot = Snapshot::new(now, &self.snapshot, AfterLeave::DoNotRejoin);
+        let snapshot = Snapshot::new(now, &self.snapshot, RejoinPolicy::DoNotRejoin);
         config.snapshot = Some(snapshot);
         config.keyring_file = Some("keyring".into());
         config.tags_file = Some("tags".into());

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use serfling::cluster::Output;
 use serfling::model::Event;
 use serfling::node::NodeEvent;
-use serfling::serf::Recovered;
+use serfling::serf::SnapshotState;
 
 /// Identifies one process of a node, as `(node index, run number)`.
 pub(crate) type ProcessId = (usize, u32);
@@ -117,7 +117,7 @@ impl HistoryChecker {
         &mut self,
         (node, run): ProcessId,
         now: Instant,
-        snapshot: &Recovered,
+        snapshot: &SnapshotState,
     ) {
         let mut snapshot_members = snapshot
             .alive_nodes()
@@ -126,7 +126,7 @@ impl HistoryChecker {
         let snapshot_has_peers = snapshot_members.any(|name| **name != format!("n{node}"));
         let previous_state = self.receivers.remove(&node);
         let mut receiver = match previous_state {
-            Some(previous_state) if snapshot.horizon.is_some() => previous_state,
+            Some(previous_state) if snapshot.cutoff.is_some() => previous_state,
             // Without a horizon in its snapshot, the node starts afresh. If the snapshot lists peers or senders, the
             // node was a member before, so it is allowed, but not required, to deliver older events.
             _ => ReceiverState {

@@ -2,7 +2,7 @@
 //! spoke can reach the hub, but no other spoke.
 
 use serfling::cluster::{Cluster, Output};
-use serfling::gossip::internals::{MembershipUpdate, Message};
+use serfling::gossip::internals::{GossipMessage, MembershipUpdate};
 use serfling::model::{MemberStatus, Operation, QueryRequest, StatValue};
 use serfling::node::NodeEvent;
 use serfling::rpc;
@@ -53,7 +53,8 @@ fn flapping_spoke_is_readmitted() {
         let mut sim = hub_and_spoke_cluster(seed, 4);
         sim.run(60 * SECOND);
         let inject_dead_update = |sim: &mut Simulation, incarnation| {
-            let dead_update = Message::Update(MembershipUpdate::dead("n3", incarnation, "n2"));
+            let dead_update =
+                GossipMessage::Update(MembershipUpdate::dead("n3", incarnation, "n2"));
             sim.inject_packet(0, Simulation::initial_addr(2), dead_update.to_bytes());
             // The update that declares node 3 dead and its refutation each wait for a gossip round.
             sim.run(SECOND / 2);

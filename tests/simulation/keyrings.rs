@@ -2,7 +2,7 @@
 //! makes it primary, and removes the old key.
 
 use serfling::cluster::{Cluster, Output};
-use serfling::gossip::internals::{Key, Keyring};
+use serfling::gossip::internals::{EncryptionKey, Keyring};
 use serfling::model::{
     ClusterError, KeyOperation, KeyReport, MemberStatus, Operation, OperationOutcome,
 };
@@ -14,8 +14,8 @@ use super::{SECOND, reported_any_failure};
 const NODE_COUNT: usize = 8;
 
 /// Derives a 256-bit encryption key from `id`.
-fn test_key(id: u8) -> Key {
-    Key::new(&[id; 32]).unwrap()
+fn test_key(id: u8) -> EncryptionKey {
+    EncryptionKey::new(&[id; 32]).unwrap()
 }
 
 /// Builds a keyring from test key IDs. The first key is primary.
@@ -93,8 +93,8 @@ fn retry_key_operation(
     let node_count = node_count as u64;
     for _ in 0..5 {
         let (report, error) = run_key_operation(sim, node, operation.clone());
-        assert_eq!((report.nodes, report.errors), (node_count, 0));
-        if report.responses == node_count {
+        assert_eq!((report.node_count, report.error_count), (node_count, 0));
+        if report.response_count == node_count {
             assert_eq!(error, None);
             return;
         }
@@ -134,7 +134,7 @@ fn key_rotation_protects_the_primary_key_and_causes_no_failures() {
     assert_all_keyrings(&sim, &[2, 1]);
     // The primary key cannot be removed, so every node reports an error.
     let (report, error) = run_key_operation(&mut sim, 2, remove_key_op(2));
-    assert_eq!(report.errors, report.responses);
+    assert_eq!(report.error_count, report.response_count);
     assert!(error.is_some());
     retry_key_operation(&mut sim, 3, &remove_key_op(1), NODE_COUNT);
     assert_all_keyrings(&sim, &[2]);

@@ -79,7 +79,7 @@ fn reported_failure_count(sim: &mut Simulation, node: usize, subject: usize) -> 
 /// Whether a node was evicted after losing a name conflict.
 fn is_evicted(sim: &Simulation, node: usize) -> bool {
     let mut events = sim.process(node).unwrap().events.iter();
-    events.any(|event| matches!(event, NodeEvent::Output(Output::Evicted { .. })))
+    events.any(|event| matches!(event, NodeEvent::Output(Output::NameConflictLost { .. })))
 }
 
 /// Whether a node has reported any member as failed, ignoring its first `skip_count` events.

@@ -46,7 +46,7 @@ fn failure_report_count(sim: &Simulation, first_node: usize) -> usize {
 
 /// Number of push/pulls that a node has merged. Each exchange counts on both sides.
 fn push_pull_count(sim: &Simulation, node: usize) -> u64 {
-    sim.serf(node).gossip().counters().push_pulls
+    sim.serf(node).gossip().stats().push_pulls
 }
 
 #[test]

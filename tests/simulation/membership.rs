@@ -14,7 +14,7 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 
 /// Number of push/pulls that running nodes have merged. Each exchange counts on both sides.
 fn push_pull_count(sim: &Simulation) -> u64 {
-    let push_pulls_of = |node| sim.serf(node).gossip().counters().push_pulls;
+    let push_pulls_of = |node| sim.serf(node).gossip().stats().push_pulls;
     sim.running_nodes().map(push_pulls_of).sum()
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 use serfling::cluster::Cluster;
-use serfling::gossip::internals::{Key, Keyring};
+use serfling::gossip::internals::{EncryptionKey, Keyring};
 use serfling::model::{Operation, QueryRequest};
 use serfling::rpc;
 
@@ -16,7 +16,7 @@ fn start_encrypted_cluster(sim: &mut Simulation, nodes: std::ops::Range<usize>) 
     let first_node = nodes.start;
     for node in nodes {
         let mut config = sim.config(node);
-        let key = Key::new(&[7; 16]).unwrap();
+        let key = EncryptionKey::new(&[7; 16]).unwrap();
         config.gossip.envelope.keyring = Some(Keyring::new(key));
         sim.spawn_with(
             node,

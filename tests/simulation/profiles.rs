@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use serfling::cluster::Cluster;
-use serfling::gossip::{Key, Keyring, Timing};
+use serfling::gossip::{EncryptionKey, Keyring, Timing};
 use serfling::model::{Event, MemberEventKind, MemberStatus};
 use serfling::node::NodeEvent;
 use serfling::rpc;
@@ -29,8 +29,8 @@ fn cluster_with_profile(seed: u64, node_count: usize, timing: &Timing) -> Simula
     for node in 0..node_count {
         let mut config = sim.config(node);
         config.gossip.timing = timing.clone();
-        config.gossip.envelope.keyring = Some(Keyring::new(Key::new(&[1; 32]).unwrap()));
-        config.coordinates = *timing != Timing::METERED;
+        config.gossip.envelope.keyring = Some(Keyring::new(EncryptionKey::new(&[1; 32]).unwrap()));
+        config.enable_coordinates = *timing != Timing::METERED;
         sim.spawn_with(
             node,
             config,

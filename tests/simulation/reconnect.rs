@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serfling::cluster::Cluster;
 use serfling::gossip::Timing;
-use serfling::gossip::internals::{Key, Keyring, Label};
+use serfling::gossip::internals::{ClusterLabel, EncryptionKey, Keyring};
 use serfling::model::{Event, MemberEventKind, MemberStatus, Operation};
 use serfling::node::NodeEvent;
 use serfling::rpc;
@@ -87,7 +87,7 @@ fn seed_name_switched_to_another_cluster_does_not_merge_them() {
     for has_shared_key in [false, true] {
         let mut sim = Simulation::new(1);
         sim.network.is_encrypted = has_shared_key;
-        let keyring = has_shared_key.then(|| Keyring::new(Key::new(&[7; 16]).unwrap()));
+        let keyring = has_shared_key.then(|| Keyring::new(EncryptionKey::new(&[7; 16]).unwrap()));
         let configure = |config: &mut SerfConfig| config.gossip.envelope.keyring = keyring.clone();
         sim.dns_records.insert("seed.example", 0);
         start_nodes(&mut sim, 0..4, &["seed.example"], configure);
@@ -132,8 +132,9 @@ fn replacement_seed_is_joined_by_a_lone_node_or_a_labeled_cluster() {
     for (node_count, label) in [(2, ""), (4, "production")] {
         let mut sim = Simulation::new(1);
         sim.dns_records.insert("seed.example", 0);
-        let configure =
-            |config: &mut SerfConfig| config.gossip.envelope.label = Label::new(label).unwrap();
+        let configure = |config: &mut SerfConfig| {
+            config.gossip.envelope.label = ClusterLabel::new(label).unwrap()
+        };
         start_nodes(&mut sim, 0..node_count, &["seed.example"], configure);
         sim.run_until(MINUTE, Simulation::is_converged);
         sim.run(5 * SECOND);

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use serfling::cluster::Cluster;
-use serfling::gossip::internals::Message;
+use serfling::gossip::internals::GossipMessage;
 use serfling::model::{MemberStatus, Operation, QueryRequest, StatValue};
 use serfling::serf::internals::{QueryMessage, UserEventMessage};
 
@@ -271,7 +271,7 @@ fn node_without_snapshot_ignores_old_events_and_queries() {
     sim.spawn(2);
     for _ in 0..2 {
         for message in captured_messages("early", 2) {
-            let message = Message::User(&message).to_bytes();
+            let message = GossipMessage::User(&message).to_bytes();
             sim.inject_packet(2, Simulation::initial_addr(0), message);
         }
         // On the first pass, the node buffers the replayed messages until it has contacted a member, for at most two

@@ -7,7 +7,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serfling::cluster::Cluster;
-use serfling::gossip::internals::{Key, Keyring, Label, MembershipUpdate, Message, Ping, Versions};
+use serfling::gossip::internals::{
+    ClusterLabel, EncryptionKey, GossipMessage, Keyring, MembershipUpdate, Ping, ProtocolVersions,
+};
 use serfling::model::{MemberStatus, Operation, Tags};
 use serfling::rpc;
 use serfling::serf::SerfConfig;
@@ -156,7 +158,8 @@ fn seed_with_several_targets_heals_a_partition_with_few_streams() {
         for node in 0..4 {
             // Once a seed address has led to a member, it is retried only if a label or an encryption key prevents
             // joining the wrong cluster.
-            let label = Label::new(if is_load_balanced { "production" } else { "" }).unwrap();
+            let label =
+                ClusterLabel::new(if is_load_balanced { "production" } else { "" }).unwrap();
             start_with_seeds(&mut sim, node, &[seed], |config| {
                 config.gossip.envelope.label = label;
             });
@@ -224,7 +227,7 @@ fn hundred_nodes_started_together_converge() {
         }
         let elapsed = sim.run_until(10 * SECOND, Simulation::is_converged);
         sim.run(20 * SECOND);
-        let packets_sent_by = |node| sim.serf(node).gossip().counters().packets_out;
+        let packets_sent_by = |node| sim.serf(node).gossip().stats().packets_out;
         let packets_per_node = (0..100).map(packets_sent_by).sum::<u64>() / 100;
         println!(
             "100 nodes started {stagger_ms} ms apart converged in {elapsed:?}; {packets_per_node} packets per node"
@@ -241,7 +244,7 @@ fn two_clusters(rng_seed: u64) -> Simulation {
 }
 
 /// Like `two_clusters`, with an optional encryption key that both clusters share.
-fn two_clusters_with_key(rng_seed: u64, key: Option<Key>) -> Simulation {
+fn two_clusters_with_key(rng_seed: u64, key: Option<EncryptionKey>) -> Simulation {
     let mut sim = Simulation::new(rng_seed);
     let keyring = key.map(|key| Keyring::new(key).to_json());
     for node in 0..8 {
@@ -309,13 +312,13 @@ fn two_reused_addresses_do_not_merge_clusters() {
         node: "n3".into(),
         addr: Some(Simulation::initial_addr(3).ip()),
         port: Simulation::initial_addr(3).port(),
-        versions: Some(Versions::CURRENT),
+        versions: Some(ProtocolVersions::CURRENT),
         ..MembershipUpdate::default()
     };
     sim.inject_packet(
         6,
         Simulation::initial_addr(0),
-        Message::Update(stray_alive_update).to_bytes(),
+        GossipMessage::Update(stray_alive_update).to_bytes(),
     );
     sim.run(10 * SECOND);
     assert_clusters_separate(&sim);
@@ -338,7 +341,7 @@ fn misdirected_indirect_ping_does_not_recruit_lone_node() {
     sim.inject_packet(
         4,
         Simulation::initial_addr(1),
-        Message::IndirectPing(ping).to_bytes(),
+        GossipMessage::IndirectPing(ping).to_bytes(),
     );
     sim.run(10 * SECOND);
     assert_clusters_separate(&sim);
@@ -368,7 +371,7 @@ fn stale_responses_after_suspension_do_not_merge_clusters() {
     let mut merged_cases = Vec::new();
     for is_encrypted in [false, true] {
         for pause_after_ms in 0..16 {
-            let key = is_encrypted.then(|| Key::new(&[7; 16]).unwrap());
+            let key = is_encrypted.then(|| EncryptionKey::new(&[7; 16]).unwrap());
             let mut sim = two_clusters_with_key(pause_after_ms, key);
             sim.kill(0);
             sim.run(20 * SECOND);

@@ -15,13 +15,13 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serfling::cluster::{Cluster, Output};
-use serfling::gossip::internals::{EnvelopeConfig, Key, Keyring};
+use serfling::gossip::internals::{EncryptionKey, EnvelopeConfig, Keyring};
 use serfling::model::{
     Event, KeyOperation, MemberEventKind, MemberStatus, Operation, OperationId, OperationOutcome,
     QueryId, QueryRequest,
 };
 use serfling::node::NodeEvent;
-use serfling::rpc::{self, Peer, Service, SessionId};
+use serfling::rpc::{self, ClientAddr, Service, SessionId};
 
 use crate::chaos::{ChaosOptions, ChaosSummary};
 use crate::simulator::{AgentDriver, Simulation};
@@ -126,7 +126,8 @@ impl AttackRun {
         let kind = kinds[(options.seed % 4) as usize];
         let is_encrypted = kind == AttackerKind::Keyless || rng.random();
         let mut envelope = EnvelopeConfig::default();
-        envelope.keyring = is_encrypted.then(|| Keyring::new(Key::new(&[7; 16]).expect("a key")));
+        envelope.keyring =
+            is_encrypted.then(|| Keyring::new(EncryptionKey::new(&[7; 16]).expect("a key")));
         let mut sim = Simulation::new(options.seed);
         sim.network.is_encrypted = is_encrypted;
         Self {
@@ -150,8 +151,8 @@ impl AttackRun {
         for node in 0..NODE_COUNT {
             let mut config = self.sim.config(node);
             config.gossip.envelope = self.attacker.envelope_config();
-            config.gossip.unverified.count = UNVERIFIED_MAX;
-            config.gossip.unverified.bytes = UNVERIFIED_BYTES_MAX;
+            config.gossip.unverified_limits.count_max = UNVERIFIED_MAX;
+            config.gossip.unverified_limits.bytes_max = UNVERIFIED_BYTES_MAX;
             config.received_queries_max = INBOUND_QUERIES_MAX;
             let mut rpc_config = rpc::Config::default();
             rpc_config.outbox_bytes_max = 128 * 1024;
@@ -175,7 +176,7 @@ impl AttackRun {
         if self.kind == AttackerKind::RpcClient {
             let now = self.sim.now;
             let core = &mut self.sim.node(0).core;
-            let session_id = core.accept(now, Peer::Unix(1), Service::Rpc);
+            let session_id = core.accept(now, ClientAddr::Unix(1), Service::Rpc);
             self.client = Some((0, session_id));
             self.send_client_bytes(&attacks::encode_handshake());
         }
@@ -296,7 +297,9 @@ impl AttackRun {
 
     fn handle_node_event(&mut self, node: usize, event: NodeEvent) {
         match event {
-            NodeEvent::Output(Output::Evicted { reason }) => panic!("n{node} is evicted: {reason}"),
+            NodeEvent::Output(Output::NameConflictLost { reason }) => {
+                panic!("n{node} is evicted: {reason}")
+            }
             NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed => {
                 let is_real_node =
                     |name: &str| (0..NODE_COUNT).any(|node| name == format!("n{node}"));
@@ -349,7 +352,7 @@ impl AttackRun {
                     && let OperationOutcome::Keys { report, .. } = outcome
                     && self.sim.network.is_encrypted
                 {
-                    let response_count = report.responses;
+                    let response_count = report.response_count;
                     self.key_listings_completed +=
                         u64::from(response_count > NODE_COUNT as u64 / 2);
                     assert!(

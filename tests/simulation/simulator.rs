@@ -30,8 +30,8 @@ use serfling::agent::config::Config;
 use serfling::cluster::Cluster;
 use serfling::log_ring::LogRing;
 use serfling::model::{
-    MemberStatus, NetworkCommand, NetworkEvent, Operation, OperationId, ResolveError, SocketError,
-    StreamId, TaskOutput,
+    ComputeOutput, MemberStatus, NetworkCommand, NetworkEvent, Operation, OperationId,
+    ResolveError, SocketError, StreamId,
 };
 use serfling::node::{Node, NodeEvent};
 use serfling::reactor::ChildEvent;
@@ -87,7 +87,7 @@ enum Input {
     /// The result of the DNS lookup with this request ID.
     Resolved(u64, Result<Vec<IpAddr>, ResolveError>),
     /// The result of a CPU-intensive task that the node has offloaded from its event loop.
-    Computed(TaskOutput),
+    Computed(ComputeOutput),
     /// A disk write has completed.
     FileWritten(std::io::Result<()>),
     /// Output or exit of the child process with this ID.
@@ -159,7 +159,7 @@ impl Process {
 
     /// Whether the event loop has pending work or an expired timer.
     fn is_due(&self, now: Instant) -> bool {
-        self.core.has_work() || self.poll_timeout().is_some_and(|deadline| deadline <= now)
+        self.core.has_pending_work() || self.poll_timeout().is_some_and(|deadline| deadline <= now)
     }
 
     fn poll_timeout(&self) -> Option<Instant> {
@@ -574,7 +574,7 @@ impl Simulation {
                 let is_correct = match (self.process(index), member.status) {
                     (Some(process), MemberStatus::Alive) => {
                         alive_count += 1;
-                        process.core.cluster().local() == member
+                        process.core.cluster().local_member() == member
                     }
                     (Some(_), _) | (None, MemberStatus::Alive | MemberStatus::Leaving) => false,
                     (None, _) => true,
@@ -717,7 +717,7 @@ impl Simulation {
             return;
         };
         process.sleep_deadline = process.earliest_deadline(now);
-        let wakeup_at = if process.core.has_work() {
+        let wakeup_at = if process.core.has_pending_work() {
             Some(now)
         } else {
             process.poll_timeout().map(|deadline| deadline.max(now))
@@ -780,7 +780,10 @@ impl Simulation {
                 notify(NetworkEvent::Refused { stream });
                 self.streams.remove(&(node, stream));
             }
-            Input::Resolved(request, result) => notify(NetworkEvent::Resolved { request, result }),
+            Input::Resolved(request, result) => notify(NetworkEvent::Resolved {
+                request_id: request,
+                result,
+            }),
             Input::Computed(output) => notify(NetworkEvent::Computed(output)),
             Input::FileWritten(result) => process
                 .core
@@ -802,7 +805,7 @@ impl Simulation {
                 process.closed_sessions.push(id);
             }
             // Poll file and agent commands first, because they may queue network commands.
-            let file_command = process.core.with_cluster(now, Serf::poll_file);
+            let file_command = process.core.with_cluster(now, Serf::poll_file_command);
             let agent_command = process.driver.poll_command(now, &mut process.core);
             let network_command = process.core.poll_network();
             self.collect_node_events(node);
@@ -870,7 +873,7 @@ impl Simulation {
             let extract_query_name = |(name, value): &(String, String)| {
                 (name == "SERF_QUERY_NAME").then(|| value.clone())
             };
-            let query_name = spec.environment.iter().find_map(extract_query_name);
+            let query_name = spec.added_env.iter().find_map(extract_query_name);
             let run_time = self.rng.random_range(CHILD_RUN_TIME_RANGE);
             if let Some(query_name) =
                 query_name.filter(|query_name| query_name.starts_with(HANDLED_QUERY_PREFIX))
@@ -893,7 +896,10 @@ impl Simulation {
         }
         match command {
             NetworkCommand::SendPacket { to, payload } => self.send_packet(node, to, payload),
-            NetworkCommand::Resolve { request, host } => {
+            NetworkCommand::Resolve {
+                request_id: request,
+                host,
+            } => {
                 self.dns_lookup_count += 1;
                 let mapped_node = self.dns_records.get(&*host);
                 let host = mapped_node.map_or(host, |node| format!("host-{node}"));

@@ -1,7 +1,7 @@
 //! Forged and replayed messages from non-members. False membership updates about a live member are refuted, and event
 //! delivery is unaffected.
 
-use serfling::gossip::internals::{MembershipUpdate, Message, Ping, Versions};
+use serfling::gossip::internals::{GossipMessage, MembershipUpdate, Ping, ProtocolVersions};
 use serfling::serf::internals::{LeaveMessage, UserEventMessage};
 
 use super::simulator::Simulation;
@@ -11,7 +11,7 @@ use super::{SECOND, converged_cluster, delivery_counts};
 const ATTACKER_NODE: usize = 900;
 
 /// Sends `message` to a node from the attacker's address.
-fn inject_message(sim: &mut Simulation, node: usize, message: &Message<'_>) {
+fn inject_message(sim: &mut Simulation, node: usize, message: &GossipMessage<'_>) {
     sim.inject_packet(
         node,
         Simulation::initial_addr(ATTACKER_NODE),
@@ -39,20 +39,20 @@ fn live_member_refutes_forged_updates() {
         addr: Some(Simulation::initial_addr(1).ip()),
         port: Simulation::initial_addr(1).port(),
         meta: b"\xff\x81\xa4role\xa3web",
-        versions: Some(Versions::CURRENT),
+        versions: Some(ProtocolVersions::CURRENT),
         ..MembershipUpdate::default()
     };
     for (case, message) in [
         (
             "dead update",
-            Message::Update(MembershipUpdate::dead("n1", 1, "n0")),
+            GossipMessage::Update(MembershipUpdate::dead("n1", 1, "n0")),
         ),
         (
             "left update",
-            Message::Update(MembershipUpdate::dead("n1", 1, "n1")),
+            GossipMessage::Update(MembershipUpdate::dead("n1", 1, "n1")),
         ),
-        ("leave intent", Message::User(&leave_intent)),
-        ("tag change", Message::Update(forged_tags_update)),
+        ("leave intent", GossipMessage::User(&leave_intent)),
+        ("tag change", GossipMessage::Update(forged_tags_update)),
     ] {
         for (seed, node_count) in [(31, 3), (32, 20)] {
             let mut sim = converged_cluster(seed, node_count);
@@ -89,7 +89,7 @@ fn misdirected_pings_do_not_suppress_events() {
             ..Ping::default()
         };
         for ltime in 1..=EVENT_COUNT {
-            inject_message(&mut sim, 0, &Message::Ping(ping.clone()));
+            inject_message(&mut sim, 0, &GossipMessage::Ping(ping.clone()));
             sim.run(SECOND);
             let mut event = Vec::new();
             UserEventMessage {
@@ -98,7 +98,7 @@ fn misdirected_pings_do_not_suppress_events() {
                 ..UserEventMessage::default()
             }
             .encode(&mut event);
-            inject_message(&mut sim, 0, &Message::User(&event));
+            inject_message(&mut sim, 0, &GossipMessage::User(&event));
         }
         sim.run(5 * SECOND);
         let expected = [EVENT_COUNT as usize; 5];

@@ -11,7 +11,7 @@ use std::net::TcpStream;
 use serfling::model::RpcStats;
 use serfling::node::Server;
 
-use super::fleet::Fleet;
+use super::custom_backend::CustomBackend;
 use super::{HANDSHAKE, bind_server, turn_until};
 
 /// `{"Command": "stream", "Seq": 1} {"Type": "*"}`
@@ -44,7 +44,7 @@ fn connection_reset_logs_no_error_and_frees_state() {
     log::set_logger(&CapturingLogger).unwrap();
     log::set_max_level(log::LevelFilter::Debug);
     let (mut server, address) = bind_server();
-    let gauges = |server: &Server<Fleet>| server.node().sessions().gauges();
+    let gauges = |server: &Server<CustomBackend>| server.node().sessions().gauges();
 
     let mut client = TcpStream::connect(address).unwrap();
     client

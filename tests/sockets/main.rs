@@ -10,10 +10,10 @@
     reason = "a test fails by panicking"
 )]
 
-mod disconnect;
 #[allow(dead_code, reason = "an example's cluster")]
-#[path = "../../examples/embed/fleet.rs"]
-mod fleet;
+#[path = "../../examples/embed/custom_backend.rs"]
+mod custom_backend;
+mod disconnect;
 mod nodes;
 mod requests;
 
@@ -23,7 +23,7 @@ use serfling::cluster::Cluster;
 use serfling::node::Server;
 use serfling::rpc::Config;
 
-use fleet::Fleet;
+use custom_backend::CustomBackend;
 
 /// Timeout for any wait. It is generous because the machine may be under load.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -32,8 +32,8 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const HANDSHAKE: &[u8] = b"\x82\xa7Command\xa9handshake\xa3Seq\x00\x81\xa7Version\x01";
 
 /// Creates a server that listens on a free port. Returns the server and its address.
-fn bind_server() -> (Server<Fleet>, String) {
-    let cluster = Fleet::new("host");
+fn bind_server() -> (Server<CustomBackend>, String) {
+    let cluster = CustomBackend::new("host");
     let mut server = Server::new(Config::default(), cluster, Default::default()).unwrap();
     let address = server.listen(&"127.0.0.1:0".parse().unwrap()).unwrap();
     (server, address.to_string())

@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use serfling::cluster::{Cluster, Output};
-use serfling::gossip::{Key, Keyring};
+use serfling::gossip::{EncryptionKey, Keyring};
 use serfling::model::{Event, MemberStatus, Operation};
 use serfling::node::{NodeEvent, Server};
 use serfling::serf::{Serf, SerfConfig};
@@ -51,7 +51,12 @@ fn nodes_join_exchange_large_event_and_leave() {
     // other.
     let closed_address = "127.0.0.1:1";
     let mut first = start_node("first", &[]);
-    let seed_address = first.node().cluster().local().socket_addr().to_string();
+    let seed_address = first
+        .node()
+        .cluster()
+        .local_member()
+        .socket_addr()
+        .to_string();
     let mut second = start_node("second", &[closed_address.into(), seed_address]);
     turn_until_event(
         &mut [&mut second],
@@ -103,7 +108,7 @@ fn large_encrypted_history_is_replayed_to_a_joining_node() {
     const EVENT_COUNT: usize = 20;
     let [mut first, mut second] = ["first", "second"].map(|name| {
         let mut config = SerfConfig::new(name, "127.0.0.1:0".parse().unwrap());
-        config.gossip.envelope.keyring = Some(Keyring::new(Key::new(&[7; 16]).unwrap()));
+        config.gossip.envelope.keyring = Some(Keyring::new(EncryptionKey::new(&[7; 16]).unwrap()));
         config.gossip.envelope.compress = false;
         config.user_event_bytes_max = 9000;
         Server::serf(config, Default::default()).unwrap()
@@ -115,7 +120,14 @@ fn large_encrypted_history_is_replayed_to_a_joining_node() {
         }
     });
     second.enable_events();
-    let addresses = vec![first.node().cluster().local().socket_addr().to_string()];
+    let addresses = vec![
+        first
+            .node()
+            .cluster()
+            .local_member()
+            .socket_addr()
+            .to_string(),
+    ];
     second.with_cluster(|serf, now| {
         serf.start(
             now,

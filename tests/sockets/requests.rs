@@ -6,18 +6,18 @@ use std::sync::mpsc::channel;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use serfling::client::{Client, ClientError, Options};
+use serfling::client::{Client, ClientError, ClientOptions};
 use serfling::model::Member;
 use serfling::node::{ExitReason, Handle};
 
-use super::fleet::Fleet;
+use super::custom_backend::CustomBackend;
 use super::{HANDSHAKE, TEST_TIMEOUT, bind_server, turn_until};
 
 /// The handshake response: `{"Seq": 0, "Error": ""}`.
 const HANDSHAKE_RESPONSE: &[u8] = b"\x82\xa5Error\xa0\xa3Seq\x00";
 
 /// Runs a server on its own thread. Returns its RPC address, its handle and the thread.
-fn spawn_server() -> (String, Handle<Fleet>, JoinHandle<ExitReason>) {
+fn spawn_server() -> (String, Handle<CustomBackend>, JoinHandle<ExitReason>) {
     let (mut server, address) = bind_server();
     let handle = server.handle();
     let server_thread = thread::spawn(move || server.run().unwrap());
@@ -25,7 +25,7 @@ fn spawn_server() -> (String, Handle<Fleet>, JoinHandle<ExitReason>) {
 }
 
 fn connect(address: &str) -> Client {
-    Client::connect(&Options::new(address.parse().unwrap())).unwrap()
+    Client::connect(&ClientOptions::new(address.parse().unwrap())).unwrap()
 }
 
 #[test]
@@ -66,10 +66,10 @@ fn slow_reader_gets_every_response() {
     const MEMBER_COUNT: usize = 2000;
     const REQUEST_COUNT: usize = 100;
     let (mut server, address) = bind_server();
-    server.with_cluster(|fleet, _| {
+    server.with_cluster(|backend, _| {
         for number in 1..MEMBER_COUNT {
             let name = format!("truck-{number}");
-            fleet.put(Member::alive(name, [10, 0, 0, 1].into(), 7946));
+            backend.put(Member::alive(name, [10, 0, 0, 1].into(), 7946));
         }
     });
     // The client pipelines all requests, and starts reading only once the server's writes have blocked.
@@ -112,7 +112,7 @@ fn client_distinguishes_timeout_from_close() {
         matches!(close_error, ClientError::Closed),
         "{close_error:?}"
     );
-    let connect_error = Client::connect(&Options::new(address.parse().unwrap())).unwrap_err();
+    let connect_error = Client::connect(&ClientOptions::new(address.parse().unwrap())).unwrap_err();
     assert!(
         matches!(connect_error, ClientError::Connect { .. }),
         "{connect_error:?}"

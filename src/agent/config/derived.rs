@@ -1,19 +1,19 @@
 //! Computes the option defaults that depend on the timing profile or on the memory budget.
 //!
-//! The derived defaults form a layer of [`Settings`] below the user's settings, so the rest of the agent sees just
+//! The derived defaults form a layer of [`RawSettings`] below the user's settings, so the rest of the agent sees just
 //! one effective value per option.
 
 use super::memory::default_budget;
+use super::options::RawSettings;
 use super::profile::Profile;
-use super::table::Settings;
 use crate::model::MemoryBudget;
 use crate::rpc;
 
 /// Returns the defaults for all options, given the `explicit` settings from files and flags.
 ///
 /// An invalid profile or memory budget is ignored here, and is reported later when the options are parsed.
-pub(super) fn derive_defaults(explicit: &Settings) -> Settings {
-    let mut defaults = Settings::defaults();
+pub(super) fn derive_defaults(explicit: &RawSettings) -> RawSettings {
+    let mut defaults = RawSettings::defaults();
     let profile = explicit
         .scalar("profile")
         .and_then(|name| name.parse().ok());
@@ -28,7 +28,7 @@ pub(super) fn derive_defaults(explicit: &Settings) -> Settings {
 }
 
 /// Sets the defaults of the timing options, and of any other options that the profile overrides.
-fn apply_profile_defaults(defaults: &mut Settings, profile: Profile) {
+fn apply_profile_defaults(defaults: &mut RawSettings, profile: Profile) {
     let timing = profile.timing();
     for (option, duration) in [
         ("probe_interval", timing.probe_interval),
@@ -49,17 +49,17 @@ fn apply_profile_defaults(defaults: &mut Settings, profile: Profile) {
 
 /// Derives the memory-related limits from the budget. The RPC connection and filter limits never exceed the RPC
 /// server's own defaults.
-fn apply_budget_defaults(defaults: &mut Settings, budget: MemoryBudget, broadcast_rate: usize) {
+fn apply_budget_defaults(defaults: &mut RawSettings, budget: MemoryBudget, broadcast_rate: usize) {
     let rpc_defaults = rpc::Config::default();
-    let budgeted_connections = budget.connections();
+    let budgeted_connections = budget.connections_max();
     for (option, value) in [
         ("memory_budget_bytes", budget.bytes()),
-        ("received_queries_max", budget.received_queries()),
+        ("received_queries_max", budget.received_queries_max()),
         (
             "event_history_bytes",
-            budget.event_history_bytes_at(broadcast_rate),
+            budget.event_history_bytes_max_at_rate(broadcast_rate),
         ),
-        ("unverified_nodes_max", budget.unverified_nodes()),
+        ("unverified_nodes_max", budget.unverified_nodes_max()),
         (
             "rpc_max_clients",
             budgeted_connections.min(rpc_defaults.clients_max),
@@ -73,8 +73,8 @@ fn apply_budget_defaults(defaults: &mut Settings, budget: MemoryBudget, broadcas
             budgeted_connections.min(rpc_defaults.filters_max),
         ),
         // A single client may use half of the memory that is reserved for all clients.
-        ("rpc_queue_bytes", budget.client_bytes() / 2),
-        ("rpc_memory_bytes", budget.client_bytes()),
+        ("rpc_queue_bytes", budget.client_bytes_max() / 2),
+        ("rpc_memory_bytes", budget.client_bytes_max()),
     ] {
         defaults.set_scalar(option, value.to_string());
     }

@@ -7,7 +7,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::Settings;
+use super::RawSettings;
 use crate::util::sort;
 
 /// The entries of a configuration directory, classified and sorted by name.
@@ -62,13 +62,13 @@ pub(super) struct KnownFiles<'a> {
     /// Canonical paths of the files and directories that were read.
     loaded_paths: Vec<PathBuf>,
     /// The settings from the files and from the command line.
-    settings: [&'a Settings; 2],
+    settings: [&'a RawSettings; 2],
 }
 
 impl<'a> KnownFiles<'a> {
     pub(super) fn new(
         loaded_paths: impl Iterator<Item = &'a PathBuf>,
-        settings: [&'a Settings; 2],
+        settings: [&'a RawSettings; 2],
     ) -> Self {
         let loaded_paths = loaded_paths
             .filter_map(|path| path.canonicalize().ok())
@@ -86,7 +86,7 @@ impl<'a> KnownFiles<'a> {
         let is_sidecar_extension = |extension| extension == "keyring" || extension == "compact";
         let is_snapshot_sidecar = path.extension().is_some_and(is_sidecar_extension);
         let path_without_extension = path.with_extension("");
-        let is_referenced = |settings: &&Settings| {
+        let is_referenced = |settings: &&RawSettings| {
             settings.mentions_path(&path.to_string_lossy())
                 || settings.option_owning_file(path).is_some()
                 || is_snapshot_sidecar

@@ -60,7 +60,7 @@ impl ValueError {
 pub enum OptionError {
     /// The value does not parse as the option's type.
     #[error(transparent)]
-    Parse(ParseError),
+    Parse(BoxedParseError),
     #[error(transparent)]
     Address(#[from] AddrError),
     #[error(transparent)]
@@ -159,4 +159,4 @@ fn message_without_position(error: &serde_json::Error) -> String {
 }
 
 /// The error of any option's parser. Each parser has its own error type, and the report only displays it.
-pub(super) type ParseError = Box<dyn std::error::Error + Send + Sync>;
+pub(super) type BoxedParseError = Box<dyn std::error::Error + Send + Sync>;

@@ -24,7 +24,7 @@ use zeroize::Zeroizing;
 
 use super::directory::{ConfigDirEntries, KnownFiles};
 use super::error::{ConfigFileError, OptionError};
-use super::{ConfigReport, OptionSpec, Settings, ValueKind, all_options};
+use super::{ConfigReport, OptionSpec, RawSettings, ValueKind, all_options};
 use crate::agent::StartError;
 use crate::node::files::regular_file;
 use crate::util::lossless;
@@ -53,18 +53,18 @@ pub enum PipePolicy {
 }
 
 /// One configuration file, with the settings, errors and warnings that it produced.
-struct ParsedFile {
+struct ParsedConfigFile {
     path: PathBuf,
     /// Whether the file was found in a directory, as opposed to specified by the user.
     is_from_directory: bool,
-    settings: Settings,
+    settings: RawSettings,
     report: ConfigReport,
 }
 
-impl ParsedFile {
+impl ParsedConfigFile {
     fn read(path: PathBuf, pipes: PipePolicy, is_from_directory: bool) -> Self {
         let mut report = ConfigReport::default();
-        let settings = read_file(&path, pipes, &mut report);
+        let settings = read_config_file(&path, pipes, &mut report);
         Self {
             path,
             is_from_directory,
@@ -79,10 +79,10 @@ impl ParsedFile {
 /// `flags` is not merged. It is needed to recognize files that the agent itself writes.
 pub(super) fn read_and_merge(
     paths: &[PathBuf],
-    flags: &Settings,
+    flags: &RawSettings,
     pipes: PipePolicy,
     report: &mut ConfigReport,
-) -> Settings {
+) -> RawSettings {
     let (mut parsed_files, mut ignored_entries) = (Vec::new(), Vec::new());
     for path in paths {
         if path.is_dir() {
@@ -91,14 +91,15 @@ pub(super) fn read_and_merge(
             let entries = report.record_error(entries).unwrap_or_default();
             ignored_entries.extend(entries.ignored);
             let files = entries.config_files.into_iter();
-            parsed_files.extend(files.map(|file| ParsedFile::read(file, PipePolicy::Reject, true)));
+            parsed_files
+                .extend(files.map(|file| ParsedConfigFile::read(file, PipePolicy::Reject, true)));
         } else {
-            parsed_files.push(ParsedFile::read(path.clone(), pipes, false));
+            parsed_files.push(ParsedConfigFile::read(path.clone(), pipes, false));
         }
     }
     // A configuration directory may also hold JSON files that the agent writes, such as the keyring. Skip a file if
     // the flags or another file name it as such an output.
-    let is_owned_by_agent = |parsed_file: &ParsedFile| {
+    let is_owned_by_agent = |parsed_file: &ParsedConfigFile| {
         let other_files = parsed_files
             .iter()
             .filter(|other| other.path != parsed_file.path);
@@ -109,7 +110,7 @@ pub(super) fn read_and_merge(
     };
     let is_owned_by_index: Vec<bool> = parsed_files.iter().map(is_owned_by_agent).collect();
     let parsed_files = parsed_files.into_iter().zip(is_owned_by_index);
-    let mut merged = Settings::default();
+    let mut merged = RawSettings::default();
     let mut loaded_paths = Vec::new();
     for (parsed_file, _) in parsed_files.filter(|(_, is_owned)| !is_owned) {
         warn_if_secret_overridden(&merged, &parsed_file, report);
@@ -128,7 +129,7 @@ pub(super) fn read_and_merge(
     for path in &loaded_paths {
         let option = merged.option_owning_file(path);
         if let Some(option) = option.or_else(|| flags.option_owning_file(path)) {
-            report.reject(option, OptionError::IsConfigFile(path.clone()));
+            report.reject_option(option, OptionError::IsConfigFile(path.clone()));
         }
     }
     // Warn about ignored directory entries, except for those with a known purpose, such as keyrings, tags files and
@@ -145,8 +146,8 @@ pub(super) fn read_and_merge(
 
 /// Warns if a file, such as a backup, overrides a secret from an earlier file.
 fn warn_if_secret_overridden(
-    earlier: &Settings,
-    parsed_file: &ParsedFile,
+    earlier: &RawSettings,
+    parsed_file: &ParsedConfigFile,
     report: &mut ConfigReport,
 ) {
     for option in SECRET_OPTIONS {
@@ -231,7 +232,7 @@ fn read_with_credential_fallback(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Reads and parses one configuration file. If it cannot be read, records the error and returns empty settings.
-fn read_file(path: &Path, pipes: PipePolicy, report: &mut ConfigReport) -> Settings {
+fn read_config_file(path: &Path, pipes: PipePolicy, report: &mut ConfigReport) -> RawSettings {
     let metadata = path.metadata();
     let is_pipe = metadata.is_ok_and(|metadata| metadata.file_type().is_fifo());
     let bytes = match pipes {
@@ -244,7 +245,7 @@ fn read_file(path: &Path, pipes: PipePolicy, report: &mut ConfigReport) -> Setti
     // The content may include secrets, so it is zeroized on drop.
     let bytes = bytes.map_err(|error| unreadable_config_error(path, error));
     let bytes = Zeroizing::new(report.record_error(bytes).unwrap_or_else(|| b"{}".to_vec()));
-    let settings = Settings::from_json(path, &bytes, report);
+    let settings = RawSettings::from_json(path, &bytes, report);
     if SECRET_OPTIONS
         .iter()
         .any(|option| settings.scalar(option).is_some())
@@ -269,7 +270,7 @@ pub(in crate::agent) fn decode_utf8_lossy(bytes: &[u8]) -> Zeroizing<String> {
     Zeroizing::new(lossless::to_display(&lossless::from_bytes(bytes)).into_owned())
 }
 
-impl Settings {
+impl RawSettings {
     /// Parses the content of a configuration file. Invalid options are skipped and added to `report`, with `path`
     /// and the line number.
     pub fn from_json(path: &Path, json: &[u8], report: &mut ConfigReport) -> Self {
@@ -305,7 +306,7 @@ impl Settings {
                 settings.add_json_object("", &value, &mut |name, error| {
                     // Cap the number of errors, because finding each line number takes a linear search.
                     if file_errors.len() < DIAGNOSTICS_MAX {
-                        file_errors.push((find_key_line(&text, name), error));
+                        file_errors.push((find_option_line(&text, name), error));
                     }
                 });
             }
@@ -389,7 +390,7 @@ impl<'de> Visitor<'de> for DuplicateOptionsVisitor {
 }
 
 /// Returns the one-based line number of a JSON key.
-fn find_key_line(text: &str, name: &str) -> usize {
+fn find_option_line(text: &str, name: &str) -> usize {
     let name = Json::from(name).to_string();
     let is_key = |offset: &usize| {
         let after = text.get(offset + name.len()..).unwrap_or_default();
@@ -400,7 +401,7 @@ fn find_key_line(text: &str, name: &str) -> usize {
     1 + before.unwrap_or_default().matches('\n').count()
 }
 
-/// Converts an option's JSON value, or one element of it, to the strings that `Settings` stores.
+/// Converts an option's JSON value, or one element of it, to the strings that `RawSettings` stores.
 ///
 /// Null yields no strings, and a map yields alternating keys and values. Errors refer to the value as `label`.
 fn json_to_strings(

@@ -7,14 +7,14 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::{ConfigReport, OptionError, Settings};
+use super::{ConfigReport, OptionError, RawSettings};
 use crate::node::files::FileIdentity;
 use crate::util::address::RpcAddr;
 
 /// How errors refer to the default keyring file. Other paths are identified by their option, but this path has none.
 const DEFAULT_KEYRING_LABEL: &str = "the keyring next to snapshot_path";
 
-impl Settings {
+impl RawSettings {
     /// Returns the path of the keyring file: `keyring_file`, or else the default path if `encrypt_key` is set.
     /// Returns `None` if encryption is off or there is nowhere to save keys.
     pub(in crate::agent) fn keyring_path(&self) -> Option<PathBuf> {
@@ -75,7 +75,7 @@ impl Settings {
         for (option, path) in self.owned_paths() {
             let path_bytes = path.as_os_str().as_encoded_bytes();
             if path_bytes.ends_with(b"/") || path_bytes.ends_with(b"/.") {
-                report.reject(option, OptionError::IsDirectory(path));
+                report.reject_option(option, OptionError::IsDirectory(path));
                 continue;
             }
             // An unresolvable path is reported later, when it is opened.
@@ -85,7 +85,7 @@ impl Settings {
             if let Some((other_option, _)) =
                 files_in_use.iter().find(|(_, other)| *other == identity)
             {
-                report.reject(option, OptionError::SameFile(other_option));
+                report.reject_option(option, OptionError::SameFile(other_option));
             }
             files_in_use.push((option, identity));
         }

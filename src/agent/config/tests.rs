@@ -11,7 +11,7 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::*;
-use crate::agent::daemon::rpc_config;
+use crate::agent::daemon::build_rpc_config;
 use crate::model::KeyOperation;
 use crate::util::log_ring::Level;
 use crate::{client, rpc};
@@ -35,20 +35,20 @@ fn write_config_files(contents: &[&str]) -> (TempDir, Vec<PathBuf>) {
 
 /// Loads a configuration from one file per JSON string, without flags.
 fn load(contents: &[&str]) -> Result<(Config, Vec<String>), StartError> {
-    load_with_flags(contents, Settings::default())
+    load_with_flags(contents, RawSettings::default())
 }
 
 /// Parses the settings in a JSON document.
-fn parse_settings(json: &str) -> Settings {
+fn parse_settings(json: &str) -> RawSettings {
     let mut report = ConfigReport::default();
-    let settings = Settings::from_json(Path::new("x"), json.as_bytes(), &mut report);
+    let settings = RawSettings::from_json(Path::new("x"), json.as_bytes(), &mut report);
     assert!(report.errors.is_empty(), "{json}");
     settings
 }
 
 fn load_with_flags(
     contents: &[&str],
-    command_line: Settings,
+    command_line: RawSettings,
 ) -> Result<(Config, Vec<String>), StartError> {
     let (_directory, paths) = write_config_files(contents);
     Config::load(command_line, &paths, PipePolicy::Read)
@@ -64,7 +64,7 @@ fn load_valid(json: &str) -> Config {
 /// Loads one invalid file, and returns the error message with the directory stripped.
 fn load_error(json: &str) -> String {
     let (directory, paths) = write_config_files(&[json]);
-    let error = Config::load(Settings::default(), &paths, PipePolicy::Read).unwrap_err();
+    let error = Config::load(RawSettings::default(), &paths, PipePolicy::Read).unwrap_err();
     let directory = directory.path().to_str().unwrap();
     error.to_string().replace(directory, "")
 }
@@ -76,7 +76,7 @@ fn tag_pairs(tags: &Tags) -> Vec<(&str, &str)> {
 #[test]
 fn empty_config_uses_defaults() {
     let config = load_valid("{}");
-    assert_eq!(config.node_name, host_name());
+    assert_eq!(config.node_name, system_hostname());
     assert!(!config.node_name.is_empty());
     assert_eq!(config.bind.to_string(), "0.0.0.0:7946");
     assert_eq!(config.advertise, None);
@@ -128,10 +128,10 @@ fn debug_output_omits_secrets() {
     let config =
         load_valid(r#"{"rpc_auth": "opensesame", "encrypt_key": "AAECAwQFBgcICQoLDA0ODw=="}"#);
     let rpc = rpc::Config {
-        auth_key: Some(config.rpc_auth.clone()),
+        auth_token: Some(config.rpc_auth.clone()),
         ..rpc::Config::default()
     };
-    let client = client::Options::new("unix:/s".parse().unwrap()).auth_key("opensesame");
+    let client = client::ClientOptions::new("unix:/s".parse().unwrap()).auth_token("opensesame");
     let operation = KeyOperation::Install("AAECAwQFBgcICQoLDA0ODw==".to_owned());
     let rendered = format!("{config:?} {rpc:?} {client:?} {operation:?}");
     for secret in ["opensesame", "AAECAw", "0, 1, 2, 3"] {
@@ -180,10 +180,13 @@ fn every_option_in_a_file_is_applied() {
     }
     assert_eq!(rendered["mdns"], input["mdns"]);
     assert_eq!(tag_pairs(&config.tags), [("dc", "east"), ("role", "web")]);
-    let key = keyring::Key::new(&(0..16).collect::<Vec<_>>()).unwrap();
+    let key = keyring::EncryptionKey::new(&(0..16).collect::<Vec<_>>()).unwrap();
     assert_eq!(config.encrypt_key, Some(key));
     assert!(config.rpc_auth.matches(b"secret"));
-    assert_eq!(config.syslog, Some(Facility::parse("LOCAL4").unwrap()));
+    assert_eq!(
+        config.syslog,
+        Some(SyslogFacility::parse("LOCAL4").unwrap())
+    );
     assert_eq!(config.retry_max_attempts, Some(5));
     assert!(!config.encrypt_verify_incoming && !config.enable_compression);
     // Each address has its own default port.
@@ -216,7 +219,7 @@ fn null_means_not_set() {
         r#"{"node_name": null, "protocol": null, "tags": {"a": null}, "start_join": null, "retry_interval": null,
             "leave_on_terminate": null, "mdns": null, "enable_compression": null, "advertise": ""}"#,
     );
-    assert_eq!(config.node_name, host_name());
+    assert_eq!(config.node_name, system_hostname());
     assert_eq!(config.protocol, 5);
     assert_eq!(tag_pairs(&config.tags), [("a", "")]);
     assert!(config.enable_compression);
@@ -328,7 +331,7 @@ fn directory_is_read_in_name_order_following_links_without_recursion() {
     fs::create_dir(directory.path().join("d.json")).unwrap();
     fs::write(directory.path().join("d.json/e.json"), "no JSON").unwrap();
     std::os::unix::fs::symlink("missing", directory.path().join("f.json")).unwrap();
-    let load = |paths: &[PathBuf]| Config::load(Settings::default(), paths, PipePolicy::Read);
+    let load = |paths: &[PathBuf]| Config::load(RawSettings::default(), paths, PipePolicy::Read);
 
     let error = load(&[directory.path().to_owned()]).unwrap_err();
     assert!(error.to_string().contains("f.json: No such file"));
@@ -352,7 +355,7 @@ fn encryption_keys_of_all_sizes_are_read() {
             let config = load_valid(&format!(r#"{{"encrypt_key": "{encoded}"}}"#));
             assert_eq!(
                 config.encrypt_key,
-                Some(keyring::Key::new(&key_bytes).unwrap())
+                Some(keyring::EncryptionKey::new(&key_bytes).unwrap())
             );
         }
     }
@@ -360,7 +363,8 @@ fn encryption_keys_of_all_sizes_are_read() {
 
 #[test]
 fn option_table_has_valid_descriptions_and_defaults() {
-    let options_set_by_defaults = Settings::defaults().differing_options(&Settings::default());
+    let options_set_by_defaults =
+        RawSettings::defaults().differing_options(&RawSettings::default());
     let mut options_with_default = Vec::new();
     for option in OPTION_GROUPS.iter().flat_map(|group| group.options) {
         assert!(
@@ -395,10 +399,13 @@ fn agent_defaults_match_embedded_rpc_limits() {
     assert_eq!(agent.rpc_filters_max, embedded.filters_max);
     assert_eq!(agent.rpc_handshake_timeout, embedded.handshake_timeout);
     assert_eq!(agent.rpc_queue_bytes, embedded.outbox_bytes_max);
-    assert_eq!(rpc_config(&agent).overflow, embedded.overflow);
+    assert_eq!(
+        build_rpc_config(&agent).overflow_policy,
+        embedded.overflow_policy
+    );
     let disconnecting_config = load_valid(r#"{"rpc_overflow": "disconnect"}"#);
     assert_eq!(
-        rpc_config(&disconnecting_config).overflow,
+        build_rpc_config(&disconnecting_config).overflow_policy,
         rpc::OverflowPolicy::Disconnect
     );
 }
@@ -445,7 +452,7 @@ proptest! {
                 "retry_interval": format!("{number}s"), "enable_compression": compression,
             }).to_string())
         });
-        let merge = |a: &Settings, b: &Settings| {
+        let merge = |a: &RawSettings, b: &RawSettings| {
             let mut merged = a.clone();
             merged.merge(b.clone());
             merged

@@ -73,7 +73,7 @@ pub(super) fn outcome_from_exit(
     if is_timed_out {
         outcome.reason.push_str(" after exceeding handler_timeout");
     }
-    if let ChildError::Status(code) = error {
+    if let ChildError::NonZeroExit(code) = error {
         outcome.exit_code = Some(*code);
     }
     outcome

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::EventScript;
+use super::EventHandler;
 use crate::model::Event;
 use crate::serf::UnhandledEvent;
 
@@ -17,37 +17,37 @@ const MEMBER_OVERHEAD_BYTES: usize = 256;
 #[derive(Debug)]
 struct QueuedEvent {
     /// Position in the order of arrival, across all queues.
-    sequence: u64,
+    seq: u64,
     event: Arc<Event>,
     /// The commands still to start. They are looked up only when the scan first reaches the event (`None` until
     /// then), so that a reload also applies to queued events.
-    commands: Option<VecDeque<Arc<str>>>,
-    /// The [IDs](command_id) of the commands that have started, in this run of the agent or in an earlier one.
-    started_ids: Vec<u32>,
+    scripts: Option<VecDeque<Arc<str>>>,
+    /// The [IDs](script_id) of the commands that have started, in this run of the agent or in an earlier one.
+    started_script_ids: Vec<u32>,
 }
 
 impl QueuedEvent {
     /// The commands that match the event and have not started.
-    fn remaining_commands(&mut self, scripts: &[EventScript]) -> &VecDeque<Arc<str>> {
-        self.commands.get_or_insert_with(|| {
-            let mut commands = matching_commands(scripts, &self.event);
+    fn remaining_scripts(&mut self, handlers: &[EventHandler]) -> &VecDeque<Arc<str>> {
+        self.scripts.get_or_insert_with(|| {
+            let mut scripts = matching_scripts(handlers, &self.event);
             // A command that is configured twice runs twice, so each ID cancels only one entry.
-            for id in &self.started_ids {
-                if let Some(index) = commands.iter().position(|other| command_id(other) == *id) {
-                    commands.remove(index);
+            for id in &self.started_script_ids {
+                if let Some(index) = scripts.iter().position(|other| script_id(other) == *id) {
+                    scripts.remove(index);
                 }
             }
-            commands
+            scripts
         })
     }
 }
 
 /// A command that could start now. It is valid until the queue changes.
 #[derive(Debug)]
-pub(super) struct ReadyCommand {
-    pub(super) sequence: u64,
+pub(super) struct ReadyScript {
+    pub(super) seq: u64,
     pub(super) event: Arc<Event>,
-    pub(super) command: Arc<str>,
+    pub(super) script: Arc<str>,
     /// Index among the event's remaining commands.
     index: usize,
 }
@@ -56,7 +56,7 @@ pub(super) struct ReadyCommand {
 #[derive(Debug, Default)]
 pub(super) struct HandlerQueue {
     entries: VecDeque<QueuedEvent>,
-    bytes: usize,
+    memory_bytes: usize,
     /// The scan cursor: the number of events at the front whose remaining handlers are all busy.
     skipped_count: usize,
 }
@@ -67,30 +67,30 @@ impl HandlerQueue {
     }
 
     /// Approximate memory held by the events, in bytes.
-    pub(super) const fn bytes(&self) -> usize {
-        self.bytes
+    pub(super) const fn memory_bytes(&self) -> usize {
+        self.memory_bytes
     }
 
     /// The sequence number of the oldest event.
-    pub(super) fn oldest_sequence(&self) -> Option<u64> {
-        self.entries.front().map(|queued| queued.sequence)
+    pub(super) fn oldest_seq(&self) -> Option<u64> {
+        self.entries.front().map(|queued| queued.seq)
     }
 
-    /// Appends an event. If `commands` is `None`, the matching commands are looked up when the event is first
-    /// considered, and those in `started_ids` are left out.
+    /// Appends an event. If `scripts` is `None`, the matching commands are looked up when the event is first
+    /// considered, and those in `started_script_ids` are left out.
     pub(super) fn push(
         &mut self,
-        sequence: u64,
+        seq: u64,
         event: Event,
-        commands: Option<VecDeque<Arc<str>>>,
-        started_ids: Vec<u32>,
+        scripts: Option<VecDeque<Arc<str>>>,
+        started_script_ids: Vec<u32>,
     ) {
-        self.bytes += queued_event_bytes(&event);
+        self.memory_bytes += queued_event_bytes(&event);
         self.entries.push_back(QueuedEvent {
-            sequence,
+            seq,
             event: Arc::new(event),
-            commands,
-            started_ids,
+            scripts,
+            started_script_ids,
         });
     }
 
@@ -101,10 +101,10 @@ impl HandlerQueue {
             let Event::User(event) = &*queued.event else {
                 return true;
             };
-            self.bytes -= queued_event_bytes(&queued.event);
+            self.memory_bytes -= queued_event_bytes(&queued.event);
             user_events.push(UnhandledEvent {
                 event: event.clone(),
-                started_handlers: std::mem::take(&mut queued.started_ids),
+                started_handlers: std::mem::take(&mut queued.started_script_ids),
             });
             false
         });
@@ -113,7 +113,7 @@ impl HandlerQueue {
     }
 
     /// Removes and returns the oldest event, whose remaining handlers will not run.
-    pub(super) fn drop_oldest(&mut self) -> Option<Arc<Event>> {
+    pub(super) fn pop_oldest(&mut self) -> Option<Arc<Event>> {
         let event = Arc::clone(&self.entries.front()?.event);
         self.remove(0);
         self.skipped_count = self.skipped_count.saturating_sub(1);
@@ -131,24 +131,21 @@ impl HandlerQueue {
     /// that have no commands left.
     pub(super) fn find_ready(
         &mut self,
-        scripts: &[EventScript],
+        handlers: &[EventHandler],
         is_busy: impl Fn(&str, &Event) -> bool,
-    ) -> Option<ReadyCommand> {
+    ) -> Option<ReadyScript> {
         while let Some(queued) = self.entries.get_mut(self.skipped_count) {
-            let (sequence, event) = (queued.sequence, Arc::clone(&queued.event));
-            let commands = queued.remaining_commands(scripts);
-            if let Some(index) = commands
-                .iter()
-                .position(|command| !is_busy(command, &event))
-            {
-                return Some(ReadyCommand {
-                    sequence,
+            let (seq, event) = (queued.seq, Arc::clone(&queued.event));
+            let scripts = queued.remaining_scripts(handlers);
+            if let Some(index) = scripts.iter().position(|script| !is_busy(script, &event)) {
+                return Some(ReadyScript {
+                    seq,
                     event,
-                    command: Arc::clone(&commands[index]),
+                    script: Arc::clone(&scripts[index]),
                     index,
                 });
             }
-            if commands.is_empty() {
+            if scripts.is_empty() {
                 self.remove(self.skipped_count);
             } else {
                 self.skipped_count += 1;
@@ -158,34 +155,34 @@ impl HandlerQueue {
     }
 
     /// Removes the command that [`find_ready`](Self::find_ready) has just returned.
-    pub(super) fn mark_started(&mut self, candidate: &ReadyCommand) {
+    pub(super) fn mark_started(&mut self, candidate: &ReadyScript) {
         if let Some(queued) = self.entries.get_mut(self.skipped_count)
-            && let Some(commands) = &mut queued.commands
+            && let Some(scripts) = &mut queued.scripts
         {
-            commands.remove(candidate.index);
-            if commands.is_empty() {
+            scripts.remove(candidate.index);
+            if scripts.is_empty() {
                 self.remove(self.skipped_count);
             } else {
-                queued.started_ids.push(command_id(&candidate.command));
+                queued.started_script_ids.push(script_id(&candidate.script));
             }
         }
     }
 
     fn remove(&mut self, index: usize) {
         if let Some(queued) = self.entries.remove(index) {
-            self.bytes -= queued_event_bytes(&queued.event);
+            self.memory_bytes -= queued_event_bytes(&queued.event);
         }
     }
 }
 
 /// Identifies a command across restarts, whatever its position in the configuration.
-fn command_id(command: &str) -> u32 {
-    crc32fast::hash(command.as_bytes())
+fn script_id(script: &str) -> u32 {
+    crc32fast::hash(script.as_bytes())
 }
 
 /// The commands of the handlers that match `event`, in the order of the configuration.
-pub(super) fn matching_commands(scripts: &[EventScript], event: &Event) -> VecDeque<Arc<str>> {
-    let matching = scripts.iter().filter(|script| script.matches(event));
+pub(super) fn matching_scripts(handlers: &[EventHandler], event: &Event) -> VecDeque<Arc<str>> {
+    let matching = handlers.iter().filter(|script| script.matches(event));
     matching.map(|script| Arc::clone(&script.script)).collect()
 }
 

@@ -2,13 +2,13 @@
 //!
 //! Jobs are numbered from 0 in the order in which they start.
 
-use super::job::CONCURRENT_QUERIES_MAX;
+use super::invocations::CONCURRENT_QUERIES_MAX;
 use super::*;
 use crate::model::{Member, MemberEvent, MemberEventKind, QueryEvent, UserEvent};
 
 const MAX_DELAY: Duration = Duration::from_secs(10);
 
-fn scripts(definitions: &[&str]) -> Vec<EventScript> {
+fn scripts(definitions: &[&str]) -> Vec<EventHandler> {
     definitions
         .iter()
         .map(|text| text.parse().unwrap())
@@ -69,7 +69,7 @@ impl Fixture {
             .take_commands()
             .into_iter()
             .filter_map(|command| match command {
-                HandlerCommand::Launch { script, event, .. } => Some(describe(&script, &event)),
+                HandlerCommand::Start { script, event, .. } => Some(describe(&script, &event)),
                 _ => None,
             });
         launches.collect()
@@ -94,7 +94,7 @@ impl Fixture {
     fn take_outcomes(&mut self) -> Vec<QueryOutcome> {
         let commands = self.take_commands().into_iter();
         let outcomes = commands.filter_map(|command| match command {
-            HandlerCommand::Outcome(QUERY_ID, outcome) => Some(outcome),
+            HandlerCommand::ReportOutcome(QUERY_ID, outcome) => Some(outcome),
             _ => None,
         });
         outcomes.collect()
@@ -207,7 +207,7 @@ fn query_starts_beside_a_slow_handler_before_its_deadline() {
     fixture.receive_user_event("b");
     fixture.receive_query();
     assert_eq!(fixture.take_launches(), ["router a"]);
-    fixture.advance(SLOW_THRESHOLD);
+    fixture.advance(SLOW_HANDLER_THRESHOLD);
     let start_at = now + Duration::from_secs(10) - QUERY_START_MARGIN;
     assert_eq!(fixture.handlers.poll_timeout(), Some(start_at));
     fixture.advance(start_at - fixture.now);
@@ -240,21 +240,21 @@ fn background_jobs_delay_queue_only_briefly() {
     assert_eq!(fixture.take_launches(), ["server a"]);
     fixture.exit_leaving_output_open(0);
     assert_eq!(fixture.take_launches(), [""; 0]);
-    fixture.advance(BACKGROUND_WAIT);
+    fixture.advance(OUTPUT_CLOSE_TIMEOUT);
     assert_eq!(fixture.take_launches(), ["server b"]);
     fixture.exit_leaving_output_open(1);
     // The wait is halved, because the background jobs of the first run are still alive.
-    fixture.advance(BACKGROUND_WAIT / 2);
+    fixture.advance(OUTPUT_CLOSE_TIMEOUT / 2);
     assert_eq!(fixture.take_launches(), ["server c"]);
     // Background jobs that finish in time are awaited.
     fixture.finish(2);
-    fixture.advance(BACKGROUND_WAIT);
+    fixture.advance(OUTPUT_CLOSE_TIMEOUT);
     for job in [0, 1] {
-        assert!(fixture.handlers.jobs.contains_key(&job));
+        assert!(fixture.handlers.invocations.contains_key(&job));
         fixture.emit_stdout(job, "x");
         fixture.handlers.handle_output_closed(fixture.now, job);
     }
-    assert!(fixture.handlers.jobs.is_empty());
+    assert!(fixture.handlers.invocations.is_empty());
 }
 
 #[test]
@@ -264,7 +264,7 @@ fn successful_handler_responds_with_output_tail() {
     for (job, (output_chunks, result, response)) in [
         (["0.", "7"], Ok(()), Some("0.7".to_owned())),
         (["", ""], Ok(()), None),
-        (["0.7", ""], Err(ChildError::Status(1)), None),
+        (["0.7", ""], Err(ChildError::NonZeroExit(1)), None),
         (
             [&*long_chunks[0], &*long_chunks[1]],
             Ok(()),
@@ -296,16 +296,16 @@ fn first_handler_with_output_responds_before_deadline() {
     let mut fixture = Fixture::new(&["query=silent", "query=slow", "query=quick"]);
     fixture.receive_query();
     fixture.exit_leaving_output_open(0);
-    fixture.advance(BACKGROUND_WAIT);
+    fixture.advance(OUTPUT_CLOSE_TIMEOUT);
     fixture.emit_stdout(1, "started");
     fixture.exit_leaving_output_open(1);
-    fixture.advance(BACKGROUND_WAIT);
+    fixture.advance(OUTPUT_CLOSE_TIMEOUT);
     fixture.emit_stdout(2, "quick");
     fixture.finish(2);
     assert_eq!(fixture.take_responses(), [""; 0]);
     fixture.emit_stdout(1, ", ready");
-    // The response is due at 9.5 s, which is `RESPONSE_MARGIN` before the deadline. Stop just short of that.
-    fixture.advance(Duration::from_millis(9_400) - 2 * BACKGROUND_WAIT);
+    // The response is due at 9.5 s, which is `QUERY_RESPONSE_MARGIN` before the deadline. Stop just short of that.
+    fixture.advance(Duration::from_millis(9_400) - 2 * OUTPUT_CLOSE_TIMEOUT);
     assert_eq!(fixture.take_responses(), [""; 0]);
     fixture.advance(Duration::from_millis(100));
     assert_eq!(fixture.take_responses(), ["started, ready"]);
@@ -354,7 +354,7 @@ fn queue_drops_oldest_events_at_count_and_byte_limits() {
     fixture.finish(0);
     assert_eq!(fixture.take_launches(), ["hung 3"]);
     // With its overhead, each of these events takes more than half of the byte limit, so only one fits.
-    let payload = vec![0; MemoryBudget::UNLIMITED.handler_queue_bytes() / 2];
+    let payload = vec![0; MemoryBudget::UNLIMITED.handler_queue_bytes_max() / 2];
     for ltime in 1..4 {
         fixture.receive(Event::User(UserEvent {
             ltime,
@@ -373,14 +373,14 @@ fn reloaded_handlers_receive_queued_events() {
     let mut fixture = Fixture::new(&["user=old", "user=second"]);
     fixture.receive_user_event("a");
     fixture.receive_user_event("b");
-    fixture.handlers.set_scripts(&scripts(&["user=new"]));
+    fixture.handlers.set_handlers(&scripts(&["user=new"]));
     assert_eq!(fixture.take_launches(), ["old a"]);
     fixture.finish(0);
     // An event whose handlers have started keeps the old handlers.
     assert_eq!(fixture.take_launches(), ["second a"]);
     fixture.finish(1);
     assert_eq!(fixture.take_launches(), ["new b"]);
-    fixture.handlers.set_scripts(&[]);
+    fixture.handlers.set_handlers(&[]);
     fixture.receive_user_event("c");
     fixture.finish(2);
     assert_eq!(fixture.take_launches(), [""; 0]);
@@ -413,7 +413,7 @@ fn query_outcome_is_the_first_failure_once_all_handlers_have_finished() {
     for (job, code, output) in [(1, 2, "No space left"), (2, 3, "skipped")] {
         assert_eq!(fixture.take_outcomes(), []);
         fixture.emit_stdout(job, output);
-        let result = Err(ChildError::Status(code));
+        let result = Err(ChildError::NonZeroExit(code));
         fixture.handlers.handle_exit(fixture.now, job, result);
         fixture.handlers.handle_output_closed(fixture.now, job);
     }
@@ -429,7 +429,7 @@ fn query_outcome_does_not_wait_for_a_daemon_that_the_handler_started() {
     let mut fixture = Fixture::new(&["query=start-server"]);
     fixture.receive_query();
     fixture.exit_leaving_output_open(0);
-    fixture.advance(BACKGROUND_WAIT);
+    fixture.advance(OUTPUT_CLOSE_TIMEOUT);
     assert_eq!(
         fixture.take_outcomes(),
         [QueryOutcome::ok().with_exit_code(0)]
@@ -440,9 +440,9 @@ fn query_outcome_does_not_wait_for_a_daemon_that_the_handler_started() {
 
 #[test]
 fn query_outcome_mentions_the_handler_timeout() {
-    let mut fixture = Fixture::with_timeout(&["query=hang"], Some(SLOW_THRESHOLD));
+    let mut fixture = Fixture::with_timeout(&["query=hang"], Some(SLOW_HANDLER_THRESHOLD));
     fixture.receive_query();
-    fixture.advance(SLOW_THRESHOLD);
+    fixture.advance(SLOW_HANDLER_THRESHOLD);
     let result = Err(ChildError::Signal(SIGTERM));
     fixture.handlers.handle_exit(fixture.now, 0, result);
     fixture.handlers.handle_output_closed(fixture.now, 0);

@@ -200,7 +200,7 @@ fn lines_are_escaped_truncated_and_formatted_as_text_or_json() {
 /// small, this test would abort the process when run on its own.
 #[test]
 fn log_thread_stack_suffices_to_load_time_zone() {
-    let thread = thread::Builder::new().stack_size(stream::WRITER_STACK_BYTES);
+    let thread = thread::Builder::new().stack_size(output_stream::WRITER_STACK_BYTES);
     let line = thread
         .spawn(|| format_drop_notice(false, 3))
         .unwrap()

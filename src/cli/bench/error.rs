@@ -34,9 +34,9 @@ pub(in crate::cli) enum BenchFailure {
         first: String,
     },
     #[error("Error: {count} requests had no response {timeout:?} after the load ended")]
-    Unanswered { count: u64, timeout: Duration },
+    TimedOut { count: u64, timeout: Duration },
     #[error("Error: the run ended early: {0}")]
-    EndedEarly(String),
+    Aborted(String),
 }
 
 impl BenchFailure {
@@ -44,10 +44,10 @@ impl BenchFailure {
     pub(in crate::cli) const fn hint(&self) -> Option<&'static str> {
         match self {
             Self::Rejected { .. } => None,
-            Self::Unanswered { .. } => {
+            Self::TimedOut { .. } => {
                 Some("the agent is stalled or overloaded; lower -rate, or raise -timeout")
             }
-            Self::EndedEarly(_) => Some("check the agent's log"),
+            Self::Aborted(_) => Some("check the agent's log"),
         }
     }
 }

@@ -5,9 +5,9 @@
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::bench::{LatencySummary, PeriodStats, Report};
+use crate::bench::{BenchReport, LatencySummary, PeriodStats};
 use crate::cli::output::format_columns;
-use crate::client::Options;
+use crate::client::ClientOptions;
 use crate::util::slab_map::SlabMap;
 use crate::util::sort;
 
@@ -66,7 +66,7 @@ fn median_min_max(runs: &[MetricMap]) -> [MetricMap; 3] {
 /// - A comparison, in which `runs` alternates between `agent_count` agents, has the medians of the first two agents
 ///   and the median, lowest and highest ratio between them. Ratios are computed within each round, so that slow
 ///   drift in host load cancels out.
-pub(super) fn render_table(runs: &[Report], agent_count: usize) -> String {
+pub(super) fn render_table(runs: &[BenchReport], agent_count: usize) -> String {
     let Some(first_run) = runs.first() else {
         return String::new();
     };
@@ -148,8 +148,8 @@ pub(super) fn render_table(runs: &[Report], agent_count: usize) -> String {
 }
 
 /// Formats the addresses of a run's senders and listeners.
-fn format_agent_addresses(run: &Report) -> String {
-    let join_addresses = |agents: &mut dyn Iterator<Item = &Options>| {
+fn format_agent_addresses(run: &BenchReport) -> String {
+    let join_addresses = |agents: &mut dyn Iterator<Item = &ClientOptions>| {
         let addresses = agents.map(|agent| agent.address.to_string());
         addresses.collect::<Vec<_>>().join(", ")
     };
@@ -175,7 +175,7 @@ pub(super) fn format_number(value: f64) -> String {
 }
 
 /// Renders one CSV row per interval, or per run if there are no intervals.
-pub(super) fn render_csv<'a>(runs: impl IntoIterator<Item = &'a Report>) -> String {
+pub(super) fn render_csv<'a>(runs: impl IntoIterator<Item = &'a BenchReport>) -> String {
     let mut csv = String::new();
     for (run_number, run) in (1..).zip(runs) {
         let rows = match &run.intervals[..] {
@@ -214,7 +214,7 @@ pub(super) fn format_interval(interval: &PeriodStats) -> String {
 }
 
 /// Renders the latency distribution in HdrHistogram's `.hgrm` format, in microseconds.
-pub(super) fn render_hgrm(report: &Report) -> String {
+pub(super) fn render_hgrm(report: &BenchReport) -> String {
     let mut text = "Value Percentile TotalCount 1/(1-Percentile)\n\n".to_owned();
     for (micros, count, quantile) in report.latencies.cumulative_distribution() {
         let inverse_tail = 1.0 / (1.0 - quantile);

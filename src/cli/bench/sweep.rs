@@ -10,10 +10,12 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::report::{self, format_number};
-use super::{BenchSession, OutputFile, ReportFormat, THRESHOLD_EXIT_CODE, check_not_aborted};
-use crate::bench::{Chart, LatencySummary, Plan, RateSearch, Report, RunWarning, Series};
+use super::{BenchRunner, OutputFile, ReportFormat, THRESHOLD_EXIT_CODE, check_not_aborted};
+use crate::bench::{
+    BenchPlan, BenchReport, LatencyChart, LatencySummary, RateSearch, RunWarning, Series,
+};
 use crate::cli::arguments::Arguments;
-use crate::cli::output::{format_columns, print, print_error, to_json};
+use crate::cli::output::{format_columns, print_error, print_line, to_json};
 use crate::cli::{CliError, Result};
 
 /// The rate of the first step in requests per second, unless `-rate` is set.
@@ -40,14 +42,14 @@ struct SweepStep {
     rate: u64,
     sustained: bool,
     #[serde(flatten)]
-    run: Report,
+    run: BenchReport,
 }
 
 /// Sweeps each plan and prints the results. The exit code reports a failure if the first plan sustained no rate.
 pub(super) fn run(
-    session: &BenchSession,
+    session: &BenchRunner,
     arguments: &Arguments,
-    plans: &[Plan],
+    plans: &[BenchPlan],
     p99_bound: Duration,
 ) -> Result {
     let plot_file = OutputFile::open(arguments, "plot")?;
@@ -58,7 +60,7 @@ pub(super) fn run(
     let curves = curves.collect::<Result<Vec<_>>>()?;
     let runs = curves.iter().flat_map(|curve| &curve.steps);
     let mut runs = runs.map(|step| &step.run);
-    print(&match (session.format, &curves[..]) {
+    print_line(&match (session.format, &curves[..]) {
         (ReportFormat::Csv, _) => report::render_csv(runs.clone()),
         (ReportFormat::Json, [curve]) => to_json(curve)?,
         (ReportFormat::Json, curves) => to_json(&curves)?,
@@ -91,11 +93,15 @@ pub(super) fn run(
 }
 
 /// Runs `plan` at varying rates until the search converges, a run is aborted, or the user interrupts.
-fn sweep_rates(session: &BenchSession, plan: &Plan, p99_bound: Duration) -> Result<LatencyCurve> {
+fn sweep_rates(
+    session: &BenchRunner,
+    plan: &BenchPlan,
+    p99_bound: Duration,
+) -> Result<LatencyCurve> {
     let mut search = RateSearch::new(plan.rate.unwrap_or(START_RATE));
     let mut steps: Vec<SweepStep> = Vec::new();
     while let Some(rate) = search.next_rate() {
-        let run = session.run_plan(&Plan {
+        let run = session.run_plan(&BenchPlan {
             rate: Some(rate),
             ..plan.clone()
         });
@@ -188,14 +194,14 @@ impl LatencyCurve {
 }
 
 /// Builds the `-plot` chart, which has a p99 and a p50 series for each agent.
-fn build_chart(curves: &[LatencyCurve], plan: &Plan) -> Chart {
+fn build_chart(curves: &[LatencyCurve], plan: &BenchPlan) -> LatencyChart {
     let series = curves.iter().flat_map(|curve| {
         [
             curve.to_series("p99", |latencies| latencies.p99),
             curve.to_series("p50", |latencies| latencies.p50),
         ]
     });
-    Chart {
+    LatencyChart {
         title: format!("Latency against throughput: {}", plan.format_mix()),
         throughput_label: "completed requests per second".to_owned(),
         latency_label: "latency".to_owned(),

@@ -9,7 +9,7 @@ use std::str::FromStr;
 
 use super::report::{flatten_metrics, format_number};
 use crate::agent::config::parse_duration;
-use crate::bench::{LatencySummary, PeriodStats, Report, RunCounters};
+use crate::bench::{BenchReport, LatencySummary, PeriodStats, RunCounters};
 
 /// Each operator, with the orderings of value and limit that satisfy it. `<=` and `>=` must be tried before their
 /// prefixes `<` and `>`.
@@ -106,7 +106,7 @@ impl FromStr for Threshold {
 impl Threshold {
     /// Returns a message if the run violates this threshold. A metric that was not measured, such as a latency
     /// without samples, counts as a violation.
-    pub(super) fn describe_violation(&self, run: &Report) -> Option<String> {
+    pub(super) fn describe_violation(&self, run: &BenchReport) -> Option<String> {
         let Self {
             expression, metric, ..
         } = self;

@@ -26,7 +26,7 @@ use super::error::CommandError;
 use super::rpc::{client_options, register_signal_flag};
 use super::{Result, fail};
 use crate::agent::calendar::ZonedTime;
-use crate::client::{Client, ClientError, Options, ReconnectingStream, StreamUpdate};
+use crate::client::{Client, ClientError, ClientOptions, ReconnectingStream, StreamUpdate};
 use crate::model::NodeName;
 use crate::util::log_ring::lock_ignoring_poison;
 use crate::util::thread::{Receiver, Sender, channel, spawn};
@@ -54,7 +54,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     if !io::stdin().is_terminal() || !io::stdout().is_terminal() {
         return fail(CommandError::NoTerminal);
     }
-    let options = Options {
+    let options = ClientOptions {
         connect_timeout: Duration::from_secs(3),
         ..options
     };
@@ -63,7 +63,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let past_events = backlog::fetch_past_events(&mut Client::connect(&options)?)?;
     let wall_clock_now = ZonedTime::now().local();
     state
-        .live
+        .live_view
         .apply_past_events(Instant::now(), wall_clock_now, past_events);
     let state = Arc::new(Mutex::new(state));
     let (wakeup_sender, wakeups) = channel();
@@ -146,7 +146,11 @@ fn run_input_loop(wakeups: &Sender<Wakeup>, should_quit: &AtomicBool) {
 
 /// Keeps `state` up to date for the lifetime of the process. Events arrive on a stream, and everything else is
 /// polled once per `REFRESH_INTERVAL`.
-fn run_agent_loop(options: &Options, state: &Mutex<DashboardState>, wakeups: &Sender<Wakeup>) -> ! {
+fn run_agent_loop(
+    options: &ClientOptions,
+    state: &Mutex<DashboardState>,
+    wakeups: &Sender<Wakeup>,
+) -> ! {
     let mut stream = ReconnectingStream::new(options, "*");
     let (mut next_round_at, mut round, mut coordinate_cursor) = (Instant::now(), 0, None);
     loop {
@@ -159,9 +163,11 @@ fn run_agent_loop(options: &Options, state: &Mutex<DashboardState>, wakeups: &Se
             }
             Ok(Some(StreamUpdate::Event(event))) => {
                 let timestamp = ZonedTime::now().local();
-                lock_ignoring_poison(state)
-                    .live
-                    .apply_event(Instant::now(), timestamp, &event);
+                lock_ignoring_poison(state).live_view.apply_event(
+                    Instant::now(),
+                    timestamp,
+                    &event,
+                );
             }
             Ok(Some(StreamUpdate::Disconnected(error))) => {
                 lock_ignoring_poison(state).connection_error = Some(error.to_string());
@@ -177,8 +183,8 @@ fn run_agent_loop(options: &Options, state: &Mutex<DashboardState>, wakeups: &Se
         if next_round_at <= Instant::now() {
             next_round_at = Instant::now() + REFRESH_INTERVAL;
             let client = stream.client();
-            let result =
-                client.map(|client| poll_agent(client, state, round, &mut coordinate_cursor));
+            let result = client
+                .map(|client| refresh_from_agent(client, state, round, &mut coordinate_cursor));
             if let Some(Err(error)) = result {
                 lock_ignoring_poison(state).connection_error = Some(error.to_string());
                 stream = ReconnectingStream::new(options, "*");
@@ -192,7 +198,7 @@ fn run_agent_loop(options: &Options, state: &Mutex<DashboardState>, wakeups: &Se
 /// Runs one polling round: fetches the stats, the next batch of coordinates and, periodically, the member list.
 ///
 /// `coordinate_cursor` is the last peer of the previous batch, so that successive rounds cycle through all peers.
-fn poll_agent(
+fn refresh_from_agent(
     client: &mut Client,
     state: &Mutex<DashboardState>,
     round: u32,
@@ -200,14 +206,14 @@ fn poll_agent(
 ) -> Result<(), ClientError> {
     if round.is_multiple_of(MEMBER_REFRESH_INTERVAL_ROUNDS) {
         let members = client.members()?;
-        lock_ignoring_poison(state).live.apply_members(members);
+        lock_ignoring_poison(state).live_view.apply_members(members);
     }
     let stats = client.stats()?;
     lock_ignoring_poison(state)
-        .live
+        .live_view
         .apply_stats(Instant::now(), stats);
     let (local_name, peers) = {
-        let live = &lock_ignoring_poison(state).live;
+        let live = &lock_ignoring_poison(state).live_view;
         let peers = live.live_peers_after(coordinate_cursor.as_deref(), COORDINATES_PER_ROUND_MAX);
         (live.local_name().map(Into::into), peers)
     };
@@ -219,7 +225,7 @@ fn poll_agent(
             coordinate => coordinate?,
         };
         lock_ignoring_poison(state)
-            .live
+            .live_view
             .apply_coordinate(&node, coordinate);
     }
     Ok(())

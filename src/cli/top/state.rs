@@ -1,6 +1,6 @@
 //! Dashboard state: the cluster as reported by the agent, the user's display settings, and the connection status.
 //!
-//! The state changes only through data from the agent ([`DashboardState::live`]) and key presses ([`DashboardState::handle_key`]).
+//! The state changes only through data from the agent ([`DashboardState::live_view`]) and key presses ([`DashboardState::handle_key`]).
 //! Callers pass in the current time, which keeps the state deterministic in tests. While the dashboard is paused, it
 //! shows a snapshot, and the live data keeps updating in the background.
 
@@ -14,7 +14,7 @@ use ratatui::crossterm::event::KeyCode;
 use super::backlog::PastEvent;
 use crate::cli::members;
 use crate::cli::messages::summarize_names;
-use crate::client::{Stats, StreamEvent};
+use crate::client::{AgentStats, StreamEvent};
 use crate::model::{Coordinate, Member, MemberEventKind, MemberStatus, NodeName};
 use crate::util::slab_map::SlabMap;
 use crate::util::sort;
@@ -27,7 +27,7 @@ const RATE_WINDOW_SAMPLES: usize = 11;
 /// Payloads are truncated to this length for display.
 const DISPLAYED_PAYLOAD_BYTES_MAX: usize = 256;
 /// Number of lines that Page Up and Page Down scroll.
-const PAGE_LINES: isize = 10;
+const PAGE_SCROLL_LINES: isize = 10;
 const FILTER_CHARS_MAX: usize = 64;
 
 type RowComparator = fn(&MemberRow, &MemberRow) -> Ordering;
@@ -59,7 +59,7 @@ pub(super) struct DashboardState {
     /// The error that closed the connection to the agent, or `None` while connected.
     pub(super) connection_error: Option<String>,
     /// The latest cluster data.
-    pub(super) live: ClusterView,
+    pub(super) live_view: ClusterView,
     /// A snapshot taken when the user paused the dashboard.
     paused_view: Option<Box<ClusterView>>,
     /// Index into [`SORT_ORDERS`].
@@ -83,21 +83,21 @@ impl DashboardState {
     pub(super) fn new(now: Instant, agent_address: &str) -> Self {
         Self {
             agent_address: agent_address.to_owned(),
-            live: ClusterView::new(now),
+            live_view: ClusterView::new(now),
             ..Self::default()
         }
     }
 
     /// Returns the snapshot while paused, and the live data otherwise.
     pub(super) fn displayed_view(&self) -> &ClusterView {
-        self.paused_view.as_deref().unwrap_or(&self.live)
+        self.paused_view.as_deref().unwrap_or(&self.live_view)
     }
 
     /// Returns the number of events received while paused, or `None` if not paused.
     pub(super) fn events_since_pause(&self) -> Option<u64> {
         let paused_view = self.paused_view.as_ref()?;
         Some(
-            self.live
+            self.live_view
                 .logged_line_count
                 .saturating_sub(paused_view.logged_line_count),
         )
@@ -129,11 +129,11 @@ impl DashboardState {
     }
 
     /// Returns the filtered log lines, oldest first, and the index of the selection.
-    pub(super) fn filtered_log(&self) -> (Vec<&LogLine>, usize) {
+    pub(super) fn filtered_log(&self) -> (Vec<&EventLogLine>, usize) {
         let lines = self.displayed_view().log.iter();
         let is_match =
-            |line: &&LogLine| self.matches_filter(&format!("{} {}", line.kind, line.text));
-        let lines: Vec<&LogLine> = lines.filter(is_match).collect();
+            |line: &&EventLogLine| self.matches_filter(&format!("{} {}", line.kind, line.text));
+        let lines: Vec<&EventLogLine> = lines.filter(is_match).collect();
         let newest_index = lines.len().saturating_sub(1);
         let position_of_seq = |seq| lines.iter().position(|line| line.seq >= seq);
         let selected_index = self
@@ -171,7 +171,7 @@ impl DashboardState {
             KeyCode::Char('p' | ' ') => {
                 self.paused_view = match self.paused_view.take() {
                     Some(_) => None,
-                    None => Some(Box::new(self.live.clone())),
+                    None => Some(Box::new(self.live_view.clone())),
                 };
             }
             KeyCode::Tab => {
@@ -180,8 +180,8 @@ impl DashboardState {
             }
             KeyCode::Up | KeyCode::Char('k') => self.scroll(-1),
             KeyCode::Down | KeyCode::Char('j') => self.scroll(1),
-            KeyCode::PageUp => self.scroll(-PAGE_LINES),
-            KeyCode::PageDown => self.scroll(PAGE_LINES),
+            KeyCode::PageUp => self.scroll(-PAGE_SCROLL_LINES),
+            KeyCode::PageDown => self.scroll(PAGE_SCROLL_LINES),
             KeyCode::Home | KeyCode::Char('g') => self.scroll(-isize::MAX),
             KeyCode::End | KeyCode::Char('G') => self.scroll(isize::MAX),
             _ => {}
@@ -234,7 +234,7 @@ pub(super) struct MemberRow {
 
 /// An event in the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct LogLine {
+pub(super) struct EventLogLine {
     /// The line's sequence number. Unlike an index, it stays valid when older lines are evicted.
     seq: u64,
     pub(super) timestamp: CivilTime,
@@ -249,13 +249,13 @@ pub(super) struct LogLine {
 pub(super) struct ClusterView {
     pub(super) members: SlabMap<NodeName, MemberRow>,
     /// The latest `stats` response. Serf agents report fewer values.
-    pub(super) stats: Stats,
+    pub(super) stats: AgentStats,
     /// Timestamped samples of four counters, oldest first: events, queries, packets received and packets sent.
     /// [`rates`](Self::rates) is computed from them.
     counter_samples: VecDeque<(Instant, [Option<u64>; 4])>,
     /// Number of queries ever logged.
     logged_query_count: u64,
-    pub(super) log: VecDeque<LogLine>,
+    pub(super) log: VecDeque<EventLogLine>,
     /// Number of lines ever logged, including evicted lines.
     pub(super) logged_line_count: u64,
     /// The network coordinate of the agent's node, from which all RTTs are estimated.
@@ -334,7 +334,7 @@ impl ClusterView {
         if self.log.len() == EVENT_LOG_LINES_MAX {
             self.log.pop_front();
         }
-        self.log.push_back(LogLine {
+        self.log.push_back(EventLogLine {
             seq: self.logged_line_count,
             timestamp,
             received_at,
@@ -361,7 +361,7 @@ impl ClusterView {
     }
 
     /// Stores a `stats` response and samples its counters.
-    pub(super) fn apply_stats(&mut self, now: Instant, stats: Stats) {
+    pub(super) fn apply_stats(&mut self, now: Instant, stats: AgentStats) {
         let gossip_counter = |key| stats.get("gossip")?.get(key)?.parse().ok();
         let event_count = self.logged_line_count - self.logged_query_count;
         let counters = [
@@ -451,7 +451,7 @@ fn format_name_and_payload(name: &str, payload: &[u8]) -> String {
 
 /// Returns the address, queued bytes and dropped record count of the RPC client with the longest queue, with ties
 /// broken by dropped records. Returns `None` if no client is lagging.
-pub(super) fn slowest_client(stats: &Stats) -> Option<(&str, u64, u64)> {
+pub(super) fn slowest_client(stats: &AgentStats) -> Option<(&str, u64, u64)> {
     let clients = stats.get("rpc_clients")?.iter();
     let clients = clients.map(|(peer, line)| {
         let parse_field = |key: &str| {

@@ -10,7 +10,7 @@ use ratatui::crossterm::event::KeyCode;
 use super::state::{ClusterView, DashboardState};
 use super::view;
 use crate::agent::calendar::CivilTime;
-use crate::client::{Stats, StreamEvent};
+use crate::client::{AgentStats, StreamEvent};
 use crate::model::{Coordinate, Member, MemberEvent, MemberEventKind, MemberStatus, UserEvent};
 
 fn event_timestamp() -> CivilTime {
@@ -56,8 +56,8 @@ fn coordinate_at_ms(milliseconds: f64) -> Option<Coordinate> {
 }
 
 /// Builds a `stats` response from `(section, key, value)` triples.
-pub(super) fn stats(entries: &[(&str, &str, &str)]) -> Stats {
-    let mut stats = Stats::new();
+pub(super) fn stats(entries: &[(&str, &str, &str)]) -> AgentStats {
+    let mut stats = AgentStats::new();
     for (section, key, value) in entries {
         let section = stats.entry((*section).to_owned()).or_default();
         section.insert((*key).to_owned(), (*value).to_owned());
@@ -93,8 +93,8 @@ const SERFLING_STATS: [(&str, &str, &str); 8] = [
 fn sample_state(start: Instant) -> (DashboardState, Instant) {
     let now = start + Duration::from_secs(1);
     let mut state = DashboardState::new(start, "127.0.0.1:7373");
-    state.live.apply_stats(start, stats(&SERF_STATS));
-    state.live.apply_members(vec![
+    state.live_view.apply_stats(start, stats(&SERF_STATS));
+    state.live_view.apply_members(vec![
         member("n1", MemberStatus::Alive, &[]),
         member(
             "n2",
@@ -103,9 +103,15 @@ fn sample_state(start: Instant) -> (DashboardState, Instant) {
         ),
         member("n3", MemberStatus::Failed, &[("role", "db")]),
     ]);
-    state.live.apply_coordinate("n1", coordinate_at_ms(0.0));
-    state.live.apply_coordinate("n2", coordinate_at_ms(12.3));
-    state.live.apply_coordinate("n3", coordinate_at_ms(2.0));
+    state
+        .live_view
+        .apply_coordinate("n1", coordinate_at_ms(0.0));
+    state
+        .live_view
+        .apply_coordinate("n2", coordinate_at_ms(12.3));
+    state
+        .live_view
+        .apply_coordinate("n3", coordinate_at_ms(2.0));
     let n4 = member("n4", MemberStatus::Alive, &[]);
     let events = [
         member_event(MemberEventKind::Join, &[n4]),
@@ -113,7 +119,7 @@ fn sample_state(start: Instant) -> (DashboardState, Instant) {
         query_event("load"),
     ];
     for event in events {
-        state.live.apply_event(now, event_timestamp(), &event);
+        state.live_view.apply_event(now, event_timestamp(), &event);
     }
     (state, now)
 }
@@ -203,20 +209,20 @@ fn header_shows_rates_and_serfling_stats() {
     let start = Instant::now();
     let (mut state, now) = sample_state(start);
     let later = start + Duration::from_secs(2);
-    state.live.apply_stats(later, stats(&SERF_STATS));
+    state.live_view.apply_stats(later, stats(&SERF_STATS));
     let screen = render(&mut state, now, 100, 24);
     assert!(
         screen[1].ends_with("events 1.0/s  queries 0.5/s"),
         "{screen:?}"
     );
-    state.live = ClusterView::new(start);
+    state.live_view = ClusterView::new(start);
     let mut stat_entries = SERF_STATS.to_vec();
     stat_entries.extend(SERFLING_STATS);
-    state.live.apply_stats(start, stats(&stat_entries));
+    state.live_view.apply_stats(start, stats(&stat_entries));
     // 30 more packets in 4 seconds are a rate of 7.5 per second.
     stat_entries.push(("gossip", "packets_in", "130"));
     state
-        .live
+        .live_view
         .apply_stats(start + Duration::from_secs(4), stats(&stat_entries));
     let screen = render(&mut state, now, 100, 24);
     assert_eq!(
@@ -240,7 +246,7 @@ fn footer_shows_filter_pause_and_connection_error() {
     assert_eq!(render(&mut state, now, 80, 24)[23], "/WEB_");
     press_keys(&mut state, "\np");
     state
-        .live
+        .live_view
         .apply_event(now, event_timestamp(), &query_event("late"));
     let screen = render(&mut state, now, 80, 24);
     assert!(
@@ -279,7 +285,7 @@ fn stale_banner_event_dates_and_failure_cause_are_shown() {
         ("agent", "name", "n1"),
         ("failed", "n3", "seconds=75 from=n2 why=it is off"),
     ]);
-    state.live.apply_stats(now, failure_stats);
+    state.live_view.apply_stats(now, failure_stats);
     let screen = render(&mut state, now, 80, 24);
     assert_eq!(screen[2], "n3: it is off");
     let member_row = screen.iter().find(|line| line.starts_with("n3 "));
@@ -345,7 +351,7 @@ fn details_pane_follows_selection_and_replaces_event_log() {
 fn member_list_scrolls_to_selection() {
     let (mut state, now) = sample_state(Instant::now());
     let members = (0..50).map(|number| member(&format!("m{number:02}"), MemberStatus::Alive, &[]));
-    state.live.apply_members(members.collect());
+    state.live_view.apply_members(members.collect());
     // The pane shows 10 of the 50 members, centered on the selection. The keys select the indices 49, 48, 38, 0 and
     // 20.
     let first_visible = ["G", "k", "^", "g", "vv"].map(|keys| {
@@ -400,7 +406,7 @@ fn layout_adapts_to_small_terminals() {
 fn columns_align_with_long_and_wide_names() {
     let (mut state, now) = sample_state(Instant::now());
     let long_name = "a-name-that-is-much-too-long-for-its-column";
-    state.live.apply_members(vec![
+    state.live_view.apply_members(vec![
         member(long_name, MemberStatus::Alive, &[]),
         member("日本", MemberStatus::Alive, &[]),
         member("n1", MemberStatus::Alive, &[]),
@@ -461,7 +467,9 @@ fn paused_view_is_frozen_until_resumed() {
     let later = now + Duration::from_secs(30);
     let failed = member("n2", MemberStatus::Failed, &[]);
     let event = member_event(MemberEventKind::Failed, &[failed]);
-    state.live.apply_event(later, event_timestamp(), &event);
+    state
+        .live_view
+        .apply_event(later, event_timestamp(), &event);
     let after = render(&mut state, later, 80, 24);
     assert_eq!(before[..23], after[..23], "rates are frozen too");
     press_keys(&mut state, "p");
@@ -476,7 +484,7 @@ fn paused_view_is_frozen_until_resumed() {
 fn new_events_do_not_move_scrolled_log() {
     let (mut state, now) = sample_state(Instant::now());
     for number in 0..40 {
-        state.live.apply_event(
+        state.live_view.apply_event(
             now,
             event_timestamp(),
             &user_event(&format!("e{number}"), b""),
@@ -489,7 +497,7 @@ fn new_events_do_not_move_scrolled_log() {
     let scrolled = log_pane(&render(&mut state, now, 80, 24));
     assert!(scrolled[3].ends_with("e29"), "{scrolled:?}");
     state
-        .live
+        .live_view
         .apply_event(now, event_timestamp(), &user_event("more", b""));
     assert_eq!(log_pane(&render(&mut state, now, 80, 24)), scrolled);
     press_keys(&mut state, "gg");
@@ -502,12 +510,12 @@ fn new_events_do_not_move_scrolled_log() {
 fn control_characters_from_cluster_are_escaped() {
     let (mut state, now) = sample_state(Instant::now());
     let malicious = member("\x1b[2Jn0", MemberStatus::Alive, &[("a\nb", "\x07")]);
-    state.live.apply_event(
+    state.live_view.apply_event(
         now,
         event_timestamp(),
         &member_event(MemberEventKind::Join, &[malicious]),
     );
-    state.live.apply_event(
+    state.live_view.apply_event(
         now,
         event_timestamp(),
         &user_event("x\x1b]0;t\x07", b"\xff\r\n"),
@@ -526,7 +534,7 @@ fn control_characters_from_cluster_are_escaped() {
 fn member_list_and_events_update_members() {
     let start = Instant::now();
     let (mut state, now) = sample_state(start);
-    let cluster = &mut state.live;
+    let cluster = &mut state.live_view;
     let status_counts = |cluster: &ClusterView| {
         use MemberStatus::{Alive, Failed, Leaving, Left};
         [Alive, Failed, Left, Leaving].map(|status| cluster.count_with_status(status))
@@ -643,17 +651,17 @@ proptest! {
                 Step::Join(number) => {
                     let name = format!("n{number}");
                     let joined = [member(&name, MemberStatus::Alive, &[])];
-                    state.live.apply_event(now, event_timestamp(), &member_event(MemberEventKind::Join, &joined));
+                    state.live_view.apply_event(now, event_timestamp(), &member_event(MemberEventKind::Join, &joined));
                     expected_names.insert(name);
                 }
                 Step::Reap(number) => {
                     let name = format!("n{number}");
                     let reaped = [member(&name, MemberStatus::Left, &[])];
-                    state.live.apply_event(now, event_timestamp(), &member_event(MemberEventKind::Reap, &reaped));
+                    state.live_view.apply_event(now, event_timestamp(), &member_event(MemberEventKind::Reap, &reaped));
                     expected_names.remove(&name);
                 }
                 Step::UserEvent(payload) => {
-                    state.live.apply_event(now, event_timestamp(), &user_event("e", &payload));
+                    state.live_view.apply_event(now, event_timestamp(), &user_event("e", &payload));
                 }
                 Step::Draw(width, height) => {
                     render(&mut state, now, width, height);
@@ -661,7 +669,7 @@ proptest! {
                     prop_assert!(member_index <= members.len() && line_index <= log.len());
                 }
             }
-            let members = state.live.members.keys();
+            let members = state.live_view.members.keys();
             prop_assert!(members.map(|name| &**name).eq(expected_names.iter().map(String::as_str)));
         }
     }

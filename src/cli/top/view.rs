@@ -8,15 +8,15 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span, Text};
 use ratatui::widgets::{Block, Borders, Clear, Paragraph, Wrap};
 
-use super::state::{ClusterView, DashboardState, LogLine, MemberRow, slowest_client};
+use super::state::{ClusterView, DashboardState, EventLogLine, MemberRow, slowest_client};
 use crate::agent::config::format_duration;
 use crate::agent::handlers::format_tags;
-use crate::cli::members::FailureInfo;
+use crate::cli::members::FailureDetails;
 use crate::cli::printable;
 use crate::model::MemberStatus;
 
 /// Placeholder for an unknown value.
-const UNKNOWN: &str = "-";
+const UNKNOWN_PLACEHOLDER: &str = "-";
 /// A healthy agent responds every second, so data older than this is stale.
 const STALE_DATA_AGE: Duration = Duration::from_secs(3);
 /// Below this terminal height, the header shrinks to one line.
@@ -31,7 +31,7 @@ const ONE_DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The shortcut summary in the footer. The most important shortcuts come first, so that they fit a 40-column
 /// terminal.
-const SHORTCUTS: &str =
+const FOOTER_SHORTCUTS: &str =
     "q quit  ? help  enter details  / filter  s sort  r reverse  p pause  tab events";
 /// The text of the help popup. Including the border, it fits a 40-column terminal.
 const HELP_TEXT: &str = "\
@@ -92,7 +92,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, state: &DashboardState, now: Instant) 
     } else {
         draw_details(frame, state, log_area, now);
     }
-    let received_at = state.live.received_at.unwrap_or(now);
+    let received_at = state.live_view.received_at.unwrap_or(now);
     let data_age = now.saturating_duration_since(received_at);
     if data_age >= STALE_DATA_AGE || state.connection_error.is_some() {
         draw_stale_banner(frame, state, data_age);
@@ -121,11 +121,11 @@ fn draw_stale_banner(frame: &mut Frame<'_>, state: &DashboardState, data_age: Du
         .add_modifier(Modifier::DIM)
         .remove_modifier(Modifier::BOLD);
     frame.buffer_mut().set_style(area, gray);
-    let name = state.live.local_name().unwrap_or("the agent");
+    let name = state.live_view.local_name().unwrap_or("the agent");
     let age = format_duration(Duration::from_secs(data_age.as_secs()));
     let text = format!(
         "No response from {} for {age}; showing the last known state",
-        sanitize(name)
+        escape_control_chars(name)
     );
     let first_row = area.rows().next().unwrap_or_default();
     frame.render_widget(Clear, first_row);
@@ -147,42 +147,52 @@ fn member_count_spans(cluster: &ClusterView) -> [Span<'static>; 2] {
 
 /// Describes the most recent failure whose cause the agent knows.
 fn describe_latest_failure(state: &DashboardState) -> Option<String> {
-    let failures = FailureInfo::parse_all(&state.displayed_view().stats);
+    let failures = FailureDetails::parse_all(&state.displayed_view().stats);
     let diagnosed = failures.iter().filter_map(|(name, failure)| {
         Some((failure.failed_seconds, name, failure.failed_why.as_ref()?))
     });
     let (_, name, cause) = diagnosed.min()?;
-    Some(format!("{}: {}", sanitize(name), sanitize(cause)))
+    Some(format!(
+        "{}: {}",
+        escape_control_chars(name),
+        escape_control_chars(cause)
+    ))
 }
 
 /// Builds the header. With a height of one line, it has only the member counts and the node name.
 fn header_lines(state: &DashboardState, height: u16) -> Vec<Line<'static>> {
     let cluster = state.displayed_view();
     let [failed, other_counts] = member_count_spans(cluster);
-    let name = sanitize(cluster.local_name().unwrap_or(UNKNOWN));
+    let name = escape_control_chars(cluster.local_name().unwrap_or(UNKNOWN_PLACEHOLDER));
     let name = Span::styled(name, Modifier::BOLD);
     if height == 1 {
         return vec![vec![failed, other_counts, "  ".into(), name].into()];
     }
     let format_rate = |rate: Option<f64>| {
         rate.map_or_else(
-            || UNKNOWN.to_owned(),
+            || UNKNOWN_PLACEHOLDER.to_owned(),
             |per_second| format!("{per_second:.1}"),
         )
     };
     let [events, queries, packets_in, packets_out] = cluster.rates().map(format_rate);
-    let stat = |section, key| sanitize(cluster.stat(section, key).unwrap_or(UNKNOWN));
+    let stat = |section, key| {
+        escape_control_chars(cluster.stat(section, key).unwrap_or(UNKNOWN_PLACEHOLDER))
+    };
     // The health score describes only the local node. A healthy score (0) is not colored, because that could suggest
     // that the whole cluster is healthy.
     let health_score = stat("serf", "health_score");
     let style = (health_score != "0").then(|| Style::from(Color::Yellow));
     let version = match cluster.stat("process", "version") {
-        Some(version) => format!("serfling {}", sanitize(version)),
+        Some(version) => format!("serfling {}", escape_control_chars(version)),
         None => format!("runtime {}", stat("runtime", "version")),
     };
     let agent_line = vec![
         name,
-        format!(" at {}  {version}  ", sanitize(&state.agent_address)).into(),
+        format!(
+            " at {}  {version}  ",
+            escape_control_chars(&state.agent_address)
+        )
+        .into(),
         Span::styled(
             format!("local health score {health_score}"),
             style.unwrap_or_default(),
@@ -190,7 +200,7 @@ fn header_lines(state: &DashboardState, height: u16) -> Vec<Line<'static>> {
     ];
     let not_rejoined_note = match cluster.stat("gossip", "snapshot_missing") {
         None | Some("0") => String::new(),
-        Some(missing_count) => format!(" ({} not rejoined)", sanitize(missing_count)),
+        Some(missing_count) => format!(" ({} not rejoined)", escape_control_chars(missing_count)),
     };
     let members_line = vec![
         format!("members {}: ", cluster.members.len()).into(),
@@ -212,7 +222,7 @@ fn header_lines(state: &DashboardState, height: u16) -> Vec<Line<'static>> {
         stat("rpc", "clients")
     );
     if let Some((peer, queued, dropped)) = slowest_client(&cluster.stats) {
-        let peer = sanitize(peer);
+        let peer = escape_control_chars(peer);
         queues_line.push_str(&format!(
             ", slowest {peer}: {queued} bytes queued, {dropped} dropped"
         ));
@@ -246,15 +256,18 @@ fn draw_members(frame: &mut Frame<'_>, state: &DashboardState, area: Rect) {
         // Color the name too, because a long name can push the status off a narrow terminal.
         let is_failed = row.member.status == MemberStatus::Failed;
         let style = is_failed.then(|| status_style(row.member.status));
-        Span::styled(sanitize(&row.member.name), style.unwrap_or_default())
+        Span::styled(
+            escape_control_chars(&row.member.name),
+            style.unwrap_or_default(),
+        )
     };
     let status_cell =
         |row: &MemberRow| Span::styled(row.member.status.as_str(), status_style(row.member.status));
-    let tags_cell = |row: &MemberRow| sanitize(&format_tags(&row.member)).into();
+    let tags_cell = |row: &MemberRow| escape_control_chars(&format_tags(&row.member)).into();
     let rtt_cell = |row: &MemberRow| match row.rtt {
         _ if local_name == Some(&*row.member.name) => format!("{:>9}", "local").into(),
         Some(rtt) => format!("{:>9}", format_millis(rtt)).into(),
-        None => format!("{UNKNOWN:>9}").into(),
+        None => format!("{UNKNOWN_PLACEHOLDER:>9}").into(),
     };
     // Each column has a header, a maximum width, the minimum terminal width at which it is shown, and a cell
     // renderer.
@@ -320,15 +333,18 @@ fn draw_details(frame: &mut Frame<'_>, state: &DashboardState, area: Rect, now: 
     let Some(MemberRow { member, rtt }) = rows.get(selected) else {
         return;
     };
-    let failures = FailureInfo::parse_all(&state.displayed_view().stats);
+    let failures = FailureDetails::parse_all(&state.displayed_view().stats);
     let failure = failures.get(&*member.name);
     let cause = failure.and_then(|failure| failure.failed_why.clone());
     let failure_text = failure.map_or_else(String::new, |failure| format!("  {failure}"));
     let versions = member.delegate;
-    let (cur, min, max) = (versions.cur, versions.min, versions.max);
+    let (cur, min, max) = (versions.current, versions.min, versions.max);
     let details = [
         ("address", member.socket_addr().to_string()),
-        ("rtt", rtt.map_or_else(|| UNKNOWN.to_owned(), format_millis)),
+        (
+            "rtt",
+            rtt.map_or_else(|| UNKNOWN_PLACEHOLDER.to_owned(), format_millis),
+        ),
         ("protocol", format!("{cur} (supports {min} to {max})")),
     ];
     let labels = std::iter::once("tags").chain(std::iter::repeat(""));
@@ -336,12 +352,20 @@ fn draw_details(frame: &mut Frame<'_>, state: &DashboardState, area: Rect, now: 
     let tags = tags.map(|(field, (key, value))| (field, format!("{key}={value}")));
     let label = |text: &str| Span::styled(format!("{text:<10}"), Modifier::DIM);
     let status = Span::styled(member.status.as_str(), status_style(member.status));
-    let mut lines: Vec<Line<'_>> =
-        vec![vec![label("status"), status, sanitize(&failure_text).into()].into()];
+    let mut lines: Vec<Line<'_>> = vec![
+        vec![
+            label("status"),
+            status,
+            escape_control_chars(&failure_text).into(),
+        ]
+        .into(),
+    ];
     let cause = cause.map(|cause| ("cause", cause));
     let details = cause.into_iter().chain(details).chain(tags);
-    lines.extend(details.map(|(field, text)| vec![label(field), sanitize(&text).into()].into()));
-    let mentions_member = |line: &&LogLine| {
+    lines.extend(
+        details.map(|(field, text)| vec![label(field), escape_control_chars(&text).into()].into()),
+    );
+    let mentions_member = |line: &&EventLogLine| {
         let mut names = line.text.split(", ");
         line.kind.starts_with("member-") && names.any(|name| *name == *member.name)
     };
@@ -357,7 +381,7 @@ fn draw_details(frame: &mut Frame<'_>, state: &DashboardState, area: Rect, now: 
             .map(|line| format_log_line(line, now)),
     );
     frame.render_widget(Clear, area);
-    let block = pane_block(sanitize(&member.name), true);
+    let block = pane_block(escape_control_chars(&member.name), true);
     let paragraph = Paragraph::new(lines).wrap(Wrap { trim: false });
     frame.render_widget(paragraph.block(block), area);
 }
@@ -383,7 +407,7 @@ fn draw_log(frame: &mut Frame<'_>, state: &DashboardState, area: Rect, now: Inst
 }
 
 /// Formats a line of the event log. Events that are at least a day old also show their date.
-fn format_log_line(line: &LogLine, now: Instant) -> Line<'static> {
+fn format_log_line(line: &EventLogLine, now: Instant) -> Line<'static> {
     let time = line.timestamp.time_of_day();
     let timestamp = if now.saturating_duration_since(line.received_at) < ONE_DAY {
         time.to_string()
@@ -400,7 +424,7 @@ fn format_log_line(line: &LogLine, now: Instant) -> Line<'static> {
     vec![
         Span::styled(timestamp, Modifier::DIM),
         Span::styled(format!("  {:<13}  ", line.kind), color),
-        sanitize(&line.text).into(),
+        escape_control_chars(&line.text).into(),
     ]
     .into()
 }
@@ -408,11 +432,11 @@ fn format_log_line(line: &LogLine, now: Instant) -> Line<'static> {
 /// Builds the footer: a connection error, the filter that is being typed, or the status flags and shortcuts.
 fn footer_line(state: &DashboardState) -> Line<'static> {
     if let Some(error) = &state.connection_error {
-        let text = format!("Connection lost, retrying: {}", sanitize(error));
+        let text = format!("Connection lost, retrying: {}", escape_control_chars(error));
         return Line::styled(text, Style::from(Color::Red).add_modifier(Modifier::BOLD));
     }
     if state.is_editing_filter {
-        return format!("/{}_", sanitize(&state.filter)).into();
+        return format!("/{}_", escape_control_chars(&state.filter)).into();
     }
     let mut spans = Vec::new();
     if let Some(new_event_count) = state.events_since_pause() {
@@ -423,7 +447,7 @@ fn footer_line(state: &DashboardState) -> Line<'static> {
         let text = format!("filter {:?}  ", state.filter);
         spans.push(Span::styled(text, Color::Yellow));
     }
-    spans.push(Span::styled(SHORTCUTS, Modifier::DIM));
+    spans.push(Span::styled(FOOTER_SHORTCUTS, Modifier::DIM));
     spans.into()
 }
 
@@ -461,6 +485,6 @@ fn format_range(offset: usize, count: usize) -> String {
 }
 
 /// Escapes terminal control characters.
-fn sanitize(text: &str) -> String {
+fn escape_control_chars(text: &str) -> String {
     printable::escape_table_cell(text).into_owned()
 }

@@ -4,11 +4,11 @@
 //! checksum comparison of Demers et al., "Epidemic Algorithms for Replicated Database Maintenance" (1987), section
 //! 1.3. `docs/protocol.md` specifies the encoding and the hash function.
 
-use crate::gossip::codec::extension::{Extensions, RecordType, push_record};
+use crate::gossip::codec::extension::{ExtensionType, Extensions, push_extension};
 
 /// A summary of the state that a push/pull would transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Digest {
+pub(crate) struct StateDigest {
     /// Number of live members, including the node that computed the digest. Saturates at 65,535.
     pub(crate) member_count: u16,
     /// Wrapping sum of the [hashes](crate::gossip::membership::table::Node::digest_hash) of the live members.
@@ -17,7 +17,7 @@ pub(crate) struct Digest {
     pub(crate) delegate_hash: u32,
 }
 
-impl Digest {
+impl StateDigest {
     /// Appends the digest to `records` as an extension record, which is a serfling-only field that Serf agents
     /// ignore. The value consists of the three fields in big-endian byte order.
     pub(crate) fn encode(self, records: &mut Vec<u8>) {
@@ -25,12 +25,12 @@ impl Digest {
         value[..2].copy_from_slice(&self.member_count.to_be_bytes());
         value[2..6].copy_from_slice(&self.members_hash.to_be_bytes());
         value[6..].copy_from_slice(&self.delegate_hash.to_be_bytes());
-        push_record(records, RecordType::MembershipDigest, &value);
+        push_extension(records, ExtensionType::StateDigest, &value);
     }
 
     /// Reads the digest among the records of an ack, if there is one.
     pub(crate) fn decode(extensions: Extensions<'_>) -> Option<Self> {
-        let value = extensions.get(RecordType::MembershipDigest)?;
+        let value = extensions.get(ExtensionType::StateDigest)?;
         let (member_count, value) = value.split_first_chunk()?;
         let (members_hash, value) = value.split_first_chunk()?;
         let (delegate_hash, _) = value.split_first_chunk()?;

@@ -16,15 +16,15 @@ use std::net::SocketAddr;
 use crate::gossip::action::PushPullKind;
 use crate::gossip::codec::message::{MembershipUpdate, NodeState};
 use crate::gossip::codec::stream::RemoteState;
-use crate::gossip::config::AdmissionError;
-use crate::gossip::context::Context;
-use crate::gossip::membership::state::Members;
+use crate::gossip::config::MemberAdmissionError;
+use crate::gossip::context::GossipContext;
+use crate::gossip::membership::state::Membership;
 use crate::gossip::membership::table::Implementation;
 use crate::util::time_slice::TimeSlice;
 
 /// Maximum number of incoming push/pulls in progress. memberlist's `maxPushPullRequests` is 128, which rejects many
 /// joins when hundreds of nodes start with the same seed.
-pub const PUSH_PULLS_MAX: usize = 400;
+pub const INBOUND_PUSH_PULLS_MAX: usize = 400;
 /// Maximum number of member events that merging or reaping emits per event loop iteration. Events are limited
 /// separately from time, because processing a new member costs ten times as much as processing a known one.
 pub const MEMBER_EVENTS_PER_ITERATION_MAX: usize = 32;
@@ -51,7 +51,7 @@ enum MergePass {
 }
 
 /// A received state and the progress of its merge.
-pub(crate) struct Merge {
+pub(crate) struct MembershipMerge {
     state: RemoteState,
     kind: PushPullKind,
     pass: MergePass,
@@ -84,15 +84,15 @@ pub(crate) enum MergeStep<'a> {
     /// Continue with the next node.
     Continue,
     /// Stop for this iteration.
-    Stop(StopReason),
+    Stop(MergeStopReason),
 }
 
 /// Why a merge stops for this iteration.
-pub(crate) enum StopReason {
+pub(crate) enum MergeStopReason {
     /// The time slice has expired, or too many events are pending.
-    BudgetExhausted,
+    Yielded,
     /// The merge delegate rejected a node for this reason, so nothing is merged.
-    Rejected(AdmissionError),
+    Rejected(MemberAdmissionError),
     /// The pass is complete.
     PassComplete,
 }
@@ -100,7 +100,7 @@ pub(crate) enum StopReason {
 /// The received states that wait to be merged, in FIFO order.
 #[derive(Default)]
 pub(crate) struct MergeQueue {
-    queue: VecDeque<Merge>,
+    queue: VecDeque<MembershipMerge>,
     /// Whether the delegate is still busy with an earlier state.
     is_paused: bool,
 }
@@ -118,14 +118,14 @@ impl MergeQueue {
     }
 
     /// Whether there is something to merge now.
-    pub(crate) fn has_work(&self) -> bool {
+    pub(crate) fn has_pending_work(&self) -> bool {
         !self.queue.is_empty() && !self.is_paused
     }
 
-    /// Whether the queue has no capacity for another state. Incoming push/pulls take at most [`PUSH_PULLS_MAX`] slots,
+    /// Whether the queue has no capacity for another state. Incoming push/pulls take at most [`INBOUND_PUSH_PULLS_MAX`] slots,
     /// so one more slot is left for a push/pull that this node has started.
     pub(crate) fn is_full(&self) -> bool {
-        self.queue.len() > PUSH_PULLS_MAX
+        self.queue.len() > INBOUND_PUSH_PULLS_MAX
     }
 
     /// Pauses or resumes merging, so that the delegate can apply backpressure.
@@ -136,8 +136,8 @@ impl MergeQueue {
     /// Queues a state. `dialed_addr` is the sender's address if this node started the push/pull.
     pub(crate) fn enqueue(
         &mut self,
-        cx: &Context,
-        members: &Members,
+        cx: &GossipContext,
+        members: &Membership,
         state: RemoteState,
         kind: PushPullKind,
         dialed_addr: Option<SocketAddr>,
@@ -152,12 +152,12 @@ impl MergeQueue {
         } else {
             MergePass::Pending
         };
-        self.queue.push_back(Merge {
+        self.queue.push_back(MembershipMerge {
             state,
             kind,
             pass,
             dialed_addr,
-            slice: cx.time_slice(),
+            slice: cx.new_time_slice(),
             pending_events_max: 0,
         });
     }
@@ -165,13 +165,13 @@ impl MergeQueue {
     /// Dequeues the next state and starts its time slice. `merged_bytes` is the running total for this event loop
     /// iteration. Returns `None` if that total has reached the batch limit, or if merging is paused or has nothing
     /// to do.
-    pub(crate) fn take_next(
+    pub(crate) fn pop_next(
         &mut self,
-        cx: &Context,
-        members: &mut Members,
+        cx: &GossipContext,
+        members: &mut Membership,
         merged_bytes: &mut usize,
-    ) -> Option<Merge> {
-        if *merged_bytes >= MERGE_BATCH_BYTES_MAX || !self.has_work() {
+    ) -> Option<MembershipMerge> {
+        if *merged_bytes >= MERGE_BATCH_BYTES_MAX || !self.has_pending_work() {
             return None;
         }
         let mut merge = self.queue.pop_front()?;
@@ -186,22 +186,27 @@ impl MergeQueue {
             };
             // The node count in the header is untrusted, so estimate the count from the bytes received.
             let node_count = merge.state.encoded_nodes_len() / NODE_BYTES_MIN;
-            let node_count = node_count.min(known_count + members.unverified_limits.count);
+            let node_count = node_count.min(known_count + members.unverified_limits.count_max);
             members.nodes.reserve_index(node_count);
         }
-        merge.slice = cx.time_slice().check_every(NODES_PER_CLOCK_CHECK);
+        merge.slice = cx
+            .new_time_slice()
+            .with_items_per_clock_read(NODES_PER_CLOCK_CHECK);
         merge.pending_events_max = cx.pending_event_count() + MEMBER_EVENTS_PER_ITERATION_MAX;
         Some(merge)
     }
 
     /// Returns a partly merged state to the front of the queue.
-    pub(crate) fn requeue(&mut self, merge: Merge) {
+    pub(crate) fn requeue(&mut self, merge: MembershipMerge) {
         self.queue.push_front(merge);
     }
 
     /// Finishes a pass. After the admission pass, requeues the state for merging and returns `None`. After the merge
     /// pass, returns the kind of push/pull and the state.
-    pub(crate) fn finish_pass(&mut self, mut merge: Merge) -> Option<(PushPullKind, RemoteState)> {
+    pub(crate) fn finish_pass(
+        &mut self,
+        mut merge: MembershipMerge,
+    ) -> Option<(PushPullKind, RemoteState)> {
         if merge.pass != MergePass::Admission {
             return Some((merge.kind, merge.state));
         }
@@ -212,7 +217,7 @@ impl MergeQueue {
     }
 }
 
-impl Merge {
+impl MembershipMerge {
     /// Whether to rebroadcast the members that this state introduces.
     ///
     /// - The peer is joining this node: yes, because the other members do not know the peer yet.
@@ -230,25 +235,25 @@ impl Merge {
     }
 
     /// Examines the next node of the state.
-    pub(crate) fn step(&mut self, cx: &mut Context, members: &Members) -> MergeStep<'_> {
+    pub(crate) fn step(&mut self, cx: &mut GossipContext, members: &Membership) -> MergeStep<'_> {
         if self.slice.is_expired() || cx.pending_event_count() >= self.pending_events_max {
-            return MergeStep::Stop(StopReason::BudgetExhausted);
+            return MergeStep::Stop(MergeStopReason::Yielded);
         }
         let implementation = Implementation::from_extensions(self.state.extensions());
         // A serfling node lists itself first in its state.
         let is_sender = implementation == Implementation::Serfling && self.state.is_at_start();
         let Some(node) = self.state.next_node() else {
-            return MergeStep::Stop(StopReason::PassComplete);
+            return MergeStep::Stop(MergeStopReason::PassComplete);
         };
         // A malformed node does not invalidate the others.
         let Ok(update) = node else {
-            cx.counters.malformed += 1;
+            cx.stats.malformed += 1;
             return MergeStep::Continue;
         };
         if self.pass == MergePass::Admission {
             let verdict = update.is_live().then(|| members.check_admission(&update));
             return match verdict {
-                Some(Err(reason)) => MergeStep::Stop(StopReason::Rejected(reason)),
+                Some(Err(reason)) => MergeStep::Stop(MergeStopReason::Rejected(reason)),
                 _ => MergeStep::Continue,
             };
         }

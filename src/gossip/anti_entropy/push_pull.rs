@@ -10,16 +10,16 @@ use std::time::Instant;
 
 use rand::seq::IndexedRandom;
 
-use crate::gossip::action::{Action, PushPullKind, StreamPurpose};
-use crate::gossip::anti_entropy::merge::{MergeQueue, PUSH_PULLS_MAX};
+use crate::gossip::action::{GossipAction, PushPullKind, StreamPurpose};
+use crate::gossip::anti_entropy::merge::{INBOUND_PUSH_PULLS_MAX, MergeQueue};
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::NodeState;
 use crate::gossip::codec::stream::{RemoteState, encode_extended_push_pull};
-use crate::gossip::context::Context;
-use crate::gossip::diagnostics::rejections::Reason;
+use crate::gossip::context::GossipContext;
+use crate::gossip::diagnostics::rejections::RejectionReason;
 use crate::gossip::event::GossipEvent;
-use crate::gossip::membership::state::Members;
-use crate::gossip::membership::table::Node;
+use crate::gossip::membership::state::Membership;
+use crate::gossip::membership::table::NodeEntry;
 use crate::model::{NodeName, StreamId};
 
 /// For states larger than this, in bytes, reading, responding and merging take separate event loop iterations.
@@ -35,12 +35,12 @@ pub(crate) const SHARED_STATE_BYTES_MAX: usize = 1024 * 1024;
 
 /// Number of failed outbound push/pulls after which a newly started node gives up on its replay protection and trusts
 /// the states that other nodes send unasked. Otherwise a node without outbound TCP could never catch up.
-const FAILED_PULLS_MAX: u8 = 5;
+const FAILED_PUSH_PULLS_MAX: u8 = 5;
 /// How many bytes at the start of a state are searched for the sender's own entry. This covers about 100 nodes.
 const SENDER_SEARCH_BYTES_MAX: usize = 16 * 1024;
 
 /// An incoming push/pull that awaits its response.
-struct PendingRequest {
+struct InboundPushPull {
     from: SocketAddr,
     state: RemoteState,
 }
@@ -51,11 +51,11 @@ struct PendingRequest {
 /// queries. Such a node therefore pulls a fresh state from a member first, and incoming requests wait until that pull
 /// has finished. See also [`nonce_challenge`](crate::gossip::join::nonce_challenge).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum FirstContact {
+enum FirstContactState {
     #[default]
     NotStarted,
     /// A pull is in progress until this deadline. The deadline is needed because TCP may work in one direction only.
-    Pulling(Instant),
+    InProgress(Instant),
     Finished,
 }
 
@@ -63,15 +63,15 @@ enum FirstContact {
 #[derive(Default)]
 pub(crate) struct PushPullServer {
     pub(crate) merges: MergeQueue,
-    first_contact: FirstContact,
+    first_contact: FirstContactState,
     /// Set once this node has merged a state that it requested, or too many pulls have failed.
     trusts_unsolicited_state: bool,
     /// Number of failed push/pulls with members that ack pings.
-    failed_pull_count: u8,
+    failed_push_pull_count: u8,
     /// Number of times this node has sent its state.
     sent_state_count: u64,
     /// The inbound push/pulls that have not received their response yet.
-    requests: HashMap<StreamId, PendingRequest>,
+    requests: HashMap<StreamId, InboundPushPull>,
     /// The requests for which no state has been encoded yet. They are served last in, first out, because under
     /// overload the oldest have timed out already.
     waiting_streams: VecDeque<StreamId>,
@@ -84,7 +84,7 @@ impl PushPullServer {
     /// The deadline of the first contact, after which waiting requests are served regardless.
     pub(crate) const fn poll_timeout(&self) -> Option<Instant> {
         match self.first_contact {
-            FirstContact::Pulling(deadline) => Some(deadline),
+            FirstContactState::InProgress(deadline) => Some(deadline),
             _ => None,
         }
     }
@@ -99,7 +99,7 @@ impl PushPullServer {
     /// Records that a state has been merged completely. A state that this node requested completes the first
     /// contact.
     pub(crate) const fn record_merge(&mut self, kind: &PushPullKind) {
-        if !matches!(kind, PushPullKind::Incoming(_)) {
+        if !matches!(kind, PushPullKind::Inbound(_)) {
             self.trusts_unsolicited_state = true;
             self.finish_first_contact();
         }
@@ -109,33 +109,34 @@ impl PushPullServer {
 /// Serving inbound push/pulls.
 impl PushPullServer {
     /// Whether a request can be served or a state merged now.
-    pub(crate) fn has_work(&self) -> bool {
-        !self.waiting_streams.is_empty() && !self.is_pulling() || self.merges.has_work()
+    pub(crate) fn has_pending_work(&self) -> bool {
+        !self.waiting_streams.is_empty() && !self.is_first_contact_in_progress()
+            || self.merges.has_pending_work()
     }
 
     /// Whether requests have to wait for the first contact.
-    const fn is_pulling(&self) -> bool {
-        matches!(self.first_contact, FirstContact::Pulling(_))
+    const fn is_first_contact_in_progress(&self) -> bool {
+        matches!(self.first_contact, FirstContactState::InProgress(_))
     }
 
     /// Whether the peer of the next push/pull has to pass a [nonce challenge](crate::gossip::join::nonce_challenge)
     /// first.
-    pub(crate) fn needs_nonce_challenge(&self, cx: &Context) -> bool {
+    pub(crate) fn needs_nonce_challenge(&self, cx: &GossipContext) -> bool {
         !self.trusts_unsolicited_state && cx.envelope.keyring().is_some()
     }
 
     /// Handles a failed push/pull with a member that acks pings. A node without outgoing TCP eventually has to trust
     /// unsolicited states.
-    pub(crate) const fn record_failed_pull(&mut self) {
-        self.failed_pull_count = self.failed_pull_count.saturating_add(1);
-        if self.failed_pull_count >= FAILED_PULLS_MAX {
+    pub(crate) const fn record_failed_push_pull(&mut self) {
+        self.failed_push_pull_count = self.failed_push_pull_count.saturating_add(1);
+        if self.failed_push_pull_count >= FAILED_PUSH_PULLS_MAX {
             self.trusts_unsolicited_state = true;
         }
     }
 
     /// Finishes the first contact, whether or not it has succeeded.
     pub(crate) const fn finish_first_contact(&mut self) {
-        self.first_contact = FirstContact::Finished;
+        self.first_contact = FirstContactState::Finished;
     }
 
     /// Bytes held for states that await a response or a merge.
@@ -165,9 +166,9 @@ impl PushPullServer {
     }
 
     /// Requests the delegate's state for the latest waiting push/pull, once the cooldown has expired.
-    pub(crate) fn serve_next_request(&mut self, cx: &mut Context) {
+    pub(crate) fn serve_next_request(&mut self, cx: &mut GossipContext) {
         if self.cooldown_iterations == 0
-            && !self.is_pulling()
+            && !self.is_first_contact_in_progress()
             && let Some(stream) = self.waiting_streams.pop_back()
         {
             self.cooldown_iterations = 1;
@@ -179,54 +180,64 @@ impl PushPullServer {
     /// `unsent_bytes` is the amount of output queued on all streams.
     pub(crate) fn handle_request(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut GossipContext,
+        members: &Membership,
         (stream, from): (StreamId, SocketAddr),
         state: RemoteState,
         unsent_bytes: usize,
     ) {
         // Joins and pull-only requests, which list no nodes, may come from a peer that does not know this node. A
         // periodic push/pull that does not list this node was meant for the previous owner of this address.
-        let is_for_any_node = state.is_join() || state.nodes_left() == 0;
+        let is_for_any_node = state.is_join() || state.remaining_node_count() == 0;
         if !is_for_any_node
             && state.encoded_nodes_len() <= NAME_SEARCH_BYTES_MAX
             && !state.contains_node(&members.name)
         {
             let error = "the request is meant for a node that previously used this address";
-            return cx.queue_action(Action::RejectStream(stream, Reason::NotAllowed, error));
+            return cx.queue_action(GossipAction::RejectStream(
+                stream,
+                RejectionReason::NotAllowed,
+                error,
+            ));
         }
-        if unsent_bytes > cx.memory.unsent_stream_bytes() {
+        if unsent_bytes > cx.memory_budget.unsent_stream_bytes_max() {
             let error = "too much outbound data is queued";
-            return cx.queue_action(Action::RejectStream(stream, Reason::TooMany, error));
+            return cx.queue_action(GossipAction::RejectStream(
+                stream,
+                RejectionReason::OverCapacity,
+                error,
+            ));
         }
-        if self.waiting_streams.len() + self.merges.len() >= PUSH_PULLS_MAX {
+        if self.waiting_streams.len() + self.merges.len() >= INBOUND_PUSH_PULLS_MAX {
             // Shed the oldest request, which is the most likely to have timed out. If none is waiting, reject the
             // new one.
             let oldest = self.waiting_streams.pop_front();
             let error = "too many pending push/pull requests";
             let rejected_stream = oldest.unwrap_or(stream);
             self.requests.remove(&rejected_stream);
-            cx.queue_action(Action::RejectStream(
+            cx.queue_action(GossipAction::RejectStream(
                 rejected_stream,
-                Reason::TooMany,
+                RejectionReason::OverCapacity,
                 error,
             ));
             if oldest.is_none() {
                 return;
             }
         }
-        if self.first_contact == FirstContact::NotStarted
-            && let Some((name, to)) = choose_first_contact(cx, members, &state, from)
+        if self.first_contact == FirstContactState::NotStarted
+            && let Some((name, to)) = pick_first_contact(cx, members, &state, from)
         {
             let is_join = state.is_join();
-            self.first_contact = FirstContact::Pulling(cx.now + 2 * cx.timing.probe_timeout);
+            self.first_contact =
+                FirstContactState::InProgress(cx.now + 2 * cx.timing.probe_timeout);
             cx.open_stream(
                 to,
                 StreamPurpose::PushPull(PushPullKind::FirstContact { is_join, name }),
             );
         }
         let is_large = state.buffered_bytes() > LARGE_STATE_BYTES;
-        self.requests.insert(stream, PendingRequest { from, state });
+        self.requests
+            .insert(stream, InboundPushPull { from, state });
         self.waiting_streams.push_back(stream);
         if !is_large {
             self.serve_next_request(cx);
@@ -266,9 +277,9 @@ impl PushPullServer {
 }
 
 /// Chooses the member for the first contact: the sender of this state if its address matches, otherwise a random one.
-fn choose_first_contact(
-    cx: &mut Context,
-    members: &Members,
+fn pick_first_contact(
+    cx: &mut GossipContext,
+    members: &Membership,
     state: &RemoteState,
     from: SocketAddr,
 ) -> Option<(NodeName, SocketAddr)> {
@@ -285,13 +296,13 @@ fn choose_first_contact(
 }
 
 /// Encodes this node's state: all known nodes that other agents accept, and the delegate's part.
-pub(crate) fn encode_state(members: &Members, is_join: bool, user_state: &[u8]) -> Vec<u8> {
+pub(crate) fn encode_state(members: &Membership, is_join: bool, user_state: &[u8]) -> Vec<u8> {
     // The local node comes first, which identifies the sender and survives truncation of the list.
     let nodes = members.nodes.iter();
     let nodes = nodes.filter(|node| node.info.name != members.name && node.has_versions());
     let nodes = std::iter::once(members.nodes.local())
         .chain(nodes)
-        .map(Node::to_update);
+        .map(NodeEntry::to_update);
     let mut state = Vec::new();
     encode_extended_push_pull(is_join, Extensions::EMPTY, nodes, user_state, &mut state);
     state

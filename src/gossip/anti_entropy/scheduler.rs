@@ -14,26 +14,26 @@
 //! waits. During a join storm the hash never settles, which is why a large difference in member counts triggers a
 //! repair immediately.
 //!
-//! A token bucket limits repairs to a burst of [`REPAIR_BURST`], plus one per push/pull interval. Regardless of the
+//! A token bucket limits repairs to a burst of [`REPAIR_BURST_TOKENS`], plus one per push/pull interval. Regardless of the
 //! digests, a node therefore starts at most twice as many push/pulls as memberlist in the long run.
 
-use super::digest::Digest;
-use crate::gossip::context::Context;
-use crate::gossip::membership::state::Members;
-use crate::gossip::timing::Timer;
+use super::digest::StateDigest;
+use crate::gossip::context::GossipContext;
+use crate::gossip::membership::state::Membership;
+use crate::gossip::timing::GossipTimer;
 
 /// Capacity of the token bucket for repairs.
-const REPAIR_BURST: u32 = 4;
+const REPAIR_BURST_TOKENS: u32 = 4;
 /// Maximum number of periodic push/pulls skipped in a row. Some are still needed because the digest does not cover
 /// departed members, for example.
 const CONSECUTIVE_SKIPS_MAX: u32 = 9;
 /// A repair starts immediately if the member counts differ by more than the larger count divided by this value.
-const COUNT_TOLERANCE_DIVISOR: u16 = 8;
+const MEMBER_COUNT_TOLERANCE_DIVISOR: u16 = 8;
 
 /// The schedule of the push/pulls that this node starts.
 #[derive(Debug, Default)]
 pub(crate) struct PushPullScheduler {
-    /// Whether [`Timer::PushPull`] is running.
+    /// Whether [`GossipTimer::PushPull`] is running.
     is_timer_running: bool,
     /// Whether the periodic timer has fired, and the push/pull waits for the next ack.
     is_periodic_due: bool,
@@ -50,22 +50,22 @@ pub(crate) struct PushPullScheduler {
 
 impl PushPullScheduler {
     /// Starts the periodic timer, with a random phase, if it is not running.
-    pub(crate) fn start_timer(&mut self, cx: &mut Context) {
+    pub(crate) fn start_timer(&mut self, cx: &mut GossipContext) {
         if !std::mem::replace(&mut self.is_timer_running, true) {
-            let deadline = cx.now + cx.jitter(cx.timing.push_pull_interval);
-            cx.timers.insert(deadline, Timer::PushPull);
+            let deadline = cx.now + cx.random_fraction_of(cx.timing.push_pull_interval);
+            cx.timers.insert(deadline, GossipTimer::PushPull);
         }
     }
 
     /// Marks the periodic push/pull as due and returns one repair token to the bucket. The timer stops while this
     /// node is alone or has left.
-    pub(crate) fn handle_timeout(&mut self, cx: &mut Context, members: &Members) {
+    pub(crate) fn handle_timeout(&mut self, cx: &mut GossipContext, members: &Membership) {
         self.repair_tokens_spent = self.repair_tokens_spent.saturating_sub(1);
         self.is_timer_running = !members.has_left && members.live_peer_count > 0;
         self.is_periodic_due = self.is_timer_running;
         if self.is_timer_running {
             let interval = cx.timing.push_pull_interval(members.nodes.len());
-            cx.timers.insert(cx.now + interval, Timer::PushPull);
+            cx.timers.insert(cx.now + interval, GossipTimer::PushPull);
         }
     }
 
@@ -82,8 +82,8 @@ impl PushPullScheduler {
     /// `may_skip` is false if the cluster depends on periodic push/pulls for state that the digest does not cover.
     pub(crate) fn try_start(
         &mut self,
-        local: Digest,
-        remote: Option<Digest>,
+        local: StateDigest,
+        remote: Option<StateDigest>,
         may_skip: bool,
     ) -> bool {
         let has_dropped_update = std::mem::take(&mut self.has_dropped_update);
@@ -99,7 +99,7 @@ impl PushPullScheduler {
             self.consecutive_skip_count += 1;
         }
         if !self.is_periodic_due {
-            if !has_diverged || self.repair_tokens_spent == REPAIR_BURST {
+            if !has_diverged || self.repair_tokens_spent == REPAIR_BURST_TOKENS {
                 return false;
             }
             self.repair_tokens_spent += 1;
@@ -111,7 +111,7 @@ impl PushPullScheduler {
 
     /// Whether the two states differ in a way that rumors are unlikely to repair. Also stores the mismatching hashes
     /// for comparison at the next ack.
-    fn has_diverged(&mut self, local: Digest, remote: Digest) -> bool {
+    fn has_diverged(&mut self, local: StateDigest, remote: StateDigest) -> bool {
         let mismatches = [
             (local.members_hash != remote.members_hash).then_some(local.members_hash),
             (local.delegate_hash != remote.delegate_hash).then_some(local.delegate_hash),
@@ -121,7 +121,8 @@ impl PushPullScheduler {
         let mismatch_persists = pairs.any(|(previous_hash, current_hash)| {
             current_hash.is_some() && previous_hash == current_hash
         });
-        let tolerance = local.member_count.max(remote.member_count) / COUNT_TOLERANCE_DIVISOR;
+        let tolerance =
+            local.member_count.max(remote.member_count) / MEMBER_COUNT_TOLERANCE_DIVISOR;
         mismatch_persists || local.member_count.abs_diff(remote.member_count) > tolerance
     }
 }
@@ -130,18 +131,18 @@ impl PushPullScheduler {
 mod tests {
     use super::*;
 
-    const fn digest(member_count: u16, members_hash: u32, delegate_hash: u32) -> Digest {
-        Digest {
+    const fn digest(member_count: u16, members_hash: u32, delegate_hash: u32) -> StateDigest {
+        StateDigest {
             member_count,
             members_hash,
             delegate_hash,
         }
     }
 
-    const LOCAL_DIGEST: Digest = digest(80, 1, 1);
+    const LOCAL_DIGEST: StateDigest = digest(80, 1, 1);
 
     fn fire_periodic_timer(scheduler: &mut PushPullScheduler) {
-        scheduler.handle_timeout(&mut Context::for_tests(), &Members::with_peers(1));
+        scheduler.handle_timeout(&mut GossipContext::for_tests(), &Membership::with_peers(1));
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //!
 //! AES-GCM processes a payload in one call that cannot be interrupted. For the 20 MiB that Serf accepts on a stream,
 //! that call takes over a second on a CPU without AES instructions, and an unauthenticated peer can trigger it once
-//! per installed key. Large payloads are therefore encrypted and decrypted in place by a [`Task`], which the I/O
+//! per installed key. Large payloads are therefore encrypted and decrypted in place by a [`ComputeTask`], which the I/O
 //! driver runs on a worker thread.
 //!
 //! Source: hashicorp/memberlist, `security.go`.
@@ -20,8 +20,8 @@ use aes_gcm::{Nonce, Tag};
 use rand::CryptoRng;
 
 use super::cipher::{BLOCK_BYTES, Cipher, new_cipher, wipe_stack};
-use super::keyring::{Key, Keyring};
-use crate::model::Task;
+use super::keyring::{EncryptionKey, Keyring};
+use crate::model::ComputeTask;
 
 const VERSION_BYTES: usize = 1;
 const NONCE_BYTES: usize = 12;
@@ -50,7 +50,7 @@ impl EncryptionVersion {
     }
 
     /// Maximum number of bytes that encryption adds to a payload.
-    pub(in crate::gossip) const fn overhead(self) -> usize {
+    pub(in crate::gossip) const fn overhead_bytes_max(self) -> usize {
         self.encrypted_len(0)
     }
 }
@@ -68,16 +68,16 @@ pub enum DecryptError {
     Empty,
     /// The first byte is not a known version. The payload is probably not encrypted.
     #[error("Unsupported encryption version {0}")]
-    Version(u8),
+    UnsupportedVersion(u8),
     /// The payload is shorter than the shortest valid one.
     #[error("Payload is too small to decrypt: {0}")]
-    TooSmall(usize),
+    TooShort(usize),
     /// The payload is corrupt, or was encrypted with a different key or label.
     #[error("No installed keys could decrypt the message")]
     NoMatchingKey,
     /// The padding is invalid.
     #[error("the message has invalid padding")]
-    Padding,
+    InvalidPadding,
 }
 
 /// The fields of an encrypted payload that surround the ciphertext.
@@ -96,9 +96,9 @@ impl PayloadLayout {
         let version = match version {
             0 => EncryptionVersion::Padded,
             1 => EncryptionVersion::Unpadded,
-            other => return Err(DecryptError::Version(other)),
+            other => return Err(DecryptError::UnsupportedVersion(other)),
         };
-        let too_small = DecryptError::TooSmall(payload.len());
+        let too_small = DecryptError::TooShort(payload.len());
         if payload.len() < version.encrypted_len(0) {
             return Err(too_small);
         }
@@ -122,14 +122,14 @@ impl PayloadLayout {
         }
         let pad_len = plaintext.last().map_or(0, |&last| usize::from(last));
         if pad_len == 0 || pad_len > BLOCK_BYTES.min(plaintext.len()) {
-            return Err(DecryptError::Padding);
+            return Err(DecryptError::InvalidPadding);
         }
         Ok(plaintext.len() - pad_len)
     }
 }
 
 /// Encrypts and decrypts with the keys of a keyring. Each AES key schedule is expanded once, rather than per message.
-pub(in crate::gossip) struct Ciphers {
+pub(in crate::gossip) struct KeyringCiphers {
     keyring: Keyring,
     /// One cipher per key, in keyring order.
     ciphers: Vec<Arc<dyn Cipher>>,
@@ -138,19 +138,19 @@ pub(in crate::gossip) struct Ciphers {
     last_secondary_index: Cell<usize>,
 }
 
-impl fmt::Debug for Ciphers {
+impl fmt::Debug for KeyringCiphers {
     /// Prints only the number of keys, so that key material cannot reach a log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Ciphers({})", self.ciphers.len())
     }
 }
 
-impl Ciphers {
+impl KeyringCiphers {
     pub(in crate::gossip) fn new(keyring: Keyring) -> Self {
         let ciphers = keyring
             .keys()
             .iter()
-            .map(Key::as_bytes)
+            .map(EncryptionKey::as_bytes)
             .filter_map(new_cipher)
             .collect();
         // Expanding the key schedules has left key material on the stack.
@@ -191,10 +191,10 @@ impl Ciphers {
         plaintext: &[u8],
         rng: &mut R,
         mut out: Vec<u8>,
-    ) -> Task {
+    ) -> ComputeTask {
         let unsealed = UnsealedPayload::append(version, plaintext, rng, &mut out);
         let primary = self.ciphers.first().cloned();
-        Task::new(out, move |out| {
+        ComputeTask::new(out, move |out| {
             unsealed.encrypt(primary.as_ref(), &aad, out);
             wipe_stack();
             true
@@ -280,7 +280,7 @@ impl UnsealedPayload {
 }
 
 /// Trial decryption of a payload in place, one key at a time, so that the caller can yield or give up between keys.
-pub(in crate::gossip) struct Decryption {
+pub(in crate::gossip) struct TrialDecryption {
     layout: PayloadLayout,
     /// Position of the ciphertext in the caller's buffer. Decryption leaves the plaintext at the same position.
     ciphertext_range: Range<usize>,
@@ -289,11 +289,11 @@ pub(in crate::gossip) struct Decryption {
     candidates: Vec<Arc<dyn Cipher>>,
 }
 
-impl Decryption {
+impl TrialDecryption {
     /// Prepares to decrypt `payload`, which starts at offset `start` of the caller's buffer. `aad` is the associated
     /// data.
     pub(in crate::gossip) fn new(
-        ciphers: &Ciphers,
+        ciphers: &KeyringCiphers,
         aad: Vec<u8>,
         payload: &[u8],
         start: usize,
@@ -329,9 +329,9 @@ impl Decryption {
     }
 
     /// Wraps the next [attempt](Self::next_attempt) in a task that owns the buffer.
-    pub(in crate::gossip) fn next_attempt_task(&self, buffer: Vec<u8>) -> Task {
+    pub(in crate::gossip) fn next_attempt_task(&self, buffer: Vec<u8>) -> ComputeTask {
         let attempt = self.next_attempt();
-        Task::new(buffer, move |buffer| {
+        ComputeTask::new(buffer, move |buffer| {
             let is_authentic = attempt(buffer);
             wipe_stack();
             is_authentic
@@ -370,20 +370,25 @@ mod tests {
 
     use super::*;
 
-    fn key(length: usize, byte: u8) -> Key {
-        Key::new(&vec![byte; length]).unwrap()
+    fn key(length: usize, byte: u8) -> EncryptionKey {
+        EncryptionKey::new(&vec![byte; length]).unwrap()
     }
 
-    fn ciphers(keys: &[Key]) -> Ciphers {
+    fn ciphers(keys: &[EncryptionKey]) -> KeyringCiphers {
         let mut keyring = Keyring::new(keys[0].clone());
         for key in keys {
             keyring.install(key.clone()).unwrap();
         }
-        Ciphers::new(keyring)
+        KeyringCiphers::new(keyring)
     }
 
     /// Encrypts into a buffer that already holds a prefix, and returns only the payload.
-    fn encrypt_with(key: Key, version: EncryptionVersion, aad: &[u8], plaintext: &[u8]) -> Vec<u8> {
+    fn encrypt_with(
+        key: EncryptionKey,
+        version: EncryptionVersion,
+        aad: &[u8],
+        plaintext: &[u8],
+    ) -> Vec<u8> {
         let mut payload = b"before".to_vec();
         let mut rng = StdRng::seed_from_u64(1);
         ciphers(&[key]).encrypt(version, aad, plaintext, &mut rng, &mut payload);
@@ -392,12 +397,12 @@ mod tests {
 
     /// Decrypts with one task per key.
     fn decrypt_in_tasks(
-        ciphers: &Ciphers,
+        ciphers: &KeyringCiphers,
         aad: &[u8],
         payload: &[u8],
     ) -> Result<Vec<u8>, DecryptError> {
         let mut buffer = [b"before", payload].concat();
-        let mut decryption = Decryption::new(ciphers, aad.to_vec(), payload, b"before".len())?;
+        let mut decryption = TrialDecryption::new(ciphers, aad.to_vec(), payload, b"before".len())?;
         loop {
             let output = decryption.next_attempt_task(buffer).run();
             buffer = output.bytes;
@@ -418,7 +423,7 @@ mod tests {
             corruption in proptest::option::of((any::<prop::sample::Index>(), 0u8..8)),
         ) {
             let matching_key = key(length, 1);
-            let mut keys: Vec<Key> = (2..5).map(|byte| key(32, byte)).collect();
+            let mut keys: Vec<EncryptionKey> = (2..5).map(|byte| key(32, byte)).collect();
             let unrelated_ciphers = ciphers(&keys);
             keys.insert(key_position, matching_key.clone());
             let version = if is_padded { EncryptionVersion::Padded } else { EncryptionVersion::Unpadded };
@@ -427,7 +432,7 @@ mod tests {
             let task = ciphers(&[matching_key]).encryption_task(version, aad.clone(), &plaintext, &mut rng, b"before".to_vec());
             prop_assert_eq!(task.run().bytes, [b"before", &payload[..]].concat());
             prop_assert_eq!(payload.len(), version.encrypted_len(plaintext.len()));
-            prop_assert!(payload.len() <= plaintext.len() + version.overhead());
+            prop_assert!(payload.len() <= plaintext.len() + version.overhead_bytes_max());
             if let Some((index, bit)) = corruption {
                 // Never corrupt the first byte, the version, because the tag does not cover it.
                 let index = 1 + index.index(payload.len() - 1);
@@ -455,11 +460,11 @@ mod tests {
         let decrypt =
             |payload: &[u8]| ciphers(&[key(16, 1)]).decrypt(b"", payload, &mut Vec::new());
         assert_eq!(decrypt(b""), Err(DecryptError::Empty));
-        assert_eq!(decrypt(&[2; 60]), Err(DecryptError::Version(2)));
+        assert_eq!(decrypt(&[2; 60]), Err(DecryptError::UnsupportedVersion(2)));
         // The shortest payload has 29 bytes (version, nonce and tag), or 45 with the padding block of version 0.
-        assert_eq!(decrypt(&[1; 28]), Err(DecryptError::TooSmall(28)));
+        assert_eq!(decrypt(&[1; 28]), Err(DecryptError::TooShort(28)));
         assert_eq!(decrypt(&[1; 29]), Err(DecryptError::NoMatchingKey));
-        assert_eq!(decrypt(&[0; 44]), Err(DecryptError::TooSmall(44)));
+        assert_eq!(decrypt(&[0; 44]), Err(DecryptError::TooShort(44)));
         assert_eq!(decrypt(&[0; 45]), Err(DecryptError::NoMatchingKey));
     }
 
@@ -496,7 +501,7 @@ mod tests {
             // length.
             payload[0] = 0;
             let result = ciphers(&[key(16, 1)]).decrypt(b"", &payload, &mut Vec::new());
-            assert_eq!(result, Err(DecryptError::Padding), "{last}");
+            assert_eq!(result, Err(DecryptError::InvalidPadding), "{last}");
         }
     }
 

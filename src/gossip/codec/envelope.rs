@@ -1,6 +1,6 @@
 //! The envelope of packets and streams: label, encryption and compression.
 //!
-//! An [`Envelope`] holds the settings; `packet` and `stream` apply them. The label separates clusters that share a
+//! An [`EnvelopeCodec`] holds the settings; `packet` and `stream` apply them. The label separates clusters that share a
 //! network. The label is sent first and in plaintext, but encryption authenticates it as associated data. A node with
 //! encryption keys rejects unencrypted data, unless configured otherwise.
 //!
@@ -19,17 +19,17 @@ use weezl::decode::Decoder;
 use weezl::encode::Encoder;
 use weezl::{BitOrder, LzwStatus};
 
-use super::encryption::{Ciphers, EncryptionVersion};
+use super::encryption::{EncryptionVersion, KeyringCiphers};
 use super::keyring::Keyring;
 use super::message::MessageType;
 use crate::util::msgpack;
 use crate::util::msgpack::RawWriter;
-use crate::util::msgpack::value::{Bytes, or_zero};
+use crate::util::msgpack::value::{Bytes, nil_as_default};
 
 /// The default packet size, in bytes. With IPv6 and UDP headers it is 1,280 bytes, the smallest MTU of IPv6 and of
 /// common tunnels, so packets are not fragmented. (memberlist's `UDPBufferSize` is 1,400, which is too much for
 /// WireGuard.)
-pub(in crate::gossip) const PACKET_BYTES_DEFAULT: usize = 1280 - 48;
+pub(in crate::gossip) const DEFAULT_PACKET_BYTES: usize = 1280 - 48;
 /// Longest label, in bytes. Its length is encoded as one byte.
 pub const LABEL_BYTES_MAX: usize = 255;
 
@@ -57,9 +57,9 @@ pub enum LabelError {
 /// A cluster name that prefixes all traffic, so that clusters which share a network reject each other's messages.
 /// The empty label adds no header.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Label(Box<str>);
+pub struct ClusterLabel(Box<str>);
 
-impl Label {
+impl ClusterLabel {
     /// Validates the length of a label. An empty string means no label.
     ///
     /// # Errors
@@ -100,7 +100,7 @@ impl Label {
 #[non_exhaustive]
 pub struct EnvelopeConfig {
     /// The cluster's label.
-    pub label: Label,
+    pub label: ClusterLabel,
     /// The encryption keys; `None` for an unencrypted cluster.
     pub keyring: Option<Keyring>,
     /// Format of encrypted payloads.
@@ -122,11 +122,11 @@ impl Default for EnvelopeConfig {
     /// memberlist's defaults, except for a smaller packet size that avoids fragmentation.
     fn default() -> Self {
         Self {
-            label: Label::default(),
+            label: ClusterLabel::default(),
             keyring: None,
             encryption: EncryptionVersion::default(),
             compress: true,
-            packet_bytes: PACKET_BYTES_DEFAULT,
+            packet_bytes: DEFAULT_PACKET_BYTES,
             verify_incoming: true,
             verify_outgoing: true,
             skip_inbound_label_check: false,
@@ -136,22 +136,22 @@ impl Default for EnvelopeConfig {
 
 /// Encodes and decodes the layers around the messages of packets and streams.
 #[derive(Debug)]
-pub struct Envelope {
+pub struct EnvelopeCodec {
     /// The settings, without the keyring, which is moved to `ciphers`.
     pub(in crate::gossip) config: EnvelopeConfig,
-    ciphers: Option<Ciphers>,
+    ciphers: Option<KeyringCiphers>,
 }
 
-impl Envelope {
+impl EnvelopeCodec {
     /// Creates an envelope, and expands the key schedules of the configured keyring.
     pub fn new(mut config: EnvelopeConfig) -> Self {
-        let ciphers = config.keyring.take().map(Ciphers::new);
+        let ciphers = config.keyring.take().map(KeyringCiphers::new);
         Self { config, ciphers }
     }
 
     /// The encryption keys.
     pub fn keyring(&self) -> Option<&Keyring> {
-        self.ciphers.as_ref().map(Ciphers::keyring)
+        self.ciphers.as_ref().map(KeyringCiphers::keyring)
     }
 
     /// Whether a label or a required encryption key keeps out the traffic of other clusters.
@@ -162,16 +162,16 @@ impl Envelope {
 
     /// Replaces the keyring. The new primary key encrypts all subsequent messages.
     pub fn set_keyring(&mut self, keyring: Keyring) {
-        self.ciphers = Some(Ciphers::new(keyring));
+        self.ciphers = Some(KeyringCiphers::new(keyring));
     }
 
     /// The keys for decryption.
-    pub(in crate::gossip) const fn ciphers(&self) -> Option<&Ciphers> {
+    pub(in crate::gossip) const fn ciphers(&self) -> Option<&KeyringCiphers> {
         self.ciphers.as_ref()
     }
 
     /// The keys for encryption; `None` if nothing is to be encrypted.
-    pub(in crate::gossip) fn outgoing_ciphers(&self) -> Option<&Ciphers> {
+    pub(in crate::gossip) fn outgoing_ciphers(&self) -> Option<&KeyringCiphers> {
         self.ciphers().filter(|_| self.config.verify_outgoing)
     }
 
@@ -207,7 +207,7 @@ impl Envelope {
 /// The wire code of LZW, the only compression algorithm that memberlist defines.
 const ALGORITHM_LZW: u8 = 0;
 /// Width of an LZW literal. Every byte value is a literal.
-const LITERAL_BITS: u8 = 8;
+const LZW_LITERAL_BITS: u8 = 8;
 /// Approximate size of the type byte and the MessagePack fields that precede the LZW data.
 const COMPRESSED_HEADER_BYTES: usize = 16;
 /// Minimum growth of the output buffer per step, in bytes.
@@ -223,7 +223,7 @@ pub enum DecompressError {
     Malformed(rmp_serde::decode::Error),
     /// The algorithm is unknown.
     #[error("cannot decompress unknown algorithm {0}")]
-    Algorithm(u8),
+    UnknownAlgorithm(u8),
     /// The data is corrupt or truncated.
     #[error("the compressed data is corrupt")]
     Corrupt,
@@ -239,7 +239,7 @@ pub enum DecompressError {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase", deny_unknown_fields)]
 struct CompressedBody<'a> {
-    #[serde(deserialize_with = "or_zero")]
+    #[serde(deserialize_with = "nil_as_default")]
     algo: u8,
     #[serde(borrow)]
     buf: Bytes<'a>,
@@ -256,7 +256,7 @@ thread_local! {
 /// Compresses `message`, or returns `None` if the result would not be smaller. `cache_tables` keeps the encoder for
 /// the next call. Callers pass false in encrypted clusters, and for large messages, which grow the tables.
 pub(in crate::gossip) fn compress(message: &[u8], cache_tables: bool) -> Option<Vec<u8>> {
-    let new_encoder = || Encoder::new(BitOrder::Lsb, LITERAL_BITS);
+    let new_encoder = || Encoder::new(BitOrder::Lsb, LZW_LITERAL_BITS);
     let mut encoder = ENCODER.take().unwrap_or_else(new_encoder);
     let lzw_data = encoder.encode(message).ok()?;
     if cache_tables {
@@ -277,7 +277,7 @@ fn wrap_compressed(lzw_data: &[u8], original_len: usize) -> Option<Vec<u8>> {
 }
 
 /// Compresses a message incrementally, so that a large message does not stall the event loop.
-pub(in crate::gossip) struct Compression {
+pub(in crate::gossip) struct IncrementalCompressor {
     /// Created lazily by the first step, because the encoder's tables are large and many messages may be queued.
     encoder: Option<Encoder>,
     message: Vec<u8>,
@@ -286,7 +286,7 @@ pub(in crate::gossip) struct Compression {
     lzw_data: Vec<u8>,
 }
 
-impl Compression {
+impl IncrementalCompressor {
     pub(in crate::gossip) const fn new(message: Vec<u8>) -> Self {
         Self {
             encoder: None,
@@ -304,7 +304,7 @@ impl Compression {
     /// Compresses up to `step_len` more bytes. After the last step, returns the compressed message, or the original
     /// if that is shorter.
     pub(in crate::gossip) fn step(&mut self, step_len: usize) -> Option<Vec<u8>> {
-        let new_encoder = || Encoder::new(BitOrder::Lsb, LITERAL_BITS);
+        let new_encoder = || Encoder::new(BitOrder::Lsb, LZW_LITERAL_BITS);
         let encoder = self.encoder.get_or_insert_with(new_encoder);
         let end = self
             .message
@@ -343,7 +343,7 @@ pub(in crate::gossip) fn decompress(
     cache_tables: bool,
 ) -> Result<(), DecompressError> {
     out.clear();
-    let mut decompression = Decompression::new(body, bytes_max)?;
+    let mut decompression = IncrementalDecompressor::new(body, bytes_max)?;
     std::mem::swap(out, &mut decompression.out);
     let result = decompression.step(body, usize::MAX);
     *out = decompression.out;
@@ -355,7 +355,7 @@ pub(in crate::gossip) fn decompress(
 }
 
 /// Decompresses a message incrementally, so that a large message does not stall the event loop.
-pub(in crate::gossip) struct Decompression {
+pub(in crate::gossip) struct IncrementalDecompressor {
     decoder: Decoder,
     /// Position of the remaining compressed data in the body.
     lzw_range: Range<usize>,
@@ -364,19 +364,19 @@ pub(in crate::gossip) struct Decompression {
     bytes_max: usize,
 }
 
-impl Decompression {
+impl IncrementalDecompressor {
     /// Starts to decompress the body of a compressed message.
     pub(in crate::gossip) fn new(body: &[u8], bytes_max: usize) -> Result<Self, DecompressError> {
         let compressed: CompressedBody<'_> =
             msgpack::decode(body).map_err(DecompressError::Malformed)?;
         if compressed.algo != ALGORITHM_LZW {
-            return Err(DecompressError::Algorithm(compressed.algo));
+            return Err(DecompressError::UnknownAlgorithm(compressed.algo));
         }
         let lzw_data = compressed.buf.0;
         // Store offsets rather than a borrow. Unless it is empty, `lzw_data` is a subslice of `body`, so the pointer
         // difference is its offset.
         let start = (lzw_data.as_ptr() as usize).saturating_sub(body.as_ptr() as usize);
-        let new_decoder = || Decoder::new(BitOrder::Lsb, LITERAL_BITS);
+        let new_decoder = || Decoder::new(BitOrder::Lsb, LZW_LITERAL_BITS);
         Ok(Self {
             decoder: DECODER.take().unwrap_or_else(new_decoder),
             lzw_range: start..start + lzw_data.len(),
@@ -428,11 +428,11 @@ mod tests {
     use rand::rngs::StdRng;
 
     use super::*;
-    use crate::gossip::codec::keyring::Key;
+    use crate::gossip::codec::keyring::EncryptionKey;
     use crate::gossip::codec::packet::PacketScratch;
 
     fn compress_body(message: &[u8]) -> Vec<u8> {
-        let lzw_data = Encoder::new(BitOrder::Lsb, LITERAL_BITS)
+        let lzw_data = Encoder::new(BitOrder::Lsb, LZW_LITERAL_BITS)
             .encode(message)
             .unwrap();
         let mut body = b"\x82\xa4Algo\x00\xa3Buf".to_vec();
@@ -473,7 +473,7 @@ mod tests {
         ));
         assert!(matches!(
             decompress_body(b"\x82\xa4Algo\x01\xa3Buf\xa0", 100),
-            Err(DecompressError::Algorithm(1))
+            Err(DecompressError::UnknownAlgorithm(1))
         ));
         assert!(matches!(
             decompress_body(b"\x82\xa4Algo\x00\xa3Buf\xa0", 100),
@@ -504,9 +504,12 @@ mod tests {
 
     #[test]
     fn lzw_tables_are_not_cached_with_encryption() {
-        for keyring in [None, Some(Keyring::new(Key::new(&[1; 16]).unwrap()))] {
+        for keyring in [
+            None,
+            Some(Keyring::new(EncryptionKey::new(&[1; 16]).unwrap())),
+        ] {
             let is_unencrypted = keyring.is_none();
-            let envelope = Envelope::new(EnvelopeConfig {
+            let envelope = EnvelopeCodec::new(EnvelopeConfig {
                 keyring,
                 ..EnvelopeConfig::default()
             });
@@ -538,7 +541,7 @@ mod tests {
 
         #[test]
         fn incremental_compression_matches_one_shot(message in proptest::collection::vec(0u8..8, 1..20_000), step_len in 1usize..30_000) {
-            let mut compression = Compression::new(message.clone());
+            let mut compression = IncrementalCompressor::new(message.clone());
             let result = (0..message.len().div_ceil(step_len)).find_map(|_| compression.step(step_len));
             prop_assert_eq!(result, Some(compress(&message, false).unwrap_or(message)));
         }
@@ -546,7 +549,7 @@ mod tests {
         #[test]
         fn incremental_decompression_matches_one_shot(message in proptest::collection::vec(0u8..8, 1..20_000), step_len in 1usize..30_000) {
             let body = compress_body(&message);
-            let mut decompression = Decompression::new(&body, 20_000).unwrap();
+            let mut decompression = IncrementalDecompressor::new(&body, 20_000).unwrap();
             let mut call_count = 1;
             while !decompression.step(&body, step_len).unwrap() {
                 call_count += 1;

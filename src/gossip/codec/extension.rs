@@ -32,21 +32,21 @@ use crate::util::msgpack::value::Bytes;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 #[non_exhaustive]
-pub enum RecordType {
+pub enum ExtensionType {
     // Membership.
     /// In an ack: a summary of the responder's membership table, which reveals whether two nodes disagree.
-    MembershipDigest = 1,
+    StateDigest = 1,
     /// In a suspect message: the outcome of the suspecting node's TCP ping.
     TcpOutcome = 2,
     /// In a join intent: the node is joining now, rather than refuting a leave.
-    Joining = 3,
+    NewJoin = 3,
     /// In the response to a key query: whether the responder saves its keyring to a file.
     KeyringPersisted = 4,
     /// In the payload of a `_serf_ping` query: a request for diagnostics about the named member. A name longer than
     /// 255 bytes continues in further records.
-    Diagnose = 5,
+    DiagnosticsRequest = 5,
     /// In an alive message or a node of a push/pull: the node runs serfling.
-    Serfling = 6,
+    SerflingMark = 6,
     // Event delivery.
     /// In an event: its origin and sequence number.
     EventId = 16,
@@ -54,23 +54,23 @@ pub enum RecordType {
     Sender = 17,
     /// In a Serf state or a challenge response: the lowest Lamport times of events and queries that a newly started
     /// node should accept. Anything older predates the node.
-    Floors = 18,
+    MinLamportTimes = 18,
     /// In a challenge response: the ID of the key operation that the node is running.
     KeyOperation = 19,
     /// In an ack or a Serf state: one of the sender's cursors that has advanced recently, so that the receiver can
     /// detect missed events.
-    Head = 20,
-    /// In an ack or a Serf state: a hash of all cursors that are not listed in `Head` records.
+    RecentCursor = 20,
+    /// In an ack or a Serf state: a hash of all cursors that are not listed in `RecentCursor` records.
     CursorDigest = 21,
     /// In an ack or a Serf state: asks the receiver to start an event sync, in which two nodes exchange the events
     /// that either has missed.
-    SyncWanted = 22,
+    SyncRequest = 22,
     /// In a Serf state: selects the events without an `EventId`, such as those from Serf agents, that the response
     /// should include.
-    EventsWanted = 23,
+    EventsRequest = 23,
     /// In a Serf state: the events were prepared for a Serf agent and have had their IDs removed, so a serfling node
     /// must ignore them.
-    IdsStripped = 24,
+    EventIdsStripped = 24,
     /// In a Serf state or a challenge response: the age and Lamport time of a recent query.
     RecentQuery = 25,
     // Queries.
@@ -87,8 +87,8 @@ pub enum RecordType {
     // Dissemination has no record types yet.
 }
 
-impl From<RecordType> for u8 {
-    fn from(kind: RecordType) -> Self {
+impl From<ExtensionType> for u8 {
+    fn from(kind: ExtensionType) -> Self {
         kind as Self
     }
 }
@@ -168,7 +168,7 @@ impl Serialize for Extensions<'_> {
 }
 
 /// Appends a record to `records`. A value of more than 255 bytes does not fit, and the record is omitted.
-pub fn push_record(records: &mut Vec<u8>, kind: impl Into<u8>, value: &[u8]) {
+pub fn push_extension(records: &mut Vec<u8>, kind: impl Into<u8>, value: &[u8]) {
     if let Ok(length) = u8::try_from(value.len()) {
         records.extend_from_slice(&[kind.into(), length]);
         records.extend_from_slice(value);
@@ -192,8 +192,8 @@ mod tests {
     #[test]
     fn records_are_found_among_unknown_types() {
         let mut records = vec![200, 2, 0xaa, 0xbb];
-        push_record(&mut records, 1, b"a");
-        push_record(&mut records, 1, b"");
+        push_extension(&mut records, 1, b"a");
+        push_extension(&mut records, 1, b"");
         let values: Vec<_> = Extensions::new(&records).get_all(1).collect();
         assert_eq!(values, [&b"a"[..], b""]);
         assert_eq!(Extensions::new(&records).get(2), None);

@@ -14,7 +14,7 @@ use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
 use super::cipher::fingerprint;
-use crate::model::agent_error::{KEY_IS_PRIMARY, KEY_NOT_INSTALLED};
+use crate::model::agent_error::{KEY_IS_PRIMARY_MESSAGE, KEY_NOT_INSTALLED_MESSAGE};
 
 /// Base64 as Go decodes it: trailing bits before the padding are ignored.
 const GO_BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -29,18 +29,18 @@ const JSON_ENTRY_BYTES_MAX: usize = 64;
 
 /// A key of 16, 24 or 32 bytes, for AES-128, 192 or 256. The bytes are zeroized on drop.
 #[derive(Clone)]
-pub struct Key(Zeroizing<Box<[u8]>>);
+pub struct EncryptionKey(Zeroizing<Box<[u8]>>);
 
-impl Key {
+impl EncryptionKey {
     /// Copies `bytes` into a new key.
     ///
     /// # Errors
-    /// Returns [`KeyringError::InvalidSize`] unless the length is 16, 24 or 32 bytes.
+    /// Returns [`KeyringError::InvalidKeyLength`] unless the length is 16, 24 or 32 bytes.
     pub fn new(bytes: &[u8]) -> Result<Self, KeyringError> {
         if matches!(bytes.len(), 16 | 24 | 32) {
             Ok(Self(Zeroizing::new(bytes.into())))
         } else {
-            Err(KeyringError::InvalidSize)
+            Err(KeyringError::InvalidKeyLength)
         }
     }
 
@@ -55,7 +55,7 @@ impl Key {
     }
 }
 
-impl FromStr for Key {
+impl FromStr for EncryptionKey {
     type Err = KeyringFileError;
 
     /// Parses the base64 encoding produced by [`to_base64`](Self::to_base64).
@@ -64,16 +64,16 @@ impl FromStr for Key {
     }
 }
 
-impl PartialEq for Key {
+impl PartialEq for EncryptionKey {
     /// Compares in constant time.
     fn eq(&self, other: &Self) -> bool {
         self.as_bytes().ct_eq(other.as_bytes()).into()
     }
 }
 
-impl Eq for Key {}
+impl Eq for EncryptionKey {}
 
-impl fmt::Debug for Key {
+impl fmt::Debug for EncryptionKey {
     /// Prints only the length, so that key material cannot reach a log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Key({} bytes)", self.0.len())
@@ -86,15 +86,15 @@ impl fmt::Debug for Key {
 pub enum KeyringError {
     /// The length is not valid for AES.
     #[error("key size must be 16, 24 or 32 bytes")]
-    InvalidSize,
+    InvalidKeyLength,
     /// The keyring is full.
     #[error("The keyring is full ({KEYS_MAX} keys); remove a key that is no longer used")]
     Full,
     /// The key is not installed, so it can't be made primary.
-    #[error("{KEY_NOT_INSTALLED}")]
+    #[error("{KEY_NOT_INSTALLED_MESSAGE}")]
     NotInstalled,
     /// The primary key cannot be removed.
-    #[error("{KEY_IS_PRIMARY}")]
+    #[error("{KEY_IS_PRIMARY_MESSAGE}")]
     RemovingPrimary,
 }
 
@@ -102,10 +102,10 @@ pub enum KeyringError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Keyring {
     /// The installed keys. The first is the primary key.
-    keys: Vec<Key>,
+    keys: Vec<EncryptionKey>,
     /// Fingerprint of the *seed*, the key from the agent's configuration that this keyring was created from. The
     /// fingerprint is saved in the keyring file, and remains after a key rotation has removed the seed.
-    seed_fingerprint: Option<String>,
+    configured_key_fingerprint: Option<String>,
     /// Fingerprints of the last [`KEYS_MAX`] removed keys. They let `reconcile` recognize an outdated configuration,
     /// and are tracked only if the keyring has a seed.
     removed_fingerprints: Vec<String>,
@@ -113,19 +113,19 @@ pub struct Keyring {
 
 impl Keyring {
     /// Creates a keyring with only a primary key.
-    pub fn new(primary: Key) -> Self {
+    pub fn new(primary: EncryptionKey) -> Self {
         Self {
             keys: vec![primary],
-            seed_fingerprint: None,
+            configured_key_fingerprint: None,
             removed_fingerprints: Vec::new(),
         }
     }
 
     /// Creates a keyring from a configured key. The keyring file stores the key's fingerprint, so that after a
     /// restart a key rotation in the cluster can be distinguished from a configuration change.
-    pub fn from_configured_key(key: Key) -> Self {
+    pub fn from_configured_key(key: EncryptionKey) -> Self {
         Self {
-            seed_fingerprint: fingerprint(key.as_bytes()),
+            configured_key_fingerprint: fingerprint(key.as_bytes()),
             ..Self::new(key)
         }
     }
@@ -143,26 +143,26 @@ impl Keyring {
     ///
     /// # Errors
     /// Returns [`KeyringError::NotInstalled`] if the keyring has no seed and does not contain `key`.
-    pub fn reconcile(mut self, key: Key) -> Result<Self, KeyringError> {
+    pub fn reconcile(mut self, key: EncryptionKey) -> Result<Self, KeyringError> {
         let (key_fingerprint, is_installed) =
             (fingerprint(key.as_bytes()), self.keys.contains(&key));
         let was_removed = key_fingerprint
             .as_ref()
             .is_some_and(|candidate| self.removed_fingerprints.contains(candidate));
-        match &self.seed_fingerprint {
-            Some(_) if self.seed_fingerprint == key_fingerprint => {}
+        match &self.configured_key_fingerprint {
+            Some(_) if self.configured_key_fingerprint == key_fingerprint => {}
             Some(_) if is_installed => self.make_primary(key.as_bytes())?,
             Some(_) if was_removed => {}
             Some(_) => return Ok(Self::from_configured_key(key)),
             None if is_installed => {}
             None => return Err(KeyringError::NotInstalled),
         }
-        self.seed_fingerprint = key_fingerprint;
+        self.configured_key_fingerprint = key_fingerprint;
         Ok(self)
     }
 
     /// The keys, starting with the primary key.
-    pub fn keys(&self) -> &[Key] {
+    pub fn keys(&self) -> &[EncryptionKey] {
         &self.keys
     }
 
@@ -170,7 +170,7 @@ impl Keyring {
     ///
     /// # Errors
     /// Returns [`KeyringError::Full`] if the keyring already has the maximum number of keys.
-    pub fn install(&mut self, key: Key) -> Result<(), KeyringError> {
+    pub fn install(&mut self, key: EncryptionKey) -> Result<(), KeyringError> {
         if self.keys.contains(&key) {
             return Ok(());
         }
@@ -209,7 +209,7 @@ impl Keyring {
             Some(0) => Err(KeyringError::RemovingPrimary),
             Some(index) => {
                 let key = self.keys.remove(index);
-                if self.seed_fingerprint.is_some() {
+                if self.configured_key_fingerprint.is_some() {
                     self.removed_fingerprints
                         .extend(fingerprint(key.as_bytes()));
                     self.removed_fingerprints
@@ -272,8 +272,10 @@ impl Keyring {
         }
         let seeded: SeededKeyringFile = serde_json::from_str(json).map_err(json_error)?;
         let mut keyring = Self::from_base64(seeded.keys)?;
-        (keyring.seed_fingerprint, keyring.removed_fingerprints) =
-            (Some(seeded.begun_with), seeded.removed);
+        (
+            keyring.configured_key_fingerprint,
+            keyring.removed_fingerprints,
+        ) = (Some(seeded.begun_with), seeded.removed);
         Ok(keyring)
     }
 
@@ -295,7 +297,7 @@ impl Keyring {
         let mut json = String::with_capacity(
             JSON_ENTRY_BYTES_MAX * (2 + self.keys.len() + self.removed_fingerprints.len()),
         );
-        if let Some(seed_fingerprint) = &self.seed_fingerprint {
+        if let Some(configured_key_fingerprint) = &self.configured_key_fingerprint {
             let quoted_fingerprints = self
                 .removed_fingerprints
                 .iter()
@@ -303,7 +305,7 @@ impl Keyring {
             let removed_list = quoted_fingerprints.collect::<Vec<_>>().join(", ");
             json.extend([
                 "{\"begun_with\": \"",
-                seed_fingerprint,
+                configured_key_fingerprint,
                 "\", \"removed\": [",
             ]);
             json.extend([&removed_list, "], \"keys\": "]);
@@ -314,7 +316,7 @@ impl Keyring {
             separator = ",\n  \"";
         }
         json.push_str("\n]");
-        if self.seed_fingerprint.is_some() {
+        if self.configured_key_fingerprint.is_some() {
             json.push('}');
         }
         json
@@ -363,7 +365,7 @@ mod tests {
 
     #[test]
     fn key_operations_match_serf() {
-        let key = |byte: u8| Key::new(&[byte; 16]).unwrap();
+        let key = |byte: u8| EncryptionKey::new(&[byte; 16]).unwrap();
         let mut keyring = Keyring::new(key(1));
         keyring.install(key(2)).unwrap();
         keyring.install(key(2)).unwrap();
@@ -378,12 +380,15 @@ mod tests {
         assert_eq!(keyring.remove(&[9; 16]), Ok(()));
         keyring.remove(&[1; 16]).unwrap();
         assert_eq!(keyring.keys(), [key(2)]);
-        assert_eq!(Key::new(&[0; 3]), Err(KeyringError::InvalidSize));
+        assert_eq!(
+            EncryptionKey::new(&[0; 3]),
+            Err(KeyringError::InvalidKeyLength)
+        );
     }
 
     #[test]
     fn full_keyring_rejects_new_keys() {
-        let key = |number: usize| Key::new(&[number as u8; 16]).unwrap();
+        let key = |number: usize| EncryptionKey::new(&[number as u8; 16]).unwrap();
         let mut keyring = Keyring::new(key(0));
         for number in 1..KEYS_MAX {
             keyring.install(key(number)).unwrap();
@@ -404,7 +409,7 @@ mod tests {
     #[test]
     fn debug_output_omits_key_bytes() {
         assert_eq!(
-            format!("{:?}", Key::new(&[7; 32]).unwrap()),
+            format!("{:?}", EncryptionKey::new(&[7; 32]).unwrap()),
             "Key(32 bytes)"
         );
     }
@@ -428,7 +433,7 @@ mod tests {
         assert_eq!(Keyring::from_json("[]"), Err(KeyringFileError::Empty));
         assert_eq!(
             Keyring::from_json("[\"AQEB\"]"),
-            Err(KeyringFileError::Key(KeyringError::InvalidSize))
+            Err(KeyringFileError::Key(KeyringError::InvalidKeyLength))
         );
         assert_eq!(
             Keyring::from_json("[\"????\"]"),
@@ -438,7 +443,7 @@ mod tests {
 
     #[test]
     fn saved_keyring_wins_until_configured_key_changes() {
-        let key = |byte: u8| Key::new(&[byte; 16]).unwrap();
+        let key = |byte: u8| EncryptionKey::new(&[byte; 16]).unwrap();
         let key_ids = |keyring: &Keyring| {
             keyring
                 .keys()

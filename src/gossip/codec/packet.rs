@@ -13,11 +13,11 @@ use rand::CryptoRng;
 use zeroize::{Zeroizing, zeroize_bytes};
 
 use super::encryption::DecryptError;
-use super::envelope::{DecompressError, Envelope, LabelError, compress, decompress};
-use super::message::{MessageType, WireError};
+use super::envelope::{DecompressError, EnvelopeCodec, LabelError, compress, decompress};
+use super::message::{MessageDecodeError, MessageType};
 
 /// The default of [`EnvelopeConfig::packet_bytes`](super::envelope::EnvelopeConfig::packet_bytes).
-pub const PACKET_BYTES_BUDGET: usize = super::envelope::PACKET_BYTES_DEFAULT;
+pub const PACKET_BYTES_BUDGET: usize = super::envelope::DEFAULT_PACKET_BYTES;
 /// The packet sizes that can be configured: from the 576-byte datagram that every IPv4 host accepts to a 9,000-byte
 /// jumbo frame, each less 28 bytes of IPv4 and UDP headers.
 pub const PACKET_BYTES_RANGE: RangeInclusive<usize> = 576 - 28..=9000 - 28;
@@ -28,7 +28,7 @@ pub const PACKET_BYTES_MAX: usize = 65_507;
 pub const DECOMPRESSED_BYTES_MAX: usize = 64 * 1024;
 /// Maximum nesting depth of compressed and compound messages, not counting the compression and the compound that
 /// enclose the whole packet.
-pub const NESTED_DEPTH_MAX: usize = 4;
+pub const NESTING_DEPTH_MAX: usize = 4;
 /// Maximum number of messages in a compound. The count is encoded as one byte.
 pub const COMPOUND_MESSAGES_MAX: usize = 255;
 /// Maximum number of messages in a packet, including nested messages. The limit bounds the work per packet: even if
@@ -43,7 +43,7 @@ pub(crate) const COMPRESSION_THRESHOLD_BYTES: usize = 256;
 /// Size of a compound's header: the type byte and the message count.
 const COMPOUND_HEADER_BYTES: usize = 2;
 /// Largest scratch buffer that is kept for the next packet, in bytes.
-const SCRATCH_BYTES_RETAINED: usize = 16 * 1024;
+const RETAINED_SCRATCH_BYTES_MAX: usize = 16 * 1024;
 /// Size of the checksum header: the `HasCrc` type byte and a CRC-32.
 const CHECKSUM_HEADER_BYTES: usize = 5;
 /// First memberlist protocol version that supports checksums.
@@ -60,7 +60,7 @@ pub enum PacketError {
     Decrypt(#[from] DecryptError),
     /// The packet was corrupted in transit.
     #[error("Got invalid checksum for UDP packet: {actual:x}, {expected:x}")]
-    Checksum {
+    ChecksumMismatch {
         /// Checksum of the received data.
         actual: u32,
         /// Checksum in the packet.
@@ -76,14 +76,14 @@ pub enum PacketError {
     #[error("missing message type byte")]
     Empty,
     /// Messages are nested too deeply.
-    #[error("messages are nested more than {NESTED_DEPTH_MAX} levels deep")]
+    #[error("messages are nested more than {NESTING_DEPTH_MAX} levels deep")]
     TooDeep,
     /// A compound is missing this many messages.
     #[error("Compound request had {0} truncated messages")]
     MissingMessages(usize),
     /// A message cannot be decoded.
     #[error(transparent)]
-    Message(#[from] WireError),
+    Message(#[from] MessageDecodeError),
     /// The packet contains too many messages.
     #[error("the packet has more than {MESSAGES_PER_PACKET_MAX} messages; dropping the rest")]
     TooManyMessages,
@@ -106,7 +106,7 @@ impl PacketScratch {
     pub fn wipe(&mut self) {
         for buffer in [&mut self.decrypted, &mut self.decompressed] {
             zeroize_bytes(buffer);
-            if buffer.capacity() > SCRATCH_BYTES_RETAINED {
+            if buffer.capacity() > RETAINED_SCRATCH_BYTES_MAX {
                 *buffer = Vec::new();
             }
         }
@@ -164,7 +164,7 @@ impl<'a> PacketMessages<'a> {
     /// in reverse order.
     pub fn in_processing_order(self) -> impl Iterator<Item = &'a [u8]> {
         let has_priority = |message: &[u8], priority: ProcessingPriority| {
-            ProcessingPriority::of(message) == priority
+            ProcessingPriority::of_message(message) == priority
         };
         let immediate = self
             .clone()
@@ -194,7 +194,7 @@ enum ProcessingPriority {
 impl ProcessingPriority {
     /// Classifies a message by its type byte. `in_processing_order` calls this three times per message, so it must be
     /// cheap.
-    fn of(message: &[u8]) -> Self {
+    fn of_message(message: &[u8]) -> Self {
         use MessageType::{Alive, Compound, Compress, Dead, Suspect, User};
         match message.first().copied().and_then(MessageType::from_byte) {
             Some(Alive) => Self::Alive,
@@ -241,17 +241,17 @@ impl DoubleEndedIterator for PacketMessages<'_> {
 /// that a malicious packet cannot cause unbounded work.
 #[derive(Debug)]
 pub struct NestingBudget {
-    messages_left: usize,
-    depth_left: usize,
-    bytes_left: usize,
+    remaining_messages: usize,
+    remaining_depth: usize,
+    remaining_bytes: usize,
 }
 
 impl Default for NestingBudget {
     fn default() -> Self {
         Self {
-            messages_left: MESSAGES_PER_PACKET_MAX,
-            depth_left: NESTED_DEPTH_MAX,
-            bytes_left: DECOMPRESSED_BYTES_MAX,
+            remaining_messages: MESSAGES_PER_PACKET_MAX,
+            remaining_depth: NESTING_DEPTH_MAX,
+            remaining_bytes: DECOMPRESSED_BYTES_MAX,
         }
     }
 }
@@ -267,35 +267,35 @@ impl NestingBudget {
         message: &'a [u8],
         buffer: &'a mut Vec<u8>,
     ) -> Result<Option<PacketMessages<'a>>, PacketError> {
-        let messages_left = self.messages_left.checked_sub(1);
-        self.messages_left = messages_left.ok_or(PacketError::TooManyMessages)?;
+        let remaining_messages = self.remaining_messages.checked_sub(1);
+        self.remaining_messages = remaining_messages.ok_or(PacketError::TooManyMessages)?;
         let (&kind, body) = message.split_first().ok_or(PacketError::Empty)?;
         let is_compressed = kind == MessageType::Compress as u8;
         if !is_compressed && kind != MessageType::Compound as u8 {
             return Ok(None);
         }
-        let depth_left = self.depth_left.checked_sub(1);
-        let depth_left = depth_left.ok_or(PacketError::TooDeep)?;
+        let remaining_depth = self.remaining_depth.checked_sub(1);
+        let remaining_depth = remaining_depth.ok_or(PacketError::TooDeep)?;
         let messages = if is_compressed {
-            let result = decompress(body, self.bytes_left, buffer, false);
+            let result = decompress(body, self.remaining_bytes, buffer, false);
             // A failed decompression is charged to the budget too.
-            self.bytes_left = self.bytes_left.saturating_sub(buffer.len());
+            self.remaining_bytes = self.remaining_bytes.saturating_sub(buffer.len());
             result?;
             PacketMessages::parse(buffer)?
         } else {
             PacketMessages::parse(message)?
         };
-        self.depth_left = depth_left;
+        self.remaining_depth = remaining_depth;
         Ok(Some(messages))
     }
 
     /// Returns to the enclosing nesting level. Call this once for each `enter` that returned messages.
     pub const fn leave(&mut self) {
-        self.depth_left += 1;
+        self.remaining_depth += 1;
     }
 }
 
-impl Envelope {
+impl EnvelopeCodec {
     /// Checks the label and checksum of a received packet, and decrypts and decompresses it. Nested messages are
     /// left to [`NestingBudget`].
     ///
@@ -336,10 +336,10 @@ impl Envelope {
     }
 
     /// Bytes available for messages, including [`COMPOUND_ENTRY_BYTES`] for each, in a packet of the configured size.
-    pub fn max_payload_len(&self) -> usize {
+    pub fn payload_bytes_max(&self) -> usize {
         let encryption_overhead = self
             .outgoing_ciphers()
-            .map_or(0, |_| self.config.encryption.overhead());
+            .map_or(0, |_| self.config.encryption.overhead_bytes_max());
         let label_overhead = self.config.label.header_len();
         self.config.packet_bytes
             - label_overhead
@@ -350,7 +350,7 @@ impl Envelope {
 
     /// Encodes messages, type bytes included, as packets for a node that supports memberlist's protocol up to
     /// `receiver_protocol_max` (0 if unknown). A packet contains up to [`COMPOUND_MESSAGES_MAX`] messages,
-    /// regardless of its size: the caller must stay within [`Self::max_payload_len`].
+    /// regardless of its size: the caller must stay within [`Self::payload_bytes_max`].
     ///
     /// `rng` must be cryptographically secure.
     ///
@@ -412,7 +412,7 @@ impl Envelope {
             .flatten();
         let message = compressed.as_deref().unwrap_or(message);
         let label = &self.config.label;
-        let encryption_overhead = self.config.encryption.overhead();
+        let encryption_overhead = self.config.encryption.overhead_bytes_max();
         let overhead = label.header_len() + encryption_overhead + CHECKSUM_HEADER_BYTES;
         let mut out = Vec::with_capacity(message.len() + overhead);
         label.write_header(&mut out);
@@ -456,7 +456,7 @@ fn verify_checksum(bytes: &[u8]) -> Result<&[u8], PacketError> {
     if actual == expected {
         Ok(rest)
     } else {
-        Err(PacketError::Checksum { actual, expected })
+        Err(PacketError::ChecksumMismatch { actual, expected })
     }
 }
 

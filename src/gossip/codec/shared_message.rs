@@ -14,7 +14,7 @@ pub struct SharedMessage(Arc<[u8]>);
 
 impl SharedMessage {
     /// Encodes `body` as a user message.
-    pub(crate) fn user(body: &[u8]) -> Self {
+    pub(crate) fn from_user_body(body: &[u8]) -> Self {
         // Collecting an iterator of known length needs only one allocation. Filling it and then overwriting the body
         // takes two block operations, whereas a chained iterator would copy byte by byte.
         let mut message: Arc<[u8]> = repeat_n(MessageType::User as u8, 1 + body.len()).collect();

@@ -16,12 +16,12 @@ mod remote_state;
 use std::ops::Range;
 
 use super::encryption::DecryptError;
-use super::envelope::{DecompressError, Envelope, LabelError};
-use super::message::WireError;
+use super::envelope::{DecompressError, EnvelopeCodec, LabelError};
+use super::message::MessageDecodeError;
 use crate::util::msgpack::frame::{FrameScanner, FrameTooLong};
 
 pub use encode::{
-    encode_extended_push_pull, encode_push_pull, encode_request, encode_user_message,
+    encode_delegate_request, encode_extended_push_pull, encode_push_pull, encode_user_message,
 };
 pub use reader::StreamReader;
 pub use remote_state::RemoteState;
@@ -46,12 +46,12 @@ const _: () = assert!(
         <= INBOUND_STATE_BYTES_MAX
 );
 /// Maximum number of nodes in a push/pull (memberlist's `maxPushStateNodes`).
-pub const NODES_MAX: u64 = 1024 * 1024;
+pub const PUSH_PULL_NODES_MAX: u64 = 1024 * 1024;
 /// Maximum size of a node entry in a push/pull, in bytes. A larger entry fails the whole stream. An entry between the
 /// [largest valid size](super::message::MESSAGE_BYTES_MAX) and this limit is merely skipped.
 pub const NODE_BYTES_MAX: usize = 64 * 1024;
 /// Maximum size of a delegate request or reply, in bytes.
-pub const REQUEST_BYTES_MAX: usize = 2 * 1024 * 1024;
+pub const DELEGATE_REQUEST_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Size of the type and length prefix of an encrypted message, in bytes.
 const ENCRYPTED_HEADER_BYTES: usize = 5;
 
@@ -96,7 +96,7 @@ pub enum StreamError {
     Frame(#[from] FrameTooLong),
     /// The message cannot be decoded or is not allowed on streams.
     #[error(transparent)]
-    Message(#[from] WireError),
+    Message(#[from] MessageDecodeError),
 }
 
 /// A complete message received on a stream.
@@ -107,7 +107,7 @@ pub enum StreamMessage {
     /// A user message.
     User(Vec<u8>),
     /// A request from the peer's delegate (the layer above memberlist), or the reply to this node's request.
-    Request(Vec<u8>),
+    DelegateRequest(Vec<u8>),
     /// A ping, to which the receiver responds with [`StreamMessage::Ack`].
     Ping {
         /// Sequence number, repeated in the ack.
@@ -139,7 +139,7 @@ fn scan_object(
 }
 
 /// Builds the associated data that the authentication tag covers: the encryption header and the label.
-fn associated_data(header: [u8; ENCRYPTED_HEADER_BYTES], envelope: &Envelope) -> Vec<u8> {
+fn associated_data(header: [u8; ENCRYPTED_HEADER_BYTES], envelope: &EnvelopeCodec) -> Vec<u8> {
     [&header[..], envelope.config.label.as_str().as_bytes()].concat()
 }
 

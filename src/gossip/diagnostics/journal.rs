@@ -180,7 +180,7 @@ pub enum Observation {
     #[serde(rename = "q")]
     Isolated(bool),
     /// Traffic from the member's address had a different encryption key or label. The journal does not store this
-    /// observation: reports derive it from the [`Rejections`](super::rejections::Rejections).
+    /// observation: reports derive it from the [`RejectionTable`](super::rejections::RejectionTable).
     #[serde(rename = "k")]
     Undecryptable,
 }
@@ -249,7 +249,7 @@ impl Observation {
 
 /// An observation with its timestamps and repeat count.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
+pub struct JournalEntry {
     /// Time of the first occurrence.
     pub first_at: Instant,
     /// Time of the latest occurrence.
@@ -260,7 +260,7 @@ pub struct Entry {
     pub observation: Observation,
 }
 
-impl Entry {
+impl JournalEntry {
     /// The memory that this entry uses, including the name of `member` and its slot in the eviction queue.
     fn memory_bytes(&self, member: &str) -> usize {
         size_of::<Self>() + size_of::<NodeName>() + member.len() + self.observation.heap_bytes()
@@ -271,7 +271,7 @@ impl Entry {
 #[derive(Debug, Default)]
 pub struct Journal {
     /// The entries about each member, oldest first.
-    entries: HashMap<NodeName, VecDeque<Entry>>,
+    entries: HashMap<NodeName, VecDeque<JournalEntry>>,
     /// Member names in eviction order, with one slot per entry. Popping a name evicts that member's oldest entry.
     eviction_queue: VecDeque<NodeName>,
     /// [`last_degraded_at`](Self::last_degraded_at) of every member, sorted, so that a time range can be counted by
@@ -283,7 +283,7 @@ pub struct Journal {
 impl Journal {
     /// Adds an observation. If the journal is full, an observation about a verified member evicts the oldest entries,
     /// and any other observation is dropped.
-    pub(crate) fn add(
+    pub(crate) fn record(
         &mut self,
         now: Instant,
         member: &NodeName,
@@ -293,7 +293,7 @@ impl Journal {
         if self.try_coalesce(now, member, &observation) {
             return;
         }
-        let entry = Entry {
+        let entry = JournalEntry {
             first_at: now,
             last_at: now,
             count: 1,
@@ -378,19 +378,19 @@ impl Journal {
     }
 
     /// The entries about a member, oldest first.
-    pub fn entries(&self, member: &str) -> impl DoubleEndedIterator<Item = &Entry> {
+    pub fn entries(&self, member: &str) -> impl DoubleEndedIterator<Item = &JournalEntry> {
         self.entries.get(member).into_iter().flatten()
     }
 
     /// The time of a member's latest degraded probe or failure.
     pub fn last_degraded_at(&self, member: &str) -> Option<Instant> {
-        self.last_at(member, Observation::is_degraded)
+        self.last_observed_at(member, Observation::is_degraded)
     }
 
     /// Whether a member has had a degraded probe or a failure, and no [`Observation::DirectAck`] since.
     pub fn is_degraded(&self, member: &str) -> bool {
         self.last_degraded_at(member).is_some_and(|degraded_at| {
-            let acked_at = self.last_at(member, |observation| {
+            let acked_at = self.last_observed_at(member, |observation| {
                 matches!(observation, Observation::DirectAck(_))
             });
             acked_at.is_none_or(|acked_at| acked_at < degraded_at)
@@ -398,7 +398,11 @@ impl Journal {
     }
 
     /// The time of a member's latest observation that matches `predicate`.
-    fn last_at(&self, member: &str, predicate: fn(&Observation) -> bool) -> Option<Instant> {
+    fn last_observed_at(
+        &self,
+        member: &str,
+        predicate: fn(&Observation) -> bool,
+    ) -> Option<Instant> {
         self.entries(member)
             .filter(|entry| predicate(&entry.observation))
             .map(|entry| entry.last_at)
@@ -454,9 +458,9 @@ mod tests {
         let [n2, n3]: [NodeName; 2] = ["n2".into(), "n3".into()];
         for bytes in [90, 1200, 80] {
             now += Duration::from_secs(1);
-            journal.add(now, &n3, true, degraded_probe(AckPath::Relayed, bytes));
-            journal.add(now, &n3, true, Observation::DirectAck(bytes));
-            journal.add(now, &n2, true, degraded_probe(AckPath::None, bytes));
+            journal.record(now, &n3, true, degraded_probe(AckPath::Relayed, bytes));
+            journal.record(now, &n3, true, Observation::DirectAck(bytes));
+            journal.record(now, &n2, true, degraded_probe(AckPath::None, bytes));
         }
         // Losses of large and small packets are recorded separately.
         assert_eq!(repeat_counts(&journal, "n3"), [2, 3, 1]);
@@ -476,10 +480,10 @@ mod tests {
             assert_eq!(journal.degraded_count_around(distant, "n3"), 0);
         }
         // After a membership change or the coalescing window, a repetition gets a new entry.
-        journal.add(now, &n3, true, Observation::Recovered);
-        journal.add(now, &n3, true, Observation::DirectAck(1));
+        journal.record(now, &n3, true, Observation::Recovered);
+        journal.record(now, &n3, true, Observation::DirectAck(1));
         now += 2 * COALESCE_WINDOW;
-        journal.add(now, &n3, true, Observation::DirectAck(1));
+        journal.record(now, &n3, true, Observation::DirectAck(1));
         assert_eq!(repeat_counts(&journal, "n3"), [2, 3, 1, 1, 1, 1]);
         let entries = journal.entries.values().flatten();
         // Only the length of the member name matters, and both names have two characters.
@@ -491,27 +495,27 @@ mod tests {
     fn evidence_of_failure_is_kept_while_member_is_down() {
         let (mut journal, mut now) = (Journal::default(), Instant::now());
         let n3: NodeName = "n3".into();
-        journal.add(now, &n3, true, degraded_probe(AckPath::None, 80));
-        journal.add(now, &n3, true, Observation::Failed(None));
+        journal.record(now, &n3, true, degraded_probe(AckPath::None, 80));
+        journal.record(now, &n3, true, Observation::Failed(None));
         for port in 0..1000 {
             now += 2 * COALESCE_WINDOW;
             let source = SocketAddr::from(([10, 0, 0, 3], port));
-            journal.add(now, &n3, true, Observation::HeardFrom(source));
+            journal.record(now, &n3, true, Observation::HeardFrom(source));
         }
         assert_eq!(repeat_counts(&journal, "n3"), [1, 1, 1000]);
-        journal.add(now, &n3, true, Observation::Recovered);
-        journal.add(now, &n3, true, Observation::DirectAck(1));
+        journal.record(now, &n3, true, Observation::Recovered);
+        journal.record(now, &n3, true, Observation::DirectAck(1));
         now += 2 * COALESCE_WINDOW;
-        journal.add(now, &n3, true, Observation::DirectAck(1));
+        journal.record(now, &n3, true, Observation::DirectAck(1));
         assert_eq!(repeat_counts(&journal, "n3"), [1, 1, 1000, 1, 1, 1]);
     }
 
     #[test]
     fn only_new_verified_members_evict_entries_of_other_members() {
         let (mut journal, now) = (Journal::default(), Instant::now());
-        journal.add(now, &"quiet".into(), true, Observation::Left);
+        journal.record(now, &"quiet".into(), true, Observation::Left);
         for _ in 0..10_000 {
-            journal.add(now, &"flapping".into(), true, Observation::Recovered);
+            journal.record(now, &"flapping".into(), true, Observation::Recovered);
         }
         assert_eq!(
             repeat_counts(&journal, "flapping").len(),
@@ -519,13 +523,13 @@ mod tests {
         );
         for number in 0..10_000 {
             let spoofed = format!("x{number}").into();
-            journal.add(now, &spoofed, false, Observation::Failed(None));
+            journal.record(now, &spoofed, false, Observation::Failed(None));
         }
         assert_eq!(repeat_counts(&journal, "quiet"), [1]);
         assert!((MEMORY_BYTES_MAX / 2..=MEMORY_BYTES_MAX).contains(&journal.memory_bytes()));
         for number in 0..10_000 {
             let verified = format!("r{number}").into();
-            journal.add(now, &verified, true, Observation::Failed(None));
+            journal.record(now, &verified, true, Observation::Failed(None));
         }
         assert_eq!(repeat_counts(&journal, "quiet"), [0; 0]);
         assert!(journal.memory_bytes() <= MEMORY_BYTES_MAX);

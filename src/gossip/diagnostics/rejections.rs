@@ -34,38 +34,38 @@ impl Transport {
 /// Why a packet or stream was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Reason {
+pub enum RejectionReason {
     /// The sender is outside the allowed networks, or belongs to another cluster, one of whose members used to have
     /// this node's address.
     NotAllowed,
     /// The label belongs to a different cluster.
-    Label,
+    LabelMismatch,
     /// Encryption mismatch: the input is unencrypted, uses an unknown key, or this node has no keys.
-    Decrypt,
+    DecryptionFailed,
     /// The packet was corrupted in transit.
-    Checksum,
+    ChecksumMismatch,
     /// The input cannot be decoded.
     Malformed,
     /// The input exceeds a size limit.
     TooLarge,
     /// A concurrency or memory limit was reached.
-    TooMany,
+    OverCapacity,
     /// The stream timed out or was closed early.
-    Unfinished,
+    Incomplete,
 }
 
-impl Reason {
+impl RejectionReason {
     /// The label that identifies this value in the output of `stats` and in metrics.
     pub const fn name(self) -> &'static str {
         match self {
             Self::NotAllowed => "not_allowed",
-            Self::Label => "label",
-            Self::Decrypt => "decrypt",
-            Self::Checksum => "checksum",
+            Self::LabelMismatch => "label",
+            Self::DecryptionFailed => "decrypt",
+            Self::ChecksumMismatch => "checksum",
             Self::Malformed => "malformed",
             Self::TooLarge => "too_large",
-            Self::TooMany => "too_many",
-            Self::Unfinished => "unfinished",
+            Self::OverCapacity => "too_many",
+            Self::Incomplete => "unfinished",
         }
     }
 
@@ -73,13 +73,13 @@ impl Reason {
     pub fn from_name(name: &str) -> Option<Self> {
         let reasons = [
             Self::NotAllowed,
-            Self::Label,
-            Self::Decrypt,
-            Self::Checksum,
+            Self::LabelMismatch,
+            Self::DecryptionFailed,
+            Self::ChecksumMismatch,
             Self::Malformed,
             Self::TooLarge,
-            Self::TooMany,
-            Self::Unfinished,
+            Self::OverCapacity,
+            Self::Incomplete,
         ];
         reasons.into_iter().find(|reason| reason.name() == name)
     }
@@ -87,12 +87,12 @@ impl Reason {
     /// Classifies a stream error.
     pub(crate) const fn from_stream_error(error: &StreamError) -> Self {
         match error {
-            StreamError::Label(_) => Self::Label,
+            StreamError::Label(_) => Self::LabelMismatch,
             StreamError::UnexpectedEncryption
             | StreamError::NotEncrypted
-            | StreamError::Decrypt(_) => Self::Decrypt,
+            | StreamError::Decrypt(_) => Self::DecryptionFailed,
             StreamError::TooLarge(_) | StreamError::TooManyNodes(_) => Self::TooLarge,
-            StreamError::Truncated => Self::Unfinished,
+            StreamError::Truncated => Self::Incomplete,
             StreamError::Decompress(_) | StreamError::Frame(_) | StreamError::Message(_) => {
                 Self::Malformed
             }
@@ -103,13 +103,13 @@ impl Reason {
 /// The input that was rejected from one source, on one transport, for one reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Rejection {
+pub struct RejectionEntry {
     /// The sender's address, which may be spoofed.
     pub source: IpAddr,
     /// How the input arrived.
     pub transport: Transport,
     /// Why the input was rejected.
-    pub reason: Reason,
+    pub reason: RejectionReason,
     /// Number of packets, messages or streams.
     pub count: u64,
     /// Time of the first occurrence.
@@ -120,19 +120,19 @@ pub struct Rejection {
 
 /// Counts of rejected packets and streams.
 #[derive(Debug, Default)]
-pub struct Rejections {
-    entries: Vec<Rejection>,
+pub struct RejectionTable {
+    entries: Vec<RejectionEntry>,
     evicted_count: u64,
 }
 
-impl Rejections {
+impl RejectionTable {
     /// Counts a rejected packet or stream. The source port is ignored, because it changes with every connection.
-    pub(crate) fn add(
+    pub(crate) fn record(
         &mut self,
         now: Instant,
         from: SocketAddr,
         transport: Transport,
-        reason: Reason,
+        reason: RejectionReason,
     ) {
         let source = from.ip().to_canonical();
         let existing = self.entries.iter_mut().find(|entry| {
@@ -148,7 +148,7 @@ impl Rejections {
         {
             self.evicted_count += self.entries.swap_remove(index).count;
         }
-        self.entries.push(Rejection {
+        self.entries.push(RejectionEntry {
             source,
             transport,
             reason,
@@ -159,7 +159,7 @@ impl Rejections {
     }
 
     /// The entries, in no particular order.
-    pub fn iter(&self) -> impl Iterator<Item = &Rejection> {
+    pub fn iter(&self) -> impl Iterator<Item = &RejectionEntry> {
         self.entries.iter()
     }
 
@@ -177,14 +177,34 @@ mod tests {
 
     #[test]
     fn counts_are_kept_per_source_transport_and_reason() {
-        let (mut rejections, start) = (Rejections::default(), Instant::now());
+        let (mut rejections, start) = (RejectionTable::default(), Instant::now());
         let later = start + Duration::from_secs(1);
         let [first_source, second_source] =
             [1, 2].map(|octet| SocketAddr::from(([10, 0, 0, octet], 7946)));
-        rejections.add(start, first_source, Transport::Packet, Reason::Decrypt);
-        rejections.add(later, first_source, Transport::Packet, Reason::Decrypt);
-        rejections.add(later, first_source, Transport::Stream, Reason::Decrypt);
-        rejections.add(later, second_source, Transport::Packet, Reason::Label);
+        rejections.record(
+            start,
+            first_source,
+            Transport::Packet,
+            RejectionReason::DecryptionFailed,
+        );
+        rejections.record(
+            later,
+            first_source,
+            Transport::Packet,
+            RejectionReason::DecryptionFailed,
+        );
+        rejections.record(
+            later,
+            first_source,
+            Transport::Stream,
+            RejectionReason::DecryptionFailed,
+        );
+        rejections.record(
+            later,
+            second_source,
+            Transport::Packet,
+            RejectionReason::LabelMismatch,
+        );
         let entries: Vec<_> = rejections
             .iter()
             .map(|entry| (entry.source, entry.count, entry.first_at, entry.last_at))
@@ -199,12 +219,17 @@ mod tests {
 
     #[test]
     fn spoofed_sources_do_not_evict_heavy_hitter() {
-        let (mut rejections, now) = (Rejections::default(), Instant::now());
+        let (mut rejections, now) = (RejectionTable::default(), Instant::now());
         let heavy_hitter = SocketAddr::from(([10, 0, 0, 1], 7946));
         for number in 0..10_000u32 {
-            rejections.add(now, heavy_hitter, Transport::Packet, Reason::Decrypt);
+            rejections.record(
+                now,
+                heavy_hitter,
+                Transport::Packet,
+                RejectionReason::DecryptionFailed,
+            );
             let spoofed = SocketAddr::from((number.to_be_bytes(), 7946));
-            rejections.add(now, spoofed, Transport::Packet, Reason::Malformed);
+            rejections.record(now, spoofed, Transport::Packet, RejectionReason::Malformed);
         }
         assert_eq!(rejections.iter().count(), ENTRIES_MAX);
         let largest = rejections.iter().max_by_key(|entry| entry.count).unwrap();

@@ -15,7 +15,7 @@ pub struct BroadcastToken(pub u64);
 #[non_exhaustive]
 pub struct BroadcastOptions {
     /// The node that the broadcast is about. A broadcast replaces a queued one with the same key.
-    pub key: Option<NodeName>,
+    pub subject: Option<NodeName>,
     /// Returned in [`GossipEvent::BroadcastDone`](crate::gossip::GossipEvent::BroadcastDone).
     pub token: Option<BroadcastToken>,
     /// Whether to send the message directly to all members before gossiping it. This is for
@@ -43,7 +43,7 @@ impl BroadcastKind {
 
     /// Whether messages of this kind are meant only for the nodes that were members when the message was sent. This
     /// is true of events and queries, whereas later members still need membership updates and intents.
-    pub(crate) const fn is_transient(self) -> bool {
+    pub(crate) const fn is_event_or_query(self) -> bool {
         matches!(self, Self::Queries | Self::Events)
     }
 }
@@ -53,16 +53,16 @@ impl BroadcastKind {
 pub(super) struct Broadcast {
     pub(super) kind: BroadcastKind,
     /// A counter that orders the broadcasts of all kinds by the time they were queued.
-    pub(super) sequence: u64,
+    pub(super) seq: u64,
     pub(super) message: SharedMessage,
-    pub(super) key: Option<NodeName>,
+    pub(super) subject: Option<NodeName>,
     pub(super) token: Option<BroadcastToken>,
     pub(super) deadline: Option<Instant>,
 }
 
 impl Broadcast {
     /// The space that the message takes in a compound packet, in bytes.
-    pub(super) fn wire_len(&self) -> usize {
+    pub(super) fn encoded_len(&self) -> usize {
         self.message.len() + COMPOUND_ENTRY_BYTES
     }
 
@@ -71,23 +71,23 @@ impl Broadcast {
     }
 
     /// Whether the broadcast may be sent to a member: it has not expired and, if it is an event or a query, does not
-    /// predate the member's join. `first_sequence` is the sequence number of the first broadcast that was queued
+    /// predate the member's join. `first_seq` is the sequence number of the first broadcast that was queued
     /// after the member joined.
     ///
     /// A joining Serf agent treats every event and query as new until it has merged a member's state, so it must not
     /// be sent any from before it joined.
-    pub(super) fn should_send(&self, now: Instant, first_sequence: u64) -> bool {
-        !self.is_expired(now) && (!self.kind.is_transient() || self.sequence >= first_sequence)
+    pub(super) fn should_send(&self, now: Instant, first_seq: u64) -> bool {
+        !self.is_expired(now) && (!self.kind.is_event_or_query() || self.seq >= first_seq)
     }
 
     /// An event without a key, token or deadline.
     #[cfg(test)]
-    pub(super) fn for_tests(sequence: u64, message: &[u8]) -> Self {
+    pub(super) fn for_tests(seq: u64, message: &[u8]) -> Self {
         Self {
             kind: BroadcastKind::Events,
-            sequence,
+            seq,
             message: message.into(),
-            key: None,
+            subject: None,
             token: None,
             deadline: None,
         }

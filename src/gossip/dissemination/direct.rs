@@ -6,21 +6,21 @@
 //! without a batching timer.
 //!
 //! One token bucket limits the bytes sent to all members together. The queue itself never drops a message: producers
-//! check [`DirectSend::has_capacity`] and apply backpressure.
+//! check [`DirectSender::has_capacity`] and apply backpressure.
 //!
 //! A Serf agent handles waiting messages last in, first out. While a member may be a Serf agent, batches are
 //! therefore spaced so that the agent has handled one batch before the next arrives.
 //!
-//! Invariant: `backlogs` and `keyed_count` summarize exactly the entries of `queue`.
+//! Invariant: `backlogs` and `with_subject_count` summarize exactly the entries of `queue`.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use super::broadcast::{Broadcast, BroadcastKind};
-use crate::gossip::action::Action;
+use crate::gossip::action::GossipAction;
 use crate::gossip::codec::packet::COMPOUND_MESSAGES_MAX;
-use crate::gossip::context::Context;
-use crate::gossip::membership::state::Members;
+use crate::gossip::context::GossipContext;
+use crate::gossip::membership::state::Membership;
 use crate::gossip::membership::table::NodeId;
 use crate::util::token_bucket::TokenBucket;
 
@@ -46,20 +46,20 @@ const SERF_BATCH_INTERVAL_MIN: Duration = Duration::from_millis(5);
 
 /// The total size of the queued broadcasts of one kind.
 #[derive(Debug, Clone, Copy, Default)]
-struct Backlog {
+struct BacklogSize {
     message_count: usize,
     bytes: usize,
 }
 
 /// The send queue, and the fan-out in progress.
 #[derive(Debug)]
-pub(super) struct DirectSend {
+pub(super) struct DirectSender {
     queue: VecDeque<Broadcast>,
     /// Indexed by [`BroadcastKind`].
-    backlogs: [Backlog; BroadcastKind::COUNT],
+    backlogs: [BacklogSize; BroadcastKind::COUNT],
     /// Number of queued broadcasts that have a key. Events have none, so this count lets a lookup by key skip the
     /// linear scan of a queue that holds only events.
-    keyed_count: usize,
+    with_subject_count: usize,
     /// The batch that is being fanned out, oldest message first.
     batch: Vec<Broadcast>,
     /// The members that have not been sent the batch yet, verified members first.
@@ -71,13 +71,13 @@ pub(super) struct DirectSend {
     deadline: Option<Instant>,
 }
 
-impl DirectSend {
+impl DirectSender {
     /// Creates an empty queue that sends at most `rate` bytes per second.
     pub(super) fn new(now: Instant, rate: usize) -> Self {
         Self {
             queue: VecDeque::new(),
             backlogs: Default::default(),
-            keyed_count: 0,
+            with_subject_count: 0,
             batch: Vec::new(),
             receivers: VecDeque::new(),
             bucket: TokenBucket::new(now, rate, BURST_DURATION),
@@ -105,8 +105,8 @@ impl DirectSend {
     /// [`BACKLOG_DURATION_MAX`], but at least one packet.
     pub(super) fn has_capacity(
         &self,
-        cx: &Context,
-        members: &Members,
+        cx: &GossipContext,
+        members: &Membership,
         kind: BroadcastKind,
     ) -> bool {
         let backlog_bytes = self.backlogs[kind as usize].bytes;
@@ -114,7 +114,7 @@ impl DirectSend {
             BroadcastKind::Queries => QUERY_BACKLOG_PACKETS,
             _ => 1,
         };
-        if backlog_bytes < packets_min * cx.envelope.max_payload_len() {
+        if backlog_bytes < packets_min * cx.envelope.payload_bytes_max() {
             return true;
         }
         let receiver_count = members.live_peer_count.clamp(1, RECEIVERS_MAX);
@@ -122,7 +122,7 @@ impl DirectSend {
         // With Serf agents, only one packet is sent per batch interval, which lowers the limit.
         let serf_batch_count =
             BACKLOG_DURATION_MAX.as_millis() / SERF_BATCH_INTERVAL_MIN.as_millis();
-        let serf_backlog_max = serf_batch_count as usize * cx.envelope.max_payload_len();
+        let serf_backlog_max = serf_batch_count as usize * cx.envelope.payload_bytes_max();
         backlog_bytes < rate_per_receiver / 1000 * BACKLOG_DURATION_MAX.as_millis() as usize
             && (backlog_bytes < serf_backlog_max || !members.nodes.may_have_serf_agents())
     }
@@ -131,8 +131,8 @@ impl DirectSend {
     pub(super) fn push(&mut self, now: Instant, broadcast: Broadcast) {
         let backlog = &mut self.backlogs[broadcast.kind as usize];
         backlog.message_count += 1;
-        backlog.bytes += broadcast.wire_len();
-        self.keyed_count += usize::from(broadcast.key.is_some());
+        backlog.bytes += broadcast.encoded_len();
+        self.with_subject_count += usize::from(broadcast.subject.is_some());
         self.queue.push_back(broadcast);
         if self.deadline.is_none() {
             self.update_deadline(now);
@@ -140,30 +140,31 @@ impl DirectSend {
     }
 
     /// Whether a broadcast with this key is queued.
-    pub(super) fn contains(&self, kind: BroadcastKind, key: &str) -> bool {
-        self.position(kind, key).is_some()
+    pub(super) fn contains(&self, kind: BroadcastKind, subject: &str) -> bool {
+        self.position(kind, subject).is_some()
     }
 
     /// Removes the queued broadcast with this key.
-    pub(super) fn remove(&mut self, kind: BroadcastKind, key: &str) -> Option<Broadcast> {
-        self.remove_at(self.position(kind, key)?)
+    pub(super) fn remove(&mut self, kind: BroadcastKind, subject: &str) -> Option<Broadcast> {
+        self.remove_at(self.position(kind, subject)?)
     }
 
-    fn position(&self, kind: BroadcastKind, key: &str) -> Option<usize> {
-        if self.keyed_count == 0 {
+    fn position(&self, kind: BroadcastKind, subject: &str) -> Option<usize> {
+        if self.with_subject_count == 0 {
             return None;
         }
         let mut entries = self.queue.iter();
-        entries
-            .position(|broadcast| broadcast.kind == kind && broadcast.key.as_deref() == Some(key))
+        entries.position(|broadcast| {
+            broadcast.kind == kind && broadcast.subject.as_deref() == Some(subject)
+        })
     }
 
     fn remove_at(&mut self, index: usize) -> Option<Broadcast> {
         let broadcast = self.queue.remove(index)?;
         let backlog = &mut self.backlogs[broadcast.kind as usize];
         backlog.message_count -= 1;
-        backlog.bytes -= broadcast.wire_len();
-        self.keyed_count -= usize::from(broadcast.key.is_some());
+        backlog.bytes -= broadcast.encoded_len();
+        self.with_subject_count -= usize::from(broadcast.subject.is_some());
         Some(broadcast)
     }
 
@@ -178,9 +179,9 @@ impl DirectSend {
     /// verified members that it is sent to.
     pub(super) fn transmit(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
-        mut on_dequeue: impl FnMut(&mut Context, Broadcast, usize),
+        cx: &mut GossipContext,
+        members: &Membership,
+        mut on_dequeue: impl FnMut(&mut GossipContext, Broadcast, usize),
     ) {
         if self.deadline.is_none_or(|deadline| deadline > cx.now) {
             return;
@@ -229,14 +230,14 @@ impl DirectSend {
 
     /// Moves one packet's worth of broadcasts, or one oversized broadcast, into the batch and
     /// selects its receivers. Returns how many of them are verified.
-    fn start_batch(&mut self, cx: &mut Context, members: &Members) -> usize {
-        let max_payload_len = cx.envelope.max_payload_len();
+    fn start_batch(&mut self, cx: &mut GossipContext, members: &Membership) -> usize {
+        let max_payload_len = cx.envelope.payload_bytes_max();
         let mut batch_bytes = 0;
         while let Some(next) = self.queue.front()
             && self.batch.len() < COMPOUND_MESSAGES_MAX
-            && (batch_bytes == 0 || batch_bytes + next.wire_len() <= max_payload_len)
+            && (batch_bytes == 0 || batch_bytes + next.encoded_len() <= max_payload_len)
         {
-            batch_bytes += next.wire_len();
+            batch_bytes += next.encoded_len();
             let next = self.remove_at(0);
             self.batch.extend(next);
         }
@@ -249,14 +250,19 @@ impl DirectSend {
     }
 
     /// Sends the batch to at most `packet_budget` more receivers. Returns the number of receivers that it dequeued.
-    fn fan_out(&mut self, cx: &mut Context, members: &Members, packet_budget: usize) -> usize {
+    fn fan_out(
+        &mut self,
+        cx: &mut GossipContext,
+        members: &Membership,
+        packet_budget: usize,
+    ) -> usize {
         let now = cx.now;
         self.batch.retain(|broadcast| !broadcast.is_expired(now));
-        let Some(oldest_sequence) = self.batch.first().map(|broadcast| broadcast.sequence) else {
+        let Some(oldest_sequence) = self.batch.first().map(|broadcast| broadcast.seq) else {
             return 0;
         };
         let packet_bytes =
-            IP_UDP_HEADER_BYTES + self.batch.iter().map(Broadcast::wire_len).sum::<usize>();
+            IP_UDP_HEADER_BYTES + self.batch.iter().map(Broadcast::encoded_len).sum::<usize>();
         let mut ids = Vec::with_capacity(packet_budget.min(self.receivers.len()));
         let mut receiver_count = 0;
         while receiver_count < packet_budget
@@ -266,8 +272,8 @@ impl DirectSend {
             receiver_count += 1;
             self.bucket.spend(now, packet_bytes);
             match members.get(id).filter(|node| !node.is_departed()) {
-                Some(node) if node.first_broadcast_sequence <= oldest_sequence => ids.push(id),
-                Some(newcomer) => self.send_batch(cx, vec![id], newcomer.first_broadcast_sequence),
+                Some(node) if node.first_broadcast_seq <= oldest_sequence => ids.push(id),
+                Some(newcomer) => self.send_batch(cx, vec![id], newcomer.first_broadcast_seq),
                 None => {}
             }
         }
@@ -278,16 +284,16 @@ impl DirectSend {
         receiver_count
     }
 
-    /// Queues the batch for these members. Events and queries older than `first_sequence` are left out, because they
+    /// Queues the batch for these members. Events and queries older than `first_seq` are left out, because they
     /// predate the members' joins.
-    fn send_batch(&self, cx: &mut Context, ids: Vec<NodeId>, first_sequence: u64) {
+    fn send_batch(&self, cx: &mut GossipContext, ids: Vec<NodeId>, first_seq: u64) {
         // memberlist handles the last message of a packet first, so the newest goes in front.
         let batch = self.batch.iter().rev();
-        let batch = batch.filter(|broadcast| broadcast.should_send(cx.now, first_sequence));
+        let batch = batch.filter(|broadcast| broadcast.should_send(cx.now, first_seq));
         let mut messages = Vec::with_capacity(self.batch.len());
         messages.extend(batch.map(|broadcast| broadcast.message.clone()));
         if !ids.is_empty() && !messages.is_empty() {
-            cx.queue_action(Action::SendToMany { ids, messages });
+            cx.queue_action(GossipAction::SendToMany { ids, messages });
         }
     }
 }

@@ -7,8 +7,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::gossip::context::Context;
-use crate::gossip::membership::state::Members;
+use crate::gossip::context::GossipContext;
+use crate::gossip::membership::state::Membership;
 use crate::gossip::membership::table::NodeId;
 use crate::util::slab_map::SlabMap;
 
@@ -38,7 +38,12 @@ pub(super) struct HubDetector {
 
 impl HubDetector {
     /// Records that a member has acked a ping that this node relayed.
-    pub(super) fn record_relayed_ack(&mut self, cx: &Context, members: &Members, id: NodeId) {
+    pub(super) fn record_relayed_ack(
+        &mut self,
+        cx: &GossipContext,
+        members: &Membership,
+        id: NodeId,
+    ) {
         let now = cx.now;
         self.buckets
             .remove_where(|_, bucket| bucket.empty_at <= now);
@@ -65,7 +70,7 @@ impl HubDetector {
 /// among all other members. If every direct ping to a member were lost, this node would therefore relay one ping to
 /// that member per `total_loss_interval`. The leak interval is a third longer, so a spoke's bucket fills faster than
 /// it drains, while the occasional relayed ping caused by packet loss drains away.
-fn leak_interval(cx: &Context, members: &Members) -> Duration {
+fn leak_interval(cx: &GossipContext, members: &Membership) -> Duration {
     let interval = cx.timing.probe_interval;
     let peer_count = u32::try_from(members.live_peer_count).unwrap_or(u32::MAX);
     let relay_count = u32::try_from(cx.timing.indirect_checks).unwrap_or(u32::MAX);
@@ -79,12 +84,12 @@ mod tests {
     use rand::RngExt;
 
     use super::*;
-    use crate::gossip::codec::message::{MembershipUpdate, Versions};
+    use crate::gossip::codec::message::{MembershipUpdate, ProtocolVersions};
     use crate::gossip::membership::state::UpdateTrust;
 
     /// Creates the state of a node that has `peer_count` other members, whose IDs start at 1.
-    fn cluster_with_peers(peer_count: u16) -> (Context, Members) {
-        let (mut cx, mut members) = (Context::for_tests(), Members::for_tests());
+    fn cluster_with_peers(peer_count: u16) -> (GossipContext, Membership) {
+        let (mut cx, mut members) = (GossipContext::for_tests(), Membership::for_tests());
         for index in 0..peer_count {
             let [high, low] = index.to_be_bytes();
             let alive = MembershipUpdate {
@@ -92,7 +97,7 @@ mod tests {
                 node: format!("x{index}").into(),
                 addr: Some([10, 1, high, low].into()),
                 port: 7946,
-                versions: Some(Versions::CURRENT),
+                versions: Some(ProtocolVersions::CURRENT),
                 ..MembershipUpdate::default()
             };
             members.apply(cx.now, &mut cx.rng, &alive, UpdateTrust::ThirdParty);

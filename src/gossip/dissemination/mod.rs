@@ -16,7 +16,7 @@
 mod broadcast;
 pub(crate) mod direct;
 mod hub;
-mod queue;
+mod rumor_queue;
 mod rumors;
 
 use std::net::SocketAddr;
@@ -24,78 +24,78 @@ use std::time::Instant;
 
 use self::broadcast::Broadcast;
 pub use self::broadcast::{BroadcastKind, BroadcastOptions, BroadcastToken};
-use self::direct::DirectSend;
+use self::direct::DirectSender;
 use self::hub::HubDetector;
 use self::rumors::RumorMonger;
-use crate::gossip::action::Action;
+use crate::gossip::action::GossipAction;
 use crate::gossip::codec::shared_message::SharedMessage;
-use crate::gossip::context::Context;
+use crate::gossip::context::GossipContext;
 use crate::gossip::event::GossipEvent;
-use crate::gossip::membership::state::Members;
+use crate::gossip::membership::state::Membership;
 use crate::gossip::membership::table::NodeId;
 use crate::gossip::timing::Timing;
 use crate::model::NodeName;
 
 /// Routes broadcasts to the direct send queue or the rumor queues.
 #[derive(Debug)]
-pub(crate) struct Dissemination {
-    direct: DirectSend,
+pub(crate) struct Disseminator {
+    direct: DirectSender,
     rumors: RumorMonger,
     hub_detector: HubDetector,
     /// The sequence number for the next broadcast, which orders broadcasts across all queues.
-    next_sequence: u64,
+    next_seq: u64,
 }
 
-impl Dissemination {
+impl Disseminator {
     pub(crate) fn new(now: Instant, timing: &Timing) -> Self {
         Self {
-            direct: DirectSend::new(now, timing.broadcast_rate),
+            direct: DirectSender::new(now, timing.broadcast_rate),
             rumors: RumorMonger::new(),
             hub_detector: HubDetector::default(),
-            next_sequence: 0,
+            next_seq: 0,
         }
     }
 
     /// Queues an encoded message of any size for all members.
     pub(crate) fn broadcast(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut GossipContext,
+        members: &Membership,
         kind: BroadcastKind,
         message: SharedMessage,
         options: BroadcastOptions,
     ) {
         let broadcast = Broadcast {
             kind,
-            sequence: self.next_sequence,
+            seq: self.next_seq,
             message,
-            key: options.key,
+            subject: options.subject,
             token: options.token,
             deadline: options.deadline,
         };
-        self.next_sequence += 1;
+        self.next_seq += 1;
         let is_alone = members.live_peer_count == 0;
-        if is_alone && kind.is_transient() {
+        if is_alone && kind.is_event_or_query() {
             // There is no receiver, and events and queries are never sent to members that join later.
-            return report_done(cx, &broadcast);
+            return emit_broadcast_done(cx, &broadcast);
         }
         // A broadcast is sent directly if the caller asks for that, if it replaces one that was waiting for a direct
         // send, or if this node is a hub with spare capacity.
-        let key = broadcast.key.as_ref();
+        let key = broadcast.subject.as_ref();
         let replaced = key.and_then(|key| self.direct.remove(kind, key));
-        let replaced = replaced.inspect(|replaced| report_done(cx, replaced));
+        let replaced = replaced.inspect(|replaced| emit_broadcast_done(cx, replaced));
         let is_direct = options.direct
             || replaced.is_some()
             || self.hub_detector.is_hub(cx.now) && self.has_capacity(cx, members, kind);
         if is_direct && !is_alone {
             return self.direct.push(cx.now, broadcast);
         }
-        if broadcast.wire_len() > cx.envelope.max_payload_len() {
+        if broadcast.encoded_len() > cx.envelope.payload_bytes_max() {
             // An oversized message cannot be piggybacked, so send it once, on its own, to `gossip_nodes` random
             // members.
             let ids = members.pick_live(&mut cx.rng, cx.timing.gossip_nodes);
             let messages = vec![broadcast.message.clone()];
-            cx.queue_action(Action::SendToMany { ids, messages });
+            cx.queue_action(GossipAction::SendToMany { ids, messages });
         }
         self.rumors.push(cx, members, broadcast, 0);
     }
@@ -105,8 +105,8 @@ impl Dissemination {
     /// `is_direct_path` is false if UDP packets to the member are known to get lost.
     pub(crate) fn send_with_rumors(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut GossipContext,
+        members: &Membership,
         to: (SocketAddr, NodeId),
         message: &[u8],
         is_direct_path: bool,
@@ -116,17 +116,22 @@ impl Dissemination {
     }
 
     /// Restarts the gossip timer. Call it when a member joins or returns.
-    pub(crate) fn resume_gossip(&mut self, cx: &mut Context, members: &Members) {
+    pub(crate) fn resume_gossip(&mut self, cx: &mut GossipContext, members: &Membership) {
         self.rumors.schedule_round(cx, members);
     }
 
     /// Records that a member has acked a ping that this node relayed.
-    pub(crate) fn record_relayed_ack(&mut self, cx: &Context, members: &Members, id: NodeId) {
+    pub(crate) fn record_relayed_ack(
+        &mut self,
+        cx: &GossipContext,
+        members: &Membership,
+        id: NodeId,
+    ) {
         self.hub_detector.record_relayed_ack(cx, members, id);
     }
 
     /// Transmits the direct sends and rumors that are due.
-    pub(crate) fn handle_timeout(&mut self, cx: &mut Context, members: &Members) {
+    pub(crate) fn handle_timeout(&mut self, cx: &mut GossipContext, members: &Membership) {
         self.direct
             .transmit(cx, members, |cx, broadcast, verified_count| {
                 self.rumors.push(cx, members, broadcast, verified_count);
@@ -146,15 +151,15 @@ impl Dissemination {
     }
 
     /// The sequence number that the next broadcast will get.
-    pub(crate) const fn next_sequence(&self) -> u64 {
-        self.next_sequence
+    pub(crate) const fn next_seq(&self) -> u64 {
+        self.next_seq
     }
 
     /// Whether the direct send queue has capacity for another broadcast of this kind.
     pub(crate) fn has_capacity(
         &self,
-        cx: &Context,
-        members: &Members,
+        cx: &GossipContext,
+        members: &Membership,
         kind: BroadcastKind,
     ) -> bool {
         self.direct.has_capacity(cx, members, kind)
@@ -183,7 +188,7 @@ impl Dissemination {
 }
 
 /// Emits [`GossipEvent::BroadcastDone`] if the broadcast has a token.
-fn report_done(cx: &mut Context, broadcast: &Broadcast) {
+fn emit_broadcast_done(cx: &mut GossipContext, broadcast: &Broadcast) {
     if let Some(token) = broadcast.token {
         cx.emit(GossipEvent::BroadcastDone(token));
     }

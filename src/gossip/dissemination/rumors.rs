@@ -21,24 +21,24 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use super::broadcast::{Broadcast, BroadcastKind};
-use super::queue::{RumorQueue, Transmission};
-use crate::gossip::action::Action;
-use crate::gossip::codec::message::Message;
+use super::rumor_queue::{RumorQueue, TransmitParams};
+use crate::gossip::action::GossipAction;
+use crate::gossip::codec::message::GossipMessage;
 use crate::gossip::codec::packet::COMPOUND_ENTRY_BYTES;
 use crate::gossip::codec::shared_message::SharedMessage;
-use crate::gossip::context::Context;
+use crate::gossip::context::GossipContext;
 use crate::gossip::event::GossipEvent;
-use crate::gossip::membership::state::Members;
-use crate::gossip::membership::table::{LOCAL_ID, Node, NodeId};
+use crate::gossip::membership::state::Membership;
+use crate::gossip::membership::table::{LOCAL_ID, NodeEntry, NodeId};
 use crate::model::NodeName;
 
 /// Capacity of the event and query queues. A longer queue would not help, because Serf agents reject a message whose
 /// Lamport time is more than 512 behind the latest one.
-const TRANSIENT_QUEUE_MAX: usize = 512;
+const EVENT_OR_QUERY_RUMORS_MAX: usize = 512;
 /// The free space of a packet is divided by this value to get the part that is reserved for user messages.
-const USER_RESERVE_DIVISOR: usize = 4;
+const USER_MESSAGE_RESERVE_DIVISOR: usize = 4;
 /// Lifetime of an event or query rumor, in gossip intervals: 10 s with the LAN profile.
-const TRANSIENT_TTL_ROUNDS: u32 = 50;
+const EVENT_OR_QUERY_TTL_ROUNDS: u32 = 50;
 
 /// The rumor queues and the gossip timer.
 #[derive(Debug)]
@@ -87,45 +87,49 @@ impl RumorMonger {
     /// Queues a rumor that has already been sent to `transmit_count` verified members.
     pub(super) fn push(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut GossipContext,
+        members: &Membership,
         mut rumor: Broadcast,
         transmit_count: usize,
     ) {
         let kind = rumor.kind;
-        let capacity = if kind.is_transient() {
-            let expiry = cx.now + cx.timing.gossip_interval * TRANSIENT_TTL_ROUNDS;
+        let capacity = if kind.is_event_or_query() {
+            let expiry = cx.now + cx.timing.gossip_interval * EVENT_OR_QUERY_TTL_ROUNDS;
             rumor.deadline = Some(
                 rumor
                     .deadline
                     .map_or(expiry, |deadline| deadline.min(expiry)),
             );
-            cx.memory.queued_broadcasts().min(TRANSIENT_QUEUE_MAX)
+            cx.memory_budget
+                .queued_broadcasts_max()
+                .min(EVENT_OR_QUERY_RUMORS_MAX)
         } else {
-            cx.memory.queued_broadcasts().max(2 * members.nodes.len())
+            cx.memory_budget
+                .queued_broadcasts_max()
+                .max(2 * members.nodes.len())
         };
         let rumor_queue = &mut self.queues[kind as usize];
         if transmit_count >= retransmit_limit(cx, members)
-            || rumor.wire_len() > cx.envelope.max_payload_len()
+            || rumor.encoded_len() > cx.envelope.payload_bytes_max()
         {
             rumor_queue.discard(rumor);
         } else {
             let dropped_count = rumor_queue.push(rumor, transmit_count, capacity);
             // Dropping event and query rumors is routine under load, and their origin has already sent them
             // directly.
-            if !kind.is_transient() {
-                cx.counters.queue_drops += dropped_count;
+            if !kind.is_event_or_query() {
+                cx.stats.queue_drops += dropped_count;
             }
         }
-        self.report_finished(cx);
+        self.emit_finished_broadcasts(cx);
         self.schedule_round(cx, members);
     }
 
     /// Starts the gossip timer if there are rumors and other nodes.
-    pub(super) fn schedule_round(&mut self, cx: &mut Context, members: &Members) {
+    pub(super) fn schedule_round(&mut self, cx: &mut GossipContext, members: &Membership) {
         if self.next_round_at.is_none() && self.len() > 0 && members.nodes.len() > 1 {
             // Start at a random point of the interval, as if memberlist's free-running ticker had never stopped.
-            self.next_round_at = Some(cx.now + cx.jitter(cx.timing.gossip_interval));
+            self.next_round_at = Some(cx.now + cx.random_fraction_of(cx.timing.gossip_interval));
         }
     }
 
@@ -135,7 +139,7 @@ impl RumorMonger {
     }
 
     /// Runs a gossip round if one is due.
-    pub(super) fn handle_timeout(&mut self, cx: &mut Context, members: &Members) {
+    pub(super) fn handle_timeout(&mut self, cx: &mut GossipContext, members: &Membership) {
         if self
             .next_round_at
             .take_if(|deadline| *deadline <= cx.now)
@@ -146,7 +150,7 @@ impl RumorMonger {
         for kind in [BroadcastKind::Queries, BroadcastKind::Events] {
             self.queues[kind as usize].expire(cx.now);
         }
-        self.report_finished(cx);
+        self.emit_finished_broadcasts(cx);
         if self.len() == 0 {
             return;
         }
@@ -166,7 +170,7 @@ impl RumorMonger {
             self.fill_packet(cx, members, id, counts_toward_limit, &mut messages);
             if !messages.is_empty() {
                 let ids = vec![id];
-                cx.queue_action(Action::SendToMany { ids, messages });
+                cx.queue_action(GossipAction::SendToMany { ids, messages });
             }
         }
         self.next_round_at = Some(cx.now + cx.timing.gossip_interval);
@@ -178,8 +182,8 @@ impl RumorMonger {
     /// rumors, so that probes stay small enough to survive a path MTU black hole.
     pub(super) fn piggyback(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut GossipContext,
+        members: &Membership,
         (to, id): (SocketAddr, NodeId),
         message: &[u8],
         is_direct_path: bool,
@@ -202,19 +206,19 @@ impl RumorMonger {
     /// only if there are no others.
     fn pick_targets(
         &self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut GossipContext,
+        members: &Membership,
         count: usize,
         is_verified: bool,
     ) -> Vec<NodeId> {
         let (nodes, now, retention) = (&members.nodes, cx.now, cx.timing.gossip_to_the_dead);
-        let is_eligible = |id: NodeId, node: &Node| {
+        let is_eligible = |id: NodeId, node: &NodeEntry| {
             id != LOCAL_ID
                 && node.is_verified == is_verified
                 && (!node.is_departed() || nodes.time_since_departure(now, id) <= retention)
         };
         let is_eligible_and_not_recent =
-            |id, node: &Node| is_eligible(id, node) && !self.recent_targets.contains(&id);
+            |id, node: &NodeEntry| is_eligible(id, node) && !self.recent_targets.contains(&id);
         let mut targets = if is_verified {
             nodes.pick_verified(&mut cx.rng, count, is_eligible_and_not_recent)
         } else {
@@ -233,8 +237,8 @@ impl RumorMonger {
     /// failed or left member gets nothing else, because a node of another cluster may have taken over its address.
     fn fill_packet(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut GossipContext,
+        members: &Membership,
         id: NodeId,
         counts_toward_limit: bool,
         messages: &mut Vec<SharedMessage>,
@@ -247,9 +251,9 @@ impl RumorMonger {
             return;
         }
         let limit = retransmit_limit(cx, members);
-        let transmission = Transmission {
+        let transmission = TransmitParams {
             now: cx.now,
-            first_sequence: node.first_broadcast_sequence,
+            first_seq: node.first_broadcast_seq,
             retransmit_limit: counts_toward_limit.then_some(limit),
         };
         let wire_lens = messages
@@ -257,22 +261,25 @@ impl RumorMonger {
             .map(|message| message.len() + COMPOUND_ENTRY_BYTES);
         let mut remaining_bytes = cx
             .envelope
-            .max_payload_len()
+            .payload_bytes_max()
             .saturating_sub(wire_lens.sum());
         let has_user_rumors = self.len() > self.queue_len(BroadcastKind::Membership);
         let reserved_bytes = if has_user_rumors {
-            remaining_bytes / USER_RESERVE_DIVISOR
+            remaining_bytes / USER_MESSAGE_RESERVE_DIVISOR
         } else {
             0
         };
         let mut taken = Vec::new();
         let membership_queue = &mut self.queues[BroadcastKind::Membership as usize];
-        remaining_bytes -=
-            membership_queue.take(transmission, remaining_bytes - reserved_bytes, &mut taken);
+        remaining_bytes -= membership_queue.fill_packet(
+            transmission,
+            remaining_bytes - reserved_bytes,
+            &mut taken,
+        );
         let first_user_index = taken.len();
         for kind in self.user_queue_order {
             remaining_bytes -=
-                self.queues[kind as usize].take(transmission, remaining_bytes, &mut taken);
+                self.queues[kind as usize].fill_packet(transmission, remaining_bytes, &mut taken);
         }
         self.user_queue_order.rotate_left(1);
         // memberlist handles the last message of a packet first, so the newest goes in front.
@@ -284,11 +291,11 @@ impl RumorMonger {
                 .drain(..self.recent_targets.len().saturating_sub(limit));
         }
         messages.extend(taken.into_iter().map(|(_, message)| message));
-        self.report_finished(cx);
+        self.emit_finished_broadcasts(cx);
     }
 
     /// Emits `BroadcastDone` for each finished rumor that has a token.
-    fn report_finished(&mut self, cx: &mut Context) {
+    fn emit_finished_broadcasts(&mut self, cx: &mut GossipContext) {
         for token in self.queues.iter_mut().flat_map(RumorQueue::drain_finished) {
             cx.emit(GossipEvent::BroadcastDone(token));
         }
@@ -296,11 +303,11 @@ impl RumorMonger {
 }
 
 /// Encodes the suspect or dead message about a member. Returns `None` if the member is alive.
-fn encode_accusation(members: &Members, id: NodeId) -> Option<SharedMessage> {
+fn encode_accusation(members: &Membership, id: NodeId) -> Option<SharedMessage> {
     let update = members.get(id)?.to_accusation(&members.name)?;
-    Some(Message::Update(update).to_bytes().as_slice().into())
+    Some(GossipMessage::Update(update).to_bytes().as_slice().into())
 }
 
-fn retransmit_limit(cx: &Context, members: &Members) -> usize {
+fn retransmit_limit(cx: &GossipContext, members: &Membership) -> usize {
     cx.timing.retransmit_limit(members.nodes.len()) as usize
 }

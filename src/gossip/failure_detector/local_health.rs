@@ -25,13 +25,13 @@ impl LocalHealth {
     }
 
     /// Raises the score after a problem that is probably local.
-    pub(crate) fn worsen(&mut self, penalty: u32) {
+    pub(crate) fn raise_score(&mut self, penalty: u32) {
         let score_max = self.score_limit.saturating_sub(1);
         self.score = self.score.saturating_add(penalty).min(score_max);
     }
 
     /// Lowers the score by one after a successful probe.
-    pub(crate) const fn improve(&mut self) {
+    pub(crate) const fn lower_score(&mut self) {
         self.score = self.score.saturating_sub(1);
     }
 
@@ -48,16 +48,16 @@ mod tests {
     #[test]
     fn health_score_is_bounded_and_scales_timeouts() {
         let mut health = LocalHealth::new(8);
-        health.improve();
+        health.lower_score();
         assert_eq!(health.score, 0);
-        health.worsen(3);
+        health.raise_score(3);
         assert_eq!(
             health.scale_timeout(Duration::from_secs(1)),
             Duration::from_secs(4)
         );
-        health.worsen(u32::MAX);
+        health.raise_score(u32::MAX);
         assert_eq!(health.score, 7);
-        health.improve();
+        health.lower_score();
         assert_eq!(health.score, 6);
     }
 }

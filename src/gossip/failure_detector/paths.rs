@@ -16,7 +16,7 @@ const INDIRECT_ACK_THRESHOLD: u8 = 3;
 
 /// The state of the UDP path to a member, according to how the latest probe was acked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum UdpPath {
+pub(crate) enum UdpPathState {
     /// The member acked directly over UDP.
     Direct,
     /// The member acked over UDP, but only through an indirect probe.
@@ -29,7 +29,7 @@ pub(crate) enum UdpPath {
 #[derive(Debug)]
 struct PathStatus {
     name: NodeName,
-    udp: UdpPath,
+    udp: UdpPathState,
     /// Number of consecutive probes that were acked indirectly.
     consecutive_indirect_acks: u8,
     /// Whether a packet has arrived from the member since the path broke, which shows that the reverse path works.
@@ -48,15 +48,20 @@ pub(crate) struct PathTracker {
 
 impl PathTracker {
     /// Records whether a probe was acked directly, through a relay, or over TCP only.
-    pub(crate) fn record_probe_ack(&mut self, name: &NodeName, addr: SocketAddr, udp: UdpPath) {
+    pub(crate) fn record_probe_ack(
+        &mut self,
+        name: &NodeName,
+        addr: SocketAddr,
+        udp: UdpPathState,
+    ) {
         self.consecutive_tcp_only_acks = match udp {
-            UdpPath::Blocked => self.consecutive_tcp_only_acks.saturating_add(1),
-            UdpPath::Direct | UdpPath::Indirect => 0,
+            UdpPathState::Blocked => self.consecutive_tcp_only_acks.saturating_add(1),
+            UdpPathState::Direct | UdpPathState::Indirect => 0,
         };
         let apply_ack = |path: &mut PathStatus| {
             path.consecutive_indirect_acks = match udp {
-                UdpPath::Indirect => path.consecutive_indirect_acks.saturating_add(1),
-                UdpPath::Direct | UdpPath::Blocked => 0,
+                UdpPathState::Indirect => path.consecutive_indirect_acks.saturating_add(1),
+                UdpPathState::Direct | UdpPathState::Blocked => 0,
             };
             path.udp = udp;
         };
@@ -75,13 +80,13 @@ impl PathTracker {
             .remove(&addr)
             .unwrap_or_else(|| PathStatus {
                 name: name.clone(),
-                udp: UdpPath::Direct,
+                udp: UdpPathState::Direct,
                 consecutive_indirect_acks: 0,
                 has_received_packet: false,
                 is_tcp_blocked: false,
             });
         modify(&mut path);
-        if path.udp != UdpPath::Direct || path.is_tcp_blocked {
+        if path.udp != UdpPathState::Direct || path.is_tcp_blocked {
             self.broken_paths.insert(addr, path);
         }
     }
@@ -102,12 +107,12 @@ impl PathTracker {
     }
 
     /// The UDP status of the path to this address.
-    pub(crate) fn udp_path_to(&self, addr: SocketAddr) -> UdpPath {
+    pub(crate) fn udp_path_to(&self, addr: SocketAddr) -> UdpPathState {
         if self.consecutive_tcp_only_acks >= TCP_ONLY_ACK_THRESHOLD {
-            return UdpPath::Blocked;
+            return UdpPathState::Blocked;
         }
         let path = self.broken_paths.get(&addr);
-        path.map_or(UdpPath::Direct, |path| path.udp)
+        path.map_or(UdpPathState::Direct, |path| path.udp)
     }
 
     /// Whether this address is reachable only through indirect probes.
@@ -120,7 +125,7 @@ impl PathTracker {
     /// direct UDP works.
     pub(crate) fn receives_packets_from(&self, addr: SocketAddr) -> Option<bool> {
         let path = self.broken_paths.get(&addr);
-        let path = path.filter(|path| path.udp != UdpPath::Direct);
+        let path = path.filter(|path| path.udp != UdpPathState::Direct);
         path.map(|path| path.has_received_packet)
     }
 
@@ -129,7 +134,7 @@ impl PathTracker {
         self.broken_paths.values().flat_map(|path| {
             let name = &path.name;
             let udp = match path.udp {
-                UdpPath::Direct => None,
+                UdpPathState::Direct => None,
                 _ if path.has_received_packet => Some(format!("no UDP to {name}")),
                 _ => Some(format!("no UDP to or from {name}")),
             };
@@ -157,10 +162,14 @@ mod tests {
     fn path_stays_broken_until_direct_udp_ack() {
         let mut paths = PathTracker::default();
         let name = "n2".into();
-        for udp in [UdpPath::Blocked, UdpPath::Indirect, UdpPath::Direct] {
+        for udp in [
+            UdpPathState::Blocked,
+            UdpPathState::Indirect,
+            UdpPathState::Direct,
+        ] {
             paths.record_probe_ack(&name, addr(2), udp);
             assert_eq!(paths.udp_path_to(addr(2)), udp);
-            assert_eq!(paths.udp_path_to(addr(3)), UdpPath::Direct);
+            assert_eq!(paths.udp_path_to(addr(3)), UdpPathState::Direct);
         }
         assert!(paths.broken_paths.is_empty());
     }
@@ -169,13 +178,13 @@ mod tests {
     fn consecutive_tcp_only_acks_mark_all_udp_paths_blocked() {
         let mut paths = PathTracker::default();
         for host in [2, 3] {
-            assert_eq!(paths.udp_path_to(addr(9)), UdpPath::Direct);
-            paths.record_probe_ack(&"x".into(), addr(host), UdpPath::Blocked);
+            assert_eq!(paths.udp_path_to(addr(9)), UdpPathState::Direct);
+            paths.record_probe_ack(&"x".into(), addr(host), UdpPathState::Blocked);
         }
-        assert_eq!(paths.udp_path_to(addr(9)), UdpPath::Blocked);
-        paths.record_probe_ack(&"n4".into(), addr(4), UdpPath::Direct);
-        assert_eq!(paths.udp_path_to(addr(9)), UdpPath::Direct);
-        assert_eq!(paths.udp_path_to(addr(3)), UdpPath::Blocked);
+        assert_eq!(paths.udp_path_to(addr(9)), UdpPathState::Blocked);
+        paths.record_probe_ack(&"n4".into(), addr(4), UdpPathState::Direct);
+        assert_eq!(paths.udp_path_to(addr(9)), UdpPathState::Direct);
+        assert_eq!(paths.udp_path_to(addr(3)), UdpPathState::Blocked);
     }
 
     #[test]
@@ -183,7 +192,7 @@ mod tests {
         let mut paths = PathTracker::default();
         let (n2, n3) = ("n2".into(), "n3".into());
         paths.record_packet(addr(2));
-        paths.record_probe_ack(&n2, addr(2), UdpPath::Blocked);
+        paths.record_probe_ack(&n2, addr(2), UdpPathState::Blocked);
         paths.record_push_pull(&n3, addr(3), false);
         assert_eq!(
             sorted_descriptions(&paths),

@@ -13,18 +13,18 @@ use std::time::{Duration, Instant};
 
 use log::{debug, info, warn};
 
-use crate::gossip::action::{Action, StreamPurpose};
-use crate::gossip::anti_entropy::digest::Digest;
-use crate::gossip::challenge::{Challenge, ChallengeGoal, PingSchedule};
-use crate::gossip::codec::message::{Ack, Message, NodeState, Ping};
-use crate::gossip::context::Context;
+use crate::gossip::action::{GossipAction, StreamPurpose};
+use crate::gossip::anti_entropy::digest::StateDigest;
+use crate::gossip::challenge::{Challenge, ChallengePurpose, PingSchedule};
+use crate::gossip::codec::message::{Ack, GossipMessage, NodeState, Ping};
+use crate::gossip::context::GossipContext;
 use crate::gossip::diagnostics::journal::{AckPath, DegradedProbe, Observation, TcpOutcome};
 use crate::gossip::event::GossipEvent;
-use crate::gossip::failure_detector::paths::{PathTracker, UdpPath};
-use crate::gossip::membership::state::Members;
-use crate::gossip::membership::table::{Implementation, LOCAL_ID, Node, NodeId};
-use crate::gossip::timing::Timer;
-use crate::model::{Histogram, NodeName, StreamId};
+use crate::gossip::failure_detector::paths::{PathTracker, UdpPathState};
+use crate::gossip::membership::state::Membership;
+use crate::gossip::membership::table::{Implementation, LOCAL_ID, NodeEntry, NodeId};
+use crate::gossip::timing::GossipTimer;
+use crate::model::{DurationHistogram, NodeName, StreamId};
 use crate::util::timer_wheel::TimerKey;
 
 /// First memberlist protocol version that acks pings over TCP.
@@ -48,11 +48,11 @@ struct Probe {
     packet_bytes: u32,
     /// The first timer starts the fallback, and the second ends the probe.
     timers: [TimerKey; 2],
-    fallback: Option<Fallback>,
+    fallback: Option<ProbeFallback>,
 }
 
 /// The second phase of a probe, after the direct ping has timed out: indirect probes and a TCP ping.
-struct Fallback {
+struct ProbeFallback {
     nacks_expected: u32,
     nacks_received: u32,
     /// The members that were asked for an indirect probe.
@@ -64,7 +64,7 @@ struct Fallback {
 
 impl Probe {
     /// Records the result in the journal if the probe needed the fallback.
-    fn record_in_journal(&self, cx: &mut Context, members: &Members, ack_path: AckPath) {
+    fn record_in_journal(&self, cx: &mut GossipContext, members: &Membership, ack_path: AckPath) {
         if let Some(fallback) = &self.fallback {
             let degraded_probe = DegradedProbe {
                 ack: ack_path,
@@ -81,7 +81,7 @@ impl Probe {
     }
 
     /// Returns the name of the member at `addr`, if that member is one of this probe's relays.
-    fn relay_name_at(&self, members: &Members, addr: SocketAddr) -> Option<NodeName> {
+    fn relay_name_at(&self, members: &Membership, addr: SocketAddr) -> Option<NodeName> {
         let mut relays = self.fallback.iter().flat_map(|fallback| &fallback.relays);
         let id = relays.find_map(|name| members.find_by_name_and_addr(name, addr))?;
         Some(members.get(id)?.info.name.clone())
@@ -107,12 +107,12 @@ pub(crate) struct Prober {
     /// When the last isolation ended.
     isolation_ended_at: Option<Instant>,
     /// When a ping last arrived.
-    last_pinged_at: Option<Instant>,
-    /// Whether [`Timer::Probe`] is running.
+    last_ping_received_at: Option<Instant>,
+    /// Whether [`GossipTimer::Probe`] is running.
     is_timer_running: bool,
     /// Whether the next probe became due during the current one.
     is_next_probe_deferred: bool,
-    round_trips: Histogram,
+    rtts: DurationHistogram,
 }
 
 /// Tracking whether this node is cut off from all other nodes.
@@ -128,13 +128,13 @@ impl Prober {
             .isolation
             .filter(|period| now >= period.detected_at + grace_period)?;
         let was_pinged = self
-            .last_pinged_at
+            .last_ping_received_at
             .is_some_and(|pinged_at| pinged_at > isolation.since);
         Some((isolation.since, was_pinged))
     }
 
     /// Whether this node was isolated at any time from `since` until now.
-    pub(crate) fn was_isolated_since(&self, cx: &Context, since: Instant) -> bool {
+    pub(crate) fn was_isolated_since(&self, cx: &GossipContext, since: Instant) -> bool {
         self.isolation(cx.now, cx.timing.probe_timeout).is_some()
             || self
                 .isolation_ended_at
@@ -142,7 +142,7 @@ impl Prober {
     }
 
     /// Records that another node has responded to this node, which ends any isolation.
-    pub(crate) fn record_response(&mut self, cx: &Context) {
+    pub(crate) fn record_response(&mut self, cx: &GossipContext) {
         if self.isolation(cx.now, cx.timing.probe_timeout).is_some() {
             self.isolation_ended_at = Some(cx.now);
         }
@@ -151,23 +151,23 @@ impl Prober {
 
     /// Records that a ping has arrived. That does not end an isolation, because this node may be able to receive but
     /// not to send.
-    pub(crate) const fn record_incoming_ping(&mut self, cx: &Context) {
-        self.last_pinged_at = Some(cx.now);
+    pub(crate) const fn record_ping_received(&mut self, cx: &GossipContext) {
+        self.last_ping_received_at = Some(cx.now);
     }
 }
 
 /// The probe cycle: ping, fallback and verdict.
 impl Prober {
     /// Round-trip times of directly acked probes.
-    pub(crate) const fn round_trips(&self) -> &Histogram {
-        &self.round_trips
+    pub(crate) const fn rtts(&self) -> &DurationHistogram {
+        &self.rtts
     }
 
     /// Starts the probe timer, with a random phase, if it is not running.
-    pub(crate) fn start_timer(&mut self, cx: &mut Context) {
+    pub(crate) fn start_timer(&mut self, cx: &mut GossipContext) {
         if !std::mem::replace(&mut self.is_timer_running, true) {
-            let deadline = cx.now + cx.jitter(cx.timing.probe_interval);
-            cx.timers.insert(deadline, Timer::Probe);
+            let deadline = cx.now + cx.random_fraction_of(cx.timing.probe_interval);
+            cx.timers.insert(deadline, GossipTimer::Probe);
         }
     }
 
@@ -178,11 +178,11 @@ impl Prober {
     }
 
     /// Starts the next probe, or defers it until the current one has ended.
-    pub(crate) fn handle_probe_timer(&mut self, cx: &mut Context, members: &mut Members) {
+    pub(crate) fn handle_probe_timer(&mut self, cx: &mut GossipContext, members: &mut Membership) {
         self.is_timer_running = !members.has_left && members.live_peer_count > 0;
         if self.is_timer_running {
             let next_probe_at = cx.now + cx.timing.probe_interval;
-            cx.timers.insert(next_probe_at, Timer::Probe);
+            cx.timers.insert(next_probe_at, GossipTimer::Probe);
             self.is_next_probe_deferred = self.probe.is_some();
             if !self.is_next_probe_deferred {
                 self.start_probe(cx, members);
@@ -191,7 +191,7 @@ impl Prober {
     }
 
     /// Pings the next member in the probe ring, and starts the probe's two timers.
-    fn start_probe(&mut self, cx: &mut Context, members: &mut Members) {
+    fn start_probe(&mut self, cx: &mut GossipContext, members: &mut Membership) {
         let retention = cx.timing.gossip_to_the_dead;
         let nodes = &mut members.nodes;
         let next_id = nodes.next_to_probe(cx.now, &mut cx.rng, retention);
@@ -201,7 +201,7 @@ impl Prober {
         let (name, addr) = (node.info.name.clone(), node.info.socket_addr());
         let probe_duration = cx.local_health.scale_timeout(cx.timing.probe_interval);
         let challenge = Challenge {
-            goal: ChallengeGoal::Probe,
+            purpose: ChallengePurpose::Probe,
             name: name.clone(),
             addr,
         };
@@ -210,7 +210,7 @@ impl Prober {
         let Some(nonce) = cx.register_challenge(challenge, PingSchedule::Once { expiry }) else {
             return;
         };
-        cx.counters.probes += 1;
+        cx.stats.probes += 1;
         cx.send(addr, Some(id), members.encode_ping(nonce, &name));
         let ack_deadline = cx.now + cx.timing.probe_timeout;
         self.probe = Some(Probe {
@@ -222,9 +222,10 @@ impl Prober {
             sent_at: cx.now,
             packet_bytes: 0,
             timers: [
-                cx.timers.insert(ack_deadline, Timer::ProbeTimeout(nonce)),
                 cx.timers
-                    .insert(cx.now + probe_duration, Timer::ProbeEnd(nonce)),
+                    .insert(ack_deadline, GossipTimer::ProbeTimeout(nonce)),
+                cx.timers
+                    .insert(cx.now + probe_duration, GossipTimer::ProbeEnd(nonce)),
             ],
             fallback: None,
         });
@@ -239,30 +240,30 @@ impl Prober {
     }
 
     /// Ends the current probe and returns it, if it has this nonce or `nonce` is `None`.
-    fn take_probe(&mut self, cx: &mut Context, nonce: Option<u32>) -> Option<Probe> {
+    fn take_probe(&mut self, cx: &mut GossipContext, nonce: Option<u32>) -> Option<Probe> {
         let has_nonce = |probe: &mut Probe| nonce.is_none_or(|nonce| probe.nonce == nonce);
         let probe = self.probe.take_if(has_nonce)?;
         for timer in probe.timers {
             cx.timers.cancel(timer);
         }
         if let Some(stream) = probe.fallback.as_ref().and_then(|fallback| fallback.stream) {
-            cx.queue_action(Action::AbortStream(stream));
+            cx.queue_action(GossipAction::AbortStream(stream));
         }
         Some(probe)
     }
 
     /// Cancels the current probe without a verdict.
-    pub(crate) fn cancel(&mut self, cx: &mut Context) {
+    pub(crate) fn cancel(&mut self, cx: &mut GossipContext) {
         if self.take_probe(cx, None).is_some() {
-            cx.counters.probes_canceled += 1;
+            cx.stats.probes_canceled += 1;
         }
     }
 
     /// Handles the ack of a probe, which came from the address `from`.
     pub(crate) fn handle_ack(
         &mut self,
-        cx: &mut Context,
-        members: &mut Members,
+        cx: &mut GossipContext,
+        members: &mut Membership,
         from: SocketAddr,
         ack: &Ack<'_>,
     ) {
@@ -275,11 +276,11 @@ impl Prober {
             }
             return;
         };
-        cx.local_health.improve();
+        cx.local_health.lower_score();
         let is_direct = probe.fallback.is_none() || from == probe.addr;
         if probe.fallback.is_some() {
             // A late or relayed ack is not a valid sample of the round-trip time.
-            cx.counters.probes_recovered += 1;
+            cx.stats.probes_recovered += 1;
             let ack_path = if is_direct {
                 AckPath::Late
             } else {
@@ -288,44 +289,44 @@ impl Prober {
             probe.record_in_journal(cx, members, ack_path);
         } else {
             let round_trip = cx.now.saturating_duration_since(probe.sent_at);
-            cx.counters.probe_acks += 1;
-            cx.counters.probe_ack_micros += u64::try_from(round_trip.as_micros()).unwrap_or(0);
-            self.round_trips.record(round_trip);
-            cx.emit(GossipEvent::Acked {
+            cx.stats.probe_acks += 1;
+            cx.stats.probe_ack_micros += u64::try_from(round_trip.as_micros()).unwrap_or(0);
+            self.rtts.record(round_trip);
+            cx.emit(GossipEvent::ProbeAcked {
                 name: probe.name.clone(),
-                round_trip,
+                rtt: round_trip,
                 payload: ack.payload.to_vec(),
-                records: ack.extensions.as_bytes().to_vec(),
+                extensions: ack.extensions.as_bytes().to_vec(),
             });
         }
-        let digest = Digest::decode(ack.extensions);
+        let digest = StateDigest::decode(ack.extensions);
         if is_direct {
             members
                 .set_implementation(&probe.name, Implementation::from_extensions(ack.extensions));
-            cx.queue_action(Action::CompareDigest(
+            cx.queue_action(GossipAction::CompareDigest(
                 probe.name.clone(),
                 probe.addr,
                 digest,
             ));
-            self.complete_with_ack(cx, members, probe, UdpPath::Direct);
+            self.complete_with_ack(cx, members, probe, UdpPathState::Direct);
         } else {
             // The relay wrote this ack, so the digest is the relay's.
             if let Some(relay) = digest.and_then(|_| probe.relay_name_at(members, from)) {
-                cx.queue_action(Action::CompareDigest(relay, from, digest));
+                cx.queue_action(GossipAction::CompareDigest(relay, from, digest));
             }
-            self.complete_with_ack(cx, members, probe, UdpPath::Indirect);
+            self.complete_with_ack(cx, members, probe, UdpPathState::Indirect);
         }
     }
 
     /// Reports a successful probe, and starts the next one if it is overdue.
     fn complete_with_ack(
         &mut self,
-        cx: &mut Context,
-        members: &mut Members,
+        cx: &mut GossipContext,
+        members: &mut Membership,
         probe: Probe,
-        udp_path: UdpPath,
+        udp_path: UdpPathState,
     ) {
-        cx.queue_action(Action::RecordAck {
+        cx.queue_action(GossipAction::RecordProbeAck {
             name: probe.name,
             addr: probe.addr,
             udp_path,
@@ -335,19 +336,19 @@ impl Prober {
     }
 
     /// Starts the next probe immediately if the last one took longer than the interval.
-    fn start_deferred_probe(&mut self, cx: &mut Context, members: &mut Members) {
+    fn start_deferred_probe(&mut self, cx: &mut GossipContext, members: &mut Membership) {
         if std::mem::replace(&mut self.is_next_probe_deferred, false) && !members.has_left {
             self.start_probe(cx, members);
         }
     }
 
-    fn fallback_mut(&mut self, nonce: u32) -> Option<&mut Fallback> {
+    fn fallback_mut(&mut self, nonce: u32) -> Option<&mut ProbeFallback> {
         let probe = self.probe.as_mut().filter(|probe| probe.nonce == nonce)?;
         probe.fallback.as_mut()
     }
 
     /// Handles a nack, with which a relay reports that the target has not acked its ping either.
-    pub(crate) fn handle_nack(&mut self, cx: &Context, nonce: u32) {
+    pub(crate) fn handle_nack(&mut self, cx: &GossipContext, nonce: u32) {
         self.record_response(cx);
         if let Some(fallback) = self.fallback_mut(nonce) {
             fallback.nacks_received = fallback.nacks_expected.min(fallback.nacks_received + 1);
@@ -356,7 +357,12 @@ impl Prober {
 
     /// Records the progress of the TCP ping. The probe continues even after a TCP ack, because a UDP ack may still
     /// arrive and show that UDP is not blocked.
-    pub(crate) fn handle_tcp_outcome(&mut self, cx: &Context, nonce: u32, outcome: TcpOutcome) {
+    pub(crate) fn handle_tcp_outcome(
+        &mut self,
+        cx: &GossipContext,
+        nonce: u32,
+        outcome: TcpOutcome,
+    ) {
         if reached_host(outcome) {
             self.record_response(cx);
         }
@@ -368,8 +374,8 @@ impl Prober {
     /// Handles a packet that could not be sent. If it was the ping, the fallback starts immediately.
     pub(crate) fn handle_send_failure(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut GossipContext,
+        members: &Membership,
         paths: &PathTracker,
         to: SocketAddr,
     ) {
@@ -383,8 +389,8 @@ impl Prober {
     /// Starts the indirect probes and the TCP ping of the probe with this nonce.
     pub(crate) fn start_fallback(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut GossipContext,
+        members: &Membership,
         paths: &PathTracker,
         nonce: u32,
     ) {
@@ -398,14 +404,20 @@ impl Prober {
         let relay_nodes = send_indirect_pings(cx, members, paths, (&probe.name, probe.addr), nonce);
         let nacks_expected = relay_nodes
             .iter()
-            .filter(|relay| sends_nacks(relay))
+            .filter(|relay| supports_nacks(relay))
             .count() as u32;
         let relays = relay_nodes.iter().map(|relay| (&*relay.info.name).into());
         let stream = (probe.protocol_max >= TCP_PING_PROTOCOL_MIN).then(|| {
             let (sequence, ping) = (nonce, members.encode_ping(nonce, &probe.name));
-            cx.open_stream(probe.addr, StreamPurpose::FallbackPing { sequence, ping })
+            cx.open_stream(
+                probe.addr,
+                StreamPurpose::TcpPing {
+                    seq: sequence,
+                    ping,
+                },
+            )
         });
-        probe.fallback = Some(Fallback {
+        probe.fallback = Some(ProbeFallback {
             nacks_expected,
             nacks_received: 0,
             relays: relays.collect(),
@@ -417,7 +429,12 @@ impl Prober {
 
     /// Ends the probe with this nonce, which has received no UDP ack. The member is suspected unless it acked the
     /// TCP ping.
-    pub(crate) fn handle_probe_end(&mut self, cx: &mut Context, members: &mut Members, nonce: u32) {
+    pub(crate) fn handle_probe_end(
+        &mut self,
+        cx: &mut GossipContext,
+        members: &mut Membership,
+        nonce: u32,
+    ) {
         let Some(probe) = self.take_probe(cx, Some(nonce)) else {
             return;
         };
@@ -427,14 +444,14 @@ impl Prober {
             .as_ref()
             .map_or(TcpOutcome::NotAttempted, |fallback| fallback.tcp_outcome);
         if tcp_outcome == TcpOutcome::Acked {
-            cx.counters.probes_tcp += 1;
+            cx.stats.probes_tcp += 1;
             probe.record_in_journal(cx, members, AckPath::Tcp);
             warn!(
                 "memberlist: Was able to connect to {name} over TCP but UDP probes failed, network may be misconfigured"
             );
-            cx.local_health.improve();
-            cx.queue_action(Action::CompareDigest(name.clone(), probe.addr, None));
-            return self.complete_with_ack(cx, members, probe, UdpPath::Blocked);
+            cx.local_health.lower_score();
+            cx.queue_action(GossipAction::CompareDigest(name.clone(), probe.addr, None));
+            return self.complete_with_ack(cx, members, probe, UdpPathState::Blocked);
         }
         // Lifeguard: each missing nack suggests that the problem is at this node, and costs one point of local
         // health. If no nacks were expected, the failed probe costs one point.
@@ -459,12 +476,12 @@ impl Prober {
                 detected_at: cx.now,
             });
         }
-        cx.counters.probes_failed += 1;
+        cx.stats.probes_failed += 1;
         probe.record_in_journal(cx, members, AckPath::None);
-        cx.local_health.worsen(penalty);
+        cx.local_health.raise_score(penalty);
         info!("memberlist: Suspect {name} has failed, no acks received");
         let is_verified = members.is_verified(name);
-        cx.queue_action(Action::Suspect {
+        cx.queue_action(GossipAction::Suspect {
             name: name.clone(),
             incarnation: probe.incarnation,
             tcp_outcome,
@@ -487,28 +504,28 @@ const fn reached_host(outcome: TcpOutcome) -> bool {
     )
 }
 
-fn sends_nacks(node: &Node) -> bool {
+fn supports_nacks(node: &NodeEntry) -> bool {
     node.info.protocol.max >= NACK_PROTOCOL_MIN
 }
 
 /// Asks a few members to ping the node with this name and address, and to relay its ack with this nonce. Returns the
 /// chosen relays.
 pub(crate) fn send_indirect_pings<'a>(
-    cx: &mut Context,
-    members: &'a Members,
+    cx: &mut GossipContext,
+    members: &'a Membership,
     paths: &PathTracker,
     (name, addr): (&NodeName, SocketAddr),
     nonce: u32,
-) -> Vec<&'a Node> {
+) -> Vec<&'a NodeEntry> {
     // Verified members are preferred, because a spoofed member sends no nack, which would worsen this node's health
     // score. Directly reachable members are preferred, because in a hub-and-spoke network only the hub can relay.
     let nodes = &members.nodes;
     let relay_count = cx.timing.indirect_checks;
-    let can_relay = |id: NodeId, node: &Node| {
+    let can_relay = |id: NodeId, node: &NodeEntry| {
         id != LOCAL_ID && node.info.name != *name && node.state == NodeState::Alive
     };
     let mut relay_ids = nodes.pick_verified_first(&mut cx.rng, relay_count, |id, node| {
-        can_relay(id, node) && paths.udp_path_to(node.info.socket_addr()) == UdpPath::Direct
+        can_relay(id, node) && paths.udp_path_to(node.info.socket_addr()) == UdpPathState::Direct
     });
     if relay_ids.len() < relay_count {
         let extra_ids =
@@ -522,12 +539,12 @@ pub(crate) fn send_indirect_pings<'a>(
         let Some(relay) = members.get(id) else {
             continue;
         };
-        let message = Message::IndirectPing(Ping {
+        let message = GossipMessage::IndirectPing(Ping {
             seq: nonce,
             target: Some(addr.ip()),
             port: addr.port(),
             node: Cow::Borrowed(name),
-            nack: sends_nacks(relay),
+            nack: supports_nacks(relay),
             ..members.ping_template()
         });
         cx.send(relay.info.socket_addr(), Some(id), message.to_bytes());
@@ -541,8 +558,8 @@ mod tests {
     use super::*;
 
     /// Sets up a node that is probing its only peer. Also returns the nonce of the ping.
-    fn probing_fixture() -> (Context, Members, Prober, u32) {
-        let (mut cx, mut members) = (Context::for_tests(), Members::with_peers(1));
+    fn probing_fixture() -> (GossipContext, Membership, Prober, u32) {
+        let (mut cx, mut members) = (GossipContext::for_tests(), Membership::with_peers(1));
         let mut prober = Prober::default();
         prober.handle_probe_timer(&mut cx, &mut members);
         cx.drain_actions();
@@ -554,15 +571,18 @@ mod tests {
     fn relayed_ack_marks_path_as_indirect() {
         let (mut cx, mut members, mut prober, nonce) = probing_fixture();
         prober.start_fallback(&mut cx, &members, &PathTracker::default(), nonce);
-        assert!(matches!(cx.drain_actions()[..], [Action::OpenStream(..)]));
+        assert!(matches!(
+            cx.drain_actions()[..],
+            [GossipAction::OpenStream(..)]
+        ));
         let relay = ([10, 0, 0, 3], 7946).into();
         prober.handle_ack(&mut cx, &mut members, relay, &Ack::new(nonce, &[]));
         assert!(matches!(
             cx.drain_actions()[..],
             [
-                Action::AbortStream(_),
-                Action::RecordAck {
-                    udp_path: UdpPath::Indirect,
+                GossipAction::AbortStream(_),
+                GossipAction::RecordProbeAck {
+                    udp_path: UdpPathState::Indirect,
                     ..
                 }
             ]
@@ -573,7 +593,7 @@ mod tests {
     fn unresponsive_member_is_suspected_at_its_incarnation() {
         let (mut cx, mut members, mut prober, nonce) = probing_fixture();
         prober.handle_probe_end(&mut cx, &mut members, nonce);
-        let [Action::Suspect { incarnation, .. }] = cx.drain_actions()[..] else {
+        let [GossipAction::Suspect { incarnation, .. }] = cx.drain_actions()[..] else {
             panic!("expected a suspicion");
         };
         assert_eq!(incarnation, members.get_by_name("n2").unwrap().incarnation);

@@ -8,12 +8,12 @@ use std::net::SocketAddr;
 
 use log::debug;
 
-use crate::gossip::anti_entropy::digest::Digest;
-use crate::gossip::challenge::{Challenge, ChallengeGoal, PingSchedule, RelayRequester};
+use crate::gossip::anti_entropy::digest::StateDigest;
+use crate::gossip::challenge::{Challenge, ChallengePurpose, PingSchedule, RelayRequester};
 use crate::gossip::codec::extension::Extensions;
-use crate::gossip::codec::message::{Ack, Message, Ping};
-use crate::gossip::context::Context;
-use crate::gossip::membership::state::Members;
+use crate::gossip::codec::message::{Ack, GossipMessage, Ping};
+use crate::gossip::context::GossipContext;
+use crate::gossip::membership::state::Membership;
 use crate::gossip::membership::table::NodeId;
 
 /// Limits the bytes sent in reply to a packet, as a multiple of the packet's size. Once the limit is reached, the
@@ -26,7 +26,7 @@ pub(crate) struct PingResponder {
     /// The delegate's payload for acks to members.
     pub(crate) ack_payload: Vec<u8>,
     /// The delegate's extension records for acks to serfling members.
-    pub(crate) ack_records: Vec<u8>,
+    pub(crate) ack_extensions: Vec<u8>,
     /// The delegate's part of the digest.
     pub(crate) delegate_hash: u32,
     /// Bytes that may still be sent in reply to the current packet.
@@ -35,8 +35,8 @@ pub(crate) struct PingResponder {
 
 impl PingResponder {
     /// This node's digest.
-    pub(crate) fn digest(&self, members: &Members) -> Digest {
-        Digest {
+    pub(crate) fn digest(&self, members: &Membership) -> StateDigest {
+        StateDigest {
             member_count: u16::try_from(members.live_peer_count + 1).unwrap_or(u16::MAX),
             members_hash: members.nodes.members_hash(),
             delegate_hash: self.delegate_hash,
@@ -51,8 +51,8 @@ impl PingResponder {
     /// Sends the ack for a ping to `to`. `member_id` identifies the sender, if the sender is a member at that address.
     pub(crate) fn handle_ping(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut GossipContext,
+        members: &Membership,
         (to, member_id): (SocketAddr, Option<NodeId>),
         ping: &Ping<'_>,
     ) {
@@ -66,24 +66,24 @@ impl PingResponder {
         if ping.extensions.is_present() {
             if member_id.is_some() {
                 self.digest(members).encode(&mut records);
-                records.extend_from_slice(&self.ack_records);
+                records.extend_from_slice(&self.ack_extensions);
             }
             ack.extensions = Extensions::new(&records);
         }
-        let encoded_ack = Message::Ack(ack).to_bytes();
+        let encoded_ack = GossipMessage::Ack(ack).to_bytes();
         self.send_and_charge(cx, to, member_id, encoded_ack);
     }
 
     /// Pings a node on behalf of the sender of `request`.
     pub(crate) fn handle_indirect_ping(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut GossipContext,
+        members: &Membership,
         from: SocketAddr,
         request: &Ping<'_>,
     ) {
         let Some(target) = request.target else {
-            cx.counters.malformed += 1;
+            cx.stats.malformed += 1;
             return;
         };
         let requester_addr = request.reply_addr(from);
@@ -103,9 +103,9 @@ impl PingResponder {
         };
         let addr = SocketAddr::new(target.to_canonical(), port);
         let challenge = Challenge {
-            goal: ChallengeGoal::Relay(RelayRequester {
+            purpose: ChallengePurpose::Relay(RelayRequester {
                 addr: requester_addr,
-                sequence: request.seq,
+                seq: request.seq,
                 wants_nack: request.nack,
                 wants_digest: is_member && request.extensions.is_present(),
             }),
@@ -131,23 +131,23 @@ impl PingResponder {
     /// hub-and-spoke network the relay is the only node that the requester can connect to.
     pub(crate) fn relay_ack(
         &self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut GossipContext,
+        members: &Membership,
         requester: &RelayRequester,
     ) {
-        let mut ack = Ack::new(requester.sequence, &[]);
+        let mut ack = Ack::new(requester.seq, &[]);
         let mut records = Vec::new();
         if requester.wants_digest {
             self.digest(members).encode(&mut records);
             ack.extensions = Extensions::new(&records);
         }
-        cx.send_without_rumors(requester.addr, &Message::Ack(ack).to_bytes());
+        cx.send_without_rumors(requester.addr, &GossipMessage::Ack(ack).to_bytes());
     }
 
     /// Notifies the requester of an indirect probe that the target has not acked.
-    pub(crate) fn relay_nack(cx: &mut Context, requester: &RelayRequester) {
+    pub(crate) fn relay_nack(cx: &mut GossipContext, requester: &RelayRequester) {
         if requester.wants_nack {
-            let nack = Message::Nack(requester.sequence);
+            let nack = GossipMessage::Nack(requester.seq);
             cx.send_without_rumors(requester.addr, &nack.to_bytes());
         }
     }
@@ -156,16 +156,16 @@ impl PingResponder {
     /// rumors, so it counts as a full packet.
     fn send_and_charge(
         &mut self,
-        cx: &mut Context,
+        cx: &mut GossipContext,
         to: SocketAddr,
         member_id: Option<NodeId>,
         message: Vec<u8>,
     ) {
-        let bytes_before = cx.counters.bytes_out;
+        let bytes_before = cx.stats.bytes_out;
         cx.send(to, member_id, message);
         let sent_bytes = match member_id {
             Some(_) => cx.envelope.config.packet_bytes,
-            None => usize::try_from(cx.counters.bytes_out - bytes_before).unwrap_or(usize::MAX),
+            None => usize::try_from(cx.stats.bytes_out - bytes_before).unwrap_or(usize::MAX),
         };
         self.amplification_budget = self.amplification_budget.saturating_sub(sent_bytes);
     }

@@ -7,9 +7,9 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use crate::gossip::context::Context;
+use crate::gossip::context::GossipContext;
 use crate::gossip::membership::table::NodeId;
-use crate::gossip::timing::Timer;
+use crate::gossip::timing::GossipTimer;
 use crate::util::timer_wheel::TimerKey;
 
 /// The suspicion of one node.
@@ -74,13 +74,13 @@ impl SuspicionTable {
     /// Starts a suspicion raised by `accuser`.
     pub(crate) fn start(
         &mut self,
-        cx: &mut Context,
+        cx: &mut GossipContext,
         cluster_size: usize,
         id: NodeId,
         accuser: &str,
     ) {
-        let timeout_min = cx.timing.suspicion_min(cluster_size);
-        let timeout_max = cx.timing.suspicion_max(cluster_size);
+        let timeout_min = cx.timing.suspicion_timeout_min(cluster_size);
+        let timeout_max = cx.timing.suspicion_timeout_max(cluster_size);
         let expected_confirmations = cx.timing.expected_confirmations(cluster_size);
         // Without confirmations, the timeout starts at the maximum, unless the cluster is too small to provide any.
         let timeout = if expected_confirmations == 0 {
@@ -94,14 +94,16 @@ impl SuspicionTable {
             timeout_max,
             expected_confirmations,
             accusers: vec![accuser.into()],
-            timer: cx.timers.insert(cx.now + timeout, Timer::Suspicion(id)),
+            timer: cx
+                .timers
+                .insert(cx.now + timeout, GossipTimer::Suspicion(id)),
         };
         self.entries.insert(id, suspicion);
     }
 
     /// Adds a confirmation by `accuser`. Returns whether the confirmation shortens the timeout and should therefore
     /// be rebroadcast.
-    pub(crate) fn confirm(&mut self, cx: &mut Context, id: NodeId, accuser: &str) -> bool {
+    pub(crate) fn confirm(&mut self, cx: &mut GossipContext, id: NodeId, accuser: &str) -> bool {
         let Some(suspicion) = self.entries.get_mut(&id) else {
             return false;
         };
@@ -114,13 +116,13 @@ impl SuspicionTable {
         suspicion.accusers.push(accuser.into());
         cx.timers.cancel(suspicion.timer);
         let deadline = suspicion.deadline();
-        suspicion.timer = cx.timers.insert(deadline, Timer::Suspicion(id));
+        suspicion.timer = cx.timers.insert(deadline, GossipTimer::Suspicion(id));
         true
     }
 
     /// Cancels a suspicion because the member refuted, failed, left or was evicted. Returns whether the member was
     /// suspected.
-    pub(crate) fn cancel(&mut self, cx: &mut Context, id: NodeId) -> bool {
+    pub(crate) fn cancel(&mut self, cx: &mut GossipContext, id: NodeId) -> bool {
         let suspicion = self.entries.remove(&id);
         if let Some(suspicion) = &suspicion {
             cx.timers.cancel(suspicion.timer);
@@ -137,12 +139,14 @@ impl SuspicionTable {
     /// expired, or `None` if it has been extended or canceled.
     pub(crate) fn handle_timeout(
         &mut self,
-        cx: &mut Context,
+        cx: &mut GossipContext,
         id: NodeId,
     ) -> Option<(Instant, u32)> {
         if cx.now < self.extended_until {
             let suspicion = self.entries.get_mut(&id)?;
-            suspicion.timer = cx.timers.insert(self.extended_until, Timer::Suspicion(id));
+            suspicion.timer = cx
+                .timers
+                .insert(self.extended_until, GossipTimer::Suspicion(id));
             return None;
         }
         let suspicion = self.entries.remove(&id)?;
@@ -153,12 +157,12 @@ impl SuspicionTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gossip::timing::Timers;
+    use crate::gossip::timing::GossipTimers;
 
     /// The test cases of memberlist's `TestSuspicion_Timer`.
     #[test]
     fn confirmations_reduce_timeout_logarithmically() {
-        let (now, mut timers) = (Instant::now(), Timers::new(Instant::now()));
+        let (now, mut timers) = (Instant::now(), GossipTimers::new(Instant::now()));
         for (expected_confirmations, accusers, millis) in [
             (3, &["me"][..], 30_000),
             (3, &["me", "a"], 16_000),
@@ -172,7 +176,7 @@ mod tests {
                 timeout_max: Duration::from_secs(30),
                 expected_confirmations,
                 accusers: accusers.iter().copied().map(Into::into).collect(),
-                timer: timers.insert(now, Timer::Probe),
+                timer: timers.insert(now, GossipTimer::Probe),
             };
             assert_eq!(
                 (suspicion.deadline() - now).as_millis(),

@@ -8,19 +8,19 @@
 //! proves that the member is not spoofed. The ping and the ack also tell each side whether the other runs Serf or
 //! serfling. A lost announcement is not repeated: rumors and anti-entropy cover the loss.
 //!
-//! Members that this node learns of later need no announcement. They are [pinged](JoinAnnouncer::identify_members),
+//! Members that this node learns of later need no announcement. They are [pinged](JoinAnnouncer::probe_implementations),
 //! without the alive message, only when a direct send needs to know whether they run Serf or serfling.
 //!
 //! A sliding window of unacked announcements paces the send, so the acks cannot overflow the socket buffer.
 
 use std::time::Instant;
 
-use crate::gossip::challenge::{Challenge, ChallengeGoal, PingSchedule};
-use crate::gossip::codec::message::Message;
-use crate::gossip::context::Context;
+use crate::gossip::challenge::{Challenge, ChallengePurpose, PingSchedule};
+use crate::gossip::codec::message::GossipMessage;
+use crate::gossip::context::GossipContext;
 use crate::gossip::dissemination::direct::RECEIVERS_MAX;
-use crate::gossip::membership::state::Members;
-use crate::gossip::membership::table::{Node, NodeId};
+use crate::gossip::membership::state::Membership;
+use crate::gossip::membership::table::{NodeEntry, NodeId};
 
 /// Maximum number of unacked announcements.
 const UNACKED_ANNOUNCEMENTS_MAX: usize = 64;
@@ -46,13 +46,13 @@ pub(crate) struct JoinAnnouncer {
     /// Whether the current round carries this node's alive message.
     includes_alive: bool,
     phase: AnnouncementPhase,
-    /// The earliest time at which [`identify_members`](Self::identify_members) may start another round.
+    /// The earliest time at which [`probe_implementations`](Self::probe_implementations) may start another round.
     next_round_at: Option<Instant>,
 }
 
 impl JoinAnnouncer {
     /// Announces this node to the members, if this was its first successful join.
-    pub(crate) fn handle_joined(&mut self, cx: &mut Context, members: &Members) {
+    pub(crate) fn handle_joined(&mut self, cx: &mut GossipContext, members: &Membership) {
         if members.live_peer_count > 0 && self.phase == AnnouncementPhase::BeforeJoin {
             self.phase = AnnouncementPhase::Announced;
             // Skip the members whose implementation is known. The implementation is learned from a member's own
@@ -70,7 +70,7 @@ impl JoinAnnouncer {
     }
 
     /// Sends the postponed announcements once a member has pinged this node by name.
-    pub(crate) fn handle_ping(&mut self, cx: &mut Context, members: &Members) {
+    pub(crate) fn handle_ping(&mut self, cx: &mut GossipContext, members: &Membership) {
         if self.phase == AnnouncementPhase::NameConflict {
             self.phase = AnnouncementPhase::Announced;
             let receivers = members.pick_live(&mut cx.rng, RECEIVERS_MAX);
@@ -80,12 +80,12 @@ impl JoinAnnouncer {
 
     /// Pings the members whose implementation is unknown, unless a round is in progress or began less than a probe
     /// interval ago.
-    pub(crate) fn identify_members(&mut self, cx: &mut Context, members: &Members) {
+    pub(crate) fn probe_implementations(&mut self, cx: &mut GossipContext, members: &Membership) {
         let is_allowed = self.next_round_at.is_none_or(|next| next <= cx.now);
         if is_allowed
             && cx
                 .challenges
-                .count_with_goal(&ChallengeGoal::JoinAnnouncement)
+                .count_with_purpose(&ChallengePurpose::JoinAnnouncement)
                 == 0
         {
             let receivers = pick_with_unknown_implementation(cx, members);
@@ -95,8 +95,8 @@ impl JoinAnnouncer {
 
     fn start_round(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut GossipContext,
+        members: &Membership,
         receivers: Vec<NodeId>,
         includes_alive: bool,
     ) {
@@ -107,11 +107,11 @@ impl JoinAnnouncer {
 
     /// Sends queued announcements while the window has capacity. Call it whenever an announcement is acked, expires
     /// or is invalidated.
-    pub(crate) fn fill_window(&mut self, cx: &mut Context, members: &Members) {
+    pub(crate) fn fill_window(&mut self, cx: &mut GossipContext, members: &Membership) {
         while !members.has_left
             && cx
                 .challenges
-                .count_with_goal(&ChallengeGoal::JoinAnnouncement)
+                .count_with_purpose(&ChallengePurpose::JoinAnnouncement)
                 < UNACKED_ANNOUNCEMENTS_MAX
         {
             let Some(id) = self.pending_receivers.pop() else {
@@ -126,20 +126,25 @@ impl JoinAnnouncer {
 }
 
 /// Picks the live members whose implementation is unknown, in random order.
-fn pick_with_unknown_implementation(cx: &mut Context, members: &Members) -> Vec<NodeId> {
+fn pick_with_unknown_implementation(cx: &mut GossipContext, members: &Membership) -> Vec<NodeId> {
     let count = members
         .nodes
         .unknown_implementation_count()
         .min(RECEIVERS_MAX);
-    let is_unknown = |_, node: &Node| node.has_unknown_implementation();
+    let is_unknown = |_, node: &NodeEntry| node.has_unknown_implementation();
     members.nodes.pick(&mut cx.rng, count, is_unknown)
 }
 
 /// Pings a member, and appends this node's alive message if `includes_alive` is set.
-fn send_announcement(cx: &mut Context, members: &Members, node: &Node, includes_alive: bool) {
+fn send_announcement(
+    cx: &mut GossipContext,
+    members: &Membership,
+    node: &NodeEntry,
+    includes_alive: bool,
+) {
     let addr = node.info.socket_addr();
     let challenge = Challenge {
-        goal: ChallengeGoal::JoinAnnouncement,
+        purpose: ChallengePurpose::JoinAnnouncement,
         name: node.info.name.clone(),
         addr,
     };
@@ -147,7 +152,7 @@ fn send_announcement(cx: &mut Context, members: &Members, node: &Node, includes_
     if let Some(nonce) = cx.register_challenge(challenge, PingSchedule::Once { expiry }) {
         let mut messages = vec![members.encode_ping(nonce, &node.info.name)];
         if includes_alive {
-            messages.push(Message::Update(members.nodes.local().to_update()).to_bytes());
+            messages.push(GossipMessage::Update(members.nodes.local().to_update()).to_bytes());
         }
         cx.send_packet(addr, &messages, node.info.protocol.max);
     }

@@ -25,12 +25,12 @@ use std::time::Duration;
 use log::debug;
 
 use crate::gossip::action::{
-    Action, JoinEntryResult, JoinResult, PushPullKind, RejoinReason, StreamPurpose,
+    GossipAction, JoinReport, JoinTargetReport, PushPullKind, ReconnectReason, StreamPurpose,
 };
-use crate::gossip::context::Context;
-use crate::gossip::membership::state::Members;
-use crate::gossip::timing::Timer;
-use crate::model::agent_error::JOIN_FAILED;
+use crate::gossip::context::GossipContext;
+use crate::gossip::membership::state::Membership;
+use crate::gossip::timing::GossipTimer;
+use crate::model::agent_error::JOIN_FAILED_PREFIX;
 use crate::model::{JoinAddress, NetworkCommand, ResolveError, StreamId};
 use crate::util::slab_map::SlabMap;
 use crate::util::sort;
@@ -52,7 +52,7 @@ const LOOKUP_ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Who requested a join, which selects its pool of attempts and lookups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum JoinOrigin {
+pub enum JoinInitiator {
     /// A client of the agent, for example through the `join` command.
     Client,
     /// This node itself or the application that runs it, for example to retry a seed.
@@ -60,13 +60,13 @@ pub enum JoinOrigin {
 }
 
 /// A join in progress. An *entry* is one of the addresses or host names that the caller passed in.
-struct Join {
+struct ActiveJoin {
     /// Index of the pool: 0 for client joins, 1 for this node's own joins.
     pool: usize,
     /// Why the [reconnector](crate::gossip::join::reconnect) started the join; `None` if the delegate started it.
-    rejoin_reason: Option<RejoinReason>,
+    reconnect_reason: Option<ReconnectReason>,
     /// The result for each entry so far. Not collected for a client's join, which may have thousands of entries.
-    entries: Vec<JoinEntryResult>,
+    targets: Vec<JoinTargetReport>,
     /// Attempts that have not started. IP addresses come before host names.
     pending_attempts: VecDeque<JoinAttempt>,
     /// Number of running attempts.
@@ -81,17 +81,22 @@ struct Join {
     failures: Vec<(usize, String)>,
 }
 
-impl Join {
-    /// Records an address of the entry at `entry_index`, and returns whether to dial it. A reconnect skips addresses
+impl ActiveJoin {
+    /// Records an address of the entry at `target_index`, and returns whether to dial it. A reconnect skips addresses
     /// at which a member is alive, and addresses outside a seed's allowlist.
-    fn admit_address(&mut self, members: &Members, entry_index: usize, addr: SocketAddr) -> bool {
-        let Some(entry) = self.entries.get_mut(entry_index) else {
+    fn admit_address(
+        &mut self,
+        members: &Membership,
+        target_index: usize,
+        addr: SocketAddr,
+    ) -> bool {
+        let Some(entry) = self.targets.get_mut(target_index) else {
             return true;
         };
         entry.resolved_addrs.push(addr);
-        match &self.rejoin_reason {
+        match &self.reconnect_reason {
             Some(_) if members.has_alive_member_at(addr) => false,
-            Some(RejoinReason::Seed {
+            Some(ReconnectReason::Seed {
                 allowed_addrs: Some(allowed_addrs),
             }) if !allowed_addrs.contains(&addr) => {
                 entry.skipped_addrs.push(addr);
@@ -106,9 +111,9 @@ impl Join {
 struct JoinAttempt {
     join_id: u64,
     /// Index of the attempt's entry in the join.
-    entry_index: usize,
+    target_index: usize,
     /// The entry as given by the caller.
-    entry_text: String,
+    target_text: String,
     address: JoinAddress,
     dialed_addr: Option<SocketAddr>,
     /// The stream to the address that is being tried.
@@ -122,15 +127,15 @@ struct JoinAttempt {
 impl JoinAttempt {
     const fn new(
         join_id: u64,
-        entry_index: usize,
-        entry_text: String,
+        target_index: usize,
+        target_text: String,
         address: JoinAddress,
         ip: Option<IpAddr>,
     ) -> Self {
         Self {
             join_id,
-            entry_index,
-            entry_text,
+            target_index,
+            target_text,
             address,
             dialed_addr: None,
             stream: None,
@@ -143,8 +148,8 @@ impl JoinAttempt {
     fn for_address(&self, ip: IpAddr) -> Self {
         Self::new(
             self.join_id,
-            self.entry_index,
-            self.entry_text.clone(),
+            self.target_index,
+            self.target_text.clone(),
             self.address.clone(),
             Some(ip),
         )
@@ -156,7 +161,7 @@ impl JoinAttempt {
 pub(crate) struct JoinTable {
     next_join_id: u64,
     next_attempt_id: u64,
-    joins: SlabMap<u64, Join>,
+    joins: SlabMap<u64, ActiveJoin>,
     /// The attempts that have started, by attempt ID.
     running_attempts: SlabMap<u64, JoinAttempt>,
     /// Attempts that are ready to dial or to finish.
@@ -180,7 +185,7 @@ impl JoinTable {
     pub(crate) fn is_attempting(&self, entry: &str) -> bool {
         self.running_attempts
             .values()
-            .any(|attempt| attempt.entry_text == entry)
+            .any(|attempt| attempt.target_text == entry)
     }
 
     fn record_failure(&mut self, attempt_id: u64, error: &dyn Display) {
@@ -188,15 +193,15 @@ impl JoinTable {
             return;
         };
         let message = match attempt.dialed_addr {
-            Some(to) => format!("{JOIN_FAILED} {}: {error}", to.ip()),
-            None => format!("Failed to resolve {}: {error}", attempt.entry_text),
+            Some(to) => format!("{JOIN_FAILED_PREFIX} {}: {error}", to.ip()),
+            None => format!("Failed to resolve {}: {error}", attempt.target_text),
         };
         debug!("memberlist: {message}");
         if let Some(join) = self.joins.get_mut(&attempt.join_id) {
-            if let Some(entry) = join.entries.get_mut(attempt.entry_index) {
+            if let Some(entry) = join.targets.get_mut(attempt.target_index) {
                 entry.failures.push(message.clone());
             }
-            join.failures.push((attempt.entry_index, message));
+            join.failures.push((attempt.target_index, message));
         }
     }
 }
@@ -206,19 +211,19 @@ impl JoinTable {
     /// Starts a join and returns its ID.
     pub(crate) fn start(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
-        origin: JoinOrigin,
-        rejoin_reason: Option<RejoinReason>,
+        cx: &mut GossipContext,
+        members: &Membership,
+        initiator: JoinInitiator,
+        reconnect_reason: Option<ReconnectReason>,
         addresses: &[String],
     ) -> u64 {
         let join_id = self.next_join_id;
         self.next_join_id += 1;
         let mut pending = Vec::new();
         let mut failures = Vec::new();
-        let capacity = match origin {
-            JoinOrigin::Client => self.client_capacity(cx),
-            JoinOrigin::Node => addresses.len(),
+        let capacity = match initiator {
+            JoinInitiator::Client => self.remaining_client_capacity(cx),
+            JoinInitiator::Node => addresses.len(),
         };
         if addresses.len() > capacity {
             let skipped_count = addresses.len() - capacity;
@@ -226,34 +231,34 @@ impl JoinTable {
             log::warn!("memberlist: {error}");
             failures.push((capacity, error));
         }
-        for (entry_index, entry_text) in addresses.iter().enumerate().take(capacity) {
-            match JoinAddress::parse(entry_text, members.default_port) {
+        for (target_index, target_text) in addresses.iter().enumerate().take(capacity) {
+            match JoinAddress::parse(target_text, members.default_port) {
                 Ok(address) => {
                     let ips = address.literal_ips();
                     let attempt =
-                        JoinAttempt::new(join_id, entry_index, entry_text.clone(), address, None);
+                        JoinAttempt::new(join_id, target_index, target_text.clone(), address, None);
                     pending.extend(ips.iter().map(|ip| attempt.for_address(*ip)));
                     pending.extend(ips.is_empty().then_some(attempt));
                 }
-                Err(error) => failures.push((entry_index, error.to_string())),
+                Err(error) => failures.push((target_index, error.to_string())),
             }
         }
         // Dial IP addresses before host names, which need a lookup first.
         sort::by_key(&mut pending, |attempt| attempt.ip.is_none());
-        let mut entries = Vec::new();
-        if origin == JoinOrigin::Node {
-            entries.extend(addresses.iter().map(|entry_text| JoinEntryResult {
-                address: entry_text.clone(),
-                ..JoinEntryResult::default()
+        let mut targets = Vec::new();
+        if initiator == JoinInitiator::Node {
+            targets.extend(addresses.iter().map(|target_text| JoinTargetReport {
+                address: target_text.clone(),
+                ..JoinTargetReport::default()
             }));
-            for (entry_index, error) in &failures {
-                entries[*entry_index].failures.push(error.clone());
+            for (target_index, error) in &failures {
+                targets[*target_index].failures.push(error.clone());
             }
         }
-        let join = Join {
-            pool: usize::from(origin == JoinOrigin::Node),
-            rejoin_reason,
-            entries,
+        let join = ActiveJoin {
+            pool: usize::from(initiator == JoinInitiator::Node),
+            reconnect_reason,
+            targets,
             pending_attempts: pending.into(),
             running_count: 0,
             last_attempt_id: self.next_attempt_id,
@@ -269,27 +274,31 @@ impl JoinTable {
 
     /// Number of addresses of a new client join that fit into the memory budget. The result is at least
     /// `ATTEMPTS_PER_JOIN_MAX`, so one client's large join cannot block all others.
-    fn client_capacity(&self, cx: &Context) -> usize {
+    fn remaining_client_capacity(&self, cx: &GossipContext) -> usize {
         let joins = self.joins.values();
         let used_count: usize = joins
             .map(|join| join.pending_attempts.len() + join.failures.len())
             .sum();
-        let available = cx.memory.index_entries().saturating_sub(used_count);
+        let available = cx
+            .memory_budget
+            .index_entries_max()
+            .saturating_sub(used_count);
         available.max(ATTEMPTS_PER_JOIN_MAX)
     }
 
     /// Cancels a join and its attempts without reporting a result.
-    pub(crate) fn cancel(&mut self, cx: &mut Context, members: &Members, join_id: u64) {
+    pub(crate) fn cancel(&mut self, cx: &mut GossipContext, members: &Membership, join_id: u64) {
         let belongs_to_join = |_: &u64, attempt: &JoinAttempt| attempt.join_id == join_id;
         let attempts = self.running_attempts.remove_where(belongs_to_join);
         for (attempt_id, attempt) in attempts {
             if let Some(timer) = attempt.lookup_timer {
                 cx.timers.cancel(timer);
                 let abandon_at = cx.now + LOOKUP_ABANDON_TIMEOUT;
-                cx.timers.insert(abandon_at, Timer::Resolve(attempt_id));
+                cx.timers
+                    .insert(abandon_at, GossipTimer::Resolve(attempt_id));
             }
             if let Some(stream) = attempt.stream {
-                cx.queue_action(Action::AbortStream(stream));
+                cx.queue_action(GossipAction::AbortStream(stream));
             }
         }
         self.joins.remove(&join_id);
@@ -298,23 +307,28 @@ impl JoinTable {
 
     /// Cancels the joins of departed members after a stall. Each of these joins was started because the member had
     /// acked a ping, but the address may have been reassigned during the stall.
-    pub(crate) fn cancel_member_rejoins(&mut self, cx: &mut Context, members: &Members) {
+    pub(crate) fn cancel_member_reconnects(
+        &mut self,
+        cx: &mut GossipContext,
+        members: &Membership,
+    ) {
         let joins = self.joins.iter();
-        let joins = joins.filter(|(_, join)| join.rejoin_reason == Some(RejoinReason::Member));
+        let joins =
+            joins.filter(|(_, join)| join.reconnect_reason == Some(ReconnectReason::Member));
         for join_id in Vec::from_iter(joins.map(|(join_id, _)| *join_id)) {
             self.cancel(cx, members, join_id);
         }
     }
 
     /// Whether ready attempts were deferred to the next event loop iteration.
-    pub(crate) fn has_work(&self) -> bool {
+    pub(crate) fn has_pending_work(&self) -> bool {
         !self.ready_attempts.is_empty()
     }
 
     /// Starts attempts while there is capacity, and advances the ready ones. Yields when the time slice ends, because
     /// each step scans all joins.
-    pub(crate) fn resume(&mut self, cx: &mut Context, members: &Members) {
-        let mut slice = cx.time_slice();
+    pub(crate) fn resume(&mut self, cx: &mut GossipContext, members: &Membership) {
+        let mut slice = cx.new_time_slice();
         loop {
             (0..LOOKUPS_PER_POOL_MAX.len()).for_each(|pool| self.start_attempts(cx, pool));
             let Some(attempt_id) = self.ready_attempts.pop_front() else {
@@ -328,7 +342,7 @@ impl JoinTable {
     }
 
     /// Starts attempts while the pool has capacity, beginning with the join that has waited longest.
-    fn start_attempts(&mut self, cx: &mut Context, pool: usize) {
+    fn start_attempts(&mut self, cx: &mut GossipContext, pool: usize) {
         let joins = self.joins.values().filter(|join| join.pool == pool);
         let (join_count, mut running_count) =
             joins.fold((0, 0), |(join_count, running_count), join| {
@@ -342,7 +356,7 @@ impl JoinTable {
                 .values()
                 .filter(|lookup_pool| **lookup_pool == pool);
             let can_resolve = lookups.count() < LOOKUPS_PER_POOL_MAX[pool];
-            let can_start = |join: &&mut Join| {
+            let can_start = |join: &&mut ActiveJoin| {
                 let next_attempt = join.pending_attempts.front();
                 // An IP address needs no lookup.
                 let is_ready = |next_attempt: &JoinAttempt| {
@@ -373,10 +387,11 @@ impl JoinTable {
             if is_resolving {
                 self.lookups.insert(attempt_id, pool);
                 let deadline = cx.now + cx.timing.stream_timeout;
-                attempt.lookup_timer = Some(cx.timers.insert(deadline, Timer::Resolve(attempt_id)));
+                attempt.lookup_timer =
+                    Some(cx.timers.insert(deadline, GossipTimer::Resolve(attempt_id)));
                 let host = attempt.address.host.clone();
                 cx.queue_command(NetworkCommand::Resolve {
-                    request: attempt_id,
+                    request_id: attempt_id,
                     host,
                 });
             } else {
@@ -391,8 +406,8 @@ impl JoinTable {
     /// A lookup cannot be canceled, so after a timeout it keeps its slot until it returns or is abandoned.
     pub(crate) fn handle_resolved(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut GossipContext,
+        members: &Membership,
         attempt_id: u64,
         result: Option<Result<Vec<IpAddr>, ResolveError>>,
     ) {
@@ -404,7 +419,8 @@ impl JoinTable {
             self.lookups.remove(&attempt_id);
         } else {
             let abandon_at = cx.now + LOOKUP_ABANDON_TIMEOUT;
-            cx.timers.insert(abandon_at, Timer::Resolve(attempt_id));
+            cx.timers
+                .insert(abandon_at, GossipTimer::Resolve(attempt_id));
         }
         if let Some((timer, attempt)) = waiting {
             cx.timers.cancel(timer);
@@ -430,7 +446,7 @@ impl JoinTable {
     }
 
     /// Dials the address of an attempt, or finishes the attempt if there is nothing left to dial.
-    fn advance_attempt(&mut self, cx: &mut Context, members: &Members, attempt_id: u64) {
+    fn advance_attempt(&mut self, cx: &mut GossipContext, members: &Membership, attempt_id: u64) {
         let Some(attempt) = self.running_attempts.get_mut(&attempt_id) else {
             return;
         };
@@ -446,7 +462,7 @@ impl JoinTable {
         };
         let to = SocketAddr::new(ip, attempt.address.port);
         attempt.dialed_addr = Some(to);
-        if join.is_some_and(|join| !join.admit_address(members, attempt.entry_index, to)) {
+        if join.is_some_and(|join| !join.admit_address(members, attempt.target_index, to)) {
             return self.ready_attempts.push_back(attempt_id);
         }
         if let Err(error) = members.admission.check_ip(to.ip()) {
@@ -459,7 +475,7 @@ impl JoinTable {
     }
 
     /// Records the stream for an attempt's push/pull, which starts after the peer has passed the nonce challenge.
-    pub(crate) fn handle_challenge_passed(&mut self, attempt_id: u64, stream: StreamId) {
+    pub(crate) fn handle_nonce_challenge_passed(&mut self, attempt_id: u64, stream: StreamId) {
         if let Some(attempt) = self.running_attempts.get_mut(&attempt_id) {
             attempt.stream = Some(stream);
         }
@@ -468,15 +484,15 @@ impl JoinTable {
     /// Handles the success of an attempt's push/pull.
     pub(crate) fn handle_attempt_succeeded(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut GossipContext,
+        members: &Membership,
         attempt_id: u64,
     ) {
         if let Some(attempt) = self.running_attempts.get(&attempt_id)
             && let Some(join) = self.joins.get_mut(&attempt.join_id)
         {
             join.joined_count += 1;
-            if let Some(entry) = join.entries.get_mut(attempt.entry_index) {
+            if let Some(entry) = join.targets.get_mut(attempt.target_index) {
                 entry.joined_addrs.extend(attempt.dialed_addr);
             }
         }
@@ -487,8 +503,8 @@ impl JoinTable {
     /// Handles the failure of an attempt's push/pull.
     pub(crate) fn handle_attempt_failed(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut GossipContext,
+        members: &Membership,
         attempt_id: u64,
         error: &dyn Display,
     ) {
@@ -497,20 +513,21 @@ impl JoinTable {
         self.resume(cx, members);
     }
 
-    fn finish_if_done(&mut self, cx: &mut Context, join_id: u64) {
-        let is_done = |join: &Join| join.running_count == 0 && join.pending_attempts.is_empty();
+    fn finish_if_done(&mut self, cx: &mut GossipContext, join_id: u64) {
+        let is_done =
+            |join: &ActiveJoin| join.running_count == 0 && join.pending_attempts.is_empty();
         if !self.joins.get(&join_id).is_some_and(is_done) {
             return;
         }
         let Some(mut join) = self.joins.remove(&join_id) else {
             return;
         };
-        sort::by_key(&mut join.failures, |(entry_index, _)| *entry_index);
+        sort::by_key(&mut join.failures, |(target_index, _)| *target_index);
         let failures = join.failures.into_iter().map(|(_, message)| message);
-        cx.queue_action(Action::FinishJoin(JoinResult {
+        cx.queue_action(GossipAction::FinishJoin(JoinReport {
             join_id,
-            rejoin_reason: join.rejoin_reason,
-            entries: join.entries,
+            reconnect_reason: join.reconnect_reason,
+            targets: join.targets,
             joined_count: join.joined_count,
             failures: failures.collect(),
         }));

@@ -15,14 +15,14 @@
 
 use std::net::SocketAddr;
 
-use crate::gossip::action::{ChallengeSubject, PushPullKind, StreamPurpose};
-use crate::gossip::context::Context;
-use crate::gossip::membership::state::Members;
+use crate::gossip::action::{NonceChallengeSubject, PushPullKind, StreamPurpose};
+use crate::gossip::context::GossipContext;
+use crate::gossip::membership::state::Membership;
 
 /// Wraps a push/pull in a nonce challenge if the cluster is encrypted. Other purposes are returned unchanged.
-pub(crate) fn wrap_in_challenge(
-    cx: &mut Context,
-    members: &Members,
+pub(crate) fn wrap_in_nonce_challenge(
+    cx: &mut GossipContext,
+    members: &Membership,
     purpose: StreamPurpose,
 ) -> StreamPurpose {
     let name = match &purpose {
@@ -35,7 +35,7 @@ pub(crate) fn wrap_in_challenge(
     };
     match purpose {
         StreamPurpose::PushPull(kind) if cx.envelope.keyring().is_some() => {
-            new_challenge(cx, members, &name, ChallengeSubject::PushPull(kind))
+            new_nonce_challenge(cx, members, &name, NonceChallengeSubject::PushPull(kind))
         }
         purpose => purpose,
     }
@@ -43,26 +43,31 @@ pub(crate) fn wrap_in_challenge(
 
 /// Challenges the node with this name and address to confirm that it sent a message.
 pub(crate) fn challenge_sender(
-    cx: &mut Context,
-    members: &Members,
+    cx: &mut GossipContext,
+    members: &Membership,
     (name, addr): (&str, SocketAddr),
     challenge_id: u32,
 ) {
-    let purpose = new_challenge(cx, members, name, ChallengeSubject::Message(challenge_id));
+    let purpose = new_nonce_challenge(
+        cx,
+        members,
+        name,
+        NonceChallengeSubject::Message(challenge_id),
+    );
     cx.open_stream(addr, purpose);
 }
 
 /// Builds the stream purpose for a challenge: a ping for `name` with a fresh nonce.
-fn new_challenge(
-    cx: &mut Context,
-    members: &Members,
+fn new_nonce_challenge(
+    cx: &mut GossipContext,
+    members: &Membership,
     name: &str,
-    subject: ChallengeSubject,
+    subject: NonceChallengeSubject,
 ) -> StreamPurpose {
     let nonce = cx.random_nonce();
     let ping = members.encode_ping(nonce, name);
     StreamPurpose::NonceChallenge {
-        sequence: nonce,
+        seq: nonce,
         ping,
         subject,
     }

@@ -24,11 +24,11 @@ use rand::seq::IteratorRandom;
 
 use super::retry::RetrySchedule;
 use super::seed::Seed;
-use crate::gossip::action::{Action, JoinEntryResult, RejoinReason};
-use crate::gossip::challenge::{Challenge, ChallengeGoal, PingSchedule};
-use crate::gossip::context::Context;
+use crate::gossip::action::{GossipAction, JoinTargetReport, ReconnectReason};
+use crate::gossip::challenge::{Challenge, ChallengePurpose, PingSchedule};
+use crate::gossip::context::GossipContext;
 use crate::gossip::event::GossipEvent;
-use crate::gossip::membership::state::Members;
+use crate::gossip::membership::state::Membership;
 use crate::model::NodeName;
 use crate::util::slab_map::SlabMap;
 use crate::util::sort;
@@ -44,7 +44,7 @@ const ALTERNATE_ADDR_PROBABILITY: f64 = 0.25;
 const VACATED_ADDRS_MAX: usize = 8;
 /// Lower bound for the limit on unverified departed members. The limit is the larger of this value and twice the
 /// number of verified members.
-const UNVERIFIED_LIMIT_MIN: usize = 512;
+const UNVERIFIED_CAPACITY_MIN: usize = 512;
 
 /// When the limit on unverified members is exceeded, `limit / EVICTION_BATCH_DIVISOR` members are evicted together.
 const EVICTION_BATCH_DIVISOR: usize = 8;
@@ -86,7 +86,7 @@ pub(crate) struct Reconnector {
 
 /// Adding and removing targets.
 impl Reconnector {
-    pub(crate) fn new(cx: &mut Context, seeds: &[String]) -> Self {
+    pub(crate) fn new(cx: &mut GossipContext, seeds: &[String]) -> Self {
         let seeds: Vec<Seed> = seeds.iter().map(|entry| Seed::new(cx, entry)).collect();
         Self {
             next_round_at: seeds.iter().map(|seed| seed.retry.deadline()).min(),
@@ -137,8 +137,8 @@ impl Reconnector {
     /// contacted, unless it is a seed. `is_verified`, if set, overrides the membership table.
     pub(crate) fn handle_departed(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut GossipContext,
+        members: &Membership,
         (name, addr): (NodeName, SocketAddr),
         has_left: bool,
         is_verified: Option<bool>,
@@ -156,7 +156,7 @@ impl Reconnector {
             departed_at: cx.now,
             retry: (!has_left).then(|| RetrySchedule::new(cx)),
             is_verified: is_verified.unwrap_or_else(|| members.is_verified(&name)),
-            is_unresponsive: is_verified.is_none() && members.is_unconfirmed(&name),
+            is_unresponsive: is_verified.is_none() && members.is_alive_unconfirmed(&name),
         };
         self.remove(&name);
         self.unverified_count += usize::from(!member.is_verified);
@@ -166,9 +166,9 @@ impl Reconnector {
     }
 
     /// Evicts the oldest unverified members if there are too many.
-    fn evict_unverified(&mut self, cx: &mut Context, members: &Members) {
+    fn evict_unverified(&mut self, cx: &mut GossipContext, members: &Membership) {
         let verified_count = members.nodes.len() - members.nodes.unverified_count();
-        let limit = UNVERIFIED_LIMIT_MIN.max(2 * verified_count);
+        let limit = UNVERIFIED_CAPACITY_MIN.max(2 * verified_count);
         if self.unverified_count <= limit {
             return;
         }
@@ -184,7 +184,7 @@ impl Reconnector {
         oldest.truncate(limit / EVICTION_BATCH_DIVISOR);
         for (_, name) in oldest {
             self.remove(&name);
-            cx.emit(GossipEvent::Evicted(name));
+            cx.emit(GossipEvent::UnverifiedEvicted(name));
         }
     }
 
@@ -196,7 +196,12 @@ impl Reconnector {
     }
 
     /// Handles a member that joined or returned at `addr`.
-    pub(crate) fn handle_alive(&mut self, cx: &mut Context, name: &NodeName, addr: SocketAddr) {
+    pub(crate) fn handle_alive(
+        &mut self,
+        cx: &mut GossipContext,
+        name: &NodeName,
+        addr: SocketAddr,
+    ) {
         if let Some(former_addr) = self.remove(name).filter(|former_addr| *former_addr != addr) {
             if self.vacated_addrs.len() == VACATED_ADDRS_MAX {
                 self.vacated_addrs.pop_front();
@@ -241,7 +246,7 @@ impl Reconnector {
     }
 
     /// Runs a round: makes the attempts that are due.
-    pub(crate) fn handle_timeout(&mut self, cx: &mut Context, members: &Members) {
+    pub(crate) fn handle_timeout(&mut self, cx: &mut GossipContext, members: &Membership) {
         if std::mem::take(&mut self.is_restart_pending) {
             self.retries_mut()
                 .for_each(|retry| *retry = RetrySchedule::new(cx));
@@ -249,8 +254,8 @@ impl Reconnector {
         let live_count = members.live_peer_count + 1;
         let ceiling = cx.timing.reconnect_interval;
         for seed in &mut self.seeds {
-            if seed.retry.poll(cx, live_count, ceiling) {
-                seed.retry.consume(cx, ceiling);
+            if seed.retry.poll_attempt_ready(cx, live_count, ceiling) {
+                seed.retry.record_attempt(cx, ceiling);
                 seed.start_attempt(cx, members);
             }
         }
@@ -263,12 +268,12 @@ impl Reconnector {
     }
 
     /// Pings a random sample of the departed members whose attempt is due.
-    fn ping_departed(&mut self, cx: &mut Context, members: &Members, live_count: usize) {
-        let ceiling = self.departed_backoff_ceiling(cx, live_count);
+    fn ping_departed(&mut self, cx: &mut GossipContext, members: &Membership, live_count: usize) {
+        let ceiling = self.departed_backoff_max(cx, live_count);
         let mut ready_targets = Vec::new();
         for (name, member) in self.departed.iter_mut() {
             if let Some(retry) = &mut member.retry
-                && retry.poll(cx, live_count, ceiling)
+                && retry.poll_attempt_ready(cx, live_count, ceiling)
             {
                 ready_targets.push((name, member.addr, retry));
             }
@@ -280,7 +285,7 @@ impl Reconnector {
             .into_iter()
             .sample(&mut cx.rng, ATTEMPTS_PER_ROUND_MAX)
         {
-            retry.consume(cx, ceiling);
+            retry.record_attempt(cx, ceiling);
             chosen_targets.push((name.clone(), addr));
         }
         for (name, addr) in chosen_targets {
@@ -302,7 +307,7 @@ impl Reconnector {
     /// This is `reconnect_interval`, stretched if there are so many targets that a node would exceed
     /// [`ATTEMPTS_PER_INTERVAL`]. A node that is alone sends no probes, so it always uses the full rate: with few
     /// targets, its delay is shorter than `reconnect_interval`, and it reconnects sooner when its network comes back.
-    fn departed_backoff_ceiling(&self, cx: &Context, live_count: usize) -> Duration {
+    fn departed_backoff_max(&self, cx: &GossipContext, live_count: usize) -> Duration {
         let load = self.targets().count() as f64 / (live_count as f64 * ATTEMPTS_PER_INTERVAL);
         let scale = if live_count == 1 { load } else { load.max(1.0) };
         cx.timing.reconnect_interval.mul_f64(scale)
@@ -311,7 +316,7 @@ impl Reconnector {
     /// Picks a random address other than `excluded_addr` that a member used before.
     fn pick_alternate_addr(
         &self,
-        cx: &mut Context,
+        cx: &mut GossipContext,
         excluded_addr: SocketAddr,
     ) -> Option<SocketAddr> {
         let departed = self.departed.values();
@@ -326,8 +331,8 @@ impl Reconnector {
     /// knows this node from before a restart, so the sender is pinged back and joined like a departed member.
     pub(crate) fn handle_ping_from_non_member(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut GossipContext,
+        members: &Membership,
         name: &str,
         addr: SocketAddr,
     ) {
@@ -349,20 +354,23 @@ impl Reconnector {
 impl Reconnector {
     /// Joins a node that has acknowledged a ping by name. The other pings are canceled, because one join reveals the
     /// whole cluster.
-    pub(crate) fn handle_ack(cx: &mut Context, name: &str, addr: SocketAddr) {
+    pub(crate) fn handle_ack(cx: &mut GossipContext, name: &str, addr: SocketAddr) {
         cx.challenges
-            .cancel(|goal, _| matches!(goal, ChallengeGoal::Reconnect));
+            .cancel(|goal, _| matches!(goal, ChallengePurpose::Reconnect));
         info!("serf: attempting reconnect to {name} {addr}");
-        cx.queue_action(Action::Join(RejoinReason::Member, addr.to_string()));
+        cx.queue_action(GossipAction::Join(
+            ReconnectReason::Member,
+            addr.to_string(),
+        ));
     }
 
     /// Handles the result for one entry of a join that the reconnector or the application started. Returns whether
     /// the entry is a seed that led to a new contact.
-    pub(crate) fn handle_joined(
+    pub(crate) fn handle_join_completed(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
-        entry: &JoinEntryResult,
+        cx: &mut GossipContext,
+        members: &Membership,
+        entry: &JoinTargetReport,
     ) -> bool {
         let Some(seed) = self
             .seeds
@@ -371,7 +379,7 @@ impl Reconnector {
         else {
             return false;
         };
-        let is_new_contact = seed.handle_joined(cx, members, entry);
+        let is_new_contact = seed.handle_join_completed(cx, members, entry);
         for (name, addr) in seed.pick_ping_targets(cx, members, entry) {
             ping_by_name(cx, members, name, addr);
         }
@@ -380,9 +388,9 @@ impl Reconnector {
 }
 
 /// Challenges the node of this name at an address.
-fn ping_by_name(cx: &mut Context, members: &Members, name: NodeName, addr: SocketAddr) {
+fn ping_by_name(cx: &mut GossipContext, members: &Membership, name: NodeName, addr: SocketAddr) {
     let challenge = Challenge {
-        goal: ChallengeGoal::Reconnect,
+        purpose: ChallengePurpose::Reconnect,
         name: name.clone(),
         addr,
     };
@@ -394,7 +402,7 @@ fn ping_by_name(cx: &mut Context, members: &Members, name: NodeName, addr: Socke
 }
 
 /// Shortest time between two rounds.
-const fn round_interval(cx: &Context) -> Duration {
+const fn round_interval(cx: &GossipContext) -> Duration {
     cx.timing.probe_timeout
 }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt;
 
-use crate::gossip::context::Context;
+use crate::gossip::context::GossipContext;
 use crate::util::backoff::{Backoff, BackoffPolicy};
 
 /// With this multiplier, the delay is about a quarter of the time that the target has been unreachable. A short
@@ -26,61 +26,66 @@ pub(super) struct RetrySchedule {
     next_step_at: Instant,
     /// Grows by `1 / n` at each step of the schedule, where `n` is the number of live members. An attempt is ready
     /// once the credit reaches 1, and costs 1.
-    credit: f64,
+    attempt_credit: f64,
 }
 
 impl RetrySchedule {
     /// Starts a schedule whose first step is due immediately.
-    pub(super) fn new(cx: &mut Context) -> Self {
+    pub(super) fn new(cx: &mut GossipContext) -> Self {
         // In a partition, many schedules start at the same time. A random phase spreads their steps evenly, so the
         // first attempt after the network heals comes sooner.
         let phase = cx.rng.random_range(1.0..BACKOFF_POLICY.multiplier);
         Self {
             backoff: Backoff::new(cx.timing.probe_interval.mul_f64(phase)),
             next_step_at: cx.now,
-            credit: cx.rng.random(),
+            attempt_credit: cx.rng.random(),
         }
     }
 
     /// Starts a schedule whose first step is due after `delay`, and results in an attempt regardless of the cluster
     /// size.
-    pub(super) fn with_initial_attempt(cx: &mut Context, delay: Duration) -> Self {
+    pub(super) fn with_initial_attempt(cx: &mut GossipContext, delay: Duration) -> Self {
         let retry = Self::new(cx);
         Self {
             next_step_at: cx.now + delay,
-            credit: 1.0 + retry.credit,
+            attempt_credit: 1.0 + retry.attempt_credit,
             ..retry
         }
     }
 
-    /// When to call [`poll`](Self::poll) next.
+    /// When to call [`poll_attempt_ready`](Self::poll_attempt_ready) next.
     pub(super) const fn deadline(&self) -> Instant {
         self.next_step_at
     }
 
     /// Advances the schedule in a cluster of `live_count` members, with `ceiling` as the longest backoff delay.
     /// Returns whether an attempt is ready. The attempt stays ready, and the deadline does not move, until the
-    /// attempt is [consumed](Self::consume).
-    pub(super) fn poll(&mut self, cx: &mut Context, live_count: usize, ceiling: Duration) -> bool {
+    /// attempt is [consumed](Self::record_attempt).
+    pub(super) fn poll_attempt_ready(
+        &mut self,
+        cx: &mut GossipContext,
+        live_count: usize,
+        ceiling: Duration,
+    ) -> bool {
         if cx.now < self.next_step_at {
             return false;
         }
-        if self.credit < 1.0 {
-            self.credit += 1.0 / live_count as f64;
+        if self.attempt_credit < 1.0 {
+            self.attempt_credit += 1.0 / live_count as f64;
         }
-        if self.credit < 1.0 {
+        if self.attempt_credit < 1.0 {
             self.schedule_next_step(cx, ceiling);
         }
-        self.credit >= 1.0
+        self.attempt_credit >= 1.0
     }
 
     /// Records that the ready attempt was made.
-    pub(super) fn consume(&mut self, cx: &mut Context, ceiling: Duration) {
-        self.credit -= 1.0;
+    pub(super) fn record_attempt(&mut self, cx: &mut GossipContext, ceiling: Duration) {
+        self.attempt_credit -= 1.0;
         self.schedule_next_step(cx, ceiling);
     }
 
-    fn schedule_next_step(&mut self, cx: &mut Context, ceiling: Duration) {
+    fn schedule_next_step(&mut self, cx: &mut GossipContext, ceiling: Duration) {
         self.next_step_at = cx.now
             + self
                 .backoff

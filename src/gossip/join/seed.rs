@@ -22,10 +22,10 @@ use log::debug;
 use rand::seq::IndexedRandom;
 
 use super::retry::RetrySchedule;
-use crate::gossip::action::{Action, JoinEntryResult, RejoinReason};
-use crate::gossip::context::Context;
+use crate::gossip::action::{GossipAction, JoinTargetReport, ReconnectReason};
+use crate::gossip::context::GossipContext;
 use crate::gossip::event::GossipEvent;
-use crate::gossip::membership::state::Members;
+use crate::gossip::membership::state::Membership;
 use crate::model::NodeName;
 
 /// Maximum number of addresses, and of members, tracked for one seed.
@@ -57,9 +57,9 @@ pub(super) struct Seed {
 }
 
 impl Seed {
-    pub(super) fn new(cx: &mut Context, entry: &str) -> Self {
+    pub(super) fn new(cx: &mut GossipContext, entry: &str) -> Self {
         // Nodes that start together should not all join at the same moment.
-        let delay = cx.jitter(cx.timing.probe_timeout);
+        let delay = cx.random_fraction_of(cx.timing.probe_timeout);
         Self {
             entry: entry.into(),
             retry: RetrySchedule::with_initial_attempt(cx, delay),
@@ -83,14 +83,14 @@ impl Seed {
     /// The members that were found at this seed and have since failed or left.
     fn departed_members<'a>(
         &'a self,
-        members: &'a Members,
+        members: &'a Membership,
     ) -> impl Iterator<Item = &'a SeedMember> {
         let seed_members = self.members.iter();
         seed_members.filter(|member| members.live_member(&member.name).is_none())
     }
 
     /// Starts a join if the seed's state calls for one. See the table in the module documentation.
-    pub(super) fn start_attempt(&self, cx: &mut Context, members: &Members) {
+    pub(super) fn start_attempt(&self, cx: &mut GossipContext, members: &Membership) {
         let has_departed = self.departed_members(members).next().is_some();
         let is_cluster_identified = cx.envelope.rejects_other_clusters();
         // `None` joins all addresses. An empty list only resolves the seed, so that departed members can be pinged.
@@ -105,14 +105,19 @@ impl Seed {
             return;
         };
         debug!("memberlist: Retrying seed {}", self.entry);
-        cx.queue_action(Action::Join(
-            RejoinReason::Seed { allowed_addrs },
+        cx.queue_action(GossipAction::Join(
+            ReconnectReason::Seed { allowed_addrs },
             self.entry.to_string(),
         ));
     }
 
     /// Handles a member that is alive at `addr`. The seed may contact this node before this node reaches the seed.
-    pub(super) fn handle_alive(&mut self, cx: &mut Context, name: &NodeName, addr: SocketAddr) {
+    pub(super) fn handle_alive(
+        &mut self,
+        cx: &mut GossipContext,
+        name: &NodeName,
+        addr: SocketAddr,
+    ) {
         if self.unreached_addrs.contains(&addr) {
             self.unreached_addrs
                 .retain(|unreached_addr| *unreached_addr != addr);
@@ -124,11 +129,11 @@ impl Seed {
     /// Updates the seed's state after a join. Returns whether the join reached a node that this node was not
     /// connected to. A successful join does not imply that, because a load balancer in front of known members
     /// responds every time.
-    pub(super) fn handle_joined(
+    pub(super) fn handle_join_completed(
         &mut self,
-        cx: &mut Context,
-        members: &Members,
-        entry: &JoinEntryResult,
+        cx: &mut GossipContext,
+        members: &Membership,
+        entry: &JoinTargetReport,
     ) -> bool {
         let was_reached = self.is_reached;
         let (mut found_members, mut unresponsive_addrs) = (Vec::new(), Vec::new());
@@ -175,9 +180,9 @@ impl Seed {
     /// owner is preferred.
     pub(super) fn pick_ping_targets(
         &self,
-        cx: &mut Context,
-        members: &Members,
-        entry: &JoinEntryResult,
+        cx: &mut GossipContext,
+        members: &Membership,
+        entry: &JoinTargetReport,
     ) -> Vec<(NodeName, SocketAddr)> {
         let departed: Vec<&SeedMember> = self.departed_members(members).collect();
         let mut targets = Vec::new();
@@ -199,7 +204,7 @@ impl Seed {
     }
 
     /// Records that the seed has led to a member. The delegate is notified only if that member is not this node.
-    fn mark_reached(&mut self, cx: &mut Context, led_to_another_node: bool) {
+    fn mark_reached(&mut self, cx: &mut GossipContext, led_to_another_node: bool) {
         self.is_reached = true;
         self.is_failure_reported = false;
         if led_to_another_node {

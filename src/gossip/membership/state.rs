@@ -1,6 +1,6 @@
 //! Applies membership updates (alive, suspect and dead messages) to the membership table.
 //!
-//! [`Members::apply`] implements SWIM's precedence rules: a higher incarnation overrides a lower one; at the same
+//! [`Membership::apply`] implements SWIM's precedence rules: a higher incarnation overrides a lower one; at the same
 //! incarnation, dead overrides suspect and suspect overrides alive. Only the node itself raises its incarnation, to
 //! refute that it is suspect or dead. This module has no timers, queues or logging: the caller receives a
 //! [`UpdateOutcome`] and acts on it. Source: hashicorp/memberlist, `state.go` (`aliveNode`, `suspectNode`, `deadNode`,
@@ -26,20 +26,20 @@ use rand::rngs::StdRng;
 
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::{
-    META_BYTES_MAX, MembershipUpdate, Message, NodeState, Ping, Versions,
+    GossipMessage, META_BYTES_MAX, MembershipUpdate, NodeState, Ping, ProtocolVersions,
 };
-use crate::gossip::config::{AdmissionControl, AdmissionError, UnverifiedLimits};
-use crate::gossip::membership::table::{Implementation, LOCAL_ID, Node, NodeId, NodeTable};
-use crate::model::{NodeInfo, NodeInfoInterner, NodeName, VersionRange, check_address};
+use crate::gossip::config::{MemberAdmission, MemberAdmissionError, UnverifiedLimits};
+use crate::gossip::membership::table::{Implementation, LOCAL_ID, NodeEntry, NodeId, NodeTable};
+use crate::model::{NodeInfo, NodeInfoInterner, NodeName, VersionRange, check_advertise_addr};
 
 /// Placeholder for nodes whose messages omit protocol versions. Never sent.
-const NO_VERSIONS: Versions = {
+const UNKNOWN_VERSIONS: ProtocolVersions = {
     let empty_range = VersionRange {
         min: 0,
         max: 0,
-        cur: 0,
+        current: 0,
     };
-    Versions {
+    ProtocolVersions {
         protocol: empty_range,
         delegate: empty_range,
     }
@@ -65,9 +65,9 @@ pub(crate) enum UpdateOutcome {
     /// No change: the update contains invalid values.
     Invalid,
     /// No change: admission control rejected the node for this reason.
-    Rejected(AdmissionError),
+    Rejected(MemberAdmissionError),
     /// No change: a node with the same name has a different address.
-    Conflict {
+    NameConflict {
         existing: SocketAddr,
         conflicting: SocketAddr,
         state: NodeState,
@@ -100,7 +100,7 @@ pub(crate) enum UpdateOutcome {
 
 /// The membership table, including the local node.
 #[derive(Debug)]
-pub(crate) struct Members {
+pub(crate) struct Membership {
     /// All nodes, including the local node and nodes that failed or left.
     pub(crate) nodes: NodeTable,
     pub(crate) name: NodeName,
@@ -114,7 +114,7 @@ pub(crate) struct Members {
     /// The gossip port assumed when a message omits the port.
     pub(crate) default_port: u16,
     /// Which nodes may be members.
-    pub(crate) admission: AdmissionControl,
+    pub(crate) admission: MemberAdmission,
     interner: Option<NodeInfoInterner>,
     /// The cap on unverified members.
     pub(crate) unverified_limits: UnverifiedLimits,
@@ -129,12 +129,12 @@ pub(crate) struct Members {
     member_ip_cache: Cell<Option<(IpAddr, bool)>>,
 }
 
-impl Members {
+impl Membership {
     /// Creates a table that contains only this node.
     pub(crate) fn new(
         info: Arc<NodeInfo>,
         default_port: u16,
-        admission: AdmissionControl,
+        admission: MemberAdmission,
         interner: Option<NodeInfoInterner>,
         unverified_limits: UnverifiedLimits,
     ) -> Self {
@@ -156,16 +156,16 @@ impl Members {
         }
     }
 
-    pub(crate) fn get(&self, id: NodeId) -> Option<&Node> {
+    pub(crate) fn get(&self, id: NodeId) -> Option<&NodeEntry> {
         self.nodes.get(id)
     }
 
-    pub(crate) fn get_by_name(&self, name: &str) -> Option<&Node> {
+    pub(crate) fn get_by_name(&self, name: &str) -> Option<&NodeEntry> {
         self.nodes.get(self.nodes.find(name)?)
     }
 
     /// The member with this name, unless it has failed or left.
-    pub(crate) fn live_member(&self, name: &str) -> Option<&Node> {
+    pub(crate) fn live_member(&self, name: &str) -> Option<&NodeEntry> {
         self.get_by_name(name).filter(|node| !node.is_departed())
     }
 
@@ -202,19 +202,19 @@ impl Members {
 
     /// Picks random live peers, verified ones first.
     pub(crate) fn pick_live(&self, rng: &mut StdRng, count: usize) -> Vec<NodeId> {
-        let is_live_peer = |id, node: &Node| id != LOCAL_ID && !node.is_departed();
+        let is_live_peer = |id, node: &NodeEntry| id != LOCAL_ID && !node.is_departed();
         let count = count.min(self.nodes.len());
         self.nodes.pick_verified_first(rng, count, is_live_peer)
     }
 
     /// Encodes a ping from this node.
-    pub(crate) fn encode_ping(&self, sequence: u32, target: &str) -> Vec<u8> {
+    pub(crate) fn encode_ping(&self, seq: u32, target: &str) -> Vec<u8> {
         let ping = Ping {
-            seq: sequence,
+            seq,
             node: Cow::Borrowed(target),
             ..self.ping_template()
         };
-        Message::Ping(ping).to_bytes()
+        GossipMessage::Ping(ping).to_bytes()
     }
 
     /// A ping template that contains this node's name and reply address.
@@ -229,7 +229,7 @@ impl Members {
     }
 
     /// Removes a node without emitting an event.
-    pub(crate) fn remove(&mut self, id: NodeId) -> Option<Node> {
+    pub(crate) fn remove(&mut self, id: NodeId) -> Option<NodeEntry> {
         let node = self.nodes.remove(id)?;
         if !node.is_departed() {
             self.live_peer_count -= 1;
@@ -241,7 +241,7 @@ impl Members {
     pub(crate) fn mark_verified(&mut self, name: &str) -> Option<NodeName> {
         let id = self.nodes.find(name)?;
         let node = self.nodes.get_mut(id)?;
-        node.has_unconfirmed_return = false;
+        node.has_unconfirmed_rejoin = false;
         if node.is_verified {
             return None;
         }
@@ -279,9 +279,9 @@ impl Members {
 
     /// Whether this node knows only from other nodes that a member is alive: the member has never acked a ping, or
     /// has not acked since it reportedly returned from a failure.
-    pub(crate) fn is_unconfirmed(&self, name: &str) -> bool {
+    pub(crate) fn is_alive_unconfirmed(&self, name: &str) -> bool {
         self.get_by_name(name)
-            .is_some_and(|node| node.has_unconfirmed_return || !node.is_verified)
+            .is_some_and(|node| node.has_unconfirmed_rejoin || !node.is_verified)
     }
 
     /// Applies an update if it takes precedence over the known state.
@@ -322,13 +322,13 @@ impl Members {
             .check_ip(ip)
             .map_err(UpdateOutcome::Rejected)?;
         let Some(id) = known_id else {
-            let versions = alive.versions.unwrap_or(NO_VERSIONS);
+            let versions = alive.versions.unwrap_or(UNKNOWN_VERSIONS);
             let info = self.build_node_info((&*alive.node).into(), addr, meta, versions);
             self.admission
                 .check_node(&info)
                 .map_err(UpdateOutcome::Rejected)?;
             self.live_peer_count += 1;
-            let mut node = Node::new(info, alive.incarnation);
+            let mut node = NodeEntry::new(info, alive.incarnation);
             node.has_ipv4_mapped_addr = alive.has_ipv4_mapped_addr();
             let id = self.nodes.insert(rng, node);
             self.nodes
@@ -343,8 +343,9 @@ impl Members {
         if id == LOCAL_ID {
             return self.apply_local_alive(alive, addr);
         }
-        let is_current =
-            |node: &Node| node.incarnation == alive.incarnation && node.info.socket_addr() == addr;
+        let is_current = |node: &NodeEntry| {
+            node.incarnation == alive.incarnation && node.info.socket_addr() == addr
+        };
         if alive.extensions.is_serfling && node.is_some_and(is_current) {
             // The update is otherwise a duplicate, but it says that the node runs serfling. An earlier copy may have
             // come through a Serf agent, which strips that mark when it forwards an update.
@@ -355,7 +356,7 @@ impl Members {
         let known_addr = node.info.socket_addr();
         let has_moved = known_addr != addr;
         if has_moved {
-            check_move(node, trust, addr)?;
+            check_address_change_allowed(node, trust, addr)?;
         } else {
             check_incarnation(id, node, alive, trust)?;
         }
@@ -379,7 +380,7 @@ impl Members {
         }
         if let Some(node) = self.nodes.get_mut(id) {
             node.has_ipv4_mapped_addr = alive.has_ipv4_mapped_addr();
-            node.has_unconfirmed_return |= has_failed && trust == UpdateTrust::ThirdParty;
+            node.has_unconfirmed_rejoin |= has_failed && trust == UpdateTrust::ThirdParty;
         }
         // The node may have been downgraded from serfling to Serf since its last incarnation, so take the serfling
         // mark from this update only.
@@ -400,12 +401,12 @@ impl Members {
     pub(crate) fn check_admission(
         &self,
         alive: &MembershipUpdate<'_>,
-    ) -> Result<(), AdmissionError> {
+    ) -> Result<(), MemberAdmissionError> {
         let addr = self.validated_addr(alive);
         let Some(addr) = addr.filter(|_| *alive.node != *self.name) else {
             return Ok(());
         };
-        let versions = alive.versions.unwrap_or(NO_VERSIONS);
+        let versions = alive.versions.unwrap_or(UNKNOWN_VERSIONS);
         let info = self.build_node_info((&*alive.node).into(), addr, alive.meta, versions);
         self.admission.check_node(&info)
     }
@@ -421,14 +422,14 @@ impl Members {
         let local_versions = self.nodes.local().versions();
         let is_incompatible = alive.versions.is_some_and(|remote_versions| {
             remote_versions.protocol.min == 0
-                || !are_compatible(local_versions.protocol, remote_versions.protocol)
-                || !are_compatible(local_versions.delegate, remote_versions.delegate)
+                || !are_versions_compatible(local_versions.protocol, remote_versions.protocol)
+                || !are_versions_compatible(local_versions.delegate, remote_versions.delegate)
         });
         if alive.node.is_empty() || alive.meta.len() > META_BYTES_MAX || is_incompatible {
             return None;
         }
         let addr = SocketAddr::new(ip, port);
-        check_address("addr", addr).ok().map(|()| addr)
+        check_advertise_addr("addr", addr).ok().map(|()| addr)
     }
 
     /// Builds a node description, interned if an interner is configured.
@@ -437,7 +438,7 @@ impl Members {
         name: NodeName,
         addr: SocketAddr,
         meta: &[u8],
-        versions: Versions,
+        versions: ProtocolVersions,
     ) -> Arc<NodeInfo> {
         let info = NodeInfo::new(name, addr, meta, versions.protocol, versions.delegate);
         NodeInfoInterner::intern_or_wrap(self.interner.as_ref(), info)
@@ -462,7 +463,7 @@ impl Members {
             return Err(UpdateOutcome::Unchanged);
         }
         if local_addr != reported_addr {
-            return Err(UpdateOutcome::Conflict {
+            return Err(UpdateOutcome::NameConflict {
                 existing: local_addr,
                 conflicting: reported_addr,
                 state,
@@ -619,20 +620,21 @@ impl Members {
 
 /// Whether two nodes with these version ranges can communicate. memberlist rejects a push/pull that lists an
 /// incompatible node.
-fn are_compatible(local: VersionRange, remote: VersionRange) -> bool {
-    (local.min..=local.max).contains(&remote.cur) && (remote.min..=remote.max).contains(&local.cur)
+fn are_versions_compatible(local: VersionRange, remote: VersionRange) -> bool {
+    (local.min..=local.max).contains(&remote.current)
+        && (remote.min..=remote.max).contains(&local.current)
 }
 
 /// Checks that a node may change its address: either the update is trusted, or the node has left.
-fn check_move(
-    node: &Node,
+fn check_address_change_allowed(
+    node: &NodeEntry,
     trust: UpdateTrust,
     reported_addr: SocketAddr,
 ) -> Result<(), UpdateOutcome> {
     if trust != UpdateTrust::ThirdParty || node.state == NodeState::Left {
         return Ok(());
     }
-    Err(UpdateOutcome::Conflict {
+    Err(UpdateOutcome::NameConflict {
         existing: node.info.socket_addr(),
         conflicting: reported_addr,
         state: node.state,
@@ -642,7 +644,7 @@ fn check_move(
 /// Checks that an alive message from the known address is newer than the table.
 fn check_incarnation(
     id: NodeId,
-    node: &Node,
+    node: &NodeEntry,
     alive: &MembershipUpdate<'_>,
     trust: UpdateTrust,
 ) -> Result<(), UpdateOutcome> {

@@ -22,7 +22,9 @@ use rand::seq::SliceRandom;
 use slab::Slab;
 
 use crate::gossip::codec::extension::Extensions;
-use crate::gossip::codec::message::{MembershipUpdate, NodeState, UpdateExtensions, Versions};
+use crate::gossip::codec::message::{
+    MembershipUpdate, NodeState, ProtocolVersions, UpdateExtensions,
+};
 use crate::model::NodeInfo;
 use crate::util::lossless;
 
@@ -74,7 +76,7 @@ impl Implementation {
 
 /// A known node.
 #[derive(Debug)]
-pub(crate) struct Node {
+pub(crate) struct NodeEntry {
     pub(crate) info: Arc<NodeInfo>,
     pub(crate) incarnation: u32,
     pub(crate) state: NodeState,
@@ -88,15 +90,15 @@ pub(crate) struct Node {
     pub(crate) is_verified: bool,
     /// The sequence number of the first [broadcast](crate::gossip::dissemination) after the node joined or returned.
     /// Earlier events and queries are not sent to the node.
-    pub(crate) first_broadcast_sequence: u64,
+    pub(crate) first_broadcast_seq: u64,
     /// Whether the node has returned from a failure according to other members, but has not acked a ping since.
-    pub(crate) has_unconfirmed_return: bool,
+    pub(crate) has_unconfirmed_rejoin: bool,
     /// Whether the node encodes its IPv4 address in 16 bytes, as Serf does by default. The encoding must be
     /// preserved, because memberlist compares addresses bytewise and would detect a conflict with itself.
     pub(crate) has_ipv4_mapped_addr: bool,
 }
 
-impl Node {
+impl NodeEntry {
     /// Creates an alive, unverified node.
     pub(crate) fn new(info: Arc<NodeInfo>, incarnation: u32) -> Self {
         Self {
@@ -106,8 +108,8 @@ impl Node {
             implementation: Implementation::Unknown,
             has_serfling_mark: false,
             is_verified: false,
-            first_broadcast_sequence: 0,
-            has_unconfirmed_return: false,
+            first_broadcast_seq: 0,
+            has_unconfirmed_rejoin: false,
             has_ipv4_mapped_addr: false,
         }
     }
@@ -121,7 +123,7 @@ impl Node {
     }
 
     /// Approximate memory used for this node in bytes, including what the Serf layer stores about it.
-    fn approximate_size(&self) -> usize {
+    fn memory_bytes(&self) -> usize {
         NODE_OVERHEAD_BYTES + self.info.name.len() + 2 * self.info.meta().len()
     }
 
@@ -191,8 +193,8 @@ impl Node {
         self.info.protocol.max > 0
     }
 
-    pub(crate) fn versions(&self) -> Versions {
-        Versions {
+    pub(crate) fn versions(&self) -> ProtocolVersions {
+        ProtocolVersions {
             protocol: self.info.protocol,
             delegate: self.info.delegate,
         }
@@ -239,25 +241,25 @@ struct NodeTotals {
     unknown_implementation_count: usize,
     /// Live members that may be Serf agents.
     possible_serf_agent_count: usize,
-    /// Wrapping sum of [`Node::digest_hash`].
-    hash: u32,
+    /// Wrapping sum of [`NodeEntry::digest_hash`].
+    members_hash: u32,
 }
 
 impl NodeTotals {
-    fn from_node(node: &Node) -> Self {
+    fn from_node(node: &NodeEntry) -> Self {
         Self {
             unverified_count: usize::from(!node.is_verified),
             unverified_bytes: if node.is_verified {
                 0
             } else {
-                node.approximate_size()
+                node.memory_bytes()
             },
             serf_agent_count: usize::from(
                 node.implementation == Implementation::Serf && !node.is_departed(),
             ),
             unknown_implementation_count: usize::from(node.has_unknown_implementation()),
             possible_serf_agent_count: usize::from(node.may_be_serf_agent()),
-            hash: node.digest_hash(),
+            members_hash: node.digest_hash(),
         }
     }
 
@@ -272,7 +274,10 @@ impl NodeTotals {
         self.possible_serf_agent_count = self.possible_serf_agent_count
             + new.possible_serf_agent_count
             - old.possible_serf_agent_count;
-        self.hash = self.hash.wrapping_add(new.hash).wrapping_sub(old.hash);
+        self.members_hash = self
+            .members_hash
+            .wrapping_add(new.members_hash)
+            .wrapping_sub(old.members_hash);
     }
 }
 
@@ -287,7 +292,7 @@ const SHUFFLE_THRESHOLD_FACTOR: usize = 3;
 const SAMPLES_PER_PICK: usize = 4;
 /// Keeps a small name index from being shrunk repeatedly. The index is shrunk once its capacity exceeds four times
 /// the larger of this value and the node count.
-const INDEX_CAPACITY_RETAINED: usize = 64;
+const NAME_INDEX_CAPACITY_MIN: usize = 64;
 
 /// The slab key of a node; `None` for the local node.
 const fn slab_key(id: NodeId) -> Option<usize> {
@@ -298,7 +303,7 @@ const fn slab_key(id: NodeId) -> Option<usize> {
 }
 
 /// The hash of a remote node's name.
-fn hash_name(remote_nodes: &Slab<Node>, hasher: &RandomState, id: NodeId) -> u64 {
+fn hash_name(remote_nodes: &Slab<NodeEntry>, hasher: &RandomState, id: NodeId) -> u64 {
     let node = slab_key(id).and_then(|key| remote_nodes.get(key));
     node.map_or(0, |node| hasher.hash_one(&*node.info.name))
 }
@@ -306,13 +311,13 @@ fn hash_name(remote_nodes: &Slab<Node>, hasher: &RandomState, id: NodeId) -> u64
 /// The table of known nodes, with the ring in which they are probed.
 #[derive(Debug)]
 pub(crate) struct NodeTable {
-    local: Node,
-    remote_nodes: Slab<Node>,
+    local: NodeEntry,
+    remote_nodes: Slab<NodeEntry>,
     /// Name index of the remote nodes.
     by_name: HashTable<NodeId>,
     hasher: RandomState,
     /// All nodes, in the order in which they are probed.
-    ring: Vec<NodeId>,
+    probe_ring: Vec<NodeId>,
     /// Position in `ring` of the next node to probe.
     ring_cursor: usize,
     /// The verified nodes, so that sampling them stays fast among many spoofed members.
@@ -325,7 +330,7 @@ pub(crate) struct NodeTable {
 impl NodeTable {
     /// Creates a table that contains only this node.
     pub(crate) fn new(info: Arc<NodeInfo>) -> Self {
-        let mut local = Node::new(info, 1);
+        let mut local = NodeEntry::new(info, 1);
         local.is_verified = true;
         local.implementation = Implementation::Serfling;
         local.has_serfling_mark = true;
@@ -335,7 +340,7 @@ impl NodeTable {
             remote_nodes: Slab::new(),
             by_name: HashTable::new(),
             hasher: RandomState::new(),
-            ring: vec![LOCAL_ID],
+            probe_ring: vec![LOCAL_ID],
             ring_cursor: 0,
             verified_ids: vec![LOCAL_ID],
             departed_at: HashMap::new(),
@@ -343,16 +348,16 @@ impl NodeTable {
     }
 
     /// The local node.
-    pub(crate) const fn local(&self) -> &Node {
+    pub(crate) const fn local(&self) -> &NodeEntry {
         &self.local
     }
 
     /// Number of nodes, including the local node and nodes that failed or left.
     pub(crate) fn len(&self) -> usize {
-        self.ring.len()
+        self.probe_ring.len()
     }
 
-    pub(crate) fn get(&self, id: NodeId) -> Option<&Node> {
+    pub(crate) fn get(&self, id: NodeId) -> Option<&NodeEntry> {
         slab_key(id).map_or(Some(&self.local), |key| self.remote_nodes.get(key))
     }
 
@@ -366,7 +371,7 @@ impl NodeTable {
 
     /// The membership hash of the [digest](crate::gossip::anti_entropy::digest).
     pub(crate) const fn members_hash(&self) -> u32 {
-        self.totals.hash
+        self.totals.members_hash
     }
 
     /// Marks a node as verified or unverified.
@@ -445,7 +450,7 @@ impl NodeTable {
     }
 
     /// Changes a node and keeps the table's totals consistent.
-    fn update(&mut self, id: NodeId, modify: impl FnOnce(&mut Node)) {
+    fn update(&mut self, id: NodeId, modify: impl FnOnce(&mut NodeEntry)) {
         let Some(node) = self.get_mut(id) else {
             return;
         };
@@ -476,7 +481,7 @@ impl NodeTable {
     }
 
     /// Mutable access to a node. Use the setters for fields that enter `NodeTotals`.
-    pub(crate) fn get_mut(&mut self, id: NodeId) -> Option<&mut Node> {
+    pub(crate) fn get_mut(&mut self, id: NodeId) -> Option<&mut NodeEntry> {
         match slab_key(id) {
             Some(key) => self.remote_nodes.get_mut(key),
             None => Some(&mut self.local),
@@ -493,7 +498,7 @@ impl NodeTable {
             .copied()
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Node> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &NodeEntry> {
         let remote_nodes = self.remote_nodes.iter().map(|(_, node)| node);
         std::iter::once(&self.local).chain(remote_nodes)
     }
@@ -508,7 +513,7 @@ impl NodeTable {
     }
 
     /// Adds a node whose name is not in the table, at a random position of the ring.
-    pub(crate) fn insert(&mut self, rng: &mut StdRng, node: Node) -> NodeId {
+    pub(crate) fn insert(&mut self, rng: &mut StdRng, node: NodeEntry) -> NodeId {
         let name_hash = self.hasher.hash_one(&*node.info.name);
         let is_verified = node.is_verified;
         self.totals
@@ -525,12 +530,13 @@ impl NodeTable {
         if is_verified {
             self.add_to_verified(id);
         }
-        let last_index = self.ring.len();
-        if last_index == self.ring.capacity() {
-            self.ring.reserve_exact(growth_increment(last_index));
+        let last_index = self.probe_ring.len();
+        if last_index == self.probe_ring.capacity() {
+            self.probe_ring.reserve_exact(growth_increment(last_index));
         }
-        self.ring.push(id);
-        self.ring.swap(rng.random_range(0..=last_index), last_index);
+        self.probe_ring.push(id);
+        self.probe_ring
+            .swap(rng.random_range(0..=last_index), last_index);
         id
     }
 
@@ -543,11 +549,11 @@ impl NodeTable {
         retention: Duration,
     ) -> Option<NodeId> {
         // Look at no more than the rest of this pass and all of the next pass.
-        for _ in 0..2 * self.ring.len() {
-            if self.ring_cursor >= self.ring.len() {
-                self.start_pass(now, rng, retention);
+        for _ in 0..2 * self.probe_ring.len() {
+            if self.ring_cursor >= self.probe_ring.len() {
+                self.start_probe_pass(now, rng, retention);
             }
-            let id = *self.ring.get(self.ring_cursor)?;
+            let id = *self.probe_ring.get(self.ring_cursor)?;
             self.ring_cursor += 1;
             if id != LOCAL_ID && self.get(id).is_some_and(|node| !node.is_departed()) {
                 return Some(id);
@@ -556,17 +562,21 @@ impl NodeTable {
         None
     }
 
-    pub(crate) fn remove(&mut self, id: NodeId) -> Option<Node> {
+    pub(crate) fn remove(&mut self, id: NodeId) -> Option<NodeEntry> {
         let node = self.detach(id)?;
-        if let Some(position) = self.ring.iter().position(|listed_id| *listed_id == id) {
-            self.ring.swap_remove(position);
+        if let Some(position) = self
+            .probe_ring
+            .iter()
+            .position(|listed_id| *listed_id == id)
+        {
+            self.probe_ring.swap_remove(position);
         }
         self.verified_ids.retain(|listed_id| *listed_id != id);
         Some(node)
     }
 
     /// Removes a node from everything but the ring and the list of verified nodes.
-    fn detach(&mut self, id: NodeId) -> Option<Node> {
+    fn detach(&mut self, id: NodeId) -> Option<NodeEntry> {
         let node = self.remote_nodes.try_remove(slab_key(id)?)?;
         let name_hash = self.hasher.hash_one(&*node.info.name);
         if let Ok(entry) = self
@@ -582,20 +592,20 @@ impl NodeTable {
     }
 
     /// Starts a new pass: removes nodes that departed long ago, and shuffles the rest.
-    fn start_pass(&mut self, now: Instant, rng: &mut StdRng, retention: Duration) {
+    fn start_probe_pass(&mut self, now: Instant, rng: &mut StdRng, retention: Duration) {
         self.reap_departed(now, retention);
-        self.ring.shuffle(rng);
+        self.probe_ring.shuffle(rng);
         self.ring_cursor = 0;
     }
 
     /// Removes nodes that failed or left more than `retention` ago. The remaining nodes keep their order in the
     /// ring.
     pub(crate) fn reap_departed(&mut self, now: Instant, retention: Duration) {
-        let mut ring = std::mem::take(&mut self.ring);
-        let len_before = ring.len();
+        let mut probe_ring = std::mem::take(&mut self.probe_ring);
+        let len_before = probe_ring.len();
         let cursor = self.ring_cursor;
         let mut position = 0;
-        ring.retain(|&id| {
+        probe_ring.retain(|&id| {
             let node = self.get(id).filter(|_| id != LOCAL_ID);
             let is_expired = node.is_some_and(|node| {
                 node.is_departed() && self.time_since_departure(now, id) > retention
@@ -608,27 +618,28 @@ impl NodeTable {
             position += 1;
             !is_expired
         });
-        if ring.len() < len_before {
+        if probe_ring.len() < len_before {
             let mut verified_ids = std::mem::take(&mut self.verified_ids);
             verified_ids.retain(|id| self.get(*id).is_some());
             self.verified_ids = verified_ids;
         }
         let has_excess_capacity =
-            self.by_name.capacity() > 4 * ring.len().max(INDEX_CAPACITY_RETAINED);
-        if ring.len() < len_before / 2 || has_excess_capacity {
-            self.shrink_to_fit(&mut ring);
+            self.by_name.capacity() > 4 * probe_ring.len().max(NAME_INDEX_CAPACITY_MIN);
+        if probe_ring.len() < len_before / 2 || has_excess_capacity {
+            self.shrink_to_fit(&mut probe_ring);
         }
-        self.ring = ring;
+        self.probe_ring = probe_ring;
     }
 
     /// Releases excess capacity, for example after a flood of spoofed members.
-    fn shrink_to_fit(&mut self, ring: &mut Vec<NodeId>) {
-        ring.shrink_to(2 * ring.len());
+    fn shrink_to_fit(&mut self, probe_ring: &mut Vec<NodeId>) {
+        probe_ring.shrink_to(2 * probe_ring.len());
         self.remote_nodes.shrink_to_fit();
         self.departed_at.shrink_to_fit();
         let (remote_nodes, hasher) = (&self.remote_nodes, &self.hasher);
-        self.by_name
-            .shrink_to(2 * ring.len(), |id| hash_name(remote_nodes, hasher, *id));
+        self.by_name.shrink_to(2 * probe_ring.len(), |id| {
+            hash_name(remote_nodes, hasher, *id)
+        });
     }
 
     /// Picks up to `count` distinct random nodes that satisfy `predicate`.
@@ -636,9 +647,9 @@ impl NodeTable {
         &self,
         rng: &mut StdRng,
         count: usize,
-        mut predicate: impl FnMut(NodeId, &Node) -> bool,
+        mut predicate: impl FnMut(NodeId, &NodeEntry) -> bool,
     ) -> Vec<NodeId> {
-        self.pick_from(&self.ring, rng, count, &mut predicate)
+        self.pick_from(&self.probe_ring, rng, count, &mut predicate)
     }
 
     /// Like [`pick`](Self::pick), among verified nodes only.
@@ -646,7 +657,7 @@ impl NodeTable {
         &self,
         rng: &mut StdRng,
         count: usize,
-        mut predicate: impl FnMut(NodeId, &Node) -> bool,
+        mut predicate: impl FnMut(NodeId, &NodeEntry) -> bool,
     ) -> Vec<NodeId> {
         self.pick_from(&self.verified_ids, rng, count, &mut predicate)
     }
@@ -656,7 +667,7 @@ impl NodeTable {
         &self,
         rng: &mut StdRng,
         count: usize,
-        mut predicate: impl FnMut(NodeId, &Node) -> bool,
+        mut predicate: impl FnMut(NodeId, &NodeEntry) -> bool,
     ) -> Vec<NodeId> {
         let mut picked = self.pick_verified(rng, count, &mut predicate);
         let remaining = count - picked.len();
@@ -675,7 +686,7 @@ impl NodeTable {
         ids: &[NodeId],
         rng: &mut StdRng,
         count: usize,
-        predicate: &mut dyn FnMut(NodeId, &Node) -> bool,
+        predicate: &mut dyn FnMut(NodeId, &NodeEntry) -> bool,
     ) -> Vec<NodeId> {
         let mut is_eligible = |id: NodeId| self.get(id).is_some_and(|node| predicate(id, node));
         // Random sampling misses too many matches in a small set, so shuffle the whole set.

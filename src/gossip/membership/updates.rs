@@ -10,14 +10,14 @@ use std::time::Instant;
 use log::{debug, info, warn};
 
 use crate::gossip::action::PushPullKind;
-use crate::gossip::anti_entropy::merge::{Merge, MergeStep, RemoteNode, StopReason};
-use crate::gossip::codec::message::{MembershipUpdate, Message, NodeState};
+use crate::gossip::anti_entropy::merge::{MembershipMerge, MergeStep, MergeStopReason, RemoteNode};
+use crate::gossip::codec::message::{GossipMessage, MembershipUpdate, NodeState};
 use crate::gossip::codec::stream::RemoteState;
 use crate::gossip::diagnostics::journal::{Observation, TcpOutcome};
 use crate::gossip::dissemination::{BroadcastKind, BroadcastOptions, BroadcastToken};
 use crate::gossip::membership::state::{UpdateOutcome, UpdateTrust};
-use crate::gossip::membership::table::{LOCAL_ID, Node, NodeId};
-use crate::gossip::timing::Timer;
+use crate::gossip::membership::table::{LOCAL_ID, NodeEntry, NodeId};
+use crate::gossip::timing::GossipTimer;
 use crate::gossip::{Gossip, GossipEvent};
 use crate::model::{NodeInfo, NodeName};
 
@@ -63,20 +63,20 @@ impl Gossip {
         let rng = &mut self.cx.rng;
         match self.members.apply(now, rng, update, trust) {
             UpdateOutcome::Unchanged => self.repeat_refutation(update),
-            UpdateOutcome::Invalid => self.cx.counters.malformed += 1,
+            UpdateOutcome::Invalid => self.cx.stats.malformed += 1,
             UpdateOutcome::Rejected(reason) => {
                 warn!(
                     "memberlist: ignoring alive message for '{}': {reason}",
                     update.node
                 );
             }
-            UpdateOutcome::Conflict {
+            UpdateOutcome::NameConflict {
                 existing,
                 conflicting,
                 state,
             } => self.handle_conflict(update, (existing, conflicting), state),
             UpdateOutcome::Implausible { authority } => {
-                self.cx.counters.implausible_updates += 1;
+                self.cx.stats.implausible_updates += 1;
                 warn!(
                     "memberlist: Ignoring an update about {} with incarnation {}: too far ahead of the known incarnation",
                     update.node, update.incarnation
@@ -93,13 +93,13 @@ impl Gossip {
                 is_meta_changed,
                 moved_from,
             } => {
-                self.cx.counters.alive += 1;
+                self.cx.stats.alive += 1;
                 if self.suspicions.cancel(&mut self.cx, id) {
                     self.cx
                         .record_in_journal(&self.members, &update.node, Observation::Refuted);
                 }
                 if is_new_or_rejoined && let Some(node) = self.members.nodes.get_mut(id) {
-                    node.first_broadcast_sequence = self.dissemination.next_sequence();
+                    node.first_broadcast_seq = self.dissemination.next_seq();
                 }
                 if let Some(old_addr) = moved_from {
                     self.record_address_change(&update.node, id, old_addr);
@@ -116,7 +116,7 @@ impl Gossip {
                 self.evict_excess_unverified();
             }
             UpdateOutcome::Suspected(id) => {
-                self.cx.counters.suspect += 1;
+                self.cx.stats.suspect += 1;
                 self.record_suspicion(update);
                 let cluster_size = self.members.nodes.len();
                 self.suspicions
@@ -130,7 +130,7 @@ impl Gossip {
                 }
             }
             UpdateOutcome::Departed { id, has_left } => {
-                self.cx.counters.dead += 1;
+                self.cx.stats.dead += 1;
                 self.suspicions.cancel(&mut self.cx, id);
                 if let Some(node) = self.members.get(id) {
                     self.paths.remove(node.info.socket_addr());
@@ -170,7 +170,7 @@ impl Gossip {
         log::error!(
             "memberlist: Conflicting address for {name}. Mine: {existing} Theirs: {conflicting} Old state: {state:?}"
         );
-        self.cx.emit(GossipEvent::Conflict {
+        self.cx.emit(GossipEvent::NameConflict {
             name: name.into(),
             existing,
             conflicting,
@@ -186,7 +186,8 @@ impl Gossip {
     }
 
     fn record_suspicion(&mut self, update: &MembershipUpdate<'_>) {
-        let observation = Observation::Suspected((&*update.from).into(), update.extensions.tcp);
+        let observation =
+            Observation::Suspected((&*update.from).into(), update.extensions.tcp_outcome);
         self.cx
             .record_in_journal(&self.members, &update.node, observation);
     }
@@ -217,10 +218,10 @@ impl Gossip {
     /// unverified members are spoofed.
     fn evict_excess_unverified(&mut self) {
         let limits = self.members.unverified_limits;
-        while self.unverified_count() > limits.count
-            || self.members.nodes.unverified_bytes() > limits.bytes
+        while self.unverified_count() > limits.count_max
+            || self.members.nodes.unverified_bytes() > limits.bytes_max
         {
-            let is_unverified = |_, node: &Node| !node.is_verified;
+            let is_unverified = |_, node: &NodeEntry| !node.is_verified;
             let picked = self.members.nodes.pick(&mut self.cx.rng, 1, is_unverified);
             let Some(node) = picked.first().and_then(|id| {
                 self.suspicions.cancel(&mut self.cx, *id);
@@ -229,18 +230,18 @@ impl Gossip {
                 return;
             };
             self.paths.remove(node.info.socket_addr());
-            self.cx.counters.unverified_evicted += 1;
+            self.cx.stats.unverified_evicted += 1;
             let name = node.info.name.clone();
             debug!(
                 "memberlist: Evicting unverified member {name}: too many members have never responded"
             );
-            self.cx.emit(GossipEvent::Evicted(name));
+            self.cx.emit(GossipEvent::UnverifiedEvicted(name));
         }
     }
 
     /// Logs an update that this node has refuted, and broadcasts the refutation.
     fn broadcast_refutation(&mut self, update: &MembershipUpdate<'_>) {
-        self.cx.counters.refuted += 1;
+        self.cx.stats.refuted += 1;
         if update.state != NodeState::Alive {
             self.record_suspicion(update);
         }
@@ -255,7 +256,7 @@ impl Gossip {
             }
         }
         // The accusation may be caused by a problem at this node.
-        self.cx.local_health.worsen(1);
+        self.cx.local_health.raise_score(1);
         self.broadcast_alive(LOCAL_ID, BroadcastOptions::default());
     }
 
@@ -276,7 +277,7 @@ impl Gossip {
     pub(crate) fn suspect_member(&mut self, name: &str, incarnation: u32, tcp_outcome: TcpOutcome) {
         let local_name = self.members.name.clone();
         let mut update = MembershipUpdate::suspect(name, incarnation, &local_name);
-        update.extensions.tcp = tcp_outcome;
+        update.extensions.tcp_outcome = tcp_outcome;
         self.handle_update(&update, UpdateTrust::ThirdParty, RebroadcastPolicy::All);
     }
 
@@ -314,7 +315,7 @@ impl Gossip {
         let mut merged_bytes = 0;
         loop {
             let merges = &mut self.push_pull_server.merges;
-            let Some(merge) = merges.take_next(&self.cx, &mut self.members, &mut merged_bytes)
+            let Some(merge) = merges.pop_next(&self.cx, &mut self.members, &mut merged_bytes)
             else {
                 return;
             };
@@ -323,7 +324,7 @@ impl Gossip {
     }
 
     /// Merges nodes of one state until the pass is complete or this iteration's budget is exhausted.
-    fn merge_slice(&mut self, mut merge: Merge) {
+    fn merge_slice(&mut self, mut merge: MembershipMerge) {
         let rebroadcast = if merge
             .should_rebroadcast_new_members(self.push_pull_server.has_sent_state_at_most_once())
         {
@@ -339,11 +340,11 @@ impl Gossip {
             }
         };
         match stop_reason {
-            StopReason::BudgetExhausted => return self.push_pull_server.merges.requeue(merge),
-            StopReason::Rejected(error) => {
+            MergeStopReason::Yielded => return self.push_pull_server.merges.requeue(merge),
+            MergeStopReason::Rejected(error) => {
                 return self.handle_push_pull_failure(merge.into_kind(), &error.to_string());
             }
-            StopReason::PassComplete => {}
+            MergeStopReason::PassComplete => {}
         }
         if let Some((kind, state)) = self.push_pull_server.merges.finish_pass(merge) {
             self.finish_merge(kind, state);
@@ -352,11 +353,11 @@ impl Gossip {
 
     /// Passes the user state of a merged push/pull to the delegate, and completes the join attempt, if any.
     fn finish_merge(&mut self, kind: PushPullKind, state: RemoteState) {
-        self.cx.counters.push_pulls += 1;
+        self.cx.stats.push_pulls += 1;
         self.push_pull_server.record_merge(&kind);
         let is_join = state.is_join() || matches!(kind, PushPullKind::Join(_));
         let user_state = state.into_user_state();
-        let is_unsolicited = matches!(kind, PushPullKind::Incoming(_))
+        let is_unsolicited = matches!(kind, PushPullKind::Inbound(_))
             && self.push_pull_server.needs_nonce_challenge(&self.cx);
         if !user_state.is_empty() {
             self.cx.emit(GossipEvent::RemoteState {
@@ -436,7 +437,9 @@ impl Gossip {
         self.broadcast_alive(LOCAL_ID, BroadcastOptions::default());
         self.emit_node_event(LOCAL_ID, GossipEvent::Updated);
         let deadline = now + self.cx.timing.probe_timeout * ADDRESS_CHANGE_PROBE_TIMEOUTS;
-        self.cx.timers.insert(deadline, Timer::AnnounceFormerAddr);
+        self.cx
+            .timers
+            .insert(deadline, GossipTimer::AnnounceFormerAddr);
         self.execute_actions();
     }
 
@@ -444,9 +447,9 @@ impl Gossip {
     /// memberlist ignores the leave of a node that it considers failed.
     pub(crate) fn announce_former_addr(&mut self) {
         if let Some(former_alive) = self.members.alive_at_former_addr() {
-            let alive = Message::Update(former_alive).to_bytes();
+            let alive = GossipMessage::Update(former_alive).to_bytes();
             self.queue_membership_broadcast(LOCAL_ID, alive, BroadcastOptions::default());
-            self.schedule_address_change_step(Timer::LeaveFormerAddr);
+            self.schedule_address_change_step(GossipTimer::LeaveFormerAddr);
         }
     }
 
@@ -454,13 +457,13 @@ impl Gossip {
     pub(crate) fn leave_former_addr(&mut self) {
         if let Some(former_alive) = self.members.alive_at_former_addr() {
             self.broadcast_leave(former_alive.incarnation, None);
-            self.schedule_address_change_step(Timer::RejoinAtNewAddr);
+            self.schedule_address_change_step(GossipTimer::RejoinAtNewAddr);
         }
     }
 
     /// Schedules the next step of an address change for when the previous update has spread. The delay is needed
     /// because memberlist handles an alive message first if several updates arrive together.
-    fn schedule_address_change_step(&mut self, step: Timer) {
+    fn schedule_address_change_step(&mut self, step: GossipTimer) {
         let deadline = self.cx.now + self.cx.timing.gossip_interval * 2;
         self.cx.timers.insert(deadline, step);
     }
@@ -485,7 +488,7 @@ impl Gossip {
         self.validator.stop(&mut self.cx);
         self.reconnector.stop();
         let incarnation = self.members.leave(now);
-        self.cx.counters.dead += 1;
+        self.cx.stats.dead += 1;
         self.broadcast_leave(incarnation, Some(token));
         self.emit_departed(LOCAL_ID, true, None);
         self.execute_actions();
@@ -494,7 +497,8 @@ impl Gossip {
     fn broadcast_leave(&mut self, incarnation: u32, token: Option<BroadcastToken>) {
         let local_name = &self.members.name;
         let leave =
-            Message::Update(MembershipUpdate::dead(local_name, incarnation, local_name)).to_bytes();
+            GossipMessage::Update(MembershipUpdate::dead(local_name, incarnation, local_name))
+                .to_bytes();
         let options = BroadcastOptions {
             token,
             direct: true,
@@ -508,13 +512,13 @@ impl Gossip {
 impl Gossip {
     fn broadcast_alive(&mut self, id: NodeId, options: BroadcastOptions) {
         if let Some(node) = self.members.get(id) {
-            let message = Message::Update(node.to_update()).to_bytes();
+            let message = GossipMessage::Update(node.to_update()).to_bytes();
             self.queue_membership_broadcast(id, message, options);
         }
     }
 
     fn rebroadcast_update(&mut self, id: NodeId, update: &MembershipUpdate<'_>) {
-        let message = Message::Update(update.clone()).to_bytes();
+        let message = GossipMessage::Update(update.clone()).to_bytes();
         self.queue_membership_broadcast(id, message, BroadcastOptions::default());
     }
 
@@ -530,7 +534,7 @@ impl Gossip {
         let Some(node) = node else {
             return;
         };
-        options.key = Some(node.info.name.clone());
+        options.subject = Some(node.info.name.clone());
         let (kind, message) = (BroadcastKind::Membership, message.as_slice().into());
         self.dissemination
             .broadcast(&mut self.cx, &self.members, kind, message, options);

@@ -3,12 +3,12 @@
 //!
 //! | goal | trigger | on ack | on timeout |
 //! |---|---|---|---|
-//! | [`ChallengeGoal::VerifyMember`] | a delegate request, or an unverified member failed | mark the member verified | suspect the member |
-//! | [`ChallengeGoal::Rejoin`] | a member that failed without acking is reported alive | apply the update | the member stays failed |
-//! | [`ChallengeGoal::OldAddress`] | a member has reportedly moved | drop the update | try the new address |
-//! | [`ChallengeGoal::NewAddress`] | no ack at the old address | apply the update | drop the update |
-//! | [`ChallengeGoal::PushPull`] | only the member itself can confirm an update | push/pull with the member | nothing |
-//! | [`ChallengeGoal::NameConflict`] | another node seems to use this node's name | report the conflict | this node keeps the name |
+//! | [`ChallengePurpose::VerifyMember`] | a delegate request, or an unverified member failed | mark the member verified | suspect the member |
+//! | [`ChallengePurpose::Rejoin`] | a member that failed without acking is reported alive | apply the update | the member stays failed |
+//! | [`ChallengePurpose::OldAddress`] | a member has reportedly moved | drop the update | try the new address |
+//! | [`ChallengePurpose::NewAddress`] | no ack at the old address | apply the update | drop the update |
+//! | [`ChallengePurpose::PushPull`] | only the member itself can confirm an update | push/pull with the member | nothing |
+//! | [`ChallengePurpose::NameConflict`] | another node seems to use this node's name | report the conflict | this node keeps the name |
 //!
 //! There is at most one challenge per goal and name. A member may raise its incarnation while the challenge is
 //! outstanding, for example to refute a suspicion, so a newer update replaces the pending one.
@@ -16,14 +16,14 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use crate::gossip::action::{Action, PushPullKind, StreamPurpose};
-use crate::gossip::challenge::{Challenge, ChallengeGoal, PendingUpdate, PingSchedule};
-use crate::gossip::codec::message::{MembershipUpdate, Message, NodeState};
-use crate::gossip::context::Context;
+use crate::gossip::action::{GossipAction, PushPullKind, StreamPurpose};
+use crate::gossip::challenge::{Challenge, ChallengePurpose, PendingUpdate, PingSchedule};
+use crate::gossip::codec::message::{GossipMessage, MembershipUpdate, NodeState};
+use crate::gossip::context::GossipContext;
 use crate::gossip::diagnostics::journal::TcpOutcome;
 use crate::gossip::event::GossipEvent;
-use crate::gossip::membership::state::Members;
-use crate::gossip::membership::table::{Node, NodeId};
+use crate::gossip::membership::state::Membership;
+use crate::gossip::membership::table::{NodeEntry, NodeId};
 use crate::model::NodeName;
 
 /// Maximum number of members that are verified concurrently in a [sweep](UpdateValidator::sweep_unverified). The
@@ -44,22 +44,26 @@ impl UpdateValidator {
     /// is updated. Returns whether the node is being challenged.
     fn start_challenge(
         &self,
-        cx: &mut Context,
-        goal: ChallengeGoal,
+        cx: &mut GossipContext,
+        purpose: ChallengePurpose,
         (name, addr): (NodeName, SocketAddr),
         start: Instant,
     ) -> bool {
-        let Some(outstanding) = cx.challenges.find_mut(&goal, &name) else {
-            let challenge = Challenge { goal, name, addr };
+        let Some(outstanding) = cx.challenges.find_mut(&purpose, &name) else {
+            let challenge = Challenge {
+                purpose,
+                name,
+                addr,
+            };
             let schedule = PingSchedule::Retried { start };
             return !self.is_stopped && cx.register_challenge(challenge, schedule).is_some();
         };
-        match (&mut outstanding.goal, goal) {
-            (ChallengeGoal::OldAddress(pending), ChallengeGoal::OldAddress(newer)) => {
+        match (&mut outstanding.purpose, purpose) {
+            (ChallengePurpose::OldAddress(pending), ChallengePurpose::OldAddress(newer)) => {
                 keep_newer(pending, newer)
             }
-            (ChallengeGoal::Rejoin(pending), ChallengeGoal::Rejoin(newer))
-            | (ChallengeGoal::NewAddress(pending), ChallengeGoal::NewAddress(newer))
+            (ChallengePurpose::Rejoin(pending), ChallengePurpose::Rejoin(newer))
+            | (ChallengePurpose::NewAddress(pending), ChallengePurpose::NewAddress(newer))
                 if newer.addr == pending.addr =>
             {
                 keep_newer(pending, newer);
@@ -72,13 +76,18 @@ impl UpdateValidator {
     /// Checks, beginning at `start`, whether a member really exists, even if other nodes report it as alive.
     pub(crate) fn verify_member(
         &self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut GossipContext,
+        members: &Membership,
         start: Instant,
         id: NodeId,
     ) {
         if let Some(node) = members.get(id).filter(|node| !node.is_departed()) {
-            self.start_challenge(cx, ChallengeGoal::VerifyMember, name_and_addr(node), start);
+            self.start_challenge(
+                cx,
+                ChallengePurpose::VerifyMember,
+                name_and_addr(node),
+                start,
+            );
         }
     }
 
@@ -87,47 +96,60 @@ impl UpdateValidator {
     /// A member is unverified if it has never acked a ping, so the failed member may be one of many spoofed ones.
     /// Regular probes would remove those at the rate of one per probe interval. In a sweep, each failed check starts
     /// another, which removes them within minutes. The sweep stops by itself once the checked members ack.
-    pub(crate) fn sweep_unverified(&self, cx: &mut Context, members: &Members, count: usize) {
+    pub(crate) fn sweep_unverified(
+        &self,
+        cx: &mut GossipContext,
+        members: &Membership,
+        count: usize,
+    ) {
         let count = count.min(
-            SWEEP_CHALLENGES_MAX
-                .saturating_sub(cx.challenges.count_with_goal(&ChallengeGoal::VerifyMember)),
+            SWEEP_CHALLENGES_MAX.saturating_sub(
+                cx.challenges
+                    .count_with_purpose(&ChallengePurpose::VerifyMember),
+            ),
         );
         if count == 0 {
             return;
         }
-        let is_unverified = |_, node: &Node| !node.is_verified && node.state == NodeState::Alive;
+        let is_unverified =
+            |_, node: &NodeEntry| !node.is_verified && node.state == NodeState::Alive;
         for id in members.nodes.pick(&mut cx.rng, count, is_unverified) {
             self.verify_member(cx, members, cx.now, id);
         }
     }
 
-    /// Checks, beginning at `start`, whether the node at `rival_addr` uses this node's name. Of several such
+    /// Checks, beginning at `start`, whether the node at `conflicting_addr` uses this node's name. Of several such
     /// requests, the one with the earliest start wins.
     pub(crate) fn check_name_conflict(
         &self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut GossipContext,
+        members: &Membership,
         start: Instant,
-        rival_addr: SocketAddr,
+        conflicting_addr: SocketAddr,
     ) {
-        cx.challenges.cancel(|goal, pending_start| {
-            matches!(goal, ChallengeGoal::NameConflict) && pending_start > Some(start)
+        cx.challenges.cancel(|purpose, pending_start| {
+            matches!(purpose, ChallengePurpose::NameConflict) && pending_start > Some(start)
         });
         self.start_challenge(
             cx,
-            ChallengeGoal::NameConflict,
-            (members.name.clone(), rival_addr),
+            ChallengePurpose::NameConflict,
+            (members.name.clone(), conflicting_addr),
             start,
         );
     }
 
     /// Pings a member and starts a push/pull once it acks, because the member is the authority on its own incarnation
     /// and address. The rate is limited to one per probe interval.
-    pub(crate) fn confirm_by_push_pull(&mut self, cx: &mut Context, members: &Members, id: NodeId) {
+    pub(crate) fn confirm_by_push_pull(
+        &mut self,
+        cx: &mut GossipContext,
+        members: &Membership,
+        id: NodeId,
+    ) {
         let is_allowed = self.next_push_pull_at.is_none_or(|next| next <= cx.now);
         if let Some(node) = members.get(id).filter(|_| is_allowed) {
             self.next_push_pull_at = Some(cx.now + cx.timing.probe_interval);
-            self.start_challenge(cx, ChallengeGoal::PushPull, name_and_addr(node), cx.now);
+            self.start_challenge(cx, ChallengePurpose::PushPull, name_and_addr(node), cx.now);
         }
     }
 
@@ -135,8 +157,8 @@ impl UpdateValidator {
     /// unless the new address is already being challenged.
     pub(crate) fn check_address_change(
         &self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut GossipContext,
+        members: &Membership,
         update: &MembershipUpdate<'_>,
     ) {
         let (Some(addr), Some(node)) = (
@@ -149,12 +171,12 @@ impl UpdateValidator {
             return;
         }
         let name = node.info.name.clone();
-        let new_addr_goal = ChallengeGoal::NewAddress(pending_update(update, addr));
+        let new_addr_goal = ChallengePurpose::NewAddress(pending_update(update, addr));
         let outstanding = cx.challenges.find_mut(&new_addr_goal, &name);
         if outstanding.is_some_and(|challenge| challenge.addr == addr) {
             self.start_challenge(cx, new_addr_goal, (name, addr), cx.now);
         } else {
-            let old_addr_goal = ChallengeGoal::OldAddress(pending_update(update, addr));
+            let old_addr_goal = ChallengePurpose::OldAddress(pending_update(update, addr));
             self.start_challenge(cx, old_addr_goal, name_and_addr(node), cx.now);
         }
     }
@@ -165,13 +187,14 @@ impl UpdateValidator {
     /// This is flap damping: a node that can send but not receive would otherwise fail and return indefinitely.
     pub(crate) fn defer_rejoin_until_ack(
         &self,
-        cx: &mut Context,
-        members: &Members,
+        cx: &mut GossipContext,
+        members: &Membership,
         update: &MembershipUpdate<'_>,
         addr: SocketAddr,
     ) -> bool {
-        let is_revived_by_update =
-            |node: &Node| node.state == NodeState::Dead && update.incarnation > node.incarnation;
+        let is_revived_by_update = |node: &NodeEntry| {
+            node.state == NodeState::Dead && update.incarnation > node.incarnation
+        };
         let is_rejoin = update.state == NodeState::Alive
             && update.socket_addr() == Some(addr)
             && members
@@ -179,52 +202,68 @@ impl UpdateValidator {
                 .is_none_or(is_revived_by_update);
         // If the challenge table is full, the update is applied immediately, and the regular probes check the member.
         is_rejoin && {
-            let goal = ChallengeGoal::Rejoin(pending_update(update, addr));
-            self.start_challenge(cx, goal, ((&*update.node).into(), addr), cx.now)
+            let purpose = ChallengePurpose::Rejoin(pending_update(update, addr));
+            self.start_challenge(cx, purpose, ((&*update.node).into(), addr), cx.now)
         }
     }
 
     /// Cancels all challenges except those of the failure detector, and starts no new ones, because this node is
     /// leaving.
-    pub(crate) fn stop(&mut self, cx: &mut Context) {
+    pub(crate) fn stop(&mut self, cx: &mut GossipContext) {
         self.is_stopped = true;
-        cx.challenges
-            .cancel(|goal, _| !matches!(goal, ChallengeGoal::Probe | ChallengeGoal::Relay(_)));
+        cx.challenges.cancel(|purpose, _| {
+            !matches!(
+                purpose,
+                ChallengePurpose::Probe | ChallengePurpose::Relay(_)
+            )
+        });
     }
 }
 
 /// Handling the results of validations.
 impl UpdateValidator {
     /// Handles the ack of a validation challenge.
-    pub(crate) fn handle_ack(cx: &mut Context, Challenge { goal, name, addr }: Challenge) {
-        match goal {
-            ChallengeGoal::VerifyMember => cx.queue_action(Action::MarkVerified(name)),
-            ChallengeGoal::Rejoin(update) => {
-                cx.queue_action(Action::ApplyUpdate(update.message));
-                cx.queue_action(Action::MarkVerified(name));
+    pub(crate) fn handle_ack(
+        cx: &mut GossipContext,
+        Challenge {
+            purpose,
+            name,
+            addr,
+        }: Challenge,
+    ) {
+        match purpose {
+            ChallengePurpose::VerifyMember => cx.queue_action(GossipAction::MarkVerified(name)),
+            ChallengePurpose::Rejoin(update) => {
+                cx.queue_action(GossipAction::ApplyUpdate(update.message));
+                cx.queue_action(GossipAction::MarkVerified(name));
             }
-            ChallengeGoal::NewAddress(update) => {
-                cx.queue_action(Action::ApplyUpdate(update.message))
+            ChallengePurpose::NewAddress(update) => {
+                cx.queue_action(GossipAction::ApplyUpdate(update.message))
             }
-            ChallengeGoal::PushPull => {
+            ChallengePurpose::PushPull => {
                 _ = cx.open_stream(
                     addr,
                     StreamPurpose::PushPull(PushPullKind::AntiEntropy(name)),
                 )
             }
-            ChallengeGoal::NameConflict => cx.emit(GossipEvent::NameConflictLost(addr)),
+            ChallengePurpose::NameConflict => cx.emit(GossipEvent::NameConflictLost(addr)),
             _ => {}
         }
     }
 
     /// Handles a validation challenge that expired without an ack.
-    pub(crate) fn handle_timeout(&self, cx: &mut Context, members: &Members, challenge: Challenge) {
-        let Challenge { goal, name, .. } = challenge;
-        match goal {
-            ChallengeGoal::VerifyMember => {
+    pub(crate) fn handle_timeout(
+        &self,
+        cx: &mut GossipContext,
+        members: &Membership,
+        challenge: Challenge,
+    ) {
+        let Challenge { purpose, name, .. } = challenge;
+        match purpose {
+            ChallengePurpose::VerifyMember => {
                 let node = members.get_by_name(&name);
                 if let Some(node) = node.filter(|node| node.state == NodeState::Alive) {
-                    cx.queue_action(Action::Suspect {
+                    cx.queue_action(GossipAction::Suspect {
                         name,
                         incarnation: node.incarnation,
                         tcp_outcome: TcpOutcome::NotAttempted,
@@ -233,17 +272,22 @@ impl UpdateValidator {
                     });
                 }
             }
-            ChallengeGoal::OldAddress(update) => {
+            ChallengePurpose::OldAddress(update) => {
                 let addr = update.addr;
-                self.start_challenge(cx, ChallengeGoal::NewAddress(update), (name, addr), cx.now);
+                self.start_challenge(
+                    cx,
+                    ChallengePurpose::NewAddress(update),
+                    (name, addr),
+                    cx.now,
+                );
             }
-            ChallengeGoal::NameConflict => cx.emit(GossipEvent::NameUncontested),
+            ChallengePurpose::NameConflict => cx.emit(GossipEvent::NameUncontested),
             _ => {}
         }
     }
 }
 
-fn name_and_addr(node: &Node) -> (NodeName, SocketAddr) {
+fn name_and_addr(node: &NodeEntry) -> (NodeName, SocketAddr) {
     (node.info.name.clone(), node.info.socket_addr())
 }
 
@@ -251,7 +295,7 @@ fn pending_update(update: &MembershipUpdate<'_>, addr: SocketAddr) -> PendingUpd
     PendingUpdate {
         incarnation: update.incarnation,
         addr,
-        message: Message::Update(update.clone()).to_bytes(),
+        message: GossipMessage::Update(update.clone()).to_bytes(),
     }
 }
 

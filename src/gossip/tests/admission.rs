@@ -49,7 +49,7 @@ fn member_names(fixture: &Fixture) -> Vec<String> {
 
 /// Joins `n9`, which responds with these nodes. Returns the join's errors.
 fn join_with_remote_state(fixture: &mut Fixture, nodes: &[MembershipUpdate<'_>]) -> Vec<String> {
-    let (client, addresses) = (JoinOrigin::Client, ["10.0.0.9".into()]);
+    let (client, addresses) = (JoinInitiator::Client, ["10.0.0.9".into()]);
     fixture.gossip.join(fixture.now, client, &addresses);
     let stream = StreamId::outbound(0);
     let connected = NetworkEvent::Connected { stream };
@@ -67,7 +67,7 @@ fn drain_join_failures(fixture: &mut Fixture) -> Vec<String> {
         .drain_events()
         .into_iter()
         .find_map(|event| match event {
-            GossipEvent::Joined { failures, .. } => Some(failures),
+            GossipEvent::JoinCompleted { failures, .. } => Some(failures),
             _ => None,
         });
     failures.expect("the join should have completed")
@@ -80,18 +80,18 @@ fn rejected_node_stays_unknown_until_accepted() {
         meta,
         ..alive("n2", 2, incarnation)
     };
-    fixture.receive(&Message::Update(with_meta(1, b"wrong")));
+    fixture.receive(&GossipMessage::Update(with_meta(1, b"wrong")));
     assert_eq!(
         (member_names(&fixture), fixture.drain_events()),
         (vec!["me".into()], vec![])
     );
-    fixture.receive(&Message::Update(with_meta(2, b"right")));
+    fixture.receive(&GossipMessage::Update(with_meta(2, b"right")));
     assert!(matches!(
         &fixture.drain_events()[..],
         [GossipEvent::Alive(_)]
     ));
     // A member keeps its old metadata if the change is rejected.
-    fixture.receive(&Message::Update(with_meta(3, b"wrong")));
+    fixture.receive(&GossipMessage::Update(with_meta(3, b"wrong")));
     assert_eq!(fixture.drain_events(), []);
     let node = fixture.gossip.members.get_by_name("n2").unwrap();
     assert_eq!((node.info.meta(), node.incarnation), (&b"right"[..], 2));
@@ -169,8 +169,8 @@ fn nodes_outside_allowed_networks_are_ignored() {
         ),
         [""; 0]
     );
-    fixture.receive(&Message::Update(alive("n201", 201, 1)));
-    fixture.receive(&Message::Update(alive("n9", 209, 2)));
+    fixture.receive(&GossipMessage::Update(alive("n201", 201, 1)));
+    fixture.receive(&GossipMessage::Update(alive("n9", 209, 2)));
     assert_eq!(member_names(&fixture), ["me", "n9"]);
     assert_eq!(
         fixture
@@ -187,7 +187,7 @@ fn nodes_outside_allowed_networks_are_ignored() {
 #[test]
 fn traffic_outside_allowed_networks_is_blocked() {
     let mut fixture = fixture_with_allowed_cidr();
-    let payload = Message::Update(alive("n2", 2, 1)).to_bytes();
+    let payload = GossipMessage::Update(alive("n2", 2, 1)).to_bytes();
     let from = addr(128);
     let packet = NetworkEvent::Packet {
         from,
@@ -217,7 +217,7 @@ fn traffic_outside_allowed_networks_is_blocked() {
     let addresses = ["10.0.0.128".into()];
     fixture
         .gossip
-        .join(fixture.now, JoinOrigin::Client, &addresses);
+        .join(fixture.now, JoinInitiator::Client, &addresses);
     assert_eq!(fixture.drain_commands(), []);
     assert_eq!(
         drain_join_failures(&mut fixture),

@@ -19,9 +19,9 @@ fn advance_with_acks(fixture: &mut Fixture, duration: Duration, responsive: &[So
     while fixture.now < end {
         fixture.advance(Duration::from_millis(50));
         for (to, message) in fixture.drain_messages() {
-            let response = match Message::decode(&message) {
-                Ok(Message::Ping(ping)) => Message::Ack(Ack::new(ping.seq, b"")),
-                Ok(Message::IndirectPing(request)) => Message::Nack(request.seq),
+            let response = match GossipMessage::decode(&message) {
+                Ok(GossipMessage::Ping(ping)) => GossipMessage::Ack(Ack::new(ping.seq, b"")),
+                Ok(GossipMessage::IndirectPing(request)) => GossipMessage::Nack(request.seq),
                 _ => continue,
             };
             if responsive.contains(&to) {
@@ -32,8 +32,8 @@ fn advance_with_acks(fixture: &mut Fixture, duration: Duration, responsive: &[So
 }
 
 /// Receives one packet with these messages.
-fn receive_packet(fixture: &mut Fixture, from: SocketAddr, messages: &[Message<'_>]) {
-    let messages: Vec<_> = messages.iter().map(Message::to_bytes).collect();
+fn receive_packet(fixture: &mut Fixture, from: SocketAddr, messages: &[GossipMessage<'_>]) {
+    let messages: Vec<_> = messages.iter().map(GossipMessage::to_bytes).collect();
     let mut packets = Vec::new();
     let envelope = &fixture.envelope;
     let sealed = envelope.seal_packets(&messages, 0, &mut rng(), |packet| packets.push(packet));
@@ -43,7 +43,7 @@ fn receive_packet(fixture: &mut Fixture, from: SocketAddr, messages: &[Message<'
 
 /// Joins the node at 10.0.0.9, which responds with these nodes.
 fn join_with_remote_state(fixture: &mut Fixture, nodes: &[MembershipUpdate<'_>]) {
-    let stream = StreamId::outbound(fixture.gossip.counters().streams_opened);
+    let stream = StreamId::outbound(fixture.gossip.stats().streams_opened);
     fixture.join(&["10.0.0.9"]);
     fixture.handle_network(NetworkEvent::Connected { stream });
     fixture.gossip.send_state(fixture.now, stream, b"");
@@ -57,10 +57,12 @@ fn join_with_remote_state(fixture: &mut Fixture, nodes: &[MembershipUpdate<'_>])
 fn drain_join_announcements(fixture: &mut Fixture) -> Vec<(SocketAddr, u32)> {
     let sent = fixture.drain_messages();
     let as_announcement = |pair: &[(SocketAddr, Vec<u8>)]| match (
-        Message::decode(&pair[0].1),
-        Message::decode(&pair[1].1),
+        GossipMessage::decode(&pair[0].1),
+        GossipMessage::decode(&pair[1].1),
     ) {
-        (Ok(Message::Ping(ping)), Ok(Message::Update(update))) if update.node == "me" => {
+        (Ok(GossipMessage::Ping(ping)), Ok(GossipMessage::Update(update)))
+            if update.node == "me" =>
+        {
             assert!(!ping.node.is_empty());
             Some((pair[0].0, ping.seq))
         }
@@ -73,12 +75,15 @@ fn drain_join_announcements(fixture: &mut Fixture) -> Vec<(SocketAddr, u32)> {
 fn probe_nonces_are_not_consecutive() {
     let mut fixture = Fixture::with_peers(1);
     let (_, first_nonce) = advance_to_next_probe(&mut fixture);
-    fixture.receive(&Message::Ack(Ack::new(first_nonce, b"")));
+    fixture.receive(&GossipMessage::Ack(Ack::new(first_nonce, b"")));
     let (_, second_nonce) = advance_to_next_probe(&mut fixture);
     assert!(first_nonce.abs_diff(second_nonce) > 1000);
     // An attacker who guesses the next consecutive number cannot ack the second probe.
-    fixture.receive(&Message::Ack(Ack::new(first_nonce.wrapping_add(1), b"")));
-    assert_eq!(fixture.gossip.counters().probe_acks, 1);
+    fixture.receive(&GossipMessage::Ack(Ack::new(
+        first_nonce.wrapping_add(1),
+        b"",
+    )));
+    assert_eq!(fixture.gossip.stats().probe_acks, 1);
 }
 
 #[test]
@@ -108,7 +113,7 @@ fn stall_restarts_verification_instead_of_failing_it() {
     fixture.now += 10 * SECOND;
     advance_with_acks(&mut fixture, SECOND, &[addr(2)]);
     assert!(fixture.gossip.is_verified("n2"));
-    assert_eq!(fixture.gossip.counters().suspect, 0);
+    assert_eq!(fixture.gossip.stats().suspect, 0);
 }
 
 #[test]
@@ -120,7 +125,7 @@ fn address_change_uses_newest_update_if_only_new_address_acks() {
     ] {
         let mut fixture = Fixture::with_unprobed_peers(2);
         for incarnation in [10, 14, 5] {
-            fixture.receive(&Message::Update(alive("n2", 9, incarnation)));
+            fixture.receive(&GossipMessage::Update(alive("n2", 9, incarnation)));
             advance_with_acks(&mut fixture, SECOND / 5, responsive);
         }
         advance_with_acks(&mut fixture, 3 * SECOND, responsive);
@@ -165,7 +170,7 @@ fn only_first_join_is_announced_to_every_member() {
         assert_eq!(sent.len(), expected);
         for (to, nonce) in sent {
             announced_to.insert(to);
-            fixture.receive(&Message::Ack(Ack::new(nonce, b"")));
+            fixture.receive(&GossipMessage::Ack(Ack::new(nonce, b"")));
         }
     }
     assert_eq!(announced_to, (10..110).map(addr).collect());
@@ -226,7 +231,7 @@ fn unknown_node_is_accepted_from_a_member_host_or_with_a_ping_by_name() {
             ..Ping::default()
         };
         let mut messages = Vec::from_iter(ping_target.map(|name| ping(name, source)));
-        messages.push(Message::Update(alive("n9", 9, 1)));
+        messages.push(GossipMessage::Update(alive("n9", 9, 1)));
         receive_packet(&mut fixture, from, &messages);
         assert_eq!(
             node_status(&fixture, "n9").is_some(),

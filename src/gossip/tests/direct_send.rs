@@ -39,7 +39,7 @@ fn advance_and_collect_receivers(
     fixture.advance(duration);
     let (sent_messages, message) = (
         fixture.drain_messages().into_iter(),
-        Message::User(message).to_bytes(),
+        GossipMessage::User(message).to_bytes(),
     );
     let matching = sent_messages.filter(|(_, sent)| *sent == message);
     matching.map(|(to, _)| to).collect()
@@ -73,12 +73,19 @@ fn saturated_sender_respects_rate_limit_and_fills_packets() {
     const RATE: usize = 1_000_000;
     let mut fixture = idle_fixture(10, RATE);
     for _ in 0..1000 {
-        while fixture.gossip.has_capacity(BroadcastKind::Events) {
+        while fixture.gossip.has_broadcast_capacity(BroadcastKind::Events) {
             fixture.send_direct(&[7; 100]);
         }
         // The backlog holds 50 ms of traffic for each of ten receivers: 5,000 bytes, or 49 messages of 103 bytes.
-        assert_eq!(fixture.gossip.queue_len(BroadcastKind::Events), 49);
-        assert!(fixture.gossip.has_capacity(BroadcastKind::Queries));
+        assert_eq!(
+            fixture.gossip.queued_broadcast_count(BroadcastKind::Events),
+            49
+        );
+        assert!(
+            fixture
+                .gossip
+                .has_broadcast_capacity(BroadcastKind::Queries)
+        );
         fixture.advance(Duration::from_millis(1));
     }
     let sizes = drain_packet_sizes(&mut fixture);
@@ -117,7 +124,7 @@ fn packets_are_spaced_while_a_member_may_be_a_serf_agent() {
 #[test]
 fn packets_are_compressed_only_at_a_low_rate() {
     let mut fixture = idle_fixture(1, Timing::LAN.broadcast_rate);
-    fixture.gossip.cx.envelope = Envelope::new(EnvelopeConfig::default());
+    fixture.gossip.cx.envelope = EnvelopeCodec::new(EnvelopeConfig::default());
     for _ in 0..2 {
         (0..100).for_each(|_| fixture.send_direct(&[7; 1000]));
         fixture.advance(Duration::ZERO);
@@ -134,7 +141,7 @@ fn fan_out_to_unverified_members_is_bounded_and_spread_over_iterations() {
     for index in 0..1100 {
         let name = format!("x{index}");
         let port = 10_000 + index;
-        fixture.receive(&Message::Update(MembershipUpdate {
+        fixture.receive(&GossipMessage::Update(MembershipUpdate {
             port,
             ..alive(&name, 1, 1)
         }));
@@ -143,7 +150,10 @@ fn fan_out_to_unverified_members_is_bounded_and_spread_over_iterations() {
     // Discard the pings that ask whether each member runs Serf or serfling.
     fixture.drain_commands();
     let mut sent_count = 0;
-    while !fixture.gossip.is_flushed(BroadcastKind::Events) {
+    while !fixture
+        .gossip
+        .are_direct_sends_flushed(BroadcastKind::Events)
+    {
         fixture.gossip.handle_timeout(fixture.now);
         let packet_count = drain_packet_sizes(&mut fixture).len();
         assert!((1..=64).contains(&packet_count), "{packet_count}");
@@ -181,7 +191,7 @@ fn newer_update_replaces_a_queued_direct_send() {
     let mut fixture = idle_fixture(20, Timing::LAN.broadcast_rate);
     for (message, direct) in [(b"old", true), (b"new", false)] {
         let options = BroadcastOptions {
-            key: Some("me".into()),
+            subject: Some("me".into()),
             direct,
             ..BroadcastOptions::default()
         };
@@ -233,9 +243,15 @@ fn event_rumors_are_bounded_and_expire() {
     for _ in 0..2000 {
         fixture.broadcast(BroadcastKind::Events, &[7; 400]);
     }
-    assert_eq!(fixture.gossip.queue_len(BroadcastKind::Events), 512);
+    assert_eq!(
+        fixture.gossip.queued_broadcast_count(BroadcastKind::Events),
+        512
+    );
     fixture.advance(11 * SECOND);
-    assert_eq!(fixture.gossip.queue_len(BroadcastKind::Events), 0);
+    assert_eq!(
+        fixture.gossip.queued_broadcast_count(BroadcastKind::Events),
+        0
+    );
 }
 
 #[test]
@@ -254,7 +270,7 @@ fn membership_rumors_do_not_starve_user_messages() {
     fixture.advance(Timing::LAN.gossip_interval);
     let sent_messages = fixture.drain_messages();
     for queue in queues {
-        let message = Message::User(&[queue as u8; 250]).to_bytes();
+        let message = GossipMessage::User(&[queue as u8; 250]).to_bytes();
         assert!(
             sent_messages.iter().any(|(_, sent)| *sent == message),
             "{queue:?}"

@@ -9,7 +9,7 @@ fn receive_ack_from(fixture: &mut Fixture, from: SocketAddr, seq: u32, extension
         extensions,
         ..Ack::new(seq, b"")
     };
-    fixture.handle_packet_from(from, &Message::Ack(ack).to_bytes());
+    fixture.handle_packet_from(from, &GossipMessage::Ack(ack).to_bytes());
 }
 
 /// Returns whether `n2` is known to run serfling, and the number of members known to be Serf agents.
@@ -31,7 +31,9 @@ fn direct_ack_updates_member_implementation() {
     assert_eq!(fixture.gossip.pick_serfling_members(3).len(), 1);
     assert_eq!(fixture.gossip.unknown_implementation_count(), 0);
     let events = fixture.drain_events();
-    assert!(matches!(&events[..], [GossipEvent::Acked { records, .. }] if records == &[200, 1, 7]));
+    assert!(
+        matches!(&events[..], [GossipEvent::ProbeAcked { extensions: records, .. }] if records == &[200, 1, 7])
+    );
 
     let (to, seq) = advance_to_next_probe(&mut fixture);
     receive_ack_from(&mut fixture, to, seq, Extensions::default());
@@ -47,14 +49,14 @@ fn relayed_ack_leaves_implementation_unknown() {
     let (_, seq) = advance_to_next_probe(&mut fixture);
     fixture.advance(Timing::LAN.probe_timeout);
     receive_ack_from(&mut fixture, addr(3), seq, Extensions::default());
-    assert_eq!(fixture.gossip.counters().probes_recovered, 1);
+    assert_eq!(fixture.gossip.stats().probes_recovered, 1);
     assert_eq!(n2_classification(&fixture), (false, 0));
 }
 
 #[test]
 fn only_serfling_members_receive_ack_records() {
     let mut fixture = Fixture::with_unprobed_peers(1);
-    fixture.gossip.set_ack_records(&[200, 1, 7]);
+    fixture.gossip.set_ack_extensions(&[200, 1, 7]);
     for (source, extensions, has_extensions, record, expected_classification) in [
         ("n2", Extensions::EMPTY, true, Some(&[7][..]), (true, 0)),
         ("n2", Extensions::default(), false, None, (false, 1)),
@@ -67,7 +69,7 @@ fn only_serfling_members_receive_ack_records() {
         };
         fixture.handle_packet_from(addr(2), &ping("me", source).to_bytes());
         let sent_messages = fixture.drain_messages();
-        let Ok(Message::Ack(ack)) = Message::decode(&sent_messages[0].1) else {
+        let Ok(GossipMessage::Ack(ack)) = GossipMessage::decode(&sent_messages[0].1) else {
             panic!("expected an ack");
         };
         assert_eq!(ack.extensions.is_present(), has_extensions);
@@ -83,7 +85,7 @@ fn serfling_record_in_alive_update_counts_until_contradicted() {
     let receive_alive = |fixture: &mut Fixture, incarnation, has_serfling_record| {
         let mut update = alive("n2", 2, incarnation);
         update.extensions.is_serfling = has_serfling_record;
-        fixture.receive(&Message::Update(update));
+        fixture.receive(&GossipMessage::Update(update));
         fixture.gossip.may_have_serf_agents()
     };
     // Serf agents drop the serfling record when they forward an update, so one copy with the record outweighs copies

@@ -42,16 +42,21 @@ fn accusations_with_implausible_incarnations_are_ignored() {
     ] {
         fixture.receive(&dead("me", "x", incarnation));
         fixture.receive(&suspect("me", incarnation));
-        fixture.receive(&Message::Update(alive("me", 1, incarnation)));
+        fixture.receive(&GossipMessage::Update(alive("me", 1, incarnation)));
     }
     assert_eq!(
         node_status(&fixture, "n2"),
         Some((NodeState::Alive, 1, addr(2)))
     );
     assert_eq!(advance_and_find_refutation(&mut fixture), None);
-    assert_eq!(fixture.gossip.queue_len(BroadcastKind::Membership), 0);
+    assert_eq!(
+        fixture
+            .gossip
+            .queued_broadcast_count(BroadcastKind::Membership),
+        0
+    );
     // Eight updates about `n2`, and nine about the local node.
-    assert_eq!(fixture.gossip.counters().implausible_updates, 17);
+    assert_eq!(fixture.gossip.stats().implausible_updates, 17);
     // A jump within the limit is refuted.
     fixture.receive(&dead("me", "x", 1 + INCARNATION_DISTANCE_MAX));
     assert_eq!(
@@ -68,7 +73,7 @@ fn incarnation_from_previous_run_is_accepted_once() {
     fixture.receive(&dead("me", "x", 5_000_000));
     assert_eq!(advance_and_find_refutation(&mut fixture), Some(5_000_001));
     fixture.receive(&dead("me", "x", 9_000_000));
-    fixture.receive(&Message::Update(alive("me", 1, 9_000_000)));
+    fixture.receive(&GossipMessage::Update(alive("me", 1, 9_000_000)));
     assert_eq!(local_incarnation(&fixture), 5_000_001);
     fixture.receive(&dead("me", "x", 5_000_002));
     assert_eq!(local_incarnation(&fixture), 5_000_003);
@@ -78,7 +83,7 @@ fn incarnation_from_previous_run_is_accepted_once() {
 fn incarnation_jump_triggers_push_pull_with_node() {
     let mut fixture = Fixture::with_unprobed_peers(2);
     for _ in 0..100 {
-        fixture.receive(&Message::Update(alive("n2", 2, 9_000)));
+        fixture.receive(&GossipMessage::Update(alive("n2", 2, 9_000)));
     }
     assert_eq!(
         node_status(&fixture, "n2"),
@@ -119,7 +124,7 @@ fn forged_maximum_incarnation_is_corrected() {
             fixture.receive(&dead("n2", "x", 1));
         }
         let (name, host) = if is_known { ("n2", 2) } else { ("n9", 9) };
-        fixture.receive(&Message::Update(alive(name, host, INCARNATION_MAX)));
+        fixture.receive(&GossipMessage::Update(alive(name, host, INCARNATION_MAX)));
         assert_eq!(
             node_status(&fixture, name),
             Some((NodeState::Alive, INCARNATION_MAX, addr(host)))
@@ -128,7 +133,7 @@ fn forged_maximum_incarnation_is_corrected() {
         fixture.drain_commands();
         // The real node announces itself with a low incarnation, which triggers a push/pull with it.
         let (incarnation, meta) = (3, &b"theirs"[..]);
-        fixture.receive(&Message::Update(MembershipUpdate {
+        fixture.receive(&GossipMessage::Update(MembershipUpdate {
             meta,
             ..alive(name, host, incarnation)
         }));
@@ -149,7 +154,7 @@ fn forged_maximum_incarnation_is_corrected() {
         assert_eq!(node.unwrap().info.meta(), b"theirs");
         // From now on, the node is treated like any other node.
         fixture.receive(&suspect(name, 3));
-        fixture.receive(&Message::Update(alive(name, host, 4)));
+        fixture.receive(&GossipMessage::Update(alive(name, host, 4)));
         assert_eq!(
             node_status(&fixture, name),
             Some((NodeState::Alive, 4, addr(host)))
@@ -166,7 +171,7 @@ proptest! {
             let incarnation_before = local_incarnation(&fixture);
             let incarnation = if random_incarnation % 2 == 0 { random_incarnation } else { incarnation_before.saturating_add(offset) };
             match kind {
-                0 => fixture.receive(&Message::Update(MembershipUpdate { meta: b"other", ..alive("me", 1, incarnation) })),
+                0 => fixture.receive(&GossipMessage::Update(MembershipUpdate { meta: b"other", ..alive("me", 1, incarnation) })),
                 1 => fixture.receive(&suspect("me", incarnation)),
                 _ => fixture.receive(&dead("me", "x", incarnation)),
             }

@@ -58,7 +58,7 @@ fn join_runs_push_pull_and_reports_result() {
         events[2..],
         [
             GossipEvent::RemoteState { state: b"state".to_vec(), join: true, is_unsolicited: false },
-            GossipEvent::Joined {
+            GossipEvent::JoinCompleted {
                 join: join_id,
                 joined_count: 1,
                 failures: vec![
@@ -92,19 +92,39 @@ fn join_two_node_cluster(fixture: &mut Fixture, stream_index: u64) {
 fn newcomer_does_not_rebroadcast_joined_members() {
     let mut fixture = Fixture::new();
     join_two_node_cluster(&mut fixture, 0);
-    assert_eq!(fixture.gossip.queue_len(BroadcastKind::Membership), 0);
+    assert_eq!(
+        fixture
+            .gossip
+            .queued_broadcast_count(BroadcastKind::Membership),
+        0
+    );
     // Later updates are rebroadcast.
-    fixture.receive(&Message::Update(alive("n7", 7, 1)));
-    assert_eq!(fixture.gossip.queue_len(BroadcastKind::Membership), 1);
+    fixture.receive(&GossipMessage::Update(alive("n7", 7, 1)));
+    assert_eq!(
+        fixture
+            .gossip
+            .queued_broadcast_count(BroadcastKind::Membership),
+        1
+    );
 }
 
 #[test]
 fn established_node_rebroadcasts_joined_members() {
     let mut fixture = Fixture::with_unprobed_peers(1);
     fixture.advance(Duration::from_secs(5));
-    assert_eq!(fixture.gossip.queue_len(BroadcastKind::Membership), 0);
+    assert_eq!(
+        fixture
+            .gossip
+            .queued_broadcast_count(BroadcastKind::Membership),
+        0
+    );
     join_two_node_cluster(&mut fixture, 0);
-    assert_eq!(fixture.gossip.queue_len(BroadcastKind::Membership), 2);
+    assert_eq!(
+        fixture
+            .gossip
+            .queued_broadcast_count(BroadcastKind::Membership),
+        2
+    );
     // A peer that has already received this node's state may not know the new members yet.
     let mut fixture = Fixture::new();
     let stream = accept_stream(&mut fixture, 0);
@@ -112,7 +132,12 @@ fn established_node_rebroadcasts_joined_members() {
     receive_bytes(&mut fixture, stream, &remote_state);
     fixture.gossip.send_state(fixture.now, stream, b"mine");
     join_two_node_cluster(&mut fixture, 0);
-    assert_eq!(fixture.gossip.queue_len(BroadcastKind::Membership), 2);
+    assert_eq!(
+        fixture
+            .gossip
+            .queued_broadcast_count(BroadcastKind::Membership),
+        2
+    );
 }
 
 #[test]
@@ -133,7 +158,9 @@ fn seed_broadcasts_the_newcomer() {
         fixture.advance(Duration::ZERO);
         assert_eq!(
             (
-                fixture.gossip.queue_len(BroadcastKind::Membership),
+                fixture
+                    .gossip
+                    .queued_broadcast_count(BroadcastKind::Membership),
                 fixture.gossip.live_count()
             ),
             (expected_queued, 2)
@@ -148,10 +175,16 @@ fn resolved_addresses_are_dialed_concurrently() {
     let host = "db.example".into();
     assert_eq!(
         fixture.drain_commands(),
-        [NetworkCommand::Resolve { request: 0, host }]
+        [NetworkCommand::Resolve {
+            request_id: 0,
+            host
+        }]
     );
     let result = Ok(vec![addr(7).ip(), addr(8).ip()]);
-    fixture.handle_network(NetworkEvent::Resolved { request: 0, result });
+    fixture.handle_network(NetworkEvent::Resolved {
+        request_id: 0,
+        result,
+    });
     // The first address may never respond, so the second does not wait for it.
     let connect = |(index, host)| NetworkCommand::Connect {
         stream: StreamId::outbound(index),
@@ -168,7 +201,7 @@ fn resolved_addresses_are_dialed_concurrently() {
     let error = None;
     fixture.handle_network(NetworkEvent::Closed { stream, error });
     let events = fixture.drain_events();
-    let Some(GossipEvent::Joined {
+    let Some(GossipEvent::JoinCompleted {
         join: 0,
         joined_count: 0,
         failures,
@@ -190,7 +223,7 @@ fn lookups_and_dials_time_out() {
     fixture.advance(Duration::from_secs(11));
     let events = fixture.drain_events();
     let [
-        GossipEvent::Joined {
+        GossipEvent::JoinCompleted {
             joined_count: 0,
             failures,
             ..
@@ -208,7 +241,10 @@ fn lookups_and_dials_time_out() {
     );
     // The late result has no effect.
     let result = Ok(vec![addr(7).ip()]);
-    fixture.handle_network(NetworkEvent::Resolved { request: 0, result });
+    fixture.handle_network(NetworkEvent::Resolved {
+        request_id: 0,
+        result,
+    });
     fixture.drain_commands();
     fixture.advance(Duration::from_secs(1));
     assert_eq!(
@@ -222,7 +258,7 @@ fn lookups_and_dials_time_out() {
 fn encrypted_join_requires_nonce_challenge() {
     for nonce_offset in [0, 1] {
         let mut fixture = Fixture::with_envelope(EnvelopeConfig {
-            keyring: Some(Keyring::new(Key::new(&[5; 16]).unwrap())),
+            keyring: Some(Keyring::new(EncryptionKey::new(&[5; 16]).unwrap())),
             ..EnvelopeConfig::default()
         });
         let join_id = fixture.join(&["10.0.0.9"]);
@@ -231,7 +267,7 @@ fn encrypted_join_requires_nonce_challenge() {
             let (id, payload) = (None, Some(b"now".to_vec()));
             assert_eq!(
                 fixture.drain_events(),
-                [GossipEvent::ChallengeCompleted { id, payload }]
+                [GossipEvent::NonceChallengeCompleted { id, payload }]
             );
             assert_eq!(
                 fixture.ack_pings_and_drain_connects(),
@@ -240,7 +276,7 @@ fn encrypted_join_requires_nonce_challenge() {
         } else {
             assert!(matches!(
                 fixture.drain_events()[..],
-                [GossipEvent::Joined { join: completed_id, joined_count: 0, .. }] if completed_id == join_id
+                [GossipEvent::JoinCompleted { join: completed_id, joined_count: 0, .. }] if completed_id == join_id
             ));
         }
     }
@@ -250,7 +286,7 @@ fn encrypted_join_requires_nonce_challenge() {
 #[test]
 fn unsolicited_state_is_trusted_after_failed_pulls() {
     let mut fixture = Fixture::with_envelope(EnvelopeConfig {
-        keyring: Some(Keyring::new(Key::new(&[5; 16]).unwrap())),
+        keyring: Some(Keyring::new(EncryptionKey::new(&[5; 16]).unwrap())),
         ..EnvelopeConfig::default()
     });
     let mut receive_unsolicited_state = |index| {
@@ -322,7 +358,7 @@ fn new_node_pulls_state_before_first_response() {
             panic!("expected a push/pull");
         };
         assert_eq!(
-            (pull_request.is_join(), pull_request.nodes_left()),
+            (pull_request.is_join(), pull_request.remaining_node_count()),
             (false, 0)
         );
         fixture.advance(Duration::from_millis(500));
@@ -338,7 +374,12 @@ fn new_node_pulls_state_before_first_response() {
             };
             while run_until_event(&mut fixture) != expected_event {}
             // The other members already know these nodes.
-            assert_eq!(fixture.gossip.queue_len(BroadcastKind::Membership), 0);
+            assert_eq!(
+                fixture
+                    .gossip
+                    .queued_broadcast_count(BroadcastKind::Membership),
+                0
+            );
             assert_eq!(
                 run_until_event(&mut fixture),
                 GossipEvent::LocalStateRequested(inbound)

@@ -17,7 +17,10 @@ fn unresponsive_addrs(subnet: u8, count: usize) -> Vec<String> {
 /// Drains the network commands, and returns the request ID and host name of each DNS lookup.
 fn drain_lookups(fixture: &mut Fixture) -> Vec<(u64, String)> {
     let as_lookup = |command: NetworkCommand| match command {
-        NetworkCommand::Resolve { request, host } => Some((request, host)),
+        NetworkCommand::Resolve {
+            request_id: request,
+            host,
+        } => Some((request, host)),
         _ => None,
     };
     fixture
@@ -30,7 +33,7 @@ fn drain_lookups(fixture: &mut Fixture) -> Vec<(u64, String)> {
 /// Drains the events, and returns the ID and error count of each completed join.
 fn drain_completed_joins(fixture: &mut Fixture) -> Vec<(u64, usize)> {
     let as_completed_join = |event| match event {
-        GossipEvent::Joined { join, failures, .. } => Some((join, failures.len())),
+        GossipEvent::JoinCompleted { join, failures, .. } => Some((join, failures.len())),
         _ => None,
     };
     fixture
@@ -47,7 +50,7 @@ fn large_joins_do_not_delay_others_and_release_resources_when_canceled() {
     for subnet in 1..=5 {
         joins.push(fixture.gossip.join(
             fixture.now,
-            JoinOrigin::Client,
+            JoinInitiator::Client,
             &unresponsive_addrs(subnet, 3_000),
         ));
         assert!(fixture.ack_pings_and_drain_connects().len() <= 16);
@@ -64,7 +67,7 @@ fn large_joins_do_not_delay_others_and_release_resources_when_canceled() {
     assert_eq!(dialed, [addr(8)]);
     fixture
         .gossip
-        .join(fixture.now, JoinOrigin::Node, &["10.0.0.9".into()]);
+        .join(fixture.now, JoinInitiator::Node, &["10.0.0.9".into()]);
     let dialed: Vec<SocketAddr> = fixture
         .ack_pings_and_drain_connects()
         .into_iter()
@@ -99,7 +102,7 @@ fn hanging_lookups_block_only_other_client_lookups() {
         join_ids.push(
             fixture
                 .gossip
-                .join(fixture.now, JoinOrigin::Client, &host_names(subnet)),
+                .join(fixture.now, JoinInitiator::Client, &host_names(subnet)),
         );
     }
     // Clients may run three lookups at a time, so the fourth join has to wait.
@@ -111,7 +114,7 @@ fn hanging_lookups_block_only_other_client_lookups() {
     );
     fixture
         .gossip
-        .join(fixture.now, JoinOrigin::Node, &["seed.example".into()]);
+        .join(fixture.now, JoinInitiator::Node, &["seed.example".into()]);
     assert_eq!(drain_lookups(&mut fixture).len(), 1);
     // IP addresses need no lookup.
     fixture.join(&["10.0.0.8"]);
@@ -127,7 +130,7 @@ fn hanging_lookups_block_only_other_client_lookups() {
     assert_eq!(drain_lookups(&mut fixture), []);
     let result = Err(crate::model::ResolveError::TimedOut);
     let resolved = NetworkEvent::Resolved {
-        request: lookups[0].0,
+        request_id: lookups[0].0,
         result,
     };
     fixture.handle_network(resolved);
@@ -146,7 +149,7 @@ fn hanging_lookups_block_only_other_client_lookups() {
 /// resulting addresses, and `Wait` a duration in milliseconds.
 #[derive(Debug, Clone)]
 enum ModelStep {
-    Join(JoinOrigin, usize, usize),
+    Join(JoinInitiator, usize, usize),
     Cancel(prop::sample::Index),
     FailStream(prop::sample::Index),
     Resolve(prop::sample::Index, usize),
@@ -154,7 +157,7 @@ enum ModelStep {
 }
 
 fn any_step() -> impl Strategy<Value = ModelStep> {
-    let origin = prop_oneof![Just(JoinOrigin::Client), Just(JoinOrigin::Node)];
+    let origin = prop_oneof![Just(JoinInitiator::Client), Just(JoinInitiator::Node)];
     prop_oneof![
         (origin, 0..40usize, 0..4usize).prop_map(|(origin, ip_count, name_count)| ModelStep::Join(
             origin, ip_count, name_count
@@ -192,7 +195,10 @@ impl JoinModel {
                     self.streams
                         .retain(|stream_index| StreamId::outbound(*stream_index) != stream);
                 }
-                NetworkCommand::Resolve { request, .. } => {
+                NetworkCommand::Resolve {
+                    request_id: request,
+                    ..
+                } => {
                     self.lookups.insert(request);
                 }
                 _ => {}
@@ -247,7 +253,10 @@ impl JoinModel {
                     let result = Ok((0..ip_count as u8)
                         .map(|host| addr(100 + host).ip())
                         .collect());
-                    let resolved = NetworkEvent::Resolved { request, result };
+                    let resolved = NetworkEvent::Resolved {
+                        request_id: request,
+                        result,
+                    };
                     self.fixture.handle_network(resolved);
                 }
             }

@@ -92,7 +92,7 @@ fn journal_records_late_and_relayed_acks() {
         let (target, seq) = advance_to_next_probe(&mut fixture);
         let previous_count = probe_outcomes(&fixture, target).len();
         fixture.advance(Duration::from_millis(delay_millis));
-        let payload = &Message::Ack(Ack::new(seq, b"")).to_bytes();
+        let payload = &GossipMessage::Ack(Ack::new(seq, b"")).to_bytes();
         fixture.handle_packet_from(relay.unwrap_or(target), payload);
         let latest_outcome = probe_outcomes(&fixture, target)
             .into_iter()
@@ -119,7 +119,7 @@ fn push_pull_with_target_requires_direct_ack() {
         gossip
             .push_pull_scheduler
             .handle_timeout(&mut gossip.cx, &gossip.members);
-        let payload = &Message::Ack(Ack::new(seq, b"")).to_bytes();
+        let payload = &GossipMessage::Ack(Ack::new(seq, b"")).to_bytes();
         fixture.handle_packet_from(relay.unwrap_or(target), payload);
         let connects = fixture.ack_pings_and_drain_connects();
         assert_eq!(

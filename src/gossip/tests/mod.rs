@@ -27,8 +27,8 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{CryptoRng, SeedableRng};
 
-use crate::gossip::codec::envelope::{Envelope, EnvelopeConfig};
-use crate::gossip::codec::message::{Ack, MembershipUpdate, Message, Ping, Versions};
+use crate::gossip::codec::envelope::{EnvelopeCodec, EnvelopeConfig};
+use crate::gossip::codec::message::{Ack, GossipMessage, MembershipUpdate, Ping, ProtocolVersions};
 use crate::gossip::codec::packet::PacketScratch;
 use crate::gossip::dissemination::BroadcastOptions;
 use crate::gossip::membership::table::{Implementation, NodeTable};
@@ -46,7 +46,7 @@ struct Fixture {
     now: Instant,
     gossip: Gossip,
     /// Decodes what the node sends.
-    envelope: Envelope,
+    envelope: EnvelopeCodec,
 }
 
 impl Fixture {
@@ -73,12 +73,12 @@ impl Fixture {
         let now = Instant::now();
         let mut config = GossipConfig::default();
         configure(&mut config);
-        let Versions { protocol, delegate } = Versions::CURRENT;
+        let ProtocolVersions { protocol, delegate } = ProtocolVersions::CURRENT;
         // The node under test is named `me`.
         let node = NodeInfo::new("me".into(), addr(1), b"mine", protocol, delegate);
         Self {
             now,
-            envelope: Envelope::new(config.envelope.clone()),
+            envelope: EnvelopeCodec::new(config.envelope.clone()),
             gossip: Gossip::new(now, node.into(), config, secure_rng).unwrap(),
         }
     }
@@ -100,7 +100,7 @@ impl Fixture {
         let mut fixture = self;
         for host in 2..2 + count {
             let name = format!("n{host}");
-            fixture.receive(&Message::Update(alive(&name, host, 1)));
+            fixture.receive(&GossipMessage::Update(alive(&name, host, 1)));
         }
         fixture.drain_events();
         fixture.drain_messages();
@@ -125,7 +125,8 @@ impl Fixture {
             .iter()
             .map(|address| (*address).to_owned())
             .collect();
-        self.gossip.join(self.now, JoinOrigin::Client, &addresses)
+        self.gossip
+            .join(self.now, JoinInitiator::Client, &addresses)
     }
 
     /// Broadcasts a user message with default options.
@@ -145,7 +146,7 @@ impl Fixture {
     }
 
     /// Receives a packet with one message.
-    fn receive(&mut self, message: &Message<'_>) {
+    fn receive(&mut self, message: &GossipMessage<'_>) {
         self.handle_packet(&message.to_bytes());
     }
 
@@ -194,8 +195,8 @@ impl Fixture {
         let messages = self.envelope.open_packet(packet, &mut scratch).unwrap();
         let messages: Vec<_> = messages.map(<[u8]>::to_vec).collect();
         for message in messages {
-            if let Ok(Message::Ping(Ping { seq, .. })) = Message::decode(&message) {
-                let ack = Message::Ack(Ack::new(seq, b"")).to_bytes();
+            if let Ok(GossipMessage::Ping(Ping { seq, .. })) = GossipMessage::decode(&message) {
+                let ack = GossipMessage::Ack(Ack::new(seq, b"")).to_bytes();
                 let mut packets = Vec::new();
                 let sealed = self
                     .envelope
@@ -245,24 +246,24 @@ fn alive(name: &str, host: u8, incarnation: u32) -> MembershipUpdate<'_> {
         addr: Some(addr(host).ip()),
         port: 7946,
         meta: b"",
-        versions: Some(Versions::CURRENT),
+        versions: Some(ProtocolVersions::CURRENT),
         ..MembershipUpdate::default()
     }
 }
 
-fn suspect(node: &str, incarnation: u32) -> Message<'_> {
-    Message::Update(MembershipUpdate::suspect(node, incarnation, "somebody"))
+fn suspect(node: &str, incarnation: u32) -> GossipMessage<'_> {
+    GossipMessage::Update(MembershipUpdate::suspect(node, incarnation, "somebody"))
 }
 
 /// Builds a message in which `from` declares `node` dead. If both are equal, the message is a graceful leave.
-fn dead<'a>(node: &'a str, from: &'a str, incarnation: u32) -> Message<'a> {
-    Message::Update(MembershipUpdate::dead(node, incarnation, from))
+fn dead<'a>(node: &'a str, from: &'a str, incarnation: u32) -> GossipMessage<'a> {
+    GossipMessage::Update(MembershipUpdate::dead(node, incarnation, from))
 }
 
 /// Builds a ping for `node` with the sequence number 7. The sender's fields are taken from `source`.
-fn ping<'a>(node: &'a str, source: Ping<'a>) -> Message<'a> {
+fn ping<'a>(node: &'a str, source: Ping<'a>) -> GossipMessage<'a> {
     let (seq, node) = (7, node.into());
-    Message::Ping(Ping {
+    GossipMessage::Ping(Ping {
         seq,
         node,
         ..source

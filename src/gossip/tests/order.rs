@@ -60,7 +60,7 @@ fn newcomer_is_not_sent_events_or_queries_from_before_it_joined() {
     fixture.send_direct(b"local");
     fixture.broadcast(BroadcastKind::Events, b"forwarded");
     fixture.broadcast(BroadcastKind::Queries, b"query");
-    fixture.receive(&Message::Update(alive("n3", 3, 1)));
+    fixture.receive(&GossipMessage::Update(alive("n3", 3, 1)));
     fixture.send_direct(b"new");
     fixture.advance(Duration::from_secs(20));
     let mut received = drain_user_messages_to(&mut fixture, 3);
@@ -74,9 +74,9 @@ fn incoming_messages_are_processed_in_memberlist_order() {
     let mut fixture = Fixture::with_unprobed_peers(2);
     let messages = [
         dead("n2", "n2", 1).to_bytes(),
-        Message::User(b"2").to_bytes(),
-        Message::Update(alive("n4", 4, 1)).to_bytes(),
-        Message::User(b"1").to_bytes(),
+        GossipMessage::User(b"2").to_bytes(),
+        GossipMessage::Update(alive("n4", 4, 1)).to_bytes(),
+        GossipMessage::User(b"1").to_bytes(),
     ];
     let mut packets = Vec::new();
     fixture
@@ -86,7 +86,7 @@ fn incoming_messages_are_processed_in_memberlist_order() {
     fixture.handle_packet(&packets[0]);
     let events = fixture.drain_events().into_iter().map(|event| match event {
         GossipEvent::Alive(node) => format!("{} alive", node.name),
-        GossipEvent::Message { message, .. } => String::from_utf8(message.to_vec()).unwrap(),
+        GossipEvent::UserMessage { message, .. } => String::from_utf8(message.to_vec()).unwrap(),
         GossipEvent::Departed { name, has_left, .. } => {
             format!("{name} departed, has_left={has_left}")
         }

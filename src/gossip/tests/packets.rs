@@ -33,7 +33,7 @@ fn dead_nodes_receive_only_their_own_dead_message() {
     // Let the dead messages finish broadcasting.
     fixture.advance(Duration::from_secs(5));
     fixture.drain_messages();
-    fixture.receive(&Message::Update(alive("n5", 5, 1)));
+    fixture.receive(&GossipMessage::Update(alive("n5", 5, 1)));
     fixture.broadcast(BroadcastKind::Events, b"event");
     fixture.advance(Duration::from_secs(5));
     let sent = fixture.drain_messages();
@@ -54,11 +54,11 @@ fn dead_nodes_receive_only_their_own_dead_message() {
         .into_iter()
         .chain(fixture.drain_messages())
         .filter(|(to, _)| ![addr(2), addr(5)].contains(to))
-        .map(|(to, message)| match Message::decode(&message) {
-            Ok(Message::Update(dead)) if dead.state == NodeState::Dead => {
+        .map(|(to, message)| match GossipMessage::decode(&message) {
+            Ok(GossipMessage::Update(dead)) if dead.state == NodeState::Dead => {
                 (to, dead.node.to_string())
             }
-            Ok(Message::Ack(_)) => (to, String::new()),
+            Ok(GossipMessage::Ack(_)) => (to, String::new()),
             unexpected => panic!("unexpected message to {to}: {unexpected:?}"),
         })
         .collect();
@@ -72,7 +72,7 @@ fn retransmissions_go_to_distinct_members() {
     // In a cluster of five nodes, a broadcast is transmitted four times, which is once per peer.
     let mut fixture = Fixture::with_unprobed_peers(4);
     for index in 0..100 {
-        let message = Message::User(&[index]).to_bytes();
+        let message = GossipMessage::User(&[index]).to_bytes();
         let options = BroadcastOptions::default();
         fixture
             .gossip
@@ -91,7 +91,8 @@ fn packet_with_ping_for_another_node_is_dropped() {
     for (ping_target, is_accepted) in [("me", true), ("other", false)] {
         let mut fixture = Fixture::with_peers(1);
         let ping = ping(ping_target, Ping::default());
-        let messages = [ping, Message::Update(alive("n9", 9, 1))].map(|message| message.to_bytes());
+        let messages =
+            [ping, GossipMessage::Update(alive("n9", 9, 1))].map(|message| message.to_bytes());
         let mut packets = Vec::new();
         let collect = |packet| packets.push(packet);
         fixture
@@ -113,7 +114,7 @@ fn piggybacking_fills_packet_exactly_to_the_limit() {
         ..EnvelopeConfig::default()
     });
     for host in 10..100 {
-        fixture.receive(&Message::Update(alive(&format!("n{host}"), host, 1)));
+        fixture.receive(&GossipMessage::Update(alive(&format!("n{host}"), host, 1)));
     }
     fixture.drain_commands();
     // The queued broadcasts all have the same length, so one of these payload lengths makes the ack and its
@@ -144,7 +145,7 @@ fn rejected_packets_are_counted_by_reason() {
     ] {
         fixture.handle_packet(packet);
     }
-    let counters = fixture.gossip.counters();
+    let counters = fixture.gossip.stats();
     assert_eq!(
         (
             counters.label_errors,
@@ -259,7 +260,7 @@ fn unresponsive_receiver_loses_its_oldest_messages_and_delays_no_other_receiver(
             .send_user_message(fixture.now, addr(2), "n2", &max_message);
     }
     // The default limit of 8 MiB holds 127 of these messages.
-    assert_eq!(fixture.gossip.counters().large_messages_failed, 200 - 127);
+    assert_eq!(fixture.gossip.stats().large_messages_failed, 200 - 127);
     drain_opened_streams(&mut fixture);
     for _ in 0..20 {
         fixture
@@ -276,13 +277,13 @@ fn unresponsive_receiver_loses_its_oldest_messages_and_delays_no_other_receiver(
 fn member_address_must_be_unicast() {
     let mut fixture = Fixture::new();
     for ip in [[0, 0, 0, 0], [224, 0, 0, 251]] {
-        fixture.receive(&Message::Update(MembershipUpdate {
+        fixture.receive(&GossipMessage::Update(MembershipUpdate {
             addr: Some(ip.into()),
             ..alive("n2", 2, 1)
         }));
     }
     assert_eq!(fixture.gossip.live_count(), 1);
-    assert_eq!(fixture.gossip.counters().malformed, 2);
+    assert_eq!(fixture.gossip.stats().malformed, 2);
 }
 
 /// A generator that is deterministic until a simulated rollback, and then returns fresh system randomness.
@@ -327,7 +328,7 @@ fn vm_rollback_repeats_no_nonce() {
     // Runs one of two clones of a virtual machine, which start from identical memory.
     let run_clone = || {
         let envelope = EnvelopeConfig {
-            keyring: Some(Keyring::new(Key::new(&[5; 16]).unwrap())),
+            keyring: Some(Keyring::new(EncryptionKey::new(&[5; 16]).unwrap())),
             verify_incoming: false,
             ..EnvelopeConfig::default()
         };
@@ -363,16 +364,16 @@ fn vm_rollback_repeats_no_nonce() {
 fn nested_messages_are_handled() {
     let mut fixture = Fixture::new();
     // The outer compound holds a ping and an inner compound, which holds an alive message and a malformed message.
-    let alive = Message::Update(alive("n2", 2, 1)).to_bytes();
+    let alive = GossipMessage::Update(alive("n2", 2, 1)).to_bytes();
     let ping = ping("me", Ping::default()).to_bytes();
     let packet = compound(&[compound(&[alive, vec![7]]), ping]);
     fixture.handle_packet(&packet);
     assert_eq!(fixture.gossip.live_count(), 2);
-    assert_eq!(fixture.gossip.counters().malformed, 1);
+    assert_eq!(fixture.gossip.stats().malformed, 1);
     let ack_count = fixture
         .drain_messages()
         .iter()
-        .filter(|(_, message)| matches!(Message::decode(message), Ok(Message::Ack(ack)) if ack.seq == 7))
+        .filter(|(_, message)| matches!(GossipMessage::decode(message), Ok(GossipMessage::Ack(ack)) if ack.seq == 7))
         .count();
     assert_eq!(ack_count, 1);
 }
@@ -384,7 +385,7 @@ fn count_dead_message_transmissions(fixture: &mut Fixture, node: &str, host: u8)
     fixture.advance(Duration::from_secs(2));
     let messages = fixture.drain_messages();
     let dead_messages = messages.iter().filter(|(to, message)| {
-        let is_dead_message = matches!(Message::decode(message), Ok(Message::Update(update)) if update.node == node && update.state != NodeState::Alive);
+        let is_dead_message = matches!(GossipMessage::decode(message), Ok(GossipMessage::Update(update)) if update.node == node && update.state != NodeState::Alive);
         is_dead_message && *to != addr(host)
     });
     dead_messages.count()
@@ -400,7 +401,7 @@ fn pings_cannot_exhaust_retransmit_budget() {
                 source_node: node.into(),
                 ..Ping::default()
             };
-            fixture.receive(&Message::Ping(Ping {
+            fixture.receive(&GossipMessage::Ping(Ping {
                 seq,
                 node: "me".into(),
                 ..source
@@ -434,7 +435,7 @@ fn compound(parts: &[Vec<u8>]) -> Vec<u8> {
 fn compound_of_pings(count: usize) -> Vec<u8> {
     let source = Ping::default();
     let (seq, node) = (7, "");
-    let ping = Message::Ping(Ping {
+    let ping = GossipMessage::Ping(Ping {
         seq,
         node: node.into(),
         ..source
@@ -449,14 +450,14 @@ fn messages_beyond_packet_limit_are_dropped() {
     // All pings of the fullest packet that Serf can send are acked.
     fixture.handle_packet(&compound_of_pings(255));
     assert_eq!(fixture.drain_messages().len(), 255);
-    assert_eq!(fixture.gossip.counters().malformed, 0);
+    assert_eq!(fixture.gossip.stats().malformed, 0);
     // Nested compounds can hold more pings, but those beyond the limit are dropped.
     let packet = compound(&vec![compound_of_pings(150); 15]);
     assert!(packet.len() <= codec::packet::PACKET_BYTES_MAX);
     fixture.handle_packet(&packet);
     let ack_count = fixture.drain_messages().len();
     assert!((500..510).contains(&ack_count), "{ack_count}");
-    assert_eq!(fixture.gossip.counters().malformed, 2);
+    assert_eq!(fixture.gossip.stats().malformed, 2);
     // The limit applies per packet, so the next packet is handled in full.
     fixture.handle_packet(&compound_of_pings(255));
     assert_eq!(fixture.drain_messages().len(), 255);
@@ -467,7 +468,7 @@ fn timer_burst_spans_multiple_iterations() {
     let mut fixture = Fixture::with_unprobed_peers(2);
     // The target acks none of these indirect pings, so their 20 nack timers expire together.
     for seq in 0..20 {
-        fixture.receive(&Message::IndirectPing(codec::message::Ping {
+        fixture.receive(&GossipMessage::IndirectPing(codec::message::Ping {
             seq,
             target: Some(addr(3).ip()),
             port: 7946,
@@ -500,10 +501,10 @@ fn timer_burst_spans_multiple_iterations() {
 fn spoofed_reply_address_gets_bounded_amplification() {
     let spoofed = ping_source("x", 66);
     let mut compressed_pings = compound(&vec![ping("me", spoofed.clone()).to_bytes(); 50]);
-    compressed_pings = Envelope::new(EnvelopeConfig::default())
+    compressed_pings = EnvelopeCodec::new(EnvelopeConfig::default())
         .compress_if_smaller(compressed_pings)
         .into_owned();
-    let indirect_ping = Message::IndirectPing(Ping {
+    let indirect_ping = GossipMessage::IndirectPing(Ping {
         target: Some(addr(66).ip()),
         port: 7946,
         node: "x".into(),
@@ -550,8 +551,10 @@ fn ping_from_left_member_triggers_no_reconnect() {
     for (name, host, is_pinged) in [("n2", 2, false), ("n7", 7, true)] {
         fixture.receive(&ping("me", ping_source(name, host)));
         let sent = fixture.drain_messages();
-        let mut messages = sent.iter().map(|(_, message)| Message::decode(message));
-        let has_ping = messages.any(|message| matches!(message, Ok(Message::Ping(_))));
+        let mut messages = sent
+            .iter()
+            .map(|(_, message)| GossipMessage::decode(message));
+        let has_ping = messages.any(|message| matches!(message, Ok(GossipMessage::Ping(_))));
         assert_eq!(has_ping, is_pinged, "{name}");
     }
 }

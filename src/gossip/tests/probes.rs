@@ -8,8 +8,8 @@ use crate::model::StreamId;
 
 /// Returns the receiver and sequence number of each ping among these messages.
 fn extract_pings(messages: &[(SocketAddr, Vec<u8>)]) -> Vec<(SocketAddr, u32)> {
-    let as_ping = |(to, message): &(SocketAddr, Vec<u8>)| match Message::decode(message) {
-        Ok(Message::Ping(ping)) => Some((*to, ping.seq)),
+    let as_ping = |(to, message): &(SocketAddr, Vec<u8>)| match GossipMessage::decode(message) {
+        Ok(GossipMessage::Ping(ping)) => Some((*to, ping.seq)),
         _ => None,
     };
     messages.iter().filter_map(as_ping).collect()
@@ -27,7 +27,7 @@ pub(super) fn advance_to_next_probe(fixture: &mut Fixture) -> (SocketAddr, u32) 
 }
 
 fn receive_ack(fixture: &mut Fixture, seq: u32, payload: &[u8]) {
-    fixture.receive(&Message::Ack(Ack::new(seq, payload)));
+    fixture.receive(&GossipMessage::Ack(Ack::new(seq, payload)));
 }
 
 fn node_state(fixture: &Fixture, host: u8) -> NodeState {
@@ -52,9 +52,9 @@ fn acked_probe_reports_round_trip_time() {
     receive_ack(&mut fixture, seq, b"coordinate");
     let events = fixture.drain_events();
     let [
-        GossipEvent::Acked {
+        GossipEvent::ProbeAcked {
             name,
-            round_trip,
+            rtt: round_trip,
             payload,
             ..
         },
@@ -64,7 +64,7 @@ fn acked_probe_reports_round_trip_time() {
     };
     assert_eq!((&**name, &payload[..]), ("n2", &b"coordinate"[..]));
     assert!(*round_trip >= Duration::from_millis(30) && *round_trip < Duration::from_millis(90));
-    let counters = fixture.gossip.counters();
+    let counters = fixture.gossip.stats();
     let micros = u128::from(counters.probe_ack_micros);
     assert_eq!((counters.probe_acks, micros), (1, round_trip.as_micros()));
     // A repeated ack and an unknown sequence number have no effect.
@@ -87,7 +87,7 @@ fn unresponsive_node_is_probed_indirectly_then_suspected() {
         for command in &commands {
             if let NetworkCommand::SendPacket { to, payload } = command {
                 for message in fixture.envelope.open_packet(payload, &mut scratch).unwrap() {
-                    if let Ok(Message::IndirectPing(ping)) = Message::decode(message) {
+                    if let Ok(GossipMessage::IndirectPing(ping)) = GossipMessage::decode(message) {
                         assert_eq!((ping.seq, ping.target), (seq, Some(target.ip())));
                         assert!(ping.nack && *to != target && *to != addr(1));
                         relay_count += 1;
@@ -99,13 +99,13 @@ fn unresponsive_node_is_probed_indirectly_then_suspected() {
         // Each relay that sends no nack suggests that this node is the one at fault, and worsens its health score by
         // one (Lifeguard).
         for _ in 0..nack_count {
-            fixture.receive(&Message::Nack(seq));
+            fixture.receive(&GossipMessage::Nack(seq));
         }
         assert_eq!(node_state(&fixture, host_of(target)), NodeState::Alive);
         fixture.advance(Duration::from_millis(600));
         assert_eq!(node_state(&fixture, host_of(target)), NodeState::Suspect);
         assert_eq!(fixture.gossip.health_score(), expected_score);
-        assert_eq!(fixture.gossip.counters().probes_failed, 1);
+        assert_eq!(fixture.gossip.stats().probes_failed, 1);
     }
 }
 
@@ -117,7 +117,7 @@ fn next_probe_starts_immediately_after_overrun() {
     advance_to_next_probe(&mut fixture);
     for (millis, probe_count) in [(1900, 1), (100, 2)] {
         fixture.advance(Duration::from_millis(millis));
-        assert_eq!(fixture.gossip.counters().probes, probe_count);
+        assert_eq!(fixture.gossip.stats().probes, probe_count);
     }
 }
 
@@ -150,7 +150,7 @@ fn tcp_ack_completes_probe_and_switches_events_to_streams() {
         [NetworkCommand::Write { .. }]
     ));
     let payload = &b""[..];
-    let ack_bytes = Message::Ack(Ack::new(seq, payload)).to_bytes();
+    let ack_bytes = GossipMessage::Ack(Ack::new(seq, payload)).to_bytes();
     let bytes =
         &fixture
             .envelope
@@ -159,7 +159,7 @@ fn tcp_ack_completes_probe_and_switches_events_to_streams() {
     fixture.advance(Duration::from_millis(700));
     assert_eq!(node_state(&fixture, host_of(target)), NodeState::Alive);
     assert_eq!(fixture.gossip.health_score(), 0);
-    assert_eq!(fixture.gossip.counters().probes_tcp, 1);
+    assert_eq!(fixture.gossip.stats().probes_tcp, 1);
     // The member is reachable only over TCP, so even a forwarded event is now sent to it on a stream.
     fixture.drain_commands();
     let options = BroadcastOptions::default();
@@ -182,10 +182,12 @@ fn send_failure_starts_indirect_probes_immediately() {
     let (to, _) = advance_to_next_probe(&mut fixture);
     let error = ErrorKind::NetworkUnreachable.into();
     fixture.handle_network(NetworkEvent::PacketFailed { to, error });
-    let indirect_pings = fixture
-        .drain_messages()
-        .into_iter()
-        .filter(|(_, message)| matches!(Message::decode(message), Ok(Message::IndirectPing(_))));
+    let indirect_pings = fixture.drain_messages().into_iter().filter(|(_, message)| {
+        matches!(
+            GossipMessage::decode(message),
+            Ok(GossipMessage::IndirectPing(_))
+        )
+    });
     assert_eq!(indirect_pings.count(), 3);
     fixture.advance(Duration::from_secs(1));
     assert_eq!(node_state(&fixture, host_of(to)), NodeState::Suspect);
@@ -199,7 +201,7 @@ fn local_stall_suspects_no_member() {
     fixture.now += Duration::from_secs(100);
     fixture.gossip.handle_timeout(fixture.now);
     assert_eq!(node_state(&fixture, host_of(target)), NodeState::Alive);
-    assert_eq!(fixture.gossip.counters().loop_stalls, 1);
+    assert_eq!(fixture.gossip.stats().loop_stalls, 1);
     // A stall this long raises the health score to its worst value.
     assert_eq!(fixture.gossip.health_score(), 7);
 }
@@ -223,7 +225,9 @@ fn suspicion_expires_sooner_when_confirmed() {
         let mut fixture = Fixture::with_unprobed_peers(5);
         fixture.receive(&suspect("n2", 1));
         for from in ["a", "b", "b", "c"].into_iter().filter(|_| is_confirmed) {
-            fixture.receive(&Message::Update(MembershipUpdate::suspect("n2", 1, from)));
+            fixture.receive(&GossipMessage::Update(MembershipUpdate::suspect(
+                "n2", 1, from,
+            )));
         }
         fixture.advance(Duration::from_millis(timeout_secs * 1000 - 100));
         assert_eq!(node_state(&fixture, 2), NodeState::Suspect);
@@ -249,7 +253,7 @@ fn local_stall_extends_suspicions() {
 fn ack_goes_to_reply_address_with_payload_only_for_members() {
     let mut fixture = Fixture::with_peers(1);
     fixture.gossip.set_ack_payload(b"payload".to_vec());
-    fixture.receive(&Message::Update(alive("n5", 5, 1)));
+    fixture.receive(&GossipMessage::Update(alive("n5", 5, 1)));
     fixture.drain_messages();
     let source = Ping {
         source_addr: Some(addr(5).ip()),
@@ -271,7 +275,7 @@ fn ack_goes_to_reply_address_with_payload_only_for_members() {
     ] {
         fixture.receive(&ping(target_name, source));
         let acks: Vec<_> = fixture.drain_messages().into_iter().take(1).collect();
-        let expected = to.map(|to| (to, Message::Ack(Ack::new(7, payload)).to_bytes()));
+        let expected = to.map(|to| (to, GossipMessage::Ack(Ack::new(7, payload)).to_bytes()));
         assert_eq!(acks, Vec::from_iter(expected));
     }
 }
@@ -279,7 +283,7 @@ fn ack_goes_to_reply_address_with_payload_only_for_members() {
 #[test]
 fn indirect_ping_relays_ack_or_sends_nack() {
     let mut fixture = Fixture::with_peers(1);
-    let request = Message::IndirectPing(Ping {
+    let request = GossipMessage::IndirectPing(Ping {
         seq: 70,
         target: Some(addr(2).ip()),
         port: 7946,
@@ -299,7 +303,7 @@ fn indirect_ping_relays_ack_or_sends_nack() {
     let seq = relay_ping(&mut fixture);
     receive_ack(&mut fixture, seq, b"ignored");
     let payload = &b""[..];
-    let ack_bytes = Message::Ack(Ack::new(70, payload)).to_bytes();
+    let ack_bytes = GossipMessage::Ack(Ack::new(70, payload)).to_bytes();
     assert!(fixture.drain_messages().contains(&(addr(5), ack_bytes)));
     fixture.advance(Duration::from_millis(600));
     assert!(
@@ -318,7 +322,7 @@ fn indirect_ping_relays_ack_or_sends_nack() {
             .any(|(to, _)| *to == addr(5))
     );
     fixture.advance(Duration::from_millis(20));
-    let nack = Message::Nack(70).to_bytes();
+    let nack = GossipMessage::Nack(70).to_bytes();
     assert!(fixture.drain_messages().contains(&(addr(5), nack)));
     // An ack after the timeout is not relayed.
     receive_ack(&mut fixture, seq, b"");
@@ -334,7 +338,7 @@ fn indirect_ping_relays_ack_or_sends_nack() {
 fn address_change_is_accepted_once_old_address_stops_acking() {
     for (old_address_acks, expected_addr) in [(false, addr(7)), (true, addr(2))] {
         let mut fixture = Fixture::with_unprobed_peers(2);
-        fixture.receive(&Message::Update(alive("n2", 7, 2)));
+        fixture.receive(&GossipMessage::Update(alive("n2", 7, 2)));
         fixture.advance(Duration::ZERO);
         let current_addr = |fixture: &Fixture| {
             fixture
@@ -365,7 +369,7 @@ fn lone_node_sets_no_timers_and_defers_broadcasts() {
     fixture.broadcast(BroadcastKind::Intents, b"x");
     assert_eq!(fixture.gossip.poll_timeout(), None);
     // Queued broadcasts are sent as soon as there is another member.
-    fixture.receive(&Message::Update(alive("n2", 2, 1)));
+    fixture.receive(&GossipMessage::Update(alive("n2", 2, 1)));
     fixture.advance(Duration::from_secs(3));
     assert!(
         fixture
@@ -385,11 +389,11 @@ fn probe_carries_source_and_pending_suspicion() {
         let (mut sources, mut has_suspicion) = (Vec::new(), false);
         fixture.advance(Timing::LAN.probe_interval);
         for (_, message) in fixture.drain_messages() {
-            match Message::decode(&message) {
-                Ok(Message::Ping(ping)) => {
+            match GossipMessage::decode(&message) {
+                Ok(GossipMessage::Ping(ping)) => {
                     sources.push((ping.source_node.to_string(), ping.source_addr));
                 }
-                Ok(Message::Update(update)) => has_suspicion |= update.from == "me",
+                Ok(GossipMessage::Update(update)) => has_suspicion |= update.from == "me",
                 _ => {}
             }
         }

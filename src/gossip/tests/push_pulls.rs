@@ -9,8 +9,8 @@ use super::stream_helpers::{
 };
 use super::*;
 use crate::gossip::action::{PushPullKind, StreamPurpose};
-use crate::gossip::anti_entropy::merge::{MEMBER_EVENTS_PER_ITERATION_MAX, PUSH_PULLS_MAX};
-use crate::gossip::challenge::ChallengeGoal;
+use crate::gossip::anti_entropy::merge::{INBOUND_PUSH_PULLS_MAX, MEMBER_EVENTS_PER_ITERATION_MAX};
+use crate::gossip::challenge::ChallengePurpose;
 use crate::gossip::codec::message::{MembershipUpdate, NodeState, PushPullHeader};
 use crate::gossip::codec::stream::{StreamMessage, StreamReader, StreamRole};
 use crate::gossip::transport::streams::INBOUND_STREAMS_MAX;
@@ -111,7 +111,7 @@ fn stalled_stream_is_reset_and_invalid_stream_gets_error() {
     receive_bytes(&mut fixture, stream, &[PUSH_PULL_TYPE_BYTE]);
     fixture.advance(Duration::from_secs(11));
     assert_eq!(fixture.drain_commands(), [NetworkCommand::Reset { stream }]);
-    assert_eq!(fixture.gossip.counters().streams_failed, 1);
+    assert_eq!(fixture.gossip.stats().streams_failed, 1);
     let stream = accept_stream(&mut fixture, 1);
     // 99 is not a valid message type.
     receive_bytes(&mut fixture, stream, &[99]);
@@ -138,7 +138,7 @@ fn stream_timeout_to_live_member_marks_path_broken() {
             fixture.receive(&dead("n2", "n3", 1));
         }
         fixture.advance(Duration::from_secs(11));
-        let mut paths = fixture.gossip.broken_paths();
+        let mut paths = fixture.gossip.describe_broken_paths();
         assert_eq!(paths.any(|path| path == "no TCP to n2"), is_alive);
     }
 }
@@ -163,7 +163,7 @@ fn stream_limit_evicts_idle_streams_first() {
         });
         let stream = StreamId::inbound(evicted_index);
         assert_eq!(fixture.drain_commands(), [NetworkCommand::Reset { stream }]);
-        assert_eq!(fixture.gossip.counters().streams_refused, 1);
+        assert_eq!(fixture.gossip.stats().streams_refused, 1);
         let rejections = fixture.gossip.rejections().iter();
         let rejected_peers: Vec<_> = rejections.map(|rejection| rejection.source).collect();
         assert_eq!(rejected_peers, [addr(50).ip()]);
@@ -218,7 +218,7 @@ fn push_pull_targets_only_responsive_members() {
 fn ack_that_waited_during_a_stall_starts_no_push_pull() {
     let start_verification = |fixture: &mut Fixture, stall: Duration| {
         // An implausibly high incarnation makes the node verify the update with a push/pull.
-        fixture.receive(&Message::Update(alive("n2", 2, 9_000)));
+        fixture.receive(&GossipMessage::Update(alive("n2", 2, 9_000)));
         fixture.advance(Duration::ZERO);
         fixture.now += stall;
     };
@@ -240,7 +240,7 @@ fn ack_that_waited_during_a_stall_starts_no_push_pull() {
         while gossip
             .cx
             .challenges
-            .count_with_goal(&ChallengeGoal::Reconnect)
+            .count_with_purpose(&ChallengePurpose::Reconnect)
             == 0
         {
             fixture.now = gossip.poll_timeout().unwrap().max(fixture.now);
@@ -276,7 +276,7 @@ fn push_pull_overload_serves_newest_first() {
         false,
         &[alive_node("n9", 9)],
     );
-    let request_count = PUSH_PULLS_MAX as u64 + 5;
+    let request_count = INBOUND_PUSH_PULLS_MAX as u64 + 5;
     for index in 0..request_count {
         let stream = accept_stream(&mut fixture, index);
         receive_bytes(&mut fixture, stream, &bytes);
@@ -309,20 +309,20 @@ fn push_pull_overload_serves_newest_first() {
         .into_iter()
         .filter_map(written_stream)
         .collect();
-    assert_eq!(served.len(), PUSH_PULLS_MAX);
+    assert_eq!(served.len(), INBOUND_PUSH_PULLS_MAX);
     let expected_first_served = [0, request_count - 1, request_count - 3].map(StreamId::inbound);
     assert_eq!(served[..3], expected_first_served);
     fixture.advance(Duration::ZERO);
     assert_eq!(
-        fixture.gossip.counters().push_pulls,
-        PUSH_PULLS_MAX as u64 + 1
+        fixture.gossip.stats().push_pulls,
+        INBOUND_PUSH_PULLS_MAX as u64 + 1
     );
-    assert_eq!(fixture.gossip.counters().streams_failed, 4);
+    assert_eq!(fixture.gossip.stats().streams_failed, 4);
 }
 
 #[test]
 fn large_encrypted_state_is_decoded_after_peer_closes() {
-    let key = Key::new(&[5; 16]).unwrap();
+    let key = EncryptionKey::new(&[5; 16]).unwrap();
     let mut fixture = Fixture::with_envelope(EnvelopeConfig {
         keyring: Some(Keyring::new(key)),
         ..EnvelopeConfig::default()
@@ -390,7 +390,7 @@ fn oversized_nodes_are_merged_over_many_iterations() {
     assert_eq!(
         (
             fixture.gossip.live_count(),
-            fixture.gossip.counters().malformed
+            fixture.gossip.stats().malformed
         ),
         (2, 99)
     );
@@ -407,7 +407,7 @@ fn outbound_state_stays_within_peer_limit() {
             meta: &meta,
             ..alive(&name, 9, 1)
         };
-        fixture.receive(&Message::Update(alive));
+        fixture.receive(&GossipMessage::Update(alive));
     }
     fixture.drain_events();
     let stream = accept_stream(&mut fixture, 0);

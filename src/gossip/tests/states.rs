@@ -20,8 +20,8 @@ pub(super) fn advance_and_find_refutation(fixture: &mut Fixture) -> Option<u32> 
     fixture
         .drain_messages()
         .iter()
-        .find_map(|(_, message)| match Message::decode(message) {
-            Ok(Message::Update(update))
+        .find_map(|(_, message)| match GossipMessage::decode(message) {
+            Ok(GossipMessage::Update(update))
                 if update.state == NodeState::Alive && update.node == "me" =>
             {
                 Some(update.incarnation)
@@ -38,10 +38,10 @@ fn accusations_against_local_node_are_refuted() {
     fixture.receive(&dead("me", "x", 6));
     assert_eq!(advance_and_find_refutation(&mut fixture), Some(7));
     fixture.receive(&dead("me", "x", 3));
-    assert_eq!(fixture.gossip.counters().refuted, 2);
+    assert_eq!(fixture.gossip.stats().refuted, 2);
     assert_eq!(fixture.gossip.health_score(), 2);
     // Another node remembers an earlier run of this node.
-    fixture.receive(&Message::Update(alive("me", 1, 40)));
+    fixture.receive(&GossipMessage::Update(alive("me", 1, 40)));
     assert_eq!(advance_and_find_refutation(&mut fixture), Some(41));
     assert_eq!(
         node_status(&fixture, "me"),
@@ -60,7 +60,7 @@ fn stale_accusation_repeats_refutation() {
     assert_eq!(advance_and_find_refutation(&mut fixture), None);
     fixture.receive(&suspect("me", 5));
     assert_eq!(advance_and_find_refutation(&mut fixture), Some(6));
-    assert_eq!(fixture.gossip.counters().refuted, 1);
+    assert_eq!(fixture.gossip.stats().refuted, 1);
 }
 
 #[test]
@@ -84,8 +84,8 @@ fn packet_to_accused_node_includes_accusation() {
         fixture.receive(&ping("me", source));
         let sent_messages = fixture.drain_messages();
         let accusation = sent_messages.iter().find_map(|(to, message)| {
-            let update = match Message::decode(message) {
-                Ok(Message::Update(update)) if *to == addr(2) => update,
+            let update = match GossipMessage::decode(message) {
+                Ok(GossipMessage::Update(update)) if *to == addr(2) => update,
                 _ => return None,
             };
             Some((update.node.to_string(), update.state, update.incarnation))
@@ -102,9 +102,9 @@ fn invalid_updates_are_ignored_but_omitted_port_and_versions_are_accepted() {
         versions: Some(versions),
         ..alive("n2", 2, 1)
     };
-    let mut zero_min_versions = Versions::CURRENT;
+    let mut zero_min_versions = ProtocolVersions::CURRENT;
     zero_min_versions.protocol.min = 0;
-    let mut inverted_versions = Versions::CURRENT;
+    let mut inverted_versions = ProtocolVersions::CURRENT;
     inverted_versions.protocol.min = 6;
     for alive in [
         MembershipUpdate {
@@ -119,15 +119,15 @@ fn invalid_updates_are_ignored_but_omitted_port_and_versions_are_accepted() {
         with_versions(zero_min_versions),
         with_versions(inverted_versions),
     ] {
-        fixture.receive(&Message::Update(alive));
+        fixture.receive(&GossipMessage::Update(alive));
     }
     assert_eq!(
-        (fixture.drain_events(), fixture.gossip.counters().malformed),
+        (fixture.drain_events(), fixture.gossip.stats().malformed),
         (vec![], 5)
     );
     // Port 0 means the default port; missing versions mean unknown ones.
     let (port, versions) = (0, None);
-    fixture.receive(&Message::Update(MembershipUpdate {
+    fixture.receive(&GossipMessage::Update(MembershipUpdate {
         port,
         versions,
         ..alive("n2", 2, 1)
@@ -163,16 +163,20 @@ fn metadata_change_after_leave_is_not_broadcast() {
     let mut fixture = Fixture::with_peers(2);
     let [leave_token, meta_token] = [1, 2].map(BroadcastToken);
     fixture.gossip.leave(fixture.now, leave_token);
-    let queued_before = fixture.gossip.queue_len(BroadcastKind::Membership);
+    let queued_before = fixture
+        .gossip
+        .queued_broadcast_count(BroadcastKind::Membership);
     fixture.gossip.set_meta(fixture.now, b"other", meta_token);
     let events: Vec<_> = std::iter::from_fn(|| fixture.gossip.poll_event()).collect();
     assert!(events.contains(&GossipEvent::BroadcastDone(meta_token)));
     assert!(!events.contains(&GossipEvent::BroadcastDone(leave_token)));
     assert_eq!(
-        fixture.gossip.queue_len(BroadcastKind::Membership),
+        fixture
+            .gossip
+            .queued_broadcast_count(BroadcastKind::Membership),
         queued_before
     );
-    assert_eq!(fixture.gossip.counters().dead, 1);
+    assert_eq!(fixture.gossip.stats().dead, 1);
     assert_eq!(local_incarnation(&fixture), 1);
 }
 
@@ -188,13 +192,18 @@ fn node_without_versions_is_not_gossiped() {
         versions: None,
         ..alive("n9", 9, 1)
     };
-    fixture.receive(&Message::Update(unversioned));
+    fixture.receive(&GossipMessage::Update(unversioned));
     fixture.receive(&suspect("n9", 1));
     assert_eq!(
         node_status(&fixture, "n9").map(|(state, ..)| state),
         Some(NodeState::Suspect)
     );
-    assert_eq!(fixture.gossip.queue_len(BroadcastKind::Membership), 0);
+    assert_eq!(
+        fixture
+            .gossip
+            .queued_broadcast_count(BroadcastKind::Membership),
+        0
+    );
     // Push/pulls still work, but the node without versions is left out of the state.
     let stream = accept_stream(&mut fixture, 0);
     let bytes = sealed_push_pull(
@@ -232,15 +241,15 @@ fn dead_node_is_sent_the_newest_accusation() {
     let accusation = fixture
         .drain_messages()
         .into_iter()
-        .find_map(|(to, message)| match Message::decode(&message) {
-            Ok(Message::Update(dead)) if dead.state == NodeState::Dead && to == addr(2) => {
+        .find_map(|(to, message)| match GossipMessage::decode(&message) {
+            Ok(GossipMessage::Update(dead)) if dead.state == NodeState::Dead && to == addr(2) => {
                 Some(dead.incarnation)
             }
             _ => None,
         });
     assert_eq!(accusation, Some(40));
     fixture.drain_events();
-    fixture.receive(&Message::Update(alive("n2", 2, 41)));
+    fixture.receive(&GossipMessage::Update(alive("n2", 2, 41)));
     assert!(matches!(
         fixture.drain_events()[..],
         [GossipEvent::Alive(_)]
@@ -257,9 +266,9 @@ fn address_change_leaves_old_address_then_rejoins() {
     let sent_messages = fixture.drain_messages();
     let mut updates: Vec<_> = sent_messages
         .iter()
-        .filter_map(|(_, message)| match Message::decode(message) {
+        .filter_map(|(_, message)| match GossipMessage::decode(message) {
             // A leave has no address.
-            Ok(Message::Update(update)) if update.node == "me" => {
+            Ok(GossipMessage::Update(update)) if update.node == "me" => {
                 Some((update.incarnation, update.addr))
             }
             _ => None,
@@ -279,11 +288,15 @@ fn address_change_leaves_old_address_then_rejoins() {
         ]
     );
     // A stale update for the former address is not a name conflict.
-    fixture.receive(&Message::Update(alive("me", 1, initial_incarnation)));
+    fixture.receive(&GossipMessage::Update(alive("me", 1, initial_incarnation)));
     assert_eq!(fixture.drain_events(), []);
-    fixture.receive(&Message::Update(alive("me", 1, initial_incarnation + 4)));
+    fixture.receive(&GossipMessage::Update(alive(
+        "me",
+        1,
+        initial_incarnation + 4,
+    )));
     assert!(matches!(
         fixture.drain_events()[..],
-        [GossipEvent::Conflict { .. }]
+        [GossipEvent::NameConflict { .. }]
     ));
 }

@@ -14,7 +14,7 @@ pub(super) fn alive_node(name: &str, host: u8) -> MembershipUpdate<'_> {
         meta: b"theirs",
         incarnation: 1,
         state: NodeState::Alive,
-        versions: Some(Versions::CURRENT),
+        versions: Some(ProtocolVersions::CURRENT),
         ..MembershipUpdate::default()
     }
 }
@@ -134,7 +134,7 @@ pub(super) fn ack_challenge(
     else {
         panic!("expected a ping");
     };
-    let ack = Message::Ack(Ack::new(seq.wrapping_add(nonce_offset), b"now"));
+    let ack = GossipMessage::Ack(Ack::new(seq.wrapping_add(nonce_offset), b"now"));
     let sealed = fixture
         .envelope
         .seal_stream(StreamRole::Acceptor, ack.to_bytes(), &mut rng());

@@ -4,15 +4,15 @@ use super::stream_helpers::{
     accept_stream, alive_node, decode_stream, receive_bytes, sealed_push_pull, written_bytes,
 };
 use super::*;
-use crate::gossip::codec::keyring::{Key, Keyring};
+use crate::gossip::codec::keyring::{EncryptionKey, Keyring};
 use crate::gossip::codec::stream::{StreamMessage, StreamRole, encode_push_pull};
-use crate::model::{MemoryBudget, Task};
+use crate::model::{ComputeTask, MemoryBudget};
 use crate::util::time_slice::{Clock, slow_clock};
 
 const KIB: usize = 1024;
 
 fn low_memory_fixture() -> Fixture {
-    Fixture::with_config(|config| config.memory = MemoryBudget::new(8 * KIB * KIB))
+    Fixture::with_config(|config| config.memory_budget = MemoryBudget::new(8 * KIB * KIB))
 }
 
 /// Encodes an uncompressed join request with a user state of `user_state_len` bytes.
@@ -75,7 +75,7 @@ fn slow_stream_outlives_the_timeout_unless_it_is_below_the_minimum_rate() {
 #[test]
 fn incomplete_streams_are_shed_in_favor_of_a_smaller_one() {
     let mut fixture = low_memory_fixture();
-    let limit = fixture.gossip.memory().stream_bytes();
+    let limit = fixture.gossip.memory_budget().received_stream_bytes_max();
     let request = join_request(limit / 4);
     for index in 0..10 {
         let stream = accept_stream(&mut fixture, index);
@@ -85,7 +85,7 @@ fn incomplete_streams_are_shed_in_favor_of_a_smaller_one() {
         }
     }
     // Only four of the ten streams fit into the limit.
-    assert_eq!(fixture.gossip.counters().streams_shed, 6);
+    assert_eq!(fixture.gossip.stats().streams_shed, 6);
     let stream = accept_stream(&mut fixture, 10);
     for chunk in join_request(40 * KIB).chunks(8 * KIB) {
         receive_bytes(&mut fixture, stream, chunk);
@@ -101,28 +101,31 @@ fn requests_awaiting_a_response_are_bounded() {
         let stream = accept_stream(&mut fixture, index);
         receive_bytes(&mut fixture, stream, &request);
     }
-    assert!(fixture.gossip.buffered_bytes() <= fixture.gossip.memory().stream_bytes());
+    assert!(
+        fixture.gossip.buffered_bytes()
+            <= fixture.gossip.memory_budget().received_stream_bytes_max()
+    );
     // Only 20 of the 40 requests fit into the memory budget.
-    assert_eq!(fixture.gossip.counters().streams_shed, 20);
+    assert_eq!(fixture.gossip.stats().streams_shed, 20);
 }
 
 #[test]
 fn state_above_the_budget_is_rejected_by_its_declared_length() {
     let mut fixture = low_memory_fixture();
-    let request = join_request(fixture.gossip.memory().stream_message_bytes() + 1);
+    let request = join_request(fixture.gossip.memory_budget().stream_message_bytes_max() + 1);
     let stream = accept_stream(&mut fixture, 0);
     receive_bytes(&mut fixture, stream, &request[..KIB]);
-    assert_eq!(fixture.gossip.counters().streams_failed, 1);
+    assert_eq!(fixture.gossip.stats().streams_failed, 1);
     assert_eq!(fixture.gossip.buffered_bytes(), 0);
 }
 
 #[test]
 fn unsent_responses_are_bounded() {
     let mut fixture = Fixture::with_config(|config| {
-        config.memory = MemoryBudget::MIN;
+        config.memory_budget = MemoryBudget::MIN;
         config.envelope.compress = false;
     });
-    let limit = fixture.gossip.memory().unsent_stream_bytes();
+    let limit = fixture.gossip.memory_budget().unsent_stream_bytes_max();
     let request = sealed_push_pull(&fixture, StreamRole::Initiator, false, &[]);
     let state = vec![7; limit / 4];
     for index in 0..20 {
@@ -132,7 +135,7 @@ fn unsent_responses_are_bounded() {
         fixture.advance(Duration::ZERO);
     }
     assert!(fixture.gossip.unsent_bytes() <= limit + 2 * state.len());
-    assert!(fixture.gossip.counters().streams_failed > 10);
+    assert!(fixture.gossip.stats().streams_failed > 10);
     // Unread responses time out after at most 60 seconds of drain time plus the stream timeout.
     fixture.advance(Duration::from_secs(71));
     assert_eq!(fixture.gossip.unsent_bytes(), 0);
@@ -146,18 +149,18 @@ fn encrypted_fixture() -> Fixture {
     Fixture::with_config(|config| {
         let mut keyring = Keyring::new(key(1));
         keyring.install(key(2)).unwrap();
-        config.memory = MemoryBudget::new(8 * KIB * KIB);
+        config.memory_budget = MemoryBudget::new(8 * KIB * KIB);
         config.envelope.keyring = Some(keyring);
         config.envelope.compress = false;
     })
 }
 
-fn key(byte: u8) -> Key {
-    Key::new(&[byte; 16]).unwrap()
+fn key(byte: u8) -> EncryptionKey {
+    EncryptionKey::new(&[byte; 16]).unwrap()
 }
 
-fn encrypted_join_request(key: Key, user_state_len: usize) -> Vec<u8> {
-    let envelope = Envelope::new(EnvelopeConfig {
+fn encrypted_join_request(key: EncryptionKey, user_state_len: usize) -> Vec<u8> {
+    let envelope = EnvelopeCodec::new(EnvelopeConfig {
         keyring: Some(Keyring::new(key)),
         compress: false,
         ..EnvelopeConfig::default()
@@ -170,7 +173,7 @@ fn encrypted_join_request(key: Key, user_state_len: usize) -> Vec<u8> {
 }
 
 /// Discards the queued commands, and returns the task among them.
-fn drain_task(fixture: &mut Fixture) -> Option<Task> {
+fn drain_task(fixture: &mut Fixture) -> Option<ComputeTask> {
     let mut tasks = fixture
         .drain_commands()
         .into_iter()
@@ -234,14 +237,14 @@ fn message_is_delivered_if_its_stream_ends_during_decryption() {
 #[test]
 fn streams_that_await_decryption_count_against_the_budget() {
     let mut fixture = encrypted_fixture();
-    let limit = fixture.gossip.memory().stream_bytes();
+    let limit = fixture.gossip.memory_budget().received_stream_bytes_max();
     let forged = encrypted_join_request(key(9), limit / 4);
     for index in 0..10 {
         let stream = accept_stream(&mut fixture, index);
         receive_bytes(&mut fixture, stream, &forged);
     }
     // Each request takes slightly more than a quarter of the limit, so only three of the ten fit.
-    assert_eq!(fixture.gossip.counters().streams_shed, 7);
+    assert_eq!(fixture.gossip.stats().streams_shed, 7);
     let task = drain_task(&mut fixture).unwrap();
     assert_eq!(fixture.gossip.buffered_bytes(), 3 * forged.len());
     // The task's output is discarded, because all streams have timed out.
@@ -256,7 +259,7 @@ fn streams_that_await_decryption_count_against_the_budget() {
 #[test]
 fn largest_stream_is_shed_even_while_it_is_being_decrypted() {
     let mut fixture = encrypted_fixture();
-    let limit = fixture.gossip.memory().stream_bytes();
+    let limit = fixture.gossip.memory_budget().received_stream_bytes_max();
     let [forged, valid @ ..] = [0, 1, 2].map(|index| accept_stream(&mut fixture, index));
     let forged_request = encrypted_join_request(key(9), limit * 45 / 100);
     receive_bytes(&mut fixture, forged, &forged_request);
@@ -271,7 +274,7 @@ fn largest_stream_is_shed_even_while_it_is_being_decrypted() {
         commands.last(),
         Some(&NetworkCommand::Close { stream: forged })
     );
-    assert_eq!(fixture.gossip.counters().streams_shed, 1);
+    assert_eq!(fixture.gossip.stats().streams_shed, 1);
 
     fixture.handle_network(NetworkEvent::Computed(forged_task.run()));
     let task = drain_task(&mut fixture).unwrap();
@@ -298,8 +301,8 @@ fn stream_without_a_valid_key_yields_to_others_after_each_key() {
         fixture.handle_network(NetworkEvent::Computed(task.run()));
     }
     assert!(advance_and_check_state_requested(&mut fixture, valid));
-    assert_eq!(fixture.gossip.counters().stream_decrypt_errors, 0);
+    assert_eq!(fixture.gossip.stats().stream_decrypt_errors, 0);
     let task = drain_task(&mut fixture).unwrap();
     fixture.handle_network(NetworkEvent::Computed(task.run()));
-    assert_eq!(fixture.gossip.counters().stream_decrypt_errors, 1);
+    assert_eq!(fixture.gossip.stats().stream_decrypt_errors, 1);
 }

@@ -9,8 +9,11 @@ const PROBEABLE_MEMBERS_MAX: usize = 512;
 
 /// Creates a node with one peer that keeps at most `count` unverified nodes, taking at most `bytes` of memory.
 fn fixture_with_limits(count: usize, bytes: usize) -> Fixture {
-    let limits = UnverifiedLimits { count, bytes };
-    Fixture::with_config(|config| config.unverified = limits).add_peers(1)
+    let limits = UnverifiedLimits {
+        count_max: count,
+        bytes_max: bytes,
+    };
+    Fixture::with_config(|config| config.unverified_limits = limits).add_peers(1)
 }
 
 /// The address of the spoofed member with this index.
@@ -31,7 +34,7 @@ fn receive_spoofed_members(
             addr: Some(spoofed_addr(index).ip()),
             ..alive(&name, 9, 1)
         };
-        fixture.receive(&Message::Update(alive));
+        fixture.receive(&GossipMessage::Update(alive));
     }
 }
 
@@ -49,11 +52,11 @@ fn advance_with_acks(
     while fixture.now < end {
         fixture.advance(Duration::from_millis(100));
         for (to, message) in fixture.drain_messages() {
-            if let Ok(Message::Ping(ping)) = Message::decode(&message)
+            if let Ok(GossipMessage::Ping(ping)) = GossipMessage::decode(&message)
                 && is_responsive(to)
             {
                 let (seq, payload) = (ping.seq, &[][..]);
-                fixture.receive(&Message::Ack(Ack::new(seq, payload)));
+                fixture.receive(&GossipMessage::Ack(Ack::new(seq, payload)));
             }
         }
     }
@@ -61,7 +64,7 @@ fn advance_with_acks(
 
 fn drain_evicted_names(fixture: &mut Fixture) -> Vec<String> {
     let as_evicted_name = |event| match event {
-        GossipEvent::Evicted(name) => Some(name.to_string()),
+        GossipEvent::UnverifiedEvicted(name) => Some(name.to_string()),
         _ => None,
     };
     fixture
@@ -86,7 +89,7 @@ fn unverified_limit_evicts_only_unverified_nodes() {
     );
     let evicted = drain_evicted_names(&mut fixture);
     assert_eq!(evicted.len(), 900);
-    assert_eq!(fixture.gossip.counters().unverified_evicted, 900);
+    assert_eq!(fixture.gossip.stats().unverified_evicted, 900);
     // Nodes that are declared dead are still unverified.
     for index in 900..1000 {
         let name = short_name(index);
@@ -163,10 +166,10 @@ fn responsive_unverified_nodes_trigger_no_sweep() {
     let mut fixture = fixture_with_limits(16_384, 1 << 30);
     receive_spoofed_members(&mut fixture, 0..2000, short_name);
     fixture.drain_messages();
-    let probes_before = fixture.gossip.counters().probes;
+    let probes_before = fixture.gossip.stats().probes;
     advance_with_acks(&mut fixture, Duration::from_secs(30), |_| true);
-    assert!(fixture.gossip.counters().probes - probes_before <= 31);
-    assert_eq!(fixture.gossip.counters().suspect, 0);
+    assert!(fixture.gossip.stats().probes - probes_before <= 31);
+    assert_eq!(fixture.gossip.stats().suspect, 0);
     assert_eq!(
         (
             fixture.gossip.live_count(),
@@ -181,7 +184,7 @@ fn unsolicited_ack_verifies_no_node() {
     let mut fixture = fixture_with_limits(16_384, 1 << 30);
     receive_spoofed_members(&mut fixture, 0..2000, short_name);
     for seq in 0..5000 {
-        fixture.receive(&Message::Ack(Ack::new(seq, &[])));
+        fixture.receive(&GossipMessage::Ack(Ack::new(seq, &[])));
     }
     fixture.advance(Duration::from_millis(100));
     assert!(fixture.gossip.unverified_count() >= 2000);
@@ -197,7 +200,7 @@ fn spoofed_members_do_not_dilute_gossip() {
         }
         for index in 0..spoofed_count {
             let name = format!("spoofed{index}");
-            fixture.receive(&Message::Update(alive(&name, 77, 1)));
+            fixture.receive(&GossipMessage::Update(alive(&name, 77, 1)));
         }
         fixture.drain_messages();
         fixture.drain_events();
@@ -208,7 +211,7 @@ fn spoofed_members_do_not_dilute_gossip() {
         fixture.advance(Duration::from_secs(2));
         let sent = fixture.drain_messages();
         for (name, host) in verified.into_iter().zip(2..) {
-            let event = Message::User(b"event").to_bytes();
+            let event = GossipMessage::User(b"event").to_bytes();
             let deliveries = sent
                 .iter()
                 .filter(|(to, message)| *to == addr(host) && *message == event);
@@ -227,11 +230,11 @@ fn unresponsive_member_returns_only_after_ack() {
         .gossip
         .start_reconnecting(now, name, addr(2), false, None);
     for incarnation in [2, 3] {
-        fixture.receive(&Message::Update(alive("n2", 2, incarnation)));
+        fixture.receive(&GossipMessage::Update(alive("n2", 2, incarnation)));
         fixture.advance(Duration::from_secs(3));
         assert_eq!(fixture.drain_events(), []);
     }
-    fixture.receive(&Message::Update(alive("n2", 2, 4)));
+    fixture.receive(&GossipMessage::Update(alive("n2", 2, 4)));
     advance_with_acks(&mut fixture, Duration::from_secs(1), |to| to == addr(2));
     assert!(matches!(
         fixture.drain_events()[..],

@@ -4,7 +4,7 @@ use super::stream_helpers::{
     accept_stream, alive_node, receive_bytes, sealed_push_pull, written_bytes,
 };
 use super::*;
-use crate::gossip::anti_entropy::digest::Digest;
+use crate::gossip::anti_entropy::digest::StateDigest;
 use crate::gossip::codec::extension::{Extensions, test_vector};
 use crate::gossip::codec::message::UpdateExtensions;
 use crate::gossip::codec::stream::StreamRole;
@@ -30,26 +30,26 @@ fn ack_carries_the_documented_digest() {
 fn unknown_records_and_trailing_bytes_are_skipped() {
     let [current, future] = ["ack", "future-ack"].map(|name| {
         let bytes = test_vector(name);
-        let Ok(Message::Ack(ack)) = Message::decode(&bytes) else {
+        let Ok(GossipMessage::Ack(ack)) = GossipMessage::decode(&bytes) else {
             panic!("expected an ack");
         };
-        Digest::decode(ack.extensions).unwrap()
+        StateDigest::decode(ack.extensions).unwrap()
     });
     assert_eq!(current, future);
 }
 
 #[test]
 fn suspicion_carries_the_tcp_outcome() {
-    let message = Message::Update(MembershipUpdate {
+    let message = GossipMessage::Update(MembershipUpdate {
         extensions: UpdateExtensions {
-            tcp: TcpOutcome::Refused,
+            tcp_outcome: TcpOutcome::Refused,
             is_serfling: false,
         },
         ..MembershipUpdate::suspect("n2", 1, "me")
     });
     let bytes = test_vector("suspect");
     assert_eq!(message.to_bytes(), bytes);
-    assert_eq!(Message::decode(&bytes).unwrap(), message);
+    assert_eq!(GossipMessage::decode(&bytes).unwrap(), message);
 }
 
 /// Before a freshly started node serves its first push/pull, it pulls the peer's state without pushing its own.

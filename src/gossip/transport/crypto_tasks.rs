@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use crate::model::{StreamId, Task};
+use crate::model::{ComputeTask, StreamId};
 
 /// Whether a task encrypts an outgoing message or decrypts an incoming one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,12 +42,12 @@ impl CryptoTaskQueue {
     /// closed.
     pub(super) fn start_next(
         &mut self,
-        mut take_task: impl FnMut(StreamId, CryptoOperation) -> Option<Task>,
-    ) -> Option<Task> {
+        mut take_task: impl FnMut(StreamId, CryptoOperation) -> Option<ComputeTask>,
+    ) -> Option<ComputeTask> {
         while self.running.is_none() {
             let (id, operation) = self.waiting.pop_front()?;
             if let Some(task) = take_task(id, operation) {
-                self.running = Some((id, operation, task.size()));
+                self.running = Some((id, operation, task.buffer_len()));
                 return Some(task);
             }
         }

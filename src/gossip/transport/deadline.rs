@@ -16,7 +16,7 @@ const DRAIN_TIME_MAX: Duration = Duration::from_secs(60);
 pub(super) struct StreamProgress {
     opened_at: Instant,
     /// The start of the idle timeout. It is in the future while written bytes may still be in transit.
-    idle_from: Instant,
+    idle_since: Instant,
     transferred_bytes: usize,
 }
 
@@ -24,7 +24,7 @@ impl StreamProgress {
     pub(super) const fn new(now: Instant) -> Self {
         Self {
             opened_at: now,
-            idle_from: now,
+            idle_since: now,
             transferred_bytes: 0,
         }
     }
@@ -38,7 +38,7 @@ impl StreamProgress {
     pub(super) fn record_received(&mut self, now: Instant, len: usize) {
         if len > 0 {
             self.transferred_bytes = self.transferred_bytes.saturating_add(len);
-            self.idle_from = self.idle_from.max(now);
+            self.idle_since = self.idle_since.max(now);
         }
     }
 
@@ -47,14 +47,14 @@ impl StreamProgress {
     pub(super) fn record_written(&mut self, now: Instant, len: usize) {
         self.transferred_bytes = self.transferred_bytes.saturating_add(len);
         let drained_at = now + transfer_time(len).min(DRAIN_TIME_MAX);
-        self.idle_from = self.idle_from.max(drained_at);
+        self.idle_since = self.idle_since.max(drained_at);
     }
 
     /// When the stream times out unless it makes more progress: the earlier of the minimum-rate deadline and the
     /// idle deadline.
     pub(super) fn deadline(&self, timeout: Duration) -> Instant {
         let rate_deadline = self.opened_at + transfer_time(self.transferred_bytes);
-        rate_deadline.min(self.idle_from) + timeout
+        rate_deadline.min(self.idle_since) + timeout
     }
 }
 

@@ -2,6 +2,6 @@
 
 mod crypto_tasks;
 mod deadline;
+mod delegate_requests;
 pub(crate) mod reliable;
-mod requests;
 pub(crate) mod streams;

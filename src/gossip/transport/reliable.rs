@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 use crate::gossip::action::StreamPurpose;
 use crate::gossip::codec::shared_message::SharedMessage;
 use crate::gossip::codec::stream::encode_user_message;
-use crate::gossip::context::Context;
+use crate::gossip::context::GossipContext;
 use crate::model::StreamId;
 
 /// Upper bound for the size of a user message's stream header, in bytes.
@@ -29,11 +29,11 @@ const HEADER_BYTES_MAX: usize = 32;
 /// Approximate size of a queue entry, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 /// Maximum number of streams that are open for user messages.
-const STREAMS_MAX: usize = 32;
+const RELIABLE_STREAMS_MAX: usize = 32;
 /// Maximum number of streams to one receiver, so that an unresponsive receiver cannot occupy all of them.
-const STREAMS_PER_RECEIVER_MAX: usize = STREAMS_MAX / 4;
+const STREAMS_PER_RECEIVER_MAX: usize = RELIABLE_STREAMS_MAX / 4;
 /// Maximum number of connection attempts per message and receiver.
-const ATTEMPTS_MAX: u8 = 3;
+const CONNECT_ATTEMPTS_MAX: u8 = 3;
 
 /// A message that has not been written to its receiver yet.
 #[derive(Debug)]
@@ -68,7 +68,12 @@ pub(crate) struct ReliableSender {
 
 impl ReliableSender {
     /// Queues a message for these receivers.
-    pub(crate) fn send(&mut self, cx: &mut Context, message: &[u8], receiver_addrs: &[SocketAddr]) {
+    pub(crate) fn send(
+        &mut self,
+        cx: &mut GossipContext,
+        message: &[u8],
+        receiver_addrs: &[SocketAddr],
+    ) {
         if receiver_addrs.is_empty() {
             return;
         }
@@ -101,25 +106,25 @@ impl ReliableSender {
     }
 
     /// Records that the message on this stream has been written.
-    pub(crate) fn handle_sent(&mut self, cx: &mut Context, stream: StreamId) {
+    pub(crate) fn handle_sent(&mut self, cx: &mut GossipContext, stream: StreamId) {
         self.finish_attempt(cx, stream, false);
     }
 
     /// Handles a stream that failed before its message was written.
-    pub(crate) fn handle_failed(&mut self, cx: &mut Context, stream: StreamId, error: &str) {
+    pub(crate) fn handle_failed(&mut self, cx: &mut GossipContext, stream: StreamId, error: &str) {
         debug!("memberlist: Failed to send a message: {error}");
-        cx.counters.large_messages_failed += 1;
+        cx.stats.large_messages_failed += 1;
         self.finish_attempt(cx, stream, true);
     }
 
     /// Frees a stream's slot. A failed message is requeued until it has used all of its attempts.
-    fn finish_attempt(&mut self, cx: &mut Context, stream: StreamId, has_failed: bool) {
+    fn finish_attempt(&mut self, cx: &mut GossipContext, stream: StreamId, has_failed: bool) {
         let Some((to, entry)) = self.connecting.remove(&stream) else {
             return;
         };
         if let Some(receiver) = self.receivers.get_mut(&to) {
             receiver.connecting_count -= 1;
-            if has_failed && entry.attempt_count < ATTEMPTS_MAX {
+            if has_failed && entry.attempt_count < CONNECT_ATTEMPTS_MAX {
                 receiver.queue.push_front(entry);
             } else {
                 self.release(entry);
@@ -130,8 +135,8 @@ impl ReliableSender {
     }
 
     /// Opens one stream per ready receiver in turn, until the stream limit is reached.
-    fn open_streams(&mut self, cx: &mut Context) {
-        while self.connecting.len() < STREAMS_MAX
+    fn open_streams(&mut self, cx: &mut GossipContext) {
+        while self.connecting.len() < RELIABLE_STREAMS_MAX
             && let Some(to) = self.scheduled_receivers.pop_front()
             && let Some(receiver) = self.receivers.get_mut(&to)
         {
@@ -174,15 +179,15 @@ impl ReliableSender {
     }
 
     /// Drops the oldest messages of the longest queues until `additional_bytes` bytes fit, or nothing is queued.
-    fn evict_to_fit(&mut self, cx: &mut Context, additional_bytes: usize) {
-        while self.buffered_bytes + additional_bytes > cx.memory.large_message_bytes() {
+    fn evict_to_fit(&mut self, cx: &mut GossipContext, additional_bytes: usize) {
+        while self.buffered_bytes + additional_bytes > cx.memory_budget.large_message_bytes_max() {
             // The address breaks ties, so that the choice does not depend on the order of the hash table.
             let receivers = self.receivers.iter_mut();
             let longest = receivers.max_by_key(|(addr, receiver)| (receiver.queue.len(), **addr));
             let Some(oldest) = longest.and_then(|(_, receiver)| receiver.queue.pop_front()) else {
                 return;
             };
-            cx.counters.large_messages_failed += 1;
+            cx.stats.large_messages_failed += 1;
             self.release(oldest);
         }
     }

@@ -23,14 +23,14 @@ use std::time::Instant;
 use super::crypto_tasks::{CryptoOperation, CryptoTaskQueue};
 use super::deadline::StreamProgress;
 use crate::gossip::action::{PushPullKind, StreamPurpose};
-use crate::gossip::codec::envelope::Compression;
+use crate::gossip::codec::envelope::IncrementalCompressor;
 use crate::gossip::codec::stream::{StreamReader, StreamRole};
-use crate::gossip::config::AdmissionControl;
-use crate::gossip::context::Context;
+use crate::gossip::config::MemberAdmission;
+use crate::gossip::context::GossipContext;
 use crate::gossip::diagnostics::journal::TcpOutcome;
-use crate::gossip::diagnostics::rejections::{Reason, Transport};
-use crate::gossip::timing::Timer;
-use crate::model::{NetworkCommand, SocketError, StreamId, Task, TaskOutput};
+use crate::gossip::diagnostics::rejections::{RejectionReason, Transport};
+use crate::gossip::timing::GossipTimer;
+use crate::model::{ComputeOutput, ComputeTask, NetworkCommand, SocketError, StreamId};
 use crate::util::timer_wheel::TimerKey;
 
 /// Maximum number of inbound streams, if the memory budget allows that many connections.
@@ -50,7 +50,7 @@ enum StreamState {
 }
 
 /// A stream to or from another node.
-struct Stream {
+struct StreamEntry {
     state: StreamState,
     reader: StreamReader,
     peer: SocketAddr,
@@ -64,7 +64,7 @@ struct Stream {
     /// message has been written.
     is_write_pending: bool,
     /// The task that encrypts this stream's message, until the task is handed to the driver.
-    encryption_task: Option<Task>,
+    encryption_task: Option<ComputeTask>,
     /// Number of bytes written.
     written_bytes: usize,
     /// True until the first bytes arrive.
@@ -76,11 +76,11 @@ struct Stream {
 /// The open inbound and outbound streams.
 #[derive(Default)]
 pub(crate) struct StreamTable {
-    streams: HashMap<StreamId, Stream>,
+    streams: HashMap<StreamId, StreamEntry>,
     /// Streams whose unprocessed input is deferred to the next event loop iteration.
     pending_reads: VecDeque<StreamId>,
     /// Large messages that are being compressed, each with the streams that it is for.
-    compression_queue: VecDeque<(Compression, Vec<StreamId>)>,
+    compression_queue: VecDeque<(IncrementalCompressor, Vec<StreamId>)>,
     /// The streams that wait for a large message to be encrypted or decrypted.
     crypto_tasks: CryptoTaskQueue,
     /// The data that the delegate (the layer above gossip) attaches to every TCP ack. A peer obtains it with a nonce
@@ -108,7 +108,11 @@ impl StreamTable {
         let queued = self.compression_queue.iter();
         let queued = queued.map(|(compression, _)| compression.message_len());
         let written_bytes = self.streams.values().map(|stream| {
-            stream.written_bytes + stream.encryption_task.as_ref().map_or(0, Task::size)
+            stream.written_bytes
+                + stream
+                    .encryption_task
+                    .as_ref()
+                    .map_or(0, ComputeTask::buffer_len)
         });
         written_bytes.chain(queued).sum::<usize>() + self.crypto_tasks.running_encryption_bytes()
     }
@@ -119,7 +123,7 @@ impl StreamTable {
     }
 
     /// Whether there are bytes left to decode or compress.
-    pub(crate) fn has_work(&self) -> bool {
+    pub(crate) fn has_pending_work(&self) -> bool {
         !self.pending_reads.is_empty() || self.is_compressing()
     }
 
@@ -146,7 +150,7 @@ impl StreamTable {
     /// Registers an outbound stream, and asks the I/O driver to connect it.
     pub(crate) fn open(
         &mut self,
-        cx: &mut Context,
+        cx: &mut GossipContext,
         stream: StreamId,
         to: SocketAddr,
         purpose: StreamPurpose,
@@ -155,7 +159,13 @@ impl StreamTable {
         cx.queue_command(NetworkCommand::Connect { stream, to });
     }
 
-    fn insert(&mut self, cx: &mut Context, id: StreamId, peer: SocketAddr, state: StreamState) {
+    fn insert(
+        &mut self,
+        cx: &mut GossipContext,
+        id: StreamId,
+        peer: SocketAddr,
+        state: StreamState,
+    ) {
         let deadline = cx.now + cx.timing.stream_timeout;
         let is_inbound = id.is_inbound();
         let peer_role = if is_inbound {
@@ -163,14 +173,17 @@ impl StreamTable {
         } else {
             StreamRole::Acceptor
         };
-        let stream = Stream {
+        let stream = StreamEntry {
             state,
-            reader: StreamReader::with_limit(peer_role, cx.memory.stream_message_bytes()),
+            reader: StreamReader::with_limit(
+                peer_role,
+                cx.memory_budget.stream_message_bytes_max(),
+            ),
             peer,
             opened_at: cx.now,
             is_connected: is_inbound,
             tcp_outcome: None,
-            timer: cx.timers.insert(deadline, Timer::Stream(id)),
+            timer: cx.timers.insert(deadline, GossipTimer::Stream(id)),
             progress: StreamProgress::new(cx.now),
             is_write_pending: false,
             encryption_task: None,
@@ -185,14 +198,14 @@ impl StreamTable {
     /// there is none, the new stream is reset.
     pub(crate) fn accept(
         &mut self,
-        cx: &mut Context,
-        admission: &AdmissionControl,
+        cx: &mut GossipContext,
+        admission: &MemberAdmission,
         id: StreamId,
         from: SocketAddr,
     ) {
-        cx.counters.streams_accepted += 1;
+        cx.stats.streams_accepted += 1;
         let inbound = self.streams.iter().filter(|(id, _)| id.is_inbound());
-        let limit = INBOUND_STREAMS_MAX.min(cx.memory.connections());
+        let limit = INBOUND_STREAMS_MAX.min(cx.memory_budget.connections_max());
         if self.streams.len() >= limit && inbound.clone().count() >= limit {
             let incomplete =
                 inbound.filter(|(_, stream)| matches!(stream.state, StreamState::ReadingRequest));
@@ -201,9 +214,13 @@ impl StreamTable {
                 .min_by_key(|(_, stream)| (!stream.received_nothing, stream.progress.opened_at()));
             let rejected_peer = victim.map_or(from, |(_, stream)| stream.peer);
             let victim = victim.map(|(id, _)| *id);
-            cx.counters.streams_refused += 1;
-            cx.rejections
-                .add(cx.now, rejected_peer, Transport::Stream, Reason::TooMany);
+            cx.stats.streams_refused += 1;
+            cx.rejections.record(
+                cx.now,
+                rejected_peer,
+                Transport::Stream,
+                RejectionReason::OverCapacity,
+            );
             let Some(victim) = victim else {
                 return cx.queue_command(NetworkCommand::Reset { stream: id });
             };
@@ -211,16 +228,16 @@ impl StreamTable {
         }
         self.insert(cx, id, from, StreamState::ReadingRequest);
         if let Err(error) = admission.check_ip(from.ip()) {
-            self.fail(cx, id, Reason::NotAllowed, &error.to_string());
+            self.fail(cx, id, RejectionReason::NotAllowed, &error.to_string());
         }
     }
 
     /// Removes a stream, and resets the connection if it is still open.
-    pub(crate) fn abort(&mut self, cx: &mut Context, id: StreamId) {
+    pub(crate) fn abort(&mut self, cx: &mut GossipContext, id: StreamId) {
         self.remove(cx, id);
     }
 
-    fn remove(&mut self, cx: &mut Context, id: StreamId) -> Option<Stream> {
+    fn remove(&mut self, cx: &mut GossipContext, id: StreamId) -> Option<StreamEntry> {
         let stream = self.streams.remove(&id)?;
         cx.timers.cancel(stream.timer);
         if stream.close_status.is_none() {
@@ -230,12 +247,12 @@ impl StreamTable {
     }
 
     /// Closes a stream once everything is written.
-    pub(crate) fn close(&mut self, cx: &mut Context, id: StreamId) {
+    pub(crate) fn close(&mut self, cx: &mut GossipContext, id: StreamId) {
         self.begin_close(cx, id);
     }
 
     /// Closes a stream once everything is written, and returns the state that the stream was in.
-    fn begin_close(&mut self, cx: &mut Context, id: StreamId) -> Option<StreamState> {
+    fn begin_close(&mut self, cx: &mut GossipContext, id: StreamId) -> Option<StreamState> {
         let stream = self.streams.get_mut(&id)?;
         if stream.close_status.is_some() {
             return self.remove(cx, id).map(|stream| stream.state);
@@ -249,7 +266,7 @@ impl StreamTable {
     }
 
     /// Hands the next encryption or decryption to the driver, unless one is running.
-    fn start_task(&mut self, cx: &mut Context) {
+    fn start_crypto_task(&mut self, cx: &mut GossipContext) {
         let task = self.crypto_tasks.start_next(|id, operation| {
             let stream = self.streams.get_mut(&id)?;
             match operation {
@@ -265,8 +282,8 @@ impl StreamTable {
     /// Handles a completed task: writes the encrypted message, or resumes decoding after a decryption attempt.
     pub(crate) fn handle_task_output(
         &mut self,
-        cx: &mut Context,
-        output: TaskOutput,
+        cx: &mut GossipContext,
+        output: ComputeOutput,
         push_pull_bytes: usize,
     ) {
         if let Some((id, operation)) = self.crypto_tasks.complete_running()
@@ -285,6 +302,6 @@ impl StreamTable {
                 }
             }
         }
-        self.start_task(cx);
+        self.start_crypto_task(cx);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::cluster::testing::FakeCluster;
-use crate::http::queries::QueryReplies;
+use crate::http::queries::QueryReplyCollector;
 use crate::http::response::ResponseOptions;
 use crate::model::{Member, RpcStats};
 
@@ -176,8 +176,8 @@ fn query_responses_are_bounded_and_drops_counted() {
         let mut sessions = Sessions::new(now, config, Arc::default()).unwrap();
         let id = sessions
             .connections
-            .accept(now, Peer::Unix(1), Service::Http);
-        let mut replies = QueryReplies::new(is_streaming, false);
+            .accept(now, ClientAddr::Unix(1), Service::Http);
+        let mut replies = QueryReplyCollector::new(is_streaming, false);
         let query_response = crate::cluster::Output::QueryResponse {
             query: crate::model::QueryId { ltime: 1, id: 1 },
             from: "n2".to_owned(),

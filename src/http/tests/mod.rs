@@ -15,7 +15,7 @@ use crate::node::Node;
 use crate::rpc::{self, Sessions};
 use crate::serf::Serf;
 use crate::serf::testing::{standalone_config, standalone_node};
-use crate::sessions::{FlushAction, GatherBuffer, Peer, Service, SessionId};
+use crate::sessions::{ClientAddr, FlushAction, GatherBuffer, Service, SessionId};
 use crate::util::log_ring::LogRing;
 
 /// A server in front of a single-node cluster, with a simulated clock.
@@ -45,7 +45,7 @@ impl Fixture {
 
     fn with_auth_token(token: &str) -> Self {
         Self::with_config(rpc::Config {
-            auth_key: Some(token.into()),
+            auth_token: Some(token.into()),
             ..rpc::Config::default()
         })
     }
@@ -64,8 +64,8 @@ impl<C: Cluster> Fixture<C> {
         let sessions = Sessions::new(now, config, Arc::new(LogRing::new())).unwrap();
         let mut node = Node::new(now, cluster, sessions);
         let config = Config {
-            local_host_names: vec!["db1".to_owned(), "db2.example".to_owned()],
-            proxy_host_names: vec!["serf.example".to_owned()],
+            local_hostnames: vec!["db1".to_owned(), "db2.example".to_owned()],
+            proxy_hostnames: vec!["serf.example".to_owned()],
             run_id: 7,
         };
         node.set_http(HttpServer::new(now, config).unwrap());
@@ -78,7 +78,7 @@ impl<C: Cluster> Fixture<C> {
     }
 
     fn connect_to(&mut self, service: Service) -> SessionId {
-        self.node.accept(self.now, Peer::Unix(1), service)
+        self.node.accept(self.now, ClientAddr::Unix(1), service)
     }
 
     /// Feeds bytes from a client to the node, then runs the work that they cause.

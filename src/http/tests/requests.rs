@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::*;
-use crate::gossip::{Key, Keyring};
+use crate::gossip::{EncryptionKey, Keyring};
 
 #[test]
 fn members_self_and_coordinates_include_consul_fields() {
@@ -169,8 +169,10 @@ fn history_covers_time_since_startup() {
 fn keyring_shows_only_key_prefixes_and_numbers_equal_ones() {
     let mut config = standalone_config("n1");
     // The keys differ only after the prefix.
-    let mut keyring = Keyring::new(Key::new(&[7; 32]).unwrap());
-    keyring.install(Key::new(&[7; 16]).unwrap()).unwrap();
+    let mut keyring = Keyring::new(EncryptionKey::new(&[7; 32]).unwrap());
+    keyring
+        .install(EncryptionKey::new(&[7; 16]).unwrap())
+        .unwrap();
     config.gossip.envelope.keyring = Some(keyring);
     let mut fixture = Fixture::with_cluster(
         rpc::Config::default(),

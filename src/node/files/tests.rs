@@ -8,7 +8,9 @@ use crate::model::{
     Member, MemberEvent, MemberEventKind, Operation, OperationId, OperationOutcome,
 };
 use crate::reactor::system_random;
-use crate::serf::snapshot::{COMPACTION_THRESHOLD_MIN, FLUSH_INTERVAL, RETRY_INTERVAL};
+use crate::serf::snapshot::{
+    COMPACTION_THRESHOLD_BYTES_MIN, DEFAULT_FLUSH_INTERVAL, WRITE_RETRY_DELAY,
+};
 
 /// Creates a node that keeps its tags and its snapshot in `dir`.
 fn open_node(dir: &Path) -> (NodeFiles, Serf) {
@@ -17,7 +19,7 @@ fn open_node(dir: &Path) -> (NodeFiles, Serf) {
     let mut config = SerfConfig::new("me".to_owned(), address);
     config.tags_file = Some(dir.join("tags"));
     config.snapshot_path = Some(dir.join("snapshot"));
-    let files = NodeFiles::open(now, &mut config, AfterLeave::DoNotRejoin).unwrap();
+    let files = NodeFiles::open(now, &mut config, RejoinPolicy::DoNotRejoin).unwrap();
     (files, Serf::new(now, config, system_random()).unwrap())
 }
 
@@ -40,8 +42,8 @@ fn find_outcome(serf: &mut Serf, operation_id: OperationId) -> Option<OperationO
 /// Waits for the write in progress, if there is one, and reports its result to the node.
 fn complete_pending_write(files: &mut NodeFiles, serf: &mut Serf) {
     let deadline = Instant::now() + Duration::from_secs(60);
-    if files.disk_worker.has_outstanding_jobs() {
-        let completed = files.disk_worker.wait(Some(deadline)).unwrap();
+    if files.writer_pool.has_outstanding_jobs() {
+        let completed = files.writer_pool.wait(Some(deadline)).unwrap();
         files.complete_write(Instant::now(), serf, completed);
     }
 }
@@ -60,7 +62,7 @@ fn failed_tags_write_reports_path() {
         panic!("the operation should have failed");
     };
     assert!(error.to_string().contains(&*path.to_string_lossy()));
-    assert!(serf.local().tags.is_empty());
+    assert!(serf.local_member().tags.is_empty());
 }
 
 #[test]
@@ -108,8 +110,8 @@ fn join_event(name: &str) -> MemberEvent {
 /// Returns the names of the alive members that a restarted node would recover from the snapshot.
 fn recovered_member_names(path: &Path) -> Vec<String> {
     let content = fs::read(path).expect("the snapshot should be readable");
-    let snapshot = Snapshot::new(Instant::now(), &content, AfterLeave::DoNotRejoin);
-    let alive = snapshot.recovered().alive.keys();
+    let snapshot = Snapshot::new(Instant::now(), &content, RejoinPolicy::DoNotRejoin);
+    let alive = snapshot.state().alive.keys();
     alive.map(ToString::to_string).collect()
 }
 
@@ -123,7 +125,7 @@ struct SnapshotFixture {
 impl SnapshotFixture {
     fn new(path: &Path) -> Self {
         let now = Instant::now();
-        let (file, snapshot) = SnapshotFile::open(now, path, AfterLeave::DoNotRejoin)
+        let (file, snapshot) = SnapshotFile::open(now, path, RejoinPolicy::DoNotRejoin)
             .expect("the snapshot should open");
         Self {
             now,
@@ -150,17 +152,17 @@ fn appends_continue_after_snapshot_compaction() {
     let dir = tempfile::tempdir().expect("a temporary directory should be created");
     let path = dir.path().join("snapshot");
     // The file is large enough to be compacted by the first write.
-    let garbage = vec![b'x'; COMPACTION_THRESHOLD_MIN as usize];
+    let garbage = vec![b'x'; COMPACTION_THRESHOLD_BYTES_MIN as usize];
     fs::write(&path, garbage).expect("the write should succeed");
     let mut fixture = SnapshotFixture::new(&path);
-    fixture.apply_event(&join_event("a"), FLUSH_INTERVAL);
+    fixture.apply_event(&join_event("a"), DEFAULT_FLUSH_INTERVAL);
     assert!(
         fs::metadata(&path)
             .expect("the snapshot should exist")
             .len()
             < 200
     );
-    fixture.apply_event(&join_event("b"), FLUSH_INTERVAL);
+    fixture.apply_event(&join_event("b"), DEFAULT_FLUSH_INTERVAL);
     assert_eq!(recovered_member_names(&path), ["a", "b"]);
     let entry_count = fs::read_dir(dir.path())
         .expect("the directory should be readable")
@@ -178,13 +180,13 @@ fn failed_snapshot_replacement_is_retried() {
     fs::remove_file(&path).expect("the removal should succeed");
     // A directory at the path makes every write fail until it is removed.
     fs::create_dir(&path).expect("the directory should be created");
-    fixture.apply_event(&join_event("a"), FLUSH_INTERVAL);
+    fixture.apply_event(&join_event("a"), DEFAULT_FLUSH_INTERVAL);
     let entry_count = fs::read_dir(dir.path())
         .expect("the directory should be readable")
         .count();
     assert_eq!((entry_count, path.is_dir()), (1, true));
     fs::remove_dir(&path).expect("the removal should succeed");
-    fixture.apply_event(&join_event("b"), RETRY_INTERVAL);
+    fixture.apply_event(&join_event("b"), WRITE_RETRY_DELAY);
     assert_eq!(recovered_member_names(&path), ["a", "b"]);
 }
 
@@ -193,15 +195,15 @@ fn deleted_or_swapped_snapshot_is_recreated() {
     let dir = tempfile::tempdir().expect("a temporary directory should be created");
     let path = dir.path().join("snapshot");
     let mut fixture = SnapshotFixture::new(&path);
-    fixture.apply_event(&join_event("a"), FLUSH_INTERVAL);
+    fixture.apply_event(&join_event("a"), DEFAULT_FLUSH_INTERVAL);
     fs::remove_file(&path).expect("the removal should succeed");
-    fixture.apply_event(&join_event("b"), FLUSH_INTERVAL);
+    fixture.apply_event(&join_event("b"), DEFAULT_FLUSH_INTERVAL);
     assert_eq!(recovered_member_names(&path), ["a", "b"]);
     // Another process renames its own file over the snapshot.
     let replacement = dir.path().join("other");
     fs::write(&replacement, "alive: x 127.0.0.1:1\n").expect("the write should succeed");
     fs::rename(&replacement, &path).expect("the rename should succeed");
-    fixture.apply_event(&join_event("c"), FLUSH_INTERVAL);
+    fixture.apply_event(&join_event("c"), DEFAULT_FLUSH_INTERVAL);
     assert_eq!(recovered_member_names(&path), ["a", "b", "c"]);
 }
 
@@ -210,7 +212,7 @@ fn snapshot_lock_excludes_second_agent() {
     let dir = tempfile::tempdir().expect("a temporary directory should be created");
     let path = dir.path().join("snapshot");
     let mut fixture = SnapshotFixture::new(&path);
-    let open = || SnapshotFile::open(Instant::now(), &path, AfterLeave::DoNotRejoin).map(drop);
+    let open = || SnapshotFile::open(Instant::now(), &path, RejoinPolicy::DoNotRejoin).map(drop);
     let is_locked = || open().is_err_and(|error| error.to_string().contains("another agent"));
     assert!(is_locked());
     for command in [

@@ -20,15 +20,15 @@ use super::{
 };
 use crate::cluster::Cluster;
 #[cfg(feature = "dns")]
-use crate::dns::QuerySource;
+use crate::dns::DnsQuerySource;
 use crate::model::NetworkEvent;
 use crate::node::{Node, NodeEvent};
 use crate::reactor::socket::PacketSocket;
 use crate::reactor::{Signals, process};
-use crate::util::time_slice::{Clock, ITERATION_SLICE};
+use crate::util::time_slice::{Clock, PHASE_SLICE_DURATION};
 
 /// The clock that measures time slices.
-pub(super) const CLOCK: Clock = Clock::Real(Instant::now);
+pub(super) const SYSTEM_CLOCK: Clock = Clock::Real(Instant::now);
 /// How long due timers may be deferred while packets are waiting to be read. Without this limit, a packet flood would
 /// keep timers from ever firing.
 const TIMER_DEFERRAL_MAX: Duration = Duration::from_millis(50);
@@ -41,33 +41,33 @@ const READS_PER_CLOCK_CHECK: u32 = 4;
 
 impl<C: Cluster> Server<C> {
     /// Whether work is left over from the last iteration or has been requested since.
-    pub(super) fn has_work(&self, now: Instant) -> bool {
+    pub(super) fn has_pending_work(&self, now: Instant) -> bool {
         #[cfg(feature = "mdns")]
         if self
             .multicast
             .as_ref()
-            .is_some_and(crate::reactor::MulticastPort::has_packets)
+            .is_some_and(crate::reactor::MulticastSockets::has_packets)
         {
             return true;
         }
         #[cfg(unix)]
-        if self.children.has_work() {
+        if self.children.has_pending_work() {
             return true;
         }
         let persistence = self.persistence.as_ref();
         self.has_more_poll_events
-            || self.client_sockets.has_work()
-            || self.network.has_work(now)
+            || self.client_sockets.has_pending_work()
+            || self.network.has_pending_work(now)
             || self
                 .dns_socket
                 .as_ref()
                 .is_some_and(PacketSocket::has_packets)
-            || self.handle.has_runnable_job(self.node.cluster())
+            || self.handle.has_runnable_call(self.node.cluster())
             || self.handle.is_stop_requested() && self.shutdown_state == ShutdownState::Serving
             || matches!(self.shutdown_state, ShutdownState::Flushing { .. })
                 && !self.is_stop_deferred
                 && !self.has_unsent_output()
-            || self.node.has_work()
+            || self.node.has_pending_work()
             || persistence
                 .is_some_and(|persistence| persistence.has_pending_write(self.node.cluster()))
             || self.can_accept_client(now)
@@ -88,7 +88,7 @@ impl<C: Cluster> Server<C> {
     }
 
     /// Blocks until a readiness event arrives or the next deadline passes. Work that is already pending must be
-    /// reported by `has_work`, which makes the timeout zero.
+    /// reported by `has_pending_work`, which makes the timeout zero.
     pub(super) fn wait_for_events(&mut self, timeout: Option<Duration>) -> io::Result<()> {
         debug_assert_eq!(
             self.node.find_unpolled_output(),
@@ -96,10 +96,10 @@ impl<C: Cluster> Server<C> {
             "the event loop would sleep on pending output"
         );
         // From here until the poll returns, a new log line wakes the event loop.
-        self.log.arm_waker();
+        self.log_ring.arm_waker();
         let timeout = [self.poll_timeout(), timeout].into_iter().flatten().min();
         let result = self.poll.poll(&mut self.poll_events, timeout);
-        self.log.disarm_waker();
+        self.log_ring.disarm_waker();
         self.handle.clear_wakeup();
         match result {
             Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
@@ -129,7 +129,7 @@ impl<C: Cluster> Server<C> {
         self.serve_dns_packets();
         #[cfg(unix)]
         self.children.read_output(&mut self.read_buffer);
-        self.run_jobs(now);
+        self.run_queued_calls(now);
         // Defer due timers while packets are unread. Otherwise, a probe could time out even though its ack is already
         // waiting in the socket buffer.
         let has_pending_packets = self.network.has_packets();
@@ -142,11 +142,11 @@ impl<C: Cluster> Server<C> {
         // When the cluster can accept user events again, both queued jobs and paused clients want to send theirs.
         // Jobs that run here go before the clients, which resume below. Alternate, so that neither starves.
         if self.node.connections().awaits_cluster_capacity()
-            && self.handle.has_runnable_job(self.node.cluster())
+            && self.handle.has_runnable_call(self.node.cluster())
         {
-            self.jobs_have_priority = !self.jobs_have_priority;
-            if self.jobs_have_priority {
-                self.run_jobs(now);
+            self.calls_have_priority = !self.calls_have_priority;
+            if self.calls_have_priority {
+                self.run_queued_calls(now);
             }
         }
         // Run expensive requests only after every readable client has been read once, so that they do not delay cheap
@@ -161,9 +161,9 @@ impl<C: Cluster> Server<C> {
     fn read_network(&mut self, now: Instant) {
         let (network, read_buffer) = (&mut self.network, &mut self.read_buffer);
         let mut sink = network_sink(&mut self.node, now);
-        network.accept(now, CLOCK, self.poll.registry(), &mut sink);
-        network.read_packets(CLOCK, &mut sink, read_buffer);
-        network.serve_streams(CLOCK, &mut sink, read_buffer);
+        network.accept(now, SYSTEM_CLOCK, self.poll.registry(), &mut sink);
+        network.read_packets(SYSTEM_CLOCK, &mut sink, read_buffer);
+        network.serve_streams(SYSTEM_CLOCK, &mut sink, read_buffer);
     }
 
     /// Executes file writes and network commands and writes to clients, repeating until none of them makes progress,
@@ -204,9 +204,9 @@ impl<C: Cluster> Server<C> {
     }
 
     /// Runs the jobs that other threads have submitted through a handle, for at most one time slice.
-    fn run_jobs(&mut self, now: Instant) {
-        let mut slice = CLOCK.slice(ITERATION_SLICE);
-        while let Some(job) = self.handle.pop_job(self.node.cluster()) {
+    fn run_queued_calls(&mut self, now: Instant) {
+        let mut slice = SYSTEM_CLOCK.new_slice(PHASE_SLICE_DURATION);
+        while let Some(job) = self.handle.pop_call(self.node.cluster()) {
             self.node.with_cluster(now, |cluster| job(cluster, now));
             if slice.is_expired() {
                 return;
@@ -282,7 +282,8 @@ impl<C: Cluster> Server<C> {
                 token => self.network.handle_readiness(token, event),
             }
         }
-        self.network.deliver_completed(&mut network_sink(node, now));
+        self.network
+            .deliver_completed_jobs(&mut network_sink(node, now));
         #[cfg(unix)]
         self.children.collect_spawned(self.poll.registry());
     }
@@ -293,7 +294,7 @@ impl<C: Cluster> Server<C> {
         let Some(port) = &mut self.multicast else {
             return;
         };
-        for _ in 0..crate::reactor::multicast::ITERATION_PACKETS_MAX {
+        for _ in 0..crate::reactor::multicast::PACKETS_PER_ITERATION_MAX {
             let Some((len, via, from)) = port.receive(&mut self.read_buffer) else {
                 return;
             };
@@ -306,15 +307,15 @@ impl<C: Cluster> Server<C> {
     /// Responds to DNS query packets for at most one time slice.
     #[cfg(feature = "dns")]
     fn serve_dns_packets(&mut self) {
-        let mut slice = CLOCK.slice(ITERATION_SLICE);
+        let mut slice = SYSTEM_CLOCK.new_slice(PHASE_SLICE_DURATION);
         while let Some(dns_socket) = &mut self.dns_socket
             && let Some((len, from)) = dns_socket.receive(&mut self.read_buffer)
         {
             let packet = self.read_buffer.get(..len).unwrap_or_default();
-            let source = if dns_socket.is_local_address(from.ip()) {
-                QuerySource::LocalUdp
+            let source = if dns_socket.is_local_addr(from.ip()) {
+                DnsQuerySource::LocalUdp
             } else {
-                QuerySource::RemoteUdp
+                DnsQuerySource::RemoteUdp
             };
             if let Some(response) = self.node.handle_dns_packet(source, packet) {
                 // If the response is lost, the resolver retries.
@@ -333,9 +334,9 @@ impl<C: Cluster> Server<C> {
         }
         let clients_max = process::clients_max();
         let slice_per_listener =
-            ITERATION_SLICE / u32::try_from(self.listeners.len()).unwrap_or(u32::MAX);
+            PHASE_SLICE_DURATION / u32::try_from(self.listeners.len()).unwrap_or(u32::MAX);
         for (listener, service) in &mut self.listeners {
-            let mut slice = CLOCK.slice(slice_per_listener);
+            let mut slice = SYSTEM_CLOCK.new_slice(slice_per_listener);
             while !slice.is_expired() {
                 let connections = self.node.connections();
                 if !listener.can_accept(now) || !connections.can_accept(*service, clients_max) {
@@ -374,8 +375,8 @@ impl<C: Cluster> Server<C> {
         let mut slice = self
             .node
             .sessions()
-            .phase_slice()
-            .check_every(READS_PER_CLOCK_CHECK);
+            .new_phase_slice()
+            .with_items_per_clock_read(READS_PER_CLOCK_CHECK);
         for _ in 0..self.client_sockets.begin_or_continue_read_pass() {
             match self
                 .client_sockets
@@ -400,7 +401,7 @@ impl<C: Cluster> Server<C> {
             ShutdownState::Serving | ShutdownState::Stopped => return,
             ShutdownState::Flushing { .. } if self.is_stop_deferred => return,
             ShutdownState::Flushing { deadline }
-                if (self.has_unsent_output() || self.node.has_unoffered_events())
+                if (self.has_unsent_output() || self.node.has_new_app_events())
                     && now < deadline =>
             {
                 return;

@@ -9,7 +9,7 @@ use crate::sessions::{GatherBuffer, OverflowPolicy};
 fn fixture_with_outbox_limit(outbox_bytes_max: usize, overflow: OverflowPolicy) -> Fixture {
     let config = Config {
         outbox_bytes_max,
-        overflow,
+        overflow_policy: overflow,
         ..Config::default()
     };
     Fixture::with_config(config, standalone_config("n1"))
@@ -439,7 +439,7 @@ fn cheap_requests_run_before_expensive_requests() {
             .any(|(id, _)| has_response(&fixture, *id))
     );
     assert!(
-        fixture.node.has_work(),
+        fixture.node.has_pending_work(),
         "deferred requests count as pending work"
     );
     fixture.node.handle_deferred_requests(now);

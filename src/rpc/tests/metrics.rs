@@ -23,7 +23,10 @@ fn metrics_page_has_types_and_lists_failed_members_first() {
             cluster.put(member.with_status(status));
         }
     });
-    let page = fixture.node.sessions().metrics(fixture.node.cluster());
+    let page = fixture
+        .node
+        .sessions()
+        .render_prometheus_metrics(fixture.node.cluster());
     let lines: Vec<&str> = page.lines().collect();
     for expected_lines in [
         &[

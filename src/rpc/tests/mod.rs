@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use rmpv::Value;
 use serde_json::{Value as Json, json};
 
-use super::{Config, FlushAction, GatherBuffer, Peer, Service, SessionId, Sessions};
+use super::{ClientAddr, Config, FlushAction, GatherBuffer, Service, SessionId, Sessions};
 use crate::cluster::Cluster;
 use crate::cluster::testing::FakeCluster;
 use crate::node::Node;
@@ -50,7 +50,7 @@ impl Fixture {
 
     fn with_auth_token(token: &str) -> Self {
         let config = Config {
-            auth_key: Some(token.into()),
+            auth_token: Some(token.into()),
             ..Config::default()
         };
         Self::with_config(config, standalone_config("n1"))
@@ -86,7 +86,7 @@ impl<C: Cluster> Fixture<C> {
     /// Connects a client that has sent nothing yet.
     fn connect(&mut self) -> SessionId {
         self.last_client_port += 1;
-        let peer = Peer::Tcp(([127, 0, 0, 1], self.last_client_port).into());
+        let peer = ClientAddr::Tcp(([127, 0, 0, 1], self.last_client_port).into());
         self.node.accept(self.now, peer, Service::Rpc)
     }
 

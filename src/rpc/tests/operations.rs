@@ -14,7 +14,10 @@ fn response_shape_matches_command_for_every_outcome() {
     };
     let join_outcome = |count| {
         let failures = Some(JoinFailures(vec!["connection refused".to_owned()]));
-        OperationOutcome::Joined { count, failures }
+        OperationOutcome::Joined {
+            joined_count: count,
+            failures,
+        }
     };
     for (outcome, expected_error) in [
         (OperationOutcome::Done(Ok(())), ""),
@@ -23,7 +26,7 @@ fn response_shape_matches_command_for_every_outcome() {
             "backend error",
         ),
         (OperationOutcome::Left, ""),
-        (OperationOutcome::LeftUnconfirmed { events: 3 }, ""),
+        (OperationOutcome::LeftUnconfirmed { event_count: 3 }, ""),
         // A join that reaches at least one address is reported as a success.
         (join_outcome(1), ""),
         (

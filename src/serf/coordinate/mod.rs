@@ -29,21 +29,21 @@ const ADJUSTMENT_WINDOW_LEN: usize = 20;
 /// Number of round-trip times per node that the median filter keeps.
 const RTT_WINDOW_LEN: usize = 3;
 /// Scales gravity: each update moves a node toward the origin by `(distance / rho)²` seconds.
-const GRAVITY_RHO_SECONDS: f64 = 150.0;
+const GRAVITY_RHO_SECS: f64 = 150.0;
 /// Differences below this are treated as zero.
 const EPSILON: f64 = 1.0e-6;
 /// Longer round-trip times are rejected.
 const RTT_MAX: Duration = Duration::from_secs(10);
 /// Upper bound for each component of a coordinate, in seconds. Real coordinates are far smaller, because round-trip
 /// times are at most [`RTT_MAX`].
-const COMPONENT_MAX: f64 = 1000.0;
+const COMPONENT_SECS_MAX: f64 = 1000.0;
 
 /// The version byte of a probe ack's payload. No other version exists.
 const PAYLOAD_VERSION: u8 = 1;
 
 /// Why an observation, which is a peer's coordinate and a measured round-trip time, was rejected.
 #[derive(Debug, thiserror::Error)]
-pub enum ObservationError {
+pub enum CoordinateUpdateError {
     /// The payload has an unknown version byte.
     #[error("unsupported ping version {0}, expected {PAYLOAD_VERSION}")]
     UnsupportedVersion(u8),
@@ -52,7 +52,7 @@ pub enum ObservationError {
     Malformed(#[from] rmp_serde::decode::Error),
     /// The peer's coordinate has the wrong dimensions or an out-of-range component.
     #[error(
-        "invalid coordinate: wrong dimensionality, a component above {COMPONENT_MAX}, or a negative height or error"
+        "invalid coordinate: wrong dimensionality, a component above {COMPONENT_SECS_MAX}, or a negative height or error"
     )]
     InvalidCoordinate,
     /// The round-trip time is implausible.
@@ -62,7 +62,7 @@ pub enum ObservationError {
 
 /// What this node has observed about one peer.
 #[derive(Debug, Default)]
-struct PeerState {
+struct PeerCoordinate {
     coordinate: Coordinate,
     /// The last round-trip times in seconds, oldest first.
     rtt_samples: Vec<f64>,
@@ -70,10 +70,10 @@ struct PeerState {
 
 /// The local node's coordinate, and the last known coordinate of each peer.
 #[derive(Debug)]
-pub struct CoordinateClient {
+pub struct CoordinateTracker {
     local: Coordinate,
     /// Boxed to keep the unused slots of the map small.
-    peers: HashMap<Box<str>, Box<PeerState>>,
+    peers: HashMap<Box<str>, Box<PeerCoordinate>>,
     /// A ring buffer of recent differences between measured and predicted round-trip times, in seconds.
     residuals: [f64; ADJUSTMENT_WINDOW_LEN],
     next_residual_index: usize,
@@ -81,7 +81,7 @@ pub struct CoordinateClient {
     rng: StdRng,
 }
 
-impl CoordinateClient {
+impl CoordinateTracker {
     /// Creates a client whose coordinate starts at the origin.
     pub fn new(rng: StdRng) -> Self {
         Self::with_dimensions(Coordinate::DIMENSIONS, rng)
@@ -89,7 +89,7 @@ impl CoordinateClient {
 
     fn with_dimensions(dimensions: usize, rng: StdRng) -> Self {
         Self {
-            local: origin(dimensions),
+            local: zero_coordinate(dimensions),
             peers: HashMap::new(),
             residuals: [0.0; ADJUSTMENT_WINDOW_LEN],
             next_residual_index: 0,
@@ -125,57 +125,57 @@ impl CoordinateClient {
 
     /// Updates the local coordinate from a measured round-trip time to the node `name`, whose coordinate is
     /// `remote`. An implausible observation is rejected and changes nothing.
-    pub fn observe(
+    pub fn update(
         &mut self,
         name: &str,
         remote: Coordinate,
         rtt: Duration,
-    ) -> Result<(), ObservationError> {
+    ) -> Result<(), CoordinateUpdateError> {
         if remote.vec.len() != self.local.vec.len() || !is_valid_coordinate(&remote) {
-            return Err(ObservationError::InvalidCoordinate);
+            return Err(CoordinateUpdateError::InvalidCoordinate);
         }
         if rtt > RTT_MAX {
-            return Err(ObservationError::RttTooLong(rtt));
+            return Err(CoordinateUpdateError::RttTooLong(rtt));
         }
-        let rtt_seconds = self.record_sample(name, &remote, rtt.as_secs_f64());
-        self.update_vivaldi(&remote, rtt_seconds);
-        self.update_adjustment(&remote, rtt_seconds);
+        let rtt_secs = self.record_sample(name, &remote, rtt.as_secs_f64());
+        self.update_vivaldi(&remote, rtt_secs);
+        self.update_adjustment(&remote, rtt_secs);
         self.apply_gravity();
         if !is_valid_coordinate(&self.local) {
             self.reset_count += 1;
-            self.local = origin(self.local.vec.len());
+            self.local = zero_coordinate(self.local.vec.len());
             self.residuals = [0.0; ADJUSTMENT_WINDOW_LEN];
         }
         Ok(())
     }
 
     /// Stores a peer's coordinate and round-trip time. Returns the median of the peer's recent round-trip times.
-    fn record_sample(&mut self, name: &str, remote: &Coordinate, rtt_seconds: f64) -> f64 {
+    fn record_sample(&mut self, name: &str, remote: &Coordinate, rtt_secs: f64) -> f64 {
         let existing = self.peers.remove_entry(name);
         let (name, mut peer) = existing.unwrap_or_else(|| (name.into(), Box::default()));
         peer.coordinate.clone_from(remote);
-        let median = push_and_get_median(&mut peer.rtt_samples, rtt_seconds);
+        let median = push_and_get_median(&mut peer.rtt_samples, rtt_secs);
         self.peers.insert(name, peer);
         median
     }
 
     /// Applies Vivaldi's spring force. The node with the lower error estimate moves less.
-    fn update_vivaldi(&mut self, remote: &Coordinate, rtt_seconds: f64) {
-        let distance = self.local.distance_seconds_to(remote);
-        let rtt_seconds = rtt_seconds.max(EPSILON);
-        let relative_error = (distance - rtt_seconds).abs() / rtt_seconds;
+    fn update_vivaldi(&mut self, remote: &Coordinate, rtt_secs: f64) {
+        let distance = self.local.distance_secs_to(remote);
+        let rtt_secs = rtt_secs.max(EPSILON);
+        let relative_error = (distance - rtt_secs).abs() / rtt_secs;
         let weight = self.local.error / (self.local.error + remote.error).max(EPSILON);
         let smoothing = VIVALDI_CE * weight;
         self.local.error = (smoothing * relative_error + self.local.error * (1.0 - smoothing))
             .min(Coordinate::ERROR_MAX);
-        let force = VIVALDI_CC * weight * (rtt_seconds - distance);
+        let force = VIVALDI_CC * weight * (rtt_secs - distance);
         self.apply_force(remote, force);
     }
 
     /// Sets the adjustment term to half of the mean residual, which is the measured minus the predicted round-trip
     /// time. Each node corrects only half, because a distance includes the adjustments of both ends.
-    fn update_adjustment(&mut self, remote: &Coordinate, rtt_seconds: f64) {
-        let residual = rtt_seconds - self.local.raw_distance_to(remote);
+    fn update_adjustment(&mut self, remote: &Coordinate, rtt_secs: f64) {
+        let residual = rtt_secs - self.local.raw_distance_secs_to(remote);
         if let Some(sample) = self.residuals.get_mut(self.next_residual_index) {
             *sample = residual;
         }
@@ -186,8 +186,8 @@ impl CoordinateClient {
 
     /// Pulls the coordinate toward the origin, with a force that grows quadratically with the distance.
     fn apply_gravity(&mut self) {
-        let center = origin(self.local.vec.len());
-        let ratio = center.distance_seconds_to(&self.local) / GRAVITY_RHO_SECONDS;
+        let center = zero_coordinate(self.local.vec.len());
+        let ratio = center.distance_secs_to(&self.local) / GRAVITY_RHO_SECS;
         self.apply_force(&center, -ratio * ratio);
     }
 
@@ -201,8 +201,8 @@ impl CoordinateClient {
             let height = self.local.height;
             let new_height = (height + remote.height) * force / distance + height;
             // `f64::max` would replace NaN with the minimum, and so hide an invalid height.
-            self.local.height = if new_height < Coordinate::HEIGHT_MIN {
-                Coordinate::HEIGHT_MIN
+            self.local.height = if new_height < Coordinate::HEIGHT_SECS_MIN {
+                Coordinate::HEIGHT_SECS_MIN
             } else {
                 new_height
             };
@@ -226,33 +226,33 @@ impl CoordinateClient {
 }
 
 /// Adds a round-trip time and returns the median of the window. With two samples, returns the larger.
-fn push_and_get_median(rtt_samples: &mut Vec<f64>, rtt_seconds: f64) -> f64 {
+fn push_and_get_median(rtt_samples: &mut Vec<f64>, rtt_secs: f64) -> f64 {
     if rtt_samples.len() == RTT_WINDOW_LEN {
         rtt_samples.remove(0);
     }
-    rtt_samples.push(rtt_seconds);
+    rtt_samples.push(rtt_secs);
     let mut sorted = rtt_samples.clone();
     sort::by(&mut sorted, f64::total_cmp);
     sorted[sorted.len() / 2]
 }
 
-fn origin(dimensions: usize) -> Coordinate {
+fn zero_coordinate(dimensions: usize) -> Coordinate {
     Coordinate {
         vec: vec![0.0; dimensions],
         ..Coordinate::default()
     }
 }
 
-/// Whether all components are within `COMPONENT_MAX`, and the error and the height are not negative.
+/// Whether all components are within `COMPONENT_SECS_MAX`, and the error and the height are not negative.
 fn is_valid_coordinate(coordinate: &Coordinate) -> bool {
     let components = coordinate.vec.iter().chain([&coordinate.adjustment]);
     // NaN fails every range check.
     components
         .into_iter()
-        .all(|component| component.abs() <= COMPONENT_MAX)
+        .all(|component| component.abs() <= COMPONENT_SECS_MAX)
         && [coordinate.error, coordinate.height]
             .iter()
-            .all(|component| (0.0..=COMPONENT_MAX).contains(component))
+            .all(|component| (0.0..=COMPONENT_SECS_MAX).contains(component))
 }
 
 /// Scales a vector to unit length. Returns the unit vector and the original length, or `None` if the length is close
@@ -281,10 +281,10 @@ pub fn encode_payload(coordinate: &Coordinate) -> Vec<u8> {
 }
 
 /// Decodes a coordinate from the payload of a probe ack.
-pub fn decode_payload(bytes: &[u8]) -> Result<Coordinate, ObservationError> {
+pub fn decode_payload(bytes: &[u8]) -> Result<Coordinate, CoordinateUpdateError> {
     match bytes.split_first() {
         Some((&PAYLOAD_VERSION, map)) => Ok(msgpack::decode(map)?),
-        unsupported => Err(ObservationError::UnsupportedVersion(
+        unsupported => Err(CoordinateUpdateError::UnsupportedVersion(
             unsupported.map_or(0, |(version, _)| *version),
         )),
     }

@@ -12,9 +12,9 @@ use super::*;
 const CYCLE_COUNT: usize = 1000;
 const SEED_COUNT: u64 = 7;
 
-fn new_clients(count: usize, dimensions: usize) -> Vec<CoordinateClient> {
+fn new_clients(count: usize, dimensions: usize) -> Vec<CoordinateTracker> {
     (0..count as u64)
-        .map(|seed| CoordinateClient::with_dimensions(dimensions, StdRng::seed_from_u64(seed)))
+        .map(|seed| CoordinateTracker::with_dimensions(dimensions, StdRng::seed_from_u64(seed)))
         .collect()
 }
 
@@ -33,7 +33,7 @@ impl SimulatedNetwork {
     }
 
     /// Runs the simulation. In each cycle, every node measures the round-trip time to one random other node.
-    fn run(&self, clients: &mut [CoordinateClient], cycles: usize, seed: u64) {
+    fn run(&self, clients: &mut [CoordinateTracker], cycles: usize, seed: u64) {
         let mut rng = StdRng::seed_from_u64(seed);
         for _ in 0..cycles {
             for local in 0..self.node_count {
@@ -43,20 +43,20 @@ impl SimulatedNetwork {
                 }
                 let coordinate = clients[remote].local().clone();
                 let rtt = Duration::from_secs_f64((self.rtt)(local, remote));
-                let result = clients[local].observe(&format!("node_{remote}"), coordinate, rtt);
+                let result = clients[local].update(&format!("node_{remote}"), coordinate, rtt);
                 result.expect("valid observation");
             }
         }
     }
 
     /// Average and largest relative error of the estimated distances.
-    fn relative_errors(&self, clients: &[CoordinateClient]) -> (f64, f64) {
+    fn relative_errors(&self, clients: &[CoordinateTracker]) -> (f64, f64) {
         let (mut sum, mut largest, mut count) = (0.0, 0.0_f64, 0);
         for local in 0..self.node_count {
             for remote in local + 1..self.node_count {
                 let estimate = clients[local]
                     .local()
-                    .distance_seconds_to(clients[remote].local());
+                    .distance_secs_to(clients[remote].local());
                 let actual = (self.rtt)(local, remote);
                 let error = (estimate - actual).abs() / actual;
                 sum += error;
@@ -176,7 +176,7 @@ fn gravity_pulls_nodes_toward_origin() {
 }
 
 /// Distance of the nodes' center from the origin.
-fn center_offset(clients: &[CoordinateClient]) -> f64 {
+fn center_offset(clients: &[CoordinateTracker]) -> f64 {
     let midpoint = |axis: usize| {
         let components = clients.iter().map(|client| client.local().vec[axis]);
         let low = components.clone().fold(f64::INFINITY, f64::min);
@@ -186,12 +186,12 @@ fn center_offset(clients: &[CoordinateClient]) -> f64 {
     midpoint(0).hypot(midpoint(1))
 }
 
-fn new_client() -> CoordinateClient {
-    CoordinateClient::new(StdRng::seed_from_u64(7))
+fn new_client() -> CoordinateTracker {
+    CoordinateTracker::new(StdRng::seed_from_u64(7))
 }
 
-fn try_observe(client: &mut CoordinateClient, remote: Coordinate, rtt: Duration) -> bool {
-    client.observe("peer", remote, rtt).is_ok()
+fn try_observe(client: &mut CoordinateTracker, remote: Coordinate, rtt: Duration) -> bool {
+    client.update("peer", remote, rtt).is_ok()
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn out_of_range_coordinates_are_rejected() {
 #[test]
 fn wrong_dimensions_and_long_rtts_are_rejected() {
     let rtt = Duration::from_millis(10);
-    assert!(!try_observe(&mut new_client(), origin(7), rtt));
+    assert!(!try_observe(&mut new_client(), zero_coordinate(7), rtt));
     let (mut client, remote) = (new_client(), Coordinate::default());
     assert!(try_observe(&mut client, remote.clone(), RTT_MAX));
     let too_long = RTT_MAX + Duration::from_nanos(1);
@@ -272,7 +272,7 @@ proptest! {
     #[test]
     fn local_coordinate_stays_valid(
         observations in proptest::collection::vec(
-            (proptest::collection::vec(-COMPONENT_MAX..COMPONENT_MAX, 11), 0u64..11_000_000), 1..50
+            (proptest::collection::vec(-COMPONENT_SECS_MAX..COMPONENT_SECS_MAX, 11), 0u64..11_000_000), 1..50
         )
     ) {
         let mut client = new_client();
@@ -283,10 +283,10 @@ proptest! {
                 adjustment: components[9],
                 height: components[10],
             };
-            let _ = client.observe("peer", remote, Duration::from_micros(rtt_micros));
+            let _ = client.update("peer", remote, Duration::from_micros(rtt_micros));
             prop_assert!(is_valid_coordinate(client.local()));
             prop_assert!(client.local().error <= Coordinate::ERROR_MAX);
-            prop_assert!(client.local().height >= Coordinate::HEIGHT_MIN);
+            prop_assert!(client.local().height >= Coordinate::HEIGHT_SECS_MIN);
         }
     }
 }
@@ -297,7 +297,7 @@ fn first_observation_updates_error_like_serf() {
     let mut local = new_clients(1, 8).remove(0);
     let remote = local.local().clone();
     let rtt = Duration::from_millis(100);
-    local.observe("peer", remote, rtt).unwrap();
+    local.update("peer", remote, rtt).unwrap();
     // Both nodes start at the origin with a height of 10 µs, so their distance is 20 µs. Both have an error of 1.5,
     // so the observation's weight is `VIVALDI_CE` / 2 = 0.125.
     let relative_error = (0.1 - 0.000_02) / 0.1;
@@ -323,7 +323,7 @@ fn unknown_payload_version_is_rejected() {
     let result = decode_payload(b"\x02\x80");
     assert!(matches!(
         result,
-        Err(ObservationError::UnsupportedVersion(2))
+        Err(CoordinateUpdateError::UnsupportedVersion(2))
     ));
 }
 

@@ -16,7 +16,7 @@ pub(super) const GAP_TIMEOUT: Duration = Duration::from_secs(30);
 /// still lists this node as a member, some member probes the node within this time, and a repair becomes possible.
 pub(super) const GAP_TIMEOUT_WITHOUT_PEER: Duration = Duration::from_secs(4);
 /// Maximum delay between two repair attempts.
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
+const REPAIR_BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Number of NACKs that are needed to abandon a gap early. In a smaller cluster, a NACK from every peer suffices.
 pub(super) const NACK_QUORUM: usize = 3;
 /// Maximum number of NACKs that are stored per gap.
@@ -24,7 +24,7 @@ const NACKS_MAX: usize = 16;
 
 /// A peer's report that it has evicted the events up to `last_seq` from its log, and so can no longer supply them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Eviction {
+pub(super) struct EvictionReport {
     pub(super) last_seq: u64,
     /// When event `last_seq` was sent.
     pub(super) sent_at: Millis,
@@ -32,7 +32,7 @@ pub(super) struct Eviction {
 
 /// The repair state of one gap. It is reset whenever the origin's cursor advances.
 #[derive(Debug)]
-pub(super) struct Gap {
+pub(super) struct GapRepair {
     pub(super) opened_at: Instant,
     /// When the next repair attempt is due.
     pub(super) retry_at: Instant,
@@ -45,10 +45,10 @@ pub(super) struct Gap {
     /// Of the evictions that peers have reported, the one with the lowest sequence number. A NACK alone is no
     /// evidence of loss, because the peer may only be lagging: after a partition, all nodes on one side lack the
     /// same events.
-    pub(super) lowest_eviction: Option<Eviction>,
+    pub(super) lowest_eviction: Option<EvictionReport>,
 }
 
-impl Gap {
+impl GapRepair {
     /// Opens a gap. The first repair waits for `first_retry_delay`, so that reordered packets can still arrive.
     pub(super) fn new(now: Instant, first_retry_delay: Duration, timeout: Duration) -> Self {
         Self {
@@ -62,10 +62,10 @@ impl Gap {
     }
 
     /// Schedules the next attempt after half the age of the gap, but at least `delay_min`. Each delay adds to the
-    /// age, so the delays grow exponentially until they reach `BACKOFF_MAX`.
+    /// age, so the delays grow exponentially until they reach `REPAIR_BACKOFF_MAX`.
     pub(super) fn back_off(&mut self, now: Instant, delay_min: Duration) {
         let age = now.saturating_duration_since(self.opened_at);
-        self.retry_at = now + (age / 2).min(BACKOFF_MAX).max(delay_min);
+        self.retry_at = now + (age / 2).min(REPAIR_BACKOFF_MAX).max(delay_min);
     }
 
     pub(super) fn has_nack_from(&self, peer: &str) -> bool {
@@ -78,7 +78,7 @@ impl Gap {
 
     /// Records that a peer does not have the next event. `lowest_eviction` is set if the peer had the event and has evicted
     /// it.
-    pub(super) fn record_nack(&mut self, peer: &str, lowest_eviction: Option<Eviction>) {
+    pub(super) fn record_nack(&mut self, peer: &str, lowest_eviction: Option<EvictionReport>) {
         if !self.has_nack_from(peer) {
             if self.nack_senders.len() == NACKS_MAX {
                 self.nack_senders.remove(0);

@@ -5,7 +5,7 @@
 //!
 //! - *Current*: its cursor is at its *head*, the highest sequence number that is known to exist.
 //! - *Ready*: the event after its cursor has arrived, and waits for the next delivery batch.
-//! - Otherwise it has a [`Gap`], which a sync has to repair. An origin without a cursor always has a gap, because
+//! - Otherwise it has a [`GapRepair`], which a sync has to repair. An origin without a cursor always has a gap, because
 //!   only a sync can tell which of its events are newer than the horizon.
 
 use std::cmp::Reverse;
@@ -15,14 +15,14 @@ use std::time::{Duration, Instant};
 use log::{debug, warn};
 use rand::RngExt as _;
 
-use super::gap::{Eviction, GAP_TIMEOUT, GAP_TIMEOUT_WITHOUT_PEER, Gap};
-use super::horizon::{Horizon, now_millis};
+use super::cutoff::{DeliveryCutoff, now_millis};
+use super::gap::{EvictionReport, GAP_TIMEOUT, GAP_TIMEOUT_WITHOUT_PEER, GapRepair};
 use super::log::{EventLog, Millis, OriginId, StoredEvent};
 use super::loss::LossReporter;
-use super::wire::{CursorSummary, EventId, HEADS_MAX, ORIGINS_MAX, decode_sender};
+use super::wire::{CursorSummary, EventId, ORIGINS_MAX, RECENT_CURSORS_MAX, decode_sender};
 use crate::model::Event;
-use crate::serf::context::Context;
-use crate::serf::history::History;
+use crate::serf::context::SerfContext;
+use crate::serf::lamport_history::LamportHistory;
 use crate::serf::message::UserEventMessage;
 use crate::util::slab_map::SlabMap;
 
@@ -36,17 +36,17 @@ const ORIGIN_CAPACITY_MIN: usize = 1024;
 const REORDER_DELAY_MIN: Duration = Duration::from_millis(20);
 /// For this many probe intervals after a cursor has advanced, the summaries that this node sends to peers list the
 /// cursor explicitly. Afterward, only their digest covers it.
-const HEAD_LIFETIME_PROBE_INTERVALS: u32 = 10;
+const RECENT_CURSOR_PROBE_INTERVALS: u32 = 10;
 
 /// The receiving side of event delivery.
 #[derive(Debug)]
-pub(super) struct Inbox {
+pub(super) struct EventInbox {
     pub(super) log: EventLog,
-    pub(super) horizon: Horizon,
-    pub(super) gaps: SlabMap<OriginId, Gap>,
+    pub(super) cutoff: DeliveryCutoff,
+    pub(super) gaps: SlabMap<OriginId, GapRepair>,
     /// The ready origins, ordered by the Lamport time of their next event, so that catch-up also preserves the order
     /// between senders.
-    ready: SlabMap<(u64, OriginId), ()>,
+    ready_origins: SlabMap<(u64, OriginId), ()>,
     /// The origin ID of this node's events, which is generated for the first event.
     pub(super) local_origin: Option<OriginId>,
     /// The origins whose cursors advanced most recently, newest first. Summaries list these cursors as heads.
@@ -57,25 +57,25 @@ pub(super) struct Inbox {
 }
 
 /// How long to wait for a reordered packet before repairing a gap: two mean round-trip times.
-pub(super) fn reorder_delay(cx: &Context) -> Duration {
-    let counters = cx.gossip.counters();
+pub(super) fn reorder_delay(cx: &SerfContext) -> Duration {
+    let counters = cx.gossip.stats();
     let mean_round_trip_micros = counters.probe_ack_micros.checked_div(counters.probe_acks);
     REORDER_DELAY_MIN.max(2 * Duration::from_micros(mean_round_trip_micros.unwrap_or(0)))
 }
 
 /// The capacity of the origin table, which scales with the cluster size.
-fn origin_capacity(cx: &Context) -> usize {
+fn origin_capacity(cx: &SerfContext) -> usize {
     (2 * cx.gossip.live_count()).clamp(ORIGIN_CAPACITY_MIN, ORIGINS_MAX)
 }
 
-impl Inbox {
-    pub(super) fn new(log: EventLog, horizon: Horizon) -> Self {
+impl EventInbox {
+    pub(super) fn new(log: EventLog, cutoff: DeliveryCutoff) -> Self {
         Self {
             needs_capacity_check: log.len() > 0,
             log,
-            horizon,
+            cutoff,
             gaps: SlabMap::new(),
-            ready: SlabMap::new(),
+            ready_origins: SlabMap::new(),
             local_origin: None,
             recently_advanced: VecDeque::new(),
             losses: LossReporter::default(),
@@ -83,7 +83,7 @@ impl Inbox {
     }
 
     /// Returns the ID of this node's next event. Generates an origin ID if the node has none.
-    pub(super) fn next_event_id(&mut self, cx: &mut Context) -> EventId {
+    pub(super) fn allocate_event_id(&mut self, cx: &mut SerfContext) -> EventId {
         let origin = *self
             .local_origin
             .get_or_insert_with(|| super::random_id(cx));
@@ -91,11 +91,11 @@ impl Inbox {
         EventId { origin, seq }
     }
 
-    /// Delivers an event that this node is sending. `id` must come from [`next_event_id`](Self::next_event_id).
+    /// Delivers an event that this node is sending. `id` must come from [`allocate_event_id`](Self::allocate_event_id).
     pub(super) fn deliver_local(
         &mut self,
-        cx: &mut Context,
-        history: &mut History,
+        cx: &mut SerfContext,
+        history: &mut LamportHistory,
         id: EventId,
         event: &UserEventMessage<'_>,
         message: &[u8],
@@ -110,14 +110,14 @@ impl Inbox {
     /// Handles an event that arrived by gossip. Returns whether the event is new and should be forwarded.
     pub(super) fn handle_event(
         &mut self,
-        cx: &mut Context,
-        history: &mut History,
+        cx: &mut SerfContext,
+        history: &mut LamportHistory,
         id: EventId,
         event: &UserEventMessage<'_>,
         message: &[u8],
     ) -> bool {
         let cursor = self.log.cursor(id.origin);
-        if cursor >= Some(id.seq) || !self.record_head(cx, id) {
+        if cursor >= Some(id.seq) || !self.raise_high_watermark(cx, id) {
             return false;
         }
         // Without a cursor, only the Lamport window (Serf's range of recent Lamport times) can distinguish a new
@@ -126,7 +126,7 @@ impl Inbox {
         let is_fresh = cursor.is_some() || history.accepts_event_at(event.ltime);
         if id.seq == 1 && is_fresh {
             let name = decode_sender(event.extensions).unwrap_or_default();
-            self.open_cursor(id.origin, 0, now_millis(cx), &name);
+            self.init_cursor(id.origin, 0, now_millis(cx), &name);
         }
         let entry = to_stored_event(cx, event, message);
         let origin = self.log.entry(id.origin);
@@ -144,13 +144,13 @@ impl Inbox {
     /// Raises the origin's head to `id.seq`, because that event is known to exist. Call
     /// [`update_origin_state`](Self::update_origin_state) afterward. Returns `false` if the origin is unknown and
     /// too many origins have gaps already.
-    pub(super) fn record_head(&mut self, cx: &Context, id: EventId) -> bool {
+    pub(super) fn raise_high_watermark(&mut self, cx: &SerfContext, id: EventId) -> bool {
         if self.gaps.len() >= origin_capacity(cx) && self.log.get(id.origin).is_none() {
             return false;
         }
         let origin = self.log.entry(id.origin);
-        if id.seq > origin.head {
-            origin.head = id.seq;
+        if id.seq > origin.high_watermark {
+            origin.high_watermark = id.seq;
             if self.local_origin == Some(id.origin) {
                 warn!(
                     "serf: Another node sends events under this node's origin ID, so this machine was cloned or restored; drawing a new ID"
@@ -163,7 +163,7 @@ impl Inbox {
 
     /// Initializes an origin's cursor to `seq`, unless the origin already has a cursor. `sent_at` is the send time
     /// of event `seq`.
-    pub(super) fn open_cursor(&mut self, id: OriginId, seq: u64, sent_at: Millis, name: &str) {
+    pub(super) fn init_cursor(&mut self, id: OriginId, seq: u64, sent_at: Millis, name: &str) {
         let origin = self.log.entry(id);
         if origin.sender_name.is_empty() {
             origin.sender_name = name.into();
@@ -179,17 +179,17 @@ impl Inbox {
     /// copy was emitted before, or it precedes the horizon and the node is not replaying past events.
     fn deliver(
         &mut self,
-        cx: &mut Context,
-        history: &mut History,
+        cx: &mut SerfContext,
+        history: &mut LamportHistory,
         id: EventId,
         event: &UserEventMessage<'_>,
         entry: StoredEvent,
     ) {
         let origin = self.log.entry(id.origin);
-        origin.is_past_horizon |= entry.sent_at >= self.horizon.time();
+        origin.has_sent_since_cutoff |= entry.sent_at >= self.cutoff.time();
         let is_wanted_for_replay =
-            self.horizon.is_replaying() && event.ltime >= history.event_floor();
-        let should_emit = origin.is_past_horizon || is_wanted_for_replay;
+            self.cutoff.is_replaying() && event.ltime >= history.min_event_ltime();
+        let should_emit = origin.has_sent_since_cutoff || is_wanted_for_replay;
         if history.record_identified_event(event) && should_emit {
             cx.emit(Event::User(event.into()));
         }
@@ -202,13 +202,13 @@ impl Inbox {
         self.gaps.remove(&id);
         self.recently_advanced
             .retain(|(listed_id, _)| *listed_id != id);
-        self.recently_advanced.truncate(HEADS_MAX - 1);
+        self.recently_advanced.truncate(RECENT_CURSORS_MAX - 1);
         self.recently_advanced.push_front((id, now));
     }
 
     /// Recomputes whether an origin is current, ready or has a gap. Call it after any change to the origin's cursor,
     /// head or pending events.
-    pub(super) fn update_origin_state(&mut self, cx: &mut Context, id: OriginId) {
+    pub(super) fn update_origin_state(&mut self, cx: &mut SerfContext, id: OriginId) {
         let Some(origin) = self.log.get(id) else {
             return;
         };
@@ -217,36 +217,36 @@ impl Inbox {
             .next()
             .map(|(seq, entry)| (seq, entry.sent_at));
         if let Some(next) = origin.next_pending() {
-            self.ready.insert((next.ltime, id), ());
+            self.ready_origins.insert((next.ltime, id), ());
             self.gaps.remove(&id);
         } else if let Some((seq, sent_at)) = first_pending
-            && seq - 1 <= origin.abandoned_through
+            && seq - 1 <= origin.last_abandoned_seq
             && origin.cursor().is_some()
         {
             self.skip_events(cx, id, seq - 1, sent_at);
             self.update_origin_state(cx, id);
-        } else if origin.cursor() < Some(origin.head) {
-            let timeout = if self.horizon.is_fixed() {
+        } else if origin.cursor() < Some(origin.high_watermark) {
+            let timeout = if self.cutoff.is_final() {
                 GAP_TIMEOUT
             } else {
                 GAP_TIMEOUT_WITHOUT_PEER
             };
             self.gaps.get_or_insert_with(id, || {
                 let jitter = cx.rng.random_range(1.0..2.0);
-                Gap::new(cx.now, reorder_delay(cx).mul_f64(jitter), timeout)
+                GapRepair::new(cx.now, reorder_delay(cx).mul_f64(jitter), timeout)
             });
         }
     }
 
     /// Whether any origin is ready, so that `deliver_ready` has events to deliver.
     pub(super) fn has_ready_events(&self) -> bool {
-        !self.ready.is_empty()
+        !self.ready_origins.is_empty()
     }
 
     /// Delivers one batch of pending events, in Lamport order across origins.
-    pub(super) fn deliver_ready(&mut self, cx: &mut Context, history: &mut History) {
+    pub(super) fn deliver_ready(&mut self, cx: &mut SerfContext, history: &mut LamportHistory) {
         for _ in 0..DELIVERY_BATCH_MAX {
-            let Some(((_, origin), ())) = self.ready.pop_first() else {
+            let Some(((_, origin), ())) = self.ready_origins.pop_first() else {
                 return;
             };
             if self
@@ -266,7 +266,7 @@ impl Inbox {
     }
 
     /// Abandons the gaps whose deadlines have passed.
-    pub(super) fn handle_timeout(&mut self, cx: &mut Context, history: &History) {
+    pub(super) fn handle_timeout(&mut self, cx: &mut SerfContext, history: &LamportHistory) {
         let now = cx.now;
         for (id, gap) in self.gaps.remove_where(|_, gap| gap.abandon_at <= now) {
             if gap.lowest_eviction.is_none() && self.log.cursor(id).is_none() {
@@ -279,7 +279,7 @@ impl Inbox {
 
     /// Discards the pending events that fall outside the Lamport window. No peer knows their origin, so they may be
     /// replayed packets.
-    fn discard_replays(&mut self, history: &History, id: OriginId) {
+    fn discard_replays(&mut self, history: &LamportHistory, id: OriginId) {
         while let Some((seq, entry)) = self.log.get(id).and_then(|origin| origin.pending().next())
             && !history.accepts_event_at(entry.ltime)
         {
@@ -289,9 +289,9 @@ impl Inbox {
     }
 
     /// Skips the missing events, up to the first pending event or the lowest eviction that a peer has reported.
-    fn abandon_gap(&mut self, cx: &mut Context, id: OriginId, gap: &Gap) {
+    fn abandon_gap(&mut self, cx: &mut SerfContext, id: OriginId, gap: &GapRepair) {
         let origin = self.log.entry(id);
-        let before_first_pending = origin.pending().next().map(|(seq, entry)| Eviction {
+        let before_first_pending = origin.pending().next().map(|(seq, entry)| EvictionReport {
             last_seq: seq - 1,
             sent_at: entry.sent_at,
         });
@@ -304,7 +304,7 @@ impl Inbox {
             // No event is pending and no peer has reported an eviction, so the missing events may never have
             // existed. Discard the head. If the events do exist, a later summary reopens the gap.
             match origin.cursor() {
-                Some(cursor) => origin.head = cursor,
+                Some(cursor) => origin.high_watermark = cursor,
                 None => self.log.remove(id),
             }
             return;
@@ -314,25 +314,25 @@ impl Inbox {
         let last_pending_seq = origin.pending().next_back().map(|(seq, _)| seq);
         let timed_out_through = last_pending_seq.filter(|_| gap.opened_at + GAP_TIMEOUT <= cx.now);
         let evicted_through = gap.lowest_eviction.map(|eviction| eviction.last_seq);
-        origin.abandoned_through = timed_out_through.max(evicted_through).unwrap_or(0);
-        if origin.cursor().is_none() && !self.horizon.is_fixed() {
+        origin.last_abandoned_seq = timed_out_through.max(evicted_through).unwrap_or(0);
+        if origin.cursor().is_none() && !self.cutoff.is_final() {
             // A node that has never had a peer cannot have lost any events.
-            self.open_cursor(id, skip_target.last_seq, skip_target.sent_at, "");
+            self.init_cursor(id, skip_target.last_seq, skip_target.sent_at, "");
         } else {
-            self.open_cursor(id, 0, skip_target.sent_at, "");
+            self.init_cursor(id, 0, skip_target.sent_at, "");
             self.skip_events(cx, id, skip_target.last_seq, skip_target.sent_at);
         }
     }
 
     /// Advances the cursor to `last_seq`, and reports the missing events unless they precede the horizon. `sent_at`
     /// is the send time of event `last_seq`.
-    fn skip_events(&mut self, cx: &mut Context, id: OriginId, last_seq: u64, sent_at: Millis) {
+    fn skip_events(&mut self, cx: &mut SerfContext, id: OriginId, last_seq: u64, sent_at: Millis) {
         let origin = self.log.entry(id);
         let count = last_seq.saturating_sub(origin.cursor().unwrap_or(0));
         if count == 0 {
             return;
         }
-        if origin.is_past_horizon || sent_at >= self.horizon.time() {
+        if origin.has_sent_since_cutoff || sent_at >= self.cutoff.time() {
             self.losses.report(cx, origin.sender_name.clone(), count);
         }
         self.log.skip_to(id, last_seq, sent_at);
@@ -341,14 +341,14 @@ impl Inbox {
 
     /// Evicts the least recently active origins while the table exceeds its capacity, and returns their IDs. The
     /// horizon advances past their last events, so that those events cannot be delivered again.
-    pub(super) fn evict_idle_origins(&mut self, cx: &Context) -> Vec<OriginId> {
+    pub(super) fn evict_idle_origins(&mut self, cx: &SerfContext) -> Vec<OriginId> {
         if !std::mem::take(&mut self.needs_capacity_check) || self.log.len() <= origin_capacity(cx)
         {
             return Vec::new();
         }
         let idle_origins = self.log.iter();
         let idle_origins = idle_origins.filter(|(id, origin)| {
-            origin.cursor() == Some(origin.head) && Some(*id) != self.local_origin
+            origin.cursor() == Some(origin.high_watermark) && Some(*id) != self.local_origin
         });
         let mut oldest_first: BinaryHeap<_> = idle_origins
             .map(|(id, origin)| Reverse((origin.last_sent_at(), id)))
@@ -357,7 +357,7 @@ impl Inbox {
         while oldest_first.len() > origin_capacity(cx)
             && let Some(Reverse((sent_at, id))) = oldest_first.pop()
         {
-            self.horizon.advance_past(now_millis(cx), sent_at);
+            self.cutoff.advance_past(now_millis(cx), sent_at);
             self.log.remove(id);
             evicted_ids.push(id);
         }
@@ -365,8 +365,8 @@ impl Inbox {
     }
 
     /// Summarizes the cursors for other nodes.
-    pub(super) fn summary(&self, cx: &Context, wants_sync: bool) -> CursorSummary {
-        let lifetime = HEAD_LIFETIME_PROBE_INTERVALS * cx.gossip.timing().probe_interval;
+    pub(super) fn build_summary(&self, cx: &SerfContext, wants_sync: bool) -> CursorSummary {
+        let lifetime = RECENT_CURSOR_PROBE_INTERVALS * cx.gossip.timing().probe_interval;
         let recent = self
             .recently_advanced
             .iter()
@@ -378,28 +378,28 @@ impl Inbox {
         let heads: Vec<_> = heads.collect();
         CursorSummary {
             digest: self.log.digest(heads.iter().map(|head| head.origin)),
-            heads,
+            recent_cursors: heads,
             wants_sync,
         }
     }
 
     /// Fixes the horizon on the first contact with a peer.
-    pub(super) fn handle_peer_contact(&mut self, cx: &mut Context) {
-        if !self.horizon.is_fixed() {
-            self.horizon.fix();
+    pub(super) fn handle_peer_contact(&mut self, cx: &mut SerfContext) {
+        if !self.cutoff.is_final() {
+            self.cutoff.finalize();
             self.reset_gap_timeouts(cx);
         }
     }
 
     /// Resets the timeouts of all gaps, after a period in which this node could not repair them.
-    pub(super) fn reset_gap_timeouts(&mut self, cx: &mut Context) {
+    pub(super) fn reset_gap_timeouts(&mut self, cx: &mut SerfContext) {
         for &id in std::mem::take(&mut self.gaps).keys() {
             self.update_origin_state(cx, id);
         }
     }
 }
 
-fn to_stored_event(cx: &Context, event: &UserEventMessage<'_>, message: &[u8]) -> StoredEvent {
+fn to_stored_event(cx: &SerfContext, event: &UserEventMessage<'_>, message: &[u8]) -> StoredEvent {
     StoredEvent {
         sent_at: now_millis(cx),
         ltime: event.ltime,

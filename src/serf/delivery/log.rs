@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 
 use crate::model::NodeName;
-use crate::serf::lamport::PUSH_PULL_WINDOW;
+use crate::serf::lamport::PUSH_PULL_WINDOW_LTIMES;
 use crate::util::slab_map::SlabMap;
 
 /// Identifies one run of a sender. It is drawn at random.
@@ -43,7 +43,7 @@ pub(super) struct StoredEvent {
 }
 
 impl StoredEvent {
-    const fn bytes(&self) -> usize {
+    const fn memory_bytes(&self) -> usize {
         ENTRY_OVERHEAD_BYTES + self.message.len()
     }
 }
@@ -57,13 +57,13 @@ struct RetainedEvents {
 
 impl RetainedEvents {
     fn push(&mut self, entry: StoredEvent) {
-        self.bytes += entry.bytes();
+        self.bytes += entry.memory_bytes();
         self.entries.push_back(entry);
     }
 
     fn pop(&mut self) -> Option<StoredEvent> {
         let entry = self.entries.pop_front()?;
-        self.bytes -= entry.bytes();
+        self.bytes -= entry.memory_bytes();
         // Release memory once the queue is less than a quarter full.
         if self.entries.len() * 4 < self.entries.capacity() {
             self.entries.shrink_to(self.entries.len() * 2);
@@ -74,16 +74,16 @@ impl RetainedEvents {
 
 /// The delivery state of one origin.
 #[derive(Debug, Default)]
-pub(super) struct Origin {
+pub(super) struct OriginLog {
     /// The sender's node name, or empty until event 1 or a sync supplies it.
     pub(super) sender_name: NodeName,
     /// The highest sequence number that any peer has reported. It is an unverified hint.
-    pub(super) head: u64,
+    pub(super) high_watermark: u64,
     /// Gaps up to this sequence number are skipped without another repair attempt.
-    pub(super) abandoned_through: u64,
+    pub(super) last_abandoned_seq: u64,
     /// Whether the origin has sent an event since the horizon, the time before which events are stale. If so, none
     /// of its later events can be stale.
-    pub(super) is_past_horizon: bool,
+    pub(super) has_sent_since_cutoff: bool,
     /// The last event that was delivered or skipped. `None` until the node knows which event is the first after its
     /// horizon.
     cursor: Option<u64>,
@@ -91,11 +91,11 @@ pub(super) struct Origin {
     /// An upper bound on the send time of the last event that is no longer retained.
     last_evicted_sent_at: Millis,
     pending: SlabMap<u64, StoredEvent>,
-    /// Whether the origin is listed in [`EventLog::dirty`].
+    /// Whether the origin is listed in [`EventLog::dirty_origins`].
     is_dirty: bool,
 }
 
-impl Origin {
+impl OriginLog {
     pub(super) const fn cursor(&self) -> Option<u64> {
         self.cursor
     }
@@ -155,24 +155,24 @@ pub(super) const fn mix_bits(mut value: u64) -> u64 {
 /// The events of all origins, and the anonymous events.
 #[derive(Debug, Default)]
 pub(super) struct EventLog {
-    origins: SlabMap<OriginId, Origin>,
+    origins: SlabMap<OriginId, OriginLog>,
     /// Events without an ID, such as those from Serf agents. They are retained only to be sent in push/pulls.
     anonymous: RetainedEvents,
     /// The memory limit for retained and pending events together, in bytes.
-    capacity: usize,
+    capacity_bytes: usize,
     retained_bytes: usize,
     pending_bytes: usize,
     /// The wrapping sum of the digests of all origins.
     digest: u64,
     /// Origins whose cursors have moved since [`pop_dirty`](Self::pop_dirty) last returned them.
-    dirty: Vec<OriginId>,
+    dirty_origins: Vec<OriginId>,
 }
 
 impl EventLog {
     /// Creates a log that holds up to `capacity` bytes.
-    pub(super) fn new(capacity: usize) -> Self {
+    pub(super) fn new(capacity_bytes: usize) -> Self {
         Self {
-            capacity,
+            capacity_bytes,
             ..Self::default()
         }
     }
@@ -187,16 +187,16 @@ impl EventLog {
         self.origins.len()
     }
 
-    pub(super) fn get(&self, id: OriginId) -> Option<&Origin> {
+    pub(super) fn get(&self, id: OriginId) -> Option<&OriginLog> {
         self.origins.get(&id)
     }
 
     /// Returns an origin, which is added without a cursor if it is unknown.
-    pub(super) fn entry(&mut self, id: OriginId) -> &mut Origin {
+    pub(super) fn entry(&mut self, id: OriginId) -> &mut OriginLog {
         self.origins.get_or_insert_default(id)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (OriginId, &Origin)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (OriginId, &OriginLog)> {
         self.origins.iter().map(|(id, origin)| (*id, origin))
     }
 
@@ -211,9 +211,9 @@ impl EventLog {
     }
 
     /// Returns the next origin whose cursor has changed since it was last returned.
-    pub(super) fn pop_dirty(&mut self) -> Option<(OriginId, &Origin)> {
+    pub(super) fn pop_dirty(&mut self) -> Option<(OriginId, &OriginLog)> {
         loop {
-            let id = self.dirty.pop()?;
+            let id = self.dirty_origins.pop()?;
             if let Some(origin) = self.origins.get_mut(&id) {
                 origin.is_dirty = false;
                 return self.get(id).map(|origin| (id, origin));
@@ -222,14 +222,14 @@ impl EventLog {
     }
 
     /// Moves an origin's cursor, updates the digest, and marks the origin as dirty.
-    fn set_cursor(&mut self, id: OriginId, cursor: u64) -> &mut Origin {
+    fn set_cursor(&mut self, id: OriginId, cursor: u64) -> &mut OriginLog {
         let origin = self.origins.get_or_insert_default(id);
         self.digest = self.digest.wrapping_sub(origin.digest(id));
         origin.cursor = Some(cursor);
-        origin.head = origin.head.max(cursor);
+        origin.high_watermark = origin.high_watermark.max(cursor);
         self.digest = self.digest.wrapping_add(origin.digest(id));
         if !std::mem::replace(&mut origin.is_dirty, true) {
-            self.dirty.push(id);
+            self.dirty_origins.push(id);
         }
         origin
     }
@@ -249,7 +249,7 @@ impl EventLog {
 
     /// Moves the cursor to the next event, which is `seq`, and retains the event.
     pub(super) fn append(&mut self, id: OriginId, seq: u64, mut entry: StoredEvent) {
-        self.retained_bytes += entry.bytes();
+        self.retained_bytes += entry.memory_bytes();
         let origin = self.set_cursor(id, seq);
         // Transit times vary, but `first_seq_since` needs sorted send times for its binary search.
         if let Some(previous) = origin.retained.entries.back() {
@@ -272,7 +272,7 @@ impl EventLog {
         entry: StoredEvent,
         is_catch_up: bool,
     ) -> bool {
-        let mut limit = self.capacity.max(PENDING_BYTES_MIN);
+        let mut limit = self.capacity_bytes.max(PENDING_BYTES_MIN);
         if is_catch_up {
             limit = limit.saturating_add(limit.min(CATCH_UP_EXTRA_BYTES_MAX));
         }
@@ -281,10 +281,10 @@ impl EventLog {
             existing.sent_at = existing.sent_at.min(entry.sent_at);
             return false;
         }
-        if origin.cursor >= Some(seq) || self.pending_bytes + entry.bytes() > limit {
+        if origin.cursor >= Some(seq) || self.pending_bytes + entry.memory_bytes() > limit {
             return false;
         }
-        self.pending_bytes += entry.bytes();
+        self.pending_bytes += entry.memory_bytes();
         origin.pending.insert(seq, entry);
         self.evict_to_capacity();
         true
@@ -293,19 +293,19 @@ impl EventLog {
     /// Removes the first pending event of an origin.
     pub(super) fn pop_pending(&mut self, id: OriginId) -> Option<(u64, StoredEvent)> {
         let (seq, entry) = self.origins.get_mut(&id)?.pending.pop_first()?;
-        self.pending_bytes -= entry.bytes();
+        self.pending_bytes -= entry.memory_bytes();
         Some((seq, entry))
     }
 
     /// Retains an anonymous event, and drops those that have fallen out of the Lamport window.
     pub(super) fn append_anonymous(&mut self, entry: StoredEvent) {
-        let window_start = entry.ltime.saturating_sub(PUSH_PULL_WINDOW as u64);
-        self.retained_bytes += entry.bytes();
+        let window_start = entry.ltime.saturating_sub(PUSH_PULL_WINDOW_LTIMES as u64);
+        self.retained_bytes += entry.memory_bytes();
         self.anonymous.push(entry);
         while let Some(first) = self.anonymous.entries.front()
             && first.ltime < window_start
         {
-            self.retained_bytes -= self.anonymous.pop().map_or(0, |entry| entry.bytes());
+            self.retained_bytes -= self.anonymous.pop().map_or(0, |entry| entry.memory_bytes());
         }
         self.evict_to_capacity();
     }
@@ -319,8 +319,13 @@ impl EventLog {
     /// The retained events of all origins whose Lamport time is at least `ltime`.
     pub(super) fn identified_since(&self, ltime: u64) -> impl Iterator<Item = &StoredEvent> {
         self.origins.values().flat_map(move |origin| {
-            // A sender's Lamport times ascend, so at most `PUSH_PULL_WINDOW` of its events are in Serf's window.
-            let newest_first = origin.retained.entries.iter().rev().take(PUSH_PULL_WINDOW);
+            // A sender's Lamport times ascend, so at most `PUSH_PULL_WINDOW_LTIMES` of its events are in Serf's window.
+            let newest_first = origin
+                .retained
+                .entries
+                .iter()
+                .rev()
+                .take(PUSH_PULL_WINDOW_LTIMES);
             newest_first.take_while(move |entry| entry.ltime >= ltime)
         })
     }
@@ -333,7 +338,7 @@ impl EventLog {
             self.pending_bytes -= origin
                 .pending
                 .values()
-                .map(StoredEvent::bytes)
+                .map(StoredEvent::memory_bytes)
                 .sum::<usize>();
         }
     }
@@ -341,7 +346,7 @@ impl EventLog {
     /// Evicts events until the log fits its capacity. The origin with the most retained bytes loses its oldest
     /// events first, so that a busy sender cannot displace the events of quiet senders.
     fn evict_to_capacity(&mut self) {
-        while self.bytes() > self.capacity && self.retained_bytes > 0 {
+        while self.bytes() > self.capacity_bytes && self.retained_bytes > 0 {
             let origins = self.origins.unordered_values_mut();
             let origins = origins
                 .map(|origin| (&mut origin.retained, Some(&mut origin.last_evicted_sent_at)));
@@ -351,12 +356,13 @@ impl EventLog {
             else {
                 return;
             };
-            let batch_bytes = (self.capacity / EVICTION_BATCH_DIVISOR).min(retained.bytes / 2);
+            let batch_bytes =
+                (self.capacity_bytes / EVICTION_BATCH_DIVISOR).min(retained.bytes / 2);
             let target_bytes = retained.bytes.saturating_sub(batch_bytes.max(1));
             while retained.bytes > target_bytes
                 && let Some(entry) = retained.pop()
             {
-                self.retained_bytes -= entry.bytes();
+                self.retained_bytes -= entry.memory_bytes();
                 if let Some(last_evicted_sent_at) = &mut last_evicted_sent_at {
                     **last_evicted_sent_at = entry.sent_at;
                 }
@@ -398,7 +404,7 @@ mod tests {
         (1..=3).for_each(|seq| left.append(7, seq, entry(0, 1)));
         right.skip_to(7, 3, 0);
         right.skip_to(8, 1, 0);
-        right.entry(9).head = 4;
+        right.entry(9).high_watermark = 4;
         assert_ne!(left.digest([].into_iter()), right.digest([].into_iter()));
         assert_eq!(left.digest([8].into_iter()), right.digest([8].into_iter()));
         right.remove(8);
@@ -422,9 +428,9 @@ mod tests {
                     _ => log.remove(id),
                 }
                 let retained = log.iter().flat_map(|(_, origin)| &origin.retained.entries);
-                let retained: usize = retained.chain(&log.anonymous.entries).map(StoredEvent::bytes).sum();
+                let retained: usize = retained.chain(&log.anonymous.entries).map(StoredEvent::memory_bytes).sum();
                 let pending = log.iter().flat_map(|(_, origin)| origin.pending.values());
-                let pending: usize = pending.map(StoredEvent::bytes).sum();
+                let pending: usize = pending.map(StoredEvent::memory_bytes).sum();
                 prop_assert_eq!((retained, pending), (log.retained_bytes, log.pending_bytes));
                 prop_assert!(retained == 0 || log.bytes() <= capacity);
                 for (_, origin) in log.iter() {

@@ -6,7 +6,7 @@ use log::warn;
 
 use crate::cluster::Output;
 use crate::model::NodeName;
-use crate::serf::context::Context;
+use crate::serf::context::SerfContext;
 use crate::util::log_batch::LogBatch;
 use crate::util::slab_map::SlabMap;
 
@@ -20,19 +20,19 @@ type LossCounts = SlabMap<NodeName, u64>;
 #[derive(Debug, Default)]
 pub(super) struct LossReporter {
     /// Upper bound on the number of events that were skipped since the node started.
-    total: u64,
+    lost_count: u64,
     /// The losses for the next log line.
     unlogged_losses: LogBatch<LossCounts>,
 }
 
 impl LossReporter {
-    pub(super) const fn total(&self) -> u64 {
-        self.total
+    pub(super) const fn lost_count(&self) -> u64 {
+        self.lost_count
     }
 
     /// Reports that up to `count` events from `sender` were skipped.
-    pub(super) fn report(&mut self, cx: &mut Context, sender: NodeName, count: u64) {
-        self.total = self.total.saturating_add(count);
+    pub(super) fn report(&mut self, cx: &mut SerfContext, sender: NodeName, count: u64) {
+        self.lost_count = self.lost_count.saturating_add(count);
         let unlogged_count = self
             .unlogged_losses
             .pending_mut(cx.now)

@@ -12,39 +12,39 @@
 //! | [`inbox`] | in-order delivery, and eviction of idle origins |
 //! | [`loss`] | reports of skipped events |
 //! | [`log`] | cursors and stored events, within `event_history_bytes` |
-//! | [`horizon`] | which events are too old for this node |
+//! | [`cutoff`] | which events are too old for this node |
 //! | [`gap`] | retry backoff and timeout for missing events |
-//! | [`sync`], [`exchange`] | when to sync and with which member; the content of a sync |
+//! | [`sync_scheduler`], [`reconcile`] | when to sync and with which member; the content of a sync |
 //! | [`wire`] | encodings |
 //!
 //! Events from Serf agents, and copies that Serf agents relay in push/pulls, have no ID. Such *anonymous* events are
-//! deduplicated by Lamport time, as in Serf (see [`History`]). `docs/guarantees.md` states the contract, and
+//! deduplicated by Lamport time, as in Serf (see [`LamportHistory`]). `docs/guarantees.md` states the contract, and
 //! `docs/internals.md` explains the design.
 
-mod exchange;
+mod cutoff;
 mod gap;
-mod horizon;
 mod inbox;
 mod log;
 mod loss;
-mod sync;
+mod reconcile;
+mod sync_scheduler;
 mod wire;
 
 use std::time::{Duration, Instant};
 
-use self::horizon::{DISTANT_PAST, Horizon, now_millis};
-use self::inbox::Inbox;
+use self::cutoff::{DISTANT_PAST, DeliveryCutoff, now_millis};
+use self::inbox::EventInbox;
 use self::log::{ENTRY_OVERHEAD_BYTES, EventLog, Millis, StoredEvent, mix_bits};
-use self::sync::SyncScheduler;
-pub(super) use self::wire::push_sender;
+use self::sync_scheduler::SyncScheduler;
+pub(super) use self::wire::push_sender_extension;
 use self::wire::{CursorSummary, EventId, decode_sender};
 use super::config::SerfConfig;
-use super::context::Context;
-use super::history::History;
+use super::context::SerfContext;
+use super::lamport_history::LamportHistory;
 use super::message::UserEventMessage;
-use super::snapshot::{Recovered, SavedCursor, Snapshot};
+use super::snapshot::{SavedCursor, Snapshot, SnapshotState};
 use crate::gossip::codec::extension::Extensions;
-use crate::gossip::{BroadcastKind, RequestEvent};
+use crate::gossip::{BroadcastKind, DelegateRequestEvent};
 use crate::model::{ClusterError, Event, NodeName, StreamId};
 
 /// Minimum time between two refreshes of the summary that probe acks carry.
@@ -58,7 +58,7 @@ const SOCKET_BACKLOG_MILLIS: Millis = 50;
 
 /// Generates a random 64-bit ID. The bits come from the source of encryption nonces and not from the seeded
 /// `cx.rng`, so that clones of a virtual machine generate different IDs.
-fn random_id(cx: &mut Context) -> u64 {
+fn random_id(cx: &mut SerfContext) -> u64 {
     u64::from(cx.gossip.random_nonce()) << 32 | u64::from(cx.gossip.random_nonce())
 }
 
@@ -81,14 +81,14 @@ pub(super) struct DeliveryStats {
 
 /// The state of handing this node's last events over to other members before it leaves.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Handover {
+pub(super) struct HandoverStatus {
     /// Number of events that would be lost if the node stopped now, as far as it can tell.
     pub(super) unconfirmed_count: u64,
     /// Whether a live member may still confirm those events, which makes it worth waiting.
     pub(super) is_in_progress: bool,
 }
 
-impl Handover {
+impl HandoverStatus {
     pub(super) fn warn_if_unconfirmed(self) {
         let count = self.unconfirmed_count;
         if count > 0 {
@@ -101,9 +101,9 @@ impl Handover {
 
 /// Sends, receives and repairs the user events of one node.
 #[derive(Debug)]
-pub(super) struct Delivery {
-    inbox: Inbox,
-    syncs: SyncScheduler,
+pub(super) struct EventDelivery {
+    inbox: EventInbox,
+    sync_scheduler: SyncScheduler,
     /// The wall-clock time of this node's start, in milliseconds since the Unix epoch.
     started_unix_millis: Option<Millis>,
     /// The total time for which the machine had been suspended when this node started.
@@ -123,10 +123,14 @@ pub(super) struct Delivery {
 }
 
 /// Start, stop and persistence.
-impl Delivery {
+impl EventDelivery {
     /// Restores the cursors and the horizon from the snapshot, if there is one. `has_peers` is set if the snapshot
     /// lists other nodes.
-    pub(super) fn new(config: &SerfConfig, recovered: Option<&Recovered>, has_peers: bool) -> Self {
+    pub(super) fn new(
+        config: &SerfConfig,
+        recovered: Option<&SnapshotState>,
+        has_peers: bool,
+    ) -> Self {
         let started_unix_millis = config
             .wall_clock
             .and_then(|time| Millis::try_from(time.as_millis()).ok());
@@ -136,17 +140,17 @@ impl Delivery {
             Some(Millis::try_from(unix_millis).ok()? - started_unix_millis?)
                 .filter(|time| *time <= 0)
         };
-        let saved_horizon = recovered.and_then(|recovered| from_unix_millis(recovered.horizon?));
+        let saved_horizon = recovered.and_then(|recovered| from_unix_millis(recovered.cutoff?));
         // A saved horizon shows that the node has had a peer, even if all its peers left before it stopped.
         let is_rejoining = has_peers || saved_horizon.is_some();
         let horizon = if is_rejoining {
-            Horizon::restored(saved_horizon, config.replay)
+            DeliveryCutoff::restored(saved_horizon, config.replay)
         } else {
-            Horizon::new(config.replay)
+            DeliveryCutoff::new(config.replay)
         };
         let mut log = EventLog::new(config.event_history_bytes_max);
         for (id, saved) in recovered.iter().flat_map(|recovered| recovered.cursors()) {
-            let sent_at = from_unix_millis(saved.sent_at_unix_seconds.saturating_mul(1000));
+            let sent_at = from_unix_millis(saved.sent_at_unix_secs.saturating_mul(1000));
             log.skip_to(
                 *id,
                 saved.seq.min(wire::SEQ_MAX),
@@ -156,13 +160,13 @@ impl Delivery {
             origin.sender_name = saved.sender.clone();
             // If the event at the cursor precedes the horizon, the events after it may be stale too, and must still
             // be checked. This happens if the previous run adopted the cursor from a member that was lagging behind.
-            origin.is_past_horizon = !is_rejoining || sent_at >= saved_horizon;
+            origin.has_sent_since_cutoff = !is_rejoining || sent_at >= saved_horizon;
         }
         // The restored cursors are already in the snapshot, so they need not be written again.
         while log.pop_dirty().is_some() {}
         Self {
-            inbox: Inbox::new(log, horizon),
-            syncs: SyncScheduler::new(),
+            inbox: EventInbox::new(log, horizon),
+            sync_scheduler: SyncScheduler::new(),
             started_unix_millis,
             suspended_at_start: config
                 .suspended_time
@@ -188,7 +192,7 @@ impl Delivery {
     }
 
     /// Evicts excess origins, and records the cursors and the horizon in the snapshot. Call it after every input.
-    pub(super) fn persist(&mut self, cx: &Context, snapshot: Option<&mut Snapshot>) {
+    pub(super) fn record_in_snapshot(&mut self, cx: &SerfContext, snapshot: Option<&mut Snapshot>) {
         let evicted_origins = self.inbox.evict_idle_origins(cx);
         let Some(snapshot) = snapshot else {
             while self.inbox.log.pop_dirty().is_some() {}
@@ -202,15 +206,15 @@ impl Delivery {
         while let Some((id, origin)) = self.inbox.log.pop_dirty() {
             let cursor = SavedCursor {
                 seq: origin.cursor().unwrap_or(0),
-                sent_at_unix_seconds: to_unix_millis(origin.last_sent_at()).unwrap_or(0) / 1000,
+                sent_at_unix_secs: to_unix_millis(origin.last_sent_at()).unwrap_or(0) / 1000,
                 sender: origin.sender_name.clone(),
             };
             snapshot.record_cursor(cx.now, id, cursor);
         }
-        if self.inbox.horizon.is_fixed()
-            && let Some(horizon) = to_unix_millis(self.inbox.horizon.time())
+        if self.inbox.cutoff.is_final()
+            && let Some(horizon) = to_unix_millis(self.inbox.cutoff.time())
         {
-            snapshot.record_horizon(cx.now, horizon);
+            snapshot.record_cutoff(cx.now, horizon);
         }
     }
 
@@ -219,32 +223,32 @@ impl Delivery {
             history_bytes: self.inbox.log.bytes(),
             origin_count: self.inbox.log.len(),
             gap_count: self.inbox.gaps.len(),
-            lost_event_count: self.inbox.losses.total(),
-            sync_count: self.syncs.opened_count,
-            failed_sync_count: self.syncs.failed_count,
+            lost_event_count: self.inbox.losses.lost_count(),
+            sync_count: self.sync_scheduler.opened_count,
+            failed_sync_count: self.sync_scheduler.failed_count,
         }
     }
 }
 
 /// Sending and receiving events.
-impl Delivery {
+impl EventDelivery {
     /// Sends a user event to all nodes, including the local node. Returns the memory that the event occupies in the
     /// event log, in bytes.
     ///
     /// # Errors
     ///
     /// Fails if the event exceeds `user_event_bytes_max`, before or after encoding.
-    pub(super) fn send(
+    pub(super) fn send_event(
         &mut self,
-        cx: &mut Context,
-        history: &mut History,
+        cx: &mut SerfContext,
+        history: &mut LamportHistory,
         event: &UserEventMessage<'_>,
     ) -> Result<usize, ClusterError> {
         let limit = cx.config.user_event_bytes_max;
         if event.content_len() > limit {
             return Err(ClusterError::EventTooLarge(limit));
         }
-        let id = self.inbox.next_event_id(cx);
+        let id = self.inbox.allocate_event_id(cx);
         self.records.clear();
         id.encode(&cx.config.name, &mut self.records);
         self.encoded.clear();
@@ -268,8 +272,8 @@ impl Delivery {
     /// Handles a received event, which is encoded as `message`. Returns whether it is new, and should be forwarded.
     pub(super) fn handle_event(
         &mut self,
-        cx: &mut Context,
-        history: &mut History,
+        cx: &mut SerfContext,
+        history: &mut LamportHistory,
         event: &UserEventMessage<'_>,
         message: &[u8],
     ) -> bool {
@@ -281,7 +285,7 @@ impl Delivery {
             return false;
         }
         if let Some(id) = EventId::decode(event.extensions) {
-            history.quarantine.start_countdown(cx.now);
+            history.startup_buffer.arm_deadline(cx.now);
             let is_new = self.inbox.handle_event(cx, history, id, event, message);
             self.inbox.deliver_ready(cx, history);
             // Do not forward an event that waited in the socket buffer, because receivers would mistake it for a
@@ -328,24 +332,28 @@ impl Delivery {
 }
 
 /// Joins and leaves.
-impl Delivery {
-    pub(super) fn handle_join_started(&mut self, cx: &Context, replay: bool) {
+impl EventDelivery {
+    pub(super) fn handle_join_started(&mut self, cx: &SerfContext, replay: bool) {
         self.inbox
-            .horizon
+            .cutoff
             .handle_join_started(now_millis(cx), replay);
     }
 
-    pub(super) const fn handle_joins_finished(&mut self) {
-        self.inbox.horizon.handle_joins_finished();
+    pub(super) const fn handle_joins_completed(&mut self) {
+        self.inbox.cutoff.handle_joins_completed();
     }
 
     /// Whether this node has ever been in contact with another serfling node, as opposed to only Serf agents.
     pub(super) const fn has_had_serfling_peer(&self) -> bool {
-        self.syncs.has_had_serfling_peer()
+        self.sync_scheduler.has_had_serfling_peer()
     }
 
     /// Reports how many of this node's events no other member has confirmed, and whether to wait for a confirmation.
-    pub(super) fn handover(&self, cx: &Context, has_failed_members: bool) -> Handover {
+    pub(super) fn handover_status(
+        &self,
+        cx: &SerfContext,
+        has_failed_members: bool,
+    ) -> HandoverStatus {
         let peer_count = cx.gossip.live_count() - 1;
         // Serf agents cannot confirm events, so for them it is enough that the events were sent.
         let can_confirm = self.has_had_serfling_peer() && peer_count > cx.gossip.serf_agent_count();
@@ -357,13 +365,15 @@ impl Delivery {
             self.has_snapshot_peers
         };
         let is_isolated = peer_count == 0 && has_unreachable_peers;
-        let unconfirmed =
-            if can_confirm || is_isolated || !cx.gossip.is_flushed(BroadcastKind::Events) {
-                self.syncs.unconfirmed_event_count(&self.inbox)
-            } else {
-                0
-            };
-        Handover {
+        let unconfirmed = if can_confirm
+            || is_isolated
+            || !cx.gossip.are_direct_sends_flushed(BroadcastKind::Events)
+        {
+            self.sync_scheduler.unconfirmed_event_count(&self.inbox)
+        } else {
+            0
+        };
+        HandoverStatus {
             unconfirmed_count: unconfirmed,
             is_in_progress: can_confirm && unconfirmed > 0,
         }
@@ -371,75 +381,91 @@ impl Delivery {
 
     /// Keeps syncing until another member has confirmed this node's events. Call it after every input while the node
     /// is leaving.
-    pub(super) fn drive_handover(&mut self, cx: &Context, has_failed_members: bool) -> Handover {
-        let handover = self.handover(cx, has_failed_members);
-        self.syncs.set_handover(cx.now, handover.is_in_progress);
+    pub(super) fn drive_handover(
+        &mut self,
+        cx: &SerfContext,
+        has_failed_members: bool,
+    ) -> HandoverStatus {
+        let handover = self.handover_status(cx, has_failed_members);
+        self.sync_scheduler
+            .set_handover_active(cx.now, handover.is_in_progress);
         handover
     }
 }
 
 /// Anti-entropy.
-impl Delivery {
+impl EventDelivery {
     /// Appends the summary of this node's cursors.
-    pub(super) fn encode_summary(&self, cx: &Context, history: &History, records: &mut Vec<u8>) {
-        let wants_sync = self.syncs.wants_sync(cx, history);
-        self.inbox.summary(cx, wants_sync).encode(records);
+    pub(super) fn encode_summary(
+        &self,
+        cx: &SerfContext,
+        history: &LamportHistory,
+        records: &mut Vec<u8>,
+    ) {
+        let wants_sync = self.sync_scheduler.wants_sync(cx, history);
+        self.inbox.build_summary(cx, wants_sync).encode(records);
     }
 
     /// Handles the extension records of a member's ack.
     pub(super) fn handle_ack(
         &mut self,
-        cx: &mut Context,
+        cx: &mut SerfContext,
         peer: &NodeName,
         records: Extensions<'_>,
     ) {
         if cx.gossip.is_serfling(peer) {
             let summary = CursorSummary::decode(records);
-            self.syncs
+            self.sync_scheduler
                 .handle_summary(cx, &mut self.inbox, peer, &summary, false);
         }
     }
 
     /// Handles the extension records of a push/pull state. The state of a Serf agent has no records.
-    pub(super) fn handle_push_pull_records(&mut self, cx: &mut Context, records: Extensions<'_>) {
+    pub(super) fn handle_push_pull_extensions(
+        &mut self,
+        cx: &mut SerfContext,
+        records: Extensions<'_>,
+    ) {
         self.inbox.handle_peer_contact(cx);
         if let Some(peer) = decode_sender(records) {
             let (peer, summary) = ((*peer).into(), CursorSummary::decode(records));
-            self.syncs
+            self.sync_scheduler
                 .handle_summary(cx, &mut self.inbox, &peer, &summary, true);
         }
     }
 
     /// Handles progress on a sync connection: the connection is established, a request has arrived, or a reply has
     /// arrived.
-    pub(super) fn handle_sync(
+    pub(super) fn handle_sync_event(
         &mut self,
-        cx: &mut Context,
-        history: &mut History,
+        cx: &mut SerfContext,
+        history: &mut LamportHistory,
         stream: StreamId,
-        event: RequestEvent,
+        event: DelegateRequestEvent,
     ) {
-        let (inbox, syncs) = (&mut self.inbox, &mut self.syncs);
+        let (inbox, sync_scheduler) = (&mut self.inbox, &mut self.sync_scheduler);
         match event {
-            RequestEvent::Connected => syncs.handle_connected(cx, inbox, history, stream),
-            RequestEvent::Received(_) if self.is_stopped => {
+            DelegateRequestEvent::Connected => {
+                sync_scheduler.handle_connected(cx, inbox, history, stream)
+            }
+            DelegateRequestEvent::Received(_) if self.is_stopped => {
                 cx.gossip
-                    .reject_request(cx.now, stream, "the node is shutting down");
+                    .reject_delegate_request(cx.now, stream, "the node is shutting down");
             }
-            RequestEvent::Received(message) => {
-                syncs.handle_request(cx, inbox, history, stream, &message)
+            DelegateRequestEvent::Received(message) => {
+                sync_scheduler.handle_request(cx, inbox, history, stream, &message)
             }
-            RequestEvent::Replied(_) if self.is_stopped => {}
-            RequestEvent::Replied(reply) => {
-                syncs.handle_reply(cx, inbox, history, stream, reply.as_deref())
+            DelegateRequestEvent::Responded(_) if self.is_stopped => {}
+            DelegateRequestEvent::Responded(reply) => {
+                sync_scheduler.handle_reply(cx, inbox, history, stream, reply.as_deref())
             }
         }
     }
 
     /// An upper bound on how long the packet that is being handled waited in the socket buffer. Zero unless this node
     /// has just resumed from a stall.
-    pub(super) fn socket_buffer_delay(&self, cx: &Context) -> Duration {
-        let stall = self.syncs.last_stall();
+    pub(super) fn socket_buffer_delay(&self, cx: &SerfContext) -> Duration {
+        let stall = self.sync_scheduler.last_stall();
         let stall = stall.filter(|stall| now_millis(cx) <= stall.end() + SOCKET_BACKLOG_MILLIS);
         let stall_millis = stall.map_or(0, |stall| stall.end().abs_diff(*stall.start()));
         // An idle node sleeps for up to one probe interval, so that part of the pause does not count as a delay.
@@ -447,7 +473,7 @@ impl Delivery {
     }
 
     /// Detects stalls and refreshes the summary in acks. Call it before any input that needs the current time.
-    pub(super) fn begin_input(&mut self, cx: &mut Context, history: &History) {
+    pub(super) fn begin_input(&mut self, cx: &mut SerfContext, history: &LamportHistory) {
         let is_summary_due = self
             .summary_encoded_at
             .is_none_or(|at| at + SUMMARY_INTERVAL <= cx.now);
@@ -465,7 +491,7 @@ impl Delivery {
         if cx.gossip.live_count() > 1
             && u128::from(now.abs_diff(previous_input_millis)) > stall_threshold.as_millis()
         {
-            self.syncs.handle_stall(cx, previous_input_millis);
+            self.sync_scheduler.handle_stall(cx, previous_input_millis);
             self.inbox.reset_gap_timeouts(cx);
         }
         if is_summary_due {
@@ -473,22 +499,22 @@ impl Delivery {
             let mut records = std::mem::take(&mut self.records);
             records.clear();
             self.encode_summary(cx, history, &mut records);
-            cx.gossip.set_ack_records(&records);
+            cx.gossip.set_ack_extensions(&records);
             self.records = records;
         }
     }
 
     /// Abandons expired gaps, delivers pending events, and opens a sync if one is due.
-    pub(super) fn handle_timeout(&mut self, cx: &mut Context, history: &mut History) {
+    pub(super) fn handle_timeout(&mut self, cx: &mut SerfContext, history: &mut LamportHistory) {
         if !self.is_stopped {
             self.inbox.handle_timeout(cx, history);
             self.inbox.deliver_ready(cx, history);
-            self.syncs.handle_timeout(cx, &mut self.inbox);
+            self.sync_scheduler.handle_timeout(cx, &mut self.inbox);
             self.inbox.losses.handle_timeout(cx.now);
         }
     }
 
-    pub(super) fn poll_timeout(&self, cx: &Context) -> Option<Instant> {
+    pub(super) fn poll_timeout(&self, cx: &SerfContext) -> Option<Instant> {
         if self.is_stopped {
             return None;
         }
@@ -497,7 +523,7 @@ impl Delivery {
         }
         let deadlines = self.inbox.gaps.values().map(|gap| gap.abandon_at);
         deadlines
-            .chain(self.syncs.poll_timeout(cx, &self.inbox))
+            .chain(self.sync_scheduler.poll_timeout(cx, &self.inbox))
             .chain(self.inbox.losses.poll_timeout())
             .min()
     }

@@ -8,10 +8,10 @@ use std::borrow::Cow;
 use rmp::decode::read_int;
 
 use super::log::OriginId;
-use crate::gossip::codec::extension::{Extensions, RecordType, push_record};
-use crate::gossip::codec::message::NAME_BYTES_MAX;
-use crate::serf::challenge_payload::{LamportFloors, QUERY_SAMPLES_MAX, QuerySample};
-use crate::serf::message::records::{push_uint_record, read_uints};
+use crate::gossip::codec::extension::{ExtensionType, Extensions, push_extension};
+use crate::gossip::codec::message::NODE_NAME_BYTES_MAX;
+use crate::serf::challenge_payload::{MinLamportTimes, QUERY_SAMPLES_MAX, QuerySample};
+use crate::serf::message::uint_extensions::{push_uint_extension, read_uints};
 use crate::util::lossless;
 use crate::util::msgpack::RawWriter;
 use crate::util::msgpack::frame::split_text;
@@ -19,14 +19,14 @@ use crate::util::msgpack::frame::split_text;
 /// Higher sequence numbers are invalid, which rules out overflow.
 pub(super) const SEQ_MAX: u64 = u64::MAX / 2;
 /// Maximum number of cursors that a summary lists explicitly.
-pub(super) const HEADS_MAX: usize = 8;
+pub(super) const RECENT_CURSORS_MAX: usize = 8;
 /// Maximum number of origins that a node tracks, regardless of the cluster size.
 pub(super) const ORIGINS_MAX: usize = 8192;
 /// Maximum number of events in a response.
 pub(super) const RESPONSE_EVENTS_MAX: usize = 2048;
 /// Maximum number of items in a sync message: a cursor and an offer per origin, the events, and 64 items for the
 /// headers and query samples.
-const ITEMS_MAX: usize = 2 * ORIGINS_MAX + RESPONSE_EVENTS_MAX + 64;
+const SYNC_ITEMS_MAX: usize = 2 * ORIGINS_MAX + RESPONSE_EVENTS_MAX + 64;
 
 /// Identifies an event: its origin, and its position among the origin's events, counted from 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,17 +38,17 @@ pub(super) struct EventId {
 impl EventId {
     /// Appends the records of an event. The first event of an origin also names the sender.
     pub(super) fn encode(self, sender: &str, records: &mut Vec<u8>) {
-        push_uint_record(records, RecordType::EventId, &[self.origin, self.seq]);
+        push_uint_extension(records, ExtensionType::EventId, &[self.origin, self.seq]);
         if self.seq == 1 {
-            push_sender(records, sender);
+            push_sender_extension(records, sender);
         }
     }
 
     pub(super) fn decode(records: Extensions<'_>) -> Option<Self> {
-        Self::decode_record_value(records.get(RecordType::EventId)?)
+        Self::decode_record_value(records.get(ExtensionType::EventId)?)
     }
 
-    /// Decodes the value of an `EventId` or `Head` record.
+    /// Decodes the value of an `EventId` or `RecentCursor` record.
     fn decode_record_value(value: &[u8]) -> Option<Self> {
         let [origin, seq] = read_uints(value)?;
         (1..=SEQ_MAX).contains(&seq).then_some(Self { origin, seq })
@@ -56,13 +56,13 @@ impl EventId {
 }
 
 /// Appends a record with the name of the sending node.
-pub(in crate::serf) fn push_sender(records: &mut Vec<u8>, name: &str) {
-    push_record(records, RecordType::Sender, &lossless::to_bytes(name));
+pub(in crate::serf) fn push_sender_extension(records: &mut Vec<u8>, name: &str) {
+    push_extension(records, ExtensionType::Sender, &lossless::to_bytes(name));
 }
 
 /// Decodes the node name in the records of an event, a state or a challenge response.
 pub(in crate::serf) fn decode_sender(records: Extensions<'_>) -> Option<Cow<'_, str>> {
-    records.get(RecordType::Sender).map(lossless::from_bytes)
+    records.get(ExtensionType::Sender).map(lossless::from_bytes)
 }
 
 /// A summary of a node's cursors, which acks and push/pull states carry. A summary may be a replayed message, so the
@@ -70,7 +70,7 @@ pub(in crate::serf) fn decode_sender(records: Extensions<'_>) -> Option<Cow<'_, 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct CursorSummary {
     /// The cursors that have moved most recently.
-    pub(super) heads: Vec<EventId>,
+    pub(super) recent_cursors: Vec<EventId>,
     /// A hash of all other cursors; 0 if there are none.
     pub(super) digest: u32,
     /// Whether the author requests that the receiver open a sync.
@@ -80,24 +80,34 @@ pub(super) struct CursorSummary {
 impl CursorSummary {
     /// Appends the records. A node that has never seen an event adds none.
     pub(super) fn encode(&self, records: &mut Vec<u8>) {
-        for head in &self.heads {
-            push_uint_record(records, RecordType::Head, &[head.origin, head.seq]);
+        for head in &self.recent_cursors {
+            push_uint_extension(
+                records,
+                ExtensionType::RecentCursor,
+                &[head.origin, head.seq],
+            );
         }
         if self.digest != 0 {
-            push_uint_record(records, RecordType::CursorDigest, &[self.digest.into()]);
+            push_uint_extension(records, ExtensionType::CursorDigest, &[self.digest.into()]);
         }
         if self.wants_sync {
-            push_record(records, RecordType::SyncWanted, &[]);
+            push_extension(records, ExtensionType::SyncRequest, &[]);
         }
     }
 
     pub(super) fn decode(records: Extensions<'_>) -> Self {
-        let heads = records.get_all(RecordType::Head).take(HEADS_MAX);
-        let digest = records.get(RecordType::CursorDigest).and_then(read_uints);
+        let recent_cursors = records
+            .get_all(ExtensionType::RecentCursor)
+            .take(RECENT_CURSORS_MAX);
+        let digest = records
+            .get(ExtensionType::CursorDigest)
+            .and_then(read_uints);
         Self {
-            heads: heads.filter_map(EventId::decode_record_value).collect(),
+            recent_cursors: recent_cursors
+                .filter_map(EventId::decode_record_value)
+                .collect(),
             digest: digest.map_or(0, |[digest]| digest as u32),
-            wants_sync: records.get(RecordType::SyncWanted).is_some(),
+            wants_sync: records.get(ExtensionType::SyncRequest).is_some(),
         }
     }
 }
@@ -108,7 +118,7 @@ pub(super) struct SyncRequest {
     /// A random value that the response must echo, which prevents replay attacks.
     pub(super) nonce: u64,
     /// The maximum age of events from origins without a cursor, in milliseconds.
-    pub(super) max_age_ms: u64,
+    pub(super) max_age_millis: u64,
     /// The responder stops adding events once they total this many bytes.
     pub(super) bytes_max: u64,
     /// All cursors of the requester, sorted by origin.
@@ -125,17 +135,17 @@ impl SyncRequest {
 /// The range of events that the responder can supply for one origin. A response has an offer for each origin of
 /// which the responder has newer events than the requester.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Offer<'a> {
+pub(super) struct AvailableRange<'a> {
     pub(super) origin: OriginId,
     /// The responder's cursor.
     pub(super) last_seq: u64,
     /// The first event that the responder retains.
     pub(super) first_retained_seq: u64,
-    /// The sequence number just before the first offered event. A requester without a cursor adopts `base_seq` as its
-    /// cursor if event `base_seq` is stale.
-    pub(super) base_seq: u64,
-    /// A lower bound on the age of event `base_seq`, in milliseconds.
-    pub(super) base_age_ms: u64,
+    /// The sequence number just before the first offered event. A requester without a cursor adopts `prev_seq` as its
+    /// cursor if event `prev_seq` is stale.
+    pub(super) prev_seq: u64,
+    /// A lower bound on the age of event `prev_seq`, in milliseconds.
+    pub(super) prev_age_millis: u64,
     /// The name of the node that sent the events. Omitted (empty) if the requester already has a cursor for the
     /// origin.
     pub(super) sender_name: Cow<'a, str>,
@@ -147,10 +157,10 @@ pub(super) struct SyncResponse<'a> {
     /// The nonce of the request.
     pub(super) nonce: u64,
     /// The lowest Lamport times that the requester should accept if it has just started.
-    pub(super) floors: LamportFloors,
+    pub(super) min_ltimes: MinLamportTimes,
     /// Whether some offered events did not fit.
     pub(super) is_truncated: bool,
-    pub(super) offers: Vec<Offer<'a>>,
+    pub(super) ranges: Vec<AvailableRange<'a>>,
     /// Encoded events in Lamport order, each with its age in milliseconds.
     pub(super) events: Vec<(u64, &'a [u8])>,
 }
@@ -172,7 +182,7 @@ mod item {
     pub(super) const REQUEST: u8 = 3;
     pub(super) const CURSOR: u8 = 4;
     pub(super) const RESPONSE: u8 = 5;
-    pub(super) const OFFER: u8 = 6;
+    pub(super) const AVAILABLE_RANGE: u8 = 6;
     pub(super) const EVENT: u8 = 7;
     pub(super) const RECENT_QUERY: u8 = 8;
 }
@@ -201,7 +211,7 @@ impl SyncItemWriter {
 }
 
 /// Reads `N` numbers and the string after them.
-fn read_numbers_and_string<const N: usize>(mut value: &[u8]) -> Option<([u64; N], &[u8])> {
+fn read_uints_and_bytes<const N: usize>(mut value: &[u8]) -> Option<([u64; N], &[u8])> {
     let mut numbers = [0; N];
     for number in &mut numbers {
         *number = read_int(&mut value).ok()?;
@@ -210,7 +220,7 @@ fn read_numbers_and_string<const N: usize>(mut value: &[u8]) -> Option<([u64; N]
 }
 
 fn decode_node_name(bytes: &[u8]) -> Option<Cow<'_, str>> {
-    (bytes.len() <= NAME_BYTES_MAX).then(|| lossless::from_bytes(bytes))
+    (bytes.len() <= NODE_NAME_BYTES_MAX).then(|| lossless::from_bytes(bytes))
 }
 
 impl<'a> SyncMessage<'a> {
@@ -220,29 +230,29 @@ impl<'a> SyncMessage<'a> {
         writer.push(item::FROM, &[], Some(&lossless::to_bytes(&self.from)));
         writer.push(item::TO, &[], Some(&lossless::to_bytes(&self.to)));
         if let Some(request) = &self.request {
-            let numbers = [request.nonce, request.max_age_ms, request.bytes_max];
+            let numbers = [request.nonce, request.max_age_millis, request.bytes_max];
             writer.push(item::REQUEST, &numbers, None);
             for (origin, seq) in &request.cursors {
                 writer.push(item::CURSOR, &[*origin, *seq], None);
             }
         }
         if let Some(response) = &self.response {
-            let LamportFloors { event, query, .. } = response.floors;
+            let MinLamportTimes { event, query, .. } = response.min_ltimes;
             let numbers = [response.nonce, event, query, response.is_truncated.into()];
             writer.push(item::RESPONSE, &numbers, None);
-            for sample in &response.floors.recent_queries {
-                writer.push(item::RECENT_QUERY, &[sample.age_ms, sample.ltime], None);
+            for sample in &response.min_ltimes.recent_queries {
+                writer.push(item::RECENT_QUERY, &[sample.age_millis, sample.ltime], None);
             }
-            for offer in &response.offers {
+            for offer in &response.ranges {
                 let numbers = [
                     offer.origin,
                     offer.last_seq,
                     offer.first_retained_seq,
-                    offer.base_seq,
-                    offer.base_age_ms,
+                    offer.prev_seq,
+                    offer.prev_age_millis,
                 ];
                 writer.push(
-                    item::OFFER,
+                    item::AVAILABLE_RANGE,
                     &numbers,
                     Some(&lossless::to_bytes(&offer.sender_name)),
                 );
@@ -257,7 +267,7 @@ impl<'a> SyncMessage<'a> {
     /// Returns `None` if the message is malformed or has too many items. Items of unknown types are skipped.
     pub(super) fn decode(mut bytes: &'a [u8]) -> Option<Self> {
         let mut message = Self::default();
-        for _ in 0..ITEMS_MAX {
+        for _ in 0..SYNC_ITEMS_MAX {
             let Some((kind, rest)) = bytes.split_first() else {
                 if let Some(request) = &mut message.request {
                     request.cursors.sort();
@@ -281,7 +291,7 @@ impl<'a> SyncMessage<'a> {
                 let [nonce, max_age, bytes_max] = read_uints(value)?;
                 self.request = Some(SyncRequest {
                     nonce,
-                    max_age_ms: max_age,
+                    max_age_millis: max_age,
                     bytes_max,
                     cursors: Vec::new(),
                 });
@@ -294,10 +304,10 @@ impl<'a> SyncMessage<'a> {
                 let [nonce, event, query, is_truncated] = read_uints(value)?;
                 self.response = Some(SyncResponse {
                     nonce,
-                    floors: LamportFloors {
+                    min_ltimes: MinLamportTimes {
                         event,
                         query,
-                        ..LamportFloors::default()
+                        ..MinLamportTimes::default()
                     },
                     is_truncated: is_truncated != 0,
                     ..SyncResponse::default()
@@ -305,28 +315,31 @@ impl<'a> SyncMessage<'a> {
             }
             item::RECENT_QUERY => {
                 let [age, ltime] = read_uints(value)?;
-                let samples = &mut self.response.as_mut()?.floors.recent_queries;
+                let samples = &mut self.response.as_mut()?.min_ltimes.recent_queries;
                 if samples.len() < QUERY_SAMPLES_MAX {
-                    samples.push(QuerySample { age_ms: age, ltime });
+                    samples.push(QuerySample {
+                        age_millis: age,
+                        ltime,
+                    });
                 }
             }
-            item::OFFER => {
+            item::AVAILABLE_RANGE => {
                 let ([origin, last_seq, first_retained, base, base_age], name) =
-                    read_numbers_and_string(value)?;
+                    read_uints_and_bytes(value)?;
                 let is_valid =
                     base <= last_seq && last_seq <= SEQ_MAX && first_retained <= base + 1;
-                let offer = Offer {
+                let offer = AvailableRange {
                     origin,
                     last_seq,
                     first_retained_seq: first_retained,
-                    base_seq: base,
-                    base_age_ms: base_age,
+                    prev_seq: base,
+                    prev_age_millis: base_age,
                     sender_name: decode_node_name(name).filter(|_| is_valid)?,
                 };
-                self.response.as_mut()?.offers.push(offer);
+                self.response.as_mut()?.ranges.push(offer);
             }
             item::EVENT => {
-                let ([age], event) = read_numbers_and_string(value)?;
+                let ([age], event) = read_uints_and_bytes(value)?;
                 let events = &mut self.response.as_mut()?.events;
                 (events.len() < RESPONSE_EVENTS_MAX).then(|| events.push((age, event)))?;
             }
@@ -348,27 +361,27 @@ mod tests {
             to: "b".into(),
             request: Some(SyncRequest {
                 nonce: 1,
-                max_age_ms: 2,
+                max_age_millis: 2,
                 bytes_max: 3,
                 cursors: vec![(4, 5)],
             }),
             response: Some(SyncResponse {
                 nonce: 6,
-                floors: LamportFloors {
+                min_ltimes: MinLamportTimes {
                     event: 7,
                     query: 8,
                     recent_queries: vec![QuerySample {
-                        age_ms: 15,
+                        age_millis: 15,
                         ltime: 3,
                     }],
                 },
                 is_truncated: true,
-                offers: vec![Offer {
+                ranges: vec![AvailableRange {
                     origin: 9,
                     last_seq: 12,
                     first_retained_seq: 10,
-                    base_seq: 11,
-                    base_age_ms: 13,
+                    prev_seq: 11,
+                    prev_age_millis: 13,
                     sender_name: "c".into(),
                 }],
                 events: vec![(14, b"e")],
@@ -401,7 +414,7 @@ mod tests {
         assert_eq!(EventId::decode(Extensions::new(&records)), Some(id));
 
         let summary = CursorSummary {
-            heads: vec![id],
+            recent_cursors: vec![id],
             digest: 5,
             wants_sync: true,
         };
@@ -413,7 +426,10 @@ mod tests {
 
     #[test]
     fn message_with_too_many_items_is_rejected() {
-        assert_eq!(SyncMessage::decode(&b"\x63\xa0".repeat(ITEMS_MAX)), None);
+        assert_eq!(
+            SyncMessage::decode(&b"\x63\xa0".repeat(SYNC_ITEMS_MAX)),
+            None
+        );
     }
 
     proptest! {

@@ -53,23 +53,23 @@ impl Fixture {
         self
     }
 
-    fn join_intent(&mut self, name: &str, ltime: u64) -> IntentReaction {
+    fn join_intent(&mut self, name: &str, ltime: u64) -> IntentOutcome {
         self.members
             .handle_intent(self.now, name, ltime, Intent::Join)
     }
 
     /// Delivers the intent that Serf agents send both to join and to refute a leave or prune.
-    fn join_or_refute_intent(&mut self, name: &str, ltime: u64) -> IntentReaction {
+    fn join_or_refute_intent(&mut self, name: &str, ltime: u64) -> IntentOutcome {
         self.members
             .handle_intent(self.now, name, ltime, Intent::JoinOrRefute)
     }
 
-    fn leave_intent(&mut self, name: &str, ltime: u64) -> IntentReaction {
+    fn leave_intent(&mut self, name: &str, ltime: u64) -> IntentOutcome {
         self.members
             .handle_intent(self.now, name, ltime, Intent::Leave)
     }
 
-    fn prune_intent(&mut self, name: &str, ltime: u64) -> IntentReaction {
+    fn prune_intent(&mut self, name: &str, ltime: u64) -> IntentOutcome {
         self.members
             .handle_intent(self.now, name, ltime, Intent::Prune)
     }
@@ -89,7 +89,7 @@ impl Fixture {
     }
 }
 
-use IntentReaction::{Ignore, Rebroadcast};
+use IntentOutcome::{Ignore, Rebroadcast};
 use MemberStatus::{Alive, Failed, Leaving, Left};
 
 #[test]
@@ -199,7 +199,7 @@ fn lamport_tie_favors_join_over_leave() {
     // The local node refutes even a tied leave intent. Once it is really leaving, it rebroadcasts the intent
     // instead, and only once.
     fixture.join_intent("me", 6);
-    assert_eq!(fixture.leave_intent("me", 6), IntentReaction::Refute);
+    assert_eq!(fixture.leave_intent("me", 6), IntentOutcome::Refute);
     fixture.members.is_leaving = true;
     assert_eq!(
         (fixture.leave_intent("me", 7), fixture.leave_intent("me", 7)),
@@ -249,7 +249,7 @@ fn departed_members_are_reaped_after_a_day() {
     assert_eq!(fixture.drain_events(), Vec::<String>::new());
     fixture.advance(Duration::from_secs(1));
     assert_eq!(fixture.drain_events(), ["reap a", "reap b"]);
-    assert_eq!(fixture.members.count(), 1);
+    assert_eq!(fixture.members.member_count(), 1);
 }
 
 #[test]
@@ -262,7 +262,7 @@ fn reaping_is_batched_across_iterations() {
     fixture.drain_events();
     let after_timeout = fixture.now + DAY + Duration::from_secs(1);
     let mut batches = Vec::new();
-    while batches.is_empty() || fixture.members.count() > 1 {
+    while batches.is_empty() || fixture.members.member_count() > 1 {
         let has_more = fixture.members.reap(after_timeout, &fixture.config);
         batches.push((fixture.drain_events().len(), has_more));
     }
@@ -435,7 +435,7 @@ fn join_intent_right_after_prune_readmits_node() {
 #[test]
 fn local_node_reports_prune_without_refuting() {
     let mut fixture = Fixture::new();
-    assert_eq!(fixture.prune_intent("me", 5), IntentReaction::LocalPruned);
+    assert_eq!(fixture.prune_intent("me", 5), IntentOutcome::LocalPruned);
     assert_eq!(
         (fixture.prune_intent("me", 5), fixture.member_status("me")),
         (Ignore, Some(Alive))
@@ -552,7 +552,7 @@ fn buffered_intents_are_bounded_and_expire() {
     assert_eq!(fixture.join_intent("one too many", 1), Ignore);
     fixture.advance(Duration::from_secs(60));
     assert_eq!(fixture.leave_intent("renewed", 2), Rebroadcast);
-    fixture.advance(INTENT_LIFETIME);
+    fixture.advance(BUFFERED_INTENT_TTL);
     assert_eq!(fixture.members.buffered_intent_count(), 1);
     assert_eq!(
         (
@@ -561,6 +561,6 @@ fn buffered_intents_are_bounded_and_expire() {
         ),
         (Ignore, Rebroadcast)
     );
-    fixture.advance(INTENT_LIFETIME);
+    fixture.advance(BUFFERED_INTENT_TTL);
     assert!(fixture.members.buffered_intents.capacity() < 100);
 }

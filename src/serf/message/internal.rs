@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::{DecodeError, ip, message_body, messages, payload};
 use crate::model::{Member, Tags};
 use crate::util::msgpack;
-use crate::util::msgpack::value::{Text, nil_if_empty, or_zero};
+use crate::util::msgpack::value::{Text, nil_as_default, nil_if_empty};
 
 messages! {
     NodeKeyRequest<'a>: 7;
@@ -43,7 +43,7 @@ pub struct NodeKeyResponse {
     #[serde(deserialize_with = "deserialize_string")]
     pub primary_key: String,
     /// Whether the operation succeeded.
-    #[serde(deserialize_with = "or_zero")]
+    #[serde(deserialize_with = "nil_as_default")]
     pub result: bool,
     /// Whether the node saves its keyring to a file, or `None` if it does not report that. This is a serfling
     /// extension, which is sent only to serfling nodes.
@@ -59,20 +59,20 @@ pub struct NodeKeyResponse {
 mod keyring_persisted {
     use serde::{Deserialize, Deserializer, Serializer};
 
-    use crate::gossip::codec::extension::{Extensions, RecordType};
+    use crate::gossip::codec::extension::{ExtensionType, Extensions};
 
     pub(super) fn serialize<S: Serializer>(
         persisted: &Option<bool>,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
         let flag = u8::from(*persisted == Some(true));
-        serializer.serialize_bytes(&[RecordType::KeyringPersisted.into(), 1, flag])
+        serializer.serialize_bytes(&[ExtensionType::KeyringPersisted.into(), 1, flag])
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Option<bool>, D::Error> {
-        let value = Extensions::deserialize(deserializer)?.get(RecordType::KeyringPersisted);
+        let value = Extensions::deserialize(deserializer)?.get(ExtensionType::KeyringPersisted);
         Ok(value.and_then(<[u8]>::first).map(|flag| *flag != 0))
     }
 }
@@ -84,7 +84,7 @@ fn deserialize_string<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Stri
 fn deserialize_strings<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Vec<String>, D::Error> {
-    let texts: Vec<Text<'_>> = or_zero(deserializer)?;
+    let texts: Vec<Text<'_>> = nil_as_default(deserializer)?;
     Ok(texts.into_iter().map(Text::into_owned).collect())
 }
 
@@ -100,7 +100,7 @@ pub struct ConflictResponse {
 struct WireMemberAddress {
     #[serde(rename = "Addr", with = "ip")]
     addr: IpAddr,
-    #[serde(rename = "Port", default, deserialize_with = "or_zero")]
+    #[serde(rename = "Port", default, deserialize_with = "nil_as_default")]
     port: u16,
 }
 
@@ -133,12 +133,12 @@ impl ConflictResponse {
         out.push(Self::TYPE);
         let wire_member = member.map(|member| WireMember {
             addr: member.addr,
-            delegate_cur: member.delegate.cur,
+            delegate_cur: member.delegate.current,
             delegate_max: member.delegate.max,
             delegate_min: member.delegate.min,
             name: &member.name,
             port: member.port,
-            protocol_cur: member.protocol.cur,
+            protocol_cur: member.protocol.current,
             protocol_max: member.protocol.max,
             protocol_min: member.protocol.min,
             status: member.status as u8,

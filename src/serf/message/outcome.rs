@@ -6,7 +6,7 @@
 //! `docs/protocol.md` specifies the records under "Query outcomes".
 
 use super::{FLAG_ACK, QueryMessage, QueryResponseMessage};
-use crate::gossip::codec::extension::{Extensions, RecordType, push_record};
+use crate::gossip::codec::extension::{ExtensionType, Extensions, push_extension};
 use crate::model::{OutcomeStatus, QueryId, QueryOutcome};
 
 /// The maximum length of a transmitted reason, in bytes.
@@ -32,23 +32,24 @@ pub enum OutcomeReporting {
 
 impl<'a> QueryMessage<'a> {
     /// The extensions of a query that requests outcomes.
-    pub const OUTCOME_REQUEST: Extensions<'a> =
-        Extensions::new(&[RecordType::OutcomeRequest as u8, 0]);
+    pub const OUTCOME_REQUEST_EXTENSIONS: Extensions<'a> =
+        Extensions::new(&[ExtensionType::OutcomeRequest as u8, 0]);
     /// The extensions of a retransmitted query. A node that missed the original runs the query, and a node that
     /// already has the query repeats its last reply.
-    pub const RETRANSMISSION: Extensions<'a> = Extensions::new(&[
-        RecordType::OutcomeRequest as u8,
+    pub const RETRANSMISSION_EXTENSIONS: Extensions<'a> = Extensions::new(&[
+        ExtensionType::OutcomeRequest as u8,
         0,
-        RecordType::OutcomePoll as u8,
+        ExtensionType::OutcomePoll as u8,
         0,
     ]);
     /// The extensions of a *poll*: an internal ping that carries the ID of a query, and asks the receiver to repeat
     /// its outcome for that query.
-    pub const OUTCOME_POLL: Extensions<'a> = Extensions::new(&[RecordType::OutcomePoll as u8, 0]);
+    pub const OUTCOME_POLL_EXTENSIONS: Extensions<'a> =
+        Extensions::new(&[ExtensionType::OutcomePoll as u8, 0]);
 
     /// Which outcomes the receiver must report.
-    pub fn reporting(&self) -> OutcomeReporting {
-        if self.extensions.get(RecordType::OutcomeRequest).is_some() {
+    pub fn outcome_reporting(&self) -> OutcomeReporting {
+        if self.extensions.get(ExtensionType::OutcomeRequest).is_some() {
             OutcomeReporting::All
         } else if self.extensions.is_present() {
             OutcomeReporting::Failures
@@ -58,8 +59,8 @@ impl<'a> QueryMessage<'a> {
     }
 
     /// Whether a receiver that already knows this query must repeat its last reply.
-    pub fn is_poll(&self) -> bool {
-        self.extensions.get(RecordType::OutcomePoll).is_some()
+    pub fn is_outcome_poll(&self) -> bool {
+        self.extensions.get(ExtensionType::OutcomePoll).is_some()
     }
 }
 
@@ -87,13 +88,13 @@ impl QueryResponseMessage<'_> {
         let flags = if truncated { FLAG_TRUNCATED } else { 0 };
 
         let mut records = Vec::new();
-        push_record(&mut records, RecordType::Outcome, &[status_byte, flags]);
+        push_extension(&mut records, ExtensionType::Outcome, &[status_byte, flags]);
         if let Some(code) = outcome.exit_code {
-            push_record(&mut records, RecordType::ExitCode, &[code]);
+            push_extension(&mut records, ExtensionType::ExitCode, &[code]);
         }
         let reason_end = outcome.reason.floor_char_boundary(REASON_BYTES_MAX);
         if let Some(reason @ [_, ..]) = outcome.reason.as_bytes().get(..reason_end) {
-            push_record(&mut records, RecordType::OutcomeReason, reason);
+            push_extension(&mut records, ExtensionType::OutcomeReason, reason);
         }
         QueryResponseMessage {
             extensions: Extensions::new(&records),
@@ -104,15 +105,15 @@ impl QueryResponseMessage<'_> {
 
     /// The outcome that this message reports, if any. An unrecognized status is a failure.
     pub fn outcome(&self) -> Option<QueryOutcome> {
-        let &[status_byte, flags] = self.extensions.get(RecordType::Outcome)?.first_chunk()?;
+        let &[status_byte, flags] = self.extensions.get(ExtensionType::Outcome)?.first_chunk()?;
         let status = match status_byte {
             STATUS_OK => OutcomeStatus::Ok,
             STATUS_NO_HANDLER => OutcomeStatus::NoHandler,
             _ => OutcomeStatus::Failed,
         };
-        let reason = self.extensions.get(RecordType::OutcomeReason);
+        let reason = self.extensions.get(ExtensionType::OutcomeReason);
         let reason = String::from_utf8_lossy(reason.unwrap_or_default());
-        let exit_code = self.extensions.get(RecordType::ExitCode);
+        let exit_code = self.extensions.get(ExtensionType::ExitCode);
         let mut outcome = QueryOutcome::new(status, reason).with_output(self.payload);
         outcome.exit_code = exit_code.and_then(|value| value.first().copied());
         outcome.truncated |= flags & FLAG_TRUNCATED != 0;
@@ -150,13 +151,13 @@ mod tests {
             relay_factor: 0,
             source_node: "n1".into(),
             timeout: 1_000_000_000,
-            extensions: QueryMessage::OUTCOME_REQUEST,
+            extensions: QueryMessage::OUTCOME_REQUEST_EXTENSIONS,
         }
         .encode(&mut bytes);
         assert_is_documented_test_vector(&bytes);
         let query = QueryMessage::decode(&bytes).unwrap();
         assert_eq!(
-            (query.reporting(), query.is_poll()),
+            (query.outcome_reporting(), query.is_outcome_poll()),
             (OutcomeReporting::All, false)
         );
 
@@ -188,7 +189,7 @@ mod tests {
     fn unrecognized_status_is_a_failure() {
         let response = QueryResponseMessage {
             // A three-byte value: the unknown status 200, no flags, and a trailing byte that is ignored.
-            extensions: Extensions::new(&[RecordType::Outcome as u8, 3, 200, 0, 7]),
+            extensions: Extensions::new(&[ExtensionType::Outcome as u8, 3, 200, 0, 7]),
             ..QueryResponseMessage::new("n2", QUERY_ID, FLAG_ACK, b"")
         };
         assert_eq!(response.outcome().unwrap().status, OutcomeStatus::Failed);

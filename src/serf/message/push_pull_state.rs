@@ -2,7 +2,7 @@
 //! TCP.
 //!
 //! [`PushPullMessage`] encodes the local state. A peer's state is untrusted and may be megabytes long, so
-//! [`StateReader`] decodes it incrementally, without stalling the event loop.
+//! [`PushPullReader`] decodes it incrementally, without stalling the event loop.
 //!
 //! On the wire, user events are grouped into *slots*: one map per Lamport time, which holds that time and its
 //! events.
@@ -23,16 +23,16 @@ use crate::util::msgpack::frame::{FrameScanner, parse_item_header, split_text};
 
 /// Maximum number of events that are read from a state. This equals the capacity of the deduplication index, and
 /// further events are skipped.
-const EVENTS_MAX: usize = 32 * 1024;
+const STATE_EVENTS_MAX: usize = 32 * 1024;
 /// Maximum number of names across all lists of a state. A member that has left appears in two lists, so a cluster
 /// of 100,000 members needs at most 200,000.
-const NAMES_MAX: usize = 256 * 1024;
+const STATE_NAMES_MAX: usize = 256 * 1024;
 /// Maximum size of a name, an event or an unknown value, in bytes. A larger value makes the whole state invalid.
 /// The limit is twice what any node sends, so that a moderately oversized item can be skipped on its own.
 const VALUE_BYTES_MAX: usize = 128 * 1024;
 
 /// MessagePack's nil.
-const NIL: u8 = 0xc0;
+const NIL_MARKER: u8 = 0xc0;
 /// Maximum number of fields in an event, which is the capacity of MessagePack's smallest map type.
 const EVENT_FIELDS_MAX: usize = 15;
 
@@ -122,7 +122,7 @@ impl PushPullMessage<'_> {
 
 /// An item of a peer's state.
 #[derive(Debug, PartialEq, Eq)]
-pub enum StateItem<'a> {
+pub enum PushPullItem<'a> {
     /// The status of a member.
     Status {
         /// The member's name.
@@ -158,7 +158,7 @@ enum Container {
 struct CurrentSlot {
     /// The Lamport time of the slot's events, or 0 until it has been read.
     ltime: u64,
-    /// The index in `StateReader::event_offsets` of the slot's first event.
+    /// The index in `PushPullReader::event_offsets` of the slot's first event.
     first_event_index: usize,
 }
 
@@ -166,12 +166,12 @@ struct CurrentSlot {
 ///
 /// The list of left members must precede the statuses. Every agent satisfies this, because fields are sorted.
 #[derive(Debug)]
-pub struct StateReader {
+pub struct PushPullReader {
     bytes: Vec<u8>,
     offset: usize,
     /// The stack of open arrays and maps, each with the number of entries left to read.
     open_containers: Vec<(Container, usize)>,
-    times: LamportTimes,
+    ltimes: LamportTimes,
     /// Total number of names declared by the lists opened so far.
     name_count: usize,
     /// Hashes of the names of members that have left.
@@ -182,7 +182,7 @@ pub struct StateReader {
     current_slot: CurrentSlot,
 }
 
-impl StateReader {
+impl PushPullReader {
     /// Starts reading a message, including its type byte.
     ///
     /// # Errors
@@ -196,7 +196,7 @@ impl StateReader {
             bytes,
             offset,
             open_containers: vec![(Container::Fields, field_count)],
-            times: LamportTimes::default(),
+            ltimes: LamportTimes::default(),
             name_count: 0,
             left_name_hashes: HashSet::new(),
             event_offsets: Vec::new(),
@@ -230,12 +230,12 @@ impl StateReader {
     ///
     /// Returns [`DecodeError`] if the state is malformed or exceeds a limit. The reader cannot continue after an
     /// error.
-    pub fn step(&mut self) -> Result<Option<StateItem<'_>>, DecodeError> {
+    pub fn step(&mut self) -> Result<Option<PushPullItem<'_>>, DecodeError> {
         let Self {
             bytes,
             offset,
             open_containers,
-            times,
+            ltimes,
             name_count,
             left_name_hashes,
             event_offsets,
@@ -247,7 +247,10 @@ impl StateReader {
                 return Ok(None);
             };
             let event = read_value(bytes, &mut (offset as usize))?;
-            return Ok(Some(StateItem::Event(UserEventMessage { ltime, ..event })));
+            return Ok(Some(PushPullItem::Event(UserEventMessage {
+                ltime,
+                ..event
+            })));
         };
         let container = *container;
         // At the end of a container, close it. A slot's time follows its events on the wire, so it is assigned to
@@ -268,7 +271,7 @@ impl StateReader {
                 // order. The stable sort is linear for the one or two sorted runs that Serf's ring buffer produces.
                 event_offsets.sort();
                 event_offsets.reverse();
-                return Ok(Some(StateItem::LamportTimes(*times)));
+                return Ok(Some(PushPullItem::LamportTimes(*ltimes)));
             }
             return Ok(None);
         };
@@ -284,7 +287,7 @@ impl StateReader {
                 let has_left = !left_name_hashes.is_empty()
                     && left_name_hashes.contains(&left_name_hashes.hasher().hash_one(name));
                 let node = lossless::from_bytes(name);
-                return Ok(Some(StateItem::Status {
+                return Ok(Some(PushPullItem::Status {
                     node,
                     ltime,
                     has_left,
@@ -306,16 +309,16 @@ impl StateReader {
                     return Err(DecodeError::MalformedState);
                 }
                 skip_value(bytes, offset)?;
-                if entry_count > 0 && event_offsets.len() < EVENTS_MAX {
+                if entry_count > 0 && event_offsets.len() < STATE_EVENTS_MAX {
                     event_offsets.push((0, start as u64));
                 }
             }
             Container::Fields | Container::Slot => {
                 let field_name = read_str(bytes, offset)?;
                 match (container, field_name) {
-                    (Container::Fields, b"EventLTime") => times.event = read_uint(bytes, offset)?,
-                    (Container::Fields, b"LTime") => times.member = read_uint(bytes, offset)?,
-                    (Container::Fields, b"QueryLTime") => times.query = read_uint(bytes, offset)?,
+                    (Container::Fields, b"EventLTime") => ltimes.event = read_uint(bytes, offset)?,
+                    (Container::Fields, b"LTime") => ltimes.member = read_uint(bytes, offset)?,
+                    (Container::Fields, b"QueryLTime") => ltimes.query = read_uint(bytes, offset)?,
                     (Container::Fields, b"Events") => open_containers
                         .push((Container::Slots, read_container_header(bytes, offset)?)),
                     (Container::Fields, b"LeftMembers") => {
@@ -333,7 +336,7 @@ impl StateReader {
                         .push((Container::Events, read_container_header(bytes, offset)?)),
                     _ => skip_value(bytes, offset)?,
                 }
-                if *name_count > NAMES_MAX {
+                if *name_count > STATE_NAMES_MAX {
                     return Err(DecodeError::MalformedState);
                 }
             }
@@ -355,7 +358,7 @@ fn read_container_header(bytes: &[u8], offset: &mut usize) -> Result<usize, Deco
 fn read_uint(bytes: &[u8], offset: &mut usize) -> Result<u64, DecodeError> {
     let value = bytes.get(*offset..).unwrap_or_default();
     let (uint, rest) = match value.split_first() {
-        Some((&NIL, rest)) => (0, rest),
+        Some((&NIL_MARKER, rest)) => (0, rest),
         _ => {
             let mut rest = value;
             let uint = read_int(&mut rest).map_err(|_| DecodeError::MalformedState)?;
@@ -404,21 +407,21 @@ mod tests {
 
     /// Reads a whole state, and formats each item as a string.
     fn read_items(bytes: &[u8]) -> Result<Vec<String>, DecodeError> {
-        let mut reader = StateReader::new(bytes.to_vec())?;
+        let mut reader = PushPullReader::new(bytes.to_vec())?;
         let mut items = Vec::new();
         while !reader.is_done() {
             items.extend(reader.step()?.map(|item| match item {
-                StateItem::Status {
+                PushPullItem::Status {
                     node,
                     ltime,
                     has_left,
                 } => format!("{node} {ltime} {has_left}"),
-                StateItem::LamportTimes(LamportTimes {
+                PushPullItem::LamportTimes(LamportTimes {
                     member,
                     event,
                     query,
                 }) => format!("{member} {event} {query}"),
-                StateItem::Event(event) => format!("{} {}", event.ltime, event.name),
+                PushPullItem::Event(event) => format!("{} {}", event.ltime, event.name),
             }));
         }
         Ok(items)
@@ -467,7 +470,7 @@ mod tests {
         // One slot with 2^21 events, each of which is an empty map (0x80).
         let mut bytes = b"\x02\x81\xa6Events\x91\x81\xa6Events\xdd\x00\x20\x00\x00".to_vec();
         bytes.extend(std::iter::repeat_n(0x80, 1 << 21));
-        let mut reader = StateReader::new(bytes).unwrap();
+        let mut reader = PushPullReader::new(bytes).unwrap();
         let mut steps = 0;
         while !reader.is_done() {
             reader.step().unwrap();
@@ -479,10 +482,10 @@ mod tests {
     #[test]
     fn too_many_names_are_rejected_before_allocating() {
         for list in [&b"\xabLeftMembers\xdd"[..], b"\xacStatusLTimes\xdf"] {
-            let count = NAMES_MAX as u32 + 1;
+            let count = STATE_NAMES_MAX as u32 + 1;
             let mut bytes = [b"\x02\x81", list, &count.to_be_bytes()].concat();
             bytes.resize(bytes.len() + 2 * count as usize, 0xa0);
-            let mut reader = StateReader::new(bytes).unwrap();
+            let mut reader = PushPullReader::new(bytes).unwrap();
             assert!(reader.step().is_err());
             assert_eq!(reader.left_name_hashes.capacity(), 0);
         }

@@ -151,11 +151,11 @@ fn conflict_response_carries_member_address() {
 fn decode_dispatches_on_type_byte_and_rejects_unexpected_types() {
     let leave = LeaveMessage::default();
     assert_eq!(
-        Message::decode(b"\x00\x80").expect("valid message"),
-        Message::Leave(leave)
+        SerfMessage::decode(b"\x00\x80").expect("valid message"),
+        SerfMessage::Leave(leave)
     );
     assert!(matches!(
-        Message::decode(b"\x0a\x80"),
+        SerfMessage::decode(b"\x0a\x80"),
         Err(DecodeError::UnexpectedType(10))
     ));
     assert!(matches!(
@@ -170,7 +170,7 @@ proptest! {
     fn decoding_arbitrary_bytes_never_panics(kind in 0u8..11, bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let mut message = vec![kind];
         message.extend(bytes);
-        let _ = Message::decode(&message);
+        let _ = SerfMessage::decode(&message);
         let _ = JoinMessage::decode(&message);
         let _ = LeaveMessage::decode(&message);
         let _ = UserEventMessage::decode(&message);
@@ -180,7 +180,7 @@ proptest! {
         let _ = NodeKeyRequest::decode(&message);
         let _ = NodeKeyResponse::decode(&message);
         let _ = RelayMessage::decode(&message);
-        let _ = Filter::decode(&message);
+        let _ = DecodedFilter::decode(&message);
     }
 }
 

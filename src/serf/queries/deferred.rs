@@ -124,7 +124,7 @@ mod tests {
         deferred.push(host(2), &[0; 2000], now);
         deferred.push(host(3), &[1; 2000], now);
         assert!(deferred.queued_bytes <= QUEUED_BYTES_MAX);
-        let slice = Clock::Simulated.slice(Duration::from_secs(1));
+        let slice = Clock::Simulated.new_slice(Duration::from_secs(1));
         deferred.begin_slice(slice, true);
         let served_senders = [(); 5].map(|()| deferred.pop(now).unwrap().0);
         assert_eq!(served_senders, [1, 2, 3, 1, 1].map(host));
@@ -139,7 +139,7 @@ mod tests {
     fn deferred_query_waits_for_next_iteration() {
         let (mut deferred, now) = (DeferredQueries::default(), Instant::now());
         // On the simulated clock, this slice lasts for two queries.
-        let slice = Clock::Simulated.slice(Duration::from_micros(4));
+        let slice = Clock::Simulated.new_slice(Duration::from_micros(4));
         deferred.begin_slice(slice, false);
         deferred.record_processed();
         assert!(deferred.try_start_processing());
@@ -159,7 +159,7 @@ mod tests {
         let later = now + Duration::from_secs(1);
         deferred.push(host(1), b"expired", now);
         deferred.push(host(2), b"valid", later);
-        deferred.begin_slice(Clock::Simulated.slice(Duration::from_secs(1)), true);
+        deferred.begin_slice(Clock::Simulated.new_slice(Duration::from_secs(1)), true);
         assert_eq!(deferred.pop(later).unwrap().0, host(2));
         assert!(!deferred.has_pending());
     }

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use super::INTERNAL_PREFIX;
 use crate::model::{ClusterError, QueryId};
-use crate::serf::context::Timer;
+use crate::serf::context::SerfTimer;
 use crate::serf::message::{OutcomeReporting, QueryMessage};
 use crate::util::slab_map::SlabMap;
 use crate::util::timer_wheel::{TimerKey, TimerWheel};
@@ -34,7 +34,7 @@ pub(crate) const QUERY_LIFETIME_MAX: Duration = Duration::from_secs(60 * 60);
 /// The queries that name the same source node may use the capacity divided by this number.
 const SOURCE_NODE_QUOTA_DIVISOR: usize = 4;
 /// The queries that arrive from the same address may use the capacity divided by this number.
-const SENDER_ADDRESS_QUOTA_DIVISOR: usize = 2;
+const SENDER_ADDR_QUOTA_DIVISOR: usize = 2;
 
 /// Where to send the responses to a query.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub(crate) struct IncomingQuery {
     timer: TimerKey,
     pub(crate) reply_to: ReplyTo,
     /// Which outcomes the querying node has asked this node to report.
-    pub(super) reporting: OutcomeReporting,
+    pub(super) outcome_reporting: OutcomeReporting,
     /// Whether the application reports the outcome explicitly, so that a response does not imply success.
     pub(super) is_outcome_deferred: bool,
     /// The encoded outcome, once it has been reported.
@@ -61,7 +61,7 @@ pub(crate) struct IncomingQuery {
     pub(super) last_poll_reply_at: Option<Instant>,
     pub(super) has_responded: bool,
     /// The insertion number, which orders the query within its groups.
-    sequence: u64,
+    seq: u64,
     quota_groups: [QuotaGroupId; 3],
 }
 
@@ -93,7 +93,7 @@ pub(crate) struct IncomingQueries {
     queries_by_group: SlabMap<(QuotaGroupId, u64), QueryId>,
     group_sizes: SlabMap<QuotaGroupId, usize>,
     hasher: RandomState,
-    next_sequence: u64,
+    next_seq: u64,
     /// Number of queries that were evicted before their deadline because a group had reached its limit.
     pub(crate) evicted_count: u64,
 }
@@ -124,7 +124,7 @@ impl IncomingQueries {
         query: &QueryMessage<'_>,
         from: IpAddr,
         deadline: Instant,
-        timers: &mut TimerWheel<Timer>,
+        timers: &mut TimerWheel<SerfTimer>,
     ) {
         let id = query.query_id();
         self.remove(id, timers);
@@ -140,38 +140,38 @@ impl IncomingQueries {
             u64::from(is_internal),
         ];
         self.evict_if_full(is_internal, groups, timers);
-        let sequence = self.next_sequence;
-        self.next_sequence += 1;
+        let seq = self.next_seq;
+        self.next_seq += 1;
         for group in groups {
-            self.queries_by_group.insert((group, sequence), id);
+            self.queries_by_group.insert((group, seq), id);
             *self.group_sizes.get_or_insert_default(group) += 1;
         }
         let entry = IncomingQuery {
             deadline,
-            timer: timers.insert(deadline, Timer::IncomingQueryDeadline(id)),
+            timer: timers.insert(deadline, SerfTimer::IncomingQueryDeadline(id)),
             reply_to: ReplyTo {
                 addr: SocketAddr::new(query.addr, query.port),
                 name: (*query.source_node).to_owned(),
                 relay_factor: query.relay_factor,
             },
-            reporting: query.reporting(),
+            outcome_reporting: query.outcome_reporting(),
             is_outcome_deferred: false,
             encoded_outcome: None,
             last_poll_reply_at: None,
             has_responded: false,
-            sequence,
+            seq,
             quota_groups: groups,
         };
         self.entries.insert(id, entry);
     }
 
-    pub(crate) fn remove(&mut self, id: QueryId, timers: &mut TimerWheel<Timer>) {
+    pub(crate) fn remove(&mut self, id: QueryId, timers: &mut TimerWheel<SerfTimer>) {
         let Some(entry) = self.entries.remove(&id) else {
             return;
         };
         timers.cancel(entry.timer);
         for group in entry.quota_groups {
-            self.queries_by_group.remove(&(group, entry.sequence));
+            self.queries_by_group.remove(&(group, entry.seq));
             if let Some(count) = self.group_sizes.get_mut(&group) {
                 *count -= 1;
                 if *count == 0 {
@@ -190,7 +190,7 @@ impl IncomingQueries {
         &mut self,
         is_internal: bool,
         groups: [QuotaGroupId; 3],
-        timers: &mut TimerWheel<Timer>,
+        timers: &mut TimerWheel<SerfTimer>,
     ) {
         let capacity = if is_internal {
             INTERNAL_QUERIES_MAX
@@ -199,7 +199,7 @@ impl IncomingQueries {
         };
         let limits = [
             capacity / SOURCE_NODE_QUOTA_DIVISOR,
-            capacity / SENDER_ADDRESS_QUOTA_DIVISOR,
+            capacity / SENDER_ADDR_QUOTA_DIVISOR,
             capacity,
         ];
         let full_group = groups.into_iter().zip(limits).find(|(group, limit)| {
@@ -272,7 +272,7 @@ mod tests {
                 let total: usize = queries.group_sizes.values().sum();
                 prop_assert_eq!(total, queries.queries_by_group.len());
             }
-            while let Some(Timer::IncomingQueryDeadline(id)) = timers.pop_expired(now + Duration::from_secs(60)) {
+            while let Some(SerfTimer::IncomingQueryDeadline(id)) = timers.pop_expired(now + Duration::from_secs(60)) {
                 queries.remove(id, &mut timers);
             }
             prop_assert!(queries.queries_by_group.is_empty() && queries.group_sizes.is_empty());

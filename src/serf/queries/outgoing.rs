@@ -9,18 +9,18 @@ use std::hash::{BuildHasher, RandomState};
 
 use log::debug;
 
-use crate::gossip::codec::extension::RecordType;
+use crate::gossip::codec::extension::ExtensionType;
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
 use crate::model::{ClusterError, MemoryBudget, QueryId};
-use crate::serf::context::QueryOrigin;
+use crate::serf::context::QueryInitiator;
 use crate::serf::message::{FLAG_ACK, QueryResponseMessage};
 use crate::util::timer_wheel::TimerKey;
 
 /// Maximum number of concurrent client queries.
 const CLIENT_QUERIES_MAX: usize = 64 * 1024;
 /// Lower bound on the number of distinct responders that one query accepts.
-const RESPONDER_LIMIT_MIN: usize = 1024;
-/// A query accepts this many distinct responders per member, or `RESPONDER_LIMIT_MIN` if that is more.
+const RESPONDER_CAPACITY_MIN: usize = 1024;
+/// A query accepts this many distinct responders per member, or `RESPONDER_CAPACITY_MIN` if that is more.
 const RESPONDERS_PER_MEMBER_MAX: usize = 4;
 /// Maximum number of replies from non-members, across all queries.
 const NON_MEMBER_REPLIES_MAX: usize = 8 * 1024;
@@ -32,7 +32,7 @@ const REPLY_KIND_OUTCOME: u8 = 4;
 
 /// Classifies a reply. An outcome also has the ack flag set, so it is checked first.
 fn reply_kind(reply: &QueryResponseMessage<'_>) -> u8 {
-    if reply.extensions.get(RecordType::Outcome).is_some() {
+    if reply.extensions.get(ExtensionType::Outcome).is_some() {
         REPLY_KIND_OUTCOME
     } else if reply.flags & FLAG_ACK != 0 {
         REPLY_KIND_ACK
@@ -44,7 +44,7 @@ fn reply_kind(reply: &QueryResponseMessage<'_>) -> u8 {
 /// A query that this node has sent, with the replies so far.
 #[derive(Debug)]
 pub(crate) struct OutgoingQuery {
-    pub(crate) origin: QueryOrigin,
+    pub(crate) initiator: QueryInitiator,
     /// Completes the query at its deadline.
     pub(crate) deadline_timer: TimerKey,
     /// The kinds of replies received from each node. Keyed by name hash, because spoofed names can be long.
@@ -75,7 +75,7 @@ impl OutgoingQueries {
 
     /// Fails if the memory budget does not allow another client query.
     pub(crate) fn check_capacity(&self, memory: MemoryBudget) -> Result<(), ClusterError> {
-        let limit = CLIENT_QUERIES_MAX.min(2 * memory.index_entries());
+        let limit = CLIENT_QUERIES_MAX.min(2 * memory.index_entries_max());
         if self.entries.len() >= limit {
             return Err(ClusterError::TooManyQueries(limit));
         }
@@ -86,12 +86,12 @@ impl OutgoingQueries {
         &mut self,
         id: QueryId,
         deadline_timer: TimerKey,
-        origin: QueryOrigin,
+        initiator: QueryInitiator,
         expected_responses: Option<usize>,
         wants_acks: bool,
     ) {
         let query = OutgoingQuery {
-            origin,
+            initiator,
             deadline_timer,
             reply_kinds_by_node: HashMap::new(),
             response_count: 0,
@@ -103,8 +103,8 @@ impl OutgoingQueries {
         self.entries.insert(id, query);
     }
 
-    pub(crate) fn origin(&self, id: QueryId) -> Option<QueryOrigin> {
-        self.entries.get(&id).map(|query| query.origin)
+    pub(crate) fn initiator(&self, id: QueryId) -> Option<QueryInitiator> {
+        self.entries.get(&id).map(|query| query.initiator)
     }
 
     /// Counts a reply, unless it is a duplicate or its sender is not eligible. Returns whether the query is now
@@ -134,7 +134,7 @@ impl OutgoingQueries {
             || reply.payload.len() > PACKET_BYTES_MAX
             || (seen_kinds == 0
                 && query.reply_kinds_by_node.len()
-                    >= RESPONDER_LIMIT_MIN.max(RESPONDERS_PER_MEMBER_MAX * member_count))
+                    >= RESPONDER_CAPACITY_MIN.max(RESPONDERS_PER_MEMBER_MAX * member_count))
             || (!is_member && self.non_member_reply_count >= NON_MEMBER_REPLIES_MAX)
         {
             self.ignored_count += 1;

@@ -39,9 +39,9 @@ const LINE_BYTES_MAX: usize = 4096;
 /// Maximum length of a line with an event. The event can be as large as a packet, and base64 expands it further.
 const EVENT_LINE_BYTES_MAX: usize = 2 * PACKET_BYTES_MAX;
 /// The key of a line with an [`UnhandledEvent`].
-const UNHANDLED_KEY: &str = "#unhandled";
+const UNHANDLED_EVENT_PREFIX: &str = "#unhandled";
 /// Marks a startup.
-pub(super) const START_MARKER: &str = "#run";
+pub(super) const STARTUP_MARKER: &str = "#run";
 /// Marks a clean shutdown.
 pub(super) const SHUTDOWN_MARKER: &str = "#end";
 
@@ -54,10 +54,10 @@ impl LastRun {
         if trailing_lines.next() == Some(SHUTDOWN_MARKER.as_bytes()) {
             return Self::CleanShutdown;
         }
-        let markers = [START_MARKER.as_bytes(), SHUTDOWN_MARKER.as_bytes()];
+        let markers = [STARTUP_MARKER.as_bytes(), SHUTDOWN_MARKER.as_bytes()];
         let mut lines = content.rsplit(|byte| *byte == b'\n');
         match lines.find(|line| markers.contains(line)) {
-            Some(marker) if marker == START_MARKER.as_bytes() => Self::Killed,
+            Some(marker) if marker == STARTUP_MARKER.as_bytes() => Self::Killed,
             _ => Self::Unknown,
         }
     }
@@ -65,7 +65,7 @@ impl LastRun {
 
 /// Whether a node that left joins its old cluster again when it restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AfterLeave {
+pub enum RejoinPolicy {
     /// The node does not rejoin until it is explicitly joined.
     DoNotRejoin,
     /// The node rejoins the members in its snapshot.
@@ -74,7 +74,7 @@ pub enum AfterLeave {
 
 /// Lamport times in a snapshot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Clocks {
+pub struct SavedClocks {
     /// Last Lamport time of a join or leave.
     pub member: u64,
     /// Last time of a received user event.
@@ -87,7 +87,7 @@ pub struct Clocks {
     pub query_witnessed: u64,
 }
 
-impl Clocks {
+impl SavedClocks {
     /// Pairs each field with the key of its line.
     pub(super) fn fields_by_key(&mut self) -> [(&'static str, &mut u64); 5] {
         [
@@ -106,7 +106,7 @@ pub struct SavedCursor {
     /// The sequence number of the last event.
     pub seq: u64,
     /// When that event was sent, in seconds since the Unix epoch; 0 if that is unknown.
-    pub sent_at_unix_seconds: u64,
+    pub sent_at_unix_secs: u64,
     /// The sender's name; empty if it is unknown.
     pub sender: NodeName,
 }
@@ -129,7 +129,7 @@ impl UnhandledEvent {
         // Writing to a `String` cannot fail.
         let _ = writeln!(
             out,
-            "{UNHANDLED_KEY}: {} {} {} {} {}",
+            "{UNHANDLED_EVENT_PREFIX}: {} {} {} {} {}",
             event.ltime,
             u8::from(event.coalesce),
             handler_ids.join(","),
@@ -162,17 +162,17 @@ impl UnhandledEvent {
 
 /// The state that a snapshot file records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Recovered {
+pub struct SnapshotState {
     /// Nodes that were alive, including the local node.
     pub(crate) alive: SlabMap<NodeName, SocketAddr>,
     /// Nodes that had failed.
     pub(crate) failed: SlabMap<NodeName, SocketAddr>,
     /// Last Lamport times.
-    pub clocks: Clocks,
+    pub clocks: SavedClocks,
     /// The cursors, by origin.
     pub(crate) cursors: SlabMap<u64, SavedCursor>,
     /// The time before which events are stale, in milliseconds since the Unix epoch.
-    pub horizon: Option<u64>,
+    pub cutoff: Option<u64>,
     /// The events that were queued for handlers at shutdown, oldest first.
     pub unhandled_events: Vec<UnhandledEvent>,
     /// The event clock at the time when the cursors were last written. If the file has a higher event clock, a Serf
@@ -182,7 +182,7 @@ pub struct Recovered {
     pub former_peer_count: usize,
 }
 
-impl Recovered {
+impl SnapshotState {
     /// The nodes that were alive, including the local node, in name order.
     pub fn alive_nodes(&self) -> impl ExactSizeIterator<Item = (&NodeName, &SocketAddr)> {
         self.alive.iter()
@@ -199,23 +199,23 @@ impl Recovered {
     }
 
     /// Parses a file. Also returns whether the file must be rewritten, because it has malformed or obsolete lines.
-    pub(super) fn parse(content: &[u8], after_leave: AfterLeave) -> (Self, bool) {
+    pub(super) fn parse(content: &[u8], rejoin_policy: RejoinPolicy) -> (Self, bool) {
         let mut state = Self::default();
         let (mut malformed_count, mut event_line_count) = (0, 0);
         for line in content.split_inclusive(|byte| *byte == b'\n') {
             // After a power failure, the file can contain megabytes of zeros.
             let leading_zero_count = line.iter().take_while(|byte| **byte == 0).count();
             let (_, line) = line.split_at(leading_zero_count);
-            let is_event_line = line.starts_with(UNHANDLED_KEY.as_bytes());
+            let is_event_line = line.starts_with(UNHANDLED_EVENT_PREFIX.as_bytes());
             let bytes_max = if is_event_line {
                 EVENT_LINE_BYTES_MAX
             } else {
                 LINE_BYTES_MAX
             };
             let is_valid = line.len() <= bytes_max
-                && line
-                    .strip_suffix(b"\n")
-                    .is_some_and(|line| state.apply_line(&lossless::from_bytes(line), after_leave));
+                && line.strip_suffix(b"\n").is_some_and(|line| {
+                    state.apply_line(&lossless::from_bytes(line), rejoin_policy)
+                });
             malformed_count += usize::from(!is_valid || leading_zero_count > 0);
             event_line_count += usize::from(is_event_line);
         }
@@ -229,7 +229,7 @@ impl Recovered {
         if is_outdated {
             state.cursors = SlabMap::new();
             state.unhandled_events.clear();
-            state.horizon = None;
+            state.cutoff = None;
         }
         if malformed_count > 0 {
             warn!("serf: Ignoring {malformed_count} malformed lines in the snapshot");
@@ -249,7 +249,7 @@ impl Recovered {
     /// Whether there is any state about event delivery: cursors, a horizon or unhandled events. This state is valid
     /// only while the event clock does not exceed `cursor_clock`.
     pub(super) fn has_delivery_state(&self) -> bool {
-        self.horizon.is_some() || !self.cursors.is_empty() || !self.unhandled_events.is_empty()
+        self.cutoff.is_some() || !self.cursors.is_empty() || !self.unhandled_events.is_empty()
     }
 
     /// All nodes except `name`, with alive nodes first.
@@ -262,7 +262,7 @@ impl Recovered {
     }
 
     /// Applies a line of a file. Returns whether it is valid.
-    pub(super) fn apply_line(&mut self, line: &str, after_leave: AfterLeave) -> bool {
+    pub(super) fn apply_line(&mut self, line: &str, rejoin_policy: RejoinPolicy) -> bool {
         let (key, value) = line.split_once(": ").unwrap_or((line, ""));
         match key {
             "alive" | "#failed" => return self.apply_node_line(value, key == "alive"),
@@ -270,7 +270,7 @@ impl Recovered {
                 self.alive.remove(value);
                 self.failed.remove(value);
             }
-            "leave" if after_leave == AfterLeave::DoNotRejoin => {
+            "leave" if rejoin_policy == RejoinPolicy::DoNotRejoin => {
                 let peer_count = self.alive.len().saturating_sub(1);
                 let former_peer_count = if peer_count > 0 {
                     peer_count
@@ -283,7 +283,7 @@ impl Recovered {
                 };
             }
             "leave" | "coordinate" => {}
-            UNHANDLED_KEY => {
+            UNHANDLED_EVENT_PREFIX => {
                 let event = UnhandledEvent::parse(value);
                 return event
                     .map(|event| self.unhandled_events.push(event))
@@ -296,7 +296,7 @@ impl Recovered {
                     .map(|clock| self.cursor_clock = self.cursor_clock.max(clock));
                 return result.is_ok();
             }
-            "#horizon" => return value.parse().map(|time| self.horizon = Some(time)).is_ok(),
+            "#horizon" => return value.parse().map(|time| self.cutoff = Some(time)).is_ok(),
             _ => {
                 let mut clocks = self.clocks.fields_by_key().into_iter();
                 return match clocks.find(|(name, _)| *name == key) {
@@ -320,7 +320,7 @@ impl Recovered {
         let origin = u64::from_str_radix(fields.next()?, 16).ok()?;
         let cursor = SavedCursor {
             seq: fields.next()?.parse().ok()?,
-            sent_at_unix_seconds: fields.next()?.parse().ok()?,
+            sent_at_unix_secs: fields.next()?.parse().ok()?,
             sender: fields.next()?.into(),
         };
         if self

@@ -22,13 +22,13 @@ clock: 2\n\
 not-alive: c c\n\
 not-alive: b\n";
 
-fn parse_snapshot(bytes: &[u8], after_leave: AfterLeave) -> Snapshot {
+fn parse_snapshot(bytes: &[u8], after_leave: RejoinPolicy) -> Snapshot {
     Snapshot::new(Instant::now(), bytes, after_leave)
 }
 
-fn recovered(bytes: &[u8]) -> Recovered {
-    parse_snapshot(bytes, AfterLeave::DoNotRejoin)
-        .recovered()
+fn recovered(bytes: &[u8]) -> SnapshotState {
+    parse_snapshot(bytes, RejoinPolicy::DoNotRejoin)
+        .state()
         .clone()
 }
 
@@ -59,7 +59,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(file: &[u8], after_leave: AfterLeave) -> Self {
+    fn new(file: &[u8], after_leave: RejoinPolicy) -> Self {
         let snapshot = parse_snapshot(file, after_leave);
         let mut fixture = Self {
             now: Instant::now(),
@@ -90,7 +90,7 @@ impl Fixture {
                     self.file = lines;
                     self.replace_count += 1;
                 }
-                SnapshotCommand::Sync => self.sync_count += 1,
+                SnapshotCommand::Fsync => self.sync_count += 1,
             }
         }
     }
@@ -102,7 +102,7 @@ impl Fixture {
 
     /// Records the last member, event and query times, and the highest witnessed event time.
     fn record_clocks(&mut self, [member, event, query, event_witnessed]: [u64; 4]) {
-        let clocks = Clocks {
+        let clocks = SavedClocks {
             member,
             event,
             query,
@@ -122,9 +122,9 @@ use MemberEventKind::{Failed, Join, Leave, Reap};
 
 #[test]
 fn markers_distinguish_a_crash_from_a_clean_shutdown() {
-    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
+    let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     let last_run =
-        |fixture: &Fixture| parse_snapshot(&fixture.file, AfterLeave::DoNotRejoin).last_run();
+        |fixture: &Fixture| parse_snapshot(&fixture.file, RejoinPolicy::DoNotRejoin).last_run();
     assert_eq!(last_run(&fixture), LastRun::Unknown);
     fixture.snapshot.record_startup(fixture.now);
     fixture.record_members(&member_event(Join, "a", 1));
@@ -141,26 +141,26 @@ fn markers_distinguish_a_crash_from_a_clean_shutdown() {
 
 #[test]
 fn snapshot_written_by_serf_is_recovered() {
-    let snapshot = parse_snapshot(SERF_SNAPSHOT, AfterLeave::DoNotRejoin);
-    let expected = Recovered {
+    let snapshot = parse_snapshot(SERF_SNAPSHOT, RejoinPolicy::DoNotRejoin);
+    let expected = SnapshotState {
         alive: node_map(&[("a", 26001)]),
-        clocks: Clocks {
+        clocks: SavedClocks {
             member: 2,
             event: 3,
             query: 1,
-            ..Clocks::default()
+            ..SavedClocks::default()
         },
-        ..Recovered::default()
+        ..SnapshotState::default()
     };
-    assert_eq!(*snapshot.recovered(), expected);
+    assert_eq!(*snapshot.state(), expected);
     assert_eq!(snapshot.poll_timeout(), None);
 }
 
 #[test]
 fn comments_and_coordinates_are_skipped() {
     let text = b"# hand-made\ncoordinate: {\"Vec\":[0]}\nalive: a 127.0.0.1:1\n";
-    let snapshot = parse_snapshot(text, AfterLeave::DoNotRejoin);
-    assert_eq!(snapshot.recovered().alive, node_map(&[("a", 1)]));
+    let snapshot = parse_snapshot(text, RejoinPolicy::DoNotRejoin);
+    assert_eq!(snapshot.state().alive, node_map(&[("a", 1)]));
     assert_eq!(snapshot.poll_timeout(), None);
 }
 
@@ -176,12 +176,12 @@ fn leave_voids_earlier_lines() {
         ),
         (0, 9, 0)
     );
-    let rejoining = parse_snapshot(text, AfterLeave::Rejoin);
-    let Recovered {
+    let rejoining = parse_snapshot(text, RejoinPolicy::Rejoin);
+    let SnapshotState {
         alive: nodes,
         clocks,
         ..
-    } = rejoining.recovered();
+    } = rejoining.state();
     assert_eq!(
         (nodes, clocks.member, clocks.event),
         (&node_map(&[("a", 1)]), 9, 8)
@@ -208,11 +208,11 @@ fn former_peer_count_persists_from_leave_until_rejoin() {
 fn torn_last_line_is_ignored_and_triggers_a_rewrite() {
     let mut fixture = Fixture::new(
         b"alive: a 127.0.0.1:1\nalive: b 127.0.0",
-        AfterLeave::Rejoin,
+        RejoinPolicy::Rejoin,
     );
     assert_eq!(fixture.replace_count, 1);
     fixture.record_members(&member_event(Join, "c", 3));
-    fixture.advance(FLUSH_INTERVAL);
+    fixture.advance(DEFAULT_FLUSH_INTERVAL);
     assert_eq!(
         recovered(&fixture.file).alive,
         node_map(&[("a", 1), ("c", 3)])
@@ -224,8 +224,8 @@ fn zero_filled_regions_are_ignored() {
     let mut text = b"alive: a 127.0.0.1:1\n".to_vec();
     text.extend([0; 10_000]);
     text.extend(b"alive: b 127.0.0.1:2\nclock: 4\nalive: \0\0\0\0 127.0.0.1:3\n\0\0\0");
-    let fixture = Fixture::new(&text, AfterLeave::DoNotRejoin);
-    let state = fixture.snapshot.recovered();
+    let fixture = Fixture::new(&text, RejoinPolicy::DoNotRejoin);
+    let state = fixture.snapshot.state();
     assert_eq!(state.alive, node_map(&[("a", 1), ("b", 2)]));
     assert_eq!(state.clocks.member, 4);
     assert_eq!(
@@ -233,7 +233,7 @@ fn zero_filled_regions_are_ignored() {
         (1, false)
     );
     // Zeros at the end alone are reason enough to replace the file.
-    let fixture = Fixture::new(b"alive: a 127.0.0.1:1\n\0\0\0", AfterLeave::DoNotRejoin);
+    let fixture = Fixture::new(b"alive: a 127.0.0.1:1\n\0\0\0", RejoinPolicy::DoNotRejoin);
     assert_eq!(
         (fixture.replace_count, fixture.file.contains(&0)),
         (1, false)
@@ -253,9 +253,9 @@ fn malformed_snapshot_lines_are_ignored() {
         "",
     ] {
         let text = format!("alive: a 127.0.0.1:1\nclock: 5\n{malformed_line}\n");
-        let snapshot = parse_snapshot(text.as_bytes(), AfterLeave::DoNotRejoin);
+        let snapshot = parse_snapshot(text.as_bytes(), RejoinPolicy::DoNotRejoin);
         assert_eq!(
-            *snapshot.recovered(),
+            *snapshot.state(),
             recovered(b"alive: a 127.0.0.1:1\nclock: 5\n")
         );
         assert!(snapshot.poll_timeout().is_some(), "{malformed_line}");
@@ -270,13 +270,13 @@ fn lines_that_are_too_long_are_ignored() {
 
 #[test]
 fn member_events_and_latest_clocks_are_appended_in_one_write() {
-    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
+    let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     fixture.record_members(&member_event(Join, "a", 1));
     fixture.record_members(&member_event(Join, "b b", 2));
     for ltime in 1..=5 {
         fixture.record_clocks([3, ltime, 9, 0]);
     }
-    fixture.advance(FLUSH_INTERVAL - Duration::from_millis(1));
+    fixture.advance(DEFAULT_FLUSH_INTERVAL - Duration::from_millis(1));
     assert_eq!(fixture.text(), "");
     fixture.advance(Duration::from_millis(1));
     let expected =
@@ -287,7 +287,7 @@ fn member_events_and_latest_clocks_are_appended_in_one_write() {
 
 #[test]
 fn long_flush_interval_defers_writes_but_not_the_shutdown() {
-    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
+    let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     fixture
         .snapshot
         .set_flush_interval(Duration::from_secs(600));
@@ -305,10 +305,10 @@ fn long_flush_interval_defers_writes_but_not_the_shutdown() {
 /// restart.
 #[test]
 fn witnessed_clock_is_persisted_separately() {
-    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
+    let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     fixture.record_clocks([0, 5, 0, 0]);
     fixture.record_clocks([0, 0, 0, 8]);
-    fixture.advance(FLUSH_INTERVAL);
+    fixture.advance(DEFAULT_FLUSH_INTERVAL);
     assert_eq!(fixture.text(), "event-clock: 5\n#event-time: 8\n");
     for _ in 0..2 {
         let clocks = recovered(&fixture.file).clocks;
@@ -322,16 +322,16 @@ fn witnessed_clock_is_persisted_separately() {
     }
     fixture.record_clocks([0, 8, 0, 0]);
     fixture.record_clocks([0, 0, 0, 8]);
-    fixture.advance(FLUSH_INTERVAL);
+    fixture.advance(DEFAULT_FLUSH_INTERVAL);
     assert!(fixture.text().ends_with("#event-time: 8\nevent-clock: 8\n"));
 }
 
 #[test]
 fn unchanged_state_causes_no_write() {
-    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
+    let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     fixture.record_members(&member_event(Join, "a", 1));
     fixture.record_clocks([0, 5, 0, 0]);
-    fixture.advance(FLUSH_INTERVAL);
+    fixture.advance(DEFAULT_FLUSH_INTERVAL);
     fixture.record_members(&member_event(Join, "a", 1));
     fixture.record_clocks([0, 4, 0, 0]);
     fixture.record_clocks([0; 4]);
@@ -341,24 +341,24 @@ fn unchanged_state_causes_no_write() {
 
 #[test]
 fn snapshot_records_latest_member_address() {
-    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
+    let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     fixture.record_members(&member_event(Join, "a", 1));
     fixture.record_members(&member_event(Failed, "a", 1));
     fixture.record_members(&member_event(Join, "a", 2));
-    fixture.advance(FLUSH_INTERVAL);
+    fixture.advance(DEFAULT_FLUSH_INTERVAL);
     assert!(fixture.text().ends_with("alive: a 127.0.0.1:2\n"));
 }
 
 #[test]
 fn failed_nodes_are_remembered_until_reaped() {
-    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
+    let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     for name in ["a", "b", "c"] {
         fixture.record_members(&member_event(Join, name, 1));
         fixture.record_members(&member_event(Failed, name, 1));
     }
     fixture.record_members(&member_event(Join, "b", 2));
     fixture.record_members(&member_event(Reap, "c", 1));
-    fixture.advance(FLUSH_INTERVAL);
+    fixture.advance(DEFAULT_FLUSH_INTERVAL);
     let state = recovered(&fixture.file);
     assert_eq!(state.alive, node_map(&[("b", 2)]));
     assert_eq!(state.failed, node_map(&[("a", 1)]));
@@ -377,7 +377,7 @@ fn failed_nodes_are_remembered_until_reaped() {
 
 #[test]
 fn leave_is_flushed_and_ends_recording() {
-    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
+    let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     fixture.record_members(&member_event(Join, "a", 1));
     fixture.record_clocks([0, 3, 0, 0]);
     fixture.snapshot.record_leave(fixture.now);
@@ -386,19 +386,19 @@ fn leave_is_flushed_and_ends_recording() {
     assert_eq!(fixture.sync_count, 1);
     fixture.record_members(&member_event(Join, "b", 1));
     fixture.record_clocks([9, 0, 0, 0]);
-    fixture.advance(FLUSH_INTERVAL);
-    assert_eq!(recovered(&fixture.file), Recovered::default());
+    fixture.advance(DEFAULT_FLUSH_INTERVAL);
+    assert_eq!(recovered(&fixture.file), SnapshotState::default());
 }
 
 #[test]
 fn large_file_is_compacted() {
-    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
+    let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     fixture.record_members(&member_event(Join, "keep", 1));
     for round in 0..4000_u16 {
         fixture.record_members(&member_event(Join, "flapping", round));
         fixture.record_members(&member_event(Failed, "flapping", round));
-        fixture.advance(FLUSH_INTERVAL);
-        assert!(fixture.file.len() as u64 <= COMPACTION_THRESHOLD_MIN);
+        fixture.advance(DEFAULT_FLUSH_INTERVAL);
+        assert!(fixture.file.len() as u64 <= COMPACTION_THRESHOLD_BYTES_MIN);
     }
     assert!(
         (1..10).contains(&fixture.replace_count),
@@ -414,25 +414,25 @@ fn large_file_is_compacted() {
 
 #[test]
 fn compaction_threshold_grows_with_the_cluster() {
-    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
+    let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     let long_name = "x".repeat(200);
     for n in 0..5000 {
         fixture.record_members(&member_event(Join, &format!("{long_name}{n}"), 1));
     }
-    fixture.advance(FLUSH_INTERVAL);
+    fixture.advance(DEFAULT_FLUSH_INTERVAL);
     let initial_replace_count = fixture.replace_count;
     for ltime in 1..100 {
         fixture.record_clocks([0, ltime, 0, 0]);
-        fixture.advance(FLUSH_INTERVAL);
+        fixture.advance(DEFAULT_FLUSH_INTERVAL);
     }
     assert_eq!(fixture.replace_count, initial_replace_count);
 }
 
 #[test]
 fn failed_write_is_retried_as_a_rewrite() {
-    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
+    let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     fixture.record_members(&member_event(Join, "a", 1));
-    fixture.now += FLUSH_INTERVAL;
+    fixture.now += DEFAULT_FLUSH_INTERVAL;
     fixture.snapshot.handle_timeout(fixture.now);
     // The append is torn, and the following rewrite fails too.
     fixture.file.extend(b"alive: a 127");
@@ -444,7 +444,7 @@ fn failed_write_is_retried_as_a_rewrite() {
     }
     assert_eq!(fixture.snapshot.poll_command(), None);
     fixture.record_members(&member_event(Join, "b", 2));
-    fixture.advance(RETRY_INTERVAL - Duration::from_millis(1));
+    fixture.advance(WRITE_RETRY_DELAY - Duration::from_millis(1));
     assert_eq!(fixture.text(), "alive: a 127");
     fixture.advance(Duration::from_millis(1));
     assert_eq!(
@@ -452,18 +452,18 @@ fn failed_write_is_retried_as_a_rewrite() {
         node_map(&[("a", 1), ("b", 2)])
     );
     fixture.record_members(&member_event(Join, "c", 3));
-    fixture.advance(FLUSH_INTERVAL);
+    fixture.advance(DEFAULT_FLUSH_INTERVAL);
     assert_eq!((fixture.replace_count, fixture.append_count), (1, 1));
 }
 
 #[test]
 fn changes_during_a_slow_write_are_written_together() {
-    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
+    let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     for port in 0..3 {
         fixture
             .snapshot
             .record_member_event(fixture.now, &member_event(Join, &format!("n{port}"), port));
-        fixture.now += FLUSH_INTERVAL;
+        fixture.now += DEFAULT_FLUSH_INTERVAL;
         fixture.snapshot.handle_timeout(fixture.now);
     }
     assert!(fixture.snapshot.has_command());
@@ -491,7 +491,7 @@ fn changes_during_a_slow_write_are_written_together() {
 
 #[test]
 fn changes_during_a_hanging_write_are_bounded() {
-    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
+    let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     for has_failed_before in [false, true] {
         for round in 0..20_000_u16 {
             for kind in [Join, Failed] {
@@ -501,16 +501,16 @@ fn changes_during_a_hanging_write_are_bounded() {
             // No command is polled in this loop, as if a write were hanging, so the changes accumulate across flush
             // intervals.
             if round % 5000 == 0 {
-                fixture.now += FLUSH_INTERVAL;
+                fixture.now += DEFAULT_FLUSH_INTERVAL;
                 fixture.snapshot.handle_timeout(fixture.now);
             }
             let unwritten_bytes = fixture.snapshot.unwritten_lines.len();
             assert!(
-                unwritten_bytes as u64 <= COMPACTION_THRESHOLD_MIN,
+                unwritten_bytes as u64 <= COMPACTION_THRESHOLD_BYTES_MIN,
                 "{unwritten_bytes}"
             );
         }
-        fixture.now += FLUSH_INTERVAL;
+        fixture.now += DEFAULT_FLUSH_INTERVAL;
         fixture.snapshot.handle_timeout(fixture.now);
         if !has_failed_before {
             let command = fixture.snapshot.poll_command();
@@ -519,8 +519,8 @@ fn changes_during_a_hanging_write_are_bounded() {
             assert!(!fixture.snapshot.has_command());
         }
     }
-    fixture.advance(RETRY_INTERVAL);
-    fixture.advance(FLUSH_INTERVAL);
+    fixture.advance(WRITE_RETRY_DELAY);
+    fixture.advance(DEFAULT_FLUSH_INTERVAL);
     assert_eq!((fixture.append_count, fixture.replace_count), (0, 1));
     let state = recovered(&fixture.file);
     assert_eq!((state.alive.len(), state.failed.len()), (0, 100));
@@ -528,7 +528,7 @@ fn changes_during_a_hanging_write_are_bounded() {
 
 #[test]
 fn flush_is_retried_after_write_error() {
-    let mut fixture = Fixture::new(b"alive: a 127", AfterLeave::DoNotRejoin);
+    let mut fixture = Fixture::new(b"alive: a 127", RejoinPolicy::DoNotRejoin);
     assert_eq!(fixture.replace_count, 1);
     fixture.snapshot.handle_write_error(fixture.now);
     fixture
@@ -548,9 +548,9 @@ fn flush_is_retried_after_write_error() {
 
 #[test]
 fn names_with_line_breaks_cannot_inject_lines() {
-    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
+    let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     fixture.record_members(&member_event(Join, "x 127.0.0.1:1\nclock: 99\nalive: y", 1));
-    fixture.advance(FLUSH_INTERVAL);
+    fixture.advance(DEFAULT_FLUSH_INTERVAL);
     assert_eq!(fixture.text(), "");
 }
 
@@ -562,9 +562,9 @@ proptest! {
             prop_oneof![Just(b'\n'), Just(0), Just(b' '), Just(b':'), any::<u8>()], 0..300
         ),
     ) {
-        let mut fixture = Fixture::new(&bytes, AfterLeave::DoNotRejoin);
+        let mut fixture = Fixture::new(&bytes, RejoinPolicy::DoNotRejoin);
         fixture.record_members(&member_event(Join, "a", 1));
-        fixture.advance(FLUSH_INTERVAL);
+        fixture.advance(DEFAULT_FLUSH_INTERVAL);
         prop_assert!(recovered(&fixture.file).alive.get("a") == Some(&addr(1)));
     }
 
@@ -573,7 +573,7 @@ proptest! {
     fn recovered_members_match_the_event_history(
         events in proptest::collection::vec((0usize..4, 0usize..4, 0u64..3), 0..60),
     ) {
-        let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
+        let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
         let mut expected = SlabMap::new();
         for (kind, name, delay_steps) in events {
             let name = ["a", "b", "c", "d"][name];
@@ -595,45 +595,45 @@ proptest! {
 fn record_delivery(fixture: &mut Fixture, seq: u64) {
     let cursor = SavedCursor {
         seq,
-        sent_at_unix_seconds: 1_800_000_000,
+        sent_at_unix_secs: 1_800_000_000,
         sender: "web 1".into(),
     };
-    fixture.snapshot.record_horizon(fixture.now, 5000);
+    fixture.snapshot.record_cutoff(fixture.now, 5000);
     fixture.snapshot.record_cursor(fixture.now, 0xabc, cursor);
     fixture.record_clocks([0, seq, 0, 0]);
-    fixture.advance(FLUSH_INTERVAL);
+    fixture.advance(DEFAULT_FLUSH_INTERVAL);
 }
 
 #[test]
 fn cursors_and_horizon_are_comments_that_survive_compaction() {
-    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
+    let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     record_delivery(&mut fixture, 7);
     let lines = "#horizon: 5000\n#cursor: 0000000000000abc 7 1800000000 web 1\n#cursor-clock: 7\nevent-clock: 7\n";
     assert_eq!(String::from_utf8_lossy(&fixture.file), lines);
-    assert_eq!(recovered(&fixture.file), *fixture.snapshot.recovered());
+    assert_eq!(recovered(&fixture.file), *fixture.snapshot.state());
     assert_eq!(String::from_utf8_lossy(&fixture.snapshot.compact()), lines);
 }
 
 #[test]
 fn cursors_are_void_after_serf_has_delivered_more_events() {
-    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
+    let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     record_delivery(&mut fixture, 7);
     let file = [&fixture.file[..], b"event-clock: 9\n"].concat();
-    let mut fixture = Fixture::new(&file, AfterLeave::DoNotRejoin);
-    let state = fixture.snapshot.recovered();
-    assert_eq!((state.cursors.len(), state.horizon), (0, None));
+    let mut fixture = Fixture::new(&file, RejoinPolicy::DoNotRejoin);
+    let state = fixture.snapshot.state();
+    assert_eq!((state.cursors.len(), state.cutoff), (0, None));
     // A later write must not make the old cursor look current.
-    fixture.snapshot.record_horizon(fixture.now, 6000);
-    fixture.advance(FLUSH_INTERVAL);
+    fixture.snapshot.record_cutoff(fixture.now, 6000);
+    fixture.advance(DEFAULT_FLUSH_INTERVAL);
     let state = recovered(&fixture.file);
-    assert_eq!((state.cursors.len(), state.horizon), (0, Some(6000)));
+    assert_eq!((state.cursors.len(), state.cutoff), (0, Some(6000)));
 }
 
 #[test]
 fn leave_voids_the_cursors_unless_the_node_will_rejoin() {
     for (after_leave, seq) in [
-        (AfterLeave::DoNotRejoin, None),
-        (AfterLeave::Rejoin, Some(8)),
+        (RejoinPolicy::DoNotRejoin, None),
+        (RejoinPolicy::Rejoin, Some(8)),
     ] {
         let mut fixture = Fixture::new(b"", after_leave);
         record_delivery(&mut fixture, 7);
@@ -642,7 +642,7 @@ fn leave_voids_the_cursors_unless_the_node_will_rejoin() {
         let snapshot = parse_snapshot(&fixture.file, after_leave);
         assert_eq!(
             snapshot
-                .recovered()
+                .state()
                 .cursors
                 .get(&0xabc)
                 .map(|cursor| cursor.seq),
@@ -669,7 +669,7 @@ fn unhandled_events() -> Vec<UnhandledEvent> {
 
 /// The file of a node that has stopped with unhandled events.
 fn file_with_unhandled_events(has_left: bool) -> Vec<u8> {
-    let mut fixture = Fixture::new(b"", AfterLeave::Rejoin);
+    let mut fixture = Fixture::new(b"", RejoinPolicy::Rejoin);
     fixture.record_clocks([0, 2, 0, 0]);
     if has_left {
         fixture.snapshot.record_leave(fixture.now);
@@ -685,7 +685,7 @@ fn file_with_unhandled_events(has_left: bool) -> Vec<u8> {
 #[test]
 fn unhandled_events_are_returned_to_one_run_only() {
     for has_left in [false, true] {
-        let mut fixture = Fixture::new(&file_with_unhandled_events(has_left), AfterLeave::Rejoin);
+        let mut fixture = Fixture::new(&file_with_unhandled_events(has_left), RejoinPolicy::Rejoin);
         assert_eq!(fixture.snapshot.last_run(), LastRun::CleanShutdown);
         assert_eq!(
             fixture.snapshot.take_unhandled_events(fixture.now),
@@ -704,8 +704,8 @@ fn unhandled_events_are_void_after_a_leave_or_a_run_of_serf() {
     ]
     .concat();
     for file in [file_with_unhandled_events(true), file_after_serf_run] {
-        let fixture = Fixture::new(&file, AfterLeave::DoNotRejoin);
-        assert_eq!(fixture.snapshot.recovered().unhandled_events, []);
+        let fixture = Fixture::new(&file, RejoinPolicy::DoNotRejoin);
+        assert_eq!(fixture.snapshot.state().unhandled_events, []);
         assert!(!fixture.text().contains("#unhandled"));
     }
 }

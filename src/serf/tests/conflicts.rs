@@ -29,13 +29,13 @@ fn advance_while_rival_acks(fixture: &mut Fixture) {
     for _ in 0..100 {
         fixture.advance(Duration::from_millis(100));
         for seq in drain_sent_pings(fixture, addr(66)) {
-            fixture.receive_gossip(&Message::Ack(Ack::new(seq, &[])));
+            fixture.receive_gossip(&GossipMessage::Ack(Ack::new(seq, &[])));
         }
     }
 }
 
 fn drain_has_eviction(fixture: &mut Fixture) -> bool {
-    let is_eviction = |output: &Output| matches!(output, Output::Evicted { .. });
+    let is_eviction = |output: &Output| matches!(output, Output::NameConflictLost { .. });
     fixture.drain_outputs().iter().any(is_eviction)
 }
 
@@ -137,7 +137,7 @@ fn former_local_address_is_not_a_rival() {
         fixture.advance(Duration::from_millis(100));
         drain_sent_pings(&mut fixture, addr(66)).pop()
     });
-    fixture.receive_gossip(&Message::Ping(Ping {
+    fixture.receive_gossip(&GossipMessage::Ping(Ping {
         seq: ping_seq.expect("the winner is pinged"),
         node: "me".into(),
         source_node: "me".into(),
@@ -150,7 +150,7 @@ fn former_local_address_is_not_a_rival() {
 fn drain_reported_seeds(fixture: &mut Fixture) -> Vec<String> {
     let outputs = fixture.drain_outputs().into_iter();
     let seeds = outputs.filter_map(|output| match output {
-        Output::SeedAnswered { seed } => Some(seed.to_string()),
+        Output::SeedReached { seed } => Some(seed.to_string()),
         _ => None,
     });
     seeds.collect()
@@ -164,7 +164,7 @@ fn cluster_is_found_only_once_name_is_undisputed() {
             config.snapshot = Some(Snapshot::new(
                 Instant::now(),
                 contents,
-                AfterLeave::DoNotRejoin,
+                RejoinPolicy::DoNotRejoin,
             ));
         });
         assert!(!fixture.serf.has_found_cluster());
@@ -270,7 +270,7 @@ fn lone_node_is_evicted_if_rival_acks() {
         assert_eq!(ping_seqs.len(), 1);
         if rival_acks {
             let (seq, payload) = (ping_seqs[0], &[][..]);
-            fixture.receive_gossip(&Message::Ack(Ack::new(seq, payload)));
+            fixture.receive_gossip(&GossipMessage::Ack(Ack::new(seq, payload)));
         }
         fixture.advance(Duration::from_secs(10));
         assert_eq!(drain_has_eviction(&mut fixture), rival_acks);

@@ -8,11 +8,11 @@
 use std::cell::Cell;
 
 use super::*;
-use crate::gossip::codec::extension::RecordType;
-use crate::gossip::codec::stream::encode_request;
-use crate::serf::delivery::push_sender;
-use crate::serf::message::records::{push_uint_record, read_uints};
-use crate::serf::message::{StateItem, StateReader};
+use crate::gossip::codec::extension::ExtensionType;
+use crate::gossip::codec::stream::encode_delegate_request;
+use crate::serf::delivery::push_sender_extension;
+use crate::serf::message::uint_extensions::{push_uint_extension, read_uints};
+use crate::serf::message::{PushPullItem, PushPullReader};
 
 /// Longer than a node waits for the missing events of any gap.
 const GAP_EXPIRY_WAIT: Duration = Duration::from_secs(31);
@@ -20,7 +20,7 @@ const GAP_EXPIRY_WAIT: Duration = Duration::from_secs(31);
 /// Receives an event with the ID `[origin, seq]`.
 fn receive_event(fixture: &mut Fixture, [origin, seq]: [u64; 2], ltime: u64) {
     let mut records = Vec::new();
-    push_uint_record(&mut records, RecordType::EventId, &[origin, seq]);
+    push_uint_extension(&mut records, ExtensionType::EventId, &[origin, seq]);
     let event = UserEventMessage {
         ltime,
         name: "deploy".into(),
@@ -46,7 +46,7 @@ fn send_event(fixture: &mut Fixture) -> [u64; 2] {
         .unwrap();
     let events = fixture.serf.delivery.events_since(0, true);
     let last_event = events.max_by_key(|event| event.ltime).unwrap();
-    read_uints(last_event.extensions.get(RecordType::EventId).unwrap()).unwrap()
+    read_uints(last_event.extensions.get(ExtensionType::EventId).unwrap()).unwrap()
 }
 
 #[test]
@@ -54,10 +54,10 @@ fn events_encoded_for_serf_agents_lack_ids_and_are_ignored_by_serfling() {
     let mut sender = Fixture::new();
     send_event(&mut sender);
     let state = sender.encode_local_state();
-    let mut reader = StateReader::new(state.clone()).unwrap();
+    let mut reader = PushPullReader::new(state.clone()).unwrap();
     let mut events = Vec::new();
     while !reader.is_done() {
-        if let Some(StateItem::Event(event)) = reader.step().unwrap() {
+        if let Some(PushPullItem::Event(event)) = reader.step().unwrap() {
             events.push((event.name.into_owned(), event.extensions.is_present()));
         }
     }
@@ -117,7 +117,7 @@ fn response_without_a_matching_nonce_moves_no_cursor() {
     let response =
         b"\x01\xa3\xa2n2\x02\xa3\xa2me\x05\xa4\x01\x00\x00\x00\x06\xa6\x07\x09\x0a\x09\x7f\xa0";
     let (now, stream, from) = (fixture.now, StreamId::inbound(0), addr(2));
-    let bytes = &encode_request(response);
+    let bytes = &encode_delegate_request(response);
     fixture
         .serf
         .handle_network(now, NetworkEvent::Accepted { stream, from });
@@ -135,11 +135,11 @@ const HEAD_EXPIRY_WAIT: Duration = Duration::from_secs(11);
 /// Passes `peer`'s current summary of its cursors to the node, as a push/pull from `n2` does.
 fn receive_summary(fixture: &mut Fixture, peer: &Fixture) {
     let (serf, peer, mut records) = (&mut fixture.serf, &peer.serf, Vec::new());
-    push_sender(&mut records, "n2");
+    push_sender_extension(&mut records, "n2");
     peer.delivery
         .encode_summary(&peer.cx, &peer.history, &mut records);
     serf.delivery
-        .handle_push_pull_records(&mut serf.cx, Extensions::new(&records));
+        .handle_push_pull_extensions(&mut serf.cx, Extensions::new(&records));
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn equal_digest_confirms_local_events() {
         let handover = sender
             .serf
             .delivery
-            .handover(&sender.serf.cx, has_failed_members);
+            .handover_status(&sender.serf.cx, has_failed_members);
         assert_eq!(handover.unconfirmed_count, unconfirmed_count);
     }
 }
@@ -169,7 +169,8 @@ fn new_member_is_sent_stale_events_only_if_they_are_unconfirmed() {
     receive_summary(&mut sender, &peer);
     sender.advance(Duration::from_secs(5));
     // A sync request from `n3` to `me` without cursors, for up to 65,535 bytes of events from the last 127 ms.
-    let bytes = &encode_request(b"\x01\xa3\xa2n3\x02\xa3\xa2me\x03\xa5\x01\x7f\xcd\xff\xff");
+    let bytes =
+        &encode_delegate_request(b"\x01\xa3\xa2n3\x02\xa3\xa2me\x03\xa5\x01\x7f\xcd\xff\xff");
     let (now, stream, from) = (sender.now, StreamId::inbound(0), addr(3));
     let serf = &mut sender.serf;
     serf.handle_network(now, NetworkEvent::Accepted { stream, from });
@@ -208,15 +209,15 @@ fn forged_gaps_take_bounded_memory() {
 
 #[test]
 fn events_after_shutdown_are_left_for_the_next_run() {
-    let snapshot = Snapshot::new(Instant::now(), b"", AfterLeave::DoNotRejoin);
+    let snapshot = Snapshot::new(Instant::now(), b"", RejoinPolicy::DoNotRejoin);
     let mut fixture = Fixture::isolated(|config| config.snapshot = Some(snapshot));
     fixture.receive_encoded_state(false, &empty_state());
     receive_event(&mut fixture, [7, 1], 1);
     fixture.serf.shutdown(fixture.now);
     receive_event(&mut fixture, [7, 2], 2);
     assert_eq!(drain_delivered_ltimes(&mut fixture), [1]);
-    let snapshot = fixture.serf.files.snapshot.as_ref().unwrap();
-    assert_eq!(snapshot.recovered().cursors.get(&7).unwrap().seq, 1);
+    let snapshot = fixture.serf.file_writes.snapshot.as_ref().unwrap();
+    assert_eq!(snapshot.state().cursors.get(&7).unwrap().seq, 1);
 }
 
 #[test]
@@ -244,7 +245,11 @@ fn saved_join_and_event_times_include_a_suspend() {
     for is_joining in [false, true] {
         SUSPENDED.set(Duration::ZERO);
         let mut fixture = Fixture::isolated(|config| {
-            config.snapshot = Some(Snapshot::new(Instant::now(), b"", AfterLeave::DoNotRejoin));
+            config.snapshot = Some(Snapshot::new(
+                Instant::now(),
+                b"",
+                RejoinPolicy::DoNotRejoin,
+            ));
             config.wall_clock = Some(Duration::from_secs(1000));
             config.suspended_time = Some(|| SUSPENDED.get());
         });
@@ -255,11 +260,11 @@ fn saved_join_and_event_times_include_a_suspend() {
         let saved_state = |fixture: &Fixture| {
             fixture
                 .serf
-                .files
+                .file_writes
                 .snapshot
                 .as_ref()
                 .unwrap()
-                .recovered()
+                .state()
                 .clone()
         };
         if is_joining {
@@ -268,7 +273,7 @@ fn saved_join_and_event_times_include_a_suspend() {
             fixture.receive_encoded_state(true, &empty_state());
             // The horizon is the time of the join in Unix milliseconds: the wall clock at startup (1000 s), plus the
             // suspend (3600 s), plus 1 ms.
-            assert_eq!(saved_state(&fixture).horizon, Some(4_600_001));
+            assert_eq!(saved_state(&fixture).cutoff, Some(4_600_001));
         } else {
             let [origin, _] = send_event(&mut fixture);
             assert_eq!(
@@ -276,7 +281,7 @@ fn saved_join_and_event_times_include_a_suspend() {
                     .cursors
                     .get(&origin)
                     .unwrap()
-                    .sent_at_unix_seconds,
+                    .sent_at_unix_secs,
                 4600
             );
         }

@@ -11,10 +11,10 @@ fn tags_change_only_if_valid_and_written() {
     let tags: Tags = [("role", "web")].into_iter().collect();
     let operation_id = fixture.start(Operation::SetTags(tags.clone()));
     assert_eq!(
-        fixture.serf.poll_file(),
+        fixture.serf.poll_file_command(),
         Some(FileCommand::Tags(tags.clone()))
     );
-    assert!(fixture.serf.local().tags.is_empty());
+    assert!(fixture.serf.local_member().tags.is_empty());
     fixture
         .serf
         .handle_file_written(fixture.now, Err(std::io::Error::other("read-only")));
@@ -22,15 +22,15 @@ fn tags_change_only_if_valid_and_written() {
     let rejection = OperationOutcome::Done(Err(ClusterError::TagsNotWritten(error)));
     assert_eq!(fixture.drain_outcome(operation_id), Some(rejection));
     let operation_id = fixture.start(Operation::SetTags(tags.clone()));
-    assert!(fixture.serf.poll_file().is_some());
+    assert!(fixture.serf.poll_file_command().is_some());
     fixture.serf.handle_file_written(fixture.now, Ok(()));
     assert_eq!(
         fixture.drain_outcome(operation_id),
         Some(OperationOutcome::Done(Ok(())))
     );
-    assert_eq!(fixture.serf.local().tags, tags);
+    assert_eq!(fixture.serf.local_member().tags, tags);
     // Oversized tags are not written.
-    assert_eq!(fixture.serf.poll_file(), None);
+    assert_eq!(fixture.serf.poll_file_command(), None);
     let oversized_tags: Tags = [("long", "x".repeat(600))].into_iter().collect();
     let operation_id = fixture.start(Operation::SetTags(oversized_tags));
     let limit = META_BYTES_MAX;
@@ -38,7 +38,7 @@ fn tags_change_only_if_valid_and_written() {
     assert_eq!(
         (
             fixture.drain_outcome(operation_id),
-            fixture.serf.poll_file()
+            fixture.serf.poll_file_command()
         ),
         (Some(rejection), None)
     );
@@ -61,7 +61,7 @@ fn tag_changes_during_slow_write_are_batched() {
         &mut fixture,
         &[("role", "web"), ("old", "1"), ("a", &long_value)],
     );
-    assert!(fixture.serf.has_pending_file_write() && fixture.serf.poll_file().is_some());
+    assert!(fixture.serf.has_pending_file_write() && fixture.serf.poll_file_command().is_some());
     let change_role_id = start_set_tags(&mut fixture, &[("role", "db"), ("old", "1")]);
     let remove_tag_id = start_set_tags(&mut fixture, &[("role", "web")]);
     let oversized_value = "x".repeat(META_BYTES_MAX - 100);
@@ -70,7 +70,7 @@ fn tag_changes_during_slow_write_are_batched() {
         &[("role", "web"), ("old", "1"), ("l", &oversized_value)],
     );
     assert!(!fixture.serf.has_pending_file_write());
-    assert_eq!(fixture.serf.poll_file(), None);
+    assert_eq!(fixture.serf.poll_file_command(), None);
     fixture.serf.handle_file_written(fixture.now, Ok(()));
     assert_eq!(
         fixture.drain_outcome(add_tag_id),
@@ -78,7 +78,7 @@ fn tag_changes_during_slow_write_are_batched() {
     );
     let merged_tags = tags(&[("role", "db"), ("a", &long_value)]);
     assert_eq!(
-        fixture.serf.poll_file(),
+        fixture.serf.poll_file_command(),
         Some(FileCommand::Tags(merged_tags.clone()))
     );
     let outputs = fixture.drain_outputs();
@@ -89,7 +89,7 @@ fn tag_changes_during_slow_write_are_batched() {
         outcome: rejection
     }));
     fixture.serf.handle_file_written(fixture.now, Ok(()));
-    assert_eq!(fixture.serf.local().tags, merged_tags);
+    assert_eq!(fixture.serf.local_member().tags, merged_tags);
     let outputs = fixture.drain_outputs();
     for operation_id in [change_role_id, remove_tag_id] {
         let outcome = OperationOutcome::Done(Ok(()));
@@ -109,7 +109,7 @@ fn pending_tag_changes_are_bounded() {
         let operation_id = fixture.start(Operation::SetTags(tags));
         // Take the first write and never complete it, as a hung disk would.
         if number == 0 {
-            assert!(fixture.serf.poll_file().is_some());
+            assert!(fixture.serf.poll_file_command().is_some());
         }
         fixture.drain_outcome(operation_id)
     };
@@ -137,7 +137,7 @@ fn tag_change_backlog_spans_multiple_writes() {
         fixture.start(Operation::SetTags(tags))
     });
     let mut written_tag_counts = Vec::new();
-    while let Some(command) = fixture.serf.poll_file() {
+    while let Some(command) = fixture.serf.poll_file_command() {
         let FileCommand::Tags(tags) = command else {
             panic!("{command:?}");
         };
@@ -160,7 +160,11 @@ fn tag_change_backlog_spans_multiple_writes() {
 fn tag_writes_do_not_starve_snapshot() {
     let mut fixture = Fixture::with_config(|config| {
         config.tags_file = Some("tags".into());
-        config.snapshot = Some(Snapshot::new(Instant::now(), b"", AfterLeave::DoNotRejoin));
+        config.snapshot = Some(Snapshot::new(
+            Instant::now(),
+            b"",
+            RejoinPolicy::DoNotRejoin,
+        ));
     });
     fixture.add_member("n2", 2);
     fixture.advance(Duration::from_secs(1));
@@ -168,7 +172,7 @@ fn tag_writes_do_not_starve_snapshot() {
     for number in 0..3 {
         let tags: Tags = [("number", number.to_string())].into_iter().collect();
         fixture.start(Operation::SetTags(tags));
-        let command = fixture.serf.poll_file();
+        let command = fixture.serf.poll_file_command();
         is_snapshot_write.push(matches!(command, Some(FileCommand::Snapshot(_))));
         fixture.serf.handle_file_written(fixture.now, Ok(()));
     }
@@ -186,10 +190,10 @@ fn set_tag_preserves_other_tags() {
         for (tag, value) in [("old", None), ("leader", Some("yes"))] {
             fixture.serf.set_tag(fixture.now, tag, value);
         }
-        while fixture.serf.poll_file().is_some() {
+        while fixture.serf.poll_file_command().is_some() {
             fixture.serf.handle_file_written(fixture.now, Ok(()));
         }
         let expected: Tags = [("role", "web"), ("leader", "yes")].into_iter().collect();
-        assert_eq!(fixture.serf.local().tags, expected);
+        assert_eq!(fixture.serf.local_member().tags, expected);
     }
 }

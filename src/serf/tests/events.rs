@@ -42,7 +42,7 @@ fn events_in_one_packet_are_delivered_in_send_order() {
     let messages = events.map(|(ltime, name)| {
         let mut message = Vec::new();
         user_event(ltime, name).encode(&mut message);
-        Message::User(&message).to_bytes()
+        GossipMessage::User(&message).to_bytes()
     });
     fixture.receive_compound(addr(2), &messages);
     let delivered_ltimes: Vec<u64> = fixture
@@ -83,7 +83,7 @@ fn connected_pair() -> (Fixture, Fixture) {
     let mut first = Fixture::new();
     let mut second = Fixture::with_config(|config| {
         config.name = "n2".into();
-        config.advertise = addr(2);
+        config.advertise_addr = addr(2);
     });
     first.add_member("n2", 2);
     second.add_member("me", 1);

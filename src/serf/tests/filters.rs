@@ -103,10 +103,10 @@ fn invalid_regex_is_rebroadcast_but_undecodable_filter_is_dropped() {
     assert_eq!(read_stat(&fixture, "queries_refused"), 3);
 }
 
-/// Creates a node with `peer_count` peers and `early_done` enabled, which makes it evaluate the filters of its own
+/// Creates a node with `peer_count` peers and `complete_queries_early` enabled, which makes it evaluate the filters of its own
 /// queries against every member.
 fn early_done_fixture(peer_count: u8) -> Fixture {
-    let mut fixture = Fixture::with_config(|config| config.early_done = true);
+    let mut fixture = Fixture::with_config(|config| config.complete_queries_early = true);
     for index in 0..peer_count {
         fixture.add_member(&format!("n{index}"), 2 + index);
     }
@@ -175,7 +175,7 @@ fn queries_are_rebroadcast_immediately_but_processed_in_slices() {
             ..query_message("load", b"", 0)
         }
         .encode(&mut message);
-        Message::User(&message).to_bytes()
+        GossipMessage::User(&message).to_bytes()
     });
     let queries: Vec<_> = queries.collect();
     fixture.receive_compound(addr(99), &queries);

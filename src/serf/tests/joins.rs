@@ -98,12 +98,21 @@ fn failed_join_broadcasts_no_intent() {
         let closed = NetworkEvent::Closed { stream, error };
         fixture.serf.handle_network(fixture.now, closed);
     }
-    let Some(OperationOutcome::Joined { count: 0, failures }) = fixture.drain_outcome(operation_id)
+    let Some(OperationOutcome::Joined {
+        joined_count: 0,
+        failures,
+    }) = fixture.drain_outcome(operation_id)
     else {
         panic!("the join should have failed");
     };
     assert_eq!(failures.map(|failures| failures.0.len()), Some(1));
-    assert_eq!(fixture.serf.gossip().queue_len(BroadcastKind::Intents), 0);
+    assert_eq!(
+        fixture
+            .serf
+            .gossip()
+            .queued_broadcast_count(BroadcastKind::Intents),
+        0
+    );
 }
 
 #[test]
@@ -133,7 +142,7 @@ fn client_joins_do_not_starve_internal_joins() {
 fn seed_failure_and_first_response_are_reported_once() {
     let [seed, local_addr] = ["10.0.0.2:7946", "10.0.0.1:7946"];
     let mut fixture = Fixture::with_config(|config| {
-        assert_eq!(config.advertise.to_string(), local_addr);
+        assert_eq!(config.advertise_addr.to_string(), local_addr);
         config.gossip.seeds = vec![seed.to_owned(), local_addr.to_owned()];
     });
     let drain_seed_outputs = |fixture: &mut Fixture| {
@@ -141,7 +150,7 @@ fn seed_failure_and_first_response_are_reported_once() {
         let seed_outputs = outputs.filter(|output| {
             matches!(
                 output,
-                Output::SeedAnswered { .. } | Output::SeedFailed { .. }
+                Output::SeedReached { .. } | Output::SeedFailed { .. }
             )
         });
         seed_outputs.collect::<Vec<_>>()
@@ -170,6 +179,6 @@ fn seed_failure_and_first_response_are_reported_once() {
     // The seed contacts this node first, so it is a member and need not be dialed.
     fixture.add_member("n2", 2);
     fixture.advance(Duration::from_secs(5));
-    let expected = Output::SeedAnswered { seed: seed.into() };
+    let expected = Output::SeedReached { seed: seed.into() };
     assert_eq!(drain_seed_outputs(&mut fixture), [expected]);
 }

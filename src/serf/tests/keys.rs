@@ -12,13 +12,13 @@ fn keyring_is_written_only_after_a_valid_change_or_failed_write() {
     // A key that is already installed causes no write.
     let response = run_key_query(&mut fixture, "install-key", test_key(2).as_bytes(), 1);
     assert_eq!(result_and_message(response), Some((true, String::new())));
-    assert_eq!(fixture.serf.poll_file(), None);
+    assert_eq!(fixture.serf.poll_file_command(), None);
     // The response to a change is sent only once the keyring is on disk.
     assert_eq!(
         run_key_query(&mut fixture, "install-key", test_key(3).as_bytes(), 2),
         None
     );
-    let Some(FileCommand::Keyring(keyring)) = fixture.serf.poll_file() else {
+    let Some(FileCommand::Keyring(keyring)) = fixture.serf.poll_file_command() else {
         panic!("nothing to write");
     };
     assert_eq!(keyring.keys().len(), 3);
@@ -31,7 +31,7 @@ fn keyring_is_written_only_after_a_valid_change_or_failed_write() {
         run_key_query(&mut fixture, "use-key", test_key(3).as_bytes(), 3),
         None
     );
-    assert!(fixture.serf.poll_file().is_some());
+    assert!(fixture.serf.poll_file_command().is_some());
     fixture
         .serf
         .handle_file_written(fixture.now, Err(std::io::Error::other("no space left")));
@@ -44,13 +44,13 @@ fn keyring_is_written_only_after_a_valid_change_or_failed_write() {
         Some((false, message))
     );
     // If the last write failed, repeating the query writes the file again.
-    assert_eq!(fixture.serf.poll_file(), None);
+    assert_eq!(fixture.serf.poll_file_command(), None);
     assert_eq!(
         run_key_query(&mut fixture, "use-key", test_key(3).as_bytes(), 5),
         None
     );
     assert!(matches!(
-        fixture.serf.poll_file(),
+        fixture.serf.poll_file_command(),
         Some(FileCommand::Keyring(_))
     ));
     fixture.serf.handle_file_written(fixture.now, Ok(()));
@@ -104,14 +104,17 @@ fn key_operations_run_sequentially_and_count_responses() {
     fixture.advance(Duration::from_secs(4));
     let outputs = fixture.drain_outputs();
     let report = KeyReport {
-        nodes: 2,
-        responses: 1,
+        node_count: 2,
+        response_count: 1,
         messages: vec![("n2".to_owned(), "no response before the timeout".to_owned())],
-        not_persisted: vec!["me".to_owned()],
+        unpersisted_nodes: vec!["me".to_owned()],
         ..KeyReport::default()
     };
     let (responses, nodes) = (1, 2);
-    let error = Some(ClusterError::KeyResponsesMissing { responses, nodes });
+    let error = Some(ClusterError::KeyResponsesMissing {
+        response_count: responses,
+        node_count: nodes,
+    });
     let outcome = OperationOutcome::Keys { report, error };
     assert!(
         outputs.contains(&Output::Completed {
@@ -210,7 +213,10 @@ fn key_report_counts_only_members_and_is_bounded() {
     let Some(OperationOutcome::Keys { report, .. }) = fixture.drain_outcome(operation_id) else {
         panic!("the operation should have completed");
     };
-    assert_eq!((report.nodes, report.responses, report.errors), (5, 5, 2));
+    assert_eq!(
+        (report.node_count, report.response_count, report.error_count),
+        (5, 5, 2)
+    );
     let keys = report.keys.unwrap();
     // The report keeps at most 1024 keys. The longest valid key, 32 bytes, has 44 characters in base64.
     assert_eq!(keys.len(), 1024);
@@ -254,7 +260,7 @@ fn concurrent_key_changes_are_batched() {
             changed_key.as_bytes(),
             number,
         ));
-        write_count += usize::from(fixture.serf.poll_file().is_some());
+        write_count += usize::from(fixture.serf.poll_file_command().is_some());
     }
     // One write is in flight. A limited number of changes wait for the next write, and the remainder get an error.
     assert_eq!(write_count, 1);
@@ -263,7 +269,7 @@ fn concurrent_key_changes_are_batched() {
     assert!(rejected.count() > 500);
     fixture.serf.handle_file_written(fixture.now, Ok(()));
     assert!(matches!(
-        fixture.serf.poll_file(),
+        fixture.serf.poll_file_command(),
         Some(FileCommand::Keyring(_))
     ));
     fixture.drain_sent_messages();
@@ -275,15 +281,15 @@ fn concurrent_key_changes_are_batched() {
     let successes = replies.filter(|reply| NodeKeyResponse::decode(reply.payload).unwrap().result);
     // The second write completes all 128 changes that were allowed to wait.
     assert_eq!(successes.count(), 128);
-    assert_eq!(fixture.serf.poll_file(), None);
+    assert_eq!(fixture.serf.poll_file_command(), None);
 }
 
 #[test]
 fn key_change_requires_confirmed_challenge() {
     let challenge_response = |key_query_id| {
-        let challenge_payload = ChallengePayload {
+        let challenge_payload = NonceChallengePayload {
             key_query_id,
-            ..ChallengePayload::default()
+            ..NonceChallengePayload::default()
         };
         let mut response = Vec::new();
         challenge_payload.encode(&mut response);
@@ -323,7 +329,7 @@ fn key_change_requires_confirmed_challenge() {
             assert_eq!(key_count(&fixture), 2);
             fixture
                 .serf
-                .handle_challenge_result(Some(7), response.as_deref());
+                .handle_nonce_challenge_result(Some(7), response.as_deref());
             fixture.serf.process_pending();
         }
         assert_eq!(

@@ -61,7 +61,10 @@ fn local_node_refutes_false_leave_and_completes_real_leave() {
     let count = 0;
     assert_eq!(
         fixture.drain_outcome(operation_id),
-        Some(OperationOutcome::Joined { count, failures })
+        Some(OperationOutcome::Joined {
+            joined_count: count,
+            failures
+        })
     );
 }
 
@@ -153,7 +156,13 @@ fn only_latest_intent_per_node_is_queued() {
             .encode(out)
         });
     }
-    assert_eq!(fixture.serf.gossip().queue_len(BroadcastKind::Intents), 2);
+    assert_eq!(
+        fixture
+            .serf
+            .gossip()
+            .queued_broadcast_count(BroadcastKind::Intents),
+        2
+    );
 }
 
 #[test]

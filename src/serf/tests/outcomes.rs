@@ -44,7 +44,9 @@ fn drain_retransmissions_and_polls(fixture: &mut Fixture) -> Vec<(SocketAddr, St
         .into_iter()
         .filter_map(|(to, message)| {
             let query = QueryMessage::decode(&message).ok()?;
-            query.is_poll().then(|| (to, query.name.into_owned()))
+            query
+                .is_outcome_poll()
+                .then(|| (to, query.name.into_owned()))
         });
     retries.collect()
 }
@@ -183,7 +185,11 @@ fn receiver_delivers_once_and_repeats_its_last_reply() {
     let mut fixture = fixture_with_members(1);
     let retry_flags = FLAG_ACK | FLAG_NO_BROADCAST;
     for _ in 0..2 {
-        receive_deploy_query(&mut fixture, retry_flags, QueryMessage::RETRANSMISSION);
+        receive_deploy_query(
+            &mut fixture,
+            retry_flags,
+            QueryMessage::RETRANSMISSION_EXTENSIONS,
+        );
         assert_eq!(drain_reply_statuses(&mut fixture), [None]);
     }
     assert_eq!(fixture.drain_outputs().len(), 1);
@@ -203,10 +209,18 @@ fn receiver_delivers_once_and_repeats_its_last_reply() {
     // A duplicate of the query that arrives through gossip gets no reply. A burst of retransmissions from the sender
     // gets exactly one.
     fixture.advance(RETRANSMIT_INTERVAL);
-    receive_deploy_query(&mut fixture, FLAG_ACK, QueryMessage::OUTCOME_REQUEST);
+    receive_deploy_query(
+        &mut fixture,
+        FLAG_ACK,
+        QueryMessage::OUTCOME_REQUEST_EXTENSIONS,
+    );
     assert_eq!(drain_reply_statuses(&mut fixture), []);
     for _ in 0..3 {
-        receive_deploy_query(&mut fixture, retry_flags, QueryMessage::RETRANSMISSION);
+        receive_deploy_query(
+            &mut fixture,
+            retry_flags,
+            QueryMessage::RETRANSMISSION_EXTENSIONS,
+        );
     }
     assert_eq!(
         drain_reply_statuses(&mut fixture),
@@ -224,7 +238,7 @@ fn response_implies_success_unless_the_outcome_is_deferred() {
         (10, true, &[None]),
     ] {
         let mut fixture = fixture_with_members(1);
-        receive_deploy_query(&mut fixture, 0, QueryMessage::OUTCOME_REQUEST);
+        receive_deploy_query(&mut fixture, 0, QueryMessage::OUTCOME_REQUEST_EXTENSIONS);
         if is_deferred {
             fixture.serf.defer_outcome(RECEIVED_QUERY_ID);
         }

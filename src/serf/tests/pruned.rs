@@ -34,7 +34,7 @@ fn pruned_node_is_readmitted_on_ack() {
     for seq in [ping_seqs[0] ^ 2, ping_seqs[0]] {
         assert_eq!(fixture.member_status("n2"), None);
         let payload = &[];
-        fixture.receive_gossip_from(addr(2), &Message::Ack(Ack::new(seq, payload)));
+        fixture.receive_gossip_from(addr(2), &GossipMessage::Ack(Ack::new(seq, payload)));
     }
     assert_eq!(fixture.member_status("n2"), Some(MemberStatus::Alive));
 }
@@ -45,7 +45,7 @@ fn advance_while_n2_acks(fixture: &mut Fixture, seconds: u32) {
         fixture.advance(Duration::from_millis(100));
         for seq in drain_sent_pings(fixture, addr(2)) {
             let payload = &[];
-            fixture.receive_gossip_from(addr(2), &Message::Ack(Ack::new(seq, payload)));
+            fixture.receive_gossip_from(addr(2), &GossipMessage::Ack(Ack::new(seq, payload)));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of receiving and responding to queries, and of when an outgoing query completes.
 //!
-//! An outgoing query normally runs until its deadline. With the `early_done` option, it completes as soon as all
+//! An outgoing query normally runs until its deadline. With the `complete_queries_early` option, it completes as soon as all
 //! matching members have responded.
 
 use super::*;
@@ -111,7 +111,7 @@ fn duplicate_unknown_and_late_replies_are_ignored() {
 #[test]
 fn early_done_completes_after_all_responses() {
     for request_ack in [false, true] {
-        let mut fixture = Fixture::with_config(|config| config.early_done = true);
+        let mut fixture = Fixture::with_config(|config| config.complete_queries_early = true);
         fixture.add_member("n2", 2);
         fixture.add_member("n3", 3);
         fixture.drain_outputs();
@@ -137,7 +137,7 @@ fn early_done_completes_after_all_responses() {
 
 #[test]
 fn early_done_without_targets_completes_immediately() {
-    let mut fixture = Fixture::with_config(|config| config.early_done = true);
+    let mut fixture = Fixture::with_config(|config| config.complete_queries_early = true);
     let request = QueryRequest {
         filter_nodes: vec!["gone".into()],
         ..query_request("load")
@@ -151,7 +151,7 @@ fn early_done_without_targets_completes_immediately() {
 #[test]
 fn floor_for_restarted_node_excludes_earlier_query_with_same_ltime() {
     let start = Instant::now();
-    let mut history = History::new(start, false);
+    let mut history = LamportHistory::new(start, false);
     let second_arrival = start + Duration::from_millis(500);
     for (id, arrival) in [(1, start), (2, second_arrival)] {
         let query = QueryMessage {
@@ -163,6 +163,6 @@ fn floor_for_restarted_node_excludes_earlier_query_with_same_ltime() {
     }
     // The peer restarted between the two queries, so its previous run may have executed the first.
     let peer_uptime = Duration::from_millis(250);
-    let floors = history.recommended_floors(second_arrival);
-    assert_eq!(floors.query_floor(peer_uptime), 11);
+    let floors = history.recommended_min_ltimes(second_arrival);
+    assert_eq!(floors.min_query_ltime(peer_uptime), 11);
 }

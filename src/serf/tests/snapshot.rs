@@ -14,7 +14,7 @@ fn restarted_node_resumes_clock_and_keeps_contacting_saved_peers() {
         config.snapshot = Some(Snapshot::new(
             now,
             snapshot_contents,
-            AfterLeave::DoNotRejoin,
+            RejoinPolicy::DoNotRejoin,
         ));
     });
     // The event clock resumes after the saved time.

@@ -89,7 +89,7 @@ fn unverified_floors_delay_delivery_until_quarantine_ends() {
     fixture.receive(event_encoder(4));
     fixture.receive(event_encoder(5));
     assert_eq!(count_query_deliveries(&mut fixture, 5), 0);
-    fixture.advance(quarantine::QUARANTINE_DURATION_MAX);
+    fixture.advance(startup_buffer::HOLD_DURATION_MAX);
     let delivered = fixture.drain_outputs();
     assert!(matches!(
         &delivered[..],
@@ -144,7 +144,7 @@ fn join_skips_old_events_unless_cluster_lists_local_node() {
 #[test]
 fn join_after_snapshot_restart_delivers_missed_events() {
     let contents = b"alive: me 10.0.0.1:7946\nalive: n2 10.0.0.2:7946\nevent-clock: 4\n";
-    let snapshot = Snapshot::new(Instant::now(), contents, AfterLeave::DoNotRejoin);
+    let snapshot = Snapshot::new(Instant::now(), contents, RejoinPolicy::DoNotRejoin);
     let mut fixture = Fixture::isolated(|config| config.snapshot = Some(snapshot));
     start_join(&mut fixture);
     fixture.receive_state(true, &state_with_members(&["n2", "n3"], 9));
@@ -156,12 +156,12 @@ fn join_after_snapshot_restart_delivers_missed_events() {
 
 #[test]
 fn event_floor_from_join_is_saved_in_snapshot() {
-    let snapshot = Snapshot::new(Instant::now(), b"", AfterLeave::DoNotRejoin);
+    let snapshot = Snapshot::new(Instant::now(), b"", RejoinPolicy::DoNotRejoin);
     let mut fixture = Fixture::isolated(|config| config.snapshot = Some(snapshot));
     fixture.receive_state(true, &state_with_members(&["n2"], 9));
-    let snapshot = fixture.serf.files.snapshot.as_ref().unwrap();
+    let snapshot = fixture.serf.file_writes.snapshot.as_ref().unwrap();
     // The floor is 9, and the snapshot stores the last time that must not be delivered.
-    assert_eq!(snapshot.recovered().clocks.event, 8);
+    assert_eq!(snapshot.state().clocks.event, 8);
 }
 
 #[test]

@@ -143,7 +143,7 @@ fn states_are_merged_sequentially() {
     run_until_idle(&mut fixture);
     assert_eq!(fixture.drain_user_events().len(), 500);
     // The fixture performs one push/pull during setup.
-    assert_eq!(fixture.serf.gossip().counters().push_pulls, 1 + 2);
+    assert_eq!(fixture.serf.gossip().stats().push_pulls, 1 + 2);
     assert_eq!(fixture.serf.gossip().buffered_bytes(), 0);
 }
 

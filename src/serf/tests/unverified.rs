@@ -18,7 +18,7 @@ fn drain_reaped_count(fixture: &mut Fixture) -> usize {
 
 #[test]
 fn evicted_members_are_reported_and_can_return() {
-    let mut fixture = Fixture::with_config(|config| config.gossip.unverified.count = 2);
+    let mut fixture = Fixture::with_config(|config| config.gossip.unverified_limits.count_max = 2);
     for last_octet in 2..6 {
         fixture.add_member(&format!("n{last_octet}"), last_octet);
     }

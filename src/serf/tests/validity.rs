@@ -2,7 +2,7 @@
 //! would expose Serf agents, which do not validate nested data.
 
 use super::*;
-use crate::gossip::codec::message::NAME_BYTES_MAX;
+use crate::gossip::codec::message::NODE_NAME_BYTES_MAX;
 use crate::serf::message::FILTERS_MAX;
 
 fn encode_to_vec(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
@@ -64,7 +64,7 @@ fn invalid_messages() -> Vec<(&'static str, Vec<u8>)> {
     }
     let filters = vec![&b"\x00\x91\xa2me"[..]; FILTERS_MAX + 1];
     messages.push(("too many filters", encode_query("load", b"", filters)));
-    // The name is longer than `NAME_BYTES_MAX`.
+    // The name is longer than `NODE_NAME_BYTES_MAX`.
     let long_name = "x".repeat(1401);
     messages.push((
         "overlong node name",
@@ -89,13 +89,13 @@ fn count_effects(message: &[u8]) -> (usize, usize, usize) {
     fixture.add_member("n2", 2);
     fixture.drain_outputs();
     fixture.drain_sent_messages();
-    fixture.receive_gossip(&Message::User(message));
+    fixture.receive_gossip(&GossipMessage::User(message));
     let queues = [
         BroadcastKind::Intents,
         BroadcastKind::Queries,
         BroadcastKind::Events,
     ];
-    let queue_lens = queues.map(|queue| fixture.serf.gossip().queue_len(queue));
+    let queue_lens = queues.map(|queue| fixture.serf.gossip().queued_broadcast_count(queue));
     let output_count = fixture.drain_outputs().len();
     (
         output_count,
@@ -150,7 +150,7 @@ fn valid_messages_are_handled_and_rebroadcast() {
         count_effects(&encode_query("load", b"", filters)),
         (0, 0, 1)
     );
-    for name in ["n2", &"x".repeat(NAME_BYTES_MAX)] {
+    for name in ["n2", &"x".repeat(NODE_NAME_BYTES_MAX)] {
         let response = encode_to_vec(reply_encoder(name, QueryId { ltime: 1, id: 1 }, b"x", 0));
         assert_eq!(count_effects(&wrap_in_relay(&response)), (0, 1, 0));
     }
@@ -177,7 +177,7 @@ fn invalid_name_does_not_affect_rest_of_state() {
 #[test]
 fn names_in_a_state_may_have_the_maximum_length() {
     let mut fixture = Fixture::new();
-    let names = [1, NAME_BYTES_MAX, NAME_BYTES_MAX + 1].map(|length| "x".repeat(length));
+    let names = [1, NODE_NAME_BYTES_MAX, NODE_NAME_BYTES_MAX + 1].map(|length| "x".repeat(length));
     let state = PushPullMessage {
         status_ltimes: names.iter().map(|name| ((&**name).into(), 5)).collect(),
         ..PushPullMessage::default()

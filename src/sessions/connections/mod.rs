@@ -4,7 +4,7 @@
 //! work, and keeps all buffered data within [`Config::memory_bytes_max`]. The socket layer borrows it to read from and write to
 //! clients.
 //!
-//! This module handles the connection lifecycle. `inbox` covers the receive side, and `outboxes` covers the send side.
+//! This module handles the connection lifecycle. `inbox` covers the receive side, and `send` covers the send side.
 //!
 //! Invariants:
 //! - Responses are never dropped. Instead, backpressure stops reads from a client while its outbox exceeds
@@ -16,17 +16,17 @@
 //!   flushed. HTTP clients also have an idle timeout.
 //! - Unauthenticated clients have a separate, small limit and are evicted to make way for new connections.
 
-mod inbox;
 mod memory_accounting;
 mod outbox;
-mod outboxes;
 mod pool;
+mod receive;
 mod records;
+mod send;
 mod session;
 
 pub(crate) use memory_accounting::{AccountedSlice, SharedResponsePart, UsageGuard};
 pub use outbox::GatherBuffer;
-pub use session::{FAILED_AUTHS_MAX, FlushAction, Peer, Service, SessionId};
+pub use session::{ClientAddr, FAILED_AUTHS_MAX, FlushAction, Service, SessionId};
 
 pub(crate) use session::{AuthState, ExpectedFrame, Session};
 pub(crate) use session::{PauseReason, RequestId, RequestKey};
@@ -38,10 +38,10 @@ use std::time::{Duration, Instant};
 use log::{Level, debug, log, warn};
 
 use self::outbox::SharedOutboxState;
-use self::session::{Lifecycle, SessionTable};
+use self::session::{ConnectionState, SessionTable};
 use super::Config;
 use crate::model::RpcStats;
-use crate::model::agent_error::TOO_MANY_CLIENTS;
+use crate::model::agent_error::TOO_MANY_CLIENTS_PREFIX;
 use crate::util::slab_map::SlabMap;
 use crate::util::time_slice::TimeSlice;
 use crate::util::timer_wheel::{TimerKey, TimerWheel};
@@ -60,14 +60,14 @@ const PUBLIC_CLIENTS_MAX: usize = 16;
 
 /// The client limit has been reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{TOO_MANY_CLIENTS}: the limit of {limit} is reached")]
+#[error("{TOO_MANY_CLIENTS_PREFIX}: the limit of {limit} is reached")]
 pub(crate) struct TooManyClients {
     limit: usize,
 }
 
 /// A connection timer.
 #[derive(Debug, Clone, Copy)]
-enum Timer {
+enum ConnectionTimer {
     /// Closes the client if it has timed out.
     Deadline(SessionId),
     /// Checks whether a lagging subscriber is making progress.
@@ -89,12 +89,12 @@ pub struct Connections {
     unauthenticated: [SlabMap<u64, SessionId>; 3],
     /// Number of clients that have completed the handshake and authentication.
     authenticated_count: usize,
-    timers: TimerWheel<Timer>,
-    outbox_state: SharedOutboxState,
+    timers: TimerWheel<ConnectionTimer>,
+    shared_outbox_state: SharedOutboxState,
     /// Number of lagging subscribers that are applying backpressure to publishers.
     lagging_count: usize,
     /// Whether the cluster is at capacity for events, which also applies backpressure to publishers.
-    cluster_is_full: bool,
+    is_cluster_full: bool,
     /// Publishers paused by backpressure.
     paused_publishers: Vec<SessionId>,
     /// The publisher that was resumed first last time. The next round starts after it, so that publishers take
@@ -119,7 +119,7 @@ pub struct Connections {
     /// Disconnected clients whose subscriptions and operations still need cleanup, each with its pause reason.
     pub(crate) disconnected: Vec<(SessionId, Option<PauseReason>)>,
     /// Client counters, which the protocol modules also update.
-    pub(crate) counters: RpcStats,
+    pub(crate) stats: RpcStats,
 }
 
 impl Connections {
@@ -131,9 +131,9 @@ impl Connections {
             unauthenticated: Default::default(),
             authenticated_count: 0,
             timers: TimerWheel::new(now),
-            outbox_state: SharedOutboxState::default(),
+            shared_outbox_state: SharedOutboxState::default(),
             lagging_count: 0,
-            cluster_is_full: false,
+            is_cluster_full: false,
             paused_publishers: Vec::new(),
             round_robin_cursor: None,
             flush_queue: VecDeque::new(),
@@ -145,13 +145,13 @@ impl Connections {
             memory_timer: None,
             stall_scan_cooldown: None,
             disconnected: Vec::new(),
-            counters: RpcStats::default(),
+            stats: RpcStats::default(),
         }
     }
 
     /// Returns the connection and memory values of the `rpc` section of `stats`.
     pub(crate) fn stats(&self) -> RpcStats {
-        let memory = self.memory();
+        let memory = self.memory_usage();
         RpcStats {
             clients: self.session_table.len() as u64,
             handshakes: self
@@ -159,12 +159,12 @@ impl Connections {
                 .iter()
                 .map(|group| group.len() as u64)
                 .sum(),
-            memory_bytes: memory.total() as u64,
-            record_bytes: memory.records as u64,
-            records_waiting: self.outbox_state.log.live_count() as u64,
-            response_bytes: memory.responses as u64,
+            memory_bytes: memory.total_bytes() as u64,
+            record_bytes: memory.record_bytes as u64,
+            records_waiting: self.shared_outbox_state.log.live_count() as u64,
+            response_bytes: memory.response_bytes as u64,
             timers: self.timers.len() as u64,
-            ..self.counters
+            ..self.stats
         }
     }
 
@@ -197,11 +197,11 @@ impl Connections {
     }
 
     /// Adds a new, unauthenticated client.
-    pub(crate) fn accept(&mut self, now: Instant, peer: Peer, service: Service) -> SessionId {
+    pub(crate) fn accept(&mut self, now: Instant, peer: ClientAddr, service: Service) -> SessionId {
         self.now = now;
         let id = self.session_table.insert(now, peer, service);
         self.set_deadline(id, now + self.config.handshake_timeout);
-        self.counters.accepted += 1;
+        self.stats.accepted += 1;
         let limit = match service {
             Service::Rpc | Service::Http => self.config.handshakes_max,
             Service::Metrics | Service::Dns => PUBLIC_CLIENTS_MAX,
@@ -226,7 +226,7 @@ impl Connections {
     pub(crate) fn evict_unauthenticated(&mut self, service: Service) {
         let mut groups = self.unauthenticated[eviction_group(service)..].iter_mut();
         if let Some((_, oldest)) = groups.find_map(SlabMap::pop_first) {
-            self.counters.clients_evicted += 1;
+            self.stats.clients_evicted += 1;
             debug!(client = oldest.as_u64(); "agent.ipc: Closing the oldest unauthenticated connection to make room for a new one");
             self.close_queue.push(oldest);
         }
@@ -242,7 +242,7 @@ impl Connections {
             return Ok(());
         }
         if self.authenticated_count >= limit {
-            self.counters.refused += 1;
+            self.stats.refused += 1;
             warn!(client = id.as_u64(); "agent.ipc: Rejecting a client: the limit of {limit} connections is reached");
             return Err(TooManyClients { limit });
         }
@@ -268,7 +268,7 @@ impl Connections {
         }
         let now = self.now;
         if let Some(session) = self.get_mut(id) {
-            session.last_progress = now;
+            session.last_progress_at = now;
             if session.heartbeat.is_none() {
                 // An empty heartbeat sends nothing, but switches from the handshake timeout to the idle timeout.
                 session.heartbeat = Some(b"");
@@ -297,7 +297,7 @@ impl Connections {
         self.set_response_incomplete(id, false);
         if self
             .get(id)
-            .is_none_or(|session| session.pause_reason != Some(PauseReason::Response))
+            .is_none_or(|session| session.pause_reason != Some(PauseReason::MultipartResponse))
         {
             return;
         }
@@ -334,9 +334,9 @@ impl Connections {
         let Some(mut session) = self.session_table.remove(id) else {
             return;
         };
-        self.outbox_state.usage.requests -= session.request_bytes;
+        self.shared_outbox_state.usage.request_bytes -= session.request_bytes;
         // The outbox must be cleared explicitly, because it holds references to records.
-        session.outbox.clear(&mut self.outbox_state);
+        session.outbox.clear(&mut self.shared_outbox_state);
         self.release_backpressure(session.pace);
         if session.auth_state == AuthState::Authenticated {
             self.authenticated_count -= 1;
@@ -369,7 +369,7 @@ impl Connections {
     /// Closes the connection once its outbox is empty.
     pub(crate) fn close_after_flush(&mut self, id: SessionId) {
         if let Some(session) = self.get_mut(id).filter(|session| session.is_open()) {
-            session.lifecycle = Lifecycle::Draining;
+            session.connection_state = ConnectionState::Draining;
             (session.inbox, session.scanner) = (Vec::new(), None);
             self.update_request_memory(id, 0);
             self.schedule_flush(id);
@@ -383,23 +383,24 @@ impl Connections {
         let Some(session) = self.get_mut(id) else {
             return FlushAction::Close;
         };
-        match session.lifecycle {
-            Lifecycle::Draining | Lifecycle::Lingering if session.received_eof => {
+        match session.connection_state {
+            ConnectionState::Draining | ConnectionState::Lingering if session.has_received_eof => {
                 FlushAction::Close
             }
-            Lifecycle::Draining => {
-                session.lifecycle = Lifecycle::Lingering;
+            ConnectionState::Draining => {
+                session.connection_state = ConnectionState::Lingering;
                 self.set_deadline(id, self.now + LINGER_TIMEOUT);
                 FlushAction::ShutdownWrite
             }
-            Lifecycle::Open | Lifecycle::Lingering => FlushAction::KeepOpen,
+            ConnectionState::Open | ConnectionState::Lingering => FlushAction::KeepOpen,
         }
     }
 
     fn set_deadline(&mut self, id: SessionId, deadline: Instant) {
         self.clear_deadline(id);
         if let Some(session) = self.session_table.get_mut(id) {
-            session.deadline_timer = Some(self.timers.insert(deadline, Timer::Deadline(id)));
+            session.deadline_timer =
+                Some(self.timers.insert(deadline, ConnectionTimer::Deadline(id)));
         }
     }
 
@@ -413,16 +414,16 @@ impl Connections {
     /// Fires expired timers until the time slice ends, and releases pooled memory.
     pub(crate) fn handle_timeout(&mut self, now: Instant, mut slice: TimeSlice) {
         self.now = now;
-        self.outbox_state.clear_pools();
+        self.shared_outbox_state.clear_pools();
         // Timers that have not fired when the time slice expires stay in the wheel, and fire on the next call.
         while let Some(timer) = self.timers.pop_expired(now) {
             match timer {
-                Timer::StallCheck(id) => self.check_stall(id),
-                Timer::ReclaimMemory => self.reclaim_memory(),
-                Timer::Deadline(id) if self.keep_alive_at_deadline(id) => {
+                ConnectionTimer::StallCheck(id) => self.mark_stalled_if_idle(id),
+                ConnectionTimer::ReclaimMemory => self.reclaim_memory(),
+                ConnectionTimer::Deadline(id) if self.keep_alive_at_deadline(id) => {
                     self.set_deadline(id, now + HEARTBEAT_INTERVAL)
                 }
-                Timer::Deadline(id) => self.close_queue.push(id),
+                ConnectionTimer::Deadline(id) => self.close_queue.push(id),
             }
             if slice.is_expired() {
                 break;
@@ -440,13 +441,14 @@ impl Connections {
         let Some(heartbeat) = session.heartbeat else {
             let (peer, handshake_timeout) = (session.peer, self.config.handshake_timeout);
             log!(log_level(session.service, Level::Warn), client = id.as_u64(); "agent.ipc: Closing {peer}: handshake and authentication not completed within {handshake_timeout:?}");
-            self.counters.handshake_timeouts += 1;
+            self.stats.handshake_timeouts += 1;
             return false;
         };
         let has_pending_output = session.outbox.sendable_bytes() > 0;
         // A paused client without pending output is waiting for the server, so it never times out.
         let can_time_out = has_pending_output || session.pause_reason.is_none();
-        if can_time_out && self.now.saturating_duration_since(session.last_progress) >= IDLE_TIMEOUT
+        if can_time_out
+            && self.now.saturating_duration_since(session.last_progress_at) >= IDLE_TIMEOUT
         {
             return false;
         }

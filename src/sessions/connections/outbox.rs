@@ -32,32 +32,36 @@ const BORROWED_BYTES_MIN: usize = 16 * 1024;
 const QUEUE_CAPACITY_MIN: usize = 8;
 
 /// The memory that an outbox needs to reference a run of records, in bytes: one queue item.
-pub(super) const REFERENCE_BYTES: usize = size_of::<QueueItem>();
+pub(super) const RUN_REFERENCE_BYTES: usize = size_of::<OutboxItem>();
 
 /// Memory usage by category, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct MemoryUsage {
     /// Response bytes, and the remainders of partially sent records.
-    pub(crate) responses: usize,
+    pub(crate) response_bytes: usize,
     /// The outbox queues, whose items refer to records and responses.
-    pub(crate) references: usize,
+    pub(crate) reference_bytes: usize,
     /// The shared record log.
-    pub(crate) records: usize,
+    pub(crate) record_bytes: usize,
     /// Incomplete or deferred requests.
-    pub(super) requests: usize,
+    pub(super) request_bytes: usize,
     /// Pooled buffers and queues.
-    pooled: usize,
+    pooled_bytes: usize,
 }
 
 impl MemoryUsage {
-    pub(crate) const fn total(self) -> usize {
-        self.responses + self.references + self.records + self.requests + self.pooled
+    pub(crate) const fn total_bytes(self) -> usize {
+        self.response_bytes
+            + self.reference_bytes
+            + self.record_bytes
+            + self.request_bytes
+            + self.pooled_bytes
     }
 }
 
 /// An entry in an outbox's queue.
 #[derive(Debug)]
-enum QueueItem {
+enum OutboxItem {
     /// This many response bytes from the outbox's own buffer.
     Owned(usize),
     /// Like `Owned`, but the bytes are the remainder of a partially sent record.
@@ -70,7 +74,7 @@ enum QueueItem {
 
 /// The queue position reserved for the rest of an incomplete response.
 #[derive(Debug, Clone, Copy)]
-struct ResponseGap {
+struct ResponsePlaceholder {
     /// Number of items before the gap.
     index: usize,
     /// Number of bytes queued behind the gap, which cannot be sent yet.
@@ -89,66 +93,70 @@ pub struct GatherBuffer {
 
 /// The output queued for one client.
 #[derive(Debug, Default)]
-pub(crate) struct Outbox(Option<Box<Queue>>);
+pub(crate) struct Outbox(Option<Box<OutboxQueue>>);
 
 /// The contents of a nonempty outbox.
 #[derive(Debug, Default)]
-struct Queue {
-    items: VecDeque<QueueItem>,
+struct OutboxQueue {
+    items: VecDeque<OutboxItem>,
     /// Bytes owned by this outbox, of which the first `sent_offset` have been written to the socket.
     buffer: Vec<u8>,
     sent_offset: usize,
     /// Total number of unsent bytes.
     unsent_bytes: usize,
-    gap: Option<ResponseGap>,
+    placeholder: Option<ResponsePlaceholder>,
     /// Number of bytes that the socket accepted in the last write.
     last_write_len: usize,
 }
 
-impl Queue {
+impl OutboxQueue {
     /// Number of bytes that can be sent now.
     #[inline]
     fn sendable_bytes(&self) -> usize {
-        self.unsent_bytes - self.gap.map_or(0, |gap| gap.blocked_bytes)
+        self.unsent_bytes
+            - self
+                .placeholder
+                .map_or(0, |placeholder| placeholder.blocked_bytes)
     }
 
     /// Adds response data at the gap, or at the end of the queue if there is no gap.
-    fn insert_response(&mut self, item: QueueItem) {
-        match &mut self.gap {
+    fn insert_response(&mut self, item: OutboxItem) {
+        match &mut self.placeholder {
             None => self.items.push_back(item),
-            Some(gap) => {
-                self.items.insert(gap.index, item);
-                gap.index += 1;
+            Some(placeholder) => {
+                self.items.insert(placeholder.index, item);
+                placeholder.index += 1;
             }
         }
     }
 
     /// Returns the item before the insertion point for response data, so that it can be extended.
     #[inline]
-    fn item_before_insertion_point(&mut self) -> Option<&mut QueueItem> {
-        match self.gap {
+    fn item_before_insertion_point(&mut self) -> Option<&mut OutboxItem> {
+        match self.placeholder {
             None => self.items.back_mut(),
-            Some(gap) => self.items.get_mut(gap.index.checked_sub(1)?),
+            Some(placeholder) => self.items.get_mut(placeholder.index.checked_sub(1)?),
         }
     }
 
     fn sendable_item_count(&self) -> usize {
-        self.gap.map_or(self.items.len(), |gap| gap.index)
+        self.placeholder
+            .map_or(self.items.len(), |placeholder| placeholder.index)
     }
 
     /// Removes the first item, keeping the gap's index in step.
     #[inline]
     fn pop_front(&mut self) {
         self.items.pop_front();
-        if let Some(gap) = &mut self.gap {
-            gap.index -= 1;
+        if let Some(placeholder) = &mut self.placeholder {
+            placeholder.index -= 1;
         }
     }
 
-    fn push_front(&mut self, item: QueueItem) {
+    fn push_front(&mut self, item: OutboxItem) {
         self.items.push_front(item);
-        if let Some(gap) = &mut self.gap {
-            gap.index += 1;
+        if let Some(placeholder) = &mut self.placeholder {
+            placeholder.index += 1;
         }
     }
 
@@ -171,7 +179,7 @@ impl Queue {
             && let Some(item) = self.items.front_mut()
         {
             let item_len = match item {
-                QueueItem::Owned(item_len) | QueueItem::RecordTail(item_len) => {
+                OutboxItem::Owned(item_len) | OutboxItem::RecordTail(item_len) => {
                     let consumed = count.min(*item_len);
                     *item_len -= consumed;
                     self.sent_offset += consumed;
@@ -180,7 +188,7 @@ impl Queue {
                     }
                     consumed
                 }
-                QueueItem::SharedPart(part, sent_offset) => {
+                OutboxItem::SharedPart(part, sent_offset) => {
                     let remaining = part.len() - *sent_offset;
                     if remaining > count {
                         *sent_offset += count;
@@ -188,13 +196,13 @@ impl Queue {
                     }
                     remaining
                 }
-                QueueItem::Records(run) => {
+                OutboxItem::Records(run) => {
                     let run = *run;
                     if run.bytes > count {
                         self.pop_front();
                         return self.consume_records(run, count, log);
                     }
-                    log.release(run.first_number, run.count);
+                    log.release(run.first_position, run.count);
                     run.bytes
                 }
             };
@@ -206,7 +214,7 @@ impl Queue {
     /// Consumes the first `count` bytes of a run, where `count` is less than the run's length. The remainder of a partially sent
     /// record is copied into the outbox's own buffer.
     fn consume_records(&mut self, mut run: RecordRun, mut count: usize, log: &mut RecordLog) {
-        let (start_number, mut tail) = (run.first_number, Vec::new());
+        let (start_number, mut tail) = (run.first_position, Vec::new());
         while count > 0 {
             let record_len = log.first_record_len(&run);
             if record_len > count {
@@ -216,12 +224,12 @@ impl Queue {
             count = count.saturating_sub(record_len);
             run.advance(record_len);
         }
-        log.release(start_number, (run.first_number - start_number) as u32);
+        log.release(start_number, (run.first_position - start_number) as u32);
         if run.count > 0 {
-            self.push_front(QueueItem::Records(run));
+            self.push_front(OutboxItem::Records(run));
         }
         if !tail.is_empty() {
-            self.push_front(QueueItem::RecordTail(tail.len()));
+            self.push_front(OutboxItem::RecordTail(tail.len()));
             self.buffer.splice(self.sent_offset..self.sent_offset, tail);
         }
     }
@@ -236,17 +244,17 @@ impl Queue {
                 return;
             }
             match item {
-                QueueItem::Owned(item_len) | QueueItem::RecordTail(item_len) => {
+                OutboxItem::Owned(item_len) | OutboxItem::RecordTail(item_len) => {
                     let (item_bytes, following_bytes) = unsent.split_at(*item_len);
                     out.extend(item_bytes.iter().take(limit - out.len()));
                     unsent = following_bytes;
                 }
                 // Copy the rest of the part even beyond the limit. The next write then starts at a part boundary,
                 // where it can borrow the bytes instead of copying them.
-                QueueItem::SharedPart(part, sent_len) => {
+                OutboxItem::SharedPart(part, sent_len) => {
                     out.extend_from_slice(part.get(*sent_len..).unwrap_or_default());
                 }
-                QueueItem::Records(run) => log.gather(run, limit, out),
+                OutboxItem::Records(run) => log.gather(run, limit, out),
             }
         }
     }
@@ -266,18 +274,19 @@ impl Outbox {
     /// Whether the outbox holds an unsent or incomplete response.
     pub(super) fn has_response(&self) -> bool {
         let is_response =
-            |item: &QueueItem| matches!(item, QueueItem::Owned(_) | QueueItem::SharedPart(..));
+            |item: &OutboxItem| matches!(item, OutboxItem::Owned(_) | OutboxItem::SharedPart(..));
         self.0
             .as_ref()
-            .is_some_and(|queue| queue.gap.is_some() || queue.items.iter().any(is_response))
+            .is_some_and(|queue| queue.placeholder.is_some() || queue.items.iter().any(is_response))
     }
 
     /// Returns the outbox's memory usage, excluding shared records.
     #[inline]
-    pub(crate) fn memory(&self) -> MemoryUsage {
-        let queue_memory = |queue: &Queue| MemoryUsage {
-            responses: queue.buffer.capacity(),
-            references: size_of::<Queue>() + queue.items.capacity() * REFERENCE_BYTES,
+    pub(crate) fn memory_usage(&self) -> MemoryUsage {
+        let queue_memory = |queue: &OutboxQueue| MemoryUsage {
+            response_bytes: queue.buffer.capacity(),
+            reference_bytes: size_of::<OutboxQueue>()
+                + queue.items.capacity() * RUN_REFERENCE_BYTES,
             ..MemoryUsage::default()
         };
         self.0
@@ -290,9 +299,9 @@ impl Outbox {
     fn with_queue<R>(
         &mut self,
         shared: &mut SharedOutboxState,
-        mutation: impl FnOnce(&mut Queue, &mut SharedOutboxState) -> R,
+        mutation: impl FnOnce(&mut OutboxQueue, &mut SharedOutboxState) -> R,
     ) -> R {
-        let memory_before = self.memory();
+        let memory_before = self.memory_usage();
         let queue = self.0.get_or_insert_with(|| shared.queue_pool.take());
         let result = mutation(queue, shared);
         self.compact_and_account(shared, memory_before);
@@ -315,15 +324,17 @@ impl Outbox {
             queue.buffer.shrink_to(queue.buffer.len() * 2);
             queue.sent_offset = 0;
         }
-        let is_empty = |queue: &mut Box<Queue>| queue.unsent_bytes == 0 && queue.gap.is_none();
+        let is_empty =
+            |queue: &mut Box<OutboxQueue>| queue.unsent_bytes == 0 && queue.placeholder.is_none();
         if let Some(mut queue) = self.0.take_if(is_empty) {
             // Reset the write size estimate, because the next client to use this queue may be faster.
             queue.last_write_len = 0;
             shared.recycle_queue(queue);
         }
-        let (after, usage) = (self.memory(), &mut shared.usage);
-        usage.responses = usage.responses + after.responses - before.responses;
-        usage.references = usage.references + after.references - before.references;
+        let (after, usage) = (self.memory_usage(), &mut shared.usage);
+        usage.response_bytes = usage.response_bytes + after.response_bytes - before.response_bytes;
+        usage.reference_bytes =
+            usage.reference_bytes + after.reference_bytes - before.reference_bytes;
     }
 
     /// Appends bytes to the outbox's own buffer.
@@ -341,8 +352,8 @@ impl Outbox {
             let added_len = queue.buffer.len() - old_len;
             queue.unsent_bytes += added_len;
             match queue.item_before_insertion_point() {
-                Some(QueueItem::Owned(item_len)) => *item_len += added_len,
-                _ if added_len > 0 => queue.insert_response(QueueItem::Owned(added_len)),
+                Some(OutboxItem::Owned(item_len)) => *item_len += added_len,
+                _ if added_len > 0 => queue.insert_response(OutboxItem::Owned(added_len)),
                 _ => {}
             }
             result
@@ -358,7 +369,7 @@ impl Outbox {
         self.with_queue(shared, |queue, _| {
             queue.unsent_bytes += part.len();
             if !part.is_empty() {
-                queue.insert_response(QueueItem::SharedPart(UsageGuard::new(part), 0));
+                queue.insert_response(OutboxItem::SharedPart(UsageGuard::new(part), 0));
             }
         });
     }
@@ -366,33 +377,33 @@ impl Outbox {
     /// Sets whether the current response has more parts to come. If so, new records queue behind it.
     pub(super) fn set_incomplete(&mut self, shared: &mut SharedOutboxState, is_incomplete: bool) {
         self.with_queue(shared, |queue, _| {
-            queue.gap = match queue.gap {
+            queue.placeholder = match queue.placeholder {
                 _ if !is_incomplete => None,
-                None => Some(ResponseGap {
+                None => Some(ResponsePlaceholder {
                     index: queue.items.len(),
                     blocked_bytes: 0,
                 }),
-                gap => gap,
+                placeholder => placeholder,
             };
         });
     }
 
-    /// Appends a run of records, which must already have been [acquired](RecordLog::acquire_fresh) for this outbox.
+    /// Appends a run of records, which must already have been [acquired](RecordLog::acquire_pending) for this outbox.
     pub(super) fn push_run(&mut self, shared: &mut SharedOutboxState, run: RecordRun) {
         self.with_queue(shared, |queue, _| {
             queue.unsent_bytes += run.bytes;
             // Runs must not be merged across the gap, because the rest of the response goes between them.
-            let is_first_after_gap = queue.gap.as_mut().is_some_and(|gap| {
-                gap.blocked_bytes += run.bytes;
-                gap.index == queue.items.len()
+            let is_first_after_gap = queue.placeholder.as_mut().is_some_and(|placeholder| {
+                placeholder.blocked_bytes += run.bytes;
+                placeholder.index == queue.items.len()
             });
             if !is_first_after_gap
-                && let Some(QueueItem::Records(last)) = queue.items.back_mut()
+                && let Some(OutboxItem::Records(last)) = queue.items.back_mut()
                 && last.try_merge(&run)
             {
                 return;
             }
-            queue.items.push_back(QueueItem::Records(run));
+            queue.items.push_back(OutboxItem::Records(run));
         });
     }
 
@@ -408,7 +419,7 @@ impl Outbox {
         let is_only_item = item_count == 1;
         let sole_run = match queue.items.front().filter(|_| item_count > 0) {
             None => return &[],
-            Some(QueueItem::Owned(item_len) | QueueItem::RecordTail(item_len))
+            Some(OutboxItem::Owned(item_len) | OutboxItem::RecordTail(item_len))
                 if is_only_item || *item_len >= GATHER_BYTES_MAX =>
             {
                 let unsent = queue
@@ -416,12 +427,12 @@ impl Outbox {
                     .get(queue.sent_offset..queue.sent_offset + item_len);
                 return unsent.unwrap_or_default();
             }
-            Some(QueueItem::SharedPart(part, sent_len))
+            Some(OutboxItem::SharedPart(part, sent_len))
                 if is_only_item || part.len() - sent_len >= BORROWED_BYTES_MIN =>
             {
                 return part.get(*sent_len..).unwrap_or_default();
             }
-            Some(QueueItem::Records(run)) if is_only_item => Some(*run),
+            Some(OutboxItem::Records(run)) if is_only_item => Some(*run),
             _ => None,
         };
         // During fan-out, many clients have the same single run queued, so the gathered bytes are reused.
@@ -457,31 +468,31 @@ impl Outbox {
         mut on_evicted: impl FnMut(u64, u32),
     ) {
         self.with_queue(shared, |queue, SharedOutboxState { log, .. }| {
-            let (unsent_bytes, gap) = (&mut queue.unsent_bytes, &mut queue.gap);
+            let (unsent_bytes, placeholder) = (&mut queue.unsent_bytes, &mut queue.placeholder);
             let mut position = 0;
-            let gap_index = gap.map_or(0, |gap| gap.index);
+            let gap_index = placeholder.map_or(0, |placeholder| placeholder.index);
             queue.items.retain_mut(|item| {
                 position += 1;
-                let QueueItem::Records(run) = item else {
+                let OutboxItem::Records(run) = item else {
                     return true;
                 };
-                let (start_number, bytes_before) = (run.first_number, run.bytes);
-                while run.count > 0 && run.first_number < cutoff {
+                let (start_number, bytes_before) = (run.first_position, run.bytes);
+                while run.count > 0 && run.first_position < cutoff {
                     run.advance(log.first_record_len(run));
                 }
-                let evicted_count = (run.first_number - start_number) as u32;
+                let evicted_count = (run.first_position - start_number) as u32;
                 if evicted_count > 0 {
                     *unsent_bytes -= bytes_before - run.bytes;
                     log.release(start_number, evicted_count);
                     on_evicted(run.fields.seq, evicted_count);
                 }
-                if let Some(gap) = gap {
+                if let Some(placeholder) = placeholder {
                     // Evicted bytes behind the gap no longer count as blocked. Removing an item before the gap moves
                     // the gap forward.
                     if position > gap_index {
-                        gap.blocked_bytes -= bytes_before - run.bytes;
+                        placeholder.blocked_bytes -= bytes_before - run.bytes;
                     } else {
-                        gap.index -= usize::from(run.count == 0);
+                        placeholder.index -= usize::from(run.count == 0);
                     }
                 }
                 run.count > 0
@@ -506,13 +517,13 @@ const POOLED_QUEUE_CAPACITY_MAX: usize = 32;
 pub(super) struct SharedOutboxState {
     pub(super) log: RecordLog,
     buffer_pool: ObjectPool<Vec<u8>>,
-    queue_pool: ObjectPool<Box<Queue>>,
+    queue_pool: ObjectPool<Box<OutboxQueue>>,
     /// Total memory usage of all outboxes.
     pub(super) usage: MemoryUsage,
     /// Total size of the shared response parts queued for clients, in bytes.
     pub(super) part_bytes: Arc<AtomicUsize>,
     /// Size of the member list snapshots that responses are being built from, in bytes.
-    pub(super) snapshot_bytes: Arc<AtomicUsize>,
+    pub(super) member_snapshot_bytes: Arc<AtomicUsize>,
 }
 
 impl SharedOutboxState {
@@ -524,10 +535,10 @@ impl SharedOutboxState {
         }
     }
 
-    fn recycle_queue(&mut self, queue: Box<Queue>) {
+    fn recycle_queue(&mut self, queue: Box<OutboxQueue>) {
         let item_capacity = queue.items.capacity();
         if item_capacity <= POOLED_QUEUE_CAPACITY_MAX {
-            let bytes = size_of::<Queue>() + item_capacity * REFERENCE_BYTES;
+            let bytes = size_of::<OutboxQueue>() + item_capacity * RUN_REFERENCE_BYTES;
             self.queue_pool.put(queue, bytes);
         }
     }
@@ -536,15 +547,15 @@ impl SharedOutboxState {
     #[inline]
     pub(super) fn response_bytes(&self) -> usize {
         let part_bytes = self.part_bytes.load(Ordering::Relaxed);
-        self.usage.responses + part_bytes + self.snapshot_bytes.load(Ordering::Relaxed)
+        self.usage.response_bytes + part_bytes + self.member_snapshot_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the total memory usage of client buffers.
-    pub(super) fn memory(&self) -> MemoryUsage {
+    pub(super) fn memory_usage(&self) -> MemoryUsage {
         MemoryUsage {
-            responses: self.response_bytes(),
-            records: self.log.memory_bytes(),
-            pooled: self.buffer_pool.total_bytes
+            response_bytes: self.response_bytes(),
+            record_bytes: self.log.memory_bytes(),
+            pooled_bytes: self.buffer_pool.total_bytes
                 + self.queue_pool.total_bytes
                 + self.log.buffer_pool.total_bytes,
             ..self.usage

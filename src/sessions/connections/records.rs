@@ -20,7 +20,7 @@
 use std::collections::VecDeque;
 
 use super::pool::ObjectPool;
-use crate::wire::encode::{push_success_header, push_uint, success_header_len, uint_len};
+use crate::wire::rpc_encode::{push_success_header, push_uint, success_header_len, uint_len};
 
 /// Record buffers larger than this many bytes are freed instead of pooled.
 const POOLED_RECORD_BYTES_MAX: usize = 1024;
@@ -40,7 +40,7 @@ pub(super) struct SubscriberFields {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RecordRun {
     /// Log position of the first record. Records are numbered consecutively in log order, independently of any `Seq`.
-    pub(super) first_number: u64,
+    pub(super) first_position: u64,
     pub(super) count: u32,
     /// Per-subscriber fields of the first record.
     pub(super) fields: SubscriberFields,
@@ -52,7 +52,7 @@ impl RecordRun {
     /// Appends `next` if it directly continues this run. Returns whether the runs were merged.
     pub(super) fn try_merge(&mut self, next: &Self) -> bool {
         let count = u64::from(self.count);
-        let is_contiguous = next.first_number == self.first_number + count
+        let is_contiguous = next.first_position == self.first_position + count
             && next.fields.seq == self.fields.seq
             && next.fields.query_id == self.fields.query_id.map(|id| id + count);
         if is_contiguous {
@@ -64,7 +64,7 @@ impl RecordRun {
 
     /// Removes the first record from the run, given its encoded length in bytes.
     pub(super) fn advance(&mut self, record_len: usize) {
-        self.first_number += 1;
+        self.first_position += 1;
         self.count -= 1;
         self.bytes -= record_len;
         self.fields.query_id = self.fields.query_id.map(|id| id + 1);
@@ -73,14 +73,14 @@ impl RecordRun {
 
 /// A message body, stored once for all subscribers. The header is added for each subscriber when sending.
 #[derive(Debug)]
-struct Record {
+struct SharedRecord {
     body: Vec<u8>,
     /// Offset of the one-byte placeholder for a query's ID in the body.
     query_id_offset: Option<u32>,
     ref_count: u32,
 }
 
-impl Record {
+impl SharedRecord {
     /// Returns the encoded length of the record for a subscriber, in bytes.
     fn encoded_len(&self, fields: SubscriberFields) -> usize {
         let template_len = success_header_len(fields.seq) + self.body.len();
@@ -107,7 +107,7 @@ impl Record {
 
 /// The batch of new records that is currently being fanned out.
 #[derive(Debug, Clone, Copy, Default)]
-struct FreshBatch {
+struct PendingBatch {
     count: u32,
     /// Total length of the record bodies, in bytes.
     body_bytes: usize,
@@ -118,10 +118,10 @@ struct FreshBatch {
 /// The shared log of records.
 #[derive(Debug, Default)]
 pub(super) struct RecordLog {
-    records: VecDeque<Record>,
+    records: VecDeque<SharedRecord>,
     /// Log position of the first record in `records`.
-    first_number: u64,
-    fresh_batch: FreshBatch,
+    first_position: u64,
+    pending_batch: PendingBatch,
     /// Total capacity of all record bodies, in bytes.
     body_bytes: usize,
     /// Number of records that are still referenced.
@@ -133,12 +133,12 @@ pub(super) struct RecordLog {
 impl RecordLog {
     /// Memory used, in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
-        self.body_bytes + self.records.len() * size_of::<Record>()
+        self.body_bytes + self.records.len() * size_of::<SharedRecord>()
     }
 
     /// Log position of the oldest record.
-    pub(super) const fn oldest_number(&self) -> u64 {
-        self.first_number
+    pub(super) const fn oldest_position(&self) -> u64 {
+        self.first_position
     }
 
     /// Number of records that have not been dropped yet.
@@ -147,8 +147,8 @@ impl RecordLog {
     }
 
     /// Number of records whose fan-out has not finished.
-    pub(super) const fn fresh_count(&self) -> u32 {
-        self.fresh_batch.count
+    pub(super) const fn pending_count(&self) -> u32 {
+        self.pending_batch.count
     }
 
     /// Appends a fresh record.
@@ -156,30 +156,30 @@ impl RecordLog {
         let mut buffer = self.buffer_pool.take();
         buffer.extend_from_slice(body);
         self.body_bytes += buffer.capacity();
-        self.records.push_back(Record {
+        self.records.push_back(SharedRecord {
             body: buffer,
             // Bodies derive from network messages, which are far smaller than 4 GiB.
             query_id_offset: query_id_offset.map(|offset| offset as u32),
             ref_count: 1,
         });
         self.live_count += 1;
-        self.fresh_batch.count += 1;
-        self.fresh_batch.body_bytes += body.len();
+        self.pending_batch.count += 1;
+        self.pending_batch.body_bytes += body.len();
     }
 
     /// Takes a reference, on behalf of one outbox, to as many fresh records as fit in `available_bytes`. Returns the
     /// run of those records, which may be empty.
-    pub(super) fn acquire_fresh(
+    pub(super) fn acquire_pending(
         &mut self,
         fields: SubscriberFields,
         available_bytes: usize,
     ) -> RecordRun {
-        let FreshBatch {
+        let PendingBatch {
             count, body_bytes, ..
-        } = self.fresh_batch;
+        } = self.pending_batch;
         let start = self.records.len() - count as usize;
         let mut run = RecordRun {
-            first_number: self.first_number + start as u64,
+            first_position: self.first_position + start as u64,
             count,
             fields,
             bytes: count as usize * success_header_len(fields.seq) + body_bytes,
@@ -187,7 +187,7 @@ impl RecordLog {
         // A query is never batched with other records, so at most one placeholder byte is replaced by an ID.
         run.bytes += fields.query_id.map_or(0, |id| uint_len(id) - 1);
         if run.bytes <= available_bytes {
-            self.fresh_batch.ref_count += 1;
+            self.pending_batch.ref_count += 1;
             return run;
         }
         // The whole batch does not fit, so reference individual records until the outbox is full.
@@ -206,15 +206,15 @@ impl RecordLog {
 
     /// Completes the fan-out of the fresh records, dropping any that no outbox references.
     pub(super) fn finish_fan_out(&mut self) {
-        let FreshBatch {
+        let PendingBatch {
             count, ref_count, ..
-        } = std::mem::take(&mut self.fresh_batch);
+        } = std::mem::take(&mut self.pending_batch);
         let start = self.records.len() - count as usize;
         for record in self.records.range_mut(start..) {
             record.ref_count += ref_count;
         }
         // Release the reference that each record held while it was fresh.
-        self.release(self.first_number + start as u64, count);
+        self.release(self.first_position + start as u64, count);
         // Records without subscribers were never referenced, so their numbers can be used again.
         for _ in 0..count {
             if self.records.back().is_some_and(|last| last.ref_count == 0) {
@@ -225,13 +225,13 @@ impl RecordLog {
 
     /// Converts a record number to an index into `records`.
     fn index_of(&self, number: u64) -> usize {
-        (number - self.first_number) as usize
+        (number - self.first_position) as usize
     }
 
-    /// Releases one reference to each of `count` consecutive records, starting at `first_number`. Records without
+    /// Releases one reference to each of `count` consecutive records, starting at `first_position`. Records without
     /// references are dropped.
-    pub(super) fn release(&mut self, first_number: u64, count: u32) {
-        let start = self.index_of(first_number);
+    pub(super) fn release(&mut self, first_position: u64, count: u32) {
+        let start = self.index_of(first_position);
         for record in self.records.range_mut(start..start + count as usize) {
             record.ref_count -= 1;
             if record.ref_count == 0 {
@@ -251,7 +251,7 @@ impl RecordLog {
             .is_some_and(|first| first.ref_count == 0)
         {
             self.records.pop_front();
-            self.first_number += 1;
+            self.first_position += 1;
         }
         if self.records.is_empty() && self.records.capacity() > EMPTY_LOG_CAPACITY_MAX {
             self.records = VecDeque::new();
@@ -260,7 +260,7 @@ impl RecordLog {
 
     /// Encodes the records of a run into `out`, stopping once `out` has at least `target_len` bytes.
     pub(super) fn gather(&self, run: &RecordRun, target_len: usize, out: &mut Vec<u8>) {
-        let (start, mut fields) = (self.index_of(run.first_number), run.fields);
+        let (start, mut fields) = (self.index_of(run.first_position), run.fields);
         for record in self.records.range(start..start + run.count as usize) {
             if out.len() >= target_len {
                 return;
@@ -272,20 +272,20 @@ impl RecordLog {
 
     /// Length of the first record of a run, in bytes.
     pub(super) fn first_record_len(&self, run: &RecordRun) -> usize {
-        let record = self.records.get(self.index_of(run.first_number));
+        let record = self.records.get(self.index_of(run.first_position));
         record.map_or(0, |record| record.encoded_len(run.fields))
     }
 
     /// Returns the record number below which all records must be evicted to free `bytes_to_free`. Each dropped
     /// reference frees another `reference_bytes`. The newest record is always kept.
     pub(super) fn eviction_cutoff(&self, bytes_to_free: usize, reference_bytes: usize) -> u64 {
-        let (mut cutoff, mut freed_bytes) = (self.first_number, 0);
+        let (mut cutoff, mut freed_bytes) = (self.first_position, 0);
         let newest_index = self.records.len().saturating_sub(1);
         for record in self.records.iter().take(newest_index) {
             if freed_bytes >= bytes_to_free {
                 break;
             }
-            freed_bytes += size_of::<Record>() + record.body.capacity();
+            freed_bytes += size_of::<SharedRecord>() + record.body.capacity();
             freed_bytes += record.ref_count as usize * reference_bytes;
             cutoff += 1;
         }

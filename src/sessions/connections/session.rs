@@ -64,14 +64,14 @@ pub(crate) type RequestKey = (u64, u64);
 /// The remote end of a connection, for log lines and `stats`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Peer {
+pub enum ClientAddr {
     /// A TCP client with this address.
     Tcp(SocketAddr),
     /// A client on a Unix socket. The number distinguishes such clients.
     Unix(u64),
 }
 
-impl fmt::Display for Peer {
+impl fmt::Display for ClientAddr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Tcp(address) => address.fmt(f),
@@ -122,11 +122,11 @@ pub(crate) enum PauseReason {
     /// The next response is waiting for memory.
     Memory,
     /// A multipart response is being sent.
-    Response,
+    MultipartResponse,
     /// An HTTP blocking query is waiting for a membership change.
     BlockingQuery,
     /// The connection carries a stream of server-sent events, and accepts no further requests.
-    Stream,
+    EventStream,
 }
 
 /// A client's progress through the handshake and authentication.
@@ -142,7 +142,7 @@ pub(crate) enum AuthState {
 
 /// Whether the connection is open or closing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Lifecycle {
+pub(super) enum ConnectionState {
     Open,
     /// No more requests are accepted. The connection is closed once the outbox is empty.
     Draining,
@@ -181,14 +181,14 @@ pub enum FlushAction {
 pub(crate) struct Session {
     generation: u32,
     pub(crate) service: Service,
-    pub(crate) peer: Peer,
+    pub(crate) peer: ClientAddr,
     pub(crate) auth_state: AuthState,
     pub(crate) expected_frame: ExpectedFrame,
     /// The reason the client's requests are paused, if they are.
     pub(crate) pause_reason: Option<PauseReason>,
-    pub(super) lifecycle: Lifecycle,
+    pub(super) connection_state: ConnectionState,
     /// Whether the client has closed its sending side.
-    pub(super) received_eof: bool,
+    pub(super) has_received_eof: bool,
     /// Number of failed authentication attempts.
     pub(crate) failed_auth_count: u8,
     /// Whether the client set `Extended` in its handshake, and therefore accepts records and fields that Serf's
@@ -214,7 +214,7 @@ pub(crate) struct Session {
     /// request of an HTTP or DNS client.
     pub(super) heartbeat: Option<&'static [u8]>,
     /// When the client last sent a request, read output, or had output queued into an empty outbox.
-    pub(super) last_progress: Instant,
+    pub(super) last_progress_at: Instant,
     pub(super) pace: SubscriberPace,
     /// Memory used by incomplete or deferred requests, in bytes.
     pub(super) request_bytes: usize,
@@ -227,12 +227,12 @@ pub(crate) struct Session {
 
 impl Session {
     pub(super) fn is_open(&self) -> bool {
-        self.lifecycle == Lifecycle::Open
+        self.connection_state == ConnectionState::Open
     }
 
     /// Whether the client has pending work. This includes a half-closed client, which must be closed after its last response.
     pub(super) fn has_pending_work(&self) -> bool {
-        !self.inbox.is_empty() || self.received_eof || self.has_more_output
+        !self.inbox.is_empty() || self.has_received_eof || self.has_more_output
     }
 
     /// Whether requests can be executed now: the connection is open, the client is not paused, and its outbox is
@@ -255,7 +255,7 @@ impl SessionTable {
         self.sessions.len()
     }
 
-    pub(super) fn insert(&mut self, now: Instant, peer: Peer, service: Service) -> SessionId {
+    pub(super) fn insert(&mut self, now: Instant, peer: ClientAddr, service: Service) -> SessionId {
         self.generation = self.generation.wrapping_add(1);
         let slot = self.sessions.insert(Session {
             generation: self.generation,
@@ -264,8 +264,8 @@ impl SessionTable {
             auth_state: AuthState::AwaitingHandshake,
             expected_frame: ExpectedFrame::Header,
             pause_reason: None,
-            lifecycle: Lifecycle::Open,
-            received_eof: false,
+            connection_state: ConnectionState::Open,
+            has_received_eof: false,
             failed_auth_count: 0,
             supports_extensions: false,
             has_monitor: false,
@@ -276,7 +276,7 @@ impl SessionTable {
             is_waiting_for_memory: false,
             deadline_timer: None,
             heartbeat: None,
-            last_progress: now,
+            last_progress_at: now,
             pace: SubscriberPace::CaughtUp,
             request_bytes: 0,
             inbox: Vec::new(),

@@ -14,8 +14,8 @@ use super::{ListPart, ListProgress, PART_TARGET_BYTES};
 use crate::cluster::Cluster;
 use crate::model::Member;
 use crate::sessions::connections::{AccountedSlice, Connections, SharedResponsePart, UsageGuard};
-use crate::sessions::filter::{FilterError, MemberFilter};
-use crate::util::expression::PROGRAM_BYTES_MAX;
+use crate::sessions::filter::{MemberFilter, MemberFilterError};
+use crate::util::go_regex::COMPILED_BYTES_MAX;
 use crate::util::time_slice::TimeSlice;
 
 /// How long an unused response stays cached.
@@ -47,8 +47,8 @@ impl FilterPass {
         &mut self,
         cluster: &dyn Cluster,
         slice: &TimeSlice,
-    ) -> Result<bool, FilterError> {
-        let mut slice = slice.check_every(MEMBERS_PER_CLOCK_CHECK);
+    ) -> Result<bool, MemberFilterError> {
+        let mut slice = slice.with_items_per_clock_read(MEMBERS_PER_CLOCK_CHECK);
         for member in self.snapshot.iter().skip(self.examined_count) {
             self.examined_count += 1;
             if self.filter.matches(cluster, member)? {
@@ -82,7 +82,7 @@ struct CachedList {
     owned_bytes: usize,
     /// Number of open cursors. The response is not freed while any remain.
     reader_count: usize,
-    last_used: Instant,
+    last_used_at: Instant,
     /// Whether the response reflects the current members and can be served to new clients.
     is_current: bool,
 }
@@ -154,7 +154,7 @@ impl ListCache {
         };
         snapshot_bytes
             + if is_filtered {
-                list_bytes + PROGRAM_BYTES_MAX
+                list_bytes + COMPILED_BYTES_MAX
             } else {
                 0
             }
@@ -174,14 +174,14 @@ impl ListCache {
         }
         let snapshot = self
             .snapshot
-            .get_or_insert_with(|| connections.share_snapshot(cluster.members(), 0));
+            .get_or_insert_with(|| connections.share_member_snapshot(cluster.members(), 0));
         let snapshot = Arc::clone(snapshot);
         let Some(filter) = filter else {
             let cursor = self.insert(connections, snapshot, 0);
             self.index_by_key(cache_key.into(), cursor.slot);
             return ListProgress::Sending(cursor);
         };
-        let overhead_bytes = size_of_val(&**snapshot) + PROGRAM_BYTES_MAX;
+        let overhead_bytes = size_of_val(&**snapshot) + COMPILED_BYTES_MAX;
         ListProgress::Filtering(Box::new(FilterPass {
             cache_key: cache_key.into(),
             version: self.version,
@@ -189,7 +189,9 @@ impl ListCache {
             snapshot: UsageGuard::new(&snapshot),
             examined_count: 0,
             selected: Vec::new(),
-            _reservation: UsageGuard::new(&connections.share_snapshot(Vec::new(), overhead_bytes)),
+            _reservation: UsageGuard::new(
+                &connections.share_member_snapshot(Vec::new(), overhead_bytes),
+            ),
         }))
     }
 
@@ -206,7 +208,7 @@ impl ListCache {
             selected,
             ..
         } = filter_pass;
-        let members = connections.share_snapshot(selected, 0);
+        let members = connections.share_member_snapshot(selected, 0);
         let owned_bytes = size_of_val(&**members);
         let cursor = self.insert(connections, members, owned_bytes);
         // If the members changed during the filter pass, the result is valid for this client only.
@@ -240,7 +242,7 @@ impl ListCache {
             }
             let mut bytes = Vec::new();
             let next_index = encode_part(&entry.members, start, &mut bytes);
-            let part = connections.share_part(bytes);
+            let part = connections.share_response_part(bytes);
             // Cache the new part, unless the response is stale or the cache is full.
             if let Err(position) = position
                 && entry.is_current
@@ -282,7 +284,7 @@ impl ListCache {
             parts: Vec::new(),
             owned_bytes,
             reader_count: 1,
-            last_used: connections.now,
+            last_used_at: connections.now,
             is_current: true,
         });
         ListCursor {
@@ -317,7 +319,7 @@ impl ListCache {
         let slot = cursor.slot;
         if let Some(entry) = self.entries.get_mut(slot) {
             entry.reader_count -= 1;
-            entry.last_used = now;
+            entry.last_used_at = now;
             if entry.reader_count == 0 && !entry.is_current {
                 self.entries.remove(slot);
             }
@@ -360,7 +362,7 @@ impl ListCache {
         let entries = &self.entries;
         let is_unused = |slot| {
             let entry: Option<&CachedList> = entries.get(slot);
-            entry.is_none_or(|entry| entry.reader_count == 0 && entry.last_used <= cutoff)
+            entry.is_none_or(|entry| entry.reader_count == 0 && entry.last_used_at <= cutoff)
         };
         let unused_entries = self.slots_by_key.extract_if(|_, slot| is_unused(*slot));
         for (_, slot) in unused_entries.collect::<Vec<_>>() {

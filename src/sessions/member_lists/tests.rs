@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::*;
 use crate::cluster::testing::FakeCluster;
 use crate::rpc::members::encode_list_part;
-use crate::sessions::{Peer, Service};
+use crate::sessions::{ClientAddr, Service};
 use crate::wire::rpc::{MembersFilteredRequest, MembersResponse, Text, push_value};
 
 /// Returns a cluster of `n1` and `peer_count` other nodes.
@@ -47,7 +47,7 @@ impl Fixture {
         filter: Option<MemberFilter>,
     ) -> SessionId {
         let Self(sessions) = self;
-        let (now, peer) = (sessions.now(), Peer::Unix(0));
+        let (now, peer) = (sessions.now(), ClientAddr::Unix(0));
         let session = sessions.connections.accept(now, peer, Service::Rpc);
         sessions.begin_list(cluster, RequestId { session, seq: 0 }, cache_key, filter);
         session
@@ -58,7 +58,7 @@ impl Fixture {
         &mut self,
         cluster: &FakeCluster,
         request: &MembersFilteredRequest<'_>,
-    ) -> (usize, Result<Vec<SharedResponsePart>, FilterError>) {
+    ) -> (usize, Result<Vec<SharedResponsePart>, MemberFilterError>) {
         let mut cache_key = Vec::new();
         push_value(&mut cache_key, request);
         let id = self.begin_list(cluster, &cache_key, MemberFilter::compile(request).ok());

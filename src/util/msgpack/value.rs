@@ -70,7 +70,7 @@ impl<'a> From<&'a [u8]> for Payload<'a> {
 
 /// Deserializes nil as the type's default value, as Go decodes nil to the zero value.
 #[inline(never)]
-pub(crate) fn or_zero<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+pub(crate) fn nil_as_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
     T: Deserialize<'de> + Default,
@@ -162,7 +162,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Payload<'a> {
 
 impl<'de: 'a, 'a> Deserialize<'de> for Bytes<'a> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        or_zero(deserializer).map(Self)
+        nil_as_default(deserializer).map(Self)
     }
 }
 

@@ -141,7 +141,7 @@ fn message_round_trips_and_parses_with_simple_dns() {
         Rdata::Ptr(name("n1.serf")),
         Rdata::text(&[b'a'; 300]),
     ];
-    let mut message = start_message(512);
+    let mut message = begin_message(512);
     message.push(&question).unwrap();
     let mut message = message.answer();
     for data in &records {
@@ -151,7 +151,7 @@ fn message_round_trips_and_parses_with_simple_dns() {
             .unwrap();
         assert_eq!(
             message.as_slice().len() - len_before,
-            CompressedRecord::wire_len(data)
+            CompressedRecord::encoded_len(data)
         );
     }
     let bytes = message.finish();
@@ -188,7 +188,7 @@ fn size_limit_is_inclusive() {
     let question = Question::new_in(Name::root(), Rtype::A);
     // The header takes 12 bytes, and a question for the root name takes 5.
     for (bytes_max, fits) in [(17, true), (16, false)] {
-        let mut message = start_message(bytes_max);
+        let mut message = begin_message(bytes_max);
         assert_eq!(message.push(&question).is_ok(), fits);
         assert_eq!(message.finish().len(), if fits { 17 } else { 12 });
     }

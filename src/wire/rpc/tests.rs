@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::util::msgpack::decode;
-use crate::wire::encode::push_member;
+use crate::wire::rpc_encode::push_member;
 
 #[test]
 fn member_encoding_matches_serf() {
@@ -30,9 +30,9 @@ fn member_address_must_be_4_or_16_bytes() {
         (b"", None),
         (b"\x0a\0\0\0\x01", None),
     ] {
-        let member = Member {
+        let member = RpcMember {
             addr: Bytes(bytes),
-            ..Member::default()
+            ..RpcMember::default()
         };
         let addr = member.into_member().map(|member| member.addr.to_string());
         assert_eq!(addr.as_deref(), expected);

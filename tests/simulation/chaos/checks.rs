@@ -138,7 +138,7 @@ impl ChaosRun {
                 self.trace(format_args!("n{} has left", id.0));
                 self.schedule(SECOND, DeferredAction::Stop(id));
             }
-            NodeEvent::Output(Output::Evicted { reason }) => {
+            NodeEvent::Output(Output::NameConflictLost { reason }) => {
                 panic!("n{} is evicted: {reason}", id.0)
             }
             NodeEvent::Output(Output::Completed {
@@ -153,7 +153,13 @@ impl ChaosRun {
                     self.schedule(SECOND, DeferredAction::Stop(id));
                 }
                 if self.pending_joins.remove(&(id, operation_id))
-                    && matches!(outcome, OperationOutcome::Joined { count: 0, .. })
+                    && matches!(
+                        outcome,
+                        OperationOutcome::Joined {
+                            joined_count: 0,
+                            ..
+                        }
+                    )
                 {
                     self.schedule(5 * SECOND, DeferredAction::Join(id));
                 }

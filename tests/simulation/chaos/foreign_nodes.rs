@@ -85,7 +85,7 @@ impl ChaosRun {
         );
         self.summary.clones += 1;
         let is_eviction =
-            |event: &NodeEvent| matches!(event, NodeEvent::Output(Output::Evicted { .. }));
+            |event: &NodeEvent| matches!(event, NodeEvent::Output(Output::NameConflictLost { .. }));
         while !self.sim.node(clone_node).events.iter().any(is_eviction) {
             let elapsed = self.sim.now - start;
             assert!(

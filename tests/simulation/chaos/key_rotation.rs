@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use serfling::cluster::Cluster;
-use serfling::gossip::internals::{Key, Keyring};
+use serfling::gossip::internals::{EncryptionKey, Keyring};
 use serfling::model::{ClusterError, KeyOperation, KeyReport, Operation, OperationId};
 
 use super::{ChaosRun, FaultProfile, SECOND};
@@ -34,8 +34,8 @@ enum RotationStep {
 /// A key rotation in progress.
 #[derive(Debug)]
 struct Rotation {
-    old_key: Key,
-    new_key: Key,
+    old_key: EncryptionKey,
+    new_key: EncryptionKey,
     step: RotationStep,
     /// The process and operation that are executing the current step.
     in_flight: Option<(ProcessId, OperationId)>,
@@ -55,9 +55,9 @@ pub(super) struct KeyOperator {
 }
 
 /// Derives an encryption key from `id`, cycling through the three AES key lengths.
-fn test_key(id: u8) -> Key {
+fn test_key(id: u8) -> EncryptionKey {
     let len = [16, 24, 32][usize::from(id % 3)];
-    Key::new(&vec![id; len]).expect("a key")
+    EncryptionKey::new(&vec![id; len]).expect("a key")
 }
 
 impl KeyOperator {
@@ -182,7 +182,7 @@ impl ChaosRun {
             return;
         }
         (rotation.in_flight, rotation.attempt_at) = (None, now + NEXT_ATTEMPT_DELAY);
-        let succeeded = error.is_none() && report.nodes >= running_count;
+        let succeeded = error.is_none() && report.node_count >= running_count;
         if (succeeded || !operator.is_careful) && operator.advance_step() {
             self.summary.key_rotations += 1;
         }

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use rand::RngExt;
-use serfling::agent::config::{Config, EventScript};
+use serfling::agent::config::{Config, EventHandler};
 use serfling::cluster::Cluster;
 use serfling::model::EventFilter;
 use serfling::model::{MemberStatus, Operation};
 use serfling::rpc;
 use serfling::serf::SerfConfig;
-use serfling::serf::internals::{Coalescer, FLUSH_INTERVAL};
+use serfling::serf::internals::{Coalescer, DEFAULT_FLUSH_INTERVAL};
 
 use super::workload::CLIENTS_PER_NODE_MAX;
 use super::{ChaosRun, DeferredAction, FaultProfile, SECOND};
@@ -38,13 +38,13 @@ impl ChaosRun {
             config.gossip.seeds.clear();
         }
         let mut rpc_config = rpc::Config::default();
-        rpc_config.auth_key = self.auth_token.as_deref().map(Into::into);
+        rpc_config.auth_token = self.auth_token.as_deref().map(Into::into);
         rpc_config.outbox_bytes_max = 128 * 1024;
         rpc_config.clients_max = CLIENTS_PER_NODE_MAX;
         let uses_retry_join = !rejoins_from_snapshot && !is_passive_seed && self.chance(0.4);
         let agent_config = self.agent_config(node, uses_retry_join);
         let snapshot = config.snapshot.as_ref().expect("every node has a snapshot");
-        let recovered = snapshot.recovered().clone();
+        let recovered = snapshot.state().clone();
         self.sim.spawn_with(node, config, rpc_config, agent_config);
         let id = self.process_id(node).expect("the node is running");
         self.randomize_disk_latency(id);
@@ -69,7 +69,7 @@ impl ChaosRun {
     /// Builds the agent's configuration: a query handler and, optionally, `retry_join`.
     fn agent_config(&mut self, node: usize, uses_retry_join: bool) -> Config {
         let mut config = AgentDriver::default_config();
-        config.event_handlers = vec![EventScript {
+        config.event_handlers = vec![EventHandler {
             filters: vec![EventFilter::Query(None)],
             script: "respond.sh".into(),
         }];
@@ -102,7 +102,7 @@ impl ChaosRun {
         }
         config.gossip.envelope.compress = node.is_multiple_of(3);
         config.coalescer = node.is_multiple_of(2).then(Coalescer::default);
-        config.early_done = node.is_multiple_of(5);
+        config.complete_queries_early = node.is_multiple_of(5);
         if self.profile == FaultProfile::AllFaults && self.options.seed % 8 == 7 {
             // Keep the event history so small that events are evicted before every node has them. Such losses must
             // be reported.
@@ -189,7 +189,7 @@ impl ChaosRun {
         self.ledger.processes.remove(&id);
         // With a reliable disk, everything older than the snapshot's flush interval, plus a margin, has been
         // persisted.
-        let persisted_until = self.sim.now - FLUSH_INTERVAL - SECOND / 10;
+        let persisted_until = self.sim.now - DEFAULT_FLUSH_INTERVAL - SECOND / 10;
         self.history
             .record_exit(node, is_disk_reliable.then_some(persisted_until));
         self.rejoining_from_snapshot.remove(&id);

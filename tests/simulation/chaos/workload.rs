@@ -6,7 +6,7 @@ use rand::RngExt;
 use rmpv::Value;
 use serfling::cluster::Cluster;
 use serfling::model::ClusterError;
-use serfling::rpc::{Peer, Service, SessionId};
+use serfling::rpc::{ClientAddr, Service, SessionId};
 use serfling::wire::rpc::Command;
 
 use super::ChaosRun;
@@ -30,7 +30,7 @@ impl ChaosRun {
         };
         let now = self.sim.now;
         self.next_peer_id += 1;
-        let peer = Peer::Unix(self.next_peer_id);
+        let peer = ClientAddr::Unix(self.next_peer_id);
         let process = self.sim.node(node);
         let run = process.run_number;
         let session_id = process.core.accept(now, peer, Service::Rpc);

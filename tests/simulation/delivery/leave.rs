@@ -42,7 +42,7 @@ fn leave_during_a_partition_reports_the_events_since_the_partition() {
             scenario.send_at_interval(&[2], 3, MILLISECOND);
             assert_eq!(
                 scenario.leave(2),
-                OperationOutcome::LeftUnconfirmed { events: 3 }
+                OperationOutcome::LeftUnconfirmed { event_count: 3 }
             );
         }
     }
@@ -58,7 +58,7 @@ fn leave_after_a_restart_during_a_partition_reports_all_events() {
     scenario.send_at_interval(&[2], 3, MILLISECOND);
     assert_eq!(
         scenario.leave(2),
-        OperationOutcome::LeftUnconfirmed { events: 3 }
+        OperationOutcome::LeftUnconfirmed { event_count: 3 }
     );
 }
 

@@ -4,7 +4,8 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rmpv::Value;
 use serfling::gossip::internals::{
-    Ack, Envelope, EnvelopeConfig, MembershipUpdate, Message, PacketScratch, Versions,
+    Ack, EnvelopeCodec, EnvelopeConfig, GossipMessage, MembershipUpdate, PacketScratch,
+    ProtocolVersions,
 };
 use serfling::serf::internals::{
     ConflictResponse, JoinMessage, LeaveMessage, QueryMessage, QueryResponseMessage,
@@ -28,8 +29,8 @@ const QUERY_FLAG_ACK: u32 = 1;
 pub(super) struct Attacker {
     config: EnvelopeConfig,
     /// The envelope for outgoing packets, which is unencrypted if the attacker lacks the key.
-    outgoing_envelope: Envelope,
-    incoming_envelope: Envelope,
+    outgoing_envelope: EnvelopeCodec,
+    incoming_envelope: EnvelopeCodec,
     rng: StdRng,
     node_count: usize,
     /// A counter that makes forged names and query IDs unique.
@@ -42,8 +43,8 @@ impl Attacker {
         outgoing_config.keyring = config.keyring.clone().filter(|_| !is_keyless);
         outgoing_config.compress = false;
         Self {
-            outgoing_envelope: Envelope::new(outgoing_config),
-            incoming_envelope: Envelope::new(config.clone()),
+            outgoing_envelope: EnvelopeCodec::new(outgoing_config),
+            incoming_envelope: EnvelopeCodec::new(config.clone()),
             config,
             rng: StdRng::seed_from_u64(3),
             node_count,
@@ -86,16 +87,16 @@ impl Attacker {
             addr: Some(attacker_addr.ip()),
             port: attacker_addr.port(),
             meta,
-            versions: Some(Versions::CURRENT),
+            versions: Some(ProtocolVersions::CURRENT),
             ..MembershipUpdate::default()
         };
-        Message::Update(alive).to_bytes()
+        GossipMessage::Update(alive).to_bytes()
     }
 
     /// Returns the message with which the attacker leaves. In memberlist, a node leaves by declaring itself dead.
     pub(super) fn leave_message(&self) -> Option<Vec<u8>> {
         let dead = MembershipUpdate::dead(ATTACKER_NAME, LEAVE_INCARNATION, ATTACKER_NAME);
-        Some(Message::Update(dead).to_bytes())
+        Some(GossipMessage::Update(dead).to_bytes())
     }
 
     /// Forges a random message: a false membership update, a spoofed member, an intent, an event, a query, or
@@ -109,10 +110,9 @@ impl Attacker {
             _ => id / 100,
         };
         match rng.random_range(0..12) {
-            0 => {
-                Message::Update(MembershipUpdate::dead(node.as_str(), incarnation, "x")).to_bytes()
-            }
-            1 => Message::Update(MembershipUpdate::suspect(node.as_str(), incarnation, "x"))
+            0 => GossipMessage::Update(MembershipUpdate::dead(node.as_str(), incarnation, "x"))
+                .to_bytes(),
+            1 => GossipMessage::Update(MembershipUpdate::suspect(node.as_str(), incarnation, "x"))
                 .to_bytes(),
             2 | 3 => self.spoofed_alive_message(&format!("spoofed-{id}"), 1, b""),
             // Advertise a real member's name at the attacker's address, which causes a name conflict.
@@ -195,13 +195,13 @@ impl Attacker {
         };
         let mut replies = Vec::new();
         for message in messages {
-            match Message::decode(message) {
+            match GossipMessage::decode(message) {
                 // Ack only the attacker's own name. Acking for other names would let it pose as many members.
-                Ok(Message::Ping(ping)) if ping.node == ATTACKER_NAME => {
+                Ok(GossipMessage::Ping(ping)) if ping.node == ATTACKER_NAME => {
                     let ack = Ack::new(ping.seq, &[1; 30]);
-                    replies.push(Message::Ack(ack).to_bytes());
+                    replies.push(GossipMessage::Ack(ack).to_bytes());
                 }
-                Ok(Message::User(body)) => {
+                Ok(GossipMessage::User(body)) => {
                     if let Ok(query) = QueryMessage::decode(body) {
                         replies.extend((0..5).map(|_| self.forge_response(rng, &query)));
                     }
@@ -241,7 +241,7 @@ impl Attacker {
 fn encode_user_message(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut body = Vec::new();
     encode(&mut body);
-    Message::User(&body).to_bytes()
+    GossipMessage::User(&body).to_bytes()
 }
 
 fn encode_request(command: Command, seq: u32, body: Value, out: &mut Vec<u8>) {

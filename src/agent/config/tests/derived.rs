@@ -70,7 +70,8 @@ fn invalid_timing_and_memory_values_cause_one_error_each() {
         ),
     ] {
         let (_directory, paths) = write_config_files(&[json]);
-        let (_, report) = Config::load_with_report(Settings::default(), &paths, PipePolicy::Read);
+        let (_, report) =
+            Config::load_with_report(RawSettings::default(), &paths, PipePolicy::Read);
         let errors: Vec<_> = report.errors.iter().map(ToString::to_string).collect();
         assert!(
             matches!(&errors[..], [error] if error.starts_with(expected)),

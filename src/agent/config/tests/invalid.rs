@@ -6,13 +6,13 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::time::Duration;
 
-use super::super::{Config, PipePolicy, Settings};
+use super::super::{Config, PipePolicy, RawSettings};
 use super::{load, load_error, write_config_files};
 
 #[test]
 fn missing_or_oversized_file_error_includes_path() {
     let files = ["/nonexistent/x.json".into()];
-    let error = Config::load(Settings::default(), &files, PipePolicy::Read).unwrap_err();
+    let error = Config::load(RawSettings::default(), &files, PipePolicy::Read).unwrap_err();
     let message = error.to_string();
     assert!(
         message.starts_with("cannot read /nonexistent/x.json: No such file"),
@@ -102,7 +102,8 @@ fn files_that_are_not_plain_json_get_specific_errors() {
 fn all_errors_in_a_file_are_reported() {
     let text = "{\"bnd\": \"10.0.0.1\",\n\"retry_interval\": 5,\n\"mdns\": {\"x\": 1, \"disable_ipv4\": 1},\n\"protocol\": 9, \"node_name\": \"a\"}";
     let (_dir, paths) = write_config_files(&[text]);
-    let (config, report) = Config::load_with_report(Settings::default(), &paths, PipePolicy::Read);
+    let (config, report) =
+        Config::load_with_report(RawSettings::default(), &paths, PipePolicy::Read);
     let errors: Vec<_> = report.errors.iter().map(ToString::to_string).collect();
     let fragments = [
         "0.json:1: unknown option \"bnd\"; did you mean \"bind\"?",
@@ -298,7 +299,7 @@ fn unusual_values_cause_warnings_and_are_corrected() {
         ),
     ] {
         let (directory, paths) = write_config_files(&[json]);
-        let (_, warnings) = Config::load(Settings::default(), &paths, PipePolicy::Read).unwrap();
+        let (_, warnings) = Config::load(RawSettings::default(), &paths, PipePolicy::Read).unwrap();
         let directory = directory.path().to_str().unwrap();
         let warnings: Vec<_> = warnings
             .iter()
@@ -372,7 +373,8 @@ fn errors_from_all_files_and_options_are_collected() {
         r#"{"log_level": "loud", "tags_file": "t", "tags": {"a": "b"}}"#,
         "{",
     ]);
-    let (config, report) = Config::load_with_report(Settings::default(), &paths, PipePolicy::Read);
+    let (config, report) =
+        Config::load_with_report(RawSettings::default(), &paths, PipePolicy::Read);
     let directory = directory.path().to_str().unwrap();
     let errors: Vec<_> = report
         .errors

@@ -8,7 +8,7 @@ use super::*;
 #[test]
 fn ping_decodes_from_non_canonical_encoding() {
     let bytes = b"\x00\x84\xa4Node\xc4\x02n1\xa4junk\x93\x01\x80\xc0\xa5SeqNo\xd3\0\0\0\0\0\0\x01\0\xaaSourceAddr\xc0";
-    let Message::Ping(ping) = Message::decode(bytes).unwrap() else {
+    let GossipMessage::Ping(ping) = GossipMessage::decode(bytes).unwrap() else {
         panic!("expected a ping");
     };
     let expected = Ping {
@@ -21,7 +21,7 @@ fn ping_decodes_from_non_canonical_encoding() {
 
 #[test]
 fn decode_errors_describe_the_invalid_input() {
-    let error_message = |bytes: &[u8]| Message::decode(bytes).unwrap_err().to_string();
+    let error_message = |bytes: &[u8]| GossipMessage::decode(bytes).unwrap_err().to_string();
     assert_eq!(error_message(b""), "missing message type byte");
     assert_eq!(
         error_message(b"\x06"),
@@ -48,8 +48,8 @@ fn versions_must_be_six_bytes_or_empty() {
     let decode_versions = |version_bytes: &[u8]| {
         let mut bytes = b"\x04\x81\xa3Vsn".to_vec();
         RawWriter(&mut bytes).bytes(version_bytes);
-        match Message::decode(&bytes) {
-            Ok(Message::Update(update)) => Ok(update.versions),
+        match GossipMessage::decode(&bytes) {
+            Ok(GossipMessage::Update(update)) => Ok(update.versions),
             Ok(other) => panic!("{other:?}"),
             Err(error) => Err(error.to_string()),
         }
@@ -57,7 +57,7 @@ fn versions_must_be_six_bytes_or_empty() {
     assert_eq!(decode_versions(b""), Ok(None));
     assert_eq!(
         decode_versions(&[1, 5, 2, 2, 5, 5]),
-        Ok(Some(Versions::CURRENT))
+        Ok(Some(ProtocolVersions::CURRENT))
     );
     for invalid in [&[1, 5, 2][..], &[1, 5, 2, 2, 5], &[1, 5, 2, 2, 5, 5, 9]] {
         let error = decode_versions(invalid).unwrap_err();
@@ -67,11 +67,14 @@ fn versions_must_be_six_bytes_or_empty() {
 
 #[test]
 fn node_name_length_is_limited() {
-    for (length, is_valid) in [(NAME_BYTES_MAX, true), (NAME_BYTES_MAX + 1, false)] {
+    for (length, is_valid) in [
+        (NODE_NAME_BYTES_MAX, true),
+        (NODE_NAME_BYTES_MAX + 1, false),
+    ] {
         let name = "x".repeat(length);
         for (node, from) in [(&*name, "x"), ("x", &*name)] {
-            let dead = Message::Update(MembershipUpdate::dead(node, 1, from)).to_bytes();
-            assert_eq!(Message::decode(&dead).is_ok(), is_valid);
+            let dead = GossipMessage::Update(MembershipUpdate::dead(node, 1, from)).to_bytes();
+            assert_eq!(GossipMessage::decode(&dead).is_ok(), is_valid);
         }
         let mut node = Vec::new();
         MembershipUpdate {
@@ -89,7 +92,7 @@ fn node_name_length_is_limited() {
 /// Builds one message of each type from `fields`, and runs `check` on it.
 fn for_each_message_type(
     fields: &MessageFields,
-    check: impl Fn(Message<'_>) -> Result<(), TestCaseError>,
+    check: impl Fn(GossipMessage<'_>) -> Result<(), TestCaseError>,
 ) {
     let MessageFields {
         seq_or_incarnation,
@@ -108,12 +111,12 @@ fn for_each_message_type(
         ..Ping::default()
     };
     let messages = [
-        Message::Ping(Ping {
+        GossipMessage::Ping(Ping {
             seq: *seq_or_incarnation,
             node: node.into(),
             ..source.clone()
         }),
-        Message::IndirectPing(Ping {
+        GossipMessage::IndirectPing(Ping {
             seq: *seq_or_incarnation,
             target: *addr,
             port: *port,
@@ -121,10 +124,10 @@ fn for_each_message_type(
             nack: *nack,
             ..source
         }),
-        Message::Ack(Ack::new(*seq_or_incarnation, payload)),
-        Message::Nack(*seq_or_incarnation),
-        Message::Update(MembershipUpdate::suspect(node, *seq_or_incarnation, sender)),
-        Message::Update(MembershipUpdate {
+        GossipMessage::Ack(Ack::new(*seq_or_incarnation, payload)),
+        GossipMessage::Nack(*seq_or_incarnation),
+        GossipMessage::Update(MembershipUpdate::suspect(node, *seq_or_incarnation, sender)),
+        GossipMessage::Update(MembershipUpdate {
             incarnation: *seq_or_incarnation,
             node: node.into(),
             addr: *addr,
@@ -132,11 +135,11 @@ fn for_each_message_type(
             meta: payload,
             versions: versions
                 .as_ref()
-                .and_then(|versions| Versions::from_bytes(versions)),
+                .and_then(|versions| ProtocolVersions::from_bytes(versions)),
             ..MembershipUpdate::default()
         }),
-        Message::Update(MembershipUpdate::dead(node, *seq_or_incarnation, sender)),
-        Message::User(payload),
+        GossipMessage::Update(MembershipUpdate::dead(node, *seq_or_incarnation, sender)),
+        GossipMessage::User(payload),
     ];
     for message in messages {
         check(message).unwrap();
@@ -210,8 +213,8 @@ proptest! {
     fn gossip_messages_round_trip(fields in any_fields()) {
         for_each_message_type(&fields, |message| {
             let bytes = message.to_bytes();
-            prop_assert_eq!(Message::decode(&bytes).unwrap(), message.clone());
-            if !matches!(message, Message::User(_)) {
+            prop_assert_eq!(GossipMessage::decode(&bytes).unwrap(), message.clone());
+            if !matches!(message, GossipMessage::User(_)) {
                 check_canonical_encoding(&bytes[1..])?;
             }
             Ok(())
@@ -235,7 +238,7 @@ proptest! {
         for_each_message_type(&fields, |message| {
             let bytes = message.to_bytes();
             let truncated = &bytes[..truncation_point.index(bytes.len())];
-            prop_assert!(matches!(message, Message::User(_)) || Message::decode(truncated).is_err());
+            prop_assert!(matches!(message, GossipMessage::User(_)) || GossipMessage::decode(truncated).is_err());
             Ok(())
         });
     }
@@ -246,6 +249,6 @@ fn deep_nesting_in_an_unknown_field_is_an_error() {
     let mut bytes = b"\x00\x82\xa1x".to_vec();
     // Each 0x91 opens an array of one element.
     bytes.extend_from_slice(&[0x91; 4000]);
-    let error = Message::decode(&bytes).unwrap_err();
+    let error = GossipMessage::decode(&bytes).unwrap_err();
     assert!(error.to_string().contains("depth limit"), "{error}");
 }

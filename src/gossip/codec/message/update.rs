@@ -11,16 +11,17 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
 use super::{
-    MESSAGE_BYTES_MAX, MessageType, NAME_BYTES_MAX, WireError, begin_message, decode_fields,
-    deserialize_addr, deserialize_bytes, deserialize_name, length_error, parse_addr, write_addr,
+    MESSAGE_BYTES_MAX, MessageDecodeError, MessageType, NODE_NAME_BYTES_MAX, begin_message,
+    decode_fields, deserialize_addr, deserialize_bytes, deserialize_name, length_error, parse_addr,
+    write_addr,
 };
-use crate::gossip::codec::extension::{Extensions, RecordType};
+use crate::gossip::codec::extension::{ExtensionType, Extensions};
 use crate::gossip::diagnostics::journal::TcpOutcome;
 use crate::model::VersionRange;
 use crate::util::lossless;
 use crate::util::msgpack::RawWriter;
 use crate::util::msgpack::frame::split_text;
-use crate::util::msgpack::value::or_zero;
+use crate::util::msgpack::value::nil_as_default;
 
 /// The state of a node, as seen by another node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -37,7 +38,7 @@ pub enum NodeState {
 }
 
 impl NodeState {
-    const fn from_number(number: u64) -> Option<Self> {
+    const fn from_code(number: u64) -> Option<Self> {
         Some(match number {
             0 => Self::Alive,
             1 => Self::Suspect,
@@ -57,7 +58,7 @@ pub struct MembershipUpdate<'a> {
     pub state: NodeState,
     /// The node's incarnation number, a version counter that the node increments to refute a suspicion. An alive
     /// update overrides any update with a lower incarnation.
-    #[serde(deserialize_with = "or_zero")]
+    #[serde(deserialize_with = "nil_as_default")]
     pub incarnation: u32,
     /// Name of the node.
     #[serde(borrow, alias = "Name", deserialize_with = "deserialize_name")]
@@ -70,14 +71,14 @@ pub struct MembershipUpdate<'a> {
     #[serde(deserialize_with = "deserialize_addr")]
     pub addr: Option<IpAddr>,
     /// Gossip port of the node; 0 means the default port.
-    #[serde(deserialize_with = "or_zero")]
+    #[serde(deserialize_with = "nil_as_default")]
     pub port: u16,
     /// The delegate's metadata. Serf stores the tags here.
     #[serde(deserialize_with = "deserialize_bytes")]
     pub meta: &'a [u8],
     /// Protocol versions of the node; `None` for very old nodes, which don't send them.
     #[serde(rename = "Vsn", deserialize_with = "deserialize_versions")]
-    pub versions: Option<Versions>,
+    pub versions: Option<ProtocolVersions>,
     /// The extension records.
     #[serde(rename = "X")]
     pub extensions: UpdateExtensions,
@@ -87,7 +88,7 @@ pub struct MembershipUpdate<'a> {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UpdateExtensions {
     /// In suspect messages: the outcome of the TCP ping, so that every member can diagnose the failure.
-    pub tcp: TcpOutcome,
+    pub tcp_outcome: TcpOutcome,
     /// In alive messages and push/pulls: the node runs serfling. Serf agents drop the record when they forward an
     /// update, so `false` does not imply that the node is a Serf agent.
     pub is_serfling: bool,
@@ -96,12 +97,14 @@ pub struct UpdateExtensions {
 impl From<Extensions<'_>> for UpdateExtensions {
     /// Parses the records. An unknown TCP outcome code, which a newer version may send, becomes `NotAttempted`.
     fn from(records: Extensions<'_>) -> Self {
-        let code = records.get(RecordType::TcpOutcome).and_then(<[u8]>::first);
+        let code = records
+            .get(ExtensionType::TcpOutcome)
+            .and_then(<[u8]>::first);
         Self {
-            tcp: code.map_or(TcpOutcome::NotAttempted, |code| {
+            tcp_outcome: code.map_or(TcpOutcome::NotAttempted, |code| {
                 TcpOutcome::from_code(*code)
             }),
-            is_serfling: records.get(RecordType::Serfling).is_some(),
+            is_serfling: records.get(ExtensionType::SerflingMark).is_some(),
         }
     }
 }
@@ -142,7 +145,7 @@ impl<'a> MembershipUpdate<'a> {
     pub(in crate::gossip) fn decode_message(
         kind: MessageType,
         body: &'a [u8],
-    ) -> Result<Self, WireError> {
+    ) -> Result<Self, MessageDecodeError> {
         let update = Self::decode(kind, body)?;
         let state = match kind {
             MessageType::Suspect => NodeState::Suspect,
@@ -165,7 +168,7 @@ impl<'a> MembershipUpdate<'a> {
         let mut writer = begin_message(kind, out);
         let tcp_code = self
             .extensions
-            .tcp
+            .tcp_outcome
             .code()
             .filter(|_| kind == MessageType::Suspect);
         writer.map(if tcp_code.is_some() { 4 } else { 3 });
@@ -176,20 +179,20 @@ impl<'a> MembershipUpdate<'a> {
         writer.static_str("Node").text(&self.node);
         if let Some(code) = tcp_code {
             // A single record: its type, a length of 1, and the code.
-            Extensions::new(&[RecordType::TcpOutcome.into(), 1, code]).write(&mut writer);
+            Extensions::new(&[ExtensionType::TcpOutcome.into(), 1, code]).write(&mut writer);
         }
     }
 
     /// Decodes a node in a push/pull, which has no type byte.
     ///
     /// # Errors
-    /// Returns a [`WireError`] if the entry is malformed or too long.
-    pub fn decode_push_pull_node(bytes: &'a [u8]) -> Result<Self, WireError> {
+    /// Returns a [`MessageDecodeError`] if the entry is malformed or too long.
+    pub fn decode_push_pull_node(bytes: &'a [u8]) -> Result<Self, MessageDecodeError> {
         Self::decode(MessageType::PushPull, bytes)
     }
 
     /// Decodes an update's map by the fast path if possible, and by the general decoder otherwise.
-    fn decode(kind: MessageType, body: &'a [u8]) -> Result<Self, WireError> {
+    fn decode(kind: MessageType, body: &'a [u8]) -> Result<Self, MessageDecodeError> {
         match Self::decode_canonical(body) {
             Some((update, _)) => Ok(update),
             None => decode_fields(kind, body),
@@ -218,17 +221,17 @@ impl<'a> MembershipUpdate<'a> {
             match key {
                 b"Incarnation" => update.incarnation = read_int(&mut rest).ok()?,
                 b"Port" => update.port = read_int(&mut rest).ok()?,
-                b"State" => update.state = NodeState::from_number(read_int(&mut rest).ok()?)?,
+                b"State" => update.state = NodeState::from_code(read_int(&mut rest).ok()?)?,
                 _ => {
                     let bytes;
                     (bytes, rest) = split_text(value)?;
                     match key {
                         b"Addr" => update.addr = parse_addr(bytes)?,
                         b"Meta" => update.meta = bytes,
-                        b"Name" | b"Node" if bytes.len() <= NAME_BYTES_MAX => {
+                        b"Name" | b"Node" if bytes.len() <= NODE_NAME_BYTES_MAX => {
                             update.node = lossless::from_bytes(bytes);
                         }
-                        b"Vsn" => update.versions = Some(Versions::from_bytes(bytes)?),
+                        b"Vsn" => update.versions = Some(ProtocolVersions::from_bytes(bytes)?),
                         b"X" => update.extensions = Extensions::new(bytes).into(),
                         _ => return None,
                     }
@@ -272,7 +275,7 @@ impl<'a> MembershipUpdate<'a> {
         };
         if is_serfling {
             // A single record with an empty value: its type, and a length of 0.
-            Extensions::new(&[RecordType::Serfling.into(), 0]).write(&mut writer);
+            Extensions::new(&[ExtensionType::SerflingMark.into(), 0]).write(&mut writer);
         }
     }
 
@@ -295,14 +298,14 @@ impl<'a> MembershipUpdate<'a> {
 
 /// The protocol versions of a node, encoded as six bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Versions {
+pub struct ProtocolVersions {
     /// Versions of memberlist's protocol.
     pub protocol: VersionRange,
     /// Versions of Serf's protocol, which memberlist calls the delegate protocol.
     pub delegate: VersionRange,
 }
 
-impl Versions {
+impl ProtocolVersions {
     /// The versions of current Serf nodes.
     pub const CURRENT: Self = Self {
         protocol: VersionRange::MEMBERLIST,
@@ -312,7 +315,11 @@ impl Versions {
     /// Decodes the versions; `None` unless there are six bytes.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (protocol, delegate) = bytes.split_first_chunk()?;
-        let range = |[min, max, cur]: [u8; 3]| VersionRange { min, max, cur };
+        let range = |[min, max, cur]: [u8; 3]| VersionRange {
+            min,
+            max,
+            current: cur,
+        };
         Some(Self {
             protocol: range(*protocol),
             delegate: range(delegate.try_into().ok()?),
@@ -326,28 +333,28 @@ impl Versions {
         [
             protocol.min,
             protocol.max,
-            protocol.cur,
+            protocol.current,
             delegate.min,
             delegate.max,
-            delegate.cur,
+            delegate.current,
         ]
     }
 }
 
 fn deserialize_versions<'de, D: Deserializer<'de>>(
     deserializer: D,
-) -> Result<Option<Versions>, D::Error> {
+) -> Result<Option<ProtocolVersions>, D::Error> {
     let bytes = deserialize_bytes(deserializer)?;
     // Accept only an empty value or exactly six bytes, because Serf agents read six bytes from any non-empty value.
-    match Versions::from_bytes(bytes) {
+    match ProtocolVersions::from_bytes(bytes) {
         None if !bytes.is_empty() => Err(length_error("versions", bytes.len(), "none or 6")),
         versions => Ok(versions),
     }
 }
 
 fn deserialize_state<'de, D: Deserializer<'de>>(deserializer: D) -> Result<NodeState, D::Error> {
-    let number = or_zero(deserializer)?;
-    let state = NodeState::from_number(number);
+    let number = nil_as_default(deserializer)?;
+    let state = NodeState::from_code(number);
     state.ok_or_else(|| D::Error::custom(format_args!("State is {number}, expected 0 to 3")))
 }
 
@@ -371,7 +378,7 @@ mod tests {
                 addr: Some(addr),
                 node: Cow::Borrowed(&name),
                 meta: &meta,
-                versions: Some(Versions::CURRENT),
+                versions: Some(ProtocolVersions::CURRENT),
                 extensions: UpdateExtensions { is_serfling, ..UpdateExtensions::default() },
                 ..MembershipUpdate::default()
             };

@@ -5,15 +5,15 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use super::super::encryption::EncryptionVersion;
-use super::super::envelope::{EnvelopeConfig, Label};
-use super::super::keyring::{Key, Keyring};
+use super::super::envelope::{ClusterLabel, EnvelopeConfig};
+use super::super::keyring::{EncryptionKey, Keyring};
 use super::*;
 
 /// The receiver's highest protocol version. Version 5 supports checksums.
 const RECEIVER_PROTOCOL_MAX: u8 = 5;
 
 fn keyring(byte: u8) -> Option<Keyring> {
-    Some(Keyring::new(Key::new(&[byte; 32]).unwrap()))
+    Some(Keyring::new(EncryptionKey::new(&[byte; 32]).unwrap()))
 }
 
 fn plain_config() -> EnvelopeConfig {
@@ -32,7 +32,7 @@ fn encrypted_config() -> EnvelopeConfig {
 
 fn with_label(label: &str, config: EnvelopeConfig) -> EnvelopeConfig {
     EnvelopeConfig {
-        label: Label::new(label).unwrap(),
+        label: ClusterLabel::new(label).unwrap(),
         ..config
     }
 }
@@ -42,7 +42,7 @@ fn with_label(label: &str, config: EnvelopeConfig) -> EnvelopeConfig {
 fn seal(config: EnvelopeConfig, messages: &[&[u8]]) -> Vec<Vec<u8>> {
     let mut packets = Vec::new();
     let mut rng = StdRng::seed_from_u64(1);
-    Envelope::new(config)
+    EnvelopeCodec::new(config)
         .seal_packets(messages, RECEIVER_PROTOCOL_MAX, &mut rng, |packet| {
             packets.push(packet);
         })
@@ -53,7 +53,7 @@ fn seal(config: EnvelopeConfig, messages: &[&[u8]]) -> Vec<Vec<u8>> {
 /// Decodes a packet. Returns its messages and the number of truncated messages.
 fn open(config: EnvelopeConfig, packet: &[u8]) -> Result<(Vec<Vec<u8>>, usize), PacketError> {
     let mut scratch = PacketScratch::default();
-    let envelope = Envelope::new(config);
+    let envelope = EnvelopeCodec::new(config);
     let messages = envelope.open_packet(packet, &mut scratch)?;
     let truncated_count = messages.truncated_count;
     Ok((messages.map(<[u8]>::to_vec).collect(), truncated_count))
@@ -76,7 +76,7 @@ fn single_message_has_no_compound_header_and_an_optional_checksum() {
     // Packets for nodes that may not support checksums have none.
     let mut packets = Vec::new();
     let mut rng = StdRng::seed_from_u64(1);
-    Envelope::new(plain_config())
+    EnvelopeCodec::new(plain_config())
         .seal_packets(
             &[b"\x08hello"],
             RECEIVER_PROTOCOL_MAX - 1,
@@ -116,7 +116,7 @@ fn compound_splits_after_255_messages() {
 fn message_above_udp_limit_is_rejected() {
     let message = vec![8; PACKET_BYTES_MAX + 1];
     let mut rng = StdRng::seed_from_u64(1);
-    let result = Envelope::new(plain_config()).seal_packets(
+    let result = EnvelopeCodec::new(plain_config()).seal_packets(
         &[&b"\x08"[..], &message],
         RECEIVER_PROTOCOL_MAX,
         &mut rng,
@@ -149,7 +149,7 @@ fn invalid_checksum_is_rejected() {
     packet[7] ^= 1;
     assert!(matches!(
         open(plain_config(), &packet),
-        Err(PacketError::Checksum { .. })
+        Err(PacketError::ChecksumMismatch { .. })
     ));
     // Too short for a checksum, so it is decoded as a message of an invalid type.
     assert_eq!(
@@ -232,7 +232,7 @@ fn label_must_be_well_formed_and_match() {
     assert!(rejection_message(plain_config(), b"\xf4").contains("truncated"));
     assert!(rejection_message(plain_config(), b"\xf4\x02a").contains("truncated"));
     assert!(rejection_message(plain_config(), b"\xf4\x00a").contains("cannot be empty"));
-    assert!(Label::new(&"x".repeat(256)).is_err());
+    assert!(ClusterLabel::new(&"x".repeat(256)).is_err());
 }
 
 #[test]
@@ -264,7 +264,7 @@ fn open_nested(packet: &[u8]) -> (Vec<Vec<u8>>, Vec<String>) {
         }
     }
     let mut scratch = PacketScratch::default();
-    let envelope = Envelope::new(plain_config());
+    let envelope = EnvelopeCodec::new(plain_config());
     let messages = envelope.open_packet(packet, &mut scratch).unwrap();
     let mut output = (Vec::new(), Vec::new());
     visit(messages, &mut NestingBudget::default(), &mut output);
@@ -307,12 +307,12 @@ fn nesting_is_bounded_in_depth_and_bytes() {
         results_by_depth.push(open_nested(&nested));
     }
     assert_eq!(
-        results_by_depth[NESTED_DEPTH_MAX],
+        results_by_depth[NESTING_DEPTH_MAX],
         (vec![b"\x08x".to_vec()], Vec::new())
     );
     let too_deep = "messages are nested more than 4 levels deep".to_owned();
     assert_eq!(
-        results_by_depth[NESTED_DEPTH_MAX + 1],
+        results_by_depth[NESTING_DEPTH_MAX + 1],
         (Vec::new(), vec![too_deep])
     );
     // Each of the 100 messages expands to the byte limit of the whole packet, so only the first is decoded.
@@ -335,7 +335,7 @@ fn any_config() -> impl Strategy<Value = EnvelopeConfig> {
     )
         .prop_map(
             |(label, is_encrypted, compress, is_padded, verify_outgoing)| EnvelopeConfig {
-                label: Label::new(&label).unwrap(),
+                label: ClusterLabel::new(&label).unwrap(),
                 keyring: keyring(1).filter(|_| is_encrypted),
                 encryption: if is_padded {
                     EncryptionVersion::Padded
@@ -362,7 +362,7 @@ proptest! {
         // Prefix the user message type, because an empty message cannot be decoded and a single message must not
         // look like a compound.
         let messages: Vec<Vec<u8>> = messages.into_iter().map(|message| [vec![8], message].concat()).collect();
-        let envelope = Envelope::new(config);
+        let envelope = EnvelopeCodec::new(config);
         let mut packets = Vec::new();
         let mut rng = StdRng::seed_from_u64(1);
         envelope.seal_packets(&messages, protocol_max, &mut rng, |packet| packets.push(packet)).unwrap();
@@ -378,9 +378,9 @@ proptest! {
 
     #[test]
     fn full_packet_stays_within_size_budget(config in any_config(), seed in any::<u64>()) {
-        let envelope = Envelope::new(config);
+        let envelope = EnvelopeCodec::new(config);
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut remaining = envelope.max_payload_len();
+        let mut remaining = envelope.payload_bytes_max();
         let mut messages = Vec::new();
         while remaining > COMPOUND_ENTRY_BYTES {
             let mut message = vec![0; (remaining - COMPOUND_ENTRY_BYTES).min(97)];

@@ -8,12 +8,12 @@ use super::{
     COMPRESS_BYTES_PER_CALL, DECODE_BYTES_PER_CALL, OUTBOUND_NODES_BYTES_MAX, StreamRole,
     associated_data,
 };
-use crate::gossip::codec::envelope::{Envelope, compress};
+use crate::gossip::codec::envelope::{EnvelopeCodec, compress};
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::{
     MembershipUpdate, MessageType, PushPullHeader, UserMessageHeader,
 };
-use crate::model::Task;
+use crate::model::ComputeTask;
 
 /// Estimated size of a node entry in a push/pull, in bytes. Most entries are smaller.
 const NODE_BYTES_ESTIMATE: usize = 128;
@@ -28,7 +28,7 @@ pub fn encode_push_pull<'a>(
     encode_extended_push_pull(is_join, Extensions::default(), nodes, user_state, out);
 }
 
-/// Appends a push/pull, type byte included, for [`Envelope::seal_stream`]. The node list is truncated once it
+/// Appends a push/pull, type byte included, for [`EnvelopeCodec::seal_stream`]. The node list is truncated once it
 /// exceeds [`OUTBOUND_NODES_BYTES_MAX`].
 pub fn encode_extended_push_pull<'a>(
     is_join: bool,
@@ -71,14 +71,14 @@ pub fn encode_user_message(message: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Encodes a request of the delegate or its reply, type byte included.
-pub fn encode_request(message: &[u8]) -> Vec<u8> {
+pub fn encode_delegate_request(message: &[u8]) -> Vec<u8> {
     let (len, mut out) = (message.len() as u64, Vec::new());
     UserMessageHeader { len }.encode_as(MessageType::Request, &mut out);
     out.extend_from_slice(message);
     out
 }
 
-impl Envelope {
+impl EnvelopeCodec {
     /// Encodes `message`, which includes its type byte, for sending on a stream: adds compression (up to
     /// [`COMPRESS_BYTES_PER_CALL`]), encryption and the label header.
     ///
@@ -107,7 +107,7 @@ impl Envelope {
         sender: StreamRole,
         message: &[u8],
         rng: &mut R,
-    ) -> Option<Task> {
+    ) -> Option<ComputeTask> {
         let ciphers = self
             .outgoing_ciphers()
             .filter(|_| message.len() > DECODE_BYTES_PER_CALL)?;

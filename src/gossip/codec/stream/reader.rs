@@ -2,24 +2,25 @@
 //!
 //! [`StreamReader`] accepts input in arbitrary chunks and returns the message only once it is complete, so an
 //! interrupted push/pull has no effect. Memory use is bounded and proportional to the bytes received. Decompression
-//! and scanning are incremental, and the decryption of a large message is offloaded as a [`Task`], so each call is
+//! and scanning are incremental, and the decryption of a large message is offloaded as a [`ComputeTask`], so each call is
 //! short regardless of the message size.
 
 use zeroize::zeroize_bytes;
 
 use super::remote_state::RemoteState;
 use super::{
-    DECODE_BYTES_PER_CALL, ENCRYPTED_HEADER_BYTES, INBOUND_STATE_BYTES_MAX, NODE_BYTES_MAX,
-    NODES_MAX, REQUEST_BYTES_MAX, STREAM_BYTES_MAX, StreamError, StreamMessage, StreamRole,
-    associated_data, scan_object,
+    DECODE_BYTES_PER_CALL, DELEGATE_REQUEST_BYTES_MAX, ENCRYPTED_HEADER_BYTES,
+    INBOUND_STATE_BYTES_MAX, NODE_BYTES_MAX, PUSH_PULL_NODES_MAX, STREAM_BYTES_MAX, StreamError,
+    StreamMessage, StreamRole, associated_data, scan_object,
 };
-use crate::gossip::codec::encryption::Decryption;
-use crate::gossip::codec::envelope::{Decompression, Envelope};
+use crate::gossip::codec::encryption::TrialDecryption;
+use crate::gossip::codec::envelope::{EnvelopeCodec, IncrementalDecompressor};
 use crate::gossip::codec::message::{
-    ErrorMessage, Message, MessageType, PushPullHeader, UserMessageHeader, WireError, decode_fields,
+    ErrorMessage, GossipMessage, MessageDecodeError, MessageType, PushPullHeader,
+    UserMessageHeader, decode_fields,
 };
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
-use crate::model::{Task, TaskOutput};
+use crate::model::{ComputeOutput, ComputeTask};
 use crate::util::msgpack::frame::FrameScanner;
 
 /// Approximate size of the tables of an LZW decoder, in bytes.
@@ -44,14 +45,14 @@ pub struct StreamReader {
     is_layer_complete: bool,
     /// Whether the last call ran out of budget before it had processed all input.
     has_pending_work: bool,
-    task_state: TaskState,
+    task_state: DecryptionTaskState,
     /// Maximum message size, before and after decompression.
     bytes_max: usize,
 }
 
 /// The state of an offloaded decryption attempt.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum TaskState {
+enum DecryptionTaskState {
     Idle,
     /// The reader cannot continue until its task has been taken and run.
     Pending,
@@ -72,13 +73,13 @@ enum DecodeStage {
     /// Reads the type byte that may indicate encryption.
     DetectEncryption,
     /// Tries the keys on a complete encrypted message.
-    Decrypt(Box<Decryption>),
+    Decrypt(Box<TrialDecryption>),
     /// Reads the type byte that may indicate compression.
     DetectCompression,
     /// Reads a compressed message until it is complete.
     ScanCompressed(FrameScanner),
     /// Decompresses a complete compressed message, one chunk per call.
-    Decompress(Box<Decompression>),
+    Decompress(Box<IncrementalDecompressor>),
     /// Reads the first object of a message until it is complete.
     Header(FrameScanner),
     /// Reads the nodes of a push/pull. Holds the number of nodes remaining.
@@ -123,7 +124,7 @@ impl StreamReader {
             scan_end: 0,
             is_layer_complete: false,
             has_pending_work: false,
-            task_state: TaskState::Idle,
+            task_state: DecryptionTaskState::Idle,
             bytes_max: bytes_max.min(STREAM_BYTES_MAX),
         }
     }
@@ -137,17 +138,17 @@ impl StreamReader {
     pub const fn awaits_task(&self) -> bool {
         matches!(
             self.task_state,
-            TaskState::Pending | TaskState::Running { .. }
+            DecryptionTaskState::Pending | DecryptionTaskState::Running { .. }
         )
     }
 
     /// Returns the decryption task that the reader waits for, if any. The received bytes move into the task. Pass the
     /// output to [`Self::handle_task_output`].
-    pub fn take_task(&mut self) -> Option<Task> {
+    pub fn take_task(&mut self) -> Option<ComputeTask> {
         match &self.stage {
-            DecodeStage::Decrypt(decryption) if self.task_state == TaskState::Pending => {
+            DecodeStage::Decrypt(decryption) if self.task_state == DecryptionTaskState::Pending => {
                 let buffer_len = self.bytes.len();
-                self.task_state = TaskState::Running { buffer_len };
+                self.task_state = DecryptionTaskState::Running { buffer_len };
                 Some(decryption.next_attempt_task(std::mem::take(&mut self.bytes)))
             }
             _ => None,
@@ -155,10 +156,10 @@ impl StreamReader {
     }
 
     /// Restores the received bytes from a completed task. Call `handle_received` afterwards to resume decoding.
-    pub fn handle_task_output(&mut self, output: TaskOutput) {
+    pub fn handle_task_output(&mut self, output: ComputeOutput) {
         if self.awaits_task() {
             let is_authentic = output.succeeded;
-            self.task_state = TaskState::Completed { is_authentic };
+            self.task_state = DecryptionTaskState::Completed { is_authentic };
             (self.bytes, self.has_pending_work) = (output.bytes, true);
         }
     }
@@ -166,7 +167,7 @@ impl StreamReader {
     /// Memory in use, in bytes. This includes the buffer while a decryption task holds it.
     pub fn buffered_bytes(&self) -> usize {
         match (&self.stage, self.task_state) {
-            (_, TaskState::Running { buffer_len }) => buffer_len,
+            (_, DecryptionTaskState::Running { buffer_len }) => buffer_len,
             (DecodeStage::Decompress(decompression), _) => {
                 self.bytes.len() + decompression.out.len() + LZW_DECODER_BYTES
             }
@@ -181,7 +182,7 @@ impl StreamReader {
     /// Returns a [`StreamError`] if the input is invalid or exceeds a limit. The reader cannot be used after that.
     pub fn handle_received(
         &mut self,
-        envelope: &Envelope,
+        envelope: &EnvelopeCodec,
         bytes: &[u8],
     ) -> Result<Option<StreamMessage>, StreamError> {
         if matches!(self.stage, DecodeStage::Done) || self.awaits_task() {
@@ -206,7 +207,7 @@ impl StreamReader {
                 }
                 DecodeStep::NeedMore => break false,
                 DecodeStep::Offload => {
-                    self.task_state = TaskState::Pending;
+                    self.task_state = DecryptionTaskState::Pending;
                     break false;
                 }
                 DecodeStep::Done(message) => {
@@ -228,7 +229,7 @@ impl StreamReader {
     }
 
     /// Runs the current stage on the bytes within the scan window.
-    fn step(&mut self, envelope: &Envelope) -> Result<DecodeStep, StreamError> {
+    fn step(&mut self, envelope: &EnvelopeCodec) -> Result<DecodeStep, StreamError> {
         // Unwrapping a layer may have truncated the buffer.
         self.scan_end = self.scan_end.min(self.bytes.len());
         let window = self
@@ -258,8 +259,8 @@ impl StreamReader {
             DecodeStage::Decrypt(decryption) => {
                 let payload_bytes = self.bytes.len() - self.start;
                 let (is_authentic, cost) =
-                    match std::mem::replace(&mut self.task_state, TaskState::Idle) {
-                        TaskState::Completed { is_authentic } => (is_authentic, 0),
+                    match std::mem::replace(&mut self.task_state, DecryptionTaskState::Idle) {
+                        DecryptionTaskState::Completed { is_authentic } => (is_authentic, 0),
                         _ if payload_bytes > DECODE_BYTES_PER_CALL => {
                             return Ok(DecodeStep::Offload);
                         }
@@ -289,7 +290,7 @@ impl StreamReader {
     }
 
     /// Waits until the encrypted payload is complete, and then prepares its decryption.
-    fn begin_decryption(&mut self, envelope: &Envelope) -> Result<DecodeStep, StreamError> {
+    fn begin_decryption(&mut self, envelope: &EnvelopeCodec) -> Result<DecodeStep, StreamError> {
         let ciphers = envelope
             .ciphers()
             .ok_or(StreamError::UnexpectedEncryption)?;
@@ -304,7 +305,7 @@ impl StreamReader {
             return Ok(DecodeStep::NeedMore);
         };
         self.start += ENCRYPTED_HEADER_BYTES;
-        let decryption = Decryption::new(
+        let decryption = TrialDecryption::new(
             ciphers,
             associated_data(*header, envelope),
             payload,
@@ -322,7 +323,7 @@ impl StreamReader {
             let marker = self.bytes.get(body_start);
             // The body must be a MessagePack fixmap (markers 0x80 to 0x8f), because it has only two fields.
             if marker.is_some_and(|marker| !(0x80..=0x8f).contains(marker)) {
-                return Err(WireError::UnexpectedType(kind).into());
+                return Err(MessageDecodeError::UnexpectedType(kind).into());
             }
             let Some(end) = scan_object(&self.bytes, body_start..self.scan_end, scanner)? else {
                 return Ok(DecodeStep::NeedMore);
@@ -330,7 +331,7 @@ impl StreamReader {
             self.bytes.truncate(end);
             self.is_layer_complete = true;
             let body = self.bytes.get(body_start..).unwrap_or_default();
-            let decompression = Decompression::new(body, self.bytes_max)?;
+            let decompression = IncrementalDecompressor::new(body, self.bytes_max)?;
             self.stage = DecodeStage::Decompress(Box::new(decompression));
         }
         let DecodeStage::Decompress(decompression) = &mut self.stage else {
@@ -383,7 +384,7 @@ impl StreamReader {
             }
             DecodeStage::Payload(start, end) => Ok(match self.bytes.get(*start..*end) {
                 Some(message) if kind == MessageType::Request as u8 => {
-                    DecodeStep::Done(StreamMessage::Request(message.to_vec()))
+                    DecodeStep::Done(StreamMessage::DelegateRequest(message.to_vec()))
                 }
                 Some(message) => DecodeStep::Done(StreamMessage::User(message.to_vec())),
                 None => DecodeStep::NeedMore,
@@ -400,7 +401,7 @@ impl StreamReader {
         Ok(match MessageType::from_byte(kind) {
             Some(kind @ MessageType::PushPull) => {
                 let header: PushPullHeader<'_> = decode_fields(kind, body)?;
-                if header.nodes > NODES_MAX {
+                if header.nodes > PUSH_PULL_NODES_MAX {
                     return Err(StreamError::TooManyNodes(header.nodes));
                 }
                 let state = RemoteState::new(&header, end);
@@ -420,23 +421,23 @@ impl StreamReader {
                 let header: UserMessageHeader = decode_fields(kind, body)?;
                 DecodeStep::Next(DecodeStage::Payload(
                     end,
-                    end + check_declared_len(header.len, REQUEST_BYTES_MAX)?,
+                    end + check_declared_len(header.len, DELEGATE_REQUEST_BYTES_MAX)?,
                 ))
             }
             Some(kind @ MessageType::Error) => {
                 let message: ErrorMessage<'_> = decode_fields(kind, body)?;
                 DecodeStep::Done(StreamMessage::Error(message.error.into_owned()))
             }
-            _ => match Message::decode(message)? {
-                Message::Ping(ping) => DecodeStep::Done(StreamMessage::Ping {
+            _ => match GossipMessage::decode(message)? {
+                GossipMessage::Ping(ping) => DecodeStep::Done(StreamMessage::Ping {
                     seq: ping.seq,
                     node: ping.node.into_owned(),
                 }),
-                Message::Ack(ack) => DecodeStep::Done(StreamMessage::Ack {
+                GossipMessage::Ack(ack) => DecodeStep::Done(StreamMessage::Ack {
                     seq: ack.seq,
                     payload: ack.payload.to_vec(),
                 }),
-                _ => return Err(WireError::UnexpectedType(kind).into()),
+                _ => return Err(MessageDecodeError::UnexpectedType(kind).into()),
             },
         })
     }
@@ -455,7 +456,7 @@ fn begin_message(kind: u8) -> Result<DecodeStep, StreamError> {
         ) => Ok(DecodeStep::Next(DecodeStage::Header(FrameScanner::new(
             HEADER_BYTES_MAX,
         )))),
-        _ => Err(WireError::UnexpectedType(kind).into()),
+        _ => Err(MessageDecodeError::UnexpectedType(kind).into()),
     }
 }
 

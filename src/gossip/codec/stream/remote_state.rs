@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use super::{NODE_BYTES_MAX, scan_object};
 use crate::gossip::codec::extension::Extensions;
-use crate::gossip::codec::message::{MembershipUpdate, PushPullHeader, WireError};
+use crate::gossip::codec::message::{MembershipUpdate, MessageDecodeError, PushPullHeader};
 use crate::util::lossless;
 use crate::util::msgpack::frame::{FrameScanner, split_text};
 
@@ -23,7 +23,7 @@ pub struct RemoteState {
     nodes_start: usize,
     node_count: u64,
     /// Number of nodes that `next_node` has not returned yet.
-    nodes_left: u64,
+    remaining_node_count: u64,
     /// Offset of the node that `next_node` returns next.
     node_cursor: usize,
     /// Offset of the delegate's state, which is also the end of the nodes.
@@ -41,7 +41,7 @@ impl RemoteState {
             records: header.extensions.to_records(),
             nodes_start,
             node_count: header.nodes,
-            nodes_left: header.nodes,
+            remaining_node_count: header.nodes,
             node_cursor: nodes_start,
             user_state_start: nodes_start,
             user_state_len: header.user_state_len,
@@ -60,8 +60,8 @@ impl RemoteState {
     }
 
     /// Number of nodes that [`Self::next_node`] has not returned yet.
-    pub const fn nodes_left(&self) -> u64 {
-        self.nodes_left
+    pub const fn remaining_node_count(&self) -> u64 {
+        self.remaining_node_count
     }
 
     /// Memory in use, in bytes.
@@ -70,8 +70,8 @@ impl RemoteState {
     }
 
     /// Returns the next node. A malformed node does not affect the following nodes.
-    pub fn next_node(&mut self) -> Option<Result<MembershipUpdate<'_>, WireError>> {
-        self.nodes_left = self.nodes_left.checked_sub(1)?;
+    pub fn next_node(&mut self) -> Option<Result<MembershipUpdate<'_>, MessageDecodeError>> {
+        self.remaining_node_count = self.remaining_node_count.checked_sub(1)?;
         let node;
         (node, self.node_cursor) =
             decode_node_at(&self.bytes, self.node_cursor..self.user_state_start)?;
@@ -80,16 +80,16 @@ impl RemoteState {
 
     /// Whether [`Self::next_node`] returns the first node next.
     pub const fn is_at_start(&self) -> bool {
-        self.nodes_left == self.node_count
+        self.remaining_node_count == self.node_count
     }
 
     /// Resets [`Self::next_node`] to the first node.
     pub const fn rewind(&mut self) {
-        (self.node_cursor, self.nodes_left) = (self.nodes_start, self.node_count);
+        (self.node_cursor, self.remaining_node_count) = (self.nodes_start, self.node_count);
     }
 
     /// Iterates over the remaining nodes without consuming them.
-    pub fn nodes(&self) -> impl Iterator<Item = Result<MembershipUpdate<'_>, WireError>> {
+    pub fn nodes(&self) -> impl Iterator<Item = Result<MembershipUpdate<'_>, MessageDecodeError>> {
         self.nodes_within(usize::MAX)
     }
 
@@ -97,10 +97,10 @@ impl RemoteState {
     pub fn nodes_within(
         &self,
         max_len: usize,
-    ) -> impl Iterator<Item = Result<MembershipUpdate<'_>, WireError>> {
+    ) -> impl Iterator<Item = Result<MembershipUpdate<'_>, MessageDecodeError>> {
         let mut offset = self.node_cursor;
         let end = self.user_state_start.min(offset.saturating_add(max_len));
-        (0..self.nodes_left).map_while(move |_| {
+        (0..self.remaining_node_count).map_while(move |_| {
             let node;
             (node, offset) = decode_node_at(&self.bytes, offset..end)?;
             Some(node)
@@ -143,7 +143,7 @@ impl RemoteState {
 fn decode_node_at(
     bytes: &[u8],
     range: Range<usize>,
-) -> Option<(Result<MembershipUpdate<'_>, WireError>, usize)> {
+) -> Option<(Result<MembershipUpdate<'_>, MessageDecodeError>, usize)> {
     let (start, end) = (range.start, range.end);
     if let Some((update, rest)) = bytes
         .get(range.clone())

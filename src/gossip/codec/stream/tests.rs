@@ -4,11 +4,11 @@ use proptest::prelude::*;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use super::super::envelope::{EnvelopeConfig, Label, compress};
-use super::super::keyring::{Key, Keyring};
+use super::super::envelope::{ClusterLabel, EnvelopeConfig, compress};
+use super::super::keyring::{EncryptionKey, Keyring};
 use super::super::message::{
-    Ack, ErrorMessage, MESSAGE_BYTES_MAX, MembershipUpdate, Message, NodeState, Ping,
-    PushPullHeader, Versions,
+    Ack, ErrorMessage, GossipMessage, MESSAGE_BYTES_MAX, MembershipUpdate, NodeState, Ping,
+    ProtocolVersions, PushPullHeader,
 };
 use super::super::packet::PACKET_BYTES_MAX;
 use super::*;
@@ -23,13 +23,13 @@ fn plain_config() -> EnvelopeConfig {
 
 fn encrypted_config() -> EnvelopeConfig {
     EnvelopeConfig {
-        keyring: Some(Keyring::new(Key::new(&[1; 16]).unwrap())),
+        keyring: Some(Keyring::new(EncryptionKey::new(&[1; 16]).unwrap())),
         ..plain_config()
     }
 }
 
 fn seal(config: EnvelopeConfig, sender: StreamRole, message: &[u8]) -> Vec<u8> {
-    Envelope::new(config).seal_stream(sender, message, &mut StdRng::seed_from_u64(1))
+    EnvelopeCodec::new(config).seal_stream(sender, message, &mut StdRng::seed_from_u64(1))
 }
 
 /// Decodes a whole stream.
@@ -39,7 +39,7 @@ fn decode_stream(
     bytes: &[u8],
 ) -> Result<Option<StreamMessage>, StreamError> {
     let mut reader = StreamReader::new(sender);
-    let message = reader.handle_received(&Envelope::new(config), bytes)?;
+    let message = reader.handle_received(&EnvelopeCodec::new(config), bytes)?;
     if message.is_none() && !reader.bytes.is_empty() {
         return Err(StreamError::Truncated);
     }
@@ -66,7 +66,7 @@ fn left_node(name: &str) -> MembershipUpdate<'_> {
         meta: b"\xff\x80",
         incarnation: 300,
         state: NodeState::Left,
-        versions: Some(Versions::CURRENT),
+        versions: Some(ProtocolVersions::CURRENT),
         ..MembershipUpdate::default()
     }
 }
@@ -79,7 +79,7 @@ fn encoded_push_pull(names: &[&str], user_state: &[u8]) -> Vec<u8> {
 }
 
 fn encoded_ping() -> Vec<u8> {
-    Message::Ping(Ping {
+    GossipMessage::Ping(Ping {
         seq: 77,
         node: "n1".into(),
         ..Ping::default()
@@ -99,7 +99,10 @@ fn push_pull_yields_nodes_lazily() {
     assert_eq!(names, ["a", "b", "c"]);
     assert_eq!(push_pull.next_node().unwrap().unwrap(), left_node("a"));
     assert_eq!(push_pull.next_node().unwrap().unwrap(), left_node("b"));
-    assert_eq!((push_pull.nodes_left(), push_pull.nodes().count()), (1, 1));
+    assert_eq!(
+        (push_pull.remaining_node_count(), push_pull.nodes().count()),
+        (1, 1)
+    );
     assert_eq!(push_pull.next_node().unwrap().unwrap(), left_node("c"));
     assert!(push_pull.next_node().is_none());
     push_pull.rewind();
@@ -132,7 +135,10 @@ fn malformed_node_does_not_affect_other_nodes() {
     let error = push_pull.next_node().unwrap().unwrap_err();
     assert!(error.to_string().contains("State is 9"), "{error}");
     let error = push_pull.next_node().unwrap().unwrap_err();
-    assert!(matches!(error, WireError::TooLong(4105)), "{error}");
+    assert!(
+        matches!(error, MessageDecodeError::TooLong(4105)),
+        "{error}"
+    );
     assert_eq!(push_pull.next_node().unwrap().unwrap().node, "c");
     assert!(push_pull.user_state().is_empty());
 }
@@ -149,7 +155,7 @@ fn only_stream_message_types_are_accepted() {
         decode_inbound(plain_config(), &encoded_ping()).unwrap(),
         StreamMessage::Ping { seq: 77, node } if node == "n1"
     ));
-    let ack = Message::Ack(Ack::new(9, b""));
+    let ack = GossipMessage::Ack(Ack::new(9, b""));
     assert!(matches!(
         decode_inbound(plain_config(), &ack.to_bytes()).unwrap(),
         StreamMessage::Ack { seq: 9, .. }
@@ -161,7 +167,7 @@ fn only_stream_message_types_are_accepted() {
         decode_inbound(plain_config(), &error).unwrap(),
         StreamMessage::Error(text) if text == "no"
     ));
-    let suspect = Message::Update(MembershipUpdate::suspect("", 0, "")).to_bytes();
+    let suspect = GossipMessage::Update(MembershipUpdate::suspect("", 0, "")).to_bytes();
     assert!(rejection_message(plain_config(), &suspect).contains("type 3 is not expected"));
     assert!(rejection_message(plain_config(), b"\xfe").contains("type 254 is not expected"));
 }
@@ -202,7 +208,7 @@ fn encrypted_stream_must_match_configuration_and_be_authentic() {
 fn only_initiator_sends_label() {
     for config in [plain_config(), encrypted_config()] {
         let blue = EnvelopeConfig {
-            label: Label::new("blue").unwrap(),
+            label: ClusterLabel::new("blue").unwrap(),
             ..config.clone()
         };
         let request = seal(blue.clone(), StreamRole::Initiator, &encoded_ping());
@@ -237,7 +243,7 @@ fn empty_stream_is_valid_but_truncated_message_is_not() {
             &complete[..length],
         );
         let mut reader = StreamReader::new(StreamRole::Initiator);
-        let result = reader.handle_received(&Envelope::new(encrypted_config()), &bytes);
+        let result = reader.handle_received(&EnvelopeCodec::new(encrypted_config()), &bytes);
         assert!(matches!(result, Err(StreamError::Truncated)), "{length}");
     }
 }
@@ -260,7 +266,7 @@ fn declared_lengths_above_limits_are_rejected() {
         out
     };
     assert!(matches!(
-        decode_inbound(plain_config(), &encode_header(NODES_MAX + 1, 0)),
+        decode_inbound(plain_config(), &encode_header(PUSH_PULL_NODES_MAX + 1, 0)),
         Err(StreamError::TooManyNodes(1_048_577))
     ));
     assert!(matches!(
@@ -297,10 +303,10 @@ fn declared_lengths_above_limits_are_rejected() {
 fn endless_stream_hits_size_limit() {
     // Each node is valid, but all together are too large.
     let mut reader = StreamReader::new(StreamRole::Initiator);
-    let envelope = Envelope::new(plain_config());
+    let envelope = EnvelopeCodec::new(plain_config());
     let mut bytes = Vec::new();
     let header = PushPullHeader {
-        nodes: NODES_MAX,
+        nodes: PUSH_PULL_NODES_MAX,
         ..PushPullHeader::default()
     };
     header.encode(&mut bytes);
@@ -310,7 +316,8 @@ fn endless_stream_hits_size_limit() {
         .map(1)
         .static_str("Meta")
         .bytes(&[0; 60_000]);
-    let result = (0..NODES_MAX).find_map(|_| reader.handle_received(&envelope, &node).err());
+    let result =
+        (0..PUSH_PULL_NODES_MAX).find_map(|_| reader.handle_received(&envelope, &node).err());
     assert!(matches!(
         result,
         Some(StreamError::TooLarge(STREAM_BYTES_MAX))
@@ -322,17 +329,20 @@ fn declared_lengths_do_not_allocate() {
     let mut reader = StreamReader::new(StreamRole::Initiator);
     let mut bytes = Vec::new();
     let header = PushPullHeader {
-        nodes: NODES_MAX,
+        nodes: PUSH_PULL_NODES_MAX,
         user_state_len: INBOUND_STATE_BYTES_MAX as u64,
         join: true,
         ..PushPullHeader::default()
     };
     header.encode(&mut bytes);
-    let result = reader.handle_received(&Envelope::new(plain_config()), &bytes);
+    let result = reader.handle_received(&EnvelopeCodec::new(plain_config()), &bytes);
     assert!(matches!(result, Ok(None)));
     assert!(reader.bytes.capacity() <= 2 * bytes.len());
     let mut reader = StreamReader::new(StreamRole::Initiator);
-    let result = reader.handle_received(&Envelope::new(encrypted_config()), b"\x0a\x01\0\0\0rest");
+    let result = reader.handle_received(
+        &EnvelopeCodec::new(encrypted_config()),
+        b"\x0a\x01\0\0\0rest",
+    );
     assert!(matches!(result, Ok(None)));
     assert!(reader.bytes.capacity() <= 64);
 }
@@ -346,7 +356,7 @@ fn nested_stream_compression_is_rejected() {
     let StreamMessage::PushPull(push_pull) = decode_inbound(plain_config(), &bytes).unwrap() else {
         panic!("expected a push/pull");
     };
-    assert_eq!(push_pull.nodes_left(), 50);
+    assert_eq!(push_pull.remaining_node_count(), 50);
     // Type 9 is a compressed message.
     let nested_compression = seal(config, StreamRole::Initiator, &[9; 100]);
     assert!(
@@ -359,7 +369,7 @@ fn decode_counting_calls(
     config: EnvelopeConfig,
     bytes: &[u8],
 ) -> (Result<StreamMessage, StreamError>, usize) {
-    let envelope = Envelope::new(config);
+    let envelope = EnvelopeCodec::new(config);
     let mut reader = StreamReader::new(StreamRole::Initiator);
     let mut bytes = Some(bytes);
     for call_count in 1.. {
@@ -421,9 +431,11 @@ fn decompression_bomb_is_processed_incrementally_and_bounded() {
 
 #[test]
 fn each_key_is_tried_in_a_separate_call() {
-    let mut keyring = Keyring::new(Key::new(&[9; 16]).unwrap());
+    let mut keyring = Keyring::new(EncryptionKey::new(&[9; 16]).unwrap());
     for byte in 10..30 {
-        keyring.install(Key::new(&[byte; 32]).unwrap()).unwrap();
+        keyring
+            .install(EncryptionKey::new(&[byte; 32]).unwrap())
+            .unwrap();
     }
     let config = EnvelopeConfig {
         keyring: Some(keyring),
@@ -465,7 +477,7 @@ fn compressed_message_with_unexpected_structure_is_rejected() {
 fn any_config() -> impl Strategy<Value = EnvelopeConfig> {
     (any::<bool>(), any::<bool>(), any::<bool>()).prop_map(
         |(is_labeled, is_encrypted, compress)| EnvelopeConfig {
-            label: Label::new(if is_labeled { "blue" } else { "" }).unwrap(),
+            label: ClusterLabel::new(if is_labeled { "blue" } else { "" }).unwrap(),
             compress,
             ..if is_encrypted {
                 encrypted_config()
@@ -485,7 +497,7 @@ proptest! {
         chunk_boundaries in proptest::collection::vec(any::<proptest::sample::Index>(), 0..8),
     ) {
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        let envelope = Envelope::new(config);
+        let envelope = EnvelopeCodec::new(config);
         let message = encoded_push_pull(&names, &user_state);
         let bytes = envelope.seal_stream(StreamRole::Initiator, &message, &mut StdRng::seed_from_u64(1));
         let mut chunk_boundaries: Vec<usize> = chunk_boundaries.iter().map(|boundary| boundary.index(bytes.len())).collect();
@@ -511,7 +523,7 @@ proptest! {
 #[test]
 fn encryption_covers_the_label() {
     let labeled = |label: &str| EnvelopeConfig {
-        label: Label::new(label).unwrap(),
+        label: ClusterLabel::new(label).unwrap(),
         ..encrypted_config()
     };
     let mut bytes = seal(labeled("a"), StreamRole::Initiator, &encoded_ping());

@@ -11,20 +11,20 @@ fn addr(host: u8) -> SocketAddr {
 }
 
 struct Fixture {
-    cx: Context,
-    members: Members,
+    cx: GossipContext,
+    members: Membership,
     reconnector: Reconnector,
 }
 
 impl Fixture {
     /// A node at 10.0.0.1 with `peer_count` other members: `n2` at 10.0.0.2, and so on.
     fn new(peer_count: u8, seeds: &[&str]) -> Self {
-        let mut cx = Context::for_tests();
+        let mut cx = GossipContext::for_tests();
         let seeds: Vec<String> = seeds.iter().map(|seed| (*seed).to_owned()).collect();
         Self {
             reconnector: Reconnector::new(&mut cx, &seeds),
             cx,
-            members: Members::with_peers(peer_count),
+            members: Membership::with_peers(peer_count),
         }
     }
 
@@ -52,10 +52,10 @@ impl Fixture {
     }
 
     /// Drains the queued actions, all of which must start a join. Returns the reason and address of each.
-    fn drain_started_joins(&mut self) -> Vec<(RejoinReason, String)> {
+    fn drain_started_joins(&mut self) -> Vec<(ReconnectReason, String)> {
         let actions = self.cx.drain_actions().into_iter();
         let joins = actions.map(|action| match action {
-            Action::Join(reason, entry) => (reason, entry),
+            GossipAction::Join(reason, entry) => (reason, entry),
             other => panic!("{other:?}"),
         });
         joins.collect()
@@ -63,14 +63,14 @@ impl Fixture {
 
     /// Reports a join of the seed `seed.example` that resolved to these hosts, of which `joined` responded.
     fn finish_seed_join(&mut self, resolved: &[u8], joined: &[u8]) -> bool {
-        let entry = JoinEntryResult {
+        let entry = JoinTargetReport {
             address: "seed.example".to_owned(),
             resolved_addrs: resolved.iter().copied().map(addr).collect(),
             joined_addrs: joined.iter().copied().map(addr).collect(),
-            ..JoinEntryResult::default()
+            ..JoinTargetReport::default()
         };
         let (cx, members) = (&mut self.cx, &self.members);
-        self.reconnector.handle_joined(cx, members, &entry)
+        self.reconnector.handle_join_completed(cx, members, &entry)
     }
 }
 
@@ -81,13 +81,13 @@ fn only_the_first_ack_of_a_round_starts_a_join() {
     let pings = fixture.advance(Duration::ZERO);
     assert!((ATTEMPTS_PER_ROUND_MAX..=2 * ATTEMPTS_PER_ROUND_MAX).contains(&pings.len()));
     for (_, nonce) in &pings {
-        if let Some(challenge) = fixture.cx.challenges.take(*nonce) {
+        if let Some(challenge) = fixture.cx.challenges.remove(*nonce) {
             Reconnector::handle_ack(&mut fixture.cx, &challenge.name, challenge.addr);
         }
     }
     assert_eq!(
         fixture.drain_started_joins(),
-        [(RejoinReason::Member, pings[0].0.to_string())]
+        [(ReconnectReason::Member, pings[0].0.to_string())]
     );
 }
 
@@ -119,7 +119,7 @@ fn departed_members_are_also_pinged_at_vacated_addresses() {
 fn oldest_unverified_members_are_evicted_and_stop_clears_all_targets() {
     let mut fixture = Fixture::new(1, &[]);
     fixture.fail_member(9);
-    for index in 0..UNVERIFIED_LIMIT_MIN + 3 {
+    for index in 0..UNVERIFIED_CAPACITY_MIN + 3 {
         fixture.cx.now += Duration::from_millis(1);
         let member = (format!("x{index}").as_str().into(), addr(99));
         let has_left = index % 2 == 1;
@@ -129,8 +129,9 @@ fn oldest_unverified_members_are_evicted_and_stop_clears_all_targets() {
             .handle_departed(cx, members, member, has_left, Some(false));
     }
     let evicted = std::iter::from_fn(|| fixture.cx.poll_event());
-    let oldest = 0..UNVERIFIED_LIMIT_MIN / 8;
-    let oldest = oldest.map(|index| GossipEvent::Evicted(format!("x{index}").as_str().into()));
+    let oldest = 0..UNVERIFIED_CAPACITY_MIN / 8;
+    let oldest =
+        oldest.map(|index| GossipEvent::UnverifiedEvicted(format!("x{index}").as_str().into()));
     assert!(evicted.eq(oldest));
     assert_eq!(fixture.reconnector.target_addr("n9"), Some(addr(9)));
 
@@ -149,7 +150,7 @@ fn reached_seed_retries_only_unresponsive_addresses_still_in_dns() {
         let allowed_addrs = Some(retried.into_iter().map(addr).collect());
         assert_eq!(
             fixture.drain_started_joins()[0].0,
-            RejoinReason::Seed { allowed_addrs }
+            ReconnectReason::Seed { allowed_addrs }
         );
         fixture.finish_seed_join(&resolved, &[]);
     }

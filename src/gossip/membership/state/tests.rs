@@ -20,7 +20,7 @@ fn alive(name: &str, host: u8, incarnation: u32) -> MembershipUpdate<'_> {
         addr: Some(addr(host).ip()),
         port: 7946,
         meta: b"",
-        versions: Some(Versions::CURRENT),
+        versions: Some(ProtocolVersions::CURRENT),
         ..MembershipUpdate::default()
     }
 }
@@ -33,15 +33,15 @@ fn dead<'a>(name: &'a str, from: &'a str, incarnation: u32) -> MembershipUpdate<
     MembershipUpdate::dead(name, incarnation, from)
 }
 
-impl Members {
+impl Membership {
     /// Creates a table that contains only `me`, for tests of other components.
     pub(in crate::gossip) fn for_tests() -> Self {
-        let Versions { protocol, delegate } = Versions::CURRENT;
+        let ProtocolVersions { protocol, delegate } = ProtocolVersions::CURRENT;
         let local_info = NodeInfo::new("me".into(), addr(1), b"", protocol, delegate).into();
         Self::new(
             local_info,
             7946,
-            AdmissionControl::default(),
+            MemberAdmission::default(),
             None,
             UnverifiedLimits::default(),
         )
@@ -63,7 +63,7 @@ impl Members {
 struct Fixture {
     now: Instant,
     rng: StdRng,
-    members: Members,
+    members: Membership,
 }
 
 impl Fixture {
@@ -71,7 +71,7 @@ impl Fixture {
     fn new() -> Self {
         let mut fixture = Self {
             now: Instant::now(),
-            members: Members::for_tests(),
+            members: Membership::for_tests(),
             rng: StdRng::seed_from_u64(1),
         };
         assert_eq!(fixture.apply(&alive("n2", 2, 5)), JOINED_OR_REJOINED);
@@ -221,7 +221,7 @@ fn updates_follow_swim_precedence() {
 #[test]
 fn address_change_requires_leave_or_validation() {
     let (existing, conflicting) = (addr(2), addr(9));
-    let conflict = |state| UpdateOutcome::Conflict {
+    let conflict = |state| UpdateOutcome::NameConflict {
         existing,
         conflicting,
         state,
@@ -289,7 +289,7 @@ fn local_node_refutes_until_it_leaves() {
 #[test]
 fn alive_message_changes_protocol_versions() {
     let mut fixture = Fixture::new();
-    let mut versions = Versions::CURRENT;
+    let mut versions = ProtocolVersions::CURRENT;
     versions.delegate.max += 1;
     fixture.apply(&MembershipUpdate {
         versions: Some(versions),

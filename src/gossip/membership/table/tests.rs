@@ -11,7 +11,7 @@ const RETENTION: Duration = Duration::from_secs(30);
 
 fn node_info(index: u32) -> Arc<NodeInfo> {
     let (name, addr) = (format!("n{index}"), (Ipv4Addr::LOCALHOST, 7946));
-    let Versions { protocol, delegate } = Versions::CURRENT;
+    let ProtocolVersions { protocol, delegate } = ProtocolVersions::CURRENT;
     NodeInfo::new(name.into(), addr.into(), b"", protocol, delegate).into()
 }
 
@@ -19,7 +19,7 @@ fn node_info(index: u32) -> Arc<NodeInfo> {
 fn table_with_nodes(rng: &mut StdRng, count: u32) -> NodeTable {
     let mut table = NodeTable::new(node_info(0));
     for index in 1..count {
-        table.insert(rng, Node::new(node_info(index), 1));
+        table.insert(rng, NodeEntry::new(node_info(index), 1));
     }
     table
 }
@@ -43,7 +43,7 @@ fn unused_index_capacity_is_released() {
     table.reserve_index(10_000);
     assert!(table.by_name.capacity() >= 10_000);
     table.reap_departed(now, RETENTION);
-    assert!(table.by_name.capacity() <= 4 * INDEX_CAPACITY_RETAINED);
+    assert!(table.by_name.capacity() <= 4 * NAME_INDEX_CAPACITY_MIN);
     assert_eq!(table.find("n1"), Some(1));
 }
 
@@ -138,7 +138,7 @@ fn unverified_bytes_track_node_changes() {
     assert_eq!(table.unverified_count(), 1);
     assert_eq!(
         table.unverified_bytes(),
-        table.get(2).unwrap().approximate_size()
+        table.get(2).unwrap().memory_bytes()
     );
 }
 
@@ -155,7 +155,7 @@ fn totals_equal_the_sum_over_all_nodes_after_any_changes() {
             2 => table.set_verified(id, rng.random()),
             3 => table.set_implementation(id, Implementation::Serf),
             4 => _ = table.remove(id),
-            _ => _ = table.insert(&mut rng, Node::new(node_info(100 + step as u32), 1)),
+            _ => _ = table.insert(&mut rng, NodeEntry::new(node_info(100 + step as u32), 1)),
         }
         let mut sum = NodeTotals::default();
         for node in table.iter() {

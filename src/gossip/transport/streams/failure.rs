@@ -8,24 +8,26 @@ use std::net::SocketAddr;
 
 use log::{debug, error};
 
-use super::{Stream, StreamState, StreamTable};
-use crate::gossip::action::{Action, FailedStream, StreamPurpose};
+use super::{StreamEntry, StreamState, StreamTable};
+use crate::gossip::action::{FailedStream, GossipAction, StreamPurpose};
 use crate::gossip::codec::message::ErrorMessage;
-use crate::gossip::context::Context;
+use crate::gossip::context::GossipContext;
 use crate::gossip::diagnostics::journal::TcpOutcome;
-use crate::gossip::diagnostics::rejections::{Reason, Transport};
-use crate::gossip::timing::Timer;
+use crate::gossip::diagnostics::rejections::{RejectionReason, Transport};
+use crate::gossip::timing::GossipTimer;
 use crate::model::{SocketError, StreamId};
 
-impl Stream {
+impl StreamEntry {
     /// Determines at which point a failed stream broke down, for the diagnostic journal.
-    fn tcp_outcome(&self, cx: &Context, reason: Reason) -> TcpOutcome {
+    fn tcp_outcome(&self, cx: &GossipContext, reason: RejectionReason) -> TcpOutcome {
         // A peer that closes this late has timed out waiting for the request, rather than rejected it.
         let is_late_close = cx.now >= self.opened_at + cx.timing.stream_timeout / 2;
         match (self.tcp_outcome, reason) {
             (Some(outcome), _) => outcome,
             _ if !self.is_connected => TcpOutcome::ConnectFailed,
-            (None, Reason::Decrypt | Reason::Label) => TcpOutcome::KeyMismatch,
+            (None, RejectionReason::DecryptionFailed | RejectionReason::LabelMismatch) => {
+                TcpOutcome::KeyMismatch
+            }
             _ if !self.received_nothing || self.close_status.is_some() && !is_late_close => {
                 TcpOutcome::Closed
             }
@@ -36,7 +38,7 @@ impl Stream {
 
 impl StreamTable {
     /// Handles a refused connection.
-    pub(crate) fn handle_refused(&mut self, cx: &mut Context, id: StreamId) {
+    pub(crate) fn handle_refused(&mut self, cx: &mut GossipContext, id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.tcp_outcome = Some(TcpOutcome::Refused);
             self.handle_closed(cx, id, Some(ErrorKind::ConnectionRefused.into()));
@@ -46,7 +48,7 @@ impl StreamTable {
     /// Handles a connection that was closed or failed.
     pub(crate) fn handle_closed(
         &mut self,
-        cx: &mut Context,
+        cx: &mut GossipContext,
         id: StreamId,
         error: Option<SocketError>,
     ) {
@@ -57,7 +59,7 @@ impl StreamTable {
     }
 
     /// Finishes a closed stream once all of its buffered input has been processed.
-    pub(super) fn finish_if_drained(&mut self, cx: &mut Context, id: StreamId) {
+    pub(super) fn finish_if_drained(&mut self, cx: &mut GossipContext, id: StreamId) {
         let Some(stream) = self.streams.get(&id) else {
             return;
         };
@@ -82,19 +84,19 @@ impl StreamTable {
             (_, None) => Some("EOF".to_owned()),
         };
         match error {
-            Some(error) => self.abort_with_error(cx, id, Reason::Unfinished, &error),
+            Some(error) => self.abort_with_error(cx, id, RejectionReason::Incomplete, &error),
             None => self.abort(cx, id),
         }
     }
 
     /// Handles the timer of a stream: fails the stream, unless its progress has moved the deadline.
-    pub(crate) fn handle_timeout(&mut self, cx: &mut Context, id: StreamId) {
+    pub(crate) fn handle_timeout(&mut self, cx: &mut GossipContext, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
         let deadline = stream.progress.deadline(cx.timing.stream_timeout);
         if deadline > cx.now {
-            stream.timer = cx.timers.insert(deadline, Timer::Stream(id));
+            stream.timer = cx.timers.insert(deadline, GossipTimer::Stream(id));
             return;
         }
         let error = if stream.is_connected {
@@ -102,11 +104,17 @@ impl StreamTable {
         } else {
             format!("dial tcp {}: i/o timeout", stream.peer)
         };
-        self.abort_with_error(cx, id, Reason::Unfinished, &error);
+        self.abort_with_error(cx, id, RejectionReason::Incomplete, &error);
     }
 
     /// Fails a stream. An inbound stream gets an error message and is closed; any other stream is aborted.
-    pub(crate) fn fail(&mut self, cx: &mut Context, id: StreamId, reason: Reason, error: &str) {
+    pub(crate) fn fail(
+        &mut self,
+        cx: &mut GossipContext,
+        id: StreamId,
+        reason: RejectionReason,
+        error: &str,
+    ) {
         let stream = self.streams.get(&id);
         let can_send_error = |state: &StreamState| {
             matches!(state, StreamState::ReadingRequest | StreamState::Responding)
@@ -126,7 +134,13 @@ impl StreamTable {
 
     /// Aborts a stream that failed before completing its exchange. An outbound failure is reported to the component
     /// that opened the stream.
-    fn abort_with_error(&mut self, cx: &mut Context, id: StreamId, reason: Reason, error: &str) {
+    fn abort_with_error(
+        &mut self,
+        cx: &mut GossipContext,
+        id: StreamId,
+        reason: RejectionReason,
+        error: &str,
+    ) {
         let Some(stream) = self.remove(cx, id) else {
             return;
         };
@@ -135,7 +149,7 @@ impl StreamTable {
         match stream.state {
             StreamState::AwaitingResponse(purpose) => {
                 record_stream_failure(cx, id, peer, reason);
-                cx.queue_action(Action::StreamFailed(Box::new(FailedStream {
+                cx.queue_action(GossipAction::HandleStreamFailure(Box::new(FailedStream {
                     stream: id,
                     to: peer,
                     purpose,
@@ -155,22 +169,30 @@ impl StreamTable {
 }
 
 /// Counts a failed stream by reason, and records the rejection against the peer.
-fn record_stream_failure(cx: &mut Context, id: StreamId, from: SocketAddr, reason: Reason) {
-    let counters = &mut cx.counters;
+fn record_stream_failure(
+    cx: &mut GossipContext,
+    id: StreamId,
+    from: SocketAddr,
+    reason: RejectionReason,
+) {
+    let counters = &mut cx.stats;
     counters.streams_failed += 1;
     match reason {
-        Reason::Label => counters.stream_label_errors += 1,
-        Reason::Decrypt => counters.stream_decrypt_errors += 1,
-        Reason::Unfinished => counters.stream_unfinished += 1,
-        Reason::Malformed | Reason::Checksum | Reason::TooLarge => {
+        RejectionReason::LabelMismatch => counters.stream_label_errors += 1,
+        RejectionReason::DecryptionFailed => counters.stream_decrypt_errors += 1,
+        RejectionReason::Incomplete => counters.stream_unfinished += 1,
+        RejectionReason::Malformed
+        | RejectionReason::ChecksumMismatch
+        | RejectionReason::TooLarge => {
             counters.stream_malformed += 1;
         }
         // These reasons have no counter of their own, and appear only in the rejection table.
-        Reason::TooMany | Reason::NotAllowed => {}
+        RejectionReason::OverCapacity | RejectionReason::NotAllowed => {}
     }
     // Do not record a rejection for an outbound stream that merely failed to complete, because the peer sent nothing
     // invalid.
-    if id.is_inbound() || reason != Reason::Unfinished {
-        cx.rejections.add(cx.now, from, Transport::Stream, reason);
+    if id.is_inbound() || reason != RejectionReason::Incomplete {
+        cx.rejections
+            .record(cx.now, from, Transport::Stream, reason);
     }
 }

@@ -2,11 +2,11 @@
 //! the memory budget.
 
 use super::{StreamState, StreamTable};
-use crate::gossip::action::{Action, ReceivedMessage, StreamPurpose};
+use crate::gossip::action::{GossipAction, ReceivedStreamMessage, StreamPurpose};
 use crate::gossip::codec::stream::{StreamMessage, StreamReader, StreamRole};
-use crate::gossip::context::Context;
+use crate::gossip::context::GossipContext;
 use crate::gossip::diagnostics::journal::TcpOutcome;
-use crate::gossip::diagnostics::rejections::Reason;
+use crate::gossip::diagnostics::rejections::RejectionReason;
 use crate::gossip::transport::crypto_tasks::CryptoOperation;
 use crate::model::{HTTP_WRONG_PORT_RESPONSE, StreamId, is_http_request, rpc_wrong_port_response};
 
@@ -17,12 +17,12 @@ impl StreamTable {
     /// Handles received bytes. `push_pull_bytes` is the part of the memory budget that pending push/pulls are using.
     pub(crate) fn handle_received(
         &mut self,
-        cx: &mut Context,
+        cx: &mut GossipContext,
         id: StreamId,
         bytes: &[u8],
         push_pull_bytes: usize,
     ) {
-        cx.counters.stream_bytes_in += bytes.len() as u64;
+        cx.stats.stream_bytes_in += bytes.len() as u64;
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
@@ -35,7 +35,8 @@ impl StreamTable {
             // Check the budget here too, because a short compressed state can expand and complete in a single call.
             Ok(Some(StreamMessage::PushPull(state)))
                 if state.buffered_bytes() > BUDGET_EXEMPT_BYTES_MAX
-                    && state.buffered_bytes() + push_pull_bytes > cx.memory.stream_bytes() =>
+                    && state.buffered_bytes() + push_pull_bytes
+                        > cx.memory_budget.received_stream_bytes_max() =>
             {
                 self.fail_over_budget(cx, id);
             }
@@ -50,13 +51,13 @@ impl StreamTable {
                 if stream.reader.buffered_bytes() > BUDGET_EXEMPT_BYTES_MAX {
                     self.shed_over_budget(cx, id, push_pull_bytes);
                 }
-                self.start_task(cx);
+                self.start_crypto_task(cx);
             }
             Err(error) if is_http_request(bytes) => {
                 self.write_bytes(cx, id, HTTP_WRONG_PORT_RESPONSE.as_bytes().to_vec());
                 let message =
                     "received an HTTP request on the gossip port; HTTP is served on http_addr";
-                self.fail(cx, id, Reason::from_stream_error(&error), message);
+                self.fail(cx, id, RejectionReason::from_stream_error(&error), message);
             }
             // An RPC client that has dialed the gossip port gets a hint. Leave it to the client to close the stream,
             // because Serf's client may miss the response if the server closes immediately.
@@ -64,7 +65,7 @@ impl StreamTable {
                 match rpc_wrong_port_response(bytes, "gossip", "rpc_addr, by default port 7373") {
                     Some(response) => {
                         // Respond only once, and replace the reader so that the rejected input is freed.
-                        let bytes_max = cx.memory.stream_message_bytes();
+                        let bytes_max = cx.memory_budget.stream_message_bytes_max();
                         stream.reader = StreamReader::with_limit(StreamRole::Initiator, bytes_max);
                         if stream.written_bytes == 0 {
                             self.write_bytes(cx, id, response);
@@ -73,7 +74,7 @@ impl StreamTable {
                     None => self.fail(
                         cx,
                         id,
-                        Reason::from_stream_error(&error),
+                        RejectionReason::from_stream_error(&error),
                         &error.to_string(),
                     ),
                 }
@@ -88,11 +89,12 @@ impl StreamTable {
     /// push/pulls during an attack.
     fn shed_over_budget(
         &mut self,
-        cx: &mut Context,
+        cx: &mut GossipContext,
         receiving_id: StreamId,
         push_pull_bytes: usize,
     ) {
-        while self.buffered_bytes() + push_pull_bytes > cx.memory.stream_bytes() {
+        while self.buffered_bytes() + push_pull_bytes > cx.memory_budget.received_stream_bytes_max()
+        {
             let inbound = self.streams.iter().filter(|(id, _)| id.is_inbound());
             let sizes = inbound.map(|(id, stream)| (stream.reader.buffered_bytes(), *id));
             let largest = sizes
@@ -106,14 +108,14 @@ impl StreamTable {
         }
     }
 
-    fn fail_over_budget(&mut self, cx: &mut Context, id: StreamId) {
-        cx.counters.streams_shed += 1;
+    fn fail_over_budget(&mut self, cx: &mut GossipContext, id: StreamId) {
+        cx.stats.streams_shed += 1;
         let error = "the memory budget for gossip streams is exhausted";
-        self.fail(cx, id, Reason::TooMany, error);
+        self.fail(cx, id, RejectionReason::OverCapacity, error);
     }
 
     /// Resumes decoding the stream that has waited longest.
-    pub(crate) fn continue_reading(&mut self, cx: &mut Context, push_pull_bytes: usize) {
+    pub(crate) fn continue_reading(&mut self, cx: &mut GossipContext, push_pull_bytes: usize) {
         if let Some(id) = self.pending_reads.pop_front() {
             self.handle_received(cx, id, &[], push_pull_bytes);
             self.finish_if_drained(cx, id);
@@ -121,7 +123,7 @@ impl StreamTable {
     }
 
     /// Dispatches a complete message if its type is valid in the stream's state, and fails the stream otherwise.
-    fn dispatch_message(&mut self, cx: &mut Context, id: StreamId, message: StreamMessage) {
+    fn dispatch_message(&mut self, cx: &mut GossipContext, id: StreamId, message: StreamMessage) {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
@@ -129,21 +131,21 @@ impl StreamTable {
         let is_expected = match (&stream.state, &message) {
             (
                 StreamState::AwaitingResponse(
-                    StreamPurpose::Request
+                    StreamPurpose::DelegateRequest
                     | StreamPurpose::PushPull(_)
-                    | StreamPurpose::FallbackPing { .. }
+                    | StreamPurpose::TcpPing { .. }
                     | StreamPurpose::NonceChallenge { .. },
                 ),
                 StreamMessage::Error(error),
             ) => {
                 stream.tcp_outcome = Some(TcpOutcome::Rejected);
                 let error = format!("remote error: {error}");
-                return self.fail(cx, id, Reason::Unfinished, &error);
+                return self.fail(cx, id, RejectionReason::Incomplete, &error);
             }
             (
                 StreamState::AwaitingResponse(
-                    StreamPurpose::FallbackPing { sequence, .. }
-                    | StreamPurpose::NonceChallenge { sequence, .. },
+                    StreamPurpose::TcpPing { seq: sequence, .. }
+                    | StreamPurpose::NonceChallenge { seq: sequence, .. },
                 ),
                 StreamMessage::Ack { seq, .. },
             ) => seq == sequence,
@@ -152,8 +154,9 @@ impl StreamTable {
                 StreamMessage::PushPull(_),
             )
             | (
-                StreamState::AwaitingResponse(StreamPurpose::Request) | StreamState::ReadingRequest,
-                StreamMessage::Request(_),
+                StreamState::AwaitingResponse(StreamPurpose::DelegateRequest)
+                | StreamState::ReadingRequest,
+                StreamMessage::DelegateRequest(_),
             )
             | (
                 StreamState::ReadingRequest,
@@ -163,7 +166,7 @@ impl StreamTable {
         };
         if !is_expected {
             let error = "unexpected message type for this connection";
-            return self.fail(cx, id, Reason::Malformed, error);
+            return self.fail(cx, id, RejectionReason::Malformed, error);
         }
         let purpose = if id.is_inbound() {
             stream.state = StreamState::Responding;
@@ -174,11 +177,13 @@ impl StreamTable {
                 _ => None,
             }
         };
-        cx.queue_action(Action::RouteMessage(Box::new(ReceivedMessage {
-            stream: id,
-            from,
-            purpose,
-            message,
-        })));
+        cx.queue_action(GossipAction::DispatchStreamMessage(Box::new(
+            ReceivedStreamMessage {
+                stream: id,
+                from,
+                purpose,
+                message,
+            },
+        )));
     }
 }

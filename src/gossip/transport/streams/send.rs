@@ -4,20 +4,20 @@
 //! thread. Closing a stream is deferred until its message has been written.
 
 use super::{StreamState, StreamTable};
-use crate::gossip::action::{Action, PushPullKind, StreamPurpose};
-use crate::gossip::codec::envelope::Compression;
+use crate::gossip::action::{GossipAction, PushPullKind, StreamPurpose};
+use crate::gossip::codec::envelope::IncrementalCompressor;
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::PushPullHeader;
 use crate::gossip::codec::stream::{COMPRESS_BYTES_PER_CALL, StreamRole};
-use crate::gossip::context::Context;
+use crate::gossip::context::GossipContext;
 use crate::gossip::diagnostics::journal::TcpOutcome;
-use crate::gossip::event::{GossipEvent, RequestEvent};
+use crate::gossip::event::{DelegateRequestEvent, GossipEvent};
 use crate::gossip::transport::crypto_tasks::CryptoOperation;
 use crate::model::{NetworkCommand, StreamId};
 
 impl StreamTable {
     /// Writes the one message that this end of a stream sends.
-    pub(crate) fn write(&mut self, cx: &mut Context, id: StreamId, message: &[u8]) {
+    pub(crate) fn write(&mut self, cx: &mut GossipContext, id: StreamId, message: &[u8]) {
         if message.len() > COMPRESS_BYTES_PER_CALL {
             self.write_to_all(cx, &[id], message.to_vec());
         } else {
@@ -26,11 +26,16 @@ impl StreamTable {
     }
 
     /// Writes the same message to several streams, compressing it only once.
-    pub(crate) fn write_to_all(&mut self, cx: &mut Context, ids: &[StreamId], message: Vec<u8>) {
+    pub(crate) fn write_to_all(
+        &mut self,
+        cx: &mut GossipContext,
+        ids: &[StreamId],
+        message: Vec<u8>,
+    ) {
         if !cx.envelope.config.compress {
             return self.write_or_queue_encryption(cx, ids, &message);
         }
-        let mut compression = Compression::new(message);
+        let mut compression = IncrementalCompressor::new(message);
         // A short message does not wait behind long ones.
         if compression.message_len() <= COMPRESS_BYTES_PER_CALL
             && let Some(message) = compression.step(COMPRESS_BYTES_PER_CALL)
@@ -47,12 +52,12 @@ impl StreamTable {
     }
 
     /// Compresses for one time slice, or until one message is complete and written.
-    pub(crate) fn continue_compressing(&mut self, cx: &mut Context) {
+    pub(crate) fn continue_compressing(&mut self, cx: &mut GossipContext) {
         let Some((mut compression, mut ids)) = self.compression_queue.pop_front() else {
             return;
         };
         ids.retain(|id| self.streams.contains_key(id));
-        let mut slice = cx.time_slice().started();
+        let mut slice = cx.new_time_slice().started();
         while !ids.is_empty() {
             if let Some(message) = compression.step(COMPRESS_BYTES_PER_CALL) {
                 return self.write_or_queue_encryption(cx, &ids, &message);
@@ -64,7 +69,12 @@ impl StreamTable {
     }
 
     /// Writes a message that needs no more compression, or queues it for encryption if it is large.
-    fn write_or_queue_encryption(&mut self, cx: &mut Context, ids: &[StreamId], message: &[u8]) {
+    fn write_or_queue_encryption(
+        &mut self,
+        cx: &mut GossipContext,
+        ids: &[StreamId],
+        message: &[u8],
+    ) {
         for &id in ids {
             if let Some(stream) = self.streams.get_mut(&id)
                 && stream.close_status.is_none()
@@ -77,11 +87,11 @@ impl StreamTable {
                 self.complete_write(cx, id);
             }
         }
-        self.start_task(cx);
+        self.start_crypto_task(cx);
     }
 
     /// Marks a stream's pending write as complete, and performs the close that was deferred for it, if any.
-    pub(super) fn complete_write(&mut self, cx: &mut Context, id: StreamId) {
+    pub(super) fn complete_write(&mut self, cx: &mut GossipContext, id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&id)
             && std::mem::take(&mut stream.is_write_pending)
             && matches!(stream.state, StreamState::Closing)
@@ -91,7 +101,7 @@ impl StreamTable {
     }
 
     /// Frames and encrypts a message on the event loop and writes it, unless the connection has closed.
-    fn seal_and_write(&mut self, cx: &mut Context, id: StreamId, message: &[u8]) {
+    fn seal_and_write(&mut self, cx: &mut GossipContext, id: StreamId, message: &[u8]) {
         let stream = self.streams.get(&id);
         if stream.is_none_or(|stream| stream.close_status.is_some()) {
             return;
@@ -100,17 +110,17 @@ impl StreamTable {
         self.write_bytes(cx, id, bytes);
     }
 
-    pub(super) fn write_bytes(&mut self, cx: &mut Context, id: StreamId, bytes: Vec<u8>) {
+    pub(super) fn write_bytes(&mut self, cx: &mut GossipContext, id: StreamId, bytes: Vec<u8>) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.written_bytes += bytes.len();
             stream.progress.record_written(cx.now, bytes.len());
-            cx.counters.stream_bytes_out += bytes.len() as u64;
+            cx.stats.stream_bytes_out += bytes.len() as u64;
             cx.queue_command(NetworkCommand::Write { stream: id, bytes });
         }
     }
 
     /// Sends the request once an outbound stream is connected.
-    pub(crate) fn handle_connected(&mut self, cx: &mut Context, id: StreamId) {
+    pub(crate) fn handle_connected(&mut self, cx: &mut GossipContext, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
@@ -130,14 +140,23 @@ impl StreamTable {
                 header.encode(&mut request);
                 self.write(cx, id, &request);
             }
-            StreamPurpose::Request => cx.emit(GossipEvent::Request(id, RequestEvent::Connected)),
+            StreamPurpose::DelegateRequest => cx.emit(GossipEvent::DelegateRequest(
+                id,
+                DelegateRequestEvent::Connected,
+            )),
             StreamPurpose::PushPull(_) => cx.emit(GossipEvent::LocalStateRequested(id)),
             StreamPurpose::NonceChallenge { ping, .. } => {
                 let ping = std::mem::take(ping);
                 self.write(cx, id, &ping);
             }
-            StreamPurpose::FallbackPing { sequence, ping } => {
-                cx.queue_action(Action::RecordTcpPing(*sequence, TcpOutcome::NoResponse));
+            StreamPurpose::TcpPing {
+                seq: sequence,
+                ping,
+            } => {
+                cx.queue_action(GossipAction::RecordTcpOutcome(
+                    *sequence,
+                    TcpOutcome::NoResponse,
+                ));
                 let ping = std::mem::take(ping);
                 self.write(cx, id, &ping);
             }
@@ -147,7 +166,7 @@ impl StreamTable {
                 // reliable sender no longer counts the message, so a queued copy would escape its memory limit.
                 self.seal_and_write(cx, id, &message);
                 self.close(cx, id);
-                cx.queue_action(Action::RecordMessageSent(id));
+                cx.queue_action(GossipAction::RecordMessageSent(id));
             }
         }
     }

@@ -13,7 +13,7 @@ use super::*;
 use crate::sessions::connections::memory_accounting::AccountedSlice;
 use crate::sessions::connections::pool::POOL_BYTES_MAX;
 use crate::sessions::connections::records::SubscriberFields;
-use crate::wire::encode::{push_success_header, push_uint};
+use crate::wire::rpc_encode::{push_success_header, push_uint};
 
 const CLIENT_COUNT: usize = 4;
 
@@ -308,10 +308,10 @@ impl Simulation {
             let run = self
                 .shared
                 .log
-                .acquire_fresh(SubscriberFields { seq, query_id }, bytes);
+                .acquire_pending(SubscriberFields { seq, query_id }, bytes);
             assert_eq!((run.count as usize, run.bytes), (encoded.len(), bytes));
-            first_number = Some(run.first_number);
-            for (number, copy) in (run.first_number..).zip(encoded) {
+            first_number = Some(run.first_position);
+            for (number, copy) in (run.first_position..).zip(encoded) {
                 client.enqueue(Some((number, seq)), copy);
             }
             if run.count > 0 {
@@ -344,7 +344,7 @@ proptest! {
             }
         }
         sim.shared.clear_pools();
-        prop_assert_eq!(sim.shared.memory(), MemoryUsage::default());
+        prop_assert_eq!(sim.shared.memory_usage(), MemoryUsage::default());
     }
 }
 
@@ -387,7 +387,7 @@ fn sent_bytes_are_freed_while_outbox_stays_nonempty() {
         if outbox.len() > 1000 {
             outbox.consume(&mut shared, 1000);
         }
-        let retained_bytes = outbox.memory().responses;
+        let retained_bytes = outbox.memory_usage().response_bytes;
         assert!(retained_bytes <= 4 * GATHER_BYTES_MAX, "{retained_bytes}");
     }
 }
@@ -425,5 +425,5 @@ fn buffer_pool_is_bounded_and_freed() {
         shared.buffer_pool.objects.len() > 20 && shared.buffer_pool.total_bytes <= POOL_BYTES_MAX
     );
     shared.clear_pools();
-    assert_eq!(shared.memory(), MemoryUsage::default());
+    assert_eq!(shared.memory_usage(), MemoryUsage::default());
 }

@@ -1,0 +1,109 @@
+//! Scenarios in which a node joins another.
+
+use std::net::TcpListener;
+use std::time::{Duration, Instant};
+
+use serfling::client::Client;
+
+use super::{Scenario, Subscriber, connect, try_connect};
+use crate::common::agent::{Agent, AgentKind, free_port};
+
+/// How long after a failed join attempt the seed starts. This leaves enough time before the next attempt that the
+/// seed does not coalesce its own `member-join` event with the joining node's event, which would skew the timing.
+const SEED_START_DELAY: Duration = Duration::from_millis(300);
+
+/// A node uses `-retry-join` with a seed that is not running yet. Measures the time from starting the seed until the
+/// seed reports the join.
+pub(super) struct LateSeedScenario {
+    kind: AgentKind,
+    seed_port: u16,
+    joiner: Option<Agent>,
+}
+
+impl LateSeedScenario {
+    pub(super) fn new(kind: AgentKind) -> Self {
+        Self {
+            kind,
+            seed_port: 0,
+            joiner: None,
+        }
+    }
+}
+
+impl Scenario for LateSeedScenario {
+    fn prepare(&mut self) {
+        self.seed_port = free_port();
+        let retry_join_flag = format!("-retry-join=127.0.0.1:{}", self.seed_port);
+        let args = ["-node=late", &retry_join_flag, "-retry-interval=1s"];
+        self.joiner = Some(Agent::start(self.kind, &args));
+    }
+
+    fn measure(&mut self) -> Vec<Duration> {
+        // Accept and drop one join attempt. This synchronizes with the retry timer, because the next attempt follows
+        // one interval later.
+        let placeholder_listener = TcpListener::bind(("127.0.0.1", self.seed_port)).unwrap();
+        let join_attempt = placeholder_listener.accept().unwrap();
+        drop((join_attempt, placeholder_listener));
+        std::thread::sleep(SEED_START_DELAY);
+        let start = Instant::now();
+        // The RPC port and the gossip port.
+        let ports = (free_port(), self.seed_port);
+        let seed = Agent::spawn_on_ports(self.kind, &["-node=seed"], ports);
+        let client = loop {
+            match try_connect(seed.rpc_port) {
+                Some(client) => break client,
+                None => std::thread::sleep(Duration::from_millis(1)),
+            }
+        };
+        // Member events are coalesced for a second before delivery, so this subscription is early enough to see the
+        // join.
+        let joined_at = Subscriber::new(client, "member-join").wait_for_join("late");
+        self.joiner = None;
+        vec![joined_at - start]
+    }
+}
+
+/// A client asks one of two standalone nodes to join the other. Measures the time until the response, and until the
+/// other node reports the join.
+pub(super) struct JoinScenario {
+    kind: AgentKind,
+    agents: Option<[Agent; 2]>,
+    clients: Option<(Client, Subscriber)>,
+}
+
+impl JoinScenario {
+    pub(super) fn new(kind: AgentKind) -> Self {
+        Self {
+            kind,
+            agents: None,
+            clients: None,
+        }
+    }
+}
+
+impl Scenario for JoinScenario {
+    fn prepare(&mut self) {
+        let agents = ["-node=n1", "-node=n2"].map(|name| Agent::start(self.kind, &[name]));
+        let subscriber = Subscriber::new(connect(&agents[1]), "member-join");
+        self.clients = Some((connect(&agents[0]), subscriber));
+        self.agents = Some(agents);
+    }
+
+    fn measure(&mut self) -> Vec<Duration> {
+        let (Some([_, target_agent]), Some((client, subscriber))) =
+            (&self.agents, &mut self.clients)
+        else {
+            panic!("`prepare` was not called");
+        };
+        let address = format!("127.0.0.1:{}", target_agent.gossip_port);
+        let start = Instant::now();
+        let outcome = client.join(&[address], false).unwrap();
+        let response_time = start.elapsed();
+        assert_eq!(outcome.joined_count, 1, "{outcome:?}");
+        vec![response_time, subscriber.wait_for_join("n1") - start]
+    }
+
+    fn clean_up(&mut self) {
+        (self.clients, self.agents) = (None, None);
+    }
+}

@@ -1,0 +1,246 @@
+//! Event handler definitions, and the environment and standard input that a handler receives.
+//!
+//! Source: hashicorp/serf, `cmd/serf/command/agent/invoke.go`. Unlike in Serf, tags are sorted by name.
+
+use std::fmt::Write as _;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use crate::model::{Event, EventFilter, InvalidEventFilter, Member, MemberEvent};
+use crate::reactor::ChildSpec;
+use crate::util::lossless;
+
+/// An event handler, configured as `filter=command`, or as a bare command that runs for every event.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EventHandler {
+    /// The command runs for an event that matches any of these.
+    pub filters: Vec<EventFilter>,
+    /// The command, for the shell.
+    pub script: Arc<str>,
+}
+
+/// An event handler definition has an invalid filter.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{text:?}: {source}")]
+pub struct InvalidHandler {
+    text: String,
+    source: InvalidEventFilter,
+}
+
+impl FromStr for EventHandler {
+    type Err = InvalidHandler;
+
+    /// Parses a handler. The filter is the part before the first `=`.
+    fn from_str(text: &str) -> Result<Self, InvalidHandler> {
+        let (filter, script) = text.split_once('=').unwrap_or(("", text));
+        let filters = EventFilter::parse_list(filter);
+        Ok(Self {
+            filters: filters.map_err(|source| InvalidHandler {
+                text: text.to_owned(),
+                source,
+            })?,
+            script: script.into(),
+        })
+    }
+}
+
+impl EventHandler {
+    /// Whether the command runs for this event.
+    pub fn matches(&self, event: &Event) -> bool {
+        self.filters.iter().any(|filter| filter.matches(event))
+    }
+}
+
+/// The value of `SERF_EVENT` for an event.
+pub(super) const fn event_type(event: &Event) -> &'static str {
+    match event {
+        Event::Member(event) => event.kind.as_str(),
+        Event::User(_) => "user",
+        Event::Query(_) => "query",
+    }
+}
+
+/// Builds the environment and standard input for a handler of `event`. `local_member` describes the local node.
+pub(in crate::agent) fn build_child_spec(event: &Event, local_member: &Member) -> ChildSpec {
+    let stdin = match event {
+        Event::Member(event) => format_member_lines(event),
+        Event::User(event) => with_trailing_newline(&event.payload),
+        Event::Query(event) => with_trailing_newline(&event.payload),
+    };
+    let mut environment = Vec::new();
+    // An environment variable cannot contain NUL, but a name or tag from another node can. Strip NULs so that the
+    // command still runs.
+    let mut set_var =
+        |key: &str, value: &str| environment.push((key.to_owned(), value.replace('\0', "")));
+    set_var("SERF_EVENT", event_type(event));
+    set_var("SERF_SELF_NAME", &local_member.name);
+    set_var(
+        "SERF_SELF_ROLE",
+        local_member.tags.get("role").unwrap_or_default(),
+    );
+    // Serf does not set these two variables.
+    set_var("SERF_SELF_IP", &local_member.addr.to_string());
+    set_var("SERF_SELF_PORT", &local_member.port.to_string());
+    for (key, value) in local_member.tags.iter() {
+        set_var(&tag_env_var_name(key), value);
+    }
+    match event {
+        Event::Member(_) => {}
+        Event::User(event) => {
+            set_var("SERF_USER_EVENT", &event.name);
+            set_var("SERF_USER_LTIME", &event.ltime.to_string());
+        }
+        Event::Query(event) => {
+            set_var("SERF_QUERY_NAME", &event.name);
+            set_var("SERF_QUERY_LTIME", &event.id.ltime.to_string());
+        }
+    }
+    ChildSpec {
+        added_env: environment,
+        stdin,
+        ..ChildSpec::default()
+    }
+}
+
+/// The name of the environment variable for a tag: `SERF_TAG_` plus the tag name in uppercase, with every character
+/// other than ASCII letters and digits replaced by `_`.
+fn tag_env_var_name(tag: &str) -> String {
+    let sanitized = tag.chars().map(|char| match char {
+        // Go converts one character at a time, and only these two have an uppercase form in ASCII.
+        'ı' => 'I',
+        'ſ' => 'S',
+        _ if char.is_ascii_alphanumeric() => char.to_ascii_uppercase(),
+        _ => '_',
+    });
+    "SERF_TAG_".chars().chain(sanitized).collect()
+}
+
+/// Terminates a non-empty payload with a newline.
+fn with_trailing_newline(payload: &[u8]) -> Vec<u8> {
+    let mut line = payload.to_vec();
+    if !line.is_empty() && !line.ends_with(b"\n") {
+        line.push(b'\n');
+    }
+    line
+}
+
+/// A member's tags, as `KEY=VALUE,KEY=VALUE`.
+pub(crate) fn format_tags(member: &Member) -> String {
+    let tags = member.tags.iter();
+    let tags: Vec<String> = tags.map(|(key, value)| format!("{key}={value}")).collect();
+    tags.join(",")
+}
+
+/// Formats one tab-separated line per member: name, address, role and tags.
+fn format_member_lines(event: &MemberEvent) -> Vec<u8> {
+    let escape = |text: &str| text.replace('\t', "\\t").replace('\n', "\\n");
+    let mut lines = String::new();
+    for member in &event.members {
+        // Writing to a `String` cannot fail.
+        let _ = writeln!(
+            lines,
+            "{}\t{}\t{}\t{}",
+            escape(&member.name),
+            member.addr,
+            escape(member.tags.get("role").unwrap_or_default()),
+            escape(&format_tags(member))
+        );
+    }
+    lossless::to_bytes(&lines).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{MemberEventKind, UserEvent};
+
+    fn local_member() -> Member {
+        let tags = [("role", "web"), ("data-centre.1", "é\0x")];
+        Member::alive("me", [10, 0, 0, 1].into(), 7946).with_tags(tags.into_iter().collect())
+    }
+
+    #[test]
+    fn tag_variables_are_sanitized() {
+        let event = Event::User(UserEvent {
+            ltime: 7,
+            name: "deploy".into(),
+            payload: b"v1".to_vec(),
+            coalesce: false,
+        });
+        let spec = build_child_spec(&event, &local_member());
+        let environment: Vec<(&str, &str)> = spec
+            .added_env
+            .iter()
+            .map(|(key, value)| (key.as_str(), value.as_str()))
+            .collect();
+        assert_eq!(
+            environment,
+            [
+                ("SERF_EVENT", "user"),
+                ("SERF_SELF_NAME", "me"),
+                ("SERF_SELF_ROLE", "web"),
+                ("SERF_SELF_IP", "10.0.0.1"),
+                ("SERF_SELF_PORT", "7946"),
+                ("SERF_TAG_DATA_CENTRE_1", "éx"),
+                ("SERF_TAG_ROLE", "web"),
+                ("SERF_USER_EVENT", "deploy"),
+                ("SERF_USER_LTIME", "7"),
+            ]
+        );
+        assert_eq!(spec.stdin, b"v1\n");
+    }
+
+    #[test]
+    fn member_lines_escape_tabs_and_newlines() {
+        let tags = [("x", "1\n2"), ("role", "db")];
+        let with_separators = Member::alive("a\tb\n", [10, 0, 0, 2].into(), 7946)
+            .with_tags(tags.into_iter().collect());
+        let event = Event::Member(MemberEvent {
+            kind: MemberEventKind::Join,
+            members: vec![local_member(), with_separators],
+        });
+        let spec = build_child_spec(&event, &local_member());
+        let expected = "me\t10.0.0.1\tweb\tdata-centre.1=é\0x,role=web\n\
+                        a\\tb\\n\t10.0.0.2\tdb\trole=db,x=1\\n2\n";
+        assert_eq!(String::from_utf8(spec.stdin).unwrap(), expected);
+    }
+
+    #[test]
+    fn filter_ends_at_the_first_equals_sign() {
+        for (text, filters, script) in [
+            ("a.sh", "*", "a.sh"),
+            ("=a.sh", "*", "a.sh"),
+            ("member-join=a.sh", "member-join", "a.sh"),
+            (
+                "user:deploy,query=X=1 a.sh",
+                "user:deploy,query",
+                "X=1 a.sh",
+            ),
+            ("*=a.sh --x=y", "*", "a.sh --x=y"),
+            ("user=", "user", ""),
+        ] {
+            let handler = text.parse::<EventHandler>().unwrap();
+            assert_eq!(
+                handler.filters,
+                EventFilter::parse_list(filters).unwrap(),
+                "{text:?}"
+            );
+            assert_eq!(&*handler.script, script, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn non_ascii_tag_names_map_to_same_variables_as_in_serf() {
+        assert_eq!(tag_env_var_name("größe"), "SERF_TAG_GR__E");
+        assert_eq!(tag_env_var_name("ſı"), "SERF_TAG_SI");
+    }
+
+    #[test]
+    fn command_with_an_equals_sign_requires_a_filter() {
+        let error = "a.sh --x=y"
+            .parse::<EventHandler>()
+            .unwrap_err()
+            .to_string();
+        assert!(error.starts_with("\"a.sh --x=y\": invalid event filter 'a.sh --x'"));
+    }
+}

@@ -1,0 +1,67 @@
+//! A request/reply exchange between two serfling nodes, which takes one TCP stream. The contents are opaque here:
+//! they belong to the *delegate*, the layer above gossip.
+//!
+//! Serf agents reject this message type, so the delegate must address only members that are known to run serfling.
+
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use crate::gossip::Gossip;
+use crate::gossip::action::StreamPurpose;
+use crate::gossip::codec::stream::encode_delegate_request;
+use crate::gossip::diagnostics::rejections::RejectionReason;
+use crate::gossip::event::{DelegateRequestEvent, GossipEvent};
+use crate::model::StreamId;
+
+impl Gossip {
+    /// Opens a stream for a request. Exactly one [`DelegateRequestEvent::Responded`] follows, after a
+    /// [`DelegateRequestEvent::Connected`] if the stream opens.
+    pub fn open_delegate_request(&mut self, now: Instant, to: SocketAddr) -> StreamId {
+        self.cx.now = now;
+        let stream = self.cx.open_stream(to, StreamPurpose::DelegateRequest);
+        self.execute_actions();
+        stream
+    }
+
+    /// Writes this node's request on an outbound stream, or its reply on an inbound stream, which is then closed.
+    pub fn write_delegate_message(&mut self, now: Instant, stream: StreamId, message: &[u8]) {
+        self.cx.now = now;
+        self.streams
+            .write(&mut self.cx, stream, &encode_delegate_request(message));
+        if stream.is_inbound() {
+            self.streams.close(&mut self.cx, stream);
+        }
+        self.execute_actions();
+    }
+
+    /// Rejects a peer's request with an error message.
+    pub fn reject_delegate_request(&mut self, now: Instant, stream: StreamId, error: &str) {
+        self.cx.now = now;
+        self.streams
+            .fail(&mut self.cx, stream, RejectionReason::NotAllowed, error);
+        self.execute_actions();
+    }
+
+    /// Passes a request to the delegate, unless the unsent data on all streams exceeds the memory budget. In that
+    /// case the request is rejected, because its reply would add to the backlog.
+    pub(in crate::gossip) fn accept_delegate_request(
+        &mut self,
+        stream: StreamId,
+        request: Vec<u8>,
+    ) {
+        let cx = &mut self.cx;
+        if self.streams.written_bytes() > cx.memory_budget.unsent_stream_bytes_max() {
+            self.streams.fail(
+                cx,
+                stream,
+                RejectionReason::OverCapacity,
+                "too much outbound data is queued",
+            );
+        } else {
+            cx.emit(GossipEvent::DelegateRequest(
+                stream,
+                DelegateRequestEvent::Received(request),
+            ));
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Helper threads for blocking operations, such as name resolution, file writes and the encryption of large streams.
+//!
+//! The threads are stateless: a job owns all the data it needs and hands that data back in its result. Each job runs on its own
+//! short-lived thread. Concurrency is bounded, and excess jobs are queued.
+
+use std::collections::VecDeque;
+use std::io;
+use std::net::{IpAddr, ToSocketAddrs};
+use std::sync::Arc;
+use std::thread::Builder;
+use std::time::{Duration, Instant};
+
+use mio::Waker;
+
+use crate::model::ResolveError;
+use crate::util::thread::{self, Receiver, Sender};
+
+/// A blocking job. Its argument is `Ok` when it runs on a helper thread. If no thread can be spawned, the job runs on
+/// the event loop instead and receives the spawn error. It must then return without waiting for I/O.
+type BlockingJob<T> = Box<dyn FnOnce(io::Result<()>) -> T + Send>;
+
+/// Runs one kind of blocking job with bounded concurrency.
+pub(crate) struct HelperPool<T> {
+    /// Name given to the spawned threads.
+    name: &'static str,
+    /// Wakes the event loop when a job completes.
+    waker: Option<Arc<Waker>>,
+    threads_max: usize,
+    /// Number of started jobs whose results have not been collected yet.
+    running_count: usize,
+    queued_jobs: VecDeque<BlockingJob<T>>,
+    /// Helper threads return their results through clones of this sender.
+    result_sender: Sender<T>,
+    results: Receiver<T>,
+}
+
+impl<T: Send + 'static> HelperPool<T> {
+    pub(crate) fn new(name: &'static str, threads_max: usize, waker: Option<Arc<Waker>>) -> Self {
+        let (result_sender, results) = thread::channel();
+        Self {
+            name,
+            waker,
+            threads_max,
+            running_count: 0,
+            queued_jobs: VecDeque::new(),
+            result_sender,
+            results,
+        }
+    }
+
+    /// Starts a job, or queues it if the concurrency limit has been reached.
+    pub(crate) fn start(&mut self, job: impl FnOnce(io::Result<()>) -> T + Send + 'static) {
+        self.queued_jobs.push_back(Box::new(job));
+        self.start_queued();
+    }
+
+    /// Whether any job's result has yet to be collected.
+    pub(crate) const fn has_outstanding_jobs(&self) -> bool {
+        self.running_count > 0
+    }
+
+    /// Returns the next result without blocking. After a wakeup, call this until it returns `None`.
+    pub(crate) fn poll(&mut self) -> Option<T> {
+        self.wait(None)
+    }
+
+    /// Returns the next result, blocking until `deadline` at most. Without a deadline, this does not block.
+    pub(crate) fn wait(&mut self, deadline: Option<Instant>) -> Option<T> {
+        // This runs on every iteration and there are usually no jobs, so avoid taking the lock.
+        if !self.has_outstanding_jobs() {
+            return None;
+        }
+        let timeout = deadline.map_or(Duration::ZERO, |deadline| {
+            deadline.saturating_duration_since(Instant::now())
+        });
+        let result = self.results.recv_timeout(timeout)?;
+        self.running_count -= 1;
+        self.start_queued();
+        Some(result)
+    }
+
+    /// Starts queued jobs until the concurrency limit is reached.
+    fn start_queued(&mut self) {
+        while self.running_count < self.threads_max
+            && let Some(job) = self.queued_jobs.pop_front()
+        {
+            self.running_count += 1;
+            self.spawn(job);
+        }
+    }
+
+    /// Runs `job` on a new thread, which queues the result and wakes the event loop.
+    fn spawn(&self, job: BlockingJob<T>) {
+        let (results, waker) = (self.result_sender.clone(), self.waker.clone());
+        let task = move |spawn_result| {
+            results.send(job(spawn_result));
+            // This fails only after the event loop has shut down, when nobody needs the result.
+            let _ = waker.map(|waker| waker.wake());
+        };
+        run_on_thread(self.name, Box::new(task));
+    }
+}
+
+/// Runs a job on a new thread. This function is not generic, because monomorphizing the thread and channel code for
+/// each result type would enlarge the binary.
+fn run_on_thread(name: &str, job: BlockingJob<()>) {
+    // Pass the job through a channel instead of capturing it. A failed spawn drops its closure, and the job must
+    // survive so that it can report the error.
+    let (sender, receiver) = thread::channel::<BlockingJob<()>>();
+    let run_job = move || {
+        if let Some(job) = receiver.recv() {
+            job(Ok(()));
+        }
+    };
+    match thread::spawn(Builder::new().name(name.to_owned()), run_job) {
+        Ok(()) => sender.send(job),
+        Err(error) => job(Err(error)),
+    }
+}
+
+/// Resolves hostnames. Each result is tagged with its request ID.
+pub(crate) type Resolver = HelperPool<(u64, Result<Vec<IpAddr>, ResolveError>)>;
+
+/// Maximum number of concurrent lookups.
+const CONCURRENT_LOOKUPS_MAX: usize = 4;
+
+impl Resolver {
+    pub(crate) fn for_name_resolution(waker: Arc<Waker>) -> Self {
+        Self::new("resolver", CONCURRENT_LOOKUPS_MAX, Some(waker))
+    }
+
+    /// Starts resolving a hostname.
+    pub(crate) fn resolve(&mut self, request_id: u64, host: String) {
+        self.start(move |spawn_result| {
+            let resolved = spawn_result.and_then(|()| (&*host, 0).to_socket_addrs());
+            let result = match resolved {
+                Ok(resolved) => {
+                    let mut addresses: Vec<IpAddr> = resolved.map(|address| address.ip()).collect();
+                    addresses.dedup();
+                    if addresses.is_empty() {
+                        Err(ResolveError::NoSuchHost(host))
+                    } else {
+                        Ok(addresses)
+                    }
+                }
+                Err(error) => Err(ResolveError::System {
+                    host,
+                    message: error.to_string(),
+                }),
+            };
+            (request_id, result)
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+    use std::sync::mpsc::channel;
+
+    use super::*;
+
+    #[test]
+    fn jobs_run_on_threads_with_bounded_concurrency() {
+        let mut pool = HelperPool::new("helper", 2, None);
+        // Each job blocks until the test sends one message through this gate.
+        let (release, gate) = channel::<()>();
+        let gate = Arc::new(Mutex::new(gate));
+        for job_index in 0..3 {
+            let gate = Arc::clone(&gate);
+            pool.start(move |spawn_result| {
+                gate.lock().unwrap().recv().unwrap();
+                let name = std::thread::current().name().map(str::to_owned);
+                (job_index, name.unwrap(), spawn_result.is_ok())
+            });
+        }
+        assert_eq!((pool.running_count, pool.queued_jobs.len()), (2, 1));
+        assert!(pool.poll().is_none());
+        let deadline = Some(Instant::now() + Duration::from_secs(60));
+        let mut job_indexes = Vec::new();
+        for _ in 0..3 {
+            release.send(()).unwrap();
+            let (job_index, name, was_spawned) = pool.wait(deadline).unwrap();
+            assert_eq!((&*name, was_spawned), ("helper", true));
+            job_indexes.push(job_index);
+        }
+        job_indexes.sort_unstable();
+        assert_eq!(
+            (job_indexes, pool.has_outstanding_jobs()),
+            (vec![0, 1, 2], false)
+        );
+    }
+}

@@ -1,0 +1,523 @@
+//! The public interface of a [`Serf`] node, which the client servers, the event loop and embedding applications
+//! call.
+//!
+//! Most of the interface is the [`Cluster`] trait, where the methods are documented. A method that changes state
+//! stores the caller's time, delegates to a component, and ends with `process_pending`, which handles the resulting
+//! gossip events and actions.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use super::Serf;
+use super::context::QueryInitiator;
+use super::diagnostics;
+use super::file_writes::{FileCommand, InFlightWrite};
+use super::keys::respond_to_key_query;
+use super::message::UserEventMessage;
+use super::snapshot::{Snapshot, UnhandledEvent};
+use crate::cluster::{Clock, Cluster, HistogramVisitor, OVERFLOW_LABEL, Output, RejectionVisitor};
+use crate::gossip::{BroadcastKind, JoinInitiator};
+use crate::model::{
+    ClusterError, Coordinate, Member, MemberStatus, NetworkCommand, NetworkEvent, Operation,
+    OperationId, QueryId, QueryOutcome, QueryRequest, SerfStats, StatVisitor, StatusChange,
+};
+
+/// Methods that are not part of the [`Cluster`] trait.
+impl Serf {
+    /// Returns the next file write for the caller to perform. Poll this after every event loop iteration. No further
+    /// write is returned until the result has been passed to `handle_file_written`.
+    pub fn poll_file_command(&mut self) -> Option<FileCommand> {
+        self.file_writes.poll_command(&mut self.cx)
+    }
+
+    /// Whether [`poll_file_command`](Self::poll_file_command) would return a write.
+    pub fn has_pending_file_write(&self) -> bool {
+        self.file_writes.has_pending_write()
+    }
+
+    /// Queues a final snapshot write, with all pending changes and a marker for a clean exit. Call this before the
+    /// process exits, and perform the write that `poll_file_command` then returns.
+    pub fn flush_snapshot(&mut self, now: Instant) {
+        if let Some(snapshot) = &mut self.file_writes.snapshot {
+            snapshot.record_shutdown(now);
+        }
+    }
+
+    /// Whether [`save_unhandled_events`](Self::save_unhandled_events) can save events: the node has a snapshot, and
+    /// the next run will use it. After a leave, the next run ignores the snapshot unless the node is configured to
+    /// rejoin.
+    pub fn can_save_unhandled_events(&self) -> bool {
+        let snapshot = self.file_writes.snapshot.as_ref();
+        snapshot.is_some_and(Snapshot::is_resumable)
+    }
+
+    /// Saves delivered events in the snapshot, because the application is stopping before it has handled them. The
+    /// node never delivers an event twice, so the next run gets them only from
+    /// [`take_unhandled_events`](Self::take_unhandled_events).
+    ///
+    /// Check [`can_save_unhandled_events`](Self::can_save_unhandled_events) first: otherwise the events are discarded.
+    pub fn save_unhandled_events(&mut self, now: Instant, events: Vec<UnhandledEvent>) {
+        if let Some(snapshot) = &mut self.file_writes.snapshot {
+            snapshot.save_unhandled_events(now, events);
+        }
+    }
+
+    /// Returns the events that the previous run passed to [`save_unhandled_events`](Self::save_unhandled_events),
+    /// and removes them from the snapshot. They precede all events that this run delivers.
+    pub fn take_unhandled_events(&mut self, now: Instant) -> Vec<UnhandledEvent> {
+        let snapshot = self.file_writes.snapshot.as_mut();
+        snapshot.map_or_else(Vec::new, |snapshot| snapshot.take_unhandled_events(now))
+    }
+
+    /// Handles the result of the last file write. Key queries that waited for the write get their responses now, and
+    /// new tags take effect only if the write succeeded.
+    pub fn handle_file_written(&mut self, now: Instant, result: io::Result<()>) {
+        let Self {
+            cx,
+            members,
+            file_writes: files,
+            operations,
+            ..
+        } = self.set_now(now);
+        match files.take_in_flight() {
+            Some(InFlightWrite::Snapshot) => files.handle_snapshot_written(now, &result),
+            Some(InFlightWrite::Keyring(responses)) => {
+                for (query_id, response) in files.handle_keyring_written(responses, result) {
+                    respond_to_key_query(cx, query_id, response);
+                }
+            }
+            Some(InFlightWrite::Tags(tags, operation_ids)) => match result {
+                Ok(()) => {
+                    operations.set_tags(cx, members, operation_ids, tags);
+                }
+                Err(error) => {
+                    log::error!("serf: Failed to write tags file: {error}");
+                    let error = ClusterError::TagsNotWritten(error.to_string());
+                    for operation_id in operation_ids {
+                        cx.outputs.fail_operation(operation_id, error.clone());
+                    }
+                }
+            },
+            None => {}
+        }
+        self.process_pending();
+    }
+
+    /// Whether this node has found its cluster, so that an application can rely on the member list.
+    ///
+    /// A node without seeds and without peers in its snapshot starts a new cluster, so this is true immediately.
+    /// Otherwise it becomes true with [`Output::SeedReached`].
+    pub fn has_found_cluster(&self) -> bool {
+        self.conflict_resolver.has_found_cluster()
+    }
+
+    /// Changes the advertised address. Other members accept the change once this node responds at the new address
+    /// and no longer at the old address.
+    pub fn set_advertise_addr(&mut self, now: Instant, advertise: SocketAddr) {
+        self.set_now(now)
+            .cx
+            .gossip
+            .set_advertise_addr(now, advertise);
+        self.process_pending();
+    }
+
+    /// Declares that the application will call [`report_outcome`](Cluster::report_outcome) for a received query, so
+    /// that [`respond`](Cluster::respond) does not implicitly report success to the requester. Use this if work
+    /// continues after the response.
+    pub fn defer_outcome(&mut self, query: QueryId) {
+        self.queries.defer_outcome(query);
+    }
+
+    /// Checks whether this node can accept a user event from a client now.
+    fn check_event_admission(&self) -> Result<(), ClusterError> {
+        if self.operations.is_leaving() || self.delivery.is_stopped() {
+            Err(ClusterError::Leaving)
+        } else if self.operations.is_joining() {
+            Err(ClusterError::JoinInProgress)
+        } else if self.admission.can_admit_event(&self.cx) {
+            Ok(())
+        } else {
+            Err(ClusterError::TooManyEvents)
+        }
+    }
+
+    /// Sets the current time and accounts for any stall or suspend. Call this before an input that depends on the
+    /// ages of events.
+    fn begin_input(&mut self, now: Instant) -> &mut Self {
+        self.cx.now = now;
+        self.delivery.begin_input(&mut self.cx, &self.history);
+        self
+    }
+
+    /// Allocates an operation ID, and hands the operation to the responsible component.
+    fn start_operation(&mut self, initiator: JoinInitiator, operation: Operation) -> OperationId {
+        let Self {
+            cx,
+            members,
+            file_writes: files,
+            operations,
+            ..
+        } = self;
+        let operation_id = cx.outputs.allocate_operation_id();
+        match operation {
+            Operation::Join { addresses, replay } => {
+                operations.start_join(cx, operation_id, initiator, &addresses, replay);
+                self.delivery.handle_join_started(cx, replay);
+                if replay {
+                    self.history.enable_replay();
+                }
+            }
+            Operation::Leave => operations.start_leave(cx, members, files, operation_id),
+            Operation::ForceLeave { node, prune } => {
+                operations.force_leave(cx, members, operation_id, &node, prune);
+            }
+            Operation::SetTags(tags) => {
+                operations.start_set_tags(cx, members, files, operation_id, tags);
+            }
+            Operation::Key(operation) => self.key_manager.start(cx, operation_id, operation),
+        }
+        self.process_pending();
+        operation_id
+    }
+
+    /// Collects the Serf layer's values for the `gossip` section of the statistics.
+    fn collect_serf_stats(&self) -> SerfStats {
+        let gossip = &self.cx.gossip;
+        // A node that left its cluster in the previous run does not rejoin it. As long as the node has no live peer,
+        // the former peers count as missing too.
+        let missing_peer_count = match self.file_writes.snapshot.as_ref() {
+            Some(snapshot) if gossip.live_count() == 1 => snapshot.state().former_peer_count,
+            _ => 0,
+        } + self.members.missing_peers(&self.cx).count();
+        let (queries, delivery_stats) = (&self.queries, self.delivery.stats());
+        SerfStats {
+            responses_ignored: queries.outgoing.ignored_count,
+            event_gaps: delivery_stats.gap_count as u64,
+            event_history_bytes: delivery_stats.history_bytes as u64,
+            event_senders: delivery_stats.origin_count as u64,
+            event_syncs: delivery_stats.sync_count,
+            event_syncs_failed: delivery_stats.failed_sync_count,
+            events_lost: delivery_stats.lost_event_count,
+            invalid_messages: self.cx.invalid_message_count,
+            join_attempts: gossip.gauges().join_attempts as u64,
+            joins: self.operations.join_count() as u64,
+            journal_bytes: gossip.journal().memory_bytes() as u64,
+            outage: self.members.is_in_outage().into(),
+            queries_evicted: queries.incoming.evicted_count,
+            queries_received: queries.incoming.len() as u64,
+            queries_refused: queries.filters.rejected_count,
+            query_filter_steps: queries.filters.total_steps,
+            snapshot_missing: missing_peer_count as u64,
+            stream_bytes_held: gossip.buffered_bytes() as u64,
+            stream_bytes_written: gossip.unsent_bytes() as u64,
+            suspects: gossip.suspects().count() as u64,
+            tombstones: self.members.list.tombstone_count() as u64,
+            unverified_nodes: gossip.unverified_count() as u64,
+        }
+    }
+}
+
+impl Cluster for Serf {
+    fn local_member(&self) -> &Member {
+        self.members.list.local()
+    }
+
+    fn members_version(&self) -> u64 {
+        self.members.list.version
+    }
+
+    fn visit_members(&self, visit: &mut dyn FnMut(&Member)) {
+        self.members.list.iter().for_each(visit);
+    }
+
+    fn member_count(&self) -> usize {
+        self.members.list.member_count()
+    }
+
+    fn member(&self, name: &str) -> Option<Member> {
+        self.members.list.get(name).cloned()
+    }
+
+    fn user_event(
+        &mut self,
+        now: Instant,
+        name: &str,
+        payload: &[u8],
+        coalesce: bool,
+    ) -> Result<(), ClusterError> {
+        self.begin_input(now).check_event_admission()?;
+        let event = UserEventMessage {
+            coalesce,
+            ltime: self.history.next_ltimes(&self.members.list.clock).event,
+            name: name.into(),
+            payload,
+            ..UserEventMessage::default()
+        };
+        let cx = &mut self.cx;
+        let result = self.delivery.send_event(cx, &mut self.history, &event);
+        let result = result.map(|bytes| self.admission.charge_event(cx, bytes));
+        self.process_pending();
+        result
+    }
+
+    fn has_event_capacity(&self) -> bool {
+        let admission = self.check_event_admission();
+        // Report capacity while leaving, so that the caller gets the error instead of waiting forever.
+        matches!(admission, Ok(()) | Err(ClusterError::Leaving))
+    }
+
+    fn has_unsent_events(&self) -> bool {
+        !self
+            .cx
+            .gossip
+            .are_direct_sends_flushed(BroadcastKind::Events)
+    }
+
+    fn query(&mut self, now: Instant, request: QueryRequest) -> Result<QueryId, ClusterError> {
+        self.cx.now = now;
+        self.admission.check_query(&self.cx)?;
+        let result = self.start_query(&request, QueryInitiator::Client);
+        if result.is_ok() {
+            self.admission.charge_query(&self.cx, &request);
+        }
+        self.process_pending();
+        result
+    }
+
+    fn respond(
+        &mut self,
+        now: Instant,
+        query: QueryId,
+        payload: &[u8],
+    ) -> Result<(), ClusterError> {
+        let Self {
+            cx,
+            members,
+            queries,
+            ..
+        } = self.set_now(now);
+        let result = queries.respond(cx, &members.list, query, payload);
+        queries.report_implied_outcome(cx, &members.list, query, payload, &result);
+        self.process_pending();
+        result
+    }
+
+    fn supports_outcomes(&self) -> bool {
+        true
+    }
+
+    fn report_outcome(&mut self, now: Instant, query: QueryId, outcome: &QueryOutcome) {
+        let Self {
+            cx,
+            members,
+            queries,
+            ..
+        } = self.set_now(now);
+        if queries.report_outcome(cx, &members.list, query, outcome) {
+            self.process_pending();
+        }
+    }
+
+    fn abandon_query(&mut self, now: Instant, query: QueryId) {
+        let Self { cx, queries, .. } = self.set_now(now);
+        queries.abandon_outcome_tracking(cx, query);
+    }
+
+    fn start(&mut self, now: Instant, operation: Operation) -> OperationId {
+        self.begin_input(now)
+            .start_operation(JoinInitiator::Client, operation)
+    }
+
+    fn start_internal(&mut self, now: Instant, operation: Operation) -> OperationId {
+        self.begin_input(now)
+            .start_operation(JoinInitiator::Node, operation)
+    }
+
+    fn cancel(&mut self, now: Instant, operation_id: OperationId) {
+        self.set_now(now).key_manager.cancel(operation_id);
+        self.operations.cancel_join(&mut self.cx, operation_id);
+        self.process_pending();
+    }
+
+    fn shutdown(&mut self, now: Instant) {
+        self.set_now(now).delivery.stop();
+        self.cx.outputs.stop_coalescing(now);
+        // Warn about unconfirmed events if a leave was interrupted, or if this node has no live peer. In any other
+        // shutdown without a leave, confirmations are not awaited, so their absence does not indicate a loss.
+        let is_isolated = self.cx.gossip.live_count() == 1;
+        if (self.operations.is_leaving() || is_isolated) && !self.operations.has_left() {
+            let handover = self
+                .delivery
+                .handover_status(&self.cx, self.members.list.failed_count > 0);
+            handover.warn_if_unconfirmed();
+        }
+    }
+
+    fn operation_timeout(&self) -> Option<Duration> {
+        None
+    }
+
+    fn visit_histograms(&self, visit: &mut HistogramVisitor<'_>) {
+        let round_trips = self.cx.gossip.probe_rtts();
+        let help = "Round-trip time of directly acknowledged probes.";
+        visit(
+            "serfling_gossip_probe_round_trip_seconds",
+            help,
+            round_trips,
+        );
+    }
+
+    fn last_status_change(&self, node: &str) -> Option<StatusChange> {
+        let status = self.members.list.last_status_change(node)?;
+        let member = self.members.list.get(node);
+        let failed_member = member.filter(|member| member.status == MemberStatus::Failed);
+        let failure_reason = failed_member
+            .and_then(|_| diagnostics::describe_failure(&self.cx, &self.members.list, node));
+        Some(StatusChange {
+            reason: failure_reason,
+            ..status
+        })
+    }
+
+    fn visit_missing_peers(&self, visit: &mut dyn FnMut(&str, &[Box<str>])) {
+        self.members
+            .missing_peers(&self.cx)
+            .for_each(|name| visit(name, &[]));
+        let suspects = self.cx.gossip.suspects();
+        suspects.for_each(|(name, reporters)| visit(name, reporters));
+    }
+
+    fn coordinate(&self, node: &str) -> Option<&Coordinate> {
+        let coordinates = self.coordinates.as_ref()?;
+        if node == self.cx.config.name {
+            return Some(coordinates.local());
+        }
+        coordinates.peer(node)
+    }
+
+    fn visit_stats(&self, visit: &mut StatVisitor<'_>) {
+        if let Some(coordinates) = &self.coordinates {
+            visit("coordinate_resets", coordinates.reset_count().into());
+        }
+        visit("encrypted", self.cx.gossip.keyring().is_some().into());
+        visit(
+            "event_queue",
+            self.cx
+                .gossip
+                .queued_broadcast_count(BroadcastKind::Events)
+                .into(),
+        );
+        let times = self.history.next_ltimes(&self.members.list.clock);
+        visit("event_time", times.event.into());
+        visit("failed", self.members.list.failed_count.into());
+        let health_score = u64::from(self.cx.gossip.health_score());
+        visit("health_score", health_score.into());
+        visit(
+            "intent_queue",
+            self.cx
+                .gossip
+                .queued_broadcast_count(BroadcastKind::Intents)
+                .into(),
+        );
+        visit("left", self.members.list.left_count.into());
+        visit("member_time", self.members.list.clock.time().into());
+        visit("members", self.members.list.member_count().into());
+        visit(
+            "query_queue",
+            self.cx
+                .gossip
+                .queued_broadcast_count(BroadcastKind::Queries)
+                .into(),
+        );
+        visit("query_time", times.query.into());
+    }
+
+    fn visit_counters(&self, visit: &mut StatVisitor<'_>) {
+        // Both lists are sorted by key, so merging them keeps the section sorted.
+        let mut serf_stats = self.collect_serf_stats().values().peekable();
+        for (key, value) in self.cx.gossip.stats().values() {
+            while let Some(&(serf_key, serf_value)) = serf_stats.peek()
+                && serf_key < key
+            {
+                visit(serf_key, serf_value.into());
+                serf_stats.next();
+            }
+            visit(key, value.into());
+        }
+        serf_stats.for_each(|(key, value)| visit(key, value.into()));
+    }
+
+    fn visit_rejections(&self, visit: &mut RejectionVisitor<'_>) {
+        let rejections = self.cx.gossip.rejections();
+        for entry in rejections.iter() {
+            let (transport, reason) = (entry.transport.name(), entry.reason.name());
+            visit(&entry.source.to_string(), transport, reason, entry.count);
+        }
+        if rejections.evicted_count() > 0 {
+            visit(
+                OVERFLOW_LABEL,
+                OVERFLOW_LABEL,
+                OVERFLOW_LABEL,
+                rejections.evicted_count(),
+            );
+        }
+    }
+
+    fn handle_timeout(&mut self, now: Instant) {
+        self.begin_input(now).cx.gossip.handle_timeout(now);
+        self.queries
+            .deferred
+            .begin_slice(self.cx.new_time_slice(), true);
+        self.process_deferred_queries();
+        self.continue_state_merge();
+        self.history.startup_buffer.handle_timeout(now);
+        self.delivery
+            .handle_timeout(&mut self.cx, &mut self.history);
+        self.fire_expired_timers();
+        self.cx.outputs.handle_timeout(now);
+        if let Some(snapshot) = &mut self.file_writes.snapshot {
+            snapshot.handle_timeout(now);
+        }
+        self.process_pending();
+    }
+
+    fn poll_timeout(&self) -> Option<Instant> {
+        let snapshot = self.file_writes.snapshot.as_ref();
+        [
+            self.cx.gossip.poll_timeout(),
+            self.cx.timers.next_deadline(),
+            self.admission.poll_timeout(&self.cx),
+            self.active_merge.as_ref().map(|merge| merge.last_step_at),
+            self.queries.deferred.has_pending().then_some(self.cx.now),
+            self.cx.outputs.poll_timeout(),
+            self.history.startup_buffer.poll_timeout(),
+            self.delivery.poll_timeout(&self.cx),
+            snapshot.and_then(Snapshot::poll_timeout),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
+    }
+
+    fn poll_output(&mut self) -> Option<Output> {
+        self.cx.outputs.poll_output()
+    }
+
+    fn handle_network(&mut self, now: Instant, event: NetworkEvent<'_>) {
+        self.begin_input(now).cx.gossip.handle_network(now, event);
+        self.queries
+            .deferred
+            .begin_slice(self.cx.new_time_slice(), false);
+        self.process_pending();
+    }
+
+    fn set_clock(&mut self, clock: Clock) {
+        self.cx.clock = clock;
+        self.cx.gossip.set_clock(clock);
+    }
+
+    fn poll_network(&mut self) -> Option<NetworkCommand> {
+        self.cx.gossip.poll_network()
+    }
+}

@@ -1,0 +1,277 @@
+//! Builds sync requests and responses, and applies responses to the inbox.
+//!
+//! A *sync* fetches missed user events from a peer, by Scuttlebutt reconciliation (van Renesse et al., 2008). The
+//! request lists the requester's *cursors*: the last event that it has delivered from each *origin* (one run of a
+//! sender). The response contains the events after those cursors.
+//!
+//! If the requester has no cursor for an origin, the response starts shortly before the requester's *horizon*, the
+//! time before which events are stale. The requester then discards the stale events itself. Send times are encoded
+//! as ages relative to the responder's clock, so a delay in transit can make a stale event look new, but can never
+//! hide a new event.
+//!
+//! The responder's own events are an exception: those that no member has confirmed are included even if they are
+//! stale. The requester retains stale events without delivering them. A sender can therefore take any member's cursor
+//! as proof that its events up to that cursor have reached another node.
+
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, HashSet};
+use std::ops::RangeInclusive;
+use std::time::{Duration, Instant};
+
+use super::cutoff::{age_from_time, now_millis, time_from_age};
+use super::gap::{EvictionReport, NACK_QUORUM};
+use super::inbox::EventInbox;
+use super::log::{Millis, OriginId, StoredEvent};
+use super::wire::{AvailableRange, EventId, RESPONSE_EVENTS_MAX, SyncRequest, SyncResponse};
+use crate::serf::context::SerfContext;
+use crate::serf::lamport_history::LamportHistory;
+use crate::serf::message::UserEventMessage;
+use crate::util::slab_map::SlabMap;
+
+/// Maximum size of the events in a response, in bytes. The last event may exceed the limit.
+pub(super) const SYNC_RESPONSE_BYTES_MAX: usize = 256 * 1024;
+
+/// What a node remembers about a request until the response arrives.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct OutstandingRequest {
+    pub(super) nonce: u64,
+    pub(super) sent_at: Instant,
+    pub(super) max_age_ms: u64,
+}
+
+/// Builds a request with all cursors. For origins without a cursor, the request asks for the events since `margin`
+/// before the horizon. `margin` must exceed the round-trip time of the sync, so that the response starts before the
+/// horizon despite the transit delay. That proves that no newer event was omitted.
+pub(super) fn build_sync_request(
+    cx: &mut SerfContext,
+    inbox: &EventInbox,
+    margin: Duration,
+    bytes_max: usize,
+) -> SyncRequest {
+    let cursors = inbox
+        .log
+        .iter()
+        .filter_map(|(id, origin)| Some((id, origin.cursor()?)));
+    let margin = u64::try_from(margin.as_millis()).unwrap_or(u64::MAX);
+    let max_age = age_from_time(now_millis(cx), inbox.cutoff.time()).saturating_add(margin);
+    SyncRequest {
+        nonce: super::random_id(cx),
+        max_age_millis: if inbox.cutoff.is_replaying() {
+            u64::MAX
+        } else {
+            max_age
+        },
+        bytes_max: bytes_max as u64,
+        cursors: cursors.collect(),
+    }
+}
+
+/// Whether any cursor in the request is ahead of this node's cursor.
+pub(super) fn is_behind_requester(inbox: &EventInbox, request: &SyncRequest) -> bool {
+    let mut cursors = request.cursors.iter();
+    cursors.any(|(id, seq)| inbox.log.cursor(*id) < Some(*seq))
+}
+
+/// Builds the response to a request. For each origin of which this node has newer events than the requester, the
+/// response has an `AvailableRange` that describes the available range. The events themselves follow in Lamport order (a
+/// k-way merge), up to the size limit. `stall` is the last period during which this node was stalled or suspended.
+/// `unconfirmed_count` is the number of this node's last events that no other member is known to have.
+pub(super) fn build_sync_response<'a>(
+    cx: &SerfContext,
+    inbox: &'a EventInbox,
+    history: &LamportHistory,
+    request: &SyncRequest,
+    stall: Option<&RangeInclusive<Millis>>,
+    unconfirmed_count: u64,
+) -> SyncResponse<'a> {
+    let now = now_millis(cx);
+    let cutoff = time_from_age(now, request.max_age_millis);
+    // Events that waited in the socket buffer were sent at unknown times during the stall. If the requester's
+    // horizon falls within the stall, this node cannot tell which of them are stale.
+    let are_send_times_reliable = stall.is_none_or(|stall| !stall.contains(&cutoff));
+    let mut response = SyncResponse {
+        nonce: request.nonce,
+        min_ltimes: history.recommended_min_ltimes(cx.now),
+        ..SyncResponse::default()
+    };
+    let mut merge_heap = BinaryHeap::new();
+    for (id, origin) in inbox.log.iter() {
+        let peer_cursor = request.cursor(id);
+        let Some(local_cursor) = origin.cursor().filter(|seq| Some(*seq) > peer_cursor) else {
+            continue;
+        };
+        let first_retained = origin.first_retained_seq();
+        let first_seq = match peer_cursor {
+            Some(cursor) => first_retained.max(cursor + 1),
+            None if inbox.local_origin == Some(id) => {
+                let first_unconfirmed = first_retained.max(local_cursor + 1 - unconfirmed_count);
+                first_unconfirmed.min(origin.first_seq_since(cutoff))
+            }
+            None if are_send_times_reliable => origin.first_seq_since(cutoff),
+            None => continue,
+        };
+        let (prev_seq, prev_sent_at) = (first_seq - 1, origin.sent_at_of(first_seq - 1));
+        response.ranges.push(AvailableRange {
+            origin: id,
+            last_seq: local_cursor,
+            first_retained_seq: first_retained,
+            prev_seq,
+            prev_age_millis: age_from_time(now, prev_sent_at),
+            sender_name: if peer_cursor.is_none() {
+                &*origin.sender_name
+            } else {
+                ""
+            }
+            .into(),
+        });
+        // If this node has evicted the next event that the requester needs, the requester cannot deliver the offered
+        // events yet. Such events sort last, so that they do not displace deliverable events of other origins.
+        let is_after_gap = peer_cursor.map_or(prev_seq > 0 && prev_sent_at >= cutoff, |cursor| {
+            prev_seq > cursor
+        });
+        if let Some(entry) = origin.retained(first_seq) {
+            merge_heap.push(Reverse((is_after_gap, entry.ltime, id, first_seq)));
+        }
+    }
+    let bytes_max =
+        SYNC_RESPONSE_BYTES_MAX.min(cx.gossip.memory_budget().unsent_stream_bytes_max());
+    let mut remaining_bytes = request.bytes_max.min(bytes_max as u64);
+    while remaining_bytes > 0
+        && response.events.len() < RESPONSE_EVENTS_MAX
+        && let Some(Reverse((is_after_gap, _, id, seq))) = merge_heap.pop()
+        && let Some(origin) = inbox.log.get(id)
+        && let Some(entry) = origin.retained(seq)
+    {
+        response
+            .events
+            .push((age_from_time(now, entry.sent_at), &entry.message));
+        remaining_bytes = remaining_bytes.saturating_sub(entry.message.len() as u64);
+        if let Some(entry) = origin.retained(seq + 1) {
+            merge_heap.push(Reverse((is_after_gap, entry.ltime, id, seq + 1)));
+        }
+    }
+    response.is_truncated = merge_heap
+        .iter()
+        .any(|Reverse((is_after_gap, ..))| !is_after_gap);
+    response
+}
+
+/// Applies the response from `peer` to `request`. Returns whether it contained deliverable events.
+pub(super) fn apply_sync_response(
+    cx: &mut SerfContext,
+    inbox: &mut EventInbox,
+    history: &mut LamportHistory,
+    (peer, request): (&str, OutstandingRequest),
+    response: &SyncResponse<'_>,
+) -> bool {
+    let now = now_millis(cx);
+    let mut evictions = SlabMap::new();
+    // Each offer falls into one of three cases:
+    // - Contiguous: it starts at or before this node's cursor, so its events can be delivered.
+    // - Evicted: the peer no longer has the events between this node's cursor and the offer.
+    // - Inconclusive: the peer omitted earlier events as stale, but the response took longer than the margin, so they
+    //   do not look stale here. The next sync uses a larger margin.
+    let (mut contiguous_origins, mut inconclusive_origins) = (HashSet::new(), HashSet::new());
+    for range in &response.ranges {
+        let (id, sent_at) = (range.origin, time_from_age(now, range.prev_age_millis));
+        if !inbox.raise_high_watermark(
+            cx,
+            EventId {
+                origin: id,
+                seq: range.last_seq,
+            },
+        ) {
+            continue;
+        }
+        let is_stale = sent_at < inbox.cutoff.time() && !inbox.cutoff.is_replaying();
+        if range.prev_seq == 0 || is_stale {
+            inbox.init_cursor(id, range.prev_seq, sent_at, &range.sender_name);
+        } else if inbox.log.entry(id).sender_name.is_empty() {
+            inbox.log.entry(id).sender_name = (*range.sender_name).into();
+        }
+        if inbox.log.cursor(id) >= Some(range.prev_seq) {
+            contiguous_origins.insert(id);
+        } else if range.first_retained_seq > range.prev_seq {
+            let last_seq = range.prev_seq;
+            evictions.insert(id, EvictionReport { last_seq, sent_at });
+        } else {
+            inconclusive_origins.insert(id);
+        }
+    }
+    let mut has_progress = false;
+    for (age, message) in &response.events {
+        let event = UserEventMessage::decode(message).ok();
+        let event = event.filter(|event| history.witness_event(event));
+        let Some((id, ltime)) =
+            event.and_then(|event| Some((EventId::decode(event.extensions)?, event.ltime)))
+        else {
+            cx.invalid_message_count += 1;
+            continue;
+        };
+        let is_contiguous = contiguous_origins.contains(&id.origin);
+        let Some(origin) = inbox.log.get(id.origin) else {
+            continue;
+        };
+        let sent_at = time_from_age(now, *age);
+        // Like an offer, an event is inconclusive if it is stale according to the peer, but does not look stale here.
+        let is_inconclusive = !origin.has_sent_since_cutoff
+            && *age > request.max_age_ms
+            && sent_at >= inbox.cutoff.time();
+        let is_offered = id.seq <= origin.high_watermark;
+        if is_offered && !is_inconclusive && (is_contiguous || evictions.contains_key(&id.origin)) {
+            let message = (*message).into();
+            let entry = StoredEvent {
+                sent_at,
+                ltime,
+                message,
+            };
+            has_progress |= inbox
+                .log
+                .insert_pending(id.origin, id.seq, entry, is_contiguous)
+                && is_contiguous;
+        }
+    }
+    for range in &response.ranges {
+        inbox.update_origin_state(cx, range.origin);
+    }
+    // A response without an offer for an origin counts as a negative acknowledgment (NACK) only if the gap was open
+    // when the request was sent. Otherwise the peer may have responded before the missing event existed.
+    let nacked_gaps = inbox.gaps.iter().filter(|(id, gap)| {
+        let may_have_event = contiguous_origins.contains(id) || inconclusive_origins.contains(id);
+        evictions.contains_key(id) || !may_have_event && gap.opened_at <= request.sent_at
+    });
+    for id in nacked_gaps.map(|(id, _)| *id).collect::<Vec<_>>() {
+        record_nack(cx, inbox, id, peer, evictions.get(&id).copied());
+    }
+    has_progress
+}
+
+/// Records that `peer` lacks the next event of an origin. The gap is abandoned early if a quorum of peers lacks the
+/// event, the quorum includes the sender if it is alive, and at least one peer has confirmed an eviction.
+fn record_nack(
+    cx: &SerfContext,
+    inbox: &mut EventInbox,
+    id: OriginId,
+    peer: &str,
+    evicted: Option<EvictionReport>,
+) {
+    let (Some(gap), Some(origin)) = (inbox.gaps.get_mut(&id), inbox.log.get(id)) else {
+        return;
+    };
+    gap.record_nack(peer, evicted);
+    let gossip = &cx.gossip;
+    let peer_count = gossip
+        .live_count()
+        .saturating_sub(1 + gossip.serf_agent_count());
+    let sender = &*origin.sender_name;
+    let is_sender_alive = *sender != *cx.config.name && gossip.live_member(sender).is_some();
+    if gap.lowest_eviction.is_some()
+        && gap.nack_count() >= NACK_QUORUM.min(peer_count)
+        && (gap.has_nack_from(sender) || !is_sender_alive)
+    {
+        // Wait at least one probe timeout from the start of the gap, because the event may still be in transit.
+        gap.abandon_at = gap
+            .abandon_at
+            .min(gap.opened_at + gossip.timing().probe_timeout);
+    }
+}

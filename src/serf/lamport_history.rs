@@ -1,0 +1,256 @@
+//! Deduplicates queries and anonymous events (events without an ID) as Serf does, and owns the Lamport clocks and
+//! floors of both kinds.
+//!
+//! A *floor* is the lowest Lamport time that a node accepts. It keeps a node that has just started from acting on
+//! old messages:
+//!
+//! - The first peer that this node contacts sets both floors. Until then, messages wait in the [`StartupBuffer`].
+//! - A node that replays past events, because it has a snapshot or joins with replay, keeps its event floor. Past
+//!   queries are never replayed.
+//! - Joining another cluster without replay raises the event floor, as in Serf. Joining oneself, or a cluster that
+//!   already lists this node, does not, because the node has missed the intervening events and should still receive
+//!   them.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use super::challenge_payload::{MinLamportTimes, QuerySample};
+use super::lamport::{DedupIndex, LamportClock, PUSH_PULL_WINDOW_LTIMES};
+use super::message::{LamportTimes, OutcomeReporting, QueryMessage, UserEventMessage};
+use super::snapshot::SavedClocks;
+use super::startup_buffer::{HOLD_DURATION_MAX, StartupBuffer};
+use crate::gossip::codec::packet::PACKET_BYTES_MAX;
+
+/// Minimum time between two entries of `LamportHistory::recent_query_samples`.
+const QUERY_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How trustworthy the source of the floors is. The variants are ordered from least to most trusted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum MinLtimeTrust {
+    /// No other node has reported its clocks yet.
+    None,
+    /// An unsolicited push/pull in an encrypted cluster, which may be a replay.
+    Unverified,
+    /// A node that has responded to a nonce challenge, or any node if encryption is disabled.
+    Verified,
+}
+
+/// The events and queries that this node has seen.
+#[derive(Debug)]
+pub(super) struct LamportHistory {
+    /// When this node started.
+    started_at: Instant,
+    events: DedupIndex,
+    queries: DedupIndex,
+    /// The arrival time and Lamport time of a sample of the queries from the last [`HOLD_DURATION_MAX`],
+    /// oldest first. Used to compute the recommended query floor.
+    recent_query_samples: VecDeque<(Instant, u64)>,
+    /// One past the Lamport time of the latest query that asked nodes to report their outcomes. Such queries are
+    /// retransmitted, so this node never recommends a floor that would let a restarted node run them again.
+    min_outcome_query_ltime: u64,
+    /// Holds received messages until the floors are known.
+    pub(super) startup_buffer: StartupBuffer,
+    trust: MinLtimeTrust,
+    /// Whether the node delivers events from before its start.
+    replays_events: bool,
+}
+
+impl LamportHistory {
+    pub(super) fn new(now: Instant, replays_events: bool) -> Self {
+        Self {
+            started_at: now,
+            events: DedupIndex::default(),
+            queries: DedupIndex::default(),
+            recent_query_samples: VecDeque::new(),
+            min_outcome_query_ltime: 0,
+            startup_buffer: StartupBuffer::default(),
+            trust: MinLtimeTrust::None,
+            replays_events,
+        }
+    }
+
+    /// Restores the clocks and floors from a snapshot.
+    pub(super) fn restore_from_snapshot(&mut self, clocks: SavedClocks) {
+        let (events, queries) = (&mut self.events, &mut self.queries);
+        events
+            .clock
+            .witness(clocks.event.max(clocks.event_witnessed));
+        events.raise_min_ltime(clocks.event.saturating_add(1));
+        queries
+            .clock
+            .witness(clocks.query.max(clocks.query_witnessed));
+        queries.raise_min_ltime(clocks.query.saturating_add(1));
+    }
+
+    /// Returns the clock values to store in a snapshot.
+    pub(super) fn snapshot_clocks(&self, member_clock: &LamportClock) -> SavedClocks {
+        SavedClocks {
+            member: member_clock.last_ltime(),
+            // Events below the floor were skipped on purpose, and must stay skipped after a restart.
+            event: self
+                .events
+                .latest_ltime()
+                .max(self.events.min_ltime().saturating_sub(1)),
+            query: self.queries.latest_ltime(),
+            event_witnessed: self.events.clock.last_ltime(),
+            query_witnessed: self.queries.clock.last_ltime(),
+        }
+    }
+
+    /// Returns the Lamport times of the next intent, event and query.
+    pub(super) const fn next_ltimes(&self, member_clock: &LamportClock) -> LamportTimes {
+        LamportTimes {
+            member: member_clock.time(),
+            event: self.events.clock.time(),
+            query: self.queries.clock.time(),
+        }
+    }
+
+    /// Accepts past events from now on, because a join requested replay.
+    pub(super) const fn enable_replay(&mut self) {
+        self.replays_events = true;
+    }
+
+    /// Whether past user events are accepted, in which case events bypass the quarantine.
+    pub(super) const fn replays_events(&self) -> bool {
+        self.replays_events
+    }
+
+    /// Whether the floors come from a verified source.
+    pub(super) fn has_verified_min_ltimes(&self) -> bool {
+        self.trust == MinLtimeTrust::Verified
+    }
+
+    pub(super) const fn min_event_ltime(&self) -> u64 {
+        self.events.min_ltime()
+    }
+
+    /// The lowest Lamport time of the events that a push/pull carries.
+    pub(super) const fn push_pull_window_start(&self) -> u64 {
+        self.events
+            .clock
+            .time()
+            .saturating_sub(PUSH_PULL_WINDOW_LTIMES as u64)
+    }
+
+    /// Whether an anonymous event with this Lamport time would be accepted now, provided that it is not a duplicate.
+    pub(super) fn accepts_event_at(&self, ltime: u64) -> bool {
+        (self.replays_events || self.startup_buffer.is_released())
+            && ltime >= self.events.oldest_accepted_ltime()
+    }
+
+    /// Advances the event clock past a received event. Returns `false`, and leaves the clock unchanged, if the event
+    /// is oversized or its time is implausible.
+    pub(super) fn witness_event(&mut self, event: &UserEventMessage<'_>) -> bool {
+        let is_valid =
+            event.content_len() <= PACKET_BYTES_MAX && self.events.clock.is_plausible(event.ltime);
+        if is_valid {
+            self.events.clock.witness(event.ltime);
+        }
+        is_valid
+    }
+
+    /// Records an event without an ID. Returns whether the event is new.
+    pub(super) fn record_anonymous_event(&mut self, event: &UserEventMessage<'_>) -> bool {
+        let description = format_args!("event {}", event.name);
+        self.events
+            .record_anonymous(description, event.ltime, (&event.name, event.payload))
+    }
+
+    /// Records an event that has an ID, and that the caller has already deduplicated by that ID. Returns `false` if
+    /// the same event was delivered before without its ID, as happens when a Serf agent relays it.
+    pub(super) fn record_identified_event(&mut self, event: &UserEventMessage<'_>) -> bool {
+        self.events
+            .record_identified(event.ltime, (&event.name, event.payload))
+    }
+
+    /// Records a query. Returns whether the query is new.
+    pub(super) fn record_query(&mut self, now: Instant, query: &QueryMessage<'_>) -> bool {
+        // Concurrent queries can share a Lamport time, so a floor that admits this query must still exclude all earlier
+        // arrivals.
+        let floor = self.queries.clock.time().max(query.ltime);
+        let description = format_args!("query {}", query.name);
+        let is_new = self
+            .queries
+            .record_anonymous(description, query.ltime, query.id);
+        if is_new && query.outcome_reporting() == OutcomeReporting::All {
+            self.min_outcome_query_ltime = self
+                .min_outcome_query_ltime
+                .max(query.ltime.saturating_add(1));
+        }
+        let samples = &mut self.recent_query_samples;
+        if is_new
+            && samples
+                .back()
+                .is_none_or(|(arrival, _)| *arrival + QUERY_SAMPLE_INTERVAL <= now)
+        {
+            let expired_count =
+                samples.partition_point(|(arrival, _)| *arrival + HOLD_DURATION_MAX < now);
+            samples.drain(..expired_count);
+            samples.push_back((now, floor));
+        }
+        is_new
+    }
+
+    /// The floors that this node recommends to a node that has just started.
+    ///
+    /// The query floor excludes all queries so far, but the new node may be holding recent queries in its quarantine.
+    /// The result therefore includes samples of recent queries, from which the new node derives the floor at the time
+    /// of its start.
+    ///
+    /// The samples never admit a query that requests outcomes. Such a query is retransmitted, so it may be much older
+    /// than its arrival time suggests.
+    pub(super) fn recommended_min_ltimes(&self, now: Instant) -> MinLamportTimes {
+        let samples = self.recent_query_samples.iter();
+        let samples = samples.filter(|(arrival, _)| *arrival + HOLD_DURATION_MAX >= now);
+        let samples = samples.map(|(arrival, ltime)| QuerySample {
+            age_millis: now.saturating_duration_since(*arrival).as_millis() as u64,
+            ltime: self.min_outcome_query_ltime.max(*ltime),
+        });
+        MinLamportTimes {
+            event: self.events.clock.time(),
+            query: self.queries.clock.time(),
+            recent_queries: samples.collect(),
+        }
+    }
+
+    /// Adopts a peer's floors, unless an equally or more trusted source has already set them. Returns whether they
+    /// were adopted.
+    pub(super) fn adopt_min_ltimes(
+        &mut self,
+        now: Instant,
+        peer_min_ltimes: &MinLamportTimes,
+        trust: MinLtimeTrust,
+    ) -> bool {
+        if trust <= self.trust {
+            return false;
+        }
+        self.trust = trust;
+        self.witness_clocks(peer_min_ltimes.event, peer_min_ltimes.query);
+        let uptime = now.saturating_duration_since(self.started_at);
+        self.queries
+            .raise_min_ltime(peer_min_ltimes.min_query_ltime(uptime));
+        if !self.replays_events {
+            self.events.raise_min_ltime(peer_min_ltimes.event);
+        }
+        match trust {
+            MinLtimeTrust::Verified => self.startup_buffer.release(),
+            MinLtimeTrust::None | MinLtimeTrust::Unverified => {
+                self.startup_buffer.arm_deadline(now)
+            }
+        }
+        true
+    }
+
+    /// Advances the event and query clocks to at least those of another node. The arguments are the times of that
+    /// node's next messages, so the times just before them are witnessed.
+    pub(super) fn witness_clocks(&mut self, event_time: u64, query_time: u64) {
+        self.events.clock.witness(event_time.saturating_sub(1));
+        self.queries.clock.witness(query_time.saturating_sub(1));
+    }
+
+    /// Skips the events before `ltime`, the event clock of a cluster that this node joins without replay.
+    pub(super) fn skip_events_before(&mut self, ltime: u64) {
+        self.events.raise_min_ltime(ltime);
+    }
+}

@@ -1,0 +1,235 @@
+//! The receive side of client connections: read backpressure, request scheduling and buffering of unprocessed input.
+//!
+//! Input is normally processed in place in the event loop's read buffer. Only incomplete frames and deferred requests are copied
+//! into a client's inbox.
+
+use std::borrow::Cow;
+use std::time::Instant;
+
+use super::{AuthState, Connections, OUTBOX_HIGH_WATER_BYTES, PauseReason, Session, SessionId};
+use crate::util::msgpack::frame::{FrameScanner, FrameTooLong};
+
+/// Maximum bytes of pipelined requests buffered while a client is paused.
+const INBOX_BYTES_MAX: usize = 64 * 1024;
+/// Maximum size of a header or body before the handshake and authentication complete, in bytes.
+const UNAUTHENTICATED_FRAME_BYTES_MAX: usize = 16 * 1024;
+
+impl Connections {
+    /// Returns the outbox size, in bytes, at which a client's requests stop being processed. Once responses use more
+    /// than half of the memory budget, the mark drops to one byte, so that any queued output pauses the client.
+    #[inline]
+    fn outbox_high_water_bytes(&self) -> usize {
+        if self.shared_outbox_state.response_bytes() > self.config.memory_bytes_max / 2 {
+            1
+        } else {
+            OUTBOX_HIGH_WATER_BYTES
+        }
+    }
+
+    /// Whether a client's requests can be executed immediately, without going through a scheduling queue.
+    pub(crate) fn can_execute(&self, id: SessionId) -> bool {
+        let high_water = self.outbox_high_water_bytes();
+        self.get(id)
+            .is_some_and(|session| !session.is_scheduled && session.can_execute(high_water))
+    }
+
+    /// Whether the client's socket should be read. That is the case in three situations:
+    ///
+    /// - The connection is closing, so input is discarded while waiting for end of stream.
+    /// - The inbox has space. For fairness, this does not apply to a client that is already in a scheduling queue.
+    /// - The first frame is incomplete, and could be executed as soon as the rest arrives.
+    pub fn wants_read(&self, id: SessionId) -> bool {
+        self.get(id).is_some_and(|session| {
+            !session.is_open()
+                || !session.is_scheduled && session.inbox.len() < INBOX_BYTES_MAX
+                || session.scanner.is_some() && session.can_execute(self.outbox_high_water_bytes())
+        })
+    }
+
+    /// Returns the client's buffered input followed by `bytes`, or `None` if the client no longer accepts requests. Call
+    /// [`buffer_unprocessed`](Self::buffer_unprocessed) after processing the input.
+    pub(crate) fn take_input<'a>(
+        &mut self,
+        now: Instant,
+        id: SessionId,
+        bytes: &'a [u8],
+    ) -> Option<Cow<'a, [u8]>> {
+        self.now = now;
+        let session = self.get_mut(id).filter(|session| session.is_open())?;
+        if session.inbox.is_empty() {
+            return Some(bytes.into());
+        }
+        let mut inbox = std::mem::take(&mut session.inbox);
+        inbox.extend_from_slice(bytes);
+        Some(inbox.into())
+    }
+
+    /// Buffers the input that remains after the first `consumed` bytes. `external_bytes` is the amount of request
+    /// data held outside the inbox, such as a partial HTTP body, which also counts against the memory budget.
+    ///
+    /// If the client has reached end of stream and nothing is in progress, closes the connection instead.
+    pub(crate) fn buffer_unprocessed(
+        &mut self,
+        id: SessionId,
+        input: Cow<'_, [u8]>,
+        consumed: usize,
+        external_bytes: usize,
+    ) {
+        self.close_if_eof(id);
+        if consumed < input.len()
+            && let Some(session) = self.get_mut(id)
+            && session.is_open()
+        {
+            session.inbox = match input {
+                Cow::Borrowed(bytes) => bytes.get(consumed..).unwrap_or_default().to_vec(),
+                Cow::Owned(mut bytes) => {
+                    bytes.drain(..consumed);
+                    bytes
+                }
+            };
+        }
+        self.update_request_memory(id, external_bytes);
+    }
+
+    /// Recomputes how much of the memory budget a client's incomplete or deferred requests use: the inbox plus
+    /// `external_bytes`.
+    pub(crate) fn update_request_memory(&mut self, id: SessionId, external_bytes: usize) {
+        if let Some(session) = self.session_table.get_mut(id) {
+            let new_bytes = session.inbox.capacity() + external_bytes;
+            let old_bytes = std::mem::replace(&mut session.request_bytes, new_bytes);
+            let total_bytes = &mut self.shared_outbox_state.usage.request_bytes;
+            *total_bytes = *total_bytes + new_bytes - old_bytes;
+        }
+    }
+
+    /// Returns the length of the MessagePack value at the start of `input`, or `None` if it is incomplete.
+    pub(crate) fn next_frame_len(
+        &mut self,
+        id: SessionId,
+        input: &[u8],
+    ) -> Result<Option<usize>, FrameTooLong> {
+        let limit = self.config.request_bytes_max;
+        let Some(session) = self.get_mut(id).filter(|_| !input.is_empty()) else {
+            return Ok(None);
+        };
+        let limit = match session.auth_state {
+            AuthState::Authenticated => limit,
+            AuthState::AwaitingHandshake | AuthState::AwaitingAuth => {
+                limit.min(UNAUTHENTICATED_FRAME_BYTES_MAX)
+            }
+        };
+        // Resume scanning where the previous call stopped, so that a frame is scanned only once.
+        let mut scanner = session
+            .scanner
+            .take()
+            .unwrap_or_else(|| FrameScanner::new(limit));
+        let frame_len = scanner.scan(input)?;
+        session.scanner = frame_len.is_none().then_some(scanner);
+        Ok(frame_len)
+    }
+
+    /// Handles end of stream from a client. Requests that were already received still get responses.
+    pub(crate) fn handle_eof(&mut self, now: Instant, id: SessionId) {
+        self.now = now;
+        if let Some(session) = self.get_mut(id) {
+            session.has_received_eof = true;
+            // A stream or blocking query could wait indefinitely, so end of stream is treated as a disconnect.
+            if matches!(
+                session.pause_reason,
+                Some(PauseReason::EventStream | PauseReason::BlockingQuery)
+            ) {
+                return self.close_queue.push(id);
+            }
+            self.close_if_eof(id);
+            // Schedule a flush, which closes the client if its outbox is already empty.
+            self.schedule_flush(id);
+        }
+    }
+
+    /// Closes a half-closed client once all of its requests have been handled.
+    fn close_if_eof(&mut self, id: SessionId) {
+        if let Some(session) = self.get(id)
+            && session.has_received_eof
+            && !session.is_scheduled
+            && session.can_execute(self.outbox_high_water_bytes())
+        {
+            self.close_after_flush(id);
+        }
+    }
+
+    /// Unpauses a client and schedules its remaining requests.
+    pub(crate) fn resume(&mut self, id: SessionId) {
+        if let Some(session) = self.get_mut(id) {
+            session.pause_reason = None;
+            self.mark_ready_if_pending(id);
+        }
+    }
+
+    /// Schedules a client if it has buffered requests or other pending work.
+    pub(super) fn mark_ready_if_pending(&mut self, id: SessionId) {
+        if self.get(id).is_some_and(Session::has_pending_work) {
+            self.mark_ready(id);
+        }
+    }
+
+    /// Queues the client for [`pop_ready`](Self::pop_ready).
+    pub(crate) fn mark_ready(&mut self, id: SessionId) {
+        if self.mark_scheduled(id) {
+            self.ready_queue.push_back(id);
+        }
+    }
+
+    /// Queues a client whose next request is expensive for [`pop_slow`](Self::pop_slow).
+    pub(crate) fn push_slow(&mut self, id: SessionId) {
+        if self.mark_scheduled(id) {
+            self.slow_queue.push_back(id);
+        }
+    }
+
+    /// Marks a client as scheduled. Returns `false` if it was already in a scheduling queue or has disconnected.
+    fn mark_scheduled(&mut self, id: SessionId) -> bool {
+        let session = self.get_mut(id);
+        session.is_some_and(|session| !std::mem::replace(&mut session.is_scheduled, true))
+    }
+
+    /// Marks a client as no longer in a scheduling queue. Returns whether it is still connected.
+    fn mark_unscheduled(&mut self, id: SessionId) -> bool {
+        let Some(session) = self.get_mut(id) else {
+            return false;
+        };
+        session.is_scheduled = false;
+        // The socket was not read while the client was queued. Schedule a flush, after which reading resumes.
+        self.schedule_flush(id);
+        true
+    }
+
+    /// Number of clients in the ready queue.
+    pub(crate) fn ready_count(&self) -> usize {
+        self.ready_queue.len()
+    }
+
+    /// Pops the next client from the ready queue.
+    pub(crate) fn pop_ready(&mut self) -> Option<SessionId> {
+        while let Some(id) = self.ready_queue.pop_front() {
+            if self.mark_unscheduled(id) {
+                return Some(id);
+            }
+        }
+        None
+    }
+
+    /// Whether any clients are waiting with expensive requests.
+    pub(crate) fn has_slow_requests(&self) -> bool {
+        !self.slow_queue.is_empty()
+    }
+
+    /// Pops the next client with an expensive request.
+    pub(crate) fn pop_slow(&mut self) -> Option<SessionId> {
+        while let Some(id) = self.slow_queue.pop_front() {
+            if self.mark_unscheduled(id) {
+                return Some(id);
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,529 @@
+//! The send side of client connections: write scheduling, memory limits and backpressure on publishers.
+//!
+//! If a client publishes events faster than a subscriber can read them, the subscriber's outbox overflows and loses
+//! records even though the subscriber is reading at full speed. Publishers are therefore paused while a subscriber
+//! is [lagging](lag_threshold_bytes) *and still reading*. A subscriber that reads less than [`PROGRESS_BYTES_MIN`] within
+//! [`SUBSCRIBER_STALL_TIMEOUT`] is considered stalled, and applies no backpressure until it has caught up. At worst, a slow
+//! subscriber can delay publishers by one [`SUBSCRIBER_STALL_TIMEOUT`] period or throttle them to that minimum rate.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use log::debug;
+
+use super::memory_accounting::{AccountedSlice, SharedResponsePart};
+use super::outbox::{GatherBuffer, MemoryUsage, RUN_REFERENCE_BYTES};
+use super::records::SubscriberFields;
+use super::session::{RequestId, SubscriberPace};
+use super::{ConnectionTimer, Connections, OUTBOX_HIGH_WATER_BYTES, PauseReason, SessionId};
+use crate::util::sort;
+use crate::wire::rpc_encode::{push_error_header, push_success_header};
+
+/// How long a lagging subscriber may go without progress before it is considered stalled.
+const SUBSCRIBER_STALL_TIMEOUT: Duration = Duration::from_millis(500);
+/// A client that stops sending with more than this many request bytes buffered is closed when other clients need the
+/// memory. The limit exceeds the largest event, so a single event never triggers it.
+const LARGE_REQUEST_BYTES: usize = 16 * 1024;
+/// Minimum number of bytes that a subscriber must read within [`SUBSCRIBER_STALL_TIMEOUT`] to count as making progress.
+const PROGRESS_BYTES_MIN: usize = 32 * 1024;
+/// Upper bound on the outbox size at which a subscriber counts as lagging.
+const LAG_THRESHOLD_BYTES_MAX: usize = 512 * 1024;
+
+/// Outbox size above which a subscriber is lagging. The threshold leaves headroom for the records that arrive before
+/// publishers are paused.
+#[inline]
+fn lag_threshold_bytes(outbox_bytes_max: usize) -> usize {
+    (outbox_bytes_max / 4).min(LAG_THRESHOLD_BYTES_MAX)
+}
+
+impl Connections {
+    /// Queues the client to have its outbox flushed, unless it is already queued.
+    pub(super) fn schedule_flush(&mut self, id: SessionId) {
+        if let Some(session) = self.get_mut(id)
+            && !session.needs_flush
+        {
+            session.needs_flush = true;
+            self.flush_queue.push_back(id);
+        }
+    }
+
+    /// Returns the next client that needs to be flushed or closed. Clients with responses take priority and are returned in FIFO
+    /// order.
+    pub fn poll_flush(&mut self) -> Option<SessionId> {
+        loop {
+            let next = self.flush_queue.pop_front();
+            let id = next.or_else(|| self.subscriber_flush_queue.pop_front())?;
+            if let Some(session) = self.get_mut(id) {
+                session.needs_flush = false;
+                return Some(id);
+            }
+        }
+    }
+
+    /// Whether any clients need to be flushed, closed or cleaned up.
+    pub fn needs_flush(&self) -> bool {
+        !self.flush_queue.is_empty()
+            || !self.subscriber_flush_queue.is_empty()
+            || !self.close_queue.is_empty()
+            || !self.disconnected.is_empty()
+    }
+
+    /// Whether any client has queued output or a response in progress.
+    pub fn has_queued_output(&self) -> bool {
+        let mut sessions = self.iter();
+        sessions.any(|(_, session)| {
+            session.outbox.len() > 0 || session.pause_reason == Some(PauseReason::MultipartResponse)
+        })
+    }
+
+    /// Appends bytes to a client's outbox. Returns `None` if the client has disconnected.
+    pub(crate) fn append<R>(
+        &mut self,
+        id: SessionId,
+        write_bytes: impl FnOnce(&mut Vec<u8>) -> R,
+    ) -> Option<R> {
+        self.schedule_flush(id);
+        let session = self.session_table.get_mut(id)?;
+        if session.outbox.sendable_bytes() == 0 {
+            session.last_progress_at = self.now;
+        }
+        Some(
+            session
+                .outbox
+                .append(&mut self.shared_outbox_state, write_bytes),
+        )
+    }
+
+    /// Queues a successful RPC response, with the body that `write_body` appends.
+    pub(crate) fn respond(&mut self, request: RequestId, write_body: impl FnOnce(&mut Vec<u8>)) {
+        self.append(request.session, |out| {
+            push_success_header(out, request.seq);
+            write_body(out);
+        });
+    }
+
+    /// Queues an RPC error response without a body.
+    pub(crate) fn respond_with_error(&mut self, request: RequestId, error: impl fmt::Display) {
+        self.append(request.session, |out| {
+            push_error_header(out, request.seq, &error.to_string());
+        });
+    }
+
+    /// Queues one part of a response.
+    pub(crate) fn append_part(&mut self, id: SessionId, part: &SharedResponsePart) {
+        self.schedule_flush(id);
+        if let Some(session) = self.session_table.get_mut(id) {
+            if session.outbox.sendable_bytes() == 0 {
+                session.last_progress_at = self.now;
+            }
+            session
+                .outbox
+                .append_part(&mut self.shared_outbox_state, part);
+        }
+    }
+
+    /// Sets whether the client's latest response has more parts to come. Records queue behind the response until it is complete.
+    pub(crate) fn set_response_incomplete(&mut self, id: SessionId, is_incomplete: bool) {
+        if let Some(session) = self.session_table.get_mut(id) {
+            session
+                .outbox
+                .set_incomplete(&mut self.shared_outbox_state, is_incomplete);
+        }
+    }
+
+    /// Wraps `bytes` as a response part that can be sent to multiple clients.
+    pub(crate) fn share_response_part(&self, bytes: Vec<u8>) -> SharedResponsePart {
+        AccountedSlice::new(bytes, 0, &self.shared_outbox_state.part_bytes)
+    }
+
+    /// Wraps a list that multiple responses are built from, so that it counts against the memory budget while in
+    /// use. `overhead_bytes` is the additional memory needed to build the responses.
+    pub(crate) fn share_member_snapshot<T>(
+        &self,
+        items: Vec<T>,
+        overhead_bytes: usize,
+    ) -> Arc<AccountedSlice<T>> {
+        AccountedSlice::new(
+            items,
+            overhead_bytes,
+            &self.shared_outbox_state.member_snapshot_bytes,
+        )
+    }
+
+    /// Stores a record (an encoded event, log line or query response) for later delivery to subscribers. For a
+    /// query, `query_id_offset` locates a one-byte placeholder for the query ID, which differs between clients.
+    pub(crate) fn add_record(&mut self, body: &[u8], query_id_offset: Option<usize>) {
+        self.shared_outbox_state.log.append(body, query_id_offset);
+    }
+
+    /// Number of records awaiting delivery.
+    pub(crate) const fn pending_record_count(&self) -> u32 {
+        self.shared_outbox_state.log.pending_count()
+    }
+
+    /// Queues as many of the new records as fit in a client's outbox. Returns the number queued, or `None` if the client has
+    /// disconnected. Call [`finish_fan_out`](Self::finish_fan_out) after the last client.
+    #[inline]
+    pub(crate) fn deliver_records(
+        &mut self,
+        request: RequestId,
+        query_id: Option<u64>,
+    ) -> Option<u32> {
+        let id = request.session;
+        let session = self.session_table.get_mut(id)?;
+        let outbox_bytes_max = self.config.outbox_bytes_max;
+        let available_bytes = outbox_bytes_max.saturating_sub(session.outbox.len());
+        let run = self.shared_outbox_state.log.acquire_pending(
+            SubscriberFields {
+                seq: request.seq,
+                query_id,
+            },
+            available_bytes,
+        );
+        if run.count > 0 {
+            session.outbox.push_run(&mut self.shared_outbox_state, run);
+            if !session.needs_flush {
+                session.needs_flush = true;
+                self.subscriber_flush_queue.push_back(id);
+            }
+        }
+        if session.outbox.len() > lag_threshold_bytes(outbox_bytes_max)
+            && session.pace == SubscriberPace::CaughtUp
+        {
+            let timer = self.timers.insert(
+                self.now + SUBSCRIBER_STALL_TIMEOUT,
+                ConnectionTimer::StallCheck(id),
+            );
+            session.pace = SubscriberPace::Lagging {
+                timer,
+                sent_bytes: 0,
+            };
+            self.lagging_count += 1;
+        }
+        Some(run.count)
+    }
+
+    /// Completes a delivery, dropping any new records that no client received.
+    pub(crate) fn finish_fan_out(&mut self) {
+        self.shared_outbox_state.log.finish_fan_out();
+    }
+
+    /// Number of bytes that can be sent to a client now.
+    pub fn sendable_bytes(&self, id: SessionId) -> usize {
+        self.get(id)
+            .map_or(0, |session| session.outbox.sendable_bytes())
+    }
+
+    /// Returns the next bytes to write to a client, either borrowed in place or gathered into `gather_buffer`. The
+    /// result may be a prefix of the pending output, but is empty only if there is nothing to send.
+    pub fn next_write_bytes<'a>(
+        &'a self,
+        id: SessionId,
+        gather_buffer: &'a mut GatherBuffer,
+    ) -> &'a [u8] {
+        let session = self.get(id);
+        session.map_or(&[], |session| {
+            session
+                .outbox
+                .next_write_bytes(&self.shared_outbox_state.log, gather_buffer)
+        })
+    }
+
+    /// Removes bytes that have been written, and resumes the client's requests if its outbox has drained far enough.
+    pub fn handle_sent(&mut self, id: SessionId, sent_len: usize) {
+        let Some(session) = self.session_table.get_mut(id) else {
+            return;
+        };
+        session.last_progress_at = self.now;
+        session
+            .outbox
+            .consume(&mut self.shared_outbox_state, sent_len);
+        if session.outbox.sendable_bytes() < OUTBOX_HIGH_WATER_BYTES / 2 {
+            self.mark_ready_if_pending(id);
+        }
+        self.update_subscriber_pace(id, sent_len);
+        if !self.waiting_for_memory.is_empty() {
+            self.resume_memory_waiter();
+        }
+    }
+
+    /// Records whether the cluster has capacity for another event.
+    pub(crate) fn set_cluster_has_capacity(&mut self, has_capacity: bool) {
+        self.is_cluster_full = !has_capacity;
+        self.resume_publishers();
+    }
+
+    /// Whether the cluster is applying backpressure to publishers.
+    pub(crate) const fn awaits_cluster_capacity(&self) -> bool {
+        self.is_cluster_full
+    }
+
+    /// Pauses a publisher if a subscriber is lagging or the cluster is at capacity. Returns whether the publisher
+    /// was paused.
+    #[inline]
+    pub(crate) fn apply_backpressure(&mut self, publisher: SessionId) -> bool {
+        let must_wait = self.lagging_count > 0 || self.is_cluster_full;
+        if must_wait && let Some(session) = self.get_mut(publisher) {
+            session.pause_reason = Some(PauseReason::Backpressure);
+            self.paused_publishers.push(publisher);
+        }
+        must_wait
+    }
+
+    /// Resumes the paused publishers once no subscriber is lagging and the cluster has capacity.
+    ///
+    /// The capacity may suffice for only one publisher, so publishers take turns going first, round-robin by ID.
+    pub(super) fn resume_publishers(&mut self) {
+        if self.paused_publishers.is_empty() || self.lagging_count > 0 || self.is_cluster_full {
+            return;
+        }
+        let mut publishers = std::mem::take(&mut self.paused_publishers);
+        sort::by(&mut publishers, Ord::cmp);
+        // Move the publishers that have already had their turn at going first to the back.
+        let served_count = publishers.partition_point(|id| Some(*id) <= self.round_robin_cursor);
+        publishers.rotate_left(served_count);
+        self.round_robin_cursor = publishers.first().copied();
+        for id in publishers {
+            self.resume(id);
+        }
+    }
+
+    /// Updates a subscriber's pace after it has read `sent_len` bytes.
+    fn update_subscriber_pace(&mut self, id: SessionId, sent_len: usize) {
+        let Some(session) = self.session_table.get_mut(id) else {
+            return;
+        };
+        // Hysteresis: a subscriber has caught up only below half of the threshold.
+        if session.outbox.len() < lag_threshold_bytes(self.config.outbox_bytes_max) / 2 {
+            let pace = std::mem::replace(&mut session.pace, SubscriberPace::CaughtUp);
+            self.release_backpressure(pace);
+        } else if let SubscriberPace::Lagging { sent_bytes, .. } = &mut session.pace {
+            *sent_bytes += sent_len;
+        }
+        self.resume_publishers();
+    }
+
+    /// Stops applying backpressure for a subscriber that has caught up or disconnected.
+    pub(super) fn release_backpressure(&mut self, pace: SubscriberPace) {
+        if let SubscriberPace::Lagging { timer, .. } = pace {
+            self.timers.cancel(timer);
+            self.lagging_count -= 1;
+        }
+    }
+
+    /// Marks a lagging subscriber as stalled unless it has made progress since the last check.
+    pub(super) fn mark_stalled_if_idle(&mut self, id: SessionId) {
+        let Some(session) = self.session_table.get_mut(id) else {
+            return;
+        };
+        match &mut session.pace {
+            SubscriberPace::Lagging { timer, sent_bytes } if *sent_bytes >= PROGRESS_BYTES_MIN => {
+                *timer = self.timers.insert(
+                    self.now + SUBSCRIBER_STALL_TIMEOUT,
+                    ConnectionTimer::StallCheck(id),
+                );
+                *sent_bytes = 0;
+            }
+            pace @ SubscriberPace::Lagging { .. } => {
+                *pace = SubscriberPace::Stalled;
+                self.lagging_count -= 1;
+            }
+            SubscriberPace::CaughtUp | SubscriberPace::Stalled => {}
+        }
+    }
+
+    /// Whether `additional_bytes` fit within both the client's outbox limit and the memory budget, given that the
+    /// client already has `buffered_bytes` outside its outbox.
+    pub(crate) fn has_outbox_capacity(
+        &self,
+        id: SessionId,
+        buffered_bytes: usize,
+        additional_bytes: usize,
+    ) -> bool {
+        self.sendable_bytes(id) + buffered_bytes + additional_bytes <= self.config.outbox_bytes_max
+            && self.memory_usage().total_bytes() + additional_bytes <= self.config.memory_bytes_max
+    }
+
+    /// Accounts for data buffered outside a client's outbox, whose size has changed from `old_len` to `new_len`
+    /// bytes.
+    pub(crate) const fn account_external_bytes(&mut self, old_len: usize, new_len: usize) {
+        let usage = &mut self.shared_outbox_state.usage;
+        usage.response_bytes = usage.response_bytes + new_len - old_len;
+    }
+
+    /// Returns the total memory usage of client buffers.
+    pub(crate) fn memory_usage(&self) -> MemoryUsage {
+        self.shared_outbox_state.memory_usage()
+    }
+
+    /// Whether there is memory for another response part. One part is always allowed, which guarantees progress.
+    pub(crate) fn has_memory_for_part(&self, bytes: usize) -> bool {
+        self.shared_outbox_state.part_bytes.load(Ordering::Relaxed) == 0
+            || self.responses_can_grow_by(bytes)
+    }
+
+    /// Whether there is memory for another list snapshot. One snapshot is always allowed, which guarantees progress.
+    pub(crate) fn has_memory_for_list(&self, bytes: usize) -> bool {
+        self.shared_outbox_state
+            .member_snapshot_bytes
+            .load(Ordering::Relaxed)
+            == 0
+            || self.responses_can_grow_by(bytes)
+    }
+
+    /// Whether responses may grow by `bytes`. A quarter of the memory budget is reserved for records.
+    fn responses_can_grow_by(&self, bytes: usize) -> bool {
+        let budget = self.config.memory_bytes_max;
+        self.shared_outbox_state.response_bytes() + bytes <= budget - budget / 4
+    }
+
+    /// Pauses a client until memory is available. Stalled clients are closed if necessary to free some.
+    pub(crate) fn wait_for_memory(&mut self, id: SessionId) {
+        if let Some(session) = self.get_mut(id)
+            && !session.is_waiting_for_memory
+        {
+            session.is_waiting_for_memory = true;
+            session.pause_reason.get_or_insert(PauseReason::Memory);
+            self.waiting_for_memory.push_back(id);
+        }
+        if self.memory_timer.is_none() {
+            self.memory_timer = Some(self.timers.insert(
+                self.now + SUBSCRIBER_STALL_TIMEOUT,
+                ConnectionTimer::ReclaimMemory,
+            ));
+        }
+    }
+
+    /// Resumes one of the clients waiting for memory, if any memory is available.
+    pub(crate) fn resume_memory_waiter(&mut self) {
+        if !self.waiting_for_memory.is_empty()
+            && self.responses_can_grow_by(0)
+            && let Some(id) = self.waiting_for_memory.pop_front()
+        {
+            self.unpause_memory_waiter(id);
+        }
+        if self.waiting_for_memory.is_empty()
+            && let Some(timer) = self.memory_timer.take()
+        {
+            self.timers.cancel(timer);
+        }
+    }
+
+    /// Closes stalled clients, then resumes all clients that are waiting for memory.
+    pub(super) fn reclaim_memory(&mut self) {
+        self.memory_timer = None;
+        let budget = self.config.memory_bytes_max;
+        self.close_stalled(|memory| memory.response_bytes <= budget / 2);
+        for id in std::mem::take(&mut self.waiting_for_memory) {
+            self.unpause_memory_waiter(id);
+        }
+    }
+
+    fn unpause_memory_waiter(&mut self, id: SessionId) {
+        if let Some(session) = self.get_mut(id) {
+            session.is_waiting_for_memory = false;
+            session
+                .pause_reason
+                .take_if(|reason| *reason == PauseReason::Memory);
+            self.mark_ready(id);
+        }
+    }
+
+    /// Closes stalled clients until memory usage satisfies `is_target_met`, starting with the client that has been
+    /// stalled longest.
+    ///
+    /// A client is stalled if it is not reading its responses or not completing a large request. The grace period is
+    /// skipped once usage exceeds twice the memory budget.
+    pub(crate) fn close_stalled(&mut self, is_target_met: impl Fn(MemoryUsage) -> bool) {
+        self.shared_outbox_state.clear_pools();
+        let now = self.now;
+        let is_urgent = self.memory_usage().total_bytes() > 2 * self.config.memory_bytes_max;
+        let grace_period = if is_urgent {
+            Duration::ZERO
+        } else {
+            SUBSCRIBER_STALL_TIMEOUT
+        };
+        // Scanning visits every client, so skip it during the cooldown. Urgent memory pressure overrides the
+        // cooldown, but never causes two scans at the same instant.
+        let can_skip_scan = |(last_scan, next_scan)| {
+            now == last_scan || !is_urgent && (last_scan..next_scan).contains(&now)
+        };
+        if is_target_met(self.memory_usage()) || self.stall_scan_cooldown.is_some_and(can_skip_scan)
+        {
+            return;
+        }
+        let candidates = self.session_table.iter().filter(|(_, session)| {
+            // Output that has not been offered to the socket yet is no evidence of a stall.
+            let has_unread_response = !session.needs_flush
+                && session.outbox.sendable_bytes() > 0
+                && session.outbox.has_response();
+            session.last_progress_at < now
+                && (has_unread_response || session.request_bytes > LARGE_REQUEST_BYTES)
+        });
+        let mut candidates: Vec<_> = candidates
+            .map(|(id, session)| (session.last_progress_at + grace_period, id))
+            .collect();
+        sort::by(&mut candidates, Ord::cmp);
+        // The cooldown lasts a fraction of the stall timeout, or until the next candidate's grace period ends.
+        let mut next_scan = now + SUBSCRIBER_STALL_TIMEOUT / 8;
+        for (stalls_at, id) in candidates {
+            if stalls_at > now {
+                next_scan = next_scan.max(stalls_at);
+                break;
+            }
+            if is_target_met(self.memory_usage()) {
+                return;
+            }
+            if let Some(session) = self.session_table.get_mut(id) {
+                debug!(client = id.as_u64(); "agent.ipc: Closing {}: the client is stalled and the memory limit is reached", session.peer);
+                session.outbox.clear(&mut self.shared_outbox_state);
+                session.inbox = Vec::new();
+                self.update_request_memory(id, 0);
+                self.stats.clients_evicted += 1;
+                self.close_queue.push(id);
+            }
+        }
+        self.stall_scan_cooldown = Some((now, next_scan));
+    }
+
+    /// Evicts the oldest records until total usage is at most `total_bytes_max`, or until records and their
+    /// references use at most `record_bytes_max`. Returns the number of records that each subscription lost.
+    pub(crate) fn evict_records(
+        &mut self,
+        total_bytes_max: usize,
+        record_bytes_max: usize,
+    ) -> Vec<(RequestId, u32)> {
+        let mut lost_counts = Vec::new();
+        loop {
+            let memory = self.memory_usage();
+            let excess_bytes = memory.total_bytes().saturating_sub(total_bytes_max);
+            let record_bytes = memory.record_bytes + memory.reference_bytes;
+            let excess_bytes = excess_bytes.min(record_bytes.saturating_sub(record_bytes_max));
+            let cutoff = self
+                .shared_outbox_state
+                .log
+                .eviction_cutoff(excess_bytes, RUN_REFERENCE_BYTES);
+            if excess_bytes == 0 || cutoff == self.shared_outbox_state.log.oldest_position() {
+                return lost_counts;
+            }
+            for (id, session) in self.session_table.iter_mut() {
+                let outbox = &mut session.outbox;
+                outbox.evict_records_before(&mut self.shared_outbox_state, cutoff, |seq, count| {
+                    lost_counts.push((RequestId { session: id, seq }, count));
+                });
+            }
+            self.shared_outbox_state.clear_pools();
+        }
+    }
+
+    /// Updates a client's state after records were evicted from its outbox.
+    pub(crate) fn handle_records_evicted(&mut self, id: SessionId) {
+        self.update_subscriber_pace(id, 0);
+        if self.sendable_bytes(id) == 0 {
+            self.mark_ready_if_pending(id);
+            self.schedule_flush(id);
+        }
+    }
+}

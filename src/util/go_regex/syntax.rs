@@ -1,0 +1,362 @@
+//! Translates Go (RE2) regular expressions into the syntax of the `regex` crates.
+//!
+//! The two syntaxes largely agree. In Go, however, `\d`, `\s`, `\w` and `\b` are ASCII-only, `[…]` supports neither nested
+//! classes nor operators such as `&&`, braces without a count are literals, and `\Q…\E` quotes text. Patterns that only the
+//! `regex` crates accept are rejected, so that all agents in a cluster agree on what is valid.
+
+use std::fmt::Write as _;
+
+use super::{RegexBudget, RegexError};
+
+/// Maximum repetition count in `x{n}`.
+const REPEAT_COUNT_MAX: u32 = 1000;
+/// Steps charged to the [`RegexBudget`] for compiling a character class, which takes a few microseconds.
+const CLASS_STEPS: usize = 2048;
+/// Steps charged for compiling a Unicode category or script without case folding.
+const UNICODE_CLASS_STEPS: usize = 32 * 1024;
+/// Steps charged for compiling a Unicode category or script with case folding.
+const CASE_FOLDED_UNICODE_CLASS_STEPS: usize = 192 * 1024;
+
+/// Valid class names in `[[:name:]]`.
+const POSIX_CLASS_NAMES: &str =
+    "alnum alpha ascii blank cntrl digit graph lower print punct space upper word xdigit";
+
+/// Translates a pattern, charging its character classes to `budget`.
+pub(super) fn translate(pattern: &str, budget: &mut RegexBudget) -> Result<String, RegexError> {
+    let mut translator = Translator {
+        pattern,
+        rest: pattern,
+        out: String::with_capacity(pattern.len()),
+        budget,
+        is_case_insensitive: false,
+    };
+    let mut group_depth = 0_u32;
+    let mut is_repetition = false;
+    while let Some(ch) = translator.next_char() {
+        let follows_repetition = std::mem::take(&mut is_repetition);
+        match ch {
+            '*' | '+' | '?' => {
+                translator.out.push(ch);
+                is_repetition = true;
+            }
+            '{' => {
+                is_repetition = translator.translate_repeat_count()?;
+            }
+            '(' => {
+                group_depth += u32::from(translator.translate_group_start()?);
+            }
+            ')' if group_depth == 0 => return Err(translator.syntax_error("unexpected )")),
+            ')' => {
+                group_depth -= 1;
+                translator.out.push(')');
+            }
+            '[' => translator.translate_bracket_class()?,
+            '\\' => translator.translate_escape()?,
+            '.' => {
+                translator.charge(CLASS_STEPS)?;
+                translator.out.push('.');
+            }
+            _ => translator.out.push(ch),
+        }
+        if is_repetition {
+            if follows_repetition {
+                return Err(translator.syntax_error("invalid nested repetition operator"));
+            }
+            // Laziness does not affect whether the input matches, so drop the modifier.
+            translator.eat("?");
+        }
+    }
+    Ok(translator.out)
+}
+
+/// A single-pass translator that consumes a Go pattern and builds the equivalent `regex` pattern in `out`.
+struct Translator<'s, 'b> {
+    /// The complete pattern, which syntax errors quote.
+    pattern: &'s str,
+    /// The remaining untranslated input.
+    rest: &'s str,
+    out: String,
+    budget: &'b mut RegexBudget,
+    /// Whether the `i` flag has been seen. Case folding is expensive for large classes.
+    is_case_insensitive: bool,
+}
+
+impl<'s> Translator<'s, '_> {
+    fn next_char(&mut self) -> Option<char> {
+        let mut chars = self.rest.chars();
+        let next = chars.next();
+        self.rest = chars.as_str();
+        next
+    }
+
+    /// Consumes `prefix` if the remaining input starts with it, and returns whether it did.
+    fn eat(&mut self, prefix: &str) -> bool {
+        let rest = self.rest.strip_prefix(prefix);
+        self.rest = rest.unwrap_or(self.rest);
+        rest.is_some()
+    }
+
+    /// Consumes input up to and including `delimiter`, and returns the text before it.
+    fn take_until(&mut self, delimiter: &str) -> Option<&'s str> {
+        let (prefix, rest) = self.rest.split_once(delimiter)?;
+        self.rest = rest;
+        Some(prefix)
+    }
+
+    fn syntax_error(&self, reason: &str) -> RegexError {
+        RegexError::syntax(reason, self.pattern)
+    }
+
+    /// Deducts `steps` from the budget. An exhausted budget means that the pattern is too large.
+    fn charge(&mut self, steps: usize) -> Result<(), RegexError> {
+        let result = self.budget.charge_steps(steps);
+        result.map_err(|_| RegexError::TooLarge)
+    }
+
+    /// Appends a character as a hexadecimal escape, which has no special meaning in any context.
+    fn push_literal(&mut self, literal: char) {
+        // Writing to a string cannot fail.
+        let _ = write!(self.out, r"\x{{{:x}}}", u32::from(literal));
+    }
+
+    /// Translates the input after `{`. Returns `true` for a repeat count such as `{2}`, `{2,}` or `{2,3}`, and
+    /// `false` if the brace is a literal.
+    fn translate_repeat_count(&mut self) -> Result<bool, RegexError> {
+        let end = self.rest.find(|ch: char| ch != ',' && !ch.is_ascii_digit());
+        let (bounds, tail) = self.rest.split_at(end.unwrap_or(self.rest.len()));
+        let (min, max) = bounds.split_once(',').unwrap_or((bounds, ""));
+        let is_number = |text: &str| text == "0" || !text.starts_with('0') && !text.contains(',');
+        if min.is_empty() || !is_number(min) || !is_number(max) || !tail.starts_with('}') {
+            self.out.push_str(r"\{");
+            return Ok(false);
+        }
+        let is_within_limit = |text: &str| {
+            text.is_empty()
+                || text
+                    .parse()
+                    .is_ok_and(|count: u32| count <= REPEAT_COUNT_MAX)
+        };
+        if !is_within_limit(min) || !is_within_limit(max) {
+            return Err(self.syntax_error("invalid repeat count"));
+        }
+        self.eat(bounds);
+        self.eat("}");
+        let _ = write!(self.out, "{{{bounds}}}");
+        Ok(true)
+    }
+
+    /// Translates the input after `(`. Returns `true` if it opens a group, and `false` if it only sets flags, as
+    /// `(?i)` does. All groups become non-capturing, because captures are never read.
+    fn translate_group_start(&mut self) -> Result<bool, RegexError> {
+        if !self.eat("?") {
+            self.out.push_str("(?:");
+            return Ok(true);
+        }
+        if self.eat("P<") {
+            let name = self.take_until(">").unwrap_or_default();
+            let is_name_char = |ch: char| ch == '_' || ch.is_ascii_alphanumeric();
+            if name.is_empty() || !name.chars().all(is_name_char) {
+                return Err(self.syntax_error("invalid named capture"));
+            }
+            self.out.push_str("(?:");
+            return Ok(true);
+        }
+        let end = self.rest.find(|ch: char| !"imsU-".contains(ch));
+        let (flags, tail) = self.rest.split_at(end.unwrap_or(self.rest.len()));
+        self.is_case_insensitive |= flags.contains('i');
+        self.rest = tail;
+        let is_group = self.eat(":");
+        if !is_group && !self.eat(")") {
+            return Err(self.syntax_error("invalid or unsupported Perl syntax"));
+        }
+        let _ = write!(self.out, "(?{flags}{}", if is_group { ':' } else { ')' });
+        Ok(is_group)
+    }
+
+    /// Translates an escape sequence outside a character class.
+    fn translate_escape(&mut self) -> Result<(), RegexError> {
+        for (assertion, translation) in [
+            ("b", r"(?-u:\b)"),
+            ("B", r"(?-u:\B)"),
+            ("A", r"\A"),
+            ("z", r"\z"),
+        ] {
+            if self.eat(assertion) {
+                self.out.push_str(translation);
+                return Ok(());
+            }
+        }
+        if self.eat("Q") {
+            let quoted_text = self.take_until(r"\E");
+            let quoted_text = quoted_text.unwrap_or_else(|| std::mem::take(&mut self.rest));
+            quoted_text
+                .chars()
+                .for_each(|literal| self.push_literal(literal));
+        } else if !self.try_translate_class_escape()? {
+            let literal = self.parse_escaped_literal()?;
+            self.push_literal(literal);
+        }
+        Ok(())
+    }
+
+    /// Tries to translate a class escape such as `\d` or `\p{Greek}` after a backslash. Returns whether one was found.
+    fn try_translate_class_escape(&mut self) -> Result<bool, RegexError> {
+        for (letter, class) in [
+            ("d", "[0-9]"),
+            ("D", "[^0-9]"),
+            ("s", r"[\t\n\f\r ]"),
+            ("S", r"[^\t\n\f\r ]"),
+            ("w", "[0-9A-Za-z_]"),
+            ("W", "[^0-9A-Za-z_]"),
+        ] {
+            if self.eat(letter) {
+                self.charge(CLASS_STEPS)?;
+                self.out.push_str(class);
+                return Ok(true);
+            }
+        }
+        let is_negated = self.eat("P");
+        if !is_negated && !self.eat("p") {
+            return Ok(false);
+        }
+        let steps = if self.is_case_insensitive {
+            CASE_FOLDED_UNICODE_CLASS_STEPS
+        } else {
+            UNICODE_CLASS_STEPS
+        };
+        self.charge(steps)?;
+        let name = if self.eat("{") {
+            self.take_until("}").unwrap_or_default().to_owned()
+        } else {
+            self.next_char().map(String::from).unwrap_or_default()
+        };
+        // `\P{^…}` is equivalent to `\p{…}`.
+        let (is_negated, name) = match name.strip_prefix('^') {
+            Some(name) => (!is_negated, name),
+            None => (is_negated, &*name),
+        };
+        let escape_letter = if is_negated { 'P' } else { 'p' };
+        let _ = write!(self.out, r"\{escape_letter}{{{name}}}");
+        Ok(true)
+    }
+
+    /// Parses the escaped literal character after a backslash.
+    fn parse_escaped_literal(&mut self) -> Result<char, RegexError> {
+        let escape_start = self.rest;
+        let code_point = match self.next_char() {
+            Some('a') => Some(0x07),
+            Some('f') => Some(0x0C),
+            Some('n') => Some(0x0A),
+            Some('r') => Some(0x0D),
+            Some('t') => Some(0x09),
+            Some('v') => Some(0x0B),
+            Some('x') if self.eat("{") => self
+                .take_until("}")
+                .and_then(|digits| parse_number(digits, 16)),
+            Some('x') => Some(self.take_digits(2, 16))
+                .filter(|digits| digits.len() == 2)
+                .and_then(|digits| parse_number(digits, 16)),
+            // A single nonzero digit would be a backreference, which Go does not support.
+            Some(first @ '0'..='7') => {
+                self.rest = escape_start;
+                let digits = self.take_digits(3, 8);
+                parse_number(digits, 8).filter(|_| first == '0' || digits.len() > 1)
+            }
+            Some(punctuation) if punctuation.is_ascii() && !punctuation.is_ascii_alphanumeric() => {
+                Some(punctuation.into())
+            }
+            _ => None,
+        };
+        let (escaped, _) = escape_start.split_at(escape_start.len() - self.rest.len());
+        let literal = code_point.and_then(char::from_u32);
+        literal
+            .ok_or_else(|| RegexError::syntax("invalid escape sequence", &format!("\\{escaped}")))
+    }
+
+    /// Consumes and returns up to `count_max` digits in the given radix.
+    fn take_digits(&mut self, count_max: usize, radix: u32) -> &'s str {
+        let digits = self.rest.chars().take(count_max);
+        let count = digits.take_while(|ch| ch.is_digit(radix)).count();
+        let (digits, rest) = self.rest.split_at(count);
+        self.rest = rest;
+        digits
+    }
+
+    /// Translates the character class after `[`. Only ranges, named classes and a leading `^` are special inside
+    /// the brackets.
+    fn translate_bracket_class(&mut self) -> Result<(), RegexError> {
+        self.charge(CLASS_STEPS)?;
+        let opening = if self.eat("^") { "[^" } else { "[" };
+        self.out.push_str(opening);
+        let mut is_first = true;
+        while let Some(ch) = self.next_char() {
+            match ch {
+                // A `]` in the first position is a literal.
+                ']' if !is_first => {
+                    self.out.push(']');
+                    return Ok(());
+                }
+                '[' if self.rest.starts_with(':') && self.try_translate_posix_class()? => {}
+                '\\' if self.try_translate_class_escape()? => {}
+                _ => self.translate_class_range(ch)?,
+            }
+            is_first = false;
+        }
+        Err(self.syntax_error("missing closing ]"))
+    }
+
+    /// Tries to translate a POSIX class such as `[:alpha:]` after an inner `[`. Returns whether one was found.
+    fn try_translate_posix_class(&mut self) -> Result<bool, RegexError> {
+        let end = self.rest.find(":]");
+        // Charge for the bytes searched. A pattern with many `[:` repeats this search, which takes quadratic time.
+        self.charge(end.unwrap_or(self.rest.len()))?;
+        let Some(end) = end.filter(|end| *end > 0) else {
+            return Ok(false);
+        };
+        let (class, rest) = self.rest.split_at(end);
+        let name = class.trim_start_matches(':').trim_start_matches('^');
+        if !POSIX_CLASS_NAMES
+            .split(' ')
+            .any(|posix_name| posix_name == name)
+        {
+            return Err(RegexError::syntax("invalid character class range", class));
+        }
+        let _ = write!(self.out, "[{class}:]");
+        self.rest = rest;
+        self.eat(":]");
+        Ok(true)
+    }
+
+    /// Translates a single character, or a range that starts with `ch`, inside a character class.
+    fn translate_class_range(&mut self, ch: char) -> Result<(), RegexError> {
+        let first = self.parse_class_char(ch)?;
+        self.push_literal(first);
+        if self.rest.len() > 1 && !self.rest.starts_with("-]") && self.eat("-") {
+            let ch = self.next_char().unwrap_or_default();
+            let last = self.parse_class_char(ch)?;
+            if self.is_case_insensitive {
+                // Case folding visits every code point in the range.
+                self.charge(u32::from(last).saturating_sub(first.into()) as usize)?;
+            }
+            self.out.push('-');
+            self.push_literal(last);
+        }
+        Ok(())
+    }
+
+    /// Returns the literal that starts with `ch` in a character class, consuming the rest of an escape sequence.
+    fn parse_class_char(&mut self, ch: char) -> Result<char, RegexError> {
+        match ch {
+            '\\' => self.parse_escaped_literal(),
+            _ => Ok(ch),
+        }
+    }
+}
+
+/// Parses a string that consists only of digits. `from_str_radix` alone would accept a leading plus sign.
+fn parse_number(digits: &str, radix: u32) -> Option<u32> {
+    let is_number = digits.chars().all(|digit| digit.is_digit(radix));
+    u32::from_str_radix(digits, radix)
+        .ok()
+        .filter(|_| is_number)
+}
