@@ -54,6 +54,8 @@ const CONFIG_FILES: &[&str] = &[
     r#"{"": 1}"#,
     r#"{"_comment": "x"}"#,
     // Integers.
+    r#"{"retry_interval": "1s1h"}"#,
+    r#"{"retry_interval": ".5m"}"#,
     r#"{"protocol": 4.0}"#,
     r#"{"protocol": 4.9}"#,
     r#"{"protocol": 1.9}"#,
