@@ -28,7 +28,7 @@ use crate::model::{
     StatVisitor, StatusChange,
 };
 
-/// Callback that receives a histogram's metric name, description and data.
+/// Callback whose arguments are a metric's name, its description, and its histogram.
 pub type HistogramVisitor<'a> = dyn FnMut(&'static str, &'static str, &DurationHistogram) + 'a;
 
 /// Callback for the counts of rejected packets and streams. The arguments are the source address, the transport, the
@@ -97,8 +97,8 @@ pub enum Output {
     /// The node has found its cluster: it knows the members, and no other node uses its name.
     ///
     /// This is reported once by a node that has seeds (configured addresses to join) or knows other nodes from its
-    /// snapshot. If there is a name conflict, it is reported after the members have voted, and never on the node
-    /// that is [evicted](Self::Evicted). A seed that refers to the node itself does not count.
+    /// snapshot. If there is a name conflict, it is reported after the members have voted, and never on the node that
+    /// [loses the vote](Self::NameConflictLost). A seed that refers to the node itself does not count.
     SeedReached {
         /// The seed as configured, or the name of a member that was in the snapshot or contacted this node first.
         seed: NodeName,
@@ -108,12 +108,12 @@ pub enum Output {
     SeedFailed {
         /// The seed as configured.
         seed: NodeName,
-        /// A human-readable reason.
+        /// Why the last attempt failed, such as a refused connection.
         reason: String,
     },
     /// This node lost a name conflict and must shut down.
     NameConflictLost {
-        /// A human-readable reason.
+        /// A description of the conflict, for the operator.
         reason: String,
     },
     /// An operation has completed. This is reported once for every [`Cluster::start`], unless [`Cluster::cancel`]
@@ -252,11 +252,11 @@ pub trait Cluster {
     /// to complete before changing the same tag again.
     fn set_tag(&mut self, now: Instant, tag: &str, value: Option<&str>) -> OperationId {
         let removed_tag = value.is_none().then_some(tag);
-        let new_entry = value.map(|value| (tag, value));
+        let changed_tag = value.map(|value| (tag, value));
         let tags = self
             .local_member()
             .tags
-            .with_changes(removed_tag, new_entry);
+            .with_changes(removed_tag, changed_tag);
         self.start(now, Operation::SetTags(tags))
     }
 
@@ -308,7 +308,7 @@ pub trait Cluster {
     /// Visits the sources of rejected packets and streams, with the reasons, for the `refused` section of `stats`.
     fn visit_rejections(&self, visit: &mut RejectionVisitor<'_>) {}
 
-    /// Fires the timers that are due at `now`.
+    /// Fires the timers that are due at `now`, and resumes any deferred work.
     fn handle_timeout(&mut self, now: Instant) {}
 
     /// When to call [`handle_timeout`](Self::handle_timeout) next.
@@ -316,7 +316,7 @@ pub trait Cluster {
         None
     }
 
-    /// Returns the next output.
+    /// Returns the next event, query reply or operation result. Call it until it returns `None`.
     fn poll_output(&mut self) -> Option<Output>;
 
     /// Sets the clock that measures time slices, which bound the work done in one call. While looping over untrusted

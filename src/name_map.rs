@@ -10,43 +10,43 @@ use std::hash::{BuildHasher, RandomState};
 use crate::model::NodeName;
 use crate::util::slab_map::SlabMap;
 
-/// A map from node names to values, in unspecified order.
+/// A map from node names to values, which stores only the hashes of the names and so cannot list them.
 #[derive(Debug)]
 pub(crate) struct NameMap<V> {
-    entries: SlabMap<u64, V>,
+    values_by_hash: SlabMap<u64, V>,
     hasher: RandomState,
 }
 
 impl<V> Default for NameMap<V> {
     fn default() -> Self {
         Self {
-            entries: SlabMap::new(),
+            values_by_hash: SlabMap::new(),
             hasher: RandomState::new(),
         }
     }
 }
 
 impl<V> NameMap<V> {
-    fn entry_key(&self, name: &NodeName) -> u64 {
+    fn hash_name(&self, name: &NodeName) -> u64 {
         self.hasher.hash_one(&**name)
     }
 
     pub(crate) fn get(&self, name: &NodeName) -> Option<&V> {
-        self.entries.get(&self.entry_key(name))
+        self.values_by_hash.get(&self.hash_name(name))
     }
 
     /// Inserts a value and returns the previous value, if any.
     pub(crate) fn insert(&mut self, name: &NodeName, value: V) -> Option<V> {
-        self.entries.insert(self.entry_key(name), value)
+        self.values_by_hash.insert(self.hash_name(name), value)
     }
 
     pub(crate) fn remove(&mut self, name: &NodeName) -> Option<V> {
-        self.entries.remove(&self.entry_key(name))
+        self.values_by_hash.remove(&self.hash_name(name))
     }
 
     #[cfg(test)]
     pub(crate) fn is_empty(&self) -> bool {
-        self.entries.is_empty()
+        self.values_by_hash.is_empty()
     }
 }
 

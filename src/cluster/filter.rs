@@ -27,9 +27,12 @@ use crate::util::go_regex::{Anchoring, GoRegex, RegexBudget, RegexError, RegexMa
 /// ```
 #[derive(Debug)]
 pub struct QueryFilter<'a> {
+    /// The nodes that the query is limited to, or empty for all nodes.
     node_names: &'a [String],
-    tag_patterns: Vec<(&'a str, GoRegex)>,
+    /// Pairs of tag name and the regex that the tag's value must match.
+    tag_regexes: Vec<(&'a str, GoRegex)>,
     matcher: RegexMatcher,
+    /// The work that remains for all calls to `matches` together.
     budget: RegexBudget,
 }
 
@@ -41,14 +44,14 @@ impl<'a> QueryFilter<'a> {
     /// Returns [`ClusterError::InvalidFilter`] if a regular expression is invalid or too large.
     pub fn new(request: &'a QueryRequest) -> Result<Self, ClusterError> {
         let mut budget = RegexBudget::for_request();
-        let tag_patterns = request.filter_tags.iter().map(|(tag, expression)| {
-            let compiled = GoRegex::compile(expression, Anchoring::None, &mut budget);
-            Ok::<_, RegexError>((&**tag, compiled?))
+        let tag_regexes = request.filter_tags.iter().map(|(tag, pattern)| {
+            let regex = GoRegex::compile(pattern, Anchoring::None, &mut budget);
+            Ok::<_, RegexError>((&**tag, regex?))
         });
-        let tag_patterns: Result<_, _> = tag_patterns.collect();
+        let tag_regexes: Result<_, _> = tag_regexes.collect();
         Ok(Self {
             node_names: &request.filter_nodes,
-            tag_patterns: tag_patterns.map_err(invalid_filter_error)?,
+            tag_regexes: tag_regexes.map_err(invalid_filter_error)?,
             matcher: RegexMatcher::default(),
             budget,
         })
@@ -63,20 +66,21 @@ impl<'a> QueryFilter<'a> {
     pub fn matches(&mut self, member: &Member) -> Result<bool, ClusterError> {
         let Self {
             node_names,
-            tag_patterns,
+            tag_regexes,
             matcher,
             budget,
         } = self;
+        // One step for the member, and one for each name that it is compared with.
         budget
             .charge_steps(1 + node_names.len())
             .map_err(invalid_filter_error)?;
         if !node_names.is_empty() && !node_names.iter().any(|name| **name == *member.name) {
             return Ok(false);
         }
-        for (tag, expression) in tag_patterns {
-            let value = member.tags.get(tag).unwrap_or_default();
-            let matches = matcher.matches(expression, value, budget);
-            if !matches.map_err(invalid_filter_error)? {
+        for (tag, regex) in tag_regexes {
+            let tag_value = member.tags.get(tag).unwrap_or_default();
+            let is_match = matcher.matches(regex, tag_value, budget);
+            if !is_match.map_err(invalid_filter_error)? {
                 return Ok(false);
             }
         }

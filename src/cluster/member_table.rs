@@ -21,8 +21,8 @@ use crate::util::slab_map::SlabMap;
 ///
 /// let mut members = MemberTable::new(Member::alive("gateway", [10, 0, 0, 1].into(), 4000));
 /// let sensor = Member::alive("sensor", [10, 0, 0, 2].into(), 4000);
-/// members.put(sensor.clone());
-/// members.put(sensor.with_status(MemberStatus::Failed));
+/// members.upsert(sensor.clone());
+/// members.upsert(sensor.with_status(MemberStatus::Failed));
 /// assert_eq!((members.version(), members.len()), (2, 2));
 /// for expected in [MemberEventKind::Join, MemberEventKind::Failed] {
 ///     let Some(Output::Event(Event::Member(event))) = members.poll_output() else { panic!() };
@@ -88,12 +88,12 @@ impl MemberTable {
     /// Adds or updates a member, which may be the local node, and emits the corresponding event. Does nothing if the
     /// member is unchanged.
     pub fn upsert(&mut self, member: Member) {
-        let existing = self.get(&member.name);
-        if existing == Some(&member) {
+        let old_member = self.get(&member.name);
+        if old_member == Some(&member) {
             return;
         }
         let kind = MemberEventKind::from_transition(
-            existing.map(|existing| existing.status),
+            old_member.map(|old_member| old_member.status),
             member.status,
         );
         if member.name == self.local.name {
@@ -111,6 +111,7 @@ impl MemberTable {
         Some(member)
     }
 
+    /// Increments the version and emits the member event, which must always happen together.
     fn record_change(&mut self, kind: MemberEventKind, member: Member) {
         self.version += 1;
         let members = vec![member];
@@ -124,7 +125,7 @@ impl MemberTable {
 
     /// Emits a user event, for [`Cluster::user_event`](super::Cluster::user_event).
     pub fn emit_user_event(&mut self, name: &str, payload: &[u8], coalesce: bool) {
-        let ltime = self.next_id();
+        let ltime = self.allocate_id();
         self.emit(Event::User(UserEvent {
             ltime,
             name: name.to_owned(),
@@ -133,7 +134,7 @@ impl MemberTable {
         }));
     }
 
-    /// Starts a query and returns the live members that match it, emitting an ack for each if the request asks for
+    /// Starts a query and returns the alive members that match it, emitting an ack for each if the request asks for
     /// acks.
     ///
     /// Afterward, call [`respond`](Self::respond) at any time for each member that has a response, and finally
@@ -154,7 +155,7 @@ impl MemberTable {
             }
         }
         let query_id = QueryId {
-            ltime: self.next_id(),
+            ltime: self.allocate_id(),
             id: 0,
         };
         if request.request_ack {
@@ -186,7 +187,7 @@ impl MemberTable {
     /// Allocates an ID for [`Cluster::start`](super::Cluster::start). [Complete](Self::end_operation) the operation
     /// immediately or later.
     pub fn begin_operation(&mut self) -> OperationId {
-        OperationId(self.next_id())
+        OperationId(self.allocate_id())
     }
 
     /// Completes an operation by queuing an `Output::Completed` with its outcome.
@@ -202,7 +203,7 @@ impl MemberTable {
         self.outputs.pop_front()
     }
 
-    const fn next_id(&mut self) -> u64 {
+    const fn allocate_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
     }
@@ -218,35 +219,38 @@ mod tests {
     }
 
     #[test]
-    fn put_and_list_comparison_classify_every_transition_alike() {
+    fn upsert_and_differ_classify_transitions_alike() {
         use MemberStatus::{Alive, Failed, Leaving, Left};
-        for existing in [None, Some(Alive), Some(Leaving), Some(Left), Some(Failed)] {
+        for old_status in [None, Some(Alive), Some(Leaving), Some(Left), Some(Failed)] {
             for new_status in [Alive, Leaving, Left, Failed] {
                 let mut table =
                     MemberTable::new(Member::alive("gateway", [10, 0, 0, 1].into(), 4000));
                 let mut differ = MemberDiffer::default();
                 let mut apply = |status| {
                     table.upsert(sensor_with_status(status));
-                    let emitted = table.poll_output().map(|output| match output {
+                    let emitted_kind = table.poll_output().map(|output| match output {
                         Output::Event(Event::Member(event)) => event.kind,
                         output => panic!("{output:?}"),
                     });
-                    let compared = differ.compare(vec![sensor_with_status(status)]).pop();
-                    (emitted, compared.map(|(kind, _)| kind))
+                    let diffed_kind = differ.compare(vec![sensor_with_status(status)]).pop();
+                    (emitted_kind, diffed_kind.map(|(kind, _)| kind))
                 };
-                existing.map(&mut apply);
-                let (emitted, compared) = apply(new_status);
-                assert_eq!(emitted, compared, "{existing:?} to {new_status:?}");
+                old_status.map(&mut apply);
+                let (emitted_kind, diffed_kind) = apply(new_status);
+                assert_eq!(
+                    emitted_kind, diffed_kind,
+                    "{old_status:?} to {new_status:?}"
+                );
             }
         }
     }
 
     #[test]
-    fn put_emits_one_event_per_change() {
+    fn upsert_emits_one_event_per_change_and_remove_spares_local_node() {
         let mut members = MemberTable::new(Member::alive("gateway", [10, 0, 0, 1].into(), 4000));
         let tagged = sensor_with_status(MemberStatus::Alive).with_tags([("site", "north")].into());
         let (alive, left) = (MemberStatus::Alive, MemberStatus::Left);
-        for (new_state, expected_kind) in [
+        for (updated_member, expected_kind) in [
             (sensor_with_status(alive), Some(MemberEventKind::Join)),
             (sensor_with_status(alive), None),
             (tagged, Some(MemberEventKind::Update)),
@@ -263,13 +267,13 @@ mod tests {
             (sensor_with_status(alive), Some(MemberEventKind::Join)),
         ] {
             let old_version = members.version();
-            members.upsert(new_state.clone());
-            assert_eq!(members.get("sensor"), Some(&new_state));
+            members.upsert(updated_member.clone());
+            assert_eq!(members.get("sensor"), Some(&updated_member));
             let emitted_kind = members.poll_output().map(|output| match output {
                 Output::Event(Event::Member(event)) => event.kind,
                 output => panic!("{output:?}"),
             });
-            assert_eq!(emitted_kind, expected_kind, "{new_state:?}");
+            assert_eq!(emitted_kind, expected_kind, "{updated_member:?}");
             assert_eq!(
                 members.version() - old_version,
                 u64::from(expected_kind.is_some())

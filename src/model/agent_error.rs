@@ -34,7 +34,7 @@ pub(super) const JOIN_FAILURE_BULLET: &str = "\t* ";
 /// ```
 /// use serfling::model::AgentErrorKind;
 ///
-/// let kind = AgentErrorKind::parse("Unknown log level: LOUD");
+/// let kind = AgentErrorKind::classify("Unknown log level: LOUD");
 /// assert_eq!(kind, Some(AgentErrorKind::UnknownLogLevel));
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,7 +64,7 @@ pub enum AgentErrorKind {
     EventTooLarge,
     /// The query exceeds the size limit.
     QueryTooLarge,
-    /// The log level of a monitor is not recognized.
+    /// The log level in a `monitor` request is not recognized.
     UnknownLogLevel,
     /// The encryption key is not valid base64.
     InvalidBase64,
@@ -87,14 +87,14 @@ impl MessagePattern {
     /// Whether `message` has this prefix or suffix. Ignores ASCII case, because the capitalization of Serf's messages
     /// depends on its version.
     fn matches(self, message: &str) -> bool {
-        let (expected, found) = match self {
+        let (expected, actual) = match self {
             Self::Prefix(prefix) => (prefix, message.get(..prefix.len())),
             Self::Suffix(suffix) => (
                 suffix,
                 message.get(message.len().saturating_sub(suffix.len())..),
             ),
         };
-        found.is_some_and(|found| found.eq_ignore_ascii_case(expected))
+        actual.is_some_and(|actual| actual.eq_ignore_ascii_case(expected))
     }
 }
 
@@ -178,16 +178,19 @@ impl AgentErrorKind {
 
     /// Classifies the error of an RPC response, or a node's message in a [`KeyReport`](super::KeyReport). Returns
     /// `None` for any other message. A list of [join failures](super::JoinFailures) is classified by its most
-    /// specific entry.
+    /// specific failure.
     pub fn classify(message: &str) -> Option<Self> {
-        let entries = message
+        let join_failures = message
             .lines()
             .filter_map(|line| line.strip_prefix(JOIN_FAILURE_BULLET));
         let mut patterns = Self::PATTERNS.iter();
-        let found = patterns.find(|(pattern, _)| {
-            pattern.matches(message) || entries.clone().any(|entry| pattern.matches(entry))
+        let first_match = patterns.find(|(pattern, _)| {
+            pattern.matches(message)
+                || join_failures
+                    .clone()
+                    .any(|failure| pattern.matches(failure))
         });
-        found.map(|(_, kind)| *kind)
+        first_match.map(|(_, kind)| *kind)
     }
 }
 
@@ -233,17 +236,17 @@ mod tests {
     }
 
     #[test]
-    fn join_failures_are_classified_by_the_most_specific_entry() {
+    fn join_failures_are_classified_by_most_specific_failure() {
         let unresolved = "Failed to resolve db: lookup db: no such host";
         let refused = "Failed to join 10.0.0.1: connection refused";
         let not_allowed =
             "Failed to join 10.0.0.2: remote error: 10.1.0.1 is not in an allowed network";
-        for (entries, kind) in [
+        for (messages, kind) in [
             (&[unresolved][..], None),
             (&[unresolved, refused], Some(JoinFailed)),
             (&[refused, not_allowed, unresolved], Some(NetworkNotAllowed)),
         ] {
-            let failures = JoinFailures(entries.iter().map(ToString::to_string).collect());
+            let failures = JoinFailures(messages.iter().map(ToString::to_string).collect());
             assert_eq!(
                 AgentErrorKind::classify(&failures.to_string()),
                 kind,

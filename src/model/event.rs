@@ -15,7 +15,7 @@ use super::member::Member;
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[non_exhaustive]
 pub enum Event {
-    /// A change to the member list: one or more members joined, left, failed, changed or were removed.
+    /// A change to the member list.
     Member(MemberEvent),
     /// An application-defined event that a node has broadcast to the cluster.
     User(UserEvent),
@@ -139,7 +139,7 @@ pub struct QueryRequest {
     pub payload: Option<Vec<u8>>,
     /// The nodes that may respond, or empty for all nodes.
     pub filter_nodes: Vec<String>,
-    /// Pairs of tag name and unanchored regular expression. Only matching nodes respond.
+    /// Pairs of tag name and unanchored regex pattern. Only matching nodes respond.
     pub filter_tags: Vec<(String, String)>,
     /// Whether every matching node acknowledges the query.
     pub request_ack: bool,
@@ -216,18 +216,18 @@ impl EventFilter {
     /// # Errors
     ///
     /// Returns [`InvalidEventFilter`] if the filter is unknown.
-    pub fn parse(text: &str) -> Result<Self, InvalidEventFilter> {
-        let (event_type, name) = text.split_once(':').unwrap_or((text, ""));
+    pub fn parse(filter: &str) -> Result<Self, InvalidEventFilter> {
+        let (event_type, name) = filter.split_once(':').unwrap_or((filter, ""));
         let name = Some(name).filter(|name| !name.is_empty()).map(Into::into);
-        let mut kinds = MemberEventKind::ALL.into_iter();
+        let mut member_event_kinds = MemberEventKind::ALL.into_iter();
         match event_type {
             "user" => Ok(Self::User(name)),
             "query" => Ok(Self::Query(name)),
-            _ if text == "*" => Ok(Self::All),
-            _ => kinds
-                .find(|kind| kind.as_str() == text)
+            _ if filter == "*" => Ok(Self::All),
+            _ => member_event_kinds
+                .find(|kind| kind.as_str() == filter)
                 .map(Self::Member)
-                .ok_or_else(|| InvalidEventFilter(text.to_owned())),
+                .ok_or_else(|| InvalidEventFilter(filter.to_owned())),
         }
     }
 
@@ -236,11 +236,11 @@ impl EventFilter {
     /// # Errors
     ///
     /// Returns [`InvalidEventFilter`] for the first unknown filter.
-    pub fn parse_list(text: &str) -> Result<Vec<Self>, InvalidEventFilter> {
-        if text.is_empty() {
+    pub fn parse_list(filter_list: &str) -> Result<Vec<Self>, InvalidEventFilter> {
+        if filter_list.is_empty() {
             return Ok(vec![Self::All]);
         }
-        text.split(',').map(Self::parse).collect()
+        filter_list.split(',').map(Self::parse).collect()
     }
 
     /// Whether the filter matches the event.
@@ -295,7 +295,7 @@ mod tests {
             payload: vec![],
             coalesce: false,
         });
-        let matches = |text: &str| EventFilter::parse(text).unwrap().matches(&event);
+        let matches = |filter: &str| EventFilter::parse(filter).unwrap().matches(&event);
         assert!(matches("*") && matches("user") && matches("user:a"));
         assert!(!matches("user:b") && !matches("query:a") && !matches("member-join"));
     }

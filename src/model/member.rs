@@ -183,7 +183,7 @@ pub struct StatusChange {
     pub at: Instant,
     /// The member that reported the failure or departure, if known.
     pub reported_by: Option<NodeName>,
-    /// A human-readable cause, if known, phrased as a clause that refers to the member as "it".
+    /// A human-readable cause, if known. It is meant to follow the member's name, and refers to the member as "it".
     pub reason: Option<String>,
 }
 
@@ -193,7 +193,7 @@ impl Member {
         Self { node_info, status }
     }
 
-    /// Creates a live member with no tags and the current protocol versions.
+    /// Creates an alive member with no tags and the current protocol versions.
     pub fn alive(name: impl Into<NodeName>, addr: IpAddr, port: u16) -> Self {
         let tags = Tags::new();
         let node_info = NodeInfo {
@@ -257,7 +257,7 @@ impl Deref for Member {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Coordinate {
-    /// A correction in seconds for deviations from the model.
+    /// A correction in seconds, derived from recent differences between measured and estimated round-trip times.
     #[serde(default, deserialize_with = "nil_as_default")]
     pub adjustment: f64,
     /// The error estimate, from 0 (certain) to 1.5 (unknown). This value is dimensionless.
@@ -321,7 +321,7 @@ impl Coordinate {
             .vec
             .iter()
             .zip(&other.vec)
-            .map(|(a, b)| (a - b) * (a - b))
+            .map(|(local, remote)| (local - remote) * (local - remote))
             .sum();
         sum_of_squares.sqrt() + self.height + other.height
     }
@@ -336,18 +336,18 @@ impl NodeInfoInterner {
     /// Returns the interned copy of `node_info`. Only the latest info for each name is retained.
     pub fn intern(&self, node_info: NodeInfo) -> Arc<NodeInfo> {
         // A panic cannot leave the map inconsistent, so ignore poisoning.
-        let mut nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(existing) = nodes.get(&node_info.name)
-            && **existing == node_info
+        let mut infos_by_name = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(interned) = infos_by_name.get(&node_info.name)
+            && **interned == node_info
         {
-            return Arc::clone(existing);
+            return Arc::clone(interned);
         }
-        if nodes.len() == nodes.capacity() {
-            // Before the map has to grow, evict the entries that only the interner still references.
-            nodes.retain(|_, node_info| Arc::strong_count(node_info) > 1);
+        if infos_by_name.len() == infos_by_name.capacity() {
+            // Before the map has to grow, drop the entries that only the interner still references.
+            infos_by_name.retain(|_, node_info| Arc::strong_count(node_info) > 1);
         }
         let node_info = Arc::new(node_info);
-        nodes.insert(node_info.name.clone(), Arc::clone(&node_info));
+        infos_by_name.insert(node_info.name.clone(), Arc::clone(&node_info));
         node_info
     }
 
@@ -367,7 +367,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn distance_counts_heights_and_positive_adjustments() {
+    fn distance_includes_heights_and_adjustments_and_needs_equal_dimensions() {
         let local = Coordinate::default();
         let mut remote = Coordinate::default();
         // Offsets of 3 ms and 4 ms give 5 ms. Each node adds its minimum height of 10 µs.
@@ -401,14 +401,14 @@ mod tests {
     #[test]
     fn interner_deduplicates_equal_node_info() {
         let interner = NodeInfoInterner::default();
-        let web = interner.intern(node_info("a", b"web"));
+        let web_info = interner.intern(node_info("a", b"web"));
         assert!(Arc::ptr_eq(
-            &web,
+            &web_info,
             &interner.clone().intern(node_info("a", b"web"))
         ));
-        let db = interner.intern(node_info("a", b"db"));
-        assert_eq!(db.tags.get("role"), Some("db"));
-        assert_eq!(web.tags.get("role"), Some("web"));
+        let db_info = interner.intern(node_info("a", b"db"));
+        assert_eq!(db_info.tags.get("role"), Some("db"));
+        assert_eq!(web_info.tags.get("role"), Some("web"));
         assert_eq!(interner.0.lock().unwrap().len(), 1);
     }
 

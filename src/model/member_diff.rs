@@ -25,10 +25,10 @@ impl MemberDiffer {
     /// Compares `members` with the previous list and stores them for the next call. Returns an event for each member
     /// that has changed. On the first call, every member counts as changed.
     pub fn compare(&mut self, members: Vec<Member>) -> Vec<(MemberEventKind, Member)> {
-        let mut previous = std::mem::take(&mut self.0);
+        let mut old_members = std::mem::take(&mut self.0);
         let mut changes = Vec::new();
         for member in members {
-            let old_member = previous.remove(&*member.name);
+            let old_member = old_members.remove(&*member.name);
             if old_member.as_ref() != Some(&member) {
                 let old_status = old_member.map(|old_member| old_member.status);
                 changes.push((
@@ -38,20 +38,26 @@ impl MemberDiffer {
             }
             self.0.insert(member.name.clone(), member);
         }
-        // Members that are still in `previous` are missing from the new list.
-        let removed = previous.into_entries();
+        // Members that are still in `old_members` are missing from the new list.
+        let removed = old_members.into_entries();
         changes.extend(removed.map(|(_, member)| (MemberEventKind::Reap, member)));
         changes
     }
 }
 
 impl MemberEventKind {
-    /// Classifies a member's change from the status `before` (`None` for a new member) to the status `after`.
-    pub(crate) fn from_transition(before: Option<MemberStatus>, after: MemberStatus) -> Self {
+    /// Classifies a member's change of status. `old_status` is `None` for a new member.
+    pub(crate) fn from_transition(
+        old_status: Option<MemberStatus>,
+        new_status: MemberStatus,
+    ) -> Self {
         // A leaving member is still part of the cluster, so it does not join again if it aborts the leave.
-        let was_present = matches!(before, Some(MemberStatus::Alive | MemberStatus::Leaving));
-        match after {
-            _ if before == Some(after) => Self::Update,
+        let was_present = matches!(
+            old_status,
+            Some(MemberStatus::Alive | MemberStatus::Leaving)
+        );
+        match new_status {
+            _ if old_status == Some(new_status) => Self::Update,
             MemberStatus::Failed => Self::Failed,
             MemberStatus::Left => Self::Leave,
             _ if was_present => Self::Update,
@@ -65,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn compare_reports_each_change_once_with_its_kind() {
+    fn compare_reports_and_classifies_each_change_once() {
         use MemberEventKind::{Failed, Join, Leave, Reap, Update};
         let member = |status| Member::alive("a", [10, 0, 0, 1].into(), 1).with_status(status);
         let [alive, leaving, left, failed] = [
@@ -77,7 +83,7 @@ mod tests {
         .map(member);
         let tagged = alive.clone().with_tags([("role", "web")].into());
         let mut differ = MemberDiffer::default();
-        for (current, kind) in [
+        for (listed_member, expected_kind) in [
             (Some(&alive), Some(Join)),
             (Some(&alive), None),
             (Some(&tagged), Some(Update)),
@@ -90,9 +96,9 @@ mod tests {
             (None, None),
             (Some(&failed), Some(Failed)),
         ] {
-            let changes = differ.compare(current.cloned().into_iter().collect());
+            let changes = differ.compare(listed_member.cloned().into_iter().collect());
             let kinds: Vec<_> = changes.iter().map(|(kind, _)| *kind).collect();
-            assert_eq!(kinds, Vec::from_iter(kind), "{current:?}");
+            assert_eq!(kinds, Vec::from_iter(expected_kind), "{listed_member:?}");
         }
     }
 }

@@ -2,10 +2,10 @@
 //!
 //! The budget is partitioned statically. After a fixed reserve, the remainder is divided into equal *shares*. Every
 //! consumer whose size depends on untrusted input gets a fixed number of shares, up to a ceiling beyond which more
-//! memory would not help. A consumer that reaches its limit sheds load by its own policy and reports that, so
+//! memory would not help. A consumer that reaches its limit sheds load by its own policy, so
 //! overload in one component never takes memory from another.
 //!
-//! Verified members, which have acked a probe, are not limited, because tracking them is the node's purpose. Each
+//! Verified members, which have acked a ping, are not limited, because tracking them is the node's purpose. Each
 //! takes about 1 KiB.
 
 const KIB: usize = 1024;
@@ -60,7 +60,7 @@ impl MemoryBudget {
         ((self.bytes - RESERVE_BYTES) / SHARE_COUNT * share_count).min(ceiling_bytes)
     }
 
-    /// Maximum bytes received on gossip streams that have not been processed yet.
+    /// Maximum bytes that were received on gossip streams (TCP) and have not been processed yet.
     pub fn received_stream_bytes_max(self) -> usize {
         self.capped_share_bytes(8, 64 * MIB)
     }
@@ -86,7 +86,7 @@ impl MemoryBudget {
         self.capped_share_bytes(1, 4096 * ENTRY_BYTES_ESTIMATE) / ENTRY_BYTES_ESTIMATE
     }
 
-    /// Maximum number of nodes that peers have reported, but that have not acked a probe yet.
+    /// Maximum number of nodes that peers have reported, but that have not acked a ping yet.
     pub fn unverified_nodes_max(self) -> usize {
         self.capped_share_bytes(4, 16_384 * ENTRY_BYTES_ESTIMATE) / ENTRY_BYTES_ESTIMATE
     }
@@ -96,13 +96,14 @@ impl MemoryBudget {
         self.capped_share_bytes(2, 4 * MIB)
     }
 
-    /// Maximum size of the user event history in a cluster whose nodes send up to `broadcast_rate` bytes per second.
+    /// Maximum size of the user event history in a cluster whose nodes send up to `broadcast_bytes_per_sec`.
     ///
     /// Senders are rate limited in proportion to the size of the history, so that an event stays available long
     /// enough to be repaired. A small history would therefore throttle a high broadcast rate, so the ceiling grows
     /// with the rate.
-    pub fn event_history_bytes_max_at_rate(self, broadcast_rate: usize) -> usize {
-        let scaled_bytes = self.capped_share_bytes(2, broadcast_rate / 2);
+    pub fn event_history_bytes_max_at_rate(self, broadcast_bytes_per_sec: usize) -> usize {
+        // The ceiling is half a second of traffic at that rate.
+        let scaled_bytes = self.capped_share_bytes(2, broadcast_bytes_per_sec / 2);
         scaled_bytes.max(self.event_history_bytes_max())
     }
 

@@ -22,9 +22,9 @@ pub struct StreamId(u64);
 impl StreamId {
     const INBOUND_BIT: u64 = 1 << 63;
 
-    /// Returns the ID of the outbound stream with this number. The cluster assigns these numbers.
-    pub const fn outbound(number: u64) -> Self {
-        Self(number & !Self::INBOUND_BIT)
+    /// Returns the ID of the outbound stream with this sequence number. The cluster assigns these numbers.
+    pub const fn outbound(seq: u64) -> Self {
+        Self(seq & !Self::INBOUND_BIT)
     }
 
     /// Whether another node opened the stream.
@@ -33,9 +33,9 @@ impl StreamId {
         self.0 & Self::INBOUND_BIT != 0
     }
 
-    /// Returns the ID of the inbound stream with this number. The network driver assigns these numbers.
-    pub const fn inbound(number: u64) -> Self {
-        Self(number | Self::INBOUND_BIT)
+    /// Returns the ID of the inbound stream with this sequence number. The network driver assigns these numbers.
+    pub const fn inbound(seq: u64) -> Self {
+        Self(seq | Self::INBOUND_BIT)
     }
 }
 
@@ -66,23 +66,23 @@ pub enum NetworkCommand {
     },
     /// Send bytes on a stream.
     Write {
-        /// The ID from [`NetworkCommand::Connect`] or [`NetworkEvent::Accepted`].
+        /// The connected stream to write to.
         stream: StreamId,
         /// The next bytes of the stream, which need not align with message boundaries.
         bytes: Vec<u8>,
     },
     /// Close a stream after everything has been sent. [`NetworkEvent::Closed`] follows.
     Close {
-        /// The ID from [`NetworkCommand::Connect`] or [`NetworkEvent::Accepted`].
+        /// The stream to close gracefully.
         stream: StreamId,
     },
     /// Close a stream immediately. Unsent data may be lost, and no further events are reported for the stream.
     Reset {
-        /// The ID from [`NetworkCommand::Connect`] or [`NetworkEvent::Accepted`].
+        /// The stream to abort.
         stream: StreamId,
     },
-    /// [Run](ComputeTask::run) a task, preferably on another thread, and report the output as [`NetworkEvent::Computed`].
-    /// The cluster issues one task at a time.
+    /// [Run](ComputeTask::run) a task, preferably on another thread, and report the output as
+    /// [`NetworkEvent::Computed`]. The cluster issues one task at a time.
     Compute(ComputeTask),
 }
 
@@ -107,18 +107,18 @@ pub enum NetworkEvent<'a> {
     Resolved {
         /// The ID from [`NetworkCommand::Resolve`].
         request_id: u64,
-        /// All resolved addresses, of which there is at least one.
+        /// The resolved addresses, never empty, or the reason for the failure.
         result: Result<Vec<IpAddr>, ResolveError>,
     },
     /// An outbound connection was refused because nothing is listening at the destination. This is the stream's final
     /// event.
     Refused {
-        /// The ID from [`NetworkCommand::Connect`] or [`NetworkEvent::Accepted`].
+        /// The ID from [`NetworkCommand::Connect`].
         stream: StreamId,
     },
     /// An outbound stream has connected.
     Connected {
-        /// The ID from [`NetworkCommand::Connect`] or [`NetworkEvent::Accepted`].
+        /// The ID from [`NetworkCommand::Connect`].
         stream: StreamId,
     },
     /// Another node opened a stream to the gossip port.
@@ -130,14 +130,14 @@ pub enum NetworkEvent<'a> {
     },
     /// Bytes arrived on a stream.
     Received {
-        /// The ID from [`NetworkCommand::Connect`] or [`NetworkEvent::Accepted`].
+        /// The stream that was read from.
         stream: StreamId,
         /// The next bytes of the stream, which need not align with message boundaries.
         bytes: &'a [u8],
     },
     /// A stream was closed by the peer, failed, or could not be opened. This is the stream's final event.
     Closed {
-        /// The ID from [`NetworkCommand::Connect`] or [`NetworkEvent::Accepted`].
+        /// The stream that closed.
         stream: StreamId,
         /// Why the stream failed, or `None` if it closed normally.
         error: Option<SocketError>,
@@ -246,17 +246,17 @@ impl Cidr {
 impl FromStr for Cidr {
     type Err = InvalidCidr;
 
-    fn from_str(text: &str) -> Result<Self, InvalidCidr> {
+    fn from_str(input: &str) -> Result<Self, InvalidCidr> {
         let parse = || {
-            let (addr, prefix_len) = text.split_once('/')?;
+            let (addr, prefix_len) = input.split_once('/')?;
             let addr: IpAddr = addr.parse().ok()?;
             let prefix_len: u8 = prefix_len.parse().ok()?;
-            let address_bits = if addr.is_ipv4() { 32 } else { 128 };
+            let prefix_len_max = if addr.is_ipv4() { 32 } else { 128 };
             // Reject IPv4-mapped networks, which would never match any address.
-            (prefix_len <= address_bits && addr.to_canonical() == addr)
+            (prefix_len <= prefix_len_max && addr.to_canonical() == addr)
                 .then_some(Self { addr, prefix_len })
         };
-        parse().ok_or_else(|| InvalidCidr(text.to_owned()))
+        parse().ok_or_else(|| InvalidCidr(input.to_owned()))
     }
 }
 
@@ -272,17 +272,17 @@ impl fmt::Display for Cidr {
 pub struct JoinAddress {
     /// The node's name, if it was given.
     pub name: Option<String>,
-    /// A host name or address, without brackets.
+    /// A hostname or IP address, without brackets.
     pub host: String,
     /// The port, or the default port if the address has none.
     pub port: u16,
 }
 
-/// An error from parsing a [`JoinAddress`]. The message starts like Serf's, which clients match.
+/// An error from parsing a [`JoinAddress`]. The message has the same prefix as Serf's, because clients match on it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("Failed to resolve {text}: {reason}")]
+#[error("Failed to resolve {input}: {reason}")]
 pub struct InvalidJoinAddress {
-    text: String,
+    input: String,
     reason: AddrError,
 }
 
@@ -299,21 +299,21 @@ impl JoinAddress {
     /// # Errors
     ///
     /// Returns [`InvalidJoinAddress`] if the input is malformed, the host is missing or the port is 0.
-    pub fn parse(text: &str, default_port: u16) -> Result<Self, InvalidJoinAddress> {
+    pub fn parse(input: &str, default_port: u16) -> Result<Self, InvalidJoinAddress> {
         // The slash in a URL such as `http://host` does not separate a node name.
-        let (name, address) = match text.split_once('/') {
-            Some((name, address)) if !text.contains("://") => (Some(name.to_owned()), address),
-            _ => (None, text),
+        let (name, address) = match input.split_once('/') {
+            Some((name, address)) if !input.contains("://") => (Some(name.to_owned()), address),
+            _ => (None, input),
         };
         let reason = match HostPort::parse(address, default_port) {
             Ok(HostPort { host, port }) if !host.is_empty() && port != 0 => {
                 return Ok(Self { name, host, port });
             }
-            Ok(_) => AddrError::Incomplete(text.to_owned()),
+            Ok(_) => AddrError::Incomplete(input.to_owned()),
             Err(reason) => reason,
         };
-        let text = text.to_owned();
-        Err(InvalidJoinAddress { text, reason })
+        let input = input.to_owned();
+        Err(InvalidJoinAddress { input, reason })
     }
 
     /// Returns the IP addresses that are known without a DNS lookup. The result is empty for hostnames other than
@@ -357,7 +357,7 @@ mod tests {
 
     #[test]
     fn invalid_cidrs_are_rejected() {
-        for text in [
+        for input in [
             "",
             "10.0.0.1",
             "10.0.0.0/33",
@@ -367,13 +367,13 @@ mod tests {
             "10.0.0.0/",
             "::ffff:10.0.0.0/104",
         ] {
-            assert_eq!(text.parse::<Cidr>(), Err(InvalidCidr(text.to_owned())));
+            assert_eq!(input.parse::<Cidr>(), Err(InvalidCidr(input.to_owned())));
         }
     }
 
     #[test]
-    fn join_address_accepts_valid_forms_and_rejects_malformed_ones() {
-        for (text, name, host, port) in [
+    fn join_address_accepts_valid_forms_and_rejects_malformed_input() {
+        for (input, name, host, port) in [
             ("10.0.0.1", None, "10.0.0.1", 7946),
             ("10.0.0.1:80", None, "10.0.0.1", 80),
             ("db.example:80", None, "db.example", 80),
@@ -384,19 +384,22 @@ mod tests {
         ] {
             let name = name.map(str::to_owned);
             assert_eq!(
-                JoinAddress::parse(text, 7946),
+                JoinAddress::parse(input, 7946),
                 Ok(JoinAddress {
                     name,
                     host: host.into(),
                     port
                 }),
-                "{text}"
+                "{input}"
             );
         }
-        let ips = |text| JoinAddress::parse(text, 7946).unwrap().literal_ips();
-        assert_eq!(ips("localhost"), [ips("127.0.0.1"), ips("::1")].concat());
-        assert!(ips("localhost.example").is_empty());
-        for text in [
+        let literal_ips = |input| JoinAddress::parse(input, 7946).unwrap().literal_ips();
+        assert_eq!(
+            literal_ips("localhost"),
+            [literal_ips("127.0.0.1"), literal_ips("::1")].concat()
+        );
+        assert!(literal_ips("localhost.example").is_empty());
+        for input in [
             "",
             ":80",
             "host:port",
@@ -406,7 +409,7 @@ mod tests {
             "http://a",
             "a,b",
         ] {
-            assert!(JoinAddress::parse(text, 7946).is_err(), "{text}");
+            assert!(JoinAddress::parse(input, 7946).is_err(), "{input}");
         }
     }
 }

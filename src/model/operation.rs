@@ -12,7 +12,7 @@ use super::agent_error::{
 };
 use super::tags::Tags;
 
-/// Identifies an in-progress operation.
+/// Identifies an operation from its start until the cluster reports its outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct OperationId(pub u64);
 
@@ -69,7 +69,7 @@ impl fmt::Debug for KeyOperation {
     }
 }
 
-/// The result of an operation.
+/// The result of an [`Operation`]. Each operation documents which variant it completes with.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OperationOutcome {
@@ -116,7 +116,7 @@ pub struct KeyReport {
     pub unpersisted_nodes: Vec<String>,
     /// Number of nodes that were queried.
     pub node_count: u64,
-    /// Number of nodes that failed.
+    /// Number of nodes that reported an error.
     pub error_count: u64,
     /// Number of nodes that responded.
     pub response_count: u64,
@@ -159,7 +159,7 @@ impl fmt::Display for JoinFailures {
 impl std::error::Error for JoinFailures {}
 
 /// An error from a cluster. Where Serf has an equivalent error, the message is identical, because clients and scripts
-/// match on it.
+/// match on it. Variants that report an exceeded size or count hold the limit.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClusterError {
@@ -205,7 +205,8 @@ pub enum ClusterError {
     /// No query with this ID is awaiting a response.
     #[error("No pending queries matching ID")]
     UnknownQuery,
-    /// This node has already responded to the query.
+    /// This node has already responded to the query. As in Serf, this message and the next two say "key query" for
+    /// every kind of query.
     #[error("failed to respond to key query: response already sent")]
     AlreadyResponded,
     /// The query's deadline has passed.
@@ -226,7 +227,7 @@ pub enum ClusterError {
     /// The key operation failed on some nodes.
     #[error("{failed_count}/{node_count} nodes reported failure")]
     KeyFailures {
-        /// Number of nodes that failed.
+        /// Number of nodes that reported an error.
         failed_count: u64,
         /// Number of nodes that were queried.
         node_count: u64,
@@ -239,7 +240,7 @@ pub enum ClusterError {
         /// Number of nodes that were queried.
         node_count: u64,
     },
-    /// A leave is already under way.
+    /// This node is already leaving the cluster.
     #[error("Leave already in progress")]
     LeaveInProgress,
     /// Broadcasting a node's removal timed out.

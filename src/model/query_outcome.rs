@@ -121,7 +121,7 @@ impl QueryOutcome {
         Self::new(OutcomeStatus::NoHandler, "")
     }
 
-    /// Sets the exit status.
+    /// Sets the exit status of the handler's script.
     #[must_use]
     pub const fn with_exit_code(mut self, code: u8) -> Self {
         self.exit_code = Some(code);
@@ -136,10 +136,8 @@ impl QueryOutcome {
             self.truncated = true;
             // Skip the continuation bytes of a UTF-8 sequence that the truncation has split. There are at most
             // three, and each has the bit pattern `10xxxxxx`.
-            let leading_bytes = output.iter().skip(tail_start).take(3);
-            tail_start += leading_bytes
-                .take_while(|byte| **byte & 0xc0 == 0x80)
-                .count();
+            let tail_prefix = output.iter().skip(tail_start).take(3);
+            tail_start += tail_prefix.take_while(|byte| **byte & 0xc0 == 0x80).count();
         }
         self.output = output.get(tail_start..).unwrap_or_default().to_vec();
         self
@@ -177,11 +175,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_output_is_truncated_to_its_tail_at_a_char_boundary() {
+    fn long_output_is_truncated_to_tail_at_char_boundary() {
         let at_limit = QueryOutcome::ok().with_output(&[b'x'; QueryOutcome::OUTPUT_BYTES_MAX]);
         assert!(!at_limit.truncated);
-        let text = format!("{}!", "é".repeat(1000));
-        let over_limit = QueryOutcome::ok().with_output(text.as_bytes());
+        let long_output = format!("{}!", "é".repeat(1000));
+        let over_limit = QueryOutcome::ok().with_output(long_output.as_bytes());
         assert!(over_limit.truncated);
         // The cut falls inside a two-byte character, whose remaining byte is dropped.
         assert_eq!(over_limit.output.len(), QueryOutcome::OUTPUT_BYTES_MAX - 1);

@@ -20,10 +20,12 @@ pub(crate) enum StatKind {
 #[derive(Debug)]
 #[cfg(feature = "reactor")]
 pub(crate) struct StatSpec {
+    /// The value's name within its section of `stats`.
     key: &'static str,
     pub(crate) kind: StatKind,
     /// The metric name. It differs from the key where Prometheus conventions require, such as a unit suffix.
     pub(crate) metric_name: &'static str,
+    /// The description for the metric's `# HELP` line.
     pub(crate) help: &'static str,
 }
 
@@ -34,13 +36,13 @@ impl StatSpec {
     pub(crate) fn find(section: &str, key: &str) -> Option<&'static Self> {
         let specs = match section {
             "gossip" => {
-                let mut specs = GOSSIP.iter().chain(SERF_GOSSIP);
+                let mut specs = GOSSIP_SPECS.iter().chain(SERF_GOSSIP_SPECS);
                 return specs.find(|spec| spec.key == key);
             }
-            "handlers" => HANDLERS,
-            "process" => PROCESS,
-            "rpc" => RPC,
-            "serf" => SERF,
+            "handlers" => HANDLERS_SPECS,
+            "process" => PROCESS_SPECS,
+            "rpc" => RPC_SPECS,
+            "serf" => SERF_SPECS,
             _ => return None,
         };
         specs.iter().find(|spec| spec.key == key)
@@ -51,21 +53,25 @@ impl StatSpec {
 /// values in that order.
 ///
 /// A row has the form `key: Kind = "metric_name", "help";`. If the metric name is omitted, the key is used.
-macro_rules! section {
-    ($list:ident $($key:ident: $kind:ident $(= $name:literal)?, $help:literal;)*) => {
+macro_rules! stat_specs {
+    ($specs:ident $($key:ident: $kind:ident $(= $name:literal)?, $help:literal;)*) => {
         #[cfg(feature = "reactor")]
-        const $list: &[StatSpec] = &[$(StatSpec {
+        const $specs: &[StatSpec] = &[$(StatSpec {
             key: stringify!($key),
             kind: StatKind::$kind,
+            // The first element is the explicit name if there is one, and otherwise the key.
             metric_name: [$($name,)? stringify!($key)][0],
             help: $help,
         },)*];
     };
 }
 
-/// Defines the metrics of a section, and a struct with one field per metric. The struct can have a `cfg` condition.
+/// Defines the metrics of a section, and a struct with one field per metric.
+///
+/// The header has the form `pub StructName SPECS_CONSTANT [cfg condition]`, where the condition is optional. The rows
+/// are those of `stat_specs!`.
 macro_rules! stats_struct {
-    ($(#[$doc:meta])* $vis:vis $type:ident $list:ident $([$condition:meta])?
+    ($(#[$doc:meta])* $vis:vis $type:ident $specs:ident $([$condition:meta])?
     $($key:ident: $kind:ident $(= $name:literal)?, $help:literal;)*) => {
         $(#[$doc])*
         $(#[cfg($condition)])?
@@ -83,14 +89,14 @@ macro_rules! stats_struct {
             }
         }
 
-        section! { $list $($key: $kind $(= $name)?, $help;)* }
+        stat_specs! { $specs $($key: $kind $(= $name)?, $help;)* }
     };
 }
 
 stats_struct! {
     /// Counters of the gossip layer, reported in the `gossip` section of `stats`.
     #[derive(Default)]
-    pub GossipStats GOSSIP
+    pub GossipStats GOSSIP_SPECS
     alive: Counter, "Alive messages accepted.";
     bytes_in: Counter = "received_bytes", "Bytes received over UDP.";
     bytes_out: Counter = "sent_bytes", "Bytes sent over UDP.";
@@ -132,7 +138,7 @@ stats_struct! {
 
 stats_struct! {
     /// Values that the Serf layer adds to the `gossip` section. They are sampled on request.
-    pub(crate) SerfStats SERF_GOSSIP [feature = "serf"]
+    pub(crate) SerfStats SERF_GOSSIP_SPECS [feature = "serf"]
     event_gaps: Gauge, "Senders with missing user events that this node is trying to fetch.";
     event_history_bytes: Gauge, "Size of the user event history, in bytes.";
     event_senders: Gauge, "Senders of user events that this node tracks. Each restart of a sender counts separately.";
@@ -160,7 +166,7 @@ stats_struct! {
 stats_struct! {
     /// Event handler statistics: the `handlers` section of `stats`.
     #[derive(Default)]
-    pub HandlerStats HANDLERS
+    pub HandlerStats HANDLERS_SPECS
     dropped: Counter, "Events dropped because the handler queue was full.";
     failed: Counter, "Handlers that failed to start or exited with an error.";
     queued: Gauge, "Events waiting in the handler queue.";
@@ -172,7 +178,7 @@ stats_struct! {
 stats_struct! {
     /// RPC server statistics: the `rpc` section of `stats`.
     #[derive(Default)]
-    pub RpcStats RPC
+    pub RpcStats RPC_SPECS
     accepted: Counter, "Client connections accepted.";
     active_queries: Gauge, "Open queries sent by clients.";
     auth_failures: Counter, "Failed authentication attempts.";
@@ -199,16 +205,16 @@ stats_struct! {
     timers: Gauge, "Active client timers.";
 }
 
-section! {
-    PROCESS
+stat_specs! {
+    PROCESS_SPECS
     log_lines_lost: Counter, "Log lines dropped because standard output was blocked.";
     log_lines_lost_syslog: Counter, "Log lines that could not be sent to syslog.";
     log_lines_suppressed: Counter, "Repeated log lines suppressed by rate limiting.";
     memory_budget_bytes: Gauge, "The memory budget from which all limits are derived.";
 }
 
-section! {
-    SERF
+stat_specs! {
+    SERF_SPECS
     coordinate_resets: Counter, "Resets of this node's network coordinate.";
     encrypted: Gauge, "1 if gossip is encrypted, otherwise 0.";
     event_queue: Gauge = "queued_events", "User events in the broadcast queue.";
@@ -229,7 +235,7 @@ section! {
 pub enum StatValue<'a> {
     /// The value of a counter or gauge.
     Count(u64),
-    /// A boolean.
+    /// A setting that is on or off, such as `encrypted`.
     Flag(bool),
     /// A textual value, such as a name or a version.
     Text(&'a str),
@@ -263,7 +269,7 @@ impl From<bool> for StatValue<'_> {
     }
 }
 
-/// A callback that receives each key and value.
+/// A callback that receives each key and value of a section of `stats`.
 pub type StatVisitor<'a> = dyn FnMut(&'static str, StatValue<'_>) + 'a;
 
 /// Upper bounds of the buckets in seconds, from 0.1 ms to one minute.
@@ -284,9 +290,9 @@ pub struct DurationHistogram {
 impl DurationHistogram {
     /// Records a duration.
     pub fn record(&mut self, duration: Duration) {
-        let seconds = duration.as_secs_f64();
-        let bucket = BUCKET_BOUNDS_SECS.partition_point(|bound| *bound < seconds);
-        if let Some(count) = self.bucket_counts.get_mut(bucket) {
+        let duration_secs = duration.as_secs_f64();
+        let bucket_index = BUCKET_BOUNDS_SECS.partition_point(|bound| *bound < duration_secs);
+        if let Some(count) = self.bucket_counts.get_mut(bucket_index) {
             *count += 1;
         }
         self.count += 1;

@@ -30,7 +30,7 @@ pub struct TagsError(String);
 
 /// A member's tags: name-value pairs, ordered by name.
 ///
-/// Invariant: the encoded map has unique, sorted keys and uses the shortest encoding. An empty set is stored as
+/// Invariant: the encoded map has unique, sorted names and uses the shortest encoding. An empty set is stored as
 /// `None`.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Tags(Option<Box<[u8]>>);
@@ -52,7 +52,7 @@ impl Tags {
         };
         let tags: BTreeMap<Text<'_>, Text<'_>> =
             msgpack::decode(map).map_err(|error| TagsError(error.to_string()))?;
-        let mut pairs = tags.iter().map(|(key, value)| (&**key, &**value));
+        let mut pairs = tags.iter().map(|(name, value)| (&**name, &**value));
         Ok(Self::from_sorted(&mut pairs))
     }
 
@@ -62,7 +62,9 @@ impl Tags {
             return self.encoded().into();
         }
         let pairs = self.iter();
-        encode_pairs(pairs.map(|(key, value)| (lossless::to_bytes(key), lossless::to_bytes(value))))
+        encode_pairs(
+            pairs.map(|(name, value)| (lossless::to_bytes(name), lossless::to_bytes(value))),
+        )
     }
 
     /// Returns the tags as stored. This equals the gossip metadata unless a string needed [`lossless`] escaping.
@@ -70,22 +72,23 @@ impl Tags {
         self.0.as_deref().unwrap_or(&EMPTY_TAGS_ENCODING)
     }
 
-    /// The value of the tag `key`.
-    pub fn get(&self, key: &str) -> Option<&str> {
+    /// Returns the value of a tag. This is a linear search.
+    pub fn get(&self, name: &str) -> Option<&str> {
         let mut tags = self.iter();
-        tags.find(|(name, _)| *name == key).map(|(_, value)| value)
+        tags.find(|(tag, _)| *tag == name).map(|(_, value)| value)
     }
 
-    /// Returns a copy with the tags in `removed` deleted and the tags in `set` added or overwritten. This takes O(n
-    /// log n) time, whereas setting tags one at a time is quadratic.
+    /// Returns a copy with the tags in `removed` deleted and the tags in `set` added or overwritten.
+    ///
+    /// This takes O(n log n) time, whereas setting tags one at a time is quadratic.
     pub fn with_changes<'a>(
         &'a self,
         removed: impl IntoIterator<Item = &'a str>,
         set: impl IntoIterator<Item = (&'a str, &'a str)>,
     ) -> Self {
-        let removals = removed.into_iter().map(|key| (key, None));
+        let removals = removed.into_iter().map(|name| (name, None));
         let mut changes: Vec<_> = removals.collect();
-        changes.extend(set.into_iter().map(|(key, value)| (key, Some(value))));
+        changes.extend(set.into_iter().map(|(name, value)| (name, Some(value))));
         self.apply_changes(changes)
     }
 
@@ -93,30 +96,31 @@ impl Tags {
     fn apply_changes<'a>(&'a self, mut changes: Vec<(&'a str, Option<&'a str>)>) -> Self {
         // Put the latest value of each tag first, because the sort is stable and `dedup` keeps the first of a run.
         changes.reverse();
-        changes.extend(self.iter().map(|(key, value)| (key, Some(value))));
-        sort::by_key(&mut changes, |(key, _)| *key);
-        changes.dedup_by_key(|(key, _)| *key);
+        changes.extend(self.iter().map(|(name, value)| (name, Some(value))));
+        sort::by_key(&mut changes, |(name, _)| *name);
+        changes.dedup_by_key(|(name, _)| *name);
         changes.retain(|(_, value)| value.is_some());
         let mut pairs = changes
             .iter()
-            .map(|(key, value)| (*key, value.unwrap_or_default()));
+            .map(|(name, value)| (*name, value.unwrap_or_default()));
         Self::from_sorted(&mut pairs)
     }
 
     /// Sets a tag. To set many at once, use [`with_changes`](Self::with_changes).
-    pub fn insert(&mut self, key: &str, value: &str) {
-        *self = self.with_changes([], [(key, value)]);
+    pub fn insert(&mut self, name: &str, value: &str) {
+        *self = self.with_changes([], [(name, value)]);
     }
 
     /// Removes a tag. Returns whether it existed.
-    pub fn remove(&mut self, key: &str) -> bool {
-        let existed = self.get(key).is_some();
-        *self = self.with_changes([key], []);
+    pub fn remove(&mut self, name: &str) -> bool {
+        let existed = self.get(name).is_some();
+        *self = self.with_changes([name], []);
         existed
     }
 
     /// Iterates over the tags in name order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&str, &str)> {
+        // Skip the magic byte.
         let mut map = self.encoded().get(1..).unwrap_or_default();
         let count = rmp::decode::read_map_len(&mut map).unwrap_or(0);
         (0..count).map(move |_| (read_str(&mut map), read_str(&mut map)))
@@ -132,7 +136,7 @@ impl Tags {
         self.0.is_none()
     }
 
-    /// Encodes pairs that are sorted by key and have no duplicates.
+    /// Encodes pairs that are sorted by name and have no duplicates.
     fn from_sorted<'a>(pairs: &mut dyn ExactSizeIterator<Item = (&'a str, &'a str)>) -> Self {
         Self((pairs.len() > 0).then(|| encode_pairs(pairs)))
     }
@@ -143,8 +147,8 @@ fn encode_pairs<T: AsRef<[u8]>>(pairs: impl ExactSizeIterator<Item = (T, T)>) ->
     let mut out = vec![TAGS_MAGIC_BYTE];
     let mut writer = RawWriter(&mut out);
     writer.map(pairs.len());
-    for (key, value) in pairs {
-        writer.bytes(key.as_ref()).bytes(value.as_ref());
+    for (name, value) in pairs {
+        writer.bytes(name.as_ref()).bytes(value.as_ref());
     }
     out.into()
 }
@@ -154,9 +158,9 @@ fn encode_pairs<T: AsRef<[u8]>>(pairs: impl ExactSizeIterator<Item = (T, T)>) ->
 fn read_str<'a>(encoded: &mut &'a [u8]) -> &'a str {
     let input: &'a [u8] = encoded;
     match rmp::decode::read_str_from_slice(input) {
-        Ok((text, rest)) => {
-            *encoded = rest;
-            text
+        Ok((decoded, remaining)) => {
+            *encoded = remaining;
+            decoded
         }
         Err(_) => "",
     }
@@ -171,7 +175,7 @@ impl Serialize for Tags {
 impl<'de> Deserialize<'de> for Tags {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let tags = BTreeMap::<String, String>::deserialize(deserializer)?;
-        let mut pairs = tags.iter().map(|(key, value)| (&**key, &**value));
+        let mut pairs = tags.iter().map(|(name, value)| (&**name, &**value));
         Ok(Self::from_sorted(&mut pairs))
     }
 }
@@ -184,12 +188,12 @@ impl fmt::Debug for Tags {
 
 impl<K: AsRef<str> + Ord, V: AsRef<str>> FromIterator<(K, V)> for Tags {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(pairs: I) -> Self {
-        // Convert to `&str` pairs, so that all key and value types share the code of `with_changes`. This keeps the
+        // Convert to `&str` pairs, so that all name and value types share the code of `with_changes`. This keeps the
         // binary small.
         let pairs: Vec<(K, V)> = pairs.into_iter().collect();
         let pairs = pairs
             .iter()
-            .map(|(key, value)| (key.as_ref(), value.as_ref()));
+            .map(|(name, value)| (name.as_ref(), value.as_ref()));
         Self::new().with_changes([], pairs)
     }
 }
@@ -239,15 +243,15 @@ mod tests {
         assert_eq!(updated.iter().collect::<Vec<_>>(), expected);
         assert_eq!(tags.with_changes(["a", "b", "c"], []), Tags::new());
         // Setting this many tags one by one would take minutes.
-        let keys: Vec<String> = (0..200_000).rev().map(|key| key.to_string()).collect();
-        let start = std::time::Instant::now();
-        let large_tags = tags.with_changes([], keys.iter().map(|key| (&**key, "x")));
+        let names: Vec<String> = (0..200_000).rev().map(|name| name.to_string()).collect();
+        let started_at = std::time::Instant::now();
+        let large_tags = tags.with_changes([], names.iter().map(|name| (&**name, "x")));
         assert_eq!(large_tags.len(), 200_003);
-        assert!(start.elapsed() < std::time::Duration::from_secs(20));
+        assert!(started_at.elapsed() < std::time::Duration::from_secs(20));
     }
 
     #[test]
-    fn metadata_is_either_a_map_after_the_magic_byte_or_a_bare_role() {
+    fn metadata_must_be_tag_map_or_bare_role() {
         let tags: Tags = [("role", "web")].into_iter().collect();
         let meta = tags.to_meta();
         assert_eq!(*meta, *b"\xff\x81\xa4role\xa3web");
@@ -255,6 +259,7 @@ mod tests {
         // Metadata without the magic byte is a bare role.
         assert_eq!(Tags::from_meta(b"web").expect("valid metadata"), tags);
         assert!(Tags::from_meta(b"\xff\x81\xa4role").is_err());
+        // 0x91 starts an array of one element. The nesting must not overflow the stack.
         let deeply_nested = [&[TAGS_MAGIC_BYTE][..], &[0x91; 60_000]].concat();
         assert!(Tags::from_meta(&deeply_nested).is_err());
         assert_eq!(*Tags::new().to_meta(), *b"\xff\x80");
@@ -278,7 +283,7 @@ mod tests {
             let tags: Tags = pairs.iter().collect();
             prop_assert_eq!(tags.len(), pairs.len());
             let actual: Vec<_> = tags.iter().collect();
-            let expected: Vec<_> = pairs.iter().map(|(key, value)| (&**key, &**value)).collect();
+            let expected: Vec<_> = pairs.iter().map(|(name, value)| (&**name, &**value)).collect();
             prop_assert_eq!(actual, expected);
             prop_assert_eq!(Tags::from_meta(&tags.to_meta()).expect("valid metadata"), tags);
         }

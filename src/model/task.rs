@@ -14,17 +14,17 @@ type ComputeFn = dyn Fn(&mut Vec<u8>) -> bool + Send + Sync;
 #[derive(Clone)]
 pub struct ComputeTask {
     bytes: Vec<u8>,
-    work: Arc<ComputeFn>,
+    compute: Arc<ComputeFn>,
 }
 
 impl ComputeTask {
     #[cfg(feature = "serf")]
     pub(crate) fn new(
         bytes: Vec<u8>,
-        work: impl Fn(&mut Vec<u8>) -> bool + Send + Sync + 'static,
+        compute: impl Fn(&mut Vec<u8>) -> bool + Send + Sync + 'static,
     ) -> Self {
-        let work = Arc::new(work);
-        Self { bytes, work }
+        let compute = Arc::new(compute);
+        Self { bytes, compute }
     }
 
     /// Size of the buffer, in bytes.
@@ -32,18 +32,19 @@ impl ComputeTask {
         self.bytes.len()
     }
 
-    /// Runs the task on the current thread. This takes time proportional to the [size](Self::size), and performs no
-    /// I/O.
+    /// Runs the task on the current thread. This takes time proportional to the [buffer's length](Self::buffer_len),
+    /// and performs no I/O.
     pub fn run(self) -> ComputeOutput {
         let mut bytes = self.bytes;
-        let succeeded = (self.work)(&mut bytes);
+        let succeeded = (self.compute)(&mut bytes);
         ComputeOutput { bytes, succeeded }
     }
 }
 
+/// Closures cannot be compared, so a task equals only its own clones.
 impl PartialEq for ComputeTask {
     fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.work, &other.work) && self.bytes == other.bytes
+        Arc::ptr_eq(&self.compute, &other.compute) && self.bytes == other.bytes
     }
 }
 
@@ -56,10 +57,13 @@ impl fmt::Debug for ComputeTask {
     }
 }
 
-/// The result of a [`ComputeTask`], which the driver returns in [`NetworkEvent::Computed`](super::NetworkEvent::Computed).
+/// The result of a [`ComputeTask`], which the driver returns in
+/// [`NetworkEvent::Computed`](super::NetworkEvent::Computed).
 #[derive(Clone, PartialEq, Eq)]
 pub struct ComputeOutput {
+    /// The task's buffer, after the computation.
     pub(crate) bytes: Vec<u8>,
+    /// False if the computation failed, for example because a stream could not be decrypted.
     pub(crate) succeeded: bool,
 }
 

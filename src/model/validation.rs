@@ -78,7 +78,7 @@ pub enum InvalidValue {
     /// A node name contains a control character.
     #[error("must not contain control characters")]
     ControlCharacter,
-    /// A list of host names contains an empty name.
+    /// A list of hostnames contains an empty name.
     #[error("names must not be empty")]
     EmptyHostName,
     /// An auth token is set, but empty.
@@ -142,30 +142,30 @@ pub(crate) fn check_duration_within(
     Err(InvalidField::new(field, reason))
 }
 
-/// Checks that a capacity is nonzero and at most `isize::MAX`.
-pub(crate) fn check_capacity(field: &'static str, value: usize) -> Result<(), InvalidField> {
-    check_in_range(field, value, 1..=isize::MAX.unsigned_abs())
+/// Checks that a capacity is nonzero and at most `isize::MAX`, the largest size of any allocation.
+pub(crate) fn check_capacity(field: &'static str, capacity: usize) -> Result<(), InvalidField> {
+    check_in_range(field, capacity, 1..=isize::MAX.unsigned_abs())
 }
 
 /// Checks a duration that will be added to an `Instant`. It must be positive and at most 292 years, which covers
 /// every value that Serf accepts.
 pub(crate) fn check_nonzero_duration(
     field: &'static str,
-    value: Duration,
+    duration: Duration,
 ) -> Result<(), InvalidField> {
-    check_duration_within(field, value, Duration::from_nanos(1)..=DURATION_MAX)
+    check_duration_within(field, duration, Duration::from_nanos(1)..=DURATION_MAX)
 }
 
 /// Like [`check_nonzero_duration`], but also accepts zero.
 #[cfg(feature = "serf")]
 pub(crate) fn check_duration_or_zero(
     field: &'static str,
-    value: Duration,
+    duration: Duration,
 ) -> Result<(), InvalidField> {
-    check_duration_within(field, value, Duration::ZERO..=DURATION_MAX)
+    check_duration_within(field, duration, Duration::ZERO..=DURATION_MAX)
 }
 
-/// Checks a node name of at most `bytes_max` bytes.
+/// Checks that a node name is not empty, has at most `bytes_max` bytes, and contains no control characters.
 #[cfg(feature = "serf")]
 pub(crate) fn check_node_name(
     field: &'static str,
@@ -181,7 +181,7 @@ pub(crate) fn check_node_name(
     Err(InvalidField::new(field, reason))
 }
 
-/// Checks an address that is advertised to other nodes.
+/// Checks that other nodes can send to an advertised address: it must be a unicast address with a nonzero port.
 #[cfg(feature = "serf")]
 pub(crate) fn check_advertise_addr(
     field: &'static str,

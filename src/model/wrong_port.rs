@@ -12,8 +12,8 @@ use crate::util::msgpack::{self, value::Text};
 pub(crate) const HTTP_WRONG_PORT_RESPONSE: &str = "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\nContent-Length: 100\r\n\r\n\
     This port does not serve HTTP. Use the agent's http_addr (-http-addr), which defaults to port 7374.\n";
 
-/// Whether the bytes start an HTTP request. No message in Serf's protocols starts this way.
-pub(crate) fn is_http_request(bytes: &[u8]) -> bool {
+/// Whether a connection's first bytes start an HTTP request. No message in Serf's protocols starts this way.
+pub(crate) fn is_http_request(first_bytes: &[u8]) -> bool {
     const REQUEST_PREFIXES: [&[u8]; 8] = [
         b"GET /",
         b"PUT /",
@@ -27,7 +27,7 @@ pub(crate) fn is_http_request(bytes: &[u8]) -> bool {
     ];
     REQUEST_PREFIXES
         .iter()
-        .any(|prefix| bytes.starts_with(prefix))
+        .any(|prefix| first_bytes.starts_with(prefix))
 }
 
 /// The header that precedes every RPC request. `seq` must be echoed in the response.
@@ -47,14 +47,14 @@ struct RpcResponseHeader<'a> {
     seq: u64,
 }
 
-/// If `bytes` is an RPC handshake, returns an error response that identifies this port as `port_name` and points to
-/// `rpc_addr`.
+/// If `first_bytes` starts with an RPC handshake, returns an error response that identifies this port as `port_name`
+/// and points to `rpc_addr`.
 pub(crate) fn rpc_wrong_port_response(
-    bytes: &[u8],
+    first_bytes: &[u8],
     port_name: &str,
     rpc_addr: &str,
 ) -> Option<Vec<u8>> {
-    let request = msgpack::decode::<RpcRequestHeader<'_>>(bytes).ok()?;
+    let request = msgpack::decode::<RpcRequestHeader<'_>>(first_bytes).ok()?;
     let mut response = Vec::new();
     let error = &format!("this is the {port_name} port; RPC is at {rpc_addr}");
     let seq = request.seq;

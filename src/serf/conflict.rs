@@ -29,7 +29,6 @@ use super::context::{QueryInitiator, SerfAction, SerfContext};
 use super::member_list::MemberList;
 use super::member_manager::MemberManager;
 use super::message::ConflictResponse;
-use super::queries::INTERNAL_PREFIX;
 use crate::cluster::Output;
 use crate::model::{ClusterError, MemberStatus, NodeName, QueryId, QueryRequest};
 use crate::util::lossless;
@@ -357,7 +356,7 @@ impl NameConflictResolver {
 /// Queries all members for the address that they associate with this node's name.
 fn start_vote(cx: &mut SerfContext) {
     let request = QueryRequest {
-        name: format!("{INTERNAL_PREFIX}conflict"),
+        name: format!("{}conflict", QueryRequest::INTERNAL_PREFIX),
         payload: Some(lossless::to_bytes(&cx.config.name).into_owned()),
         ..QueryRequest::default()
     };

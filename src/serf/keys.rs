@@ -24,7 +24,7 @@ use super::member_manager::format_name_list;
 use super::message::{
     DecodeError, NodeKeyRequest, NodeKeyResponse, QueryMessage, QueryResponseMessage,
 };
-use super::queries::INTERNAL_PREFIX;
+use super::queries::QueryProgress;
 use crate::gossip::KeyringError;
 use crate::gossip::codec::keyring::{EncryptionKey, Keyring, decode_base64};
 use crate::model::agent_error::{NO_KEYRING_TO_LIST_MESSAGE, NO_KEYRING_TO_MODIFY_MESSAGE};
@@ -319,13 +319,13 @@ impl KeyManager {
         self.start_next_operation(cx);
     }
 
-    /// Handles a response to the running operation. Returns whether all nodes have responded.
-    pub(super) fn handle_response(&mut self, from: &str, payload: &[u8]) -> bool {
+    /// Handles a response to the running operation. The query is complete once all nodes have responded.
+    pub(super) fn handle_response(&mut self, from: &str, payload: &[u8]) -> QueryProgress {
         let Some((_, report)) = &mut self.running_operation else {
-            return false;
+            return QueryProgress::Pending;
         };
         record_response(report, from, payload);
-        report.response_count == report.node_count
+        QueryProgress::complete_if(report.response_count == report.node_count)
     }
 
     /// Completes the running operation because its query has finished, and logs the members that did not respond.
@@ -400,7 +400,7 @@ fn build_key_query(operation: KeyOperation) -> Result<QueryRequest, ClusterError
     let mut payload = Vec::with_capacity(REQUEST_OVERHEAD_BYTES + key.len());
     NodeKeyRequest { key: &key }.encode(&mut payload);
     Ok(QueryRequest {
-        name: format!("{INTERNAL_PREFIX}{name}"),
+        name: format!("{}{name}", QueryRequest::INTERNAL_PREFIX),
         payload: Some(payload),
         ..QueryRequest::default()
     })

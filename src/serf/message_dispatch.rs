@@ -16,7 +16,7 @@ use super::lamport_history::MinLtimeTrust;
 use super::message::{
     DecodeError, FLAG_ACK, FLAG_NO_BROADCAST, QueryMessage, QueryResponseMessage, SerfMessage,
 };
-use super::queries::{INTERNAL_PREFIX, PING_NAME};
+use super::queries::{DeferredQuery, FilterOutcome, QueryProgress};
 use super::{Serf, diagnostics};
 use crate::cluster::Output;
 use crate::gossip::BroadcastKind;
@@ -152,7 +152,12 @@ impl Serf {
 
     /// Processes deferred queries for one time slice.
     pub(super) fn process_deferred_queries(&mut self) {
-        while let Some((from, message, deadline)) = self.queries.deferred.pop(self.cx.now) {
+        while let Some(DeferredQuery {
+            from,
+            message,
+            deadline,
+        }) = self.queries.deferred.pop(self.cx.now)
+        {
             if let Ok(SerfMessage::Query(mut query)) = SerfMessage::decode(&message) {
                 query.set_timeout(deadline - self.cx.now);
                 self.dispatch_query(from, &query);
@@ -166,14 +171,14 @@ impl Serf {
     /// queries go to the responsible component. Sends the ack, if the query requests one.
     fn dispatch_query(&mut self, from: IpAddr, query: &QueryMessage<'_>) {
         let (cx, members) = (&mut self.cx, &self.members.list);
-        if self.queries.handle_query(cx, members, from, query) {
+        if self.queries.handle_query(cx, members, from, query) == FilterOutcome::Matched {
             let query_id = query.query_id();
             let payload = query.payload;
-            let will_respond = match query.name.strip_prefix(INTERNAL_PREFIX) {
+            let will_respond = match query.name.strip_prefix(QueryRequest::INTERNAL_PREFIX) {
                 None => true,
                 // Respond only to members: the response is large, so a spoofed reply address would allow
                 // amplification.
-                Some(PING_NAME) => {
+                Some(QueryRequest::PING_NAME) => {
                     let requester_addr = SocketAddr::new(query.addr, query.port);
                     members.has_member_at(&query.source_node, requester_addr)
                         && diagnostics::respond_to_ping(cx, members, query_id, payload)
@@ -265,22 +270,23 @@ impl Serf {
     ) {
         let (cx, members) = (&mut self.cx, &self.members.list);
         let accepted = self.queries.handle_reply(cx, members, sender, reply);
-        let Some((origin, is_complete)) = accepted else {
+        let Some((initiator, progress)) = accepted else {
             return;
         };
         let query_id = reply.query_id();
-        match origin {
+        match initiator {
             _ if reply.flags & FLAG_ACK != 0 => {}
             QueryInitiator::Client => {}
             QueryInitiator::KeyManager => {
-                if self.key_manager.handle_response(&reply.from, reply.payload) {
+                let key_progress = self.key_manager.handle_response(&reply.from, reply.payload);
+                if key_progress == QueryProgress::Complete {
                     self.queries.remove_outgoing(cx, query_id);
                     return self.key_manager.complete_running(cx, Vec::new());
                 }
             }
             QueryInitiator::NameConflict => self.conflict_resolver.handle_vote(cx, reply.payload),
         }
-        if is_complete {
+        if progress == QueryProgress::Complete {
             self.complete_query(query_id);
         }
     }

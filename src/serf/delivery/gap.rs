@@ -30,9 +30,10 @@ pub(super) struct EvictionReport {
     pub(super) sent_at: Millis,
 }
 
-/// The repair state of one gap. It is reset whenever the origin's cursor advances.
+/// The repair state of one gap. It is reset whenever the sender's next event is delivered or skipped.
 #[derive(Debug)]
 pub(super) struct GapRepair {
+    /// When the node noticed that events were missing.
     pub(super) opened_at: Instant,
     /// When the next repair attempt is due.
     pub(super) retry_at: Instant,
@@ -76,19 +77,15 @@ impl GapRepair {
         self.nack_senders.len()
     }
 
-    /// Records that a peer does not have the next event. `lowest_eviction` is set if the peer had the event and has evicted
+    /// Records that a peer does not have the next event. `eviction` is set if the peer had the event and has evicted
     /// it.
-    pub(super) fn record_nack(&mut self, peer: &str, lowest_eviction: Option<EvictionReport>) {
+    pub(super) fn record_nack(&mut self, peer: &str, eviction: Option<EvictionReport>) {
         if !self.has_nack_from(peer) {
             if self.nack_senders.len() == NACKS_MAX {
                 self.nack_senders.remove(0);
             }
             self.nack_senders.push(peer.into());
         }
-        self.lowest_eviction = self
-            .lowest_eviction
-            .into_iter()
-            .chain(lowest_eviction)
-            .min();
+        self.lowest_eviction = self.lowest_eviction.into_iter().chain(eviction).min();
     }
 }

@@ -3,10 +3,11 @@
 //! An *origin* is one run of a sender, and its *cursor* is the sequence number of the last event that this node has
 //! delivered or skipped. Every origin is in one of three states:
 //!
-//! - *Current*: its cursor is at its *head*, the highest sequence number that is known to exist.
+//! - *Current*: its cursor is at its *high watermark*, the highest sequence number that is known to exist.
 //! - *Ready*: the event after its cursor has arrived, and waits for the next delivery batch.
 //! - Otherwise it has a [`GapRepair`], which a sync has to repair. An origin without a cursor always has a gap, because
-//!   only a sync can tell which of its events are newer than the horizon.
+//!   only a sync can tell which of its events are newer than the *delivery cutoff*, the time before which events are
+//!   stale.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -38,29 +39,32 @@ const REORDER_DELAY_MIN: Duration = Duration::from_millis(20);
 /// cursor explicitly. Afterward, only their digest covers it.
 const RECENT_CURSOR_PROBE_INTERVALS: u32 = 10;
 
-/// The receiving side of event delivery.
+/// The receiving side of event delivery: decides whether each event is delivered, held back or skipped.
+///
+/// The inbox only tracks gaps. `SyncScheduler` reads them, and fetches the missing events.
 #[derive(Debug)]
 pub(super) struct EventInbox {
     pub(super) log: EventLog,
     pub(super) cutoff: DeliveryCutoff,
+    /// The origins whose next event is missing.
     pub(super) gaps: SlabMap<OriginId, GapRepair>,
     /// The ready origins, ordered by the Lamport time of their next event, so that catch-up also preserves the order
     /// between senders.
     ready_origins: SlabMap<(u64, OriginId), ()>,
     /// The origin ID of this node's events, which is generated for the first event.
     pub(super) local_origin: Option<OriginId>,
-    /// The origins whose cursors advanced most recently, newest first. Summaries list these cursors as heads.
+    /// The origins whose cursors advanced most recently, newest first. Summaries list these cursors explicitly.
     recently_advanced: VecDeque<(OriginId, Instant)>,
-    /// Whether a cursor was opened since the origin table was last checked against its capacity.
+    /// Whether a cursor was initialized since the origin table was last checked against its capacity.
     needs_capacity_check: bool,
     pub(super) losses: LossReporter,
 }
 
 /// How long to wait for a reordered packet before repairing a gap: two mean round-trip times.
 pub(super) fn reorder_delay(cx: &SerfContext) -> Duration {
-    let counters = cx.gossip.stats();
-    let mean_round_trip_micros = counters.probe_ack_micros.checked_div(counters.probe_acks);
-    REORDER_DELAY_MIN.max(2 * Duration::from_micros(mean_round_trip_micros.unwrap_or(0)))
+    let stats = cx.gossip.stats();
+    let mean_rtt_micros = stats.probe_ack_micros.checked_div(stats.probe_acks);
+    REORDER_DELAY_MIN.max(2 * Duration::from_micros(mean_rtt_micros.unwrap_or(0)))
 }
 
 /// The capacity of the origin table, which scales with the cluster size.
@@ -117,34 +121,35 @@ impl EventInbox {
         message: &[u8],
     ) -> bool {
         let cursor = self.log.cursor(id.origin);
-        if cursor >= Some(id.seq) || !self.raise_high_watermark(cx, id) {
+        if cursor >= Some(id.seq) || !self.try_raise_high_watermark(cx, id) {
             return false;
         }
         // Without a cursor, only the Lamport window (Serf's range of recent Lamport times) can distinguish a new
         // event from a replayed packet. The window never applies to an origin with a cursor, because a busy sender
         // would push the events of all other senders out of it.
-        let is_fresh = cursor.is_some() || history.accepts_event_at(event.ltime);
-        if id.seq == 1 && is_fresh {
-            let name = decode_sender(event.extensions).unwrap_or_default();
-            self.init_cursor(id.origin, 0, now_millis(cx), &name);
+        let is_credible = cursor.is_some() || history.accepts_event_at(event.ltime);
+        if id.seq == 1 && is_credible {
+            let sender_name = decode_sender(event.extensions).unwrap_or_default();
+            self.init_cursor(id.origin, 0, now_millis(cx), &sender_name);
         }
-        let entry = to_stored_event(cx, event, message);
+        let stored_event = to_stored_event(cx, event, message);
         let origin = self.log.entry(id.origin);
         let is_next = origin.cursor() == Some(id.seq - 1) && origin.next_pending().is_none();
         let is_new = if is_next {
-            self.deliver(cx, history, id, event, entry);
+            self.deliver(cx, history, id, event, stored_event);
             true
         } else {
-            self.log.insert_pending(id.origin, id.seq, entry, false)
+            self.log
+                .insert_pending(id.origin, id.seq, stored_event, false)
         };
         self.update_origin_state(cx, id.origin);
-        is_new && is_fresh
+        is_new && is_credible
     }
 
-    /// Raises the origin's head to `id.seq`, because that event is known to exist. Call
+    /// Raises the origin's high watermark to `id.seq`, because that event is known to exist. Call
     /// [`update_origin_state`](Self::update_origin_state) afterward. Returns `false` if the origin is unknown and
     /// too many origins have gaps already.
-    pub(super) fn raise_high_watermark(&mut self, cx: &SerfContext, id: EventId) -> bool {
+    pub(super) fn try_raise_high_watermark(&mut self, cx: &SerfContext, id: EventId) -> bool {
         if self.gaps.len() >= origin_capacity(cx) && self.log.get(id.origin).is_none() {
             return false;
         }
@@ -163,10 +168,16 @@ impl EventInbox {
 
     /// Initializes an origin's cursor to `seq`, unless the origin already has a cursor. `sent_at` is the send time
     /// of event `seq`.
-    pub(super) fn init_cursor(&mut self, id: OriginId, seq: u64, sent_at: Millis, name: &str) {
+    pub(super) fn init_cursor(
+        &mut self,
+        id: OriginId,
+        seq: u64,
+        sent_at: Millis,
+        sender_name: &str,
+    ) {
         let origin = self.log.entry(id);
         if origin.sender_name.is_empty() {
-            origin.sender_name = name.into();
+            origin.sender_name = sender_name.into();
         }
         if origin.cursor().is_none() {
             self.log.skip_to(id, seq, sent_at);
@@ -176,24 +187,24 @@ impl EventInbox {
     }
 
     /// Advances the cursor to the event, and stores the event for peers. The event is emitted unless an anonymous
-    /// copy was emitted before, or it precedes the horizon and the node is not replaying past events.
+    /// copy was emitted before, or it precedes the cutoff and the node is not replaying past events.
     fn deliver(
         &mut self,
         cx: &mut SerfContext,
         history: &mut LamportHistory,
         id: EventId,
         event: &UserEventMessage<'_>,
-        entry: StoredEvent,
+        stored_event: StoredEvent,
     ) {
         let origin = self.log.entry(id.origin);
-        origin.has_sent_since_cutoff |= entry.sent_at >= self.cutoff.time();
+        origin.has_sent_since_cutoff |= stored_event.sent_at >= self.cutoff.time();
         let is_wanted_for_replay =
             self.cutoff.is_replaying() && event.ltime >= history.min_event_ltime();
         let should_emit = origin.has_sent_since_cutoff || is_wanted_for_replay;
         if history.record_identified_event(event) && should_emit {
             cx.emit(Event::User(event.into()));
         }
-        self.log.append(id.origin, id.seq, entry);
+        self.log.append(id.origin, id.seq, stored_event);
         self.record_cursor_advance(cx.now, id.origin);
     }
 
@@ -207,7 +218,7 @@ impl EventInbox {
     }
 
     /// Recomputes whether an origin is current, ready or has a gap. Call it after any change to the origin's cursor,
-    /// head or pending events.
+    /// high watermark or pending events.
     pub(super) fn update_origin_state(&mut self, cx: &mut SerfContext, id: OriginId) {
         let Some(origin) = self.log.get(id) else {
             return;
@@ -215,14 +226,15 @@ impl EventInbox {
         let first_pending = origin
             .pending()
             .next()
-            .map(|(seq, entry)| (seq, entry.sent_at));
-        if let Some(next) = origin.next_pending() {
-            self.ready_origins.insert((next.ltime, id), ());
+            .map(|(seq, stored_event)| (seq, stored_event.sent_at));
+        if let Some(next_event) = origin.next_pending() {
+            self.ready_origins.insert((next_event.ltime, id), ());
             self.gaps.remove(&id);
         } else if let Some((seq, sent_at)) = first_pending
             && seq - 1 <= origin.last_abandoned_seq
             && origin.cursor().is_some()
         {
+            // The gap before the first pending event was abandoned along with an earlier gap.
             self.skip_events(cx, id, seq - 1, sent_at);
             self.update_origin_state(cx, id);
         } else if origin.cursor() < Some(origin.high_watermark) {
@@ -232,6 +244,7 @@ impl EventInbox {
                 GAP_TIMEOUT_WITHOUT_PEER
             };
             self.gaps.get_or_insert_with(id, || {
+                // Many nodes may miss the same event. Jitter keeps them from syncing simultaneously.
                 let jitter = cx.rng.random_range(1.0..2.0);
                 GapRepair::new(cx.now, reorder_delay(cx).mul_f64(jitter), timeout)
             });
@@ -252,13 +265,13 @@ impl EventInbox {
             if self
                 .log
                 .get(origin)
-                .is_some_and(|state| state.next_pending().is_some())
-                && let Some((seq, entry)) = self.log.pop_pending(origin)
+                .is_some_and(|origin_log| origin_log.next_pending().is_some())
+                && let Some((seq, stored_event)) = self.log.pop_pending(origin)
             {
-                let message = entry.message.clone();
+                let message = stored_event.message.clone();
                 // Decoding cannot fail, because the event was decoded once before it was stored.
                 if let Ok(event) = UserEventMessage::decode(&message) {
-                    self.deliver(cx, history, EventId { origin, seq }, &event, entry);
+                    self.deliver(cx, history, EventId { origin, seq }, &event, stored_event);
                 }
             }
             self.update_origin_state(cx, origin);
@@ -280,8 +293,9 @@ impl EventInbox {
     /// Discards the pending events that fall outside the Lamport window. No peer knows their origin, so they may be
     /// replayed packets.
     fn discard_replays(&mut self, history: &LamportHistory, id: OriginId) {
-        while let Some((seq, entry)) = self.log.get(id).and_then(|origin| origin.pending().next())
-            && !history.accepts_event_at(entry.ltime)
+        while let Some((seq, stored_event)) =
+            self.log.get(id).and_then(|origin| origin.pending().next())
+            && !history.accepts_event_at(stored_event.ltime)
         {
             debug!("serf: Ignoring old event {seq} of the unknown origin {id:016x}");
             self.log.pop_pending(id);
@@ -291,10 +305,14 @@ impl EventInbox {
     /// Skips the missing events, up to the first pending event or the lowest eviction that a peer has reported.
     fn abandon_gap(&mut self, cx: &mut SerfContext, id: OriginId, gap: &GapRepair) {
         let origin = self.log.entry(id);
-        let before_first_pending = origin.pending().next().map(|(seq, entry)| EvictionReport {
-            last_seq: seq - 1,
-            sent_at: entry.sent_at,
-        });
+        let before_first_pending =
+            origin
+                .pending()
+                .next()
+                .map(|(seq, stored_event)| EvictionReport {
+                    last_seq: seq - 1,
+                    sent_at: stored_event.sent_at,
+                });
         let Some(skip_target) = gap
             .lowest_eviction
             .into_iter()
@@ -302,7 +320,7 @@ impl EventInbox {
             .min()
         else {
             // No event is pending and no peer has reported an eviction, so the missing events may never have
-            // existed. Discard the head. If the events do exist, a later summary reopens the gap.
+            // existed. Discard the high watermark. If the events do exist, a later summary reopens the gap.
             match origin.cursor() {
                 Some(cursor) => origin.high_watermark = cursor,
                 None => self.log.remove(id),
@@ -324,23 +342,24 @@ impl EventInbox {
         }
     }
 
-    /// Advances the cursor to `last_seq`, and reports the missing events unless they precede the horizon. `sent_at`
+    /// Advances the cursor to `last_seq`, and reports the missing events unless they precede the cutoff. `sent_at`
     /// is the send time of event `last_seq`.
     fn skip_events(&mut self, cx: &mut SerfContext, id: OriginId, last_seq: u64, sent_at: Millis) {
         let origin = self.log.entry(id);
-        let count = last_seq.saturating_sub(origin.cursor().unwrap_or(0));
-        if count == 0 {
+        let skipped_count = last_seq.saturating_sub(origin.cursor().unwrap_or(0));
+        if skipped_count == 0 {
             return;
         }
         if origin.has_sent_since_cutoff || sent_at >= self.cutoff.time() {
-            self.losses.report(cx, origin.sender_name.clone(), count);
+            self.losses
+                .report(cx, origin.sender_name.clone(), skipped_count);
         }
         self.log.skip_to(id, last_seq, sent_at);
         self.record_cursor_advance(cx.now, id);
     }
 
     /// Evicts the least recently active origins while the table exceeds its capacity, and returns their IDs. The
-    /// horizon advances past their last events, so that those events cannot be delivered again.
+    /// cutoff advances past their last events, so that those events cannot be delivered again.
     pub(super) fn evict_idle_origins(&mut self, cx: &SerfContext) -> Vec<OriginId> {
         if !std::mem::take(&mut self.needs_capacity_check) || self.log.len() <= origin_capacity(cx)
         {
@@ -364,26 +383,28 @@ impl EventInbox {
         evicted_ids
     }
 
-    /// Summarizes the cursors for other nodes.
+    /// Builds the summary for peers, which lists the cursors that advanced recently and hashes all others.
     pub(super) fn build_summary(&self, cx: &SerfContext, wants_sync: bool) -> CursorSummary {
-        let lifetime = RECENT_CURSOR_PROBE_INTERVALS * cx.gossip.timing().probe_interval;
-        let recent = self
+        let listing_period = RECENT_CURSOR_PROBE_INTERVALS * cx.gossip.timing().probe_interval;
+        let recent_advances = self
             .recently_advanced
             .iter()
-            .filter(|(_, advanced_at)| *advanced_at + lifetime > cx.now);
-        let heads = recent.filter_map(|&(origin, _)| {
+            .filter(|(_, advanced_at)| *advanced_at + listing_period > cx.now);
+        let recent_cursors = recent_advances.filter_map(|&(origin, _)| {
             let seq = self.log.cursor(origin)?;
             Some(EventId { origin, seq })
         });
-        let heads: Vec<_> = heads.collect();
+        let recent_cursors: Vec<_> = recent_cursors.collect();
         CursorSummary {
-            digest: self.log.digest(heads.iter().map(|head| head.origin)),
-            recent_cursors: heads,
+            digest: self
+                .log
+                .digest(recent_cursors.iter().map(|cursor| cursor.origin)),
+            recent_cursors,
             wants_sync,
         }
     }
 
-    /// Fixes the horizon on the first contact with a peer.
+    /// Finalizes the cutoff on the first contact with a peer.
     pub(super) fn handle_peer_contact(&mut self, cx: &mut SerfContext) {
         if !self.cutoff.is_final() {
             self.cutoff.finalize();
@@ -399,6 +420,7 @@ impl EventInbox {
     }
 }
 
+/// Copies an event for the log, taking the current time as the estimate of its send time.
 fn to_stored_event(cx: &SerfContext, event: &UserEventMessage<'_>, message: &[u8]) -> StoredEvent {
     StoredEvent {
         sent_at: now_millis(cx),

@@ -25,14 +25,14 @@ pub(super) const ENTRY_OVERHEAD_BYTES: usize = 48;
 /// Minimum memory limit for pending events, in bytes. It applies even if the log's capacity is smaller, so that
 /// reordered packets never cause loss.
 const PENDING_BYTES_MIN: usize = 64 * 1024;
-/// How many bytes the events that a sync has fetched in order may use beyond the regular limit for pending events. A
-/// regular limit below this value is only doubled.
+/// Maximum extra memory for catch-up events, which a sync has fetched in order. They may use twice the regular limit
+/// for pending events, but at most this many bytes more.
 const CATCH_UP_EXTRA_BYTES_MAX: usize = 1024 * 1024;
 /// One eviction pass frees up to the capacity divided by this number, which amortizes the search for the largest
 /// origin.
 const EVICTION_BATCH_DIVISOR: usize = 64;
 
-/// An encoded event.
+/// An event in the log. It stays encoded, so that it can be sent to peers unchanged.
 #[derive(Debug)]
 pub(super) struct StoredEvent {
     /// The estimated send time. The estimate is late by the time that the event spent in transit.
@@ -51,24 +51,24 @@ impl StoredEvent {
 /// Delivered events, oldest first.
 #[derive(Debug, Default)]
 struct RetainedEvents {
-    entries: VecDeque<StoredEvent>,
+    events: VecDeque<StoredEvent>,
     bytes: usize,
 }
 
 impl RetainedEvents {
-    fn push(&mut self, entry: StoredEvent) {
-        self.bytes += entry.memory_bytes();
-        self.entries.push_back(entry);
+    fn push(&mut self, event: StoredEvent) {
+        self.bytes += event.memory_bytes();
+        self.events.push_back(event);
     }
 
     fn pop(&mut self) -> Option<StoredEvent> {
-        let entry = self.entries.pop_front()?;
-        self.bytes -= entry.memory_bytes();
+        let event = self.events.pop_front()?;
+        self.bytes -= event.memory_bytes();
         // Release memory once the queue is less than a quarter full.
-        if self.entries.len() * 4 < self.entries.capacity() {
-            self.entries.shrink_to(self.entries.len() * 2);
+        if self.events.len() * 4 < self.events.capacity() {
+            self.events.shrink_to(self.events.len() * 2);
         }
-        Some(entry)
+        Some(event)
     }
 }
 
@@ -81,11 +81,11 @@ pub(super) struct OriginLog {
     pub(super) high_watermark: u64,
     /// Gaps up to this sequence number are skipped without another repair attempt.
     pub(super) last_abandoned_seq: u64,
-    /// Whether the origin has sent an event since the horizon, the time before which events are stale. If so, none
-    /// of its later events can be stale.
+    /// Whether the origin has sent an event since the delivery cutoff, the time before which events are stale. If so,
+    /// none of its later events can be stale.
     pub(super) has_sent_since_cutoff: bool,
     /// The last event that was delivered or skipped. `None` until the node knows which event is the first after its
-    /// horizon.
+    /// cutoff.
     cursor: Option<u64>,
     retained: RetainedEvents,
     /// An upper bound on the send time of the last event that is no longer retained.
@@ -102,35 +102,35 @@ impl OriginLog {
 
     /// The sequence number of the first retained event, or one past the cursor if no event is retained.
     pub(super) fn first_retained_seq(&self) -> u64 {
-        self.cursor.unwrap_or(0) + 1 - self.retained.entries.len() as u64
+        self.cursor.unwrap_or(0) + 1 - self.retained.events.len() as u64
     }
 
     /// The sequence number of the first retained event that was sent at `time` or later.
     pub(super) fn first_seq_since(&self, time: Millis) -> u64 {
-        let entries = &self.retained.entries;
-        self.first_retained_seq() + entries.partition_point(|entry| entry.sent_at < time) as u64
+        let events = &self.retained.events;
+        self.first_retained_seq() + events.partition_point(|event| event.sent_at < time) as u64
     }
 
     /// The event with this sequence number, if it is still retained.
     pub(super) fn retained(&self, seq: u64) -> Option<&StoredEvent> {
         let index = seq.checked_sub(self.first_retained_seq())?;
-        self.retained.entries.get(usize::try_from(index).ok()?)
+        self.retained.events.get(usize::try_from(index).ok()?)
     }
 
     /// When an event up to the cursor was sent. For events that are not retained, this is an upper bound.
-    pub(super) fn sent_at_of(&self, seq: u64) -> Millis {
+    pub(super) fn sent_at_or_upper_bound(&self, seq: u64) -> Millis {
         self.retained(seq)
-            .map_or(self.last_evicted_sent_at, |entry| entry.sent_at)
+            .map_or(self.last_evicted_sent_at, |event| event.sent_at)
     }
 
     /// When the event at the cursor was sent.
     pub(super) fn last_sent_at(&self) -> Millis {
-        self.sent_at_of(self.cursor.unwrap_or(0))
+        self.sent_at_or_upper_bound(self.cursor.unwrap_or(0))
     }
 
     /// The pending events with their sequence numbers, in order.
     pub(super) fn pending(&self) -> impl DoubleEndedIterator<Item = (u64, &StoredEvent)> {
-        self.pending.iter().map(|(seq, entry)| (*seq, entry))
+        self.pending.iter().map(|(seq, event)| (*seq, event))
     }
 
     /// The pending event that follows the cursor.
@@ -152,7 +152,10 @@ pub(super) const fn mix_bits(mut value: u64) -> u64 {
     value ^ (value >> 31)
 }
 
-/// The events of all origins, and the anonymous events.
+/// The cursors and stored events of all origins, within a memory limit.
+///
+/// When the log is full, the oldest retained events of the largest origin are evicted. Pending events are never
+/// evicted; instead, new ones are dropped.
 #[derive(Debug, Default)]
 pub(super) struct EventLog {
     origins: SlabMap<OriginId, OriginLog>,
@@ -169,7 +172,7 @@ pub(super) struct EventLog {
 }
 
 impl EventLog {
-    /// Creates a log that holds up to `capacity` bytes.
+    /// Creates a log that holds up to `capacity_bytes` of events.
     pub(super) fn new(capacity_bytes: usize) -> Self {
         Self {
             capacity_bytes,
@@ -191,7 +194,7 @@ impl EventLog {
         self.origins.get(&id)
     }
 
-    /// Returns an origin, which is added without a cursor if it is unknown.
+    /// Returns an origin's log, inserting an empty log without a cursor if the origin is unknown.
     pub(super) fn entry(&mut self, id: OriginId) -> &mut OriginLog {
         self.origins.get_or_insert_default(id)
     }
@@ -248,14 +251,14 @@ impl EventLog {
     }
 
     /// Moves the cursor to the next event, which is `seq`, and retains the event.
-    pub(super) fn append(&mut self, id: OriginId, seq: u64, mut entry: StoredEvent) {
-        self.retained_bytes += entry.memory_bytes();
+    pub(super) fn append(&mut self, id: OriginId, seq: u64, mut event: StoredEvent) {
+        self.retained_bytes += event.memory_bytes();
         let origin = self.set_cursor(id, seq);
         // Transit times vary, but `first_seq_since` needs sorted send times for its binary search.
-        if let Some(previous) = origin.retained.entries.back() {
-            entry.sent_at = entry.sent_at.max(previous.sent_at);
+        if let Some(previous) = origin.retained.events.back() {
+            event.sent_at = event.sent_at.max(previous.sent_at);
         }
-        origin.retained.push(entry);
+        origin.retained.push(event);
         self.evict_to_capacity();
     }
 
@@ -269,51 +272,55 @@ impl EventLog {
         &mut self,
         id: OriginId,
         seq: u64,
-        entry: StoredEvent,
+        event: StoredEvent,
         is_catch_up: bool,
     ) -> bool {
-        let mut limit = self.capacity_bytes.max(PENDING_BYTES_MIN);
+        let mut pending_bytes_max = self.capacity_bytes.max(PENDING_BYTES_MIN);
         if is_catch_up {
-            limit = limit.saturating_add(limit.min(CATCH_UP_EXTRA_BYTES_MAX));
+            pending_bytes_max =
+                pending_bytes_max.saturating_add(pending_bytes_max.min(CATCH_UP_EXTRA_BYTES_MAX));
         }
         let origin = self.origins.get_or_insert_default(id);
-        if let Some(existing) = origin.pending.get_mut(&seq) {
-            existing.sent_at = existing.sent_at.min(entry.sent_at);
+        if let Some(stored_copy) = origin.pending.get_mut(&seq) {
+            // Estimates are always late, so the earlier one is more accurate.
+            stored_copy.sent_at = stored_copy.sent_at.min(event.sent_at);
             return false;
         }
-        if origin.cursor >= Some(seq) || self.pending_bytes + entry.memory_bytes() > limit {
+        if origin.cursor >= Some(seq)
+            || self.pending_bytes + event.memory_bytes() > pending_bytes_max
+        {
             return false;
         }
-        self.pending_bytes += entry.memory_bytes();
-        origin.pending.insert(seq, entry);
+        self.pending_bytes += event.memory_bytes();
+        origin.pending.insert(seq, event);
         self.evict_to_capacity();
         true
     }
 
     /// Removes the first pending event of an origin.
     pub(super) fn pop_pending(&mut self, id: OriginId) -> Option<(u64, StoredEvent)> {
-        let (seq, entry) = self.origins.get_mut(&id)?.pending.pop_first()?;
-        self.pending_bytes -= entry.memory_bytes();
-        Some((seq, entry))
+        let (seq, event) = self.origins.get_mut(&id)?.pending.pop_first()?;
+        self.pending_bytes -= event.memory_bytes();
+        Some((seq, event))
     }
 
     /// Retains an anonymous event, and drops those that have fallen out of the Lamport window.
-    pub(super) fn append_anonymous(&mut self, entry: StoredEvent) {
-        let window_start = entry.ltime.saturating_sub(PUSH_PULL_WINDOW_LTIMES as u64);
-        self.retained_bytes += entry.memory_bytes();
-        self.anonymous.push(entry);
-        while let Some(first) = self.anonymous.entries.front()
-            && first.ltime < window_start
+    pub(super) fn append_anonymous(&mut self, event: StoredEvent) {
+        let window_start = event.ltime.saturating_sub(PUSH_PULL_WINDOW_LTIMES as u64);
+        self.retained_bytes += event.memory_bytes();
+        self.anonymous.push(event);
+        while let Some(oldest) = self.anonymous.events.front()
+            && oldest.ltime < window_start
         {
-            self.retained_bytes -= self.anonymous.pop().map_or(0, |entry| entry.memory_bytes());
+            self.retained_bytes -= self.anonymous.pop().map_or(0, |event| event.memory_bytes());
         }
         self.evict_to_capacity();
     }
 
     /// The retained events without an ID whose Lamport time is at least `ltime`.
     pub(super) fn anonymous_since(&self, ltime: u64) -> impl Iterator<Item = &StoredEvent> {
-        let entries = self.anonymous.entries.iter();
-        entries.filter(move |entry| entry.ltime >= ltime)
+        let events = self.anonymous.events.iter();
+        events.filter(move |event| event.ltime >= ltime)
     }
 
     /// The retained events of all origins whose Lamport time is at least `ltime`.
@@ -322,11 +329,11 @@ impl EventLog {
             // A sender's Lamport times ascend, so at most `PUSH_PULL_WINDOW_LTIMES` of its events are in Serf's window.
             let newest_first = origin
                 .retained
-                .entries
+                .events
                 .iter()
                 .rev()
                 .take(PUSH_PULL_WINDOW_LTIMES);
-            newest_first.take_while(move |entry| entry.ltime >= ltime)
+            newest_first.take_while(move |event| event.ltime >= ltime)
         })
     }
 
@@ -347,10 +354,11 @@ impl EventLog {
     /// events first, so that a busy sender cannot displace the events of quiet senders.
     fn evict_to_capacity(&mut self) {
         while self.bytes() > self.capacity_bytes && self.retained_bytes > 0 {
+            // Anonymous events compete like another origin, but have no eviction time to update.
             let origins = self.origins.unordered_values_mut();
-            let origins = origins
+            let origin_queues = origins
                 .map(|origin| (&mut origin.retained, Some(&mut origin.last_evicted_sent_at)));
-            let queues = origins.chain([(&mut self.anonymous, None)]);
+            let queues = origin_queues.chain([(&mut self.anonymous, None)]);
             let Some((retained, mut last_evicted_sent_at)) =
                 queues.max_by_key(|(retained, _)| retained.bytes)
             else {
@@ -360,11 +368,11 @@ impl EventLog {
                 (self.capacity_bytes / EVICTION_BATCH_DIVISOR).min(retained.bytes / 2);
             let target_bytes = retained.bytes.saturating_sub(batch_bytes.max(1));
             while retained.bytes > target_bytes
-                && let Some(entry) = retained.pop()
+                && let Some(event) = retained.pop()
             {
-                self.retained_bytes -= entry.memory_bytes();
+                self.retained_bytes -= event.memory_bytes();
                 if let Some(last_evicted_sent_at) = &mut last_evicted_sent_at {
-                    **last_evicted_sent_at = entry.sent_at;
+                    **last_evicted_sent_at = event.sent_at;
                 }
             }
         }
@@ -377,38 +385,55 @@ mod tests {
 
     use super::*;
 
-    fn entry(sent_at: Millis, length: usize) -> StoredEvent {
+    fn stored_event(sent_at: Millis, message_len: usize) -> StoredEvent {
         StoredEvent {
             sent_at,
             ltime: 1,
-            message: vec![0; length].into(),
+            message: vec![0; message_len].into(),
         }
     }
 
     #[test]
-    fn busy_origin_does_not_evict_a_quiet_one() {
+    fn busy_origin_does_not_evict_quiet_origin() {
+        let (quiet_id, busy_id) = (1, 2);
         let mut log = EventLog::new(10_000);
-        // Each entry takes 100 bytes, including its overhead, so the log holds 100 entries.
-        (1..=5).for_each(|seq| log.append(1, seq, entry(0, 52)));
-        (1..=1000).for_each(|seq| log.append(2, seq, entry(seq as Millis, 52)));
-        assert_eq!(log.get(1).unwrap().first_retained_seq(), 1);
-        let busy = log.get(2).unwrap();
-        let first = busy.first_retained_seq();
-        assert!((900..920).contains(&first), "{first}");
-        assert_eq!(busy.sent_at_of(1), first as Millis - 1);
+        // Each event takes 100 bytes, including its overhead, so the log holds 100 events.
+        (1..=5).for_each(|seq| log.append(quiet_id, seq, stored_event(0, 52)));
+        (1..=1000).for_each(|seq| log.append(busy_id, seq, stored_event(seq as Millis, 52)));
+        assert_eq!(log.get(quiet_id).unwrap().first_retained_seq(), 1);
+        let busy = log.get(busy_id).unwrap();
+        let first_retained_seq = busy.first_retained_seq();
+        assert!(
+            (900..920).contains(&first_retained_seq),
+            "{first_retained_seq}"
+        );
+        assert_eq!(
+            busy.sent_at_or_upper_bound(1),
+            first_retained_seq as Millis - 1
+        );
     }
 
     #[test]
-    fn digest_depends_only_on_the_cursors() {
-        let (mut left, mut right) = (EventLog::new(1000), EventLog::new(0));
-        (1..=3).for_each(|seq| left.append(7, seq, entry(0, 1)));
-        right.skip_to(7, 3, 0);
-        right.skip_to(8, 1, 0);
-        right.entry(9).high_watermark = 4;
-        assert_ne!(left.digest([].into_iter()), right.digest([].into_iter()));
-        assert_eq!(left.digest([8].into_iter()), right.digest([8].into_iter()));
-        right.remove(8);
-        assert_eq!(left.digest([].into_iter()), right.digest([].into_iter()));
+    fn digest_depends_only_on_cursors() {
+        // Both logs reach event 3 of origin 7. Only `skipped` has a cursor for origin 8, and neither for origin 9.
+        let (mut appended, mut skipped) = (EventLog::new(1000), EventLog::new(0));
+        (1..=3).for_each(|seq| appended.append(7, seq, stored_event(0, 1)));
+        skipped.skip_to(7, 3, 0);
+        skipped.skip_to(8, 1, 0);
+        skipped.entry(9).high_watermark = 4;
+        assert_ne!(
+            appended.digest([].into_iter()),
+            skipped.digest([].into_iter())
+        );
+        assert_eq!(
+            appended.digest([8].into_iter()),
+            skipped.digest([8].into_iter())
+        );
+        skipped.remove(8);
+        assert_eq!(
+            appended.digest([].into_iter()),
+            skipped.digest([].into_iter())
+        );
     }
 
     proptest! {
@@ -418,23 +443,24 @@ mod tests {
             steps in proptest::collection::vec((0u8..6, 0u64..4, 0usize..400, -50i64..50), 1..300),
         ) {
             let mut log = EventLog::new(capacity);
-            for (step, id, length, time) in steps {
-                let next = log.cursor(id).unwrap_or(0) + 1;
-                match step {
-                    0 | 1 if log.entry(id).next_pending().is_none() => log.append(id, next, entry(time, length)),
-                    2 => drop(log.insert_pending(id, next + length as u64 % 5, entry(time, length), false)),
-                    3 => log.skip_to(id, next, time),
-                    4 => log.append_anonymous(entry(time, length)),
+            for (operation, id, len, sent_at) in steps {
+                let next_seq = log.cursor(id).unwrap_or(0) + 1;
+                let event = stored_event(sent_at, len);
+                match operation {
+                    0 | 1 if log.entry(id).next_pending().is_none() => log.append(id, next_seq, event),
+                    2 => drop(log.insert_pending(id, next_seq + len as u64 % 5, event, false)),
+                    3 => log.skip_to(id, next_seq, sent_at),
+                    4 => log.append_anonymous(event),
                     _ => log.remove(id),
                 }
-                let retained = log.iter().flat_map(|(_, origin)| &origin.retained.entries);
-                let retained: usize = retained.chain(&log.anonymous.entries).map(StoredEvent::memory_bytes).sum();
+                let retained = log.iter().flat_map(|(_, origin)| &origin.retained.events);
+                let retained_bytes: usize = retained.chain(&log.anonymous.events).map(StoredEvent::memory_bytes).sum();
                 let pending = log.iter().flat_map(|(_, origin)| origin.pending.values());
-                let pending: usize = pending.map(StoredEvent::memory_bytes).sum();
-                prop_assert_eq!((retained, pending), (log.retained_bytes, log.pending_bytes));
-                prop_assert!(retained == 0 || log.bytes() <= capacity);
+                let pending_bytes: usize = pending.map(StoredEvent::memory_bytes).sum();
+                prop_assert_eq!((retained_bytes, pending_bytes), (log.retained_bytes, log.pending_bytes));
+                prop_assert!(retained_bytes == 0 || log.bytes() <= capacity);
                 for (_, origin) in log.iter() {
-                    prop_assert!(origin.retained.entries.iter().is_sorted_by_key(|entry| entry.sent_at));
+                    prop_assert!(origin.retained.events.iter().is_sorted_by_key(|event| event.sent_at));
                 }
             }
         }

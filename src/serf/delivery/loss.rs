@@ -1,4 +1,6 @@
-//! Reports the events that this node has had to skip: to the application immediately, and to the log in batches.
+//! Reports lost user events, which this node skipped because no reachable member could supply them.
+//!
+//! The application is notified immediately. Log lines are batched, so that a burst of losses cannot flood the log.
 
 use std::time::Instant;
 
@@ -67,7 +69,7 @@ fn log_losses(losses: &LossCounts) {
 
 /// Formats the total and the senders, as in `15 user events from web1 (12), web2 (3)`.
 fn format_losses(losses: &LossCounts) -> String {
-    let total = losses.values().copied().fold(0, u64::saturating_add);
+    let total_count = losses.values().copied().fold(0, u64::saturating_add);
     let listed_senders = losses.iter().take(LISTED_SENDERS_MAX).map(|(name, count)| {
         let name = if name.is_empty() {
             "an unknown node"
@@ -82,7 +84,7 @@ fn format_losses(losses: &LossCounts) -> String {
     let unlisted_count = losses.len().saturating_sub(LISTED_SENDERS_MAX);
     let suffix = (unlisted_count > 0).then(|| format!("and {unlisted_count} more nodes"));
     let senders: Vec<_> = listed_senders.chain(suffix).collect();
-    format!("{total} user events from {}", senders.join(", "))
+    format!("{total_count} user events from {}", senders.join(", "))
 }
 
 #[cfg(test)]
@@ -90,12 +92,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn log_line_has_the_total_and_the_count_of_each_sender() {
+    fn log_line_has_total_and_bounded_list_of_senders() {
         let mut losses = LossCounts::from_iter([("web1".into(), 12)]);
         assert_eq!(format_losses(&losses), "12 user events from web1");
         losses.insert("".into(), 3);
         let expected = "15 user events from an unknown node (3), web1 (12)";
         assert_eq!(format_losses(&losses), expected);
+        // Of 22 senders, 16 are listed.
         losses.extend((0..20).map(|number| (format!("db{number}").as_str().into(), 1)));
         let line = format_losses(&losses);
         assert!(

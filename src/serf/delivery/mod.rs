@@ -2,8 +2,9 @@
 //!
 //! Each run of a sender is an *origin* with a random ID, and numbers its events from 1. Gossip spreads the events on
 //! a best-effort basis. A receiver keeps one *cursor* per origin, delivers the next event and holds later ones.
-//! Anti-entropy repairs the rest:
-//! *summaries* in acks and push/pulls reveal what is missing, and a *sync* over TCP fetches it from the log of another member.
+//! Anti-entropy repairs the rest: *summaries* in acks and push/pulls reveal what is missing, and a *sync* over TCP
+//! fetches it from the log of another member. Events from before the node's *delivery cutoff*, normally the time of
+//! its first join, are stale and are not delivered.
 //!
 //! The technique is Scuttlebutt reconciliation (van Renesse et al., 2008) on top of best-effort multicast.
 //!
@@ -35,7 +36,7 @@ use std::time::{Duration, Instant};
 use self::cutoff::{DISTANT_PAST, DeliveryCutoff, now_millis};
 use self::inbox::EventInbox;
 use self::log::{ENTRY_OVERHEAD_BYTES, EventLog, Millis, StoredEvent, mix_bits};
-use self::sync_scheduler::SyncScheduler;
+use self::sync_scheduler::{SummarySource, SyncScheduler};
 pub(super) use self::wire::push_sender_extension;
 use self::wire::{CursorSummary, EventId, decode_sender};
 use super::config::SerfConfig;
@@ -62,7 +63,7 @@ fn random_id(cx: &mut SerfContext) -> u64 {
     u64::from(cx.gossip.random_nonce()) << 32 | u64::from(cx.gossip.random_nonce())
 }
 
-/// Counters and gauges for `stats`.
+/// The event delivery values in the output of `stats`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DeliveryStats {
     /// Memory used by the event log, in bytes.
@@ -75,7 +76,7 @@ pub(super) struct DeliveryStats {
     pub(super) lost_event_count: u64,
     /// Number of sync connections that the node has opened.
     pub(super) sync_count: u64,
-    /// Number of those connections that ended without a valid reply.
+    /// Number of sync connections that closed without a valid response.
     pub(super) failed_sync_count: u64,
 }
 
@@ -100,36 +101,41 @@ impl HandoverStatus {
 }
 
 /// Sends, receives and repairs the user events of one node.
+///
+/// This is the Serf layer's only entry point to the module. For each input, the Serf layer calls
+/// [`begin_input`](Self::begin_input), then the matching `handle_` method, and finally
+/// [`record_in_snapshot`](Self::record_in_snapshot).
 #[derive(Debug)]
 pub(super) struct EventDelivery {
     inbox: EventInbox,
     sync_scheduler: SyncScheduler,
     /// The wall-clock time of this node's start, in milliseconds since the Unix epoch.
     started_unix_millis: Option<Millis>,
-    /// The total time for which the machine had been suspended when this node started.
+    /// The total time for which the host had been suspended when this node started.
     suspended_at_start: Duration,
     /// The time of the last input, on the clock that keeps running during a suspend. Used to detect stalls.
     last_input_millis: Millis,
     /// The `Instant` of the last input. Used to recognize the first input of an event loop iteration.
     last_input_at: Option<Instant>,
+    /// When the summary that probe acks carry was last refreshed.
     summary_encoded_at: Option<Instant>,
     /// Whether the snapshot listed other nodes when this node started.
     has_snapshot_peers: bool,
     /// Set at shutdown. The cursors no longer advance, so the next run fetches any later events.
     is_stopped: bool,
-    /// Scratch buffers for encoding.
-    records: Vec<u8>,
-    encoded: Vec<u8>,
+    /// Scratch buffer for the extension records of an event or summary.
+    extensions: Vec<u8>,
+    /// Scratch buffer for the event that is being sent.
+    encoded_event: Vec<u8>,
 }
 
 /// Start, stop and persistence.
 impl EventDelivery {
-    /// Restores the cursors and the horizon from the snapshot, if there is one. `has_peers` is set if the snapshot
-    /// lists other nodes.
+    /// Restores the cursors and the cutoff from the snapshot, if there is one.
     pub(super) fn new(
         config: &SerfConfig,
         recovered: Option<&SnapshotState>,
-        has_peers: bool,
+        has_snapshot_peers: bool,
     ) -> Self {
         let started_unix_millis = config
             .wall_clock
@@ -140,32 +146,33 @@ impl EventDelivery {
             Some(Millis::try_from(unix_millis).ok()? - started_unix_millis?)
                 .filter(|time| *time <= 0)
         };
-        let saved_horizon = recovered.and_then(|recovered| from_unix_millis(recovered.cutoff?));
-        // A saved horizon shows that the node has had a peer, even if all its peers left before it stopped.
-        let is_rejoining = has_peers || saved_horizon.is_some();
-        let horizon = if is_rejoining {
-            DeliveryCutoff::restored(saved_horizon, config.replay)
+        let saved_cutoff = recovered.and_then(|recovered| from_unix_millis(recovered.cutoff?));
+        // A saved cutoff shows that the node has had a peer, even if all its peers left before it stopped.
+        let is_rejoining = has_snapshot_peers || saved_cutoff.is_some();
+        let cutoff = if is_rejoining {
+            DeliveryCutoff::restored(saved_cutoff, config.replay)
         } else {
             DeliveryCutoff::new(config.replay)
         };
         let mut log = EventLog::new(config.event_history_bytes_max);
-        for (id, saved) in recovered.iter().flat_map(|recovered| recovered.cursors()) {
-            let sent_at = from_unix_millis(saved.sent_at_unix_secs.saturating_mul(1000));
+        for (origin_id, saved_cursor) in recovered.iter().flat_map(|recovered| recovered.cursors())
+        {
+            let sent_at = from_unix_millis(saved_cursor.sent_at_unix_secs.saturating_mul(1000));
             log.skip_to(
-                *id,
-                saved.seq.min(wire::SEQ_MAX),
+                *origin_id,
+                saved_cursor.seq.min(wire::SEQ_MAX),
                 sent_at.unwrap_or(DISTANT_PAST),
             );
-            let origin = log.entry(*id);
-            origin.sender_name = saved.sender.clone();
-            // If the event at the cursor precedes the horizon, the events after it may be stale too, and must still
+            let origin = log.entry(*origin_id);
+            origin.sender_name = saved_cursor.sender.clone();
+            // If the event at the cursor precedes the cutoff, the events after it may be stale too, and must still
             // be checked. This happens if the previous run adopted the cursor from a member that was lagging behind.
-            origin.has_sent_since_cutoff = !is_rejoining || sent_at >= saved_horizon;
+            origin.has_sent_since_cutoff = !is_rejoining || sent_at >= saved_cutoff;
         }
         // The restored cursors are already in the snapshot, so they need not be written again.
         while log.pop_dirty().is_some() {}
         Self {
-            inbox: EventInbox::new(log, horizon),
+            inbox: EventInbox::new(log, cutoff),
             sync_scheduler: SyncScheduler::new(),
             started_unix_millis,
             suspended_at_start: config
@@ -174,10 +181,10 @@ impl EventDelivery {
             last_input_millis: 0,
             last_input_at: None,
             summary_encoded_at: None,
-            has_snapshot_peers: has_peers,
+            has_snapshot_peers,
             is_stopped: false,
-            records: Vec::new(),
-            encoded: Vec::new(),
+            extensions: Vec::new(),
+            encoded_event: Vec::new(),
         }
     }
 
@@ -191,7 +198,7 @@ impl EventDelivery {
         self.is_stopped
     }
 
-    /// Evicts excess origins, and records the cursors and the horizon in the snapshot. Call it after every input.
+    /// Evicts excess origins, and records the cursors and the cutoff in the snapshot. Call it after every input.
     pub(super) fn record_in_snapshot(&mut self, cx: &SerfContext, snapshot: Option<&mut Snapshot>) {
         let evicted_origins = self.inbox.evict_idle_origins(cx);
         let Some(snapshot) = snapshot else {
@@ -202,19 +209,19 @@ impl EventDelivery {
             |time: Millis| u64::try_from(self.started_unix_millis?.saturating_add(time)).ok();
         evicted_origins
             .into_iter()
-            .for_each(|id| snapshot.remove_cursor(id));
-        while let Some((id, origin)) = self.inbox.log.pop_dirty() {
+            .for_each(|origin_id| snapshot.remove_cursor(origin_id));
+        while let Some((origin_id, origin)) = self.inbox.log.pop_dirty() {
             let cursor = SavedCursor {
                 seq: origin.cursor().unwrap_or(0),
                 sent_at_unix_secs: to_unix_millis(origin.last_sent_at()).unwrap_or(0) / 1000,
                 sender: origin.sender_name.clone(),
             };
-            snapshot.record_cursor(cx.now, id, cursor);
+            snapshot.record_cursor(cx.now, origin_id, cursor);
         }
         if self.inbox.cutoff.is_final()
-            && let Some(horizon) = to_unix_millis(self.inbox.cutoff.time())
+            && let Some(cutoff_unix_millis) = to_unix_millis(self.inbox.cutoff.time())
         {
-            snapshot.record_cutoff(cx.now, horizon);
+            snapshot.record_cutoff(cx.now, cutoff_unix_millis);
         }
     }
 
@@ -244,24 +251,27 @@ impl EventDelivery {
         history: &mut LamportHistory,
         event: &UserEventMessage<'_>,
     ) -> Result<usize, ClusterError> {
-        let limit = cx.config.user_event_bytes_max;
-        if event.content_len() > limit {
-            return Err(ClusterError::EventTooLarge(limit));
+        let bytes_max = cx.config.user_event_bytes_max;
+        if event.content_len() > bytes_max {
+            return Err(ClusterError::EventTooLarge(bytes_max));
         }
-        let id = self.inbox.allocate_event_id(cx);
-        self.records.clear();
-        id.encode(&cx.config.name, &mut self.records);
-        self.encoded.clear();
-        event.encode(&mut self.encoded);
+        let event_id = self.inbox.allocate_event_id(cx);
+        self.extensions.clear();
+        event_id.encode(&cx.config.name, &mut self.extensions);
+        self.encoded_event.clear();
+        event.encode(&mut self.encoded_event);
         // Check the size before appending the ID, so that every event that Serf accepts is also accepted here.
-        if self.encoded.len() > limit {
-            return Err(ClusterError::EncodedEventTooLarge(limit));
+        if self.encoded_event.len() > bytes_max {
+            return Err(ClusterError::EncodedEventTooLarge(bytes_max));
         }
-        UserEventMessage::append_extensions(&mut self.encoded, Extensions::new(&self.records));
+        UserEventMessage::append_extensions(
+            &mut self.encoded_event,
+            Extensions::new(&self.extensions),
+        );
         self.inbox
-            .deliver_local(cx, history, id, event, &self.encoded);
-        cx.broadcast_direct(BroadcastKind::Events, &self.encoded);
-        Ok(ENTRY_OVERHEAD_BYTES + self.encoded.len())
+            .deliver_local(cx, history, event_id, event, &self.encoded_event);
+        cx.broadcast_direct(BroadcastKind::Events, &self.encoded_event);
+        Ok(ENTRY_OVERHEAD_BYTES + self.encoded_event.len())
     }
 
     /// Whether an event has a valid ID. Any other event is anonymous.
@@ -313,19 +323,19 @@ impl EventDelivery {
     ) -> impl Iterator<Item = UserEventMessage<'_>> {
         let log = &self.inbox.log;
         let identified = with_identified.then(|| log.identified_since(ltime));
-        let entries = log
+        let stored_events = log
             .anonymous_since(ltime)
             .chain(identified.into_iter().flatten());
-        entries.filter_map(|entry| UserEventMessage::decode(&entry.message).ok())
+        stored_events
+            .filter_map(|stored_event| UserEventMessage::decode(&stored_event.message).ok())
     }
 
     /// An order-independent hash of the retained anonymous events with a Lamport time of at least `ltime`.
     pub(super) fn anonymous_digest(&self, ltime: u64) -> u32 {
         let hashes = self.events_since(ltime, false).map(|event| {
-            let checksums = [event.name.as_bytes(), event.payload].map(crc32fast::hash);
-            mix_bits(
-                mix_bits(event.ltime) ^ u64::from(checksums[0]) << 32 ^ u64::from(checksums[1]),
-            )
+            let [name_crc, payload_crc] =
+                [event.name.as_bytes(), event.payload].map(crc32fast::hash);
+            mix_bits(mix_bits(event.ltime) ^ u64::from(name_crc) << 32 ^ u64::from(payload_crc))
         });
         hashes.fold(0, u64::wrapping_add) as u32
     }
@@ -365,7 +375,7 @@ impl EventDelivery {
             self.has_snapshot_peers
         };
         let is_isolated = peer_count == 0 && has_unreachable_peers;
-        let unconfirmed = if can_confirm
+        let unconfirmed_count = if can_confirm
             || is_isolated
             || !cx.gossip.are_direct_sends_flushed(BroadcastKind::Events)
         {
@@ -374,8 +384,8 @@ impl EventDelivery {
             0
         };
         HandoverStatus {
-            unconfirmed_count: unconfirmed,
-            is_in_progress: can_confirm && unconfirmed > 0,
+            unconfirmed_count,
+            is_in_progress: can_confirm && unconfirmed_count > 0,
         }
     }
 
@@ -395,28 +405,33 @@ impl EventDelivery {
 
 /// Anti-entropy.
 impl EventDelivery {
-    /// Appends the summary of this node's cursors.
+    /// Appends the summary of this node's cursors to the extension records of an ack or push/pull state.
     pub(super) fn encode_summary(
         &self,
         cx: &SerfContext,
         history: &LamportHistory,
-        records: &mut Vec<u8>,
+        extensions: &mut Vec<u8>,
     ) {
         let wants_sync = self.sync_scheduler.wants_sync(cx, history);
-        self.inbox.build_summary(cx, wants_sync).encode(records);
+        self.inbox.build_summary(cx, wants_sync).encode(extensions);
     }
 
-    /// Handles the extension records of a member's ack.
+    /// Handles the summary in a member's ack. The acks of Serf agents carry none.
     pub(super) fn handle_ack(
         &mut self,
         cx: &mut SerfContext,
         peer: &NodeName,
-        records: Extensions<'_>,
+        extensions: Extensions<'_>,
     ) {
         if cx.gossip.is_serfling(peer) {
-            let summary = CursorSummary::decode(records);
-            self.sync_scheduler
-                .handle_summary(cx, &mut self.inbox, peer, &summary, false);
+            let summary = CursorSummary::decode(extensions);
+            self.sync_scheduler.handle_summary(
+                cx,
+                &mut self.inbox,
+                peer,
+                &summary,
+                SummarySource::Ack,
+            );
         }
     }
 
@@ -424,17 +439,22 @@ impl EventDelivery {
     pub(super) fn handle_push_pull_extensions(
         &mut self,
         cx: &mut SerfContext,
-        records: Extensions<'_>,
+        extensions: Extensions<'_>,
     ) {
         self.inbox.handle_peer_contact(cx);
-        if let Some(peer) = decode_sender(records) {
-            let (peer, summary) = ((*peer).into(), CursorSummary::decode(records));
-            self.sync_scheduler
-                .handle_summary(cx, &mut self.inbox, &peer, &summary, true);
+        if let Some(peer) = decode_sender(extensions) {
+            let (peer, summary) = ((*peer).into(), CursorSummary::decode(extensions));
+            self.sync_scheduler.handle_summary(
+                cx,
+                &mut self.inbox,
+                &peer,
+                &summary,
+                SummarySource::PushPull,
+            );
         }
     }
 
-    /// Handles progress on a sync connection: the connection is established, a request has arrived, or a reply has
+    /// Handles progress on a sync connection: the connection is established, a request has arrived, or a response has
     /// arrived.
     pub(super) fn handle_sync_event(
         &mut self,
@@ -456,8 +476,8 @@ impl EventDelivery {
                 sync_scheduler.handle_request(cx, inbox, history, stream, &message)
             }
             DelegateRequestEvent::Responded(_) if self.is_stopped => {}
-            DelegateRequestEvent::Responded(reply) => {
-                sync_scheduler.handle_reply(cx, inbox, history, stream, reply.as_deref())
+            DelegateRequestEvent::Responded(response) => {
+                sync_scheduler.handle_response(cx, inbox, history, stream, response.as_deref())
             }
         }
     }
@@ -476,7 +496,7 @@ impl EventDelivery {
     pub(super) fn begin_input(&mut self, cx: &mut SerfContext, history: &LamportHistory) {
         let is_summary_due = self
             .summary_encoded_at
-            .is_none_or(|at| at + SUMMARY_INTERVAL <= cx.now);
+            .is_none_or(|encoded_at| encoded_at + SUMMARY_INTERVAL <= cx.now);
         // Read the host's suspended time only once per event loop iteration. All inputs of one iteration have the
         // same `cx.now`.
         if self.last_input_at.replace(cx.now) != Some(cx.now)
@@ -496,11 +516,11 @@ impl EventDelivery {
         }
         if is_summary_due {
             self.summary_encoded_at = Some(cx.now);
-            let mut records = std::mem::take(&mut self.records);
-            records.clear();
-            self.encode_summary(cx, history, &mut records);
-            cx.gossip.set_ack_extensions(&records);
-            self.records = records;
+            let mut extensions = std::mem::take(&mut self.extensions);
+            extensions.clear();
+            self.encode_summary(cx, history, &mut extensions);
+            cx.gossip.set_ack_extensions(&extensions);
+            self.extensions = extensions;
         }
     }
 
@@ -521,8 +541,8 @@ impl EventDelivery {
         if self.inbox.has_ready_events() {
             return Some(cx.now);
         }
-        let deadlines = self.inbox.gaps.values().map(|gap| gap.abandon_at);
-        deadlines
+        let gap_deadlines = self.inbox.gaps.values().map(|gap| gap.abandon_at);
+        gap_deadlines
             .chain(self.sync_scheduler.poll_timeout(cx, &self.inbox))
             .chain(self.inbox.losses.poll_timeout())
             .min()

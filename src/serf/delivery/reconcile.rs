@@ -4,10 +4,10 @@
 //! request lists the requester's *cursors*: the last event that it has delivered from each *origin* (one run of a
 //! sender). The response contains the events after those cursors.
 //!
-//! If the requester has no cursor for an origin, the response starts shortly before the requester's *horizon*, the
-//! time before which events are stale. The requester then discards the stale events itself. Send times are encoded
-//! as ages relative to the responder's clock, so a delay in transit can make a stale event look new, but can never
-//! hide a new event.
+//! If the requester has no cursor for an origin, the response starts shortly before the requester's *delivery
+//! cutoff*, the time before which events are stale. The requester then discards the stale events itself. Send times
+//! are encoded as ages relative to the responder's clock, so a delay in transit can make a stale event look new, but
+//! can never hide a new event.
 //!
 //! The responder's own events are an exception: those that no member has confirmed are included even if they are
 //! stale. The requester retains stale events without delivering them. A sender can therefore take any member's cursor
@@ -31,17 +31,27 @@ use crate::util::slab_map::SlabMap;
 /// Maximum size of the events in a response, in bytes. The last event may exceed the limit.
 pub(super) const SYNC_RESPONSE_BYTES_MAX: usize = 256 * 1024;
 
+/// Whether a sync response brought this node closer to its peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SyncProgress {
+    /// The response contained new events that can be delivered.
+    Advanced,
+    /// The response was rejected or empty, or its events were duplicates or follow a gap.
+    NoProgress,
+}
+
 /// What a node remembers about a request until the response arrives.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct OutstandingRequest {
     pub(super) nonce: u64,
     pub(super) sent_at: Instant,
-    pub(super) max_age_ms: u64,
+    /// The oldest events that were requested from origins without a cursor.
+    pub(super) max_age_millis: u64,
 }
 
 /// Builds a request with all cursors. For origins without a cursor, the request asks for the events since `margin`
-/// before the horizon. `margin` must exceed the round-trip time of the sync, so that the response starts before the
-/// horizon despite the transit delay. That proves that no newer event was omitted.
+/// before the cutoff. `margin` must exceed the round-trip time of the sync, so that the response starts before the
+/// cutoff despite the transit delay. That proves that no newer event was omitted.
 pub(super) fn build_sync_request(
     cx: &mut SerfContext,
     inbox: &EventInbox,
@@ -52,14 +62,15 @@ pub(super) fn build_sync_request(
         .log
         .iter()
         .filter_map(|(id, origin)| Some((id, origin.cursor()?)));
-    let margin = u64::try_from(margin.as_millis()).unwrap_or(u64::MAX);
-    let max_age = age_from_time(now_millis(cx), inbox.cutoff.time()).saturating_add(margin);
+    let margin_millis = u64::try_from(margin.as_millis()).unwrap_or(u64::MAX);
+    let max_age_millis =
+        age_from_time(now_millis(cx), inbox.cutoff.time()).saturating_add(margin_millis);
     SyncRequest {
         nonce: super::random_id(cx),
         max_age_millis: if inbox.cutoff.is_replaying() {
             u64::MAX
         } else {
-            max_age
+            max_age_millis
         },
         bytes_max: bytes_max as u64,
         cursors: cursors.collect(),
@@ -72,9 +83,11 @@ pub(super) fn is_behind_requester(inbox: &EventInbox, request: &SyncRequest) -> 
     cursors.any(|(id, seq)| inbox.log.cursor(*id) < Some(*seq))
 }
 
-/// Builds the response to a request. For each origin of which this node has newer events than the requester, the
-/// response has an `AvailableRange` that describes the available range. The events themselves follow in Lamport order (a
-/// k-way merge), up to the size limit. `stall` is the last period during which this node was stalled or suspended.
+/// Builds the response to a request. The response has an [`AvailableRange`] for each origin for which this node has
+/// newer events than the requester. The events themselves follow in Lamport order (a k-way merge), up to the size
+/// limit.
+///
+/// `stall` is the last period during which this node was stalled or suspended.
 /// `unconfirmed_count` is the number of this node's last events that no other member is known to have.
 pub(super) fn build_sync_response<'a>(
     cx: &SerfContext,
@@ -85,10 +98,10 @@ pub(super) fn build_sync_response<'a>(
     unconfirmed_count: u64,
 ) -> SyncResponse<'a> {
     let now = now_millis(cx);
-    let cutoff = time_from_age(now, request.max_age_millis);
+    let requester_cutoff = time_from_age(now, request.max_age_millis);
     // Events that waited in the socket buffer were sent at unknown times during the stall. If the requester's
-    // horizon falls within the stall, this node cannot tell which of them are stale.
-    let are_send_times_reliable = stall.is_none_or(|stall| !stall.contains(&cutoff));
+    // cutoff falls within the stall, this node cannot tell which of them are stale.
+    let are_send_times_reliable = stall.is_none_or(|stall| !stall.contains(&requester_cutoff));
     let mut response = SyncResponse {
         nonce: request.nonce,
         min_ltimes: history.recommended_min_ltimes(cx.now),
@@ -96,41 +109,44 @@ pub(super) fn build_sync_response<'a>(
     };
     let mut merge_heap = BinaryHeap::new();
     for (id, origin) in inbox.log.iter() {
-        let peer_cursor = request.cursor(id);
-        let Some(local_cursor) = origin.cursor().filter(|seq| Some(*seq) > peer_cursor) else {
+        let requester_cursor = request.cursor(id);
+        let Some(local_cursor) = origin.cursor().filter(|seq| Some(*seq) > requester_cursor) else {
             continue;
         };
-        let first_retained = origin.first_retained_seq();
-        let first_seq = match peer_cursor {
-            Some(cursor) => first_retained.max(cursor + 1),
+        let first_retained_seq = origin.first_retained_seq();
+        let first_seq = match requester_cursor {
+            Some(cursor) => first_retained_seq.max(cursor + 1),
             None if inbox.local_origin == Some(id) => {
-                let first_unconfirmed = first_retained.max(local_cursor + 1 - unconfirmed_count);
-                first_unconfirmed.min(origin.first_seq_since(cutoff))
+                let first_unconfirmed_seq =
+                    first_retained_seq.max(local_cursor + 1 - unconfirmed_count);
+                first_unconfirmed_seq.min(origin.first_seq_since(requester_cutoff))
             }
-            None if are_send_times_reliable => origin.first_seq_since(cutoff),
+            None if are_send_times_reliable => origin.first_seq_since(requester_cutoff),
             None => continue,
         };
-        let (prev_seq, prev_sent_at) = (first_seq - 1, origin.sent_at_of(first_seq - 1));
+        let (prev_seq, prev_sent_at) =
+            (first_seq - 1, origin.sent_at_or_upper_bound(first_seq - 1));
         response.ranges.push(AvailableRange {
             origin: id,
             last_seq: local_cursor,
-            first_retained_seq: first_retained,
+            first_retained_seq,
             prev_seq,
             prev_age_millis: age_from_time(now, prev_sent_at),
-            sender_name: if peer_cursor.is_none() {
+            sender_name: if requester_cursor.is_none() {
                 &*origin.sender_name
             } else {
                 ""
             }
             .into(),
         });
-        // If this node has evicted the next event that the requester needs, the requester cannot deliver the offered
+        // If this node has evicted the next event that the requester needs, the requester cannot deliver the later
         // events yet. Such events sort last, so that they do not displace deliverable events of other origins.
-        let is_after_gap = peer_cursor.map_or(prev_seq > 0 && prev_sent_at >= cutoff, |cursor| {
-            prev_seq > cursor
-        });
-        if let Some(entry) = origin.retained(first_seq) {
-            merge_heap.push(Reverse((is_after_gap, entry.ltime, id, first_seq)));
+        let is_after_gap = requester_cursor
+            .map_or(prev_seq > 0 && prev_sent_at >= requester_cutoff, |cursor| {
+                prev_seq > cursor
+            });
+        if let Some(stored_event) = origin.retained(first_seq) {
+            merge_heap.push(Reverse((is_after_gap, stored_event.ltime, id, first_seq)));
         }
     }
     let bytes_max =
@@ -140,14 +156,15 @@ pub(super) fn build_sync_response<'a>(
         && response.events.len() < RESPONSE_EVENTS_MAX
         && let Some(Reverse((is_after_gap, _, id, seq))) = merge_heap.pop()
         && let Some(origin) = inbox.log.get(id)
-        && let Some(entry) = origin.retained(seq)
+        && let Some(stored_event) = origin.retained(seq)
     {
-        response
-            .events
-            .push((age_from_time(now, entry.sent_at), &entry.message));
-        remaining_bytes = remaining_bytes.saturating_sub(entry.message.len() as u64);
-        if let Some(entry) = origin.retained(seq + 1) {
-            merge_heap.push(Reverse((is_after_gap, entry.ltime, id, seq + 1)));
+        response.events.push((
+            age_from_time(now, stored_event.sent_at),
+            &stored_event.message,
+        ));
+        remaining_bytes = remaining_bytes.saturating_sub(stored_event.message.len() as u64);
+        if let Some(stored_event) = origin.retained(seq + 1) {
+            merge_heap.push(Reverse((is_after_gap, stored_event.ltime, id, seq + 1)));
         }
     }
     response.is_truncated = merge_heap
@@ -156,25 +173,27 @@ pub(super) fn build_sync_response<'a>(
     response
 }
 
-/// Applies the response from `peer` to `request`. Returns whether it contained deliverable events.
+/// Applies `peer`'s response to `request`: initializes missing cursors, stores the events as pending, and records
+/// which gaps the peer cannot repair.
 pub(super) fn apply_sync_response(
     cx: &mut SerfContext,
     inbox: &mut EventInbox,
     history: &mut LamportHistory,
-    (peer, request): (&str, OutstandingRequest),
+    peer: &str,
+    request: OutstandingRequest,
     response: &SyncResponse<'_>,
-) -> bool {
+) -> SyncProgress {
     let now = now_millis(cx);
     let mut evictions = SlabMap::new();
-    // Each offer falls into one of three cases:
+    // Each available range falls into one of three cases:
     // - Contiguous: it starts at or before this node's cursor, so its events can be delivered.
-    // - Evicted: the peer no longer has the events between this node's cursor and the offer.
+    // - Evicted: the peer no longer has the events between this node's cursor and the range.
     // - Inconclusive: the peer omitted earlier events as stale, but the response took longer than the margin, so they
     //   do not look stale here. The next sync uses a larger margin.
     let (mut contiguous_origins, mut inconclusive_origins) = (HashSet::new(), HashSet::new());
     for range in &response.ranges {
         let (id, sent_at) = (range.origin, time_from_age(now, range.prev_age_millis));
-        if !inbox.raise_high_watermark(
+        if !inbox.try_raise_high_watermark(
             cx,
             EventId {
                 origin: id,
@@ -198,8 +217,8 @@ pub(super) fn apply_sync_response(
             inconclusive_origins.insert(id);
         }
     }
-    let mut has_progress = false;
-    for (age, message) in &response.events {
+    let mut progress = SyncProgress::NoProgress;
+    for (age_millis, message) in &response.events {
         let event = UserEventMessage::decode(message).ok();
         let event = event.filter(|event| history.witness_event(event));
         let Some((id, ltime)) =
@@ -212,29 +231,33 @@ pub(super) fn apply_sync_response(
         let Some(origin) = inbox.log.get(id.origin) else {
             continue;
         };
-        let sent_at = time_from_age(now, *age);
-        // Like an offer, an event is inconclusive if it is stale according to the peer, but does not look stale here.
+        let sent_at = time_from_age(now, *age_millis);
+        // Like a range, an event is inconclusive if it is stale according to the peer, but does not look stale here.
         let is_inconclusive = !origin.has_sent_since_cutoff
-            && *age > request.max_age_ms
+            && *age_millis > request.max_age_millis
             && sent_at >= inbox.cutoff.time();
-        let is_offered = id.seq <= origin.high_watermark;
-        if is_offered && !is_inconclusive && (is_contiguous || evictions.contains_key(&id.origin)) {
+        let is_in_range = id.seq <= origin.high_watermark;
+        if is_in_range && !is_inconclusive && (is_contiguous || evictions.contains_key(&id.origin))
+        {
             let message = (*message).into();
-            let entry = StoredEvent {
+            let stored_event = StoredEvent {
                 sent_at,
                 ltime,
                 message,
             };
-            has_progress |= inbox
-                .log
-                .insert_pending(id.origin, id.seq, entry, is_contiguous)
-                && is_contiguous;
+            let is_stored =
+                inbox
+                    .log
+                    .insert_pending(id.origin, id.seq, stored_event, is_contiguous);
+            if is_stored && is_contiguous {
+                progress = SyncProgress::Advanced;
+            }
         }
     }
     for range in &response.ranges {
         inbox.update_origin_state(cx, range.origin);
     }
-    // A response without an offer for an origin counts as a negative acknowledgment (NACK) only if the gap was open
+    // A response without a range for an origin counts as a negative acknowledgment (NACK) only if the gap was open
     // when the request was sent. Otherwise the peer may have responded before the missing event existed.
     let nacked_gaps = inbox.gaps.iter().filter(|(id, gap)| {
         let may_have_event = contiguous_origins.contains(id) || inconclusive_origins.contains(id);
@@ -243,7 +266,7 @@ pub(super) fn apply_sync_response(
     for id in nacked_gaps.map(|(id, _)| *id).collect::<Vec<_>>() {
         record_nack(cx, inbox, id, peer, evictions.get(&id).copied());
     }
-    has_progress
+    progress
 }
 
 /// Records that `peer` lacks the next event of an origin. The gap is abandoned early if a quorum of peers lacks the
@@ -253,12 +276,12 @@ fn record_nack(
     inbox: &mut EventInbox,
     id: OriginId,
     peer: &str,
-    evicted: Option<EvictionReport>,
+    eviction: Option<EvictionReport>,
 ) {
     let (Some(gap), Some(origin)) = (inbox.gaps.get_mut(&id), inbox.log.get(id)) else {
         return;
     };
-    gap.record_nack(peer, evicted);
+    gap.record_nack(peer, eviction);
     let gossip = &cx.gossip;
     let peer_count = gossip
         .live_count()

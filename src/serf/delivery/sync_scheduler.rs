@@ -26,7 +26,7 @@ use super::cutoff::now_millis;
 use super::gap::{GAP_TIMEOUT, GapRepair, NACK_QUORUM};
 use super::inbox::{EventInbox, reorder_delay};
 use super::log::Millis;
-use super::reconcile::{self, OutstandingRequest, SYNC_RESPONSE_BYTES_MAX};
+use super::reconcile::{self, OutstandingRequest, SYNC_RESPONSE_BYTES_MAX, SyncProgress};
 use super::wire::{CursorSummary, EventId, SyncMessage, SyncRequest};
 use crate::model::{NodeName, StreamId};
 use crate::serf::context::SerfContext;
@@ -35,14 +35,29 @@ use crate::serf::lamport_history::{LamportHistory, MinLtimeTrust};
 /// Maximum number of concurrent sync connections. A further connection is opened only if the latest attempt is
 /// overdue (a hedged request).
 const CONCURRENT_SYNCS_MAX: usize = 3;
-/// Maximum number of outstanding requests.
+/// Maximum number of requests that await a response. Beyond it, the oldest request's nonce is no longer accepted.
 const OUTSTANDING_REQUESTS_MAX: usize = 32;
 /// The initial size limit for responses. It doubles after a fast sync and is halved after a slow sync, which adapts
 /// it to the link.
 const INITIAL_SYNC_RESPONSE_BYTES: usize = 32 * 1024;
+/// The lowest value to which slow syncs reduce that limit.
 const SYNC_RESPONSE_BYTES_MIN: usize = 4 * 1024;
 
-/// A connection that this node has opened.
+/// The kind of message that carried a summary.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SummarySource {
+    Ack,
+    PushPull,
+}
+
+/// Exponential backoff between the syncs that differing digests trigger.
+#[derive(Debug, Clone, Copy)]
+struct MismatchBackoff {
+    last_triggered_at: Instant,
+    delay: Duration,
+}
+
+/// A sync connection that this node has opened.
 #[derive(Debug)]
 struct OutboundSync {
     stream: StreamId,
@@ -50,27 +65,28 @@ struct OutboundSync {
     started_at: Instant,
     /// The peer's request, if the purpose of this connection is to respond to it.
     peer_request: Option<SyncRequest>,
-    /// Whether this node opens another connection if the peer's reply contains a request of its own. False if this
+    /// Whether this node opens another connection if the peer's message contains a request of its own. False if this
     /// connection has already carried a complete response. This keeps two nodes from syncing back and forth without
     /// progress.
     allows_follow_up: bool,
-    /// The last event that this node had sent when it wrote the request. The reply shows whether the peer has that
-    /// event.
+    /// The last event that this node had sent when it wrote the request. The peer's message shows whether the peer
+    /// has that event.
     last_local_event: Option<EventId>,
 }
 
 /// The sync connections of this node, and the state that triggers new ones.
 #[derive(Debug)]
 pub(super) struct SyncScheduler {
-    attempts: Vec<OutboundSync>,
+    outbound_syncs: Vec<OutboundSync>,
+    /// The requests that await a response, oldest first.
     outstanding_requests: VecDeque<OutstandingRequest>,
     /// The member that sent the last summary. It is the first choice for repairs, because it was reachable a moment
     /// ago. It also changes with every probe, which spreads the load.
     last_summary_sender: Option<NodeName>,
     /// The member to sync with as soon as possible.
     next_sync_peer: Option<NodeName>,
-    /// When a differing summary last triggered a sync, and the backoff until the next time.
-    digest_mismatch_backoff: Option<(Instant, Duration)>,
+    /// Limits the syncs that differing summaries trigger. `None` while the digests agree.
+    digest_mismatch_backoff: Option<MismatchBackoff>,
     /// The time from request to response in the last successful sync.
     last_rtt: Duration,
     /// The current size limit for responses, in bytes.
@@ -78,7 +94,7 @@ pub(super) struct SyncScheduler {
     /// Whether the last attempt has failed, and no response has arrived since.
     has_connection_failed: bool,
     /// The last period during which this node was stalled or suspended.
-    stall: Option<RangeInclusive<Millis>>,
+    last_stall: Option<RangeInclusive<Millis>>,
     /// The latest event of this node that another member is known to have received.
     last_confirmed_event: Option<EventId>,
     /// While this node is leaving: the retry state for getting another member to confirm this node's last events.
@@ -86,7 +102,7 @@ pub(super) struct SyncScheduler {
     handover: Option<GapRepair>,
     /// Number of syncs that this node has opened.
     pub(super) opened_count: u64,
-    /// Number of those syncs that ended without a valid reply.
+    /// Number of syncs that closed without a valid response.
     pub(super) failed_count: u64,
 }
 
@@ -101,7 +117,7 @@ fn last_local_event(inbox: &EventInbox) -> Option<EventId> {
 impl SyncScheduler {
     pub(super) const fn new() -> Self {
         Self {
-            attempts: Vec::new(),
+            outbound_syncs: Vec::new(),
             outstanding_requests: VecDeque::new(),
             last_summary_sender: None,
             next_sync_peer: None,
@@ -109,7 +125,7 @@ impl SyncScheduler {
             last_rtt: Duration::ZERO,
             response_bytes_max: INITIAL_SYNC_RESPONSE_BYTES,
             has_connection_failed: false,
-            stall: None,
+            last_stall: None,
             last_confirmed_event: None,
             handover: None,
             opened_count: 0,
@@ -118,7 +134,7 @@ impl SyncScheduler {
     }
 
     /// Whether peers should open a sync with this node. That is the case if this node cannot open connections, or if
-    /// its cluster is encrypted and it still lacks verified floors (the lowest Lamport times to accept), which a
+    /// its cluster is encrypted and it still lacks verified minimum Lamport times (the lowest that it accepts), which a
     /// sync response supplies.
     pub(super) fn wants_sync(&self, cx: &SerfContext, history: &LamportHistory) -> bool {
         self.has_connection_failed
@@ -138,40 +154,43 @@ impl SyncScheduler {
         inbox: &mut EventInbox,
         peer: &NodeName,
         summary: &CursorSummary,
-        is_push_pull: bool,
+        source: SummarySource,
     ) {
         self.last_summary_sender = Some(peer.clone());
-        for head in &summary.recent_cursors {
-            if inbox.raise_high_watermark(cx, *head) {
-                inbox.update_origin_state(cx, head.origin);
+        for cursor in &summary.recent_cursors {
+            if inbox.try_raise_high_watermark(cx, *cursor) {
+                inbox.update_origin_state(cx, cursor.origin);
             }
         }
         let timing = cx.gossip.timing();
-        let listed_origins = summary.recent_cursors.iter().map(|head| head.origin);
+        let listed_origins = summary.recent_cursors.iter().map(|cursor| cursor.origin);
         let is_backoff_expired = self
             .digest_mismatch_backoff
-            .is_none_or(|(at, backoff)| at + backoff <= cx.now);
+            .is_none_or(|backoff| backoff.last_triggered_at + backoff.delay <= cx.now);
         let is_digest_equal = inbox.log.digest(listed_origins) == summary.digest;
-        // The summary confirms local events in two ways: explicitly, by listing a head for the local origin, or
+        // The summary confirms local events in two ways: explicitly, by listing the cursor for this node's origin, or
         // implicitly, by a digest that shows that all unlisted cursors are equal.
         if let Some(last_event) = last_local_event(inbox) {
             match summary
                 .recent_cursors
                 .iter()
-                .find(|head| head.origin == last_event.origin)
+                .find(|cursor| cursor.origin == last_event.origin)
             {
-                Some(head) => self.record_confirmation(*head),
+                Some(cursor) => self.record_confirmation(*cursor),
                 None if is_digest_equal => self.record_confirmation(last_event),
                 None => {}
             }
         }
         if is_digest_equal {
             self.digest_mismatch_backoff = None;
-        } else if is_backoff_expired || is_push_pull {
-            let backoff = self
+        } else if is_backoff_expired || source == SummarySource::PushPull {
+            let delay = self
                 .digest_mismatch_backoff
-                .map_or(timing.probe_interval, |(_, backoff)| 2 * backoff);
-            self.digest_mismatch_backoff = Some((cx.now, backoff.min(timing.push_pull_interval)));
+                .map_or(timing.probe_interval, |backoff| 2 * backoff.delay);
+            self.digest_mismatch_backoff = Some(MismatchBackoff {
+                last_triggered_at: cx.now,
+                delay: delay.min(timing.push_pull_interval),
+            });
             self.next_sync_peer = Some(peer.clone());
         }
         if summary.wants_sync {
@@ -182,13 +201,13 @@ impl SyncScheduler {
     /// Records that this node was stalled from `started_at` until now. Outstanding requests are invalidated, because
     /// the ages in their responses are out of date.
     pub(super) fn handle_stall(&mut self, cx: &SerfContext, started_at: Millis) {
-        self.stall = Some(started_at..=now_millis(cx));
+        self.last_stall = Some(started_at..=now_millis(cx));
         self.outstanding_requests.clear();
         self.digest_mismatch_backoff = None;
     }
 
     pub(super) const fn last_stall(&self) -> Option<&RangeInclusive<Millis>> {
-        self.stall.as_ref()
+        self.last_stall.as_ref()
     }
 
     /// Starts or stops syncing until a member has all events of this node.
@@ -200,11 +219,13 @@ impl SyncScheduler {
 
     /// Number of this node's last events that no other member is known to have.
     pub(super) fn unconfirmed_event_count(&self, inbox: &EventInbox) -> u64 {
-        last_local_event(inbox).map_or(0, |last| {
+        last_local_event(inbox).map_or(0, |last_event| {
             let confirmed = self
                 .last_confirmed_event
-                .filter(|id| id.origin == last.origin);
-            last.seq.saturating_sub(confirmed.map_or(0, |id| id.seq))
+                .filter(|id| id.origin == last_event.origin);
+            last_event
+                .seq
+                .saturating_sub(confirmed.map_or(0, |id| id.seq))
         })
     }
 
@@ -229,10 +250,10 @@ impl SyncScheduler {
             .chain(self.next_sync_peer.as_ref().map(|_| cx.now))
             .min()?;
         let hedge_delay = 2 * (cx.gossip.timing().probe_interval + self.last_rtt);
-        match self.attempts.last() {
+        match self.outbound_syncs.last() {
             None => Some(deadline),
-            Some(_) if self.attempts.len() >= CONCURRENT_SYNCS_MAX => None,
-            Some(attempt) => Some(deadline.max(attempt.started_at + hedge_delay)),
+            Some(_) if self.outbound_syncs.len() >= CONCURRENT_SYNCS_MAX => None,
+            Some(sync) => Some(deadline.max(sync.started_at + hedge_delay)),
         }
     }
 
@@ -257,16 +278,17 @@ impl SyncScheduler {
             }
         });
         // A sync covers all origins, so it counts as a repair attempt for every gap.
-        let delay = reorder_delay(cx);
+        let retry_delay_min = reorder_delay(cx);
         for gap in inbox.gaps.unordered_values_mut().chain(&mut self.handover) {
-            gap.back_off(cx.now, delay);
+            gap.back_off(cx.now, retry_delay_min);
         }
         if let Some(peer) = peer {
             self.open_sync_stream(cx, peer, None);
         }
     }
 
-    /// Chooses the peer for repairing a gap, preferring peers that have not sent a NACK.
+    /// Picks the peer for repairing a gap, preferring peers that have not already reported lacking the event (a
+    /// NACK). Each failed attempt moves on to the next candidate.
     fn pick_repair_peer(
         &self,
         cx: &mut SerfContext,
@@ -274,7 +296,7 @@ impl SyncScheduler {
         sender: Option<&NodeName>,
     ) -> Option<NodeName> {
         let random_peers = cx.gossip.pick_serfling_members(NACK_QUORUM);
-        let random_peers = random_peers.iter().map(|node| &node.name);
+        let random_peers = random_peers.iter().map(|member| &member.name);
         let preferred = self.last_summary_sender.iter().chain(sender);
         let preferred =
             preferred.filter(|name| ***name != *cx.config.name && cx.gossip.is_serfling(name));
@@ -299,12 +321,14 @@ impl SyncScheduler {
         peer: NodeName,
         peer_request: Option<SyncRequest>,
     ) {
-        let Some(node) = cx.gossip.live_member(&peer) else {
+        let Some(member) = cx.gossip.live_member(&peer) else {
             return;
         };
         self.opened_count += 1;
-        self.attempts.push(OutboundSync {
-            stream: cx.gossip.open_delegate_request(cx.now, node.socket_addr()),
+        self.outbound_syncs.push(OutboundSync {
+            stream: cx
+                .gossip
+                .open_delegate_request(cx.now, member.socket_addr()),
             peer,
             started_at: cx.now,
             peer_request,
@@ -317,9 +341,9 @@ impl SyncScheduler {
 /// Sending and handling sync messages.
 impl SyncScheduler {
     /// Builds a request, and remembers its nonce so that the response is accepted.
-    fn new_request(&mut self, cx: &mut SerfContext, inbox: &EventInbox) -> SyncRequest {
+    fn register_request(&mut self, cx: &mut SerfContext, inbox: &EventInbox) -> SyncRequest {
         let margin = reorder_delay(cx) + 2 * self.last_rtt;
-        // Leave most of the message size limit for offers and framing.
+        // Leave most of the message size limit for the available ranges and framing.
         let bytes_max = self
             .response_bytes_max
             .min(cx.gossip.memory_budget().stream_message_bytes_max() / 4);
@@ -330,7 +354,7 @@ impl SyncScheduler {
         self.outstanding_requests.push_back(OutstandingRequest {
             nonce: request.nonce,
             sent_at: cx.now,
-            max_age_ms: request.max_age_millis,
+            max_age_millis: request.max_age_millis,
         });
         request
     }
@@ -344,27 +368,34 @@ impl SyncScheduler {
         history: &LamportHistory,
         stream: StreamId,
     ) {
-        let request = self.new_request(cx, inbox);
+        let request = self.register_request(cx, inbox);
         let unconfirmed_count = self.unconfirmed_event_count(inbox);
-        let Some(attempt) = self
-            .attempts
+        let Some(sync) = self
+            .outbound_syncs
             .iter_mut()
-            .find(|attempt| attempt.stream == stream)
+            .find(|sync| sync.stream == stream)
         else {
             return;
         };
-        let peer_request = attempt.peer_request.take();
+        let peer_request = sync.peer_request.take();
         let response = peer_request.map(|request| {
-            let stall = self.stall.as_ref();
-            reconcile::build_sync_response(cx, inbox, history, &request, stall, unconfirmed_count)
+            let last_stall = self.last_stall.as_ref();
+            reconcile::build_sync_response(
+                cx,
+                inbox,
+                history,
+                &request,
+                last_stall,
+                unconfirmed_count,
+            )
         });
-        attempt.allows_follow_up = response
+        sync.allows_follow_up = response
             .as_ref()
             .is_none_or(|response| response.is_truncated);
-        attempt.last_local_event = last_local_event(inbox);
+        sync.last_local_event = last_local_event(inbox);
         let message = SyncMessage {
             from: cx.config.name.as_str().into(),
-            to: (*attempt.peer).into(),
+            to: (*sync.peer).into(),
             request: Some(request),
             response,
         };
@@ -394,8 +425,8 @@ impl SyncScheduler {
                 "the event sync is for another node",
             );
         }
-        if self.handle_response(cx, inbox, history, &message) {
-            // Deliver the events first, so that the reply does not request them again.
+        if self.apply_response(cx, inbox, history, &message) == SyncProgress::Advanced {
+            // Deliver the events first, so that this node does not request them again.
             inbox.deliver_ready(cx, history);
         }
         let is_behind = message
@@ -403,10 +434,13 @@ impl SyncScheduler {
             .as_ref()
             .is_some_and(|request| reconcile::is_behind_requester(inbox, request));
         let request =
-            (is_behind || self.wants_sync(cx, history)).then(|| self.new_request(cx, inbox));
+            (is_behind || self.wants_sync(cx, history)).then(|| self.register_request(cx, inbox));
         let peer_request = message.request.as_ref();
-        let (stall, unconfirmed_count) = (self.stall.as_ref(), self.unconfirmed_event_count(inbox));
-        let reply = SyncMessage {
+        let (last_stall, unconfirmed_count) = (
+            self.last_stall.as_ref(),
+            self.unconfirmed_event_count(inbox),
+        );
+        let local_message = SyncMessage {
             from: cx.config.name.as_str().into(),
             to: message.from,
             request,
@@ -416,37 +450,38 @@ impl SyncScheduler {
                     inbox,
                     history,
                     request,
-                    stall,
+                    last_stall,
                     unconfirmed_count,
                 )
             }),
         };
-        let reply = reply.encode();
-        cx.gossip.write_delegate_message(cx.now, stream, &reply);
+        let local_message = local_message.encode();
+        cx.gossip
+            .write_delegate_message(cx.now, stream, &local_message);
     }
 
-    /// Handles the reply on an outgoing connection. `reply` is `None` if the connection failed.
-    pub(super) fn handle_reply(
+    /// Handles the peer's message on an outgoing connection. `peer_message` is `None` if the connection failed.
+    pub(super) fn handle_response(
         &mut self,
         cx: &mut SerfContext,
         inbox: &mut EventInbox,
         history: &mut LamportHistory,
         stream: StreamId,
-        reply: Option<&[u8]>,
+        peer_message: Option<&[u8]>,
     ) {
         let Some(index) = self
-            .attempts
+            .outbound_syncs
             .iter()
-            .position(|attempt| attempt.stream == stream)
+            .position(|sync| sync.stream == stream)
         else {
             return;
         };
-        let attempt = self.attempts.remove(index);
-        let reply = reply.and_then(SyncMessage::decode);
-        let Some(reply) = reply.filter(|reply| {
-            *reply.from == *attempt.peer && self.responds_to_outstanding_request(reply)
+        let sync = self.outbound_syncs.remove(index);
+        let peer_message = peer_message.and_then(SyncMessage::decode);
+        let Some(peer_message) = peer_message.filter(|peer_message| {
+            *peer_message.from == *sync.peer && self.responds_to_outstanding_request(peer_message)
         }) else {
-            debug!("serf: Event sync with {} failed", attempt.peer);
+            debug!("serf: Event sync with {} failed", sync.peer);
             self.failed_count += 1;
             self.has_connection_failed = true;
             for gap in inbox.gaps.unordered_values_mut().chain(&mut self.handover) {
@@ -454,20 +489,24 @@ impl SyncScheduler {
             }
             return;
         };
-        let has_progress = self.handle_response(cx, inbox, history, &reply);
-        if has_progress && reply.response.is_some_and(|response| response.is_truncated) {
-            self.next_sync_peer = Some(attempt.peer.clone());
+        let progress = self.apply_response(cx, inbox, history, &peer_message);
+        if progress == SyncProgress::Advanced
+            && peer_message
+                .response
+                .is_some_and(|response| response.is_truncated)
+        {
+            self.next_sync_peer = Some(sync.peer.clone());
         }
         // A peer that sends no request of its own has all events of this node.
         let peer_has_event = |last_event: &EventId| {
-            let request = reply.request.as_ref();
+            let request = peer_message.request.as_ref();
             request.is_none_or(|request| request.cursor(last_event.origin) >= Some(last_event.seq))
         };
-        if let Some(last_event) = attempt.last_local_event.filter(peer_has_event) {
+        if let Some(last_event) = sync.last_local_event.filter(peer_has_event) {
             self.record_confirmation(last_event);
         }
-        if attempt.allows_follow_up && reply.request.is_some() {
-            self.open_sync_stream(cx, attempt.peer, reply.request);
+        if sync.allows_follow_up && peer_message.request.is_some() {
+            self.open_sync_stream(cx, sync.peer, peer_message.request);
         }
     }
 
@@ -479,24 +518,24 @@ impl SyncScheduler {
             .any(|request| Some(request.nonce) == nonce)
     }
 
-    /// Applies the response in a message if it echoes an outstanding nonce. Returns whether it contained deliverable
-    /// events.
-    fn handle_response(
+    /// Applies the response in a message if it echoes an outstanding nonce, and adapts the response size limit to the
+    /// round-trip time.
+    fn apply_response(
         &mut self,
         cx: &mut SerfContext,
         inbox: &mut EventInbox,
         history: &mut LamportHistory,
         message: &SyncMessage<'_>,
-    ) -> bool {
+    ) -> SyncProgress {
         let Some(response) = &message.response else {
-            return false;
+            return SyncProgress::NoProgress;
         };
         let index = self
             .outstanding_requests
             .iter()
             .position(|request| request.nonce == response.nonce);
         let Some(request) = index.and_then(|index| self.outstanding_requests.remove(index)) else {
-            return false;
+            return SyncProgress::NoProgress;
         };
         self.has_connection_failed = false;
         self.last_rtt = cx
@@ -513,6 +552,6 @@ impl SyncScheduler {
             response_bytes_max.clamp(SYNC_RESPONSE_BYTES_MIN, SYNC_RESPONSE_BYTES_MAX);
         history.adopt_min_ltimes(cx.now, &response.min_ltimes, MinLtimeTrust::Verified);
         inbox.handle_peer_contact(cx);
-        reconcile::apply_sync_response(cx, inbox, history, (&message.from, request), response)
+        reconcile::apply_sync_response(cx, inbox, history, &message.from, request, response)
     }
 }

@@ -24,8 +24,8 @@ pub(super) const RECENT_CURSORS_MAX: usize = 8;
 pub(super) const ORIGINS_MAX: usize = 8192;
 /// Maximum number of events in a response.
 pub(super) const RESPONSE_EVENTS_MAX: usize = 2048;
-/// Maximum number of items in a sync message: a cursor and an offer per origin, the events, and 64 items for the
-/// headers and query samples.
+/// Maximum number of items in a sync message: a cursor and an available range per origin, the events, and 64 items
+/// for the headers and query samples.
 const SYNC_ITEMS_MAX: usize = 2 * ORIGINS_MAX + RESPONSE_EVENTS_MAX + 64;
 
 /// Identifies an event: its origin, and its position among the origin's events, counted from 1.
@@ -36,16 +36,16 @@ pub(super) struct EventId {
 }
 
 impl EventId {
-    /// Appends the records of an event. The first event of an origin also names the sender.
-    pub(super) fn encode(self, sender: &str, records: &mut Vec<u8>) {
-        push_uint_extension(records, ExtensionType::EventId, &[self.origin, self.seq]);
+    /// Appends the ID as an extension record. The first event of an origin also carries the sender's name.
+    pub(super) fn encode(self, sender: &str, extensions: &mut Vec<u8>) {
+        push_uint_extension(extensions, ExtensionType::EventId, &[self.origin, self.seq]);
         if self.seq == 1 {
-            push_sender_extension(records, sender);
+            push_sender_extension(extensions, sender);
         }
     }
 
-    pub(super) fn decode(records: Extensions<'_>) -> Option<Self> {
-        Self::decode_record_value(records.get(ExtensionType::EventId)?)
+    pub(super) fn decode(extensions: Extensions<'_>) -> Option<Self> {
+        Self::decode_record_value(extensions.get(ExtensionType::EventId)?)
     }
 
     /// Decodes the value of an `EventId` or `RecentCursor` record.
@@ -55,14 +55,16 @@ impl EventId {
     }
 }
 
-/// Appends a record with the name of the sending node.
-pub(in crate::serf) fn push_sender_extension(records: &mut Vec<u8>, name: &str) {
-    push_extension(records, ExtensionType::Sender, &lossless::to_bytes(name));
+/// Appends an extension record with the name of the sending node.
+pub(in crate::serf) fn push_sender_extension(extensions: &mut Vec<u8>, name: &str) {
+    push_extension(extensions, ExtensionType::Sender, &lossless::to_bytes(name));
 }
 
-/// Decodes the node name in the records of an event, a state or a challenge response.
-pub(in crate::serf) fn decode_sender(records: Extensions<'_>) -> Option<Cow<'_, str>> {
-    records.get(ExtensionType::Sender).map(lossless::from_bytes)
+/// Decodes the node name in the extension records of an event, a push/pull state or a challenge response.
+pub(in crate::serf) fn decode_sender(extensions: Extensions<'_>) -> Option<Cow<'_, str>> {
+    extensions
+        .get(ExtensionType::Sender)
+        .map(lossless::from_bytes)
 }
 
 /// A summary of a node's cursors, which acks and push/pull states carry. A summary may be a replayed message, so the
@@ -78,28 +80,32 @@ pub(super) struct CursorSummary {
 }
 
 impl CursorSummary {
-    /// Appends the records. A node that has never seen an event adds none.
-    pub(super) fn encode(&self, records: &mut Vec<u8>) {
-        for head in &self.recent_cursors {
+    /// Appends the summary as extension records. Empty fields are omitted, so a cluster without events pays nothing.
+    pub(super) fn encode(&self, extensions: &mut Vec<u8>) {
+        for cursor in &self.recent_cursors {
             push_uint_extension(
-                records,
+                extensions,
                 ExtensionType::RecentCursor,
-                &[head.origin, head.seq],
+                &[cursor.origin, cursor.seq],
             );
         }
         if self.digest != 0 {
-            push_uint_extension(records, ExtensionType::CursorDigest, &[self.digest.into()]);
+            push_uint_extension(
+                extensions,
+                ExtensionType::CursorDigest,
+                &[self.digest.into()],
+            );
         }
         if self.wants_sync {
-            push_extension(records, ExtensionType::SyncRequest, &[]);
+            push_extension(extensions, ExtensionType::SyncRequest, &[]);
         }
     }
 
-    pub(super) fn decode(records: Extensions<'_>) -> Self {
-        let recent_cursors = records
+    pub(super) fn decode(extensions: Extensions<'_>) -> Self {
+        let recent_cursors = extensions
             .get_all(ExtensionType::RecentCursor)
             .take(RECENT_CURSORS_MAX);
-        let digest = records
+        let digest = extensions
             .get(ExtensionType::CursorDigest)
             .and_then(read_uints);
         Self {
@@ -107,7 +113,7 @@ impl CursorSummary {
                 .filter_map(EventId::decode_record_value)
                 .collect(),
             digest: digest.map_or(0, |[digest]| digest as u32),
-            wants_sync: records.get(ExtensionType::SyncRequest).is_some(),
+            wants_sync: extensions.get(ExtensionType::SyncRequest).is_some(),
         }
     }
 }
@@ -126,13 +132,14 @@ pub(super) struct SyncRequest {
 }
 
 impl SyncRequest {
+    /// The requester's cursor for `origin`, if it has one.
     pub(super) fn cursor(&self, origin: OriginId) -> Option<u64> {
         let index = self.cursors.binary_search_by_key(&origin, |(id, _)| *id);
         Some(self.cursors.get(index.ok()?)?.1)
     }
 }
 
-/// The range of events that the responder can supply for one origin. A response has an offer for each origin of
+/// The range of events that the responder can supply for one origin. A response has one range for each origin for
 /// which the responder has newer events than the requester.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct AvailableRange<'a> {
@@ -141,8 +148,8 @@ pub(super) struct AvailableRange<'a> {
     pub(super) last_seq: u64,
     /// The first event that the responder retains.
     pub(super) first_retained_seq: u64,
-    /// The sequence number just before the first offered event. A requester without a cursor adopts `prev_seq` as its
-    /// cursor if event `prev_seq` is stale.
+    /// The sequence number just before the first event that the responder sends. A requester without a cursor adopts
+    /// `prev_seq` as its cursor if event `prev_seq` is stale.
     pub(super) prev_seq: u64,
     /// A lower bound on the age of event `prev_seq`, in milliseconds.
     pub(super) prev_age_millis: u64,
@@ -158,7 +165,7 @@ pub(super) struct SyncResponse<'a> {
     pub(super) nonce: u64,
     /// The lowest Lamport times that the requester should accept if it has just started.
     pub(super) min_ltimes: MinLamportTimes,
-    /// Whether some offered events did not fit.
+    /// Whether some available events did not fit, so that the requester should sync again.
     pub(super) is_truncated: bool,
     pub(super) ranges: Vec<AvailableRange<'a>>,
     /// Encoded events in Lamport order, each with its age in milliseconds.
@@ -168,6 +175,7 @@ pub(super) struct SyncResponse<'a> {
 /// The single message that each end of a sync connection sends.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct SyncMessage<'a> {
+    /// The name of the node that sends the message.
     pub(super) from: Cow<'a, str>,
     /// The intended receiver. Another node may have taken over its address.
     pub(super) to: Cow<'a, str>,
@@ -176,7 +184,7 @@ pub(super) struct SyncMessage<'a> {
 }
 
 /// The types of the items in a sync message.
-mod item {
+mod item_type {
     pub(super) const FROM: u8 = 1;
     pub(super) const TO: u8 = 2;
     pub(super) const REQUEST: u8 = 3;
@@ -187,36 +195,37 @@ mod item {
     pub(super) const RECENT_QUERY: u8 = 8;
 }
 
-/// Writes items. An item is a type byte followed by a MessagePack string, which contains integers and optionally a
-/// nested string.
+/// Writes the items of a sync message. An item is a type byte followed by its content, wrapped in a MessagePack
+/// string so that a reader can skip unknown types. The content is a list of integers, optionally followed by a byte
+/// string.
 struct SyncItemWriter {
     out: Vec<u8>,
     /// Scratch buffer for the content of the current item.
-    value: Vec<u8>,
+    content: Vec<u8>,
 }
 
 impl SyncItemWriter {
-    fn push(&mut self, kind: u8, numbers: &[u64], string: Option<&[u8]>) {
-        self.value.clear();
-        let mut value = RawWriter(&mut self.value);
-        for number in numbers {
-            value.uint(*number);
+    fn push(&mut self, item_type: u8, uints: &[u64], trailing_bytes: Option<&[u8]>) {
+        self.content.clear();
+        let mut writer = RawWriter(&mut self.content);
+        for uint in uints {
+            writer.uint(*uint);
         }
-        if let Some(string) = string {
-            value.bytes(string);
+        if let Some(trailing_bytes) = trailing_bytes {
+            writer.bytes(trailing_bytes);
         }
-        self.out.push(kind);
-        RawWriter(&mut self.out).bytes(&self.value);
+        self.out.push(item_type);
+        RawWriter(&mut self.out).bytes(&self.content);
     }
 }
 
-/// Reads `N` numbers and the string after them.
-fn read_uints_and_bytes<const N: usize>(mut value: &[u8]) -> Option<([u64; N], &[u8])> {
-    let mut numbers = [0; N];
-    for number in &mut numbers {
-        *number = read_int(&mut value).ok()?;
+/// Decodes the content of an item that consists of `N` integers and a byte string.
+fn read_uints_and_bytes<const N: usize>(mut content: &[u8]) -> Option<([u64; N], &[u8])> {
+    let mut uints = [0; N];
+    for uint in &mut uints {
+        *uint = read_int(&mut content).ok()?;
     }
-    Some((numbers, split_text(value)?.0))
+    Some((uints, split_text(content)?.0))
 }
 
 fn decode_node_name(bytes: &[u8]) -> Option<Cow<'_, str>> {
@@ -225,40 +234,46 @@ fn decode_node_name(bytes: &[u8]) -> Option<Cow<'_, str>> {
 
 impl<'a> SyncMessage<'a> {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let (out, value) = Default::default();
-        let mut writer = SyncItemWriter { out, value };
-        writer.push(item::FROM, &[], Some(&lossless::to_bytes(&self.from)));
-        writer.push(item::TO, &[], Some(&lossless::to_bytes(&self.to)));
+        let mut writer = SyncItemWriter {
+            out: Vec::new(),
+            content: Vec::new(),
+        };
+        writer.push(item_type::FROM, &[], Some(&lossless::to_bytes(&self.from)));
+        writer.push(item_type::TO, &[], Some(&lossless::to_bytes(&self.to)));
         if let Some(request) = &self.request {
-            let numbers = [request.nonce, request.max_age_millis, request.bytes_max];
-            writer.push(item::REQUEST, &numbers, None);
+            let uints = [request.nonce, request.max_age_millis, request.bytes_max];
+            writer.push(item_type::REQUEST, &uints, None);
             for (origin, seq) in &request.cursors {
-                writer.push(item::CURSOR, &[*origin, *seq], None);
+                writer.push(item_type::CURSOR, &[*origin, *seq], None);
             }
         }
         if let Some(response) = &self.response {
             let MinLamportTimes { event, query, .. } = response.min_ltimes;
-            let numbers = [response.nonce, event, query, response.is_truncated.into()];
-            writer.push(item::RESPONSE, &numbers, None);
+            let uints = [response.nonce, event, query, response.is_truncated.into()];
+            writer.push(item_type::RESPONSE, &uints, None);
             for sample in &response.min_ltimes.recent_queries {
-                writer.push(item::RECENT_QUERY, &[sample.age_millis, sample.ltime], None);
-            }
-            for offer in &response.ranges {
-                let numbers = [
-                    offer.origin,
-                    offer.last_seq,
-                    offer.first_retained_seq,
-                    offer.prev_seq,
-                    offer.prev_age_millis,
-                ];
                 writer.push(
-                    item::AVAILABLE_RANGE,
-                    &numbers,
-                    Some(&lossless::to_bytes(&offer.sender_name)),
+                    item_type::RECENT_QUERY,
+                    &[sample.age_millis, sample.ltime],
+                    None,
                 );
             }
-            for (age, event) in &response.events {
-                writer.push(item::EVENT, &[*age], Some(event));
+            for range in &response.ranges {
+                let uints = [
+                    range.origin,
+                    range.last_seq,
+                    range.first_retained_seq,
+                    range.prev_seq,
+                    range.prev_age_millis,
+                ];
+                writer.push(
+                    item_type::AVAILABLE_RANGE,
+                    &uints,
+                    Some(&lossless::to_bytes(&range.sender_name)),
+                );
+            }
+            for (age_millis, event) in &response.events {
+                writer.push(item_type::EVENT, &[*age_millis], Some(event));
             }
         }
         writer.out
@@ -268,40 +283,41 @@ impl<'a> SyncMessage<'a> {
     pub(super) fn decode(mut bytes: &'a [u8]) -> Option<Self> {
         let mut message = Self::default();
         for _ in 0..SYNC_ITEMS_MAX {
-            let Some((kind, rest)) = bytes.split_first() else {
+            let Some((item_type, after_type)) = bytes.split_first() else {
+                // `SyncRequest::cursor` uses a binary search, and the peer's order is untrusted.
                 if let Some(request) = &mut message.request {
                     request.cursors.sort();
                 }
                 return Some(message);
             };
-            let value;
-            (value, bytes) = split_text(rest)?;
-            message.decode_item(*kind, value)?;
+            let content;
+            (content, bytes) = split_text(after_type)?;
+            message.decode_item(*item_type, content)?;
         }
         None
     }
 
     /// Adds one item to the message. Returns `None` if the item is malformed, or precedes the request or response
     /// that it belongs to.
-    fn decode_item(&mut self, kind: u8, value: &'a [u8]) -> Option<()> {
-        match kind {
-            item::FROM => self.from = decode_node_name(split_text(value)?.0)?,
-            item::TO => self.to = decode_node_name(split_text(value)?.0)?,
-            item::REQUEST => {
-                let [nonce, max_age, bytes_max] = read_uints(value)?;
+    fn decode_item(&mut self, item_type: u8, content: &'a [u8]) -> Option<()> {
+        match item_type {
+            item_type::FROM => self.from = decode_node_name(split_text(content)?.0)?,
+            item_type::TO => self.to = decode_node_name(split_text(content)?.0)?,
+            item_type::REQUEST => {
+                let [nonce, max_age_millis, bytes_max] = read_uints(content)?;
                 self.request = Some(SyncRequest {
                     nonce,
-                    max_age_millis: max_age,
+                    max_age_millis,
                     bytes_max,
                     cursors: Vec::new(),
                 });
             }
-            item::CURSOR => {
-                let [origin, seq] = read_uints(value).filter(|[_, seq]| *seq <= SEQ_MAX)?;
+            item_type::CURSOR => {
+                let [origin, seq] = read_uints(content).filter(|[_, seq]| *seq <= SEQ_MAX)?;
                 self.request.as_mut()?.cursors.push((origin, seq));
             }
-            item::RESPONSE => {
-                let [nonce, event, query, is_truncated] = read_uints(value)?;
+            item_type::RESPONSE => {
+                let [nonce, event, query, is_truncated] = read_uints(content)?;
                 self.response = Some(SyncResponse {
                     nonce,
                     min_ltimes: MinLamportTimes {
@@ -313,35 +329,41 @@ impl<'a> SyncMessage<'a> {
                     ..SyncResponse::default()
                 });
             }
-            item::RECENT_QUERY => {
-                let [age, ltime] = read_uints(value)?;
+            item_type::RECENT_QUERY => {
+                let [age_millis, ltime] = read_uints(content)?;
                 let samples = &mut self.response.as_mut()?.min_ltimes.recent_queries;
                 if samples.len() < QUERY_SAMPLES_MAX {
-                    samples.push(QuerySample {
-                        age_millis: age,
-                        ltime,
-                    });
+                    samples.push(QuerySample { age_millis, ltime });
                 }
             }
-            item::AVAILABLE_RANGE => {
-                let ([origin, last_seq, first_retained, base, base_age], name) =
-                    read_uints_and_bytes(value)?;
-                let is_valid =
-                    base <= last_seq && last_seq <= SEQ_MAX && first_retained <= base + 1;
-                let offer = AvailableRange {
+            item_type::AVAILABLE_RANGE => {
+                let (
+                    [
+                        origin,
+                        last_seq,
+                        first_retained_seq,
+                        prev_seq,
+                        prev_age_millis,
+                    ],
+                    name,
+                ) = read_uints_and_bytes(content)?;
+                let is_valid = prev_seq <= last_seq
+                    && last_seq <= SEQ_MAX
+                    && first_retained_seq <= prev_seq + 1;
+                let range = AvailableRange {
                     origin,
                     last_seq,
-                    first_retained_seq: first_retained,
-                    prev_seq: base,
-                    prev_age_millis: base_age,
+                    first_retained_seq,
+                    prev_seq,
+                    prev_age_millis,
                     sender_name: decode_node_name(name).filter(|_| is_valid)?,
                 };
-                self.response.as_mut()?.ranges.push(offer);
+                self.response.as_mut()?.ranges.push(range);
             }
-            item::EVENT => {
-                let ([age], event) = read_uints_and_bytes(value)?;
+            item_type::EVENT => {
+                let ([age_millis], event) = read_uints_and_bytes(content)?;
                 let events = &mut self.response.as_mut()?.events;
-                (events.len() < RESPONSE_EVENTS_MAX).then(|| events.push((age, event)))?;
+                (events.len() < RESPONSE_EVENTS_MAX).then(|| events.push((age_millis, event)))?;
             }
             _ => {}
         }
@@ -355,6 +377,7 @@ mod tests {
 
     use super::*;
 
+    /// A message that contains every item type.
     fn sample_message() -> SyncMessage<'static> {
         SyncMessage {
             from: "a".into(),
@@ -390,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn sync_message_matches_its_test_vector() {
+    fn sync_message_matches_test_vector_and_skips_unknown_items() {
         let bytes = b"\x01\xa2\xa1a\x02\xa2\xa1b\x03\xa3\x01\x02\x03\x04\xa2\x04\x05\
             \x05\xa4\x06\x07\x08\x01\x08\xa2\x0f\x03\x06\xa7\x09\x0c\x0a\x0b\x0d\xa1c\x07\xa3\x0e\xa1e";
         assert_eq!(sample_message().encode(), bytes);
@@ -403,25 +426,25 @@ mod tests {
     }
 
     #[test]
-    fn event_id_and_summary_match_their_test_vectors() {
+    fn event_id_and_summary_match_test_vectors() {
         let id = EventId {
             origin: 300,
             seq: 1,
         };
-        let mut records = Vec::new();
-        id.encode("n1", &mut records);
-        assert_eq!(records, b"\x10\x04\xcd\x01\x2c\x01\x11\x02n1");
-        assert_eq!(EventId::decode(Extensions::new(&records)), Some(id));
+        let mut extensions = Vec::new();
+        id.encode("n1", &mut extensions);
+        assert_eq!(extensions, b"\x10\x04\xcd\x01\x2c\x01\x11\x02n1");
+        assert_eq!(EventId::decode(Extensions::new(&extensions)), Some(id));
 
         let summary = CursorSummary {
             recent_cursors: vec![id],
             digest: 5,
             wants_sync: true,
         };
-        records.clear();
-        summary.encode(&mut records);
-        assert_eq!(records, b"\x14\x04\xcd\x01\x2c\x01\x15\x01\x05\x16\x00");
-        assert_eq!(CursorSummary::decode(Extensions::new(&records)), summary);
+        extensions.clear();
+        summary.encode(&mut extensions);
+        assert_eq!(extensions, b"\x14\x04\xcd\x01\x2c\x01\x15\x01\x05\x16\x00");
+        assert_eq!(CursorSummary::decode(Extensions::new(&extensions)), summary);
     }
 
     #[test]
@@ -434,9 +457,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn corrupted_message_never_panics(changes in proptest::collection::vec(any::<(usize, u8)>(), 1..8)) {
+        fn corrupted_message_never_panics(corruptions in proptest::collection::vec(any::<(usize, u8)>(), 1..8)) {
             let mut bytes = sample_message().encode();
-            for (index, byte) in changes {
+            for (index, byte) in corruptions {
                 let index = index % bytes.len();
                 bytes[index] = byte;
             }

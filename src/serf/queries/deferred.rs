@@ -18,14 +18,21 @@ const QUEUED_BYTES_MAX: usize = 256 * 1024;
 /// The capacity to which `sender_queues` shrinks after a flood from many senders.
 const RETAINED_SENDER_CAPACITY: usize = 16;
 
-/// An encoded query. Zeroized because it may contain an encryption key.
-type EncodedQuery = Zeroizing<Vec<u8>>;
+/// A received query that waits to be processed.
+#[derive(Debug)]
+pub(in crate::serf) struct DeferredQuery {
+    /// The address that the query arrived from, which may belong to a forwarding node.
+    pub(in crate::serf) from: IpAddr,
+    /// The encoded query. Zeroized because it may contain an encryption key.
+    pub(in crate::serf) message: Zeroizing<Vec<u8>>,
+    pub(in crate::serf) deadline: Instant,
+}
 
 /// Deferred queries, grouped by sender.
 #[derive(Debug, Default)]
 pub(in crate::serf) struct DeferredQueries {
-    /// Each sender's queries with their deadlines, oldest first. The sender at the front is served next.
-    sender_queues: VecDeque<(IpAddr, VecDeque<(EncodedQuery, Instant)>)>,
+    /// Each sender's queries, oldest first. The sender at the front is served next.
+    sender_queues: VecDeque<(IpAddr, VecDeque<DeferredQuery>)>,
     queued_bytes: usize,
     /// The current time slice; `None` once it is used up.
     slice: Option<TimeSlice>,
@@ -57,16 +64,21 @@ impl DeferredQueries {
         !self.sender_queues.is_empty()
     }
 
-    /// Queues a query that expires at `deadline`.
+    /// Queues a query that expires at `deadline`. On overflow, drops the newest queries of the longest queue.
     pub(in crate::serf) fn push(&mut self, from: IpAddr, message: &[u8], deadline: Instant) {
         self.queued_bytes += message.len();
-        let entry = (Zeroizing::new(message.to_vec()), deadline);
-        let sender_entry = self.sender_queues.iter_mut().find(|(ip, _)| *ip == from);
-        match sender_entry {
-            Some((_, queue)) => queue.push_back(entry),
+        let message = Zeroizing::new(message.to_vec());
+        let query = DeferredQuery {
+            from,
+            message,
+            deadline,
+        };
+        let sender_queue = self.sender_queues.iter_mut().find(|(ip, _)| *ip == from);
+        match sender_queue {
+            Some((_, queue)) => queue.push_back(query),
             None => self
                 .sender_queues
-                .push_back((from, VecDeque::from([entry]))),
+                .push_back((from, VecDeque::from([query]))),
         }
         while self.queued_bytes > QUEUED_BYTES_MAX
             && let Some((_, longest_queue)) = self
@@ -76,31 +88,32 @@ impl DeferredQueries {
         {
             self.queued_bytes -= longest_queue
                 .pop_back()
-                .map_or(0, |(message, _)| message.len());
+                .map_or(0, |dropped| dropped.message.len());
             self.sender_queues.retain(|(_, queue)| !queue.is_empty());
         }
     }
 
-    /// Returns the next unexpired query with its sender and deadline, unless the time slice is used up.
-    pub(in crate::serf) fn pop(&mut self, now: Instant) -> Option<(IpAddr, EncodedQuery, Instant)> {
+    /// Returns the next unexpired query, unless the time slice is used up.
+    pub(in crate::serf) fn pop(&mut self, now: Instant) -> Option<DeferredQuery> {
         let mut queries = std::iter::from_fn(|| self.pop_round_robin());
-        queries.find(|(.., deadline)| now <= *deadline)
+        queries.find(|query| now <= query.deadline)
     }
 
-    fn pop_round_robin(&mut self) -> Option<(IpAddr, EncodedQuery, Instant)> {
+    /// Removes the oldest query of the sender at the front, and moves that sender to the back.
+    fn pop_round_robin(&mut self) -> Option<DeferredQuery> {
         if self.sender_queues.is_empty() || !self.try_start_processing() {
             return None;
         }
         let (from, mut queue) = self.sender_queues.pop_front()?;
-        let (message, deadline) = queue.pop_front()?;
-        self.queued_bytes -= message.len();
+        let query = queue.pop_front()?;
+        self.queued_bytes -= query.message.len();
         if queue.is_empty() {
             // Release the capacity that a flood from many senders has left allocated.
             self.sender_queues.shrink_to(RETAINED_SENDER_CAPACITY);
         } else {
             self.sender_queues.push_back((from, queue));
         }
-        Some((from, message, deadline))
+        Some(query)
     }
 }
 
@@ -111,23 +124,24 @@ mod tests {
     use super::*;
     use crate::util::time_slice::Clock;
 
-    fn host(last_octet: u8) -> IpAddr {
+    fn sender_ip(last_octet: u8) -> IpAddr {
         IpAddr::from([10, 0, 0, last_octet])
     }
 
     #[test]
     fn senders_are_served_round_robin_after_overflow() {
         let (mut deferred, now) = (DeferredQueries::default(), Instant::now());
+        // Sender 1 floods the queue with 400 KB, and senders 2 and 3 then send one query each.
         for index in 0..200_u8 {
-            deferred.push(host(1), &[index; 2000], now);
+            deferred.push(sender_ip(1), &[index; 2000], now);
         }
-        deferred.push(host(2), &[0; 2000], now);
-        deferred.push(host(3), &[1; 2000], now);
+        deferred.push(sender_ip(2), &[0; 2000], now);
+        deferred.push(sender_ip(3), &[1; 2000], now);
         assert!(deferred.queued_bytes <= QUEUED_BYTES_MAX);
         let slice = Clock::Simulated.new_slice(Duration::from_secs(1));
         deferred.begin_slice(slice, true);
-        let served_senders = [(); 5].map(|()| deferred.pop(now).unwrap().0);
-        assert_eq!(served_senders, [1, 2, 3, 1, 1].map(host));
+        let served_senders = [(); 5].map(|()| deferred.pop(now).unwrap().from);
+        assert_eq!(served_senders, [1, 2, 3, 1, 1].map(sender_ip));
         while deferred.pop(now).is_some() {}
         assert_eq!(
             (deferred.queued_bytes, deferred.sender_queues.len()),
@@ -145,7 +159,7 @@ mod tests {
         assert!(deferred.try_start_processing());
         deferred.record_processed();
         assert!(!deferred.try_start_processing());
-        deferred.push(host(1), b"a", now);
+        deferred.push(sender_ip(1), b"a", now);
         // A second packet arrives in the same iteration.
         deferred.begin_slice(slice, false);
         assert!(deferred.pop(now).is_none() && deferred.has_pending());
@@ -157,10 +171,10 @@ mod tests {
     fn expired_query_is_skipped() {
         let (mut deferred, now) = (DeferredQueries::default(), Instant::now());
         let later = now + Duration::from_secs(1);
-        deferred.push(host(1), b"expired", now);
-        deferred.push(host(2), b"valid", later);
+        deferred.push(sender_ip(1), b"expired", now);
+        deferred.push(sender_ip(2), b"valid", later);
         deferred.begin_slice(Clock::Simulated.new_slice(Duration::from_secs(1)), true);
-        assert_eq!(deferred.pop(later).unwrap().0, host(2));
+        assert_eq!(deferred.pop(later).unwrap().from, sender_ip(2));
         assert!(!deferred.has_pending());
     }
 }

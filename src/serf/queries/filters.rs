@@ -15,8 +15,10 @@ use crate::util::go_regex::{
 };
 use crate::util::lossless;
 
-/// Steps deducted from the budget for each member that is checked, and for each tag that is searched.
+/// Steps deducted from the budget for each member that a filter is applied to.
 const STEPS_PER_MEMBER: usize = 2;
+/// Steps deducted for each of a member's tags, because looking up a tag is a linear search.
+const STEPS_PER_TAG: usize = 2;
 
 /// Evaluates query filters, and counts their cost and failures.
 #[derive(Debug, Default)]
@@ -40,10 +42,10 @@ pub(crate) enum FilterError {
 }
 
 impl FilterEvaluator {
-    /// Whether a node matches all filters of a received query. A filter that cannot be evaluated is logged, and
+    /// Whether `member` matches all filters of a received query. A filter that cannot be evaluated is logged, and
     /// counts as a mismatch.
-    pub(crate) fn matches_all_filters(&mut self, filters: &[&[u8]], node: &Member) -> bool {
-        let match_count = self.count_matching(filters, std::iter::once(node));
+    pub(crate) fn matches_all_filters(&mut self, filters: &[&[u8]], member: &Member) -> bool {
+        let match_count = self.count_matching(filters, std::iter::once(member));
         match_count.map_or_else(
             |error| {
                 self.rejected_count += 1;
@@ -54,14 +56,14 @@ impl FilterEvaluator {
         )
     }
 
-    /// Counts the nodes that match all of the encoded `filters`, within the budget of one query.
+    /// Counts the members that match all of the encoded `filters`, within the budget of one query.
     pub(crate) fn count_matching<'m>(
         &mut self,
         filters: &[&[u8]],
-        nodes: impl Iterator<Item = &'m Member>,
+        members: impl Iterator<Item = &'m Member>,
     ) -> Result<usize, FilterError> {
         let mut budget = RegexBudget::for_query();
-        let match_count = apply_filters(filters, nodes.collect(), &mut budget);
+        let match_count = apply_filters(filters, members.collect(), &mut budget);
         self.total_steps += budget.charged_steps();
         match_count
     }
@@ -83,27 +85,30 @@ fn apply_filters(
         match DecodedFilter::decode(filter)? {
             DecodedFilter::Nodes(names) => match candidates[..] {
                 // Fast path for the common case of checking only the local node, which needs no hash set.
-                [node] if !names.contains(&&*lossless::to_bytes(&node.name)) => candidates.clear(),
+                [member] if !names.contains(&&*lossless::to_bytes(&member.name)) => {
+                    candidates.clear()
+                }
                 [_] => {}
                 _ => {
                     let names: HashSet<&[u8]> = names.into_iter().collect();
-                    candidates.retain(|node| names.contains(&*lossless::to_bytes(&node.name)));
+                    candidates.retain(|member| names.contains(&*lossless::to_bytes(&member.name)));
                 }
             },
             DecodedFilter::Tag(TagFilter { tag, expression }) => {
-                let expression = GoRegex::compile(&expression, Anchoring::None, budget)?;
-                let mut matches = |tags: &Tags| {
-                    budget.charge_steps(STEPS_PER_MEMBER * tags.len())?;
-                    let value = tags.get(&tag).unwrap_or_default();
-                    matcher.matches(&expression, value, budget)
+                let regex = GoRegex::compile(&expression, Anchoring::None, budget)?;
+                let mut matches_tag_filter = |tags: &Tags| {
+                    budget.charge_steps(STEPS_PER_TAG * tags.len())?;
+                    // As in Serf, a missing tag matches like an empty value.
+                    let tag_value = tags.get(&tag).unwrap_or_default();
+                    matcher.matches(&regex, tag_value, budget)
                 };
-                let mut matching_nodes = Vec::new();
-                for node in candidates {
-                    if matches(&node.tags)? {
-                        matching_nodes.push(node);
+                let mut matching_members = Vec::new();
+                for member in candidates {
+                    if matches_tag_filter(&member.tags)? {
+                        matching_members.push(member);
                     }
                 }
-                candidates = matching_nodes;
+                candidates = matching_members;
             }
         }
     }

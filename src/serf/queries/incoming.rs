@@ -5,23 +5,23 @@
 //! When a group reaches its limit, its oldest query is evicted. The quota per source node alone would not suffice,
 //! because a spoofed query can name any source. Neither would the quota per address, because a member also forwards
 //! the queries of other nodes.
+//!
 //! Internal queries, which include key rotation, have separate capacity, so that a flood of user queries cannot
 //! evict them.
 //!
-//! An entry also caches the outcome (success or failure of the handler) that this node has reported, so that a lost
+//! Each query also caches the outcome (success or failure of the handler) that this node has reported, so that a lost
 //! outcome can be resent without running the handler again. Eviction loses that cache, but not the duplicate
-//! detection, which `History` owns.
+//! detection, which `LamportHistory` owns.
 //!
-//! Invariant: each query in `entries` has a timer and one entry per group in `queries_by_group`, and `group_sizes`
-//! holds the size of each group.
+//! Invariant: each query in `queries_by_id` has a timer and one entry per group in `queries_by_group`, and
+//! `group_sizes` holds the size of each group.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use super::INTERNAL_PREFIX;
-use crate::model::{ClusterError, QueryId};
+use crate::model::{ClusterError, QueryId, QueryRequest};
 use crate::serf::context::SerfTimer;
 use crate::serf::message::{OutcomeReporting, QueryMessage};
 use crate::util::slab_map::SlabMap;
@@ -40,6 +40,7 @@ const SENDER_ADDR_QUOTA_DIVISOR: usize = 2;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ReplyTo {
     pub(crate) addr: SocketAddr,
+    /// The name of the querying node.
     pub(crate) name: String,
     /// Number of other nodes that relay each response.
     pub(crate) relay_factor: u8,
@@ -49,7 +50,8 @@ pub(crate) struct ReplyTo {
 #[derive(Debug)]
 pub(crate) struct IncomingQuery {
     deadline: Instant,
-    timer: TimerKey,
+    /// Removes the query at its deadline.
+    deadline_timer: TimerKey,
     pub(crate) reply_to: ReplyTo,
     /// Which outcomes the querying node has asked this node to report.
     pub(super) outcome_reporting: OutcomeReporting,
@@ -60,9 +62,9 @@ pub(crate) struct IncomingQuery {
     /// When this node last replied to a poll for the outcome. Used for rate limiting.
     pub(super) last_poll_reply_at: Option<Instant>,
     pub(super) has_responded: bool,
-    /// The insertion number, which orders the query within its groups.
+    /// A sequence number, assigned on insertion, that orders the query within its groups.
     seq: u64,
-    quota_groups: [QuotaGroupId; 3],
+    quota_groups: QuotaGroups,
 }
 
 impl IncomingQuery {
@@ -83,15 +85,19 @@ impl IncomingQuery {
 /// constant for the whole table.
 type QuotaGroupId = u64;
 
+/// The groups of one query, narrowest first: its source node, its sender address, and the whole table.
+type QuotaGroups = [QuotaGroupId; 3];
+
 /// The received queries that are open for a response.
 #[derive(Debug, Default)]
 pub(crate) struct IncomingQueries {
     /// Maximum number of open user queries.
     capacity: usize,
-    entries: HashMap<QueryId, IncomingQuery>,
-    /// The queries keyed by group and insertion number, so that a group's oldest query is the first in its range.
+    queries_by_id: HashMap<QueryId, IncomingQuery>,
+    /// The queries keyed by group and sequence number, so that a group's oldest query is the first in its range.
     queries_by_group: SlabMap<(QuotaGroupId, u64), QueryId>,
     group_sizes: SlabMap<QuotaGroupId, usize>,
+    /// Randomly keyed, so that a sender cannot craft a name that shares another sender's group.
     hasher: RandomState,
     next_seq: u64,
     /// Number of queries that were evicted before their deadline because a group had reached its limit.
@@ -107,15 +113,15 @@ impl IncomingQueries {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.entries.len()
+        self.queries_by_id.len()
     }
 
     pub(crate) fn get(&self, id: QueryId) -> Option<&IncomingQuery> {
-        self.entries.get(&id)
+        self.queries_by_id.get(&id)
     }
 
     pub(crate) fn get_mut(&mut self, id: QueryId) -> Option<&mut IncomingQuery> {
-        self.entries.get_mut(&id)
+        self.queries_by_id.get_mut(&id)
     }
 
     /// Adds a query, which is kept until its deadline or until it is evicted.
@@ -128,8 +134,8 @@ impl IncomingQueries {
     ) {
         let id = query.query_id();
         self.remove(id, timers);
-        let is_internal = query.name.starts_with(INTERNAL_PREFIX);
-        let groups = [
+        let is_internal = query.name.starts_with(QueryRequest::INTERNAL_PREFIX);
+        let quota_groups = [
             // Queries that name the same source node, which can be spoofed. The leading 0 or 1 keeps the two kinds
             // of hashes apart.
             self.hasher.hash_one((0, is_internal, &query.source_node)),
@@ -139,16 +145,16 @@ impl IncomingQueries {
             // The whole table, with one group for user queries and one for internal queries.
             u64::from(is_internal),
         ];
-        self.evict_if_full(is_internal, groups, timers);
+        self.evict_if_full(is_internal, quota_groups, timers);
         let seq = self.next_seq;
         self.next_seq += 1;
-        for group in groups {
+        for group in quota_groups {
             self.queries_by_group.insert((group, seq), id);
             *self.group_sizes.get_or_insert_default(group) += 1;
         }
-        let entry = IncomingQuery {
+        let incoming = IncomingQuery {
             deadline,
-            timer: timers.insert(deadline, SerfTimer::IncomingQueryDeadline(id)),
+            deadline_timer: timers.insert(deadline, SerfTimer::IncomingQueryDeadline(id)),
             reply_to: ReplyTo {
                 addr: SocketAddr::new(query.addr, query.port),
                 name: (*query.source_node).to_owned(),
@@ -160,28 +166,28 @@ impl IncomingQueries {
             last_poll_reply_at: None,
             has_responded: false,
             seq,
-            quota_groups: groups,
+            quota_groups,
         };
-        self.entries.insert(id, entry);
+        self.queries_by_id.insert(id, incoming);
     }
 
     pub(crate) fn remove(&mut self, id: QueryId, timers: &mut TimerWheel<SerfTimer>) {
-        let Some(entry) = self.entries.remove(&id) else {
+        let Some(incoming) = self.queries_by_id.remove(&id) else {
             return;
         };
-        timers.cancel(entry.timer);
-        for group in entry.quota_groups {
-            self.queries_by_group.remove(&(group, entry.seq));
-            if let Some(count) = self.group_sizes.get_mut(&group) {
-                *count -= 1;
-                if *count == 0 {
+        timers.cancel(incoming.deadline_timer);
+        for group in incoming.quota_groups {
+            self.queries_by_group.remove(&(group, incoming.seq));
+            if let Some(group_size) = self.group_sizes.get_mut(&group) {
+                *group_size -= 1;
+                if *group_size == 0 {
                     self.group_sizes.remove(&group);
                 }
             }
         }
-        if self.entries.is_empty() {
+        if self.queries_by_id.is_empty() {
             // Release the capacity that a flood of queries has left allocated.
-            self.entries = HashMap::new();
+            self.queries_by_id = HashMap::new();
         }
     }
 
@@ -189,7 +195,7 @@ impl IncomingQueries {
     fn evict_if_full(
         &mut self,
         is_internal: bool,
-        groups: [QuotaGroupId; 3],
+        quota_groups: QuotaGroups,
         timers: &mut TimerWheel<SerfTimer>,
     ) {
         let capacity = if is_internal {
@@ -202,9 +208,9 @@ impl IncomingQueries {
             capacity / SENDER_ADDR_QUOTA_DIVISOR,
             capacity,
         ];
-        let full_group = groups.into_iter().zip(limits).find(|(group, limit)| {
-            let count = self.group_sizes.get(group).copied().unwrap_or_default();
-            count > 0 && count >= *limit
+        let full_group = quota_groups.into_iter().zip(limits).find(|(group, limit)| {
+            let group_size = self.group_sizes.get(group).copied().unwrap_or_default();
+            group_size > 0 && group_size >= *limit
         });
         let Some((group, _)) = full_group else {
             return;
@@ -262,13 +268,13 @@ mod tests {
                     let from = IpAddr::from([10, 0, 0, from]);
                     let deadline = now + Duration::from_secs(number.into());
                     queries.insert(&query_message(number, source, is_internal), from, deadline, &mut timers);
-                    prop_assert!(queries.entries.contains_key(&query_id(number)));
+                    prop_assert!(queries.queries_by_id.contains_key(&query_id(number)));
                 } else {
                     queries.remove(query_id(number), &mut timers);
                 }
-                prop_assert!(queries.entries.len() <= CAPACITY + INTERNAL_QUERIES_MAX);
-                prop_assert_eq!(queries.queries_by_group.len(), 3 * queries.entries.len());
-                prop_assert_eq!(timers.len(), queries.entries.len());
+                prop_assert!(queries.queries_by_id.len() <= CAPACITY + INTERNAL_QUERIES_MAX);
+                prop_assert_eq!(queries.queries_by_group.len(), 3 * queries.queries_by_id.len());
+                prop_assert_eq!(timers.len(), queries.queries_by_id.len());
                 let total: usize = queries.group_sizes.values().sum();
                 prop_assert_eq!(total, queries.queries_by_group.len());
             }

@@ -10,12 +10,13 @@
 //! cannot run the handler again on a node that has restarted and lost its record of the query. Deployments often
 //! cause such restarts.
 //!
-//! Invariant: every target gets exactly one [`Output::QueryOutcome`], unless the tracker is dropped unfinished.
+//! Invariant: every target gets exactly one [`Output::QueryOutcome`], unless the tracker is dropped before the query
+//! completes.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use super::{INTERNAL_PREFIX, PING_NAME};
+use super::QueryProgress;
 use crate::cluster::{Output, QueryFilter};
 use crate::model::{
     ClusterError, MemberStatus, NodeName, OutcomeStatus, QueryId, QueryOutcome, QueryRequest,
@@ -42,12 +43,12 @@ const BACKOFF_GOSSIP_INTERVALS_MAX: u32 = 10;
 enum TargetState {
     /// No reply has arrived.
     NoReply,
-    /// A serfling agent has acknowledged the query and will report an outcome.
+    /// A serfling node has acknowledged the query and will report an outcome.
     AckedBySerfling,
     /// A Serf agent has acknowledged the query. It never repeats a reply, so polling it is pointless.
     AckedBySerfAgent,
     /// The outcome has been emitted.
-    Finished,
+    Completed,
 }
 
 /// Returns the nodes that `request` targets, sorted by name.
@@ -77,7 +78,7 @@ pub(super) fn select_targets(
     Ok(targets)
 }
 
-/// Tracks the outcomes of one query that this node sent.
+/// Tracks the outcomes of one query that this node sent, and retransmits the query until every target has one.
 #[derive(Debug)]
 pub(super) struct OutcomeTracker {
     query_id: QueryId,
@@ -85,9 +86,9 @@ pub(super) struct OutcomeTracker {
     encoded_query: Vec<u8>,
     started_at: Instant,
     targets: SlabMap<NodeName, TargetState>,
-    /// The number of targets that are not finished.
-    pending_count: usize,
-    /// The order in which targets are contacted. Finished targets are removed lazily.
+    /// The number of targets that have no outcome yet.
+    pending_target_count: usize,
+    /// The order in which targets are contacted. Completed targets are removed lazily.
     round_robin_queue: VecDeque<NodeName>,
     /// Fires when the next round is due.
     pub(super) round_timer: TimerKey,
@@ -113,7 +114,7 @@ impl OutcomeTracker {
             encoded_query: encoded_query.to_vec(),
             started_at: cx.now,
             targets: SlabMap::new(),
-            pending_count: 0,
+            pending_target_count: 0,
             round_robin_queue: VecDeque::new(),
             round_timer: schedule_round(cx, query_id, Duration::ZERO),
         };
@@ -124,21 +125,21 @@ impl OutcomeTracker {
                 None => Some("not a member of the cluster"),
             };
             if let Some(reason) = reason {
-                tracker.finish_target(cx, &name, QueryOutcome::new(OutcomeStatus::Down, reason));
+                tracker.complete_target(cx, &name, QueryOutcome::new(OutcomeStatus::Down, reason));
             }
         }
         tracker
     }
 
-    /// Whether every target has an outcome.
-    pub(super) const fn is_complete(&self) -> bool {
-        self.pending_count == 0
+    /// The query is complete once every target has an outcome.
+    pub(super) const fn progress(&self) -> QueryProgress {
+        QueryProgress::complete_if(self.pending_target_count == 0)
     }
 
     fn add_target(&mut self, name: NodeName) {
         self.targets.insert(name.clone(), TargetState::NoReply);
         self.round_robin_queue.push_back(name);
-        self.pending_count += 1;
+        self.pending_target_count += 1;
     }
 
     /// Handles an ack, a response or an outcome. Each new sender becomes a target, so the caller must limit the
@@ -150,13 +151,13 @@ impl OutcomeTracker {
         if !self.targets.contains_key(name) {
             self.add_target(name.into());
         }
-        // serfling agents include the extension field in every reply to a query that requests outcomes.
+        // serfling nodes include the extension field in every reply to a query that requests outcomes.
         let is_serf_agent = !reply.extensions.is_present();
         if let Some(outcome) = reply.outcome() {
-            self.finish_target(cx, name, outcome);
+            self.complete_target(cx, name, outcome);
         } else if is_serf_agent && reply.flags & FLAG_ACK == 0 {
             // A Serf agent responds only after a handler has succeeded.
-            self.finish_target(cx, name, QueryOutcome::ok().with_output(reply.payload));
+            self.complete_target(cx, name, QueryOutcome::ok().with_output(reply.payload));
         } else if let Some(state @ TargetState::NoReply) = self.targets.get_mut(name) {
             *state = if is_serf_agent {
                 TargetState::AckedBySerfAgent
@@ -166,14 +167,14 @@ impl OutcomeTracker {
         }
     }
 
-    /// Contacts the next unfinished targets, finishes those that have gone down, and schedules the next round.
+    /// Contacts the next pending targets, completes those that have gone down, and schedules the next round.
     pub(super) fn run_round(&mut self, cx: &mut SerfContext, members: &MemberList) {
         let age = cx.now.saturating_duration_since(self.started_at);
         self.round_timer = schedule_round(cx, self.query_id, age);
         let Some((retransmission, poll)) = self.encode_retransmission_and_poll(age) else {
             return;
         };
-        let mut remaining_target_count = self.pending_count.min(TARGETS_PER_ROUND_MAX);
+        let mut remaining_target_count = self.pending_target_count.min(TARGETS_PER_ROUND_MAX);
         while remaining_target_count > 0
             && let Some(name) = self.round_robin_queue.pop_front()
         {
@@ -181,13 +182,13 @@ impl OutcomeTracker {
                 Some(TargetState::NoReply) => Some(&retransmission),
                 Some(TargetState::AckedBySerfling) => Some(&poll),
                 Some(TargetState::AckedBySerfAgent) => None,
-                Some(TargetState::Finished) | None => continue,
+                Some(TargetState::Completed) | None => continue,
             };
             remaining_target_count -= 1;
             let member = members.get(&name);
             if let Some(reason) = member.and_then(|member| down_reason(member.status)) {
                 let reason = format!("{reason} during the query; the handler may have run");
-                self.finish_target(cx, &name, QueryOutcome::new(OutcomeStatus::Down, reason));
+                self.complete_target(cx, &name, QueryOutcome::new(OutcomeStatus::Down, reason));
                 continue;
             }
             if let (Some(member), Some(message)) = (member, message)
@@ -207,7 +208,7 @@ impl OutcomeTracker {
         query.timeout = query
             .timeout
             .checked_sub(age_nanos)
-            .filter(|remaining| *remaining > 0)?;
+            .filter(|remaining_nanos| *remaining_nanos > 0)?;
         query.flags |= FLAG_NO_BROADCAST;
         query.extensions = QueryMessage::RETRANSMISSION_EXTENSIONS;
         let mut retransmission = Vec::new();
@@ -216,7 +217,12 @@ impl OutcomeTracker {
         QueryMessage {
             filters: Vec::new(),
             flags: FLAG_NO_BROADCAST,
-            name: format!("{INTERNAL_PREFIX}{PING_NAME}").into(),
+            name: format!(
+                "{}{}",
+                QueryRequest::INTERNAL_PREFIX,
+                QueryRequest::PING_NAME
+            )
+            .into(),
             payload: b"",
             extensions: QueryMessage::OUTCOME_POLL_EXTENSIONS,
             ..query
@@ -225,11 +231,11 @@ impl OutcomeTracker {
         Some((retransmission, poll))
     }
 
-    /// Emits the outcomes of all unfinished targets, because the deadline has passed.
+    /// Emits the outcomes of all pending targets, because the deadline has passed.
     pub(super) fn expire(self, cx: &mut SerfContext) {
         for (name, state) in self.targets.into_entries() {
             let (status, reason) = match state {
-                TargetState::Finished => continue,
+                TargetState::Completed => continue,
                 TargetState::NoReply => (OutcomeStatus::Unreachable, "no reply before the timeout"),
                 TargetState::AckedBySerfling => (
                     OutcomeStatus::TimedOut,
@@ -245,12 +251,12 @@ impl OutcomeTracker {
     }
 
     /// Emits the outcome of a target, unless it already has one.
-    fn finish_target(&mut self, cx: &mut SerfContext, name: &str, outcome: QueryOutcome) {
+    fn complete_target(&mut self, cx: &mut SerfContext, name: &str, outcome: QueryOutcome) {
         if let Some(state) = self.targets.get_mut(name)
-            && *state != TargetState::Finished
+            && *state != TargetState::Completed
         {
-            *state = TargetState::Finished;
-            self.pending_count -= 1;
+            *state = TargetState::Completed;
+            self.pending_target_count -= 1;
             emit_outcome(cx, self.query_id, name, outcome);
         }
     }

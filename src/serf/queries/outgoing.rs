@@ -9,6 +9,7 @@ use std::hash::{BuildHasher, RandomState};
 
 use log::debug;
 
+use super::QueryProgress;
 use crate::gossip::codec::extension::ExtensionType;
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
 use crate::model::{ClusterError, MemoryBudget, QueryId};
@@ -25,13 +26,14 @@ const RESPONDERS_PER_MEMBER_MAX: usize = 4;
 /// Maximum number of replies from non-members, across all queries.
 const NON_MEMBER_REPLIES_MAX: usize = 8 * 1024;
 
-/// Bit flag for a response. This flag and the next two are combined to record which kinds of replies a node has sent.
-const REPLY_KIND_RESPONSE: u8 = 1;
-const REPLY_KIND_ACK: u8 = 2;
-const REPLY_KIND_OUTCOME: u8 = 4;
+/// A bit set of the kinds of replies that a node has sent.
+type ReplyKinds = u8;
+const REPLY_KIND_RESPONSE: ReplyKinds = 1 << 0;
+const REPLY_KIND_ACK: ReplyKinds = 1 << 1;
+const REPLY_KIND_OUTCOME: ReplyKinds = 1 << 2;
 
 /// Classifies a reply. An outcome also has the ack flag set, so it is checked first.
-fn reply_kind(reply: &QueryResponseMessage<'_>) -> u8 {
+fn classify_reply(reply: &QueryResponseMessage<'_>) -> ReplyKinds {
     if reply.extensions.get(ExtensionType::Outcome).is_some() {
         REPLY_KIND_OUTCOME
     } else if reply.flags & FLAG_ACK != 0 {
@@ -48,20 +50,21 @@ pub(crate) struct OutgoingQuery {
     /// Completes the query at its deadline.
     pub(crate) deadline_timer: TimerKey,
     /// The kinds of replies received from each node. Keyed by name hash, because spoofed names can be long.
-    reply_kinds_by_node: HashMap<u64, u8>,
+    reply_kinds_by_node: HashMap<u64, ReplyKinds>,
     response_count: usize,
     ack_count: usize,
-    /// Number of replies from non-members.
+    /// This query's contribution to the global count of non-member replies, which is released with the query.
     non_member_reply_count: usize,
     /// If set, the query completes early once this many nodes have responded, and acked if acks were requested.
-    expected_responses: Option<usize>,
+    expected_response_count: Option<usize>,
     wants_acks: bool,
 }
 
 /// The outgoing queries in progress.
 #[derive(Debug, Default)]
 pub(crate) struct OutgoingQueries {
-    entries: HashMap<QueryId, OutgoingQuery>,
+    queries_by_id: HashMap<QueryId, OutgoingQuery>,
+    /// Number of replies from non-members, across all queries.
     non_member_reply_count: usize,
     hasher: RandomState,
     /// Number of replies that were ignored as unrequested, oversized, over a limit, or from an ineligible sender.
@@ -70,14 +73,14 @@ pub(crate) struct OutgoingQueries {
 
 impl OutgoingQueries {
     pub(crate) fn len(&self) -> usize {
-        self.entries.len()
+        self.queries_by_id.len()
     }
 
     /// Fails if the memory budget does not allow another client query.
-    pub(crate) fn check_capacity(&self, memory: MemoryBudget) -> Result<(), ClusterError> {
-        let limit = CLIENT_QUERIES_MAX.min(2 * memory.index_entries_max());
-        if self.entries.len() >= limit {
-            return Err(ClusterError::TooManyQueries(limit));
+    pub(crate) fn check_capacity(&self, memory_budget: MemoryBudget) -> Result<(), ClusterError> {
+        let queries_max = CLIENT_QUERIES_MAX.min(2 * memory_budget.index_entries_max());
+        if self.queries_by_id.len() >= queries_max {
+            return Err(ClusterError::TooManyQueries(queries_max));
         }
         Ok(())
     }
@@ -87,7 +90,7 @@ impl OutgoingQueries {
         id: QueryId,
         deadline_timer: TimerKey,
         initiator: QueryInitiator,
-        expected_responses: Option<usize>,
+        expected_response_count: Option<usize>,
         wants_acks: bool,
     ) {
         let query = OutgoingQuery {
@@ -97,27 +100,27 @@ impl OutgoingQueries {
             response_count: 0,
             ack_count: 0,
             non_member_reply_count: 0,
-            expected_responses,
+            expected_response_count,
             wants_acks,
         };
-        self.entries.insert(id, query);
+        self.queries_by_id.insert(id, query);
     }
 
     pub(crate) fn initiator(&self, id: QueryId) -> Option<QueryInitiator> {
-        self.entries.get(&id).map(|query| query.initiator)
+        self.queries_by_id.get(&id).map(|query| query.initiator)
     }
 
-    /// Counts a reply, unless it is a duplicate or its sender is not eligible. Returns whether the query is now
-    /// complete, or `None` if the reply is ignored.
+    /// Counts a reply, unless it is a duplicate or its sender is not eligible. Returns the query's progress, or
+    /// `None` if the reply is ignored.
     pub(crate) fn record_reply(
         &mut self,
         reply: &QueryResponseMessage<'_>,
         is_member: bool,
         member_count: usize,
         is_eligible: bool,
-    ) -> Option<bool> {
-        let query = self.entries.get_mut(&reply.query_id())?;
-        let kind = reply_kind(reply);
+    ) -> Option<QueryProgress> {
+        let query = self.queries_by_id.get_mut(&reply.query_id())?;
+        let kind = classify_reply(reply);
         let name_hash = self.hasher.hash_one(&*reply.from);
         let seen_kinds = query
             .reply_kinds_by_node
@@ -127,15 +130,19 @@ impl OutgoingQueries {
         if seen_kinds & kind != 0 {
             return None;
         }
-        // Ignore ineligible senders, unrequested acks and oversized payloads, and bound the memory that spoofed
-        // names can use.
+        let is_unrequested_ack = kind == REPLY_KIND_ACK && !query.wants_acks;
+        let is_oversized = reply.payload.len() > PACKET_BYTES_MAX;
+        // These two limits bound the memory that spoofed names can use.
+        let responders_max = RESPONDER_CAPACITY_MIN.max(RESPONDERS_PER_MEMBER_MAX * member_count);
+        let exceeds_responder_limit =
+            seen_kinds == 0 && query.reply_kinds_by_node.len() >= responders_max;
+        let exceeds_non_member_limit =
+            !is_member && self.non_member_reply_count >= NON_MEMBER_REPLIES_MAX;
         if !is_eligible
-            || (kind == REPLY_KIND_ACK && !query.wants_acks)
-            || reply.payload.len() > PACKET_BYTES_MAX
-            || (seen_kinds == 0
-                && query.reply_kinds_by_node.len()
-                    >= RESPONDER_CAPACITY_MIN.max(RESPONDERS_PER_MEMBER_MAX * member_count))
-            || (!is_member && self.non_member_reply_count >= NON_MEMBER_REPLIES_MAX)
+            || is_unrequested_ack
+            || is_oversized
+            || exceeds_responder_limit
+            || exceeds_non_member_limit
         {
             self.ignored_count += 1;
             debug!(
@@ -151,11 +158,12 @@ impl OutgoingQueries {
         query.ack_count += usize::from(kind == REPLY_KIND_ACK);
         query.non_member_reply_count += usize::from(!is_member);
         self.non_member_reply_count += usize::from(!is_member);
-        let is_complete = |expected_responses| {
-            query.response_count >= expected_responses
-                && (!query.wants_acks || query.ack_count >= expected_responses)
+        let has_all_replies = |expected_response_count| {
+            query.response_count >= expected_response_count
+                && (!query.wants_acks || query.ack_count >= expected_response_count)
         };
-        Some(query.expected_responses.is_some_and(is_complete))
+        let is_complete = query.expected_response_count.is_some_and(has_all_replies);
+        Some(QueryProgress::complete_if(is_complete))
     }
 
     /// Whether the node `name` responded to `query`, which has already been removed from the table.
@@ -165,7 +173,7 @@ impl OutgoingQueries {
     }
 
     pub(crate) fn remove(&mut self, id: QueryId) -> Option<OutgoingQuery> {
-        let query = self.entries.remove(&id)?;
+        let query = self.queries_by_id.remove(&id)?;
         self.non_member_reply_count -= query.non_member_reply_count;
         Some(query)
     }

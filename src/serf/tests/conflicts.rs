@@ -1,53 +1,65 @@
 //! Tests of name conflict resolution.
 //!
-//! The node under test is `me` at 10.0.0.1, and its *rival* is another node with the same name at 10.0.0.66. The
-//! node asks the members to vote on which address owns the name. Only *verified* members, which have acked a ping,
-//! may vote. The loser is evicted once the winner has acked a ping.
+//! The node under test is `me` at 10.0.0.1, and the *conflicting node* is another node with the same name at
+//! 10.0.0.66. The node asks the members to vote on which address owns the name. Only *verified* members, which have
+//! acked a ping, may vote. The loser gives up its name once the winner has acked a ping.
 
 use std::collections::BTreeSet;
 
 use super::*;
 use crate::gossip::codec::message::{Ack, Ping};
 
-/// Receives an alive message from a rival at 10.0.0.66 with this node's name. Returns the conflict query, if a vote
+/// The last octet of the local node's address.
+const LOCAL_OCTET: u8 = 1;
+/// The last octet of the conflicting node's address.
+const CONFLICTING_OCTET: u8 = 66;
+
+/// Receives an alive message from the conflicting node. Returns the conflict query, if a vote
 /// starts.
 fn trigger_conflict(fixture: &mut Fixture) -> Option<QueryId> {
-    fixture.add_member("me", 66);
+    fixture.add_member("me", CONFLICTING_OCTET);
     drain_sent_queries(fixture).first().copied()
 }
 
-/// Encodes a vote for the node at `10.0.0.<last_octet>`.
-fn encode_vote_for(last_octet: u8) -> Vec<u8> {
-    let member = Member::alive("me", addr(last_octet).ip(), 7946);
+/// Receives the response to `query` in which `voter`, sending from `from`, states that `candidate` owns the name.
+fn receive_vote(
+    fixture: &mut Fixture,
+    voter: &str,
+    from: SocketAddr,
+    query: QueryId,
+    candidate: SocketAddr,
+) {
+    let member = Member::alive("me", candidate.ip(), candidate.port());
     let mut payload = Vec::new();
     ConflictResponse::encode(Some(&member), &mut payload);
-    payload
+    fixture.receive_from(from, reply_encoder(voter, query, &payload, 0));
 }
 
-/// Advances the clock by ten seconds while the rival acks its pings.
-fn advance_while_rival_acks(fixture: &mut Fixture) {
+/// Advances the clock by ten seconds while the conflicting node acks its pings.
+fn advance_while_conflicting_node_acks(fixture: &mut Fixture) {
     for _ in 0..100 {
         fixture.advance(Duration::from_millis(100));
-        for seq in drain_sent_pings(fixture, addr(66)) {
+        for seq in drain_sent_pings(fixture, addr(CONFLICTING_OCTET)) {
             fixture.receive_gossip(&GossipMessage::Ack(Ack::new(seq, &[])));
         }
     }
 }
 
-fn drain_has_eviction(fixture: &mut Fixture) -> bool {
+fn drain_has_lost_conflict(fixture: &mut Fixture) -> bool {
     let is_eviction = |output: &Output| matches!(output, Output::NameConflictLost { .. });
     fixture.drain_outputs().iter().any(is_eviction)
 }
 
-/// Advances the clock by ten seconds while the rival acks its pings, and returns whether the local node was evicted.
-fn is_evicted_after_rival_acks(fixture: &mut Fixture) -> bool {
-    advance_while_rival_acks(fixture);
-    drain_has_eviction(fixture)
+/// Advances the clock by ten seconds while the conflicting node acks its pings, and returns whether the local node
+/// has lost the conflict.
+fn loses_conflict_after_acks(fixture: &mut Fixture) -> bool {
+    advance_while_conflicting_node_acks(fixture);
+    drain_has_lost_conflict(fixture)
 }
 
 #[test]
-fn name_conflict_evicts_minority() {
-    for (voted_octet, is_evicted) in [(1, false), (66, true)] {
+fn node_loses_name_only_if_majority_votes_for_conflicting_node() {
+    for (voted_octet, loses_name) in [(LOCAL_OCTET, false), (CONFLICTING_OCTET, true)] {
         let mut fixture = Fixture::new();
         for last_octet in [2, 3] {
             fixture.add_member(&format!("n{last_octet}"), last_octet);
@@ -57,33 +69,39 @@ fn name_conflict_evicts_minority() {
         let query = trigger_conflict(&mut fixture).expect("a vote starts");
         for last_octet in [2, 3] {
             let name = format!("n{last_octet}");
-            fixture.receive_from(
+            receive_vote(
+                &mut fixture,
+                &name,
                 addr(last_octet),
-                reply_encoder(&name, query, &encode_vote_for(voted_octet), 0),
+                query,
+                addr(voted_octet),
             );
         }
         // A second report of the conflict does not start another vote.
-        fixture.add_member("me", 66);
+        fixture.add_member("me", CONFLICTING_OCTET);
         assert!(
             drain_sent_queries(&mut fixture)
                 .iter()
-                .all(|other| *other == query)
+                .all(|sent_query| *sent_query == query)
         );
-        assert_eq!(is_evicted_after_rival_acks(&mut fixture), is_evicted);
+        assert_eq!(loses_conflict_after_acks(&mut fixture), loses_name);
     }
 }
 
 #[test]
-fn eviction_waits_until_the_winner_acks() {
+fn conflict_is_lost_only_after_winner_acks() {
     let mut fixture = Fixture::new();
     fixture.add_member("n2", 2);
     fixture.mark_verified("n2");
     let first_vote_query = trigger_conflict(&mut fixture).expect("a vote starts");
-    fixture.receive_from(
+    receive_vote(
+        &mut fixture,
+        "n2",
         addr(2),
-        reply_encoder("n2", first_vote_query, &encode_vote_for(66), 0),
+        first_vote_query,
+        addr(CONFLICTING_OCTET),
     );
-    // The rival wins but does not ack. Its acks may have been lost, so the node holds another vote.
+    // The conflicting node wins but does not ack. Its acks may have been lost, so the node holds another vote.
     let second_vote_query = (0..100).find_map(|_| {
         fixture.advance(Duration::from_millis(100));
         drain_sent_queries(&mut fixture)
@@ -91,18 +109,24 @@ fn eviction_waits_until_the_winner_acks() {
             .find(|query| *query != first_vote_query)
     });
     let second_vote_query = second_vote_query.expect("another vote");
-    assert!(!drain_has_eviction(&mut fixture));
-    fixture.receive_from(
+    assert!(!drain_has_lost_conflict(&mut fixture));
+    receive_vote(
+        &mut fixture,
+        "n2",
         addr(2),
-        reply_encoder("n2", second_vote_query, &encode_vote_for(66), 0),
+        second_vote_query,
+        addr(CONFLICTING_OCTET),
     );
-    assert!(is_evicted_after_rival_acks(&mut fixture));
+    assert!(loses_conflict_after_acks(&mut fixture));
 }
 
 #[test]
 fn address_with_most_votes_wins() {
-    // Only the node at 10.0.0.66 acks pings, so the local node is evicted only if that node wins.
-    for (majority_octet, minority_octet, is_evicted) in [(66, 77, true), (77, 66, false)] {
+    // Only the node at 10.0.0.66 acks pings, so the local node loses only if that node wins.
+    for (majority_octet, minority_octet, loses_name) in [
+        (CONFLICTING_OCTET, 77, true),
+        (77, CONFLICTING_OCTET, false),
+    ] {
         let mut fixture = Fixture::new();
         for voter_octet in 2..=4 {
             fixture.add_member(&format!("n{voter_octet}"), voter_octet);
@@ -115,27 +139,30 @@ fn address_with_most_votes_wins() {
             (4, minority_octet),
         ] {
             let name = format!("n{voter_octet}");
-            fixture.receive_from(
+            receive_vote(
+                &mut fixture,
+                &name,
                 addr(voter_octet),
-                reply_encoder(&name, query, &encode_vote_for(voted_octet), 0),
+                query,
+                addr(voted_octet),
             );
         }
-        assert_eq!(is_evicted_after_rival_acks(&mut fixture), is_evicted);
+        assert_eq!(loses_conflict_after_acks(&mut fixture), loses_name);
     }
 }
 
 /// A node that is bound to a wildcard address may have advertised another of its host's addresses before. The ping
-/// to the supposed rival then reaches the node itself, which must not evict it.
+/// to the supposed conflicting node then reaches the node itself, which must not count as losing the conflict.
 #[test]
-fn former_local_address_is_not_a_rival() {
+fn former_local_address_is_not_conflicting_node() {
     let mut fixture = Fixture::new();
     fixture.add_member("n2", 2);
     fixture.mark_verified("n2");
     let query = trigger_conflict(&mut fixture).expect("a vote starts");
-    fixture.receive_from(addr(2), reply_encoder("n2", query, &encode_vote_for(66), 0));
+    receive_vote(&mut fixture, "n2", addr(2), query, addr(CONFLICTING_OCTET));
     let ping_seq = (0..100).find_map(|_| {
         fixture.advance(Duration::from_millis(100));
-        drain_sent_pings(&mut fixture, addr(66)).pop()
+        drain_sent_pings(&mut fixture, addr(CONFLICTING_OCTET)).pop()
     });
     fixture.receive_gossip(&GossipMessage::Ping(Ping {
         seq: ping_seq.expect("the winner is pinged"),
@@ -143,7 +170,7 @@ fn former_local_address_is_not_a_rival() {
         source_node: "me".into(),
         ..Ping::default()
     }));
-    assert!(!is_evicted_after_rival_acks(&mut fixture));
+    assert!(!loses_conflict_after_acks(&mut fixture));
 }
 
 /// Drains the outputs, and returns the seeds through which the node reports having found its cluster.
@@ -158,7 +185,7 @@ fn drain_reported_seeds(fixture: &mut Fixture) -> Vec<String> {
 
 #[test]
 fn cluster_is_found_only_once_name_is_undisputed() {
-    for (voted_octet, owns_name) in [(1, true), (66, false)] {
+    for (voted_octet, owns_name) in [(LOCAL_OCTET, true), (CONFLICTING_OCTET, false)] {
         let mut fixture = Fixture::isolated(|config| {
             let contents = b"alive: n2 10.0.0.2:7946\n";
             config.snapshot = Some(Snapshot::new(
@@ -184,12 +211,15 @@ fn cluster_is_found_only_once_name_is_undisputed() {
         let query = drain_sent_queries(&mut fixture)[0];
         for last_octet in [2, 3] {
             let name = format!("n{last_octet}");
-            fixture.receive_from(
+            receive_vote(
+                &mut fixture,
+                &name,
                 addr(last_octet),
-                reply_encoder(&name, query, &encode_vote_for(voted_octet), 0),
+                query,
+                addr(voted_octet),
             );
         }
-        advance_while_rival_acks(&mut fixture);
+        advance_while_conflicting_node_acks(&mut fixture);
         assert_eq!(fixture.serf.has_found_cluster(), owns_name);
         assert_eq!(
             drain_reported_seeds(&mut fixture).len(),
@@ -199,7 +229,7 @@ fn cluster_is_found_only_once_name_is_undisputed() {
 }
 
 #[test]
-fn node_without_seeds_has_found_its_cluster() {
+fn node_without_seeds_has_found_cluster() {
     let mut fixture = Fixture::new();
     assert!(fixture.serf.has_found_cluster());
     fixture.add_member("n2", 2);
@@ -208,7 +238,7 @@ fn node_without_seeds_has_found_its_cluster() {
 }
 
 #[test]
-fn minority_of_voters_causes_no_eviction() {
+fn minority_of_voters_cannot_decide_conflict() {
     let mut fixture = Fixture::new();
     for last_octet in 2..=6 {
         fixture.add_member(&format!("n{last_octet}"), last_octet);
@@ -217,12 +247,15 @@ fn minority_of_voters_causes_no_eviction() {
     let query = trigger_conflict(&mut fixture).unwrap();
     for last_octet in 2..=3 {
         let name = format!("n{last_octet}");
-        fixture.receive_from(
+        receive_vote(
+            &mut fixture,
+            &name,
             addr(last_octet),
-            reply_encoder(&name, query, &encode_vote_for(66), 0),
+            query,
+            addr(CONFLICTING_OCTET),
         );
     }
-    assert!(!is_evicted_after_rival_acks(&mut fixture));
+    assert!(!loses_conflict_after_acks(&mut fixture));
 }
 
 #[test]
@@ -237,43 +270,49 @@ fn inconclusive_vote_is_repeated() {
         fixture.advance(Duration::from_millis(100));
         vote_query_ids.extend(drain_sent_queries(&mut fixture));
         if vote_query_ids.len() == 2 {
-            // The second round has started. This time the members are verified, and vote for the rival.
+            // The second round has started. This time the members are verified, and vote for the conflicting node.
             for last_octet in [2, 3] {
                 let (name, query) = (
                     format!("n{last_octet}"),
                     *vote_query_ids.last().expect("a vote"),
                 );
                 fixture.mark_verified(&name);
-                fixture.receive_from(
+                receive_vote(
+                    &mut fixture,
+                    &name,
                     addr(last_octet),
-                    reply_encoder(&name, query, &encode_vote_for(66), 0),
+                    query,
+                    addr(CONFLICTING_OCTET),
                 );
             }
-            assert!(is_evicted_after_rival_acks(&mut fixture));
+            assert!(loses_conflict_after_acks(&mut fixture));
             return;
         }
     }
     panic!("{vote_query_ids:?}");
 }
 
-/// Without voters, the node pings the rival directly, and yields the name if the rival acks.
+/// Without voters, the node pings the conflicting node directly, and yields the name if the conflicting node acks.
 #[test]
-fn lone_node_is_evicted_if_rival_acks() {
-    for rival_acks in [false, true] {
+fn lone_node_loses_name_if_conflicting_node_acks() {
+    for conflicting_node_acks in [false, true] {
         let mut fixture = Fixture::new();
         assert_eq!(trigger_conflict(&mut fixture), None);
         // The local node has the lower address, so it waits three seconds before it pings.
         fixture.advance(Duration::from_secs(2));
-        assert_eq!(drain_sent_pings(&mut fixture, addr(66)), [0; 0]);
+        assert_eq!(
+            drain_sent_pings(&mut fixture, addr(CONFLICTING_OCTET)),
+            [0; 0]
+        );
         fixture.advance(Duration::from_secs(1));
-        let ping_seqs = drain_sent_pings(&mut fixture, addr(66));
+        let ping_seqs = drain_sent_pings(&mut fixture, addr(CONFLICTING_OCTET));
         assert_eq!(ping_seqs.len(), 1);
-        if rival_acks {
+        if conflicting_node_acks {
             let (seq, payload) = (ping_seqs[0], &[][..]);
             fixture.receive_gossip(&GossipMessage::Ack(Ack::new(seq, payload)));
         }
         fixture.advance(Duration::from_secs(10));
-        assert_eq!(drain_has_eviction(&mut fixture), rival_acks);
+        assert_eq!(drain_has_lost_conflict(&mut fixture), conflicting_node_acks);
     }
 }
 
@@ -288,32 +327,47 @@ fn only_live_verified_members_vote_once() {
     }
     fixture.receive_dead("n5");
     let query = trigger_conflict(&mut fixture).expect("a vote starts");
-    // Invalid votes: spoofed names, a member's name from another address, a failed member, an unverified member, the local name,
-    // and duplicates.
+    // Invalid votes: spoofed names, a member's name from another address, a failed member, an unverified member, the
+    // local name, and duplicates.
     for number in 0..100 {
         let name = format!("x{number}");
-        fixture.receive_from(
-            addr(66),
-            reply_encoder(&name, query, &encode_vote_for(66), 0),
+        receive_vote(
+            &mut fixture,
+            &name,
+            addr(CONFLICTING_OCTET),
+            query,
+            addr(CONFLICTING_OCTET),
         );
     }
-    fixture.receive_from(
-        addr(66),
-        reply_encoder("n2", query, &encode_vote_for(66), 0),
+    receive_vote(
+        &mut fixture,
+        "n2",
+        addr(CONFLICTING_OCTET),
+        query,
+        addr(CONFLICTING_OCTET),
     );
-    fixture.receive_from(
-        addr(66),
-        reply_encoder("me", query, &encode_vote_for(66), 0),
+    receive_vote(
+        &mut fixture,
+        "me",
+        addr(CONFLICTING_OCTET),
+        query,
+        addr(CONFLICTING_OCTET),
     );
-    fixture.receive_from(addr(1), reply_encoder("me", query, &encode_vote_for(66), 0));
-    fixture.receive_from(addr(5), reply_encoder("n5", query, &encode_vote_for(66), 0));
-    fixture.receive_from(addr(6), reply_encoder("n6", query, &encode_vote_for(66), 0));
-    fixture.receive_from(addr(2), reply_encoder("n2", query, &encode_vote_for(1), 0));
+    receive_vote(
+        &mut fixture,
+        "me",
+        addr(LOCAL_OCTET),
+        query,
+        addr(CONFLICTING_OCTET),
+    );
+    receive_vote(&mut fixture, "n5", addr(5), query, addr(CONFLICTING_OCTET));
+    receive_vote(&mut fixture, "n6", addr(6), query, addr(CONFLICTING_OCTET));
+    receive_vote(&mut fixture, "n2", addr(2), query, addr(LOCAL_OCTET));
     for _ in 0..5 {
-        fixture.receive_from(addr(3), reply_encoder("n3", query, &encode_vote_for(66), 0));
+        receive_vote(&mut fixture, "n3", addr(3), query, addr(CONFLICTING_OCTET));
     }
-    fixture.receive_from(addr(4), reply_encoder("n4", query, &encode_vote_for(1), 0));
-    assert!(!is_evicted_after_rival_acks(&mut fixture));
+    receive_vote(&mut fixture, "n4", addr(4), query, addr(LOCAL_OCTET));
+    assert!(!loses_conflict_after_acks(&mut fixture));
     // These are the 100 spoofed names and the 5 other ineligible votes. Duplicates are not counted.
     assert_eq!(read_stat(&fixture, "responses_ignored"), 105);
 }

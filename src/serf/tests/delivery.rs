@@ -1,9 +1,9 @@
 //! Tests of event delivery under input that no simulated cluster produces: replayed events, cloned virtual machines
 //! and forged messages.
 //!
-//! An event ID consists of an *origin*, which identifies one run of a sender, and a sequence number. A *cursor* is a
-//! receiver's position in the events of one origin, and a *gap* is a range of events that the receiver is still
-//! missing.
+//! An event ID consists of an *origin*, which identifies one run of a sender, and a sequence number. A *cursor* is
+//! the last sequence number that a receiver has delivered from one origin, and a *gap* is a range of events that the
+//! receiver is still missing.
 
 use std::cell::Cell;
 
@@ -19,12 +19,12 @@ const GAP_EXPIRY_WAIT: Duration = Duration::from_secs(31);
 
 /// Receives an event with the ID `[origin, seq]`.
 fn receive_event(fixture: &mut Fixture, [origin, seq]: [u64; 2], ltime: u64) {
-    let mut records = Vec::new();
-    push_uint_extension(&mut records, ExtensionType::EventId, &[origin, seq]);
+    let mut extensions = Vec::new();
+    push_uint_extension(&mut extensions, ExtensionType::EventId, &[origin, seq]);
     let event = UserEventMessage {
         ltime,
         name: "deploy".into(),
-        extensions: Extensions::new(&records),
+        extensions: Extensions::new(&extensions),
         ..UserEventMessage::default()
     };
     fixture.receive(|out| event.encode(out));
@@ -50,7 +50,7 @@ fn send_event(fixture: &mut Fixture) -> [u64; 2] {
 }
 
 #[test]
-fn events_encoded_for_serf_agents_lack_ids_and_are_ignored_by_serfling() {
+fn events_encoded_for_serf_agents_lack_ids_and_are_ignored_by_serfling_nodes() {
     let mut sender = Fixture::new();
     send_event(&mut sender);
     let state = sender.encode_local_state();
@@ -69,7 +69,7 @@ fn events_encoded_for_serf_agents_lack_ids_and_are_ignored_by_serfling() {
 }
 
 #[test]
-fn lamport_window_does_not_apply_to_a_sender_with_a_cursor() {
+fn lamport_window_does_not_apply_to_sender_with_cursor() {
     let mut fixture = Fixture::new();
     receive_event(&mut fixture, [7, 1], 1);
     // Another sender advances the Lamport clock so far that time 2 is outside the deduplication window.
@@ -88,7 +88,7 @@ fn two_senders_may_send_identical_events() {
 }
 
 #[test]
-fn replayed_events_of_an_unknown_sender_are_neither_delivered_nor_reported() {
+fn replayed_events_of_unknown_sender_are_neither_delivered_nor_reported() {
     let mut fixture = Fixture::isolated(|_| {});
     let state = PushPullMessage {
         event_ltime: 100,
@@ -110,7 +110,7 @@ fn replayed_events_of_an_unknown_sender_are_neither_delivered_nor_reported() {
 }
 
 #[test]
-fn response_without_a_matching_nonce_moves_no_cursor() {
+fn response_without_matching_nonce_moves_no_cursor() {
     let mut fixture = Fixture::new();
     // An unsolicited sync response from `n2` to `me`, with a cursor at event 9 of origin 7, which is 127 ms old.
     // Adopting that cursor would make the node skip event 1 below.
@@ -130,16 +130,16 @@ fn response_without_a_matching_nonce_moves_no_cursor() {
 }
 
 /// Longer than a summary lists a cursor explicitly. Afterward, only the digest covers the cursor.
-const HEAD_EXPIRY_WAIT: Duration = Duration::from_secs(11);
+const RECENT_CURSOR_EXPIRY_WAIT: Duration = Duration::from_secs(11);
 
 /// Passes `peer`'s current summary of its cursors to the node, as a push/pull from `n2` does.
 fn receive_summary(fixture: &mut Fixture, peer: &Fixture) {
-    let (serf, peer, mut records) = (&mut fixture.serf, &peer.serf, Vec::new());
-    push_sender_extension(&mut records, "n2");
+    let (serf, peer, mut extensions) = (&mut fixture.serf, &peer.serf, Vec::new());
+    push_sender_extension(&mut extensions, "n2");
     peer.delivery
-        .encode_summary(&peer.cx, &peer.history, &mut records);
+        .encode_summary(&peer.cx, &peer.history, &mut extensions);
     serf.delivery
-        .handle_push_pull_extensions(&mut serf.cx, Extensions::new(&records));
+        .handle_push_pull_extensions(&mut serf.cx, Extensions::new(&extensions));
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn equal_digest_confirms_local_events() {
     // With only the first event, the peer's digest differs, and does not reveal which event is missing.
     for (event_id, unconfirmed_count) in event_ids.into_iter().zip([2, 0]) {
         receive_event(&mut peer, event_id, event_id[1]);
-        peer.advance(HEAD_EXPIRY_WAIT);
+        peer.advance(RECENT_CURSOR_EXPIRY_WAIT);
         peer.serf.handle_timeout(peer.now);
         receive_summary(&mut sender, &peer);
         let has_failed_members = true;
@@ -162,7 +162,7 @@ fn equal_digest_confirms_local_events() {
 }
 
 #[test]
-fn new_member_is_sent_stale_events_only_if_they_are_unconfirmed() {
+fn new_member_is_sent_stale_events_only_if_unconfirmed() {
     let (mut sender, mut peer) = (Fixture::new(), Fixture::new());
     let [confirmed_id, _, _] = [(); 3].map(|()| send_event(&mut sender));
     receive_event(&mut peer, confirmed_id, 1);
@@ -175,16 +175,17 @@ fn new_member_is_sent_stale_events_only_if_they_are_unconfirmed() {
     let serf = &mut sender.serf;
     serf.handle_network(now, NetworkEvent::Accepted { stream, from });
     serf.handle_network(now, NetworkEvent::Received { stream, bytes });
-    let reply = std::iter::from_fn(|| serf.poll_network()).find_map(|command| match command {
+    let response = std::iter::from_fn(|| serf.poll_network()).find_map(|command| match command {
         NetworkCommand::Write { stream: id, bytes } if id == stream => Some(bytes),
         _ => None,
     });
-    let reply = String::from_utf8_lossy(&reply.unwrap()).into_owned();
-    assert_eq!(reply.matches("local").count(), 2);
+    let response = String::from_utf8_lossy(&response.unwrap()).into_owned();
+    // All three events are stale, so only the two that are unconfirmed are sent.
+    assert_eq!(response.matches("local").count(), 2);
 }
 
 #[test]
-fn sender_picks_new_origin_when_a_clone_uses_its_origin() {
+fn sender_picks_new_origin_after_event_from_clone() {
     let mut fixture = Fixture::new();
     let [origin, _] = send_event(&mut fixture);
     assert_eq!(send_event(&mut fixture), [origin, 2]);
@@ -208,7 +209,7 @@ fn forged_gaps_take_bounded_memory() {
 }
 
 #[test]
-fn events_after_shutdown_are_left_for_the_next_run() {
+fn events_after_shutdown_are_left_for_next_run() {
     let snapshot = Snapshot::new(Instant::now(), b"", RejoinPolicy::DoNotRejoin);
     let mut fixture = Fixture::isolated(|config| config.snapshot = Some(snapshot));
     fixture.receive_encoded_state(false, &empty_state());
@@ -221,7 +222,7 @@ fn events_after_shutdown_are_left_for_the_next_run() {
 }
 
 #[test]
-fn query_that_may_have_expired_during_a_stall_is_dropped() {
+fn query_that_may_have_expired_during_stall_is_dropped() {
     for (stall_secs, is_delivered) in [(4, true), (7, false)] {
         let mut fixture = Fixture::new();
         fixture.add_member("n2", 2);
@@ -240,10 +241,10 @@ fn query_that_may_have_expired_during_a_stall_is_dropped() {
 
 /// A laptop joins and sends an event as soon as it wakes up, before any timer or packet has revealed the suspend.
 #[test]
-fn saved_join_and_event_times_include_a_suspend() {
-    thread_local!(static SUSPENDED: Cell<Duration> = const { Cell::new(Duration::ZERO) });
+fn saved_join_and_event_times_include_suspend() {
+    thread_local!(static SUSPENDED_DURATION: Cell<Duration> = const { Cell::new(Duration::ZERO) });
     for is_joining in [false, true] {
-        SUSPENDED.set(Duration::ZERO);
+        SUSPENDED_DURATION.set(Duration::ZERO);
         let mut fixture = Fixture::isolated(|config| {
             config.snapshot = Some(Snapshot::new(
                 Instant::now(),
@@ -251,11 +252,11 @@ fn saved_join_and_event_times_include_a_suspend() {
                 RejoinPolicy::DoNotRejoin,
             ));
             config.wall_clock = Some(Duration::from_secs(1000));
-            config.suspended_time = Some(|| SUSPENDED.get());
+            config.suspended_time = Some(|| SUSPENDED_DURATION.get());
         });
         fixture.serf.handle_timeout(fixture.now);
         // The host sleeps for an hour, which the monotonic clock does not count.
-        SUSPENDED.set(Duration::from_secs(3600));
+        SUSPENDED_DURATION.set(Duration::from_secs(3600));
         fixture.now += Duration::from_millis(1);
         let saved_state = |fixture: &Fixture| {
             fixture
@@ -271,8 +272,8 @@ fn saved_join_and_event_times_include_a_suspend() {
             let (addresses, replay) = (vec!["10.0.0.9".to_owned()], false);
             fixture.start(Operation::Join { addresses, replay });
             fixture.receive_encoded_state(true, &empty_state());
-            // The horizon is the time of the join in Unix milliseconds: the wall clock at startup (1000 s), plus the
-            // suspend (3600 s), plus 1 ms.
+            // The delivery cutoff is the time of the join in Unix milliseconds: the wall clock at startup (1000 s),
+            // plus the suspend (3600 s), plus 1 ms.
             assert_eq!(saved_state(&fixture).cutoff, Some(4_600_001));
         } else {
             let [origin, _] = send_event(&mut fixture);

@@ -1,4 +1,7 @@
-//! Tests of the reports that a node returns to `serfling why`.
+//! Tests of the reports that a node returns to `serfling why`, the command that explains why a member failed.
+//!
+//! A *report* holds the node's recent observations about one member, the *subject*. A request without a subject gets
+//! a *summary*: the reports on the node itself and on all members with problems.
 
 use super::*;
 use crate::gossip::diagnostics::journal::{Observation, TcpOutcome};
@@ -31,6 +34,7 @@ fn request_report(fixture: &mut Fixture, subject: &str) -> Option<Report> {
     .pop()
 }
 
+/// Diagnoses `report`, and returns the symptom that `serfling why` would print first.
 fn latest_symptom(subject: &str, report: Report) -> String {
     // No peer responds in these tests, so the node considers itself isolated. Reset the agent's state so that this
     // does not mask the subject's symptom.
@@ -70,8 +74,8 @@ fn report_includes_membership_changes() {
 #[test]
 fn summary_covers_local_node_failed_members_and_recent_problems() {
     let mut fixture = Fixture::new();
-    for (name, octet) in [("healthy", 2), ("degraded", 3), ("failed", 4)] {
-        fixture.add_member(name, octet);
+    for (name, last_octet) in [("healthy", 2), ("degraded", 3), ("failed", 4)] {
+        fixture.add_member(name, last_octet);
     }
     fixture.receive_dead("failed");
     let now = fixture.now;
@@ -116,26 +120,27 @@ fn truncated_report_keeps_latest_record_of_each_kind() {
 /// A report is much larger than its request, so sending it to a spoofed reply address would amplify traffic.
 #[test]
 fn reports_are_sent_only_to_members() {
-    for (source, octet, gets_report) in [("n2", 2, true), ("n2", 66, false), ("x", 66, false)] {
+    for (source, last_octet, gets_report) in [("n2", 2, true), ("n2", 66, false), ("x", 66, false)]
+    {
         let mut fixture = Fixture::new();
         fixture.add_member("n2", 2);
         fixture.drain_sent_messages();
         let request = encode_request("n2");
         fixture.receive_query(&QueryMessage {
             source_node: source.into(),
-            addr: addr(octet).ip(),
+            addr: addr(last_octet).ip(),
             relay_factor: 1,
             ..query_message(PING_QUERY, &request, FLAG_ACK)
         });
         // Every requester gets an ack, but only a member at its own address also gets the report.
         let sent = fixture.drain_sent_messages();
         let replies = sent.iter().filter(|(to, message)| {
-            *to == addr(octet) && QueryResponseMessage::decode(message).is_ok()
+            *to == addr(last_octet) && QueryResponseMessage::decode(message).is_ok()
         });
         assert_eq!(
             replies.count(),
             1 + usize::from(gets_report),
-            "{source} {octet}"
+            "{source} {last_octet}"
         );
     }
 }

@@ -33,8 +33,7 @@ fn tags_change_only_if_valid_and_written() {
     assert_eq!(fixture.serf.poll_file_command(), None);
     let oversized_tags: Tags = [("long", "x".repeat(600))].into_iter().collect();
     let operation_id = fixture.start(Operation::SetTags(oversized_tags));
-    let limit = META_BYTES_MAX;
-    let rejection = OperationOutcome::Done(Err(ClusterError::TagsTooLarge(limit)));
+    let rejection = OperationOutcome::Done(Err(ClusterError::TagsTooLarge(META_BYTES_MAX)));
     assert_eq!(
         (
             fixture.drain_outcome(operation_id),
@@ -82,8 +81,7 @@ fn tag_changes_during_slow_write_are_batched() {
         Some(FileCommand::Tags(merged_tags.clone()))
     );
     let outputs = fixture.drain_outputs();
-    let limit = META_BYTES_MAX;
-    let rejection = OperationOutcome::Done(Err(ClusterError::TagsTooLarge(limit)));
+    let rejection = OperationOutcome::Done(Err(ClusterError::TagsTooLarge(META_BYTES_MAX)));
     assert!(outputs.contains(&Output::Completed {
         operation_id: oversized_change_id,
         outcome: rejection
@@ -104,22 +102,22 @@ fn tag_changes_during_slow_write_are_batched() {
 #[test]
 fn pending_tag_changes_are_bounded() {
     let mut fixture = Fixture::with_config(|config| config.tags_file = Some("tags".into()));
-    let mut try_set_tags = |number: u64| {
-        let tags = [("number", number.to_string())].into_iter().collect();
+    let mut set_numbered_tag = |change_index: u64| {
+        let tags = [("number", change_index.to_string())].into_iter().collect();
         let operation_id = fixture.start(Operation::SetTags(tags));
         // Take the first write and never complete it, as a hung disk would.
-        if number == 0 {
+        if change_index == 0 {
             assert!(fixture.serf.poll_file_command().is_some());
         }
         fixture.drain_outcome(operation_id)
     };
-    let mut number = 0;
+    let mut change_index = 0;
     let rejection = loop {
-        if let Some(outcome) = try_set_tags(number) {
+        if let Some(outcome) = set_numbered_tag(change_index) {
             break outcome;
         }
-        number += 1;
-        assert!(number < 10_000, "pending changes are unbounded");
+        change_index += 1;
+        assert!(change_index < 10_000, "pending changes are unbounded");
     };
     let error = "too many disk writes are pending".to_owned();
     assert_eq!(
@@ -168,16 +166,16 @@ fn tag_writes_do_not_starve_snapshot() {
     });
     fixture.add_member("n2", 2);
     fixture.advance(Duration::from_secs(1));
-    let mut is_snapshot_write = Vec::new();
+    let mut was_snapshot_written = Vec::new();
     for number in 0..3 {
         let tags: Tags = [("number", number.to_string())].into_iter().collect();
         fixture.start(Operation::SetTags(tags));
         let command = fixture.serf.poll_file_command();
-        is_snapshot_write.push(matches!(command, Some(FileCommand::Snapshot(_))));
+        was_snapshot_written.push(matches!(command, Some(FileCommand::Snapshot(_))));
         fixture.serf.handle_file_written(fixture.now, Ok(()));
     }
-    // The snapshot gets its turn after one tags write, although more tag changes are pending.
-    assert_eq!(is_snapshot_write, [false, true, false]);
+    // The snapshot is written after one tags write, although more tag changes are pending.
+    assert_eq!(was_snapshot_written, [false, true, false]);
 }
 
 #[test]

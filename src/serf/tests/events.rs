@@ -24,12 +24,12 @@ fn event_is_delivered_and_rebroadcast_once() {
     }
     assert_eq!(fixture.drain_user_events(), [(5, "deploy".to_owned())]);
     fixture.advance(Duration::from_secs(3));
-    let mut expected = Vec::new();
-    user_event(5, "deploy").encode(&mut expected);
+    let mut encoded_event = Vec::new();
+    user_event(5, "deploy").encode(&mut encoded_event);
     let rebroadcasts = fixture
         .drain_sent_messages()
         .into_iter()
-        .filter(|(_, sent)| *sent == expected);
+        .filter(|(_, sent)| *sent == encoded_event);
     // A two-node cluster retransmits a broadcast four times, and one more copy may be piggybacked on a ping.
     assert!((4..=5).contains(&rebroadcasts.count()));
 }
@@ -48,7 +48,7 @@ fn events_in_one_packet_are_delivered_in_send_order() {
     let delivered_ltimes: Vec<u64> = fixture
         .drain_user_events()
         .iter()
-        .map(|event| event.0)
+        .map(|(ltime, _)| *ltime)
         .collect();
     assert_eq!(delivered_ltimes, [11, 12, 13]);
 }
@@ -73,7 +73,7 @@ fn exchange_packets(first: &mut Fixture, second: &mut Fixture) -> Vec<String> {
             }
             sender.advance(Duration::from_millis(5));
         }
-        delivered_names.extend(second.drain_user_events().into_iter().map(|event| event.1));
+        delivered_names.extend(second.drain_user_events().into_iter().map(|(_, name)| name));
     }
     delivered_names
 }
@@ -93,44 +93,47 @@ fn connected_pair() -> (Fixture, Fixture) {
 
 #[test]
 fn event_burst_is_delivered_completely_and_in_order() {
-    let (mut first, mut second) = connected_pair();
+    let (mut sender, mut receiver) = connected_pair();
     // Send more events than fit into Serf's deduplication window of 512 Lamport times.
     let numbers = 0..3000;
-    let now = first.now;
+    let now = sender.now;
     for number in numbers.clone() {
         let name = format!("deploy {number}");
-        first.serf.user_event(now, &name, b"", false).unwrap();
+        sender.serf.user_event(now, &name, b"", false).unwrap();
     }
-    let delivered = exchange_packets(&mut first, &mut second);
+    let delivered = exchange_packets(&mut sender, &mut receiver);
     let expected: Vec<String> = numbers.map(|number| format!("deploy {number}")).collect();
     assert_eq!(delivered, expected);
 }
 
 #[test]
 fn backpressure_rejects_events_instead_of_dropping() {
-    let (mut first, mut second) = connected_pair();
-    let (mut accepted, mut delivered) = (Vec::new(), Vec::new());
+    let (mut sender, mut receiver) = connected_pair();
+    let (mut accepted_names, mut delivered_names) = (Vec::new(), Vec::new());
     for _ in 0..2 {
-        while first.serf.has_event_capacity() {
-            let name = format!("deploy {}", accepted.len());
-            first.serf.user_event(first.now, &name, b"", false).unwrap();
-            accepted.push(name);
+        while sender.serf.has_event_capacity() {
+            let name = format!("deploy {}", accepted_names.len());
+            sender
+                .serf
+                .user_event(sender.now, &name, b"", false)
+                .unwrap();
+            accepted_names.push(name);
         }
-        let result = first.serf.user_event(first.now, "rejected", b"", false);
-        assert_eq!(result, Err(ClusterError::TooManyEvents));
-        delivered.extend(exchange_packets(&mut first, &mut second));
+        let send_result = sender.serf.user_event(sender.now, "rejected", b"", false);
+        assert_eq!(send_result, Err(ClusterError::TooManyEvents));
+        delivered_names.extend(exchange_packets(&mut sender, &mut receiver));
     }
-    assert!(accepted.len() > 5000);
-    while delivered.len() < accepted.len() {
-        let batch = exchange_packets(&mut first, &mut second);
+    assert!(accepted_names.len() > 5000);
+    while delivered_names.len() < accepted_names.len() {
+        let batch = exchange_packets(&mut sender, &mut receiver);
         assert!(
             !batch.is_empty(),
             "{} accepted events were not delivered",
-            accepted.len() - delivered.len()
+            accepted_names.len() - delivered_names.len()
         );
-        delivered.extend(batch);
+        delivered_names.extend(batch);
     }
-    assert_eq!(delivered, accepted);
+    assert_eq!(delivered_names, accepted_names);
 }
 
 #[test]
@@ -141,14 +144,15 @@ fn event_from_push_pull_is_rebroadcast_once() {
         events: vec![user_event(3, "missed")],
         ..PushPullMessage::default()
     };
-    let mut expected = Vec::new();
-    user_event(3, "missed").encode(&mut expected);
+    let mut encoded_event = Vec::new();
+    user_event(3, "missed").encode(&mut encoded_event);
+    // The event is new in the first push/pull, and a duplicate in the second.
     for is_rebroadcast in [true, false] {
         fixture.receive_state(false, &state);
         fixture.advance(Duration::from_secs(3));
         let sent = fixture.drain_sent_messages();
         assert_eq!(
-            sent.iter().any(|(_, sent)| *sent == expected),
+            sent.iter().any(|(_, sent)| *sent == encoded_event),
             is_rebroadcast
         );
     }
@@ -192,16 +196,17 @@ fn push_pull_events_are_ordered_and_skipped_on_join() {
 fn oversized_event_error_includes_limit() {
     let mut fixture = Fixture::new();
     let now = fixture.now;
-    let send_event = |serf: &mut Serf, length| serf.user_event(now, "x", &vec![0; length], false);
+    let send_event =
+        |serf: &mut Serf, payload_len| serf.user_event(now, "x", &vec![0; payload_len], false);
     // The limit applies twice: to the name and payload, and to the whole encoded message.
-    let limit = 512;
+    let bytes_max = 512;
     assert_eq!(
         send_event(&mut fixture.serf, 512),
-        Err(ClusterError::EventTooLarge(limit))
+        Err(ClusterError::EventTooLarge(bytes_max))
     );
     assert_eq!(
         send_event(&mut fixture.serf, 500),
-        Err(ClusterError::EncodedEventTooLarge(limit))
+        Err(ClusterError::EncodedEventTooLarge(bytes_max))
     );
     assert_eq!(send_event(&mut fixture.serf, 400), Ok(()));
     // Only the accepted event has advanced the clock.
@@ -240,10 +245,10 @@ fn events_and_queries_survive_extreme_lamport_times() {
 
 /// Receives a push/pull state with 300 events of 50 KB, each with its own Lamport time. Successive batches continue
 /// the sequence of times.
-fn receive_event_flood(fixture: &mut Fixture, batch: u64) {
+fn receive_event_flood(fixture: &mut Fixture, batch_index: u64) {
     let payload = vec![b'x'; 50_000];
-    let name = format!("flood-{batch}");
-    let first_ltime = 1 + batch * 300;
+    let name = format!("flood-{batch_index}");
+    let first_ltime = 1 + batch_index * 300;
     let events = (first_ltime..first_ltime + 300).map(|ltime| UserEventMessage {
         payload: &payload,
         ..user_event(ltime, &name)
@@ -318,7 +323,7 @@ fn query_larger_than_datagram_is_rejected_despite_higher_limit() {
         payload: Some(vec![8; 70_000]),
         ..QueryRequest::default()
     };
-    let result = fixture.serf.query(fixture.now, request);
+    let query_result = fixture.serf.query(fixture.now, request);
     // 65,507 bytes is the largest UDP payload.
-    assert_eq!(result, Err(ClusterError::QueryTooLarge(65_507)));
+    assert_eq!(query_result, Err(ClusterError::QueryTooLarge(65_507)));
 }

@@ -19,17 +19,25 @@ fn fixture_with_web_role() -> Fixture {
     fixture
 }
 
-/// Receives a query that repeats one filter `count` times. Returns whether the query is delivered, and whether it is
-/// rebroadcast.
+/// What a node did with a received query.
+#[derive(Debug, PartialEq, Eq)]
+enum QueryHandling {
+    DeliveredAndRebroadcast,
+    OnlyDelivered,
+    OnlyRebroadcast,
+    Dropped,
+}
+
+/// Receives a query that contains `copy_count` copies of one filter.
 fn receive_filtered_query(
     fixture: &mut Fixture,
     ltime: u64,
     filter: &[u8],
-    count: usize,
-) -> (bool, bool) {
+    copy_count: usize,
+) -> QueryHandling {
     let mut message = Vec::new();
     QueryMessage {
-        filters: vec![filter; count],
+        filters: vec![filter; copy_count],
         ltime,
         ..query_message("load", b"", 0)
     }
@@ -43,7 +51,12 @@ fn receive_filtered_query(
         .drain_sent_messages()
         .iter()
         .any(|(_, sent)| *sent == message);
-    (is_delivered, is_rebroadcast)
+    match (is_delivered, is_rebroadcast) {
+        (true, true) => QueryHandling::DeliveredAndRebroadcast,
+        (true, false) => QueryHandling::OnlyDelivered,
+        (false, true) => QueryHandling::OnlyRebroadcast,
+        (false, false) => QueryHandling::Dropped,
+    }
 }
 
 #[test]
@@ -53,7 +66,7 @@ fn expensive_filters_are_bounded_and_still_rebroadcast() {
     let filter = encode_tag_filter("role", r"\w{500}");
     assert_eq!(
         receive_filtered_query(&mut fixture, 1, &filter, 33),
-        (false, true)
+        QueryHandling::OnlyRebroadcast
     );
     let single_filter_steps = read_stat(&fixture, "query_filter_steps");
     assert!(
@@ -65,12 +78,12 @@ fn expensive_filters_are_bounded_and_still_rebroadcast() {
     let filter = encode_tag_filter("role", r"\w{500}|w");
     assert_eq!(
         receive_filtered_query(&mut fixture, 2, &filter, 5),
-        (true, true)
+        QueryHandling::DeliveredAndRebroadcast
     );
     let steps_before = read_stat(&fixture, "query_filter_steps");
     assert_eq!(
         receive_filtered_query(&mut fixture, 3, &filter, 33),
-        (false, true)
+        QueryHandling::OnlyRebroadcast
     );
     let steps = read_stat(&fixture, "query_filter_steps") - steps_before;
     assert!(steps <= FILTER_STEPS_MAX, "{steps}");
@@ -79,33 +92,33 @@ fn expensive_filters_are_bounded_and_still_rebroadcast() {
     let filter = encode_tag_filter("role", "^w");
     assert_eq!(
         receive_filtered_query(&mut fixture, 4, &filter, 1),
-        (true, true)
+        QueryHandling::DeliveredAndRebroadcast
     );
 }
 
 #[test]
 fn invalid_regex_is_rebroadcast_but_undecodable_filter_is_dropped() {
     let mut fixture = fixture_with_web_role();
-    for (index, expression) in ["(", r"\pX", "a**"].into_iter().enumerate() {
+    for (index, pattern) in ["(", r"\pX", "a**"].into_iter().enumerate() {
         let ltime = 1 + u64::try_from(index).unwrap();
-        let filter = encode_tag_filter("role", expression);
+        let filter = encode_tag_filter("role", pattern);
         assert_eq!(
             receive_filtered_query(&mut fixture, ltime, &filter, 1),
-            (false, true)
+            QueryHandling::OnlyRebroadcast
         );
         assert_eq!(read_stat(&fixture, "queries_refused"), ltime);
     }
     // A filter that cannot be decoded makes the whole query invalid, so the query is dropped.
     assert_eq!(
         receive_filtered_query(&mut fixture, 9, &[], 1),
-        (false, false)
+        QueryHandling::Dropped
     );
     assert_eq!(read_stat(&fixture, "queries_refused"), 3);
 }
 
-/// Creates a node with `peer_count` peers and `complete_queries_early` enabled, which makes it evaluate the filters of its own
-/// queries against every member.
-fn early_done_fixture(peer_count: u8) -> Fixture {
+/// Creates a node with `peer_count` peers and `complete_queries_early` enabled, which makes it evaluate the filters
+/// of its own queries against every member.
+fn early_completion_fixture(peer_count: u8) -> Fixture {
     let mut fixture = Fixture::with_config(|config| config.complete_queries_early = true);
     for index in 0..peer_count {
         fixture.add_member(&format!("n{index}"), 2 + index);
@@ -114,8 +127,9 @@ fn early_done_fixture(peer_count: u8) -> Fixture {
     fixture
 }
 
-fn send_filtered_query(fixture: &mut Fixture, expression: &str, filter_count: usize) -> QueryId {
-    let tags = (0..filter_count).map(|index| (format!("{index}"), expression.to_owned()));
+/// Sends a query that applies `pattern` to each of `filter_count` different tags.
+fn send_filtered_query(fixture: &mut Fixture, pattern: &str, filter_count: usize) -> QueryId {
+    let tags = (0..filter_count).map(|index| (format!("{index}"), pattern.to_owned()));
     let request = QueryRequest {
         filter_tags: tags.collect(),
         ..query_request("load")
@@ -126,7 +140,7 @@ fn send_filtered_query(fixture: &mut Fixture, expression: &str, filter_count: us
 #[test]
 fn filters_are_compiled_once_regardless_of_member_count() {
     let measure_steps = |peer_count| {
-        let mut fixture = early_done_fixture(peer_count);
+        let mut fixture = early_completion_fixture(peer_count);
         send_filtered_query(&mut fixture, r"\w{100}|", 30);
         read_stat(&fixture, "query_filter_steps")
     };
@@ -139,27 +153,27 @@ fn filters_are_compiled_once_regardless_of_member_count() {
 }
 
 #[test]
-fn over_budget_filters_disable_early_done() {
-    let mut fixture = early_done_fixture(3);
+fn over_budget_filters_disable_early_completion() {
+    let mut fixture = early_completion_fixture(3);
     let query = send_filtered_query(&mut fixture, r"\w{99}|", 30);
     for from in ["me", "n0", "n1", "n2"] {
         fixture.receive(reply_encoder(from, query, b"1", 0));
     }
-    let done = Output::QueryDone { query };
+    let query_done = Output::QueryDone { query };
     assert!(
-        fixture.drain_outputs().contains(&done),
+        fixture.drain_outputs().contains(&query_done),
         "the filters are within the budget"
     );
 
-    let mut fixture = early_done_fixture(3);
+    let mut fixture = early_completion_fixture(3);
     let query = send_filtered_query(&mut fixture, r"\w{999}|", 30);
     for from in ["me", "n0", "n1", "n2"] {
         fixture.receive(reply_encoder(from, query, b"1", 0));
     }
-    let done = Output::QueryDone { query };
-    assert!(!fixture.drain_outputs().contains(&done));
+    let query_done = Output::QueryDone { query };
+    assert!(!fixture.drain_outputs().contains(&query_done));
     fixture.advance(Duration::from_secs(1));
-    assert!(fixture.drain_outputs().contains(&done));
+    assert!(fixture.drain_outputs().contains(&query_done));
 }
 
 #[test]

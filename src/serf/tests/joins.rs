@@ -26,13 +26,13 @@ fn cancel_stops_joins_and_queued_key_operations() {
     let replay = false;
     let large_join_id = fixture.start(Operation::Join { addresses, replay });
     let small_join_id = fixture.start(join_operation(&["10.0.0.8"]));
-    let running_key_op_id = fixture.start(Operation::Key(KeyOperation::List));
-    let [queued_key_op_id, canceled_key_op_id] =
+    let running_key_operation_id = fixture.start(Operation::Key(KeyOperation::List));
+    let [queued_key_operation_id, canceled_key_operation_id] =
         [(); 2].map(|()| fixture.start(Operation::Key(KeyOperation::List)));
     fixture.serf.cancel(fixture.now, large_join_id);
-    fixture.serf.cancel(fixture.now, canceled_key_op_id);
+    fixture.serf.cancel(fixture.now, canceled_key_operation_id);
     // A key operation that has already started is not canceled.
-    fixture.serf.cancel(fixture.now, running_key_op_id);
+    fixture.serf.cancel(fixture.now, running_key_operation_id);
     let gauges = fixture.serf.gauges();
     // Only the small join, with its single address, is left.
     assert_eq!((gauges.gossip.joins, gauges.gossip.join_attempts), (1, 1));
@@ -49,7 +49,11 @@ fn cancel_stops_joins_and_queued_key_operations() {
     completed_ids.sort_unstable();
     assert_eq!(
         completed_ids,
-        [small_join_id, running_key_op_id, queued_key_op_id]
+        [
+            small_join_id,
+            running_key_operation_id,
+            queued_key_operation_id
+        ]
     );
     // Canceling again has no effect.
     fixture.serf.cancel(fixture.now, large_join_id);
@@ -60,13 +64,13 @@ fn cancel_stops_joins_and_queued_key_operations() {
 fn joining_node_skips_past_events() {
     // The first state may come from the join itself, or from another peer's push/pull that overtakes it.
     for is_join in [true, false] {
-        assert_old_events_are_skipped(is_join);
+        assert_past_events_are_skipped(is_join);
     }
 }
 
 /// Asserts that a joining node skips the cluster's past events: those older than the event clock in the first
 /// push/pull state that it receives. It does not matter whether they arrive before or after that state.
-fn assert_old_events_are_skipped(is_join: bool) {
+fn assert_past_events_are_skipped(is_join: bool) {
     let seed = "10.0.0.50:7946";
     let mut fixture = Fixture::isolated(|config| config.gossip.seeds = vec![seed.to_owned()]);
     let event = |ltime| UserEventMessage {
@@ -119,9 +123,9 @@ fn failed_join_broadcasts_no_intent() {
 fn client_joins_do_not_starve_internal_joins() {
     let mut fixture = Fixture::new();
     // Queue far more client join attempts than can run concurrently.
-    for client in 0..60 {
+    for client_index in 0..60 {
         let addresses: Vec<String> = (1..50)
-            .map(|last_octet| format!("10.9.{client}.{last_octet}"))
+            .map(|last_octet| format!("10.9.{client_index}.{last_octet}"))
             .collect();
         let replay = false;
         fixture.start(Operation::Join { addresses, replay });
@@ -139,7 +143,7 @@ fn client_joins_do_not_starve_internal_joins() {
 }
 
 #[test]
-fn seed_failure_and_first_response_are_reported_once() {
+fn seed_failed_and_seed_reached_are_reported_once() {
     let [seed, local_addr] = ["10.0.0.2:7946", "10.0.0.1:7946"];
     let mut fixture = Fixture::with_config(|config| {
         assert_eq!(config.advertise_addr.to_string(), local_addr);
@@ -155,7 +159,7 @@ fn seed_failure_and_first_response_are_reported_once() {
         });
         seed_outputs.collect::<Vec<_>>()
     };
-    let mut reports = Vec::new();
+    let mut seed_outputs = Vec::new();
     for _ in 0..10 {
         fixture.advance(Duration::from_secs(3));
         for (stream, _) in drain_opened_streams(&mut fixture) {
@@ -163,16 +167,16 @@ fn seed_failure_and_first_response_are_reported_once() {
             let closed = NetworkEvent::Closed { stream, error };
             fixture.serf.handle_network(fixture.now, closed);
         }
-        reports.extend(drain_seed_outputs(&mut fixture));
+        seed_outputs.extend(drain_seed_outputs(&mut fixture));
     }
     let [
         Output::SeedFailed {
             seed: failed_seed,
             reason,
         },
-    ] = &reports[..]
+    ] = &seed_outputs[..]
     else {
-        panic!("{reports:?}");
+        panic!("{seed_outputs:?}");
     };
     assert_eq!(**failed_seed, *seed);
     assert!(reason.contains("connection refused"), "{reason}");

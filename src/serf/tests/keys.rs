@@ -4,14 +4,14 @@
 use super::*;
 
 #[test]
-fn keyring_is_written_only_after_a_valid_change_or_failed_write() {
+fn keyring_is_written_only_after_valid_change_or_failed_write() {
     let mut fixture = encrypted_fixture(true);
-    let result_and_message = |response: Option<NodeKeyResponse>| {
+    let success_and_message = |response: Option<NodeKeyResponse>| {
         response.map(|response| (response.result, response.message))
     };
     // A key that is already installed causes no write.
     let response = run_key_query(&mut fixture, "install-key", test_key(2).as_bytes(), 1);
-    assert_eq!(result_and_message(response), Some((true, String::new())));
+    assert_eq!(success_and_message(response), Some((true, String::new())));
     assert_eq!(fixture.serf.poll_file_command(), None);
     // The response to a change is sent only once the keyring is on disk.
     assert_eq!(
@@ -24,7 +24,7 @@ fn keyring_is_written_only_after_a_valid_change_or_failed_write() {
     assert_eq!(keyring.keys().len(), 3);
     fixture.serf.handle_file_written(fixture.now, Ok(()));
     assert_eq!(
-        result_and_message(drain_key_response(&mut fixture)),
+        success_and_message(drain_key_response(&mut fixture)),
         Some((true, String::new()))
     );
     assert_eq!(
@@ -40,7 +40,7 @@ fn keyring_is_written_only_after_a_valid_change_or_failed_write() {
     fixture.envelope.set_keyring(keyring);
     let message = "Failed to write keyring file: no space left".to_owned();
     assert_eq!(
-        result_and_message(drain_key_response(&mut fixture)),
+        success_and_message(drain_key_response(&mut fixture)),
         Some((false, message))
     );
     // If the last write failed, repeating the query writes the file again.
@@ -55,15 +55,15 @@ fn keyring_is_written_only_after_a_valid_change_or_failed_write() {
     ));
     fixture.serf.handle_file_written(fixture.now, Ok(()));
     assert_eq!(
-        result_and_message(drain_key_response(&mut fixture)),
+        success_and_message(drain_key_response(&mut fixture)),
         Some((true, String::new()))
     );
     let response = run_key_query(&mut fixture, "use-key", test_key(3).as_bytes(), 6);
-    assert_eq!(result_and_message(response), Some((true, String::new())));
+    assert_eq!(success_and_message(response), Some((true, String::new())));
     let rejected_response = run_key_query(&mut fixture, "install-key", b"short", 4);
     let message = "key size must be 16, 24 or 32 bytes".to_owned();
     assert_eq!(
-        result_and_message(rejected_response),
+        success_and_message(rejected_response),
         Some((false, message))
     );
 }
@@ -110,10 +110,10 @@ fn key_operations_run_sequentially_and_count_responses() {
         unpersisted_nodes: vec!["me".to_owned()],
         ..KeyReport::default()
     };
-    let (responses, nodes) = (1, 2);
+
     let error = Some(ClusterError::KeyResponsesMissing {
-        response_count: responses,
-        node_count: nodes,
+        response_count: 1,
+        node_count: 2,
     });
     let outcome = OperationOutcome::Keys { report, error };
     assert!(
@@ -160,12 +160,12 @@ fn drain_last_key_query(fixture: &mut Fixture) -> QueryId {
         .expect("a key query was sent")
 }
 
-fn encode_key_response(keys: Vec<String>, message: String, result: bool) -> Vec<u8> {
+fn encode_key_response(keys: Vec<String>, message: String, is_success: bool) -> Vec<u8> {
     let mut payload = Vec::new();
     NodeKeyResponse {
         keys,
         message,
-        result,
+        result: is_success,
         ..NodeKeyResponse::default()
     }
     .encode(&mut payload);
@@ -226,7 +226,7 @@ fn key_report_counts_only_members_and_is_bounded() {
         .iter()
         .map(|(from, message)| (&**from, &**message))
         .collect();
-    let truncated = "y".repeat(1024);
+    let truncated_message = "y".repeat(1024);
     assert_eq!(
         messages,
         [
@@ -235,7 +235,7 @@ fn key_report_counts_only_members_and_is_bounded() {
                 "n3",
                 "Failed to decode key query response: malformed message: wrong msgpack marker Reserved"
             ),
-            ("n4", &*truncated),
+            ("n4", &*truncated_message),
         ]
     );
 }
@@ -247,18 +247,18 @@ fn concurrent_key_changes_are_batched() {
     fixture.add_member("n2", 2);
     let mut responses = Vec::new();
     let mut write_count = 0;
-    for number in 0..2_000u32 {
-        let query_name = if number % 2 == 0 {
+    for query_id in 0..2_000u32 {
+        let query_name = if query_id % 2 == 0 {
             "install-key"
         } else {
             "remove-key"
         };
-        let changed_key = test_key(3 + (number / 2 % 7) as u8);
+        let changed_key = test_key(3 + (query_id / 2 % 7) as u8);
         responses.extend(run_key_query(
             &mut fixture,
             query_name,
             changed_key.as_bytes(),
-            number,
+            query_id,
         ));
         write_count += usize::from(fixture.serf.poll_file_command().is_some());
     }
@@ -286,6 +286,7 @@ fn concurrent_key_changes_are_batched() {
 
 #[test]
 fn key_change_requires_confirmed_challenge() {
+    const KEY_QUERY_ID: u32 = 7;
     let challenge_response = |key_query_id| {
         let challenge_payload = NonceChallengePayload {
             key_query_id,
@@ -299,9 +300,17 @@ fn key_change_requires_confirmed_challenge() {
     // requester responds with the ID of its running query, and a Serf agent with an empty payload.
     let (serf_extensions, serfling_extensions) = (Extensions::default(), Extensions::EMPTY);
     for (extensions, response, is_applied) in [
-        (serfling_extensions, challenge_response(Some(7)), true),
+        (
+            serfling_extensions,
+            challenge_response(Some(KEY_QUERY_ID)),
+            true,
+        ),
         // The requester is running a different operation, or none.
-        (serfling_extensions, challenge_response(Some(8)), false),
+        (
+            serfling_extensions,
+            challenge_response(Some(KEY_QUERY_ID + 1)),
+            false,
+        ),
         (serfling_extensions, challenge_response(None), false),
         (serf_extensions, challenge_response(None), false),
         // An empty response comes from a Serf agent, so it confirms only a query without extensions.
@@ -318,7 +327,7 @@ fn key_change_requires_confirmed_challenge() {
         request.encode(&mut payload);
         let pending_before = fixture.serf.gauges().pending_items;
         let query = QueryMessage {
-            id: 7,
+            id: KEY_QUERY_ID,
             extensions,
             ..query_message("_serf_remove-key", &payload, 0)
         };
@@ -329,7 +338,7 @@ fn key_change_requires_confirmed_challenge() {
             assert_eq!(key_count(&fixture), 2);
             fixture
                 .serf
-                .handle_nonce_challenge_result(Some(7), response.as_deref());
+                .handle_nonce_challenge_result(Some(KEY_QUERY_ID), response.as_deref());
             fixture.serf.process_pending();
         }
         assert_eq!(

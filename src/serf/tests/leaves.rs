@@ -58,11 +58,11 @@ fn local_node_refutes_false_leave_and_completes_real_leave() {
     let failures = Some(JoinFailures(vec![
         "Serf can't Join after Leave or Shutdown".into(),
     ]));
-    let count = 0;
+
     assert_eq!(
         fixture.drain_outcome(operation_id),
         Some(OperationOutcome::Joined {
-            joined_count: count,
+            joined_count: 0,
             failures
         })
     );
@@ -101,12 +101,12 @@ fn lone_node_leaves_immediately_and_flushes_coalesced_events() {
         matches!(output, Output::Event(Event::Member(event)) if event.kind == MemberEventKind::Leave)
     });
     let outcome = OperationOutcome::Left;
-    let completed = Output::Completed {
+    let leave_completed = Output::Completed {
         operation_id,
         outcome,
     };
     assert_eq!(
-        outputs.iter().position(|output| *output == completed),
+        outputs.iter().position(|output| *output == leave_completed),
         Some(outputs.len() - 1)
     );
     assert!(leave_index.is_some());
@@ -114,6 +114,7 @@ fn lone_node_leaves_immediately_and_flushes_coalesced_events() {
 
 #[test]
 fn force_leave_bypasses_backlog_and_scales_timeout() {
+    // The broadcast timeout grows with the size of the cluster.
     for (peer_count, timeout_secs) in [(2, 5), (20, 10)] {
         let mut fixture = Fixture::new();
         for last_octet in 2..2 + peer_count {
@@ -192,12 +193,12 @@ fn repeated_push_pull_does_not_advance_member_clock() {
     assert_eq!(fixture.member_status("n2"), Some(MemberStatus::Failed));
     fixture.receive_state(false, &state_listing_as_left("n2", 7));
     assert_eq!(fixture.member_status("n2"), Some(MemberStatus::Left));
-    let member_time = |fixture: &Fixture| read_stat(fixture, "member_time");
-    let initial_time = member_time(&fixture);
+    let read_member_ltime = |fixture: &Fixture| read_stat(fixture, "member_time");
+    let initial_ltime = read_member_ltime(&fixture);
     // A peer that learned the status from this node echoes it back in every push/pull.
     for _ in 0..3 {
-        let ltime = initial_time - 1;
+        let ltime = initial_ltime - 1;
         fixture.receive_state(false, &state_listing_as_left("n2", ltime));
     }
-    assert_eq!(member_time(&fixture), initial_time);
+    assert_eq!(read_member_ltime(&fixture), initial_ltime);
 }

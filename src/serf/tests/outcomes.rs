@@ -24,7 +24,7 @@ fn send_deploy_query(fixture: &mut Fixture, nodes: &[&str]) -> Result<QueryId, C
 
 /// Drains the outputs, and formats each outcome as `NODE STATUS` and the completion of a query as `done`.
 fn drain_outcomes(fixture: &mut Fixture) -> Vec<String> {
-    let rows = fixture
+    let outcome_lines = fixture
         .drain_outputs()
         .into_iter()
         .filter_map(|output| match output {
@@ -34,7 +34,7 @@ fn drain_outcomes(fixture: &mut Fixture) -> Vec<String> {
             Output::QueryDone { .. } => Some("done".to_owned()),
             _ => None,
         });
-    rows.collect()
+    outcome_lines.collect()
 }
 
 /// Drains the sent messages, and returns the recipient and query name of each retransmission or poll.
@@ -63,7 +63,7 @@ fn drain_reply_statuses(fixture: &mut Fixture) -> Vec<Option<OutcomeStatus>> {
     replies.collect()
 }
 
-/// Receives an ack with an empty extension field, which marks the sender as a serfling agent that will report an
+/// Receives an ack with an empty extension field, which marks the sender as a serfling node that will report an
 /// outcome.
 fn receive_serfling_ack(fixture: &mut Fixture, from: &str, id: QueryId) {
     let ack = QueryResponseMessage {
@@ -84,7 +84,8 @@ fn receive_deploy_query(fixture: &mut Fixture, flags: u32, extensions: Extension
     });
 }
 
-fn fixture_with_members(peer_count: u8) -> Fixture {
+/// Creates a node with the peers `n2`, `n3` and so on, and no queued outputs or packets.
+fn fixture_with_peers(peer_count: u8) -> Fixture {
     let mut fixture = Fixture::new();
     for last_octet in 2..2 + peer_count {
         fixture.add_member(&format!("n{last_octet}"), last_octet);
@@ -96,11 +97,11 @@ fn fixture_with_members(peer_count: u8) -> Fixture {
 
 #[test]
 fn sender_retransmits_until_acked_and_then_polls() {
-    let mut fixture = fixture_with_members(5);
+    let mut fixture = fixture_with_peers(5);
     fixture.receive_dead("n6");
     let id = send_deploy_query(&mut fixture, &["n2", "n3", "n4", "n5", "n6", "typo"]).unwrap();
     assert_eq!(drain_outcomes(&mut fixture), ["n6 down", "typo down"]);
-    // `n2` stays silent, `n3` acks as a serfling agent, `n4` acks as a Serf agent, and `n5` responds as a Serf
+    // `n2` stays silent, `n3` acks as a serfling node, `n4` acks as a Serf agent, and `n5` responds as a Serf
     // agent.
     receive_serfling_ack(&mut fixture, "n3", id);
     fixture.receive(reply_encoder("n4", id, b"", FLAG_ACK));
@@ -120,8 +121,8 @@ fn sender_retransmits_until_acked_and_then_polls() {
 }
 
 #[test]
-fn query_completes_when_every_target_and_unexpected_responder_has_an_outcome() {
-    let mut fixture = fixture_with_members(3);
+fn query_completes_once_all_targets_and_unexpected_responders_have_outcomes() {
+    let mut fixture = fixture_with_peers(3);
     let id = send_deploy_query(&mut fixture, &["n2", "n3"]).unwrap();
     // `n4` is not a target, but its ack makes the query wait for its outcome too.
     receive_serfling_ack(&mut fixture, "n4", id);
@@ -137,7 +138,7 @@ fn query_completes_when_every_target_and_unexpected_responder_has_an_outcome() {
 
 #[test]
 fn abandoned_query_is_not_retransmitted() {
-    let mut fixture = fixture_with_members(1);
+    let mut fixture = fixture_with_peers(1);
     let id = send_deploy_query(&mut fixture, &["n2"]).unwrap();
     fixture.serf.abandon_query(fixture.now, id);
     fixture.advance(Duration::from_secs(2));
@@ -146,43 +147,52 @@ fn abandoned_query_is_not_retransmitted() {
 }
 
 #[test]
-fn query_without_targets_or_with_an_invalid_filter_is_not_sent() {
-    let mut fixture = fixture_with_members(1);
-    let mut send = |regex: &str| {
+fn query_without_targets_or_with_invalid_filter_is_not_sent() {
+    let mut fixture = fixture_with_peers(1);
+    let mut send_with_role_pattern = |pattern: &str| {
         let request = QueryRequest {
-            filter_tags: vec![("role".into(), regex.into())],
+            filter_tags: vec![("role".into(), pattern.into())],
             request_outcomes: true,
             ..query_request("deploy")
         };
         fixture.serf.query(fixture.now, request)
     };
-    assert_eq!(send("web"), Err(ClusterError::NoMatchingMember));
-    assert!(matches!(send("("), Err(ClusterError::InvalidFilter(_))));
+    assert_eq!(
+        send_with_role_pattern("web"),
+        Err(ClusterError::NoMatchingMember)
+    );
+    assert!(matches!(
+        send_with_role_pattern("("),
+        Err(ClusterError::InvalidFilter(_))
+    ));
     assert_eq!(drain_sent_queries(&mut fixture), []);
 }
 
 #[test]
 fn number_of_tracked_queries_is_bounded() {
-    let mut fixture = fixture_with_members(0);
+    let mut fixture = fixture_with_peers(0);
     let request = QueryRequest {
         request_outcomes: true,
         timeout: Some(Duration::from_secs(60)),
         ..query_request("deploy")
     };
-    let mut results = (0..).map(|_| {
+    let mut send_results = (0..).map(|_| {
         // Stay below the rate limit.
         fixture.advance(Duration::from_millis(20));
         fixture.serf.query(fixture.now, request.clone()).map(drop)
     });
-    assert!(results.by_ref().take(256).all(|result| result.is_ok()));
-    assert_eq!(results.next(), Some(Err(ClusterError::TooManyQueries(256))));
+    assert!(send_results.by_ref().take(256).all(|result| result.is_ok()));
+    assert_eq!(
+        send_results.next(),
+        Some(Err(ClusterError::TooManyQueries(256)))
+    );
     fixture.advance(Duration::from_secs(60));
     assert!(fixture.serf.query(fixture.now, request).is_ok());
 }
 
 #[test]
-fn receiver_delivers_once_and_repeats_its_last_reply() {
-    let mut fixture = fixture_with_members(1);
+fn receiver_delivers_once_and_repeats_last_reply() {
+    let mut fixture = fixture_with_peers(1);
     let retry_flags = FLAG_ACK | FLAG_NO_BROADCAST;
     for _ in 0..2 {
         receive_deploy_query(
@@ -230,14 +240,14 @@ fn receiver_delivers_once_and_repeats_its_last_reply() {
 }
 
 #[test]
-fn response_implies_success_unless_the_outcome_is_deferred() {
+fn response_implies_success_unless_outcome_is_deferred() {
     // A response of 3000 bytes exceeds the size limit, so only the outcome is sent.
     for (response_len, is_deferred, expected_replies) in [
         (10, false, &[None, Some(OutcomeStatus::Ok)][..]),
         (3000, false, &[Some(OutcomeStatus::Ok)]),
         (10, true, &[None]),
     ] {
-        let mut fixture = fixture_with_members(1);
+        let mut fixture = fixture_with_peers(1);
         receive_deploy_query(&mut fixture, 0, QueryMessage::OUTCOME_REQUEST_EXTENSIONS);
         if is_deferred {
             fixture.serf.defer_outcome(RECEIVED_QUERY_ID);
@@ -250,14 +260,14 @@ fn response_implies_success_unless_the_outcome_is_deferred() {
 }
 
 #[test]
-fn plain_query_gets_only_failures_and_a_serf_agent_gets_no_outcome() {
+fn plain_query_gets_only_failures_and_serf_agent_gets_no_outcome() {
     // An empty extension field marks a serfling sender, and an absent field marks a Serf agent.
     for (extensions, outcome, expected_reply_count) in [
         (Extensions::EMPTY, QueryOutcome::failed(""), 1),
         (Extensions::EMPTY, QueryOutcome::no_handler(), 0),
         (Extensions::default(), QueryOutcome::failed(""), 0),
     ] {
-        let mut fixture = fixture_with_members(1);
+        let mut fixture = fixture_with_peers(1);
         receive_deploy_query(&mut fixture, 0, extensions);
         fixture
             .serf

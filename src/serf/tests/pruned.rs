@@ -7,12 +7,18 @@
 use super::*;
 use crate::gossip::codec::message::Ack;
 
+/// Receives a leave intent at Lamport time 5 that prunes `n2`.
+fn receive_prune_of_n2(fixture: &mut Fixture) {
+    let prune = true;
+    fixture.receive_leave("n2", 5, prune);
+}
+
 /// Creates a fixture in which `n2` has failed, was pruned, and is reported alive again.
 fn fixture_with_pruned_node_reported_alive() -> Fixture {
     let mut fixture = Fixture::new();
     fixture.add_member("n2", 2);
     fixture.receive_dead("n2");
-    fixture.receive_leave("n2", 5, true);
+    receive_prune_of_n2(&mut fixture);
     assert_eq!(fixture.member_status("n2"), None);
     while fixture.serf.poll_network().is_some() {}
     fixture.receive_alive("n2", 2, 2);
@@ -33,29 +39,27 @@ fn pruned_node_is_readmitted_on_ack() {
     // An ack with the wrong sequence number has no effect, and the matching ack readmits the node.
     for seq in [ping_seqs[0] ^ 2, ping_seqs[0]] {
         assert_eq!(fixture.member_status("n2"), None);
-        let payload = &[];
-        fixture.receive_gossip_from(addr(2), &GossipMessage::Ack(Ack::new(seq, payload)));
+        fixture.receive_gossip_from(addr(2), &GossipMessage::Ack(Ack::new(seq, &[])));
     }
     assert_eq!(fixture.member_status("n2"), Some(MemberStatus::Alive));
 }
 
-/// Advances the clock by `seconds` while `n2` acks every ping.
-fn advance_while_n2_acks(fixture: &mut Fixture, seconds: u32) {
-    for _ in 0..10 * seconds {
+/// Advances the clock while `n2` acks every ping.
+fn advance_while_n2_acks(fixture: &mut Fixture, duration_secs: u32) {
+    for _ in 0..10 * duration_secs {
         fixture.advance(Duration::from_millis(100));
         for seq in drain_sent_pings(fixture, addr(2)) {
-            let payload = &[];
-            fixture.receive_gossip_from(addr(2), &GossipMessage::Ack(Ack::new(seq, payload)));
+            fixture.receive_gossip_from(addr(2), &GossipMessage::Ack(Ack::new(seq, &[])));
         }
     }
 }
 
 /// A node that is pruned while running keeps acking pings, which must not readmit it.
 #[test]
-fn node_pruned_while_running_stays_out_until_it_fails() {
+fn node_pruned_while_running_stays_out_until_failure() {
     let mut fixture = Fixture::new();
     fixture.add_member("n2", 2);
-    fixture.receive_leave("n2", 5, true);
+    receive_prune_of_n2(&mut fixture);
     assert_eq!(fixture.member_status("n2"), None);
     advance_while_n2_acks(&mut fixture, 40);
     assert_eq!(fixture.member_status("n2"), None);
@@ -71,12 +75,13 @@ fn node_pruned_while_running_stays_out_until_it_fails() {
 }
 
 /// The pruned node has rejoined, and only this node missed its join intent. A peer's push/pull state then readmits
-/// the node. Right after the prune it does not, because the peer may only have seen the pruned node's refutation.
+/// the node. A state that arrives right after the prune does not, because the peer may only have seen the pruned
+/// node's refutation.
 #[test]
 fn pruned_node_listed_by_peer_is_readmitted() {
     let mut fixture = Fixture::new();
     fixture.add_member("n2", 2);
-    fixture.receive_leave("n2", 5, true);
+    receive_prune_of_n2(&mut fixture);
     let state = PushPullMessage {
         ltime: 7,
         status_ltimes: vec![("n2".into(), 6), ("n3".into(), 1)],
@@ -107,7 +112,7 @@ fn restarted_pruned_node_is_readmitted_and_broadcast() {
         let mut fixture = Fixture::new();
         fixture.add_member("n2", 2);
         fixture.add_member("n3", 3);
-        fixture.receive_leave("n2", 5, true);
+        receive_prune_of_n2(&mut fixture);
         fixture.drain_sent_messages();
         let names = other_members.into_iter().chain(["n2"]);
         let state = PushPullMessage {

@@ -1,7 +1,7 @@
 //! Tests of receiving and responding to queries, and of when an outgoing query completes.
 //!
-//! An outgoing query normally runs until its deadline. With the `complete_queries_early` option, it completes as soon as all
-//! matching members have responded.
+//! An outgoing query normally runs until its deadline. With the `complete_queries_early` option, it completes as soon
+//! as all matching members have responded.
 
 use super::*;
 
@@ -109,14 +109,14 @@ fn duplicate_unknown_and_late_replies_are_ignored() {
 }
 
 #[test]
-fn early_done_completes_after_all_responses() {
+fn query_completes_early_after_all_replies() {
     for request_ack in [false, true] {
         let mut fixture = Fixture::with_config(|config| config.complete_queries_early = true);
         fixture.add_member("n2", 2);
         fixture.add_member("n3", 3);
         fixture.drain_outputs();
         let request = QueryRequest {
-            filter_nodes: vec!["n2".into(), "n3".into(), "gone".into()],
+            filter_nodes: vec!["n2".into(), "n3".into(), "non-member".into()],
             request_ack,
             ..query_request("load")
         };
@@ -136,10 +136,10 @@ fn early_done_completes_after_all_responses() {
 }
 
 #[test]
-fn early_done_without_targets_completes_immediately() {
+fn query_without_matching_members_completes_early() {
     let mut fixture = Fixture::with_config(|config| config.complete_queries_early = true);
     let request = QueryRequest {
-        filter_nodes: vec!["gone".into()],
+        filter_nodes: vec!["non-member".into()],
         ..query_request("load")
     };
     let id = fixture.serf.query(fixture.now, request).unwrap();
@@ -149,20 +149,21 @@ fn early_done_without_targets_completes_immediately() {
 }
 
 #[test]
-fn floor_for_restarted_node_excludes_earlier_query_with_same_ltime() {
-    let start = Instant::now();
-    let mut history = LamportHistory::new(start, false);
-    let second_arrival = start + Duration::from_millis(500);
-    for (id, arrival) in [(1, start), (2, second_arrival)] {
+fn min_ltime_for_restarted_node_excludes_earlier_query_with_same_ltime() {
+    let first_arrived_at = Instant::now();
+    let mut history = LamportHistory::new(first_arrived_at, false);
+    let second_arrived_at = first_arrived_at + Duration::from_millis(500);
+    for (id, arrived_at) in [(1, first_arrived_at), (2, second_arrived_at)] {
         let query = QueryMessage {
             id,
             ltime: 10,
             ..query_message("load", b"", 0)
         };
-        assert!(history.record_query(arrival, &query));
+        assert!(history.record_query(arrived_at, &query));
     }
-    // The peer restarted between the two queries, so its previous run may have executed the first.
+    // The peer restarted between the two queries, so its previous run may have executed the first. Its minimum
+    // Lamport time must therefore exclude time 10.
     let peer_uptime = Duration::from_millis(250);
-    let floors = history.recommended_min_ltimes(second_arrival);
-    assert_eq!(floors.min_query_ltime(peer_uptime), 11);
+    let min_ltimes = history.recommended_min_ltimes(second_arrived_at);
+    assert_eq!(min_ltimes.min_query_ltime(peer_uptime), 11);
 }

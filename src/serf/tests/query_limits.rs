@@ -11,17 +11,22 @@ use crate::serf::queries::QUERY_LIFETIME_MAX;
 const TIMEOUT_NANOS_MAX: u64 = i64::MAX as u64;
 
 /// Receives more queries than any limit allows, all from one address and flagged as not to be rebroadcast.
-/// `source_name` maps a query ID to the name of its source node.
-fn receive_query_flood(fixture: &mut Fixture, name: &str, source_name: impl Fn(u32) -> String) {
+/// `source_name_for` maps a query ID to the name of its source node.
+fn receive_query_flood(
+    fixture: &mut Fixture,
+    query_name: &str,
+    source_name_for: impl Fn(u32) -> String,
+) {
     for id in 0..12_000u32 {
-        let source_name = source_name(id);
+        let source_name = source_name_for(id);
         let query = QueryMessage {
             id,
+            // Spread the queries over several Lamport times, as a real flood would be.
             ltime: 20 + u64::from(id) / 500,
             timeout: TIMEOUT_NANOS_MAX,
             source_node: (&*source_name).into(),
             flags: FLAG_NO_BROADCAST,
-            ..query_message(name, b"", 0)
+            ..query_message(query_name, b"", 0)
         };
         let mut message = Vec::new();
         query.encode(&mut message);
@@ -120,13 +125,13 @@ fn stats_report_open_and_evicted_queries() {
         });
     }
     let mut stats = Vec::new();
-    let mut visit = |name: &'static str, value: StatValue<'_>| {
+    let mut record_stat = |name: &'static str, value: StatValue<'_>| {
         if ["queries_received", "queries_evicted"].contains(&name) {
             stats.push((name, value.to_string()));
         }
     };
-    fixture.serf.visit_stats(&mut visit);
-    fixture.serf.visit_counters(&mut visit);
+    fixture.serf.visit_stats(&mut record_stat);
+    fixture.serf.visit_counters(&mut record_stat);
     // One source node may use a quarter of the capacity of 4, so each query evicts the previous one.
     let expected = [("queries_evicted", "4"), ("queries_received", "1")];
     let expected = expected.map(|(name, value)| (name, value.to_owned()));

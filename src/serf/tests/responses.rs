@@ -1,6 +1,7 @@
 //! Tests of query responses and acks, and of the limits on responders and response size.
 
 use super::*;
+use crate::gossip::codec::message::NODE_NAME_BYTES_MAX;
 use crate::gossip::codec::stream::encode_user_message;
 
 /// Sends a query that only `n2` matches.
@@ -64,8 +65,8 @@ fn oversized_response_or_name_is_dropped() {
     fixture.drain_outputs();
     // The first reply has an overlong node name, and the second a payload larger than a datagram. Both arrive over
     // TCP.
-    let (name, oversized_payload) = ("x".repeat(1401), vec![7; 70_000]);
-    for (name, payload) in [(&*name, &b"x"[..]), ("n2", &oversized_payload)] {
+    let (overlong_name, oversized_payload) = ("x".repeat(NODE_NAME_BYTES_MAX + 1), vec![7; 70_000]);
+    for (name, payload) in [(&*overlong_name, &b"x"[..]), ("n2", &oversized_payload)] {
         let mut message = Vec::new();
         reply_encoder(name, query_id, payload, 0)(&mut message);
         let mut bytes = Vec::new();
@@ -86,9 +87,9 @@ fn oversized_response_or_name_is_dropped() {
         fixture.advance(Duration::ZERO);
     }
     assert_eq!(fixture.drain_outputs(), []);
+    // Each of the two rejections is recorded in a different counter.
     assert_eq!(
         (
-            // Each of the two rejections is recorded in a different counter.
             read_stat(&fixture, "invalid_messages"),
             read_stat(&fixture, "stream_malformed")
         ),
@@ -99,7 +100,7 @@ fn oversized_response_or_name_is_dropped() {
 #[test]
 fn response_of_maximum_size_is_sent() {
     let mut fixture = Fixture::new();
-    let limit = SerfConfig::new("me", addr(1)).query_response_bytes_max;
+    let bytes_max = SerfConfig::new("me", addr(1)).query_response_bytes_max;
     fixture.drain_outputs();
     fixture.receive_query(&query_message("load", b"", 0));
     let outputs = fixture.drain_outputs();
@@ -107,18 +108,18 @@ fn response_of_maximum_size_is_sent() {
         panic!("{outputs:?}");
     };
     // Shrink the payload until the response is accepted. Its encoding must then be exactly at the limit.
-    let mut payload_lengths = (0..limit).rev();
+    let mut payload_lens = (0..bytes_max).rev();
     let now = fixture.now;
-    payload_lengths.find(|length| {
+    payload_lens.find(|payload_len| {
         fixture
             .serf
-            .respond(now, query_event.id, &vec![0; *length])
+            .respond(now, query_event.id, &vec![0; *payload_len])
             .is_ok()
     });
-    let sent_lengths: Vec<usize> = fixture
+    let sent_lens: Vec<usize> = fixture
         .drain_sent_messages()
         .iter()
         .map(|(_, sent)| sent.len())
         .collect();
-    assert_eq!(sent_lengths, [limit]);
+    assert_eq!(sent_lens, [bytes_max]);
 }

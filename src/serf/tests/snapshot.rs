@@ -19,6 +19,7 @@ fn restarted_node_resumes_clock_and_keeps_contacting_saved_peers() {
     });
     // The event clock resumes after the saved time.
     assert_eq!(read_stat(&fixture, "event_time"), 41);
+    // Both peers are contacted in each of two periods, so the node does not give up after one attempt.
     for _ in 0..2 {
         fixture.advance(Duration::from_secs(30));
         let mut contacted_ports = BTreeSet::new();

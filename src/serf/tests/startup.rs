@@ -1,7 +1,8 @@
 //! Tests that a node that has just started delivers neither the cluster's past events nor replayed messages.
 //!
-//! A *floor* is the lowest Lamport time that a node accepts. There is one floor for events and one for queries, both
-//! taken from the clocks in a peer's push/pull state. Until then, received messages are held in a *quarantine*.
+//! A node rejects messages below a *minimum Lamport time*. It has one minimum for events and one for queries, both
+//! taken from the clocks in a peer's push/pull state. Until the minimums are known, received messages are held in the
+//! *startup buffer*.
 
 use super::*;
 
@@ -17,7 +18,7 @@ fn event_encoder(ltime: u64) -> impl FnOnce(&mut Vec<u8>) {
 }
 
 /// Receives a query at `ltime`, and returns how many queries the node delivers as a result.
-fn count_query_deliveries(fixture: &mut Fixture, ltime: u64) -> usize {
+fn receive_query_and_count_deliveries(fixture: &mut Fixture, ltime: u64) -> usize {
     let query = QueryMessage {
         ltime,
         ..query_message("load", b"", 0)
@@ -31,7 +32,7 @@ fn count_query_deliveries(fixture: &mut Fixture, ltime: u64) -> usize {
 fn only_local_messages_are_delivered_before_first_state() {
     let mut fixture = Fixture::isolated(|_| {});
     fixture.receive(event_encoder(4));
-    assert_eq!(count_query_deliveries(&mut fixture, 4), 0);
+    assert_eq!(receive_query_and_count_deliveries(&mut fixture, 4), 0);
     let now = fixture.now;
     fixture.serf.user_event(now, "local", b"", false).unwrap();
     assert_eq!(fixture.drain_user_events(), [(1, "local".to_owned())]);
@@ -51,7 +52,7 @@ fn only_local_messages_are_delivered_before_first_state() {
             "{ltime}"
         );
         assert_eq!(
-            count_query_deliveries(&mut fixture, ltime),
+            receive_query_and_count_deliveries(&mut fixture, ltime),
             usize::from(is_delivered),
             "{ltime}"
         );
@@ -69,7 +70,7 @@ fn state_with_members<'a>(names: &[&'a str], ltime: u64) -> PushPullMessage<'a> 
 }
 
 /// Receives a user event at `ltime`, and returns whether the node delivers it.
-fn is_event_delivered(fixture: &mut Fixture, ltime: u64) -> bool {
+fn try_deliver_event(fixture: &mut Fixture, ltime: u64) -> bool {
     fixture.receive(event_encoder(ltime));
     !fixture.drain_user_events().is_empty()
 }
@@ -80,35 +81,36 @@ fn start_join(fixture: &mut Fixture) {
 }
 
 #[test]
-fn unverified_floors_delay_delivery_until_quarantine_ends() {
+fn unverified_min_ltimes_delay_delivery_until_startup_buffer_expires() {
     let mut fixture = Fixture::isolated(|config| {
         config.gossip.envelope.keyring = Some(Keyring::new(test_key(1)));
     });
-    // In an encrypted cluster, an unsolicited state may be a replay, so it does not lift the quarantine.
+    // In an encrypted cluster, an unsolicited state may be a replay, so it does not release the startup buffer.
     fixture.receive_state(true, &state_with_members(&["n2"], 5));
     fixture.receive(event_encoder(4));
     fixture.receive(event_encoder(5));
-    assert_eq!(count_query_deliveries(&mut fixture, 5), 0);
+    assert_eq!(receive_query_and_count_deliveries(&mut fixture, 5), 0);
     fixture.advance(startup_buffer::HOLD_DURATION_MAX);
     let delivered = fixture.drain_outputs();
     assert!(matches!(
         &delivered[..],
         [Output::Event(Event::User(user_event)), Output::Event(Event::Query(_))] if user_event.ltime == 5
     ));
-    assert_eq!(count_query_deliveries(&mut fixture, 6), 1);
+    assert_eq!(receive_query_and_count_deliveries(&mut fixture, 6), 1);
 }
 
 #[test]
-fn recent_quarantined_query_is_delivered_after_first_state() {
+fn recent_buffered_query_is_delivered_after_first_state() {
     let mut member = Fixture::new();
     // At the member, query 4 is ten seconds old and query 5 is recent. The restarted node receives both before the
     // member's state.
-    count_query_deliveries(&mut member, 4);
+    receive_query_and_count_deliveries(&mut member, 4);
     member.advance(Duration::from_secs(10));
-    count_query_deliveries(&mut member, 5);
+    receive_query_and_count_deliveries(&mut member, 5);
     let mut restarted = Fixture::isolated(|config| config.name = "n3".into());
     assert_eq!(
-        count_query_deliveries(&mut restarted, 4) + count_query_deliveries(&mut restarted, 5),
+        receive_query_and_count_deliveries(&mut restarted, 4)
+            + receive_query_and_count_deliveries(&mut restarted, 5),
         0
     );
     restarted.receive_encoded_state(false, &member.encode_local_state());
@@ -117,12 +119,12 @@ fn recent_quarantined_query_is_delivered_after_first_state() {
 }
 
 #[test]
-fn joining_oneself_sets_no_floor() {
+fn self_join_sets_no_min_ltime() {
     let mut fixture = Fixture::isolated(|_| {});
     fixture.receive_encoded_state(true, &fixture.encode_local_state());
     fixture.receive_state(false, &state_with_members(&["n2"], 5));
     assert_eq!(
-        [4, 5].map(|ltime| is_event_delivered(&mut fixture, ltime)),
+        [4, 5].map(|ltime| try_deliver_event(&mut fixture, ltime)),
         [false, true]
     );
 }
@@ -134,7 +136,7 @@ fn join_skips_old_events_unless_cluster_lists_local_node() {
         start_join(&mut fixture);
         fixture.receive_state(true, &state_with_members(&names, 9));
         assert_eq!(
-            is_event_delivered(&mut fixture, 8),
+            try_deliver_event(&mut fixture, 8),
             is_delivered,
             "{names:?}"
         );
@@ -143,24 +145,24 @@ fn join_skips_old_events_unless_cluster_lists_local_node() {
 
 #[test]
 fn join_after_snapshot_restart_delivers_missed_events() {
-    let contents = b"alive: me 10.0.0.1:7946\nalive: n2 10.0.0.2:7946\nevent-clock: 4\n";
-    let snapshot = Snapshot::new(Instant::now(), contents, RejoinPolicy::DoNotRejoin);
+    let snapshot_contents = b"alive: me 10.0.0.1:7946\nalive: n2 10.0.0.2:7946\nevent-clock: 4\n";
+    let snapshot = Snapshot::new(Instant::now(), snapshot_contents, RejoinPolicy::DoNotRejoin);
     let mut fixture = Fixture::isolated(|config| config.snapshot = Some(snapshot));
     start_join(&mut fixture);
     fixture.receive_state(true, &state_with_members(&["n2", "n3"], 9));
     assert_eq!(
-        [4, 5].map(|ltime| is_event_delivered(&mut fixture, ltime)),
+        [4, 5].map(|ltime| try_deliver_event(&mut fixture, ltime)),
         [false, true]
     );
 }
 
 #[test]
-fn event_floor_from_join_is_saved_in_snapshot() {
+fn min_event_ltime_from_join_is_saved_in_snapshot() {
     let snapshot = Snapshot::new(Instant::now(), b"", RejoinPolicy::DoNotRejoin);
     let mut fixture = Fixture::isolated(|config| config.snapshot = Some(snapshot));
     fixture.receive_state(true, &state_with_members(&["n2"], 9));
     let snapshot = fixture.serf.file_writes.snapshot.as_ref().unwrap();
-    // The floor is 9, and the snapshot stores the last time that must not be delivered.
+    // The minimum is 9, and the snapshot stores the last time that must not be delivered.
     assert_eq!(snapshot.state().clocks.event, 8);
 }
 
@@ -180,7 +182,7 @@ fn replay_delivers_old_events_but_not_old_queries() {
         fixture.receive_state(false, &state);
         fixture.receive(event_encoder(4));
         assert_eq!(fixture.drain_user_events().len(), 1);
-        assert_eq!(count_query_deliveries(&mut fixture, 4), 0);
+        assert_eq!(receive_query_and_count_deliveries(&mut fixture, 4), 0);
     }
 }
 
@@ -191,7 +193,8 @@ fn replayed_key_operation_changes_no_key() {
         keyring.install(test_key(2)).unwrap();
         config.gossip.envelope.keyring = Some(keyring);
     };
-    // A node without floors cannot rule out a replay and keeps both keys. A node past its startup removes the key.
+    // A node without minimum Lamport times cannot rule out a replay and keeps both keys. A node past its startup
+    // removes the key.
     for (mut fixture, expected_key_count) in [
         (Fixture::isolated(configure_keys), 2),
         (Fixture::with_config(configure_keys), 1),

@@ -35,7 +35,7 @@ fn receive_state_without_merging(
         .handle_network(now, NetworkEvent::Received { stream, bytes });
 }
 
-/// Builds a state that lists `names` as members, every second one as left, and that contains 500 user events.
+/// Builds a state that lists `names` as members, half of them as left, and that contains 500 user events.
 fn large_state(names: &[String]) -> PushPullMessage<'_> {
     let event = |ltime| UserEventMessage {
         ltime,
@@ -148,7 +148,7 @@ fn states_are_merged_sequentially() {
 }
 
 #[test]
-fn outage_lasts_while_half_of_the_members_are_failed() {
+fn outage_lasts_while_half_of_members_are_failed() {
     let mut fixture = Fixture::new();
     for last_octet in 2..=4 {
         let name = format!("n{last_octet}");

@@ -17,7 +17,7 @@ fn drain_reaped_count(fixture: &mut Fixture) -> usize {
 }
 
 #[test]
-fn evicted_members_are_reported_and_can_return() {
+fn evicted_members_are_reported_and_can_rejoin() {
     let mut fixture = Fixture::with_config(|config| config.gossip.unverified_limits.count_max = 2);
     for last_octet in 2..6 {
         fixture.add_member(&format!("n{last_octet}"), last_octet);
@@ -28,16 +28,16 @@ fn evicted_members_are_reported_and_can_return() {
     let evicted_octet =
         (2..6).find(|last_octet| fixture.member_status(&format!("n{last_octet}")).is_none());
     let evicted_octet = evicted_octet.expect("two members were evicted");
-    // An evicted member can return. That exceeds the limit again and causes a third eviction.
+    // An evicted member can rejoin. That exceeds the limit again and causes a third eviction.
     fixture.add_member(&format!("n{evicted_octet}"), evicted_octet);
     assert_eq!(read_stat(&fixture, "members"), 3);
     let mut stats = Vec::new();
-    let mut visit = |name: &'static str, value: StatValue<'_>| {
+    let mut record_stat = |name: &'static str, value: StatValue<'_>| {
         if name.starts_with("unverified") {
             stats.push((name, value.to_string()));
         }
     };
-    fixture.serf.visit_counters(&mut visit);
+    fixture.serf.visit_counters(&mut record_stat);
     let expected = [("unverified_evicted", "3"), ("unverified_nodes", "2")];
     assert_eq!(
         stats,

@@ -5,6 +5,9 @@ use super::*;
 use crate::gossip::codec::message::NODE_NAME_BYTES_MAX;
 use crate::serf::message::FILTERS_MAX;
 
+/// A valid filter that selects the node `me`: the type byte 0, followed by an array of names.
+const LOCAL_NODE_FILTER: &[u8] = b"\x00\x91\xa2me";
+
 fn encode_to_vec(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut message = Vec::new();
     encode(&mut message);
@@ -49,8 +52,8 @@ fn invalid_messages() -> Vec<(&'static str, Vec<u8>)> {
             encode_query(name, b"\x07\xa1x", vec![]),
         ));
     }
-    // Filters that are empty, lack a body, have an unknown type, or have the wrong kind of body. Each follows a
-    // valid filter for the node `me`.
+    // Filters that are empty, lack a body, have an unknown type, or have the wrong kind of body. Each follows a valid
+    // filter.
     for filter in [
         &b""[..],
         b"\x00",
@@ -59,19 +62,18 @@ fn invalid_messages() -> Vec<(&'static str, Vec<u8>)> {
         b"\x00\x80",
         b"\x01\xa1x",
     ] {
-        let filters = vec![&b"\x00\x91\xa2me"[..], filter];
+        let filters = vec![LOCAL_NODE_FILTER, filter];
         messages.push(("malformed filter", encode_query("load", b"", filters)));
     }
-    let filters = vec![&b"\x00\x91\xa2me"[..]; FILTERS_MAX + 1];
+    let filters = vec![LOCAL_NODE_FILTER; FILTERS_MAX + 1];
     messages.push(("too many filters", encode_query("load", b"", filters)));
-    // The name is longer than `NODE_NAME_BYTES_MAX`.
-    let long_name = "x".repeat(1401);
+    let overlong_name = "x".repeat(NODE_NAME_BYTES_MAX + 1);
     messages.push((
         "overlong node name",
         encode_to_vec(|out| {
             JoinMessage {
                 ltime: 7,
-                node: (&*long_name).into(),
+                node: (&*overlong_name).into(),
                 ..JoinMessage::default()
             }
             .encode(out);
@@ -82,9 +84,22 @@ fn invalid_messages() -> Vec<(&'static str, Vec<u8>)> {
     messages
 }
 
-/// Delivers a message to a new node, and returns the numbers of outputs, sent messages and queued broadcasts that
-/// result.
-fn count_effects(message: &[u8]) -> (usize, usize, usize) {
+/// What a node did in reaction to a message.
+#[derive(Debug, PartialEq, Eq)]
+struct Effects {
+    output_count: usize,
+    sent_count: usize,
+    broadcast_count: usize,
+}
+
+const NO_EFFECTS: Effects = Effects {
+    output_count: 0,
+    sent_count: 0,
+    broadcast_count: 0,
+};
+
+/// Passes a message to a new node, and counts the effects.
+fn count_effects(message: &[u8]) -> Effects {
     let mut fixture = encrypted_fixture(false);
     fixture.add_member("n2", 2);
     fixture.drain_outputs();
@@ -97,11 +112,11 @@ fn count_effects(message: &[u8]) -> (usize, usize, usize) {
     ];
     let queue_lens = queues.map(|queue| fixture.serf.gossip().queued_broadcast_count(queue));
     let output_count = fixture.drain_outputs().len();
-    (
+    Effects {
         output_count,
-        fixture.drain_sent_messages().len(),
-        queue_lens.iter().sum(),
-    )
+        sent_count: fixture.drain_sent_messages().len(),
+        broadcast_count: queue_lens.iter().sum(),
+    }
 }
 
 #[test]
@@ -109,12 +124,12 @@ fn invalid_messages_have_no_effect() {
     for (description, message) in invalid_messages() {
         assert_eq!(
             count_effects(&message),
-            (0, 0, 0),
+            NO_EFFECTS,
             "{description}: {message:x?}"
         );
         assert_eq!(
             count_effects(&wrap_in_relay(&message)),
-            (0, 0, 0),
+            NO_EFFECTS,
             "{description}, relayed"
         );
     }
@@ -122,7 +137,7 @@ fn invalid_messages_have_no_effect() {
     let response = encode_to_vec(reply_encoder("n2", QueryId { ltime: 1, id: 1 }, b"x", 0));
     assert_eq!(
         count_effects(&wrap_in_relay(&wrap_in_relay(&response))),
-        (0, 0, 0)
+        NO_EFFECTS
     );
 }
 
@@ -131,42 +146,68 @@ fn valid_messages_are_handled_and_rebroadcast() {
     let payload = encode_to_vec(|out| NodeKeyRequest { key: &[9; 16] }.encode(out));
     let install_query = encode_query("_serf_install-key", &payload, vec![]);
     // The query is acked and rebroadcast. The response waits until the requester has passed the nonce challenge.
-    assert_eq!(count_effects(&install_query), (0, 1, 1));
+    assert_eq!(
+        count_effects(&install_query),
+        Effects {
+            output_count: 0,
+            sent_count: 1,
+            broadcast_count: 1
+        }
+    );
     // A query that lists keys needs no payload.
     assert_eq!(
-        count_effects(&encode_query("_serf_list-keys", b"", vec![])).2,
+        count_effects(&encode_query("_serf_list-keys", b"", vec![])).broadcast_count,
         1
     );
-    for count in [1, FILTERS_MAX] {
-        let filters = vec![&b"\x00\x91\xa2me"[..]; count];
+    for filter_count in [1, FILTERS_MAX] {
+        let filters = vec![LOCAL_NODE_FILTER; filter_count];
         assert_eq!(
             count_effects(&encode_query("load", b"", filters)),
-            (1, 1, 1)
+            Effects {
+                output_count: 1,
+                sent_count: 1,
+                broadcast_count: 1
+            }
         );
     }
     let filters = vec![&b"\x01\x82\xa4Expr\xa1(\xa3Tag\xa4role"[..]];
     // This node cannot compile the regular expression "(", but the message is well-formed, so it is rebroadcast.
     assert_eq!(
         count_effects(&encode_query("load", b"", filters)),
-        (0, 0, 1)
+        Effects {
+            broadcast_count: 1,
+            ..NO_EFFECTS
+        }
     );
     for name in ["n2", &"x".repeat(NODE_NAME_BYTES_MAX)] {
         let response = encode_to_vec(reply_encoder(name, QueryId { ltime: 1, id: 1 }, b"x", 0));
-        assert_eq!(count_effects(&wrap_in_relay(&response)), (0, 1, 0));
+        assert_eq!(
+            count_effects(&wrap_in_relay(&response)),
+            Effects {
+                sent_count: 1,
+                ..NO_EFFECTS
+            }
+        );
     }
-    assert_eq!(count_effects(&wrap_in_relay(&install_query)), (0, 1, 0));
+    assert_eq!(
+        count_effects(&wrap_in_relay(&install_query)),
+        Effects {
+            sent_count: 1,
+            ..NO_EFFECTS
+        }
+    );
 }
 
 #[test]
 fn invalid_name_does_not_affect_rest_of_state() {
     let mut fixture = Fixture::new();
-    let long_name = "x".repeat(1401);
+    let overlong_name = "x".repeat(NODE_NAME_BYTES_MAX + 1);
     fixture.receive_state(
         false,
         &PushPullMessage {
             ltime: 10,
-            status_ltimes: vec![((&*long_name).into(), 3), ("n4".into(), 4)],
-            left_members: vec![(&*long_name).into(), "n4".into()],
+            status_ltimes: vec![((&*overlong_name).into(), 3), ("n4".into(), 4)],
+            left_members: vec![(&*overlong_name).into(), "n4".into()],
             ..PushPullMessage::default()
         },
     );
@@ -175,7 +216,7 @@ fn invalid_name_does_not_affect_rest_of_state() {
 }
 
 #[test]
-fn names_in_a_state_may_have_the_maximum_length() {
+fn names_in_state_may_have_maximum_length() {
     let mut fixture = Fixture::new();
     let names = [1, NODE_NAME_BYTES_MAX, NODE_NAME_BYTES_MAX + 1].map(|length| "x".repeat(length));
     let state = PushPullMessage {

@@ -12,10 +12,10 @@ fn join_intent_matches_test_vector() {
         node: "n2".into(),
         is_new_join: true,
     };
-    let mut bytes = Vec::new();
-    intent.encode(&mut bytes);
-    assert_eq!(bytes, test_vector("join-intent"));
-    assert_eq!(JoinMessage::decode(&bytes).unwrap(), intent);
+    let mut encoded = Vec::new();
+    intent.encode(&mut encoded);
+    assert_eq!(encoded, test_vector("join-intent"));
+    assert_eq!(JoinMessage::decode(&encoded).unwrap(), intent);
 }
 
 #[test]
@@ -25,10 +25,10 @@ fn key_response_matches_test_vector() {
         persisted: Some(true),
         ..NodeKeyResponse::default()
     };
-    let mut bytes = Vec::new();
-    response.encode(&mut bytes);
-    assert_eq!(bytes, test_vector("key-response"));
-    assert_eq!(NodeKeyResponse::decode(&bytes).unwrap(), response);
+    let mut encoded = Vec::new();
+    response.encode(&mut encoded);
+    assert_eq!(encoded, test_vector("key-response"));
+    assert_eq!(NodeKeyResponse::decode(&encoded).unwrap(), response);
 }
 
 #[test]
@@ -37,5 +37,6 @@ fn diagnosis_request_matches_test_vector_and_splits_long_names() {
     // A request consists of records: the type (5), a length byte, and up to 255 bytes of the name. A longer name
     // continues in a second record.
     assert_eq!(encode_request(""), [5, 0]);
+    // The first record takes 2 + 255 bytes.
     assert_eq!(encode_request(&"x".repeat(256))[257..], [5, 1, b'x']);
 }
