@@ -29,7 +29,8 @@ use std::time::Duration;
 
 use zeroize::Zeroizing;
 
-pub use self::duration::{format_duration, parse_duration};
+pub use self::duration::format_duration;
+use self::duration::parse_go_duration;
 pub use self::error::{ConfigFileError, OptionError, ValueError};
 pub use self::files::PipePolicy;
 pub(super) use self::files::decode_utf8_lossy;
@@ -448,6 +449,15 @@ pub(super) fn system_hostname() -> String {
 fn is_valid_node_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.');
     (1..=NODE_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
+}
+
+/// Parses a duration such as `500ms`, `30s` or `1h30m`.
+///
+/// # Errors
+///
+/// Fails if the input is malformed, negative, or longer than Go's maximum of 292 years.
+pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
+    parse_go_duration(text).ok_or_else(|| ValueError::InvalidDuration(text.to_owned()))
 }
 
 fn parse_gossip_addr(text: &str) -> Result<HostPort, AddrError> {

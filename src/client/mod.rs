@@ -66,7 +66,6 @@ use serde::Deserialize;
 #[cfg(feature = "bench")]
 pub(crate) use self::connection::is_error_without_body;
 use self::connection::{AgentMessage, InFlightRequest};
-#[cfg(feature = "bench")]
 pub(crate) use self::socket::AgentSocket;
 use crate::util::address::RpcAddr;
 use crate::util::msgpack::{self, frame::FrameScanner};

@@ -1,11 +1,9 @@
 //! Durations in the syntax of Go's `time.ParseDuration`, which Serf uses in its configuration files and flags.
 //!
 //! A duration is a sequence of decimal numbers, each with an optional fraction and a unit, such as `300ms`, `1.5h` or
-//! `2h45m`. Go also accepts a sign, but no option can be negative.
+//! `2h45m`. Go also accepts a minus sign, but no option can be negative.
 
 use std::time::Duration;
-
-use super::ValueError;
 
 /// The units that [`format_duration`] writes and their lengths in nanoseconds, longest first.
 const UNITS: [(&str, u64); 6] = [
@@ -17,19 +15,16 @@ const UNITS: [(&str, u64); 6] = [
     ("ns", 1),
 ];
 
-/// Parses a duration such as `500ms`, `30s` or `1h30m`.
-///
-/// # Errors
-///
-/// Fails if the input is malformed, negative, or longer than Go's maximum of 292 years.
-pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
-    parse_nanos(text)
-        .filter(|nanos| i64::try_from(*nanos).is_ok())
-        .map(Duration::from_nanos)
-        .ok_or_else(|| ValueError::InvalidDuration(text.to_owned()))
+/// Parses a duration such as `500ms`, `30s` or `1h30m`. Returns `None` if the input is malformed, negative, or longer
+/// than Go's maximum of 292 years.
+pub(super) fn parse_go_duration(text: &str) -> Option<Duration> {
+    let nanos = parse_nanos(text.strip_prefix('+').unwrap_or(text))?;
+    i64::try_from(nanos)
+        .is_ok()
+        .then(|| Duration::from_nanos(nanos))
 }
 
-/// Formats a duration in the syntax of [`parse_duration`], omitting the units that are zero.
+/// Formats a duration in Go's syntax, omitting the units that are zero.
 pub fn format_duration(duration: Duration) -> String {
     if duration.is_zero() {
         return "0s".to_owned();
@@ -104,7 +99,7 @@ mod tests {
             ("30m1h", 5_400_000_000_000, "1h30m"),
             ("1.5s", 1_500_000_000, "1s500ms"),
             (".25h", 900_000_000_000, "15m"),
-            ("5.s", 5_000_000_000, "5s"),
+            ("+5.s", 5_000_000_000, "5s"),
             ("1.9ns", 1, "1ns"),
             ("500ms", 500_000_000, "500ms"),
             ("12µs", 12_000, "12µs"),
@@ -116,7 +111,7 @@ mod tests {
                 "2562047h47m16s",
             ),
         ] {
-            let duration = parse_duration(text).unwrap();
+            let duration = parse_go_duration(text).unwrap();
             assert_eq!(duration, Duration::from_nanos(nanos), "{text}");
             assert_eq!(format_duration(duration), normalized);
         }
@@ -127,7 +122,7 @@ mod tests {
         let malformed = ["", "5", "s", ".s", "1.2.3s", "1m5", "5d", "5 s", "5secs"];
         let out_of_range = ["-5s", "2562048h", "99999999999h", "99999999999999999999ns"];
         for text in malformed.into_iter().chain(out_of_range) {
-            assert!(parse_duration(text).is_err(), "{text:?}");
+            assert!(parse_go_duration(text).is_none(), "{text:?}");
         }
     }
 
@@ -135,7 +130,7 @@ mod tests {
         #[test]
         fn formatted_duration_parses_to_same_value(nanos in 0..=i64::MAX.unsigned_abs()) {
             let duration = Duration::from_nanos(nanos);
-            prop_assert_eq!(parse_duration(&format_duration(duration)).ok(), Some(duration));
+            prop_assert_eq!(parse_go_duration(&format_duration(duration)), Some(duration));
         }
     }
 }
