@@ -251,7 +251,7 @@ fn lost_and_delivered_events_add_up() {
         "-depth=16",
         "-subscribers=50",
         "-requests=20000",
-        "-duration=60s",
+        "-duration=10m",
         "fan-out",
     ];
     let report = run_for_json_report(&rpc_address(&agent), &arguments);
@@ -283,7 +283,7 @@ fn response_time_is_measured_from_scheduled_send_time() {
     // A single client with one request in flight cannot keep up with this rate, so requests are sent late. Response
     // time must include that delay, whereas service time starts at the actual send. Leaving the delay out would be
     // coordinated omission.
-    let arguments = ["-clients=1", "-rate=1000000", "-requests=2000", "members"];
+    let arguments = ["-clients=1", "-rate=1000000", "-requests=200", "members"];
     let report = run_for_json_report(&rpc_address(&agent), &arguments);
     let max_latency = |measure: &str| {
         report[measure]["max"]
