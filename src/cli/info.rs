@@ -74,7 +74,7 @@ fn fetch_coordinate(client: &mut Client, node: &str) -> Result<Coordinate> {
 /// member list, so no DNS request is sent.
 #[cfg(feature = "dns")]
 pub(super) fn run_resolve_command(arguments: &Arguments) -> Result {
-    use crate::dns::name::{self, NameTarget, QuestionName};
+    use crate::dns::name::{self, NameMatch, NameTarget, QuestionName};
     use crate::model::{Member, MemberStatus};
     let [name] = &arguments.positional_strings()[..] else {
         return usage_error(UsageError::ResolveArgumentCount);
@@ -95,7 +95,7 @@ pub(super) fn run_resolve_command(arguments: &Arguments) -> Result {
     let members = client.members()?;
     let matching_members = members
         .iter()
-        .filter(|member| query_name.matches(member) == Some(true));
+        .filter(|member| query_name.match_member(member) == Some(NameMatch::Exact));
     let matching_members: Vec<&Member> = matching_members.collect();
     // DNS names are case-insensitive, so one DNS name can match several members, such as `web` and `WEB`. In that
     // case, print each member's hex-encoded DNS name, which is unique.
@@ -109,8 +109,8 @@ pub(super) fn run_resolve_command(arguments: &Arguments) -> Result {
     for member in &matching_members {
         let (host, addr, status) = (dns_name_of(&member.name), member.addr, member.status);
         let port_label = query_name
-            .port(member)
-            .map(|(port, _)| format!("port {port}, "));
+            .srv_port(member)
+            .map(|port| format!("port {}, ", port.number));
         let port_label = port_label.unwrap_or_default();
         print_line(&escape_line(&format!(
             "{host}{domain}: {addr}, {port_label}{status}"

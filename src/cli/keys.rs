@@ -126,7 +126,7 @@ fn primary_key_count(report: &KeyReport, key: &str) -> u64 {
 fn execute_operation(client: &mut Client, operation: &KeyOperation) -> Result<KeyReport> {
     let [progress, success, error_prefix] = operation_messages(operation);
     print_line(&format!("==> {progress}"));
-    let (report, error) = client
+    let crate::client::KeyOperationResponse { report, error } = client
         .begin_keys(operation)
         .and_then(|pending| wait_with_progress(client, &pending, "Waiting for all members"))
         .map_err(rpc_error_with_prefix(&error_prefix))?;

@@ -23,11 +23,11 @@ const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Maximum total size of buffered responses and records, in bytes. Beyond this limit, reading fails until the caller
 /// has consumed some of them.
 const BUFFERED_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Memory overhead of a buffered message, in bytes.
+/// Estimated bookkeeping cost of a buffered message, in bytes, so that empty messages also count toward the limit.
 const MESSAGE_OVERHEAD_BYTES: usize = 64;
 /// Maximum capacity retained by an empty read buffer, in bytes.
 const IDLE_READ_BUFFER_BYTES_MAX: usize = 1024 * 1024;
-/// Size of a single read, in bytes.
+/// Maximum number of bytes requested from the socket per read.
 const READ_CHUNK_BYTES: usize = 64 * 1024;
 /// Minimum read timeout, because the operating system treats zero as no timeout.
 const READ_TIMEOUT_MIN: Duration = Duration::from_millis(1);
@@ -45,8 +45,8 @@ pub(crate) fn is_error_without_body(error: &str) -> bool {
 }
 
 /// Returns the start of the first line if `bytes` looks like a banner or error from a text protocol such as HTTP or
-/// SSH. Quoting it in the error shows users that they connected to the wrong port.
-fn text_protocol_banner(bytes: &[u8]) -> Option<&str> {
+/// SSH. Quoting the banner in the error shows users that they connected to the wrong port.
+fn find_text_protocol_banner(bytes: &[u8]) -> Option<&str> {
     const BANNER_BYTES_MIN: usize = 4;
     const BANNER_BYTES_MAX: usize = 60;
     let line = bytes.split(|byte| matches!(byte, b'\r' | b'\n')).next()?;
@@ -54,6 +54,15 @@ fn text_protocol_banner(bytes: &[u8]) -> Option<&str> {
     let is_text =
         line.len() >= BANNER_BYTES_MIN && line.iter().all(|byte| matches!(byte, b' '..=b'~'));
     str::from_utf8(line).ok().filter(|_| is_text)
+}
+
+/// The decoded header of an [`AgentMessage`].
+#[derive(Debug)]
+pub(super) struct MessageHeader {
+    /// Sequence number of the request that the message belongs to.
+    seq: u64,
+    /// The agent's error message, or `None` on success.
+    error: Option<String>,
 }
 
 /// A message from the agent: either the response to a request, or a record that a subscription delivers afterwards.
@@ -114,9 +123,9 @@ impl Client {
 
     /// Sends a request and returns its sequence number.
     pub(super) fn send(&mut self, command: Command, body: Option<&impl Serialize>) -> Result<u64> {
-        let mut encoded = Vec::new();
-        push_request(&mut encoded, command, self.next_seq, body);
-        self.send_encoded(command, &encoded)
+        let mut request = Vec::new();
+        push_request(&mut request, command, self.next_seq, body);
+        self.send_encoded(command, &request)
     }
 
     /// Sends a request that was encoded with the next sequence number. This is separate from the generic `send` so
@@ -142,7 +151,7 @@ impl Client {
         self.requests.remove(&seq);
     }
 
-    /// Waits for a request's next message. Returns `None` on timeout or if the request has finished.
+    /// Waits for a request's next message. Returns `None` on timeout or if the request has completed.
     pub(super) fn next_message(
         &mut self,
         seq: u64,
@@ -165,7 +174,8 @@ impl Client {
         Some(message)
     }
 
-    /// Waits until a response or record for any request is available from [`next`](Self::next). Returns `false` on timeout.
+    /// Waits until a response or record for any request is available from [`next`](Self::next). Returns `false` on
+    /// timeout.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if reading from the connection fails.
@@ -191,7 +201,7 @@ impl Client {
             return Err(ClientError::BacklogFull(BUFFERED_BYTES_MAX));
         }
         let mut body = Vec::new();
-        let (seq, error) = match self.pending_header.take() {
+        let MessageHeader { seq, error } = match self.pending_header.take() {
             Some(header) => header,
             None => {
                 let header_offset = self.read_offset;
@@ -199,7 +209,7 @@ impl Client {
                     return Ok(false);
                 };
                 let header: ResponseHeader<'_> = decode(&frame).map_err(|error| {
-                    let banner = text_protocol_banner(
+                    let banner = find_text_protocol_banner(
                         self.read_buffer.get(header_offset..).unwrap_or_default(),
                     );
                     banner.map_or(error, |banner| ClientError::Protocol(format!("{banner:?}")))
@@ -211,7 +221,7 @@ impl Client {
                 if request.is_some_and(|request| request.pending_command == Some(Command::Leave)) {
                     body = frame;
                 }
-                (seq, error)
+                MessageHeader { seq, error }
             }
         };
         // A message that is not the response to a pending request is a record, and records always have a body.
@@ -223,7 +233,7 @@ impl Client {
             });
         if has_body {
             let Some(frame) = self.take_frame()? else {
-                self.pending_header = Some((seq, error));
+                self.pending_header = Some(MessageHeader { seq, error });
                 return Ok(false);
             };
             body = frame;
@@ -243,14 +253,14 @@ impl Client {
 
     /// Takes the next complete MessagePack object from the read buffer, or returns `None` if more input is needed.
     fn take_frame(&mut self) -> Result<Option<Vec<u8>>> {
-        let bytes = self.read_buffer.get(self.read_offset..).unwrap_or_default();
-        let frame_len = self.scanner.scan(bytes);
+        let unconsumed = self.read_buffer.get(self.read_offset..).unwrap_or_default();
+        let frame_len = self.scanner.scan(unconsumed);
         let frame_len = frame_len.map_err(|error| ClientError::Protocol(error.to_string()))?;
         let Some(frame_len) = frame_len else {
             return Ok(None);
         };
         self.scanner = FrameScanner::new(FRAME_BYTES_MAX);
-        let frame = bytes.get(..frame_len).unwrap_or_default().to_vec();
+        let frame = unconsumed.get(..frame_len).unwrap_or_default().to_vec();
         self.read_offset += frame.len();
         Ok(Some(frame))
     }
@@ -276,7 +286,7 @@ impl Client {
             let read_timeout = remaining.map(|remaining| remaining.max(READ_TIMEOUT_MIN));
             self.socket.set_read_timeout(read_timeout)?;
             let mut chunk = [0; READ_CHUNK_BYTES];
-            let is_expired = remaining.is_some_and(|remaining| remaining.is_zero());
+            let is_past_deadline = remaining.is_some_and(|remaining| remaining.is_zero());
             let fatal_error = match self.socket.read(&mut chunk) {
                 Ok(0) => ClientError::Closed,
                 Ok(len) => {
@@ -287,7 +297,7 @@ impl Client {
                 Err(error) => match error.kind() {
                     io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => return Ok(false),
                     // Return on a signal, so that a caller waiting without a timeout can react to it.
-                    io::ErrorKind::Interrupted if remaining.is_none() || is_expired => {
+                    io::ErrorKind::Interrupted if remaining.is_none() || is_past_deadline => {
                         return Ok(false);
                     }
                     io::ErrorKind::Interrupted => continue,
@@ -295,7 +305,7 @@ impl Client {
                 },
             };
             // Let a non-blocking caller drain the buffered messages before it sees the error.
-            return if is_expired && self.buffered_bytes > 0 {
+            return if is_past_deadline && self.buffered_bytes > 0 {
                 Ok(false)
             } else {
                 Err(fatal_error)

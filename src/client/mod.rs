@@ -1,9 +1,9 @@
 //! A blocking RPC client for serfling and Serf agents.
 //!
 //! ```no_run
-//! use serfling::client::{Client, Options};
+//! use serfling::client::{Client, ClientOptions};
 //!
-//! let mut client = Client::connect(&Options::new("127.0.0.1:7373".parse()?))?;
+//! let mut client = Client::connect(&ClientOptions::new("127.0.0.1:7373".parse()?))?;
 //! for member in client.members()? {
 //!     println!("{} {}", member.name, member.status);
 //! }
@@ -14,21 +14,22 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! A single connection multiplexes requests and any number of subscriptions. Records that arrive while the caller is waiting for
-//! something else are buffered, up to a limit. To pipeline requests, use [`Client::begin_members`] and similar methods, which
-//! return without waiting for the response. Requests have a timeout, whereas waiting for a record has none unless the caller
-//! sets one. A [`ReconnectingStream`] resumes automatically when the agent becomes available again.
+//! A single connection multiplexes requests and any number of subscriptions. Records that arrive while the caller is
+//! waiting for something else are buffered, up to a limit. To pipeline requests, use [`Client::begin_members`] and
+//! similar methods, which return without waiting for the response. Requests have a timeout, whereas waiting for a
+//! record has none unless the caller sets one. A [`ReconnectingStream`] resumes automatically when the agent becomes
+//! available again.
 //!
-//! To integrate with an event loop, poll the connection's file descriptor ([`AsFd`](std::os::fd::AsFd)), which becomes readable
-//! when data arrives:
+//! To integrate with an event loop, poll the connection's file descriptor ([`AsFd`](std::os::fd::AsFd)), which becomes
+//! readable when data arrives:
 //!
 //! ```no_run
 //! use std::time::Duration;
 //!
 //! use rustix::event::{PollFd, PollFlags, poll};
-//! use serfling::client::{Client, Options};
+//! use serfling::client::{Client, ClientOptions};
 //!
-//! let mut client = Client::connect(&Options::new("127.0.0.1:7373".parse()?))?;
+//! let mut client = Client::connect(&ClientOptions::new("127.0.0.1:7373".parse()?))?;
 //! let events = client.stream("")?;
 //! let stats = client.begin_stats()?;
 //! loop {
@@ -45,8 +46,8 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! A malicious agent cannot exhaust the client's memory. Both individual messages and the total amount buffered have size
-//! limits, and decoded values are not much larger than their encoding.
+//! A malicious agent cannot exhaust the client's memory. Both individual messages and the total amount buffered have
+//! size limits, and decoded values are not much larger than their encoding.
 
 mod connection;
 mod reconnect;
@@ -65,7 +66,7 @@ use serde::Deserialize;
 
 #[cfg(feature = "bench")]
 pub(crate) use self::connection::is_error_without_body;
-use self::connection::{AgentMessage, InFlightRequest};
+use self::connection::{AgentMessage, InFlightRequest, MessageHeader};
 pub(crate) use self::socket::AgentSocket;
 use crate::util::address::RpcAddr;
 use crate::util::msgpack::{self, frame::FrameScanner};
@@ -107,7 +108,7 @@ impl ClientOptions {
     }
 }
 
-/// The result of a call.
+/// The result of a [`Client`] method.
 pub type Result<T, E = ClientError> = std::result::Result<T, E>;
 
 /// An error from a client call.
@@ -137,14 +138,16 @@ pub enum ClientError {
     /// The agent sent data that violates the RPC protocol.
     #[error("invalid RPC response: {0}")]
     Protocol(String),
-    /// Too many unconsumed records or responses are buffered, so nothing more can be read. Contains the limit, in bytes.
+    /// Too many unconsumed records or responses are buffered, so nothing more can be read. Contains the limit, in
+    /// bytes.
     #[error(
         "more than {0} bytes of records and responses are buffered; read them before sending more requests"
     )]
     BacklogFull(usize),
 }
 
-/// A handle to an in-flight request whose response decodes to a `T`.
+/// A handle to an in-flight request whose response decodes to a `T`. Pass the handle to [`Client::next`] to collect the
+/// response.
 #[derive(Debug)]
 pub struct RequestHandle<T> {
     seq: u64,
@@ -152,28 +155,31 @@ pub struct RequestHandle<T> {
     decoder: fn(&AgentMessage) -> Result<T>,
     /// Returns whether a decoded message is the last that the agent sends for this request.
     is_last: fn(&T) -> bool,
-    /// Whether a decoded message is spurious and must not be returned to the caller.
+    /// Returns whether a decoded message is spurious and must not be returned to the caller.
     should_skip: fn(&T) -> bool,
 }
 
 /// A handle to an accepted request that yields records: a stream, a monitor or a query.
 pub type Subscription<T> = RequestHandle<T>;
 
-/// A connection to an agent.
+/// A blocking connection to an agent, which multiplexes requests and subscriptions.
+///
+/// Every request gets a sequence number, which the agent echoes in the response and in any records that follow. The
+/// client reads from the socket only during a call, and buffers messages for other requests until they are asked for.
 #[derive(Debug)]
 pub struct Client {
     socket: AgentSocket,
     /// How long to wait for the response to a request, and for a write to complete.
     request_timeout: Duration,
     next_seq: u64,
-    /// Bytes received from the socket. Those before `read_offset` have already been consumed.
+    /// Bytes received from the socket, including already consumed bytes before `read_offset`.
     read_buffer: Vec<u8>,
     /// Offset of the first unconsumed byte in `read_buffer`.
     read_offset: usize,
     /// Finds the end of the MessagePack object that starts at `read_offset`.
     scanner: FrameScanner,
-    /// Sequence number and error of a header whose body has not arrived yet.
-    pending_header: Option<(u64, Option<String>)>,
+    /// A header whose body has not arrived yet.
+    pending_header: Option<MessageHeader>,
     /// In-flight requests and subscriptions, by sequence number.
     requests: HashMap<u64, InFlightRequest>,
     /// Memory used by all buffered responses and records, in bytes.
@@ -181,25 +187,24 @@ pub struct Client {
 }
 
 impl Client {
-    /// Waits for a request's response or a subscription's next record. Returns `None` on timeout, or if nothing more will
-    /// arrive.
+    /// Waits for a request's response or a subscription's next record. Returns `None` on timeout, or if nothing more
+    /// will arrive.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the connection fails, the message cannot be decoded, or the agent reports an error.
     pub fn next<T>(
         &mut self,
-        pending: &RequestHandle<T>,
-        request_timeout: Option<Duration>,
+        handle: &RequestHandle<T>,
+        timeout: Option<Duration>,
     ) -> Result<Option<T>> {
-        let deadline =
-            request_timeout.and_then(|request_timeout| Instant::now().checked_add(request_timeout));
-        while let Some(message) = self.next_message(pending.seq, deadline)? {
-            let decoded = (pending.decoder)(&message);
+        let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        while let Some(message) = self.next_message(handle.seq, deadline)? {
+            let decoded = (handle.decoder)(&message);
             // An error also completes the request.
-            if decoded.as_ref().map_or(true, pending.is_last) {
-                self.discard_request(pending.seq);
+            if decoded.as_ref().map_or(true, handle.is_last) {
+                self.discard_request(handle.seq);
             }
-            if !decoded.as_ref().is_ok_and(pending.should_skip) {
+            if !decoded.as_ref().is_ok_and(handle.should_skip) {
                 return decoded.map(Some);
             }
         }

@@ -16,9 +16,9 @@ use crate::wire::rpc::{
 pub enum StreamEvent {
     /// Members joined, left, failed or changed.
     Member(MemberEvent),
-    /// A user event.
+    /// A custom event that a node broadcast to the cluster.
     User(UserEvent),
-    /// A query, which can be responded to with [`Client::respond`](super::Client::respond).
+    /// A query from the cluster. Respond with [`Client::respond`](super::Client::respond).
     Query {
         /// The ID to use when responding.
         id: u64,
@@ -48,16 +48,15 @@ pub enum StreamEvent {
 impl StreamEvent {
     /// Decodes a record of an event stream. Members without a valid address are omitted from member events.
     pub(super) fn decode(message: &AgentMessage) -> Result<Self> {
-        /// The field that all stream records have in common. It is decoded first to determine the type of the
-        /// record.
+        /// The one field that all stream records share, which is decoded first to determine the type of the record.
         #[derive(serde::Deserialize)]
         struct RecordTag<'a> {
             #[serde(rename = "Event", borrow)]
-            event: Text<'a>,
+            event_type: Text<'a>,
         }
         let body = &message.body;
-        let RecordTag { event } = decode(body)?;
-        Ok(match &*event {
+        let RecordTag { event_type } = decode(body)?;
+        Ok(match &*event_type {
             "user" => {
                 let record: UserEventRecord<'_> = decode(body)?;
                 Self::User(UserEvent {
@@ -85,11 +84,13 @@ impl StreamEvent {
                 let MissingEventsRecord { count, .. } = decode(body)?;
                 Self::Dropped { count }
             }
-            name => {
+            member_event_type => {
                 let mut kinds = MemberEventKind::ALL.into_iter();
                 let kind = kinds
-                    .find(|kind| kind.as_str() == name)
-                    .ok_or_else(|| ClientError::Protocol(format!("unknown event type '{name}'")))?;
+                    .find(|kind| kind.as_str() == member_event_type)
+                    .ok_or_else(|| {
+                        ClientError::Protocol(format!("unknown event type '{member_event_type}'"))
+                    })?;
                 let MemberEventRecord { members, .. } = decode(body)?;
                 let members = members.into_iter();
                 let members = members.filter_map(|member| member.into_member()).collect();
@@ -126,10 +127,10 @@ pub enum QueryReply {
     Outcome {
         /// The node's name.
         from: String,
-        /// How the node's handling of the query turned out.
+        /// Whether the node's handler succeeded, along with its exit code and output.
         outcome: QueryOutcome,
     },
-    /// The query has completed.
+    /// The query has completed. This is always the last reply.
     Done,
 }
 

@@ -16,7 +16,7 @@ use crate::wire::rpc::{
     AuthRequest, Bytes, Command, CoordinateRequest, CoordinateResponse, EventRequest,
     ForceLeaveRequest, HandshakeRequest, JoinRequest, JoinResponse, KeyRequest, KeyResponse,
     LeaveResponseHeader, LogRecord, MembersFilteredRequest, MembersResponse, MonitorRequest,
-    PROTOCOL_VERSION, Payload, QueryRequest as WireQuery, RespondRequest, StatsResponse,
+    PROTOCOL_VERSION, Payload, QueryRequest as WireQueryRequest, RespondRequest, StatsResponse,
     StopRequest, StreamRequest, TagsRequest, Text, TextMap,
 };
 
@@ -30,8 +30,15 @@ const LEAVE_EXTRA_TIMEOUT: Duration = Duration::from_secs(60);
 /// inferred.
 const NO_BODY: Option<&()> = None;
 
-/// The aggregated responses to a key operation, and the agent's error message if the operation failed on any node.
-pub type KeyOperationResponse = (KeyReport, Option<String>);
+/// The agent's response to a key operation.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct KeyOperationResponse {
+    /// The aggregated responses of all nodes.
+    pub report: KeyReport,
+    /// The agent's error message, if the operation failed on any node.
+    pub error: Option<String>,
+}
 
 /// The agent's statistics, by section and key.
 pub type AgentStats = BTreeMap<String, BTreeMap<String, String>>;
@@ -95,8 +102,8 @@ impl Client {
         self.begin_call(Command::Members, NO_BODY, decode_members)
     }
 
-    /// Lists the members whose name, status and tags match the given regular expressions. An empty name or status pattern
-    /// matches every member.
+    /// Lists the members whose name, status and tags match the given regular expressions. An empty name or status
+    /// pattern matches every member.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails.
@@ -164,7 +171,8 @@ impl Client {
         })
     }
 
-    /// Makes the agent join a cluster through the given addresses.
+    /// Makes the agent join a cluster through the given addresses. With `replay`, the agent also delivers the user
+    /// events that the cluster sent before the join.
     ///
     /// # Errors
     /// Returns [`ClientError::Agent`] if none of the addresses responded, or another error if the request fails.
@@ -189,19 +197,19 @@ impl Client {
         let request = JoinRequest { existing, replay };
         self.begin_call(Command::Join, Some(&request), |response| {
             let JoinResponse { num } = response.decode_body()?;
-            let count = usize::try_from(num).unwrap_or_default();
+            let joined_count = usize::try_from(num).unwrap_or_default();
             let error = response.error.clone();
             match error {
-                Some(error) if count == 0 => Err(ClientError::Agent(error)),
+                Some(error) if joined_count == 0 => Err(ClientError::Agent(error)),
                 error => Ok(JoinOutcome {
-                    joined_count: count,
+                    joined_count,
                     error,
                 }),
             }
         })
     }
 
-    /// Broadcasts a user event.
+    /// Broadcasts a user event. With `coalesce`, a newer event of the same name may supersede this event.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails.
@@ -212,8 +220,8 @@ impl Client {
 
     /// Broadcasts a user event without waiting for the response.
     ///
-    /// Collect the responses before thousands accumulate, because the agent stops reading from a client that does not read its
-    /// responses.
+    /// Collect the responses before thousands accumulate, because the agent stops reading from a client that does not
+    /// read its responses.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request cannot be sent.
@@ -245,16 +253,20 @@ impl Client {
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails.
-    pub fn update_tags(&mut self, set: &[(&str, &str)], delete: &[&str]) -> Result<()> {
+    pub fn update_tags(
+        &mut self,
+        tags_to_set: &[(&str, &str)],
+        tags_to_delete: &[&str],
+    ) -> Result<()> {
         let request = TagsRequest {
-            delete_tags: delete.iter().map(|tag| Text::new(tag)).collect(),
-            tags: to_text_map(set),
+            delete_tags: tags_to_delete.iter().map(|tag| Text::new(tag)).collect(),
+            tags: to_text_map(tags_to_set),
         };
         self.call(Command::Tags, Some(&request), decode_empty)
     }
 
-    /// Makes the agent leave the cluster and exit. The request timeout is extended by a minute, because the agent waits for
-    /// other members.
+    /// Makes the agent leave the cluster and exit. The request timeout is extended by a minute, because the agent waits
+    /// for other members.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails.
@@ -305,13 +317,15 @@ impl Client {
     pub fn query(&mut self, query: &QueryRequest) -> Result<Subscription<QueryReply>> {
         let tags = query.filter_tags.iter();
         let timeout_nanos = query.timeout.unwrap_or_default().as_nanos();
-        let request = WireQuery {
+        let request = WireQueryRequest {
             filter_nodes: query
                 .filter_nodes
                 .iter()
                 .map(|node| Text::new(node))
                 .collect(),
-            filter_tags: sort::collect(tags.map(|(tag, regex)| (Text::new(tag), Text::new(regex)))),
+            filter_tags: sort::collect(
+                tags.map(|(tag, pattern)| (Text::new(tag), Text::new(pattern))),
+            ),
             name: Text::new(&query.name),
             outcomes: query.request_outcomes,
             payload: Payload(query.payload.as_deref().map(Into::into)),
@@ -321,8 +335,8 @@ impl Client {
         };
         let mut subscription = self.subscribe(Command::Query, &request, QueryReply::decode)?;
         subscription.is_last = |reply| *reply == QueryReply::Done;
-        // At a query's deadline, Serf can send spurious replies without a sender, because it reads from channels that were
-        // closed just before its own timer fired.
+        // At a query's deadline, Serf can send spurious replies without a sender, because it reads from channels that
+        // were closed just before its own timer fired.
         subscription.should_skip = |reply| reply.from() == Some("");
         Ok(subscription)
     }
@@ -354,7 +368,7 @@ impl Client {
     /// Installs, uses, removes or lists encryption keys on all nodes. Keys are in base64.
     ///
     /// # Errors
-    /// Returns a [`ClientError`] if the request fails. Errors reported by the agent are part of the reply instead.
+    /// Returns a [`ClientError`] if the request fails. Errors reported by the agent are part of the response instead.
     pub fn keys(&mut self, operation: &KeyOperation) -> Result<KeyOperationResponse> {
         self.begin_keys(operation)
             .and_then(|handle| self.wait_for_response(&handle))
@@ -434,12 +448,12 @@ impl Client {
         body: &impl Serialize,
         decoder: fn(&AgentMessage) -> Result<T>,
     ) -> Result<Subscription<T>> {
-        let mut confirmation = self.begin_call(command, Some(body), decode_empty)?;
+        let mut acceptance = self.begin_call(command, Some(body), decode_empty)?;
         // Keep the request registered after the response, because its records use the same sequence number.
-        confirmation.is_last = |()| false;
-        self.wait_for_response(&confirmation)?;
+        acceptance.is_last = |()| false;
+        self.wait_for_response(&acceptance)?;
         Ok(RequestHandle {
-            seq: confirmation.seq,
+            seq: acceptance.seq,
             decoder,
             is_last: |_| false,
             should_skip: |_| false,
@@ -448,8 +462,8 @@ impl Client {
 }
 
 impl AgentMessage {
-    /// Decodes the body of a response other than a member list. A missing body, as with some errors, decodes as the default
-    /// value.
+    /// Decodes the body of a response other than a member list. A missing body, as with some errors, decodes as the
+    /// default value.
     fn decode_body<'a, T: Deserialize<'a> + Default>(&'a self) -> Result<T> {
         match &self.body[..] {
             [] => Ok(T::default()),
@@ -475,10 +489,12 @@ fn to_text_map<'a>(pairs: &[(&'a str, &'a str)]) -> TextMap<'a> {
     sort::collect(pairs.map(|(key, value)| (Text::new(key), Text::new(value))))
 }
 
+/// Decodes a response that has no body, and therefore reports only success or an error.
 fn decode_empty(response: &AgentMessage) -> Result<()> {
     response.error_for_status().map(drop)
 }
 
+/// Decodes a member list. Fails if any member has an invalid address.
 fn decode_members(response: &AgentMessage) -> Result<Vec<Member>> {
     let MembersResponse { members } = decode(&response.error_for_status()?.body)?;
     let invalid_address_error =
@@ -492,6 +508,7 @@ fn decode_members(response: &AgentMessage) -> Result<Vec<Member>> {
     members.collect()
 }
 
+/// Decodes the response to a key operation, keeping the per-node report even if the agent sent an error.
 fn decode_key_response(response: &AgentMessage) -> Result<KeyOperationResponse> {
     fn with_owned_keys<T>(pairs: TextMap<'_, T>) -> impl Iterator<Item = (String, T)> {
         let pairs = pairs.into_iter();
@@ -516,7 +533,8 @@ fn decode_key_response(response: &AgentMessage) -> Result<KeyOperationResponse> 
         response_count: body.num_resp,
         ..KeyReport::default()
     };
-    Ok((report, response.error.clone()))
+    let error = response.error.clone();
+    Ok(KeyOperationResponse { report, error })
 }
 
 #[cfg(test)]
@@ -571,23 +589,23 @@ mod tests {
             both_responses,
         ]);
         let mut client = Client::connect(&options).unwrap();
-        let pending_stats = client.begin_stats().unwrap();
+        let stats_handle = client.begin_stats().unwrap();
         assert!(
             client
-                .next(&pending_stats, Some(Duration::ZERO))
+                .next(&stats_handle, Some(Duration::ZERO))
                 .unwrap()
                 .is_none()
         );
-        let early_result = client.next(&pending_stats, Some(Duration::from_millis(1)));
+        let early_response = client.next(&stats_handle, Some(Duration::from_millis(1)));
         assert!(
-            early_result.unwrap().is_none(),
+            early_response.unwrap().is_none(),
             "the response is still pending"
         );
-        let pending_coordinate = client.begin_coordinate("n1").unwrap();
-        let coordinate = client.next(&pending_coordinate, None).unwrap().unwrap();
+        let coordinate_handle = client.begin_coordinate("n1").unwrap();
+        let coordinate = client.next(&coordinate_handle, None).unwrap().unwrap();
         assert!(coordinate.is_some());
         let stats = client
-            .next(&pending_stats, Some(Duration::ZERO))
+            .next(&stats_handle, Some(Duration::ZERO))
             .unwrap()
             .unwrap();
         assert_eq!(stats["agent"]["name"], "n1");
@@ -615,6 +633,7 @@ mod tests {
     /// request, or a 32 MiB string one byte at a time.
     #[test]
     fn call_times_out_despite_unrelated_data() {
+        // 0xdb starts a MessagePack string with a 32-bit length.
         let oversized_string = [encode_response(1, b"\xdb\x02\x00\x00\x00"), vec![b'x']];
         for [prefix, filler] in [
             [Vec::new(), encode_response(9, STATS_BODY)],
@@ -639,7 +658,8 @@ mod tests {
         }
     }
 
-    /// An agent that rejects a command before dispatching it sends no body, even if the command's response normally has one.
+    /// An agent that rejects a command before dispatching it sends no body, even if the command's response normally has
+    /// one.
     #[test]
     fn error_without_body_completes_request() {
         for error in [
@@ -662,10 +682,10 @@ mod tests {
                 encode_response(2, STATS_BODY),
             ]);
             let mut client = Client::connect(&options).unwrap();
-            let result = client.stats();
+            let response = client.stats();
             assert!(
-                matches!(&result, Err(ClientError::Agent(message)) if message == error),
-                "{result:?}"
+                matches!(&response, Err(ClientError::Agent(message)) if message == error),
+                "{response:?}"
             );
             assert_eq!(client.stats().unwrap()["agent"]["name"], "n1");
         }

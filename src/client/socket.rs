@@ -52,24 +52,25 @@ impl AgentSocket {
 }
 
 impl Read for AgentSocket {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         match self {
-            Self::Tcp(stream) => stream.read(buffer),
+            Self::Tcp(stream) => stream.read(buf),
             #[cfg(unix)]
-            Self::Unix(stream) => stream.read(buffer),
+            Self::Unix(stream) => stream.read(buf),
         }
     }
 }
 
 impl Write for AgentSocket {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+    fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         match self {
-            Self::Tcp(stream) => stream.write(bytes),
+            Self::Tcp(stream) => stream.write(buf),
             #[cfg(unix)]
-            Self::Unix(stream) => stream.write(bytes),
+            Self::Unix(stream) => stream.write(buf),
         }
     }
 
+    /// Does nothing, because writes are not buffered.
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }

@@ -1,8 +1,8 @@
 //! The mapping between DNS names and members.
 //!
-//! Names are case-insensitive, and member names and tag values may contain dots. Anything that is not a valid hostname is
-//! hex-encoded with a `0x` prefix, across several labels if necessary. Members whose names differ only in case can be looked up
-//! only in hex form, so that neither can impersonate the other.
+//! Names are case-insensitive, and member names and tag values may contain dots. Anything that is not a valid hostname
+//! is hex-encoded with a `0x` prefix, across several labels if necessary. Members whose names differ only in case can
+//! be looked up only in hex form, so that neither can impersonate the other.
 
 use std::cmp::Ordering;
 use std::net::{IpAddr, Ipv6Addr};
@@ -13,13 +13,13 @@ use crate::wire::dns::LABEL_BYTES_MAX;
 
 /// Prefix of a hex-encoded name or value.
 const HEX_PREFIX: &str = "0x";
-/// Separates a member's name from a group name: `db1.node.db.role.tag.serf` is an alias for `db1.node.serf`. Some clients accept
-/// only SRV targets within the domain that they queried.
+/// Separates a member's name from a group name: `db1.node.db.role.tag.serf` is an alias for `db1.node.serf`. Some
+/// clients accept only SRV targets within the domain that they queried.
 const ALIAS_SEPARATOR: &str = ".node.";
 /// Number of bytes per label in a hex-encoded name. Their 60 digits and the `0x` prefix fit the 63-byte label limit.
 const HEX_BYTES_PER_LABEL: usize = 30;
 
-/// A parsed query name.
+/// The name in a DNS question, split into an optional service prefix and what the rest of the name refers to.
 #[derive(Debug)]
 pub(crate) struct QuestionName {
     /// The service prefix, if any: `http` for `_http._tcp.`, and empty for `_tcp.` alone.
@@ -36,7 +36,9 @@ pub(crate) enum NameTarget {
     EmptyNonTerminal,
     /// A name that does not exist in the domain.
     Nonexistent,
+    /// The name `all`.
     AllMembers,
+    /// A single member: `NAME.node`, an alias, or `self`.
     Node(NamePattern),
     /// A tag name, and the tag's value if the query includes one.
     Tag(NamePattern, Option<NamePattern>),
@@ -54,8 +56,26 @@ pub(crate) struct NamePattern {
     is_case_sensitive: bool,
 }
 
+/// How a queried name relates to a member. Closer matches compare greater.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum NameMatch {
+    /// Only a subdomain of the name refers to the member. The name exists but gets no records from this member, so the
+    /// response must not be NXDOMAIN.
+    Subdomain,
+    /// The name itself refers to the member.
+    Exact,
+}
+
+/// The port for a member's SRV record.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SrvPort {
+    pub(crate) number: u16,
+    /// Whether the port comes from a `port_SERVICE` tag rather than the generic `port` tag.
+    pub(crate) is_service_specific: bool,
+}
+
 impl QuestionName {
-    /// Parses a lowercase query name. Returns `None` if the name is outside this server's zones. `local_name` is the
+    /// Parses a lowercase question name. Returns `None` if the name is outside this server's zones. `local_name` is the
     /// member that `self` resolves to.
     pub(crate) fn parse(name: &str, domain: &str, local_name: &str) -> Option<Self> {
         let service_split = ["_tcp.", "_udp."].iter().find_map(|transport| {
@@ -78,23 +98,24 @@ impl QuestionName {
         })
     }
 
-    /// Returns `Some(true)` if the name matches `member`, `Some(false)` if only one of its subdomains does, and
-    /// `None` otherwise. In the second case the name exists but has no records, so the response must not be
-    /// NXDOMAIN.
-    pub(crate) fn matches(&self, member: &Member) -> Option<bool> {
+    /// Returns how closely the name matches `member`, or `None` if the two are unrelated.
+    pub(crate) fn match_member(&self, member: &Member) -> Option<NameMatch> {
         match &self.target {
             NameTarget::EmptyNonTerminal | NameTarget::Nonexistent | NameTarget::Network(_) => None,
-            NameTarget::AllMembers => Some(true),
-            NameTarget::Address(ip) => (member.addr.to_canonical() == *ip).then_some(true),
-            NameTarget::Node(pattern) => pattern.matches(&member.name),
-            NameTarget::Tag(key, value) => {
+            NameTarget::AllMembers => Some(NameMatch::Exact),
+            NameTarget::Address(ip) => {
+                (member.addr.to_canonical() == *ip).then_some(NameMatch::Exact)
+            }
+            NameTarget::Node(pattern) => pattern.compare(&member.name),
+            NameTarget::Tag(name_pattern, value_pattern) => {
                 let tags = member.tags.iter();
-                let values = tags.filter(|(candidate, _)| key.matches(candidate) == Some(true));
-                let tag_matches = values.filter_map(|(_, candidate)| match value {
-                    Some(value) => value.matches(candidate),
-                    None => Some(false),
+                let named_tags =
+                    tags.filter(|(name, _)| name_pattern.compare(name) == Some(NameMatch::Exact));
+                let tag_matches = named_tags.filter_map(|(_, value)| match value_pattern {
+                    Some(value_pattern) => value_pattern.compare(value),
+                    None => Some(NameMatch::Subdomain),
                 });
-                // An exact match, `Some(true)`, outranks a subdomain match.
+                // An exact match outranks a subdomain match.
                 tag_matches.max()
             }
         }
@@ -121,23 +142,26 @@ impl QuestionName {
             .is_some_and(|service| !service.is_empty())
     }
 
-    /// Returns the port for a member's SRV record, and whether that port is service-specific.
+    /// Returns the port for a member's SRV record.
     ///
     /// The port comes from the `port_SERVICE` tag, falling back to `port`. A member that has `port_` tags only for
     /// other services does not provide this service.
-    pub(crate) fn port(&self, member: &Member) -> Option<(u16, bool)> {
+    pub(crate) fn srv_port(&self, member: &Member) -> Option<SrvPort> {
         let service = self.service.as_ref().filter(|service| !service.is_empty());
         let service_port = service.and_then(|service| member.tags.get(&format!("port_{service}")));
         let mut tags = member.tags.iter();
         if service.is_some()
             && service_port.is_none()
-            && tags.any(|(key, _)| key.starts_with("port_"))
+            && tags.any(|(tag_name, _)| tag_name.starts_with("port_"))
         {
             return None;
         }
         let port = service_port.or_else(|| member.tags.get("port"))?;
         let port = port.parse().ok().filter(|port| *port != 0)?;
-        Some((port, service_port.is_some()))
+        Some(SrvPort {
+            number: port,
+            is_service_specific: service_port.is_some(),
+        })
     }
 }
 
@@ -148,15 +172,17 @@ impl NameTarget {
             return Some(Self::EmptyNonTerminal);
         }
         Some(match prefix.strip_suffix('.')?.rsplit_once('.') {
-            Some((name, "node")) => Self::Node(NamePattern::new(name)),
+            Some((name, "node")) => Self::Node(NamePattern::parse(name)),
+            // An alias such as `db1.node.db.role.tag` refers to the member `db1`.
             Some((tag, "tag")) if let Some((node, _)) = tag.rsplit_once(ALIAS_SEPARATOR) => {
-                Self::Node(NamePattern::new(node))
+                Self::Node(NamePattern::parse(node))
             }
             Some((tag, "tag")) => match tag.rsplit_once('.') {
-                Some((value, key)) => {
-                    Self::Tag(NamePattern::new(key), Some(NamePattern::new(value)))
-                }
-                None => Self::Tag(NamePattern::new(tag), None),
+                Some((value, tag_name)) => Self::Tag(
+                    NamePattern::parse(tag_name),
+                    Some(NamePattern::parse(value)),
+                ),
+                None => Self::Tag(NamePattern::parse(tag), None),
             },
             Some(_) => Self::Nonexistent,
             None => match prefix {
@@ -174,7 +200,7 @@ impl NameTarget {
 
 impl NamePattern {
     /// Parses a pattern from DNS labels, decoding them if they are in hex form.
-    fn new(text: &str) -> Self {
+    fn parse(text: &str) -> Self {
         let without_dots = text.replace('.', "");
         match without_dots
             .strip_prefix(HEX_PREFIX)
@@ -200,17 +226,21 @@ impl NamePattern {
         self.is_case_sensitive
     }
 
-    /// Returns `Some(true)` if `text` equals the pattern, `Some(false)` if `text` is a subdomain of the pattern, and
-    /// `None` otherwise.
-    fn matches(&self, text: &str) -> Option<bool> {
+    /// Returns whether `candidate` equals the pattern or is a subdomain of it, or `None` if neither holds.
+    fn compare(&self, candidate: &str) -> Option<NameMatch> {
         if self.is_case_sensitive {
-            return (self.text == text).then_some(true);
+            return (self.text == candidate).then_some(NameMatch::Exact);
         }
-        let suffix_start = text.len().checked_sub(self.text.len())?;
-        let (prefix, suffix) = text.split_at_checked(suffix_start)?;
+        let suffix_start = candidate.len().checked_sub(self.text.len())?;
+        let (prefix, suffix) = candidate.split_at_checked(suffix_start)?;
         let is_subdomain = prefix.ends_with('.');
-        (suffix.eq_ignore_ascii_case(&self.text) && (suffix_start == 0 || is_subdomain))
-            .then_some(!is_subdomain)
+        (suffix.eq_ignore_ascii_case(&self.text) && (suffix_start == 0 || is_subdomain)).then_some(
+            if is_subdomain {
+                NameMatch::Subdomain
+            } else {
+                NameMatch::Exact
+            },
+        )
     }
 }
 

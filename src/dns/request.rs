@@ -15,17 +15,17 @@ const LOCAL_RESPONSE_BYTES_MAX: usize = 65_507;
 /// Size of the OPT record that advertises the UDP payload size (EDNS, RFC 6891), in bytes.
 const OPT_RECORD_BYTES: usize = 11;
 
-/// A query with a single question.
+/// A DNS query with a single question, reduced to the fields that the response depends on.
 #[derive(Debug)]
 pub(super) struct DnsRequest {
     header: Header,
     pub(super) question: Question,
     /// The client's advertised UDP payload size, if it uses EDNS.
-    edns_payload_size: Option<u16>,
+    edns_payload_bytes_max: Option<u16>,
 }
 
 impl DnsRequest {
-    /// Parses a query. Returns `None` for responses and malformed messages, which get no reply.
+    /// Parses a query. Returns `None` for responses and malformed messages, which are ignored.
     pub(super) fn parse(message: &[u8]) -> Option<Self> {
         let (header_section, mut reader) = MessageReader::new(message)?;
         let header = *header_section.header();
@@ -42,7 +42,7 @@ impl DnsRequest {
         Some(Self {
             header,
             question,
-            edns_payload_size: opt_record.map(|opt_record| opt_record.class().to_int()),
+            edns_payload_bytes_max: opt_record.map(|opt_record| opt_record.class().to_int()),
         })
     }
 
@@ -68,29 +68,30 @@ impl DnsRequest {
 
     /// Whether the query is non-recursive, meaning that the sender treats this server as authoritative.
     pub(super) fn is_non_recursive(&self) -> bool {
+        // RD is the "recursion desired" flag.
         !self.header.rd()
     }
 
     /// Returns the maximum response size for a query of `query_len` bytes.
     pub(super) fn response_bytes_max(&self, query_len: usize, source: DnsQuerySource) -> usize {
-        let client_limit = self
-            .edns_payload_size
+        let client_bytes_max = self
+            .edns_payload_bytes_max
             .map_or(NON_EDNS_RESPONSE_BYTES_MAX, usize::from);
-        let client_limit = client_limit.max(NON_EDNS_RESPONSE_BYTES_MAX);
+        let client_bytes_max = client_bytes_max.max(NON_EDNS_RESPONSE_BYTES_MAX);
         match source {
             DnsQuerySource::Tcp => u16::MAX.into(),
-            DnsQuerySource::LocalUdp => client_limit.min(LOCAL_RESPONSE_BYTES_MAX),
-            DnsQuerySource::RemoteUdp => client_limit
+            DnsQuerySource::LocalUdp => client_bytes_max.min(LOCAL_RESPONSE_BYTES_MAX),
+            DnsQuerySource::RemoteUdp => client_bytes_max
                 .min(PACKET_BYTES_MAX)
                 .min(query_len * AMPLIFICATION_FACTOR_MAX),
         }
     }
 
-    /// Starts a response with no records, and also returns the number of bytes that are available for records. Complete the
-    /// response with [`finish_response`](Self::finish_response).
+    /// Starts a response with no records, and also returns the number of bytes that are available for records. Complete
+    /// the response with [`finish_response`](Self::finish_response).
     pub(super) fn begin_response(&self, bytes_max: usize) -> (AnswerBuilder<Vec<u8>>, usize) {
         let bytes_max =
-            bytes_max.saturating_sub(self.edns_payload_size.map_or(0, |_| OPT_RECORD_BYTES));
+            bytes_max.saturating_sub(self.edns_payload_bytes_max.map_or(0, |_| OPT_RECORD_BYTES));
         let mut response = begin_message(bytes_max);
         let header = response.header_mut();
         header.set_id(self.header.id());
@@ -106,7 +107,7 @@ impl DnsRequest {
 
     /// Completes a response. If the client uses EDNS, an OPT record advertises this server's UDP payload size.
     pub(super) fn finish_response(&self, mut response: AdditionalBuilder<Vec<u8>>) -> Vec<u8> {
-        if self.edns_payload_size.is_some() {
+        if self.edns_payload_bytes_max.is_some() {
             // `begin_response` has reserved the space, so this cannot fail.
             response.clear_push_limit();
             let _ = response.opt(|opt| {

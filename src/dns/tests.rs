@@ -11,7 +11,10 @@ use super::{DnsQuerySource, DnsServer};
 use crate::cluster::testing::FakeCluster;
 use crate::model::{Member, MemberStatus, Tags};
 
-fn member(name: &str, addr: &str, tags: &[(&str, &str)]) -> Member {
+/// An arbitrary message ID, which every response must echo.
+const QUERY_ID: u16 = 42;
+
+fn new_member(name: &str, addr: &str, tags: &[(&str, &str)]) -> Member {
     let mut tag_map = Tags::new();
     tags.iter()
         .for_each(|(key, value)| tag_map.insert(key, value));
@@ -19,7 +22,7 @@ fn member(name: &str, addr: &str, tags: &[(&str, &str)]) -> Member {
 }
 
 /// Returns a cluster of the local node `n1` and the given members.
-fn cluster(members: impl IntoIterator<Item = Member>) -> FakeCluster {
+fn cluster_with(members: impl IntoIterator<Item = Member>) -> FakeCluster {
     let mut cluster = FakeCluster::new("n1");
     members.into_iter().for_each(|member| cluster.put(member));
     cluster
@@ -30,12 +33,12 @@ fn cluster(members: impl IntoIterator<Item = Member>) -> FakeCluster {
 fn sample_cluster() -> FakeCluster {
     let web1_tags = [("role", "web"), ("port", "80"), ("port_admin", "8080")];
     let web2_tags = [("Role", "WEB"), ("port", "99999")];
-    cluster([
-        member("web1", "10.0.0.1", &web1_tags),
-        member("Web2.example.com", "10.0.0.2", &web2_tags),
-        member("six", "fd00::6", &[("role", "db"), ("dc", "eu.west")]),
-        member("my node", "10.0.0.4", &[("note", &"x".repeat(300))]),
-        member("failed", "10.0.0.5", &[("role", "web")]).with_status(MemberStatus::Failed),
+    cluster_with([
+        new_member("web1", "10.0.0.1", &web1_tags),
+        new_member("Web2.example.com", "10.0.0.2", &web2_tags),
+        new_member("six", "fd00::6", &[("role", "db"), ("dc", "eu.west")]),
+        new_member("my node", "10.0.0.4", &[("note", &"x".repeat(300))]),
+        new_member("failed", "10.0.0.5", &[("role", "web")]).with_status(MemberStatus::Failed),
     ])
 }
 
@@ -43,8 +46,8 @@ fn new_server() -> DnsServer {
     DnsServer::new("serf.", 1, StdRng::from_seed([7; 32])).unwrap()
 }
 
-fn query_packet(name: &str, record_type: QTYPE) -> Packet<'_> {
-    let mut packet = Packet::new_query(42);
+fn new_query_packet(name: &str, record_type: QTYPE) -> Packet<'_> {
+    let mut packet = Packet::new_query(QUERY_ID);
     let name = Name::new_unchecked(name);
     packet
         .questions
@@ -54,18 +57,18 @@ fn query_packet(name: &str, record_type: QTYPE) -> Packet<'_> {
 
 /// Queries a new server, checks that the response echoes the ID and question, and returns the response.
 fn send_query(
-    members: &FakeCluster,
+    cluster: &FakeCluster,
     name: &str,
     record_type: TYPE,
     source: DnsQuerySource,
 ) -> Packet<'static> {
-    let message = query_packet(name, record_type.into())
+    let message = new_query_packet(name, record_type.into())
         .build_bytes_vec()
         .unwrap();
-    let response = new_server().respond(&message, source, members).unwrap();
+    let response = new_server().respond(&message, source, cluster).unwrap();
     let response: &'static [u8] = response.leak();
     let response = Packet::parse(response).unwrap();
-    assert_eq!((response.id(), response.questions.len()), (42, 1));
+    assert_eq!((response.id(), response.questions.len()), (QUERY_ID, 1));
     assert_eq!(
         response.questions[0].qname.to_string(),
         name,
@@ -76,8 +79,8 @@ fn send_query(
 
 /// Resolves a name over TCP, and checks the response's SOA record and authoritative flag. Returns the sorted record
 /// data, or the response code if there are no records.
-fn resolve(members: &FakeCluster, name: &str, record_type: TYPE) -> String {
-    let response = send_query(members, name, record_type, DnsQuerySource::Tcp);
+fn resolve(cluster: &FakeCluster, name: &str, record_type: TYPE) -> String {
+    let response = send_query(cluster, name, record_type, DnsQuerySource::Tcp);
     let is_refused = response.rcode() == RCODE::Refused;
     let has_soa = response
         .name_servers
@@ -106,8 +109,8 @@ fn resolve(members: &FakeCluster, name: &str, record_type: TYPE) -> String {
 
 fn format_rdata(rdata: &RData<'_>) -> String {
     match rdata {
-        RData::A(a) => IpAddr::V4(a.address.into()).to_string(),
-        RData::AAAA(a) => IpAddr::V6(a.address.into()).to_string(),
+        RData::A(record) => IpAddr::V4(record.address.into()).to_string(),
+        RData::AAAA(record) => IpAddr::V6(record.address.into()).to_string(),
         RData::SRV(service) => format!("{}:{}", service.target, service.port),
         RData::PTR(name) => name.0.to_string(),
         RData::TXT(text) => {
@@ -124,7 +127,7 @@ fn format_rdata(rdata: &RData<'_>) -> String {
 
 #[test]
 fn names_resolve_to_live_members() {
-    let members = sample_cluster();
+    let cluster = sample_cluster();
     for (name, record_type, expected) in [
         ("web1.node.serf", TYPE::A, "10.0.0.1"),
         ("WEB1.Node.SERF", TYPE::A, "10.0.0.1"),
@@ -163,7 +166,7 @@ fn names_resolve_to_live_members() {
         ("cache.role.tag.serf", TYPE::A, "NameError"),
         ("nosuch.tag.serf", TYPE::A, "NameError"),
         ("other.serf", TYPE::A, "NameError"),
-        // The name is outside our zones.
+        // The name is outside the server's zones.
         ("example.com", TYPE::A, "Refused"),
         ("notserf", TYPE::A, "Refused"),
         ("in-addr.arpa", TYPE::PTR, "Refused"),
@@ -171,18 +174,18 @@ fn names_resolve_to_live_members() {
         ("a.0.0.10.in-addr.arpa", TYPE::PTR, "Refused"),
     ] {
         assert_eq!(
-            resolve(&members, name, record_type),
+            resolve(&cluster, name, record_type),
             expected,
             "{name} {record_type:?}"
         );
     }
-    let long_txt = resolve(&members, "0x6d79206e6f6465.node.serf", TYPE::TXT);
+    let long_txt = resolve(&cluster, "0x6d79206e6f6465.node.serf", TYPE::TXT);
     assert_eq!(long_txt, format!("note={}", "x".repeat(300)));
 }
 
 #[test]
 fn reverse_lookups_resolve_only_members() {
-    let members = sample_cluster();
+    let cluster = sample_cluster();
     let member_ip6_name =
         "6.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa";
     let unknown_ip6_name = member_ip6_name.replacen('6', "7", 1);
@@ -238,13 +241,13 @@ fn reverse_lookups_resolve_only_members() {
             "NameError 8.8.8.in-addr.arpa",
         ),
     ] {
-        let mut packet = query_packet(name, record_type.into());
+        let mut packet = new_query_packet(name, record_type.into());
         if is_recursive {
             packet.set_flags(PacketFlag::RECURSION_DESIRED);
         }
         let message = packet.build_bytes_vec().unwrap();
         let response = new_server()
-            .respond(&message, DnsQuerySource::Tcp, &members)
+            .respond(&message, DnsQuerySource::Tcp, &cluster)
             .unwrap();
         let response = Packet::parse(&response).unwrap();
         let records = response
@@ -269,7 +272,7 @@ fn reverse_lookups_resolve_only_members() {
 
 #[test]
 fn srv_records_take_ports_from_tags() {
-    let members = sample_cluster();
+    let cluster = sample_cluster();
     for (name, expected) in [
         ("web.role.tag.serf", "web1.node.serf:80"),
         ("_admin._tcp.web1.node.serf", "web1.node.serf:8080"),
@@ -278,55 +281,55 @@ fn srv_records_take_ports_from_tags() {
         // A tag that is not a valid port is ignored.
         ("Web2.example.com.node.serf", "NoError"),
     ] {
-        assert_eq!(resolve(&members, name, TYPE::SRV), expected, "{name}");
+        assert_eq!(resolve(&cluster, name, TYPE::SRV), expected, "{name}");
     }
-    let response = send_query(&members, "web1.node.serf", TYPE::SRV, DnsQuerySource::Tcp);
+    let response = send_query(&cluster, "web1.node.serf", TYPE::SRV, DnsQuerySource::Tcp);
     assert_eq!(
         format_rdata(&response.additional_records[0].rdata),
         "10.0.0.1"
     );
     assert_eq!(
-        resolve(&members, "_http._tcp.web1.node.serf", TYPE::A),
+        resolve(&cluster, "_http._tcp.web1.node.serf", TYPE::A),
         "NoError"
     );
 }
 
 /// `etcd -discovery-srv` queries for the TLS service first.
 #[test]
-fn srv_lookup_returns_only_providers_of_the_service() {
+fn srv_lookup_returns_only_service_providers() {
     let etcd_tags = [("port", "80"), ("port_etcd-server", "2380"), ("role", "db")];
     let (web_tags, portless_tags) = ([("port", "80"), ("role", "db")], [("role", "db")]);
-    let mut members = cluster([
-        member("a", "10.0.0.1", &web_tags),
-        member("b", "10.0.0.2", &etcd_tags),
-        member("c", "10.0.0.3", &web_tags),
-        member("d", "10.0.0.4", &portless_tags),
+    let mut cluster = cluster_with([
+        new_member("a", "10.0.0.1", &web_tags),
+        new_member("b", "10.0.0.2", &etcd_tags),
+        new_member("c", "10.0.0.3", &web_tags),
+        new_member("d", "10.0.0.4", &portless_tags),
     ]);
-    let resolve_srv = |members: &FakeCluster, name: &str| resolve(members, name, TYPE::SRV);
+    let resolve_srv = |cluster: &FakeCluster, name: &str| resolve(cluster, name, TYPE::SRV);
     assert_eq!(
-        resolve_srv(&members, "_etcd-server._tcp.all.serf"),
+        resolve_srv(&cluster, "_etcd-server._tcp.all.serf"),
         "b.node.serf:2380"
     );
     let tls_service = "_etcd-server-ssl._tcp.all.serf";
     assert_eq!(
-        resolve_srv(&members, tls_service),
+        resolve_srv(&cluster, tls_service),
         "a.node.serf:80 c.node.serf:80"
     );
     let other_service_tags = [("port", "80"), ("port_admin", "81")];
-    members.put(member("a", "10.0.0.1", &other_service_tags));
-    members.put(member("c", "10.0.0.3", &other_service_tags));
-    assert_eq!(resolve_srv(&members, tls_service), "NoError");
+    cluster.put(new_member("a", "10.0.0.1", &other_service_tags));
+    cluster.put(new_member("c", "10.0.0.3", &other_service_tags));
+    assert_eq!(resolve_srv(&cluster, tls_service), "NoError");
 }
 
 /// MongoDB drivers reject servers outside the queried domain, and interpret the domain's TXT records as settings.
 #[test]
 fn srv_targets_are_within_queried_domain() {
     let tags = [("role", "db"), ("port_mongodb", "27017")];
-    let members = cluster([
-        member("m1", "10.0.0.1", &tags),
-        member("M2.eu", "10.0.0.2", &tags),
+    let cluster = cluster_with([
+        new_member("m1", "10.0.0.1", &tags),
+        new_member("M2.eu", "10.0.0.2", &tags),
     ]);
-    let servers = resolve(&members, "_mongodb._tcp.db.role.tag.serf", TYPE::SRV);
+    let servers = resolve(&cluster, "_mongodb._tcp.db.role.tag.serf", TYPE::SRV);
     assert_eq!(
         servers,
         "M2.eu.node.db.role.tag.serf:27017 m1.node.db.role.tag.serf:27017"
@@ -336,32 +339,32 @@ fn srv_targets_are_within_queried_domain() {
         ("m2.EU.node.db.role.tag.serf", "10.0.0.2"),
         ("m3.node.db.role.tag.serf", "NameError"),
     ] {
-        assert_eq!(resolve(&members, name, TYPE::A), expected);
+        assert_eq!(resolve(&cluster, name, TYPE::A), expected);
     }
-    assert_eq!(resolve(&members, "db.role.tag.serf", TYPE::TXT), "NoError");
+    assert_eq!(resolve(&cluster, "db.role.tag.serf", TYPE::TXT), "NoError");
 }
 
 #[test]
 fn names_differing_only_in_case_require_hex_form() {
-    let mut members = sample_cluster();
+    let mut cluster = sample_cluster();
     // `0x77656231` is `web1` in hex, and `0x57454231` is `WEB1`.
-    members.put(member("WEB1", "10.6.6.6", &[]));
-    assert_eq!(resolve(&members, "web1.node.serf", TYPE::A), "NoError");
+    cluster.put(new_member("WEB1", "10.6.6.6", &[]));
+    assert_eq!(resolve(&cluster, "web1.node.serf", TYPE::A), "NoError");
     assert_eq!(
-        resolve(&members, "0x77656231.node.serf", TYPE::A),
+        resolve(&cluster, "0x77656231.node.serf", TYPE::A),
         "10.0.0.1"
     );
     assert_eq!(
-        resolve(&members, "0x57454231.node.serf", TYPE::A),
+        resolve(&cluster, "0x57454231.node.serf", TYPE::A),
         "10.6.6.6"
     );
-    members.put(member("web1", "10.0.0.1", &[]).with_status(MemberStatus::Failed));
-    assert_eq!(resolve(&members, "web1.node.serf", TYPE::A), "NoError");
+    cluster.put(new_member("web1", "10.0.0.1", &[]).with_status(MemberStatus::Failed));
+    assert_eq!(resolve(&cluster, "web1.node.serf", TYPE::A), "NoError");
     // A valid hex name is always decoded, never matched literally.
-    members.put(member("0x73697", "10.6.6.6", &[]));
-    members.put(member("0x736978", "10.6.6.6", &[]));
+    cluster.put(new_member("0x73697", "10.6.6.6", &[]));
+    cluster.put(new_member("0x736978", "10.6.6.6", &[]));
     assert_eq!(
-        resolve(&members, "0x736978.node.serf", TYPE::AAAA),
+        resolve(&cluster, "0x736978.node.serf", TYPE::AAAA),
         "fd00::6"
     );
 }
@@ -369,15 +372,15 @@ fn names_differing_only_in_case_require_hex_form() {
 #[test]
 fn response_is_truncated_to_size_limit() {
     let many_members = (0..9000u32).map(|index| {
-        member(
+        new_member(
             &format!("m{index}"),
             &IpAddr::V4((index + 1).into()).to_string(),
             &[],
         )
     });
-    let members = cluster(many_members);
+    let cluster = cluster_with(many_members);
     // A remote client gets at most 8 times the size of its query, which is 26 bytes, or 37 with EDNS.
-    for (source, edns_size, bytes_max) in [
+    for (source, edns_payload_bytes, bytes_max) in [
         (DnsQuerySource::LocalUdp, None, 512),
         (DnsQuerySource::LocalUdp, Some(8192), 8192),
         (DnsQuerySource::RemoteUdp, Some(65_535), 8 * 37),
@@ -385,14 +388,14 @@ fn response_is_truncated_to_size_limit() {
         (DnsQuerySource::RemoteUdp, Some(4096), 8 * 37),
         (DnsQuerySource::Tcp, None, 65_535),
     ] {
-        let mut packet = query_packet("all.serf", TYPE::A.into());
-        *packet.opt_mut() = edns_size.map(|edns_size| OPT {
+        let mut packet = new_query_packet("all.serf", TYPE::A.into());
+        *packet.opt_mut() = edns_payload_bytes.map(|edns_payload_bytes| OPT {
             opt_codes: vec![],
-            udp_packet_size: edns_size,
+            udp_packet_size: edns_payload_bytes,
             version: 0,
         });
         let message = packet.build_bytes_vec().unwrap();
-        let response = new_server().respond(&message, source, &members).unwrap();
+        let response = new_server().respond(&message, source, &cluster).unwrap();
         assert!(response.len() <= bytes_max, "{} bytes", response.len());
         assert!(
             response.len() > bytes_max / 2,
@@ -401,7 +404,7 @@ fn response_is_truncated_to_size_limit() {
         );
         let response = Packet::parse(&response).unwrap();
         assert!(response.has_flags(PacketFlag::TRUNCATION));
-        assert_eq!(response.opt().is_some(), edns_size.is_some());
+        assert_eq!(response.opt().is_some(), edns_payload_bytes.is_some());
     }
 }
 
@@ -409,20 +412,20 @@ fn response_is_truncated_to_size_limit() {
 fn truncated_response_has_stable_record_set() {
     let web_member = |index: u8| {
         let tags = [("role", "web"), ("port", "80")];
-        member(&format!("web{index}"), &format!("10.0.0.{index}"), &tags)
+        new_member(&format!("web{index}"), &format!("10.0.0.{index}"), &tags)
     };
-    let members = cluster((0..60).map(web_member));
+    let cluster = cluster_with((0..60).map(web_member));
     let mut server = new_server();
-    let mut query_srv = |edns_size| {
-        let mut packet = query_packet("_http._tcp.web.role.tag.serf", TYPE::SRV.into());
+    let mut query_srv = |edns_payload_bytes| {
+        let mut packet = new_query_packet("_http._tcp.web.role.tag.serf", TYPE::SRV.into());
         *packet.opt_mut() = Some(OPT {
             opt_codes: vec![],
-            udp_packet_size: edns_size,
+            udp_packet_size: edns_payload_bytes,
             version: 0,
         });
         let message = packet.build_bytes_vec().unwrap();
         let response = server
-            .respond(&message, DnsQuerySource::LocalUdp, &members)
+            .respond(&message, DnsQuerySource::LocalUdp, &cluster)
             .unwrap();
         // The OPT record (11 bytes, starting with the root name and type 41) must be last, because HAProxy ignores
         // any addresses after it.
@@ -437,9 +440,10 @@ fn truncated_response_has_stable_record_set() {
         servers.sort();
         (servers, response_order, response.additional_records.len())
     };
-    for (edns_size, expected_count) in [(8192, 60), (1232, 24)] {
-        let (first_servers, first_order, _) = query_srv(edns_size);
-        let (second_servers, second_order, _) = query_srv(edns_size);
+    // All 60 SRV records fit in 8192 bytes, but only 24 fit in 1232 bytes.
+    for (edns_payload_bytes, expected_count) in [(8192, 60), (1232, 24)] {
+        let (first_servers, first_order, _) = query_srv(edns_payload_bytes);
+        let (second_servers, second_order, _) = query_srv(edns_payload_bytes);
         assert_eq!(first_servers.len(), expected_count);
         assert_eq!(first_servers, second_servers);
         assert_ne!(first_order, second_order, "records should be shuffled");
@@ -453,14 +457,15 @@ fn truncated_response_has_stable_record_set() {
 
 #[test]
 fn name_index_tracks_membership_changes() {
-    let mut members = cluster((0..2000).map(|index| member(&format!("M{index}"), "10.1.1.1", &[])));
+    let mut cluster =
+        cluster_with((0..2000).map(|index| new_member(&format!("M{index}"), "10.1.1.1", &[])));
     let mut server = new_server();
-    let mut resolve_address = |members: &FakeCluster, name: &str| {
-        let message = query_packet(name, TYPE::A.into())
+    let mut resolve_address = |cluster: &FakeCluster, name: &str| {
+        let message = new_query_packet(name, TYPE::A.into())
             .build_bytes_vec()
             .unwrap();
         let response = server
-            .respond(&message, DnsQuerySource::Tcp, members)
+            .respond(&message, DnsQuerySource::Tcp, cluster)
             .unwrap();
         let response = Packet::parse(&response).unwrap();
         let answer = response.answers.first();
@@ -473,7 +478,7 @@ fn name_index_tracks_membership_changes() {
     // The first query scans all members, and the second builds the index.
     for round in 0..4 {
         for (name, expected) in [("m7.node.serf", "10.1.1.1"), ("x.node.serf", "NameError")] {
-            let (answer, has_index) = resolve_address(&members, name);
+            let (answer, has_index) = resolve_address(&cluster, name);
             assert_eq!(answer, expected);
             assert!(
                 round == 0 || has_index,
@@ -481,9 +486,9 @@ fn name_index_tracks_membership_changes() {
             );
         }
     }
-    members.put(member("x", "10.1.1.2", &[]));
-    members.put(member("a.b", "10.1.1.3", &[]));
-    members.put(member("m7", "10.6.6.6", &[]));
+    cluster.put(new_member("x", "10.1.1.2", &[]));
+    cluster.put(new_member("a.b", "10.1.1.3", &[]));
+    cluster.put(new_member("m7", "10.6.6.6", &[]));
     for _ in 0..3 {
         for (name, expected) in [
             ("X.node.serf", "10.1.1.2"),
@@ -494,51 +499,53 @@ fn name_index_tracks_membership_changes() {
             ("0x4d37.node.serf", "10.1.1.1"),
             ("y.node.serf", "NameError"),
         ] {
-            assert_eq!(resolve_address(&members, name).0, expected, "{name}");
+            assert_eq!(resolve_address(&cluster, name).0, expected, "{name}");
         }
     }
-    let failed = member("x", "10.1.1.2", &[]).with_status(MemberStatus::Failed);
-    members.put(failed);
+    let failed = new_member("x", "10.1.1.2", &[]).with_status(MemberStatus::Failed);
+    cluster.put(failed);
     for _ in 0..3 {
-        assert_eq!(resolve_address(&members, "x.node.serf").0, "NameError");
+        assert_eq!(resolve_address(&cluster, "x.node.serf").0, "NameError");
     }
 }
 
 #[test]
 fn overlong_query_name_is_ignored() {
-    let members = sample_cluster();
-    let header = query_packet("", TYPE::A.into()).build_bytes_vec().unwrap();
+    let cluster = sample_cluster();
+    let header = new_query_packet("", TYPE::A.into())
+        .build_bytes_vec()
+        .unwrap();
     // 127 one-letter labels fill the maximum name length of 255 bytes.
     for label_count in [127, 128, 32_000] {
         let name = b"\x01a".repeat(label_count);
         // The 12-byte header and the labels are followed by the root label, type A (1) and class IN (1).
         let message = [&header[..12], &name, &[0, 0, 1, 0, 1]].concat();
-        let response = new_server().respond(&message, DnsQuerySource::Tcp, &members);
+        let response = new_server().respond(&message, DnsQuerySource::Tcp, &cluster);
         assert_eq!(response.is_some(), label_count <= 127, "{label_count}");
     }
 }
 
 #[test]
 fn rare_record_types_are_found_in_large_cluster() {
-    let mut members = sample_cluster();
+    let mut cluster = sample_cluster();
     for index in 0..9000 {
-        members.put(member(&format!("m{index}"), "10.1.1.1", &[]));
+        cluster.put(new_member(&format!("m{index}"), "10.1.1.1", &[]));
     }
     for (record_type, count) in [(TYPE::AAAA, 1), (TYPE::SRV, 1), (TYPE::TXT, 8)] {
-        let response = send_query(&members, "all.serf", record_type, DnsQuerySource::LocalUdp);
+        let response = send_query(&cluster, "all.serf", record_type, DnsQuerySource::LocalUdp);
         assert_eq!(response.answers.len(), count, "{record_type:?}");
     }
 }
 
 #[test]
-fn unsupported_queries_and_invalid_domains_are_rejected() {
-    let members = sample_cluster();
+fn malformed_or_unsupported_query_gets_no_records() {
+    let cluster = sample_cluster();
     let rcode_for = |mutate: &dyn Fn(&mut Vec<u8>)| {
-        let mut message = query_packet("all.serf", TYPE::A.into())
+        let mut message = new_query_packet("all.serf", TYPE::A.into())
             .build_bytes_vec()
             .unwrap();
         mutate(&mut message);
-        let response = new_server().respond(&message, DnsQuerySource::Tcp, &members)?;
+        let response = new_server().respond(&message, DnsQuerySource::Tcp, &cluster)?;
         Some(Packet::parse(&response).unwrap().rcode())
     };
     assert_eq!(rcode_for(&|_| {}), Some(RCODE::NoError));
@@ -546,7 +553,7 @@ fn unsupported_queries_and_invalid_domains_are_rejected() {
     assert_eq!(
         rcode_for(&|message| message[2] |= 0x80),
         None,
-        "a response gets no reply"
+        "a response is ignored"
     );
     assert_eq!(
         rcode_for(&|message| message[2] |= 5 << 3),
@@ -558,12 +565,12 @@ fn unsupported_queries_and_invalid_domains_are_rejected() {
     assert_eq!(rcode_for(&|message| message.truncate(20)), None);
     // `simple_dns` cannot parse a question of unknown type, so check the raw response: NOERROR, one question, no
     // answers, and the question echoed. Bytes 22 and 23 of the query hold the type.
-    let mut message = query_packet("all.serf", TYPE::A.into())
+    let mut message = new_query_packet("all.serf", TYPE::A.into())
         .build_bytes_vec()
         .unwrap();
     message[22..24].copy_from_slice(&[0xfd, 0xe8]);
     let raw_response = new_server()
-        .respond(&message, DnsQuerySource::Tcp, &members)
+        .respond(&message, DnsQuerySource::Tcp, &cluster)
         .unwrap();
     assert_eq!(
         (&raw_response[3..8], &raw_response[12..message.len()]),
@@ -572,8 +579,12 @@ fn unsupported_queries_and_invalid_domains_are_rejected() {
     assert_eq!(
         rcode_for(&|message| message[12] = 0xc0),
         None,
-        "a query with a bad compression pointer gets no reply"
+        "a query with a bad compression pointer is ignored"
     );
+}
+
+#[test]
+fn invalid_domain_is_rejected() {
     for domain in ["", ".", "a..b", "sérf", &"a".repeat(64), &"a.".repeat(60)] {
         assert!(
             DnsServer::new(domain, 1, StdRng::from_seed([7; 32])).is_err(),

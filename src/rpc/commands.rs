@@ -1,16 +1,16 @@
 //! Execution of RPC commands and encoding of their responses.
 //!
-//! Error messages and the order of checks match Serf's (`cmd/serf/command/agent/ipc.go`), because clients depend on them. If a
-//! command's response has a body, its error response has one too, because clients wait for the body.
+//! Error messages and the order of checks match Serf's (`cmd/serf/command/agent/ipc.go`), because clients depend on
+//! them. If a command's response has a body, its error response has one too, because clients wait for the body.
 
 use std::fmt;
 use std::time::Duration;
 
 use log::warn;
-use rmp_serde::decode::Error;
+use rmp_serde::decode::Error as DecodeError;
 
-use super::RpcServer;
-use super::requests::{ExecutionStatus, decode_frame, is_large_request};
+use super::requests::{ExecutionOutcome, decode_frame, is_large_request};
+use super::{CachedStats, RpcServer};
 use crate::cluster::Cluster;
 use crate::model;
 use crate::model::agent_error::{
@@ -35,11 +35,11 @@ use crate::wire::rpc::{
 };
 use crate::wire::rpc_encode::{push_error_header, push_success_header};
 
-/// The error for a query that requests handler outcomes from a client that has not enabled protocol extensions.
+/// The error sent to a client that requests handler outcomes without having enabled protocol extensions.
 const OUTCOMES_REQUIRE_EXTENSIONS_MESSAGE: &str =
     "Outcomes requires Extended: true in the handshake";
 /// Typical size of a `stats` response, in bytes.
-const STATS_CAPACITY_HINT: usize = 4096;
+const STATS_RESPONSE_TYPICAL_BYTES: usize = 4096;
 /// The MessagePack marker of a string of up to 31 bytes, whose low bits hold the length.
 const FIXSTR_MARKER: u8 = 0xa0;
 
@@ -69,7 +69,7 @@ impl RpcServer {
                 if command.is_some_and(Command::request_has_body) {
                     session.expected_frame = ExpectedFrame::SkippedBody;
                 }
-                return Self::respond_with_result(sessions, requester, Err(AUTH_REQUIRED_MESSAGE));
+                return Self::respond_with_error(sessions, requester, AUTH_REQUIRED_MESSAGE);
             }
             AuthState::AwaitingHandshake | AuthState::AwaitingAuth | AuthState::Authenticated => {}
         }
@@ -88,7 +88,8 @@ impl RpcServer {
         if command.request_has_body() {
             return;
         }
-        if command == Command::Members && Self::send_cached_list(sessions, cluster, requester, &[])
+        if command == Command::Members
+            && Self::try_send_cached_list(sessions, cluster, requester, &[])
         {
             return;
         }
@@ -104,7 +105,8 @@ impl RpcServer {
         let _ = self.execute(sessions, cluster, requester, command, &[]);
     }
 
-    /// Decodes and executes a request, unless it is deferred to the slow queue. Fails if the body is malformed.
+    /// Decodes and executes a request, unless it is deferred to the slow queue, where expensive requests wait for cheap
+    /// ones. Fails if the body is malformed.
     pub(super) fn execute<C: Cluster>(
         &mut self,
         sessions: &mut Sessions,
@@ -112,7 +114,7 @@ impl RpcServer {
         requester: RequestId,
         command: Command,
         body: &[u8],
-    ) -> Result<ExecutionStatus, Error> {
+    ) -> Result<ExecutionOutcome, DecodeError> {
         let decode_key_operation = |make_operation: fn(String) -> KeyOperation| {
             let key = decode_frame(body).map(|KeyRequest { key }| key.into_owned());
             key.map(|key| Operation::Key(make_operation(key)))
@@ -124,7 +126,7 @@ impl RpcServer {
                 match sessions.check_auth_token(requester.session, auth_token.0) {
                     AuthOutcome::Valid => Self::admit_client(sessions, requester),
                     AuthOutcome::Invalid => {
-                        Self::respond_with_result(sessions, requester, Err(AUTH_INVALID_MESSAGE))
+                        Self::respond_with_error(sessions, requester, AUTH_INVALID_MESSAGE)
                     }
                     AuthOutcome::TooManyAttempts => {
                         Self::respond_and_close(sessions, requester, AUTH_INVALID_MESSAGE)
@@ -146,15 +148,17 @@ impl RpcServer {
             Command::Stream => self.handle_stream(sessions, requester, &decode_frame(body)?),
             Command::Monitor => self.handle_monitor(sessions, requester, &decode_frame(body)?),
             Command::Stop => {
-                let StopRequest { stop } = decode_frame(body)?;
+                let StopRequest {
+                    stop: subscription_seq,
+                } = decode_frame(body)?;
                 self.stop_subscription(
                     sessions,
                     RequestId {
-                        seq: stop,
+                        seq: subscription_seq,
                         ..requester
                     },
                 );
-                Self::respond_with_result::<&str>(sessions, requester, Ok(()));
+                Self::respond_with_success(sessions, requester);
             }
             Command::Stats => self.handle_stats(sessions, cluster, requester),
             Command::GetCoordinate => {
@@ -167,19 +171,19 @@ impl RpcServer {
             Command::Event => {
                 let request: EventRequest<'_> = decode_frame(body)?;
                 let (payload, coalesce) = (request.payload.bytes(), request.coalesce);
-                let result = sessions.send_event(cluster, &request.name, payload, coalesce);
-                Self::respond_with_result(sessions, requester, result);
+                let send_result = sessions.send_event(cluster, &request.name, payload, coalesce);
+                Self::respond_with_result(sessions, requester, send_result);
             }
             Command::Query => {
                 let request: QueryRequest<'_> = decode_frame(body)?;
                 let session = sessions.connections.get(requester.session);
                 if request.outcomes && !session.is_some_and(|session| session.supports_extensions) {
-                    Self::respond_with_result(
+                    Self::respond_with_error(
                         sessions,
                         requester,
-                        Err(OUTCOMES_REQUIRE_EXTENSIONS_MESSAGE),
+                        OUTCOMES_REQUIRE_EXTENSIONS_MESSAGE,
                     );
-                    return Ok(ExecutionStatus::Completed);
+                    return Ok(ExecutionOutcome::Completed);
                 }
                 // Tag filters and outcomes make a query expensive, so it must wait in the slow queue. A large
                 // request has already waited there before being decoded, and is not deferred twice.
@@ -187,19 +191,27 @@ impl RpcServer {
                     && !is_large_request(body)
                     && sessions.defer_to_slow_queue(requester.session)
                 {
-                    return Ok(ExecutionStatus::Deferred);
+                    return Ok(ExecutionOutcome::Deferred);
                 }
-                let result = sessions.send_query(cluster, requester, to_query_request(request));
-                Self::respond_with_result(sessions, requester, result);
+                let send_result =
+                    sessions.send_query(cluster, requester, to_query_request(request));
+                Self::respond_with_result(sessions, requester, send_result);
             }
             Command::Respond => {
-                let RespondRequest { id, payload } = decode_frame(body)?;
+                let RespondRequest {
+                    id: client_query_id,
+                    payload,
+                } = decode_frame(body)?;
                 let now = sessions.connections.now;
-                let result = match sessions.queries.lookup_received(now, requester.session, id) {
-                    Some(query) => cluster.respond(now, query, payload.bytes()),
+                let query_id =
+                    sessions
+                        .queries
+                        .find_received(now, requester.session, client_query_id);
+                let send_result = match query_id {
+                    Some(query_id) => cluster.respond(now, query_id, payload.bytes()),
                     None => Err(ClusterError::UnknownQuery),
                 };
-                Self::respond_with_result(sessions, requester, result);
+                Self::respond_with_result(sessions, requester, send_result);
             }
             Command::ForceLeave => {
                 let ForceLeaveRequest { node, prune } = decode_frame(body)?;
@@ -235,13 +247,23 @@ impl RpcServer {
                 sessions.start_operation(cluster, requester, Operation::SetTags(tags));
             }
         }
-        Ok(ExecutionStatus::Completed)
+        Ok(ExecutionOutcome::Completed)
     }
 
     /// Responds with an error and closes the connection.
     fn respond_and_close(sessions: &mut Sessions, requester: RequestId, error: impl fmt::Display) {
-        sessions.connections.respond_with_error(requester, error);
+        Self::respond_with_error(sessions, requester, error);
         sessions.connections.close_after_flush(requester.session);
+    }
+
+    /// Sends a success response without a body.
+    fn respond_with_success(sessions: &mut Sessions, requester: RequestId) {
+        sessions.connections.respond(requester, |_| {});
+    }
+
+    /// Sends an error response without a body.
+    fn respond_with_error(sessions: &mut Sessions, requester: RequestId, error: impl fmt::Display) {
+        sessions.connections.respond_with_error(requester, error);
     }
 
     /// Sends a success or error response without a body.
@@ -251,8 +273,8 @@ impl RpcServer {
         result: Result<(), E>,
     ) {
         match result {
-            Ok(()) => sessions.connections.respond(requester, |_| {}),
-            Err(error) => sessions.connections.respond_with_error(requester, error),
+            Ok(()) => Self::respond_with_success(sessions, requester),
+            Err(error) => Self::respond_with_error(sessions, requester, error),
         }
     }
 
@@ -265,12 +287,12 @@ impl RpcServer {
             session.supports_extensions = request.extended;
         }
         if request.version != PROTOCOL_VERSION {
-            Self::respond_with_result(sessions, requester, Err("Unsupported IPC version"));
+            Self::respond_with_error(sessions, requester, "Unsupported IPC version");
         } else if session.auth_state != AuthState::AwaitingHandshake {
-            Self::respond_with_result(sessions, requester, Err("Handshake already performed"));
+            Self::respond_with_error(sessions, requester, "Handshake already performed");
         } else if sessions.config.auth_token.is_some() {
             session.auth_state = AuthState::AwaitingAuth;
-            Self::respond_with_result::<&str>(sessions, requester, Ok(()));
+            Self::respond_with_success(sessions, requester);
         } else {
             Self::admit_client(sessions, requester);
         }
@@ -279,20 +301,20 @@ impl RpcServer {
     /// Grants access to all commands, unless the client limit has been reached. This is idempotent.
     fn admit_client(sessions: &mut Sessions, requester: RequestId) {
         match sessions.connections.mark_authenticated(requester.session) {
-            Ok(()) => Self::respond_with_result::<&str>(sessions, requester, Ok(())),
+            Ok(()) => Self::respond_with_success(sessions, requester),
             Err(error) => Self::respond_and_close(sessions, requester, error),
         }
     }
 
     /// Responds from the member list cache if it holds the complete response as a single part. Returns whether a
     /// response was sent.
-    pub(super) fn send_cached_list<C: Cluster>(
+    pub(super) fn try_send_cached_list<C: Cluster>(
         sessions: &mut Sessions,
         cluster: &C,
         requester: RequestId,
         cache_key: &[u8],
     ) -> bool {
-        let Some(cached) = sessions
+        let Some(cached_body) = sessions
             .member_lists
             .cache
             .get_single_part(cluster, cache_key)
@@ -301,7 +323,7 @@ impl RpcServer {
         };
         sessions
             .connections
-            .respond(requester, |out| out.extend_from_slice(cached));
+            .respond(requester, |out| out.extend_from_slice(cached_body));
         true
     }
 
@@ -316,12 +338,15 @@ impl RpcServer {
         let cached = self
             .cached_stats
             .take()
-            .filter(|(cached_at, _)| *cached_at == now);
-        let (_, body) = cached.unwrap_or_else(|| (now, encode_stats(sessions, cluster)));
+            .filter(|cached| cached.encoded_at == now);
+        let body = cached.map_or_else(|| encode_stats(sessions, cluster), |cached| cached.body);
         sessions
             .connections
             .respond(requester, |out| out.extend_from_slice(&body));
-        self.cached_stats = Some((now, body));
+        self.cached_stats = Some(CachedStats {
+            encoded_at: now,
+            body,
+        });
     }
 
     /// Subscribes the client to the events that match the request's comma-separated filters.
@@ -335,18 +360,18 @@ impl RpcServer {
         // Check the count before parsing, so that an arbitrarily long list is cheap to reject.
         let filters_max = sessions.config.filters_max;
         if filter_list.split(',').nth(filters_max).is_some() {
-            return Self::respond_with_result(
+            return Self::respond_with_error(
                 sessions,
                 requester,
-                Err(SubscribeError::TooManyFilters { limit: filters_max }),
+                SubscribeError::TooManyFilters { limit: filters_max },
             );
         }
         let Ok(filters) = EventFilter::parse_list(filter_list) else {
-            return Self::respond_with_result(sessions, requester, Err("Invalid event filter"));
+            return Self::respond_with_error(sessions, requester, "Invalid event filter");
         };
         self.reset_batch(sessions);
-        let result = sessions.subscriptions.open(requester, filters, filters_max);
-        Self::respond_with_result(sessions, requester, result);
+        let open_result = sessions.subscriptions.open(requester, filters, filters_max);
+        Self::respond_with_result(sessions, requester, open_result);
     }
 
     /// Subscribes the client to the log. A client can have only one monitor.
@@ -358,23 +383,23 @@ impl RpcServer {
     ) {
         let Some(level) = parse_level(&request.log_level) else {
             let level = request.log_level.to_uppercase();
-            return Self::respond_with_result(
+            return Self::respond_with_error(
                 sessions,
                 requester,
-                Err(format_args!("{UNKNOWN_LOG_LEVEL_PREFIX}: {level}")),
+                format_args!("{UNKNOWN_LOG_LEVEL_PREFIX}: {level}"),
             );
         };
         if self.monitors.monitor_seq(requester.session).is_some() {
-            return Self::respond_with_result(sessions, requester, Err("Monitor already exists"));
+            return Self::respond_with_error(sessions, requester, "Monitor already exists");
         }
-        Self::respond_with_result::<&str>(sessions, requester, Ok(()));
+        Self::respond_with_success(sessions, requester);
         self.open_monitor(sessions, requester, level);
     }
 }
 
 /// Encodes the body of a `stats` response.
 fn encode_stats<C: Cluster>(sessions: &Sessions, cluster: &C) -> Vec<u8> {
-    let mut out = Vec::with_capacity(STATS_CAPACITY_HINT);
+    let mut out = Vec::with_capacity(STATS_RESPONSE_TYPICAL_BYTES);
     // Here and below, writing to a `Vec` cannot fail.
     let _ = rmp::encode::write_map_len(&mut out, STATS_SECTIONS.len() as u32);
     for section in STATS_SECTIONS {
@@ -412,8 +437,8 @@ fn encode_stats<C: Cluster>(sessions: &Sessions, cluster: &C) -> Vec<u8> {
     out
 }
 
-/// Appends a MessagePack string. `stats` contains about 300 short strings, for which rmp's generic writer is several times
-/// slower.
+/// Appends a MessagePack string. `stats` contains about 300 short strings, for which rmp's generic writer is several
+/// times slower.
 fn push_msgpack_str(out: &mut Vec<u8>, text: &str) {
     // A string of up to 31 bytes is a fixstr, whose marker byte includes the length.
     if text.len() < 32 {
@@ -444,7 +469,7 @@ fn to_query_request(request: QueryRequest<'_>) -> model::QueryRequest {
         payload: request.payload.0.as_deref().map(<[u8]>::to_vec),
         filter_nodes: nodes.map(Text::into_owned).collect(),
         filter_tags: tags
-            .map(|(tag, regex)| (tag.into_owned(), regex.into_owned()))
+            .map(|(tag, pattern)| (tag.into_owned(), pattern.into_owned()))
             .collect(),
         request_ack: request.request_ack,
         request_outcomes: request.outcomes,
@@ -483,16 +508,13 @@ impl RpcServer {
                 (Some(error), _) => push_error_header(out, seq, &error),
                 // The node has left, but some of its events were not confirmed. This is reported in an extra header
                 // field rather than as an error, so that scripts that stop an agent do not fail.
-                (
-                    None,
-                    &OperationOutcome::LeftUnconfirmed {
-                        event_count: events,
-                    },
-                ) if supports_extensions => {
+                (None, &OperationOutcome::LeftUnconfirmed { event_count })
+                    if supports_extensions =>
+                {
                     let header = LeaveResponseHeader {
                         error: Text::default(),
                         seq,
-                        unconfirmed_events: events,
+                        unconfirmed_events: event_count,
                     };
                     push_value(out, &header);
                 }
@@ -500,14 +522,8 @@ impl RpcServer {
             }
             match (body_kind, outcome) {
                 (ResponseBodyKind::None, _) => {}
-                (
-                    ResponseBodyKind::Join,
-                    OperationOutcome::Joined {
-                        joined_count: count,
-                        ..
-                    },
-                ) => {
-                    let joined_count = i32::try_from(*count).unwrap_or(i32::MAX);
+                (ResponseBodyKind::Join, OperationOutcome::Joined { joined_count, .. }) => {
+                    let joined_count = i32::try_from(*joined_count).unwrap_or(i32::MAX);
                     push_value(out, &JoinResponse { num: joined_count });
                 }
                 (ResponseBodyKind::Join, _) => push_value(out, &JoinResponse::default()),

@@ -1,4 +1,7 @@
-//! Streaming responses to `members` and `members-filtered`.
+//! Responses to `members` and `members-filtered`.
+//!
+//! A member list can be several megabytes, so the response is encoded and sent in *parts*, as fast as the client reads.
+//! `sessions::member_lists` schedules and caches the parts, and this module supplies their MessagePack encoding.
 
 use super::RpcServer;
 use crate::cluster::Cluster;
@@ -31,7 +34,7 @@ impl RpcServer {
         }
     }
 
-    /// Sends as many parts of a client's list as are currently available.
+    /// Queues further parts of a client's member list, until the list is complete or the client has to wait.
     pub(crate) fn send_list(sessions: &mut Sessions, cluster: &dyn Cluster, requester: RequestId) {
         while let Some(part) = sessions.next_list_part(cluster, requester.session, encode_list_part)
         {
@@ -51,16 +54,16 @@ impl RpcServer {
     }
 }
 
-/// Encodes the part of the response body that begins at member index `start`. Returns the index at which the next
-/// part begins.
-pub(crate) fn encode_list_part(members: &[Member], start: usize, out: &mut Vec<u8>) -> usize {
-    if start == 0 {
+/// Encodes the part of the response body that begins at the member at `start_index`. Returns the index at which the
+/// next part begins.
+pub(crate) fn encode_list_part(members: &[Member], start_index: usize, out: &mut Vec<u8>) -> usize {
+    if start_index == 0 {
         // The start of a MessagePack map with the single key `Members`.
         out.extend_from_slice(b"\x81\xa7Members");
         // Writing to a `Vec` cannot fail.
         let _ = rmp::encode::write_array_len(out, members.len() as u32);
     }
-    encode_members(members, start, out, |_, member, out| {
+    encode_members(members, start_index, out, |_, member, out| {
         push_member(out, member)
     })
 }

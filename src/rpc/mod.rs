@@ -9,13 +9,13 @@
 //! request that subscribed to it.
 //!
 //! [`Sessions`] owns the clients and their output buffers. [`RpcServer`] holds the protocol-specific state for event
-//! streams, monitors and the pacing of query responses. [`Node`](crate::node::Node) ties the two together for each
+//! streams, monitors and the pacing of query replies. [`Node`](crate::node::Node) ties the two together for each
 //! request and forwards the cluster's outputs.
 //!
 //! ```text
 //! requests  commands  members   parse and execute requests
 //! streams  monitors             deliver events and log lines to subscribers
-//! pacing                        rate-limits query responses
+//! pacing                        rate-limit query replies
 //! ```
 //!
 //! Invariants:
@@ -43,7 +43,7 @@ use std::time::Instant;
 
 use self::monitors::{Monitors, PENDING_LINES_MAX};
 use self::pacing::QueryReplyPacer;
-use self::streams::EventBatch;
+use self::streams::{EventBatch, UnreportedDrops};
 use crate::cluster::Output;
 use crate::sessions::{RequestId, RequestKey, ResponseBodyKind};
 use crate::util::log_ring::LogRing;
@@ -57,21 +57,27 @@ pub struct RpcServer {
     event_batch: EventBatch,
     /// For each stream, the number of dropped events that its client has not been told about yet. Only clients that
     /// requested serfling's protocol extensions in the handshake receive these `events-dropped` reports.
-    unreported_drops: SlabMap<RequestKey, (RequestId, u64)>,
+    unreported_drops: SlabMap<RequestKey, UnreportedDrops>,
     /// Bytes of records queued for all subscribers during this event loop iteration. Once this reaches the *fan-out
     /// quota*, publishers wait for the next iteration, so that a burst of events cannot stall the event loop.
     fan_out_bytes: usize,
     /// Scratch buffer for encoding records.
     record_buffer: Vec<u8>,
-    /// The cached `stats` response and the time at which it was encoded. Any other command invalidates the cache.
-    cached_stats: Option<(Instant, Vec<u8>)>,
+    /// The most recent `stats` response. Any other command invalidates the cache.
+    cached_stats: Option<CachedStats>,
+}
+
+/// An encoded `stats` response, which is reused while the clock stands at `encoded_at`.
+struct CachedStats {
+    encoded_at: Instant,
+    body: Vec<u8>,
 }
 
 impl RpcServer {
-    /// Creates the initial state. Monitors stream lines from `log`.
-    pub(crate) fn new(log: Arc<LogRing>) -> Self {
+    /// Creates the initial state. Monitors stream lines from `log_ring`.
+    pub(crate) fn new(log_ring: Arc<LogRing>) -> Self {
         Self {
-            monitors: Monitors::new(log),
+            monitors: Monitors::new(log_ring),
             query_pacer: QueryReplyPacer::default(),
             event_batch: EventBatch::default(),
             unreported_drops: SlabMap::new(),
@@ -81,7 +87,8 @@ impl RpcServer {
         }
     }
 
-    /// Resets the fan-out quota. Call this before and after the phase of an event loop iteration that resumes deferred requests.
+    /// Resets the fan-out quota. Call this before and after the phase of an event loop iteration that resumes deferred
+    /// requests.
     pub(crate) const fn reset_fan_out_quota(&mut self) {
         self.fan_out_bytes = 0;
     }
@@ -89,7 +96,7 @@ impl RpcServer {
     /// Returns the next client to resume in this event loop iteration, or `None` if none is ready or the fan-out
     /// quota is used up.
     pub(crate) fn poll_ready_client(&mut self, sessions: &mut Sessions) -> Option<SessionId> {
-        // Leave the queue untouched, so that the client at its head goes first in the next iteration.
+        // Leave the queue untouched, so that the client at the front goes first in the next iteration.
         if self.is_fan_out_quota_exhausted() {
             return None;
         }
@@ -104,7 +111,7 @@ impl RpcServer {
         self.flush_log(sessions, PENDING_LINES_MAX);
     }
 
-    /// Forwards an operation's result or a query update to the client that is waiting for it.
+    /// Forwards an operation's outcome or a query reply to the client that is waiting for it.
     pub(crate) fn handle_output(
         &mut self,
         sessions: &mut Sessions,

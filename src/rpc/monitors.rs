@@ -45,10 +45,13 @@ impl RpcServer {
         self.flush_log(sessions, 1);
     }
 
-    /// Sends pending log lines to monitors if there are at least `min_lines` of them.
-    pub(super) fn flush_log(&mut self, sessions: &mut Sessions, min_lines: u64) {
-        if self.monitors.pending_line_count() >= min_lines {
-            let lines = self.monitors.log.lines_since(self.monitors.next_line_seq);
+    /// Sends pending log lines to monitors if there are at least `line_count_min` of them.
+    pub(super) fn flush_log(&mut self, sessions: &mut Sessions, line_count_min: u64) {
+        if self.monitors.pending_line_count() >= line_count_min {
+            let lines = self
+                .monitors
+                .log_ring
+                .lines_since(self.monitors.next_line_seq);
             self.send_lines(sessions, &lines);
         }
     }
@@ -60,7 +63,7 @@ impl RpcServer {
         subscriber: RequestId,
         max_level: Level,
     ) {
-        let mut lines = self.monitors.log.lines_since(0);
+        let mut lines = self.monitors.log_ring.lines_since(0);
         // Replay only the lines that have already been forwarded. Newer lines reach every monitor, including this
         // one, through `flush_log` below.
         lines.retain(|line| line.seq < self.monitors.next_line_seq);
@@ -78,18 +81,18 @@ impl RpcServer {
         self.flush_log(sessions, 1);
     }
 
-    /// Sends lines to the matching monitors, batching consecutive lines that have the same audience.
+    /// Sends lines to the matching monitors, batching consecutive lines that have the same recipients.
     fn send_lines(&mut self, sessions: &mut Sessions, lines: &[LogLine]) {
         // Flush batched events first, so that records stay in order.
         self.flush_batch(sessions, None);
-        let (mut batch_audience, mut recipients) = (None, Vec::new());
+        let (mut batch_key, mut recipients) = (None, Vec::new());
         for line in lines {
             self.monitors.next_line_seq = line.seq + 1;
-            let line_audience = Some(self.monitors.recipients_key(line));
-            if line_audience != batch_audience {
+            let line_key = Some(self.monitors.recipients_key(line));
+            if line_key != batch_key {
                 self.deliver_stored_records(sessions, &recipients, None);
                 recipients = self.monitors.recipients(line);
-                batch_audience = line_audience;
+                batch_key = line_key;
             }
             if !recipients.is_empty() {
                 let log = Text::new(&line.text);
@@ -102,12 +105,20 @@ impl RpcServer {
     }
 }
 
+/// A client's subscription to the log.
+struct Monitor {
+    /// Sequence number of the `monitor` request.
+    seq: u64,
+    /// The most verbose level that the client receives.
+    max_level: Level,
+}
+
 /// The clients that are monitoring the log, indexed by client and by log level.
 pub(super) struct Monitors {
-    log: Arc<LogRing>,
-    /// The `Seq` and log level of each monitor, keyed by the numeric session ID, which is how log lines identify a
+    log_ring: Arc<LogRing>,
+    /// Each client's monitor, keyed by the numeric session ID, which is how log lines identify a
     /// client.
-    by_client: SlabMap<u64, (u64, Level)>,
+    by_client: SlabMap<u64, Monitor>,
     /// The levels that have monitors, least verbose first, with those monitors.
     by_level: Vec<(Level, SlabMap<RequestKey, RequestId>)>,
     /// Sequence number of the next line to send.
@@ -115,9 +126,9 @@ pub(super) struct Monitors {
 }
 
 impl Monitors {
-    pub(super) fn new(log: Arc<LogRing>) -> Self {
+    pub(super) fn new(log_ring: Arc<LogRing>) -> Self {
         Self {
-            log,
+            log_ring,
             by_client: SlabMap::new(),
             by_level: Vec::new(),
             next_line_seq: 0,
@@ -129,30 +140,36 @@ impl Monitors {
     }
 
     /// Returns the `Seq` of the request that opened a client's monitor, if the client has one.
-    pub(super) fn monitor_seq(&self, client: SessionId) -> Option<u64> {
-        let monitor = self.by_client.get(&client.as_u64());
-        monitor.map(|(seq, _)| *seq)
+    pub(super) fn monitor_seq(&self, session_id: SessionId) -> Option<u64> {
+        let monitor = self.by_client.get(&session_id.as_u64());
+        monitor.map(|monitor| monitor.seq)
     }
 
     /// Adds a monitor. The client must not already have one.
     fn add(&mut self, subscriber: RequestId, level: Level) {
-        let monitor = (subscriber.seq, level);
+        let monitor = Monitor {
+            seq: subscriber.seq,
+            max_level: level,
+        };
         self.by_client.insert(subscriber.session.as_u64(), monitor);
-        let index = self.find_level(level).unwrap_or_else(|index| {
+        let index = self.search_level(level).unwrap_or_else(|index| {
             self.by_level.insert(index, (level, SlabMap::new()));
             index
         });
-        self.by_level[index]
-            .1
-            .insert(subscriber.as_key(), subscriber);
+        let (_, monitors) = &mut self.by_level[index];
+        monitors.insert(subscriber.as_key(), subscriber);
         self.update_log_level();
     }
 
     pub(super) fn remove_client(&mut self, session: SessionId) {
-        let Some((seq, level)) = self.by_client.remove(&session.as_u64()) else {
+        let Some(Monitor {
+            seq,
+            max_level: level,
+        }) = self.by_client.remove(&session.as_u64())
+        else {
             return;
         };
-        if let Ok(index) = self.find_level(level) {
+        if let Ok(index) = self.search_level(level) {
             let (_, monitors) = &mut self.by_level[index];
             monitors.remove(&RequestId { session, seq }.as_key());
             if monitors.is_empty() {
@@ -163,7 +180,7 @@ impl Monitors {
     }
 
     /// Returns the position of `level` in `by_level`, or the position at which to insert it.
-    fn find_level(&self, level: Level) -> Result<usize, usize> {
+    fn search_level(&self, level: Level) -> Result<usize, usize> {
         self.by_level
             .binary_search_by_key(&level, |(level, _)| *level)
     }
@@ -171,7 +188,7 @@ impl Monitors {
     /// Sets the level that the log ring captures to that of the most verbose monitor.
     fn update_log_level(&self) {
         let most_verbose = self.by_level.last().map(|(level, _)| *level);
-        self.log.set_monitor_level(most_verbose);
+        self.log_ring.set_monitor_level(most_verbose);
     }
 
     /// Number of lines that have yet to be sent to monitors.
@@ -179,7 +196,7 @@ impl Monitors {
         if self.by_client.is_empty() {
             0
         } else {
-            self.log.next_seq() - self.next_line_seq
+            self.log_ring.next_seq() - self.next_line_seq
         }
     }
 

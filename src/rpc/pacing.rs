@@ -34,6 +34,7 @@ const DONE_RECORD_BYTES_MAX: usize = 128;
 #[derive(Debug)]
 struct HeldRecord {
     body: Box<[u8]>,
+    /// Whether this is the `done` record, which completes the query.
     is_done: bool,
 }
 
@@ -43,7 +44,7 @@ impl HeldRecord {
     }
 }
 
-/// Pacing state for one query.
+/// One query's current burst, and the records that are waiting for later bursts.
 #[derive(Debug, Default)]
 struct PacingState {
     /// Number of records sent since the last pause.
@@ -58,14 +59,15 @@ impl PacingState {
     fn try_take_burst_slot(&mut self, is_done: bool) -> bool {
         // `done` must be the first record of its burst, so that the client has had a pause to drain the earlier
         // records.
-        let burst_limit = if is_done { 1 } else { BURST_RECORDS_MAX };
-        let has_slot = self.sent_count < burst_limit;
+        let burst_records_max = if is_done { 1 } else { BURST_RECORDS_MAX };
+        let has_slot = self.sent_count < burst_records_max;
         self.sent_count += usize::from(has_slot);
         has_slot
     }
 }
 
-/// Pacing state for the queries that recently sent a burst or have held-back records.
+/// Schedules the bursts of all paced queries. A query is tracked from its first record until a pause ends with no
+/// records held back.
 #[derive(Debug, Default)]
 pub(super) struct QueryReplyPacer {
     queries: SlabMap<RequestKey, PacingState>,
@@ -99,7 +101,8 @@ impl QueryReplyPacer {
             .map_or(0, |pacing| pacing.held_bytes)
     }
 
-    /// Returns the next query whose pause has ended, along with its next burst.
+    /// Returns the next query whose pause has ended, along with its next burst. An empty burst means that the query was
+    /// idle and is no longer tracked.
     fn pop_due_burst(&mut self, now: Instant) -> Option<(RequestId, Vec<HeldRecord>)> {
         self.poll_timeout().filter(|deadline| *deadline <= now)?;
         let Reverse((deadline, request)) = self.burst_deadlines.pop()?;
@@ -111,8 +114,8 @@ impl QueryReplyPacer {
             {
                 burst.extend(pacing.held_records.pop_front());
             }
-            let sizes = burst.iter().map(HeldRecord::memory_bytes);
-            pacing.held_bytes -= sizes.sum::<usize>();
+            let record_sizes = burst.iter().map(HeldRecord::memory_bytes);
+            pacing.held_bytes -= record_sizes.sum::<usize>();
             if burst.is_empty() {
                 self.queries.remove(&request.as_key());
             } else {
@@ -130,8 +133,8 @@ impl QueryReplyPacer {
 
     /// Removes a client's queries. Returns the total size of their held-back records, in bytes.
     fn remove_client(&mut self, session: SessionId) -> usize {
-        let key = |seq| RequestId { session, seq }.as_key();
-        let queries = self.queries.range(key(0)..=key(u64::MAX));
+        let key_for_seq = |seq| RequestId { session, seq }.as_key();
+        let queries = self.queries.range(key_for_seq(0)..=key_for_seq(u64::MAX));
         let keys: Vec<_> = queries.map(|(key, _)| *key).collect();
         let removed = keys.iter().filter_map(|key| self.queries.remove(key));
         removed.map(|pacing| pacing.held_bytes).sum()
@@ -184,7 +187,7 @@ impl RpcServer {
     /// Sends the next burst of each query whose pause has ended. If the time slice expires first, the remaining
     /// queries are served on the next call.
     pub(crate) fn handle_timeout(&mut self, sessions: &mut Sessions, now: Instant) {
-        let mut slice = sessions.new_phase_slice();
+        let mut time_slice = sessions.new_phase_slice();
         while let Some((request, burst)) = self.query_pacer.pop_due_burst(now) {
             for record in burst {
                 sessions
@@ -195,7 +198,7 @@ impl RpcServer {
                     out.extend_from_slice(body)
                 });
             }
-            if slice.is_expired() {
+            if time_slice.is_expired() {
                 return;
             }
         }
@@ -236,7 +239,7 @@ impl RpcServer {
 mod tests {
     use super::*;
 
-    /// Buffer size of Serf's client library.
+    /// Number of acks or responses that Serf's client library can buffer.
     const SERF_CLIENT_BUFFER_LEN: usize = 128;
 
     #[test]
@@ -285,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_client_drops_its_paced_records() {
+    fn remove_client_drops_only_own_held_records() {
         let now = Instant::now();
         let request_of_client = |slot| RequestId {
             session: SessionId::new(slot, 0),

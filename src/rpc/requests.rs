@@ -3,7 +3,7 @@
 //! A frame is one MessagePack value: either the header or the body of a request.
 
 use log::error;
-use rmp_serde::decode::Error;
+use rmp_serde::decode::Error as DecodeError;
 use serde::Deserialize;
 
 use super::RpcServer;
@@ -17,8 +17,8 @@ use crate::wire::rpc::{Command, RequestHeader};
 const NIL_MARKER: u8 = 0xc0;
 
 impl RpcServer {
-    /// Handles the request at the start of `input`, or just its header or body if only that is available. Returns the number of
-    /// bytes consumed, or `None` if the input is incomplete or the client has to wait.
+    /// Handles the request at the start of `input`, or just its header or body if only that is available. Returns the
+    /// number of bytes consumed, or `None` if the input is incomplete or the client has to wait.
     #[inline]
     pub(crate) fn process_input<C: Cluster>(
         &mut self,
@@ -81,11 +81,12 @@ impl RpcServer {
         if let ExpectedFrame::Body { command, seq } = expected_frame {
             let requester = RequestId { session: id, seq };
             if command == Command::MembersFiltered
-                && Self::send_cached_list(sessions, cluster, requester, frame)
+                && Self::try_send_cached_list(sessions, cluster, requester, frame)
             {
                 sessions.connections.get_mut(id)?.expected_frame = ExpectedFrame::Header;
                 return Some(frame_len);
             }
+            // Filtered lists and large requests are expensive, so they wait until cheap requests have been served.
             if self.defer_request_if_blocked(sessions, cluster, id, command, frame)
                 || (command == Command::MembersFiltered || is_large_request(frame))
                     && sessions.defer_to_slow_queue(id)
@@ -94,15 +95,15 @@ impl RpcServer {
             }
         }
         sessions.connections.get_mut(id)?.expected_frame = ExpectedFrame::Header;
-        let result = match expected_frame {
+        let decode_result = match expected_frame {
             ExpectedFrame::Body { command, seq } => {
                 let requester = RequestId { session: id, seq };
-                let status = self.execute(sessions, cluster, requester, command, frame);
-                if matches!(status, Ok(ExecutionStatus::Deferred)) {
+                let outcome = self.execute(sessions, cluster, requester, command, frame);
+                if matches!(outcome, Ok(ExecutionOutcome::Deferred)) {
                     sessions.connections.get_mut(id)?.expected_frame = expected_frame;
                     return None;
                 }
-                status.map(drop)
+                outcome.map(drop)
             }
             ExpectedFrame::Header | ExpectedFrame::SkippedBody => {
                 decode_frame(frame).map(|header: RequestHeader<'_>| {
@@ -114,7 +115,7 @@ impl RpcServer {
                 })
             }
         };
-        if let Err(error) = result {
+        if let Err(error) = decode_result {
             match WrongProtocol::detect(input).filter(|_| expected_frame == ExpectedFrame::Header) {
                 Some(protocol) => {
                     if let Some(response) = protocol.error_response() {
@@ -179,8 +180,9 @@ impl RpcServer {
     }
 }
 
-/// The result of attempting to execute a request.
-pub(super) enum ExecutionStatus {
+/// Whether a request ran or has to be retried later.
+pub(super) enum ExecutionOutcome {
+    /// The request was executed, and its frame can be consumed.
     Completed,
     /// The request is expensive and was deferred behind all clients' cheap requests.
     Deferred,
@@ -192,7 +194,9 @@ pub(super) const fn is_large_request(body: &[u8]) -> bool {
 }
 
 /// Decodes a complete frame. A MessagePack nil decodes as a value with all fields at their defaults.
-pub(super) fn decode_frame<'a, T: Deserialize<'a> + Default>(frame: &'a [u8]) -> Result<T, Error> {
+pub(super) fn decode_frame<'a, T: Deserialize<'a> + Default>(
+    frame: &'a [u8],
+) -> Result<T, DecodeError> {
     match frame {
         [NIL_MARKER] => Ok(T::default()),
         _ => msgpack::decode(frame),

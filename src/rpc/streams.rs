@@ -21,18 +21,24 @@ use crate::wire::rpc_encode::{
 /// With thousands of subscribers, copying a burst of events could otherwise stall the event loop.
 const FAN_OUT_BYTES_PER_ITERATION_MAX: usize = 4 * 1024 * 1024;
 /// A batch is flushed at this size even if more events follow, so that slow subscribers are detected early.
-const BATCH_BYTES_MAX: usize = 64 * 1024;
+const EVENT_BATCH_BYTES_MAX: usize = 64 * 1024;
 
-/// A batch of consecutive user events with the same name, along with the matching streams. Batching makes the per-event cost
-/// independent of the number of streams, because the per-stream cost is paid once per batch.
+/// A batch of consecutive user events with the same name, along with the matching streams. Batching makes the per-event
+/// cost independent of the number of streams, because the per-stream cost is paid once per batch.
 #[derive(Debug, Default)]
 pub(super) struct EventBatch {
-    /// The event name that `subscribers` was computed for, or `None` if it must be recomputed, as after a stream is opened or
-    /// closed.
+    /// The event name that `subscribers` was computed for, or `None` if it must be recomputed, as after a stream is
+    /// opened or closed.
     event_name: Option<String>,
     subscribers: Vec<RequestId>,
     /// Total length of the batched records, in bytes.
-    bytes: usize,
+    record_bytes: usize,
+}
+
+/// The events dropped from one stream since its client was last notified.
+pub(super) struct UnreportedDrops {
+    stream: RequestId,
+    count: u64,
 }
 
 /// Appends a record that reports `count` events that a subscriber will never receive. `event_type` is `events-lost`
@@ -51,9 +57,9 @@ fn push_missing_events_record(out: &mut Vec<u8>, event_type: &str, sender: &str,
 
 /// Whether a client has drained its outbox far enough that another record is certain to fit.
 fn has_caught_up(sessions: &Sessions, stream: RequestId) -> bool {
-    let limit = OUTBOX_HIGH_WATER_BYTES.min(sessions.config.outbox_bytes_max / 2);
+    let threshold_bytes = OUTBOX_HIGH_WATER_BYTES.min(sessions.config.outbox_bytes_max / 2);
     let session = sessions.connections.get(stream.session);
-    session.is_none_or(|session| session.outbox.len() < limit)
+    session.is_none_or(|session| session.outbox.len() < threshold_bytes)
 }
 
 impl RpcServer {
@@ -75,7 +81,7 @@ impl RpcServer {
         }
         sessions.subscriptions.remove_client(id);
         self.unreported_drops
-            .remove_where(|_, (stream, _)| stream.session == id);
+            .remove_where(|_, drops| drops.stream.session == id);
         self.monitors.remove_client(id);
         self.drop_paced_records(sessions, id);
         self.update_monitor_gauge(sessions);
@@ -150,7 +156,7 @@ impl RpcServer {
             }
         }
         self.store_record(sessions, self.event_batch.subscribers.len(), None);
-        if user_event_name.is_none() || self.event_batch.bytes >= BATCH_BYTES_MAX {
+        if user_event_name.is_none() || self.event_batch.record_bytes >= EVENT_BATCH_BYTES_MAX {
             self.flush_batch(sessions, None);
         }
     }
@@ -180,15 +186,15 @@ impl RpcServer {
     pub(crate) fn has_drops_to_report(&self, sessions: &Sessions) -> bool {
         self.unreported_drops
             .values()
-            .any(|(stream, _)| has_caught_up(sessions, *stream))
+            .any(|drops| has_caught_up(sessions, drops.stream))
     }
 
     /// Sends an `events-dropped` record to each stream with unreported drops that has caught up.
     pub(crate) fn report_drops(&mut self, sessions: &mut Sessions) {
         let reportable_drops = self
             .unreported_drops
-            .remove_where(|_, (stream, _)| has_caught_up(sessions, *stream));
-        for (_, (stream, count)) in reportable_drops {
+            .remove_where(|_, drops| has_caught_up(sessions, drops.stream));
+        for (_, UnreportedDrops { stream, count }) in reportable_drops {
             self.publish_record(sessions, &[stream], |out| {
                 push_missing_events_record(out, "events-dropped", "", count)
             });
@@ -205,38 +211,43 @@ impl RpcServer {
     ) {
         sessions
             .connections
-            .add_record(&self.record_buffer, query_id_offset);
-        self.event_batch.bytes += self.record_buffer.len();
+            .append_record(&self.record_buffer, query_id_offset);
+        self.event_batch.record_bytes += self.record_buffer.len();
         self.fan_out_bytes += subscriber_count * (success_header_len(0) + self.record_buffer.len());
     }
 
-    /// Queues the current batch for its streams. A query always forms a batch of its own.
-    pub(crate) fn flush_batch(&mut self, sessions: &mut Sessions, query: Option<&QueryEvent>) {
+    /// Queues the current batch for its streams. A query always forms a batch of its own, and is passed as
+    /// `query_event` so that each subscriber can be assigned a query ID.
+    pub(crate) fn flush_batch(
+        &mut self,
+        sessions: &mut Sessions,
+        query_event: Option<&QueryEvent>,
+    ) {
         if sessions.connections.pending_record_count() > 0 {
             let subscribers = std::mem::take(&mut self.event_batch.subscribers);
-            self.deliver_stored_records(sessions, &subscribers, query);
+            self.deliver_stored_records(sessions, &subscribers, query_event);
             self.event_batch.subscribers = subscribers;
         }
     }
 
-    /// Flushes and resets the current batch. Call this before opening or closing a stream, so that events go to the streams that
-    /// were open when they arrived.
+    /// Flushes and resets the current batch. Call this before opening or closing a stream, so that events go to the
+    /// streams that were open when they arrived.
     pub(super) fn reset_batch(&mut self, sessions: &mut Sessions) {
         self.flush_batch(sessions, None);
         self.event_batch = EventBatch::default();
     }
 
-    /// Publishes a record to `subscribers`, with the body that `encode` appends.
+    /// Publishes a record to `subscribers`, with the body that `write_body` appends.
     pub(super) fn publish_record(
         &mut self,
         sessions: &mut Sessions,
         subscribers: &[RequestId],
-        encode: impl FnOnce(&mut Vec<u8>),
+        write_body: impl FnOnce(&mut Vec<u8>),
     ) {
         // Flush batched events first, so that records stay in order.
         self.flush_batch(sessions, None);
         self.record_buffer.clear();
-        encode(&mut self.record_buffer);
+        write_body(&mut self.record_buffer);
         self.store_record(sessions, subscribers.len(), None);
         self.deliver_stored_records(sessions, subscribers, None);
     }
@@ -247,13 +258,13 @@ impl RpcServer {
         &mut self,
         sessions: &mut Sessions,
         subscribers: &[RequestId],
-        query: Option<&QueryEvent>,
+        query_event: Option<&QueryEvent>,
     ) {
         let record_count = sessions.connections.pending_record_count();
-        self.event_batch.bytes = 0;
+        self.event_batch.record_bytes = 0;
         for subscriber in subscribers {
             let now = sessions.connections.now;
-            let query_id = query.map(|event| {
+            let query_id = query_event.map(|event| {
                 sessions
                     .queries
                     .register_delivery(now, subscriber.session, event)
@@ -283,7 +294,7 @@ impl RpcServer {
             return;
         };
         session.dropped_record_count += dropped_count;
-        let (peer, total_dropped, supports_extensions) = (
+        let (peer, total_dropped_count, supports_extensions) = (
             session.peer,
             session.dropped_record_count,
             session.supports_extensions,
@@ -292,53 +303,61 @@ impl RpcServer {
         if sessions.subscriptions.contains(subscriber) {
             sessions.connections.stats.dropped_events += dropped_count;
             if supports_extensions {
-                let drops = &mut self.unreported_drops;
-                let (_, count) = drops.get_or_insert_with(subscriber.as_key(), || (subscriber, 0));
-                *count += dropped_count;
+                let drops = self
+                    .unreported_drops
+                    .get_or_insert_with(subscriber.as_key(), || UnreportedDrops {
+                        stream: subscriber,
+                        count: 0,
+                    });
+                drops.count += dropped_count;
             }
         } else if self.monitors.monitor_seq(id) == Some(subscriber.seq) {
             sessions.connections.stats.dropped_lines += dropped_count;
         } else {
             sessions.connections.stats.dropped_responses += dropped_count;
         }
-        // `total_dropped` equals `dropped_count` only on a client's first drop, so the client is closed only once.
+        // `total_dropped_count` equals `dropped_count` only on a client's first drop, so the client is closed only
+        // once.
         match sessions.config.overflow_policy {
-            OverflowPolicy::Disconnect if total_dropped == dropped_count => {
+            OverflowPolicy::Disconnect if total_dropped_count == dropped_count => {
                 warn!(client = id.as_u64(); "agent.ipc: Closing client {peer}: the client is not reading and its queue is full");
                 sessions.connections.close(id);
             }
             OverflowPolicy::Drop => {
-                warn!(client = id.as_u64(); "agent.ipc: Dropping records to {peer}: its queue is full, {total_dropped} dropped so far");
+                warn!(client = id.as_u64(); "agent.ipc: Dropping records to {peer}: its queue is full, {total_dropped_count} dropped so far");
             }
             OverflowPolicy::Disconnect => {}
         }
     }
 
-    /// Enforces the memory budget by first closing clients that are not reading their responses, then evicting the oldest
-    /// records.
+    /// Enforces the memory budget by first closing clients that are not reading their responses, then evicting the
+    /// oldest records.
     ///
-    /// [`memory_bytes_max`] covers records, references to records, and responses. Evicting the oldest records affects the
-    /// clients that are furthest behind. A quarter of the budget is reserved for records, regardless of how much the responses
-    /// use.
+    /// [`memory_bytes_max`] covers records, references to records, and responses. Evicting the oldest records affects
+    /// the clients that are furthest behind. A quarter of the budget is reserved for records, regardless of how much
+    /// the responses use.
     ///
     /// [`memory_bytes_max`]: crate::sessions::Config::memory_bytes_max
     pub(crate) fn enforce_memory_budget(&mut self, sessions: &mut Sessions) {
-        let budget = sessions.config.memory_bytes_max;
-        if sessions.connections.memory_usage().total_bytes() <= budget {
+        let budget_bytes = sessions.config.memory_bytes_max;
+        if sessions.connections.memory_usage().total_bytes() <= budget_bytes {
             return;
         }
         // Free an extra eighth of the budget to amortize the scan over all clients.
-        let target_bytes = budget - budget / 8;
+        let target_bytes = budget_bytes - budget_bytes / 8;
         sessions
             .connections
-            .close_stalled(|memory| memory.total_bytes() <= target_bytes);
-        if sessions.connections.memory_usage().total_bytes() <= budget {
+            .close_stalled_clients(|usage| usage.total_bytes() <= target_bytes);
+        if sessions.connections.memory_usage().total_bytes() <= budget_bytes {
             return;
         }
         // Only queued records can be evicted, so flush the current batch first.
         self.flush_batch(sessions, None);
-        for (subscriber, count) in sessions.connections.evict_records(target_bytes, budget / 4) {
-            self.record_drops(sessions, subscriber, count.into());
+        for (subscriber, evicted_count) in sessions
+            .connections
+            .evict_records(target_bytes, budget_bytes / 4)
+        {
+            self.record_drops(sessions, subscriber, evicted_count.into());
             sessions
                 .connections
                 .handle_records_evicted(subscriber.session);

@@ -22,9 +22,9 @@ pub(super) enum WrongProtocol {
 
 impl WrongProtocol {
     /// Identifies the protocol of bytes that failed to decode as a request header.
-    pub(super) fn detect(bytes: &[u8]) -> Option<Self> {
-        Some(match bytes {
-            _ if is_http_request(bytes) => Self::Http,
+    pub(super) fn detect(input: &[u8]) -> Option<Self> {
+        Some(match input {
+            _ if is_http_request(input) => Self::Http,
             [b'{' | b'[', ..] => Self::Json,
             // A TLS handshake record (0x16) with major version 3.
             [0x16, 0x03, ..] => Self::Tls,
@@ -36,7 +36,7 @@ impl WrongProtocol {
         })
     }
 
-    /// Returns an error response in the client's protocol, if it supports one.
+    /// Returns an error response in the client's protocol, or `None` if the client could not display one.
     pub(super) const fn error_response(self) -> Option<&'static str> {
         match self {
             Self::Http => Some(HTTP_WRONG_PORT_RESPONSE),

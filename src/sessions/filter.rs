@@ -12,7 +12,7 @@ use crate::util::go_regex::{
 };
 use crate::wire::rpc::MembersFilteredRequest;
 
-/// The number of steps charged to the [`RegexBudget`] for each tag that a tag lookup has to scan.
+/// Cost of scanning one tag during a tag lookup, in the [`RegexBudget`]'s unit of work, the step.
 const BUDGET_STEPS_PER_TAG: usize = 2;
 
 /// The reason a filter was rejected.
@@ -35,19 +35,24 @@ enum FilterCondition {
     /// The member has a [`service_port`] for this tag.
     #[cfg(feature = "http")]
     HasPort(Box<str>),
-    /// The value of the named tag matches the expression. A missing tag counts as an empty value.
+    /// The value of the named tag matches the regex. A missing tag counts as an empty value.
     Tag(Box<str>, GoRegex),
-    /// The member's status, such as `alive`, matches the expression.
+    /// The member's status, such as `alive`, matches the regex.
     Status(GoRegex),
-    /// The member's name matches the expression.
+    /// The member's name matches the regex.
     Name(GoRegex),
 }
 
-/// Returns the port of a service on `member`. `tag` is either the name of a tag that holds the port, or a literal
-/// port number.
+/// Returns the port of a service on `member`. `tag_or_port` is either the name of a tag that holds the port, or a
+/// literal port number.
 #[cfg(feature = "http")]
-pub(crate) fn service_port(member: &Member, tag: &str) -> Option<u16> {
-    member.tags.get(tag).unwrap_or(tag).parse().ok()
+pub(crate) fn service_port(member: &Member, tag_or_port: &str) -> Option<u16> {
+    member
+        .tags
+        .get(tag_or_port)
+        .unwrap_or(tag_or_port)
+        .parse()
+        .ok()
 }
 
 /// Selects the members that satisfy all conditions.
@@ -71,17 +76,21 @@ impl MemberFilter {
     /// Compiles the filters of a request. Each pattern is anchored, so it must match the whole value.
     pub(crate) fn compile(request: &MembersFilteredRequest<'_>) -> Result<Self, MemberFilterError> {
         let mut budget = RegexBudget::for_request();
-        let mut compile = |pattern| GoRegex::compile(pattern, Anchoring::Both, &mut budget);
+        let mut compile_regex = |pattern| GoRegex::compile(pattern, Anchoring::Both, &mut budget);
         let mut conditions = Vec::new();
         for (tag, pattern) in request.tags.iter() {
-            conditions.push(FilterCondition::Tag((**tag).into(), compile(pattern)?));
+            conditions.push(FilterCondition::Tag(
+                (**tag).into(),
+                compile_regex(pattern)?,
+            ));
         }
-        // An empty tag pattern matches an empty or missing tag, whereas an empty status or name pattern matches anything.
+        // An empty tag pattern matches an empty or missing tag, whereas an empty status or name pattern matches
+        // anything.
         if !request.status.is_empty() {
-            conditions.push(FilterCondition::Status(compile(&request.status)?));
+            conditions.push(FilterCondition::Status(compile_regex(&request.status)?));
         }
         if !request.name.is_empty() {
-            conditions.push(FilterCondition::Name(compile(&request.name)?));
+            conditions.push(FilterCondition::Name(compile_regex(&request.name)?));
         }
         Ok(Self::new(conditions, budget))
     }
@@ -113,7 +122,7 @@ impl MemberFilter {
         member: &Member,
     ) -> Result<bool, BudgetExceeded> {
         for condition in &self.conditions {
-            let (text, pattern) = match condition {
+            let (haystack, regex) = match condition {
                 #[cfg(feature = "http")]
                 FilterCondition::HasCoordinate if cluster.coordinate(&member.name).is_some() => {
                     continue;
@@ -122,15 +131,15 @@ impl MemberFilter {
                 FilterCondition::HasPort(tag) if service_port(member, tag).is_some() => continue,
                 #[cfg(feature = "http")]
                 FilterCondition::HasCoordinate | FilterCondition::HasPort(_) => return Ok(false),
-                FilterCondition::Tag(tag, pattern) => {
-                    let steps = BUDGET_STEPS_PER_TAG * (1 + member.tags.len());
-                    self.budget.charge_steps(steps)?;
-                    (member.tags.get(tag).unwrap_or_default(), pattern)
+                FilterCondition::Tag(tag, regex) => {
+                    let step_count = BUDGET_STEPS_PER_TAG * (1 + member.tags.len());
+                    self.budget.charge_steps(step_count)?;
+                    (member.tags.get(tag).unwrap_or_default(), regex)
                 }
-                FilterCondition::Status(pattern) => (member.status.as_str(), pattern),
-                FilterCondition::Name(pattern) => (&*member.name, pattern),
+                FilterCondition::Status(regex) => (member.status.as_str(), regex),
+                FilterCondition::Name(regex) => (&*member.name, regex),
             };
-            if !self.matcher.matches(pattern, text, &mut self.budget)? {
+            if !self.matcher.matches(regex, haystack, &mut self.budget)? {
                 return Ok(false);
             }
         }

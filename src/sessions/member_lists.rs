@@ -1,24 +1,27 @@
 //! Streaming member list responses for all client protocols.
 //!
-//! In a large cluster, a member list can be several megabytes. It is therefore never encoded in a single event loop iteration or
-//! buffered whole for a single client:
+//! In a large cluster, a member list can be several megabytes. It is therefore never encoded in a single event loop
+//! iteration or buffered whole for a single client:
 //!
 //! ```text
-//! member snapshot --MemberFilter--> selected members --write--> parts --protocol--> client outboxes
+//! member snapshot --MemberFilter--> selected members --encode--> parts --protocol--> client outboxes
 //! ```
 //!
-//! - A list does not start until memory is available. The client then gets the next [`SharedResponsePart`] once it has read the previous
-//!   parts, as long as there is memory and its time slice has not expired. Other clients are served in between.
-//! - The list is a snapshot taken when the response starts, and shares member data with the cluster. Concurrent changes never
-//!   cause a member to be omitted or listed twice.
-//! - Identical requests share cached parts until a member changes. Parts can be regenerated, so the cache has a size limit.
+//! - A list does not start until memory is available. The client then gets the next [`SharedResponsePart`] once it has
+//!   read the previous parts, as long as there is memory and its time slice (its CPU allowance per event loop
+//!   iteration) has not expired. Other clients are served in between.
+//! - The list is a member snapshot taken when the response starts, and shares member data with the cluster. Concurrent
+//!   changes never cause a member to be omitted or listed twice.
+//! - Identical requests share cached parts until a member changes. Parts can be regenerated, so the cache has a size
+//!   limit.
 //!
-//! A protocol first calls [`Sessions::pause_if_list_lacks_memory`], then [`Sessions::begin_list`]. After that, and whenever the client is
-//! scheduled, it requests the [next part](Sessions::next_list_part) until none is returned.
+//! A protocol first calls [`Sessions::pause_if_list_lacks_memory`], then [`Sessions::begin_list`]. After that, and
+//! whenever the client is scheduled, it requests the [next part](Sessions::next_list_part) until none is returned.
 
 mod cache;
 
 use std::collections::HashMap;
+use std::task::Poll;
 use std::time::Instant;
 
 use self::cache::{FilterPass, ListCache, ListCursor};
@@ -34,14 +37,14 @@ use crate::util::time_slice::{CLIENT_SLICE_DURATION, TimeSlice};
 /// Target size of a part, in bytes. A part is a chunk of the encoded response that ends at a member boundary.
 const PART_TARGET_BYTES: usize = 64 * 1024;
 
-/// Encodes members from index `start` until the part is full. Returns the index at which the next part starts.
+/// Encodes members from `start_index` until the part is full. Returns the index at which the next part starts.
 pub(crate) fn encode_members(
     members: &[Member],
-    start: usize,
+    start_index: usize,
     out: &mut Vec<u8>,
     mut encode_member: impl FnMut(usize, &Member, &mut Vec<u8>),
 ) -> usize {
-    for (index, member) in members.iter().enumerate().skip(start) {
+    for (index, member) in members.iter().enumerate().skip(start_index) {
         if out.len() >= PART_TARGET_BYTES {
             return index;
         }
@@ -62,7 +65,7 @@ struct ListReader {
     requester: RequestId,
     progress: ListProgress,
     /// The client's time slice in the current event loop iteration, once started.
-    slice: Option<TimeSlice>,
+    time_slice: Option<TimeSlice>,
 }
 
 /// The phase of a client's member list response.
@@ -110,7 +113,10 @@ impl Sessions {
             self.member_lists
                 .cache
                 .required_bytes(cluster, cache_key, is_filtered);
-        let must_wait = required_bytes > 0 && !self.connections.has_memory_for_list(required_bytes);
+        let must_wait = required_bytes > 0
+            && !self
+                .connections
+                .has_memory_for_member_snapshot(required_bytes);
         if must_wait {
             self.connections.wait_for_memory(id);
         }
@@ -130,7 +136,7 @@ impl Sessions {
         let reader = ListReader {
             requester,
             progress: cache.open_cursor(cluster, &self.connections, cache_key, filter),
-            slice: None,
+            time_slice: None,
         };
         self.member_lists.readers.insert(requester.session, reader);
     }
@@ -152,7 +158,11 @@ impl Sessions {
             return None;
         };
         // Yield to other clients, and continue in a later iteration.
-        if reader.slice.as_mut().is_some_and(TimeSlice::is_expired) {
+        if reader
+            .time_slice
+            .as_mut()
+            .is_some_and(TimeSlice::is_expired)
+        {
             self.connections.mark_ready(id);
             return self.pause_list(reader);
         }
@@ -161,23 +171,27 @@ impl Sessions {
             self.connections.set_has_more_output(id, true);
             return self.pause_list(reader);
         }
-        let slice = reader
-            .slice
+        let time_slice = reader
+            .time_slice
             .get_or_insert_with(|| self.clock.new_slice(CLIENT_SLICE_DURATION).started());
         let cache = &mut self.member_lists.cache;
         let mut cursor = match reader.progress {
             ListProgress::Sending(cursor) => cursor,
-            ListProgress::Filtering(mut filter_pass) => match filter_pass.advance(cluster, slice) {
-                // The filter pass is complete, so sending can begin.
-                Ok(true) => cache.insert_filtered(cluster, &self.connections, *filter_pass),
-                // The time slice expired in the middle of the filter pass.
-                Ok(false) => {
-                    reader.progress = ListProgress::Filtering(filter_pass);
-                    self.connections.mark_ready(id);
-                    return self.pause_list(reader);
+            ListProgress::Filtering(mut filter_pass) => {
+                match filter_pass.advance(cluster, time_slice) {
+                    // The filter pass is complete, so sending can begin.
+                    Ok(Poll::Ready(())) => {
+                        cache.insert_filtered(cluster, &self.connections, *filter_pass)
+                    }
+                    // The time slice expired in the middle of the filter pass.
+                    Ok(Poll::Pending) => {
+                        reader.progress = ListProgress::Filtering(filter_pass);
+                        self.connections.mark_ready(id);
+                        return self.pause_list(reader);
+                    }
+                    Err(error) => return Some(Err(error)),
                 }
-                Err(error) => return Some(Err(error)),
-            },
+            }
         };
         let part = cache.next_part(&self.connections, &mut cursor, encode_part);
         if part.as_ref().is_some_and(|part| part.is_last) {
@@ -199,7 +213,7 @@ impl Sessions {
     /// `None`, so that `next_list_part` can return the result directly.
     fn pause_list<T>(&mut self, mut reader: ListReader) -> Option<T> {
         let id = reader.requester.session;
-        reader.slice = None;
+        reader.time_slice = None;
         self.member_lists.readers.insert(id, reader);
         self.connections
             .pause(id, PauseReason::MultipartResponse, b"");

@@ -1,7 +1,8 @@
 //! Exposes the `stats` values in the Prometheus text format, following its naming conventions.
 //!
-//! Per-member series additionally report liveness and estimated round-trip time. Because every node can report on every other
-//! node, their cardinality is limited by [`Config::metrics_members_max`](super::Config), with failed members taking priority.
+//! Per-member series additionally report liveness and estimated round-trip time. Because every node can report on every
+//! other node, their cardinality is limited by [`Config::metrics_members_max`](super::Config), with failed members
+//! taking priority.
 
 use std::fmt::{self, Write as _};
 
@@ -18,7 +19,7 @@ pub(crate) enum MetricKind {
     Histogram,
 }
 
-/// The value of a sample.
+/// The value of one sample. Integers are kept apart from floats so that they print exactly.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum MetricValue {
     Count(u64),
@@ -33,7 +34,7 @@ impl MetricValue {
     pub(crate) fn as_f64(self) -> f64 {
         match self {
             Self::Count(count) => count as f64,
-            Self::Seconds(seconds) => seconds,
+            Self::Seconds(secs) => secs,
             Self::Millis(millis) => millis as f64 / 1000.0,
         }
     }
@@ -43,13 +44,13 @@ impl fmt::Display for MetricValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Count(count) => count.fmt(f),
-            Self::Seconds(seconds) => seconds.fmt(f),
+            Self::Seconds(secs) => secs.fmt(f),
             Self::Millis(millis) => write!(f, "{}.{:03}", millis / 1000, millis % 1000),
         }
     }
 }
 
-/// An output format for metrics.
+/// An output format for metrics, such as Prometheus text. Callers begin a metric and then add its samples.
 pub(crate) trait MetricsFormat {
     /// Starts a metric, to be followed by its samples or histogram.
     fn begin_metric(&mut self, name: &str, kind: MetricKind, help: &str);
@@ -63,66 +64,70 @@ pub(crate) trait MetricsFormat {
 
 /// A page in the Prometheus text format.
 #[derive(Default)]
-struct PrometheusText(String);
+struct PrometheusText {
+    page: String,
+}
 
 // The results of `write!` are ignored, because writing to a `String` cannot fail.
 impl MetricsFormat for PrometheusText {
     fn begin_metric(&mut self, name: &str, kind: MetricKind, help: &str) {
         if !help.is_empty() {
-            let _ = writeln!(self.0, "# HELP {name} {help}");
+            let _ = writeln!(self.page, "# HELP {name} {help}");
         }
         let kind = match kind {
             MetricKind::Counter => "counter",
             MetricKind::Gauge => "gauge",
             MetricKind::Histogram => "histogram",
         };
-        let _ = writeln!(self.0, "# TYPE {name} {kind}");
+        let _ = writeln!(self.page, "# TYPE {name} {kind}");
     }
 
     fn add_sample(&mut self, name: &str, labels: &[(&str, &str)], value: MetricValue) {
-        self.0.push_str(name);
+        self.page.push_str(name);
         for (index, (label, label_value)) in labels.iter().enumerate() {
             let separator = if index == 0 { '{' } else { ',' };
             let _ = write!(
-                self.0,
+                self.page,
                 "{separator}{label}=\"{}\"",
                 EscapedLabel(label_value)
             );
         }
         let closing_brace = if labels.is_empty() { "" } else { "}" };
-        let _ = writeln!(self.0, "{closing_brace} {value}");
+        let _ = writeln!(self.page, "{closing_brace} {value}");
     }
 
     fn add_histogram(&mut self, name: &str, histogram: &DurationHistogram) {
-        for (bound, count) in histogram.cumulative_buckets() {
-            let _ = writeln!(self.0, "{name}_bucket{{le=\"{bound}\"}} {count}");
+        for (upper_bound, count) in histogram.cumulative_buckets() {
+            let _ = writeln!(self.page, "{name}_bucket{{le=\"{upper_bound}\"}} {count}");
         }
         let (count, sum) = (histogram.count(), histogram.sum().as_secs_f64());
         let _ = writeln!(
-            self.0,
+            self.page,
             "{name}_bucket{{le=\"+Inf\"}} {count}\n{name}_sum {sum}\n{name}_count {count}"
         );
     }
 }
 
 /// Writes this node's metrics to an output format.
-struct MetricsWriter<'a, F>(&'a mut F);
+struct MetricsWriter<'a, F> {
+    format: &'a mut F,
+}
 
 impl<F: MetricsFormat> MetricsWriter<'_, F> {
     fn begin_metric(&mut self, name: &str, kind: MetricKind, help: &str) {
-        self.0.begin_metric(name, kind, help);
+        self.format.begin_metric(name, kind, help);
     }
 
     /// Adds a metric with one sample.
     fn add_scalar(&mut self, name: &str, kind: MetricKind, help: &str, value: MetricValue) {
         self.begin_metric(name, kind, help);
-        self.0.add_sample(name, &[], value);
+        self.format.add_sample(name, &[], value);
     }
 
     /// Adds a histogram of durations. Its name should end with `_seconds`.
     fn add_histogram(&mut self, name: &str, help: &str, histogram: &DurationHistogram) {
         self.begin_metric(name, MetricKind::Histogram, help);
-        self.0.add_histogram(name, histogram);
+        self.format.add_histogram(name, histogram);
     }
 
     /// Adds a `stats` value, unless it is a string.
@@ -158,9 +163,9 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
                 );
                 self.add_scalar(name, MetricKind::Counter, help, MetricValue::Millis(millis));
             }
-            ("start_time", StatValue::Count(seconds)) => {
+            ("start_time", StatValue::Count(secs)) => {
                 let help = "Start time of the process since the Unix epoch, in seconds.";
-                let (name, value) = ("process_start_time_seconds", MetricValue::Count(seconds));
+                let (name, value) = ("process_start_time_seconds", MetricValue::Count(secs));
                 self.add_scalar(name, MetricKind::Gauge, help, value);
             }
             ("descriptor_limit", StatValue::Count(limit)) => {
@@ -176,7 +181,7 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
                     "Always 1. The version label contains the serfling version.",
                 );
                 let labels = [("version", version)];
-                self.0.add_sample(name, &labels, MetricValue::Count(1));
+                self.format.add_sample(name, &labels, MetricValue::Count(1));
             }
             (key, value) => self.add_stat("process", key, value),
         }
@@ -193,7 +198,8 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
                 ("transport", transport),
                 ("reason", reason),
             ];
-            self.0.add_sample(name, &labels, MetricValue::Count(count));
+            self.format
+                .add_sample(name, &labels, MetricValue::Count(count));
         });
     }
 
@@ -220,7 +226,7 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
         for (status, count) in MemberStatus::ALL.into_iter().zip(counts_by_status).skip(1) {
             let labels = [("status", status.as_str())];
             let count = MetricValue::Count(count);
-            self.0.add_sample(name, &labels, count);
+            self.format.add_sample(name, &labels, count);
         }
         // Failed members go first, so that truncation drops live members.
         let mut members = failed_members;
@@ -237,14 +243,18 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
         self.begin_metric(name, MetricKind::Gauge, help);
         for member in members {
             let is_up = MetricValue::Count((member.status != MemberStatus::Failed).into());
-            self.0.add_sample(name, &[("member", &member.name)], is_up);
+            self.format
+                .add_sample(name, &[("member", &member.name)], is_up);
         }
         let name = "serfling_member_round_trip_seconds";
         let help = "Estimated round-trip time from this node to the member.";
         self.begin_metric(name, MetricKind::Gauge, help);
-        let local = cluster.local_member();
-        let local_coordinate = cluster.coordinate(&local.name);
-        for member in members.iter().filter(|member| member.name != local.name) {
+        let local_member = cluster.local_member();
+        let local_coordinate = cluster.coordinate(&local_member.name);
+        for member in members
+            .iter()
+            .filter(|member| member.name != local_member.name)
+        {
             let member_coordinate = cluster.coordinate(&member.name);
             let rtt = local_coordinate.zip(member_coordinate).and_then(
                 |(local_coordinate, member_coordinate)| {
@@ -252,9 +262,9 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
                 },
             );
             if let Some(rtt) = rtt {
-                let seconds = MetricValue::Seconds(rtt.as_secs_f64());
-                self.0
-                    .add_sample(name, &[("member", &member.name)], seconds);
+                let secs = MetricValue::Seconds(rtt.as_secs_f64());
+                self.format
+                    .add_sample(name, &[("member", &member.name)], secs);
             }
         }
     }
@@ -270,7 +280,7 @@ impl fmt::Display for EscapedLabel<'_> {
                 '\\' => f.write_str("\\\\")?,
                 '"' => f.write_str("\\\"")?,
                 '\n' => f.write_str("\\n")?,
-                other => f.write_char(other)?,
+                plain => f.write_char(plain)?,
             }
         }
         Ok(())
@@ -280,14 +290,14 @@ impl fmt::Display for EscapedLabel<'_> {
 impl Sessions {
     /// Renders all metrics in the Prometheus text format.
     pub fn render_prometheus_metrics<C: Cluster>(&self, cluster: &C) -> String {
-        let mut page = PrometheusText::default();
-        self.write_metrics(cluster, &mut page);
-        page.0
+        let mut output = PrometheusText::default();
+        self.write_metrics(cluster, &mut output);
+        output.page
     }
 
     /// Writes all metrics to the given output format.
     pub(crate) fn write_metrics<C: Cluster>(&self, cluster: &C, format: &mut impl MetricsFormat) {
-        let mut writer = MetricsWriter(format);
+        let mut writer = MetricsWriter { format };
         writer.add_members(cluster, self.config.metrics_members_max);
         for section in ["serf", "gossip", "rpc", "handlers"] {
             self.visit_section(cluster, section, &mut |key, value| {
@@ -310,7 +320,7 @@ impl Sessions {
         let help = "Duration of event loop iterations, excluding time spent waiting for I/O.";
         let name = "serfling_loop_turn_seconds";
         writer.add_histogram(name, help, &self.app_stats.iteration_durations);
-        let longest_seconds = self.app_stats.longest_iteration.as_secs_f64();
+        let longest_iteration_secs = self.app_stats.longest_iteration.as_secs_f64();
         let (name, help) = (
             "serfling_loop_longest_turn_seconds",
             "Duration of the longest event loop iteration since startup.",
@@ -319,15 +329,15 @@ impl Sessions {
             name,
             MetricKind::Gauge,
             help,
-            MetricValue::Seconds(longest_seconds),
+            MetricValue::Seconds(longest_iteration_secs),
         );
-        if let Some(bytes) = self
+        if let Some(resident_bytes) = self
             .app_stats
             .read_resident_bytes
             .and_then(|read_resident_bytes| read_resident_bytes())
         {
             let help = "Resident memory size, in bytes.";
-            let value = MetricValue::Count(bytes as u64);
+            let value = MetricValue::Count(resident_bytes as u64);
             let name = "process_resident_memory_bytes";
             writer.add_scalar(name, MetricKind::Gauge, help, value);
         }

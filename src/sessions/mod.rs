@@ -7,14 +7,14 @@
 //! requests                      cluster requests and their scheduling
 //! member_lists  filter          streaming member list responses
 //! stats  metrics                statistics
-//! subscriptions                 routing of events and query responses
+//! subscriptions                 routing of events and query replies
 //! watchdog                      timeouts for work that the cluster never completes
 //! connections                   input buffers, outboxes, limits
 //! ```
 //!
 //! Invariants:
 //! - All of a client's state is removed when it disconnects.
-//! - No client can delay another, except through bounded backpressure (see `connections::outboxes`).
+//! - No client can delay another, except through bounded backpressure (see `connections::send`).
 
 pub(crate) mod connections;
 pub(crate) mod filter;
@@ -80,7 +80,7 @@ pub struct Sessions {
 }
 
 impl Sessions {
-    /// Creates an empty session table whose clients can monitor `log`.
+    /// Creates an empty session table whose clients can monitor `log_ring`.
     ///
     /// # Errors
     /// Returns the offending field if the configuration is invalid.
@@ -103,7 +103,7 @@ impl Sessions {
         })
     }
 
-    /// Sets the clock for the clients' time slices. The default clock is simulated.
+    /// Sets the clock for the clients' time slices. The default clock is simulated, so that tests are deterministic.
     pub(crate) const fn set_clock(&mut self, clock: Clock) {
         self.clock = clock;
     }
@@ -145,8 +145,8 @@ pub struct Config {
     pub auth_token: Option<Secret>,
     /// Maximum number of clients that have completed the handshake and authentication.
     pub clients_max: usize,
-    /// Maximum number of connections that have not completed the handshake and authentication. Beyond this limit, the oldest
-    /// such connection is closed.
+    /// Maximum number of connections that have not completed the handshake and authentication. Beyond this limit, the
+    /// oldest such connection is closed.
     pub handshakes_max: usize,
     /// Maximum total number of filters across a client's streams.
     pub filters_max: usize,
@@ -157,12 +157,12 @@ pub struct Config {
     /// Time limit for completing both the handshake and authentication.
     pub handshake_timeout: Duration,
     /// Maximum size of a client's outbox (its queue of unsent output), in bytes. Records, meaning streamed events,
-    /// log lines and query responses, are dropped if they do not fit.
+    /// log lines and query replies, are dropped if they do not fit.
     pub outbox_bytes_max: usize,
     /// Memory budget for all client buffers, in bytes.
     ///
-    /// When the budget is exceeded, the oldest records are dropped, large responses are deferred, and stalled clients are
-    /// closed. Small responses can exceed the budget temporarily.
+    /// When the budget is exceeded, the oldest records are dropped, large responses are deferred, and stalled clients
+    /// are closed. Small responses can exceed the budget temporarily.
     pub memory_bytes_max: usize,
     /// Size of the kernel's send and receive buffers of each TCP client, in bytes. `None` lets the kernel tune them.
     pub socket_buffer_bytes: Option<usize>,
@@ -175,7 +175,7 @@ pub struct Config {
 impl Config {
     fn validate(&self) -> Result<(), InvalidField> {
         check_auth_token("auth_token", self.auth_token.as_ref().map(Secret::as_str))?;
-        for (field, value) in [
+        for (field_name, limit) in [
             ("clients_max", self.clients_max),
             ("handshakes_max", self.handshakes_max),
             ("filters_max", self.filters_max),
@@ -184,7 +184,7 @@ impl Config {
             ("outbox_bytes_max", self.outbox_bytes_max),
             ("memory_bytes_max", self.memory_bytes_max),
         ] {
-            check_capacity(field, value)?;
+            check_capacity(field_name, limit)?;
         }
         check_nonzero_duration("handshake_timeout", self.handshake_timeout)
     }

@@ -38,7 +38,9 @@ pub(crate) enum AuthOutcome {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ResponseBodyKind {
     None,
+    /// The number of nodes joined.
     Join,
+    /// The per-node report of a keyring command.
     Keys,
 }
 
@@ -54,15 +56,15 @@ pub(super) struct PendingOperation {
 }
 
 impl PendingOperation {
-    /// Logs the result of a join, or the error of a failed operation.
+    /// Logs the outcome of a join, or the error of a failed operation.
     fn log_outcome(&self, outcome: &OperationOutcome) {
         match outcome {
             OperationOutcome::Joined {
-                joined_count: count,
+                joined_count,
                 failures,
             } => {
-                if *count > 0 {
-                    info!("agent: joined: {count} nodes");
+                if *joined_count > 0 {
+                    info!("agent: joined: {joined_count} nodes");
                 }
                 if let Some(failures) = failures {
                     warn!("agent: error joining: {}", failures.to_string().trim_end());
@@ -78,7 +80,7 @@ impl PendingOperation {
 }
 
 impl Sessions {
-    /// Returns the time slice for a single client. Check it after each request.
+    /// Returns a new time slice, the CPU allowance for one client's requests. Check it after each request.
     pub(crate) fn new_client_slice(&self) -> TimeSlice {
         // Check only every few requests, so that pipelined events reach subscribers in batches.
         self.clock
@@ -107,26 +109,26 @@ impl Sessions {
         must_defer
     }
 
-    /// Starts the time slice for expensive requests, or returns `None` if none are queued. Check the time slice after each
-    /// client returned by [`poll_slow_client`](Self::poll_slow_client).
+    /// Starts the time slice for expensive requests, or returns `None` if none are queued. Check the time slice after
+    /// each client returned by [`poll_slow_client`](Self::poll_slow_client).
     pub(crate) fn slow_queue_slice(&self) -> Option<TimeSlice> {
         let has_slow_requests = self.connections.has_slow_requests();
         has_slow_requests.then(|| self.clock.new_slice(PHASE_SLICE_DURATION).started())
     }
 
-    /// Returns the next client with an expensive request. When the client is resumed, it may execute that request and any cheap
-    /// requests that follow.
+    /// Returns the next client with an expensive request. When the client is resumed, it may execute that request and
+    /// any cheap requests that follow.
     pub(crate) fn poll_slow_client(&mut self) -> Option<SessionId> {
         let next_client = self.connections.pop_slow();
         self.may_run_expensive_request = next_client.is_some();
         next_client
     }
 
-    /// Checks the auth token presented by a client. If no token is configured, only an empty token is valid. Failures are
-    /// counted and logged.
+    /// Checks the auth token presented by a client. If no token is configured, only an empty token is valid. Failures
+    /// are counted and logged.
     pub(crate) fn check_auth_token(&mut self, id: SessionId, token: &[u8]) -> AuthOutcome {
         let is_valid = match &self.config.auth_token {
-            Some(expected) => expected.matches(token),
+            Some(expected_token) => expected_token.matches(token),
             None => token.is_empty(),
         };
         if is_valid {
@@ -159,11 +161,12 @@ impl Sessions {
             printable::LossyBytes(payload)
         );
         self.has_undispatched_event = true;
-        let result = cluster.user_event(self.connections.now, name, payload, coalesce);
-        result.inspect_err(|error| warn!("agent: failed to send user event: {error}"))
+        let send_result = cluster.user_event(self.connections.now, name, payload, coalesce);
+        send_result.inspect_err(|error| warn!("agent: failed to send user event: {error}"))
     }
 
-    /// Sends a client's query to the cluster. The per-client limit prevents one client from exhausting the node's query limit.
+    /// Sends a client's query to the cluster. The per-client limit prevents one client from exhausting the node's query
+    /// limit.
     pub(crate) fn send_query<C: Cluster>(
         &mut self,
         cluster: &mut C,
@@ -181,18 +184,18 @@ impl Sessions {
         if request.request_outcomes && !cluster.supports_outcomes() {
             return Err(ClusterError::OutcomesNotSupported);
         }
-        let limit = self.config.queries_max;
-        if self.queries.issued_count_for(requester.session) >= limit {
-            return Err(ClusterError::TooManyQueries(limit));
+        let queries_max = self.config.queries_max;
+        if self.queries.issued_count_for(requester.session) >= queries_max {
+            return Err(ClusterError::TooManyQueries(queries_max));
         }
         let default_timeout = cluster.operation_timeout();
         let deadline = self.arm_watchdog(
             default_timeout.map(|default_timeout| request.timeout.unwrap_or(default_timeout)),
         );
-        let query = cluster
+        let query_id = cluster
             .query(self.connections.now, request)
             .inspect_err(|error| warn!("agent: failed to start user query: {error}"))?;
-        self.queries.register(requester, query, deadline);
+        self.queries.register(requester, query_id, deadline);
         Ok(())
     }
 
@@ -239,13 +242,13 @@ impl Sessions {
         };
         let deadline = self.arm_watchdog(cluster.operation_timeout());
         let operation_id = cluster.start(self.connections.now, operation);
-        let pending = PendingOperation {
+        let pending_operation = PendingOperation {
             requester,
             name,
             body_kind,
             deadline,
         };
-        self.operations.insert(operation_id, pending);
+        self.operations.insert(operation_id, pending_operation);
         if let Some(session) = self.connections.get_mut(requester.session) {
             session.pause_reason = Some(PauseReason::Operation(operation_id));
         }
@@ -262,9 +265,9 @@ impl Sessions {
                 operation_id,
                 outcome,
             } => {
-                let pending = self.operations.remove(operation_id)?;
-                pending.log_outcome(outcome);
-                return Some((pending.requester, pending.body_kind));
+                let pending_operation = self.operations.remove(operation_id)?;
+                pending_operation.log_outcome(outcome);
+                return Some((pending_operation.requester, pending_operation.body_kind));
             }
             Output::QueryAck { query, .. }
             | Output::QueryResponse { query, .. }
@@ -292,11 +295,11 @@ impl Sessions {
         if let Some(PauseReason::Operation(operation_id)) = pause_reason
             && self.operations.remove(&operation_id).is_some()
         {
-            // A leave continues even if it is canceled here. Its result then goes to the embedding application.
+            // A leave continues even if it is canceled here. Its outcome then goes to the embedding application.
             cluster.cancel(now, operation_id);
         }
-        for query in self.queries.remove_client(id) {
-            cluster.abandon_query(now, query);
+        for query_id in self.queries.remove_client(id) {
+            cluster.abandon_query(now, query_id);
         }
         self.member_lists.remove_reader(now, id);
         Some(id)

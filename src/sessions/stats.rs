@@ -1,8 +1,8 @@
 //! Client statistics and the sections of the `stats` response.
 //!
-//! The `agent`, `runtime`, `serf`, `tags` and `event_handlers` sections match Serf's. `failed`, `missing`, `rpc`, `rpc_clients`,
-//! `gossip`, `handlers`, `process` and `refused` are extensions. All values are strings, so that existing clients can parse
-//! them.
+//! The `agent`, `runtime`, `serf`, `tags` and `event_handlers` sections match Serf's. `failed`, `missing`, `rpc`,
+//! `rpc_clients`, `gossip`, `handlers`, `process` and `refused` are extensions. All values are strings, so that
+//! existing clients can parse them.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -43,9 +43,9 @@ type SectionVisitor<'a> = dyn FnMut(&str, StatValue<'_>) + 'a;
 #[derive(Default)]
 #[non_exhaustive]
 pub struct AppStats {
-    /// The configured event handlers, as `(event filter, command)` pairs.
+    /// The configured event handlers, as `(event filter, script)` pairs.
     pub event_handlers: Vec<(String, String)>,
-    /// Counters for the `handlers` section, which is empty if this is `None`.
+    /// Statistics for the `handlers` section, which is empty if this is `None`.
     pub handlers: Option<HandlerStats>,
     /// Run times of event handlers.
     pub handler_durations: DurationHistogram,
@@ -55,13 +55,14 @@ pub struct AppStats {
     pub config_json: Option<Arc<str>>,
     /// Durations of event loop iterations.
     pub(crate) iteration_durations: DurationHistogram,
+    /// Duration of the longest event loop iteration since startup.
     pub(crate) longest_iteration: Duration,
     /// Returns the process's resident set size, for metrics.
     pub(crate) read_resident_bytes: Option<fn() -> Option<usize>>,
 }
 
-/// Callback that visits process statistics in name order. It runs on the event loop for every `stats` request, so it must not
-/// block.
+/// Callback that visits process statistics in name order. It runs on the event loop for every `stats` request, so it
+/// must not block.
 pub type ProcessStatsFn = Box<dyn Fn(&mut StatVisitor<'_>) + Send>;
 
 impl Sessions {
@@ -89,21 +90,21 @@ impl Sessions {
         }
     }
 
-    /// Calls `emit` with each key and value of the named section.
+    /// Calls `emit` with each key and value of `section`.
     pub(crate) fn visit_section<C: Cluster>(
         &self,
         cluster: &C,
-        name: &str,
+        section: &str,
         emit: &mut SectionVisitor<'_>,
     ) {
-        let local = cluster.local_member();
+        let local_member = cluster.local_member();
         // Adapts `emit` to the visitors that pass `&'static str` keys.
         let mut emit_stat = |key: &'static str, value: StatValue<'_>| emit(key, value);
-        match name {
-            "agent" => emit("name", Text(&local.name)),
+        match section {
+            "agent" => emit("name", Text(&local_member.name)),
             "event_handlers" => {
                 let handlers = self.app_stats.event_handlers.iter();
-                handlers.for_each(|(filter, command)| emit(filter, Text(command)));
+                handlers.for_each(|(filter, script)| emit(filter, Text(script)));
             }
             "gossip" => cluster.visit_counters(&mut emit_stat),
             "handlers" => {
@@ -121,12 +122,13 @@ impl Sessions {
             }
             "serf" => cluster.visit_stats(&mut emit_stat),
             "failed" => visit_failed_members(self.connections.now, cluster, emit),
-            // Each entry is a missing member, along with the nodes that reported it.
+            // Each entry is a missing peer (a former member that has not rejoined), along with the nodes that reported
+            // it.
             "missing" => {
-                let mut remaining = LISTED_MEMBERS_MAX;
+                let mut remaining_count = LISTED_MEMBERS_MAX;
                 cluster.visit_missing_peers(&mut |name, reporters| {
-                    if remaining > 0 {
-                        remaining -= 1;
+                    if remaining_count > 0 {
+                        remaining_count -= 1;
                         emit(name, Text(&format!("from={}", reporters.join(","))));
                     }
                 });
@@ -138,7 +140,7 @@ impl Sessions {
             "rpc_clients" => self.visit_clients(emit),
             "runtime" => visit_runtime(emit),
             "tags" => {
-                let tags = local.tags.iter();
+                let tags = local_member.tags.iter();
                 tags.for_each(|(tag, value)| emit(tag, Text(value)));
             }
             _ => {}
@@ -161,18 +163,19 @@ impl Sessions {
                 session,
             )
         });
+        // The array is both the sort key and the values to print. An idle client has only zeros.
         let mut clients: Vec<_> = clients
             .filter(|(sort_key, _)| *sort_key != [0; 3])
             .collect();
         sort::by_key(&mut clients, |(sort_key, _)| std::cmp::Reverse(*sort_key));
-        for ([queued_bytes, dropped_records, stream_count], session) in
+        for ([queued_bytes, dropped_count, stream_count], session) in
             clients.into_iter().take(LISTED_CLIENTS_MAX)
         {
             let memory_bytes = session.outbox.memory_usage().total_bytes();
-            let line = format!(
-                "queue_bytes={queued_bytes} dropped={dropped_records} streams={stream_count} memory_bytes={memory_bytes}"
+            let summary = format!(
+                "queue_bytes={queued_bytes} dropped={dropped_count} streams={stream_count} memory_bytes={memory_bytes}"
             );
-            emit(&session.peer.to_string(), Text(&line));
+            emit(&session.peer.to_string(), Text(&summary));
         }
     }
 }
@@ -186,19 +189,20 @@ fn visit_failed_members<C: Cluster>(now: Instant, cluster: &C, emit: &mut Sectio
             && let Some(change) = cluster.last_status_change(&member.name)
         {
             listed_count += 1;
-            let seconds = now.saturating_duration_since(change.at).as_secs();
+            let failed_secs = now.saturating_duration_since(change.at).as_secs();
             let reporter = change.reported_by.as_deref().unwrap_or_default();
             let cause = change.reason.map(|cause| format!(" why={cause}"));
             let cause = cause.unwrap_or_default();
             emit(
                 &member.name,
-                Text(&format!("seconds={seconds} from={reporter}{cause}")),
+                Text(&format!("seconds={failed_secs} from={reporter}{cause}")),
             );
         }
     });
 }
 
-/// Lists the `runtime` section, using Serf's keys. `goroutines` reports the number of event loop threads, which is always 1.
+/// Lists the `runtime` section, using Serf's keys. `goroutines` reports the number of event loop threads, which is
+/// always 1.
 fn visit_runtime(emit: &mut SectionVisitor<'_>) {
     // The CPU count is slow to query, so it is cached.
     static CPU_COUNT: OnceLock<usize> = OnceLock::new();
@@ -213,7 +217,7 @@ fn visit_runtime(emit: &mut SectionVisitor<'_>) {
         "mips" if is_little_endian => "mipsle",
         "powerpc64" if is_little_endian => "ppc64le",
         "powerpc64" => "ppc64",
-        other => other,
+        same_in_go => same_in_go,
     };
     emit("arch", Text(arch));
     emit("cpu_count", (*cpu_count).into());

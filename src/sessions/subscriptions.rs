@@ -31,12 +31,12 @@ pub(crate) enum SubscribeError {
     },
 }
 
-/// The streams of a client.
+/// One client's event streams.
 #[derive(Debug, Default)]
 struct ClientStreams {
     /// The filters of each stream, by the `Seq` of the request that opened it.
     filters_by_seq: SlabMap<u64, Vec<EventFilter>>,
-    /// Total number of filters.
+    /// Number of filters across all of the client's streams.
     filter_count: usize,
 }
 
@@ -71,8 +71,8 @@ impl Subscriptions {
     }
 
     /// Number of a client's streams.
-    pub(crate) fn stream_count_for(&self, client: SessionId) -> usize {
-        let client = self.clients.get(&client);
+    pub(crate) fn stream_count_for(&self, session_id: SessionId) -> usize {
+        let client = self.clients.get(&session_id);
         client.map_or(0, |client| client.filters_by_seq.len())
     }
 
@@ -139,8 +139,8 @@ impl Subscriptions {
         }
     }
 
-    /// Returns the streams that match any of `topics`, without duplicates. An event's topic is the narrowest filter that matches
-    /// it.
+    /// Returns the streams that match any of `topics`, without duplicates. An event's topic is the narrowest filter
+    /// that matches it.
     #[cfg(feature = "http")]
     pub(crate) fn find_by_topics<'a>(
         &self,
@@ -157,10 +157,10 @@ impl Subscriptions {
         let filters: HashSet<&EventFilter> = filters.collect();
         let streams = filters.into_iter();
         let streams = streams.filter_map(|filter| self.streams_by_topic.get(filter));
-        let mut matches: Vec<_> = streams.flat_map(SlabMap::values).copied().collect();
-        matches.sort_unstable();
-        matches.dedup();
-        matches
+        let mut matching_streams: Vec<_> = streams.flat_map(SlabMap::values).copied().collect();
+        matching_streams.sort_unstable();
+        matching_streams.dedup();
+        matching_streams
     }
 
     /// Returns the streams that subscribe to any or all user events, without duplicates.
@@ -168,13 +168,13 @@ impl Subscriptions {
         let topics = self.streams_by_topic.iter();
         let topics =
             topics.filter(|(filter, _)| matches!(filter, EventFilter::All | EventFilter::User(_)));
-        let mut matches: Vec<_> = topics
+        let mut matching_streams: Vec<_> = topics
             .flat_map(|(_, streams)| streams.values())
             .copied()
             .collect();
-        matches.sort_unstable();
-        matches.dedup();
-        matches
+        matching_streams.sort_unstable();
+        matching_streams.dedup();
+        matching_streams
     }
 
     /// Whether any stream receives queries with this name, in which case a client might respond to them.
@@ -189,8 +189,8 @@ impl Subscriptions {
             .any(|topic| self.streams_by_topic.contains_key(topic))
     }
 
-    /// Replaces the contents of `matches` with the streams that match `event`, without duplicates.
-    pub(crate) fn find_by_event(&self, event: &Event, matches: &mut Vec<RequestId>) {
+    /// Replaces the contents of `matching_streams` with the streams that match `event`, without duplicates.
+    pub(crate) fn find_by_event(&self, event: &Event, matching_streams: &mut Vec<RequestId>) {
         let (kind_topic, name_topic) = match event {
             Event::Member(event) => (EventFilter::Member(event.kind), None),
             Event::User(event) => {
@@ -208,13 +208,13 @@ impl Subscriptions {
         let topics = [Some(kind_topic), name_topic, Some(EventFilter::All)];
         let streams = topics.into_iter().flatten();
         let streams = streams.filter_map(|topic| self.streams_by_topic.get(&topic));
-        matches.clear();
-        for streams in streams {
-            matches.extend(streams.values());
+        matching_streams.clear();
+        for topic_streams in streams {
+            matching_streams.extend(topic_streams.values());
         }
         // A stream with several matching filters appears more than once.
-        matches.sort_unstable();
-        matches.dedup();
+        matching_streams.sort_unstable();
+        matching_streams.dedup();
     }
 }
 
@@ -222,13 +222,29 @@ impl Subscriptions {
 /// value matches the node's default query limit.
 const RECEIVED_QUERIES_MAX: usize = 8192;
 
+/// An outstanding query that a client issued.
+#[derive(Debug)]
+struct IssuedQuery {
+    requester: RequestId,
+    /// When the watchdog completes the query if the cluster has not.
+    deadline: Option<Instant>,
+}
+
+/// A query that was delivered to a client.
+#[derive(Debug)]
+struct ReceivedQuery {
+    id: QueryId,
+    /// When the client can no longer respond.
+    deadline: Instant,
+}
+
 /// The queries that one client has issued or received.
 #[derive(Debug, Default)]
 struct ClientQueries {
     /// Outstanding queries issued by the client.
     issued: HashSet<QueryId>,
-    /// The most recent queries delivered to the client, with their response deadlines.
-    received: VecDeque<(QueryId, Instant)>,
+    /// The most recent queries delivered to the client, oldest first.
+    received: VecDeque<ReceivedQuery>,
     /// The client-facing ID of the most recent query. IDs are consecutive.
     last_client_query_id: u64,
 }
@@ -236,29 +252,29 @@ struct ClientQueries {
 /// Tracks the queries that clients have issued and the queries that they can respond to.
 #[derive(Debug, Default)]
 pub(crate) struct ClientQueryTable {
-    /// The request that issued each query, and the watchdog's deadline for the cluster to complete the query.
-    requesters: HashMap<QueryId, (RequestId, Option<Instant>)>,
+    /// The outstanding queries of all clients.
+    issued_queries: HashMap<QueryId, IssuedQuery>,
     clients: HashMap<SessionId, ClientQueries>,
 }
 
 impl ClientQueryTable {
     /// Number of outstanding queries issued by clients.
     pub(crate) fn issued_count(&self) -> usize {
-        self.requesters.len()
+        self.issued_queries.len()
     }
 
     /// Number of delivered queries that clients can still respond to. Uses a binary search, so the count is exact
     /// only if the queries were delivered in deadline order.
     pub(crate) fn awaiting_response_count(&self, now: Instant) -> usize {
         let queues = self.clients.values().map(|client| &client.received);
-        let is_expired = |(_, deadline): &(_, Instant)| *deadline <= now;
+        let is_expired = |query: &ReceivedQuery| query.deadline <= now;
         let pending_counts = queues.map(|queue| queue.len() - queue.partition_point(is_expired));
         pending_counts.sum()
     }
 
-    /// Number of outstanding queries issued by `client`.
-    pub(crate) fn issued_count_for(&self, client: SessionId) -> usize {
-        let client = self.clients.get(&client);
+    /// Number of outstanding queries issued by one client.
+    pub(crate) fn issued_count_for(&self, session_id: SessionId) -> usize {
+        let client = self.clients.get(&session_id);
         client.map_or(0, |client| client.issued.len())
     }
 
@@ -266,30 +282,38 @@ impl ClientQueryTable {
     pub(crate) fn register(
         &mut self,
         requester: RequestId,
-        query: QueryId,
+        query_id: QueryId,
         deadline: Option<Instant>,
     ) {
-        self.requesters.insert(query, (requester, deadline));
+        self.issued_queries.insert(
+            query_id,
+            IssuedQuery {
+                requester,
+                deadline,
+            },
+        );
         let client = self.clients.entry(requester.session).or_default();
-        client.issued.insert(query);
+        client.issued.insert(query_id);
     }
 
     /// Returns the request that issued a query, if any.
-    pub(crate) fn requester(&self, query: QueryId) -> Option<RequestId> {
-        self.requesters.get(&query).map(|(requester, _)| *requester)
+    pub(crate) fn requester(&self, query_id: QueryId) -> Option<RequestId> {
+        self.issued_queries
+            .get(&query_id)
+            .map(|issued| issued.requester)
     }
 
     /// Returns each query that has a deadline, along with the deadline.
     pub(crate) fn deadlines(&self) -> impl Iterator<Item = (QueryId, Instant)> {
-        let requesters = self.requesters.iter();
-        requesters.filter_map(|(query, (_, deadline))| Some((*query, (*deadline)?)))
+        let issued_queries = self.issued_queries.iter();
+        issued_queries.filter_map(|(query_id, issued)| Some((*query_id, issued.deadline?)))
     }
 
     /// Removes a completed query and returns the request that issued it, if any.
-    pub(crate) fn complete(&mut self, query: QueryId) -> Option<RequestId> {
-        let (requester, _) = self.requesters.remove(&query)?;
+    pub(crate) fn complete(&mut self, query_id: QueryId) -> Option<RequestId> {
+        let IssuedQuery { requester, .. } = self.issued_queries.remove(&query_id)?;
         if let Some(client) = self.clients.get_mut(&requester.session) {
-            client.issued.remove(&query);
+            client.issued.remove(&query_id);
         }
         Some(requester)
     }
@@ -298,44 +322,47 @@ impl ClientQueryTable {
     pub(crate) fn register_delivery(
         &mut self,
         now: Instant,
-        id: SessionId,
+        session_id: SessionId,
         event: &QueryEvent,
     ) -> u64 {
-        let client = self.clients.entry(id).or_default();
+        let client = self.clients.entry(session_id).or_default();
         // Remove up to two entries that have expired or exceed the limit. Removing more than is added lets the queue
         // shrink, while the cost per delivery stays constant.
         for _ in 0..2 {
             let oldest = client.received.front();
-            let is_expired = oldest.is_some_and(|(_, deadline)| *deadline <= now);
+            let is_expired = oldest.is_some_and(|query| query.deadline <= now);
             if is_expired || client.received.len() == RECEIVED_QUERIES_MAX {
                 client.received.pop_front();
             }
         }
-        client.received.push_back((event.id, event.deadline));
+        client.received.push_back(ReceivedQuery {
+            id: event.id,
+            deadline: event.deadline,
+        });
         client.last_client_query_id += 1;
         client.last_client_query_id
     }
 
     /// Looks up a query by its client-facing ID. Returns `None` if the query can no longer be responded to.
-    pub(crate) fn lookup_received(
+    pub(crate) fn find_received(
         &self,
         now: Instant,
-        client: SessionId,
+        session_id: SessionId,
         client_query_id: u64,
     ) -> Option<QueryId> {
-        let client = self.clients.get(&client)?;
+        let client = self.clients.get(&session_id)?;
         // Client-facing IDs are consecutive, so the ID determines the position in the queue.
         let offset_from_newest =
             usize::try_from(client.last_client_query_id.checked_sub(client_query_id)?).ok()?;
-        let (query, deadline) = client.received.iter().nth_back(offset_from_newest)?;
-        (*deadline > now).then_some(*query)
+        let query = client.received.iter().nth_back(offset_from_newest)?;
+        (query.deadline > now).then_some(query.id)
     }
 
     /// Removes a client's queries. Returns the outstanding queries that the client issued.
-    pub(crate) fn remove_client(&mut self, client: SessionId) -> HashSet<QueryId> {
-        let client = self.clients.remove(&client).unwrap_or_default();
+    pub(crate) fn remove_client(&mut self, session_id: SessionId) -> HashSet<QueryId> {
+        let client = self.clients.remove(&session_id).unwrap_or_default();
         for query in &client.issued {
-            self.requesters.remove(query);
+            self.issued_queries.remove(query);
         }
         client.issued
     }
@@ -371,13 +398,13 @@ mod tests {
         }
         assert_eq!(queries.awaiting_response_count(now), RECEIVED_QUERIES_MAX);
         let lookup_ltime =
-            |client_query_id| Some(queries.lookup_received(now, client, client_query_id)?.ltime);
+            |client_query_id| Some(queries.find_received(now, client, client_query_id)?.ltime);
         assert_eq!(
             [0, 10, 11, last_client_query_id, last_client_query_id + 1].map(lookup_ltime),
             [None, None, Some(11), Some(last_client_query_id), None]
         );
         assert_eq!(
-            queries.lookup_received(event.deadline, client, last_client_query_id),
+            queries.find_received(event.deadline, client, last_client_query_id),
             None
         );
         assert_eq!(queries.awaiting_response_count(event.deadline), 0);

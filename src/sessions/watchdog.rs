@@ -1,8 +1,9 @@
 //! A watchdog for queries and operations that the cluster fails to complete.
 //!
-//! A cluster backend is expected to complete both by itself. Clients have no timeout, however, so a faulty custom
-//! backend would block a client and all of its subsequent requests forever. If the cluster reports a result after
-//! the watchdog has fired, the result goes to the application, like any other output that no client is waiting for.
+//! An operation is an asynchronous request such as a join. The cluster backend is expected to time out its own queries
+//! and operations. Clients have no timeout, however, so a faulty custom backend would block a client and all of its
+//! subsequent requests forever. If the cluster reports a result after the watchdog has fired, the result goes to the
+//! application, like any other output that no client is waiting for.
 
 use std::time::{Duration, Instant};
 
@@ -13,9 +14,9 @@ use crate::cluster::{Cluster, Output};
 use crate::model::{ClusterError, OperationOutcome};
 
 /// How long the watchdog waits beyond the cluster's own time limit, so that a working backend always reports first.
-const GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// Minimum delay from one check to the follow-up check that it schedules, because each check scans all pending work.
-const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const WATCHDOG_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// Minimum time between a check and the follow-up check, because each check scans all pending work.
+const WATCHDOG_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 impl Sessions {
     /// Returns the deadline for work that starts now and has the given time limit, and schedules a check for that
@@ -24,11 +25,11 @@ impl Sessions {
         let deadline = self
             .now()
             .checked_add(time_limit?)?
-            .checked_add(GRACE_PERIOD)?;
-        let next_check = self
+            .checked_add(WATCHDOG_GRACE_PERIOD)?;
+        let next_check_at = self
             .next_watchdog_check_at
-            .map_or(deadline, |scheduled_check| scheduled_check.min(deadline));
-        self.next_watchdog_check_at = Some(next_check);
+            .map_or(deadline, |scheduled_at| scheduled_at.min(deadline));
+        self.next_watchdog_check_at = Some(next_check_at);
         Some(deadline)
     }
 
@@ -46,12 +47,13 @@ impl Sessions {
         let (overdue_queries, remaining_queries): (Vec<_>, Vec<_>) =
             queries.partition(|(_, deadline)| *deadline <= now);
         let operations = self.operations.iter();
-        let operations = operations.filter_map(|(id, pending)| Some((*id, pending.deadline?)));
+        let operations = operations
+            .filter_map(|(operation_id, operation)| Some((*operation_id, operation.deadline?)));
         let (overdue_operations, remaining_operations): (Vec<_>, Vec<_>) =
             operations.partition(|(_, deadline)| *deadline <= now);
         // Schedule the next check for the earliest deadline that has not passed yet.
         let query_deadlines = remaining_queries.into_iter().map(|(_, deadline)| deadline);
-        let next_check = query_deadlines
+        let next_check_at = query_deadlines
             .chain(
                 remaining_operations
                     .into_iter()
@@ -59,11 +61,11 @@ impl Sessions {
             )
             .min();
         self.next_watchdog_check_at =
-            next_check.map(|next_check| next_check.max(now + CHECK_INTERVAL_MIN));
+            next_check_at.map(|next_check_at| next_check_at.max(now + WATCHDOG_INTERVAL_MIN));
         let time_limit = cluster.operation_timeout().unwrap_or_default();
-        let query_outputs = overdue_queries.into_iter().map(|(query, _)| {
+        let query_outputs = overdue_queries.into_iter().map(|(query_id, _)| {
             warn!("agent: The backend did not complete a query by its deadline");
-            Output::QueryDone { query }
+            Output::QueryDone { query: query_id }
         });
         let operation_outputs = overdue_operations.into_iter().map(|(operation_id, _)| {
             cluster.cancel(now, operation_id);

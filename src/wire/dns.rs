@@ -1,9 +1,11 @@
-//! The DNS message types that member lookups and multicast DNS share. The `domain` crate implements the wire format (RFC 1035).
+//! The DNS message types that member lookups and multicast DNS share. The `domain` crate implements the wire format
+//! (RFC 1035).
 //!
-//! Messages are untrusted, so the cost of a message must be linear in its size. `domain` limits the length and the number of
-//! compression pointers of each name, and the [`MessageReader`] parses only as many entries as its caller requests, regardless of the
-//! counts in the header. Automatic name compression is not used, because it searches the message for every name.
-//! Instead, a caller that knows the offset of an earlier name refers to it with a [`CompressedRecord`].
+//! Messages are untrusted, so the cost of a message must be linear in its size. `domain` limits the length and the
+//! number of compression pointers of each name, and the [`MessageReader`] parses only as many entries as its caller
+//! requests, regardless of the counts in the header. Automatic name compression is not used, because it searches the
+//! message for every name. Instead, a caller that knows the offset of an earlier name refers to it with a
+//! [`CompressedRecord`].
 
 #[cfg(test)]
 mod tests;
@@ -35,7 +37,7 @@ pub const NAME_BYTES_MAX: usize = 255;
 /// Maximum length of a label, in bytes.
 pub const LABEL_BYTES_MAX: usize = Label::MAX_LEN;
 /// The top two bits of a compression pointer. The other 14 bits are the offset of the name.
-const POINTER_MASK: u16 = 0xc000;
+const COMPRESSION_POINTER_MASK: u16 = 0xc000;
 
 /// Builds a name from labels. Returns `None` if a label is empty or too long, or if the whole name is too long.
 pub fn name_from_labels<'a>(labels: impl IntoIterator<Item = &'a [u8]>) -> Option<Name> {
@@ -52,8 +54,8 @@ pub fn name_from_labels<'a>(labels: impl IntoIterator<Item = &'a [u8]>) -> Optio
 }
 
 /// Parses a dotted name. Unlike in a zone file, every character other than a dot is literal.
-pub fn name_from_text(text: &str) -> Option<Name> {
-    name_from_labels(text.split('.').map(str::as_bytes))
+pub fn name_from_text(dotted_name: &str) -> Option<Name> {
+    name_from_labels(dotted_name.split('.').map(str::as_bytes))
 }
 
 /// The labels of a name, without the empty root label.
@@ -63,7 +65,7 @@ pub fn labels(name: &Name) -> impl Iterator<Item = &[u8]> {
         .map(Label::as_slice)
 }
 
-/// The data (RDATA) of a resource record. This replaces the `domain` crate's enums, which would link the code for
+/// The data (RDATA) of a resource record. This type replaces the `domain` crate's enums, which would link the code for
 /// every record type into the binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Rdata {
@@ -80,16 +82,17 @@ pub enum Rdata {
 impl Rdata {
     /// Creates TXT data. A text longer than 255 bytes is split into several strings, which clients concatenate.
     pub fn text(text: &[u8]) -> Self {
-        let mut data = Vec::new();
+        let mut rdata = Vec::new();
         for chunk in text.chunks(u8::MAX.into()) {
-            data.push(chunk.len() as u8);
-            data.extend(chunk);
+            rdata.push(chunk.len() as u8);
+            rdata.extend(chunk);
         }
-        Self::Other(Rtype::TXT, data)
+        Self::Other(Rtype::TXT, rdata)
     }
 
     /// Parses the data of a record. Returns `None` if the data is malformed for the record's type.
     fn parse(record: &ParsedRecord<'_, [u8]>) -> Option<Self> {
+        // `to_record` returns an error for malformed data and `Ok(None)` for another type, hence the double `?`.
         Some(match record.rtype() {
             Rtype::A => Self::Address(record.to_record::<A>().ok()??.data().addr().into()),
             Rtype::AAAA => Self::Address(record.to_record::<Aaaa>().ok()??.data().addr().into()),
@@ -138,7 +141,7 @@ impl ComposeRecordData for Rdata {
             Self::Address(IpAddr::V6(ip)) => Aaaa::new(*ip).rdlen(false),
             Self::Ptr(name) => Ptr::new(name).rdlen(false),
             Self::Srv(srv) => srv.rdlen(false),
-            Self::Other(_, data) => data.len().try_into().ok(),
+            Self::Other(_, rdata) => rdata.len().try_into().ok(),
         }
     }
 
@@ -148,7 +151,7 @@ impl ComposeRecordData for Rdata {
             Self::Address(IpAddr::V6(ip)) => Aaaa::new(*ip).compose_rdata(target),
             Self::Ptr(name) => ToName::compose(name, target),
             Self::Srv(srv) => srv.compose_rdata(target),
-            Self::Other(_, data) => target.append_slice(data),
+            Self::Other(_, rdata) => target.append_slice(rdata),
         }
     }
 
@@ -190,12 +193,12 @@ impl<'a> MessageReader<'a> {
     /// Parses the next entry as a record.
     pub fn read_record(&mut self) -> Option<Record> {
         let record = ParsedRecord::parse(&mut self.0).ok()?;
-        let data = Rdata::parse(&record)?;
+        let rdata = Rdata::parse(&record)?;
         Some(Record::new(
             record.owner().to_name(),
             record.class(),
             record.ttl(),
-            data,
+            rdata,
         ))
     }
 }
@@ -213,36 +216,36 @@ pub fn begin_message(bytes_max: usize) -> QuestionBuilder<Vec<u8>> {
 pub struct CompressedRecord<'a> {
     pointer: u16,
     ttl: Ttl,
-    data: &'a Rdata,
+    rdata: &'a Rdata,
 }
 
 impl<'a> CompressedRecord<'a> {
     /// Creates a record for the name at `owner_offset`. Returns `None` if a pointer cannot reach that far.
-    pub fn new(owner_offset: usize, ttl: Ttl, data: &'a Rdata) -> Option<Self> {
+    pub fn new(owner_offset: usize, ttl: Ttl, rdata: &'a Rdata) -> Option<Self> {
         let offset = u16::try_from(owner_offset)
             .ok()
-            .filter(|offset| offset & POINTER_MASK == 0)?;
+            .filter(|offset| offset & COMPRESSION_POINTER_MASK == 0)?;
         Some(Self {
-            pointer: POINTER_MASK | offset,
+            pointer: COMPRESSION_POINTER_MASK | offset,
             ttl,
-            data,
+            rdata,
         })
     }
 
     /// Length of a record with this data in wire format, in bytes.
-    pub fn encoded_len(data: &Rdata) -> usize {
+    pub fn encoded_len(rdata: &Rdata) -> usize {
         // The pointer (2 bytes), type (2), class (2), TTL (4) and data length (2).
         const RECORD_HEADER_BYTES: usize = 12;
-        RECORD_HEADER_BYTES + usize::from(data.rdlen(false).unwrap_or(u16::MAX))
+        RECORD_HEADER_BYTES + usize::from(rdata.rdlen(false).unwrap_or(u16::MAX))
     }
 }
 
 impl ComposeRecord for CompressedRecord<'_> {
     fn compose_record<T: Composer + ?Sized>(&self, target: &mut T) -> Result<(), T::AppendError> {
         self.pointer.compose(target)?;
-        self.data.rtype().compose(target)?;
+        self.rdata.rtype().compose(target)?;
         Class::IN.compose(target)?;
         self.ttl.compose(target)?;
-        self.data.compose_len_rdata(target)
+        self.rdata.compose_len_rdata(target)
     }
 }

@@ -3,9 +3,9 @@
 //! Each message is a MessagePack header, optionally followed by a body. A *record* is a message that the agent sends
 //! after the response to a `stream`, `monitor` or `query` request, with that request's sequence number.
 //!
-//! Fields are declared in wire order, which is alphabetical. Decoding borrows from the frame, accepts map keys in
-//! any order, skips unknown keys and treats nil as the default value. See [`Text`] and [`Bytes`] for the other
-//! accepted encodings.
+//! Field names are dictated by Serf's protocol. Fields are declared in wire order, which is alphabetical. Decoding
+//! borrows from the frame, accepts map keys in any order, skips unknown keys and treats nil as the default value. See
+//! [`Text`] and [`Bytes`] for the other accepted encodings.
 //!
 //! An *extended* client is one that sets [`HandshakeRequest::extended`]. Only extended clients receive serfling's
 //! additions to the protocol.
@@ -26,9 +26,10 @@ pub type TextMap<'a, V = Text<'a>> = BTreeMap<Text<'a>, V>;
 /// The only version of the protocol.
 pub const PROTOCOL_VERSION: i32 = 1;
 
+/// Declares [`Command`] from a table of variants, wire names and body flags.
 macro_rules! commands {
-    ($($(#[$doc:meta])* $variant:ident = $name:literal, $request_has_body:literal, $response_has_body:literal;)*) => {
-        /// A command of the protocol.
+    ($($(#[$doc:meta])* $variant:ident = $name:literal, request_has_body: $request_has_body:literal, response_has_body: $response_has_body:literal;)*) => {
+        /// An RPC command, which a request names in its header.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         pub enum Command { $($(#[$doc])* $variant,)* }
 
@@ -67,52 +68,51 @@ macro_rules! commands {
     };
 }
 
-// Each entry lists the wire name, whether the request has a body, and whether the response has a body.
 commands! {
     /// Negotiates the protocol version. Must be the first request.
-    Handshake = "handshake", true, false;
+    Handshake = "handshake", request_has_body: true, response_has_body: false;
     /// Authenticates with the auth token.
-    Auth = "auth", true, false;
+    Auth = "auth", request_has_body: true, response_has_body: false;
     /// Broadcasts a user event.
-    Event = "event", true, false;
+    Event = "event", request_has_body: true, response_has_body: false;
     /// Changes a failed member's status to left.
-    ForceLeave = "force-leave", true, false;
+    ForceLeave = "force-leave", request_has_body: true, response_has_body: false;
     /// Joins a cluster through the given addresses.
-    Join = "join", true, true;
+    Join = "join", request_has_body: true, response_has_body: true;
     /// Lists all members.
-    Members = "members", false, true;
+    Members = "members", request_has_body: false, response_has_body: true;
     /// Lists the members that match a filter.
-    MembersFiltered = "members-filtered", true, true;
+    MembersFiltered = "members-filtered", request_has_body: true, response_has_body: true;
     /// Subscribes to events.
-    Stream = "stream", true, false;
+    Stream = "stream", request_has_body: true, response_has_body: false;
     /// Stops a stream or monitor.
-    Stop = "stop", true, false;
+    Stop = "stop", request_has_body: true, response_has_body: false;
     /// Subscribes to log lines.
-    Monitor = "monitor", true, false;
+    Monitor = "monitor", request_has_body: true, response_has_body: false;
     /// Leaves the cluster and shuts down the agent.
-    Leave = "leave", false, false;
+    Leave = "leave", request_has_body: false, response_has_body: false;
     /// Installs an encryption key on all nodes.
-    InstallKey = "install-key", true, true;
+    InstallKey = "install-key", request_has_body: true, response_has_body: true;
     /// Changes the primary encryption key on all nodes.
-    UseKey = "use-key", true, true;
+    UseKey = "use-key", request_has_body: true, response_has_body: true;
     /// Removes an encryption key from all nodes.
-    RemoveKey = "remove-key", true, true;
+    RemoveKey = "remove-key", request_has_body: true, response_has_body: true;
     /// Lists the encryption keys of all nodes.
-    ListKeys = "list-keys", false, true;
+    ListKeys = "list-keys", request_has_body: false, response_has_body: true;
     /// Changes this node's tags.
-    Tags = "tags", true, false;
+    Tags = "tags", request_has_body: true, response_has_body: false;
     /// Sends a query to the cluster.
-    Query = "query", true, false;
+    Query = "query", request_has_body: true, response_has_body: false;
     /// Responds to a query.
-    Respond = "respond", true, false;
+    Respond = "respond", request_has_body: true, response_has_body: false;
     /// Returns the agent's statistics.
-    Stats = "stats", false, true;
+    Stats = "stats", request_has_body: false, response_has_body: true;
     /// Returns the network coordinate of a node.
-    GetCoordinate = "get-coordinate", true, true;
+    GetCoordinate = "get-coordinate", request_has_body: true, response_has_body: true;
 }
 
-/// Declares message structs, which are encoded as maps with PascalCase keys. Missing and nil fields decode as their default
-/// value.
+/// Declares message structs, which are encoded as maps with PascalCase keys. Missing and nil fields decode as their
+/// default value.
 macro_rules! messages {
     ($(
         $(#[$struct_attribute:meta])*
@@ -137,15 +137,15 @@ impl<'a> RequestHeader<'a> {
     /// This fast path takes a tenth of the instructions of the general decoder. Returns the header and its encoded
     /// length, or `None` for any other encoding or an unknown command.
     #[cfg(feature = "reactor")]
-    pub(crate) fn decode_canonical(bytes: &'a [u8]) -> Option<(Self, usize)> {
-        let (&marker, rest) = bytes.strip_prefix(b"\x82\xa7Command")?.split_first()?;
+    pub(crate) fn decode_canonical(input: &'a [u8]) -> Option<(Self, usize)> {
+        let (&marker, remainder) = input.strip_prefix(b"\x82\xa7Command")?.split_first()?;
         // The markers 0xa0 to 0xbf denote a fixstr, whose length is in the marker's low five bits.
         let command_len = (0xa0..=0xbf).contains(&marker).then_some(marker & 0x1f)?;
-        let (command, rest) = rest.split_at_checked(command_len.into())?;
-        let mut rest = rest.strip_prefix(b"\xa3Seq")?;
-        let seq = rmp::decode::read_int(&mut rest).ok()?;
-        let command = Text::new(Command::from_bytes(command)?.name());
-        Some((Self { command, seq }, bytes.len() - rest.len()))
+        let (command_name, remainder) = remainder.split_at_checked(command_len.into())?;
+        let mut remainder = remainder.strip_prefix(b"\xa3Seq")?;
+        let seq = rmp::decode::read_int(&mut remainder).ok()?;
+        let command = Text::new(Command::from_bytes(command_name)?.name());
+        Some((Self { command, seq }, input.len() - remainder.len()))
     }
 }
 
@@ -166,8 +166,8 @@ pub fn push_request(
 /// Appends a message header or body.
 pub(crate) fn push_value(out: &mut Vec<u8>, value: &(impl Serialize + ?Sized)) {
     // The types here have named fields and known lengths, so encoding them into memory can't fail.
-    let result = crate::util::msgpack::write(out, value);
-    debug_assert!(result.is_ok(), "{result:?}");
+    let write_result = crate::util::msgpack::write(out, value);
+    debug_assert!(write_result.is_ok(), "{write_result:?}");
 }
 
 messages! {
@@ -244,7 +244,7 @@ messages! {
 
     /// Body of [`Command::Monitor`].
     MonitorRequest<'a> {
-        /// The lowest log level to send.
+        /// The most verbose log level to send.
         #[serde(borrow)]
         log_level: Text<'a>,
     }
@@ -417,7 +417,7 @@ messages! {
         /// Name of the responding node. Empty in the completion notice.
         #[serde(borrow)]
         from: Text<'a>,
-        /// For an `outcome` record, how the query's handler fared on the node `from`.
+        /// For an `outcome` record, the result of the query's handler on the node `from`.
         #[serde(skip_serializing_if = "Option::is_none")]
         outcome: Option<OutcomeInfo<'a>>,
         /// The response payload or, in an `outcome` record, the tail of the handler's output.
@@ -527,7 +527,7 @@ impl RpcMember<'_> {
             current: self.delegate_cur,
         };
         let mut member = model::Member::alive(&*self.name, addr, self.port)
-            .with_tags(tags.map(|(key, value)| (key.0, value.0)).collect())
+            .with_tags(tags.map(|(name, value)| (name.0, value.0)).collect())
             .with_versions(protocol, delegate);
         member.status = MemberStatus::ALL
             .into_iter()

@@ -18,10 +18,13 @@ const NIL_MARKER: u8 = 0xc0;
 const FALSE_MARKER: u8 = 0xc2;
 const TRUE_MARKER: u8 = 0xc3;
 
+/// The largest integer that MessagePack encodes in a single byte, as a positive fixint.
+const POSITIVE_FIXINT_MAX: u64 = 0x7f;
+
 /// Appends an unsigned integer in its shortest form.
 pub(crate) fn push_uint(out: &mut Vec<u8>, value: u64) {
     // Fast path: a positive fixint is encoded as the value itself.
-    if value < 128 {
+    if value <= POSITIVE_FIXINT_MAX {
         out.push(value as u8);
     } else {
         // Writing to a `Vec` cannot fail.
@@ -52,7 +55,7 @@ pub(crate) const fn success_header_len(seq: u64) -> usize {
 pub(crate) const fn uint_len(value: u64) -> usize {
     // A positive fixint takes one byte. Larger values take a marker byte followed by 1, 2, 4 or 8 bytes.
     match value {
-        0..=0x7f => 1,
+        0..=POSITIVE_FIXINT_MAX => 1,
         0x80..=0xff => 2,
         0x100..=0xffff => 3,
         0x1_0000..=0xffff_ffff => 5,
@@ -111,9 +114,9 @@ pub(crate) fn push_member(out: &mut Vec<u8>, member: &Member) {
     let tags = member.tags.iter();
     // Writing to a `Vec` cannot fail, and tags are smaller than 64 KiB.
     let _ = rmp::encode::write_map_len(out, tags.len() as u32);
-    for (key, value) in tags {
-        write_text(out, key);
-        write_text(out, value);
+    for (tag_name, tag_value) in tags {
+        write_text(out, tag_name);
+        write_text(out, tag_value);
     }
 }
 
@@ -198,11 +201,7 @@ mod tests {
             ("raw", &non_utf8),
         ];
         let (ipv4, ipv6) = ([10, 0, 0, 1].into(), Ipv6Addr::LOCALHOST.into());
-        let version_range = |min, max, cur| VersionRange {
-            min,
-            max,
-            current: cur,
-        };
+        let version_range = |min, max, current| VersionRange { min, max, current };
         let mut members = [
             Member::alive("", ipv4, 0),
             Member::alive("n1", ipv6, 7946).with_tags(tags.into_iter().collect()),
@@ -270,7 +269,7 @@ mod tests {
         };
         let mut record = Vec::new();
         let id_offset = push_query_event(&mut record, &event);
-        record[id_offset] = 77;
+        record[id_offset] = 0x4d;
         assert_eq!(
             record,
             b"\x85\xa5Event\xa5query\xa2ID\x4d\xa5LTime\x05\xa4Name\xa1q\xa7Payload\xc4\x02zz"

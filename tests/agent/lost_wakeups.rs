@@ -292,7 +292,7 @@ fn key_response_follows_file_write_promptly() {
         ];
         let elapsed = started.elapsed();
         assert!(
-            responses.iter().all(|(_, error)| error.is_none()),
+            responses.iter().all(|response| response.error.is_none()),
             "{responses:?}"
         );
         let keys: Vec<String> =

@@ -157,7 +157,7 @@ fn file_updates_preserve_links_mounts_owner_and_mode() {
             let mut client = agent.connect();
             client.update_tags(&[("role", "new")], &[]).unwrap();
             for operation in [KeyOperation::Install, KeyOperation::Use] {
-                let (_, error) = client.keys(&operation(NEW_KEY.into())).unwrap();
+                let error = client.keys(&operation(NEW_KEY.into())).unwrap().error;
                 assert_eq!(error, None, "{layout:?}");
             }
             client.keys(&KeyOperation::Remove(OLD_KEY.into())).unwrap();
@@ -176,7 +176,7 @@ fn file_updates_preserve_links_mounts_owner_and_mode() {
             let agent = start_agent(layout, &dir);
             let mut client = agent.connect();
             assert_eq!(client.members().unwrap()[0].tags.get("role"), Some("new"));
-            let (report, _) = client.keys(&KeyOperation::List).unwrap();
+            let report = client.keys(&KeyOperation::List).unwrap().report;
             let keys: Vec<String> = report
                 .keys
                 .unwrap()

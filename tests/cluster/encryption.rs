@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use serfling::client::KeyOperationResponse;
 use serfling::model::{KeyOperation, MemberStatus};
 
 use crate::cluster::{Node, WAN_PROFILE, wait_for_convergence, wait_until};
@@ -113,8 +114,7 @@ fn key_rotation_works_from_serf_and_serfling() {
         let mut nodes = [a, b];
         wait_for_convergence(&mut nodes, 2);
         let client = &mut nodes[initiator].client;
-        let expect_success = |reply: serfling::client::KeyOperationResponse| {
-            let (report, error) = reply;
+        let expect_success = |KeyOperationResponse { report, error, .. }| {
             assert_eq!(
                 (
                     error,
@@ -140,7 +140,8 @@ fn key_rotation_works_from_serf_and_serfling() {
         expected_keys.sort();
         assert_eq!(keys, expected_keys);
         // The primary key can't be removed, and every node reports that.
-        let (report, error) = client.keys(&KeyOperation::Remove(new_key.clone())).unwrap();
+        let KeyOperationResponse { report, error, .. } =
+            client.keys(&KeyOperation::Remove(new_key.clone())).unwrap();
         assert_eq!(error.as_deref(), Some("2/2 nodes reported failure"));
         let mut messages = report.messages;
         messages.sort();

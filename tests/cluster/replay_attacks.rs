@@ -169,7 +169,7 @@ fn replayed_key_operation_is_ignored_after_full_restart() {
         node.client
             .keys(&KeyOperation::List)
             .unwrap()
-            .0
+            .report
             .keys
             .unwrap()
     };
@@ -180,7 +180,7 @@ fn replayed_key_operation_is_ignored_after_full_restart() {
     );
     // A fresh request from a member is executed.
     let remove_key = KeyOperation::Remove(keys[1].clone());
-    let (_, error) = nodes[1].client.keys(&remove_key).unwrap();
+    let error = nodes[1].client.keys(&remove_key).unwrap().error;
     assert_eq!((error, list_keys(&mut nodes[0]).len()), (None, 1));
 }
 

@@ -345,10 +345,11 @@ fn state_files_are_owner_writable_only_regardless_of_umask() {
     };
     let mut node = start_node("open", &args, options);
     node.client.update_tags(&[("role", "db")], &[]).unwrap();
-    let (_, error) = node
+    let error = node
         .client
         .keys(&KeyOperation::Install(NEW_KEY.into()))
-        .unwrap();
+        .unwrap()
+        .error;
     assert_eq!(error, None);
     for (name, expected_mode) in [
         ("tags", 0o600),

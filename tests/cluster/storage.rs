@@ -160,10 +160,11 @@ fn run_fault_scenario(fault: DiskFault) -> FaultOutcome {
     outcome.repair_logged = has_recovery_line(&log);
     let tags_result = nodes[1].client.update_tags(&[("role", "new")], &[]);
     outcome.persisted_after_fault[0] = tags_result.is_ok() && disk.read("tags").contains("new");
-    let (_, error) = nodes[1]
+    let error = nodes[1]
         .client
         .keys(&KeyOperation::Install(NEW_KEY.into()))
-        .unwrap();
+        .unwrap()
+        .error;
     outcome.persisted_after_fault[1] = error.is_none() && disk.read("keyring").contains(NEW_KEY);
     outcome.file_names = disk.file_names();
 
@@ -268,10 +269,11 @@ fn change_tags_and_keys(nodes: &mut [Node], disk: &FaultyDisk, outcome: &mut Fau
         .map(|error| error.to_string())
         .unwrap_or_default();
     for error in &mut outcome.key_errors {
-        let (report, _) = nodes[1]
+        let report = nodes[1]
             .client
             .keys(&KeyOperation::Install(NEW_KEY.into()))
-            .unwrap();
+            .unwrap()
+            .report;
         let message = report.messages.into_iter().find(|(name, _)| name == "b");
         *error = message.map(|(_, text)| text).unwrap_or_default();
     }

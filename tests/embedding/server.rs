@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use serfling::client::{Client, ClientError, ClientOptions, QueryReply, StreamEvent};
+use serfling::client::{
+    Client, ClientError, ClientOptions, KeyOperationResponse, QueryReply, StreamEvent,
+};
 use serfling::gossip::Timing;
 use serfling::http::{self, HttpServer};
 use serfling::log_ring::LogRing;
@@ -131,7 +133,7 @@ fn every_client_method_works() {
         client.keys(&KeyOperation::Remove("AAAA".into())),
         client.keys(&KeyOperation::List),
     ] {
-        let (report, error) = result.unwrap();
+        let KeyOperationResponse { report, error, .. } = result.unwrap();
         assert_eq!(
             (report.error_count, error.as_deref()),
             (1, Some("1/1 nodes reported failure"))

@@ -105,12 +105,12 @@ impl Scenario for InstallKeyScenario {
         self.installed_count += 1;
         let key = base64_key(self.installed_count);
         let start = Instant::now();
-        let (report, error) = self
+        let response = self
             .client
             .keys(&KeyOperation::Install(key.clone()))
             .unwrap();
         let elapsed = start.elapsed();
-        assert!(error.is_none(), "{error:?}: {report:?}");
+        assert!(response.error.is_none(), "{response:?}");
         vec![elapsed]
     }
 }

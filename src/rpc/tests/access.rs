@@ -19,7 +19,7 @@ fn command_before_handshake_closes_connection() {
             fixture.call_for_error(id, command, 5, body),
             "Handshake required"
         );
-        assert!(fixture.flush_and_check_closing(id), "{command}");
+        assert!(fixture.closes_after_flush(id), "{command}");
         fixture.send(id, &encode_request("handshake", 6, json!({"Version": 1})));
         assert!(
             fixture.drain_bytes(id).is_empty(),
@@ -29,7 +29,7 @@ fn command_before_handshake_closes_connection() {
 }
 
 #[test]
-fn unauthenticated_command_gets_one_error_and_connection_stays_open() {
+fn unauthenticated_command_gets_one_error_without_closing() {
     for (command, body) in sample_requests() {
         if matches!(command, "handshake" | "auth") {
             continue;
@@ -41,8 +41,8 @@ fn unauthenticated_command_gets_one_error_and_connection_stays_open() {
             "Authentication required",
             "{command}"
         );
-        assert!(!fixture.flush_and_check_closing(id));
-        // A client may send the rejected request's body late or omit it. Neither must desynchronize the connection.
+        assert!(!fixture.closes_after_flush(id));
+        // A client may send the rejected request's body late or omit it. Neither case may desynchronize the connection.
         fixture.send(id, &encode_request(command, 8, NO_BODY));
         assert_eq!(fixture.drain_values(id).len(), 1);
         if !body.is_null() {
@@ -54,11 +54,8 @@ fn unauthenticated_command_gets_one_error_and_connection_stays_open() {
             fixture.send(id, &encode_request(command, 9, NO_BODY));
             assert_eq!(fixture.drain_values(id).len(), 1);
         }
-        assert_eq!(
-            fixture.call_for_error(id, "auth", 10, auth_body("secret")),
-            ""
-        );
-        assert!(fixture.round_trip(id, "members", 11, NO_BODY).1.is_some());
+        fixture.call_ok(id, "auth", 10, auth_body("secret"));
+        assert!(fixture.call(id, "members", 11, NO_BODY).1.is_some());
     }
 }
 
@@ -67,13 +64,13 @@ fn repeated_auth_failures_close_connection() {
     let mut fixture = Fixture::with_auth_token("secret");
     let id = fixture.connect_and_handshake();
     for seq in 1..=u64::from(FAILED_AUTHS_MAX) {
-        assert!(!fixture.flush_and_check_closing(id));
+        assert!(!fixture.closes_after_flush(id));
         assert_eq!(
             fixture.call_for_error(id, "auth", seq, auth_body("guess")),
             "Invalid authentication token"
         );
     }
-    assert!(fixture.flush_and_check_closing(id));
+    assert!(fixture.closes_after_flush(id));
     assert_eq!(
         fixture.node.sessions().rpc_stats().auth_failures,
         u64::from(FAILED_AUTHS_MAX)
@@ -86,14 +83,11 @@ fn incomplete_handshake_or_auth_times_out() {
     let silent_client = fixture.connect();
     let unauthenticated_client = fixture.connect_and_handshake();
     let authenticated_client = fixture.connect_and_handshake();
-    assert_eq!(
-        fixture.call_for_error(authenticated_client, "auth", 1, auth_body("secret")),
-        ""
-    );
+    fixture.call_ok(authenticated_client, "auth", 1, auth_body("secret"));
     // The default handshake timeout is 10 seconds.
-    fixture.advance(Duration::from_millis(9_900));
+    fixture.advance_clock(Duration::from_millis(9_900));
     assert_eq!(fixture.node.connections_mut().poll_close(), None);
-    fixture.advance(Duration::from_millis(200));
+    fixture.advance_clock(Duration::from_millis(200));
     let mut closed_clients = vec![
         fixture.node.connections_mut().poll_close().unwrap(),
         fixture.node.connections_mut().poll_close().unwrap(),
@@ -103,7 +97,7 @@ fn incomplete_handshake_or_auth_times_out() {
     assert_eq!(fixture.node.connections_mut().poll_close(), None);
     assert_eq!(fixture.node.sessions().rpc_stats().handshake_timeouts, 2);
     // An authenticated RPC client has no idle timeout.
-    fixture.advance(Duration::from_secs(1000));
+    fixture.advance_clock(Duration::from_secs(1000));
     assert_eq!(fixture.node.connections_mut().poll_close(), None);
 }
 
@@ -115,12 +109,12 @@ fn unknown_command_closes_only_authenticated_connection() {
         fixture.call_for_error(id, "unknown-command", 4, NO_BODY),
         "Unsupported command"
     );
-    assert!(fixture.flush_and_check_closing(id));
+    assert!(fixture.closes_after_flush(id));
     let mut fixture = Fixture::with_auth_token("secret");
     let id = fixture.connect_and_handshake();
     assert_eq!(
         fixture.call_for_error(id, "unknown-command", 4, NO_BODY),
         "Authentication required"
     );
-    assert!(!fixture.flush_and_check_closing(id));
+    assert!(!fixture.closes_after_flush(id));
 }

@@ -4,7 +4,7 @@
 use super::*;
 
 #[test]
-fn malformed_header_closes_only_that_client() {
+fn malformed_header_closes_only_sender() {
     for bytes in [
         // A marker that MessagePack reserves.
         &b"\xc1"[..],
@@ -30,18 +30,13 @@ fn malformed_header_closes_only_that_client() {
         );
         fixture.send(offender, bytes);
         fixture.drain_bytes(offender);
-        assert!(fixture.flush_and_check_closing(offender), "{bytes:x?}");
-        assert!(
-            fixture
-                .round_trip(bystander, "members", 1, NO_BODY)
-                .1
-                .is_some()
-        );
+        assert!(fixture.closes_after_flush(offender), "{bytes:x?}");
+        assert!(fixture.call(bystander, "members", 1, NO_BODY).1.is_some());
     }
 }
 
 #[test]
-fn malformed_body_closes_only_that_client() {
+fn malformed_body_closes_only_sender() {
     for (command, body) in [
         ("event", json!({"Name": 5})),
         ("event", json!({"Payload": {}})),
@@ -57,16 +52,8 @@ fn malformed_body_closes_only_that_client() {
         );
         fixture.send(offender, &encode_request(command, 1, body.clone()));
         assert!(fixture.drain_bytes(offender).is_empty());
-        assert!(
-            fixture.flush_and_check_closing(offender),
-            "{command} {body:?}"
-        );
-        assert!(
-            fixture
-                .round_trip(bystander, "members", 1, NO_BODY)
-                .1
-                .is_some()
-        );
+        assert!(fixture.closes_after_flush(offender), "{command} {body:?}");
+        assert!(fixture.call(bystander, "members", 1, NO_BODY).1.is_some());
     }
 }
 
@@ -81,16 +68,16 @@ fn oversized_request_is_rejected_by_declared_length() {
     fixture.send(id, &encode_request("event", 1, NO_BODY));
     // The start of a body whose `Name` declares a length of 100,000 bytes.
     fixture.send(id, b"\x81\xa4Name\xdb\x00\x01\x86\xa0");
-    assert!(fixture.flush_and_check_closing(id));
+    assert!(fixture.closes_after_flush(id));
     // Before authentication, a frame is limited to 16 KiB. This header declares a 16 KiB `Command` string, so the
     // whole frame would exceed the limit.
-    let unauthenticated = fixture.connect();
-    fixture.send(unauthenticated, b"\x82\xa7Command\xda\x40\x00");
-    assert!(fixture.flush_and_check_closing(unauthenticated));
+    let unauthenticated_client = fixture.connect();
+    fixture.send(unauthenticated_client, b"\x82\xa7Command\xda\x40\x00");
+    assert!(fixture.closes_after_flush(unauthenticated_client));
 }
 
 #[test]
-fn requests_behind_a_pending_join_are_bounded() {
+fn requests_behind_pending_join_are_bounded() {
     let mut fixture = Fixture::new();
     let id = fixture.connect_and_handshake();
     let join_addresses = ["127.0.0.1:1"];
@@ -140,15 +127,15 @@ fn paused_client_resumes_below_half_of_high_water_mark() {
     let id = fixture.connect_and_handshake();
     fixture.send(id, &encode_request("members", 2, NO_BODY).repeat(10_000));
     // The client resumes only once its outbox has drained below half of the high-water mark.
-    let pending_bytes = fixture.node.connections().sendable_bytes(id);
+    let sendable_bytes = fixture.node.connections().sendable_bytes(id);
     fixture
         .node
         .connections_mut()
-        .handle_sent(id, pending_bytes / 4);
+        .handle_sent(id, sendable_bytes / 4);
     assert!(!fixture.node.has_deferred_work());
     fixture
         .node
         .connections_mut()
-        .handle_sent(id, pending_bytes / 2);
+        .handle_sent(id, sendable_bytes / 2);
     assert!(fixture.node.has_deferred_work());
 }

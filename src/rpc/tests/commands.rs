@@ -8,6 +8,7 @@ use crate::node::NodeEvent;
 use crate::reactor::system_random;
 use crate::serf::{Serf, SerfConfig};
 
+/// Adds a member to the fixture's cluster, replacing any member of the same name.
 fn put_member(
     fixture: &mut Fixture<FakeCluster>,
     name: &str,
@@ -38,7 +39,7 @@ fn fetch_filtered_names(
     id: SessionId,
     body: Json,
 ) -> Vec<String> {
-    let (header, body) = fixture.round_trip(id, "members-filtered", 9, body);
+    let (header, body) = fixture.call(id, "members-filtered", 9, body);
     assert_eq!(str_field(&header, "Error"), "");
     member_names(&body.unwrap())
 }
@@ -94,16 +95,16 @@ fn members_filtered_with_invalid_regex_returns_error_and_empty_body() {
         (json!({"Tags": {"a": "a)|(b"}}), "unexpected ): `a)|(b`"),
         (json!({"Status": "(?:"}), "unclosed group: `(?:`"),
     ] {
-        let (header, body) = fixture.round_trip(id, "members-filtered", 3, filter);
+        let (header, body) = fixture.call(id, "members-filtered", 3, filter);
         let expected = format!("Failed to compile regex: error parsing regexp: {reason}");
         assert_eq!(str_field(&header, "Error"), expected);
         assert_eq!(member_names(&body.unwrap()), Vec::<String>::new());
     }
-    assert!(!fixture.flush_and_check_closing(id));
+    assert!(!fixture.closes_after_flush(id));
 }
 
 #[test]
-fn pending_join_blocks_only_its_own_client() {
+fn pending_join_blocks_only_requesting_client() {
     let now = Instant::now();
     let local_addr = "127.0.0.1:7946".parse().unwrap();
     let serf = Serf::new(now, SerfConfig::new("n1", local_addr), system_random()).unwrap();
@@ -123,12 +124,7 @@ fn pending_join_blocks_only_its_own_client() {
     );
     fixture.send(joiner, &encode_request("members", 2, NO_BODY));
     assert!(fixture.drain_bytes(joiner).is_empty());
-    assert!(
-        fixture
-            .round_trip(bystander, "members", 1, NO_BODY)
-            .1
-            .is_some()
-    );
+    assert!(fixture.call(bystander, "members", 1, NO_BODY).1.is_some());
     assert_eq!(
         fixture.node.poll_network(),
         Some(NetworkCommand::Connect {
@@ -177,8 +173,8 @@ fn consecutive_stats_requests_share_cached_response() {
     );
     assert_eq!(request_count_at(1), request_count_at(3));
     // The clock has advanced, so the cached response is not used.
-    fixture.advance(Duration::from_millis(1));
-    let (_, body) = fixture.round_trip(id, "stats", 4, NO_BODY);
+    fixture.advance_clock(Duration::from_millis(1));
+    let (_, body) = fixture.call(id, "stats", 4, NO_BODY);
     assert_eq!(str_field(field(&body.unwrap(), "rpc"), "requests"), "6");
 }
 
@@ -186,7 +182,7 @@ fn consecutive_stats_requests_share_cached_response() {
 fn stats_include_serf_and_extension_sections() {
     let mut fixture = Fixture::new();
     let id = fixture.connect_and_handshake();
-    let (_, body) = fixture.round_trip(id, "stats", 1, NO_BODY);
+    let (_, body) = fixture.call(id, "stats", 1, NO_BODY);
     let body = body.unwrap();
     let sections = body.as_map().unwrap().iter();
     let expected = "agent event_handlers failed gossip handlers missing process refused rpc rpc_clients \
@@ -216,7 +212,7 @@ fn stats_include_serf_and_extension_sections() {
 fn leave_responds_then_emits_left_event() {
     let mut fixture = Fixture::new();
     let id = fixture.connect_and_handshake();
-    assert_eq!(fixture.call_for_error(id, "leave", 1, NO_BODY), "");
+    fixture.call_ok(id, "leave", 1, NO_BODY);
     assert_eq!(fixture.node.poll_event(), Some(NodeEvent::Left));
     assert_eq!(fixture.node.poll_event(), None);
 }

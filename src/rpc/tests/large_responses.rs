@@ -10,7 +10,7 @@ const AMPLE_BUDGET_BYTES: usize = 8 << 20;
 /// Number of peers, which is enough for a 2 MB list. An unfiltered list also includes the local node.
 const PEER_COUNT: usize = 10_000;
 
-/// Returns the member at `index` with a new tag. Storing it invalidates all cached lists.
+/// Returns the member at `index` with a new tag. Storing the member invalidates all cached lists.
 fn updated_member(index: usize) -> crate::model::Member {
     member(index).with_tags([("changed", "yes")].into())
 }
@@ -24,7 +24,7 @@ fn fixture_with_peers(peer_count: usize, memory_bytes_max: usize) -> Fixture<Fak
 }
 
 /// Reads until the server has nothing more to send.
-fn read_all(fixture: &mut Fixture<FakeCluster>, id: SessionId) -> Vec<Value> {
+fn drain_all_values(fixture: &mut Fixture<FakeCluster>, id: SessionId) -> Vec<Value> {
     let mut bytes = Vec::new();
     loop {
         let chunk = fixture.drain_bytes(id);
@@ -59,22 +59,25 @@ fn other_clients_are_served_during_large_response() {
     fixture
         .node
         .handle_client_bytes(fixture.now, list_client, &requests.concat());
-    let (mut iterations, mut received) = (0, Vec::new());
+    let (mut iteration_count, mut received) = (0, Vec::new());
     let mut gather_buffer = GatherBuffer::default();
     loop {
         let coordinate_request =
-            encode_request("get-coordinate", iterations, json!({"Node": "n1"}));
+            encode_request("get-coordinate", iteration_count, json!({"Node": "n1"}));
         fixture
             .node
             .handle_client_bytes(fixture.now, bystander, &coordinate_request);
         assert_eq!(
-            fixture.drain_queued_values(bystander).len(),
+            fixture.drain_next_write_values(bystander).len(),
             2,
             "the other client is served immediately"
         );
-        let pending_len = fixture.node.connections().sendable_bytes(list_client);
-        assert!(pending_len < 2 * OUTBOX_HIGH_WATER_BYTES, "{pending_len}");
-        if pending_len == 0 && !fixture.node.has_deferred_work() {
+        let sendable_bytes = fixture.node.connections().sendable_bytes(list_client);
+        assert!(
+            sendable_bytes < 2 * OUTBOX_HIGH_WATER_BYTES,
+            "{sendable_bytes}"
+        );
+        if sendable_bytes == 0 && !fixture.node.has_deferred_work() {
             break;
         }
         let chunk = fixture
@@ -87,10 +90,10 @@ fn other_clients_are_served_during_large_response() {
             .connections_mut()
             .handle_sent(list_client, chunk.len());
         received.extend(chunk);
-        iterations += 1;
+        iteration_count += 1;
         fixture.node.handle_deferred_requests(fixture.now);
     }
-    assert!(iterations > 20, "{iterations}");
+    assert!(iteration_count > 20, "{iteration_count}");
     let mut undecoded = &received[..];
     for (seq, count) in [(1, PEER_COUNT), (2, PEER_COUNT + 1)] {
         let header = rmpv::decode::read_value(&mut undecoded).unwrap();
@@ -111,10 +114,7 @@ fn events_do_not_interleave_with_large_response() {
         fixture.connect_and_handshake(),
         fixture.connect_and_handshake(),
     );
-    assert_eq!(
-        fixture.call_for_error(id, "stream", 1, json!({"Type": "*"})),
-        ""
-    );
+    fixture.call_ok(id, "stream", 1, json!({"Type": "*"}));
     fixture
         .node
         .handle_client_bytes(fixture.now, id, &encode_request("members", 2, NO_BODY));
@@ -128,7 +128,7 @@ fn events_do_not_interleave_with_large_response() {
             &encode_request("event", index as u64, json!({"Name": "e"})),
         );
     }
-    let values = read_all(&mut fixture, id);
+    let values = drain_all_values(&mut fixture, id);
     assert_eq!(member_names(&values[1]).len(), PEER_COUNT + 1);
     let events = values[2..]
         .chunks(2)
@@ -154,8 +154,8 @@ fn stalled_clients_share_one_response() {
 /// Each client gets a different snapshot of the members, so no parts are shared.
 #[test]
 fn stalled_clients_are_evicted_when_responses_need_memory() {
-    let budget = 1 << 20;
-    let mut fixture = fixture_with_peers(PEER_COUNT, budget);
+    let budget_bytes = 1 << 20;
+    let mut fixture = fixture_with_peers(PEER_COUNT, budget_bytes);
     let mut clients = Vec::new();
     for index in 0..30 {
         let now = fixture.now;
@@ -167,7 +167,7 @@ fn stalled_clients_are_evicted_when_responses_need_memory() {
         clients.push(id);
         fixture.flush_to_blocked_sockets();
         let used_bytes = fixture.node.sessions().rpc_stats().memory_bytes as usize;
-        assert!(used_bytes <= budget, "{used_bytes}");
+        assert!(used_bytes <= budget_bytes, "{used_bytes}");
     }
     let last_client = clients.pop().unwrap();
     assert_eq!(
@@ -176,19 +176,14 @@ fn stalled_clients_are_evicted_when_responses_need_memory() {
         "the last client waits for memory"
     );
     let stats_client = fixture.connect_and_handshake();
-    assert!(
-        fixture
-            .round_trip(stats_client, "stats", 1, NO_BODY)
-            .1
-            .is_some()
-    );
+    assert!(fixture.call(stats_client, "stats", 1, NO_BODY).1.is_some());
     // The first client keeps reading slowly, so it must survive. Closing the stalled clients frees the memory that
     // the last client is waiting for.
     let reader = clients[0];
     let mut gather_buffer = GatherBuffer::default();
-    let (mut closed, mut received) = (Vec::new(), Vec::new());
+    let (mut closed_clients, mut received) = (Vec::new(), Vec::new());
     for _ in 0..100 {
-        fixture.advance(Duration::from_millis(100));
+        fixture.advance_clock(Duration::from_millis(100));
         fixture.flush_to_blocked_sockets();
         let read_len = fixture
             .node
@@ -200,10 +195,14 @@ fn stalled_clients_are_evicted_when_responses_need_memory() {
         received.extend(fixture.drain_bytes(last_client));
         while let Some(id) = fixture.node.connections_mut().poll_close() {
             fixture.node.handle_disconnect(fixture.now, id);
-            closed.push(id);
+            closed_clients.push(id);
         }
     }
-    assert!(!closed.is_empty() && !closed.contains(&reader) && !closed.contains(&last_client));
+    assert!(
+        !closed_clients.is_empty()
+            && !closed_clients.contains(&reader)
+            && !closed_clients.contains(&last_client)
+    );
     assert_eq!(
         member_names(&decode_values(&received)[1]).len(),
         PEER_COUNT + 1
@@ -213,25 +212,28 @@ fn stalled_clients_are_evicted_when_responses_need_memory() {
 #[test]
 fn client_stalled_on_large_response_times_out() {
     let mut fixture = fixture_with_peers(PEER_COUNT, AMPLE_BUDGET_BYTES);
-    let (stalled, idle, finished) = (
+    let (stalled_client, idle_client, served_client) = (
         fixture.connect_and_handshake(),
         fixture.connect_and_handshake(),
         fixture.connect_and_handshake(),
     );
-    fixture.send(stalled, &encode_request("members", 1, NO_BODY));
-    fixture.send(finished, &encode_request("members", 1, NO_BODY));
-    read_all(&mut fixture, finished);
+    fixture.send(stalled_client, &encode_request("members", 1, NO_BODY));
+    fixture.send(served_client, &encode_request("members", 1, NO_BODY));
+    drain_all_values(&mut fixture, served_client);
     // The idle timeout is 60 seconds, and is checked every 15 seconds.
-    fixture.advance(Duration::from_secs(55));
+    fixture.advance_clock(Duration::from_secs(55));
     assert_eq!(fixture.node.connections_mut().poll_close(), None);
-    fixture.advance(Duration::from_secs(20));
-    assert_eq!(fixture.node.connections_mut().poll_close(), Some(stalled));
+    fixture.advance_clock(Duration::from_secs(20));
+    assert_eq!(
+        fixture.node.connections_mut().poll_close(),
+        Some(stalled_client)
+    );
     assert_eq!(
         fixture.node.connections_mut().poll_close(),
         None,
-        "{idle:?}, {finished:?}"
+        "{idle_client:?}, {served_client:?}"
     );
-    for id in [stalled, idle, finished] {
+    for id in [stalled_client, idle_client, served_client] {
         fixture.node.handle_disconnect(fixture.now, id);
     }
     assert_eq!(fixture.node.sessions().gauges(), Default::default());
@@ -241,8 +243,8 @@ fn client_stalled_on_large_response_times_out() {
 fn disconnect_during_large_response_leaks_nothing() {
     let mut fixture = fixture_with_peers(PEER_COUNT, 1 << 20);
     for _ in 0..3 {
-        let ids = [0; 20].map(|_| fixture.connect_and_handshake());
-        for (index, id) in ids.into_iter().enumerate() {
+        let clients = [0; 20].map(|_| fixture.connect_and_handshake());
+        for (index, id) in clients.into_iter().enumerate() {
             let now = fixture.now;
             fixture
                 .node
@@ -255,13 +257,13 @@ fn disconnect_during_large_response_leaks_nothing() {
             );
             fixture.node.handle_deferred_requests(now);
         }
-        for id in ids {
+        for id in clients {
             fixture.node.handle_disconnect(fixture.now, id);
         }
         assert_eq!(fixture.node.sessions().gauges(), Default::default());
         assert!(!fixture.node.has_deferred_work());
     }
     // Wait for the cached lists to expire, which takes 10 seconds.
-    fixture.advance(Duration::from_secs(11));
+    fixture.advance_clock(Duration::from_secs(11));
     assert_eq!(fixture.node.sessions().rpc_stats().memory_bytes, 0);
 }

@@ -1,4 +1,4 @@
-//! Connection lifecycle, including the cleanup of a client's state on disconnect.
+//! Tests for the connection lifecycle and per-client limits, including the cleanup of a client's state on disconnect.
 
 use super::*;
 use crate::model::RpcStats;
@@ -35,7 +35,7 @@ fn client_disconnect_cleans_up_all_resources() {
         (2, 1, 1, 2)
     );
     let observer = fixture.connect_and_handshake();
-    let (_, stats) = fixture.round_trip(observer, "stats", 1, NO_BODY);
+    let (_, stats) = fixture.call(observer, "stats", 1, NO_BODY);
     let stats = stats.unwrap();
     let clients = field(&stats, "rpc_clients").as_map().unwrap();
     let client_stats = clients[0].1.as_str().unwrap();
@@ -46,7 +46,7 @@ fn client_disconnect_cleans_up_all_resources() {
     assert_eq!(fixture.node.sessions().gauges(), RpcStats::default());
     // Later records and input for the disconnected client are ignored.
     fixture.log.push(Level::Error, None, "line");
-    fixture.advance(Duration::from_secs(60));
+    fixture.advance_clock(Duration::from_secs(60));
     fixture.node.handle_client_bytes(fixture.now, id, b"\xff");
     fixture.node.handle_eof(fixture.now, id);
     fixture.node.handle_disconnect(fixture.now, id);
@@ -80,7 +80,7 @@ fn client_over_limit_is_rejected_until_another_disconnects() {
     let handshake_body = json!({"Version": 1});
     let error = fixture.call_for_error(rejected_client, "handshake", 42, handshake_body);
     assert_eq!(error, "Too many clients: the limit of 2 is reached");
-    assert!(fixture.flush_and_check_closing(rejected_client));
+    assert!(fixture.closes_after_flush(rejected_client));
     assert_eq!(fixture.node.sessions().rpc_stats().refused, 1);
     fixture.node.handle_disconnect(fixture.now, rejected_client);
     fixture.node.handle_disconnect(fixture.now, first_client);
@@ -97,11 +97,15 @@ fn idle_connections_do_not_lock_out_clients() {
     let mut fixture = Fixture::with_config(config, standalone_config("n1"));
     let silent_clients: Vec<_> = (0..100).map(|_| fixture.connect()).collect();
     // All but the newest three connections are closed.
-    let closed: Vec<_> =
+    let closed_clients: Vec<_> =
         std::iter::from_fn(|| fixture.node.connections_mut().poll_close()).collect();
-    assert_eq!(closed.len(), 97);
-    assert!(silent_clients[97..].iter().all(|id| !closed.contains(id)));
-    for id in closed {
+    assert_eq!(closed_clients.len(), 97);
+    assert!(
+        silent_clients[97..]
+            .iter()
+            .all(|id| !closed_clients.contains(id))
+    );
+    for id in closed_clients {
         fixture.node.handle_disconnect(fixture.now, id);
     }
     // A client that completes the handshake can no longer be evicted by new connections.
@@ -112,13 +116,10 @@ fn idle_connections_do_not_lock_out_clients() {
     for _ in 0..100 {
         fixture.connect();
     }
-    let closed: Vec<_> =
+    let closed_clients: Vec<_> =
         std::iter::from_fn(|| fixture.node.connections_mut().poll_close()).collect();
-    assert!(!closed.contains(&first_client) && !closed.contains(&second_client));
-    assert_eq!(
-        fixture.call_for_error(first_client, "stop", 1, json!({})),
-        ""
-    );
+    assert!(!closed_clients.contains(&first_client) && !closed_clients.contains(&second_client));
+    fixture.call_ok(first_client, "stop", 1, json!({}));
 }
 
 #[test]
@@ -130,23 +131,17 @@ fn filters_per_client_are_limited() {
     let mut fixture = Fixture::with_config(config, standalone_config("n1"));
     let id = fixture.connect_and_handshake();
     let stream_body = |count: usize| {
-        let names: Vec<_> = (0..count).map(|number| format!("user:e{number}")).collect();
+        let names: Vec<_> = (0..count).map(|index| format!("user:e{index}")).collect();
         json!({"Type": names.join(",")})
     };
-    assert_eq!(fixture.call_for_error(id, "stream", 1, stream_body(60)), "");
+    fixture.call_ok(id, "stream", 1, stream_body(60));
     let error = fixture.call_for_error(id, "stream", 2, stream_body(60));
     assert!(
         error.starts_with("Too many event filters: the limit of 100"),
         "{error}"
     );
-    assert_eq!(
-        fixture.call_for_error(id, "stop", 3, json!({"Stop": 1})),
-        ""
-    );
-    assert_eq!(
-        fixture.call_for_error(id, "stream", 4, stream_body(100)),
-        ""
-    );
+    fixture.call_ok(id, "stop", 3, json!({"Stop": 1}));
+    fixture.call_ok(id, "stream", 4, stream_body(100));
     // An overlong list is rejected without being parsed.
     let other_client = fixture.connect_and_handshake();
     let overlong_list = "user,".repeat(100) + "nonsense";
@@ -170,18 +165,12 @@ fn queries_per_client_are_limited() {
         json!({"Name": "q", "Timeout": timeout})
     };
     for seq in 1..=3 {
-        assert_eq!(
-            fixture.call_for_error(limited_client, "query", seq, query_body()),
-            ""
-        );
+        fixture.call_ok(limited_client, "query", seq, query_body());
     }
     let error = fixture.call_for_error(limited_client, "query", 4, query_body());
     // The error message states the limit.
     assert!(error.contains('3'), "{error}");
-    assert_eq!(
-        fixture.call_for_error(other_client, "query", 1, query_body()),
-        ""
-    );
+    fixture.call_ok(other_client, "query", 1, query_body());
 }
 
 #[test]
@@ -197,9 +186,9 @@ fn busy_clients_get_equal_time_slices() {
     }
     // Every client got one time slice, and the remaining requests are deferred to later iterations.
     assert!(fixture.node.has_deferred_work());
-    let pending_len = |id: &SessionId| fixture.node.connections().sendable_bytes(*id);
-    assert!(pending_len(&clients[99]) > 0);
-    assert_eq!(pending_len(&clients[0]), pending_len(&clients[99]));
+    let sendable_bytes = |id: &SessionId| fixture.node.connections().sendable_bytes(*id);
+    assert!(sendable_bytes(&clients[99]) > 0);
+    assert_eq!(sendable_bytes(&clients[0]), sendable_bytes(&clients[99]));
     let has_pending_output = |fixture: &Fixture| {
         clients
             .iter()
@@ -218,7 +207,7 @@ fn idle_server_has_no_timers_or_pending_log_lines() {
     let mut fixture = Fixture::new();
     let id = fixture.connect_and_handshake();
     subscribe_to_everything(&mut fixture, id);
-    fixture.advance(Duration::from_secs(60));
+    fixture.advance_clock(Duration::from_secs(60));
     assert_eq!(fixture.node.sessions().poll_timeout(), None);
     // Monitors cause no extra event loop iterations unless there is a new log line.
     assert!(!fixture.node.rpc.has_pending_log_lines());
@@ -233,9 +222,9 @@ fn closing_client_that_never_reads_times_out() {
     // An unknown command makes the server close the connection once the error is read, or after 60 seconds.
     fixture.send(id, &encode_request("unknown-command", 1, NO_BODY));
     assert!(fixture.node.connections().sendable_bytes(id) > 0);
-    fixture.advance(Duration::from_secs(59));
+    fixture.advance_clock(Duration::from_secs(59));
     assert_eq!(fixture.node.connections_mut().poll_close(), None);
-    fixture.advance(Duration::from_secs(2));
+    fixture.advance_clock(Duration::from_secs(2));
     assert_eq!(fixture.node.connections_mut().poll_close(), Some(id));
     assert_eq!(fixture.node.sessions().rpc_stats().handshake_timeouts, 0);
 }
@@ -245,14 +234,14 @@ fn needs_flush_covers_responses_records_and_closes() {
     let mut fixture = Fixture::new();
     let subscriber = fixture.connect_and_handshake();
     let flush_all = |fixture: &mut Fixture| {
-        let mut flushed = Vec::new();
+        let mut flushed_clients = Vec::new();
         while let Some(id) = fixture.node.connections_mut().poll_flush() {
-            flushed.push(id);
+            flushed_clients.push(id);
             fixture.drain_bytes(id);
         }
-        let closed = fixture.node.connections_mut().poll_close();
+        let closed_client = fixture.node.connections_mut().poll_close();
         assert!(!fixture.node.connections().needs_flush());
-        (flushed, closed)
+        (flushed_clients, closed_client)
     };
     flush_all(&mut fixture);
     let stream = json!({"Type": "user"});
@@ -267,7 +256,7 @@ fn needs_flush_covers_responses_records_and_closes() {
     assert_eq!(flush_all(&mut fixture), (vec![subscriber], None));
     let silent_client = fixture.connect();
     // Exceed the 10-second handshake timeout, which queues the client for closing.
-    fixture.advance(Duration::from_secs(11));
+    fixture.advance_clock(Duration::from_secs(11));
     assert!(fixture.node.connections().needs_flush());
     assert_eq!(flush_all(&mut fixture), (vec![], Some(silent_client)));
 }

@@ -52,9 +52,9 @@ fn metrics_page_has_types_and_lists_failed_members_first() {
         ],
     ] {
         // The lines of each group must be consecutive on the page.
-        let is_present = lines
+        let has_consecutive_lines = lines
             .windows(expected_lines.len())
             .any(|window| window == expected_lines);
-        assert!(is_present, "{expected_lines:?} in {page}");
+        assert!(has_consecutive_lines, "{expected_lines:?} in {page}");
     }
 }

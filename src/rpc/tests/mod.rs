@@ -93,10 +93,7 @@ impl<C: Cluster> Fixture<C> {
     /// Connects a client and completes the handshake.
     fn connect_and_handshake(&mut self) -> SessionId {
         let id = self.connect();
-        assert_eq!(
-            self.call_for_error(id, "handshake", 0, json!({"Version": 1})),
-            ""
-        );
+        self.call_ok(id, "handshake", 0, json!({"Version": 1}));
         id
     }
 
@@ -121,12 +118,12 @@ impl<C: Cluster> Fixture<C> {
         let mut remaining_bytes = self.node.connections().sendable_bytes(id);
         let mut gather_buffer = GatherBuffer::default();
         while remaining_bytes > 0 {
-            let pending = self
+            let chunk = self
                 .node
                 .connections()
                 .next_write_bytes(id, &mut gather_buffer);
-            let sent_len = pending.len();
-            bytes.extend_from_slice(pending);
+            let sent_len = chunk.len();
+            bytes.extend_from_slice(chunk);
             self.node.connections_mut().handle_sent(id, sent_len);
             remaining_bytes -= sent_len;
         }
@@ -139,13 +136,19 @@ impl<C: Cluster> Fixture<C> {
     /// Sends a request and returns the `Error` field of its response, which is empty on success. The response must
     /// have no body.
     fn call_for_error(&mut self, id: SessionId, command: &str, seq: u64, body: Json) -> String {
-        let (header, response_body) = self.round_trip(id, command, seq, body);
+        let (header, response_body) = self.call(id, command, seq, body);
         assert_eq!(response_body, None, "{command} has no body");
         str_field(&header, "Error")
     }
 
+    /// Sends a request that must succeed with a response that has no body.
+    #[track_caller]
+    fn call_ok(&mut self, id: SessionId, command: &str, seq: u64, body: Json) {
+        assert_eq!(self.call_for_error(id, command, seq, body), "");
+    }
+
     /// Sends a request and returns its response, header and body.
-    fn round_trip(&mut self, id: SessionId, command: &str, seq: u64, body: Json) -> Response {
+    fn call(&mut self, id: SessionId, command: &str, seq: u64, body: Json) -> Response {
         self.send(id, &encode_request(command, seq, body));
         let mut values = self.drain_values(id);
         assert!(!values.is_empty(), "no response to {command}");
@@ -166,7 +169,7 @@ impl<C: Cluster> Fixture<C> {
     }
 
     /// Drains and decodes the next write queued for a client, without running deferred work.
-    fn drain_queued_values(&mut self, id: SessionId) -> Vec<Value> {
+    fn drain_next_write_values(&mut self, id: SessionId) -> Vec<Value> {
         let bytes = self
             .node
             .connections()
@@ -177,13 +180,17 @@ impl<C: Cluster> Fixture<C> {
     }
 
     /// Advances the clock by `duration`, firing each timer at its deadline, then runs deferred work.
-    fn advance(&mut self, duration: Duration) {
-        let end = self.now + duration;
-        while let Some(deadline) = self.node.poll_timeout().filter(|deadline| *deadline <= end) {
+    fn advance_clock(&mut self, duration: Duration) {
+        let advance_until = self.now + duration;
+        while let Some(deadline) = self
+            .node
+            .poll_timeout()
+            .filter(|deadline| *deadline <= advance_until)
+        {
             self.now = deadline.max(self.now);
             self.node.handle_timeout(self.now);
         }
-        self.now = end;
+        self.now = advance_until;
         self.node.handle_timeout(self.now);
         while self.node.has_deferred_work() {
             self.node.handle_deferred_requests(self.now);
@@ -191,7 +198,7 @@ impl<C: Cluster> Fixture<C> {
     }
 
     /// Reports the client's outbox as flushed, and returns whether the server then closes the connection.
-    fn flush_and_check_closing(&mut self, id: SessionId) -> bool {
+    fn closes_after_flush(&mut self, id: SessionId) -> bool {
         matches!(
             self.node.connections_mut().handle_flushed(id),
             FlushAction::ShutdownWrite | FlushAction::Close
@@ -217,6 +224,7 @@ fn encode_msgpack(json: &Json) -> Vec<u8> {
     rmp_serde::to_vec(json).unwrap()
 }
 
+/// Encodes a request header, followed by `body` unless that is [`NO_BODY`].
 fn encode_request(command: &str, seq: u64, body: Json) -> Vec<u8> {
     let mut bytes = encode_msgpack(&json!({"Command": command, "Seq": seq}));
     if !body.is_null() {
@@ -226,24 +234,24 @@ fn encode_request(command: &str, seq: u64, body: Json) -> Vec<u8> {
 }
 
 /// Returns the value of `key` in a MessagePack map.
-fn field<'a>(value: &'a Value, key: &str) -> &'a Value {
-    let pairs = value
+fn field<'a>(map: &'a Value, key: &str) -> &'a Value {
+    let pairs = map
         .as_map()
-        .unwrap_or_else(|| panic!("expected a map: {value:?}"));
+        .unwrap_or_else(|| panic!("expected a map: {map:?}"));
     let entry = pairs
         .iter()
         .find(|(candidate, _)| candidate.as_str() == Some(key));
     &entry
-        .unwrap_or_else(|| panic!("{key} is missing from {value:?}"))
+        .unwrap_or_else(|| panic!("{key} is missing from {map:?}"))
         .1
 }
 
-fn str_field(value: &Value, key: &str) -> String {
-    field(value, key).as_str().unwrap().to_owned()
+fn str_field(map: &Value, key: &str) -> String {
+    field(map, key).as_str().unwrap().to_owned()
 }
 
-fn u64_field(value: &Value, key: &str) -> u64 {
-    field(value, key).as_u64().unwrap()
+fn u64_field(map: &Value, key: &str) -> u64 {
+    field(map, key).as_u64().unwrap()
 }
 
 /// Returns a sample request for each command, as `(command, body)`. `monitor` and `leave` are omitted, because their

@@ -12,10 +12,10 @@ fn response_shape_matches_command_for_every_outcome() {
         report: Default::default(),
         error,
     };
-    let join_outcome = |count| {
+    let join_outcome = |joined_count| {
         let failures = Some(JoinFailures(vec!["connection refused".to_owned()]));
         OperationOutcome::Joined {
-            joined_count: count,
+            joined_count,
             failures,
         }
     };
@@ -56,7 +56,7 @@ fn response_shape_matches_command_for_every_outcome() {
             .contains(&command);
             if is_operation {
                 let has_body = Command::from_name(command).unwrap().response_has_body();
-                let (header, body) = fixture.round_trip(id, command, 1, body);
+                let (header, body) = fixture.call(id, command, 1, body);
                 assert_eq!(str_field(&header, "Error"), expected_error, "{command}");
                 assert_eq!(body.is_some(), has_body, "{command}");
             }
@@ -80,9 +80,9 @@ fn operation_that_backend_never_completes_times_out() {
     );
     fixture.send(id, &encode_request("stats", 2, NO_BODY));
     // The watchdog fires one second after the backend's 30-second operation timeout.
-    fixture.advance(Duration::from_secs(25));
+    fixture.advance_clock(Duration::from_secs(25));
     assert_eq!(fixture.drain_values(id), []);
-    fixture.advance(Duration::from_secs(10));
+    fixture.advance_clock(Duration::from_secs(10));
     let responses = fixture.drain_values(id);
     assert_eq!(
         str_field(&responses[0], "Error"),
@@ -104,10 +104,10 @@ fn query_that_backend_never_completes_times_out() {
     for (timeout, expected_secs) in [(Duration::from_secs(3), 3), (Duration::ZERO, 30)] {
         let (mut fixture, id) = unresponsive_fixture();
         let body = json!({"Name": "load", "Timeout": timeout.as_nanos() as u64});
-        assert_eq!(fixture.call_for_error(id, "query", 1, body), "");
-        fixture.advance(Duration::from_secs(expected_secs - 1));
+        fixture.call_ok(id, "query", 1, body);
+        fixture.advance_clock(Duration::from_secs(expected_secs - 1));
         assert_eq!(fixture.drain_values(id), []);
-        fixture.advance(Duration::from_secs(4));
+        fixture.advance_clock(Duration::from_secs(4));
         let values = fixture.drain_values(id);
         let last_record_type = values.last().map(|record| str_field(record, "Type"));
         assert_eq!(last_record_type.as_deref(), Some("done"), "{values:?}");

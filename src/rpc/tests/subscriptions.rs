@@ -39,46 +39,36 @@ fn query_body(name: &str, request_ack: bool, timeout_millis: u64) -> Json {
 #[test]
 fn events_are_delivered_to_streams_whose_filter_matches() {
     let mut fixture = Fixture::new();
-    let (publisher, client_a, client_b) = (
+    let (publisher, matching_client, nonmatching_client) = (
         fixture.connect_and_handshake(),
         fixture.connect_and_handshake(),
         fixture.connect_and_handshake(),
     );
-    assert_eq!(
-        fixture.call_for_error(client_a, "stream", 1, stream_body("user:x,member-join")),
-        ""
+    fixture.call_ok(
+        matching_client,
+        "stream",
+        1,
+        stream_body("user:x,member-join"),
     );
-    assert_eq!(
-        fixture.call_for_error(client_a, "stream", 2, stream_body("*")),
-        ""
-    );
-    assert_eq!(
-        fixture.call_for_error(client_b, "stream", 3, stream_body("user:y,query")),
-        ""
-    );
+    fixture.call_ok(matching_client, "stream", 2, stream_body("*"));
+    fixture.call_ok(nonmatching_client, "stream", 3, stream_body("user:y,query"));
     publish_event(&mut fixture, publisher, "x");
     publish_event(&mut fixture, publisher, "z");
-    let names: Vec<_> = drain_records(&mut fixture, client_a)
+    let names: Vec<_> = drain_records(&mut fixture, matching_client)
         .iter()
         .map(|(seq, body)| (*seq, str_field(body, "Name")))
         .collect();
     // Each stream of a client gets the event.
     assert_eq!(names, [(1, "x".into()), (2, "x".into()), (2, "z".into())]);
-    assert!(drain_records(&mut fixture, client_b).is_empty());
+    assert!(drain_records(&mut fixture, nonmatching_client).is_empty());
 }
 
 #[test]
-fn stop_ends_streams_and_monitors() {
+fn stop_cancels_streams_and_monitors() {
     let mut fixture = Fixture::new();
     let id = fixture.connect_and_handshake();
-    assert_eq!(
-        fixture.call_for_error(id, "stream", 1, stream_body("user")),
-        ""
-    );
-    assert_eq!(
-        fixture.call_for_error(id, "monitor", 2, json!({"LogLevel": "debug"})),
-        ""
-    );
+    fixture.call_ok(id, "stream", 1, stream_body("user"));
+    fixture.call_ok(id, "monitor", 2, json!({"LogLevel": "debug"}));
     publish_event(&mut fixture, id, "x");
     // Stopping a subscription twice, or one that does not exist, also succeeds.
     for stopped_seq in [1u64, 2, 2, 77] {
@@ -86,7 +76,7 @@ fn stop_ends_streams_and_monitors() {
     }
     publish_event(&mut fixture, id, "y");
     fixture.log.push(Level::Error, None, "a line");
-    fixture.advance(Duration::from_secs(1));
+    fixture.advance_clock(Duration::from_secs(1));
     let values = fixture.drain_values(id);
     let last_stop_index = values
         .iter()
@@ -95,7 +85,7 @@ fn stop_ends_streams_and_monitors() {
     assert_eq!(
         values.len(),
         last_stop_index + 2,
-        "only the reply to the event follows: {values:?}"
+        "only the response to the event follows: {values:?}"
     );
     assert_eq!(
         fixture.node.sessions().gauges().streams + fixture.node.sessions().gauges().monitors,
@@ -119,7 +109,7 @@ fn monitor_filters_by_level_and_is_limited_to_one_per_client() {
     );
     fixture.log.push(Level::Info, None, "new info");
     fixture.log.push(Level::Error, None, "new error");
-    fixture.advance(Duration::ZERO);
+    fixture.advance_clock(Duration::ZERO);
     let lines: Vec<_> = drain_records(&mut fixture, id)
         .iter()
         .map(|(seq, body)| (*seq, str_field(body, "Log")))
@@ -129,10 +119,7 @@ fn monitor_filters_by_level_and_is_limited_to_one_per_client() {
         fixture.call_for_error(id, "monitor", 3, json!({"LogLevel": "warn"})),
         "Monitor already exists"
     );
-    assert_eq!(
-        fixture.call_for_error(id, "stop", 4, json!({"Stop": 2})),
-        ""
-    );
+    fixture.call_ok(id, "stop", 4, json!({"Stop": 2}));
     fixture.send(
         id,
         &encode_request("monitor", 5, json!({"LogLevel": "err"})),
@@ -167,24 +154,21 @@ fn each_monitor_gets_each_line_once() {
 }
 
 #[test]
-fn monitor_skips_lines_about_its_own_client() {
+fn monitor_skips_lines_about_own_client() {
     let mut fixture = Fixture::new();
-    let (client_a, client_b) = (
+    let (subject, bystander) = (
         fixture.connect_and_handshake(),
         fixture.connect_and_handshake(),
     );
-    for id in [client_a, client_b] {
-        assert_eq!(
-            fixture.call_for_error(id, "monitor", 1, json!({"LogLevel": "info"})),
-            ""
-        );
+    for id in [subject, bystander] {
+        fixture.call_ok(id, "monitor", 1, json!({"LogLevel": "info"}));
     }
     fixture
         .log
-        .push(Level::Warn, Some(client_a.as_u64()), "about a");
-    fixture.advance(Duration::ZERO);
-    assert!(drain_records(&mut fixture, client_a).is_empty());
-    assert_eq!(drain_records(&mut fixture, client_b).len(), 1);
+        .push(Level::Warn, Some(subject.as_u64()), "about the subject");
+    fixture.advance_clock(Duration::ZERO);
+    assert!(drain_records(&mut fixture, subject).is_empty());
+    assert_eq!(drain_records(&mut fixture, bystander).len(), 1);
 }
 
 #[test]
@@ -194,10 +178,7 @@ fn query_accepts_one_response_and_yields_ack_response_and_done() {
         fixture.connect_and_handshake(),
         fixture.connect_and_handshake(),
     );
-    assert_eq!(
-        fixture.call_for_error(responder, "stream", 1, stream_body("query:q")),
-        ""
-    );
+    fixture.call_ok(responder, "stream", 1, stream_body("query:q"));
     fixture.send(
         requester,
         &encode_request("query", 2, query_body("q", true, 500)),
@@ -216,15 +197,12 @@ fn query_accepts_one_response_and_yields_ack_response_and_done() {
         fixture.call_for_error(responder, "respond", 3, respond_body(&[0; 1100])),
         "failed to respond to key query: response exceeds limit of 1024 bytes"
     );
-    assert_eq!(
-        fixture.call_for_error(responder, "respond", 3, respond_body(b"yes")),
-        ""
-    );
+    fixture.call_ok(responder, "respond", 3, respond_body(b"yes"));
     assert_eq!(
         fixture.call_for_error(responder, "respond", 4, respond_body(b"yes")),
         "failed to respond to key query: response already sent"
     );
-    fixture.advance(Duration::from_millis(501));
+    fixture.advance_clock(Duration::from_millis(501));
     let record_types: Vec<_> = drain_records(&mut fixture, requester)
         .iter()
         .map(|(seq, body)| (*seq, str_field(body, "Type")))
@@ -237,7 +215,7 @@ fn query_accepts_one_response_and_yields_ack_response_and_done() {
             (2, "done".into())
         ]
     );
-    fixture.advance(Duration::from_secs(60));
+    fixture.advance_clock(Duration::from_secs(60));
     assert!(
         drain_records(&mut fixture, requester).is_empty(),
         "done is sent only once"
@@ -248,15 +226,12 @@ fn query_accepts_one_response_and_yields_ack_response_and_done() {
 fn query_registration_expires_at_deadline() {
     let mut fixture = Fixture::new();
     let id = fixture.connect_and_handshake();
-    assert_eq!(
-        fixture.call_for_error(id, "stream", 1, stream_body("query")),
-        ""
-    );
+    fixture.call_ok(id, "stream", 1, stream_body("query"));
     fixture.send(id, &encode_request("query", 2, query_body("q", false, 100)));
     assert_eq!(fixture.node.sessions().gauges().pending_queries, 1);
-    fixture.advance(Duration::from_millis(99));
+    fixture.advance_clock(Duration::from_millis(99));
     assert_eq!(fixture.node.sessions().gauges().pending_queries, 1);
-    fixture.advance(Duration::from_millis(2));
+    fixture.advance_clock(Duration::from_millis(2));
     assert_eq!(fixture.node.sessions().gauges().pending_queries, 0);
     drain_records(&mut fixture, id);
     let body = json!({"ID": 1, "Payload": null});
@@ -270,10 +245,7 @@ fn query_registration_expires_at_deadline() {
 fn expired_query_gets_id_but_is_not_pending() {
     let mut fixture = Fixture::new();
     let id = fixture.connect_and_handshake();
-    assert_eq!(
-        fixture.call_for_error(id, "stream", 1, stream_body("query")),
-        ""
-    );
+    fixture.call_ok(id, "stream", 1, stream_body("query"));
     // A negative timeout makes the query expire immediately.
     let body = json!({"Name": "q", "Timeout": -5});
     fixture.send(id, &encode_request("query", 2, body));
@@ -286,28 +258,22 @@ fn expired_query_gets_id_but_is_not_pending() {
 #[test]
 fn query_ids_are_consecutive_per_client_across_streams() {
     let mut fixture = Fixture::new();
-    let (client_a, client_b) = (
+    let (two_stream_client, requester) = (
         fixture.connect_and_handshake(),
         fixture.connect_and_handshake(),
     );
-    assert_eq!(
-        fixture.call_for_error(client_a, "stream", 1, stream_body("query")),
-        ""
-    );
-    assert_eq!(
-        fixture.call_for_error(client_a, "stream", 2, stream_body("*")),
-        ""
-    );
+    fixture.call_ok(two_stream_client, "stream", 1, stream_body("query"));
+    fixture.call_ok(two_stream_client, "stream", 2, stream_body("*"));
     fixture.send(
-        client_b,
+        requester,
         &encode_request("query", 3, query_body("first", false, 100)),
     );
     fixture.send(
-        client_b,
+        requester,
         &encode_request("stream", 4, stream_body("query:second")),
     );
     fixture.send(
-        client_b,
+        requester,
         &encode_request("query", 5, query_body("second", false, 100)),
     );
     // Extracts `(Seq, ID)` from query events, which are the records with five fields.
@@ -320,8 +286,8 @@ fn query_ids_are_consecutive_per_client_across_streams() {
             .collect::<Vec<_>>()
     };
     assert_eq!(
-        query_ids(drain_records(&mut fixture, client_a)),
+        query_ids(drain_records(&mut fixture, two_stream_client)),
         [(1, 1), (2, 2), (1, 3), (2, 4)]
     );
-    assert_eq!(query_ids(drain_records(&mut fixture, client_b)), [(4, 1)]);
+    assert_eq!(query_ids(drain_records(&mut fixture, requester)), [(4, 1)]);
 }

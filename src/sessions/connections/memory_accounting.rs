@@ -16,24 +16,25 @@ pub(crate) struct AccountedSlice<T> {
     /// Number of live `UsageGuard`s. The slice counts against the budget while this is nonzero.
     guard_count: AtomicUsize,
     /// Total size of all in-use slices that share this counter, in bytes.
-    total_bytes: Arc<AtomicUsize>,
+    in_use_bytes: Arc<AtomicUsize>,
 }
 
 /// One part of a large response, encoded once and shared by all clients that receive the response.
 pub(crate) type SharedResponsePart = Arc<AccountedSlice<u8>>;
 
 impl<T> AccountedSlice<T> {
+    /// Wraps `items`. While the slice is in use, its size plus `overhead_bytes` is added to `in_use_bytes`.
     pub(super) fn new(
         items: Vec<T>,
         overhead_bytes: usize,
-        total_bytes: &Arc<AtomicUsize>,
+        in_use_bytes: &Arc<AtomicUsize>,
     ) -> Arc<Self> {
         let items = items.into_boxed_slice();
         Arc::new(Self {
             accounted_bytes: size_of_val(&*items) + overhead_bytes,
             items,
             guard_count: AtomicUsize::new(0),
-            total_bytes: Arc::clone(total_bytes),
+            in_use_bytes: Arc::clone(in_use_bytes),
         })
     }
 }
@@ -55,7 +56,7 @@ impl<T> UsageGuard<T> {
     pub(crate) fn new(slice: &Arc<AccountedSlice<T>>) -> Self {
         if slice.guard_count.fetch_add(1, Ordering::Relaxed) == 0 {
             slice
-                .total_bytes
+                .in_use_bytes
                 .fetch_add(slice.accounted_bytes, Ordering::Relaxed);
         }
         Self(Arc::clone(slice))
@@ -74,7 +75,7 @@ impl<T> Drop for UsageGuard<T> {
     fn drop(&mut self) {
         if self.0.guard_count.fetch_sub(1, Ordering::Relaxed) == 1 {
             self.0
-                .total_bytes
+                .in_use_bytes
                 .fetch_sub(self.0.accounted_bytes, Ordering::Relaxed);
         }
     }
@@ -85,17 +86,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shared_memory_is_charged_once_while_in_use() {
-        let total_bytes = Arc::default();
-        let slice = AccountedSlice::new(vec![0u16; 100], 5, &total_bytes);
-        let charged_bytes = || total_bytes.load(Ordering::Relaxed);
-        assert_eq!(charged_bytes(), 0);
+    fn shared_slice_is_counted_once_while_in_use() {
+        let in_use_bytes = Arc::default();
+        let slice = AccountedSlice::new(vec![0u16; 100], 5, &in_use_bytes);
+        let read_in_use_bytes = || in_use_bytes.load(Ordering::Relaxed);
+        assert_eq!(read_in_use_bytes(), 0);
         let (first_guard, second_guard) = (UsageGuard::new(&slice), UsageGuard::new(&slice));
         // 100 items of 2 bytes each, plus 5 bytes of overhead.
-        assert_eq!((charged_bytes(), first_guard.len()), (205, 100));
+        assert_eq!((read_in_use_bytes(), first_guard.len()), (205, 100));
         drop((first_guard, slice));
-        assert_eq!(charged_bytes(), 205);
+        assert_eq!(read_in_use_bytes(), 205);
         drop(second_guard);
-        assert_eq!(charged_bytes(), 0);
+        assert_eq!(read_in_use_bytes(), 0);
     }
 }

@@ -1,19 +1,21 @@
-//! The connection table for RPC, HTTP and DNS clients, including their authentication state and their input and output buffers.
+//! The connection table for RPC, HTTP and DNS clients, including their authentication state and their input and output
+//! buffers.
 //!
-//! [`Connections`] does not interpret requests or subscriptions. It queues output in order, schedules clients that have pending
-//! work, and keeps all buffered data within [`Config::memory_bytes_max`]. The socket layer borrows it to read from and write to
-//! clients.
+//! [`Connections`] does not interpret requests or subscriptions. It queues output in order, schedules clients that have
+//! pending work, and keeps all buffered data within [`Config::memory_bytes_max`]. The socket layer borrows it to read
+//! from and write to clients.
 //!
-//! This module handles the connection lifecycle. `inbox` covers the receive side, and `send` covers the send side.
+//! This module handles the connection lifecycle. `receive` covers the receive side, and `send` covers the send side.
 //!
 //! Invariants:
 //! - Responses are never dropped. Instead, backpressure stops reads from a client while its outbox exceeds
 //!   [`OUTBOX_HIGH_WATER_BYTES`], or while its outbox is nonempty and responses use more than half of
-//!   [`Config::memory_bytes_max`] in total. The next part of a large response is produced only when memory is available.
-//! - A client that does not read its responses is closed when other clients need the memory, or after a minute if more of the
-//!   response is still to come.
-//! - A client has a deadline until it completes the handshake and authentication, and again while its final bytes are being
-//!   flushed. HTTP clients also have an idle timeout.
+//!   [`Config::memory_bytes_max`] in total. The next part of a large response is produced only when memory is
+//!   available.
+//! - A client that does not read its responses is closed when other clients need the memory, or after a minute if more
+//!   of the response is still to come.
+//! - A client has a deadline until it completes the handshake and authentication, and again while its final bytes are
+//!   being flushed. HTTP clients also have an idle timeout.
 //! - Unauthenticated clients have a separate, small limit and are evicted to make way for new connections.
 
 mod memory_accounting;
@@ -65,7 +67,14 @@ pub(crate) struct TooManyClients {
     limit: usize,
 }
 
-/// A connection timer.
+/// The period after a scan for stalled clients during which another scan is unlikely to find any.
+#[derive(Debug, Clone, Copy)]
+struct StallScanCooldown {
+    last_scan_at: Instant,
+    next_scan_at: Instant,
+}
+
+/// What to do when a timer in the connection table fires.
 #[derive(Debug, Clone, Copy)]
 enum ConnectionTimer {
     /// Closes the client if it has timed out.
@@ -77,16 +86,19 @@ enum ConnectionTimer {
 }
 
 /// The table of connected clients, with their buffers, timers and scheduling queues.
+///
+/// Each client has an *inbox* of unprocessed input and an *outbox* of unsent output. The table performs no I/O: the
+/// driver polls it for connections to flush or close, and reports how many bytes each socket accepted.
 pub struct Connections {
     config: Arc<Config>,
     /// The most recent time passed in by the caller.
     pub(crate) now: Instant,
     session_table: SessionTable,
-    /// Unauthenticated clients in three groups: RPC and HTTP, the metrics page, and DNS. The key is the numeric ID.
+    /// Unauthenticated clients, indexed by [`EvictionGroup`] and then by numeric ID, which sorts the oldest first.
     ///
-    /// Each group has its own small limit, so that idle connections cannot lock out other clients. At the limit, the oldest
-    /// connection is evicted. A legitimate client needs only one round trip, so it is unlikely to be the oldest.
-    unauthenticated: [SlabMap<u64, SessionId>; 3],
+    /// Each group has its own small limit, so that idle connections cannot lock out other clients. At the limit, the
+    /// oldest connection is evicted. A legitimate client needs only one round trip, so it is unlikely to be the oldest.
+    unauthenticated: [SlabMap<u64, SessionId>; EvictionGroup::COUNT],
     /// Number of clients that have completed the handshake and authentication.
     authenticated_count: usize,
     timers: TimerWheel<ConnectionTimer>,
@@ -110,15 +122,15 @@ pub struct Connections {
     slow_queue: VecDeque<SessionId>,
     /// Clients whose sockets must be closed immediately, without flushing their output.
     close_queue: Vec<SessionId>,
-    /// Clients waiting for memory to continue a response. `memory_timer` ensures that they eventually get it.
+    /// Clients waiting for memory to continue a response.
     waiting_for_memory: VecDeque<SessionId>,
+    /// Closes stalled clients if `waiting_for_memory` does not drain by itself.
     memory_timer: Option<TimerKey>,
-    /// The time of the last scan for stalled clients, and the earliest time at which another scan is worthwhile.
-    /// Scans are skipped in between, because each one visits every client.
-    stall_scan_cooldown: Option<(Instant, Instant)>,
+    /// Rate-limits the scans for stalled clients, because each scan visits every client.
+    stall_scan_cooldown: Option<StallScanCooldown>,
     /// Disconnected clients whose subscriptions and operations still need cleanup, each with its pause reason.
     pub(crate) disconnected: Vec<(SessionId, Option<PauseReason>)>,
-    /// Client counters, which the protocol modules also update.
+    /// Client statistics, which the protocol modules also update.
     pub(crate) stats: RpcStats,
 }
 
@@ -151,7 +163,7 @@ impl Connections {
 
     /// Returns the connection and memory values of the `rpc` section of `stats`.
     pub(crate) fn stats(&self) -> RpcStats {
-        let memory = self.memory_usage();
+        let usage = self.memory_usage();
         RpcStats {
             clients: self.session_table.len() as u64,
             handshakes: self
@@ -159,16 +171,16 @@ impl Connections {
                 .iter()
                 .map(|group| group.len() as u64)
                 .sum(),
-            memory_bytes: memory.total_bytes() as u64,
-            record_bytes: memory.record_bytes as u64,
+            memory_bytes: usage.total_bytes() as u64,
+            record_bytes: usage.record_bytes as u64,
             records_waiting: self.shared_outbox_state.log.live_count() as u64,
-            response_bytes: memory.response_bytes as u64,
+            response_bytes: usage.response_bytes as u64,
             timers: self.timers.len() as u64,
             ..self.stats
         }
     }
 
-    /// Number of clients.
+    /// Number of connected clients, whether authenticated or not.
     pub fn client_count(&self) -> usize {
         self.session_table.len()
     }
@@ -202,29 +214,29 @@ impl Connections {
         let id = self.session_table.insert(now, peer, service);
         self.set_deadline(id, now + self.config.handshake_timeout);
         self.stats.accepted += 1;
-        let limit = match service {
+        let unauthenticated_max = match service {
             Service::Rpc | Service::Http => self.config.handshakes_max,
             Service::Metrics | Service::Dns => PUBLIC_CLIENTS_MAX,
         };
-        log!(log_level(service, Level::Info), client = id.as_u64(); "agent.ipc: Accepted client: {peer}");
-        let unauthenticated = &mut self.unauthenticated[eviction_group(service)];
+        log!(client_log_level(service, Level::Info), client = id.as_u64(); "agent.ipc: Accepted client: {peer}");
+        let unauthenticated = &mut self.unauthenticated[EvictionGroup::of(service).index()];
         unauthenticated.insert(id.as_u64(), id);
-        if unauthenticated.len() > limit {
+        if unauthenticated.len() > unauthenticated_max {
             self.evict_unauthenticated(service);
         }
         id
     }
 
-    /// Whether a new connection can be accepted, either because there are fewer than `limit` connections or because
-    /// an unauthenticated one can be evicted.
-    pub(crate) fn can_accept(&self, service: Service, limit: usize) -> bool {
-        let mut groups = self.unauthenticated[eviction_group(service)..].iter();
-        self.client_count() < limit || groups.any(|group| !group.is_empty())
+    /// Whether a new connection can be accepted, either because there are fewer than `connections_max` connections or
+    /// because an unauthenticated one can be evicted.
+    pub(crate) fn can_accept(&self, service: Service, connections_max: usize) -> bool {
+        let mut groups = self.unauthenticated[EvictionGroup::of(service).index()..].iter();
+        self.client_count() < connections_max || groups.any(|group| !group.is_empty())
     }
 
     /// Evicts the oldest unauthenticated connection to make way for a new one.
     pub(crate) fn evict_unauthenticated(&mut self, service: Service) {
-        let mut groups = self.unauthenticated[eviction_group(service)..].iter_mut();
+        let mut groups = self.unauthenticated[EvictionGroup::of(service).index()..].iter_mut();
         if let Some((_, oldest)) = groups.find_map(SlabMap::pop_first) {
             self.stats.clients_evicted += 1;
             debug!(client = oldest.as_u64(); "agent.ipc: Closing the oldest unauthenticated connection to make room for a new one");
@@ -234,30 +246,30 @@ impl Connections {
 
     /// Marks a client as having completed the handshake and authentication.
     pub(crate) fn mark_authenticated(&mut self, id: SessionId) -> Result<(), TooManyClients> {
-        let limit = self.config.clients_max;
+        let clients_max = self.config.clients_max;
         if self
             .get(id)
             .is_none_or(|session| session.auth_state == AuthState::Authenticated)
         {
             return Ok(());
         }
-        if self.authenticated_count >= limit {
+        if self.authenticated_count >= clients_max {
             self.stats.refused += 1;
-            warn!(client = id.as_u64(); "agent.ipc: Rejecting a client: the limit of {limit} connections is reached");
-            return Err(TooManyClients { limit });
+            warn!(client = id.as_u64(); "agent.ipc: Rejecting a client: the limit of {clients_max} connections is reached");
+            return Err(TooManyClients { limit: clients_max });
         }
         if let Some(session) = self.get_mut(id) {
             session.auth_state = AuthState::Authenticated;
             self.authenticated_count += 1;
-            // Only RPC and HTTP clients authenticate, and they form the first group.
-            self.unauthenticated[0].remove(&id.as_u64());
+            // Only RPC and HTTP clients authenticate.
+            self.unauthenticated[EvictionGroup::Api.index()].remove(&id.as_u64());
         }
         self.clear_deadline(id);
         Ok(())
     }
 
-    /// Records an authorized request from an HTTP or DNS client, which resets its idle timeout. HTTP clients count toward the
-    /// client limit, and a rejected client may retry.
+    /// Records an authorized request from an HTTP or DNS client, which resets its idle timeout. HTTP clients count
+    /// toward the client limit, and a rejected client may retry.
     #[cfg(any(feature = "dns", feature = "http"))]
     pub(crate) fn record_authorized_request(
         &mut self,
@@ -279,7 +291,7 @@ impl Connections {
     }
 
     /// Stops executing a client's requests for the given `reason`. While paused, the client times out only if it
-    /// stops reading its output. Unless `heartbeat` is empty, those bytes are sent periodically while there is no
+    /// stops reading its output. A nonempty `heartbeat` is sent periodically while there is no
     /// other output.
     pub(crate) fn pause(&mut self, id: SessionId, reason: PauseReason, heartbeat: &'static [u8]) {
         let deadline = self.now + HEARTBEAT_INTERVAL;
@@ -317,8 +329,8 @@ impl Connections {
         self.config.memory_bytes_max
     }
 
-    /// Records whether a client has more output to come beyond its outbox. If so, the client is scheduled as soon as the outbox
-    /// drains.
+    /// Records whether a client has more output to come beyond its outbox. If so, the client is scheduled as soon as
+    /// the outbox drains.
     pub(crate) fn set_has_more_output(&mut self, id: SessionId, has_more_output: bool) {
         if let Some(session) = self.get_mut(id) {
             session.has_more_output = has_more_output;
@@ -341,7 +353,7 @@ impl Connections {
         if session.auth_state == AuthState::Authenticated {
             self.authenticated_count -= 1;
         } else {
-            self.unauthenticated[eviction_group(session.service)].remove(&id.as_u64());
+            self.unauthenticated[EvictionGroup::of(session.service).index()].remove(&id.as_u64());
         }
         if self.session_table.len() == 0 {
             // Release the capacity left over from a large number of clients.
@@ -396,6 +408,7 @@ impl Connections {
         }
     }
 
+    /// Sets when the client is next checked for a timeout, replacing any earlier deadline.
     fn set_deadline(&mut self, id: SessionId, deadline: Instant) {
         self.clear_deadline(id);
         if let Some(session) = self.session_table.get_mut(id) {
@@ -412,7 +425,7 @@ impl Connections {
     }
 
     /// Fires expired timers until the time slice ends, and releases pooled memory.
-    pub(crate) fn handle_timeout(&mut self, now: Instant, mut slice: TimeSlice) {
+    pub(crate) fn handle_timeout(&mut self, now: Instant, mut time_slice: TimeSlice) {
         self.now = now;
         self.shared_outbox_state.clear_pools();
         // Timers that have not fired when the time slice expires stay in the wheel, and fire on the next call.
@@ -420,12 +433,12 @@ impl Connections {
             match timer {
                 ConnectionTimer::StallCheck(id) => self.mark_stalled_if_idle(id),
                 ConnectionTimer::ReclaimMemory => self.reclaim_memory(),
-                ConnectionTimer::Deadline(id) if self.keep_alive_at_deadline(id) => {
+                ConnectionTimer::Deadline(id) if self.try_keep_alive(id) => {
                     self.set_deadline(id, now + HEARTBEAT_INTERVAL)
                 }
                 ConnectionTimer::Deadline(id) => self.close_queue.push(id),
             }
-            if slice.is_expired() {
+            if time_slice.is_expired() {
                 break;
             }
         }
@@ -434,13 +447,13 @@ impl Connections {
 
     /// Decides whether a client whose deadline timer has fired stays connected, and sends a heartbeat if its stream
     /// is idle. Returns `false` if the client has timed out or was already closing.
-    fn keep_alive_at_deadline(&mut self, id: SessionId) -> bool {
+    fn try_keep_alive(&mut self, id: SessionId) -> bool {
         let Some(session) = self.get(id).filter(|session| session.is_open()) else {
             return false;
         };
         let Some(heartbeat) = session.heartbeat else {
             let (peer, handshake_timeout) = (session.peer, self.config.handshake_timeout);
-            log!(log_level(session.service, Level::Warn), client = id.as_u64(); "agent.ipc: Closing {peer}: handshake and authentication not completed within {handshake_timeout:?}");
+            log!(client_log_level(session.service, Level::Warn), client = id.as_u64(); "agent.ipc: Closing {peer}: handshake and authentication not completed within {handshake_timeout:?}");
             self.stats.handshake_timeouts += 1;
             return false;
         };
@@ -464,21 +477,37 @@ impl Connections {
     }
 }
 
-/// Returns the log level for messages about a client. Non-RPC clients connect frequently, so they are logged at debug level.
-const fn log_level(service: Service, rpc_level: Level) -> Level {
+/// Returns the log level for messages about a client. Non-RPC clients connect frequently, so they are logged at debug
+/// level.
+const fn client_log_level(service: Service, rpc_level: Level) -> Level {
     match service {
         Service::Rpc => rpc_level,
         Service::Http | Service::Metrics | Service::Dns => Level::Debug,
     }
 }
 
-/// Returns the index of the group of [unauthenticated clients](Connections::unauthenticated) that clients of
-/// `service` belong to. A new client can evict clients from its own group and later groups, but never from earlier
-/// groups.
-const fn eviction_group(service: Service) -> usize {
-    match service {
-        Service::Rpc | Service::Http => 0,
-        Service::Metrics => 1,
-        Service::Dns => 2,
+/// A class of unauthenticated clients with its own connection limit, in order of decreasing priority. A new client can
+/// evict clients from its own group and later groups, but never from earlier groups.
+#[derive(Debug, Clone, Copy)]
+enum EvictionGroup {
+    /// RPC and HTTP clients.
+    Api,
+    Metrics,
+    Dns,
+}
+
+impl EvictionGroup {
+    const COUNT: usize = 3;
+
+    const fn of(service: Service) -> Self {
+        match service {
+            Service::Rpc | Service::Http => Self::Api,
+            Service::Metrics => Self::Metrics,
+            Service::Dns => Self::Dns,
+        }
+    }
+
+    const fn index(self) -> usize {
+        self as usize
     }
 }

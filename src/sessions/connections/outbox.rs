@@ -6,8 +6,8 @@
 //! caller. When the socket accepts only part of a record, the remainder is copied into the outbox so that the shared
 //! record can be dropped.
 //!
-//! A large response is produced incrementally, each part after the previous parts have been sent. A gap holds the
-//! response's position in the queue until then, and anything queued later waits behind the gap.
+//! A large response is produced incrementally, each part after the previous parts have been sent. A *placeholder* holds
+//! the response's position in the queue until then, and anything queued later waits behind the placeholder.
 //!
 //! An empty outbox owns no heap memory: its queue and buffer return to the pools in [`SharedOutboxState`].
 
@@ -66,8 +66,11 @@ enum OutboxItem {
     Owned(usize),
     /// Like `Owned`, but the bytes are the remainder of a partially sent record.
     RecordTail(usize),
-    /// A shared response part, and the number of its bytes already sent.
-    SharedPart(UsageGuard<u8>, usize),
+    /// A shared response part, of which the first `sent_offset` bytes have been written.
+    SharedPart {
+        part: UsageGuard<u8>,
+        sent_offset: usize,
+    },
     /// Consecutive records in the shared record log.
     Records(RecordRun),
 }
@@ -75,9 +78,9 @@ enum OutboxItem {
 /// The queue position reserved for the rest of an incomplete response.
 #[derive(Debug, Clone, Copy)]
 struct ResponsePlaceholder {
-    /// Number of items before the gap.
+    /// Number of items before the placeholder.
     index: usize,
-    /// Number of bytes queued behind the gap, which cannot be sent yet.
+    /// Number of bytes queued behind the placeholder, which cannot be sent yet.
     blocked_bytes: usize,
 }
 
@@ -88,14 +91,15 @@ pub struct GatherBuffer {
     /// The run that the buffer was filled from, if the contents are exactly one run.
     source_run: Option<RecordRun>,
     /// The size limit in effect when the buffer was filled. A client with a higher limit refills the buffer.
-    limit: usize,
+    gather_limit: usize,
 }
 
-/// The output queued for one client.
+/// The output queued for one client. The queue exists only while there is output, so that an idle client costs one
+/// pointer.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox(Option<Box<OutboxQueue>>);
 
-/// The contents of a nonempty outbox.
+/// The contents of a nonempty outbox: the items in sending order, and the bytes that the owned items refer to.
 #[derive(Debug, Default)]
 struct OutboxQueue {
     items: VecDeque<OutboxItem>,
@@ -119,7 +123,7 @@ impl OutboxQueue {
                 .map_or(0, |placeholder| placeholder.blocked_bytes)
     }
 
-    /// Adds response data at the gap, or at the end of the queue if there is no gap.
+    /// Adds response data at the placeholder, or at the end of the queue if there is no placeholder.
     fn insert_response(&mut self, item: OutboxItem) {
         match &mut self.placeholder {
             None => self.items.push_back(item),
@@ -144,7 +148,7 @@ impl OutboxQueue {
             .map_or(self.items.len(), |placeholder| placeholder.index)
     }
 
-    /// Removes the first item, keeping the gap's index in step.
+    /// Removes the first item, keeping the placeholder's index in step.
     #[inline]
     fn pop_front(&mut self) {
         self.items.pop_front();
@@ -169,18 +173,18 @@ impl OutboxQueue {
         }
     }
 
-    /// Removes up to `count` sendable bytes from the front, releasing the records that have been sent completely.
+    /// Removes up to `len` sendable bytes from the front, releasing the records that have been sent completely.
     #[inline]
-    fn consume(&mut self, count: usize, log: &mut RecordLog) {
-        let mut count = count.min(self.sendable_bytes());
-        self.unsent_bytes -= count;
-        self.last_write_len = count;
-        while count > 0
+    fn consume(&mut self, len: usize, log: &mut RecordLog) {
+        let mut len = len.min(self.sendable_bytes());
+        self.unsent_bytes -= len;
+        self.last_write_len = len;
+        while len > 0
             && let Some(item) = self.items.front_mut()
         {
             let item_len = match item {
                 OutboxItem::Owned(item_len) | OutboxItem::RecordTail(item_len) => {
-                    let consumed = count.min(*item_len);
+                    let consumed = len.min(*item_len);
                     *item_len -= consumed;
                     self.sent_offset += consumed;
                     if *item_len > 0 {
@@ -188,43 +192,43 @@ impl OutboxQueue {
                     }
                     consumed
                 }
-                OutboxItem::SharedPart(part, sent_offset) => {
+                OutboxItem::SharedPart { part, sent_offset } => {
                     let remaining = part.len() - *sent_offset;
-                    if remaining > count {
-                        *sent_offset += count;
+                    if remaining > len {
+                        *sent_offset += len;
                         return;
                     }
                     remaining
                 }
                 OutboxItem::Records(run) => {
                     let run = *run;
-                    if run.bytes > count {
+                    if run.encoded_len > len {
                         self.pop_front();
-                        return self.consume_records(run, count, log);
+                        return self.consume_records(run, len, log);
                     }
                     log.release(run.first_position, run.count);
-                    run.bytes
+                    run.encoded_len
                 }
             };
-            count -= item_len;
+            len -= item_len;
             self.pop_front();
         }
     }
 
-    /// Consumes the first `count` bytes of a run, where `count` is less than the run's length. The remainder of a partially sent
-    /// record is copied into the outbox's own buffer.
-    fn consume_records(&mut self, mut run: RecordRun, mut count: usize, log: &mut RecordLog) {
-        let (start_number, mut tail) = (run.first_position, Vec::new());
-        while count > 0 {
+    /// Consumes the first `len` bytes of a run, where `len` is less than the run's length. The remainder of a partially
+    /// sent record is copied into the outbox's own buffer.
+    fn consume_records(&mut self, mut run: RecordRun, mut len: usize, log: &mut RecordLog) {
+        let (start_position, mut tail) = (run.first_position, Vec::new());
+        while len > 0 {
             let record_len = log.first_record_len(&run);
-            if record_len > count {
+            if record_len > len {
                 log.gather(&RecordRun { count: 1, ..run }, usize::MAX, &mut tail);
-                tail.drain(..count);
+                tail.drain(..len);
             }
-            count = count.saturating_sub(record_len);
+            len = len.saturating_sub(record_len);
             run.advance(record_len);
         }
-        log.release(start_number, (run.first_position - start_number) as u32);
+        log.release(start_position, (run.first_position - start_position) as u32);
         if run.count > 0 {
             self.push_front(OutboxItem::Records(run));
         }
@@ -251,8 +255,8 @@ impl OutboxQueue {
                 }
                 // Copy the rest of the part even beyond the limit. The next write then starts at a part boundary,
                 // where it can borrow the bytes instead of copying them.
-                OutboxItem::SharedPart(part, sent_len) => {
-                    out.extend_from_slice(part.get(*sent_len..).unwrap_or_default());
+                OutboxItem::SharedPart { part, sent_offset } => {
+                    out.extend_from_slice(part.get(*sent_offset..).unwrap_or_default());
                 }
                 OutboxItem::Records(run) => log.gather(run, limit, out),
             }
@@ -273,8 +277,9 @@ impl Outbox {
 
     /// Whether the outbox holds an unsent or incomplete response.
     pub(super) fn has_response(&self) -> bool {
-        let is_response =
-            |item: &OutboxItem| matches!(item, OutboxItem::Owned(_) | OutboxItem::SharedPart(..));
+        let is_response = |item: &OutboxItem| {
+            matches!(item, OutboxItem::Owned(_) | OutboxItem::SharedPart { .. })
+        };
         self.0
             .as_ref()
             .is_some_and(|queue| queue.placeholder.is_some() || queue.items.iter().any(is_response))
@@ -301,18 +306,18 @@ impl Outbox {
         shared: &mut SharedOutboxState,
         mutation: impl FnOnce(&mut OutboxQueue, &mut SharedOutboxState) -> R,
     ) -> R {
-        let memory_before = self.memory_usage();
+        let usage_before = self.memory_usage();
         let queue = self.0.get_or_insert_with(|| shared.queue_pool.take());
-        let result = mutation(queue, shared);
-        self.compact_and_account(shared, memory_before);
-        result
+        let output = mutation(queue, shared);
+        self.compact_and_account(shared, usage_before);
+        output
     }
 
-    /// Releases what the queue no longer needs, and updates the shared memory accounting, given the usage `before`
-    /// the change. This is separate from [`with_queue`](Self::with_queue) to reduce code size, because `with_queue` is
+    /// Releases what the queue no longer needs, and updates the shared memory accounting, given the usage before the
+    /// change. This is separate from [`with_queue`](Self::with_queue) to reduce code size, because `with_queue` is
     /// monomorphized dozens of times.
     #[inline(never)]
-    fn compact_and_account(&mut self, shared: &mut SharedOutboxState, before: MemoryUsage) {
+    fn compact_and_account(&mut self, shared: &mut SharedOutboxState, usage_before: MemoryUsage) {
         let Some(queue) = &mut self.0 else { return };
         if queue.sent_offset == queue.buffer.len() {
             queue.sent_offset = 0;
@@ -331,10 +336,11 @@ impl Outbox {
             queue.last_write_len = 0;
             shared.recycle_queue(queue);
         }
-        let (after, usage) = (self.memory_usage(), &mut shared.usage);
-        usage.response_bytes = usage.response_bytes + after.response_bytes - before.response_bytes;
-        usage.reference_bytes =
-            usage.reference_bytes + after.reference_bytes - before.reference_bytes;
+        let (usage_after, total_usage) = (self.memory_usage(), &mut shared.usage);
+        total_usage.response_bytes =
+            total_usage.response_bytes + usage_after.response_bytes - usage_before.response_bytes;
+        total_usage.reference_bytes = total_usage.reference_bytes + usage_after.reference_bytes
+            - usage_before.reference_bytes;
     }
 
     /// Appends bytes to the outbox's own buffer.
@@ -348,7 +354,7 @@ impl Outbox {
                 queue.buffer = shared.buffer_pool.take();
             }
             let old_len = queue.buffer.len();
-            let result = write_bytes(&mut queue.buffer);
+            let output = write_bytes(&mut queue.buffer);
             let added_len = queue.buffer.len() - old_len;
             queue.unsent_bytes += added_len;
             match queue.item_before_insertion_point() {
@@ -356,7 +362,7 @@ impl Outbox {
                 _ if added_len > 0 => queue.insert_response(OutboxItem::Owned(added_len)),
                 _ => {}
             }
-            result
+            output
         })
     }
 
@@ -369,7 +375,10 @@ impl Outbox {
         self.with_queue(shared, |queue, _| {
             queue.unsent_bytes += part.len();
             if !part.is_empty() {
-                queue.insert_response(OutboxItem::SharedPart(UsageGuard::new(part), 0));
+                queue.insert_response(OutboxItem::SharedPart {
+                    part: UsageGuard::new(part),
+                    sent_offset: 0,
+                });
             }
         });
     }
@@ -391,13 +400,14 @@ impl Outbox {
     /// Appends a run of records, which must already have been [acquired](RecordLog::acquire_pending) for this outbox.
     pub(super) fn push_run(&mut self, shared: &mut SharedOutboxState, run: RecordRun) {
         self.with_queue(shared, |queue, _| {
-            queue.unsent_bytes += run.bytes;
-            // Runs must not be merged across the gap, because the rest of the response goes between them.
-            let is_first_after_gap = queue.placeholder.as_mut().is_some_and(|placeholder| {
-                placeholder.blocked_bytes += run.bytes;
-                placeholder.index == queue.items.len()
-            });
-            if !is_first_after_gap
+            queue.unsent_bytes += run.encoded_len;
+            // Runs must not be merged across the placeholder, because the rest of the response goes between them.
+            let is_first_after_placeholder =
+                queue.placeholder.as_mut().is_some_and(|placeholder| {
+                    placeholder.blocked_bytes += run.encoded_len;
+                    placeholder.index == queue.items.len()
+                });
+            if !is_first_after_placeholder
                 && let Some(OutboxItem::Records(last)) = queue.items.back_mut()
                 && last.try_merge(&run)
             {
@@ -427,10 +437,10 @@ impl Outbox {
                     .get(queue.sent_offset..queue.sent_offset + item_len);
                 return unsent.unwrap_or_default();
             }
-            Some(OutboxItem::SharedPart(part, sent_len))
-                if is_only_item || part.len() - sent_len >= BORROWED_BYTES_MIN =>
+            Some(OutboxItem::SharedPart { part, sent_offset })
+                if is_only_item || part.len() - sent_offset >= BORROWED_BYTES_MIN =>
             {
-                return part.get(*sent_len..).unwrap_or_default();
+                return part.get(*sent_offset..).unwrap_or_default();
             }
             Some(OutboxItem::Records(run)) if is_only_item => Some(*run),
             _ => None,
@@ -438,18 +448,19 @@ impl Outbox {
         // During fan-out, many clients have the same single run queued, so the gathered bytes are reused.
         if sole_run.is_none()
             || gather_buffer.source_run != sole_run
-            || gather_buffer.limit < queue.gather_limit()
+            || gather_buffer.gather_limit < queue.gather_limit()
         {
             queue.gather(log, &mut gather_buffer.bytes);
-            (gather_buffer.source_run, gather_buffer.limit) = (sole_run, queue.gather_limit());
+            (gather_buffer.source_run, gather_buffer.gather_limit) =
+                (sole_run, queue.gather_limit());
         }
         &gather_buffer.bytes
     }
 
-    /// Removes the first `count` bytes after they have been written.
-    pub(super) fn consume(&mut self, shared: &mut SharedOutboxState, count: usize) {
+    /// Removes the first `len` bytes after they have been written.
+    pub(super) fn consume(&mut self, shared: &mut SharedOutboxState, len: usize) {
         self.with_queue(shared, |queue, shared| {
-            queue.consume(count, &mut shared.log);
+            queue.consume(len, &mut shared.log);
         });
     }
 
@@ -459,38 +470,38 @@ impl Outbox {
         self.consume(shared, usize::MAX);
     }
 
-    /// Drops references to all records numbered below `cutoff`. Calls `on_evicted` with the `Seq` and the number of
+    /// Drops references to all records before `cutoff_position`. Calls `on_evicted` with the `Seq` and the number of
     /// dropped records for each affected run.
     pub(super) fn evict_records_before(
         &mut self,
         shared: &mut SharedOutboxState,
-        cutoff: u64,
+        cutoff_position: u64,
         mut on_evicted: impl FnMut(u64, u32),
     ) {
         self.with_queue(shared, |queue, SharedOutboxState { log, .. }| {
             let (unsent_bytes, placeholder) = (&mut queue.unsent_bytes, &mut queue.placeholder);
-            let mut position = 0;
-            let gap_index = placeholder.map_or(0, |placeholder| placeholder.index);
+            let mut visited_count = 0;
+            let placeholder_index = placeholder.map_or(0, |placeholder| placeholder.index);
             queue.items.retain_mut(|item| {
-                position += 1;
+                visited_count += 1;
                 let OutboxItem::Records(run) = item else {
                     return true;
                 };
-                let (start_number, bytes_before) = (run.first_position, run.bytes);
-                while run.count > 0 && run.first_position < cutoff {
+                let (start_position, len_before) = (run.first_position, run.encoded_len);
+                while run.count > 0 && run.first_position < cutoff_position {
                     run.advance(log.first_record_len(run));
                 }
-                let evicted_count = (run.first_position - start_number) as u32;
+                let evicted_count = (run.first_position - start_position) as u32;
                 if evicted_count > 0 {
-                    *unsent_bytes -= bytes_before - run.bytes;
-                    log.release(start_number, evicted_count);
+                    *unsent_bytes -= len_before - run.encoded_len;
+                    log.release(start_position, evicted_count);
                     on_evicted(run.fields.seq, evicted_count);
                 }
                 if let Some(placeholder) = placeholder {
-                    // Evicted bytes behind the gap no longer count as blocked. Removing an item before the gap moves
-                    // the gap forward.
-                    if position > gap_index {
-                        placeholder.blocked_bytes -= bytes_before - run.bytes;
+                    // Evicted bytes behind the placeholder no longer count as blocked. Removing an item before the
+                    // placeholder moves the placeholder forward.
+                    if visited_count > placeholder_index {
+                        placeholder.blocked_bytes -= len_before - run.encoded_len;
                     } else {
                         placeholder.index -= usize::from(run.count == 0);
                     }
@@ -505,14 +516,14 @@ impl Outbox {
 }
 
 /// Buffers larger than this many bytes are freed instead of pooled. The limit is high enough to pool the buffer for a
-/// list of 1,000 members, because allocating that much fresh memory for each response takes longer than copying the
+/// list of 1,000 members, because allocating that much new memory for each response takes longer than copying the
 /// data.
 const POOLED_BUFFER_BYTES_MAX: usize = 512 * 1024;
 /// Queues with a larger capacity are freed instead of pooled.
 const POOLED_QUEUE_CAPACITY_MAX: usize = 32;
 
-/// State shared by all outboxes: the record log, and pools of buffers and queues that make fan-out to thousands of clients
-/// allocation-free.
+/// State shared by all outboxes: the record log, and pools of buffers and queues that make fan-out to thousands of
+/// clients allocation-free.
 #[derive(Debug, Default)]
 pub(super) struct SharedOutboxState {
     pub(super) log: RecordLog,
@@ -522,24 +533,24 @@ pub(super) struct SharedOutboxState {
     pub(super) usage: MemoryUsage,
     /// Total size of the shared response parts queued for clients, in bytes.
     pub(super) part_bytes: Arc<AtomicUsize>,
-    /// Size of the member list snapshots that responses are being built from, in bytes.
+    /// Size of the member snapshots that responses are being built from, in bytes.
     pub(super) member_snapshot_bytes: Arc<AtomicUsize>,
 }
 
 impl SharedOutboxState {
     fn recycle_buffer(&mut self, mut buffer: Vec<u8>) {
         buffer.clear();
-        let bytes = buffer.capacity();
-        if (1..=POOLED_BUFFER_BYTES_MAX).contains(&bytes) {
-            self.buffer_pool.put(buffer, bytes);
+        let buffer_bytes = buffer.capacity();
+        if (1..=POOLED_BUFFER_BYTES_MAX).contains(&buffer_bytes) {
+            self.buffer_pool.put(buffer, buffer_bytes);
         }
     }
 
     fn recycle_queue(&mut self, queue: Box<OutboxQueue>) {
         let item_capacity = queue.items.capacity();
         if item_capacity <= POOLED_QUEUE_CAPACITY_MAX {
-            let bytes = size_of::<OutboxQueue>() + item_capacity * RUN_REFERENCE_BYTES;
-            self.queue_pool.put(queue, bytes);
+            let queue_bytes = size_of::<OutboxQueue>() + item_capacity * RUN_REFERENCE_BYTES;
+            self.queue_pool.put(queue, queue_bytes);
         }
     }
 

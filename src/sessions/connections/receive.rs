@@ -1,7 +1,10 @@
 //! The receive side of client connections: read backpressure, request scheduling and buffering of unprocessed input.
 //!
-//! Input is normally processed in place in the event loop's read buffer. Only incomplete frames and deferred requests are copied
-//! into a client's inbox.
+//! Input is normally processed in place in the event loop's read buffer. Only incomplete frames and deferred requests
+//! are copied into a client's inbox.
+//!
+//! A client with work to do is *scheduled* in one of two queues: the ready queue, or the lower-priority slow queue if
+//! its next request is expensive.
 
 use std::borrow::Cow;
 use std::time::Instant;
@@ -28,9 +31,9 @@ impl Connections {
 
     /// Whether a client's requests can be executed immediately, without going through a scheduling queue.
     pub(crate) fn can_execute(&self, id: SessionId) -> bool {
-        let high_water = self.outbox_high_water_bytes();
+        let high_water_bytes = self.outbox_high_water_bytes();
         self.get(id)
-            .is_some_and(|session| !session.is_scheduled && session.can_execute(high_water))
+            .is_some_and(|session| !session.is_scheduled && session.can_execute(high_water_bytes))
     }
 
     /// Whether the client's socket should be read. That is the case in three situations:
@@ -46,25 +49,25 @@ impl Connections {
         })
     }
 
-    /// Returns the client's buffered input followed by `bytes`, or `None` if the client no longer accepts requests. Call
-    /// [`buffer_unprocessed`](Self::buffer_unprocessed) after processing the input.
+    /// Returns the client's buffered input followed by `received`, or `None` if the client no longer accepts requests.
+    /// Call [`buffer_unprocessed`](Self::buffer_unprocessed) after processing the input.
     pub(crate) fn take_input<'a>(
         &mut self,
         now: Instant,
         id: SessionId,
-        bytes: &'a [u8],
+        received: &'a [u8],
     ) -> Option<Cow<'a, [u8]>> {
         self.now = now;
         let session = self.get_mut(id).filter(|session| session.is_open())?;
         if session.inbox.is_empty() {
-            return Some(bytes.into());
+            return Some(received.into());
         }
         let mut inbox = std::mem::take(&mut session.inbox);
-        inbox.extend_from_slice(bytes);
+        inbox.extend_from_slice(received);
         Some(inbox.into())
     }
 
-    /// Buffers the input that remains after the first `consumed` bytes. `external_bytes` is the amount of request
+    /// Buffers the input that remains after the first `consumed_len` bytes. `external_bytes` is the amount of request
     /// data held outside the inbox, such as a partial HTTP body, which also counts against the memory budget.
     ///
     /// If the client has reached end of stream and nothing is in progress, closes the connection instead.
@@ -72,18 +75,18 @@ impl Connections {
         &mut self,
         id: SessionId,
         input: Cow<'_, [u8]>,
-        consumed: usize,
+        consumed_len: usize,
         external_bytes: usize,
     ) {
         self.close_if_eof(id);
-        if consumed < input.len()
+        if consumed_len < input.len()
             && let Some(session) = self.get_mut(id)
             && session.is_open()
         {
             session.inbox = match input {
-                Cow::Borrowed(bytes) => bytes.get(consumed..).unwrap_or_default().to_vec(),
+                Cow::Borrowed(bytes) => bytes.get(consumed_len..).unwrap_or_default().to_vec(),
                 Cow::Owned(mut bytes) => {
-                    bytes.drain(..consumed);
+                    bytes.drain(..consumed_len);
                     bytes
                 }
             };
@@ -108,21 +111,21 @@ impl Connections {
         id: SessionId,
         input: &[u8],
     ) -> Result<Option<usize>, FrameTooLong> {
-        let limit = self.config.request_bytes_max;
+        let frame_bytes_max = self.config.request_bytes_max;
         let Some(session) = self.get_mut(id).filter(|_| !input.is_empty()) else {
             return Ok(None);
         };
-        let limit = match session.auth_state {
-            AuthState::Authenticated => limit,
+        let frame_bytes_max = match session.auth_state {
+            AuthState::Authenticated => frame_bytes_max,
             AuthState::AwaitingHandshake | AuthState::AwaitingAuth => {
-                limit.min(UNAUTHENTICATED_FRAME_BYTES_MAX)
+                frame_bytes_max.min(UNAUTHENTICATED_FRAME_BYTES_MAX)
             }
         };
         // Resume scanning where the previous call stopped, so that a frame is scanned only once.
         let mut scanner = session
             .scanner
             .take()
-            .unwrap_or_else(|| FrameScanner::new(limit));
+            .unwrap_or_else(|| FrameScanner::new(frame_bytes_max));
         let frame_len = scanner.scan(input)?;
         session.scanner = frame_len.is_none().then_some(scanner);
         Ok(frame_len)
@@ -172,28 +175,28 @@ impl Connections {
         }
     }
 
-    /// Queues the client for [`pop_ready`](Self::pop_ready).
+    /// Appends the client to the ready queue, unless it is already scheduled.
     pub(crate) fn mark_ready(&mut self, id: SessionId) {
-        if self.mark_scheduled(id) {
+        if self.try_mark_scheduled(id) {
             self.ready_queue.push_back(id);
         }
     }
 
-    /// Queues a client whose next request is expensive for [`pop_slow`](Self::pop_slow).
+    /// Appends a client whose next request is expensive to the slow queue, unless it is already scheduled.
     pub(crate) fn push_slow(&mut self, id: SessionId) {
-        if self.mark_scheduled(id) {
+        if self.try_mark_scheduled(id) {
             self.slow_queue.push_back(id);
         }
     }
 
     /// Marks a client as scheduled. Returns `false` if it was already in a scheduling queue or has disconnected.
-    fn mark_scheduled(&mut self, id: SessionId) -> bool {
+    fn try_mark_scheduled(&mut self, id: SessionId) -> bool {
         let session = self.get_mut(id);
         session.is_some_and(|session| !std::mem::replace(&mut session.is_scheduled, true))
     }
 
     /// Marks a client as no longer in a scheduling queue. Returns whether it is still connected.
-    fn mark_unscheduled(&mut self, id: SessionId) -> bool {
+    fn try_mark_unscheduled(&mut self, id: SessionId) -> bool {
         let Some(session) = self.get_mut(id) else {
             return false;
         };
@@ -208,10 +211,10 @@ impl Connections {
         self.ready_queue.len()
     }
 
-    /// Pops the next client from the ready queue.
+    /// Pops the next client from the ready queue, skipping clients that have disconnected.
     pub(crate) fn pop_ready(&mut self) -> Option<SessionId> {
         while let Some(id) = self.ready_queue.pop_front() {
-            if self.mark_unscheduled(id) {
+            if self.try_mark_unscheduled(id) {
                 return Some(id);
             }
         }
@@ -226,7 +229,7 @@ impl Connections {
     /// Pops the next client with an expensive request.
     pub(crate) fn pop_slow(&mut self) -> Option<SessionId> {
         while let Some(id) = self.slow_queue.pop_front() {
-            if self.mark_unscheduled(id) {
+            if self.try_mark_unscheduled(id) {
                 return Some(id);
             }
         }

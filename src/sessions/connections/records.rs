@@ -1,21 +1,22 @@
 //! The record log: a shared, reference-counted log of the messages sent to subscribers.
 //!
-//! A record is a stream event, a monitor's log line, or a query response for the client that issued the query. Each
+//! A record is a stream event, a monitor's log line, or a query reply for the client that issued the query. Each
 //! record is encoded once and appended to the log. A subscriber's [outbox](super::outbox) holds [`RecordRun`]s,
 //! which reference consecutive records and supply the per-subscriber `Seq` and query IDs. A delivery therefore costs
 //! at most one reference, and consecutive records share a reference. A client that never reads uses a few hundred
 //! bytes of its own, however much is queued for it.
 //!
 //! A record is dropped along with its last reference. Under memory pressure the oldest records are evicted first,
-//! and clients that have not reached them lose them ([`RecordLog::eviction_cutoff`]).
+//! and clients that have not read that far never receive them ([`RecordLog::eviction_cutoff`]).
 //!
-//! A record is *fresh* from when it is appended until it has been offered to every subscriber (the *fan-out*).
-//! Records with the same subscribers are fanned out as a batch, so a burst costs each subscriber a single reference.
+//! A record is *pending* from when it is appended until every subscriber has had the chance to reference it (the
+//! *fan-out*). Records with the same subscribers are fanned out as a batch, so a burst costs each subscriber a single
+//! reference.
 //!
 //! Invariants:
-//! - A record's `ref_count` is the number of outboxes whose runs reference it, plus one while it is fresh. No run
+//! - A record's `ref_count` is the number of outboxes whose runs reference it, plus one while it is pending. No run
 //!   references a dropped record.
-//! - The runs in an outbox are sorted by record number and do not overlap.
+//! - The runs in an outbox are sorted by log position and do not overlap.
 
 use std::collections::VecDeque;
 
@@ -45,7 +46,7 @@ pub(super) struct RecordRun {
     /// Per-subscriber fields of the first record.
     pub(super) fields: SubscriberFields,
     /// Total length of the records, in bytes.
-    pub(super) bytes: usize,
+    pub(super) encoded_len: usize,
 }
 
 impl RecordRun {
@@ -57,7 +58,7 @@ impl RecordRun {
             && next.fields.query_id == self.fields.query_id.map(|id| id + count);
         if is_contiguous {
             self.count += next.count;
-            self.bytes += next.bytes;
+            self.encoded_len += next.encoded_len;
         }
         is_contiguous
     }
@@ -66,7 +67,7 @@ impl RecordRun {
     pub(super) fn advance(&mut self, record_len: usize) {
         self.first_position += 1;
         self.count -= 1;
-        self.bytes -= record_len;
+        self.encoded_len -= record_len;
         self.fields.query_id = self.fields.query_id.map(|id| id + 1);
     }
 }
@@ -115,7 +116,8 @@ struct PendingBatch {
     ref_count: u32,
 }
 
-/// The shared log of records.
+/// A FIFO log of reference-counted records, addressed by position. A dropped record frees its body immediately, but
+/// keeps its slot until all older records are dropped too, so that positions stay stable.
 #[derive(Debug, Default)]
 pub(super) struct RecordLog {
     records: VecDeque<SharedRecord>,
@@ -151,7 +153,7 @@ impl RecordLog {
         self.pending_batch.count
     }
 
-    /// Appends a fresh record.
+    /// Appends a pending record.
     pub(super) fn append(&mut self, body: &[u8], query_id_offset: Option<usize>) {
         let mut buffer = self.buffer_pool.take();
         buffer.extend_from_slice(body);
@@ -167,7 +169,7 @@ impl RecordLog {
         self.pending_batch.body_bytes += body.len();
     }
 
-    /// Takes a reference, on behalf of one outbox, to as many fresh records as fit in `available_bytes`. Returns the
+    /// Takes a reference, on behalf of one outbox, to as many pending records as fit in `available_bytes`. Returns the
     /// run of those records, which may be empty.
     pub(super) fn acquire_pending(
         &mut self,
@@ -177,45 +179,45 @@ impl RecordLog {
         let PendingBatch {
             count, body_bytes, ..
         } = self.pending_batch;
-        let start = self.records.len() - count as usize;
+        let start_index = self.records.len() - count as usize;
         let mut run = RecordRun {
-            first_position: self.first_position + start as u64,
+            first_position: self.first_position + start_index as u64,
             count,
             fields,
-            bytes: count as usize * success_header_len(fields.seq) + body_bytes,
+            encoded_len: count as usize * success_header_len(fields.seq) + body_bytes,
         };
         // A query is never batched with other records, so at most one placeholder byte is replaced by an ID.
-        run.bytes += fields.query_id.map_or(0, |id| uint_len(id) - 1);
-        if run.bytes <= available_bytes {
+        run.encoded_len += fields.query_id.map_or(0, |id| uint_len(id) - 1);
+        if run.encoded_len <= available_bytes {
             self.pending_batch.ref_count += 1;
             return run;
         }
         // The whole batch does not fit, so reference individual records until the outbox is full.
-        (run.count, run.bytes) = (0, 0);
-        for record in self.records.range_mut(start..) {
+        (run.count, run.encoded_len) = (0, 0);
+        for record in self.records.range_mut(start_index..) {
             let record_len = record.encoded_len(fields);
-            if run.bytes + record_len > available_bytes {
+            if run.encoded_len + record_len > available_bytes {
                 break;
             }
             record.ref_count += 1;
             run.count += 1;
-            run.bytes += record_len;
+            run.encoded_len += record_len;
         }
         run
     }
 
-    /// Completes the fan-out of the fresh records, dropping any that no outbox references.
+    /// Completes the fan-out of the pending records, dropping any that no outbox references.
     pub(super) fn finish_fan_out(&mut self) {
         let PendingBatch {
             count, ref_count, ..
         } = std::mem::take(&mut self.pending_batch);
-        let start = self.records.len() - count as usize;
-        for record in self.records.range_mut(start..) {
+        let start_index = self.records.len() - count as usize;
+        for record in self.records.range_mut(start_index..) {
             record.ref_count += ref_count;
         }
-        // Release the reference that each record held while it was fresh.
-        self.release(self.first_position + start as u64, count);
-        // Records without subscribers were never referenced, so their numbers can be used again.
+        // Release the reference that each record held while it was pending.
+        self.release(self.first_position + start_index as u64, count);
+        // Records without subscribers were never referenced, so their positions can be used again.
         for _ in 0..count {
             if self.records.back().is_some_and(|last| last.ref_count == 0) {
                 self.records.pop_back();
@@ -223,16 +225,19 @@ impl RecordLog {
         }
     }
 
-    /// Converts a record number to an index into `records`.
-    fn index_of(&self, number: u64) -> usize {
-        (number - self.first_position) as usize
+    /// Converts a log position to an index into `records`.
+    fn index_of(&self, position: u64) -> usize {
+        (position - self.first_position) as usize
     }
 
     /// Releases one reference to each of `count` consecutive records, starting at `first_position`. Records without
     /// references are dropped.
     pub(super) fn release(&mut self, first_position: u64, count: u32) {
-        let start = self.index_of(first_position);
-        for record in self.records.range_mut(start..start + count as usize) {
+        let start_index = self.index_of(first_position);
+        for record in self
+            .records
+            .range_mut(start_index..start_index + count as usize)
+        {
             record.ref_count -= 1;
             if record.ref_count == 0 {
                 let mut body = std::mem::take(&mut record.body);
@@ -260,8 +265,11 @@ impl RecordLog {
 
     /// Encodes the records of a run into `out`, stopping once `out` has at least `target_len` bytes.
     pub(super) fn gather(&self, run: &RecordRun, target_len: usize, out: &mut Vec<u8>) {
-        let (start, mut fields) = (self.index_of(run.first_position), run.fields);
-        for record in self.records.range(start..start + run.count as usize) {
+        let (start_index, mut fields) = (self.index_of(run.first_position), run.fields);
+        for record in self
+            .records
+            .range(start_index..start_index + run.count as usize)
+        {
             if out.len() >= target_len {
                 return;
             }
@@ -276,7 +284,7 @@ impl RecordLog {
         record.map_or(0, |record| record.encoded_len(run.fields))
     }
 
-    /// Returns the record number below which all records must be evicted to free `bytes_to_free`. Each dropped
+    /// Returns the log position before which all records must be evicted to free `bytes_to_free`. Each dropped
     /// reference frees another `reference_bytes`. The newest record is always kept.
     pub(super) fn eviction_cutoff(&self, bytes_to_free: usize, reference_bytes: usize) -> u64 {
         let (mut cutoff, mut freed_bytes) = (self.first_position, 0);

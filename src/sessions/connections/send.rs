@@ -2,9 +2,10 @@
 //!
 //! If a client publishes events faster than a subscriber can read them, the subscriber's outbox overflows and loses
 //! records even though the subscriber is reading at full speed. Publishers are therefore paused while a subscriber
-//! is [lagging](lag_threshold_bytes) *and still reading*. A subscriber that reads less than [`PROGRESS_BYTES_MIN`] within
-//! [`SUBSCRIBER_STALL_TIMEOUT`] is considered stalled, and applies no backpressure until it has caught up. At worst, a slow
-//! subscriber can delay publishers by one [`SUBSCRIBER_STALL_TIMEOUT`] period or throttle them to that minimum rate.
+//! is [lagging](lag_threshold_bytes) *and still reading*. A subscriber that reads less than [`PROGRESS_BYTES_MIN`]
+//! within [`SUBSCRIBER_STALL_TIMEOUT`] is considered stalled, and applies no backpressure until it has caught up. At
+//! worst, a slow subscriber can delay publishers by one [`SUBSCRIBER_STALL_TIMEOUT`] period or throttle them to that
+//! minimum rate.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,15 +18,20 @@ use super::memory_accounting::{AccountedSlice, SharedResponsePart};
 use super::outbox::{GatherBuffer, MemoryUsage, RUN_REFERENCE_BYTES};
 use super::records::SubscriberFields;
 use super::session::{RequestId, SubscriberPace};
-use super::{ConnectionTimer, Connections, OUTBOX_HIGH_WATER_BYTES, PauseReason, SessionId};
+use super::{
+    ConnectionTimer, Connections, OUTBOX_HIGH_WATER_BYTES, PauseReason, SessionId,
+    StallScanCooldown,
+};
 use crate::util::sort;
 use crate::wire::rpc_encode::{push_error_header, push_success_header};
 
 /// How long a lagging subscriber may go without progress before it is considered stalled.
 const SUBSCRIBER_STALL_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a client may leave responses unread or a large request incomplete before it can be closed to free memory.
+const CLIENT_STALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// A client that stops sending with more than this many request bytes buffered is closed when other clients need the
 /// memory. The limit exceeds the largest event, so a single event never triggers it.
-const LARGE_REQUEST_BYTES: usize = 16 * 1024;
+const STALLED_REQUEST_BYTES_MAX: usize = 16 * 1024;
 /// Minimum number of bytes that a subscriber must read within [`SUBSCRIBER_STALL_TIMEOUT`] to count as making progress.
 const PROGRESS_BYTES_MIN: usize = 32 * 1024;
 /// Upper bound on the outbox size at which a subscriber counts as lagging.
@@ -49,12 +55,12 @@ impl Connections {
         }
     }
 
-    /// Returns the next client that needs to be flushed or closed. Clients with responses take priority and are returned in FIFO
-    /// order.
+    /// Returns the next client that needs to be flushed or closed. Clients with responses take priority and are
+    /// returned in FIFO order.
     pub fn poll_flush(&mut self) -> Option<SessionId> {
         loop {
-            let next = self.flush_queue.pop_front();
-            let id = next.or_else(|| self.subscriber_flush_queue.pop_front())?;
+            let responding_client = self.flush_queue.pop_front();
+            let id = responding_client.or_else(|| self.subscriber_flush_queue.pop_front())?;
             if let Some(session) = self.get_mut(id) {
                 session.needs_flush = false;
                 return Some(id);
@@ -111,7 +117,7 @@ impl Connections {
         });
     }
 
-    /// Queues one part of a response.
+    /// Queues one part of a large response, without copying the bytes.
     pub(crate) fn append_part(&mut self, id: SessionId, part: &SharedResponsePart) {
         self.schedule_flush(id);
         if let Some(session) = self.session_table.get_mut(id) {
@@ -124,7 +130,8 @@ impl Connections {
         }
     }
 
-    /// Sets whether the client's latest response has more parts to come. Records queue behind the response until it is complete.
+    /// Sets whether the client's latest response has more parts to come. Records queue behind the response until it is
+    /// complete.
     pub(crate) fn set_response_incomplete(&mut self, id: SessionId, is_incomplete: bool) {
         if let Some(session) = self.session_table.get_mut(id) {
             session
@@ -138,33 +145,33 @@ impl Connections {
         AccountedSlice::new(bytes, 0, &self.shared_outbox_state.part_bytes)
     }
 
-    /// Wraps a list that multiple responses are built from, so that it counts against the memory budget while in
-    /// use. `overhead_bytes` is the additional memory needed to build the responses.
+    /// Wraps a member snapshot that multiple responses are built from, so that it counts against the memory budget
+    /// while in use. `overhead_bytes` is the additional memory needed to build the responses.
     pub(crate) fn share_member_snapshot<T>(
         &self,
-        items: Vec<T>,
+        members: Vec<T>,
         overhead_bytes: usize,
     ) -> Arc<AccountedSlice<T>> {
         AccountedSlice::new(
-            items,
+            members,
             overhead_bytes,
             &self.shared_outbox_state.member_snapshot_bytes,
         )
     }
 
-    /// Stores a record (an encoded event, log line or query response) for later delivery to subscribers. For a
+    /// Stores a record (an encoded event, log line or query reply) for later delivery to subscribers. For a
     /// query, `query_id_offset` locates a one-byte placeholder for the query ID, which differs between clients.
-    pub(crate) fn add_record(&mut self, body: &[u8], query_id_offset: Option<usize>) {
+    pub(crate) fn append_record(&mut self, body: &[u8], query_id_offset: Option<usize>) {
         self.shared_outbox_state.log.append(body, query_id_offset);
     }
 
-    /// Number of records awaiting delivery.
+    /// Number of pending records: those stored but not yet fanned out to subscribers.
     pub(crate) const fn pending_record_count(&self) -> u32 {
         self.shared_outbox_state.log.pending_count()
     }
 
-    /// Queues as many of the new records as fit in a client's outbox. Returns the number queued, or `None` if the client has
-    /// disconnected. Call [`finish_fan_out`](Self::finish_fan_out) after the last client.
+    /// Queues as many of the pending records as fit in a client's outbox. Returns the number queued, or `None` if the
+    /// client has disconnected. Call [`finish_fan_out`](Self::finish_fan_out) after the last client.
     #[inline]
     pub(crate) fn deliver_records(
         &mut self,
@@ -205,7 +212,7 @@ impl Connections {
         Some(run.count)
     }
 
-    /// Completes a delivery, dropping any new records that no client received.
+    /// Completes the fan-out, dropping any pending records that no client received.
     pub(crate) fn finish_fan_out(&mut self) {
         self.shared_outbox_state.log.finish_fan_out();
     }
@@ -346,11 +353,10 @@ impl Connections {
             && self.memory_usage().total_bytes() + additional_bytes <= self.config.memory_bytes_max
     }
 
-    /// Accounts for data buffered outside a client's outbox, whose size has changed from `old_len` to `new_len`
-    /// bytes.
-    pub(crate) const fn account_external_bytes(&mut self, old_len: usize, new_len: usize) {
+    /// Accounts for data buffered outside a client's outbox, whose size has changed from `old_bytes` to `new_bytes`.
+    pub(crate) const fn account_external_bytes(&mut self, old_bytes: usize, new_bytes: usize) {
         let usage = &mut self.shared_outbox_state.usage;
-        usage.response_bytes = usage.response_bytes + new_len - old_len;
+        usage.response_bytes = usage.response_bytes + new_bytes - old_bytes;
     }
 
     /// Returns the total memory usage of client buffers.
@@ -359,24 +365,25 @@ impl Connections {
     }
 
     /// Whether there is memory for another response part. One part is always allowed, which guarantees progress.
-    pub(crate) fn has_memory_for_part(&self, bytes: usize) -> bool {
+    pub(crate) fn has_memory_for_part(&self, part_len: usize) -> bool {
         self.shared_outbox_state.part_bytes.load(Ordering::Relaxed) == 0
-            || self.responses_can_grow_by(bytes)
+            || self.responses_can_grow_by(part_len)
     }
 
-    /// Whether there is memory for another list snapshot. One snapshot is always allowed, which guarantees progress.
-    pub(crate) fn has_memory_for_list(&self, bytes: usize) -> bool {
+    /// Whether there is memory for another member snapshot. One snapshot is always allowed, which guarantees progress.
+    pub(crate) fn has_memory_for_member_snapshot(&self, snapshot_bytes: usize) -> bool {
         self.shared_outbox_state
             .member_snapshot_bytes
             .load(Ordering::Relaxed)
             == 0
-            || self.responses_can_grow_by(bytes)
+            || self.responses_can_grow_by(snapshot_bytes)
     }
 
-    /// Whether responses may grow by `bytes`. A quarter of the memory budget is reserved for records.
-    fn responses_can_grow_by(&self, bytes: usize) -> bool {
-        let budget = self.config.memory_bytes_max;
-        self.shared_outbox_state.response_bytes() + bytes <= budget - budget / 4
+    /// Whether responses may grow by `additional_bytes`. A quarter of the memory budget is reserved for records.
+    fn responses_can_grow_by(&self, additional_bytes: usize) -> bool {
+        let budget_bytes = self.config.memory_bytes_max;
+        self.shared_outbox_state.response_bytes() + additional_bytes
+            <= budget_bytes - budget_bytes / 4
     }
 
     /// Pauses a client until memory is available. Stalled clients are closed if necessary to free some.
@@ -390,7 +397,7 @@ impl Connections {
         }
         if self.memory_timer.is_none() {
             self.memory_timer = Some(self.timers.insert(
-                self.now + SUBSCRIBER_STALL_TIMEOUT,
+                self.now + CLIENT_STALL_TIMEOUT,
                 ConnectionTimer::ReclaimMemory,
             ));
         }
@@ -414,8 +421,8 @@ impl Connections {
     /// Closes stalled clients, then resumes all clients that are waiting for memory.
     pub(super) fn reclaim_memory(&mut self) {
         self.memory_timer = None;
-        let budget = self.config.memory_bytes_max;
-        self.close_stalled(|memory| memory.response_bytes <= budget / 2);
+        let budget_bytes = self.config.memory_bytes_max;
+        self.close_stalled_clients(|usage| usage.response_bytes <= budget_bytes / 2);
         for id in std::mem::take(&mut self.waiting_for_memory) {
             self.unpause_memory_waiter(id);
         }
@@ -436,41 +443,44 @@ impl Connections {
     ///
     /// A client is stalled if it is not reading its responses or not completing a large request. The grace period is
     /// skipped once usage exceeds twice the memory budget.
-    pub(crate) fn close_stalled(&mut self, is_target_met: impl Fn(MemoryUsage) -> bool) {
+    pub(crate) fn close_stalled_clients(&mut self, is_target_met: impl Fn(MemoryUsage) -> bool) {
         self.shared_outbox_state.clear_pools();
         let now = self.now;
         let is_urgent = self.memory_usage().total_bytes() > 2 * self.config.memory_bytes_max;
         let grace_period = if is_urgent {
             Duration::ZERO
         } else {
-            SUBSCRIBER_STALL_TIMEOUT
+            CLIENT_STALL_TIMEOUT
         };
         // Scanning visits every client, so skip it during the cooldown. Urgent memory pressure overrides the
         // cooldown, but never causes two scans at the same instant.
-        let can_skip_scan = |(last_scan, next_scan)| {
-            now == last_scan || !is_urgent && (last_scan..next_scan).contains(&now)
+        let can_skip_scan = |StallScanCooldown {
+                                 last_scan_at,
+                                 next_scan_at,
+                             }| {
+            now == last_scan_at || !is_urgent && (last_scan_at..next_scan_at).contains(&now)
         };
         if is_target_met(self.memory_usage()) || self.stall_scan_cooldown.is_some_and(can_skip_scan)
         {
             return;
         }
         let candidates = self.session_table.iter().filter(|(_, session)| {
-            // Output that has not been offered to the socket yet is no evidence of a stall.
+            // Output that has not been written to the socket yet is no evidence of a stall.
             let has_unread_response = !session.needs_flush
                 && session.outbox.sendable_bytes() > 0
                 && session.outbox.has_response();
             session.last_progress_at < now
-                && (has_unread_response || session.request_bytes > LARGE_REQUEST_BYTES)
+                && (has_unread_response || session.request_bytes > STALLED_REQUEST_BYTES_MAX)
         });
         let mut candidates: Vec<_> = candidates
             .map(|(id, session)| (session.last_progress_at + grace_period, id))
             .collect();
         sort::by(&mut candidates, Ord::cmp);
         // The cooldown lasts a fraction of the stall timeout, or until the next candidate's grace period ends.
-        let mut next_scan = now + SUBSCRIBER_STALL_TIMEOUT / 8;
+        let mut next_scan_at = now + CLIENT_STALL_TIMEOUT / 8;
         for (stalls_at, id) in candidates {
             if stalls_at > now {
-                next_scan = next_scan.max(stalls_at);
+                next_scan_at = next_scan_at.max(stalls_at);
                 break;
             }
             if is_target_met(self.memory_usage()) {
@@ -485,7 +495,10 @@ impl Connections {
                 self.close_queue.push(id);
             }
         }
-        self.stall_scan_cooldown = Some((now, next_scan));
+        self.stall_scan_cooldown = Some(StallScanCooldown {
+            last_scan_at: now,
+            next_scan_at,
+        });
     }
 
     /// Evicts the oldest records until total usage is at most `total_bytes_max`, or until records and their
@@ -497,9 +510,9 @@ impl Connections {
     ) -> Vec<(RequestId, u32)> {
         let mut lost_counts = Vec::new();
         loop {
-            let memory = self.memory_usage();
-            let excess_bytes = memory.total_bytes().saturating_sub(total_bytes_max);
-            let record_bytes = memory.record_bytes + memory.reference_bytes;
+            let usage = self.memory_usage();
+            let excess_bytes = usage.total_bytes().saturating_sub(total_bytes_max);
+            let record_bytes = usage.record_bytes + usage.reference_bytes;
             let excess_bytes = excess_bytes.min(record_bytes.saturating_sub(record_bytes_max));
             let cutoff = self
                 .shared_outbox_state

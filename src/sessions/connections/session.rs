@@ -15,8 +15,8 @@ use crate::wire::rpc::Command;
 /// Number of failed authentication attempts after which the connection is closed.
 pub const FAILED_AUTHS_MAX: u8 = 16;
 
-/// Identifies a connected client. IDs are generational, so a stale ID never refers to another client. Older clients have lower
-/// IDs.
+/// Identifies a connected client. IDs are generational, so a stale ID never refers to another client. Older clients
+/// have lower IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SessionId {
     generation: u32,
@@ -52,7 +52,8 @@ pub(crate) struct RequestId {
 }
 
 impl RequestId {
-    /// Returns the ID as integers that sort like the ID, so that maps of requests share their code with other maps.
+    /// Returns the ID as a pair of integers with the same ordering. Maps keyed by plain integers share one
+    /// monomorphized implementation, which keeps the binary small.
     pub(crate) const fn as_key(self) -> RequestKey {
         (self.session.as_u64(), self.seq)
     }
@@ -74,8 +75,8 @@ pub enum ClientAddr {
 impl fmt::Display for ClientAddr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Tcp(address) => address.fmt(f),
-            Self::Unix(number) => write!(f, "unix:{number}"),
+            Self::Tcp(addr) => addr.fmt(f),
+            Self::Unix(client_number) => write!(f, "unix:{client_number}"),
         }
     }
 }
@@ -176,7 +177,8 @@ pub enum FlushAction {
     Close,
 }
 
-/// The state of one client. Kept small, because most clients are idle.
+/// The server's state for one client connection: protocol progress, scheduling flags, timers and buffers. The struct is
+/// kept small, because a server may hold tens of thousands of mostly idle sessions.
 #[derive(Debug)]
 pub(crate) struct Session {
     generation: u32,
@@ -215,6 +217,7 @@ pub(crate) struct Session {
     pub(super) heartbeat: Option<&'static [u8]>,
     /// When the client last sent a request, read output, or had output queued into an empty outbox.
     pub(super) last_progress_at: Instant,
+    /// Whether the client keeps up with its subscriptions, which determines backpressure on publishers.
     pub(super) pace: SubscriberPace,
     /// Memory used by incomplete or deferred requests, in bytes.
     pub(super) request_bytes: usize,
@@ -230,15 +233,16 @@ impl Session {
         self.connection_state == ConnectionState::Open
     }
 
-    /// Whether the client has pending work. This includes a half-closed client, which must be closed after its last response.
+    /// Whether the client has pending work. This includes a half-closed client, which must be closed after its last
+    /// response.
     pub(super) fn has_pending_work(&self) -> bool {
         !self.inbox.is_empty() || self.has_received_eof || self.has_more_output
     }
 
     /// Whether requests can be executed now: the connection is open, the client is not paused, and its outbox is
     /// below the high-water mark.
-    pub(super) fn can_execute(&self, outbox_high_water: usize) -> bool {
-        self.is_open() && self.pause_reason.is_none() && self.outbox.len() < outbox_high_water
+    pub(super) fn can_execute(&self, outbox_high_water_bytes: usize) -> bool {
+        self.is_open() && self.pause_reason.is_none() && self.outbox.len() < outbox_high_water_bytes
     }
 }
 
@@ -247,7 +251,7 @@ impl Session {
 pub(super) struct SessionTable {
     sessions: Slab<Session>,
     /// The generation of the most recently inserted session.
-    generation: u32,
+    last_generation: u32,
 }
 
 impl SessionTable {
@@ -256,9 +260,9 @@ impl SessionTable {
     }
 
     pub(super) fn insert(&mut self, now: Instant, peer: ClientAddr, service: Service) -> SessionId {
-        self.generation = self.generation.wrapping_add(1);
+        self.last_generation = self.last_generation.wrapping_add(1);
         let slot = self.sessions.insert(Session {
-            generation: self.generation,
+            generation: self.last_generation,
             service,
             peer,
             auth_state: AuthState::AwaitingHandshake,
@@ -283,7 +287,7 @@ impl SessionTable {
             scanner: None,
             outbox: Outbox::default(),
         });
-        SessionId::new(slot, self.generation)
+        SessionId::new(slot, self.last_generation)
     }
 
     pub(super) fn get(&self, id: SessionId) -> Option<&Session> {

@@ -1,4 +1,4 @@
-//! Tests for member filters.
+//! Tests that member filters match whole values, never substrings.
 
 use std::net::Ipv4Addr;
 
@@ -14,7 +14,7 @@ fn matches_web_member(request: &MembersFilteredRequest<'_>) -> bool {
     filter.matches(&FakeCluster::new("n1"), &member).unwrap()
 }
 
-fn request_by_role(pattern: &str) -> MembersFilteredRequest<'_> {
+fn role_filter_request(pattern: &str) -> MembersFilteredRequest<'_> {
     let tags: TextMap<'_> = [(Text::new("role"), Text::new(pattern))]
         .into_iter()
         .collect();
@@ -24,7 +24,7 @@ fn request_by_role(pattern: &str) -> MembersFilteredRequest<'_> {
     }
 }
 
-fn request_by_name(pattern: &str) -> MembersFilteredRequest<'_> {
+fn name_filter_request(pattern: &str) -> MembersFilteredRequest<'_> {
     MembersFilteredRequest {
         name: Text::new(pattern),
         ..Default::default()
@@ -35,14 +35,14 @@ fn request_by_name(pattern: &str) -> MembersFilteredRequest<'_> {
 fn patterns_are_anchored_at_both_ends() {
     assert!(matches_web_member(&MembersFilteredRequest::default()));
     assert!(
-        matches_web_member(&request_by_name("web-."))
-            && !matches_web_member(&request_by_name("web"))
+        matches_web_member(&name_filter_request("web-."))
+            && !matches_web_member(&name_filter_request("web"))
     );
     assert!(
-        matches_web_member(&request_by_role("web.*"))
-            && !matches_web_member(&request_by_role("web"))
+        matches_web_member(&role_filter_request("web.*"))
+            && !matches_web_member(&role_filter_request("web"))
     );
     // This differs from Serf, which builds `^web|api$` without a group, so that `^web` alone matches `webserver`.
-    assert!(!matches_web_member(&request_by_role("web|api")));
-    assert!(matches_web_member(&request_by_role("api|webserver")));
+    assert!(!matches_web_member(&role_filter_request("web|api")));
+    assert!(matches_web_member(&role_filter_request("api|webserver")));
 }

@@ -6,6 +6,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use slab::Slab;
@@ -19,9 +20,9 @@ use crate::util::go_regex::COMPILED_BYTES_MAX;
 use crate::util::time_slice::TimeSlice;
 
 /// How long an unused response stays cached.
-const CACHE_TTL: Duration = Duration::from_secs(10);
+const CACHED_LIST_TTL: Duration = Duration::from_secs(10);
 /// Maximum number of cached responses. At the limit, responses without active readers are evicted.
-const CACHE_ENTRIES_MAX: usize = 256;
+const CACHED_LISTS_MAX: usize = 256;
 
 /// Number of members filtered between checks of the time slice, which amortizes the cost of reading the clock.
 const MEMBERS_PER_CLOCK_CHECK: u32 = 4;
@@ -30,41 +31,41 @@ const MEMBERS_PER_CLOCK_CHECK: u32 = 4;
 pub(super) struct FilterPass {
     cache_key: Box<[u8]>,
     /// The cluster's member list version when the snapshot was taken.
-    version: u64,
+    members_version: u64,
     filter: MemberFilter,
     snapshot: UsageGuard<Member>,
     /// Number of members examined so far.
     examined_count: usize,
-    selected: Vec<Member>,
+    selected_members: Vec<Member>,
     /// Reserves memory for the selected members and the compiled filter.
     _reservation: UsageGuard<Member>,
 }
 
 impl FilterPass {
-    /// Filters members until the client's time slice expires. Returns whether the pass is complete, and fails if the
-    /// filter exhausts its work budget.
+    /// Filters members until the client's time slice expires. Returns `Ready` once every member has been examined, and
+    /// fails if the filter exhausts its work budget.
     pub(super) fn advance(
         &mut self,
         cluster: &dyn Cluster,
-        slice: &TimeSlice,
-    ) -> Result<bool, MemberFilterError> {
-        let mut slice = slice.with_items_per_clock_read(MEMBERS_PER_CLOCK_CHECK);
+        time_slice: &TimeSlice,
+    ) -> Result<Poll<()>, MemberFilterError> {
+        let mut time_slice = time_slice.with_items_per_clock_read(MEMBERS_PER_CLOCK_CHECK);
         for member in self.snapshot.iter().skip(self.examined_count) {
             self.examined_count += 1;
             if self.filter.matches(cluster, member)? {
-                self.selected.push(member.clone());
+                self.selected_members.push(member.clone());
             }
-            if slice.is_expired() {
-                return Ok(false);
+            if time_slice.is_expired() {
+                return Ok(Poll::Pending);
             }
         }
-        Ok(true)
+        Ok(Poll::Ready(()))
     }
 }
 
 /// A client's read position in a cached response.
 pub(super) struct ListCursor {
-    /// The response's key in `ListCache::entries`.
+    /// The response's key in `ListCache::lists`.
     slot: usize,
     /// Index of the first member of the next part.
     next_index: usize,
@@ -72,12 +73,18 @@ pub(super) struct ListCursor {
     members: UsageGuard<Member>,
 }
 
+/// An encoded part of a response, covering the members in `start_index..end_index`.
+struct CachedPart {
+    start_index: usize,
+    end_index: usize,
+    bytes: SharedResponsePart,
+}
+
 /// A response shared by all clients that requested it.
 struct CachedList {
     members: Arc<AccountedSlice<Member>>,
-    /// The parts encoded so far, as `(index of the part's first member, part, index of the next part's first member)`.
-    /// Sorted by the first index.
-    parts: Vec<(usize, SharedResponsePart, usize)>,
+    /// The parts encoded so far, in member order.
+    parts: Vec<CachedPart>,
     /// Memory owned exclusively by this response, in bytes.
     owned_bytes: usize,
     /// Number of open cursors. The response is not freed while any remain.
@@ -87,15 +94,16 @@ struct CachedList {
     is_current: bool,
 }
 
-/// The cache of member list responses.
+/// The cache of member list responses. A response is *current* while new clients may share it. Once evicted, it stays
+/// allocated only until its last reader closes its cursor.
 #[derive(Default)]
 pub(crate) struct ListCache {
     /// The member list version that `snapshot` and the current responses reflect.
-    version: u64,
+    members_version: u64,
     /// A copy of the member list, shared by all current responses. Taken when the first of them starts.
     snapshot: Option<Arc<AccountedSlice<Member>>>,
-    entries: Slab<CachedList>,
-    /// The slot in `entries` of each current response, by cache key.
+    lists: Slab<CachedList>,
+    /// The slot in `lists` of each current response, by cache key.
     slots_by_key: HashMap<Box<[u8]>, usize>,
     /// Fast path for the most common request: the response to `members`, if it fits in one part.
     unfiltered_response: Option<SharedResponsePart>,
@@ -106,7 +114,7 @@ pub(crate) struct ListCache {
 impl ListCache {
     #[cfg(test)]
     pub(super) fn entry_count(&self) -> usize {
-        self.entries.len()
+        self.lists.len()
     }
 
     #[cfg(test)]
@@ -124,13 +132,13 @@ impl ListCache {
         if cache_key.is_empty() && self.unfiltered_response.is_some() {
             return self.unfiltered_response.as_ref();
         }
-        let entry = self.entries.get(*self.slots_by_key.get(cache_key)?)?;
-        let (first_index, part, next_index) = entry.parts.first()?;
-        let is_single_part = *first_index == 0 && *next_index == entry.members.len();
+        let list = self.lists.get(*self.slots_by_key.get(cache_key)?)?;
+        let part = list.parts.first()?;
+        let is_single_part = part.start_index == 0 && part.end_index == list.members.len();
         if is_single_part && cache_key.is_empty() {
-            self.unfiltered_response = Some(Arc::clone(part));
+            self.unfiltered_response = Some(Arc::clone(&part.bytes));
         }
-        is_single_part.then_some(part)
+        is_single_part.then_some(&part.bytes)
     }
 
     /// Returns the additional memory needed to start a response, in bytes.
@@ -144,7 +152,7 @@ impl ListCache {
         if self.slots_by_key.contains_key(cache_key) {
             return 0;
         }
-        // The first response needs a snapshot. A filter additionally needs its compiled patterns and, at worst, a
+        // The first response needs a snapshot. A filter additionally needs its compiled regexes and, at worst, a
         // second copy of the list.
         let list_bytes = cluster.member_count() * size_of::<Member>();
         let snapshot_bytes = if self.snapshot.is_none() {
@@ -152,12 +160,12 @@ impl ListCache {
         } else {
             0
         };
-        snapshot_bytes
-            + if is_filtered {
-                list_bytes + COMPILED_BYTES_MAX
-            } else {
-                0
-            }
+        let filter_bytes = if is_filtered {
+            list_bytes + COMPILED_BYTES_MAX
+        } else {
+            0
+        };
+        snapshot_bytes + filter_bytes
     }
 
     /// Starts a new response, or opens a cursor into a cached response.
@@ -184,11 +192,11 @@ impl ListCache {
         let overhead_bytes = size_of_val(&**snapshot) + COMPILED_BYTES_MAX;
         ListProgress::Filtering(Box::new(FilterPass {
             cache_key: cache_key.into(),
-            version: self.version,
+            members_version: self.members_version,
             filter,
             snapshot: UsageGuard::new(&snapshot),
             examined_count: 0,
-            selected: Vec::new(),
+            selected_members: Vec::new(),
             _reservation: UsageGuard::new(
                 &connections.share_member_snapshot(Vec::new(), overhead_bytes),
             ),
@@ -204,15 +212,15 @@ impl ListCache {
     ) -> ListCursor {
         let FilterPass {
             cache_key,
-            version,
-            selected,
+            members_version,
+            selected_members,
             ..
         } = filter_pass;
-        let members = connections.share_member_snapshot(selected, 0);
+        let members = connections.share_member_snapshot(selected_members, 0);
         let owned_bytes = size_of_val(&**members);
         let cursor = self.insert(connections, members, owned_bytes);
         // If the members changed during the filter pass, the result is valid for this client only.
-        if version == self.version && version == cluster.members_version() {
+        if members_version == self.members_version && members_version == cluster.members_version() {
             self.index_by_key(cache_key, cursor.slot);
         } else {
             self.evict(cursor.slot);
@@ -228,30 +236,35 @@ impl ListCache {
         cursor: &mut ListCursor,
         encode_part: impl FnOnce(&[Member], usize, &mut Vec<u8>) -> usize,
     ) -> Option<ListPart> {
-        let entry = self.entries.get_mut(cursor.slot)?;
-        let start = cursor.next_index;
-        let position = entry
+        let list = self.lists.get_mut(cursor.slot)?;
+        let start_index = cursor.next_index;
+        let position = list
             .parts
-            .binary_search_by_key(&start, |(first_index, ..)| *first_index);
-        let cached = position.ok().and_then(|position| entry.parts.get(position));
-        let (bytes, next_index) = if let Some((_, part, next_index)) = cached {
-            (Arc::clone(part), *next_index)
+            .binary_search_by_key(&start_index, |part| part.start_index);
+        let cached_part = position.ok().and_then(|position| list.parts.get(position));
+        let (bytes, next_index) = if let Some(part) = cached_part {
+            (Arc::clone(&part.bytes), part.end_index)
         } else {
             if !connections.has_memory_for_part(PART_TARGET_BYTES) {
                 return None;
             }
             let mut bytes = Vec::new();
-            let next_index = encode_part(&entry.members, start, &mut bytes);
+            let next_index = encode_part(&list.members, start_index, &mut bytes);
             let part = connections.share_response_part(bytes);
             // Cache the new part, unless the response is stale or the cache is full.
             if let Err(position) = position
-                && entry.is_current
+                && list.is_current
                 && self.total_bytes + part.len() <= connections.memory_bytes_max()
             {
-                entry
-                    .parts
-                    .insert(position, (start, Arc::clone(&part), next_index));
-                entry.owned_bytes += part.len();
+                list.parts.insert(
+                    position,
+                    CachedPart {
+                        start_index,
+                        end_index: next_index,
+                        bytes: Arc::clone(&part),
+                    },
+                );
+                list.owned_bytes += part.len();
                 self.total_bytes += part.len();
             }
             (part, next_index)
@@ -259,7 +272,7 @@ impl ListCache {
         cursor.next_index = next_index;
         Some(ListPart {
             bytes,
-            is_first: start == 0,
+            is_first: start_index == 0,
             is_last: next_index >= cursor.members.len(),
         })
     }
@@ -272,14 +285,14 @@ impl ListCache {
         members: Arc<AccountedSlice<Member>>,
         owned_bytes: usize,
     ) -> ListCursor {
-        if self.slots_by_key.len() >= CACHE_ENTRIES_MAX
+        if self.slots_by_key.len() >= CACHED_LISTS_MAX
             || self.total_bytes + owned_bytes > connections.memory_bytes_max()
         {
             self.evict_unused(connections.now);
         }
         self.total_bytes += owned_bytes;
         let members_guard = UsageGuard::new(&members);
-        let slot = self.entries.insert(CachedList {
+        let slot = self.lists.insert(CachedList {
             members,
             parts: Vec::new(),
             owned_bytes,
@@ -305,32 +318,32 @@ impl ListCache {
     /// Opens a cursor into the cached response for `cache_key`, if there is one.
     fn open_cached(&mut self, cache_key: &[u8]) -> Option<ListCursor> {
         let slot = *self.slots_by_key.get(cache_key)?;
-        let entry = self.entries.get_mut(slot)?;
-        entry.reader_count += 1;
+        let list = self.lists.get_mut(slot)?;
+        list.reader_count += 1;
         Some(ListCursor {
             slot,
             next_index: 0,
-            members: UsageGuard::new(&entry.members),
+            members: UsageGuard::new(&list.members),
         })
     }
 
     /// Closes a client's cursor. An evicted response is freed when its last cursor is closed.
     pub(super) fn close_cursor(&mut self, now: Instant, cursor: &ListCursor) {
         let slot = cursor.slot;
-        if let Some(entry) = self.entries.get_mut(slot) {
-            entry.reader_count -= 1;
-            entry.last_used_at = now;
-            if entry.reader_count == 0 && !entry.is_current {
-                self.entries.remove(slot);
+        if let Some(list) = self.lists.get_mut(slot) {
+            list.reader_count -= 1;
+            list.last_used_at = now;
+            if list.reader_count == 0 && !list.is_current {
+                self.lists.remove(slot);
             }
         }
     }
 
     /// Invalidates the cache if the member list has changed.
     fn invalidate_if_stale<C: Cluster + ?Sized>(&mut self, cluster: &C) {
-        let version = cluster.members_version();
-        if self.version != version {
-            self.version = version;
+        let members_version = cluster.members_version();
+        if self.members_version != members_version {
+            self.members_version = members_version;
             (self.snapshot, self.unfiltered_response) = (None, None);
             for slot in std::mem::take(&mut self.slots_by_key).into_values() {
                 self.evict(slot);
@@ -340,35 +353,35 @@ impl ListCache {
 
     /// Evicts a response from the cache. Active readers can still finish it.
     fn evict(&mut self, slot: usize) {
-        if let Some(entry) = self.entries.get_mut(slot) {
-            entry.is_current = false;
-            entry.parts = Vec::new();
-            self.total_bytes -= std::mem::take(&mut entry.owned_bytes);
-            if entry.reader_count == 0 {
-                self.entries.remove(slot);
+        if let Some(list) = self.lists.get_mut(slot) {
+            list.is_current = false;
+            list.parts = Vec::new();
+            self.total_bytes -= std::mem::take(&mut list.owned_bytes);
+            if list.reader_count == 0 {
+                self.lists.remove(slot);
             }
         }
     }
 
     /// Evicts responses that have not been used recently.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
-        if let Some(cutoff) = now.checked_sub(CACHE_TTL) {
-            self.evict_unused(cutoff);
+        if let Some(unused_since) = now.checked_sub(CACHED_LIST_TTL) {
+            self.evict_unused(unused_since);
         }
     }
 
-    /// Evicts responses that have no readers and have not been used after `cutoff`.
-    fn evict_unused(&mut self, cutoff: Instant) {
-        let entries = &self.entries;
+    /// Evicts responses that have no readers and have not been used after `unused_since`.
+    fn evict_unused(&mut self, unused_since: Instant) {
+        let lists = &self.lists;
         let is_unused = |slot| {
-            let entry: Option<&CachedList> = entries.get(slot);
-            entry.is_none_or(|entry| entry.reader_count == 0 && entry.last_used_at <= cutoff)
+            let list: Option<&CachedList> = lists.get(slot);
+            list.is_none_or(|list| list.reader_count == 0 && list.last_used_at <= unused_since)
         };
-        let unused_entries = self.slots_by_key.extract_if(|_, slot| is_unused(*slot));
-        for (_, slot) in unused_entries.collect::<Vec<_>>() {
+        let unused_slots = self.slots_by_key.extract_if(|_, slot| is_unused(*slot));
+        for (_, slot) in unused_slots.collect::<Vec<_>>() {
             self.evict(slot);
         }
-        if self.entries.is_empty() {
+        if self.lists.is_empty() {
             (self.snapshot, self.unfiltered_response) = (None, None);
         }
     }

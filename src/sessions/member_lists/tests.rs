@@ -32,11 +32,14 @@ fn request_by_name(pattern: &str) -> MembersFilteredRequest<'_> {
 }
 
 /// A session table whose clients request member lists directly, without a protocol server.
-struct Fixture(Sessions);
+struct Fixture {
+    sessions: Sessions,
+}
 
 impl Fixture {
     fn new() -> Self {
-        Self(Sessions::new(Instant::now(), Default::default(), Arc::default()).unwrap())
+        let sessions = Sessions::new(Instant::now(), Default::default(), Arc::default()).unwrap();
+        Self { sessions }
     }
 
     /// Connects a new client and starts its list.
@@ -46,7 +49,7 @@ impl Fixture {
         cache_key: &[u8],
         filter: Option<MemberFilter>,
     ) -> SessionId {
-        let Self(sessions) = self;
+        let sessions = &mut self.sessions;
         let (now, peer) = (sessions.now(), ClientAddr::Unix(0));
         let session = sessions.connections.accept(now, peer, Service::Rpc);
         sessions.begin_list(cluster, RequestId { session, seq: 0 }, cache_key, filter);
@@ -54,7 +57,7 @@ impl Fixture {
     }
 
     /// Returns the number of event loop iterations that a request took, and the parts of its response.
-    fn fetch_list(
+    fn fetch_list_counting_iterations(
         &mut self,
         cluster: &FakeCluster,
         request: &MembersFilteredRequest<'_>,
@@ -62,7 +65,7 @@ impl Fixture {
         let mut cache_key = Vec::new();
         push_value(&mut cache_key, request);
         let id = self.begin_list(cluster, &cache_key, MemberFilter::compile(request).ok());
-        let Self(sessions) = self;
+        let sessions = &mut self.sessions;
         let (mut iteration_count, mut parts) = (0, Ok(Vec::new()));
         while sessions.member_lists.requester(id).is_some() {
             iteration_count += 1;
@@ -75,16 +78,28 @@ impl Fixture {
         }
         (iteration_count, parts)
     }
+
+    /// Returns the parts of the response to a request.
+    fn fetch_list(
+        &mut self,
+        cluster: &FakeCluster,
+        request: &MembersFilteredRequest<'_>,
+    ) -> Result<Vec<SharedResponsePart>, MemberFilterError> {
+        let (_, parts) = self.fetch_list_counting_iterations(cluster, request);
+        parts
+    }
 }
 
 #[test]
-fn cached_list_is_reused_until_a_member_changes() {
+fn cached_list_is_reused_until_members_change() {
     for peer_count in [1000, 5000] {
         let (mut fixture, mut cluster) = (Fixture::new(), cluster(peer_count));
         let request = request_by_name(r"node-\d*7|node-00.*");
-        let (uncached_iterations, first_parts) = fixture.fetch_list(&cluster, &request);
+        let (uncached_iterations, first_parts) =
+            fixture.fetch_list_counting_iterations(&cluster, &request);
         let first_parts = first_parts.unwrap();
-        let (cached_iterations, cached_parts) = fixture.fetch_list(&cluster, &request);
+        let (cached_iterations, cached_parts) =
+            fixture.fetch_list_counting_iterations(&cluster, &request);
         for (first_part, cached_part) in first_parts.iter().zip(cached_parts.unwrap()) {
             assert!(Arc::ptr_eq(first_part, &cached_part));
         }
@@ -96,7 +111,7 @@ fn cached_list_is_reused_until_a_member_changes() {
 
         // This member's name ends in 7, so it matches the filter.
         cluster.put(member(1_000_007));
-        let (_, changed_parts) = fixture.fetch_list(&cluster, &request);
+        let (_, changed_parts) = fixture.fetch_list_counting_iterations(&cluster, &request);
         assert_eq!(
             member_names(&changed_parts.unwrap()).len(),
             member_names(&first_parts).len() + 1
@@ -121,11 +136,10 @@ fn list_cache_is_bounded_for_distinct_filters() {
         let pattern = format!(r"\w{{{}}}-{index}", index % 100);
         fixture
             .fetch_list(&cluster, &request_by_name(&pattern))
-            .1
             .unwrap();
     }
-    // 256 is the cache's `CACHE_ENTRIES_MAX`.
-    assert!(fixture.0.member_lists.cache.entry_count() <= 256);
+    // 256 is the cache's `CACHED_LISTS_MAX`.
+    assert!(fixture.sessions.member_lists.cache.entry_count() <= 256);
 }
 
 #[test]
@@ -134,10 +148,9 @@ fn unused_cached_lists_expire_after_ttl() {
     for pattern in ["node.*", "n1|node-.*", ""] {
         fixture
             .fetch_list(&cluster, &request_by_name(pattern))
-            .1
             .unwrap();
     }
-    let Fixture(sessions) = fixture;
+    let sessions = fixture.sessions;
     let mut cache = sessions.member_lists.cache;
     assert!(cache.entry_count() == 3 && cache.cached_bytes() > 100_000);
     // The cache's TTL is 10 seconds.
@@ -150,14 +163,12 @@ fn expensive_filter_on_large_cluster_is_rejected() {
     let (mut fixture, cluster) = (Fixture::new(), cluster(2000));
     // The nested repetitions keep many matcher states active for every character of a name.
     let expensive_pattern = "((a|b|[a-z0-9-]){0,20}){1,20}!";
-    let result = fixture
-        .fetch_list(&cluster, &request_by_name(expensive_pattern))
-        .1;
-    let error = result.expect_err("should exceed the budget").to_string();
+    let response = fixture.fetch_list(&cluster, &request_by_name(expensive_pattern));
+    let error = response.expect_err("should exceed the budget").to_string();
     assert!(error.starts_with("Failed to filter members: "), "{error}");
     // Typical patterns are far below the limit.
     for pattern in [r"\w+-\d+", ".{1,128}", "node-0.*|.*7", r"(?i)NODE-[\d]{6}"] {
-        let response = fixture.fetch_list(&cluster, &request_by_name(pattern)).1;
+        let response = fixture.fetch_list(&cluster, &request_by_name(pattern));
         assert!(member_names(&response.unwrap()).len() > 200, "{pattern}");
     }
 }
@@ -165,16 +176,13 @@ fn expensive_filter_on_large_cluster_is_rejected() {
 #[test]
 fn list_ignores_member_changes_during_response() {
     let (mut fixture, mut cluster) = (Fixture::new(), cluster(3000));
-    let initial_names = member_names(
-        &fixture
-            .fetch_list(&cluster, &request_by_name(""))
-            .1
-            .unwrap(),
-    );
+    let initial_names = member_names(&fixture.fetch_list(&cluster, &request_by_name("")).unwrap());
     let id = fixture.begin_list(&cluster, b"", None);
     let mut parts = Vec::new();
     for index in 0.. {
-        let part = fixture.0.next_list_part(&cluster, id, encode_list_part);
+        let part = fixture
+            .sessions
+            .next_list_part(&cluster, id, encode_list_part);
         let part = part.expect("time slice should not have expired").unwrap();
         parts.push(part.bytes);
         if part.is_last {
@@ -183,7 +191,7 @@ fn list_ignores_member_changes_during_response() {
         cluster.put(member(10_000 + index));
         cluster.put(member(index).with_status(crate::model::MemberStatus::Failed));
         // Meanwhile, another client requests the current members.
-        assert!(fixture.fetch_list(&cluster, &request_by_name("")).1.is_ok());
+        assert!(fixture.fetch_list(&cluster, &request_by_name("")).is_ok());
     }
     assert!(parts.len() > 3);
     assert_eq!(member_names(&parts), initial_names);

@@ -22,12 +22,12 @@ fn parse_question(message: &[u8]) -> Option<Question> {
 
 #[test]
 fn name_length_limits_are_enforced() {
-    let label = |length: usize| [&[length as u8][..], &vec![b'a'; length]].concat();
+    let label = |len: usize| [&[len as u8][..], &vec![b'a'; len]].concat();
     // 3 * 64 + 62 bytes, plus the terminating zero.
-    let longest = [label(63).repeat(3), label(61), vec![0]].concat();
+    let longest_name = [label(63).repeat(3), label(61), vec![0]].concat();
     for (name, is_valid) in [
-        (longest.clone(), true),
-        ([label(1), longest].concat(), false),
+        (longest_name.clone(), true),
+        ([label(1), longest_name].concat(), false),
         ([label(63).repeat(3), label(62), vec![0]].concat(), false),
         (label(1).repeat(127).into_iter().chain([0]).collect(), true),
         (label(1).repeat(32_000), false),
@@ -47,16 +47,16 @@ fn name_length_limits_are_enforced() {
         }
     }
     // 256 bytes in wire format.
-    let too_long = [63, 63, 63, 62].map(|length| "a".repeat(length)).join(".");
-    for text in [
+    let overlong_name = [63, 63, 63, 62].map(|len| "a".repeat(len)).join(".");
+    for dotted_name in [
         "",
-        &too_long,
+        &overlong_name,
         "a..b",
         "a.",
         &"a".repeat(64),
         &["a"; 128].join("."),
     ] {
-        assert_eq!(name_from_text(text), None, "{text:?}");
+        assert_eq!(name_from_text(dotted_name), None, "{dotted_name:?}");
     }
 }
 
@@ -75,6 +75,7 @@ fn only_backward_pointers_in_short_chains_are_followed() {
     };
     // 0xc0 starts a pointer. The first name is at offset 12, directly after the header.
     assert_eq!(parse_second_name(&[0xc0, 12]), name_from_text("web.serf"));
+    // Offset 0x10 is the label `serf` within the first name.
     assert_eq!(
         parse_second_name(b"\x02db\xc0\x10"),
         name_from_text("DB.Serf")
@@ -102,14 +103,14 @@ fn only_backward_pointers_in_short_chains_are_followed() {
     );
     // Build a chain in which each pointer refers to the previous pointer.
     let mut chain = encode_query(&[0]);
-    let first_pointer = chain.len() as u16;
+    let first_pointer_offset = chain.len() as u16;
     for index in 0..300 {
         let target = if index == 0 {
             FIRST_NAME_OFFSET
         } else {
-            first_pointer + 2 * (index - 1)
+            first_pointer_offset + 2 * (index - 1)
         };
-        chain.extend((POINTER_MASK | target).to_be_bytes());
+        chain.extend((COMPRESSION_POINTER_MASK | target).to_be_bytes());
     }
     let name_at = |offset: usize| {
         let message = [&chain[..offset + 2], &TYPE_A_CLASS_IN].concat();
@@ -118,20 +119,23 @@ fn only_backward_pointers_in_short_chains_are_followed() {
         reader.read_question().map(Question::into_qname)
     };
     // A chain of 11 pointers is followed, but the full chain of 300 is rejected.
-    assert_eq!(name_at(usize::from(first_pointer) + 20), Some(Name::root()));
+    assert_eq!(
+        name_at(usize::from(first_pointer_offset) + 20),
+        Some(Name::root())
+    );
     assert_eq!(name_at(chain.len() - 2), None, "too many pointers");
 }
 
 #[test]
 fn names_compare_case_insensitively_by_label() {
-    let name = |text| name_from_text(text).unwrap();
+    let name = |dotted_name| name_from_text(dotted_name).unwrap();
     assert_eq!(name("Web1.Serf"), name("wEB1.sERF"));
     assert_ne!(name("web1.serf"), name("web.1serf"));
 }
 
 #[test]
 fn message_round_trips_and_parses_with_simple_dns() {
-    let name = |text| name_from_text(text).unwrap();
+    let name = |dotted_name| name_from_text(dotted_name).unwrap();
     let question = Question::new_in(name("_http._tcp.Web.serf"), Rtype::ANY);
     let ttl = Ttl::from_secs(70_000);
     let records = [
@@ -144,14 +148,14 @@ fn message_round_trips_and_parses_with_simple_dns() {
     let mut message = begin_message(512);
     message.push(&question).unwrap();
     let mut message = message.answer();
-    for data in &records {
+    for rdata in &records {
         let len_before = message.as_slice().len();
         message
-            .push(CompressedRecord::new(usize::from(FIRST_NAME_OFFSET), ttl, data).unwrap())
+            .push(CompressedRecord::new(usize::from(FIRST_NAME_OFFSET), ttl, rdata).unwrap())
             .unwrap();
         assert_eq!(
             message.as_slice().len() - len_before,
-            CompressedRecord::encoded_len(data)
+            CompressedRecord::encoded_len(rdata)
         );
     }
     let bytes = message.finish();
@@ -162,11 +166,11 @@ fn message_round_trips_and_parses_with_simple_dns() {
         (1, 5)
     );
     assert_eq!(reader.read_question().as_ref(), Some(&question));
-    for data in &records {
+    for rdata in &records {
         let record = reader.read_record().unwrap();
         assert_eq!(
             (record.owner(), record.ttl(), record.data()),
-            (question.qname(), ttl, data)
+            (question.qname(), ttl, rdata)
         );
     }
     assert!(reader.read_record().is_none());
@@ -195,8 +199,8 @@ fn size_limit_is_inclusive() {
 }
 
 #[test]
-fn pointer_reaches_only_the_first_16_kib() {
-    let data = Rdata::text(b"a");
-    assert!(CompressedRecord::new(0x3fff, Ttl::ZERO, &data).is_some());
-    assert!(CompressedRecord::new(0x4000, Ttl::ZERO, &data).is_none());
+fn pointer_reaches_only_first_16_kib() {
+    let rdata = Rdata::text(b"a");
+    assert!(CompressedRecord::new(0x3fff, Ttl::ZERO, &rdata).is_some());
+    assert!(CompressedRecord::new(0x4000, Ttl::ZERO, &rdata).is_none());
 }

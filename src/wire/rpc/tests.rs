@@ -23,7 +23,7 @@ fn member_encoding_matches_serf() {
 fn member_address_must_be_4_or_16_bytes() {
     let ipv4_mapped = b"\0\0\0\0\0\0\0\0\0\0\xff\xff\x0a\0\0\x01";
     let ipv6 = b"\xfd\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x01";
-    for (bytes, expected) in [
+    for (encoded, expected) in [
         (&b"\x0a\0\0\x01"[..], Some("10.0.0.1")),
         (ipv4_mapped, Some("10.0.0.1")),
         (ipv6, Some("fd00::1")),
@@ -31,7 +31,7 @@ fn member_address_must_be_4_or_16_bytes() {
         (b"\x0a\0\0\0\x01", None),
     ] {
         let member = RpcMember {
-            addr: Bytes(bytes),
+            addr: Bytes(encoded),
             ..RpcMember::default()
         };
         let addr = member.into_member().map(|member| member.addr.to_string());
@@ -49,9 +49,9 @@ fn body_encoded_as_array_decodes_in_field_order() {
 fn decoding_accepts_alternative_encodings() {
     // Covers a bin key, reordered keys, a string as bin, bytes as str, an unknown key with a nested value, a signed
     // integer, and nil.
-    let bytes =
+    let encoded =
         b"\x84\xc4\x07Payload\xa2hi\xa4junk\x81\xa1x\x92\x01\xc0\xa4Name\xc4\x01n\xa8Coalesce\xc0";
-    let request: EventRequest<'_> = decode(bytes).unwrap();
+    let request: EventRequest<'_> = decode(encoded).unwrap();
     assert_eq!(
         request,
         EventRequest {

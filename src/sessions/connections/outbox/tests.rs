@@ -20,20 +20,15 @@ const CLIENT_COUNT: usize = 4;
 /// An operation on the outboxes.
 #[derive(Debug, Clone)]
 enum Step {
-    Respond {
-        client: usize,
-        len: usize,
-    },
+    /// Queues a response of `len` bytes for one client.
+    Respond { client: usize, len: usize },
     /// Sends a shared response part to the selected clients.
     SharePart {
         recipients: [bool; CLIENT_COUNT],
         len: usize,
     },
     /// Marks the client's latest response as complete or incomplete.
-    SetComplete {
-        client: usize,
-        is_complete: bool,
-    },
+    SetComplete { client: usize, is_complete: bool },
     /// Publishes a record to the selected clients, each with its own `Seq`.
     Publish {
         body_len: usize,
@@ -46,17 +41,12 @@ enum Step {
         recipients: [Option<u64>; CLIENT_COUNT],
         record_limits: [usize; CLIENT_COUNT],
     },
-    /// The socket accepts some of the pending bytes.
-    Write {
-        client: usize,
-        fraction: Index,
-    },
+    /// The socket accepts some of the sendable bytes.
+    Write { client: usize, fraction: Index },
     /// The oldest records are dropped.
     Evict(Index),
     /// A client disconnects and another one connects.
-    Reconnect {
-        client: usize,
-    },
+    Reconnect { client: usize },
 }
 
 fn arb_step() -> impl Strategy<Value = Step> {
@@ -82,7 +72,7 @@ fn arb_step() -> impl Strategy<Value = Step> {
 /// A response or a copy of a record in the model.
 #[derive(Debug)]
 struct ModelEntry {
-    /// The record's number and `Seq`, or `None` for a response.
+    /// The record's log position and `Seq`, or `None` for a response.
     record: Option<(u64, u64)>,
     bytes: VecDeque<u8>,
     is_partially_sent: bool,
@@ -90,21 +80,22 @@ struct ModelEntry {
 
 /// A client's real outbox, paired with the model of what the outbox should send.
 #[derive(Debug, Default)]
-struct Client {
+struct ModeledClient {
     outbox: Outbox,
     model: VecDeque<ModelEntry>,
-    /// Number of model entries queued before the gap of an incomplete response.
-    gap_index: Option<usize>,
+    /// Number of model entries queued before the placeholder of an incomplete response.
+    placeholder_index: Option<usize>,
     query_count: u64,
 }
 
-impl Client {
+impl ModeledClient {
     fn model_bytes(&self, entry_count: usize) -> usize {
         let model = self.model.iter().take(entry_count);
         model.map(|entry| entry.bytes.len()).sum()
     }
 
-    /// Adds an entry to the model. A response goes before the gap, if there is one, and a record goes at the end.
+    /// Adds an entry to the model. A response goes before the placeholder, if there is one, and a record goes at the
+    /// end.
     fn enqueue(&mut self, record: Option<(u64, u64)>, bytes: Vec<u8>) {
         if bytes.is_empty() {
             return;
@@ -114,28 +105,30 @@ impl Client {
             bytes: bytes.into(),
             is_partially_sent: false,
         };
-        match &mut self.gap_index {
-            Some(gap_index) if record.is_none() => {
-                self.model.insert(*gap_index, entry);
-                *gap_index += 1;
+        match &mut self.placeholder_index {
+            Some(placeholder_index) if record.is_none() => {
+                self.model.insert(*placeholder_index, entry);
+                *placeholder_index += 1;
             }
             _ => self.model.push_back(entry),
         }
     }
 
-    /// Consumes `count` bytes from the model and returns them.
-    fn consume_model(&mut self, mut count: usize) -> Vec<u8> {
+    /// Consumes `len` bytes from the model and returns them.
+    fn consume_model(&mut self, mut len: usize) -> Vec<u8> {
         let mut consumed = Vec::new();
-        while count > 0
+        while len > 0
             && let Some(entry) = self.model.front_mut()
         {
-            let chunk_len = count.min(entry.bytes.len());
+            let chunk_len = len.min(entry.bytes.len());
             consumed.extend(entry.bytes.drain(..chunk_len));
             entry.is_partially_sent = true;
-            count -= chunk_len;
+            len -= chunk_len;
             if entry.bytes.is_empty() {
                 self.model.pop_front();
-                self.gap_index = self.gap_index.map(|gap_index| gap_index - 1);
+                self.placeholder_index = self
+                    .placeholder_index
+                    .map(|placeholder_index| placeholder_index - 1);
             }
         }
         consumed
@@ -147,15 +140,15 @@ impl Client {
 struct Simulation {
     shared: SharedOutboxState,
     gather_buffer: GatherBuffer,
-    clients: [Client; CLIENT_COUNT],
+    clients: [ModeledClient; CLIENT_COUNT],
     next_byte: u8,
-    last_record_number: u64,
+    last_record_position: u64,
 }
 
 impl Simulation {
     /// Returns a byte pattern that differs between calls, so that reordered output is detected.
-    fn generate_bytes(&mut self, count: usize) -> Vec<u8> {
-        let bytes = (0..count).map(|index| self.next_byte.wrapping_add(index as u8));
+    fn generate_bytes(&mut self, len: usize) -> Vec<u8> {
+        let bytes = (0..len).map(|index| self.next_byte.wrapping_add(index as u8));
         let bytes = bytes.collect();
         self.next_byte = self.next_byte.wrapping_add(13);
         bytes
@@ -186,10 +179,10 @@ impl Simulation {
             } => {
                 let client = &mut self.clients[client];
                 client.outbox.set_incomplete(&mut self.shared, !is_complete);
-                client.gap_index = match client.gap_index {
+                client.placeholder_index = match client.placeholder_index {
                     _ if is_complete => None,
                     None => Some(client.model.len()),
-                    gap => gap,
+                    placeholder_index => placeholder_index,
                 };
             }
             Step::Publish {
@@ -205,22 +198,23 @@ impl Simulation {
                 record_limits,
             } => self.publish(&body_lens, false, recipients, record_limits),
             Step::Write { client, fraction } => {
-                self.write(client, |pending| 1 + fraction.index(pending))
+                self.write(client, |chunk_len| 1 + fraction.index(chunk_len))
             }
             Step::Evict(fraction) => {
-                let cutoff = fraction.index(self.last_record_number as usize + 1) as u64;
+                let cutoff_position = fraction.index(self.last_record_position as usize + 1) as u64;
                 for client in &mut self.clients {
                     let mut evicted_seqs = Vec::new();
                     let evicted_record = |entry: &ModelEntry| {
-                        entry
-                            .record
-                            .filter(|(number, _)| *number < cutoff && !entry.is_partially_sent)
+                        entry.record.filter(|(position, _)| {
+                            *position < cutoff_position && !entry.is_partially_sent
+                        })
                     };
                     let expected = client.model.iter().filter_map(evicted_record);
                     let expected: Vec<u64> = expected.map(|(_, seq)| seq).collect();
-                    if let Some(gap) = &mut client.gap_index {
-                        let entries_before_gap = client.model.iter().take(*gap);
-                        *gap -= entries_before_gap
+                    if let Some(placeholder_index) = &mut client.placeholder_index {
+                        let entries_before_placeholder =
+                            client.model.iter().take(*placeholder_index);
+                        *placeholder_index -= entries_before_placeholder
                             .filter(|entry| evicted_record(entry).is_some())
                             .count();
                     }
@@ -228,7 +222,7 @@ impl Simulation {
                     let shared = &mut self.shared;
                     client
                         .outbox
-                        .evict_records_before(shared, cutoff, |seq, count| {
+                        .evict_records_before(shared, cutoff_position, |seq, count| {
                             evicted_seqs.extend((0..count).map(|_| seq));
                         });
                     assert_eq!(evicted_seqs, expected);
@@ -237,7 +231,7 @@ impl Simulation {
             Step::Reconnect { client } => {
                 let client = &mut self.clients[client];
                 client.outbox.clear(&mut self.shared);
-                *client = Client::default();
+                *client = ModeledClient::default();
             }
         }
     }
@@ -245,14 +239,14 @@ impl Simulation {
     /// Simulates a write in which the socket accepts the number of bytes that `accepted_len` returns.
     fn write(&mut self, client: usize, accepted_len: impl FnOnce(usize) -> usize) {
         let client = &mut self.clients[client];
-        let pending = client
+        let chunk = client
             .outbox
             .next_write_bytes(&self.shared.log, &mut self.gather_buffer);
-        let sendable_bytes = client.model_bytes(client.gap_index.unwrap_or(usize::MAX));
+        let sendable_bytes = client.model_bytes(client.placeholder_index.unwrap_or(usize::MAX));
         assert_eq!(client.outbox.sendable_bytes(), sendable_bytes);
-        assert_eq!(pending.is_empty(), sendable_bytes == 0);
-        if !pending.is_empty() {
-            let written = pending[..accepted_len(pending.len())].to_vec();
+        assert_eq!(chunk.is_empty(), sendable_bytes == 0);
+        if !chunk.is_empty() {
+            let written = chunk[..accepted_len(chunk.len())].to_vec();
             client.outbox.consume(&mut self.shared, written.len());
             let expected = client.consume_model(written.len());
             assert!(written == expected, "output differs from the model");
@@ -279,7 +273,7 @@ impl Simulation {
                 .append(&body, is_query.then_some(query_id_offset));
             bodies.push(body);
         }
-        let mut first_number = None;
+        let mut first_position = None;
         for ((client, seq), record_limit) in
             self.clients.iter_mut().zip(recipients).zip(record_limits)
         {
@@ -309,18 +303,22 @@ impl Simulation {
                 .shared
                 .log
                 .acquire_pending(SubscriberFields { seq, query_id }, bytes);
-            assert_eq!((run.count as usize, run.bytes), (encoded.len(), bytes));
-            first_number = Some(run.first_position);
-            for (number, copy) in (run.first_position..).zip(encoded) {
-                client.enqueue(Some((number, seq)), copy);
+            assert_eq!(
+                (run.count as usize, run.encoded_len),
+                (encoded.len(), bytes)
+            );
+            first_position = Some(run.first_position);
+            for (position, copy) in (run.first_position..).zip(encoded) {
+                client.enqueue(Some((position, seq)), copy);
             }
             if run.count > 0 {
                 client.outbox.push_run(&mut self.shared, run);
             }
         }
-        self.last_record_number = first_number.map_or(self.last_record_number, |first_number| {
-            first_number + body_lens.len() as u64 - 1
-        });
+        self.last_record_position = first_position
+            .map_or(self.last_record_position, |first_position| {
+                first_position + body_lens.len() as u64 - 1
+            });
         self.shared.log.finish_fan_out();
     }
 }
@@ -330,49 +328,49 @@ proptest! {
     #[test]
     #[ignore = "slow"]
     fn outbox_output_matches_copying_model(steps in proptest::collection::vec(arb_step(), 1..120)) {
-        let mut sim = Simulation::default();
+        let mut simulation = Simulation::default();
         for step in steps {
-            sim.apply(step);
-            for client in &sim.clients {
+            simulation.apply(step);
+            for client in &simulation.clients {
                 prop_assert_eq!(client.outbox.len(), client.model_bytes(usize::MAX));
             }
         }
         for client in 0..CLIENT_COUNT {
-            sim.apply(Step::SetComplete { client, is_complete: true });
-            while sim.clients[client].outbox.len() > 0 {
-                sim.write(client, |pending| pending);
+            simulation.apply(Step::SetComplete { client, is_complete: true });
+            while simulation.clients[client].outbox.len() > 0 {
+                simulation.write(client, |chunk_len| chunk_len);
             }
         }
-        sim.shared.clear_pools();
-        prop_assert_eq!(sim.shared.memory_usage(), MemoryUsage::default());
+        simulation.shared.clear_pools();
+        prop_assert_eq!(simulation.shared.memory_usage(), MemoryUsage::default());
     }
 }
 
 #[test]
 fn slow_reader_does_not_shrink_batches_of_other_clients() {
-    let mut sim = Simulation::default();
-    let publish = |sim: &mut Simulation, is_query, recipients| {
-        sim.apply(Step::Publish {
+    let mut simulation = Simulation::default();
+    let publish = |simulation: &mut Simulation, is_query, recipients| {
+        simulation.apply(Step::Publish {
             body_len: 400,
             is_query,
             recipients,
         });
     };
-    publish(&mut sim, false, [Some(1), None, None, None]);
-    let first_record_len = sim.clients[0].outbox.len();
+    publish(&mut simulation, false, [Some(1), None, None, None]);
+    let first_record_len = simulation.clients[0].outbox.len();
     // Both clients have the same run of queries, so they could share one gathered buffer.
     for _ in 0..200 {
-        publish(&mut sim, true, [Some(1), Some(1), None, None]);
+        publish(&mut simulation, true, [Some(1), Some(1), None, None]);
     }
     // Client 0 accepts only one record, which lowers its gather limit.
-    sim.write(0, |_| first_record_len);
-    let mut pending_len = |client: usize| {
-        let outbox = &sim.clients[client].outbox;
+    simulation.write(0, |_| first_record_len);
+    let mut next_write_len = |client: usize| {
+        let outbox = &simulation.clients[client].outbox;
         outbox
-            .next_write_bytes(&sim.shared.log, &mut sim.gather_buffer)
+            .next_write_bytes(&simulation.shared.log, &mut simulation.gather_buffer)
             .len()
     };
-    let (slow_len, fast_len) = (pending_len(0), pending_len(1));
+    let (slow_len, fast_len) = (next_write_len(0), next_write_len(1));
     assert!(
         slow_len < GATHER_BYTES_MAX && fast_len >= GATHER_BYTES_MAX,
         "{slow_len} and {fast_len}"
@@ -394,20 +392,20 @@ fn sent_bytes_are_freed_while_outbox_stays_nonempty() {
 
 #[test]
 fn records_that_no_client_accepts_use_no_memory() {
-    let mut sim = Simulation::default();
-    sim.publish(
+    let mut simulation = Simulation::default();
+    simulation.publish(
         &[500],
         false,
         [Some(1), None, None, None],
         [1; CLIENT_COUNT],
     );
-    let initial_bytes = sim.shared.log.memory_bytes();
+    let initial_bytes = simulation.shared.log.memory_bytes();
     for _ in 0..1000 {
         // The first record has no subscribers, and the second has subscribers whose outboxes are full.
-        sim.publish(&[500], false, [None; CLIENT_COUNT], [1; CLIENT_COUNT]);
-        sim.publish(&[500], false, [Some(1); CLIENT_COUNT], [0; CLIENT_COUNT]);
+        simulation.publish(&[500], false, [None; CLIENT_COUNT], [1; CLIENT_COUNT]);
+        simulation.publish(&[500], false, [Some(1); CLIENT_COUNT], [0; CLIENT_COUNT]);
     }
-    assert_eq!(sim.shared.log.memory_bytes(), initial_bytes);
+    assert_eq!(simulation.shared.log.memory_bytes(), initial_bytes);
 }
 
 #[test]
