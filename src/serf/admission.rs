@@ -41,10 +41,14 @@ const RESPONSE_BYTES_ESTIMATE: usize = 200;
 /// The token buckets that limit the events and queries that originate at this node.
 #[derive(Debug)]
 pub(super) struct AdmissionControl {
+    /// Counts the bytes that accepted events add to the event history.
     event_bytes_bucket: TokenBucket,
+    /// Counts the bytes of the replies that accepted queries are expected to cause.
     response_bytes_bucket: TokenBucket,
-    serf_event_bucket: TokenBucket,
-    serf_query_bucket: TokenBucket,
+    /// Counts events while a member may be a Serf agent.
+    serf_agent_event_bucket: TokenBucket,
+    /// Counts queries while a member may be a Serf agent.
+    serf_agent_query_bucket: TokenBucket,
 }
 
 impl AdmissionControl {
@@ -59,12 +63,12 @@ impl AdmissionControl {
                 EVENT_BYTES_BURST_DURATION,
             ),
             response_bytes_bucket: TokenBucket::new(now, broadcast_rate, RESPONSE_BURST_DURATION),
-            serf_event_bucket: TokenBucket::new(
+            serf_agent_event_bucket: TokenBucket::new(
                 now,
                 SERF_AGENT_MESSAGES_PER_SECOND,
                 SERF_AGENT_BURST_DURATION,
             ),
-            serf_query_bucket: TokenBucket::new(
+            serf_agent_query_bucket: TokenBucket::new(
                 now,
                 SERF_AGENT_MESSAGES_PER_SECOND,
                 SERF_AGENT_BURST_DURATION,
@@ -77,20 +81,20 @@ impl AdmissionControl {
         self.poll_timeout(cx).is_none() && cx.gossip.has_broadcast_capacity(BroadcastKind::Events)
     }
 
-    /// Deducts the cost of an accepted event, which occupies `bytes` in the event history.
-    pub(super) fn charge_event(&mut self, cx: &SerfContext, bytes: usize) {
+    /// Deducts the cost of an accepted event, which occupies `stored_bytes` in the event history.
+    pub(super) fn charge_event(&mut self, cx: &SerfContext, stored_bytes: usize) {
         if cx.gossip.live_count() > 1 {
-            self.event_bytes_bucket.spend(cx.now, bytes);
+            self.event_bytes_bucket.spend(cx.now, stored_bytes);
         }
         if cx.gossip.may_have_serf_agents() {
-            self.serf_event_bucket.spend(cx.now, 1);
+            self.serf_agent_event_bucket.spend(cx.now, 1);
         }
     }
 
     /// Checks whether the limits allow another query now.
     pub(super) fn check_query(&self, cx: &SerfContext) -> Result<(), ClusterError> {
         let is_ready = self.response_bytes_bucket.is_ready(cx.now)
-            && self.serf_query_bucket.is_ready(cx.now)
+            && self.serf_agent_query_bucket.is_ready(cx.now)
             && cx.gossip.has_broadcast_capacity(BroadcastKind::Queries);
         is_ready
             .then_some(())
@@ -108,16 +112,16 @@ impl AdmissionControl {
         let copies_per_reply = 1 + usize::from(request.relay_factor).min(peer_count);
         let reply_count =
             responder_count * copies_per_reply * (1 + usize::from(request.request_ack));
-        let bytes = reply_count.saturating_mul(RESPONSE_BYTES_ESTIMATE);
-        self.response_bytes_bucket.spend(cx.now, bytes);
+        let reply_bytes = reply_count.saturating_mul(RESPONSE_BYTES_ESTIMATE);
+        self.response_bytes_bucket.spend(cx.now, reply_bytes);
         if cx.gossip.may_have_serf_agents() {
-            self.serf_query_bucket.spend(cx.now, 1);
+            self.serf_agent_query_bucket.spend(cx.now, 1);
         }
     }
 
     /// When the token buckets will allow the next event, or `None` if they allow it now.
     pub(super) fn poll_timeout(&self, cx: &SerfContext) -> Option<Instant> {
-        let buckets = [&self.event_bytes_bucket, &self.serf_event_bucket];
+        let buckets = [&self.event_bytes_bucket, &self.serf_agent_event_bucket];
         let overdrawn = buckets
             .into_iter()
             .filter(|bucket| !bucket.is_ready(cx.now));

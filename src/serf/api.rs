@@ -1,4 +1,4 @@
-//! The public interface of a [`Serf`] node, which the client servers, the event loop and embedding applications
+//! The public interface of a [`Serf`] node, which the RPC and HTTP servers, the event loop and embedding applications
 //! call.
 //!
 //! Most of the interface is the [`Cluster`] trait, where the methods are documented. A method that changes state
@@ -72,22 +72,26 @@ impl Serf {
 
     /// Handles the result of the last file write. Key queries that waited for the write get their responses now, and
     /// new tags take effect only if the write succeeded.
-    pub fn handle_file_written(&mut self, now: Instant, result: io::Result<()>) {
+    pub fn handle_file_written(&mut self, now: Instant, write_result: io::Result<()>) {
         let Self {
             cx,
             members,
-            file_writes: files,
+            file_writes,
             operations,
             ..
         } = self.set_now(now);
-        match files.take_in_flight() {
-            Some(InFlightWrite::Snapshot) => files.handle_snapshot_written(now, &result),
-            Some(InFlightWrite::Keyring(responses)) => {
-                for (query_id, response) in files.handle_keyring_written(responses, result) {
+        match file_writes.take_in_flight() {
+            Some(InFlightWrite::Snapshot) => {
+                file_writes.handle_snapshot_written(now, &write_result)
+            }
+            Some(InFlightWrite::Keyring(key_responses)) => {
+                for (query_id, response) in
+                    file_writes.handle_keyring_written(key_responses, write_result)
+                {
                     respond_to_key_query(cx, query_id, response);
                 }
             }
-            Some(InFlightWrite::Tags(tags, operation_ids)) => match result {
+            Some(InFlightWrite::Tags(tags, operation_ids)) => match write_result {
                 Ok(()) => {
                     operations.set_tags(cx, members, operation_ids, tags);
                 }
@@ -114,19 +118,16 @@ impl Serf {
 
     /// Changes the advertised address. Other members accept the change once this node responds at the new address
     /// and no longer at the old address.
-    pub fn set_advertise_addr(&mut self, now: Instant, advertise: SocketAddr) {
-        self.set_now(now)
-            .cx
-            .gossip
-            .set_advertise_addr(now, advertise);
+    pub fn set_advertise_addr(&mut self, now: Instant, addr: SocketAddr) {
+        self.set_now(now).cx.gossip.set_advertise_addr(now, addr);
         self.process_pending();
     }
 
     /// Declares that the application will call [`report_outcome`](Cluster::report_outcome) for a received query, so
     /// that [`respond`](Cluster::respond) does not implicitly report success to the requester. Use this if work
     /// continues after the response.
-    pub fn defer_outcome(&mut self, query: QueryId) {
-        self.queries.defer_outcome(query);
+    pub fn defer_outcome(&mut self, query_id: QueryId) {
+        self.queries.defer_outcome(query_id);
     }
 
     /// Checks whether this node can accept a user event from a client now.
@@ -155,7 +156,7 @@ impl Serf {
         let Self {
             cx,
             members,
-            file_writes: files,
+            file_writes,
             operations,
             ..
         } = self;
@@ -168,12 +169,12 @@ impl Serf {
                     self.history.enable_replay();
                 }
             }
-            Operation::Leave => operations.start_leave(cx, members, files, operation_id),
+            Operation::Leave => operations.start_leave(cx, members, file_writes, operation_id),
             Operation::ForceLeave { node, prune } => {
                 operations.force_leave(cx, members, operation_id, &node, prune);
             }
             Operation::SetTags(tags) => {
-                operations.start_set_tags(cx, members, files, operation_id, tags);
+                operations.start_set_tags(cx, members, file_writes, operation_id, tags);
             }
             Operation::Key(operation) => self.key_manager.start(cx, operation_id, operation),
         }
@@ -186,10 +187,11 @@ impl Serf {
         let gossip = &self.cx.gossip;
         // A node that left its cluster in the previous run does not rejoin it. As long as the node has no live peer,
         // the former peers count as missing too.
-        let missing_peer_count = match self.file_writes.snapshot.as_ref() {
+        let former_peer_count = match self.file_writes.snapshot.as_ref() {
             Some(snapshot) if gossip.live_count() == 1 => snapshot.state().former_peer_count,
             _ => 0,
-        } + self.members.missing_peers(&self.cx).count();
+        };
+        let missing_peer_count = former_peer_count + self.members.missing_peers(&self.cx).count();
         let (queries, delivery_stats) = (&self.queries, self.delivery.stats());
         SerfStats {
             responses_ignored: queries.outgoing.ignored_count,
@@ -255,10 +257,12 @@ impl Cluster for Serf {
             ..UserEventMessage::default()
         };
         let cx = &mut self.cx;
-        let result = self.delivery.send_event(cx, &mut self.history, &event);
-        let result = result.map(|bytes| self.admission.charge_event(cx, bytes));
+        let send_result = self
+            .delivery
+            .send_event(cx, &mut self.history, &event)
+            .map(|stored_bytes| self.admission.charge_event(cx, stored_bytes));
         self.process_pending();
-        result
+        send_result
     }
 
     fn has_event_capacity(&self) -> bool {
@@ -277,18 +281,18 @@ impl Cluster for Serf {
     fn query(&mut self, now: Instant, request: QueryRequest) -> Result<QueryId, ClusterError> {
         self.cx.now = now;
         self.admission.check_query(&self.cx)?;
-        let result = self.start_query(&request, QueryInitiator::Client);
-        if result.is_ok() {
+        let start_result = self.start_query(&request, QueryInitiator::Client);
+        if start_result.is_ok() {
             self.admission.charge_query(&self.cx, &request);
         }
         self.process_pending();
-        result
+        start_result
     }
 
     fn respond(
         &mut self,
         now: Instant,
-        query: QueryId,
+        query_id: QueryId,
         payload: &[u8],
     ) -> Result<(), ClusterError> {
         let Self {
@@ -297,31 +301,31 @@ impl Cluster for Serf {
             queries,
             ..
         } = self.set_now(now);
-        let result = queries.respond(cx, &members.list, query, payload);
-        queries.report_implied_outcome(cx, &members.list, query, payload, &result);
+        let send_result = queries.respond(cx, &members.list, query_id, payload);
+        queries.report_implied_outcome(cx, &members.list, query_id, payload, &send_result);
         self.process_pending();
-        result
+        send_result
     }
 
     fn supports_outcomes(&self) -> bool {
         true
     }
 
-    fn report_outcome(&mut self, now: Instant, query: QueryId, outcome: &QueryOutcome) {
+    fn report_outcome(&mut self, now: Instant, query_id: QueryId, outcome: &QueryOutcome) {
         let Self {
             cx,
             members,
             queries,
             ..
         } = self.set_now(now);
-        if queries.report_outcome(cx, &members.list, query, outcome) {
+        if queries.report_outcome(cx, &members.list, query_id, outcome) {
             self.process_pending();
         }
     }
 
-    fn abandon_query(&mut self, now: Instant, query: QueryId) {
+    fn abandon_query(&mut self, now: Instant, query_id: QueryId) {
         let Self { cx, queries, .. } = self.set_now(now);
-        queries.abandon_outcome_tracking(cx, query);
+        queries.abandon_outcome_tracking(cx, query_id);
     }
 
     fn start(&mut self, now: Instant, operation: Operation) -> OperationId {
@@ -359,24 +363,20 @@ impl Cluster for Serf {
     }
 
     fn visit_histograms(&self, visit: &mut HistogramVisitor<'_>) {
-        let round_trips = self.cx.gossip.probe_rtts();
+        let probe_rtts = self.cx.gossip.probe_rtts();
         let help = "Round-trip time of directly acknowledged probes.";
-        visit(
-            "serfling_gossip_probe_round_trip_seconds",
-            help,
-            round_trips,
-        );
+        visit("serfling_gossip_probe_round_trip_seconds", help, probe_rtts);
     }
 
     fn last_status_change(&self, node: &str) -> Option<StatusChange> {
-        let status = self.members.list.last_status_change(node)?;
+        let status_change = self.members.list.last_status_change(node)?;
         let member = self.members.list.get(node);
         let failed_member = member.filter(|member| member.status == MemberStatus::Failed);
         let failure_reason = failed_member
             .and_then(|_| diagnostics::describe_failure(&self.cx, &self.members.list, node));
         Some(StatusChange {
             reason: failure_reason,
-            ..status
+            ..status_change
         })
     }
 
@@ -385,7 +385,7 @@ impl Cluster for Serf {
             .missing_peers(&self.cx)
             .for_each(|name| visit(name, &[]));
         let suspects = self.cx.gossip.suspects();
-        suspects.for_each(|(name, reporters)| visit(name, reporters));
+        suspects.for_each(|(name, accusers)| visit(name, accusers));
     }
 
     fn coordinate(&self, node: &str) -> Option<&Coordinate> {
@@ -408,8 +408,8 @@ impl Cluster for Serf {
                 .queued_broadcast_count(BroadcastKind::Events)
                 .into(),
         );
-        let times = self.history.next_ltimes(&self.members.list.clock);
-        visit("event_time", times.event.into());
+        let ltimes = self.history.next_ltimes(&self.members.list.clock);
+        visit("event_time", ltimes.event.into());
         visit("failed", self.members.list.failed_count.into());
         let health_score = u64::from(self.cx.gossip.health_score());
         visit("health_score", health_score.into());
@@ -430,7 +430,7 @@ impl Cluster for Serf {
                 .queued_broadcast_count(BroadcastKind::Queries)
                 .into(),
         );
-        visit("query_time", times.query.into());
+        visit("query_time", ltimes.query.into());
     }
 
     fn visit_counters(&self, visit: &mut StatVisitor<'_>) {
@@ -450,9 +450,14 @@ impl Cluster for Serf {
 
     fn visit_rejections(&self, visit: &mut RejectionVisitor<'_>) {
         let rejections = self.cx.gossip.rejections();
-        for entry in rejections.iter() {
-            let (transport, reason) = (entry.transport.name(), entry.reason.name());
-            visit(&entry.source.to_string(), transport, reason, entry.count);
+        for rejection in rejections.iter() {
+            let (transport, reason) = (rejection.transport.name(), rejection.reason.name());
+            visit(
+                &rejection.source.to_string(),
+                transport,
+                reason,
+                rejection.count,
+            );
         }
         if rejections.evicted_count() > 0 {
             visit(
@@ -488,6 +493,7 @@ impl Cluster for Serf {
             self.cx.gossip.poll_timeout(),
             self.cx.timers.next_deadline(),
             self.admission.poll_timeout(&self.cx),
+            // A merge in progress and deferred queries are due immediately.
             self.active_merge.as_ref().map(|merge| merge.last_step_at),
             self.queries.deferred.has_pending().then_some(self.cx.now),
             self.cx.outputs.poll_timeout(),

@@ -19,11 +19,12 @@ pub(super) const QUERY_SAMPLES_MAX: usize = 32;
 /// before the node started, or is a replay.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct MinLamportTimes {
+    /// The minimum for events, which excludes all events that the sending node has seen.
     pub(super) event: u64,
-    /// The default query floor, which excludes all queries that the sending node has seen.
+    /// The default minimum for queries, which excludes all queries that the sending node has seen.
     pub(super) query: u64,
-    /// Samples of the latest queries, oldest first. They let the receiver lower the query floor, so that it still
-    /// accepts the queries that were sent after it started.
+    /// Samples of the latest queries, oldest first. They let the receiver lower the minimum for queries, so that it
+    /// still accepts the queries that were sent after it started.
     pub(super) recent_queries: Vec<QuerySample>,
 }
 
@@ -36,24 +37,25 @@ pub(super) struct QuerySample {
 }
 
 impl MinLamportTimes {
-    pub(super) fn encode(&self, records: &mut Vec<u8>) {
+    pub(super) fn encode(&self, extensions: &mut Vec<u8>) {
         push_uint_extension(
-            records,
+            extensions,
             ExtensionType::MinLamportTimes,
             &[self.event, self.query],
         );
         for sample in &self.recent_queries {
             push_uint_extension(
-                records,
+                extensions,
                 ExtensionType::RecentQuery,
                 &[sample.age_millis, sample.ltime],
             );
         }
     }
 
-    pub(super) fn decode(records: Extensions<'_>) -> Option<Self> {
-        let [event, query] = read_uints(records.get(ExtensionType::MinLamportTimes)?)?;
-        let samples = records
+    /// Returns `None` if the extension record with the minimums is missing or malformed.
+    pub(super) fn decode(extensions: Extensions<'_>) -> Option<Self> {
+        let [event, query] = read_uints(extensions.get(ExtensionType::MinLamportTimes)?)?;
+        let samples = extensions
             .get_all(ExtensionType::RecentQuery)
             .take(QUERY_SAMPLES_MAX);
         let samples = samples.filter_map(read_uints);
@@ -61,16 +63,13 @@ impl MinLamportTimes {
             event,
             query,
             recent_queries: samples
-                .map(|[age, ltime]| QuerySample {
-                    age_millis: age,
-                    ltime,
-                })
+                .map(|[age_millis, ltime]| QuerySample { age_millis, ltime })
                 .collect(),
         })
     }
 
-    /// The query floor for a node that has been running for `uptime`. It admits the queries since the node's start,
-    /// but none that the node's previous run may have executed.
+    /// The minimum Lamport time of queries for a node that has been running for `uptime`. The minimum admits the
+    /// queries since the node's start, but none that the node's previous run may have executed.
     pub(super) fn min_query_ltime(&self, uptime: Duration) -> u64 {
         let mut samples = self.recent_queries.iter();
         let first_since_start =
@@ -84,6 +83,7 @@ impl MinLamportTimes {
 pub(super) struct NonceChallengePayload<'a> {
     /// The node's name, which lets a node detect that it has challenged itself.
     pub(super) name: Cow<'a, str>,
+    /// The minimums that the node recommends to a newly started challenger.
     pub(super) min_ltimes: Option<MinLamportTimes>,
     /// The query ID of the encryption key operation that the node is running, if any. A challenger that has received
     /// a key query with this ID thereby learns that the query is current, and not a replay.
@@ -91,19 +91,19 @@ pub(super) struct NonceChallengePayload<'a> {
 }
 
 impl<'a> NonceChallengePayload<'a> {
-    /// Appends the encoded payload to `records`. The encoding is never empty, which distinguishes it from a Serf
+    /// Appends the encoded payload to `extensions`. The encoding is never empty, which distinguishes it from a Serf
     /// agent's.
-    pub(super) fn encode(&self, records: &mut Vec<u8>) {
+    pub(super) fn encode(&self, extensions: &mut Vec<u8>) {
         push_extension(
-            records,
+            extensions,
             ExtensionType::Sender,
             &lossless::to_bytes(&self.name),
         );
         if let Some(min_ltimes) = &self.min_ltimes {
-            min_ltimes.encode(records);
+            min_ltimes.encode(extensions);
         }
         if let Some(id) = self.key_query_id {
-            push_uint_extension(records, ExtensionType::KeyOperation, &[id.into()]);
+            push_uint_extension(extensions, ExtensionType::KeyOperation, &[id.into()]);
         }
     }
 
@@ -112,13 +112,13 @@ impl<'a> NonceChallengePayload<'a> {
     /// Any other payload, even a malformed one, is attributed to a serfling node. Otherwise it would get the weaker
     /// replay check that applies to the key operations of Serf agents.
     pub(super) fn decode(payload: &'a [u8]) -> Option<Self> {
-        let records = Extensions::new(payload);
-        let key_query_id = records
+        let extensions = Extensions::new(payload);
+        let key_query_id = extensions
             .get(ExtensionType::KeyOperation)
             .and_then(read_uints);
         (!payload.is_empty()).then(|| Self {
-            name: lossless::from_bytes(records.get(ExtensionType::Sender).unwrap_or_default()),
-            min_ltimes: MinLamportTimes::decode(records),
+            name: lossless::from_bytes(extensions.get(ExtensionType::Sender).unwrap_or_default()),
+            min_ltimes: MinLamportTimes::decode(extensions),
             key_query_id: key_query_id.and_then(|[id]| id.try_into().ok()),
         })
     }
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_empty_payload_counts_as_a_serf_agent() {
+    fn only_empty_payload_counts_as_serf_agent() {
         assert_eq!(NonceChallengePayload::decode(b""), None);
         assert_eq!(
             NonceChallengePayload::decode(&[250; 9]),

@@ -30,32 +30,47 @@ const PENDING_MEMBERS_MAX: usize = 1024;
 /// Both windows close early once this many bytes of user events have arrived.
 const PENDING_USER_EVENT_BYTES_MAX: usize = 1024 * 1024;
 
-/// The deadlines of a coalescing window.
+/// The deadlines of an open window, which closes at the earlier of the two.
+#[derive(Debug, Clone, Copy)]
+struct WindowDeadlines {
+    period_ends_at: Instant,
+    quiescence_ends_at: Instant,
+}
+
+/// The timing of the window for one kind of event.
 #[derive(Debug, Clone, Copy)]
 struct CoalescingWindow {
+    /// The longest time that the window stays open.
     period: Duration,
+    /// The time without new events after which the window closes early.
     quiescent_period: Duration,
-    /// The end of the full period and the end of the quiescent period, or `None` while the window is closed.
-    deadlines: Option<(Instant, Instant)>,
+    /// `None` while the window is closed.
+    deadlines: Option<WindowDeadlines>,
 }
 
 impl CoalescingWindow {
     /// Opens the window if it is closed, and restarts the quiescent period.
     fn extend(&mut self, now: Instant) {
-        let period_deadline = self
+        let period_ends_at = self
             .deadlines
-            .map_or(now + self.period, |(period_deadline, _)| period_deadline);
-        self.deadlines = Some((period_deadline, now + self.quiescent_period));
+            .map_or(now + self.period, |deadlines| deadlines.period_ends_at);
+        self.deadlines = Some(WindowDeadlines {
+            period_ends_at,
+            quiescence_ends_at: now + self.quiescent_period,
+        });
     }
 
     fn deadline(&self) -> Option<Instant> {
         self.deadlines
-            .map(|(period_deadline, quiescent_deadline)| period_deadline.min(quiescent_deadline))
+            .map(|deadlines| deadlines.period_ends_at.min(deadlines.quiescence_ends_at))
     }
 
     /// Makes the window expire at `now`, regardless of its deadlines.
     const fn expire(&mut self, now: Instant) {
-        self.deadlines = Some((now, now));
+        self.deadlines = Some(WindowDeadlines {
+            period_ends_at: now,
+            quiescence_ends_at: now,
+        });
     }
 
     /// Closes the window if it has expired. Returns whether the window was closed.
@@ -86,7 +101,7 @@ struct MemberChanges {
     latest: Member,
     has_joined: bool,
     was_updated: bool,
-    /// Whether the member has failed since its latest join. Like `left` and `was_reaped`, this flag is cleared by a
+    /// Whether the member has failed since its latest join. Like `has_left` and `was_reaped`, this flag is cleared by a
     /// join.
     has_failed: bool,
     has_left: bool,
@@ -247,8 +262,9 @@ impl Coalescer {
             Event::Member(event) => {
                 self.member_event_window.extend(now);
                 for member in event.members {
-                    let pending = self.pending_members.get(&member.name);
-                    if pending
+                    // Events about different addresses of one member must not be merged.
+                    let earlier_changes = self.pending_members.get(&member.name);
+                    if earlier_changes
                         .is_some_and(|changes| changes.latest.socket_addr() != member.socket_addr())
                     {
                         self.flush_members();
@@ -265,17 +281,20 @@ impl Coalescer {
                 self.user_event_window.extend(now);
                 self.user_event_bytes +=
                     size_of::<UserEvent>() + event.name.len() + event.payload.len();
-                let newest = self
+                let newest_events = self
                     .pending_user_events
                     .get_or_insert_default(event.name.clone());
                 // A newer event supersedes older ones with the same name. Concurrent events are all kept.
-                match newest.first().map_or(0, |newest_event| newest_event.ltime) {
-                    ltime if ltime < event.ltime => *newest = vec![event],
-                    ltime if ltime == event.ltime => newest.push(event),
+                match newest_events
+                    .first()
+                    .map_or(0, |newest_event| newest_event.ltime)
+                {
+                    ltime if ltime < event.ltime => *newest_events = vec![event],
+                    ltime if ltime == event.ltime => newest_events.push(event),
                     _ => {}
                 }
             }
-            other => self.ready_events.push_back(other),
+            uncoalesced_event => self.ready_events.push_back(uncoalesced_event),
         }
         if self.pending_members.len() >= PENDING_MEMBERS_MAX
             || self.user_event_bytes >= PENDING_USER_EVENT_BYTES_MAX
@@ -371,7 +390,7 @@ mod tests {
     }
 
     /// Drains the ready events, each formatted as "kind members" or "name ltime".
-    fn drain_formatted(coalescer: &mut Coalescer) -> Vec<String> {
+    fn drain_event_labels(coalescer: &mut Coalescer) -> Vec<String> {
         let format_event = |event: Event| match event {
             Event::Member(event) => {
                 let names: Vec<_> = event.members.iter().map(|member| &*member.name).collect();
@@ -389,27 +408,27 @@ mod tests {
     fn windows_close_early_at_size_limits() {
         let start = Instant::now();
         let mut coalescer = Coalescer::default();
-        for number in 0..PENDING_MEMBERS_MAX {
-            let join_event = member_event(MemberEventKind::Join, &number.to_string());
+        for index in 0..PENDING_MEMBERS_MAX {
+            let join_event = member_event(MemberEventKind::Join, &index.to_string());
             coalescer.handle_event(start, join_event);
         }
         let emitted = std::iter::from_fn(|| coalescer.poll_event());
         let member_counts = emitted.map(|event| match event {
             Event::Member(event) => event.members.len(),
-            other => panic!("{other:?}"),
+            unexpected => panic!("{unexpected:?}"),
         });
         assert_eq!(member_counts.collect::<Vec<_>>(), [PENDING_MEMBERS_MAX]);
-        for number in 0..PENDING_MEMBERS_MAX {
-            let reap_event = member_event(MemberEventKind::Reap, &number.to_string());
+        for index in 0..PENDING_MEMBERS_MAX {
+            let reap_event = member_event(MemberEventKind::Reap, &index.to_string());
             coalescer.handle_event(start, reap_event);
         }
         assert!(coalescer.reported_states.is_empty());
         coalescer.poll_event();
-        for number in 0..1000u32 {
+        for index in 0..1000u32 {
             let mut event = user_event(7, "large", true);
             if let Event::User(event) = &mut event {
                 event.payload = vec![0; 10_000];
-                event.payload[..4].copy_from_slice(&number.to_be_bytes());
+                event.payload[..4].copy_from_slice(&index.to_be_bytes());
             }
             coalescer.handle_event(start, event);
             assert!(coalescer.user_event_bytes < PENDING_USER_EVENT_BYTES_MAX);
@@ -423,7 +442,7 @@ mod tests {
     fn no_member_event_hides_another() {
         use MemberEventKind::{Failed, Join, Leave, Reap, Update};
         let start = Instant::now();
-        for (previous, events, expected) in [
+        for (previous_state, events, expected) in [
             // Previously unknown.
             (None, [Join, Join], &[Join][..]),
             (None, [Join, Update], &[Join, Update]),
@@ -457,24 +476,25 @@ mod tests {
             (Some(Leave), [Reap, Join], &[Join]),
         ] {
             let mut coalescer = Coalescer::default();
-            for kind in previous
-                .map(|previous| [Join, previous])
+            // Bring the member into its previous state, with one window per event.
+            for kind in previous_state
+                .map(|previous_state| [Join, previous_state])
                 .into_iter()
                 .flatten()
             {
                 coalescer.handle_event(start, member_event(kind, "a"));
                 coalescer.flush(start);
             }
-            drain_formatted(&mut coalescer);
+            drain_event_labels(&mut coalescer);
             for kind in events {
                 coalescer.handle_event(start, member_event(kind, "a"));
             }
             coalescer.flush(start);
             let expected: Vec<_> = expected.iter().map(|kind| format!("{kind} a")).collect();
             assert_eq!(
-                drain_formatted(&mut coalescer),
+                drain_event_labels(&mut coalescer),
                 expected,
-                "{previous:?}, then {events:?}"
+                "{previous_state:?}, then {events:?}"
             );
         }
     }
@@ -485,7 +505,7 @@ mod tests {
         let mut coalescer = Coalescer::default();
         coalescer.handle_event(start, member_event(MemberEventKind::Join, "a"));
         coalescer.flush(start);
-        assert_eq!(drain_formatted(&mut coalescer), ["member-join a"]);
+        assert_eq!(drain_event_labels(&mut coalescer), ["member-join a"]);
         coalescer.handle_event(start, member_event(MemberEventKind::Failed, "a"));
         let tags = [("role", "db")].into_iter().collect();
         let rejoined = Member::alive("a", Ipv4Addr::LOCALHOST.into(), 1).with_tags(tags);
@@ -497,11 +517,11 @@ mod tests {
             }),
         );
         coalescer.flush(start);
-        assert_eq!(drain_formatted(&mut coalescer), ["member-update a"]);
+        assert_eq!(drain_event_labels(&mut coalescer), ["member-update a"]);
     }
 
     #[test]
-    fn departure_from_an_old_address_precedes_the_join_at_a_new_one() {
+    fn departure_from_old_address_precedes_join_at_new_address() {
         use MemberEventKind::{Failed, Join, Leave, Reap};
         let start = Instant::now();
         let event = |kind, port| {
@@ -509,6 +529,7 @@ mod tests {
             Event::Member(MemberEvent { kind, members })
         };
         for departure in [&[Failed][..], &[Leave], &[Leave, Reap]] {
+            // The member joins on port 1, departs, and joins again on port 2.
             let mut expected = vec![(Join, 1)];
             expected.extend(departure.iter().map(|kind| (*kind, 1)));
             expected.push((Join, 2));
@@ -521,7 +542,7 @@ mod tests {
             }
             let emitted = std::iter::from_fn(|| coalescer.poll_event()).map(|event| match event {
                 Event::Member(event) => (event.kind, event.members[0].port),
-                other => panic!("{other:?}"),
+                unexpected => panic!("{unexpected:?}"),
             });
             assert_eq!(emitted.collect::<Vec<_>>(), expected);
         }
@@ -539,27 +560,27 @@ mod tests {
         ] {
             coalescer.handle_event(start, member_event(kind, name));
         }
-        assert_eq!(drain_formatted(&mut coalescer), Vec::<String>::new());
+        assert_eq!(drain_event_labels(&mut coalescer), Vec::<String>::new());
         assert_eq!(coalescer.poll_timeout(), Some(start + QUIESCENT_PERIOD));
         coalescer.handle_timeout(start + QUIESCENT_PERIOD);
         assert_eq!(
-            drain_formatted(&mut coalescer),
+            drain_event_labels(&mut coalescer),
             ["member-join a,b,c", "member-failed a"]
         );
         assert_eq!(coalescer.poll_timeout(), None);
     }
 
     #[test]
-    fn failure_and_rejoin_in_one_window_emit_nothing() {
+    fn undone_failure_is_suppressed_but_repeated_updates_are_not() {
         let start = Instant::now();
         let mut coalescer = Coalescer::default();
         coalescer.handle_event(start, member_event(MemberEventKind::Join, "a"));
         coalescer.handle_timeout(start + PERIOD);
-        assert_eq!(drain_formatted(&mut coalescer), ["member-join a"]);
+        assert_eq!(drain_event_labels(&mut coalescer), ["member-join a"]);
         coalescer.handle_event(start + PERIOD, member_event(MemberEventKind::Failed, "a"));
         coalescer.handle_event(start + PERIOD, member_event(MemberEventKind::Join, "a"));
         coalescer.handle_timeout(start + PERIOD * 2);
-        assert_eq!(drain_formatted(&mut coalescer), Vec::<String>::new());
+        assert_eq!(drain_event_labels(&mut coalescer), Vec::<String>::new());
         // Updates are emitted every time, and once each.
         for round in 2..4 {
             coalescer.handle_event(
@@ -567,7 +588,7 @@ mod tests {
                 member_event(MemberEventKind::Update, "a"),
             );
             coalescer.handle_timeout(start + PERIOD * (round + 1));
-            assert_eq!(drain_formatted(&mut coalescer), ["member-update a"]);
+            assert_eq!(drain_event_labels(&mut coalescer), ["member-update a"]);
         }
     }
 
@@ -586,10 +607,10 @@ mod tests {
         ] {
             coalescer.handle_event(start, event);
         }
-        assert_eq!(drain_formatted(&mut coalescer), ["y 9"]);
+        assert_eq!(drain_event_labels(&mut coalescer), ["y 9"]);
         coalescer.handle_timeout(start + QUIESCENT_PERIOD);
         let expected = ["x 3", "x 3", "stop 4", "start 5"];
-        assert_eq!(drain_formatted(&mut coalescer), expected);
+        assert_eq!(drain_event_labels(&mut coalescer), expected);
     }
 
     #[test]
@@ -601,8 +622,8 @@ mod tests {
             coalescer.handle_event(now, user_event(tick, "x", true));
             coalescer.handle_timeout(now);
         }
-        assert_eq!(drain_formatted(&mut coalescer), Vec::<String>::new());
+        assert_eq!(drain_event_labels(&mut coalescer), Vec::<String>::new());
         coalescer.handle_timeout(start + PERIOD);
-        assert_eq!(drain_formatted(&mut coalescer), ["x 29"]);
+        assert_eq!(drain_event_labels(&mut coalescer), ["x 29"]);
     }
 }

@@ -1,23 +1,24 @@
 //! Name conflict resolution: when two nodes use the same name, the cluster votes on which node keeps it.
 //!
-//! A node that detects a *rival*, another node with its name, queries all members for the address that they
+//! A node that detects a *conflicting node*, another node with its name, queries all members for the address that they
 //! associate with the name. The node that the majority knows stays, and the other node leaves. Source:
 //! hashicorp/serf, `serf/serf.go` (`handleNodeConflict`, `resolveNodeConflict`) and `serf/internal_query.go`
 //! (`handleConflict`).
 //!
-//! In Serf, a few spoofed packets can evict a node. Four rules prevent that here:
+//! In Serf, a few spoofed packets can force a node out of the cluster. Four rules prevent that here:
 //!
 //! - Only live members that are verified (have acked a ping) can vote, once each, and only from their own address.
 //! - A member votes only for a node that it has verified at the known address, and pings the node first if
 //!   necessary.
-//! - A node leaves only if a majority of all eligible voters knows the rival. A node that has just started
+//! - A node leaves only if a majority of all eligible voters knows the conflicting node. A node that has just started
 //!   does not count the members from which it receives no packets. In a hub-and-spoke network, the hub is then the
 //!   only voter.
 //! - The loser leaves only after the winner has acked a ping. Otherwise a node that restarts at a new address would
 //!   lose to its previous run.
 //!
-//! This module also tracks cluster discovery. A joining node reports that it has found its cluster only once its
-//! name is undisputed, because applications then make decisions based on member names.
+//! This module also tracks the *bootstrap*, in which a node finds its cluster after startup. A joining node reports
+//! that it has found its cluster only once its name is undisputed, because applications then make decisions based on
+//! member names.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -36,8 +37,8 @@ use crate::util::lossless;
 /// How long a node counts as just started. Where the older node wins a name conflict, uptimes are capped at this
 /// value.
 const STARTUP_PERIOD: Duration = Duration::from_secs(30);
-/// Tie-breaker when there are no voters: the node with the lower address waits this much longer before it pings its
-/// rival. By then, the rival has lost and exited.
+/// Tie-breaker when there are no voters: the node with the lower address waits this much longer before it pings the
+/// conflicting node, which by then has lost and exited.
 const TIE_BREAK_DELAY: Duration = Duration::from_secs(3);
 /// Maximum number of voting rounds per conflict.
 const VOTING_ROUNDS_MAX: u8 = 5;
@@ -63,21 +64,21 @@ enum BootstrapState {
 #[derive(Debug, Default, Clone, Copy)]
 struct VoteTally {
     /// Number of responses, including those from voters that know no node with the name.
-    total_votes: u32,
+    total_count: u32,
     /// Number of votes for the local node.
-    local_votes: u32,
+    local_count: u32,
 }
 
 impl VoteTally {
     /// Whether the local node has lost: more than half of the `voter_count` eligible voters have responded without
     /// voting for it.
     const fn is_lost(self, voter_count: u32) -> bool {
-        !self.is_won() && self.total_votes - self.local_votes > voter_count / 2
+        !self.is_won() && self.total_count - self.local_count > voter_count / 2
     }
 
     /// Whether more than half of the responses are for the local node.
     const fn is_won(self) -> bool {
-        self.local_votes > self.total_votes / 2
+        self.local_count > self.total_count / 2
     }
 }
 
@@ -86,7 +87,7 @@ impl VoteTally {
 enum VoteState {
     #[default]
     Idle,
-    /// Responses are being counted. The map holds the votes for each rival address.
+    /// Responses are being counted. The map holds the votes for the address of each conflicting node.
     Open(VoteTally, HashMap<SocketAddr, u32>),
     /// The local node has lost, and is pinging the winner to check that the winner is still running.
     Lost(VoteTally),
@@ -105,7 +106,7 @@ pub(super) struct NameConflictResolver {
     deferred_votes: Vec<(NodeName, QueryId)>,
 }
 
-/// Cluster discovery.
+/// Bootstrap.
 impl NameConflictResolver {
     /// Creates the initial state. `has_contacts` is set if the node has seeds, or members from a snapshot.
     pub(super) fn new(has_contacts: bool) -> Self {
@@ -156,7 +157,7 @@ impl NameConflictResolver {
         }
     }
 
-    /// Advances discovery once a merged state has produced a live member. Call this after handling all gossip
+    /// Advances the bootstrap once a merged state has produced a live member. Call this after handling all gossip
     /// events.
     pub(super) fn advance_bootstrap(&mut self, cx: &mut SerfContext, members: &MemberManager) {
         if self.bootstrap == BootstrapState::StateMerged
@@ -187,28 +188,28 @@ impl NameConflictResolver {
         cx: &mut SerfContext,
         members: &MemberManager,
         name: &str,
-        (existing_addr, other_addr): (SocketAddr, SocketAddr),
+        (existing_addr, conflicting_addr): (SocketAddr, SocketAddr),
     ) {
         if name != cx.config.name {
             warn!(
-                "serf: Name conflict for '{name}' both {existing_addr} and {other_addr} are claiming"
+                "serf: Name conflict for '{name}' both {existing_addr} and {conflicting_addr} are claiming"
             );
             return;
         }
         let resolution_enabled = cx.config.resolve_conflicts;
         error!(
-            "serf: Node name conflicts with another node at {other_addr}. Names must be unique! (Resolution enabled: {resolution_enabled})"
+            "serf: Node name conflicts with another node at {conflicting_addr}. Names must be unique! (Resolution enabled: {resolution_enabled})"
         );
         if resolution_enabled {
-            self.conflicting_addr = Some(other_addr);
+            self.conflicting_addr = Some(conflicting_addr);
             self.start_resolution(cx, members);
         }
     }
 
-    /// Starts resolving the conflict with the current rival, by a vote if there are other live members.
+    /// Starts resolving the conflict with the node at `conflicting_addr`, by a vote if there are other live members.
     ///
     /// Without voters, the older node wins: each node waits for as long as it has been running, up to
-    /// `STARTUP_PERIOD`, then pings its rival and leaves if the rival acks. Between equally old nodes, the one with
+    /// `STARTUP_PERIOD`, then pings the conflicting node and leaves on an ack. Between equally old nodes, the one with
     /// the higher address pings first, and so loses.
     fn start_resolution(&mut self, cx: &mut SerfContext, members: &MemberManager) {
         let Some(conflicting_addr) = self.conflicting_addr else {
@@ -216,9 +217,9 @@ impl NameConflictResolver {
         };
         if !members.list.has_live_peer() {
             let uptime = cx.uptime();
-            let has_lower_address = cx.gossip.advertise_addr() < conflicting_addr;
+            let has_lower_addr = cx.gossip.advertise_addr() < conflicting_addr;
             let delay = uptime.min(STARTUP_PERIOD)
-                + if has_lower_address {
+                + if has_lower_addr {
                     TIE_BREAK_DELAY
                 } else {
                     Duration::ZERO
@@ -231,7 +232,8 @@ impl NameConflictResolver {
         }
     }
 
-    /// Handles an ack from the rival. This node is evicted if it has lost the vote, or if there are no voters.
+    /// Handles an ack from the conflicting node. This node gives up its name if it has lost the vote, or if there are
+    /// no voters. If voters have appeared in the meantime, a vote decides instead.
     pub(super) fn handle_conflicting_node_ack(
         &mut self,
         cx: &mut SerfContext,
@@ -240,13 +242,15 @@ impl NameConflictResolver {
     ) {
         let name = &cx.config.name;
         let reason = if let VoteState::Lost(VoteTally {
-            total_votes: total,
-            local_votes: for_local,
+            total_count,
+            local_count,
         }) = self.vote
         {
-            warn!("serf: minority in name conflict resolution, quiting [{for_local} / {total}]");
+            warn!(
+                "serf: minority in name conflict resolution, quiting [{local_count} / {total_count}]"
+            );
             format!(
-                "another node at {conflicting_addr} has the name '{name}' ({for_local} of {total} votes were for this node)"
+                "another node at {conflicting_addr} has the name '{name}' ({local_count} of {total_count} votes were for this node)"
             )
         } else if members.list.has_live_peer() {
             self.conflicting_addr = Some(conflicting_addr);
@@ -257,7 +261,7 @@ impl NameConflictResolver {
         cx.outputs.push(Output::NameConflictLost { reason });
     }
 
-    /// Handles a rival that has won the vote but does not ack. The cause may be packet loss, so another vote
+    /// Handles a conflicting node that has won the vote but does not ack. The cause may be packet loss, so another vote
     /// follows.
     pub(super) fn handle_conflicting_node_timeout(&mut self, cx: &mut SerfContext) {
         if matches!(self.vote, VoteState::Lost(_)) {
@@ -273,9 +277,9 @@ impl NameConflictResolver {
     pub(super) fn handle_query_started(
         &mut self,
         cx: &mut SerfContext,
-        result: Result<(), ClusterError>,
+        start_result: Result<(), ClusterError>,
     ) {
-        match result {
+        match start_result {
             Ok(()) => {
                 self.vote = VoteState::Open(VoteTally::default(), HashMap::new());
                 self.round_count += 1;
@@ -291,11 +295,11 @@ impl NameConflictResolver {
     pub(super) fn handle_vote(&mut self, cx: &SerfContext, payload: &[u8]) {
         match ConflictResponse::decode(payload) {
             Ok(response) => {
-                if let VoteState::Open(tally, votes_by_rival) = &mut self.vote {
-                    tally.total_votes += 1;
+                if let VoteState::Open(tally, votes_by_addr) = &mut self.vote {
+                    tally.total_count += 1;
                     match response.addr {
-                        Some(addr) if addr == cx.gossip.advertise_addr() => tally.local_votes += 1,
-                        Some(addr) => *votes_by_rival.entry(addr).or_default() += 1,
+                        Some(addr) if addr == cx.gossip.advertise_addr() => tally.local_count += 1,
+                        Some(addr) => *votes_by_addr.entry(addr).or_default() += 1,
                         None => {}
                     }
                 }
@@ -307,13 +311,13 @@ impl NameConflictResolver {
     /// Evaluates a voting round once its query has finished. If the vote is lost, pings the winner; if it is won,
     /// keeps the name; otherwise votes again.
     pub(super) fn handle_query_completed(&mut self, cx: &mut SerfContext, members: &MemberList) {
-        let VoteState::Open(tally, votes_by_rival) = std::mem::take(&mut self.vote) else {
+        let VoteState::Open(tally, votes_by_addr) = std::mem::take(&mut self.vote) else {
             return;
         };
-        let winner = votes_by_rival
+        let winner_addr = votes_by_addr
             .into_iter()
             .max_by_key(|(addr, vote_count)| (*vote_count, *addr));
-        let winner = winner.map(|(addr, _)| addr).or(self.conflicting_addr);
+        let winner_addr = winner_addr.map(|(addr, _)| addr).or(self.conflicting_addr);
         let is_starting = cx.uptime() < STARTUP_PERIOD;
         let voters = members.iter().filter(|member| {
             // Failed members count too, because a forged message may have declared them dead.
@@ -324,16 +328,16 @@ impl NameConflictResolver {
                     && cx.gossip.receives_packets_from(member.socket_addr()) == Some(false))
         });
         let voter_count = voters.count() as u32;
-        if let Some(winner) = winner.filter(|_| tally.is_lost(voter_count)) {
+        if let Some(winner_addr) = winner_addr.filter(|_| tally.is_lost(voter_count)) {
             self.vote = VoteState::Lost(tally);
-            return cx.gossip.check_name_conflict(cx.now, winner);
+            return cx.gossip.check_name_conflict(cx.now, winner_addr);
         }
         let VoteTally {
-            total_votes: total,
-            local_votes: for_local,
+            total_count,
+            local_count,
         } = tally;
         info!(
-            "serf: {for_local} of {total} votes in name conflict resolution are for this node ({voter_count} eligible voters); keeping the name"
+            "serf: {local_count} of {total_count} votes in name conflict resolution are for this node ({voter_count} eligible voters); keeping the name"
         );
         if tally.is_won() {
             self.finish_bootstrap(cx);
@@ -369,7 +373,7 @@ fn start_vote(cx: &mut SerfContext) {
 /// Votes on the names of other nodes.
 impl NameConflictResolver {
     /// Votes in another node's conflict, by responding with the member that this node knows under the queried name.
-    /// The two rivals themselves do not vote. Returns whether a response is sent, now or later.
+    /// The two conflicting nodes themselves do not vote. Returns whether a response is sent, now or later.
     pub(super) fn handle_conflict_query(
         &mut self,
         cx: &mut SerfContext,
@@ -407,13 +411,14 @@ impl NameConflictResolver {
     ) {
         let ready_votes = self
             .deferred_votes
-            .extract_if(.., |(candidate, _)| **candidate == *name);
+            .extract_if(.., |(contested_name, _)| **contested_name == *name);
         for (_, query_id) in ready_votes {
             cast_vote(cx, members, query_id, name);
         }
     }
 }
 
+/// Responds to a conflict query with the member that this node knows under `name`.
 fn cast_vote(cx: &mut SerfContext, members: &MemberList, query_id: QueryId, name: &str) {
     let mut response = Vec::new();
     ConflictResponse::encode(members.get(name), &mut response);
@@ -425,13 +430,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn eviction_requires_majority_of_eligible_voters() {
-        let tally = |total, for_local| VoteTally {
-            total_votes: total,
-            local_votes: for_local,
+    fn losing_requires_majority_of_eligible_voters() {
+        let tally = |total_count, local_count| VoteTally {
+            total_count,
+            local_count,
         };
         assert!(tally(4, 1).is_lost(5));
-        // The rival has most of the responses, but no majority of the eligible voters.
+        // The conflicting node has most of the responses, but no majority of the eligible voters.
         assert!(!tally(4, 1).is_lost(6));
         assert!(!tally(4, 3).is_lost(4));
     }

@@ -43,10 +43,10 @@ pub(super) fn record_member_event(
             Observation::Recovered
         }
         (MemberEventKind::Failed, _) => {
-            let reporter = members
+            let accuser = members
                 .last_status_change(name)
-                .and_then(|status| status.reported_by);
-            Observation::Failed(reporter.map(|reporter| (&*reporter).into()))
+                .and_then(|change| change.reported_by);
+            Observation::Failed(accuser.map(|accuser| (&*accuser).into()))
         }
         (MemberEventKind::Leave, MemberEventCause::Observed) => Observation::Left,
         (MemberEventKind::Leave | MemberEventKind::Reap, MemberEventCause::Forced) => {
@@ -60,10 +60,10 @@ pub(super) fn record_member_event(
 /// Records a join intent from a long-standing member, because the intent suggests that the member has restarted
 /// without being detected as failed.
 pub(super) fn record_join_intent(cx: &mut SerfContext, members: &MemberList, name: &str) {
-    let status = members.last_status_change(name);
-    let membership_age_ms = status.map_or(0, |status| age_millis(cx.now, status.at));
-    if membership_age_ms >= to_millis(INITIAL_JOIN_INTENT_WINDOW) && *name != *cx.config.name {
-        let observation = Observation::JoinIntent(membership_age_ms);
+    let last_change = members.last_status_change(name);
+    let membership_age_millis = last_change.map_or(0, |change| age_millis(cx.now, change.at));
+    if membership_age_millis >= to_millis(INITIAL_JOIN_INTENT_WINDOW) && *name != *cx.config.name {
+        let observation = Observation::JoinIntent(membership_age_millis);
         cx.gossip.record_observation(cx.now, name, observation);
     }
 }
@@ -84,28 +84,29 @@ pub(super) fn describe_failure(
 pub(super) fn respond_to_ping(
     cx: &mut SerfContext,
     members: &MemberList,
-    query: QueryId,
+    query_id: QueryId,
     payload: &[u8],
 ) -> bool {
-    let max_len = payload_bytes_max(cx, query);
+    let len_max = payload_bytes_max(cx, query_id);
     let response = match why::decode_request(payload).as_deref() {
-        Some([]) => Some(encode_summary(cx, members, max_len)),
+        // A request without a subject asks for a summary.
+        Some([]) => Some(encode_summary(cx, members, len_max)),
         Some(subject) => {
             let report = build_report(cx, members, &lossless::from_bytes(subject));
-            (!report.is_empty()).then(|| report.encode(max_len))
+            (!report.is_empty()).then(|| report.encode(len_max))
         }
-        None => describe_broken_paths(cx, max_len),
+        None => describe_broken_paths(cx, len_max),
     };
     let Some(response) = response else {
         return false;
     };
-    cx.queue_action(SerfAction::Respond(query, response.into()));
+    cx.queue_action(SerfAction::Respond(query_id, response.into()));
     true
 }
 
 /// Encodes reports about this node, the members that are down, and the live members with a recent problem, in that
 /// order.
-fn encode_summary(cx: &SerfContext, members: &MemberList, max_len: usize) -> Vec<u8> {
+fn encode_summary(cx: &SerfContext, members: &MemberList, len_max: usize) -> Vec<u8> {
     let local_name = members.local_name();
     let mut subjects: Vec<&NodeName> = members
         .iter_with_status(MemberStatus::Failed)
@@ -116,7 +117,7 @@ fn encode_summary(cx: &SerfContext, members: &MemberList, max_len: usize) -> Vec
     let local_index = members
         .iter_with_status(MemberStatus::Alive)
         .position(|member| member.name == *local_name);
-    let offset = local_index.unwrap_or_default() * (max_len / SUMMARY_ENTRY_BYTES);
+    let offset = local_index.unwrap_or_default() * (len_max / SUMMARY_ENTRY_BYTES);
     let offset = offset.checked_rem(subjects.len()).unwrap_or_default();
     subjects.rotate_left(offset);
     subjects.insert(0, local_name);
@@ -127,14 +128,14 @@ fn encode_summary(cx: &SerfContext, members: &MemberList, max_len: usize) -> Vec
                 && age_millis(cx.now, entry.last_at) <= INCIDENT_WINDOW_MILLIS
         })
     };
-    let alive = members.iter_with_status(MemberStatus::Alive);
+    let alive_members = members.iter_with_status(MemberStatus::Alive);
     subjects.extend(
-        alive
+        alive_members
             .map(|member| &member.name)
             .filter(|name| *name != local_name && has_recent_problem(name)),
     );
     let reports = subjects.iter().map(|name| build_report(cx, members, name));
-    Report::encode_summary(reports, max_len)
+    Report::encode_summary(reports, len_max)
 }
 
 /// Builds this node's report about a member, or about itself.
@@ -147,9 +148,9 @@ fn build_report(cx: &SerfContext, members: &MemberList, subject: &str) -> Report
         |member| Some(member.socket_addr()),
     );
     let is_local = *subject == *cx.config.name;
-    let is_peer = !is_local && !matches!(status, MemberStatus::None | MemberStatus::Left);
+    let is_subject_peer = !is_local && !matches!(status, MemberStatus::None | MemberStatus::Left);
     let degraded_peer_count = match journal.last_degraded_at(subject).filter(|_| !is_local) {
-        Some(at) => journal.degraded_count_around(at, subject),
+        Some(degraded_at) => journal.degraded_count_around(degraded_at, subject),
         // No problem with the subject is on record, so count the peers that have problems now.
         None => journal
             .degraded_count_around(cx.now, subject)
@@ -175,7 +176,7 @@ fn build_report(cx: &SerfContext, members: &MemberList, subject: &str) -> Report
         subject: subject.to_owned(),
         status,
         addr,
-        peer_count: saturating_u32(count_peers(members).saturating_sub(is_peer.into())),
+        peer_count: saturating_u32(count_peers(members).saturating_sub(is_subject_peer.into())),
         degraded_peer_count: saturating_u32(degraded_peer_count),
         receives_from_subject: member
             .and_then(|member| cx.gossip.receives_packets_from(member.socket_addr())),
@@ -187,7 +188,7 @@ fn build_report(cx: &SerfContext, members: &MemberList, subject: &str) -> Report
 
 /// Describes the local agent's own health, which every report includes.
 fn agent_state(cx: &SerfContext, members: &MemberList) -> AgentState {
-    let uptime = age_millis(cx.now, cx.started_at);
+    let uptime_millis = age_millis(cx.now, cx.started_at);
     let peer_count = count_peers(members);
     // Counting takes linear time, and the number matters only to a node that has not rejoined anyone.
     let missing_peer_count = match peer_count {
@@ -205,9 +206,9 @@ fn agent_state(cx: &SerfContext, members: &MemberList) -> AgentState {
         .isolation_status(cx.now)
         .filter(|_| peer_count > 1);
     AgentState {
-        uptime,
+        uptime: uptime_millis,
         host_uptime: (cx.config.host_uptime)
-            .map(|at_start| to_millis(at_start).saturating_add(uptime)),
+            .map(|uptime_at_start| to_millis(uptime_at_start).saturating_add(uptime_millis)),
         last_run: cx.last_run,
         live_count: saturating_u32(peer_count.saturating_sub(members.failed_count)),
         lost_count: saturating_u32(members.failed_count + missing_peer_count),
@@ -277,37 +278,40 @@ fn count_failures(records: &[Record]) -> FailureHistory {
 /// Sorts records so that truncating a report keeps the latest record of each kind. The input must be ordered newest
 /// first. The output has the latest record of each kind, then the second latest of each kind, and so on.
 fn sort_by_importance(records: &mut [Record]) {
-    let mut counts: HashMap<Discriminant<Observation>, u32> = HashMap::new();
+    let mut counts_by_kind: HashMap<Discriminant<Observation>, u32> = HashMap::new();
     sort::by_cached_key(records, |record| {
-        let rank = counts.entry(discriminant(&record.observation)).or_default();
+        let rank = counts_by_kind
+            .entry(discriminant(&record.observation))
+            .or_default();
         *rank += 1;
         (*rank, record.last_age)
     });
 }
 
 /// The space available for the response payload, in bytes.
-fn payload_bytes_max(cx: &SerfContext, query: QueryId) -> usize {
-    let empty_response = QueryResponseMessage::new(&cx.config.name, query, 0, &[]);
+fn payload_bytes_max(cx: &SerfContext, query_id: QueryId) -> usize {
+    let empty_response = QueryResponseMessage::new(&cx.config.name, query_id, 0, &[]);
     let overhead = empty_response.encoded_len() + RESPONSE_OVERHEAD_BYTES;
     cx.config.query_response_bytes_max.saturating_sub(overhead)
 }
 
 /// Builds the response for `serfling reachability`: a comma-separated list of this node's faulty network paths, in
-/// at most `max_len` bytes.
-fn describe_broken_paths(cx: &SerfContext, max_len: usize) -> Option<Vec<u8>> {
-    let mut text = String::new();
+/// at most `len_max` bytes.
+fn describe_broken_paths(cx: &SerfContext, len_max: usize) -> Option<Vec<u8>> {
+    let mut path_list = String::new();
     for path in cx.gossip.describe_broken_paths() {
-        if text.len() + path.len() + ", ".len() > max_len {
+        if path_list.len() + path.len() + ", ".len() > len_max {
             break;
         }
-        if !text.is_empty() {
-            text.push_str(", ");
+        if !path_list.is_empty() {
+            path_list.push_str(", ");
         }
-        text.push_str(&path);
+        path_list.push_str(&path);
     }
-    (!text.is_empty()).then(|| text.into_bytes())
+    (!path_list.is_empty()).then(|| path_list.into_bytes())
 }
 
+/// Converts a journal entry for a report, which holds ages because instants mean nothing on another node.
 fn to_record(now: Instant, entry: &JournalEntry) -> Record {
     Record {
         first_age: age_millis(now, entry.first_at),
@@ -326,6 +330,6 @@ fn to_millis(duration: Duration) -> u32 {
     saturating_u32(duration.as_millis())
 }
 
-fn saturating_u32(value: impl TryInto<u32>) -> u32 {
-    value.try_into().unwrap_or(u32::MAX)
+fn saturating_u32(number: impl TryInto<u32>) -> u32 {
+    number.try_into().unwrap_or(u32::MAX)
 }

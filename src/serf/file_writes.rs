@@ -1,6 +1,6 @@
 //! Schedules the writes to the snapshot, keyring and tags files.
 //!
-//! The Serf node does no I/O itself. Its owner, usually the event loop, polls a [`FileCommand`], performs the write,
+//! The Serf node does no I/O itself. Its *driver*, usually the event loop, polls a [`FileCommand`], performs the write,
 //! and reports the result. Only one write is in flight at a time. Changes that arrive in the meantime are batched
 //! into the next write (group commit), so a burst of concurrent changes to a file causes only two writes.
 
@@ -15,7 +15,7 @@ use crate::gossip::codec::keyring::Keyring;
 use crate::gossip::codec::message::META_BYTES_MAX;
 use crate::model::{ClusterError, OperationId, QueryId, Tags};
 
-/// A file write for the node's owner to perform. Pass the result to `Serf::handle_file_written`.
+/// A file write for the node's driver to perform. Pass the result to `Serf::handle_file_written`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FileCommand {
     /// Update the snapshot file.
@@ -29,7 +29,16 @@ pub enum FileCommand {
 /// Maximum number of pending tag changes, and separately of pending keyring changes.
 const PENDING_CHANGES_MAX: usize = 128;
 /// The error message for a change that exceeds `PENDING_CHANGES_MAX`.
-pub(super) const TOO_MANY_PENDING_WRITES_MESSAGE: &str = "too many disk writes are pending";
+const TOO_MANY_PENDING_WRITES_MESSAGE: &str = "too many disk writes are pending";
+
+/// A tag operation that awaits a write. Only the difference between `before` and `after` is applied, so that concurrent
+/// operations on different tags do not overwrite each other.
+#[derive(Debug)]
+pub(super) struct TagChange {
+    pub(super) operation_id: OperationId,
+    pub(super) before: Tags,
+    pub(super) after: Tags,
+}
 
 /// Pending file writes, and the operations and queries that wait for them.
 #[derive(Debug, Default)]
@@ -37,18 +46,16 @@ pub(super) struct FileWriteQueue {
     pub(super) snapshot: Option<Snapshot>,
     /// Responses to key queries, which are sent once the keyring has been written.
     pending_key_responses: Vec<(QueryId, NodeKeyResponse)>,
-    /// Tag operations that await a write, each with the tags before and after the change. Only the difference is
-    /// applied, so that concurrent operations on different tags do not overwrite each other.
-    pending_tag_changes: Vec<(OperationId, Tags, Tags)>,
-    /// The write that the owner has polled, but whose result it has not reported yet.
+    pending_tag_changes: Vec<TagChange>,
+    /// The write that the driver has polled, but whose result it has not reported yet.
     in_flight: Option<InFlightWrite>,
     /// Whether the last keyring write failed, which leaves the file out of date.
-    keyring_write_failed: bool,
+    has_keyring_write_failed: bool,
     /// Whether the last snapshot write failed, so that the recovery can be logged.
-    snapshot_write_failed: bool,
-    /// Whether the snapshot has priority for the next write. Set after each keyring or tags write, so that those
-    /// files cannot starve the snapshot.
-    snapshot_has_priority: bool,
+    has_snapshot_write_failed: bool,
+    /// Whether a pending snapshot write goes first. Set after each keyring or tags write, so that those files cannot
+    /// starve the snapshot.
+    is_snapshot_next: bool,
 }
 
 /// A write in flight, with the requests that wait for it.
@@ -61,20 +68,22 @@ pub(super) enum InFlightWrite {
     Tags(Tags, Vec<OperationId>),
 }
 
-/// Applies the difference between `before` and `after` to `tags`.
-fn apply_tag_diff(tags: &Tags, before: &Tags, after: &Tags) -> Tags {
-    let removed_names = before.iter().map(|(name, _)| name);
-    let removed_names = removed_names.filter(|name| after.get(name).is_none());
-    let updated_tags = after.iter();
-    tags.with_changes(
-        removed_names,
-        updated_tags.filter(|(name, value)| before.get(name) != Some(*value)),
-    )
+impl TagChange {
+    /// Returns `tags` with this change applied.
+    fn apply_to(&self, tags: &Tags) -> Tags {
+        let Self { before, after, .. } = self;
+        let old_names = before.iter().map(|(name, _)| name);
+        let removed_names = old_names.filter(|name| after.get(name).is_none());
+        let updated_tags = after
+            .iter()
+            .filter(|(name, value)| before.get(name) != Some(*value));
+        tags.with_changes(removed_names, updated_tags)
+    }
 }
 
 /// Whether the encoded tags fit in the gossip metadata.
-pub(super) fn tags_fit(tags: &Tags, protocol: u8) -> bool {
-    encode_meta(tags, protocol).len() <= META_BYTES_MAX
+pub(super) fn tags_fit(tags: &Tags, protocol_version: u8) -> bool {
+    encode_meta(tags, protocol_version).len() <= META_BYTES_MAX
 }
 
 /// Fails an operation because the tags are too large.
@@ -102,21 +111,17 @@ impl FileWriteQueue {
 
     /// Whether the keyring file is stale because the last write failed.
     pub(super) const fn is_keyring_stale(&self) -> bool {
-        self.keyring_write_failed
+        self.has_keyring_write_failed
     }
 
-    /// Schedules a write for an operation's tag change. Returns `false` if too many changes are pending.
-    pub(super) fn schedule_tags_write(
-        &mut self,
-        operation_id: OperationId,
-        before: Tags,
-        after: Tags,
-    ) -> bool {
-        let has_capacity = self.pending_tag_changes.len() < PENDING_CHANGES_MAX;
-        if has_capacity {
-            self.pending_tag_changes.push((operation_id, before, after));
+    /// Schedules a write for a tag change. Fails if too many changes are pending.
+    pub(super) fn schedule_tags_write(&mut self, change: TagChange) -> Result<(), ClusterError> {
+        if self.pending_tag_changes.len() >= PENDING_CHANGES_MAX {
+            let reason = TOO_MANY_PENDING_WRITES_MESSAGE.to_owned();
+            return Err(ClusterError::TagsNotWritten(reason));
         }
-        has_capacity
+        self.pending_tag_changes.push(change);
+        Ok(())
     }
 
     /// Takes the write in flight, with the requests that wait for it. This allows the next write to be polled.
@@ -131,14 +136,14 @@ impl FileWriteQueue {
         mut key_responses: Vec<(QueryId, NodeKeyResponse)>,
         result: io::Result<()>,
     ) -> Vec<(QueryId, NodeKeyResponse)> {
-        let failure = result
+        let error_message = result
             .err()
             .map(|error| keyring_error_message(&error.to_string()));
-        self.keyring_write_failed = failure.is_some();
-        if let Some(failure) = &failure {
-            log::error!("serf: {failure}");
+        self.has_keyring_write_failed = error_message.is_some();
+        if let Some(error_message) = &error_message {
+            log::error!("serf: {error_message}");
             for (_, response) in &mut key_responses {
-                (response.result, response.message) = (false, failure.clone());
+                (response.result, response.message) = (false, error_message.clone());
             }
         }
         key_responses
@@ -168,7 +173,8 @@ impl FileWriteQueue {
 
     /// Handles the result of a snapshot write.
     pub(super) fn handle_snapshot_written(&mut self, now: Instant, result: &io::Result<()>) {
-        let had_failed_before = std::mem::replace(&mut self.snapshot_write_failed, result.is_err());
+        let had_failed_before =
+            std::mem::replace(&mut self.has_snapshot_write_failed, result.is_err());
         if let Err(error) = result {
             log::error!("serf: Failed to update snapshot: {error}");
             if let Some(snapshot) = &mut self.snapshot {
@@ -190,13 +196,13 @@ impl FileWriteQueue {
         if self.in_flight.is_some() {
             return None;
         }
-        if self.snapshot_has_priority
+        if self.is_snapshot_next
             && let Some(command) = self.poll_snapshot()
         {
             return Some(command);
         }
         let command = self.poll_keyring(cx).or_else(|| self.poll_tags(cx));
-        self.snapshot_has_priority = command.is_some();
+        self.is_snapshot_next = command.is_some();
         command.or_else(|| self.poll_snapshot())
     }
 
@@ -223,9 +229,10 @@ impl FileWriteQueue {
         let mut tags = cx.config.tags.clone();
         let mut operation_ids = Vec::new();
         let mut slice = cx.new_time_slice();
-        let mut pending = std::mem::take(&mut self.pending_tag_changes).into_iter();
-        for (operation_id, before, after) in pending.by_ref() {
-            let new_tags = apply_tag_diff(&tags, &before, &after);
+        let mut changes = std::mem::take(&mut self.pending_tag_changes).into_iter();
+        for change in changes.by_ref() {
+            let operation_id = change.operation_id;
+            let new_tags = change.apply_to(&tags);
             if tags_fit(&new_tags, cx.config.protocol_version) {
                 tags = new_tags;
                 operation_ids.push(operation_id);
@@ -236,7 +243,7 @@ impl FileWriteQueue {
                 break;
             }
         }
-        self.pending_tag_changes = pending.collect();
+        self.pending_tag_changes = changes.collect();
         if operation_ids.is_empty() {
             return None;
         }
@@ -245,7 +252,7 @@ impl FileWriteQueue {
     }
 
     fn poll_snapshot(&mut self) -> Option<FileCommand> {
-        self.snapshot_has_priority = false;
+        self.is_snapshot_next = false;
         let command = self.snapshot.as_mut()?.poll_command()?;
         self.in_flight = Some(InFlightWrite::Snapshot);
         Some(FileCommand::Snapshot(command))

@@ -11,6 +11,7 @@ use super::Serf;
 use super::coordinate::{decode_payload, encode_payload};
 use super::lamport_history::MinLtimeTrust;
 use super::member_manager::to_alive_member;
+use super::operations::{CompletedJoin, StepOutcome};
 use super::push_pull::{StateMerge, send_state};
 use crate::cluster::Output;
 use crate::gossip::GossipEvent;
@@ -27,9 +28,9 @@ impl Serf {
                 self.conflict_resolver
                     .cast_deferred_votes(cx, &members.list, &name);
             }
-            GossipEvent::NameConflictLost(rival) => self
+            GossipEvent::NameConflictLost(conflicting_addr) => self
                 .conflict_resolver
-                .handle_conflicting_node_ack(cx, members, rival),
+                .handle_conflicting_node_ack(cx, members, conflicting_addr),
             GossipEvent::NameUncontested => {
                 self.conflict_resolver.handle_conflicting_node_timeout(cx)
             }
@@ -47,11 +48,12 @@ impl Serf {
                 existing,
                 conflicting,
             } => {
-                let addresses = (existing, conflicting);
+                let addrs = (existing, conflicting);
                 self.conflict_resolver
-                    .handle_conflict(cx, members, &name, addresses);
+                    .handle_conflict(cx, members, &name, addrs);
             }
             GossipEvent::UserMessage { from, message } => {
+                // After a stall, the message may have waited in the socket buffer.
                 let age = self.delivery.socket_buffer_delay(cx);
                 self.handle_message(from, &message, age);
             }
@@ -82,13 +84,13 @@ impl Serf {
             } => self.handle_nonce_challenge_result(challenge_id, response.as_deref()),
             GossipEvent::ProbeAcked {
                 name,
-                rtt: round_trip,
+                rtt,
                 payload,
-                extensions: records,
+                extensions,
             } => {
                 self.delivery
-                    .handle_ack(cx, &name, Extensions::new(&records));
-                self.update_coordinate_from_ack(&name, round_trip, &payload);
+                    .handle_ack(cx, &name, Extensions::new(&extensions));
+                self.update_coordinate_from_ack(&name, rtt, &payload);
             }
             GossipEvent::SeedReached(seed) => self
                 .conflict_resolver
@@ -97,33 +99,38 @@ impl Serf {
                 cx.outputs.push(Output::SeedFailed { seed, reason });
             }
             GossipEvent::BroadcastDone(token) => {
-                self.operations.resume(cx, members, token, true);
+                self.operations
+                    .resume(cx, members, token, StepOutcome::Completed);
             }
             GossipEvent::JoinCompleted {
-                join,
+                join: join_id,
                 joined_count,
                 failures,
             } => {
                 // A join completes only after its state is merged, so that the caller sees the new members.
-                let join_result = (join, joined_count, failures);
+                let completed_join = CompletedJoin {
+                    join_id,
+                    joined_count,
+                    failures,
+                };
                 match &mut self.active_merge {
-                    Some(merge) => merge.deferred_joins.push(join_result),
+                    Some(merge) => merge.deferred_joins.push(completed_join),
                     None => self
                         .operations
-                        .handle_join_completed(cx, members, join_result),
+                        .handle_join_completed(cx, members, completed_join),
                 }
             }
         }
     }
 
     /// Updates the local network coordinate from a probe ack, whose payload is the peer's coordinate.
-    fn update_coordinate_from_ack(&mut self, name: &str, round_trip: Duration, payload: &[u8]) {
+    fn update_coordinate_from_ack(&mut self, name: &str, rtt: Duration, payload: &[u8]) {
         let (Some(coordinates), false) = (&mut self.coordinates, payload.is_empty()) else {
             return;
         };
-        let result = decode_payload(payload)
-            .and_then(|coordinate| coordinates.update(name, coordinate, round_trip));
-        match result {
+        let update_result = decode_payload(payload)
+            .and_then(|coordinate| coordinates.update(name, coordinate, rtt));
+        match update_result {
             Ok(()) => self.refresh_ack_payload(),
             Err(error) => debug!("serf: Rejected coordinate from {name}: {error}"),
         }
@@ -146,8 +153,8 @@ impl Serf {
         }
         // Decide now whether to skip the peer's past events. The decision depends on the joins in progress, which
         // may end before the merge does.
-        let skips_events = is_join && self.operations.skips_past_events();
-        match StateMerge::new(self.cx.now, state, skips_events, trust) {
+        let skips_past_events = is_join && self.operations.skips_past_events();
+        match StateMerge::new(self.cx.now, state, skips_past_events, trust) {
             Ok(merge) => {
                 self.active_merge = Some(Box::new(merge));
                 self.continue_state_merge();
@@ -163,14 +170,15 @@ impl Serf {
         let Some(merge) = &mut self.active_merge else {
             return;
         };
-        let is_finished = merge.merge_slice(cx, members, &mut self.history, &mut self.delivery);
+        let progress = merge.merge_slice(cx, members, &mut self.history, &mut self.delivery);
+        let is_finished = progress.is_ready();
         cx.gossip.set_merges_paused(!is_finished);
         if is_finished && let Some(merge) = self.active_merge.take() {
             self.operations.handle_state_merged(cx, members);
             self.conflict_resolver.handle_state_merged();
-            for join_result in merge.deferred_joins {
+            for completed_join in merge.deferred_joins {
                 self.operations
-                    .handle_join_completed(cx, members, join_result);
+                    .handle_join_completed(cx, members, completed_join);
             }
         }
     }

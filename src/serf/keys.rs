@@ -80,19 +80,21 @@ pub(super) struct KeyManager {
 #[derive(Debug)]
 pub(super) struct UnconfirmedKeyQuery {
     pub(super) query_id: QueryId,
+    /// The query's name without the internal prefix, such as `install-key`.
     pub(super) name: String,
     pub(super) payload: Zeroizing<Vec<u8>>,
     /// Whether the query carried extension records, which shows that the requester is a serfling node.
     pub(super) supports_extensions: bool,
-    /// The name and address of the node that sent the query.
-    requester: (String, SocketAddr),
+    /// The name of the node that sent the query.
+    requester_name: String,
+    requester_addr: SocketAddr,
     /// Number of challenges sent.
     challenge_count: u32,
 }
 
 /// Adds a node's response to a report.
 fn record_response(report: &mut KeyReport, from: &str, payload: &[u8]) {
-    let (has_failed, persisted, mut message) = match NodeKeyResponse::decode(payload) {
+    let (has_failed, is_persisted, mut message) = match NodeKeyResponse::decode(payload) {
         Ok(response) => {
             if let Some(keys) = &mut report.keys {
                 for key in response.keys {
@@ -102,10 +104,10 @@ fn record_response(report: &mut KeyReport, from: &str, payload: &[u8]) {
             }
             (!response.result, response.persisted, response.message)
         }
-        Err(DecodeError::UnexpectedType(kind)) => (
+        Err(DecodeError::UnexpectedType(message_type)) => (
             true,
             None,
-            format!("Invalid key query response type: {kind}"),
+            format!("Invalid key query response type: {message_type}"),
         ),
         Err(error) => (
             true,
@@ -116,7 +118,7 @@ fn record_response(report: &mut KeyReport, from: &str, payload: &[u8]) {
     message.truncate(message.floor_char_boundary(REPORT_MESSAGE_BYTES_MAX));
     report.response_count += 1;
     report.error_count += u64::from(has_failed);
-    match persisted.filter(|_| !has_failed) {
+    match is_persisted.filter(|_| !has_failed) {
         Some(true) => report.persisted_count += 1,
         Some(false) => report.unpersisted_nodes.push(from.to_owned()),
         None => {}
@@ -154,9 +156,9 @@ fn apply_key_query(
     response: &mut NodeKeyResponse,
 ) -> Result<Option<Keyring>, KeyQueryError> {
     let request = NodeKeyRequest::decode(payload)?;
-    let is_list = name == "list-keys";
+    let is_list_query = name == "list-keys";
     let Some(keyring) = keyring else {
-        let error = if is_list {
+        let error = if is_list_query {
             KeyQueryError::NoKeyringToList
         } else {
             KeyQueryError::NoKeyringToModify
@@ -165,7 +167,7 @@ fn apply_key_query(
         return Err(error);
     };
     response.result = true;
-    if is_list {
+    if is_list_query {
         response.keys = keyring
             .keys()
             .iter()
@@ -175,7 +177,7 @@ fn apply_key_query(
         return Ok(None);
     }
     let mut new_keyring = keyring.clone();
-    let (operation, result) = match name {
+    let (operation, change_result) = match name {
         "install-key" => {
             let key = EncryptionKey::new(request.key);
             ("install key", key.and_then(|key| new_keyring.install(key)))
@@ -183,7 +185,7 @@ fn apply_key_query(
         "use-key" => ("change primary key", new_keyring.make_primary(request.key)),
         _ => ("remove key", new_keyring.remove(request.key)),
     };
-    if let Err(source) = result {
+    if let Err(source) = change_result {
         (response.result, response.message) = (false, source.to_string());
         return Err(KeyQueryError::Keyring { operation, source });
     }
@@ -258,16 +260,17 @@ impl KeyManager {
         if self.unconfirmed_queries.len() >= UNCONFIRMED_KEY_QUERIES_MAX {
             self.unconfirmed_queries.pop_front();
         }
-        let requester = query.source_node.clone().into_owned();
-        let addr = SocketAddr::new(query.addr, query.port);
+        let requester_name = query.source_node.clone().into_owned();
+        let requester_addr = SocketAddr::new(query.addr, query.port);
         cx.gossip
-            .send_nonce_challenge(cx.now, &requester, addr, query.id);
+            .send_nonce_challenge(cx.now, &requester_name, requester_addr, query.id);
         self.unconfirmed_queries.push_back(UnconfirmedKeyQuery {
             query_id: query.query_id(),
             name: name.to_owned(),
             payload: Zeroizing::new(query.payload.to_vec()),
             supports_extensions,
-            requester: (requester, addr),
+            requester_name,
+            requester_addr,
             challenge_count: 1,
         });
     }
@@ -281,17 +284,16 @@ impl KeyManager {
         has_responded: bool,
         challenge_payload: Option<&NonceChallengePayload<'_>>,
     ) -> Option<UnconfirmedKeyQuery> {
-        let has_query_id =
-            |unconfirmed_queries: &UnconfirmedKeyQuery| unconfirmed_queries.query_id.id == query_id;
-        let mut unconfirmed_queries = self
+        let has_query_id = |key_query: &UnconfirmedKeyQuery| key_query.query_id.id == query_id;
+        let mut key_query = self
             .unconfirmed_queries
             .remove(self.unconfirmed_queries.iter().position(has_query_id)?)?;
-        let (requester, addr) = &unconfirmed_queries.requester;
-        if !has_responded && unconfirmed_queries.challenge_count < CHALLENGE_ATTEMPTS_MAX {
-            unconfirmed_queries.challenge_count += 1;
+        let (requester, addr) = (&key_query.requester_name, key_query.requester_addr);
+        if !has_responded && key_query.challenge_count < CHALLENGE_ATTEMPTS_MAX {
+            key_query.challenge_count += 1;
             cx.gossip
-                .send_nonce_challenge(cx.now, requester, *addr, query_id);
-            self.unconfirmed_queries.push_back(unconfirmed_queries);
+                .send_nonce_challenge(cx.now, requester, addr, query_id);
+            self.unconfirmed_queries.push_back(key_query);
             return None;
         }
         let is_confirmed = match challenge_payload {
@@ -299,16 +301,16 @@ impl KeyManager {
             // Serf agents do not report which operation they are running, so any response has to count as a
             // confirmation. This weaker check is allowed only for a query without extensions, since a query with
             // extensions came from a serfling node.
-            None => has_responded && !unconfirmed_queries.supports_extensions,
+            None => has_responded && !key_query.supports_extensions,
         };
         if !is_confirmed {
-            let name = &unconfirmed_queries.name;
+            let name = &key_query.name;
             warn!(
                 "serf: Ignoring a {name} query that {requester} {addr} did not confirm; it may have been replayed"
             );
-            cx.queue_action(SerfAction::DiscardQuery(unconfirmed_queries.query_id));
+            cx.queue_action(SerfAction::DiscardQuery(key_query.query_id));
         }
-        is_confirmed.then_some(unconfirmed_queries)
+        is_confirmed.then_some(key_query)
     }
 
     /// Fails the running operation because its query could not be sent.
@@ -335,41 +337,49 @@ impl KeyManager {
         members: &MemberList,
         has_responded: impl Fn(&str) -> bool,
     ) {
-        let unresponsive = members.iter().filter(|member| {
+        let unresponsive_members = members.iter().filter(|member| {
             matches!(member.status, MemberStatus::Alive | MemberStatus::Leaving)
                 && !has_responded(&member.name)
         });
-        let names = unresponsive.map(|member| member.name.clone());
-        let unresponsive: Vec<_> = names.take(UNRESPONSIVE_NAMES_MAX).collect();
-        if !unresponsive.is_empty() {
-            let name_list = format_name_list(unresponsive.iter().map(|name| &**name));
+        let names = unresponsive_members.map(|member| member.name.clone());
+        let unresponsive_names: Vec<_> = names.take(UNRESPONSIVE_NAMES_MAX).collect();
+        if !unresponsive_names.is_empty() {
+            let name_list = format_name_list(unresponsive_names.iter().map(|name| &**name));
             warn!(
                 "serf: No response to a key query from {name_list}; they may be missing a key that other members use"
             );
         }
-        self.complete_running(cx, unresponsive);
+        self.complete_running(cx, unresponsive_names);
     }
 
-    /// Completes the running operation and starts the next. `unresponsive` lists the nodes that did not respond in
-    /// time.
-    pub(super) fn complete_running(&mut self, cx: &mut SerfContext, unresponsive: Vec<NodeName>) {
+    /// Completes the running operation and starts the next. `unresponsive_names` lists the nodes that did not respond
+    /// in time.
+    pub(super) fn complete_running(
+        &mut self,
+        cx: &mut SerfContext,
+        unresponsive_names: Vec<NodeName>,
+    ) {
         if let Some((operation_id, mut report)) = self.running_operation.take() {
             let no_response_entry =
                 |name: NodeName| (name.to_string(), NO_RESPONSE_MESSAGE.to_owned());
             report
                 .messages
-                .extend(unresponsive.into_iter().map(no_response_entry));
-            let (nodes, responses, failed) =
-                (report.node_count, report.response_count, report.error_count);
-            let error = if failed > 0 {
+                .extend(unresponsive_names.into_iter().map(no_response_entry));
+            let KeyReport {
+                node_count,
+                response_count,
+                error_count: failed_count,
+                ..
+            } = report;
+            let error = if failed_count > 0 {
                 Some(ClusterError::KeyFailures {
-                    failed_count: failed,
-                    node_count: nodes,
+                    failed_count,
+                    node_count,
                 })
             } else {
-                (responses != nodes).then_some(ClusterError::KeyResponsesMissing {
-                    response_count: responses,
-                    node_count: nodes,
+                (response_count != node_count).then_some(ClusterError::KeyResponsesMissing {
+                    response_count,
+                    node_count,
                 })
             };
             let outcome = OperationOutcome::Keys { report, error };
@@ -407,10 +417,12 @@ fn build_key_query(operation: KeyOperation) -> Result<QueryRequest, ClusterError
 }
 
 /// Executes a local or remote key query. The response is sent immediately, or after the keyring file has been written.
+/// `name` excludes the internal prefix, and `supports_extensions` is set if the requester is a serfling node.
 pub(super) fn execute_key_query(
     cx: &mut SerfContext,
-    files: &mut FileWriteQueue,
-    (query_id, name): (QueryId, &str),
+    file_writes: &mut FileWriteQueue,
+    query_id: QueryId,
+    name: &str,
     payload: &[u8],
     supports_extensions: bool,
 ) {
@@ -427,19 +439,19 @@ pub(super) fn execute_key_query(
     let has_keyring_file = cx.config.keyring_file.is_some();
     response.persisted = (response.result && supports_extensions).then_some(has_keyring_file);
     // If the last write failed, repeating the query writes the file again.
-    let is_file_outdated = new_keyring.is_some() || files.is_keyring_stale();
+    let is_file_outdated = new_keyring.is_some() || file_writes.is_keyring_stale();
     let needs_write =
         response.result && name != "list-keys" && has_keyring_file && is_file_outdated;
-    if needs_write && let Some(failure) = files.keyring_backlog_error() {
-        error!("serf: {failure}");
+    if needs_write && let Some(error_message) = file_writes.keyring_backlog_error() {
+        error!("serf: {error_message}");
         response.result = false;
-        response.message = failure;
+        response.message = error_message;
     } else {
         if let Some(keyring) = new_keyring {
             cx.gossip.set_keyring(keyring);
         }
         if needs_write {
-            return files.schedule_keyring_write(query_id, response);
+            return file_writes.schedule_keyring_write(query_id, response);
         }
     }
     respond_to_key_query(cx, query_id, response);
@@ -473,36 +485,37 @@ pub(super) fn respond_to_key_query(
 mod tests {
     use super::*;
 
-    type ApplyResult = (NodeKeyResponse, Result<Option<Keyring>, KeyQueryError>);
+    type ResponseAndKeyring = (NodeKeyResponse, Result<Option<Keyring>, KeyQueryError>);
 
-    fn apply(keyring: Option<&Keyring>, name: &str, key: &[u8]) -> ApplyResult {
+    fn apply_to_keyring(keyring: Option<&Keyring>, name: &str, key: &[u8]) -> ResponseAndKeyring {
         let mut payload = Vec::new();
         NodeKeyRequest { key }.encode(&mut payload);
         let mut response = NodeKeyResponse::default();
-        let result = apply_key_query(keyring, name, &payload, &mut response);
-        (response, result)
+        let new_keyring = apply_key_query(keyring, name, &payload, &mut response);
+        (response, new_keyring)
     }
 
     #[test]
     fn error_message_starts_with_failed_operation() {
         let keyring = Keyring::new(EncryptionKey::new(&[1; 16]).unwrap());
+        // A key of invalid length, a key that is not installed, and the primary key.
         for (name, key, expected_prefix) in [
             ("install-key", &[2; 5][..], "Failed to install key: "),
             ("use-key", &[2; 16], "Failed to change primary key: "),
             ("remove-key", &[1; 16], "Failed to remove key: "),
         ] {
-            let error = apply(Some(&keyring), name, key).1.unwrap_err();
+            let error = apply_to_keyring(Some(&keyring), name, key).1.unwrap_err();
             assert!(error.to_string().starts_with(expected_prefix), "{name}");
         }
     }
 
     #[test]
-    fn key_queries_fail_without_keyring() {
+    fn key_query_fails_without_keyring_or_valid_request() {
         assert_eq!(
-            apply(None, "list-keys", b"").0.message,
+            apply_to_keyring(None, "list-keys", b"").0.message,
             NO_KEYRING_TO_LIST_MESSAGE
         );
-        let (install_response, _) = apply(None, "install-key", &[1; 16]);
+        let (install_response, _) = apply_to_keyring(None, "install-key", &[1; 16]);
         assert_eq!(install_response.message, NO_KEYRING_TO_MODIFY_MESSAGE);
         let mut response = NodeKeyResponse::default();
         // A malformed request leaves the response empty. 0xc1 is never valid in MessagePack.

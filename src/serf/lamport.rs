@@ -7,9 +7,9 @@
 //!
 //! A [`DedupIndex`] owns the clock of one kind of message, and indexes the messages of the last [`DEDUP_WINDOW_LTIMES`]
 //! Lamport times by hash. It implements **Serf's rule** (`handleUserEvent` and `handleQuery` in `serf/serf.go`): a
-//! message is new if it is not in the index, not older than that window, and not below the *floor*, a minimum
-//! Lamport time that a snapshot or a join has set. The rule applies to queries and to *anonymous* events, which lack
-//! the ID that serfling nodes attach.
+//! message is new if it is not in the index, not older than that window, and not below the *minimum Lamport time* that
+//! a snapshot or a join has set. The rule applies to queries and to *anonymous* events, which lack the ID that serfling
+//! nodes attach.
 //!
 //! Invariant: a message is accepted at most once, as long as Lamport times stay plausible.
 
@@ -49,9 +49,9 @@ impl LamportClock {
 
     /// Returns the time for a local message, and advances the clock.
     pub const fn increment(&mut self) -> u64 {
-        let time = self.0;
+        let ltime = self.0;
         self.0 = self.0.saturating_add(1);
-        time
+        ltime
     }
 
     /// Whether `ltime` is low enough to be genuine. Witnessing a higher time could make the clock overflow.
@@ -75,6 +75,23 @@ pub const DEDUP_WINDOW_LTIMES: u64 = 4096;
 /// Maximum number of messages in the index.
 const INDEX_ENTRIES_MAX: usize = 32 * 1024;
 
+/// The outcome of deduplicating a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Novelty {
+    /// The message has arrived for the first time.
+    New,
+    /// The message is a duplicate, or cannot be told from one, for example because it is too old.
+    Stale,
+}
+
+/// Whether a message has arrived with the ID that serfling nodes attach to events.
+#[derive(Debug, PartialEq, Eq)]
+enum Identification {
+    /// Only without an ID so far. A later copy with an ID must not be delivered again.
+    Anonymous,
+    Identified,
+}
+
 /// The Lamport clock and the deduplication index for one kind of message.
 #[derive(Debug, Default)]
 pub struct DedupIndex {
@@ -84,17 +101,16 @@ pub struct DedupIndex {
     min_ltime: u64,
     /// Messages below this time may have been evicted from the index.
     evicted_below: u64,
-    /// The index, keyed by Lamport time and content hash. The value is `true` while the message has arrived only
-    /// without an ID, so that a later copy with an ID must not be delivered again.
-    messages: BTreeMap<(u64, u64), bool>,
+    /// The index, keyed by Lamport time and content hash.
+    messages: BTreeMap<(u64, u64), Identification>,
     hasher: RandomState,
 }
 
 impl DedupIndex {
     /// The highest Lamport time in the index, or 0 if the index is empty.
     pub fn latest_ltime(&self) -> u64 {
-        let last = self.messages.last_key_value();
-        last.map_or(0, |((ltime, _), _)| *ltime)
+        let latest_message = self.messages.last_key_value();
+        latest_message.map_or(0, |((ltime, _), _)| *ltime)
     }
 
     /// The highest value passed to [`raise_min_ltime`](Self::raise_min_ltime).
@@ -115,44 +131,49 @@ impl DedupIndex {
         window_start.max(self.min_ltime).max(self.evicted_below)
     }
 
-    /// Records a message without an ID, and returns whether it is new. `content` distinguishes messages with the
+    /// Records a message without an ID. `content` distinguishes messages with the
     /// same Lamport time, and `description` identifies the message in the log.
     pub fn record_anonymous(
         &mut self,
         description: fmt::Arguments<'_>,
         ltime: u64,
         content: impl Hash,
-    ) -> bool {
+    ) -> Novelty {
         if !self.clock.is_plausible(ltime) {
-            return false;
+            return Novelty::Stale;
         }
         self.clock.witness(ltime);
         if ltime < self.oldest_accepted_ltime() {
-            // Messages below the floor are expected after a restart or a join, and are not worth a warning.
+            // Messages below `min_ltime` are expected after a restart or a join, and are not worth a warning.
             if ltime >= self.min_ltime.max(self.evicted_below) {
-                let time = self.clock.time();
-                warn!("serf: received old {description} from time {ltime} (current: {time})");
+                let clock_ltime = self.clock.time();
+                warn!(
+                    "serf: received old {description} from time {ltime} (current: {clock_ltime})"
+                );
             }
-            return false;
+            return Novelty::Stale;
         }
         let key = (ltime, self.hasher.hash_one(content));
         let Entry::Vacant(entry) = self.messages.entry(key) else {
-            return false;
+            return Novelty::Stale;
         };
-        entry.insert(true);
+        entry.insert(Identification::Anonymous);
         self.evict_old_messages();
-        true
+        Novelty::New
     }
 
-    /// Records a message whose ID shows that it is new. Returns `false` if the same message was already accepted
-    /// without its ID, and so must not be delivered again. An anonymous copy suppresses only one message with an ID,
-    /// because two senders can produce the same Lamport time and content.
-    pub fn record_identified(&mut self, ltime: u64, content: impl Hash) -> bool {
+    /// Records a message whose ID shows that it is new. The message is still stale if it was already accepted without
+    /// its ID. An anonymous copy suppresses only one message with an ID, because two senders can produce the same
+    /// Lamport time and content.
+    pub fn record_identified(&mut self, ltime: u64, content: impl Hash) -> Novelty {
         self.clock.witness(ltime);
         let key = (ltime, self.hasher.hash_one(content));
-        let had_anonymous_copy = self.messages.insert(key, false) == Some(true);
+        let earlier_copy = self.messages.insert(key, Identification::Identified);
         self.evict_old_messages();
-        !had_anonymous_copy
+        match earlier_copy {
+            Some(Identification::Anonymous) => Novelty::Stale,
+            Some(Identification::Identified) | None => Novelty::New,
+        }
     }
 
     /// Evicts the messages that are older than the window, and the oldest messages while the index is over capacity.
@@ -173,13 +194,10 @@ mod tests {
 
     use proptest::prelude::*;
 
+    use super::Novelty::{New, Stale};
     use super::*;
 
-    fn new_index() -> DedupIndex {
-        DedupIndex::default()
-    }
-
-    fn receive(index: &mut DedupIndex, ltime: u64, content: &str) -> bool {
+    fn receive(index: &mut DedupIndex, ltime: u64, content: &str) -> Novelty {
         index.record_anonymous(format_args!("message"), ltime, content)
     }
 
@@ -207,74 +225,74 @@ mod tests {
     fn clock_keeps_advancing_beyond_ltime_max() {
         let mut clock = LamportClock::default();
         clock.witness(LTIME_MAX + LTIME_LEAD_MAX);
-        let time = LTIME_MAX + LTIME_LEAD_MAX + 1;
-        assert_eq!(clock.increment(), time);
-        assert!(clock.is_plausible(time) && clock.is_plausible(time + 1));
+        let next_ltime = LTIME_MAX + LTIME_LEAD_MAX + 1;
+        assert_eq!(clock.increment(), next_ltime);
+        assert!(clock.is_plausible(next_ltime) && clock.is_plausible(next_ltime + 1));
         assert!(!clock.is_plausible(u64::MAX));
-        clock.witness(time + 1);
-        assert_eq!(clock.time(), time + 2);
+        clock.witness(next_ltime + 1);
+        assert_eq!(clock.time(), next_ltime + 2);
     }
 
     #[test]
     fn message_is_accepted_only_once() {
-        let mut index = new_index();
-        assert!(receive(&mut index, 1, "deploy"));
-        assert!(!receive(&mut index, 1, "deploy"));
-        assert!(receive(&mut index, 1, "backup"));
-        assert!(receive(&mut index, 2, "deploy"));
+        let mut index = DedupIndex::default();
+        assert_eq!(receive(&mut index, 1, "deploy"), New);
+        assert_eq!(receive(&mut index, 1, "deploy"), Stale);
+        assert_eq!(receive(&mut index, 1, "backup"), New);
+        assert_eq!(receive(&mut index, 2, "deploy"), New);
         assert_eq!(index.clock.time(), 3);
     }
 
     #[test]
     fn dedup_window_spans_4096_lamport_times() {
-        let mut index = new_index();
+        let mut index = DedupIndex::default();
         index.clock.witness(5000);
         // The clock is at 5001, so the window starts at 5001 - 4096 = 905.
         assert_eq!(
             [904, 905, 905].map(|ltime| receive(&mut index, ltime, "x")),
-            [false, true, false]
+            [Stale, New, Stale]
         );
     }
 
     #[test]
     fn anonymous_and_identified_copies_are_deduplicated_in_either_order() {
-        let mut index = new_index();
-        assert!(index.record_identified(1, "x"));
-        assert!(!receive(&mut index, 1, "x"));
-        assert!(receive(&mut index, 2, "x"));
-        assert!(!index.record_identified(2, "x"));
+        let mut index = DedupIndex::default();
+        assert_eq!(index.record_identified(1, "x"), New);
+        assert_eq!(receive(&mut index, 1, "x"), Stale);
+        assert_eq!(receive(&mut index, 2, "x"), New);
+        assert_eq!(index.record_identified(2, "x"), Stale);
         // A second sender produces an identical event.
-        assert!(index.record_identified(2, "x"));
+        assert_eq!(index.record_identified(2, "x"), New);
     }
 
     #[test]
-    fn message_below_floor_is_rejected_but_witnessed() {
-        let mut index = new_index();
+    fn message_below_min_ltime_is_rejected_but_witnessed() {
+        let mut index = DedupIndex::default();
         index.raise_min_ltime(10);
         index.raise_min_ltime(5);
-        assert!(!receive(&mut index, 9, "x"));
+        assert_eq!(receive(&mut index, 9, "x"), Stale);
         assert_eq!(index.clock.time(), 10);
-        assert!(receive(&mut index, 10, "x"));
+        assert_eq!(receive(&mut index, 10, "x"), New);
     }
 
     #[test]
-    fn implausible_time_affects_neither_clock_nor_floor() {
-        let mut index = new_index();
-        assert!(!receive(&mut index, u64::MAX, "x"));
+    fn implausible_time_affects_neither_clock_nor_min_ltime() {
+        let mut index = DedupIndex::default();
+        assert_eq!(receive(&mut index, u64::MAX, "x"), Stale);
         index.raise_min_ltime(u64::MAX);
-        assert!(receive(&mut index, 1, "x"));
+        assert_eq!(receive(&mut index, 1, "x"), New);
         assert_eq!(index.clock.time(), 2);
     }
 
     #[test]
     fn message_evicted_from_full_index_is_not_accepted_again() {
-        let mut index = new_index();
-        assert!(receive(&mut index, 1, "first"));
-        for number in 0..INDEX_ENTRIES_MAX {
-            assert!(receive(&mut index, 2, &number.to_string()));
+        let mut index = DedupIndex::default();
+        assert_eq!(receive(&mut index, 1, "first"), New);
+        for content in 0..INDEX_ENTRIES_MAX {
+            assert_eq!(receive(&mut index, 2, &content.to_string()), New);
         }
         assert_eq!(index.messages.len(), INDEX_ENTRIES_MAX);
-        assert!(!receive(&mut index, 1, "first"));
+        assert_eq!(receive(&mut index, 1, "first"), Stale);
     }
 
     proptest! {
@@ -282,14 +300,14 @@ mod tests {
         fn messages_are_deduplicated_in_bounded_memory(
             messages in proptest::collection::vec((0u64..150, 0u8..3), 1..400),
         ) {
-            let mut index = new_index();
+            let mut index = DedupIndex::default();
             let mut accepted = HashSet::new();
             for (step, content) in messages {
                 // Spread the times over more than `DEDUP_WINDOW_LTIMES`, so that messages get evicted.
                 let ltime = 50 * step;
-                if index.record_anonymous(format_args!("event"), ltime, content) {
+                if index.record_anonymous(format_args!("event"), ltime, content) == New {
                     prop_assert!(accepted.insert((ltime, content)));
-                    prop_assert!(index.messages.keys().all(|(indexed, _)| *indexed >= index.oldest_accepted_ltime()));
+                    prop_assert!(index.messages.keys().all(|(indexed_ltime, _)| *indexed_ltime >= index.oldest_accepted_ltime()));
                 }
                 prop_assert!(index.clock.time() > ltime);
             }

@@ -1,21 +1,21 @@
-//! Deduplicates queries and anonymous events (events without an ID) as Serf does, and owns the Lamport clocks and
-//! floors of both kinds.
+//! Deduplicates queries and anonymous events (events without an ID) as Serf does, and owns the Lamport clocks of both
+//! kinds.
 //!
-//! A *floor* is the lowest Lamport time that a node accepts. It keeps a node that has just started from acting on
-//! old messages:
+//! Each kind also has a *minimum Lamport time*, below which messages are rejected. The minimums keep a node that has
+//! just started from acting on old messages:
 //!
-//! - The first peer that this node contacts sets both floors. Until then, messages wait in the [`StartupBuffer`].
-//! - A node that replays past events, because it has a snapshot or joins with replay, keeps its event floor. Past
-//!   queries are never replayed.
-//! - Joining another cluster without replay raises the event floor, as in Serf. Joining oneself, or a cluster that
-//!   already lists this node, does not, because the node has missed the intervening events and should still receive
-//!   them.
+//! - The first peer that this node contacts sets both minimums. Until then, messages wait in the [`StartupBuffer`].
+//! - A node that replays past events, because it has a snapshot or joins with replay, keeps its minimum for events.
+//!   Past queries are never replayed.
+//! - Joining another cluster without replay raises the minimum for events, as in Serf. Joining oneself, or a cluster
+//!   that already lists this node, does not, because the node has missed the intervening events and should still
+//!   receive them.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use super::challenge_payload::{MinLamportTimes, QuerySample};
-use super::lamport::{DedupIndex, LamportClock, PUSH_PULL_WINDOW_LTIMES};
+use super::lamport::{DedupIndex, LamportClock, Novelty, PUSH_PULL_WINDOW_LTIMES};
 use super::message::{LamportTimes, OutcomeReporting, QueryMessage, UserEventMessage};
 use super::snapshot::SavedClocks;
 use super::startup_buffer::{HOLD_DURATION_MAX, StartupBuffer};
@@ -24,7 +24,7 @@ use crate::gossip::codec::packet::PACKET_BYTES_MAX;
 /// Minimum time between two entries of `LamportHistory::recent_query_samples`.
 const QUERY_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How trustworthy the source of the floors is. The variants are ordered from least to most trusted.
+/// How trustworthy the source of the minimum Lamport times is. The variants are ordered from least to most trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum MinLtimeTrust {
     /// No other node has reported its clocks yet.
@@ -35,7 +35,7 @@ pub(super) enum MinLtimeTrust {
     Verified,
 }
 
-/// The events and queries that this node has seen.
+/// The events and queries that this node has seen, and the minimum Lamport times below which it rejects them.
 #[derive(Debug)]
 pub(super) struct LamportHistory {
     /// When this node started.
@@ -43,13 +43,14 @@ pub(super) struct LamportHistory {
     events: DedupIndex,
     queries: DedupIndex,
     /// The arrival time and Lamport time of a sample of the queries from the last [`HOLD_DURATION_MAX`],
-    /// oldest first. Used to compute the recommended query floor.
+    /// oldest first. Used to compute the recommended minimum for queries.
     recent_query_samples: VecDeque<(Instant, u64)>,
     /// One past the Lamport time of the latest query that asked nodes to report their outcomes. Such queries are
-    /// retransmitted, so this node never recommends a floor that would let a restarted node run them again.
+    /// retransmitted, so this node never recommends a minimum that would let a restarted node run them again.
     min_outcome_query_ltime: u64,
-    /// Holds received messages until the floors are known.
+    /// Holds received messages until the minimums are known.
     pub(super) startup_buffer: StartupBuffer,
+    /// The most trusted source from which the minimums have been adopted.
     trust: MinLtimeTrust,
     /// Whether the node delivers events from before its start.
     replays_events: bool,
@@ -69,7 +70,7 @@ impl LamportHistory {
         }
     }
 
-    /// Restores the clocks and floors from a snapshot.
+    /// Restores the clocks and minimums from a snapshot.
     pub(super) fn restore_from_snapshot(&mut self, clocks: SavedClocks) {
         let (events, queries) = (&mut self.events, &mut self.queries);
         events
@@ -86,7 +87,7 @@ impl LamportHistory {
     pub(super) fn snapshot_clocks(&self, member_clock: &LamportClock) -> SavedClocks {
         SavedClocks {
             member: member_clock.last_ltime(),
-            // Events below the floor were skipped on purpose, and must stay skipped after a restart.
+            // Events below the minimum were skipped on purpose, and must stay skipped after a restart.
             event: self
                 .events
                 .latest_ltime()
@@ -111,12 +112,12 @@ impl LamportHistory {
         self.replays_events = true;
     }
 
-    /// Whether past user events are accepted, in which case events bypass the quarantine.
+    /// Whether past user events are accepted, in which case events bypass the startup buffer.
     pub(super) const fn replays_events(&self) -> bool {
         self.replays_events
     }
 
-    /// Whether the floors come from a verified source.
+    /// Whether the minimums come from a verified source.
     pub(super) fn has_verified_min_ltimes(&self) -> bool {
         self.trust == MinLtimeTrust::Verified
     }
@@ -150,29 +151,30 @@ impl LamportHistory {
         is_valid
     }
 
-    /// Records an event without an ID. Returns whether the event is new.
-    pub(super) fn record_anonymous_event(&mut self, event: &UserEventMessage<'_>) -> bool {
+    /// Deduplicates an event without an ID by its Lamport time, name and payload.
+    pub(super) fn record_anonymous_event(&mut self, event: &UserEventMessage<'_>) -> Novelty {
         let description = format_args!("event {}", event.name);
         self.events
             .record_anonymous(description, event.ltime, (&event.name, event.payload))
     }
 
-    /// Records an event that has an ID, and that the caller has already deduplicated by that ID. Returns `false` if
-    /// the same event was delivered before without its ID, as happens when a Serf agent relays it.
-    pub(super) fn record_identified_event(&mut self, event: &UserEventMessage<'_>) -> bool {
+    /// Records an event that has an ID, and that the caller has already deduplicated by that ID. The event is still
+    /// stale if it was delivered before without its ID, as happens when a Serf agent relays it.
+    pub(super) fn record_identified_event(&mut self, event: &UserEventMessage<'_>) -> Novelty {
         self.events
             .record_identified(event.ltime, (&event.name, event.payload))
     }
 
-    /// Records a query. Returns whether the query is new.
-    pub(super) fn record_query(&mut self, now: Instant, query: &QueryMessage<'_>) -> bool {
-        // Concurrent queries can share a Lamport time, so a floor that admits this query must still exclude all earlier
-        // arrivals.
-        let floor = self.queries.clock.time().max(query.ltime);
+    /// Deduplicates a query by its Lamport time and ID, and updates the data behind `recommended_min_ltimes`.
+    pub(super) fn record_query(&mut self, now: Instant, query: &QueryMessage<'_>) -> Novelty {
+        // Concurrent queries can share a Lamport time, so a minimum that admits this query must still exclude all
+        // earlier arrivals.
+        let min_ltime = self.queries.clock.time().max(query.ltime);
         let description = format_args!("query {}", query.name);
-        let is_new = self
+        let novelty = self
             .queries
             .record_anonymous(description, query.ltime, query.id);
+        let is_new = novelty == Novelty::New;
         if is_new && query.outcome_reporting() == OutcomeReporting::All {
             self.min_outcome_query_ltime = self
                 .min_outcome_query_ltime
@@ -182,29 +184,29 @@ impl LamportHistory {
         if is_new
             && samples
                 .back()
-                .is_none_or(|(arrival, _)| *arrival + QUERY_SAMPLE_INTERVAL <= now)
+                .is_none_or(|(arrived_at, _)| *arrived_at + QUERY_SAMPLE_INTERVAL <= now)
         {
             let expired_count =
-                samples.partition_point(|(arrival, _)| *arrival + HOLD_DURATION_MAX < now);
+                samples.partition_point(|(arrived_at, _)| *arrived_at + HOLD_DURATION_MAX < now);
             samples.drain(..expired_count);
-            samples.push_back((now, floor));
+            samples.push_back((now, min_ltime));
         }
-        is_new
+        novelty
     }
 
-    /// The floors that this node recommends to a node that has just started.
+    /// The minimum Lamport times that this node recommends to a node that has just started.
     ///
-    /// The query floor excludes all queries so far, but the new node may be holding recent queries in its quarantine.
-    /// The result therefore includes samples of recent queries, from which the new node derives the floor at the time
-    /// of its start.
+    /// The minimum for queries excludes all queries so far, but the new node may be holding recent queries in its
+    /// startup buffer. The result therefore includes samples of recent queries, from which the new node derives the
+    /// minimum at the time of its start.
     ///
     /// The samples never admit a query that requests outcomes. Such a query is retransmitted, so it may be much older
     /// than its arrival time suggests.
     pub(super) fn recommended_min_ltimes(&self, now: Instant) -> MinLamportTimes {
         let samples = self.recent_query_samples.iter();
-        let samples = samples.filter(|(arrival, _)| *arrival + HOLD_DURATION_MAX >= now);
-        let samples = samples.map(|(arrival, ltime)| QuerySample {
-            age_millis: now.saturating_duration_since(*arrival).as_millis() as u64,
+        let samples = samples.filter(|(arrived_at, _)| *arrived_at + HOLD_DURATION_MAX >= now);
+        let samples = samples.map(|(arrived_at, ltime)| QuerySample {
+            age_millis: now.saturating_duration_since(*arrived_at).as_millis() as u64,
             ltime: self.min_outcome_query_ltime.max(*ltime),
         });
         MinLamportTimes {
@@ -214,8 +216,8 @@ impl LamportHistory {
         }
     }
 
-    /// Adopts a peer's floors, unless an equally or more trusted source has already set them. Returns whether they
-    /// were adopted.
+    /// Adopts a peer's minimum Lamport times, unless an equally or more trusted source has already set them. Returns
+    /// whether they were adopted.
     pub(super) fn adopt_min_ltimes(
         &mut self,
         now: Instant,
@@ -244,9 +246,13 @@ impl LamportHistory {
 
     /// Advances the event and query clocks to at least those of another node. The arguments are the times of that
     /// node's next messages, so the times just before them are witnessed.
-    pub(super) fn witness_clocks(&mut self, event_time: u64, query_time: u64) {
-        self.events.clock.witness(event_time.saturating_sub(1));
-        self.queries.clock.witness(query_time.saturating_sub(1));
+    pub(super) fn witness_clocks(&mut self, next_event_ltime: u64, next_query_ltime: u64) {
+        self.events
+            .clock
+            .witness(next_event_ltime.saturating_sub(1));
+        self.queries
+            .clock
+            .witness(next_query_ltime.saturating_sub(1));
     }
 
     /// Skips the events before `ltime`, the event clock of a cluster that this node joins without replay.

@@ -64,6 +64,24 @@ pub enum IntentOutcome {
     LocalPruned,
 }
 
+/// What the member list did with a node that the gossip layer reports as alive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AliveOutcome {
+    /// The node has joined or rejoined.
+    Admitted,
+    /// The node was pruned, and its tombstone keeps it out.
+    Tombstoned,
+}
+
+/// How far one call to [`MemberList::reap`] got.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReapOutcome {
+    /// All expired members have been reaped.
+    Complete,
+    /// More members may have expired. Reap again in the next event loop iteration.
+    BatchFull,
+}
+
 /// The cause of a member event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberEventCause {
@@ -90,7 +108,7 @@ struct MemberEntry {
 /// Details of a member that is leaving, has left or has failed.
 #[derive(Debug)]
 struct Departure {
-    status: StatusChange,
+    status_change: StatusChange,
     /// When the member was pruned, if it was. A leaving member is removed only after a grace period from this time.
     pruned_at: Option<Instant>,
 }
@@ -102,8 +120,13 @@ impl MemberEntry {
 
     /// Time since the member started leaving, left or failed.
     fn time_since_departure(&self, now: Instant) -> Duration {
-        let since = self.departure.as_ref().map(|departure| departure.status.at);
-        since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
+        let departed_at = self
+            .departure
+            .as_ref()
+            .map(|departure| departure.status_change.at);
+        departed_at.map_or(Duration::ZERO, |departed_at| {
+            now.saturating_duration_since(departed_at)
+        })
     }
 
     fn set_alive(&mut self, now: Instant) {
@@ -112,15 +135,18 @@ impl MemberEntry {
         self.departure = None;
     }
 
-    /// Records that the member is leaving, has left or has failed, as reported by the node `from`.
-    fn set_departure(&mut self, since: Instant, from: Option<NodeName>) {
-        let status = StatusChange {
-            at: since,
-            reported_by: from,
+    /// Records that the member is leaving, has left or has failed.
+    fn set_departure(&mut self, departed_at: Instant, reported_by: Option<NodeName>) {
+        let status_change = StatusChange {
+            at: departed_at,
+            reported_by,
             reason: None,
         };
         let pruned_at = self.pruned_at();
-        self.departure = Some(Box::new(Departure { status, pruned_at }));
+        self.departure = Some(Box::new(Departure {
+            status_change,
+            pruned_at,
+        }));
     }
 }
 
@@ -156,6 +182,9 @@ impl BufferedIntent {
 }
 
 /// All known members, plus buffered intents and tombstones for non-members.
+///
+/// The list is driven by the gossip layer's reports (`handle_alive`, `handle_update`, `handle_departure`), by intents
+/// (`handle_intent`) and by periodic calls to `reap`. The resulting member events are returned by `poll_event`.
 #[derive(Debug)]
 pub struct MemberList {
     local_name: NodeName,
@@ -197,7 +226,7 @@ impl MemberList {
             version: 0,
             events: VecDeque::new(),
         };
-        member_list.insert_member(now, local_member, 0, false);
+        member_list.insert_member(now, local_member, 0);
         member_list
     }
 
@@ -215,15 +244,15 @@ impl MemberList {
 
     /// Looks up a member of any status by name.
     pub fn get(&self, name: &str) -> Option<&Member> {
-        self.members.get(name).map(|state| &state.member)
+        self.members.get(name).map(|entry| &entry.member)
     }
 
     /// Whether `name` is a remote member that is alive at this address.
-    pub fn has_live_peer_at(&self, name: &str, addr: IpAddr) -> bool {
-        let addr = addr.to_canonical();
-        let is_match =
-            |member: &Member| member.status == MemberStatus::Alive && member.addr == addr;
-        *name != *self.local_name && self.get(name).is_some_and(is_match)
+    pub fn has_live_peer_at(&self, name: &str, ip: IpAddr) -> bool {
+        let ip = ip.to_canonical();
+        let is_alive_at_ip =
+            |member: &Member| member.status == MemberStatus::Alive && member.addr == ip;
+        *name != *self.local_name && self.get(name).is_some_and(is_alive_at_ip)
     }
 
     /// Whether a member of any status has this name and address.
@@ -256,7 +285,7 @@ impl MemberList {
 
     /// All members, sorted by name.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Member> {
-        self.members.values().map(|state| &state.member)
+        self.members.values().map(|entry| &entry.member)
     }
 
     /// The members with this status.
@@ -266,8 +295,8 @@ impl MemberList {
 
     /// All members, each with the Lamport time of the last intent that was applied to it.
     pub fn iter_with_status_ltimes(&self) -> impl Iterator<Item = (&Member, u64)> {
-        let states = self.members.values();
-        states.map(|state| (&state.member, state.status_ltime))
+        let entries = self.members.values();
+        entries.map(|entry| (&entry.member, entry.status_ltime))
     }
 
     /// The Lamport time of the last intent that was applied to a member.
@@ -292,8 +321,8 @@ impl MemberList {
 
     /// Any remote member that is alive.
     pub fn any_live_peer(&self) -> Option<&Member> {
-        let mut alive = self.iter_with_status(MemberStatus::Alive);
-        alive.find(|member| *member.name != *self.local_name)
+        let mut alive_members = self.iter_with_status(MemberStatus::Alive);
+        alive_members.find(|member| *member.name != *self.local_name)
     }
 
     /// Returns the next member event and its cause.
@@ -330,37 +359,34 @@ impl MemberList {
         }
     }
 
-    /// Handles a node that joined or returned. Returns `false` if the node is rejected because of its tombstone.
-    pub fn handle_alive(&mut self, now: Instant, node: Member) -> bool {
+    /// Handles a node that joined or rejoined, and applies any intent that arrived ahead of it.
+    pub fn handle_alive(&mut self, now: Instant, node: Member) -> AliveOutcome {
         if self.has_tombstone(&node.name) {
-            return false;
+            return AliveOutcome::Tombstoned;
         }
-        if let Some(state) = self.members.get_mut(&node.name) {
-            let old_status = state.member.status;
-            state.member = node;
-            state.set_alive(now);
-            let member = state.member.clone();
+        if let Some(entry) = self.members.get_mut(&node.name) {
+            let old_status = entry.member.status;
+            entry.member = node;
+            entry.set_alive(now);
+            let member = entry.member.clone();
             self.record_member_event(
                 MemberEventKind::Join,
                 member,
                 Some(old_status),
                 MemberEventCause::Observed,
             );
-            return true;
+            return AliveOutcome::Admitted;
         }
         match self.buffered_intents.remove(&self.name_hash(&node.name)) {
             Some(buffered) if buffered.kind == Intent::Leave => {
                 let leaving_member = node.with_status(MemberStatus::Leaving);
-                self.insert_member(now, leaving_member, buffered.ltime, true);
+                self.insert_member(now, leaving_member, buffered.ltime);
             }
-            buffered => self.insert_member(
-                now,
-                node,
-                buffered.map_or(0, |buffered| buffered.ltime),
-                false,
-            ),
+            buffered => {
+                self.insert_member(now, node, buffered.map_or(0, |buffered| buffered.ltime))
+            }
         }
-        true
+        AliveOutcome::Admitted
     }
 
     /// Handles a change of a node's tags or address.
@@ -368,13 +394,13 @@ impl MemberList {
     /// A new address is reported as a departure from the old address followed by a join, because handlers add and
     /// remove addresses on those events and usually ignore updates. The member's status does not change.
     pub fn handle_update(&mut self, node: Member) {
-        let Some(state) = self.members.get_mut(&node.name) else {
+        let Some(entry) = self.members.get_mut(&node.name) else {
             return;
         };
-        let status = state.member.status;
-        let previous = std::mem::replace(&mut state.member, node.with_status(status));
-        let member = state.member.clone();
-        if previous.socket_addr() == member.socket_addr() {
+        let status = entry.member.status;
+        let old_member = std::mem::replace(&mut entry.member, node.with_status(status));
+        let member = entry.member.clone();
+        if old_member.socket_addr() == member.socket_addr() {
             return self.record_member_event(
                 MemberEventKind::Update,
                 member,
@@ -382,10 +408,10 @@ impl MemberList {
                 MemberEventCause::Observed,
             );
         }
-        let previous = previous.with_status(MemberStatus::Failed);
+        let old_member = old_member.with_status(MemberStatus::Failed);
         self.record_member_event(
             MemberEventKind::Failed,
-            previous,
+            old_member,
             Some(status),
             MemberEventCause::AddressChange,
         );
@@ -398,18 +424,18 @@ impl MemberList {
         );
     }
 
-    /// Handles a node that has left or failed, as reported by the node `from`.
+    /// Handles a node that has left or failed. `reported_by` is the node that declared the departure, if known.
     pub fn handle_departure(
         &mut self,
         now: Instant,
         name: &str,
         has_left: bool,
-        from: Option<NodeName>,
+        reported_by: Option<NodeName>,
     ) {
-        let Some(state) = self.members.get_mut(name) else {
+        let Some(entry) = self.members.get_mut(name) else {
             return self.mark_pruned_node_departed(name);
         };
-        let old_status = state.member.status;
+        let old_status = entry.member.status;
         let (status, kind) = match (old_status, has_left) {
             (MemberStatus::Leaving, _) | (MemberStatus::Alive, true) => {
                 (MemberStatus::Left, MemberEventKind::Leave)
@@ -417,23 +443,23 @@ impl MemberList {
             (MemberStatus::Alive, false) => (MemberStatus::Failed, MemberEventKind::Failed),
             (MemberStatus::None | MemberStatus::Left | MemberStatus::Failed, _) => return,
         };
-        state.member.status = status;
-        state.set_departure(now, from);
-        let member = state.member.clone();
+        entry.member.status = status;
+        entry.set_departure(now, reported_by);
+        let member = entry.member.clone();
         self.record_member_event(kind, member, Some(old_status), MemberEventCause::Observed);
     }
 
     /// When a member entered its current status, and which node reported the change. The `reason` field is left for
     /// the caller to fill in.
     pub fn last_status_change(&self, name: &str) -> Option<StatusChange> {
-        let state = self.members.get(name)?;
-        let departure = state.departure.as_ref();
+        let entry = self.members.get(name)?;
+        let departure = entry.departure.as_ref();
         let alive_status = || StatusChange {
-            at: state.alive_since,
+            at: entry.alive_since,
             reported_by: None,
             reason: None,
         };
-        Some(departure.map_or_else(alive_status, |departure| departure.status.clone()))
+        Some(departure.map_or_else(alive_status, |departure| departure.status_change.clone()))
     }
 
     /// Removes a node that the gossip layer has evicted.
@@ -447,13 +473,13 @@ impl MemberList {
     /// Clears the tombstone of a node that has acked a ping, unless the node has been running since the prune.
     /// Returns whether a tombstone was cleared.
     pub fn clear_tombstone_on_ack(&mut self, name: &str) -> bool {
-        let has_returned = self.has_tombstone(name) && !self.was_pruned_alive(name);
+        let should_clear = self.has_tombstone(name) && !self.was_pruned_alive(name);
         let name_hash = self.name_hash(name);
-        if has_returned && let Some(buffered) = self.buffered_intents.get_mut(&name_hash) {
+        if should_clear && let Some(buffered) = self.buffered_intents.get_mut(&name_hash) {
             // Keep the Lamport time, because copies of the prune may still arrive from other nodes.
             buffered.kind = Intent::Join;
         }
-        has_returned
+        should_clear
     }
 
     /// Applies a join or leave intent about the node `name`, unless the intent is stale. The sender is either that
@@ -470,15 +496,15 @@ impl MemberList {
         }
         self.clock.witness(ltime);
         let is_local = *name == *self.local_name;
-        let Some(state) = self.members.get_mut(name) else {
+        let Some(entry) = self.members.get_mut(name) else {
             return self.buffer_intent(now, name, intent, ltime);
         };
         let must_refute = is_local && intent == Intent::Leave && !self.is_leaving;
         // On a tie, a join beats a leave. A node's own leave is always later than its join, so a tied leave comes
         // from another node. Breaking ties by arrival order would make nodes disagree.
         let is_join = matches!(intent, Intent::Join | Intent::JoinOrRefute);
-        let wins_tie = must_refute || is_join && state.member.status == MemberStatus::Leaving;
-        if ltime < state.status_ltime || ltime == state.status_ltime && !wins_tie {
+        let wins_tie = must_refute || is_join && entry.member.status == MemberStatus::Leaving;
+        if ltime < entry.status_ltime || ltime == entry.status_ltime && !wins_tie {
             return IntentOutcome::Ignore;
         }
         if must_refute {
@@ -486,27 +512,27 @@ impl MemberList {
         }
         // Stored even if the status does not change; otherwise two leave intents with different times would circulate
         // forever.
-        state.status_ltime = ltime;
+        entry.status_ltime = ltime;
         if is_local && intent == Intent::Prune && !self.is_leaving {
             return IntentOutcome::LocalPruned;
         }
-        match (intent, state.member.status) {
+        match (intent, entry.member.status) {
             // A refutation does not cancel a pending prune; only a new join does.
-            (Intent::JoinOrRefute, MemberStatus::Leaving) if state.pruned_at().is_some() => {}
+            (Intent::JoinOrRefute, MemberStatus::Leaving) if entry.pruned_at().is_some() => {}
             (Intent::Join | Intent::JoinOrRefute, MemberStatus::Leaving) => {
-                state.set_alive(now);
+                entry.set_alive(now);
                 self.version += 1;
             }
             // A live member skips the leaving status, so that it is pruned immediately below.
             (Intent::Prune, MemberStatus::Alive) if !is_local => {}
             (Intent::Leave | Intent::Prune, MemberStatus::Alive) => {
-                state.member.status = MemberStatus::Leaving;
-                state.set_departure(now, None);
+                entry.member.status = MemberStatus::Leaving;
+                entry.set_departure(now, None);
                 self.version += 1;
             }
             (Intent::Leave | Intent::Prune, old_status @ MemberStatus::Failed) => {
-                state.member.status = MemberStatus::Left;
-                let member = state.member.clone();
+                entry.member.status = MemberStatus::Left;
+                let member = entry.member.clone();
                 self.record_member_event(
                     MemberEventKind::Leave,
                     member,
@@ -523,15 +549,15 @@ impl MemberList {
     }
 
     fn remove_member(&mut self, name: &str, cause: MemberEventCause) -> Option<MemberEntry> {
-        let state = self.members.remove(name)?;
-        let old_status = Some(state.member.status);
+        let entry = self.members.remove(name)?;
+        let old_status = Some(entry.member.status);
         self.record_member_event(
             MemberEventKind::Reap,
-            state.member.clone(),
+            entry.member.clone(),
             old_status,
             cause,
         );
-        Some(state)
+        Some(entry)
     }
 
     /// Buffers an intent about a non-member. If the buffer is full, the intent is ignored, because rebroadcasting an
@@ -599,17 +625,17 @@ impl MemberList {
         self.buffered_intents.len() < self.intent_capacity_min.max(2 * self.members.len())
     }
 
-    fn insert_member(&mut self, now: Instant, member: Member, status_ltime: u64, is_leaving: bool) {
-        let mut state = MemberEntry {
+    fn insert_member(&mut self, now: Instant, member: Member, status_ltime: u64) {
+        let mut entry = MemberEntry {
             member: member.clone(),
             status_ltime,
             alive_since: now,
             departure: None,
         };
-        if is_leaving {
-            state.set_departure(now, None);
+        if member.status == MemberStatus::Leaving {
+            entry.set_departure(now, None);
         }
-        self.members.insert(member.name.clone(), state);
+        self.members.insert(member.name.clone(), entry);
         self.record_member_event(
             MemberEventKind::Join,
             member,
@@ -642,39 +668,37 @@ impl MemberList {
     }
 
     /// Reaps members whose timeout has elapsed, and removes expired intents and tombstones. Call this periodically.
-    /// Returns `true` if more members may have expired, in which case call it again in the next event loop
-    /// iteration.
-    pub fn reap(&mut self, now: Instant, config: &SerfConfig) -> bool {
+    pub fn reap(&mut self, now: Instant, config: &SerfConfig) -> ReapOutcome {
         let (failed_member_timeout, left_member_timeout) =
             (config.reconnect_timeout, config.tombstone_timeout);
         let prune_delay = config.broadcast_timeout + LEAVE_PROPAGATE_DELAY;
         let timeout_override = config.reconnect_timeout_override.as_deref();
-        let is_expired = |state: &MemberEntry, default_timeout| {
-            let member = &state.member;
-            let timeout = timeout_override.map_or(default_timeout, |overrides| {
-                overrides.reconnect_timeout(member, default_timeout)
+        let is_expired = |entry: &MemberEntry, default_timeout| {
+            let member = &entry.member;
+            let timeout = timeout_override.map_or(default_timeout, |policy| {
+                policy.reconnect_timeout(member, default_timeout)
             });
-            state.time_since_departure(now) > timeout
+            entry.time_since_departure(now) > timeout
         };
         let mut expired_members = Vec::new();
-        let is_not_alive = |state: &MemberEntry| state.member.status != MemberStatus::Alive;
+        let is_not_alive = |entry: &MemberEntry| entry.member.status != MemberStatus::Alive;
         let entries = self.members.iter_mut();
-        for (name, state) in
-            entries.filter(|(name, state)| is_not_alive(state) && **name != self.local_name)
+        for (name, entry) in
+            entries.filter(|(name, entry)| is_not_alive(entry) && **name != self.local_name)
         {
-            let is_prune_due = state
+            let is_prune_due = entry
                 .pruned_at()
                 .is_some_and(|pruned_at| pruned_at + prune_delay <= now);
-            let should_reap = match state.member.status {
-                MemberStatus::Failed => is_expired(state, failed_member_timeout),
-                MemberStatus::Left => is_prune_due || is_expired(state, left_member_timeout),
+            let should_reap = match entry.member.status {
+                MemberStatus::Failed => is_expired(entry, failed_member_timeout),
+                MemberStatus::Left => is_prune_due || is_expired(entry, left_member_timeout),
                 MemberStatus::Leaving => {
                     // The member is still alive long after the leave intent, so it evidently missed the intent and
                     // is not leaving.
-                    if state.pruned_at().is_none()
-                        && state.time_since_departure(now) >= LEAVING_DURATION_MAX
+                    if entry.pruned_at().is_none()
+                        && entry.time_since_departure(now) >= LEAVING_DURATION_MAX
                     {
-                        state.set_alive(now);
+                        entry.set_alive(now);
                         self.version += 1;
                     }
                     is_prune_due
@@ -682,13 +706,17 @@ impl MemberList {
                 MemberStatus::Alive | MemberStatus::None => false,
             };
             if should_reap {
-                expired_members.push((name.clone(), state.pruned_at().is_some()));
+                expired_members.push((name.clone(), entry.pruned_at().is_some()));
                 if expired_members.len() == MEMBER_EVENTS_PER_ITERATION_MAX {
                     break;
                 }
             }
         }
-        let has_more = expired_members.len() == MEMBER_EVENTS_PER_ITERATION_MAX;
+        let outcome = if expired_members.len() == MEMBER_EVENTS_PER_ITERATION_MAX {
+            ReapOutcome::BatchFull
+        } else {
+            ReapOutcome::Complete
+        };
         for (name, is_pruned) in expired_members {
             if is_pruned {
                 self.remove_pruned(now, &name);
@@ -698,43 +726,43 @@ impl MemberList {
         }
         self.buffered_intents.retain(|_, buffered| {
             let is_tombstone = buffered.kind == Intent::Prune;
-            let lifetime = if is_tombstone {
+            let ttl = if is_tombstone {
                 left_member_timeout
             } else {
                 BUFFERED_INTENT_TTL
             };
-            now.saturating_duration_since(buffered.recorded_at) <= lifetime
+            now.saturating_duration_since(buffered.recorded_at) <= ttl
         });
         // Release the memory that a burst of intents has left allocated.
         if self.buffered_intents.len() < self.buffered_intents.capacity() / 4 {
             self.buffered_intents.shrink_to_fit();
         }
-        has_more
+        outcome
     }
 
     /// Prunes a member: after a delay if it is leaving, and otherwise immediately.
     fn prune(&mut self, now: Instant, name: &str) {
-        let Some(state) = self.members.get_mut(name) else {
+        let Some(entry) = self.members.get_mut(name) else {
             return;
         };
-        if state.member.status != MemberStatus::Leaving {
+        if entry.member.status != MemberStatus::Leaving {
             self.remove_pruned(now, name);
-        } else if let Some(departure) = &mut state.departure {
+        } else if let Some(departure) = &mut entry.departure {
             departure.pruned_at = Some(now);
         }
     }
 
     /// Removes a pruned member, and leaves a tombstone so that other nodes cannot resurrect it.
     fn remove_pruned(&mut self, now: Instant, name: &str) {
-        let Some(state) = self.remove_member(name, MemberEventCause::Forced) else {
+        let Some(entry) = self.remove_member(name, MemberEventCause::Forced) else {
             return;
         };
         if self.has_intent_capacity() {
-            let status = state.member.status;
+            let status = entry.member.status;
             let is_alive = matches!(status, MemberStatus::Alive | MemberStatus::Leaving);
             let tombstone = BufferedIntent {
-                pruned_alive_ltime: is_alive.then_some(state.status_ltime),
-                ..BufferedIntent::new(now, Intent::Prune, state.status_ltime)
+                pruned_alive_ltime: is_alive.then_some(entry.status_ltime),
+                ..BufferedIntent::new(now, Intent::Prune, entry.status_ltime)
             };
             self.buffered_intents
                 .insert(self.name_hash(name), tombstone);

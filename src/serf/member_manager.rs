@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use log::{debug, info, warn};
 
-use super::context::{SerfAction, SerfContext, SerfTimer};
+use super::context::{Propagation, SerfAction, SerfContext, SerfTimer};
 use super::diagnostics;
-use super::member_list::{IntentOutcome, MemberEventCause, MemberList};
+use super::member_list::{AliveOutcome, IntentOutcome, MemberEventCause, MemberList, ReapOutcome};
 use super::message::{Intent, JoinMessage};
 use crate::model::{Member, MemberEvent, MemberEventKind, MemberStatus, NodeInfo, NodeName};
 
@@ -32,7 +32,8 @@ const OUTAGE_FAILURES_MIN: usize = 2;
 /// Nodes from the snapshot that have not rejoined after this time are logged.
 pub(super) const MISSING_PEERS_LOG_DELAY: Duration = Duration::from_secs(10);
 
-/// The member list, and the side effects of its changes.
+/// Wraps the member list, which only computes state, and performs the side effects of its changes: logging, reconnects,
+/// verification pings and refutations.
 pub(super) struct MemberManager {
     pub(super) list: MemberList,
     /// Whether the start of an outage has been logged, but not its end.
@@ -53,7 +54,8 @@ impl MemberManager {
         self.is_in_outage
     }
 
-    /// Handles a node that joined or returned.
+    /// Handles a node that joined or rejoined. A node with a tombstone is pinged instead, and readmitted only if it
+    /// acks.
     pub(super) fn handle_alive(&mut self, cx: &mut SerfContext, node: Arc<NodeInfo>) {
         let name = node.name.clone();
         if node.socket_addr() == cx.gossip.advertise_addr() && self.list.get(&name).is_none() {
@@ -62,14 +64,14 @@ impl MemberManager {
                 node.socket_addr()
             );
         }
-        if !self.list.handle_alive(cx.now, to_alive_member(node)) {
+        if self.list.handle_alive(cx.now, to_alive_member(node)) == AliveOutcome::Tombstoned {
             debug!("serf: {name} was removed, but other nodes report it as alive; probing it");
             cx.gossip.verify_member(cx.now, &name);
         }
     }
 
     /// Handles a node that has been verified by an ack to a ping, which shows that the node is really running. A
-    /// pruned node that has returned is readmitted.
+    /// pruned node that has restarted is readmitted.
     pub(super) fn handle_verified(&mut self, cx: &SerfContext, name: &str) {
         if self.list.clear_tombstone_on_ack(name) {
             self.readmit(cx, name);
@@ -85,13 +87,11 @@ impl MemberManager {
         }
     }
 
-    /// Removes members whose reconnect or tombstone timeout has expired.
+    /// Removes the members and missing peers whose timeout has expired, and schedules the next check.
     pub(super) fn reap(&mut self, cx: &mut SerfContext) {
-        let has_more = self.list.reap(cx.now, &cx.config);
-        let delay = if has_more {
-            REAP_BATCH_INTERVAL
-        } else {
-            REAP_INTERVAL
+        let delay = match self.list.reap(cx.now, &cx.config) {
+            ReapOutcome::BatchFull => REAP_BATCH_INTERVAL,
+            ReapOutcome::Complete => REAP_INTERVAL,
         };
         cx.timers.insert(cx.now + delay, SerfTimer::Reap);
         self.reap_missing_peers(cx);
@@ -145,9 +145,9 @@ impl MemberManager {
             MemberEventKind::Leave => info!("serf: EventMemberLeave: {name} {addr}"),
             MemberEventKind::Failed => {
                 info!("serf: EventMemberFailed: {name} {addr}");
-                // The cause gets its own line, because scripts parse the last word of the line above.
-                if let Some(cause) = diagnostics::describe_failure(cx, &self.list, name) {
-                    info!("serf: {name} has failed: {cause}");
+                // The diagnosis gets its own line, because scripts parse the last word of the line above.
+                if let Some(diagnosis) = diagnostics::describe_failure(cx, &self.list, name) {
+                    info!("serf: {name} has failed: {diagnosis}");
                 }
             }
             MemberEventKind::Update => info!("serf: EventMemberUpdate: {name}"),
@@ -182,16 +182,16 @@ impl MemberManager {
         }
     }
 
-    /// Handles a join or leave intent. Returns whether to rebroadcast the intent.
+    /// Applies a join or leave intent about `node_name`, and refutes a false leave intent about the local node.
     pub(super) fn handle_intent(
         &mut self,
         cx: &mut SerfContext,
         node_name: &str,
         ltime: u64,
         intent: Intent,
-    ) -> bool {
+    ) -> Propagation {
         match self.list.handle_intent(cx.now, node_name, ltime, intent) {
-            IntentOutcome::Ignore => return false,
+            IntentOutcome::Ignore => return Propagation::Stop,
             IntentOutcome::Rebroadcast if matches!(intent, Intent::Join | Intent::JoinOrRefute) => {
                 self.readmit(cx, node_name);
                 diagnostics::record_join_intent(cx, &self.list, node_name);
@@ -203,10 +203,10 @@ impl MemberManager {
             IntentOutcome::Refute => {
                 debug!("serf: Refuting an older leave intent");
                 self.broadcast_join_intent(cx, false);
-                return false;
+                return Propagation::Stop;
             }
         }
-        true
+        Propagation::Rebroadcast
     }
 
     /// Handles a node that a peer's push/pull state lists as left. `ltime` is the Lamport time of that status at the
@@ -235,9 +235,9 @@ impl MemberManager {
             node: Cow::Borrowed(&name),
         };
         self.handle_intent(cx, &name, join.ltime, join.intent());
-        let mut message = Vec::new();
-        join.encode(&mut message);
-        cx.queue_action(SerfAction::BroadcastJoin(message));
+        let mut encoded = Vec::new();
+        join.encode(&mut encoded);
+        cx.queue_action(SerfAction::BroadcastJoin(encoded));
     }
 
     /// Nodes from the snapshot that have not rejoined.
@@ -248,7 +248,7 @@ impl MemberManager {
         self.list.filter_non_members(cx.gossip.reconnect_targets())
     }
 
-    /// Stops reconnecting to a missing node that has left or was removed, and drops it from the snapshot.
+    /// Stops reconnecting to a missing peer that has left or was removed, and drops it from the snapshot.
     fn remove_missing_peer(&self, cx: &mut SerfContext, node_name: &str) {
         if self.list.get(node_name).is_none() && cx.gossip.reconnect_addr(node_name).is_some() {
             info!("serf: {node_name} was removed before it rejoined");
@@ -272,8 +272,8 @@ impl MemberManager {
     /// Drops the nodes from the snapshot that have not rejoined within `reconnect_timeout`.
     fn reap_missing_peers(&self, cx: &mut SerfContext) {
         if cx.started_at + cx.config.reconnect_timeout <= cx.now {
-            let missing: Vec<_> = self.missing_peers(cx).cloned().collect();
-            for name in missing {
+            let missing_names: Vec<_> = self.missing_peers(cx).cloned().collect();
+            for name in missing_names {
                 cx.gossip.stop_reconnecting(&name);
                 cx.queue_action(SerfAction::RemoveFromSnapshot(name));
             }
@@ -311,11 +311,11 @@ pub(super) fn format_name_list<'a>(names: impl Iterator<Item = &'a str>) -> Stri
     let mut names: Vec<_> = names.collect();
     let omitted_count = names.len().saturating_sub(LOGGED_NAMES_MAX);
     names.truncate(LOGGED_NAMES_MAX);
-    let list = names.join(", ");
+    let listed_names = names.join(", ");
     if omitted_count == 0 {
-        list
+        listed_names
     } else {
-        format!("{list} and {omitted_count} more")
+        format!("{listed_names} and {omitted_count} more")
     }
 }
 
@@ -325,7 +325,7 @@ mod tests {
 
     #[test]
     fn long_name_list_is_abbreviated() {
-        let names: Vec<String> = (0..10).map(|number| format!("n{number}")).collect();
+        let names: Vec<String> = (0..10).map(|index| format!("n{index}")).collect();
         let format_first =
             |count: usize| format_name_list(names.iter().take(count).map(String::as_str));
         assert_eq!(format_first(0), "");

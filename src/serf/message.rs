@@ -88,14 +88,14 @@ impl<'a> SerfMessage<'a> {
                 Self::decode(relay.message)?;
                 Self::Relay(relay)
             }
-            kind => return Err(DecodeError::UnexpectedType(kind)),
+            type_byte => return Err(DecodeError::UnexpectedType(type_byte)),
         })
     }
 }
 
 /// Set on a query that requests acks, and on an ack.
 pub const FLAG_ACK: u32 = 1;
-/// Flag of a query that must not be rebroadcast.
+/// Set on a query that must not be rebroadcast.
 pub const FLAG_NO_BROADCAST: u32 = 2;
 
 /// An error from decoding a message.
@@ -175,10 +175,10 @@ fn deserialize_node_name<'de: 'a, 'a, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Cow<'a, str>, D::Error> {
     let name = deserialize_text(deserializer)?;
-    let length = lossless::decoded_len(&name);
-    if length > NODE_NAME_BYTES_MAX {
+    let name_len = lossless::decoded_len(&name);
+    if name_len > NODE_NAME_BYTES_MAX {
         let error = format_args!(
-            "a node name of {length} bytes exceeds the limit of {NODE_NAME_BYTES_MAX}"
+            "a node name of {name_len} bytes exceeds the limit of {NODE_NAME_BYTES_MAX}"
         );
         return Err(D::Error::custom(error));
     }
@@ -223,8 +223,8 @@ mod ip {
         } else if let Ok(octets) = <[u8; 16]>::try_from(bytes) {
             Ok(IpAddr::from(octets).to_canonical())
         } else {
-            let length = bytes.len();
-            let error = format_args!("an address of {length} bytes, expected 4 or 16");
+            let len = bytes.len();
+            let error = format_args!("an address of {len} bytes, expected 4 or 16");
             Err(D::Error::custom(error))
         }
     }
@@ -401,7 +401,7 @@ pub struct QueryMessage<'a> {
     /// The IP address to which replies are sent.
     #[serde(rename = "Addr", with = "ip")]
     pub addr: IpAddr,
-    /// Encoded [`DecodedFilter`]s.
+    /// The filters that a node must pass to run the query, still encoded. See [`DecodedFilter`].
     #[serde(rename = "Filters", borrow, default, with = "filters")]
     pub filters: Vec<&'a [u8]>,
     /// A combination of [`FLAG_ACK`] and [`FLAG_NO_BROADCAST`].
@@ -441,7 +441,7 @@ pub struct QueryMessage<'a> {
     /// How long the querying node waits for replies, in nanoseconds.
     #[serde(rename = "Timeout", default, deserialize_with = "deserialize_duration")]
     pub timeout: u64,
-    /// Extension records, which are present only if the sender is a serfling agent. They request outcomes; see
+    /// Extension records, which are present only if the sender is a serfling node. They request outcomes; see
     /// [`outcome_reporting`](Self::outcome_reporting).
     #[serde(
         rename = "X",
@@ -546,19 +546,19 @@ pub struct QueryResponseMessage<'a> {
     /// The response payload.
     #[serde(rename = "Payload", borrow, with = "payload")]
     pub payload: &'a [u8],
-    /// Present in every reply of a serfling agent to a query that requests outcomes. See [`outcome`](Self::outcome).
+    /// Present in every reply of a serfling node to a query that requests outcomes. See [`outcome`](Self::outcome).
     #[serde(rename = "X", borrow, skip_serializing_if = "has_no_extensions")]
     pub extensions: Extensions<'a>,
 }
 
 impl<'a> QueryResponseMessage<'a> {
     /// Creates a response or ack from the node `from`.
-    pub fn new(from: &'a str, query: QueryId, flags: u32, payload: &'a [u8]) -> Self {
+    pub fn new(from: &'a str, query_id: QueryId, flags: u32, payload: &'a [u8]) -> Self {
         Self {
             flags,
             from: Cow::Borrowed(from),
-            id: query.id,
-            ltime: query.ltime,
+            id: query_id.id,
+            ltime: query_id.ltime,
             payload,
             extensions: Extensions::default(),
         }
@@ -584,12 +584,12 @@ impl<'a> QueryResponseMessage<'a> {
     }
 }
 
-/// A query filter. A node must pass all filters of a query.
+/// A query filter, decoded from [`QueryMessage::filters`]. A node must pass all filters of a query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DecodedFilter<'a> {
     /// Matches nodes with these names. The names stay raw bytes, because there can be thousands.
     Nodes(Vec<&'a [u8]>),
-    /// Matches nodes whose tag value matches a regular expression.
+    /// Matches nodes whose tag value matches a regex.
     Tag(TagFilter<'a>),
 }
 
@@ -597,7 +597,7 @@ pub enum DecodedFilter<'a> {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TagFilter<'a> {
-    /// A regular expression, not anchored.
+    /// The regex pattern, which may match anywhere in the tag's value.
     #[serde(rename = "Expr", borrow, deserialize_with = "deserialize_text")]
     pub expression: Cow<'a, str>,
     /// The tag name.
@@ -632,19 +632,19 @@ fn decode_name_list(bytes: &[u8]) -> Option<Vec<&[u8]>> {
     }
     let header = parse_item_header(bytes)?;
     let mut names = Vec::new();
-    let mut rest = bytes.get(header.len..)?;
+    let mut unread = bytes.get(header.len..)?;
     for _ in 0..header.child_count {
         let name;
-        (name, rest) = split_text(rest)?;
+        (name, unread) = split_text(unread)?;
         names.push(name);
     }
     Some(names)
 }
 
 /// Encodes a node name filter.
-pub fn encode_node_filter(nodes: &[String]) -> Vec<u8> {
+pub fn encode_node_filter(node_names: &[String]) -> Vec<u8> {
     let mut out = vec![NODE_FILTER_TYPE];
-    msgpack::write_raw(&mut out, nodes);
+    msgpack::write_raw(&mut out, node_names);
     out
 }
 
@@ -672,7 +672,7 @@ pub struct RelayMessage<'a> {
 #[derive(Serialize, Deserialize)]
 struct RelayHeader<'a> {
     #[serde(rename = "DestAddr")]
-    addr: RelayAddress,
+    addr: WireUdpAddr,
     #[serde(
         rename = "DestName",
         borrow,
@@ -684,7 +684,7 @@ struct RelayHeader<'a> {
 
 /// The encoding of Go's `net.UDPAddr`.
 #[derive(Serialize, Deserialize)]
-struct RelayAddress {
+struct WireUdpAddr {
     #[serde(rename = "IP", with = "ip")]
     ip: IpAddr,
     #[serde(rename = "Port", default, deserialize_with = "nil_as_default")]
@@ -701,7 +701,7 @@ impl<'a> RelayMessage<'a> {
     /// Appends the type byte, the header with the destination, and the message to forward.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(Self::TYPE);
-        let addr = RelayAddress {
+        let addr = WireUdpAddr {
             ip: self.to.ip(),
             port: self.to.port(),
             zone: "",
@@ -725,10 +725,12 @@ impl<'a> RelayMessage<'a> {
     pub fn decode(bytes: &'a [u8]) -> Result<Self, DecodeError> {
         let body = message_body(bytes, Self::TYPE)?;
         // The header has no length prefix, so scan it to find where the inner message starts.
-        let Ok(Some(length)) = FrameScanner::new(body.len()).scan(body) else {
+        let Ok(Some(header_len)) = FrameScanner::new(body.len()).scan(body) else {
             return Err(DecodeError::MalformedRelayHeader);
         };
-        let (header, message) = body.split_at_checked(length).ok_or(DecodeError::Empty)?;
+        let (header, message) = body
+            .split_at_checked(header_len)
+            .ok_or(DecodeError::Empty)?;
         let RelayHeader {
             addr,
             name: to_name,

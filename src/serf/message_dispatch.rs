@@ -9,9 +9,10 @@ use std::time::Duration;
 use log::{debug, warn};
 
 use super::challenge_payload::NonceChallengePayload;
-use super::context::QueryInitiator;
+use super::context::{Propagation, QueryInitiator};
 use super::delivery::EventDelivery;
 use super::keys::{UnconfirmedKeyQuery, execute_key_query};
+use super::lamport::Novelty;
 use super::lamport_history::MinLtimeTrust;
 use super::message::{
     DecodeError, FLAG_ACK, FLAG_NO_BROADCAST, QueryMessage, QueryResponseMessage, SerfMessage,
@@ -43,33 +44,35 @@ impl Serf {
         let mut options = BroadcastOptions::default();
         let decoded = SerfMessage::decode(message);
         let (cx, members) = (&mut self.cx, &mut self.members);
-        let rebroadcast_kind = match decoded? {
+        let (kind, propagation) = match decoded? {
             SerfMessage::Leave(leave) => {
                 debug!("serf: messageLeaveType: {}", leave.node);
-                // Key the broadcast by node name, so that a later intent replaces an earlier one in the queue.
+                // Make the node the broadcast's subject, so that a later intent replaces an earlier one in the queue.
                 options.subject = Some((*leave.node).into());
-                members
-                    .handle_intent(cx, &leave.node, leave.ltime, leave.intent())
-                    .then_some(BroadcastKind::Intents)
+                let propagation =
+                    members.handle_intent(cx, &leave.node, leave.ltime, leave.intent());
+                (BroadcastKind::Intents, propagation)
             }
             SerfMessage::Join(join) => {
                 debug!("serf: messageJoinType: {}", join.node);
                 options.subject = Some((*join.node).into());
-                members
-                    .handle_intent(cx, &join.node, join.ltime, join.intent())
-                    .then_some(BroadcastKind::Intents)
+                let propagation = members.handle_intent(cx, &join.node, join.ltime, join.intent());
+                (BroadcastKind::Intents, propagation)
             }
             SerfMessage::UserEvent(event) => {
                 debug!("serf: messageUserEventType: {}", event.name);
                 let history = &mut self.history;
-                // A node that has just started holds events in quarantine until it can tell old events from new
-                // ones. Events with an ID bypass the quarantine: they wait in the event log until a sync with a peer
+                // A node that has just started holds events in its startup buffer until it can tell old events from new
+                // ones. Events with an ID bypass the buffer: they wait in the event log until a sync with a peer
                 // determines whether to deliver them.
-                let is_quarantined = !EventDelivery::has_event_id(&event)
+                if !EventDelivery::has_event_id(&event)
                     && !history.replays_events()
-                    && history.startup_buffer.try_hold(cx.now, from, message);
-                (!is_quarantined && self.delivery.handle_event(cx, history, &event, message))
-                    .then_some(BroadcastKind::Events)
+                    && history.startup_buffer.try_hold(cx.now, from, message)
+                {
+                    return Ok(());
+                }
+                let propagation = self.delivery.handle_event(cx, history, &event, message);
+                (BroadcastKind::Events, propagation)
             }
             SerfMessage::Query(mut query) => {
                 debug!("serf: messageQueryType: {}", query.name);
@@ -80,24 +83,26 @@ impl Serf {
                 };
                 query.set_timeout(remaining_timeout);
                 options.deadline = Some(query.deadline(cx.now));
-                let is_quarantined = self.history.startup_buffer.try_hold(cx.now, from, message);
-                (!is_quarantined && self.handle_received_query(from.ip(), &query, message))
-                    .then_some(BroadcastKind::Queries)
+                if self.history.startup_buffer.try_hold(cx.now, from, message) {
+                    return Ok(());
+                }
+                let propagation = self.handle_received_query(from.ip(), &query, message);
+                (BroadcastKind::Queries, propagation)
             }
             SerfMessage::QueryResponse(response) => {
                 debug!("serf: messageQueryResponseType: {}", response.from);
                 self.handle_query_reply(from, &response);
-                None
+                return Ok(());
             }
             SerfMessage::Relay(relay) => {
                 debug!("serf: Relaying response to addr: {}", relay.to);
                 cx.gossip
                     .send_user_message(cx.now, relay.to, &relay.to_name, relay.message);
-                None
+                return Ok(());
             }
         };
-        if let Some(queue) = rebroadcast_kind {
-            self.cx.broadcast(queue, message, options);
+        if propagation == Propagation::Rebroadcast {
+            self.cx.broadcast(kind, message, options);
         }
         Ok(())
     }
@@ -106,11 +111,13 @@ impl Serf {
     pub(super) fn start_query(
         &mut self,
         request: &QueryRequest,
-        origin: QueryInitiator,
+        initiator: QueryInitiator,
     ) -> Result<QueryId, ClusterError> {
         let (cx, members) = (&mut self.cx, &self.members.list);
         let history = &self.history;
-        let (query_id, encoded) = self.queries.start(cx, members, history, request, origin)?;
+        let (query_id, encoded) = self
+            .queries
+            .start(cx, members, history, request, initiator)?;
         let mut options = BroadcastOptions {
             direct: true,
             ..BroadcastOptions::default()
@@ -118,7 +125,7 @@ impl Serf {
         if let Ok(SerfMessage::Query(query)) = SerfMessage::decode(&encoded) {
             options.deadline = Some(query.deadline(cx.now));
             let local_ip = cx.gossip.advertise_addr().ip();
-            if self.history.record_query(self.cx.now, &query) {
+            if self.history.record_query(self.cx.now, &query) == Novelty::New {
                 self.dispatch_query(local_ip, &query);
             }
         }
@@ -127,18 +134,17 @@ impl Serf {
     }
 
     /// Deduplicates a received query and dispatches it, or defers it if the time slice for queries has ended.
-    /// Returns whether to rebroadcast the query.
     fn handle_received_query(
         &mut self,
         from: IpAddr,
         query: &QueryMessage<'_>,
         message: &[u8],
-    ) -> bool {
+    ) -> Propagation {
         let (cx, members) = (&mut self.cx, &self.members.list);
         if self.queries.try_handle_outcome_poll(cx, members, query)
-            || !self.history.record_query(cx.now, query)
+            || self.history.record_query(cx.now, query) == Novelty::Stale
         {
-            return false;
+            return Propagation::Stop;
         }
         if self.queries.deferred.try_start_processing() {
             self.dispatch_query(from, query);
@@ -147,7 +153,11 @@ impl Serf {
             let deadline = query.deadline(self.cx.now);
             self.queries.deferred.push(from, message, deadline);
         }
-        query.flags & FLAG_NO_BROADCAST == 0
+        if query.flags & FLAG_NO_BROADCAST == 0 {
+            Propagation::Rebroadcast
+        } else {
+            Propagation::Stop
+        }
     }
 
     /// Processes deferred queries for one time slice.
@@ -192,11 +202,11 @@ impl Serf {
                     // A remote query that modifies the keyring could be a replay, so its requester must confirm it
                     // first.
                     if is_local || name == "list-keys" || cx.gossip.keyring().is_none() {
-                        let files = &mut self.file_writes;
                         execute_key_query(
                             cx,
-                            files,
-                            (query_id, name),
+                            &mut self.file_writes,
+                            query_id,
+                            name,
                             payload,
                             supports_extensions,
                         );
@@ -220,7 +230,7 @@ impl Serf {
     /// `None` if the peer did not respond.
     ///
     /// A challenge with an ID asks the requester of a key query to confirm the query with that ID. The response to
-    /// any other challenge supplies verified floors, the lowest Lamport times that this node should accept.
+    /// any other challenge supplies verified minimum Lamport times, below which this node rejects events and queries.
     pub(super) fn handle_nonce_challenge_result(
         &mut self,
         challenge_id: Option<u32>,
@@ -230,11 +240,11 @@ impl Serf {
         let cx = &mut self.cx;
         let Some(challenge_id) = challenge_id else {
             // A challenge sent to one of this node's own addresses comes back with the local name, and says nothing
-            // about the cluster's floors.
+            // about the cluster's Lamport times.
             let remote_payload = challenge_payload.filter(|payload| payload.name != cx.config.name);
-            if let Some(floors) = remote_payload.and_then(|payload| payload.min_ltimes) {
+            if let Some(min_ltimes) = remote_payload.and_then(|payload| payload.min_ltimes) {
                 self.history
-                    .adopt_min_ltimes(cx.now, &floors, MinLtimeTrust::Verified);
+                    .adopt_min_ltimes(cx.now, &min_ltimes, MinLtimeTrust::Verified);
             }
             return;
         };
@@ -254,7 +264,8 @@ impl Serf {
             execute_key_query(
                 cx,
                 &mut self.file_writes,
-                (query_id, &name),
+                query_id,
+                &name,
                 &payload,
                 supports_extensions,
             );

@@ -15,9 +15,7 @@ use log::warn;
 use super::config::encode_meta;
 use super::context::{SerfContext, SerfTimer};
 use super::delivery::HandoverStatus;
-use super::file_writes::{
-    FileWriteQueue, TOO_MANY_PENDING_WRITES_MESSAGE, reject_oversized_tags, tags_fit,
-};
+use super::file_writes::{FileWriteQueue, TagChange, reject_oversized_tags, tags_fit};
 use super::member_list::LEAVE_PROPAGATE_DELAY;
 use super::member_manager::MemberManager;
 use super::message::LeaveMessage;
@@ -48,20 +46,44 @@ enum PendingStep {
     BroadcastGossipLeave(OperationId),
     /// Staying up for `LEAVE_PROPAGATE_DELAY`, so that the leave can reach all members.
     AwaitPropagation(OperationId),
-    /// Waiting for another member to confirm that it has this node's last user events. Skipped if the events are
-    /// already confirmed, or if no member can confirm them.
+    /// The *handover*: waiting for another member to confirm that it has this node's last user events. Skipped if the
+    /// events are already confirmed, or if no member can confirm them.
     AwaitHandover(OperationId),
     /// Broadcasting a force-leave or a tag change. If the broadcast times out, the operations fail with the given
     /// error.
     Broadcast(Vec<OperationId>, ClusterError),
 }
 
-/// The operations in progress.
+/// Why a parked step resumes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StepOutcome {
+    Completed,
+    TimedOut,
+}
+
+/// A join that the gossip layer is running for an operation.
+#[derive(Debug)]
+struct PendingJoin {
+    operation_id: OperationId,
+    /// Whether the join also delivers the events that were sent before it.
+    replay: bool,
+}
+
+/// The gossip layer's report on a join.
+#[derive(Debug)]
+pub(super) struct CompletedJoin {
+    pub(super) join_id: u64,
+    /// Number of nodes that responded.
+    pub(super) joined_count: usize,
+    /// An error message for each join target that did not respond.
+    pub(super) failures: Vec<String>,
+}
+
+/// The joins, leaves and tag changes in progress. Each completes exactly once, unless it is canceled.
 #[derive(Debug, Default)]
 pub(super) struct OperationTracker {
-    /// The joins in progress, keyed by the gossip layer's join ID. Each value is the operation that waits for the
-    /// join, and whether the join replays past events.
-    joins: SlabMap<u64, (OperationId, bool)>,
+    /// The joins in progress, keyed by the gossip layer's join ID.
+    joins: SlabMap<u64, PendingJoin>,
     /// Whether this node's join intent has been broadcast, or none is needed. A node that restarts from a snapshot
     /// must broadcast one, even if a peer makes contact first.
     is_join_announced: bool,
@@ -72,9 +94,9 @@ pub(super) struct OperationTracker {
     flush_token: Option<BroadcastToken>,
     /// While this node is leaving: how many of its user events no other member has confirmed receiving.
     handover: HandoverStatus,
-    /// The token of the `Handover` step, while a leave is waiting in that step.
+    /// The token of the `AwaitHandover` step, while a leave is waiting in that step.
     handover_token: Option<BroadcastToken>,
-    /// Operations that wait for a broadcast.
+    /// The parked steps, each with the timer that resumes it on a timeout.
     pending_steps: HashMap<BroadcastToken, (TimerKey, PendingStep)>,
     /// The most recently allocated broadcast token.
     last_token: u64,
@@ -122,7 +144,7 @@ impl OperationTracker {
         cx: &mut SerfContext,
         operation_id: OperationId,
         initiator: JoinInitiator,
-        addresses: &[String],
+        targets: &[String],
         replay: bool,
     ) {
         if self.leave_state != LeaveState::NotLeaving {
@@ -136,14 +158,22 @@ impl OperationTracker {
             return;
         }
         self.is_awaiting_first_peer = self.is_joining() || cx.gossip.live_count() == 1;
-        let join_id = cx.gossip.join(cx.now, initiator, addresses);
-        self.joins.insert(join_id, (operation_id, replay));
+        let join_id = cx.gossip.join(cx.now, initiator, targets);
+        self.joins.insert(
+            join_id,
+            PendingJoin {
+                operation_id,
+                replay,
+            },
+        );
     }
 
     /// Cancels an operation if it is a join.
     pub(super) fn cancel_join(&mut self, cx: &mut SerfContext, operation_id: OperationId) {
-        let joins = self.joins.remove_where(|_, (id, _)| *id == operation_id);
-        for (join_id, _) in joins {
+        let canceled_joins = self
+            .joins
+            .remove_where(|_, join| join.operation_id == operation_id);
+        for (join_id, _) in canceled_joins {
             cx.gossip.cancel_join(cx.now, join_id);
         }
     }
@@ -152,7 +182,7 @@ impl OperationTracker {
     /// while a node rejoins from a snapshot: it still wants the events that it missed, even if the cluster has
     /// reaped it.
     pub(super) fn skips_past_events(&self) -> bool {
-        self.is_join_announced && self.joins.values().any(|(_, replay)| !replay)
+        self.is_join_announced && self.joins.values().any(|join| !join.replay)
     }
 
     /// Handles the completed merge of a peer's state.
@@ -175,19 +205,23 @@ impl OperationTracker {
         }
     }
 
-    /// Completes a join. `joined_count` is the number of nodes that responded, and `failures` describes the
-    /// addresses that did not.
+    /// Completes the operation that waits for a join, and broadcasts a join intent if any node responded.
     pub(super) fn handle_join_completed(
         &mut self,
         cx: &mut SerfContext,
         members: &mut MemberManager,
-        (join_id, joined_count, failures): (u64, usize, Vec<String>),
+        join: CompletedJoin,
     ) {
+        let CompletedJoin {
+            join_id,
+            joined_count,
+            failures,
+        } = join;
         if joined_count > 0 {
             self.announce_join(cx, members);
         }
         // No client waits for a join that the gossip layer started itself.
-        let Some((operation_id, _)) = self.joins.remove(&join_id) else {
+        let Some(PendingJoin { operation_id, .. }) = self.joins.remove(&join_id) else {
             return;
         };
         let failures = (!failures.is_empty()).then_some(JoinFailures(failures));
@@ -231,18 +265,17 @@ impl OperationTracker {
         let token = self.park_step_until(cx, deadline, step);
         send(cx, token);
         if !members.list.has_live_peer() {
-            self.resume(cx, members, token, true);
+            self.resume(cx, members, token, StepOutcome::Completed);
         }
     }
 
-    /// Advances the operation that waits for `token`, if any, to its next step or to completion. `succeeded` is
-    /// false on a timeout.
+    /// Advances the operation that waits for `token`, if any, to its next step or to completion.
     pub(super) fn resume(
         &mut self,
         cx: &mut SerfContext,
         members: &mut MemberManager,
         token: BroadcastToken,
-        succeeded: bool,
+        step_outcome: StepOutcome,
     ) {
         let Some((timer, step)) = self.pending_steps.remove(&token) else {
             return;
@@ -251,7 +284,7 @@ impl OperationTracker {
         match step {
             PendingStep::FlushEvents(operation_id) => {
                 self.flush_token = None;
-                if !succeeded {
+                if step_outcome == StepOutcome::TimedOut {
                     warn!(
                         "serf: timeout while sending accepted events before leaving; other members may not have all of them"
                     );
@@ -259,7 +292,7 @@ impl OperationTracker {
                 self.announce_leave(cx, members, operation_id);
             }
             PendingStep::BroadcastLeaveIntent(operation_id) => {
-                if !succeeded {
+                if step_outcome == StepOutcome::TimedOut {
                     warn!("serf: timeout while waiting for graceful leave");
                 }
                 let next_step = PendingStep::BroadcastGossipLeave(operation_id);
@@ -268,7 +301,7 @@ impl OperationTracker {
                 });
             }
             PendingStep::BroadcastGossipLeave(operation_id) => {
-                if !succeeded {
+                if step_outcome == StepOutcome::TimedOut {
                     warn!("serf: timeout waiting for leave broadcast");
                 }
                 let propagation_delay = if members.list.has_live_peer() {
@@ -290,16 +323,17 @@ impl OperationTracker {
                 self.handover.warn_if_unconfirmed();
                 let outcome = match self.handover.unconfirmed_count {
                     0 => OperationOutcome::Left,
-                    events => OperationOutcome::LeftUnconfirmed {
-                        event_count: events,
-                    },
+                    event_count => OperationOutcome::LeftUnconfirmed { event_count },
                 };
                 self.leave_state = LeaveState::Left;
                 cx.outputs.stop_coalescing(cx.now);
                 cx.outputs.complete_operation(operation_id, outcome);
             }
             PendingStep::Broadcast(operation_ids, error) => {
-                let outcome = OperationOutcome::Done(if succeeded { Ok(()) } else { Err(error) });
+                let outcome = OperationOutcome::Done(match step_outcome {
+                    StepOutcome::Completed => Ok(()),
+                    StepOutcome::TimedOut => Err(error),
+                });
                 for operation_id in operation_ids {
                     cx.outputs.complete_operation(operation_id, outcome.clone());
                 }
@@ -308,7 +342,7 @@ impl OperationTracker {
     }
 
     /// Records how far other members have confirmed this node's last user events. Resumes a leave that was waiting in
-    /// the `Handover` step, once there is nothing left to wait for.
+    /// the `AwaitHandover` step, once there is nothing left to wait for.
     pub(super) fn update_handover(
         &mut self,
         cx: &mut SerfContext,
@@ -317,7 +351,7 @@ impl OperationTracker {
     ) {
         self.handover = handover;
         if let Some(token) = self.handover_token.take_if(|_| !handover.is_in_progress) {
-            self.resume(cx, members, token, true);
+            self.resume(cx, members, token, StepOutcome::Completed);
         }
     }
 
@@ -326,7 +360,7 @@ impl OperationTracker {
         &mut self,
         cx: &mut SerfContext,
         members: &mut MemberManager,
-        files: &mut FileWriteQueue,
+        file_writes: &mut FileWriteQueue,
         operation_id: OperationId,
     ) {
         match self.leave_state {
@@ -343,7 +377,7 @@ impl OperationTracker {
         }
         members.list.is_leaving = true;
         cx.gossip.stop_reconnects_and_validation();
-        if let Some(snapshot) = &mut files.snapshot {
+        if let Some(snapshot) = &mut file_writes.snapshot {
             snapshot.record_leave(cx.now);
         }
         if cx.gossip.are_direct_sends_flushed(BroadcastKind::Events) {
@@ -359,7 +393,7 @@ impl OperationTracker {
         if let Some(token) = self.flush_token
             && cx.gossip.are_direct_sends_flushed(BroadcastKind::Events)
         {
-            self.resume(cx, members, token, true);
+            self.resume(cx, members, token, StepOutcome::Completed);
         }
     }
 
@@ -396,15 +430,15 @@ impl OperationTracker {
         members.handle_intent(cx, node, leave_message.ltime, leave_message.intent());
         self.broadcast_and_wait(cx, members, next_step, |cx, token| {
             if has_live_peer {
-                let mut message = Vec::new();
-                leave_message.encode(&mut message);
+                let mut encoded = Vec::new();
+                leave_message.encode(&mut encoded);
                 let options = BroadcastOptions {
                     subject: Some(node.into()),
                     token: Some(token),
                     direct: true,
                     ..BroadcastOptions::default()
                 };
-                cx.broadcast(BroadcastKind::Intents, &message, options);
+                cx.broadcast(BroadcastKind::Intents, &encoded, options);
             }
         });
     }
@@ -434,7 +468,7 @@ impl OperationTracker {
         &mut self,
         cx: &mut SerfContext,
         members: &mut MemberManager,
-        files: &mut FileWriteQueue,
+        file_writes: &mut FileWriteQueue,
         operation_id: OperationId,
         tags: Tags,
     ) {
@@ -442,9 +476,15 @@ impl OperationTracker {
             reject_oversized_tags(cx, operation_id);
         } else if cx.config.tags_file.is_none() {
             self.set_tags(cx, members, vec![operation_id], tags);
-        } else if !files.schedule_tags_write(operation_id, cx.config.tags.clone(), tags) {
-            let error = ClusterError::TagsNotWritten(TOO_MANY_PENDING_WRITES_MESSAGE.to_owned());
-            cx.outputs.fail_operation(operation_id, error);
+        } else {
+            let change = TagChange {
+                operation_id,
+                before: cx.config.tags.clone(),
+                after: tags,
+            };
+            if let Err(error) = file_writes.schedule_tags_write(change) {
+                cx.outputs.fail_operation(operation_id, error);
+            }
         }
     }
 

@@ -1,4 +1,4 @@
-//! The queue of events and operation results that the node's owner, usually the event loop, polls.
+//! The queue of events and operation results that the node's driver, usually the event loop, polls.
 //!
 //! Events pass through the coalescer, if one is configured, which merges bursts. All other outputs are queued
 //! immediately.
@@ -23,7 +23,7 @@ pub struct EventCounts {
     pub queries: u64,
 }
 
-/// Outputs that wait to be polled by the owner.
+/// Outputs that wait to be polled by the driver. Also allocates the IDs that match operations with their results.
 #[derive(Debug)]
 pub(crate) struct OutputQueue {
     queue: VecDeque<Output>,
@@ -68,8 +68,8 @@ impl OutputQueue {
     fn with_coalescer(&mut self, update: impl FnOnce(&mut Coalescer)) {
         if let Some(coalescer) = &mut self.coalescer {
             update(coalescer);
-            let ready = std::iter::from_fn(|| coalescer.poll_event());
-            self.queue.extend(ready.map(Output::Event));
+            let ready_events = std::iter::from_fn(|| coalescer.poll_event());
+            self.queue.extend(ready_events.map(Output::Event));
         }
     }
 
@@ -78,7 +78,7 @@ impl OutputQueue {
         self.queue.push_back(output);
     }
 
-    /// Returns the ID of a new operation, which must be [completed](Self::complete) exactly once.
+    /// Returns the ID of a new operation, which must be [completed](Self::complete_operation) exactly once.
     pub(crate) const fn allocate_operation_id(&mut self) -> OperationId {
         let operation_id = OperationId(self.next_operation_id);
         self.next_operation_id += 1;
@@ -108,10 +108,12 @@ impl OutputQueue {
         self.coalescer = None;
     }
 
+    /// Queues the events of any coalescing window that has expired.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         self.with_coalescer(|coalescer| coalescer.handle_timeout(now));
     }
 
+    /// When the next coalescing window closes.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         self.coalescer.as_ref().and_then(Coalescer::poll_timeout)
     }

@@ -15,8 +15,8 @@ mod format;
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
+use self::format::{ParsedSnapshot, SHUTDOWN_MARKER, STARTUP_MARKER};
 pub use self::format::{RejoinPolicy, SavedClocks, SavedCursor, SnapshotState, UnhandledEvent};
-use self::format::{SHUTDOWN_MARKER, STARTUP_MARKER};
 use crate::model::{MemberEvent, MemberEventKind, NodeName};
 use crate::util::lossless;
 use crate::util::slab_map::SlabMap;
@@ -44,6 +44,7 @@ pub enum SnapshotCommand {
 #[derive(Debug)]
 pub struct Snapshot {
     rejoin_policy: RejoinPolicy,
+    /// Whether this node has begun to leave, after which member events are no longer recorded.
     is_leaving: bool,
     last_run: LastRun,
     /// The latest startup or shutdown marker, which a compaction must preserve.
@@ -52,8 +53,8 @@ pub struct Snapshot {
     /// The clocks as of the last write. A line is added only for a clock that has advanced since.
     last_written_clocks: SavedClocks,
     /// Origins whose cursors have moved since they were last written.
-    dirty_cursors: SlabMap<u64, ()>,
-    /// The horizon as of the last write.
+    dirty_origins: SlabMap<u64, ()>,
+    /// The delivery cutoff as of the last write.
     last_written_cutoff: Option<u64>,
     /// Lines for the next append.
     unwritten_lines: String,
@@ -62,9 +63,10 @@ pub struct Snapshot {
     flush_at: Option<Instant>,
     /// Whether the file must be replaced before lines can be appended.
     needs_rewrite: bool,
+    /// The size of the file once all polled commands have been performed.
     file_bytes: u64,
     /// The file size above which the next write is a compaction, in bytes.
-    compaction_threshold: u64,
+    compaction_threshold_bytes: u64,
     /// Whether the next poll writes the unwritten changes.
     is_write_due: bool,
     /// Whether an fsync follows the next write.
@@ -76,14 +78,17 @@ pub struct Snapshot {
 impl Snapshot {
     /// Parses the content of an existing file, to which later changes are appended.
     pub fn new(now: Instant, content: &[u8], rejoin_policy: RejoinPolicy) -> Self {
-        let (state, needs_rewrite) = SnapshotState::parse(content, rejoin_policy);
+        let ParsedSnapshot {
+            state,
+            needs_rewrite,
+        } = SnapshotState::parse(content, rejoin_policy);
         Self {
             rejoin_policy,
             is_leaving: false,
             last_run: LastRun::from_markers(content),
             marker: None,
             last_written_clocks: state.clocks,
-            dirty_cursors: SlabMap::new(),
+            dirty_origins: SlabMap::new(),
             last_written_cutoff: state.cutoff,
             state,
             unwritten_lines: String::new(),
@@ -91,7 +96,7 @@ impl Snapshot {
             flush_at: needs_rewrite.then_some(now),
             needs_rewrite,
             file_bytes: content.len() as u64,
-            compaction_threshold: COMPACTION_THRESHOLD_BYTES_MIN,
+            compaction_threshold_bytes: COMPACTION_THRESHOLD_BYTES_MIN,
             is_write_due: false,
             is_fsync_due: false,
             is_replacing: false,
@@ -115,23 +120,23 @@ impl Snapshot {
 
     /// Appends the startup marker, so that the next run can tell a crash from a clean shutdown.
     pub fn record_startup(&mut self, now: Instant) {
-        self.modify_unless_leaving(now, |snapshot| snapshot.write_marker(STARTUP_MARKER));
+        self.modify_unless_leaving(now, |snapshot| snapshot.queue_marker(STARTUP_MARKER));
     }
 
     /// Appends the marker for a clean shutdown, and flushes the file.
     pub fn record_shutdown(&mut self, now: Instant) {
-        self.write_marker(SHUTDOWN_MARKER);
+        self.queue_marker(SHUTDOWN_MARKER);
         self.flush(now);
     }
 
-    fn write_marker(&mut self, marker: &'static str) {
+    fn queue_marker(&mut self, marker: &'static str) {
         self.marker = Some(marker);
-        self.write_line(marker);
+        self.queue_line(marker);
     }
 
     /// Records a member event. Nothing is recorded after a leave.
     pub fn record_member_event(&mut self, now: Instant, event: &MemberEvent) {
-        self.modify_unless_leaving(now, |snapshot| snapshot.write_member_lines(event));
+        self.modify_unless_leaving(now, |snapshot| snapshot.queue_member_lines(event));
     }
 
     /// Removes a node that the snapshot lists, but that has not been a member during this run.
@@ -140,8 +145,9 @@ impl Snapshot {
             let state = &snapshot.state;
             if state.alive.contains_key(name) || state.failed.contains_key(name) {
                 let line = format!("not-alive: {name}");
-                snapshot.state.apply_line(&line, snapshot.rejoin_policy);
-                snapshot.write_line(&line);
+                // The line is well-formed, so applying it cannot fail.
+                let _ = snapshot.state.apply_line(&line, snapshot.rejoin_policy);
+                snapshot.queue_line(&line);
             }
         });
     }
@@ -149,9 +155,9 @@ impl Snapshot {
     /// Records the latest Lamport times. A time that is lower than the recorded time is ignored.
     pub fn record_clocks(&mut self, now: Instant, mut clocks: SavedClocks) {
         self.modify_if_resumable(now, |snapshot| {
-            let saved = snapshot.state.clocks.fields_by_key().into_iter();
-            for ((_, saved), (_, latest)) in saved.zip(clocks.fields_by_key()) {
-                *saved = (*saved).max(*latest);
+            let saved_fields = snapshot.state.clocks.fields_by_key().into_iter();
+            for ((_, saved_ltime), (_, ltime)) in saved_fields.zip(clocks.fields_by_key()) {
+                *saved_ltime = (*saved_ltime).max(*ltime);
             }
         });
     }
@@ -165,19 +171,21 @@ impl Snapshot {
         }
         self.modify_if_resumable(now, |snapshot| {
             snapshot.state.cursors.insert(origin, cursor);
-            snapshot.dirty_cursors.insert(origin, ());
+            snapshot.dirty_origins.insert(origin, ());
         });
     }
 
     /// Removes an origin's cursor. The old line stays in the file until the next compaction.
     pub fn remove_cursor(&mut self, origin: u64) {
         self.state.cursors.remove(&origin);
-        self.dirty_cursors.remove(&origin);
+        self.dirty_origins.remove(&origin);
     }
 
-    /// Records the horizon, the time before which events are stale, in milliseconds since the Unix epoch.
-    pub fn record_cutoff(&mut self, now: Instant, cutoff: u64) {
-        self.modify_if_resumable(now, |snapshot| snapshot.state.cutoff = Some(cutoff));
+    /// Records the *delivery cutoff*, the time before which events are stale, in milliseconds since the Unix epoch.
+    pub fn record_cutoff(&mut self, now: Instant, cutoff_unix_millis: u64) {
+        self.modify_if_resumable(now, |snapshot| {
+            snapshot.state.cutoff = Some(cutoff_unix_millis)
+        });
     }
 
     /// Whether the next run will use what is recorded now. After a leave, the next run ignores the file unless the
@@ -224,7 +232,7 @@ impl Snapshot {
     fn has_unwritten_changes(&self) -> bool {
         !self.unwritten_lines.is_empty()
             || self.state.clocks != self.last_written_clocks
-            || !self.dirty_cursors.is_empty()
+            || !self.dirty_origins.is_empty()
             || self.state.cutoff != self.last_written_cutoff
             || self.needs_rewrite
     }
@@ -240,8 +248,8 @@ impl Snapshot {
             self.state.alive = SlabMap::new();
             self.state.failed = SlabMap::new();
         }
-        self.write_cursors_and_clocks();
-        self.write_line("leave");
+        self.queue_cursor_and_clock_lines();
+        self.queue_line("leave");
         self.flush(now);
     }
 
@@ -254,7 +262,7 @@ impl Snapshot {
 
     /// Makes the pending changes due once the flush interval has passed.
     pub fn handle_timeout(&mut self, now: Instant) {
-        if self.flush_at.take_if(|at| *at <= now).is_some() {
+        if self.flush_at.take_if(|flush_at| *flush_at <= now).is_some() {
             self.is_write_due = self.has_unwritten_changes();
         }
     }
@@ -269,9 +277,9 @@ impl Snapshot {
     pub fn poll_command(&mut self) -> Option<SnapshotCommand> {
         let mut command = None;
         if std::mem::take(&mut self.is_write_due) {
-            self.write_cursors_and_clocks();
+            self.queue_cursor_and_clock_lines();
             let file_bytes_after_append = self.file_bytes + self.unwritten_lines.len() as u64;
-            if self.needs_rewrite || file_bytes_after_append > self.compaction_threshold {
+            if self.needs_rewrite || file_bytes_after_append > self.compaction_threshold_bytes {
                 command = Some(SnapshotCommand::Replace(self.compact()));
             } else if !self.unwritten_lines.is_empty() {
                 self.file_bytes = file_bytes_after_append;
@@ -291,7 +299,7 @@ impl Snapshot {
 
     /// Handles a failure of the last polled command. Nothing is lost, because the whole file is rewritten.
     ///
-    /// The rewrite is immediate after a failed append or sync, or if a [`flush`](Self::flush) is pending. After a
+    /// The rewrite is immediate after a failed append or fsync, or if a [`flush`](Self::flush) is pending. After a
     /// failed rewrite, the next attempt otherwise waits for `WRITE_RETRY_DELAY`.
     pub fn handle_write_error(&mut self, now: Instant) {
         self.is_write_due = std::mem::take(&mut self.is_fsync_due) || !self.is_replacing;
@@ -300,7 +308,7 @@ impl Snapshot {
         self.needs_rewrite = true;
     }
 
-    fn write_member_lines(&mut self, event: &MemberEvent) {
+    fn queue_member_lines(&mut self, event: &MemberEvent) {
         for member in &event.members {
             let name = &member.name;
             let addr = member.socket_addr();
@@ -322,28 +330,29 @@ impl Snapshot {
                 _ => continue,
             };
             for line in lines.split('\n') {
-                self.state.apply_line(line, self.rejoin_policy);
+                // The lines are well-formed, so applying them cannot fail.
+                let _ = self.state.apply_line(line, self.rejoin_policy);
             }
-            self.write_line(&lines);
+            self.queue_line(&lines);
         }
     }
 
     /// Adds a line to be appended, unless the file is to be replaced anyway.
-    fn write_line(&mut self, line: &str) {
+    fn queue_line(&mut self, line: &str) {
         if self.needs_rewrite {
             return;
         }
         // Writing to a `String` cannot fail, here and below.
         let _ = writeln!(self.unwritten_lines, "{line}");
-        if self.unwritten_lines.len() as u64 > self.compaction_threshold {
+        if self.unwritten_lines.len() as u64 > self.compaction_threshold_bytes {
             self.unwritten_lines = String::new();
             self.needs_rewrite = true;
         }
     }
 
-    /// Writes the horizon and the cursors that have changed. They precede the clocks, so that a torn write never
-    /// leaves an event clock that is ahead of the cursors.
-    fn write_cursors(&mut self) {
+    /// Adds lines for the delivery cutoff and the cursors that have changed. They precede the clocks, so that a torn
+    /// write never leaves an event clock that is ahead of the cursors.
+    fn queue_cursor_lines(&mut self) {
         let state = &self.state;
         if let Some(cutoff) = state
             .cutoff
@@ -352,19 +361,19 @@ impl Snapshot {
             let _ = writeln!(self.unwritten_lines, "#horizon: {cutoff}");
         }
         self.last_written_cutoff = state.cutoff;
-        let dirty_origins = std::mem::take(&mut self.dirty_cursors);
+        let dirty_origins = std::mem::take(&mut self.dirty_origins);
         for (origin, cursor) in dirty_origins
             .keys()
             .filter_map(|origin| Some((origin, state.cursors.get(origin)?)))
         {
             let SavedCursor {
                 seq,
-                sent_at_unix_secs: sent_at,
+                sent_at_unix_secs,
                 sender,
             } = cursor;
             let _ = writeln!(
                 self.unwritten_lines,
-                "#cursor: {origin:016x} {seq} {sent_at} {sender}"
+                "#cursor: {origin:016x} {seq} {sent_at_unix_secs} {sender}"
             );
         }
         if state.has_delivery_state() && state.cursor_clock < state.clocks.event {
@@ -377,22 +386,22 @@ impl Snapshot {
         }
     }
 
-    /// Writes the cursors and the clocks that have advanced since they were last written.
-    fn write_cursors_and_clocks(&mut self) {
-        self.write_cursors();
+    /// Adds lines for the cursors and the clocks that have advanced since they were last written.
+    fn queue_cursor_and_clock_lines(&mut self) {
+        self.queue_cursor_lines();
         let mut current_clocks = self.state.clocks;
         let mut written_clocks = self.last_written_clocks;
         // On restart, a witnessed time is raised to at least the time of the last received message. It therefore
         // needs its own line only if it is higher.
         written_clocks.event_witnessed = written_clocks.event_witnessed.max(current_clocks.event);
         written_clocks.query_witnessed = written_clocks.query_witnessed.max(current_clocks.query);
-        for ((key, time), (_, written)) in current_clocks
+        for ((key, ltime), (_, written_ltime)) in current_clocks
             .fields_by_key()
             .into_iter()
             .zip(written_clocks.fields_by_key())
         {
-            if time > written {
-                let _ = writeln!(self.unwritten_lines, "{key}: {time}");
+            if ltime > written_ltime {
+                let _ = writeln!(self.unwritten_lines, "{key}: {ltime}");
             }
         }
         self.last_written_clocks = self.state.clocks;
@@ -402,7 +411,7 @@ impl Snapshot {
         lossless::to_bytes(&std::mem::take(&mut self.unwritten_lines)).into_owned()
     }
 
-    /// Returns the compacted content of the file.
+    /// Builds the compacted content of the file, and treats all changes as written from now on.
     fn compact(&mut self) -> Vec<u8> {
         self.unwritten_lines.clear();
         for (key, nodes) in [
@@ -413,15 +422,16 @@ impl Snapshot {
                 let _ = writeln!(self.unwritten_lines, "{key}: {name} {addr}");
             }
         }
+        // Treat all clocks and cursors as unwritten, so that each gets a line.
         self.last_written_clocks = SavedClocks::default();
-        self.dirty_cursors = self
+        self.dirty_origins = self
             .state
             .cursors
             .keys()
             .map(|origin| (*origin, ()))
             .collect();
         (self.last_written_cutoff, self.state.cursor_clock) = (None, 0);
-        self.write_cursors_and_clocks();
+        self.queue_cursor_and_clock_lines();
         for event in &self.state.unhandled_events {
             event.write(&mut self.unwritten_lines);
         }
@@ -434,7 +444,7 @@ impl Snapshot {
         self.needs_rewrite = false;
         let lines = self.take_lines();
         self.file_bytes = lines.len() as u64;
-        self.compaction_threshold = COMPACTION_THRESHOLD_BYTES_MIN.max(2 * self.file_bytes);
+        self.compaction_threshold_bytes = COMPACTION_THRESHOLD_BYTES_MIN.max(2 * self.file_bytes);
         lines
     }
 }

@@ -1,11 +1,11 @@
 //! Holds the events and queries that a node receives right after startup, until it can tell new messages from old
 //! ones.
 //!
-//! A node needs its *floors*, the lowest Lamport times that it accepts, to recognize an old or replayed message.
-//! Until another node reports the cluster's Lamport clocks, messages are neither delivered nor dropped, but held
-//! here. The quarantine is then *lifted*, which releases the messages. If no report arrives within
-//! [`HOLD_DURATION_MAX`], for example because no TCP connection can be opened, the quarantine is lifted anyway
-//! and the node accepts the messages, as Serf does.
+//! A node needs its *minimum Lamport times*, below which it rejects events and queries, to recognize an old or replayed
+//! message. Until another node reports the cluster's Lamport clocks, messages are neither delivered nor dropped, but
+//! held here. The buffer is then *released*, and the node handles the messages in arrival order. If no report arrives
+//! within [`HOLD_DURATION_MAX`], for example because no TCP connection can be opened, the buffer is released anyway and
+//! the node accepts the messages, as Serf does.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -16,33 +16,42 @@ use zeroize::Zeroizing;
 /// Maximum time that a message is held. This is less than the shortest default query timeout, so that a held query
 /// can still be responded to.
 pub(super) const HOLD_DURATION_MAX: Duration = Duration::from_secs(2);
-/// The quarantine is lifted early once it holds this many bytes.
+/// The buffer is released early once it holds this many bytes.
 const HELD_BYTES_MAX: usize = 256 * 1024;
 /// Approximate memory that a held message uses in addition to its content, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
-/// A message with its source address and arrival time. The message is zeroized because it may contain an encryption
-/// key.
-type HeldMessage = (SocketAddr, Zeroizing<Vec<u8>>, Instant);
+/// An encoded event or query that waits in the buffer.
+#[derive(Debug)]
+pub(super) struct HeldMessage {
+    pub(super) from: SocketAddr,
+    /// Zeroized because a query may contain an encryption key.
+    pub(super) message: Zeroizing<Vec<u8>>,
+    pub(super) arrived_at: Instant,
+}
 
-/// A queue of held messages. Once lifted, the quarantine never starts again.
+/// A queue of held messages. Once released, the buffer never holds a message again.
 #[derive(Debug, Default)]
 pub(super) struct StartupBuffer {
     messages: VecDeque<HeldMessage>,
     held_bytes: usize,
+    /// When to release the buffer even without a report. `None` before the first contact and after the release.
     deadline: Option<Instant>,
     is_released: bool,
 }
 
 impl StartupBuffer {
-    /// Holds a message unless the quarantine has been lifted. Returns whether the message is held.
+    /// Holds a message unless the buffer has been released. Returns whether the message is held.
     pub(super) fn try_hold(&mut self, now: Instant, from: SocketAddr, message: &[u8]) -> bool {
         if self.is_released {
             return false;
         }
         self.arm_deadline(now);
-        self.messages
-            .push_back((from, Zeroizing::new(message.to_vec()), now));
+        self.messages.push_back(HeldMessage {
+            from,
+            message: Zeroizing::new(message.to_vec()),
+            arrived_at: now,
+        });
         self.held_bytes += ENTRY_OVERHEAD_BYTES + message.len();
         if self.held_bytes >= HELD_BYTES_MAX {
             self.release();
@@ -50,7 +59,7 @@ impl StartupBuffer {
         true
     }
 
-    /// Sets the deadline for lifting the quarantine, unless one is already set. Called on contact with another node,
+    /// Sets the deadline for releasing the buffer, unless one is already set. Called on contact with another node,
     /// because a node may run alone for any length of time before it joins a cluster.
     pub(super) fn arm_deadline(&mut self, now: Instant) {
         if !self.is_released {
@@ -58,7 +67,7 @@ impl StartupBuffer {
         }
     }
 
-    /// Ends the quarantine. The held messages become available from `pop_released`.
+    /// Stops holding messages. The held messages become available from `pop_released`.
     pub(super) const fn release(&mut self) {
         (self.is_released, self.deadline) = (true, None);
     }
@@ -77,7 +86,7 @@ impl StartupBuffer {
         }
     }
 
-    /// Returns the next held message, once the quarantine has been lifted.
+    /// Returns the next held message, once the buffer has been released.
     pub(super) fn pop_released(&mut self) -> Option<HeldMessage> {
         if !self.is_released {
             return None;

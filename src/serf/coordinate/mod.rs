@@ -82,7 +82,7 @@ pub struct CoordinateTracker {
 }
 
 impl CoordinateTracker {
-    /// Creates a client whose coordinate starts at the origin.
+    /// Creates a tracker whose coordinate starts at the origin.
     pub fn new(rng: StdRng) -> Self {
         Self::with_dimensions(Coordinate::DIMENSIONS, rng)
     }
@@ -151,10 +151,11 @@ impl CoordinateTracker {
 
     /// Stores a peer's coordinate and round-trip time. Returns the median of the peer's recent round-trip times.
     fn record_sample(&mut self, name: &str, remote: &Coordinate, rtt_secs: f64) -> f64 {
+        // Remove and reinsert the entry, so that the name is allocated only for a new peer.
         let existing = self.peers.remove_entry(name);
         let (name, mut peer) = existing.unwrap_or_else(|| (name.into(), Box::default()));
         peer.coordinate.clone_from(remote);
-        let median = push_and_get_median(&mut peer.rtt_samples, rtt_secs);
+        let median = apply_median_filter(&mut peer.rtt_samples, rtt_secs);
         self.peers.insert(name, peer);
         median
     }
@@ -176,19 +177,19 @@ impl CoordinateTracker {
     /// time. Each node corrects only half, because a distance includes the adjustments of both ends.
     fn update_adjustment(&mut self, remote: &Coordinate, rtt_secs: f64) {
         let residual = rtt_secs - self.local.raw_distance_secs_to(remote);
-        if let Some(sample) = self.residuals.get_mut(self.next_residual_index) {
-            *sample = residual;
+        if let Some(slot) = self.residuals.get_mut(self.next_residual_index) {
+            *slot = residual;
         }
         self.next_residual_index = (self.next_residual_index + 1) % ADJUSTMENT_WINDOW_LEN;
-        let sum: f64 = self.residuals.iter().sum();
-        self.local.adjustment = sum / (2.0 * ADJUSTMENT_WINDOW_LEN as f64);
+        let residual_sum: f64 = self.residuals.iter().sum();
+        self.local.adjustment = residual_sum / (2.0 * ADJUSTMENT_WINDOW_LEN as f64);
     }
 
     /// Pulls the coordinate toward the origin, with a force that grows quadratically with the distance.
     fn apply_gravity(&mut self) {
         let center = zero_coordinate(self.local.vec.len());
-        let ratio = center.distance_secs_to(&self.local) / GRAVITY_RHO_SECS;
-        self.apply_force(&center, -ratio * ratio);
+        let scaled_distance = center.distance_secs_to(&self.local) / GRAVITY_RHO_SECS;
+        self.apply_force(&center, -scaled_distance * scaled_distance);
     }
 
     /// Moves this node away from `remote` by `force` seconds, or toward it if `force` is negative.
@@ -212,10 +213,12 @@ impl CoordinateTracker {
     /// Returns the unit vector from `remote` to this node, and their Euclidean distance. If the two coincide, as all
     /// nodes do at startup, the direction is random so that they can separate.
     fn direction_from(&mut self, remote: &Coordinate) -> (Vec<f64>, f64) {
-        let pairs = self.local.vec.iter().zip(&remote.vec);
-        let difference: Vec<f64> = pairs.map(|(local, remote)| local - remote).collect();
-        if let Some((unit, length)) = normalize(difference) {
-            return (unit, length);
+        let component_pairs = self.local.vec.iter().zip(&remote.vec);
+        let difference: Vec<f64> = component_pairs
+            .map(|(local, remote)| local - remote)
+            .collect();
+        if let Some((unit, magnitude)) = normalize(difference) {
+            return (unit, magnitude);
         }
         let components = self.local.vec.iter();
         let random_vector = components
@@ -226,7 +229,7 @@ impl CoordinateTracker {
 }
 
 /// Adds a round-trip time and returns the median of the window. With two samples, returns the larger.
-fn push_and_get_median(rtt_samples: &mut Vec<f64>, rtt_secs: f64) -> f64 {
+fn apply_median_filter(rtt_samples: &mut Vec<f64>, rtt_secs: f64) -> f64 {
     if rtt_samples.len() == RTT_WINDOW_LEN {
         rtt_samples.remove(0);
     }
@@ -236,6 +239,7 @@ fn push_and_get_median(rtt_samples: &mut Vec<f64>, rtt_secs: f64) -> f64 {
     sorted[sorted.len() / 2]
 }
 
+/// A coordinate at the origin, with the initial height and error estimate.
 fn zero_coordinate(dimensions: usize) -> Coordinate {
     Coordinate {
         vec: vec![0.0; dimensions],
@@ -258,18 +262,18 @@ fn is_valid_coordinate(coordinate: &Coordinate) -> bool {
 /// Scales a vector to unit length. Returns the unit vector and the original length, or `None` if the length is close
 /// to zero.
 fn normalize(mut vector: Vec<f64>) -> Option<(Vec<f64>, f64)> {
-    let length = vector
+    let magnitude = vector
         .iter()
         .map(|component| component * component)
         .sum::<f64>()
         .sqrt();
-    if length <= EPSILON {
+    if magnitude <= EPSILON {
         return None;
     }
     for component in &mut vector {
-        *component /= length;
+        *component /= magnitude;
     }
-    Some((vector, length))
+    Some((vector, magnitude))
 }
 
 /// Encodes a coordinate as the payload of a probe ack: a version byte followed by a MessagePack map
@@ -283,7 +287,7 @@ pub fn encode_payload(coordinate: &Coordinate) -> Vec<u8> {
 /// Decodes a coordinate from the payload of a probe ack.
 pub fn decode_payload(bytes: &[u8]) -> Result<Coordinate, CoordinateUpdateError> {
     match bytes.split_first() {
-        Some((&PAYLOAD_VERSION, map)) => Ok(msgpack::decode(map)?),
+        Some((&PAYLOAD_VERSION, encoded_coordinate)) => Ok(msgpack::decode(encoded_coordinate)?),
         unsupported => Err(CoordinateUpdateError::UnsupportedVersion(
             unsupported.map_or(0, |(version, _)| *version),
         )),

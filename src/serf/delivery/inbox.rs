@@ -23,6 +23,7 @@ use super::loss::LossReporter;
 use super::wire::{CursorSummary, EventId, ORIGINS_MAX, RECENT_CURSORS_MAX, decode_sender};
 use crate::model::Event;
 use crate::serf::context::SerfContext;
+use crate::serf::lamport::Novelty;
 use crate::serf::lamport_history::LamportHistory;
 use crate::serf::message::UserEventMessage;
 use crate::util::slab_map::SlabMap;
@@ -111,7 +112,7 @@ impl EventInbox {
         self.deliver(cx, history, id, event, to_stored_event(cx, event, message));
     }
 
-    /// Handles an event that arrived by gossip. Returns whether the event is new and should be forwarded.
+    /// Handles an event that arrived by gossip. Delivers the event if it is next in its origin's order, and buffers it otherwise.
     pub(super) fn handle_event(
         &mut self,
         cx: &mut SerfContext,
@@ -119,10 +120,10 @@ impl EventInbox {
         id: EventId,
         event: &UserEventMessage<'_>,
         message: &[u8],
-    ) -> bool {
+    ) -> Novelty {
         let cursor = self.log.cursor(id.origin);
         if cursor >= Some(id.seq) || !self.try_raise_high_watermark(cx, id) {
-            return false;
+            return Novelty::Stale;
         }
         // Without a cursor, only the Lamport window (Serf's range of recent Lamport times) can distinguish a new
         // event from a replayed packet. The window never applies to an origin with a cursor, because a busy sender
@@ -143,7 +144,11 @@ impl EventInbox {
                 .insert_pending(id.origin, id.seq, stored_event, false)
         };
         self.update_origin_state(cx, id.origin);
-        is_new && is_credible
+        if is_new && is_credible {
+            Novelty::New
+        } else {
+            Novelty::Stale
+        }
     }
 
     /// Raises the origin's high watermark to `id.seq`, because that event is known to exist. Call
@@ -201,7 +206,7 @@ impl EventInbox {
         let is_wanted_for_replay =
             self.cutoff.is_replaying() && event.ltime >= history.min_event_ltime();
         let should_emit = origin.has_sent_since_cutoff || is_wanted_for_replay;
-        if history.record_identified_event(event) && should_emit {
+        if history.record_identified_event(event) == Novelty::New && should_emit {
             cx.emit(Event::User(event.into()));
         }
         self.log.append(id.origin, id.seq, stored_event);

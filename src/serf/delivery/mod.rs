@@ -40,7 +40,8 @@ use self::sync_scheduler::{SummarySource, SyncScheduler};
 pub(super) use self::wire::push_sender_extension;
 use self::wire::{CursorSummary, EventId, decode_sender};
 use super::config::SerfConfig;
-use super::context::SerfContext;
+use super::context::{Propagation, SerfContext};
+use super::lamport::Novelty;
 use super::lamport_history::LamportHistory;
 use super::message::UserEventMessage;
 use super::snapshot::{SavedCursor, Snapshot, SnapshotState};
@@ -279,39 +280,40 @@ impl EventDelivery {
         EventId::decode(event.extensions).is_some()
     }
 
-    /// Handles a received event, which is encoded as `message`. Returns whether it is new, and should be forwarded.
+    /// Handles a received event, which is encoded as `message`. Only a new event is rebroadcast.
     pub(super) fn handle_event(
         &mut self,
         cx: &mut SerfContext,
         history: &mut LamportHistory,
         event: &UserEventMessage<'_>,
         message: &[u8],
-    ) -> bool {
+    ) -> Propagation {
         if self.is_stopped {
-            return false;
+            return Propagation::Stop;
         }
         if !history.witness_event(event) {
             cx.invalid_message_count += 1;
-            return false;
+            return Propagation::Stop;
         }
         if let Some(id) = EventId::decode(event.extensions) {
             history.startup_buffer.arm_deadline(cx.now);
-            let is_new = self.inbox.handle_event(cx, history, id, event, message);
+            let novelty = self.inbox.handle_event(cx, history, id, event, message);
             self.inbox.deliver_ready(cx, history);
             // Do not forward an event that waited in the socket buffer, because receivers would mistake it for a
             // recent event.
-            return is_new && self.socket_buffer_delay(cx).is_zero();
-        }
-        let is_new = history.record_anonymous_event(event);
-        if is_new {
+            if novelty == Novelty::New && self.socket_buffer_delay(cx).is_zero() {
+                return Propagation::Rebroadcast;
+            }
+        } else if history.record_anonymous_event(event) == Novelty::New {
             cx.emit(Event::User(event.into()));
             self.inbox.log.append_anonymous(StoredEvent {
                 sent_at: now_millis(cx),
                 ltime: event.ltime,
                 message: message.into(),
             });
+            return Propagation::Rebroadcast;
         }
-        is_new
+        Propagation::Stop
     }
 
     /// The retained events with a Lamport time of at least `ltime`, in no particular order. Events with an ID are

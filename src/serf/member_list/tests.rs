@@ -16,8 +16,8 @@ fn alive_member(name: &str) -> Member {
 
 /// A member list for the local node `me`, with a simulated clock.
 ///
-/// The `report_*` methods simulate the gossip layer's failure detection. The `*_intent` methods deliver an intent (a
-/// broadcast that announces a join or leave) with a Lamport time, and return the list's reaction. A prune intent
+/// The `report_*` methods simulate the gossip layer's failure detection. The `receive_*` methods deliver an intent (a
+/// broadcast that announces a join or leave) with a Lamport time, and return the list's outcome. A prune intent
 /// also removes the member, and leaves a tombstone that keeps it out.
 struct Fixture {
     now: Instant,
@@ -38,7 +38,7 @@ impl Fixture {
     }
 
     /// Advances the clock, and reaps the members and intents that have expired.
-    fn advance(&mut self, duration: Duration) {
+    fn advance_and_reap(&mut self, duration: Duration) {
         self.now += duration;
         self.members.reap(self.now, &self.config);
     }
@@ -53,23 +53,23 @@ impl Fixture {
         self
     }
 
-    fn join_intent(&mut self, name: &str, ltime: u64) -> IntentOutcome {
+    fn receive_join(&mut self, name: &str, ltime: u64) -> IntentOutcome {
         self.members
             .handle_intent(self.now, name, ltime, Intent::Join)
     }
 
     /// Delivers the intent that Serf agents send both to join and to refute a leave or prune.
-    fn join_or_refute_intent(&mut self, name: &str, ltime: u64) -> IntentOutcome {
+    fn receive_join_or_refute(&mut self, name: &str, ltime: u64) -> IntentOutcome {
         self.members
             .handle_intent(self.now, name, ltime, Intent::JoinOrRefute)
     }
 
-    fn leave_intent(&mut self, name: &str, ltime: u64) -> IntentOutcome {
+    fn receive_leave(&mut self, name: &str, ltime: u64) -> IntentOutcome {
         self.members
             .handle_intent(self.now, name, ltime, Intent::Leave)
     }
 
-    fn prune_intent(&mut self, name: &str, ltime: u64) -> IntentOutcome {
+    fn receive_prune(&mut self, name: &str, ltime: u64) -> IntentOutcome {
         self.members
             .handle_intent(self.now, name, ltime, Intent::Prune)
     }
@@ -96,7 +96,7 @@ use MemberStatus::{Alive, Failed, Leaving, Left};
 fn leave_intent_distinguishes_leave_from_failure() {
     let mut fixture = Fixture::new();
     fixture.report_alive("a").report_alive("b");
-    assert_eq!(fixture.leave_intent("a", 5), Rebroadcast);
+    assert_eq!(fixture.receive_leave("a", 5), Rebroadcast);
     assert_eq!(fixture.member_status("a"), Some(Leaving));
     fixture.report_failed("a").report_failed("b");
     assert_eq!(
@@ -119,10 +119,10 @@ fn leave_intent_distinguishes_leave_from_failure() {
 fn status_records_start_time_and_reporter() {
     let mut fixture = Fixture::new();
     let last_change = |fixture: &Fixture| fixture.members.last_status_change("a");
-    let status_change = |since, from| {
+    let status_change = |at, reported_by| {
         Some(StatusChange {
-            at: since,
-            reported_by: from,
+            at,
+            reported_by,
             reason: None,
         })
     };
@@ -130,13 +130,13 @@ fn status_records_start_time_and_reporter() {
     assert_eq!(last_change(&fixture), None);
     fixture.report_alive("a");
     assert_eq!(last_change(&fixture), alive_status(fixture.now));
-    fixture.advance(Duration::from_secs(1));
-    let (failed_at, from) = (fixture.now, Some("b".into()));
+    fixture.advance_and_reap(Duration::from_secs(1));
+    let (failed_at, accuser) = (fixture.now, Some("b".into()));
     fixture
         .members
-        .handle_departure(failed_at, "a", false, from.clone());
-    fixture.advance(Duration::from_secs(1));
-    assert_eq!(last_change(&fixture), status_change(failed_at, from));
+        .handle_departure(failed_at, "a", false, accuser.clone());
+    fixture.advance_and_reap(Duration::from_secs(1));
+    assert_eq!(last_change(&fixture), status_change(failed_at, accuser));
     fixture.report_alive("a");
     assert_eq!(last_change(&fixture), alive_status(fixture.now));
 }
@@ -156,36 +156,36 @@ fn only_new_and_plausible_intents_are_rebroadcast() {
     let mut fixture = Fixture::new();
     fixture.report_alive("a");
     assert_eq!(
-        (fixture.join_intent("a", 3), fixture.join_intent("a", 3)),
+        (fixture.receive_join("a", 3), fixture.receive_join("a", 3)),
         (Rebroadcast, Ignore)
     );
     assert_eq!(
-        (fixture.leave_intent("a", 3), fixture.leave_intent("a", 4)),
+        (fixture.receive_leave("a", 3), fixture.receive_leave("a", 4)),
         (Ignore, Rebroadcast)
     );
     assert_eq!(
-        (fixture.leave_intent("a", 4), fixture.leave_intent("a", 5)),
+        (fixture.receive_leave("a", 4), fixture.receive_leave("a", 5)),
         (Ignore, Rebroadcast)
     );
     assert_eq!(
-        (fixture.join_intent("x", 1), fixture.join_intent("x", 1)),
+        (fixture.receive_join("x", 1), fixture.receive_join("x", 1)),
         (Rebroadcast, Ignore)
     );
     // An implausible time is ignored and does not advance the clock.
-    assert_eq!(fixture.join_intent("a", u64::MAX), Ignore);
+    assert_eq!(fixture.receive_join("a", u64::MAX), Ignore);
     assert_eq!(fixture.members.clock.time(), 6);
 }
 
 #[test]
-fn lamport_tie_favors_join_over_leave() {
+fn lamport_tie_favors_join_and_local_refutation() {
     let mut fixture = Fixture::new();
     fixture.report_alive("a").report_alive("b");
     assert_eq!(
-        (fixture.join_intent("a", 5), fixture.leave_intent("a", 5)),
+        (fixture.receive_join("a", 5), fixture.receive_leave("a", 5)),
         (Rebroadcast, Ignore)
     );
     assert_eq!(
-        (fixture.leave_intent("b", 5), fixture.join_intent("b", 5)),
+        (fixture.receive_leave("b", 5), fixture.receive_join("b", 5)),
         (Rebroadcast, Rebroadcast)
     );
     assert_eq!(
@@ -193,16 +193,19 @@ fn lamport_tie_favors_join_over_leave() {
         (Some(Alive), Some(Alive))
     );
     assert_eq!(
-        (fixture.join_intent("b", 5), fixture.leave_intent("b", 5)),
+        (fixture.receive_join("b", 5), fixture.receive_leave("b", 5)),
         (Ignore, Ignore)
     );
     // The local node refutes even a tied leave intent. Once it is really leaving, it rebroadcasts the intent
     // instead, and only once.
-    fixture.join_intent("me", 6);
-    assert_eq!(fixture.leave_intent("me", 6), IntentOutcome::Refute);
+    fixture.receive_join("me", 6);
+    assert_eq!(fixture.receive_leave("me", 6), IntentOutcome::Refute);
     fixture.members.is_leaving = true;
     assert_eq!(
-        (fixture.leave_intent("me", 7), fixture.leave_intent("me", 7)),
+        (
+            fixture.receive_leave("me", 7),
+            fixture.receive_leave("me", 7)
+        ),
         (Rebroadcast, Ignore)
     );
 }
@@ -210,19 +213,19 @@ fn lamport_tie_favors_join_over_leave() {
 #[test]
 fn intent_is_buffered_until_member_appears() {
     let mut fixture = Fixture::new();
-    fixture.leave_intent("gone", 5);
-    fixture.join_intent("back", 5);
-    fixture.report_alive("gone").report_alive("back");
-    assert_eq!(fixture.member_status("gone"), Some(Leaving));
-    assert_eq!(fixture.member_status("back"), Some(Alive));
-    assert_eq!(fixture.leave_intent("back", 5), Ignore);
+    fixture.receive_leave("leaver", 5);
+    fixture.receive_join("joiner", 5);
+    fixture.report_alive("leaver").report_alive("joiner");
+    assert_eq!(fixture.member_status("leaver"), Some(Leaving));
+    assert_eq!(fixture.member_status("joiner"), Some(Alive));
+    assert_eq!(fixture.receive_leave("joiner", 5), Ignore);
 }
 
 #[test]
 fn leave_intent_moves_failed_member_to_left() {
     let mut fixture = Fixture::new();
     fixture.report_alive("a").report_failed("a");
-    assert_eq!(fixture.leave_intent("a", 5), Rebroadcast);
+    assert_eq!(fixture.receive_leave("a", 5), Rebroadcast);
     assert_eq!(fixture.drain_events(), ["join a", "failed a", "leave a"]);
     assert_eq!(
         (fixture.members.left_count, fixture.members.failed_count),
@@ -236,18 +239,18 @@ fn leave_intent_moves_failed_member_to_left() {
 }
 
 #[test]
-fn departed_members_are_reaped_after_a_day() {
+fn departed_members_are_reaped_after_default_timeout() {
     let mut fixture = Fixture::new();
     fixture
         .report_alive("a")
         .report_alive("b")
         .report_failed("a");
-    fixture.leave_intent("b", 5);
+    fixture.receive_leave("b", 5);
     fixture.report_failed("b");
     fixture.drain_events();
-    fixture.advance(DAY);
+    fixture.advance_and_reap(DAY);
     assert_eq!(fixture.drain_events(), Vec::<String>::new());
-    fixture.advance(Duration::from_secs(1));
+    fixture.advance_and_reap(Duration::from_secs(1));
     assert_eq!(fixture.drain_events(), ["reap a", "reap b"]);
     assert_eq!(fixture.members.member_count(), 1);
 }
@@ -255,19 +258,22 @@ fn departed_members_are_reaped_after_a_day() {
 #[test]
 fn reaping_is_batched_across_iterations() {
     let mut fixture = Fixture::new();
-    for number in 0..=2 * MEMBER_EVENTS_PER_ITERATION_MAX {
-        let name = format!("n{number}");
+    for index in 0..=2 * MEMBER_EVENTS_PER_ITERATION_MAX {
+        let name = format!("n{index}");
         fixture.report_alive(&name).report_failed(&name);
     }
     fixture.drain_events();
     let after_timeout = fixture.now + DAY + Duration::from_secs(1);
     let mut batches = Vec::new();
     while batches.is_empty() || fixture.members.member_count() > 1 {
-        let has_more = fixture.members.reap(after_timeout, &fixture.config);
-        batches.push((fixture.drain_events().len(), has_more));
+        let outcome = fixture.members.reap(after_timeout, &fixture.config);
+        batches.push((fixture.drain_events().len(), outcome));
     }
-    let full_batch = (MEMBER_EVENTS_PER_ITERATION_MAX, true);
-    assert_eq!(batches, [full_batch, full_batch, (1, false)]);
+    let full_batch = (MEMBER_EVENTS_PER_ITERATION_MAX, ReapOutcome::BatchFull);
+    assert_eq!(
+        batches,
+        [full_batch, full_batch, (1, ReapOutcome::Complete)]
+    );
 }
 
 /// Reaps `a` after an hour, and all other members after the default timeout.
@@ -300,7 +306,7 @@ fn reap_timeout_can_be_overridden_per_member() {
         (DAY / 2, Some("reap a")),
         (DAY, Some("reap b")),
     ] {
-        fixture.advance(duration);
+        fixture.advance_and_reap(duration);
         assert_eq!(fixture.drain_events(), Vec::from_iter(expected_event));
     }
 }
@@ -310,10 +316,10 @@ fn pruned_failed_node_is_reaped_immediately() {
     let mut fixture = Fixture::new();
     fixture.report_alive("a").report_failed("a");
     fixture.drain_events();
-    assert_eq!(fixture.prune_intent("a", 5), Rebroadcast);
+    assert_eq!(fixture.receive_prune("a", 5), Rebroadcast);
     assert_eq!(fixture.drain_events(), ["leave a", "reap a"]);
     assert_eq!(
-        (fixture.prune_intent("a", 5), fixture.leave_intent("a", 6)),
+        (fixture.receive_prune("a", 5), fixture.receive_leave("a", 6)),
         (Ignore, Rebroadcast)
     );
     assert_eq!(fixture.member_status("a"), None);
@@ -323,17 +329,17 @@ fn pruned_failed_node_is_reaped_immediately() {
 fn leaving_node_is_pruned_after_grace_period() {
     let mut fixture = Fixture::new();
     fixture.report_alive("a").report_alive("b");
-    fixture.leave_intent("a", 5);
-    fixture.leave_intent("b", 5);
-    fixture.prune_intent("a", 6);
-    fixture.prune_intent("b", 6);
+    fixture.receive_leave("a", 5);
+    fixture.receive_leave("b", 5);
+    fixture.receive_prune("a", 6);
+    fixture.receive_prune("b", 6);
     fixture.drain_events();
-    fixture.advance(Duration::from_secs(5));
+    fixture.advance_and_reap(Duration::from_secs(5));
     assert_eq!(fixture.member_status("b"), Some(Leaving));
     // A Serf agent refutes the prune, which does not prevent its removal.
-    assert_eq!(fixture.join_or_refute_intent("b", 7), Rebroadcast);
+    assert_eq!(fixture.receive_join_or_refute("b", 7), Rebroadcast);
     fixture.report_failed("a");
-    fixture.advance(Duration::from_secs(1));
+    fixture.advance_and_reap(Duration::from_secs(1));
     assert_eq!(fixture.drain_events(), ["leave a", "reap a", "reap b"]);
 }
 
@@ -342,7 +348,7 @@ fn node_pruned_while_running_returns_only_by_rejoining() {
     let mut fixture = Fixture::new();
     fixture.report_alive("a").report_alive("b");
     assert_eq!(
-        (fixture.prune_intent("a", 5), fixture.prune_intent("b", 5)),
+        (fixture.receive_prune("a", 5), fixture.receive_prune("b", 5)),
         (Rebroadcast, Rebroadcast)
     );
     assert_eq!(
@@ -352,18 +358,18 @@ fn node_pruned_while_running_returns_only_by_rejoining() {
     // A Serf agent refutes the prune once, and repeats the refutation in every push/pull.
     assert_eq!(
         (
-            fixture.join_or_refute_intent("a", 6),
-            fixture.join_or_refute_intent("a", 6)
+            fixture.receive_join_or_refute("a", 6),
+            fixture.receive_join_or_refute("a", 6)
         ),
         (Rebroadcast, Ignore)
     );
-    fixture.advance(Duration::from_secs(60));
-    assert_eq!(fixture.join_or_refute_intent("a", 6), Ignore);
+    fixture.advance_and_reap(Duration::from_secs(60));
+    assert_eq!(fixture.receive_join_or_refute("a", 6), Ignore);
     assert!(
         !fixture.members.clear_tombstone_on_ack("a"),
         "the node has been running since the prune"
     );
-    assert_eq!(fixture.join_or_refute_intent("a", 7), Rebroadcast);
+    assert_eq!(fixture.receive_join_or_refute("a", 7), Rebroadcast);
     fixture.report_alive("a");
     assert_eq!(fixture.drain_events(), ["join a"]);
     // Node `b` is shut down. As a non-member, it causes no failure event.
@@ -374,7 +380,7 @@ fn node_pruned_while_running_returns_only_by_rejoining() {
         "the node has restarted"
     );
     // A duplicate of the prune arrives from another node.
-    assert_eq!(fixture.report_alive("b").prune_intent("b", 5), Ignore);
+    assert_eq!(fixture.report_alive("b").receive_prune("b", 5), Ignore);
     assert_eq!(fixture.member_status("b"), Some(Alive));
 }
 
@@ -389,44 +395,44 @@ fn join_intent_right_after_prune_readmits_node() {
         .report_alive("c")
         .report_alive("d")
         .report_alive("e");
-    fixture.prune_intent("a", 5);
+    fixture.receive_prune("a", 5);
     assert_eq!(
-        (fixture.join_intent("a", 6), fixture.join_intent("a", 6)),
+        (fixture.receive_join("a", 6), fixture.receive_join("a", 6)),
         (Rebroadcast, Ignore)
     );
-    fixture.leave_intent("b", 5);
-    fixture.prune_intent("b", 6);
+    fixture.receive_leave("b", 5);
+    fixture.receive_prune("b", 6);
     assert_eq!(
-        (fixture.join_intent("b", 7), fixture.join_intent("b", 7)),
+        (fixture.receive_join("b", 7), fixture.receive_join("b", 7)),
         (Rebroadcast, Ignore)
     );
     // The join and the prune are concurrent. Nodes that receive the join first keep the member.
-    fixture.prune_intent("c", 5);
+    fixture.receive_prune("c", 5);
     assert_eq!(
-        (fixture.join_intent("c", 5), fixture.join_intent("c", 5)),
+        (fixture.receive_join("c", 5), fixture.receive_join("c", 5)),
         (Rebroadcast, Ignore)
     );
-    fixture.join_intent("d", 5);
-    assert_eq!(fixture.prune_intent("d", 5), Ignore);
+    fixture.receive_join("d", 5);
+    assert_eq!(fixture.receive_prune("d", 5), Ignore);
     // Another node sends the join intent on behalf of a Serf agent. The agent's own intent, which may be a
     // refutation, arrives first.
-    fixture.prune_intent("e", 5);
+    fixture.receive_prune("e", 5);
     assert_eq!(
         (
-            fixture.join_or_refute_intent("e", 7),
-            fixture.join_intent("e", 4)
+            fixture.receive_join_or_refute("e", 7),
+            fixture.receive_join("e", 4)
         ),
         (Rebroadcast, Ignore)
     );
     assert_eq!(
-        (fixture.join_intent("e", 6), fixture.join_intent("e", 6)),
+        (fixture.receive_join("e", 6), fixture.receive_join("e", 6)),
         (Rebroadcast, Ignore)
     );
     fixture
         .report_alive("a")
         .report_alive("c")
         .report_alive("e");
-    fixture.advance(Duration::from_secs(60));
+    fixture.advance_and_reap(Duration::from_secs(60));
     for name in ["a", "b", "c", "d", "e"] {
         assert_eq!(fixture.member_status(name), Some(Alive), "{name}");
     }
@@ -435,9 +441,9 @@ fn join_intent_right_after_prune_readmits_node() {
 #[test]
 fn local_node_reports_prune_without_refuting() {
     let mut fixture = Fixture::new();
-    assert_eq!(fixture.prune_intent("me", 5), IntentOutcome::LocalPruned);
+    assert_eq!(fixture.receive_prune("me", 5), IntentOutcome::LocalPruned);
     assert_eq!(
-        (fixture.prune_intent("me", 5), fixture.member_status("me")),
+        (fixture.receive_prune("me", 5), fixture.member_status("me")),
         (Ignore, Some(Alive))
     );
 }
@@ -447,38 +453,39 @@ fn join_intent_clears_tombstone() {
     let mut fixture = Fixture::new();
     for name in ["a", "b"] {
         fixture.report_alive(name).report_failed(name);
-        fixture.prune_intent(name, 5);
+        fixture.receive_prune(name, 5);
     }
     fixture.drain_events();
-    assert_eq!(fixture.join_intent("a", 6), Rebroadcast);
+    assert_eq!(fixture.receive_join("a", 6), Rebroadcast);
     fixture.report_alive("a").report_alive("b");
     assert_eq!(fixture.drain_events(), ["join a"]);
-    assert_eq!(fixture.leave_intent("a", 6), Ignore);
+    assert_eq!(fixture.receive_leave("a", 6), Ignore);
 }
 
 #[test]
-fn tombstones_expire_after_a_day() {
+fn tombstones_expire_after_default_timeout() {
     let mut fixture = Fixture::new();
     fixture.report_alive("a").report_failed("a");
-    fixture.prune_intent("a", 5);
+    fixture.receive_prune("a", 5);
     fixture.drain_events();
-    fixture.advance(DAY + Duration::from_secs(1));
+    fixture.advance_and_reap(DAY + Duration::from_secs(1));
     fixture.report_alive("a");
     assert_eq!(fixture.drain_events(), ["join a"]);
 }
 
 #[test]
-fn tag_update_preserves_status() {
+fn tag_update_preserves_status_and_ignores_non_members() {
     let mut fixture = Fixture::new();
     fixture.report_alive("a");
-    fixture.leave_intent("a", 5);
-    let version = fixture.members.version;
+    fixture.receive_leave("a", 5);
+    let old_version = fixture.members.version;
     let tagged = alive_member("a").with_tags([("role", "web")].into_iter().collect());
     fixture.members.handle_update(tagged.clone());
     assert_eq!(fixture.drain_events(), ["join a", "update a"]);
     let member = fixture.members.get("a").expect("a member");
     assert_eq!((member.status, &member.tags), (Leaving, &tagged.tags));
-    assert!(fixture.members.version > version);
+    assert!(fixture.members.version > old_version);
+
     fixture.members.handle_update(alive_member("unknown"));
     assert_eq!(fixture.drain_events(), Vec::<String>::new());
 }
@@ -499,11 +506,11 @@ proptest! {
             match action {
                 0 | 1 if name != "me" => { fixture.report_alive(name); }
                 2 if name != "me" => { fixture.report_failed(name); }
-                3 => { fixture.join_intent(name, ltime); }
-                4 => { fixture.leave_intent(name, ltime); }
-                5 => { fixture.prune_intent(name, ltime); }
+                3 => { fixture.receive_join(name, ltime); }
+                4 => { fixture.receive_leave(name, ltime); }
+                5 => { fixture.receive_prune(name, ltime); }
                 6 if name != "me" => fixture.members.handle_departure(fixture.now, name, true, None),
-                _ => fixture.advance(Duration::from_secs(ltime * 3600)),
+                _ => fixture.advance_and_reap(Duration::from_secs(ltime * 3600)),
             }
             while let Some((event, _)) = fixture.members.poll_event() {
                 prop_assert!(fixture.members.version > version);
@@ -530,37 +537,40 @@ proptest! {
 fn leaving_status_expires_if_node_stays_alive() {
     let mut fixture = Fixture::new();
     fixture.report_alive("a").report_alive("b");
-    assert_eq!(fixture.leave_intent("a", 5), Rebroadcast);
-    fixture.advance(LEAVING_DURATION_MAX / 2);
+    assert_eq!(fixture.receive_leave("a", 5), Rebroadcast);
+    fixture.advance_and_reap(LEAVING_DURATION_MAX / 2);
     assert_eq!(fixture.member_status("a"), Some(Leaving));
-    fixture.advance(LEAVING_DURATION_MAX / 2);
+    fixture.advance_and_reap(LEAVING_DURATION_MAX / 2);
     assert_eq!(fixture.member_status("a"), Some(Alive));
     // A leaving member that stops responding within the limit counts as left.
-    assert_eq!(fixture.leave_intent("b", 6), Rebroadcast);
-    fixture.advance(LEAVING_DURATION_MAX / 2);
-    fixture.report_failed("b").advance(LEAVING_DURATION_MAX);
+    assert_eq!(fixture.receive_leave("b", 6), Rebroadcast);
+    fixture.advance_and_reap(LEAVING_DURATION_MAX / 2);
+    fixture
+        .report_failed("b")
+        .advance_and_reap(LEAVING_DURATION_MAX);
     assert_eq!(fixture.member_status("b"), Some(Left));
 }
 
 #[test]
 fn buffered_intents_are_bounded_and_expire() {
     let mut fixture = Fixture::new();
-    for number in 0..INTENT_CAPACITY_MIN - 1 {
-        assert_eq!(fixture.join_intent(&number.to_string(), 1), Rebroadcast);
+    for index in 0..INTENT_CAPACITY_MIN - 1 {
+        assert_eq!(fixture.receive_join(&index.to_string(), 1), Rebroadcast);
     }
-    assert_eq!(fixture.join_intent("renewed", 1), Rebroadcast);
-    assert_eq!(fixture.join_intent("one too many", 1), Ignore);
-    fixture.advance(Duration::from_secs(60));
-    assert_eq!(fixture.leave_intent("renewed", 2), Rebroadcast);
-    fixture.advance(BUFFERED_INTENT_TTL);
+    assert_eq!(fixture.receive_join("renewed", 1), Rebroadcast);
+    assert_eq!(fixture.receive_join("one too many", 1), Ignore);
+    fixture.advance_and_reap(Duration::from_secs(60));
+    assert_eq!(fixture.receive_leave("renewed", 2), Rebroadcast);
+    fixture.advance_and_reap(BUFFERED_INTENT_TTL);
     assert_eq!(fixture.members.buffered_intent_count(), 1);
     assert_eq!(
         (
-            fixture.leave_intent("renewed", 2),
-            fixture.join_intent("0", 1)
+            fixture.receive_leave("renewed", 2),
+            fixture.receive_join("0", 1)
         ),
         (Ignore, Rebroadcast)
     );
-    fixture.advance(BUFFERED_INTENT_TTL);
+    fixture.advance_and_reap(BUFFERED_INTENT_TTL);
+    // The table releases its memory once the intents have expired.
     assert!(fixture.members.buffered_intents.capacity() < 100);
 }

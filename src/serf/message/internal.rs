@@ -72,15 +72,17 @@ mod keyring_persisted {
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Option<bool>, D::Error> {
-        let value = Extensions::deserialize(deserializer)?.get(ExtensionType::KeyringPersisted);
-        Ok(value.and_then(<[u8]>::first).map(|flag| *flag != 0))
+        let record = Extensions::deserialize(deserializer)?.get(ExtensionType::KeyringPersisted);
+        Ok(record.and_then(<[u8]>::first).map(|flag| *flag != 0))
     }
 }
 
+/// Decodes a MessagePack string that may not be valid UTF-8.
 fn deserialize_string<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     Text::deserialize(deserializer).map(Text::into_owned)
 }
 
+/// Decodes an array of such strings. Nil counts as an empty array.
 fn deserialize_strings<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Vec<String>, D::Error> {
@@ -97,7 +99,7 @@ pub struct ConflictResponse {
 
 /// The fields of a [`WireMember`] that are needed to count a vote. The other fields are skipped when decoding.
 #[derive(Deserialize)]
-struct WireMemberAddress {
+struct WireMemberAddr {
     #[serde(rename = "Addr", with = "ip")]
     addr: IpAddr,
     #[serde(rename = "Port", default, deserialize_with = "nil_as_default")]
@@ -153,7 +155,7 @@ impl ConflictResponse {
     ///
     /// Returns [`DecodeError`] if the type byte does not match or the body is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let vote: Option<WireMemberAddress> = msgpack::decode(message_body(bytes, Self::TYPE)?)?;
+        let vote: Option<WireMemberAddr> = msgpack::decode(message_body(bytes, Self::TYPE)?)?;
         let addr = vote.map(|vote| SocketAddr::new(vote.addr, vote.port));
         Ok(Self { addr })
     }

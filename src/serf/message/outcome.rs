@@ -9,7 +9,7 @@ use super::{FLAG_ACK, QueryMessage, QueryResponseMessage};
 use crate::gossip::codec::extension::{ExtensionType, Extensions, push_extension};
 use crate::model::{OutcomeStatus, QueryId, QueryOutcome};
 
-/// The maximum length of a transmitted reason, in bytes.
+/// Maximum length of the text that explains a failure, in bytes.
 const REASON_BYTES_MAX: usize = 128;
 /// The flag that marks truncated output, in the second byte of the outcome record.
 const FLAG_TRUNCATED: u8 = 1;
@@ -24,7 +24,7 @@ const STATUS_NO_HANDLER: u8 = 2;
 pub enum OutcomeReporting {
     /// No outcomes. The sender is a Serf agent, which would count an outcome as a duplicate ack.
     None,
-    /// Failures, on a best-effort basis. This is a plain query from a serfling agent.
+    /// Failures, on a best-effort basis. This is a plain query from a serfling node.
     Failures,
     /// Every outcome. The sender retransmits the query until it receives an outcome.
     All,
@@ -84,20 +84,24 @@ impl QueryResponseMessage<'_> {
         let output_len = outcome.output.len();
         let output_start = output_len.saturating_sub(QueryOutcome::OUTPUT_BYTES_MAX);
         let output = outcome.output.get(output_start..).unwrap_or_default();
-        let truncated = outcome.truncated || output_start > 0;
-        let flags = if truncated { FLAG_TRUNCATED } else { 0 };
+        let is_truncated = outcome.truncated || output_start > 0;
+        let flags = if is_truncated { FLAG_TRUNCATED } else { 0 };
 
-        let mut records = Vec::new();
-        push_extension(&mut records, ExtensionType::Outcome, &[status_byte, flags]);
-        if let Some(code) = outcome.exit_code {
-            push_extension(&mut records, ExtensionType::ExitCode, &[code]);
+        let mut extensions = Vec::new();
+        push_extension(
+            &mut extensions,
+            ExtensionType::Outcome,
+            &[status_byte, flags],
+        );
+        if let Some(exit_code) = outcome.exit_code {
+            push_extension(&mut extensions, ExtensionType::ExitCode, &[exit_code]);
         }
         let reason_end = outcome.reason.floor_char_boundary(REASON_BYTES_MAX);
         if let Some(reason @ [_, ..]) = outcome.reason.as_bytes().get(..reason_end) {
-            push_extension(&mut records, ExtensionType::OutcomeReason, reason);
+            push_extension(&mut extensions, ExtensionType::OutcomeReason, reason);
         }
         QueryResponseMessage {
-            extensions: Extensions::new(&records),
+            extensions: Extensions::new(&extensions),
             ..QueryResponseMessage::new(from, query_id, FLAG_ACK, output)
         }
         .encode(out);
@@ -115,7 +119,7 @@ impl QueryResponseMessage<'_> {
         let reason = String::from_utf8_lossy(reason.unwrap_or_default());
         let exit_code = self.extensions.get(ExtensionType::ExitCode);
         let mut outcome = QueryOutcome::new(status, reason).with_output(self.payload);
-        outcome.exit_code = exit_code.and_then(|value| value.first().copied());
+        outcome.exit_code = exit_code.and_then(|record| record.first().copied());
         outcome.truncated |= flags & FLAG_TRUNCATED != 0;
         Some(outcome)
     }
@@ -137,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_match_the_test_vectors() {
+    fn messages_match_documented_test_vectors() {
         let mut bytes = Vec::new();
         QueryMessage {
             addr: [10, 0, 0, 1].into(),
@@ -172,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn oversized_outcome_is_truncated_to_the_default_response_limit() {
+    fn oversized_outcome_is_truncated_to_default_response_limit() {
         let mut outcome = QueryOutcome::failed("é".repeat(500));
         outcome.output = vec![b'x'; 5000];
         let mut bytes = Vec::new();
@@ -186,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn unrecognized_status_is_a_failure() {
+    fn unrecognized_status_counts_as_failure() {
         let response = QueryResponseMessage {
             // A three-byte value: the unknown status 200, no flags, and a trailing byte that is ignored.
             extensions: Extensions::new(&[ExtensionType::Outcome as u8, 3, 200, 0, 7]),

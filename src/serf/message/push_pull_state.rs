@@ -31,6 +31,8 @@ const STATE_NAMES_MAX: usize = 256 * 1024;
 /// The limit is twice what any node sends, so that a moderately oversized item can be skipped on its own.
 const VALUE_BYTES_MAX: usize = 128 * 1024;
 
+/// The offset of the top-level map, which follows the type byte.
+const BODY_OFFSET: usize = 1;
 /// MessagePack's nil.
 const NIL_MARKER: u8 = 0xc0;
 /// Maximum number of fields in an event, which is the capacity of MessagePack's smallest map type.
@@ -73,13 +75,13 @@ impl PushPullMessage<'_> {
     /// Returns the extension records of an encoded message, which starts with its type byte, without decoding the
     /// remainder. The records are found only if they are the first entry of the map.
     pub fn peek_extensions(bytes: &[u8]) -> Extensions<'_> {
-        let first_entry = || {
-            let mut offset = 1;
+        let read_first_entry = || {
+            let mut offset = BODY_OFFSET;
             read_container_header(bytes, &mut offset).ok()?;
             (read_str(bytes, &mut offset).ok()? == b"X")
                 .then(|| read_str(bytes, &mut offset).ok())?
         };
-        first_entry().map(Extensions::new).unwrap_or_default()
+        read_first_entry().map(Extensions::new).unwrap_or_default()
     }
 
     /// Appends the encoded message, including its type byte.
@@ -89,7 +91,9 @@ impl PushPullMessage<'_> {
         writer.map(6 + self.extensions.map_entry_count());
         self.extensions.write(&mut writer);
         writer.static_str("EventLTime").uint(self.event_ltime);
-        let slots = self.events.chunk_by(|a, b| a.ltime == b.ltime);
+        let slots = self
+            .events
+            .chunk_by(|event, next| event.ltime == next.ltime);
         let slots: Vec<_> = slots.collect();
         writer.static_str("Events").array(slots.len());
         for events in slots {
@@ -143,7 +147,9 @@ pub enum PushPullItem<'a> {
 enum Container {
     /// The top-level map.
     Fields,
+    /// The array of the names of members that have left.
     LeftMembers,
+    /// The map from member names to the Lamport times of their statuses.
     Statuses,
     /// The array of slots.
     Slots,
@@ -190,7 +196,7 @@ impl PushPullReader {
     /// Returns [`DecodeError`] if the type byte does not match or the map header is missing.
     pub fn new(bytes: Vec<u8>) -> Result<Self, DecodeError> {
         message_body(&bytes, PushPullMessage::TYPE)?;
-        let mut offset = 1;
+        let mut offset = BODY_OFFSET;
         let field_count = read_container_header(&bytes, &mut offset)? / 2;
         Ok(Self {
             bytes,
@@ -242,7 +248,7 @@ impl PushPullReader {
             current_slot,
         } = self;
         // With no container left open, the scan is complete. Return the events one by one.
-        let Some((container, remaining)) = open_containers.last_mut() else {
+        let Some((container, remaining_count)) = open_containers.last_mut() else {
             let Some((ltime, offset)) = event_offsets.pop() else {
                 return Ok(None);
             };
@@ -255,7 +261,7 @@ impl PushPullReader {
         let container = *container;
         // At the end of a container, close it. A slot's time follows its events on the wire, so it is assigned to
         // them only now.
-        let Some(decremented) = remaining.checked_sub(1) else {
+        let Some(new_remaining_count) = remaining_count.checked_sub(1) else {
             open_containers.pop();
             if let Container::Slot = container {
                 for (ltime, _) in event_offsets
@@ -275,7 +281,7 @@ impl PushPullReader {
             }
             return Ok(None);
         };
-        *remaining = decremented;
+        *remaining_count = new_remaining_count;
         match container {
             Container::LeftMembers => {
                 let name = read_str(bytes, offset)?;
@@ -356,24 +362,24 @@ fn read_container_header(bytes: &[u8], offset: &mut usize) -> Result<usize, Deco
 
 /// Consumes an unsigned integer, reading nil as 0.
 fn read_uint(bytes: &[u8], offset: &mut usize) -> Result<u64, DecodeError> {
-    let value = bytes.get(*offset..).unwrap_or_default();
-    let (uint, rest) = match value.split_first() {
-        Some((&NIL_MARKER, rest)) => (0, rest),
+    let input = bytes.get(*offset..).unwrap_or_default();
+    let (uint, unread) = match input.split_first() {
+        Some((&NIL_MARKER, unread)) => (0, unread),
         _ => {
-            let mut rest = value;
-            let uint = read_int(&mut rest).map_err(|_| DecodeError::MalformedState)?;
-            (uint, rest)
+            let mut unread = input;
+            let uint = read_int(&mut unread).map_err(|_| DecodeError::MalformedState)?;
+            (uint, unread)
         }
     };
-    *offset = bytes.len() - rest.len();
+    *offset = bytes.len() - unread.len();
     Ok(uint)
 }
 
 /// Consumes a string.
 fn read_str<'a>(bytes: &'a [u8], offset: &mut usize) -> Result<&'a [u8], DecodeError> {
     let input = bytes.get(*offset..).unwrap_or_default();
-    let (string, rest) = split_text(input).ok_or(DecodeError::MalformedState)?;
-    *offset = bytes.len() - rest.len();
+    let (string, unread) = split_text(input).ok_or(DecodeError::MalformedState)?;
+    *offset = bytes.len() - unread.len();
     Ok(string)
 }
 
@@ -391,11 +397,11 @@ fn read_value<'a, T: Deserialize<'a>>(
 
 /// Skips a value without decoding it.
 fn skip_value(bytes: &[u8], offset: &mut usize) -> Result<(), DecodeError> {
-    let rest = bytes.get(*offset..).unwrap_or_default();
-    let Ok(Some(length)) = FrameScanner::new(VALUE_BYTES_MAX).scan(rest) else {
+    let input = bytes.get(*offset..).unwrap_or_default();
+    let Ok(Some(value_len)) = FrameScanner::new(VALUE_BYTES_MAX).scan(input) else {
         return Err(DecodeError::MalformedState);
     };
-    *offset += length;
+    *offset += value_len;
     Ok(())
 }
 
@@ -452,6 +458,7 @@ mod tests {
 
     #[test]
     fn reader_yields_statuses_clocks_and_sorted_events() {
+        // Statuses as "name ltime has_left", then the three clocks, then events as "ltime name".
         let expected = ["a 3 false", "b 4 true", "9 8 7", "5 y", "5 z", "7 x"];
         assert_eq!(read_items(&encoded_state()).unwrap(), expected);
     }
@@ -471,20 +478,20 @@ mod tests {
         let mut bytes = b"\x02\x81\xa6Events\x91\x81\xa6Events\xdd\x00\x20\x00\x00".to_vec();
         bytes.extend(std::iter::repeat_n(0x80, 1 << 21));
         let mut reader = PushPullReader::new(bytes).unwrap();
-        let mut steps = 0;
+        let mut step_count = 0;
         while !reader.is_done() {
             reader.step().unwrap();
-            steps += 1;
+            step_count += 1;
         }
-        assert!(steps > 1 << 21 && reader.event_offsets.capacity() == 0);
+        assert!(step_count > 1 << 21 && reader.event_offsets.capacity() == 0);
     }
 
     #[test]
     fn too_many_names_are_rejected_before_allocating() {
-        for list in [&b"\xabLeftMembers\xdd"[..], b"\xacStatusLTimes\xdf"] {
-            let count = STATE_NAMES_MAX as u32 + 1;
-            let mut bytes = [b"\x02\x81", list, &count.to_be_bytes()].concat();
-            bytes.resize(bytes.len() + 2 * count as usize, 0xa0);
+        for list_header in [&b"\xabLeftMembers\xdd"[..], b"\xacStatusLTimes\xdf"] {
+            let name_count = STATE_NAMES_MAX as u32 + 1;
+            let mut bytes = [b"\x02\x81", list_header, &name_count.to_be_bytes()].concat();
+            bytes.resize(bytes.len() + 2 * name_count as usize, 0xa0);
             let mut reader = PushPullReader::new(bytes).unwrap();
             assert!(reader.step().is_err());
             assert_eq!(reader.left_name_hashes.capacity(), 0);
@@ -492,18 +499,18 @@ mod tests {
     }
 
     #[test]
-    fn truncated_or_nested_states_are_errors() {
+    fn truncated_or_malformed_state_is_rejected() {
         let complete = encoded_state();
-        for length in 1..complete.len() {
-            assert!(read_items(&complete[..length]).is_err(), "{length}");
+        for len in 1..complete.len() {
+            assert!(read_items(&complete[..len]).is_err(), "{len}");
         }
         // An array in place of a member name, an array in place of an event name, and an event with 16 fields.
-        for nested in [
+        for malformed in [
             &b"\x02\x81\xabLeftMembers\x91\x91\x05"[..],
             b"\x02\x81\xa6Events\x91\x81\xa6Events\x91\x81\xa4Name\x91\x91\x05",
             b"\x02\x81\xa6Events\x91\x81\xa6Events\x91\xde\x00\x10\xa4Name\x05",
         ] {
-            assert!(read_items(nested).is_err(), "{nested:x?}");
+            assert!(read_items(malformed).is_err(), "{malformed:x?}");
         }
     }
 

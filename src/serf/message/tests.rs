@@ -83,7 +83,7 @@ fn negative_query_timeout_becomes_zero() {
 #[test]
 fn relay_message_round_trips() {
     for to in ["127.0.0.1:7946", "[::1]:7946"] {
-        let to: SocketAddr = to.parse().expect("an address");
+        let to: SocketAddr = to.parse().expect("valid address");
         let relay = RelayMessage {
             to,
             to_name: "a".into(),
@@ -114,7 +114,7 @@ fn key_messages_round_trip() {
     let response = NodeKeyResponse {
         persisted: Some(true),
         keys: vec!["a2V5".to_owned()],
-        message: "hm".to_owned(),
+        message: "a warning".to_owned(),
         primary_key: "a2V5".to_owned(),
         result: true,
     };
@@ -126,7 +126,7 @@ fn key_messages_round_trip() {
 }
 
 #[test]
-fn conflict_response_carries_member_address() {
+fn conflict_response_carries_member_addr_or_nil() {
     let member = Member::alive("a", IpAddr::V4(Ipv4Addr::LOCALHOST), 7946);
     let bytes = encode_to_vec(|out| ConflictResponse::encode(Some(&member), out));
     let addr = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 7946)));
@@ -167,8 +167,8 @@ fn decode_dispatches_on_type_byte_and_rejects_unexpected_types() {
 
 proptest! {
     #[test]
-    fn decoding_arbitrary_bytes_never_panics(kind in 0u8..11, bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-        let mut message = vec![kind];
+    fn decoding_arbitrary_bytes_never_panics(type_byte in 0u8..11, bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        let mut message = vec![type_byte];
         message.extend(bytes);
         let _ = SerfMessage::decode(&message);
         let _ = JoinMessage::decode(&message);
@@ -187,8 +187,8 @@ proptest! {
 #[test]
 fn deeply_nested_message_is_rejected() {
     // A map whose first value is 60,000 nested arrays, which would overflow the stack of a recursive decoder.
-    let deeply_nested = |kind: u8| {
-        let mut bytes = vec![kind];
+    let deeply_nested = |type_byte: u8| {
+        let mut bytes = vec![type_byte];
         bytes.extend_from_slice(b"\x82\xa1x");
         bytes.extend_from_slice(&[0x91; 60_000]);
         bytes

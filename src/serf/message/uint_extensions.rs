@@ -8,30 +8,30 @@ use rmp::decode::read_int;
 use crate::gossip::codec::extension::ExtensionType;
 use crate::util::msgpack::RawWriter;
 
-/// Appends a record whose value is `numbers`. At most 28 numbers fit, because a number takes up to 9 bytes and a
+/// Appends a record whose value is `uints`. At most 28 integers fit, because an integer takes up to 9 bytes and a
 /// value at most 255.
 pub(in crate::serf) fn push_uint_extension(
-    records: &mut Vec<u8>,
-    record_type: ExtensionType,
-    numbers: &[u64],
+    out: &mut Vec<u8>,
+    extension_type: ExtensionType,
+    uints: &[u64],
 ) {
-    // Write a placeholder for the length, which is known only after the numbers are encoded.
-    records.extend_from_slice(&[record_type.into(), 0]);
-    let value_start = records.len();
-    for number in numbers {
-        RawWriter(records).uint(*number);
+    // Write a placeholder for the length, which is known only after the integers are encoded.
+    out.extend_from_slice(&[extension_type.into(), 0]);
+    let value_start = out.len();
+    for uint in uints {
+        RawWriter(out).uint(*uint);
     }
-    let value_len = records.len() - value_start;
+    let value_len = out.len() - value_start;
     debug_assert!(u8::try_from(value_len).is_ok());
-    records[value_start - 1] = value_len as u8;
+    out[value_start - 1] = value_len as u8;
 }
 
 /// Reads the first `N` integers of a record's value, or returns `None` if there are fewer. Trailing bytes are
 /// ignored, so that later versions can append fields.
 pub(in crate::serf) fn read_uints<const N: usize>(mut value: &[u8]) -> Option<[u64; N]> {
-    let mut numbers = [0; N];
-    for number in &mut numbers {
-        *number = read_int(&mut value).ok()?;
+    let mut uints = [0; N];
+    for uint in &mut uints {
+        *uint = read_int(&mut value).ok()?;
     }
-    Some(numbers)
+    Some(uints)
 }

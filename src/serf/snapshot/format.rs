@@ -8,7 +8,7 @@
 //! clock: N                 event-clock: N      query-clock: N
 //! #event-time: N           and #query-time: N, if a witnessed time exceeds that of the last message
 //! #cursor: ID N TIME NAME  the last event of an origin that was delivered, and when it was sent (Unix seconds)
-//! #horizon: TIME           events from before this time are stale (Unix milliseconds)
+//! #horizon: TIME           the delivery cutoff: events from before this time are stale (Unix milliseconds)
 //! #cursor-clock: N         the event-clock for which the cursors are valid; a higher event-clock means that Serf has run since
 //! #unhandled: N C H NAME PAYLOAD
 //!                          a user event that was queued for handlers at shutdown: Lamport time, coalesce flag (0 or 1), IDs of
@@ -39,7 +39,7 @@ const LINE_BYTES_MAX: usize = 4096;
 /// Maximum length of a line with an event. The event can be as large as a packet, and base64 expands it further.
 const EVENT_LINE_BYTES_MAX: usize = 2 * PACKET_BYTES_MAX;
 /// The key of a line with an [`UnhandledEvent`].
-const UNHANDLED_EVENT_PREFIX: &str = "#unhandled";
+const UNHANDLED_EVENT_KEY: &str = "#unhandled";
 /// Marks a startup.
 pub(super) const STARTUP_MARKER: &str = "#run";
 /// Marks a clean shutdown.
@@ -114,7 +114,7 @@ pub struct SavedCursor {
 /// A user event that was delivered, but that the application had not finished handling when the node stopped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnhandledEvent {
-    /// The event.
+    /// The event, as it was delivered.
     pub event: UserEvent,
     /// The handlers that have already started for the event, and must not run again. The application chooses these
     /// IDs.
@@ -129,7 +129,7 @@ impl UnhandledEvent {
         // Writing to a `String` cannot fail.
         let _ = writeln!(
             out,
-            "{UNHANDLED_EVENT_PREFIX}: {} {} {} {} {}",
+            "{UNHANDLED_EVENT_KEY}: {} {} {} {} {}",
             event.ltime,
             u8::from(event.coalesce),
             handler_ids.join(","),
@@ -138,6 +138,7 @@ impl UnhandledEvent {
         );
     }
 
+    /// Parses the value of an `#unhandled` line.
     fn parse(value: &str) -> Option<Self> {
         let mut fields = value.split(' ');
         let ltime = fields.next()?.parse().ok()?;
@@ -182,6 +183,16 @@ pub struct SnapshotState {
     pub former_peer_count: usize,
 }
 
+/// The result of parsing a snapshot file.
+pub(super) struct ParsedSnapshot {
+    pub(super) state: SnapshotState,
+    /// Whether the file has malformed or obsolete lines, and so must be rewritten before anything is appended.
+    pub(super) needs_rewrite: bool,
+}
+
+/// A line has an unknown key or an invalid value.
+pub(super) struct MalformedLine;
+
 impl SnapshotState {
     /// The nodes that were alive, including the local node, in name order.
     pub fn alive_nodes(&self) -> impl ExactSizeIterator<Item = (&NodeName, &SocketAddr)> {
@@ -198,23 +209,25 @@ impl SnapshotState {
         self.cursors.iter()
     }
 
-    /// Parses a file. Also returns whether the file must be rewritten, because it has malformed or obsolete lines.
-    pub(super) fn parse(content: &[u8], rejoin_policy: RejoinPolicy) -> (Self, bool) {
+    /// Parses a file, skipping any malformed lines.
+    pub(super) fn parse(content: &[u8], rejoin_policy: RejoinPolicy) -> ParsedSnapshot {
         let mut state = Self::default();
         let (mut malformed_count, mut event_line_count) = (0, 0);
         for line in content.split_inclusive(|byte| *byte == b'\n') {
             // After a power failure, the file can contain megabytes of zeros.
             let leading_zero_count = line.iter().take_while(|byte| **byte == 0).count();
             let (_, line) = line.split_at(leading_zero_count);
-            let is_event_line = line.starts_with(UNHANDLED_EVENT_PREFIX.as_bytes());
-            let bytes_max = if is_event_line {
+            let is_event_line = line.starts_with(UNHANDLED_EVENT_KEY.as_bytes());
+            let line_bytes_max = if is_event_line {
                 EVENT_LINE_BYTES_MAX
             } else {
                 LINE_BYTES_MAX
             };
-            let is_valid = line.len() <= bytes_max
+            let is_valid = line.len() <= line_bytes_max
                 && line.strip_suffix(b"\n").is_some_and(|line| {
-                    state.apply_line(&lossless::from_bytes(line), rejoin_policy)
+                    state
+                        .apply_line(&lossless::from_bytes(line), rejoin_policy)
+                        .is_ok()
                 });
             malformed_count += usize::from(!is_valid || leading_zero_count > 0);
             event_line_count += usize::from(is_event_line);
@@ -240,14 +253,14 @@ impl SnapshotState {
                 "serf: Lost {discarded_count} events that the snapshot had saved for handlers: the node has left, a Serf agent has used the file, or the file is damaged"
             );
         }
-        (
+        ParsedSnapshot {
             state,
-            malformed_count > 0 || is_outdated || discarded_count > 0,
-        )
+            needs_rewrite: malformed_count > 0 || is_outdated || discarded_count > 0,
+        }
     }
 
-    /// Whether there is any state about event delivery: cursors, a horizon or unhandled events. This state is valid
-    /// only while the event clock does not exceed `cursor_clock`.
+    /// Whether there is any state about event delivery: cursors, a delivery cutoff or unhandled events. This state is
+    /// valid only while the event clock does not exceed `cursor_clock`.
     pub(super) fn has_delivery_state(&self) -> bool {
         self.cutoff.is_some() || !self.cursors.is_empty() || !self.unhandled_events.is_empty()
     }
@@ -255,22 +268,36 @@ impl SnapshotState {
     /// All nodes except `name`, with alive nodes first.
     pub(in crate::serf) fn nodes_except(&self, name: &str) -> Vec<(NodeName, SocketAddr)> {
         let nodes = self.alive.iter().chain(self.failed.iter());
-        let other_nodes = nodes.filter(|(other, _)| ***other != *name);
+        let other_nodes = nodes.filter(|(node_name, _)| ***node_name != *name);
         other_nodes
             .map(|(name, addr)| (name.clone(), *addr))
             .collect()
     }
 
-    /// Applies a line of a file. Returns whether it is valid.
-    pub(super) fn apply_line(&mut self, line: &str, rejoin_policy: RejoinPolicy) -> bool {
+    /// Applies one line, given without its line break. A malformed line changes nothing.
+    pub(super) fn apply_line(
+        &mut self,
+        line: &str,
+        rejoin_policy: RejoinPolicy,
+    ) -> Result<(), MalformedLine> {
         let (key, value) = line.split_once(": ").unwrap_or((line, ""));
         match key {
-            "alive" | "#failed" => return self.apply_node_line(value, key == "alive"),
+            "alive" | "#failed" => {
+                let (name, addr) = parse_node(value).ok_or(MalformedLine)?;
+                let (new_list, old_list) = if key == "alive" {
+                    (&mut self.alive, &mut self.failed)
+                } else {
+                    (&mut self.failed, &mut self.alive)
+                };
+                old_list.remove(name);
+                new_list.insert(name.into(), addr);
+            }
             "not-alive" => {
                 self.alive.remove(value);
                 self.failed.remove(value);
             }
             "leave" if rejoin_policy == RejoinPolicy::DoNotRejoin => {
+                // Discard everything but the number of peers. A leave without peers keeps the earlier number.
                 let peer_count = self.alive.len().saturating_sub(1);
                 let former_peer_count = if peer_count > 0 {
                     peer_count
@@ -283,71 +310,58 @@ impl SnapshotState {
                 };
             }
             "leave" | "coordinate" => {}
-            UNHANDLED_EVENT_PREFIX => {
-                let event = UnhandledEvent::parse(value);
-                return event
-                    .map(|event| self.unhandled_events.push(event))
-                    .is_some();
+            UNHANDLED_EVENT_KEY => {
+                let event = UnhandledEvent::parse(value).ok_or(MalformedLine)?;
+                self.unhandled_events.push(event);
             }
-            "#cursor" => return self.apply_cursor_line(value).is_some(),
-            "#cursor-clock" => {
-                let result = value
-                    .parse()
-                    .map(|clock| self.cursor_clock = self.cursor_clock.max(clock));
-                return result.is_ok();
+            "#cursor" => {
+                let (origin, cursor) = parse_cursor(value).ok_or(MalformedLine)?;
+                // A cursor never moves backward.
+                let saved_cursor = self.cursors.get(&origin);
+                if saved_cursor.is_none_or(|saved| saved.seq <= cursor.seq) {
+                    self.cursors.insert(origin, cursor);
+                }
             }
-            "#horizon" => return value.parse().map(|time| self.cutoff = Some(time)).is_ok(),
+            "#cursor-clock" => self.cursor_clock = self.cursor_clock.max(parse_number(value)?),
+            "#horizon" => self.cutoff = Some(parse_number(value)?),
             _ => {
                 let mut clocks = self.clocks.fields_by_key().into_iter();
-                return match clocks.find(|(name, _)| *name == key) {
+                match clocks.find(|(clock_key, _)| *clock_key == key) {
                     // Keep the maximum, because older lines can follow newer lines after a crash during an in-place
                     // rewrite.
-                    Some((_, time)) => value
-                        .parse()
-                        .map(|value: u64| *time = value.max(*time))
-                        .is_ok(),
-                    None => line.starts_with('#'),
-                };
+                    Some((_, ltime)) => *ltime = parse_number(value)?.max(*ltime),
+                    None if line.starts_with('#') => {}
+                    None => return Err(MalformedLine),
+                }
             }
         }
-        true
+        Ok(())
     }
+}
 
-    /// Applies the value of a `#cursor` line. A cursor never moves backward. Returns `None` if the value is
-    /// malformed.
-    fn apply_cursor_line(&mut self, value: &str) -> Option<()> {
-        let mut fields = value.splitn(4, ' ');
-        let origin = u64::from_str_radix(fields.next()?, 16).ok()?;
-        let cursor = SavedCursor {
-            seq: fields.next()?.parse().ok()?,
-            sent_at_unix_secs: fields.next()?.parse().ok()?,
-            sender: fields.next()?.into(),
-        };
-        if self
-            .cursors
-            .get(&origin)
-            .is_none_or(|saved| saved.seq <= cursor.seq)
-        {
-            self.cursors.insert(origin, cursor);
-        }
-        Some(())
-    }
+fn parse_number(value: &str) -> Result<u64, MalformedLine> {
+    value.parse().map_err(|_| MalformedLine)
+}
 
-    /// Applies the `NAME IP:PORT` value of an `alive` or `#failed` line. Returns whether the value is valid.
-    fn apply_node_line(&mut self, value: &str, is_alive: bool) -> bool {
-        // Split at the last space, because names can contain spaces but addresses cannot.
-        let node = value.rsplit_once(' ');
-        let node = node.filter(|(name, _)| !name.contains('\0'));
-        let Some((name, Ok(addr))) = node.map(|(name, addr)| (name, addr.parse())) else {
-            return false;
-        };
-        let (new_list, old_list) = if is_alive {
-            (&mut self.alive, &mut self.failed)
-        } else {
-            (&mut self.failed, &mut self.alive)
-        };
-        old_list.remove(name);
-        new_list.insert(name.into(), addr);
-        true
+/// Parses the value of a `#cursor` line into an origin ID and its cursor.
+fn parse_cursor(value: &str) -> Option<(u64, SavedCursor)> {
+    let mut fields = value.splitn(4, ' ');
+    let origin = u64::from_str_radix(fields.next()?, 16).ok()?;
+    let cursor = SavedCursor {
+        seq: fields.next()?.parse().ok()?,
+        sent_at_unix_secs: fields.next()?.parse().ok()?,
+        sender: fields.next()?.into(),
+    };
+    Some((origin, cursor))
+}
+
+/// Parses the `NAME IP:PORT` value of an `alive` or `#failed` line.
+fn parse_node(value: &str) -> Option<(&str, SocketAddr)> {
+    // Split at the last space, because names can contain spaces but addresses cannot.
+    let (name, address) = value.rsplit_once(' ')?;
+    // A power failure can leave zeros in the middle of a line.
+    if name.contains('\0') {
+        return None;
     }
+    Some((name, address.parse().ok()?))
 }

@@ -22,11 +22,12 @@ clock: 2\n\
 not-alive: c c\n\
 not-alive: b\n";
 
-fn parse_snapshot(bytes: &[u8], after_leave: RejoinPolicy) -> Snapshot {
-    Snapshot::new(Instant::now(), bytes, after_leave)
+fn parse_snapshot(bytes: &[u8], rejoin_policy: RejoinPolicy) -> Snapshot {
+    Snapshot::new(Instant::now(), bytes, rejoin_policy)
 }
 
-fn recovered(bytes: &[u8]) -> SnapshotState {
+/// The state that a node recovers from a file with this content.
+fn recover_state(bytes: &[u8]) -> SnapshotState {
     parse_snapshot(bytes, RejoinPolicy::DoNotRejoin)
         .state()
         .clone()
@@ -55,19 +56,19 @@ struct Fixture {
     file: Vec<u8>,
     append_count: usize,
     replace_count: usize,
-    sync_count: usize,
+    fsync_count: usize,
 }
 
 impl Fixture {
-    fn new(file: &[u8], after_leave: RejoinPolicy) -> Self {
-        let snapshot = parse_snapshot(file, after_leave);
+    fn new(file: &[u8], rejoin_policy: RejoinPolicy) -> Self {
+        let snapshot = parse_snapshot(file, rejoin_policy);
         let mut fixture = Self {
             now: Instant::now(),
             snapshot,
             file: file.to_vec(),
             append_count: 0,
             replace_count: 0,
-            sync_count: 0,
+            fsync_count: 0,
         };
         fixture.advance(Duration::ZERO);
         fixture
@@ -90,30 +91,38 @@ impl Fixture {
                     self.file = lines;
                     self.replace_count += 1;
                 }
-                SnapshotCommand::Fsync => self.sync_count += 1,
+                SnapshotCommand::Fsync => self.fsync_count += 1,
             }
         }
     }
 
-    fn record_members(&mut self, event: &MemberEvent) {
+    fn record_member_event(&mut self, event: &MemberEvent) {
         self.snapshot.record_member_event(self.now, event);
         self.execute_commands();
     }
 
-    /// Records the last member, event and query times, and the highest witnessed event time.
-    fn record_clocks(&mut self, [member, event, query, event_witnessed]: [u64; 4]) {
-        let clocks = SavedClocks {
-            member,
+    /// Records the Lamport time of a received user event, and leaves the other clocks unchanged.
+    fn record_event_ltime(&mut self, event: u64) {
+        self.record_clocks(SavedClocks {
             event,
-            query,
+            ..SavedClocks::default()
+        });
+    }
+
+    /// Records an event time that the node has witnessed without receiving the event.
+    fn record_witnessed_ltime(&mut self, event_witnessed: u64) {
+        self.record_clocks(SavedClocks {
             event_witnessed,
-            query_witnessed: 0,
-        };
+            ..SavedClocks::default()
+        });
+    }
+
+    fn record_clocks(&mut self, clocks: SavedClocks) {
         self.snapshot.record_clocks(self.now, clocks);
         self.execute_commands();
     }
 
-    fn text(&self) -> &str {
+    fn file_text(&self) -> &str {
         str::from_utf8(&self.file).expect("a snapshot is text")
     }
 }
@@ -121,13 +130,13 @@ impl Fixture {
 use MemberEventKind::{Failed, Join, Leave, Reap};
 
 #[test]
-fn markers_distinguish_a_crash_from_a_clean_shutdown() {
+fn markers_distinguish_crash_from_clean_shutdown() {
     let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     let last_run =
         |fixture: &Fixture| parse_snapshot(&fixture.file, RejoinPolicy::DoNotRejoin).last_run();
     assert_eq!(last_run(&fixture), LastRun::Unknown);
     fixture.snapshot.record_startup(fixture.now);
-    fixture.record_members(&member_event(Join, "a", 1));
+    fixture.record_member_event(&member_event(Join, "a", 1));
     fixture.snapshot.flush(fixture.now);
     fixture.execute_commands();
     assert_eq!(last_run(&fixture), LastRun::Killed);
@@ -158,16 +167,16 @@ fn snapshot_written_by_serf_is_recovered() {
 
 #[test]
 fn comments_and_coordinates_are_skipped() {
-    let text = b"# hand-made\ncoordinate: {\"Vec\":[0]}\nalive: a 127.0.0.1:1\n";
-    let snapshot = parse_snapshot(text, RejoinPolicy::DoNotRejoin);
+    let content = b"# hand-made\ncoordinate: {\"Vec\":[0]}\nalive: a 127.0.0.1:1\n";
+    let snapshot = parse_snapshot(content, RejoinPolicy::DoNotRejoin);
     assert_eq!(snapshot.state().alive, node_map(&[("a", 1)]));
     assert_eq!(snapshot.poll_timeout(), None);
 }
 
 #[test]
 fn leave_voids_earlier_lines() {
-    let text = b"alive: a 127.0.0.1:1\nclock: 7\nevent-clock: 8\nleave\nclock: 9\n";
-    let not_rejoining = recovered(text);
+    let content = b"alive: a 127.0.0.1:1\nclock: 7\nevent-clock: 8\nleave\nclock: 9\n";
+    let not_rejoining = recover_state(content);
     assert_eq!(
         (
             not_rejoining.alive.len(),
@@ -176,7 +185,7 @@ fn leave_voids_earlier_lines() {
         ),
         (0, 9, 0)
     );
-    let rejoining = parse_snapshot(text, RejoinPolicy::Rejoin);
+    let rejoining = parse_snapshot(content, RejoinPolicy::Rejoin);
     let SnapshotState {
         alive: nodes,
         clocks,
@@ -190,10 +199,11 @@ fn leave_voids_earlier_lines() {
 
 #[test]
 fn former_peer_count_persists_from_leave_until_rejoin() {
-    let mut text = b"alive: me 127.0.0.1:1\nalive: a 127.0.0.1:2\nalive: b 127.0.0.1:3\n".to_vec();
+    let mut content =
+        b"alive: me 127.0.0.1:1\nalive: a 127.0.0.1:2\nalive: b 127.0.0.1:3\n".to_vec();
     let mut former_peer_count_after = |line: &str| {
-        text.extend_from_slice(line.as_bytes());
-        recovered(&text).former_peer_count
+        content.extend_from_slice(line.as_bytes());
+        recover_state(&content).former_peer_count
     };
     assert_eq!(former_peer_count_after(""), 0);
     assert_eq!(former_peer_count_after("leave\n"), 2);
@@ -205,26 +215,26 @@ fn former_peer_count_persists_from_leave_until_rejoin() {
 }
 
 #[test]
-fn torn_last_line_is_ignored_and_triggers_a_rewrite() {
+fn torn_last_line_is_ignored_and_triggers_rewrite() {
     let mut fixture = Fixture::new(
         b"alive: a 127.0.0.1:1\nalive: b 127.0.0",
         RejoinPolicy::Rejoin,
     );
     assert_eq!(fixture.replace_count, 1);
-    fixture.record_members(&member_event(Join, "c", 3));
+    fixture.record_member_event(&member_event(Join, "c", 3));
     fixture.advance(DEFAULT_FLUSH_INTERVAL);
     assert_eq!(
-        recovered(&fixture.file).alive,
+        recover_state(&fixture.file).alive,
         node_map(&[("a", 1), ("c", 3)])
     );
 }
 
 #[test]
 fn zero_filled_regions_are_ignored() {
-    let mut text = b"alive: a 127.0.0.1:1\n".to_vec();
-    text.extend([0; 10_000]);
-    text.extend(b"alive: b 127.0.0.1:2\nclock: 4\nalive: \0\0\0\0 127.0.0.1:3\n\0\0\0");
-    let fixture = Fixture::new(&text, RejoinPolicy::DoNotRejoin);
+    let mut content = b"alive: a 127.0.0.1:1\n".to_vec();
+    content.extend([0; 10_000]);
+    content.extend(b"alive: b 127.0.0.1:2\nclock: 4\nalive: \0\0\0\0 127.0.0.1:3\n\0\0\0");
+    let fixture = Fixture::new(&content, RejoinPolicy::DoNotRejoin);
     let state = fixture.snapshot.state();
     assert_eq!(state.alive, node_map(&[("a", 1), ("b", 2)]));
     assert_eq!(state.clocks.member, 4);
@@ -252,11 +262,11 @@ fn malformed_snapshot_lines_are_ignored() {
         "leaves",
         "",
     ] {
-        let text = format!("alive: a 127.0.0.1:1\nclock: 5\n{malformed_line}\n");
-        let snapshot = parse_snapshot(text.as_bytes(), RejoinPolicy::DoNotRejoin);
+        let content = format!("alive: a 127.0.0.1:1\nclock: 5\n{malformed_line}\n");
+        let snapshot = parse_snapshot(content.as_bytes(), RejoinPolicy::DoNotRejoin);
         assert_eq!(
             *snapshot.state(),
-            recovered(b"alive: a 127.0.0.1:1\nclock: 5\n")
+            recover_state(b"alive: a 127.0.0.1:1\nclock: 5\n")
         );
         assert!(snapshot.poll_timeout().is_some(), "{malformed_line}");
     }
@@ -264,54 +274,64 @@ fn malformed_snapshot_lines_are_ignored() {
 
 #[test]
 fn lines_that_are_too_long_are_ignored() {
-    let text = [&[b'x'; 5000][..], b"\nalive: a 127.0.0.1:1\n"].concat();
-    assert_eq!(recovered(&text).alive, node_map(&[("a", 1)]));
+    let content = [&[b'x'; 5000][..], b"\nalive: a 127.0.0.1:1\n"].concat();
+    assert_eq!(recover_state(&content).alive, node_map(&[("a", 1)]));
 }
 
 #[test]
 fn member_events_and_latest_clocks_are_appended_in_one_write() {
     let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
-    fixture.record_members(&member_event(Join, "a", 1));
-    fixture.record_members(&member_event(Join, "b b", 2));
+    fixture.record_member_event(&member_event(Join, "a", 1));
+    fixture.record_member_event(&member_event(Join, "b b", 2));
     for ltime in 1..=5 {
-        fixture.record_clocks([3, ltime, 9, 0]);
+        fixture.record_clocks(SavedClocks {
+            member: 3,
+            event: ltime,
+            query: 9,
+            ..SavedClocks::default()
+        });
     }
     fixture.advance(DEFAULT_FLUSH_INTERVAL - Duration::from_millis(1));
-    assert_eq!(fixture.text(), "");
+    assert_eq!(fixture.file_text(), "");
     fixture.advance(Duration::from_millis(1));
     let expected =
         "alive: a 127.0.0.1:1\nalive: b b 127.0.0.1:2\nclock: 3\nevent-clock: 5\nquery-clock: 9\n";
-    assert_eq!((fixture.text(), fixture.append_count), (expected, 1));
+    assert_eq!((fixture.file_text(), fixture.append_count), (expected, 1));
     assert_eq!(fixture.snapshot.poll_timeout(), None);
 }
 
 #[test]
-fn long_flush_interval_defers_writes_but_not_the_shutdown() {
+fn long_flush_interval_defers_writes_until_shutdown() {
     let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     fixture
         .snapshot
         .set_flush_interval(Duration::from_secs(600));
     for ltime in 1..=90 {
-        fixture.record_clocks([1, ltime, 1, 0]);
+        fixture.record_clocks(SavedClocks {
+            member: 1,
+            event: ltime,
+            query: 1,
+            ..SavedClocks::default()
+        });
         fixture.advance(Duration::from_secs(10));
     }
     assert_eq!(fixture.append_count, 1);
     fixture.snapshot.record_shutdown(fixture.now);
     fixture.advance(Duration::ZERO);
-    assert_eq!(recovered(&fixture.file).clocks.event, 90);
+    assert_eq!(recover_state(&fixture.file).clocks.event, 90);
 }
 
-/// A time that was only witnessed must not raise the floor, or a late event with that time would be rejected after a
-/// restart.
+/// A time that was only witnessed must not raise the minimum Lamport time, or a late event with that time would be
+/// rejected after a restart.
 #[test]
 fn witnessed_clock_is_persisted_separately() {
     let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
-    fixture.record_clocks([0, 5, 0, 0]);
-    fixture.record_clocks([0, 0, 0, 8]);
+    fixture.record_event_ltime(5);
+    fixture.record_witnessed_ltime(8);
     fixture.advance(DEFAULT_FLUSH_INTERVAL);
-    assert_eq!(fixture.text(), "event-clock: 5\n#event-time: 8\n");
+    assert_eq!(fixture.file_text(), "event-clock: 5\n#event-time: 8\n");
     for _ in 0..2 {
-        let clocks = recovered(&fixture.file).clocks;
+        let clocks = recover_state(&fixture.file).clocks;
         assert_eq!((clocks.event, clocks.event_witnessed), (5, 8));
         // The clocks also survive a compaction.
         (
@@ -320,21 +340,25 @@ fn witnessed_clock_is_persisted_separately() {
         ) = (true, true);
         fixture.execute_commands();
     }
-    fixture.record_clocks([0, 8, 0, 0]);
-    fixture.record_clocks([0, 0, 0, 8]);
+    fixture.record_event_ltime(8);
+    fixture.record_witnessed_ltime(8);
     fixture.advance(DEFAULT_FLUSH_INTERVAL);
-    assert!(fixture.text().ends_with("#event-time: 8\nevent-clock: 8\n"));
+    assert!(
+        fixture
+            .file_text()
+            .ends_with("#event-time: 8\nevent-clock: 8\n")
+    );
 }
 
 #[test]
 fn unchanged_state_causes_no_write() {
     let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
-    fixture.record_members(&member_event(Join, "a", 1));
-    fixture.record_clocks([0, 5, 0, 0]);
+    fixture.record_member_event(&member_event(Join, "a", 1));
+    fixture.record_event_ltime(5);
     fixture.advance(DEFAULT_FLUSH_INTERVAL);
-    fixture.record_members(&member_event(Join, "a", 1));
-    fixture.record_clocks([0, 4, 0, 0]);
-    fixture.record_clocks([0; 4]);
+    fixture.record_member_event(&member_event(Join, "a", 1));
+    fixture.record_event_ltime(4);
+    fixture.record_clocks(SavedClocks::default());
     assert_eq!(fixture.snapshot.poll_timeout(), None);
     assert_eq!(fixture.append_count, 1);
 }
@@ -342,33 +366,33 @@ fn unchanged_state_causes_no_write() {
 #[test]
 fn snapshot_records_latest_member_address() {
     let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
-    fixture.record_members(&member_event(Join, "a", 1));
-    fixture.record_members(&member_event(Failed, "a", 1));
-    fixture.record_members(&member_event(Join, "a", 2));
+    fixture.record_member_event(&member_event(Join, "a", 1));
+    fixture.record_member_event(&member_event(Failed, "a", 1));
+    fixture.record_member_event(&member_event(Join, "a", 2));
     fixture.advance(DEFAULT_FLUSH_INTERVAL);
-    assert!(fixture.text().ends_with("alive: a 127.0.0.1:2\n"));
+    assert!(fixture.file_text().ends_with("alive: a 127.0.0.1:2\n"));
 }
 
 #[test]
 fn failed_nodes_are_remembered_until_reaped() {
     let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     for name in ["a", "b", "c"] {
-        fixture.record_members(&member_event(Join, name, 1));
-        fixture.record_members(&member_event(Failed, name, 1));
+        fixture.record_member_event(&member_event(Join, name, 1));
+        fixture.record_member_event(&member_event(Failed, name, 1));
     }
-    fixture.record_members(&member_event(Join, "b", 2));
-    fixture.record_members(&member_event(Reap, "c", 1));
+    fixture.record_member_event(&member_event(Join, "b", 2));
+    fixture.record_member_event(&member_event(Reap, "c", 1));
     fixture.advance(DEFAULT_FLUSH_INTERVAL);
-    let state = recovered(&fixture.file);
+    let state = recover_state(&fixture.file);
     assert_eq!(state.alive, node_map(&[("b", 2)]));
     assert_eq!(state.failed, node_map(&[("a", 1)]));
     // Serf ignores comment lines, so it recovers the same live nodes, but no failed nodes.
     let without_comments: Vec<&str> = fixture
-        .text()
+        .file_text()
         .lines()
         .filter(|line| !line.starts_with('#'))
         .collect();
-    let without_comments = recovered((without_comments.join("\n") + "\n").as_bytes());
+    let without_comments = recover_state((without_comments.join("\n") + "\n").as_bytes());
     assert_eq!(
         (without_comments.alive, without_comments.failed),
         (state.alive, SlabMap::new())
@@ -378,25 +402,28 @@ fn failed_nodes_are_remembered_until_reaped() {
 #[test]
 fn leave_is_flushed_and_ends_recording() {
     let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
-    fixture.record_members(&member_event(Join, "a", 1));
-    fixture.record_clocks([0, 3, 0, 0]);
+    fixture.record_member_event(&member_event(Join, "a", 1));
+    fixture.record_event_ltime(3);
     fixture.snapshot.record_leave(fixture.now);
     fixture.execute_commands();
-    assert!(fixture.text().contains("leave\n"));
-    assert_eq!(fixture.sync_count, 1);
-    fixture.record_members(&member_event(Join, "b", 1));
-    fixture.record_clocks([9, 0, 0, 0]);
+    assert!(fixture.file_text().contains("leave\n"));
+    assert_eq!(fixture.fsync_count, 1);
+    fixture.record_member_event(&member_event(Join, "b", 1));
+    fixture.record_clocks(SavedClocks {
+        member: 9,
+        ..SavedClocks::default()
+    });
     fixture.advance(DEFAULT_FLUSH_INTERVAL);
-    assert_eq!(recovered(&fixture.file), SnapshotState::default());
+    assert_eq!(recover_state(&fixture.file), SnapshotState::default());
 }
 
 #[test]
 fn large_file_is_compacted() {
     let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
-    fixture.record_members(&member_event(Join, "keep", 1));
+    fixture.record_member_event(&member_event(Join, "keep", 1));
     for round in 0..4000_u16 {
-        fixture.record_members(&member_event(Join, "flapping", round));
-        fixture.record_members(&member_event(Failed, "flapping", round));
+        fixture.record_member_event(&member_event(Join, "flapping", round));
+        fixture.record_member_event(&member_event(Failed, "flapping", round));
         fixture.advance(DEFAULT_FLUSH_INTERVAL);
         assert!(fixture.file.len() as u64 <= COMPACTION_THRESHOLD_BYTES_MIN);
     }
@@ -405,33 +432,33 @@ fn large_file_is_compacted() {
         "{}",
         fixture.replace_count
     );
-    assert_eq!(recovered(&fixture.file).alive, node_map(&[("keep", 1)]));
+    assert_eq!(recover_state(&fixture.file).alive, node_map(&[("keep", 1)]));
     assert_eq!(
-        recovered(&fixture.file).failed,
+        recover_state(&fixture.file).failed,
         node_map(&[("flapping", 3999)])
     );
 }
 
 #[test]
-fn compaction_threshold_grows_with_the_cluster() {
+fn compaction_threshold_grows_with_cluster() {
     let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     let long_name = "x".repeat(200);
-    for n in 0..5000 {
-        fixture.record_members(&member_event(Join, &format!("{long_name}{n}"), 1));
+    for index in 0..5000 {
+        fixture.record_member_event(&member_event(Join, &format!("{long_name}{index}"), 1));
     }
     fixture.advance(DEFAULT_FLUSH_INTERVAL);
     let initial_replace_count = fixture.replace_count;
     for ltime in 1..100 {
-        fixture.record_clocks([0, ltime, 0, 0]);
+        fixture.record_event_ltime(ltime);
         fixture.advance(DEFAULT_FLUSH_INTERVAL);
     }
     assert_eq!(fixture.replace_count, initial_replace_count);
 }
 
 #[test]
-fn failed_write_is_retried_as_a_rewrite() {
+fn failed_write_is_retried_as_rewrite() {
     let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
-    fixture.record_members(&member_event(Join, "a", 1));
+    fixture.record_member_event(&member_event(Join, "a", 1));
     fixture.now += DEFAULT_FLUSH_INTERVAL;
     fixture.snapshot.handle_timeout(fixture.now);
     // The append is torn, and the following rewrite fails too.
@@ -443,21 +470,21 @@ fn failed_write_is_retried_as_a_rewrite() {
         fixture.snapshot.handle_write_error(fixture.now);
     }
     assert_eq!(fixture.snapshot.poll_command(), None);
-    fixture.record_members(&member_event(Join, "b", 2));
+    fixture.record_member_event(&member_event(Join, "b", 2));
     fixture.advance(WRITE_RETRY_DELAY - Duration::from_millis(1));
-    assert_eq!(fixture.text(), "alive: a 127");
+    assert_eq!(fixture.file_text(), "alive: a 127");
     fixture.advance(Duration::from_millis(1));
     assert_eq!(
-        recovered(&fixture.file).alive,
+        recover_state(&fixture.file).alive,
         node_map(&[("a", 1), ("b", 2)])
     );
-    fixture.record_members(&member_event(Join, "c", 3));
+    fixture.record_member_event(&member_event(Join, "c", 3));
     fixture.advance(DEFAULT_FLUSH_INTERVAL);
     assert_eq!((fixture.replace_count, fixture.append_count), (1, 1));
 }
 
 #[test]
-fn changes_during_a_slow_write_are_written_together() {
+fn changes_during_slow_write_are_written_together() {
     let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     for port in 0..3 {
         fixture
@@ -470,7 +497,7 @@ fn changes_during_a_slow_write_are_written_together() {
     fixture.execute_commands();
     assert!(!fixture.snapshot.has_command());
     assert_eq!((fixture.append_count, fixture.replace_count), (1, 0));
-    assert_eq!(recovered(&fixture.file).alive.len(), 3);
+    assert_eq!(recover_state(&fixture.file).alive.len(), 3);
     // After a failed write, the rewrite also includes the events that arrived in the meantime.
     fixture.snapshot.handle_write_error(fixture.now);
     fixture
@@ -482,15 +509,15 @@ fn changes_during_a_slow_write_are_written_together() {
         (
             fixture.append_count,
             fixture.replace_count,
-            fixture.sync_count
+            fixture.fsync_count
         ),
         (1, 1, 1)
     );
-    assert_eq!(recovered(&fixture.file).failed, node_map(&[("n1", 1)]));
+    assert_eq!(recover_state(&fixture.file).failed, node_map(&[("n1", 1)]));
 }
 
 #[test]
-fn changes_during_a_hanging_write_are_bounded() {
+fn changes_during_hanging_write_are_bounded() {
     let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     for has_failed_before in [false, true] {
         for round in 0..20_000_u16 {
@@ -522,7 +549,7 @@ fn changes_during_a_hanging_write_are_bounded() {
     fixture.advance(WRITE_RETRY_DELAY);
     fixture.advance(DEFAULT_FLUSH_INTERVAL);
     assert_eq!((fixture.append_count, fixture.replace_count), (0, 1));
-    let state = recovered(&fixture.file);
+    let state = recover_state(&fixture.file);
     assert_eq!((state.alive.len(), state.failed.len()), (0, 100));
 }
 
@@ -543,15 +570,15 @@ fn flush_is_retried_after_write_error() {
     ));
     fixture.snapshot.handle_write_error(fixture.now);
     fixture.execute_commands();
-    assert_eq!(recovered(&fixture.file).alive, node_map(&[("a", 1)]));
+    assert_eq!(recover_state(&fixture.file).alive, node_map(&[("a", 1)]));
 }
 
 #[test]
 fn names_with_line_breaks_cannot_inject_lines() {
     let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
-    fixture.record_members(&member_event(Join, "x 127.0.0.1:1\nclock: 99\nalive: y", 1));
+    fixture.record_member_event(&member_event(Join, "x 127.0.0.1:1\nclock: 99\nalive: y", 1));
     fixture.advance(DEFAULT_FLUSH_INTERVAL);
-    assert_eq!(fixture.text(), "");
+    assert_eq!(fixture.file_text(), "");
 }
 
 proptest! {
@@ -563,22 +590,22 @@ proptest! {
         ),
     ) {
         let mut fixture = Fixture::new(&bytes, RejoinPolicy::DoNotRejoin);
-        fixture.record_members(&member_event(Join, "a", 1));
+        fixture.record_member_event(&member_event(Join, "a", 1));
         fixture.advance(DEFAULT_FLUSH_INTERVAL);
-        prop_assert!(recovered(&fixture.file).alive.get("a") == Some(&addr(1)));
+        prop_assert!(recover_state(&fixture.file).alive.get("a") == Some(&addr(1)));
     }
 
     /// After a restart at any time the recovered state matches the events.
     #[test]
-    fn recovered_members_match_the_event_history(
+    fn recovered_members_match_event_history(
         events in proptest::collection::vec((0usize..4, 0usize..4, 0u64..3), 0..60),
     ) {
         let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
         let mut expected = SlabMap::new();
-        for (kind, name, delay_steps) in events {
-            let name = ["a", "b", "c", "d"][name];
-            let kind = [Join, Failed, Leave, Reap][kind];
-            fixture.record_members(&member_event(kind, name, 1));
+        for (kind_index, name_index, delay_steps) in events {
+            let name = ["a", "b", "c", "d"][name_index];
+            let kind = [Join, Failed, Leave, Reap][kind_index];
+            fixture.record_member_event(&member_event(kind, name, 1));
             match kind {
                 Join => { expected.insert(name.into(), addr(1)); }
                 _ => { expected.remove(name); }
@@ -587,7 +614,7 @@ proptest! {
         }
         fixture.snapshot.flush(fixture.now);
         fixture.execute_commands();
-        prop_assert_eq!(recovered(&fixture.file).alive, expected);
+        prop_assert_eq!(recover_state(&fixture.file).alive, expected);
     }
 }
 
@@ -600,17 +627,17 @@ fn record_delivery(fixture: &mut Fixture, seq: u64) {
     };
     fixture.snapshot.record_cutoff(fixture.now, 5000);
     fixture.snapshot.record_cursor(fixture.now, 0xabc, cursor);
-    fixture.record_clocks([0, seq, 0, 0]);
+    fixture.record_event_ltime(seq);
     fixture.advance(DEFAULT_FLUSH_INTERVAL);
 }
 
 #[test]
-fn cursors_and_horizon_are_comments_that_survive_compaction() {
+fn cursors_and_cutoff_are_comments_that_survive_compaction() {
     let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     record_delivery(&mut fixture, 7);
     let lines = "#horizon: 5000\n#cursor: 0000000000000abc 7 1800000000 web 1\n#cursor-clock: 7\nevent-clock: 7\n";
     assert_eq!(String::from_utf8_lossy(&fixture.file), lines);
-    assert_eq!(recovered(&fixture.file), *fixture.snapshot.state());
+    assert_eq!(recover_state(&fixture.file), *fixture.snapshot.state());
     assert_eq!(String::from_utf8_lossy(&fixture.snapshot.compact()), lines);
 }
 
@@ -625,32 +652,33 @@ fn cursors_are_void_after_serf_has_delivered_more_events() {
     // A later write must not make the old cursor look current.
     fixture.snapshot.record_cutoff(fixture.now, 6000);
     fixture.advance(DEFAULT_FLUSH_INTERVAL);
-    let state = recovered(&fixture.file);
+    let state = recover_state(&fixture.file);
     assert_eq!((state.cursors.len(), state.cutoff), (0, Some(6000)));
 }
 
 #[test]
-fn leave_voids_the_cursors_unless_the_node_will_rejoin() {
-    for (after_leave, seq) in [
+fn leave_voids_cursors_unless_node_will_rejoin() {
+    for (rejoin_policy, expected_seq) in [
         (RejoinPolicy::DoNotRejoin, None),
         (RejoinPolicy::Rejoin, Some(8)),
     ] {
-        let mut fixture = Fixture::new(b"", after_leave);
+        let mut fixture = Fixture::new(b"", rejoin_policy);
         record_delivery(&mut fixture, 7);
         fixture.snapshot.record_leave(fixture.now);
         record_delivery(&mut fixture, 8);
-        let snapshot = parse_snapshot(&fixture.file, after_leave);
+        let snapshot = parse_snapshot(&fixture.file, rejoin_policy);
         assert_eq!(
             snapshot
                 .state()
                 .cursors
                 .get(&0xabc)
                 .map(|cursor| cursor.seq),
-            seq
+            expected_seq
         );
     }
 }
 
+/// Two extreme events: one with a line break in its name and a large binary payload, and one that is empty.
 fn unhandled_events() -> Vec<UnhandledEvent> {
     let event = |ltime, name: &str, payload, started_handlers| UnhandledEvent {
         event: UserEvent {
@@ -670,7 +698,7 @@ fn unhandled_events() -> Vec<UnhandledEvent> {
 /// The file of a node that has stopped with unhandled events.
 fn file_with_unhandled_events(has_left: bool) -> Vec<u8> {
     let mut fixture = Fixture::new(b"", RejoinPolicy::Rejoin);
-    fixture.record_clocks([0, 2, 0, 0]);
+    fixture.record_event_ltime(2);
     if has_left {
         fixture.snapshot.record_leave(fixture.now);
     }
@@ -692,12 +720,12 @@ fn unhandled_events_are_returned_to_one_run_only() {
             unhandled_events()
         );
         fixture.advance(Duration::ZERO);
-        assert!(!fixture.text().contains("#unhandled"));
+        assert!(!fixture.file_text().contains("#unhandled"));
     }
 }
 
 #[test]
-fn unhandled_events_are_void_after_a_leave_or_a_run_of_serf() {
+fn unhandled_events_are_void_after_leave_or_serf_agent_run() {
     let file_after_serf_run = [
         file_with_unhandled_events(false),
         b"event-clock: 3\n".into(),
@@ -706,6 +734,6 @@ fn unhandled_events_are_void_after_a_leave_or_a_run_of_serf() {
     for file in [file_with_unhandled_events(true), file_after_serf_run] {
         let fixture = Fixture::new(&file, RejoinPolicy::DoNotRejoin);
         assert_eq!(fixture.snapshot.state().unhandled_events, []);
-        assert!(!fixture.text().contains("#unhandled"));
+        assert!(!fixture.file_text().contains("#unhandled"));
     }
 }

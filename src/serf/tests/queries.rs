@@ -159,7 +159,10 @@ fn min_ltime_for_restarted_node_excludes_earlier_query_with_same_ltime() {
             ltime: 10,
             ..query_message("load", b"", 0)
         };
-        assert!(history.record_query(arrived_at, &query));
+        assert_eq!(
+            history.record_query(arrived_at, &query),
+            lamport::Novelty::New
+        );
     }
     // The peer restarted between the two queries, so its previous run may have executed the first. Its minimum
     // Lamport time must therefore exclude time 10.
