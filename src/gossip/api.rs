@@ -1,9 +1,9 @@
 //! The commands and accessors that [`Gossip`] offers to its delegate, the layer that implements Serf on top of the
 //! gossip protocol.
 //!
-//! Two terms recur below. A member is *verified* once it has acked a ping from this node, which shows that it is not
+//! Three terms recur below. A member is *verified* once it has acked a ping from this node, which shows that it is not
 //! spoofed. A *challenge* is a ping whose sequence number is a random nonce, so that only its real receiver can ack
-//! it.
+//! it. A *direct send* transmits a broadcast from this node to every member, rather than leaving it to gossip.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,9 +20,11 @@ use super::diagnostics::journal::{Journal, Observation};
 use super::diagnostics::rejections::RejectionTable;
 use super::dissemination::{BroadcastKind, BroadcastOptions};
 use super::event::GossipEvent;
-use super::failure_detector::paths::UdpPathState;
+use super::failure_detector::paths::{UdpConnectivity, UdpPathState};
+use super::failure_detector::probe::IsolationStatus;
 use super::join::JoinInitiator;
 use super::join::nonce_challenge;
+use super::join::reconnect::DepartureKind;
 use super::membership::table::{LOCAL_ID, NodeEntry};
 use super::timing::Timing;
 use crate::model::{DurationHistogram, GossipStats, NodeInfo, NodeName};
@@ -45,13 +47,13 @@ pub struct GossipGauges {
     pub joins: usize,
     /// Running attempts across all joins.
     pub join_attempts: usize,
-    /// Broadcasts in all queues.
+    /// Broadcasts that wait for a direct send or for gossip.
     pub broadcasts: usize,
     /// Bytes held for streams and push/pulls.
     pub buffered_bytes: usize,
 }
 
-/// Commands.
+/// Commands from the delegate.
 impl Gossip {
     /// Broadcasts a user message of at most 65,507 bytes. Receivers reject a longer one.
     pub fn broadcast(
@@ -108,12 +110,12 @@ impl Gossip {
         self.execute_actions();
     }
 
-    /// Joins a cluster through the nodes at these addresses, and returns the join's ID. A [`GossipEvent::JoinCompleted`]
-    /// with this ID follows, unless [`Self::cancel_join`] is called first.
-    pub fn join(&mut self, now: Instant, initiator: JoinInitiator, addresses: &[String]) -> u64 {
+    /// Joins a cluster through the nodes at these addresses or hostnames, and returns the join's ID. A
+    /// [`GossipEvent::JoinCompleted`] with this ID follows, unless [`Self::cancel_join`] is called first.
+    pub fn join(&mut self, now: Instant, initiator: JoinInitiator, targets: &[String]) -> u64 {
         self.cx.now = now;
         let (cx, members) = (&mut self.cx, &self.members);
-        let join_id = self.joins.start(cx, members, initiator, None, addresses);
+        let join_id = self.joins.start(cx, members, initiator, None, targets);
         self.execute_actions();
         join_id
     }
@@ -125,23 +127,21 @@ impl Gossip {
         self.execute_actions();
     }
 
-    /// Starts periodic attempts to reconnect to a departed member, until the member returns or [reconnecting is
+    /// Starts periodic attempts to reconnect to a departed member, until the member rejoins or [reconnecting is
     /// stopped](Self::stop_reconnecting).
     ///
-    /// A member that left gracefully (`has_left`) is contacted only if it is a seed. If `is_verified` is `None`, the
-    /// membership table decides whether the member counts as verified.
+    /// A member that left gracefully is contacted only if it is a seed.
     pub fn start_reconnecting(
         &mut self,
         now: Instant,
         name: NodeName,
         addr: SocketAddr,
-        has_left: bool,
-        is_verified: Option<bool>,
+        departure: DepartureKind,
     ) {
         self.cx.now = now;
         let (cx, members) = (&mut self.cx, &self.members);
         self.reconnector
-            .handle_departed(cx, members, (name, addr), has_left, is_verified);
+            .handle_departed(cx, members, (name, addr), departure);
     }
 
     /// Stops reconnecting to a departed member.
@@ -149,7 +149,7 @@ impl Gossip {
         self.reconnector.remove(name);
     }
 
-    /// Records that a member has joined or returned at `addr`, which stops any attempts to reconnect to it.
+    /// Records that a member has joined or rejoined at `addr`, which stops any attempts to reconnect to it.
     pub fn record_member_alive(&mut self, now: Instant, name: &NodeName, addr: SocketAddr) {
         self.cx.now = now;
         if *name != self.members.name {
@@ -164,19 +164,19 @@ impl Gossip {
     }
 
     /// Marks a member as unverified and challenges it, even if other nodes report it as alive. The first ping is sent
-    /// at `start`. [`GossipEvent::Verified`] follows if the member acks.
-    pub fn verify_member(&mut self, start: Instant, name: &str) {
+    /// at `start_at`. [`GossipEvent::Verified`] follows if the member acks.
+    pub fn verify_member(&mut self, start_at: Instant, name: &str) {
         if let Some(id) = self.members.mark_unverified(name) {
             self.validator
-                .verify_member(&mut self.cx, &self.members, start, id);
+                .verify_member(&mut self.cx, &self.members, start_at, id);
         }
     }
 
-    /// Checks, beginning at `start`, whether the node at `conflicting_addr` really has this node's name. If so,
+    /// Checks, beginning at `start_at`, whether the node at `conflicting_addr` really has this node's name. If so,
     /// [`GossipEvent::NameConflictLost`] follows, and otherwise [`GossipEvent::NameUncontested`].
-    pub fn check_name_conflict(&mut self, start: Instant, conflicting_addr: SocketAddr) {
+    pub fn check_name_conflict(&mut self, start_at: Instant, conflicting_addr: SocketAddr) {
         self.validator
-            .check_name_conflict(&mut self.cx, &self.members, start, conflicting_addr);
+            .check_name_conflict(&mut self.cx, &self.members, start_at, conflicting_addr);
     }
 
     /// Marks a node as verified, because it has acked a ping.
@@ -202,8 +202,9 @@ impl Gossip {
         self.cx.envelope.set_keyring(keyring);
     }
 
-    /// Sends a nonce challenge to the node with this name and address, because the delegate suspects that a message
-    /// was replayed. A [`GossipEvent::NonceChallengeCompleted`] with `challenge_id` follows.
+    /// Sends a nonce challenge (a TCP ping that a replayed ack cannot satisfy) to the node with this name and address,
+    /// because the delegate suspects that a message was replayed. A [`GossipEvent::NonceChallengeCompleted`] with
+    /// `challenge_id` follows.
     pub fn send_nonce_challenge(
         &mut self,
         now: Instant,
@@ -247,14 +248,14 @@ impl Gossip {
     /// Sets the encoded extension records (serfling-only fields) that the delegate adds to acks for serfling members.
     /// The prober receives them in [`GossipEvent::ProbeAcked`]. They share a packet with the ack, so they should stay
     /// below 512 bytes.
-    pub fn set_ack_extensions(&mut self, records: &[u8]) {
-        records.clone_into(&mut self.responder.ack_extensions);
+    pub fn set_ack_extensions(&mut self, extensions: &[u8]) {
+        extensions.clone_into(&mut self.responder.ack_extensions);
     }
 
-    /// Sets the delegate's part of the digest. Nodes whose values keep differing start a push/pull, so the value must
-    /// be equal on two nodes that have merged each other's state.
-    pub const fn set_delegate_hash(&mut self, digest: u32) {
-        self.responder.delegate_hash = digest;
+    /// Sets the delegate's part of the state digest, the summary that acks carry. Nodes whose hashes keep differing
+    /// start a push/pull, so the hash must be equal on two nodes that have merged each other's state.
+    pub const fn set_delegate_hash(&mut self, hash: u32) {
+        self.responder.delegate_hash = hash;
     }
 
     /// Picks up to `count` random live members that are known to run serfling. Verified members are preferred.
@@ -262,9 +263,8 @@ impl Gossip {
         let nodes = &self.members.nodes;
         let is_eligible =
             |id, node: &NodeEntry| id != LOCAL_ID && !node.is_departed() && node.is_serfling();
-        let picked =
-            nodes.pick_verified_first(&mut self.cx.rng, count.min(nodes.len()), is_eligible);
-        let picked = picked.into_iter().filter_map(|id| nodes.get(id));
+        let ids = nodes.pick_verified_first(&mut self.cx.rng, count.min(nodes.len()), is_eligible);
+        let picked = ids.into_iter().filter_map(|id| nodes.get(id));
         picked.map(|node| Arc::clone(&node.info)).collect()
     }
 
@@ -275,7 +275,7 @@ impl Gossip {
     }
 }
 
-/// Accessors.
+/// Read-only views of membership, health and resource usage.
 impl Gossip {
     /// The address that this node advertises.
     pub fn advertise_addr(&self) -> SocketAddr {
@@ -349,11 +349,10 @@ impl Gossip {
         &self.cx.journal
     }
 
-    /// If none of this node's probes are acked, returns when that isolation began and whether pings from other nodes
-    /// have arrived since then.
-    pub(crate) fn isolation_status(&self, now: Instant) -> Option<(Instant, bool)> {
+    /// The current period in which no node responds to this node's probes, if any.
+    pub(crate) fn isolation_status(&self, now: Instant) -> Option<IsolationStatus> {
         let grace_period = self.cx.timing.probe_timeout;
-        self.prober.isolation(now, grace_period)
+        self.prober.isolation_status(now, grace_period)
     }
 
     /// Whether this address is reachable only through indirect probes.
@@ -361,10 +360,9 @@ impl Gossip {
         self.paths.is_indirect_only(addr)
     }
 
-    /// For an address to which direct UDP fails, returns whether packets arrive in the opposite direction. Returns
-    /// `None` if direct UDP works.
-    pub(crate) fn receives_packets_from(&self, addr: SocketAddr) -> Option<bool> {
-        self.paths.receives_packets_from(addr)
+    /// The directions in which direct UDP works between this node and an address.
+    pub(crate) fn udp_connectivity(&self, addr: SocketAddr) -> UdpConnectivity {
+        self.paths.udp_connectivity(addr)
     }
 
     /// The encryption keys; `None` if the cluster is not encrypted.
@@ -372,7 +370,7 @@ impl Gossip {
         self.cx.envelope.keyring()
     }
 
-    /// Lifeguard's health score: 0 if this node is healthy, at most 7.
+    /// Lifeguard's health score: 0 if this node is healthy, and always below [`Timing::awareness_max`].
     pub const fn health_score(&self) -> u32 {
         self.cx.local_health.score
     }
@@ -402,12 +400,12 @@ impl Gossip {
         self.members.nodes.may_have_serf_agents()
     }
 
-    /// Number of broadcasts in a queue.
+    /// Number of broadcasts of this kind that wait for a direct send or for gossip.
     pub fn queued_broadcast_count(&self, kind: BroadcastKind) -> usize {
         self.dissemination.queue_len(kind)
     }
 
-    /// The memory budget of this node.
+    /// The budget from which the limits of streams, queues and tables are derived.
     pub const fn memory_budget(&self) -> crate::model::MemoryBudget {
         self.cx.memory_budget
     }

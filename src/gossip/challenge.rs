@@ -8,11 +8,11 @@
 //! The table applies the same rules to every [`ChallengePurpose`]:
 //!
 //! - **Nonces** come from the operating system, through
-//!   [`Context::register_challenge`](super::context::Context::register_challenge).
+//!   [`GossipContext::register_challenge`](super::context::GossipContext::register_challenge).
 //! - **Retries.** If a missing ack leads to a decision, the ping is [retried](PingSchedule::Retried). Otherwise the
 //!   ping is sent [once](PingSchedule::Once), and the component that sent it tries again on its own schedule.
-//! - **Capacity.** Each goal has [`CHALLENGES_PER_PURPOSE_MAX`] slots, so a flood of one kind of message cannot starve
-//!   the other goals.
+//! - **Capacity.** Each purpose has [`CHALLENGES_PER_PURPOSE_MAX`] slots, so a flood of one kind of message cannot
+//!   starve the other purposes.
 //! - **Stalls.** An ack that waited in the socket while this node was suspended does not prove who owns the address
 //!   now. After a stall, [all nonces are invalidated](ChallengeTable::drain_retried), and retried challenges start
 //!   over.
@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use crate::model::NodeName;
 use crate::util::slab_map::SlabMap;
 
-/// Maximum number of outstanding challenges with the same goal.
+/// Maximum number of outstanding challenges with the same purpose.
 pub(crate) const CHALLENGES_PER_PURPOSE_MAX: usize = 256;
 /// Maximum number of pings in a retried challenge. At 20% packet loss, one in 200 live nodes acks none of them.
 pub(crate) const PING_ATTEMPTS_MAX: u32 = 5;
@@ -36,7 +36,8 @@ const INDIRECT_PING_ATTEMPT: u32 = 3;
 /// Number of pings that a retried challenge sends per `probe_timeout`.
 const PINGS_PER_PROBE_TIMEOUT: u32 = 3;
 
-/// The question that a challenge answers. The goal determines which component handles the result.
+/// Why a challenge was sent, that is, what its ack would establish. The purpose determines which component handles
+/// the result.
 #[derive(Debug)]
 pub(crate) enum ChallengePurpose {
     /// Whether a member is alive, for the [failure detector](super::failure_detector::probe).
@@ -101,7 +102,7 @@ pub(crate) enum PingSchedule {
     Retried { start: Instant },
 }
 
-/// What the owner of the table has to do at a deadline.
+/// What the caller of [`ChallengeTable::poll_event`] has to do at a deadline.
 #[derive(Debug)]
 pub(crate) enum ChallengeEvent {
     /// Send a ping with this nonce, and through other members too if `indirect` is set.
@@ -127,6 +128,9 @@ struct ChallengeEntry {
 }
 
 /// The outstanding challenges, by nonce.
+///
+/// The table only schedules: it sends nothing itself. The caller [removes](Self::remove) a challenge when its ack
+/// arrives, and [polls](Self::poll_event) for the pings and expiries that are due.
 #[derive(Debug, Default)]
 pub(crate) struct ChallengeTable {
     entries: SlabMap<u64, ChallengeEntry>,
@@ -139,14 +143,14 @@ pub(crate) struct ChallengeTable {
 
 impl ChallengeTable {
     /// Adds a challenge under `nonce_hint` or, if that nonce is in use, under the next free value. Returns the nonce,
-    /// or `None` if the goal has no free slot.
+    /// or `None` if the purpose has no free slot.
     pub(crate) fn insert(
         &mut self,
         nonce_hint: u32,
         challenge: Challenge,
         schedule: PingSchedule,
     ) -> Option<u32> {
-        let count = self.count_mut(&challenge.purpose);
+        let count = self.purpose_count_mut(&challenge.purpose);
         if *count >= CHALLENGES_PER_PURPOSE_MAX {
             return None;
         }
@@ -183,11 +187,11 @@ impl ChallengeTable {
         if let Ok(index) = self.deadlines.binary_search(&(entry.deadline, nonce)) {
             self.deadlines.remove(index);
         }
-        *self.count_mut(&entry.challenge.purpose) -= 1;
+        *self.purpose_count_mut(&entry.challenge.purpose) -= 1;
         Some(entry.challenge)
     }
 
-    /// Finds a challenge to the node `name` whose goal is the same variant as `purpose`.
+    /// Finds a challenge to the node `name` whose purpose is the same variant as `purpose`.
     pub(crate) fn find_mut(
         &mut self,
         purpose: &ChallengePurpose,
@@ -202,17 +206,17 @@ impl ChallengeTable {
         })
     }
 
-    /// Cancels the challenges that match `predicate`. The predicate receives the goal and, if the first ping has not
+    /// Cancels the challenges that match `predicate`. The predicate receives the purpose and, if the first ping has not
     /// been sent yet, the scheduled start time.
     pub(crate) fn cancel(
         &mut self,
         predicate: impl Fn(&ChallengePurpose, Option<Instant>) -> bool,
     ) {
-        let pending_start =
+        let unsent_start_at =
             |entry: &ChallengeEntry| (entry.attempt_count == Some(0)).then_some(entry.deadline);
         let entries = self.entries.values();
         let matching =
-            entries.filter(|entry| predicate(&entry.challenge.purpose, pending_start(entry)));
+            entries.filter(|entry| predicate(&entry.challenge.purpose, unsent_start_at(entry)));
         for nonce in matching.map(|entry| entry.nonce).collect::<Vec<_>>() {
             self.remove(nonce);
         }
@@ -236,11 +240,12 @@ impl ChallengeTable {
         self.entries.values().filter(is_relay).count()
     }
 
-    /// Number of outstanding challenges whose goal is the same variant as `purpose`.
+    /// Number of outstanding challenges whose purpose is the same variant as `purpose`.
     pub(crate) fn count_with_purpose(&self, purpose: &ChallengePurpose) -> usize {
         let mut purpose_counts = self.purpose_counts.iter();
-        let entry = purpose_counts.find(|(kind, _)| *kind == discriminant(purpose));
-        entry.map_or(0, |(_, count)| *count)
+        purpose_counts
+            .find(|(variant, _)| *variant == discriminant(purpose))
+            .map_or(0, |(_, count)| *count)
     }
 
     fn insert_deadline(&mut self, deadline: Instant, nonce: u32) {
@@ -248,14 +253,15 @@ impl ChallengeTable {
         self.deadlines.insert(index, (deadline, nonce));
     }
 
-    fn count_mut(&mut self, purpose: &ChallengePurpose) -> &mut usize {
-        let kind = discriminant(purpose);
+    /// The counter for the variant of `purpose`, which is created on first use.
+    fn purpose_count_mut(&mut self, purpose: &ChallengePurpose) -> &mut usize {
+        let variant = discriminant(purpose);
         let position = self
             .purpose_counts
             .iter()
-            .position(|(counted_kind, _)| *counted_kind == kind);
+            .position(|(counted_variant, _)| *counted_variant == variant);
         let index = position.unwrap_or_else(|| {
-            self.purpose_counts.push((kind, 0));
+            self.purpose_counts.push((variant, 0));
             self.purpose_counts.len() - 1
         });
         &mut self.purpose_counts[index].1
@@ -281,6 +287,7 @@ impl ChallengeTable {
             .get(&nonce.into())?
             .attempt_count
             .map(|sent_count| sent_count + 1);
+        // A challenge expires if it is not retried, or has used up its attempts.
         let Some(attempt) = attempt.filter(|attempt| *attempt <= PING_ATTEMPTS_MAX) else {
             return self.remove(nonce).map(ChallengeEvent::Expired);
         };
@@ -309,8 +316,9 @@ mod tests {
     use super::*;
 
     const PROBE_TIMEOUT: Duration = Duration::from_millis(600);
+    const NONCE_HINT: u32 = 7;
 
-    fn challenge(purpose: ChallengePurpose) -> Challenge {
+    fn new_challenge(purpose: ChallengePurpose) -> Challenge {
         let (name, addr) = ("n2".into(), ([10, 0, 0, 2], 7946).into());
         Challenge {
             purpose,
@@ -337,8 +345,8 @@ mod tests {
     fn retried_challenge_pings_five_times_then_expires() {
         let (now, mut table) = (Instant::now(), ChallengeTable::default());
         table.insert(
-            7,
-            challenge(ChallengePurpose::VerifyMember),
+            NONCE_HINT,
+            new_challenge(ChallengePurpose::VerifyMember),
             PingSchedule::Retried { start: now },
         );
         let expected = [
@@ -354,17 +362,19 @@ mod tests {
     }
 
     #[test]
-    fn goal_at_capacity_does_not_block_other_goals() {
+    fn purpose_at_capacity_does_not_block_other_purposes() {
         let (now, mut table) = (Instant::now(), ChallengeTable::default());
         let once = PingSchedule::Once { expiry: now };
-        let nonces =
-            (0..1000).filter_map(|_| table.insert(7, challenge(ChallengePurpose::Reconnect), once));
+        // Every insertion passes the same hint, so the table has to resolve the collisions.
+        let nonces = (0..1000).filter_map(|_| {
+            table.insert(NONCE_HINT, new_challenge(ChallengePurpose::Reconnect), once)
+        });
         assert_eq!(
             nonces.collect::<BTreeSet<_>>().len(),
             CHALLENGES_PER_PURPOSE_MAX
         );
         let nonce = table
-            .insert(7, challenge(ChallengePurpose::Probe), once)
+            .insert(NONCE_HINT, new_challenge(ChallengePurpose::Probe), once)
             .unwrap();
         assert!(matches!(
             table.remove(nonce).unwrap().purpose,
@@ -376,21 +386,22 @@ mod tests {
     #[test]
     fn stall_invalidates_all_nonces_and_returns_retried_challenges() {
         let (now, mut table) = (Instant::now(), ChallengeTable::default());
+        let (probe_nonce, conflict_nonce) = (1, 2);
         table.insert(
-            1,
-            challenge(ChallengePurpose::Probe),
+            probe_nonce,
+            new_challenge(ChallengePurpose::Probe),
             PingSchedule::Once { expiry: now },
         );
         table.insert(
-            2,
-            challenge(ChallengePurpose::NameConflict),
+            conflict_nonce,
+            new_challenge(ChallengePurpose::NameConflict),
             PingSchedule::Retried { start: now },
         );
-        let goals: Vec<_> = table
+        let purposes: Vec<_> = table
             .drain_retried()
             .map(|(challenge, _)| challenge.purpose)
             .collect();
-        assert!(matches!(goals[..], [ChallengePurpose::NameConflict]));
-        assert!(table.get(1).is_none() && table.poll_timeout().is_none());
+        assert!(matches!(purposes[..], [ChallengePurpose::NameConflict]));
+        assert!(table.get(probe_nonce).is_none() && table.poll_timeout().is_none());
     }
 }

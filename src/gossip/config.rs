@@ -1,4 +1,4 @@
-//! Configuration of a gossip node.
+//! Configuration of a gossip node, and the admission control that decides which nodes may become members.
 
 use std::error::Error;
 use std::fmt;
@@ -16,6 +16,9 @@ use crate::model::{
 };
 
 /// Limits on unverified nodes, which have never acked a ping from this node.
+///
+/// Such nodes may be spoofed. When a limit is exceeded, random unverified nodes are evicted, so a flood of forged
+/// alive messages cannot exhaust memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UnverifiedLimits {
@@ -39,19 +42,19 @@ impl Default for UnverifiedLimits {
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct GossipConfig {
-    /// The gossip port assumed when a message omits the port; 0 means this node's own port.
+    /// The gossip port assumed when a message omits the port; 0 means the local node's port.
     pub default_port: u16,
     /// Label, encryption and compression of packets and streams.
     pub envelope: EnvelopeConfig,
     /// Intervals, timeouts and multipliers.
     pub timing: Timing,
-    /// Addresses and host names through which this node finds its cluster. Each is retried with exponential backoff
+    /// Addresses and hostnames through which this node finds its cluster. Each is retried with exponential backoff
     /// until it leads to a member, and again while this node is alone.
     pub seeds: Vec<String>,
     /// Limits on nodes that have never acked a ping from this node.
     pub unverified_limits: UnverifiedLimits,
     /// The memory budget from which the limits of streams, queues and tables are derived. The budget does not change
-    /// limits that have their own field, such as `unverified`. Set those from the corresponding methods of
+    /// limits that have their own field, such as `unverified_limits`. Set those from the corresponding methods of
     /// [`MemoryBudget`].
     pub memory_budget: MemoryBudget,
     /// Allowlist of networks (memberlist's `CIDRsAllowed`); empty allows all. Nodes outside these networks cannot
@@ -65,13 +68,14 @@ pub struct GossipConfig {
 }
 
 impl GossipConfig {
-    /// Validates the local node and the individual fields.
-    pub(crate) fn validate(&self, node: &NodeInfo) -> Result<(), InvalidField> {
-        check_node_name("node.name", &node.name, NODE_NAME_BYTES_MAX)?;
-        check_advertise_addr("node.addr", node.socket_addr())?;
-        check_in_range("node.meta", node.meta().len(), 0..=META_BYTES_MAX)?;
-        check_ip_allowed(&self.allowed_cidrs, node.addr).map_err(|_| {
-            let reason = InvalidValue::LocalAddressNotAllowed(node.addr.to_canonical());
+    /// Checks that the description of the local node is valid and in an allowed network, and that each field is in
+    /// range.
+    pub(crate) fn validate(&self, local_node: &NodeInfo) -> Result<(), InvalidField> {
+        check_node_name("node.name", &local_node.name, NODE_NAME_BYTES_MAX)?;
+        check_advertise_addr("node.addr", local_node.socket_addr())?;
+        check_in_range("node.meta", local_node.meta().len(), 0..=META_BYTES_MAX)?;
+        check_ip_allowed(&self.allowed_cidrs, local_node.addr).map_err(|_| {
+            let reason = InvalidValue::LocalAddressNotAllowed(local_node.addr.to_canonical());
             InvalidField::new("allowed_cidrs", reason)
         })?;
         self.timing.validate()?;

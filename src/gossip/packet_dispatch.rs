@@ -1,4 +1,5 @@
-//! Routes the messages of incoming UDP packets, and the results of [challenges](super::challenge), to the components.
+//! Routes the messages of incoming UDP packets, and the results of [challenges](super::challenge) (pings that await
+//! their ack), to the components.
 //!
 //! An address can pass from one cluster to another while the previous cluster still gossips to it. Without an
 //! encryption key or a label, such packets look valid, so three rules keep the clusters apart:
@@ -9,6 +10,7 @@
 //! - An indirect ping is served only if its source or its target is known.
 
 use std::net::SocketAddr;
+use std::ops::ControlFlow;
 
 use log::{error, warn};
 use zeroize::Zeroizing;
@@ -34,9 +36,16 @@ struct PacketSender {
     addr: SocketAddr,
     /// Whether the packet contains a ping that names this node.
     has_pinged_by_name: bool,
-    /// The name, address and implementation of the ping's source, if that node is not a member yet. A later message
+    /// The ping's source, if that node is not a member yet. A later message
     /// in the packet may add the node, as in a join announcement; its implementation is then recorded.
-    unknown_source: Option<(NodeName, SocketAddr, Implementation)>,
+    unknown_source: Option<PingSource>,
+}
+
+/// The node that sent a ping, as described by the ping itself.
+struct PingSource {
+    name: NodeName,
+    addr: SocketAddr,
+    implementation: Implementation,
 }
 
 impl PacketSender {
@@ -80,14 +89,19 @@ impl Gossip {
         }
         scratch.wipe();
         self.scratch = scratch;
-        if let Some((name, addr, implementation)) = sender.unknown_source
+        if let Some(PingSource {
+            name,
+            addr,
+            implementation,
+        }) = sender.unknown_source
             && let Some(id) = self.members.find_by_name_and_addr(&name, addr)
         {
             self.members.nodes.set_implementation(id, implementation);
         }
     }
 
-    /// Handles messages, including nested ones.
+    /// Handles the messages of a packet, and recurses into compound and compressed messages as far as
+    /// `nesting_budget` allows.
     fn handle_messages(
         &mut self,
         sender: &mut PacketSender,
@@ -99,9 +113,9 @@ impl Gossip {
             let mut decompressed = Zeroizing::new(Vec::new());
             match nesting_budget.enter(message, &mut decompressed) {
                 Ok(None) => {
-                    let is_for_local_node = self.handle_message(sender, message);
+                    let flow = self.handle_message(sender, message);
                     self.execute_actions();
-                    if !is_for_local_node {
+                    if flow.is_break() {
                         return;
                     }
                 }
@@ -124,18 +138,17 @@ impl Gossip {
 
     /// Counts and logs an invalid packet or message.
     fn reject_packet(&mut self, from: SocketAddr, error: &PacketError) {
-        let counters = &mut self.cx.stats;
+        let stats = &mut self.cx.stats;
         let (counter, reason) = match error {
-            PacketError::Label(_) => (&mut counters.label_errors, RejectionReason::LabelMismatch),
-            PacketError::Decrypt(_) => (
-                &mut counters.decrypt_errors,
-                RejectionReason::DecryptionFailed,
-            ),
+            PacketError::Label(_) => (&mut stats.label_errors, RejectionReason::LabelMismatch),
+            PacketError::Decrypt(_) => {
+                (&mut stats.decrypt_errors, RejectionReason::DecryptionFailed)
+            }
             PacketError::ChecksumMismatch { .. } => (
-                &mut counters.checksum_errors,
+                &mut stats.checksum_errors,
                 RejectionReason::ChecksumMismatch,
             ),
-            _ => (&mut counters.malformed, RejectionReason::Malformed),
+            _ => (&mut stats.malformed, RejectionReason::Malformed),
         };
         *counter += 1;
         self.cx
@@ -144,8 +157,8 @@ impl Gossip {
         error!("memberlist: {error} from={from}");
     }
 
-    /// Handles one message. Returns whether the rest of the packet is meant for this node.
-    fn handle_message(&mut self, sender: &mut PacketSender, message: &[u8]) -> bool {
+    /// Handles one message. Breaks if the packet is meant for another node, so that its remaining messages are dropped.
+    fn handle_message(&mut self, sender: &mut PacketSender, message: &[u8]) -> ControlFlow<()> {
         let (cx, members, from) = (&mut self.cx, &self.members, sender.addr);
         match GossipMessage::decode(message) {
             Ok(GossipMessage::Ping(ping))
@@ -154,7 +167,7 @@ impl Gossip {
                 let target_name = &ping.node;
                 warn!("memberlist: Got ping for unexpected node '{target_name}' from={from}");
                 cx.record_in_journal(members, target_name, Observation::MisdirectedPing);
-                return false;
+                return ControlFlow::Break(());
             }
             Ok(GossipMessage::Ping(ping)) => self.handle_ping(sender, &ping),
             Ok(GossipMessage::IndirectPing(request)) => {
@@ -172,7 +185,7 @@ impl Gossip {
             Ok(GossipMessage::User(body)) => cx.emit_message(from, body),
             Err(error) => self.reject_packet(from, &error.into()),
         }
-        true
+        ControlFlow::Continue(())
     }
 
     /// Records what a ping reveals about its sender, and acks the ping.
@@ -201,7 +214,11 @@ impl Gossip {
             // a member that has just left may ping one last time and must not be rejoined.
             self.reconnector
                 .handle_ping_from_non_member(cx, members, name, addr);
-            sender.unknown_source = Some((name.into(), addr, implementation));
+            sender.unknown_source = Some(PingSource {
+                name: name.into(),
+                addr,
+                implementation,
+            });
         }
         // Record pings from members that are not considered alive, to diagnose one-way connectivity. Match by name if
         // the address differs, because the member may have come back at an address where it cannot receive.
@@ -225,11 +242,11 @@ impl Gossip {
         };
         self.prober.record_response(cx);
         let Challenge {
-            purpose: goal,
+            purpose,
             name,
             addr,
         } = &challenge;
-        match goal {
+        match purpose {
             ChallengePurpose::Probe => self.prober.handle_ack(cx, members, from, ack),
             ChallengePurpose::Relay(requester) => {
                 self.responder.relay_ack(cx, members, requester);
@@ -246,6 +263,7 @@ impl Gossip {
                 }
             }
             ChallengePurpose::Reconnect => Reconnector::handle_ack(cx, name, *addr),
+            // All other purposes validate a membership update.
             _ => UpdateValidator::handle_ack(cx, challenge),
         }
     }

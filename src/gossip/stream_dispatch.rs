@@ -1,8 +1,9 @@
 //! Dispatches the messages and failures of TCP streams to the components of [`Gossip`].
 //!
-//! A stream carries a push/pull, a TCP ping, a nonce challenge, a user message or a delegate's request. The result
-//! of an outbound stream is routed by the stream's purpose, and a message on an inbound stream by its type. This
-//! module also sends the local state once the delegate has supplied its part.
+//! A stream carries a push/pull, a TCP ping, a nonce challenge, a user message or a request from the *delegate*, the
+//! Serf layer above. A *nonce challenge* is a TCP ping that rules out a replay attack. The result of an outbound
+//! stream is routed by the stream's purpose, and a message on an inbound stream by its type. This module also sends
+//! the local state once the delegate has supplied its part.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -18,6 +19,7 @@ use super::codec::message::{Ack, GossipMessage};
 use super::codec::stream::{RemoteState, StreamMessage};
 use super::diagnostics::journal::{Observation, TcpOutcome};
 use super::diagnostics::rejections::RejectionReason;
+use super::join::seed::SeedJoinOutcome;
 use super::{DelegateRequestEvent, Gossip, GossipEvent, PushPullPeer};
 use crate::model::StreamId;
 use crate::model::agent_error::KEY_MISMATCH_SUFFIX;
@@ -33,11 +35,11 @@ impl Gossip {
         } = received;
         let (cx, members) = (&mut self.cx, &self.members);
         match (purpose, message) {
-            (Some(StreamPurpose::PushPull(kind)), StreamMessage::PushPull(state)) => {
+            (Some(StreamPurpose::PushPull(kind)), StreamMessage::PushPull(remote_state)) => {
                 if let PushPullKind::AntiEntropy(name) = &kind {
-                    self.paths.record_push_pull(name, from, true);
+                    self.paths.mark_tcp_working(name, from);
                 }
-                self.enqueue_merge(state, kind, Some(from));
+                self.enqueue_merge(remote_state, kind, Some(from));
             }
             (
                 Some(StreamPurpose::NonceChallenge { subject, .. }),
@@ -45,23 +47,28 @@ impl Gossip {
             ) => {
                 self.handle_nonce_challenge_response(from, subject, payload);
             }
-            (Some(StreamPurpose::DelegateRequest), StreamMessage::DelegateRequest(reply)) => {
+            (Some(StreamPurpose::DelegateRequest), StreamMessage::DelegateRequest(response)) => {
                 cx.emit(GossipEvent::DelegateRequest(
                     stream,
-                    DelegateRequestEvent::Responded(Some(reply)),
+                    DelegateRequestEvent::Responded(response),
                 ));
             }
             (None, StreamMessage::DelegateRequest(request)) => {
                 self.accept_delegate_request(stream, request)
             }
-            (Some(StreamPurpose::TcpPing { seq: sequence, .. }), _) => {
-                self.prober
-                    .handle_tcp_outcome(cx, sequence, TcpOutcome::Acked);
+            (Some(StreamPurpose::TcpPing { seq, .. }), _) => {
+                self.prober.handle_tcp_outcome(cx, seq, TcpOutcome::Acked);
             }
-            (None, StreamMessage::PushPull(state)) => {
+            (None, StreamMessage::PushPull(remote_state)) => {
                 let push_pull_server = &mut self.push_pull_server;
                 let unsent_bytes = self.streams.written_bytes();
-                push_pull_server.handle_request(cx, members, (stream, from), state, unsent_bytes);
+                push_pull_server.handle_request(
+                    cx,
+                    members,
+                    (stream, from),
+                    remote_state,
+                    unsent_bytes,
+                );
             }
             (None, StreamMessage::User(message)) => {
                 let message = message.into();
@@ -138,7 +145,7 @@ impl Gossip {
                     && received_nothing
                     && members.live_member(name).is_some()
                 {
-                    self.paths.record_push_pull(name, to, false);
+                    self.paths.mark_tcp_blocked(name, to);
                 }
                 if reason == RejectionReason::DecryptionFailed {
                     self.handle_push_pull_failure(kind, &format!("{error}: {KEY_MISMATCH_SUFFIX}"));
@@ -146,15 +153,15 @@ impl Gossip {
                     self.handle_push_pull_failure(kind, &error);
                 }
             }
-            StreamPurpose::TcpPing { seq: sequence, .. } => {
+            StreamPurpose::TcpPing { seq, .. } => {
                 debug!("memberlist: Failed fallback TCP ping: {error}");
-                self.prober.handle_tcp_outcome(cx, sequence, tcp_outcome);
+                self.prober.handle_tcp_outcome(cx, seq, tcp_outcome);
             }
             StreamPurpose::DelegateRequest => {
                 debug!("memberlist: Request to {to} failed: {error}");
                 cx.emit(GossipEvent::DelegateRequest(
                     stream,
-                    DelegateRequestEvent::Responded(None),
+                    DelegateRequestEvent::Failed,
                 ));
             }
             StreamPurpose::UserMessage(_) => self.reliable_sender.handle_failed(cx, stream, &error),
@@ -170,16 +177,16 @@ impl Gossip {
     /// Queues a peer's state for merging. `dialed_addr` is the peer's address if this node started the push/pull.
     fn enqueue_merge(
         &mut self,
-        state: RemoteState,
+        remote_state: RemoteState,
         kind: PushPullKind,
         dialed_addr: Option<SocketAddr>,
     ) {
-        let buffered_bytes = self.buffered_bytes() + state.buffered_bytes();
+        let buffered_bytes = self.buffered_bytes() + remote_state.buffered_bytes();
         let merges = &mut self.push_pull_server.merges;
         if merges.is_full() || buffered_bytes > self.cx.memory_budget.received_stream_bytes_max() {
             return self.handle_push_pull_failure(kind, "too many state merges are in progress");
         }
-        merges.enqueue(&self.cx, &self.members, state, kind, dialed_addr);
+        merges.enqueue(&self.cx, &self.members, remote_state, kind, dialed_addr);
     }
 
     /// Reports a failed push/pull to the component that started it, or logs the error.
@@ -202,23 +209,25 @@ impl Gossip {
 
     /// Handles a completed join. A join that the reconnector started is reported to the delegate only if it reached a
     /// node that this node was not connected to.
-    pub(super) fn finish_join(&mut self, result: JoinReport) {
+    pub(super) fn finish_join(&mut self, report: JoinReport) {
         let JoinReport {
             join_id,
-            reconnect_reason: rejoin_reason,
-            targets: entries,
+            reconnect_reason,
+            targets,
             joined_count,
             failures,
-        } = result;
+        } = report;
         let (cx, members) = (&mut self.cx, &self.members);
-        let mut is_new_contact = rejoin_reason == Some(ReconnectReason::Member) && joined_count > 0;
-        for entry in &entries {
-            is_new_contact |= self.reconnector.handle_join_completed(cx, members, entry);
+        let mut is_new_contact =
+            reconnect_reason == Some(ReconnectReason::Member) && joined_count > 0;
+        for target in &targets {
+            let outcome = self.reconnector.handle_join_completed(cx, members, target);
+            is_new_contact |= outcome == SeedJoinOutcome::NewContact;
         }
         if joined_count > 0 {
             self.announcer.handle_joined(cx, members);
         }
-        if rejoin_reason.is_none() || is_new_contact {
+        if reconnect_reason.is_none() || is_new_contact {
             cx.emit(GossipEvent::JoinCompleted {
                 join: join_id,
                 joined_count,
@@ -247,8 +256,9 @@ impl Gossip {
     ) {
         self.cx.now = now;
         let request = self.push_pull_server.request_state(stream);
-        let is_serfling = request.is_some_and(|request| request.extensions().is_present());
-        let is_join_request = self.push_pull_server.is_join(stream);
+        let is_peer_serfling = request.is_some_and(|request| request.extensions().is_present());
+        let is_join_request = request.map(RemoteState::is_join);
+        // If the stream is neither an inbound nor an outbound push/pull, it has been closed in the meantime.
         let Some(is_join) = is_join_request.or_else(|| self.streams.push_pull_is_join(stream))
         else {
             return;
@@ -258,16 +268,16 @@ impl Gossip {
             .record_encoded_size(encoded_state.len());
         let shared_bytes_max =
             SHARED_STATE_BYTES_MAX.min(self.cx.memory_budget.unsent_stream_bytes_max());
-        let can_share_encoding = |other_state: &RemoteState| {
-            other_state.is_join() == is_join
-                && other_state.extensions().is_present() == is_serfling
-                && can_share(other_state.user_state())
+        let can_share_encoding = |waiting_state: &RemoteState| {
+            waiting_state.is_join() == is_join
+                && waiting_state.extensions().is_present() == is_peer_serfling
+                && can_share(waiting_state.user_state())
         };
-        let other_streams =
+        let sharing_streams =
             std::iter::from_fn(|| self.push_pull_server.pop_waiting_if(can_share_encoding));
         // Each stream gets its own copy of the encoding, so limit their total size.
-        let other_streams = other_streams.take(shared_bytes_max / encoded_state.len());
-        let streams: Vec<StreamId> = std::iter::once(stream).chain(other_streams).collect();
+        let sharing_streams = sharing_streams.take(shared_bytes_max / encoded_state.len());
+        let streams: Vec<StreamId> = std::iter::once(stream).chain(sharing_streams).collect();
         self.streams
             .write_to_all(&mut self.cx, &streams, encoded_state);
         for stream in streams {
@@ -297,7 +307,7 @@ impl Gossip {
 
     /// Pauses or resumes the merging of push/pulls. The delegate pauses merging while it is busy with earlier
     /// states.
-    pub const fn set_merges_paused(&mut self, paused: bool) {
-        self.push_pull_server.merges.set_paused(paused);
+    pub const fn set_merges_paused(&mut self, is_paused: bool) {
+        self.push_pull_server.merges.set_paused(is_paused);
     }
 }

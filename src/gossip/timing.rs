@@ -60,9 +60,9 @@ pub struct Timing {
     pub gossip_interval: Duration,
     /// Number of nodes that a gossip round is sent to.
     pub gossip_nodes: usize,
-    /// How long dead nodes keep receiving gossip, so that they can refute.
+    /// How long departed nodes keep receiving gossip, so that a node that was wrongly declared failed can refute.
     pub gossip_to_the_dead: Duration,
-    /// Time between push/pulls, in a small cluster.
+    /// Time between push/pulls (full state exchanges) in a cluster of up to 32 nodes. Larger clusters wait longer.
     pub push_pull_interval: Duration,
     /// How long a stream may make no progress. A stream that transfers at least 1 KiB per second does not time out.
     pub stream_timeout: Duration,
@@ -72,7 +72,7 @@ pub struct Timing {
     /// Longest time between two attempts to reach a failed member or a seed, counting the attempts of all nodes
     /// together. The attempts back off exponentially from `probe_interval` to this value.
     pub reconnect_interval: Duration,
-    /// Maximum rate at which this node sends its own events, queries and updates, in bytes per
+    /// Maximum rate at which this node sends local events, queries and updates, in bytes per
     /// second, summed over all receivers and including packet headers. At least 1,024.
     pub broadcast_rate: usize,
 }
@@ -242,18 +242,18 @@ impl Timing {
 /// but needs no floating point.
 pub fn decimal_digit_count(cluster_size: usize) -> u32 {
     let mut digit_count = 0;
-    let mut power = 1usize;
-    while power <= cluster_size {
+    let mut power_of_ten = 1usize;
+    while power_of_ten <= cluster_size {
         digit_count += 1;
-        power = power.saturating_mul(10);
+        power_of_ten = power_of_ten.saturating_mul(10);
     }
     digit_count
 }
 
-/// The timers of a node.
+/// The timer wheel that all components of a gossip node share.
 pub(crate) type GossipTimers = TimerWheel<GossipTimer>;
 
-/// The purpose of a timer.
+/// What to do when a timer fires.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum GossipTimer {
     /// Begin the next probe.
@@ -275,7 +275,7 @@ pub(crate) enum GossipTimer {
     /// Deadline of a stream.
     Stream(StreamId),
     /// Deadline of the DNS lookup of the join attempt with this ID.
-    Resolve(u64),
+    LookupTimeout(u64),
 }
 
 #[cfg(test)]
@@ -324,14 +324,18 @@ mod tests {
             Timing::METERED,
             Timing::FAST,
         ];
-        let profiles = profiles.map(|profile| {
-            let text = format!("{profile:?}").replace("Timing { ", "");
-            let text = text.replace(" }", "").replace(": ", ", ");
-            text.split(", ").map(str::to_owned).collect::<Vec<_>>()
+        // Each profile becomes a list of alternating field names and values.
+        let profile_tokens = profiles.map(|profile| {
+            let debug_output = format!("{profile:?}").replace("Timing { ", "");
+            let debug_output = debug_output.replace(" }", "").replace(": ", ", ");
+            debug_output
+                .split(", ")
+                .map(str::to_owned)
+                .collect::<Vec<_>>()
         });
-        for (index, name) in profiles[0].iter().enumerate().step_by(2) {
-            let values = profiles.each_ref().map(|tokens| &*tokens[index + 1]);
-            let row = format!("/// | `{name}` | {} |", values.join(" | "));
+        for (index, field) in profile_tokens[0].iter().enumerate().step_by(2) {
+            let values = profile_tokens.each_ref().map(|tokens| &*tokens[index + 1]);
+            let row = format!("/// | `{field}` | {} |", values.join(" | "));
             assert!(include_str!("timing.rs").contains(&row), "{row}");
         }
     }

@@ -31,6 +31,7 @@ use super::member_list::MemberList;
 use super::member_manager::MemberManager;
 use super::message::ConflictResponse;
 use crate::cluster::Output;
+use crate::gossip::UdpConnectivity;
 use crate::model::{ClusterError, MemberStatus, NodeName, QueryId, QueryRequest};
 use crate::util::lossless;
 
@@ -325,7 +326,7 @@ impl NameConflictResolver {
                 && *member.name != *cx.config.name
                 && cx.gossip.is_verified(&member.name)
                 && !(is_starting
-                    && cx.gossip.receives_packets_from(member.socket_addr()) == Some(false))
+                    && cx.gossip.udp_connectivity(member.socket_addr()) == UdpConnectivity::Blocked)
         });
         let voter_count = voters.count() as u32;
         if let Some(winner_addr) = winner_addr.filter(|_| tally.is_lost(voter_count)) {

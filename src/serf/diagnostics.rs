@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use super::context::{SerfAction, SerfContext};
 use super::member_list::{MemberEventCause, MemberList};
 use super::message::QueryResponseMessage;
+use crate::gossip::UdpConnectivity;
 use crate::gossip::diagnostics::journal::{JournalEntry, Observation};
 use crate::gossip::diagnostics::rejections::{RejectionEntry, RejectionReason};
 use crate::model::{Member, MemberEventKind, MemberStatus, NodeName, QueryId};
@@ -178,8 +179,13 @@ fn build_report(cx: &SerfContext, members: &MemberList, subject: &str) -> Report
         addr,
         peer_count: saturating_u32(count_peers(members).saturating_sub(is_subject_peer.into())),
         degraded_peer_count: saturating_u32(degraded_peer_count),
-        receives_from_subject: member
-            .and_then(|member| cx.gossip.receives_packets_from(member.socket_addr())),
+        receives_from_subject: member.and_then(|member| {
+            match cx.gossip.udp_connectivity(member.socket_addr()) {
+                UdpConnectivity::Bidirectional => None,
+                UdpConnectivity::InboundOnly => Some(true),
+                UdpConnectivity::Blocked => Some(false),
+            }
+        }),
         failures,
         agent,
         records,
@@ -213,9 +219,9 @@ fn agent_state(cx: &SerfContext, members: &MemberList) -> AgentState {
         live_count: saturating_u32(peer_count.saturating_sub(members.failed_count)),
         lost_count: saturating_u32(members.failed_count + missing_peer_count),
         stall: stall.map(|entry| to_record(cx.now, entry)),
-        isolation: isolation.map(|(since, receives_pings)| Isolation {
-            age: age_millis(cx.now, since),
-            receives_pings,
+        isolation: isolation.map(|status| Isolation {
+            age: age_millis(cx.now, status.since),
+            receives_pings: status.receives_pings,
         }),
     }
 }

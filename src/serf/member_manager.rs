@@ -18,6 +18,7 @@ use super::context::{Propagation, SerfAction, SerfContext, SerfTimer};
 use super::diagnostics;
 use super::member_list::{AliveOutcome, IntentOutcome, MemberEventCause, MemberList, ReapOutcome};
 use super::message::{Intent, JoinMessage};
+use crate::gossip::DepartureKind;
 use crate::model::{Member, MemberEvent, MemberEventKind, MemberStatus, NodeInfo, NodeName};
 
 /// Time between checks for members to reap.
@@ -295,8 +296,12 @@ fn update_reconnect_targets(cx: &mut SerfContext, kind: MemberEventKind, member:
         MemberEventKind::Join => cx.gossip.record_member_alive(now, &name, addr),
         MemberEventKind::Leave | MemberEventKind::Failed => {
             let has_left = kind == MemberEventKind::Leave;
-            cx.gossip
-                .start_reconnecting(now, name, addr, has_left, None);
+            let departure = if has_left {
+                DepartureKind::Left
+            } else {
+                DepartureKind::Failed
+            };
+            cx.gossip.start_reconnecting(now, name, addr, departure);
         }
         MemberEventKind::Reap => cx.gossip.stop_reconnecting(&name),
         MemberEventKind::Update => {}

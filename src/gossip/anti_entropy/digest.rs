@@ -1,4 +1,4 @@
-//! The digest: a ten-byte summary of a node's state, which lets two nodes detect divergence without a push/pull.
+//! The state digest: a ten-byte summary of a node's state, which lets two nodes detect divergence without a push/pull.
 //!
 //! Acks to serfling members carry the digest, so every probe compares the state of two nodes. The technique is the
 //! checksum comparison of Demers et al., "Epidemic Algorithms for Replicated Database Maintenance" (1987), section
@@ -11,29 +11,29 @@ use crate::gossip::codec::extension::{ExtensionType, Extensions, push_extension}
 pub(crate) struct StateDigest {
     /// Number of live members, including the node that computed the digest. Saturates at 65,535.
     pub(crate) member_count: u16,
-    /// Wrapping sum of the [hashes](crate::gossip::membership::table::Node::digest_hash) of the live members.
+    /// Wrapping sum of the [hashes](crate::gossip::membership::table::NodeEntry::digest_hash) of the live members.
     pub(crate) members_hash: u32,
     /// A hash of the state of the delegate, which is the Serf layer above the gossip protocol.
     pub(crate) delegate_hash: u32,
 }
 
 impl StateDigest {
-    /// Appends the digest to `records` as an extension record, which is a serfling-only field that Serf agents
+    /// Appends the digest to `out` as an extension record, which is a serfling-only field that Serf agents
     /// ignore. The value consists of the three fields in big-endian byte order.
-    pub(crate) fn encode(self, records: &mut Vec<u8>) {
-        let mut value = [0; 10];
-        value[..2].copy_from_slice(&self.member_count.to_be_bytes());
-        value[2..6].copy_from_slice(&self.members_hash.to_be_bytes());
-        value[6..].copy_from_slice(&self.delegate_hash.to_be_bytes());
-        push_extension(records, ExtensionType::StateDigest, &value);
+    pub(crate) fn encode(self, out: &mut Vec<u8>) {
+        let mut encoded = [0; 10];
+        encoded[..2].copy_from_slice(&self.member_count.to_be_bytes());
+        encoded[2..6].copy_from_slice(&self.members_hash.to_be_bytes());
+        encoded[6..].copy_from_slice(&self.delegate_hash.to_be_bytes());
+        push_extension(out, ExtensionType::StateDigest, &encoded);
     }
 
-    /// Reads the digest among the records of an ack, if there is one.
+    /// Reads the digest among the extension records of an ack, if there is one.
     pub(crate) fn decode(extensions: Extensions<'_>) -> Option<Self> {
-        let value = extensions.get(ExtensionType::StateDigest)?;
-        let (member_count, value) = value.split_first_chunk()?;
-        let (members_hash, value) = value.split_first_chunk()?;
-        let (delegate_hash, _) = value.split_first_chunk()?;
+        let encoded = extensions.get(ExtensionType::StateDigest)?;
+        let (member_count, hashes) = encoded.split_first_chunk()?;
+        let (members_hash, remaining) = hashes.split_first_chunk()?;
+        let (delegate_hash, _) = remaining.split_first_chunk()?;
         Some(Self {
             member_count: u16::from_be_bytes(*member_count),
             members_hash: u32::from_be_bytes(*members_hash),

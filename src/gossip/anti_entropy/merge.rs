@@ -1,6 +1,7 @@
 //! Merges the remote states that push/pulls deliver into the membership table.
 //!
-//! A state can list thousands of nodes, so each event loop iteration merges for one time slice only. Merging is
+//! A *state* is the list of all nodes that a peer knows, followed by the data of its delegate (the Serf layer). A
+//! state can list thousands of nodes, so each event loop iteration merges for one time slice only. Merging is
 //! idempotent. Source: hashicorp/memberlist, `state.go` (`mergeState`). Differences from memberlist:
 //!
 //! - A node with an incompatible protocol version is ignored (see [`crate::gossip::membership::state`]), where
@@ -22,16 +23,16 @@ use crate::gossip::membership::state::Membership;
 use crate::gossip::membership::table::Implementation;
 use crate::util::time_slice::TimeSlice;
 
-/// Maximum number of incoming push/pulls in progress. memberlist's `maxPushPullRequests` is 128, which rejects many
+/// Maximum number of inbound push/pulls in progress. memberlist's `maxPushPullRequests` is 128, which rejects many
 /// joins when hundreds of nodes start with the same seed.
 pub const INBOUND_PUSH_PULLS_MAX: usize = 400;
 /// Maximum number of member events that merging or reaping emits per event loop iteration. Events are limited
 /// separately from time, because processing a new member costs ten times as much as processing a known one.
 pub const MEMBER_EVENTS_PER_ITERATION_MAX: usize = 32;
 /// Lower bound for the size of a valid node in a state, in bytes. The field names alone take 34.
-const NODE_BYTES_MIN: usize = 48;
+const ENCODED_NODE_BYTES_MIN: usize = 48;
 /// Number of nodes that are merged between two readings of the clock.
-const NODES_PER_CLOCK_CHECK: u32 = 4;
+const NODES_PER_CLOCK_READ: u32 = 4;
 /// Maximum number of states that are merged in one event loop iteration.
 const MERGE_BATCH_STATES_MAX: usize = 16;
 /// Maximum total size of the states whose merge starts in one event loop iteration, in bytes. This lets several small
@@ -57,7 +58,7 @@ pub(crate) struct MembershipMerge {
     pass: MergePass,
     /// The address that this node dialed, if it started the push/pull.
     dialed_addr: Option<SocketAddr>,
-    /// The current time slice.
+    /// The CPU time that the merge may still use in this event loop iteration.
     slice: TimeSlice,
     /// Merging yields before the time slice expires if this many events are waiting for the delegate.
     pending_events_max: usize,
@@ -77,23 +78,23 @@ pub(crate) struct RemoteNode<'a> {
     pub(crate) implementation: Option<Implementation>,
 }
 
-/// The result of examining one node of a state.
+/// What the caller of [`MembershipMerge::step`] has to do next.
 pub(crate) enum MergeStep<'a> {
-    /// Apply this node.
+    /// Apply this node to the membership table, then step again.
     Apply(RemoteNode<'a>),
-    /// Continue with the next node.
+    /// Step again: the node was malformed, or only needed the admission check.
     Continue,
-    /// Stop for this iteration.
+    /// Stop stepping through this state.
     Stop(MergeStopReason),
 }
 
-/// Why a merge stops for this iteration.
+/// Why a merge stops.
 pub(crate) enum MergeStopReason {
     /// The time slice has expired, or too many events are pending.
     Yielded,
     /// The merge delegate rejected a node for this reason, so nothing is merged.
     Rejected(MemberAdmissionError),
-    /// The pass is complete.
+    /// All nodes of the state have been examined.
     PassComplete,
 }
 
@@ -117,20 +118,20 @@ impl MergeQueue {
         merges.map(|merge| merge.state.buffered_bytes()).sum()
     }
 
-    /// Whether there is something to merge now.
+    /// Whether a state is queued and merging is not paused.
     pub(crate) fn has_pending_work(&self) -> bool {
         !self.queue.is_empty() && !self.is_paused
     }
 
-    /// Whether the queue has no capacity for another state. Incoming push/pulls take at most [`INBOUND_PUSH_PULLS_MAX`] slots,
-    /// so one more slot is left for a push/pull that this node has started.
+    /// Whether the queue has no capacity for another state. Inbound push/pulls take at most
+    /// [`INBOUND_PUSH_PULLS_MAX`] slots, so one more slot is left for a push/pull that this node has started.
     pub(crate) fn is_full(&self) -> bool {
         self.queue.len() > INBOUND_PUSH_PULLS_MAX
     }
 
     /// Pauses or resumes merging, so that the delegate can apply backpressure.
-    pub(crate) const fn set_paused(&mut self, paused: bool) {
-        self.is_paused = paused;
+    pub(crate) const fn set_paused(&mut self, is_paused: bool) {
+        self.is_paused = is_paused;
     }
 
     /// Queues a state. `dialed_addr` is the sender's address if this node started the push/pull.
@@ -180,18 +181,18 @@ impl MergeQueue {
             .buffered_bytes()
             .max(MERGE_BATCH_BYTES_MAX / MERGE_BATCH_STATES_MAX);
         if merge.pass == MergePass::Pending {
-            let known_count = members.nodes.len();
+            let known_node_count = members.nodes.len();
             merge.pass = MergePass::Merge {
-                was_alone: known_count == 1,
+                was_alone: known_node_count == 1,
             };
             // The node count in the header is untrusted, so estimate the count from the bytes received.
-            let node_count = merge.state.encoded_nodes_len() / NODE_BYTES_MIN;
-            let node_count = node_count.min(known_count + members.unverified_limits.count_max);
+            let node_count = merge.state.encoded_nodes_len() / ENCODED_NODE_BYTES_MIN;
+            let node_count = node_count.min(known_node_count + members.unverified_limits.count_max);
             members.nodes.reserve_index(node_count);
         }
         merge.slice = cx
             .new_time_slice()
-            .with_items_per_clock_read(NODES_PER_CLOCK_CHECK);
+            .with_items_per_clock_read(NODES_PER_CLOCK_READ);
         merge.pending_events_max = cx.pending_event_count() + MEMBER_EVENTS_PER_ITERATION_MAX;
         Some(merge)
     }
@@ -242,11 +243,11 @@ impl MembershipMerge {
         let implementation = Implementation::from_extensions(self.state.extensions());
         // A serfling node lists itself first in its state.
         let is_sender = implementation == Implementation::Serfling && self.state.is_at_start();
-        let Some(node) = self.state.next_node() else {
+        let Some(decoded_node) = self.state.next_node() else {
             return MergeStep::Stop(MergeStopReason::PassComplete);
         };
         // A malformed node does not invalidate the others.
-        let Ok(update) = node else {
+        let Ok(update) = decoded_node else {
             cx.stats.malformed += 1;
             return MergeStep::Continue;
         };

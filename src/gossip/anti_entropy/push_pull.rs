@@ -1,4 +1,4 @@
-//! Serves the push/pulls that other nodes start, and encodes this node's state.
+//! Serves the push/pulls (full state exchanges) that other nodes start, and encodes this node's state.
 //!
 //! This node responds with its own state, and then [merges](super::merge) the state in the request. The cost of
 //! encoding is proportional to the cluster size, so there is at most one encoding per event loop iteration, shared
@@ -36,19 +36,22 @@ pub(crate) const SHARED_STATE_BYTES_MAX: usize = 1024 * 1024;
 /// Number of failed outbound push/pulls after which a newly started node gives up on its replay protection and trusts
 /// the states that other nodes send unasked. Otherwise a node without outbound TCP could never catch up.
 const FAILED_PUSH_PULLS_MAX: u8 = 5;
-/// How many bytes at the start of a state are searched for the sender's own entry. This covers about 100 nodes.
+/// How long inbound requests wait for the first contact, in probe timeouts.
+const FIRST_CONTACT_PROBE_TIMEOUTS: u32 = 2;
+/// How many bytes at the start of a state are searched for a member to make the first contact with. This covers about
+/// 100 nodes.
 const SENDER_SEARCH_BYTES_MAX: usize = 16 * 1024;
 
-/// An incoming push/pull that awaits its response.
+/// An inbound push/pull that awaits its response.
 struct InboundPushPull {
     from: SocketAddr,
     state: RemoteState,
 }
 
-/// Progress of the first push/pull that this node initiates after it starts.
+/// Progress of the *first contact*: the push/pull that a newly started node initiates before it serves one.
 ///
 /// An unsolicited state may be a replay, which would make a node that has just started accept old events and
-/// queries. Such a node therefore pulls a fresh state from a member first, and incoming requests wait until that pull
+/// queries. Such a node therefore pulls a fresh state from a member first, and inbound requests wait until that pull
 /// has finished. See also [`nonce_challenge`](crate::gossip::join::nonce_challenge).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum FirstContactState {
@@ -59,12 +62,15 @@ enum FirstContactState {
     Finished,
 }
 
-/// The incoming push/pulls, and the states that wait to be merged.
+/// Responds to inbound push/pulls, and holds the received states until they are merged.
+///
+/// A request waits here until the delegate (the Serf layer above) has supplied its part of the local state. Under
+/// overload, the newest request is served first and the oldest is rejected.
 #[derive(Default)]
 pub(crate) struct PushPullServer {
     pub(crate) merges: MergeQueue,
     first_contact: FirstContactState,
-    /// Set once this node has merged a state that it requested, or too many pulls have failed.
+    /// Set once this node has merged a state that it requested, or too many push/pulls have failed.
     trusts_unsolicited_state: bool,
     /// Number of failed push/pulls with members that ack pings.
     failed_push_pull_count: u8,
@@ -125,7 +131,7 @@ impl PushPullServer {
         !self.trusts_unsolicited_state && cx.envelope.keyring().is_some()
     }
 
-    /// Handles a failed push/pull with a member that acks pings. A node without outgoing TCP eventually has to trust
+    /// Counts a failed push/pull with a member that acks pings. A node without outbound TCP eventually has to trust
     /// unsolicited states.
     pub(crate) const fn record_failed_push_pull(&mut self) {
         self.failed_push_pull_count = self.failed_push_pull_count.saturating_add(1);
@@ -171,6 +177,7 @@ impl PushPullServer {
             && !self.is_first_contact_in_progress()
             && let Some(stream) = self.waiting_streams.pop_back()
         {
+            // Allow only one encoding in this iteration.
             self.cooldown_iterations = 1;
             cx.emit(GossipEvent::LocalStateRequested(stream));
         }
@@ -211,16 +218,16 @@ impl PushPullServer {
         if self.waiting_streams.len() + self.merges.len() >= INBOUND_PUSH_PULLS_MAX {
             // Shed the oldest request, which is the most likely to have timed out. If none is waiting, reject the
             // new one.
-            let oldest = self.waiting_streams.pop_front();
+            let oldest_stream = self.waiting_streams.pop_front();
             let error = "too many pending push/pull requests";
-            let rejected_stream = oldest.unwrap_or(stream);
+            let rejected_stream = oldest_stream.unwrap_or(stream);
             self.requests.remove(&rejected_stream);
             cx.queue_action(GossipAction::RejectStream(
                 rejected_stream,
                 RejectionReason::OverCapacity,
                 error,
             ));
-            if oldest.is_none() {
+            if oldest_stream.is_none() {
                 return;
             }
         }
@@ -228,8 +235,9 @@ impl PushPullServer {
             && let Some((name, to)) = pick_first_contact(cx, members, &state, from)
         {
             let is_join = state.is_join();
-            self.first_contact =
-                FirstContactState::InProgress(cx.now + 2 * cx.timing.probe_timeout);
+            self.first_contact = FirstContactState::InProgress(
+                cx.now + FIRST_CONTACT_PROBE_TIMEOUTS * cx.timing.probe_timeout,
+            );
             cx.open_stream(
                 to,
                 StreamPurpose::PushPull(PushPullKind::FirstContact { is_join, name }),
@@ -242,12 +250,6 @@ impl PushPullServer {
         if !is_large {
             self.serve_next_request(cx);
         }
-    }
-
-    /// Whether the request on this stream is a join; `None` if the stream has no request.
-    pub(crate) fn is_join(&self, stream: StreamId) -> Option<bool> {
-        let request = self.requests.get(&stream)?;
-        Some(request.state.is_join())
     }
 
     /// Records that this node's state was sent on a stream. Returns the request, if the other node started the
@@ -276,7 +278,8 @@ impl PushPullServer {
     }
 }
 
-/// Chooses the member for the first contact: the sender of this state if its address matches, otherwise a random one.
+/// Picks the member for the first contact from the alive nodes in `state`: the one at the sender's IP address if
+/// there is one, otherwise a random one.
 fn pick_first_contact(
     cx: &mut GossipContext,
     members: &Membership,
@@ -284,8 +287,8 @@ fn pick_first_contact(
     from: SocketAddr,
 ) -> Option<(NodeName, SocketAddr)> {
     let mut candidates = Vec::new();
-    for node in state.nodes_within(SENDER_SEARCH_BYTES_MAX) {
-        let update = node.ok();
+    for decoded_node in state.nodes_within(SENDER_SEARCH_BYTES_MAX) {
+        let update = decoded_node.ok();
         let alive_update = update.filter(|update| update.state == NodeState::Alive);
         let candidate =
             alive_update.and_then(|update| Some(((*update.node).into(), update.socket_addr()?)));
@@ -295,15 +298,22 @@ fn pick_first_contact(
     sender.or_else(|| candidates.choose(&mut cx.rng)).cloned()
 }
 
-/// Encodes this node's state: all known nodes that other agents accept, and the delegate's part.
+/// Encodes this node's state: the known nodes, followed by the delegate's `user_state`. Nodes without protocol
+/// versions are left out, because other agents would reject the whole state.
 pub(crate) fn encode_state(members: &Membership, is_join: bool, user_state: &[u8]) -> Vec<u8> {
     // The local node comes first, which identifies the sender and survives truncation of the list.
     let nodes = members.nodes.iter();
-    let nodes = nodes.filter(|node| node.info.name != members.name && node.has_versions());
-    let nodes = std::iter::once(members.nodes.local())
-        .chain(nodes)
+    let remote_nodes = nodes.filter(|node| node.info.name != members.name && node.has_versions());
+    let updates = std::iter::once(members.nodes.local())
+        .chain(remote_nodes)
         .map(NodeEntry::to_update);
-    let mut state = Vec::new();
-    encode_extended_push_pull(is_join, Extensions::EMPTY, nodes, user_state, &mut state);
-    state
+    let mut encoded_state = Vec::new();
+    encode_extended_push_pull(
+        is_join,
+        Extensions::EMPTY,
+        updates,
+        user_state,
+        &mut encoded_state,
+    );
+    encoded_state
 }

@@ -14,8 +14,8 @@
 //! waits. During a join storm the hash never settles, which is why a large difference in member counts triggers a
 //! repair immediately.
 //!
-//! A token bucket limits repairs to a burst of [`REPAIR_BURST_TOKENS`], plus one per push/pull interval. Regardless of the
-//! digests, a node therefore starts at most twice as many push/pulls as memberlist in the long run.
+//! A token bucket limits repairs to a burst of [`REPAIR_BURST_TOKENS`], plus one per push/pull interval. Regardless
+//! of the digests, a node therefore starts at most twice as many push/pulls as memberlist in the long run.
 
 use super::digest::StateDigest;
 use crate::gossip::context::GossipContext;
@@ -30,6 +30,13 @@ const CONSECUTIVE_SKIPS_MAX: u32 = 9;
 /// A repair starts immediately if the member counts differ by more than the larger count divided by this value.
 const MEMBER_COUNT_TOLERANCE_DIVISOR: u16 = 8;
 
+/// The local hashes that differed from a peer's at one ack. A hash that matched is `None`.
+#[derive(Debug, Clone, Copy, Default)]
+struct MismatchedHashes {
+    members_hash: Option<u32>,
+    delegate_hash: Option<u32>,
+}
+
 /// The schedule of the push/pulls that this node starts.
 #[derive(Debug, Default)]
 pub(crate) struct PushPullScheduler {
@@ -41,9 +48,8 @@ pub(crate) struct PushPullScheduler {
     consecutive_skip_count: u32,
     /// Number of repair tokens that have been spent and not refilled yet.
     repair_tokens_spent: u32,
-    /// The local `members_hash` and `delegate_hash`, in that order, as of the previous ack. A hash is stored only if
-    /// it differed from the peer's, so that the next ack can tell whether the mismatch persists.
-    previous_mismatches: [Option<u32>; 2],
+    /// The mismatches at the previous ack, so that the next ack can tell whether one of them persists.
+    previous_mismatches: MismatchedHashes,
     /// Whether this node has dropped an update that may have been valid.
     has_dropped_update: bool,
 }
@@ -88,7 +94,7 @@ impl PushPullScheduler {
     ) -> bool {
         let has_dropped_update = std::mem::take(&mut self.has_dropped_update);
         let has_diverged = remote.map_or(has_dropped_update, |remote| {
-            self.has_diverged(local, remote)
+            self.detect_divergence(local, remote)
         });
         if self.is_periodic_due
             && may_skip
@@ -105,22 +111,23 @@ impl PushPullScheduler {
             self.repair_tokens_spent += 1;
         }
         self.is_periodic_due = false;
-        (self.consecutive_skip_count, self.previous_mismatches) = (0, [None; 2]);
+        self.consecutive_skip_count = 0;
+        self.previous_mismatches = MismatchedHashes::default();
         true
     }
 
-    /// Whether the two states differ in a way that rumors are unlikely to repair. Also stores the mismatching hashes
-    /// for comparison at the next ack.
-    fn has_diverged(&mut self, local: StateDigest, remote: StateDigest) -> bool {
-        let mismatches = [
-            (local.members_hash != remote.members_hash).then_some(local.members_hash),
-            (local.delegate_hash != remote.delegate_hash).then_some(local.delegate_hash),
-        ];
-        let previous = std::mem::replace(&mut self.previous_mismatches, mismatches);
-        let mut pairs = previous.into_iter().zip(mismatches);
-        let mismatch_persists = pairs.any(|(previous_hash, current_hash)| {
-            current_hash.is_some() && previous_hash == current_hash
-        });
+    /// Records which hashes mismatch, for comparison at the next ack. Returns whether the two states differ in a way
+    /// that gossip is unlikely to repair.
+    fn detect_divergence(&mut self, local: StateDigest, remote: StateDigest) -> bool {
+        let current = MismatchedHashes {
+            members_hash: (local.members_hash != remote.members_hash).then_some(local.members_hash),
+            delegate_hash: (local.delegate_hash != remote.delegate_hash)
+                .then_some(local.delegate_hash),
+        };
+        let previous = std::mem::replace(&mut self.previous_mismatches, current);
+        let mismatch_persists = current.members_hash.is_some()
+            && current.members_hash == previous.members_hash
+            || current.delegate_hash.is_some() && current.delegate_hash == previous.delegate_hash;
         let tolerance =
             local.member_count.max(remote.member_count) / MEMBER_COUNT_TOLERANCE_DIVISOR;
         mismatch_persists || local.member_count.abs_diff(remote.member_count) > tolerance
@@ -140,35 +147,37 @@ mod tests {
     }
 
     const LOCAL_DIGEST: StateDigest = digest(80, 1, 1);
+    const MAY_SKIP: bool = true;
 
     fn fire_periodic_timer(scheduler: &mut PushPullScheduler) {
         scheduler.handle_timeout(&mut GossipContext::for_tests(), &Membership::with_peers(1));
     }
 
     #[test]
-    fn mismatch_is_repaired_once_the_local_hash_is_stable() {
+    fn mismatch_is_repaired_once_local_hash_is_stable() {
         for remote in [digest(80, 9, 1), digest(80, 1, 9)] {
             let mut scheduler = PushPullScheduler::default();
             let started = [digest(80, 2, 2), LOCAL_DIGEST, LOCAL_DIGEST]
-                .map(|local| scheduler.try_start(local, Some(remote), true));
+                .map(|local| scheduler.try_start(local, Some(remote), MAY_SKIP));
             assert_eq!(started, [false, false, true]);
         }
     }
 
     #[test]
-    fn changing_delegate_state_does_not_hide_a_member_mismatch() {
+    fn changing_delegate_hash_does_not_hide_member_mismatch() {
         let mut scheduler = PushPullScheduler::default();
         let started = [digest(80, 1, 2), digest(80, 1, 3)]
-            .map(|local| scheduler.try_start(local, Some(digest(80, 9, 9)), true));
+            .map(|local| scheduler.try_start(local, Some(digest(80, 9, 9)), MAY_SKIP));
         assert_eq!(started, [false, true]);
     }
 
     #[test]
     fn large_count_difference_is_repaired_immediately() {
-        for (count, expected) in [(70, false), (69, true), (91, false), (92, true)] {
-            let remote = Some(digest(count, 9, 1));
-            let started = PushPullScheduler::default().try_start(LOCAL_DIGEST, remote, true);
-            assert_eq!(started, expected, "{count}");
+        // The local digest counts 80 members, and the tolerance is an eighth of the larger count.
+        for (member_count, expected) in [(70, false), (69, true), (91, false), (92, true)] {
+            let remote = Some(digest(member_count, 9, 1));
+            let started = PushPullScheduler::default().try_start(LOCAL_DIGEST, remote, MAY_SKIP);
+            assert_eq!(started, expected, "{member_count}");
         }
     }
 
@@ -177,17 +186,18 @@ mod tests {
         let mut scheduler = PushPullScheduler::default();
         let count_starts = |scheduler: &mut PushPullScheduler| {
             let remote = Some(digest(1, 9, 9));
-            let started = (0..30).filter(|_| scheduler.try_start(LOCAL_DIGEST, remote, true));
+            let started = (0..30).filter(|_| scheduler.try_start(LOCAL_DIGEST, remote, MAY_SKIP));
             started.count()
         };
-        assert_eq!(count_starts(&mut scheduler), 4);
+        assert_eq!(count_starts(&mut scheduler), REPAIR_BURST_TOKENS as usize);
         fire_periodic_timer(&mut scheduler);
+        // The periodic push/pull, and one repair with the refilled token.
         assert_eq!(count_starts(&mut scheduler), 2);
     }
 
     #[test]
     fn equal_digests_skip_nine_of_ten_periodic_push_pulls() {
-        for (remote, may_skip, expected) in [
+        for (remote, may_skip, expected_count) in [
             (Some(LOCAL_DIGEST), true, 2),
             (Some(LOCAL_DIGEST), false, 20),
             (None, true, 20),
@@ -197,17 +207,20 @@ mod tests {
                 fire_periodic_timer(&mut scheduler);
                 scheduler.try_start(LOCAL_DIGEST, remote, may_skip)
             });
-            assert_eq!(started.count(), expected);
+            assert_eq!(started.count(), expected_count);
         }
     }
 
     #[test]
-    fn dropped_update_is_repaired_if_the_peer_sends_no_digest() {
+    fn dropped_update_is_repaired_once_if_peer_sends_no_digest() {
         for (remote, expected) in [(None, true), (Some(LOCAL_DIGEST), false)] {
             let mut scheduler = PushPullScheduler::default();
             scheduler.record_dropped_update();
-            assert_eq!(scheduler.try_start(LOCAL_DIGEST, remote, true), expected);
-            assert!(!scheduler.try_start(LOCAL_DIGEST, None, true));
+            assert_eq!(
+                scheduler.try_start(LOCAL_DIGEST, remote, MAY_SKIP),
+                expected
+            );
+            assert!(!scheduler.try_start(LOCAL_DIGEST, None, MAY_SKIP));
         }
     }
 }

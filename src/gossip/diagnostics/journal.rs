@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::NodeName;
 
 /// Memory limit for all entries, in bytes.
-const MEMORY_BYTES_MAX: usize = 64 * 1024;
+const JOURNAL_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number of entries about one member. A further entry evicts that member's oldest entry.
 pub const ENTRIES_PER_MEMBER_MAX: usize = 48;
 /// Minimum size of a packet whose loss may indicate an MTU problem, in bytes.
@@ -81,8 +81,10 @@ impl TcpOutcome {
 
     /// The outcome with this code; [`NotAttempted`](Self::NotAttempted) if the code is unknown.
     pub(crate) fn from_code(code: u8) -> Self {
-        let entry = Self::CODES.into_iter().find(|entry| entry.1 == code);
-        entry.map_or(Self::NotAttempted, |(outcome, _)| outcome)
+        let mut codes = Self::CODES.into_iter();
+        let outcome =
+            codes.find_map(|(outcome, known_code)| (known_code == code).then_some(outcome));
+        outcome.unwrap_or(Self::NotAttempted)
     }
 }
 
@@ -124,6 +126,8 @@ impl DegradedProbe {
 }
 
 /// An observation about a member or about the local node.
+///
+/// Observations travel in query responses, whose size is limited, so each variant is serialized as a single letter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Observation {
     /// A probe of the member received no direct UDP ack within the timeout.
@@ -199,7 +203,7 @@ impl Observation {
         )
     }
 
-    /// Whether the member departed, returned or moved. Entries are never coalesced across such an observation.
+    /// Whether the member departed, rejoined or moved. Entries are never coalesced across such an observation.
     const fn is_membership_change(&self) -> bool {
         self.is_departure() || matches!(self, Self::Recovered | Self::AddressChanged(_))
     }
@@ -300,7 +304,7 @@ impl Journal {
             observation,
         };
         let entry_bytes = entry.memory_bytes(member);
-        let existing_bytes_max = MEMORY_BYTES_MAX.saturating_sub(entry_bytes);
+        let existing_bytes_max = JOURNAL_BYTES_MAX.saturating_sub(entry_bytes);
         if self.memory_bytes > existing_bytes_max && !is_verified {
             return;
         }
@@ -312,9 +316,9 @@ impl Journal {
             self.eviction_queue.push_back(member.clone());
         }
         while self.memory_bytes > existing_bytes_max
-            && let Some(victim) = self.eviction_queue.pop_front()
+            && let Some(evicted_member) = self.eviction_queue.pop_front()
         {
-            self.evict_oldest(&victim);
+            self.evict_oldest(&evicted_member);
         }
         self.memory_bytes += entry_bytes;
         let previous_degraded_at = self.last_degraded_at(member);
@@ -334,11 +338,12 @@ impl Journal {
             .take_while(|entry| !entry.observation.is_membership_change())
             .filter(|entry| has_departed || now <= entry.last_at + COALESCE_WINDOW);
         for entry in candidates {
-            let old_bytes = entry.observation.heap_bytes();
+            let heap_bytes_before = entry.observation.heap_bytes();
             if entry.observation.try_coalesce(observation) {
                 entry.last_at = now;
                 entry.count = entry.count.saturating_add(1);
-                self.memory_bytes = self.memory_bytes - old_bytes + entry.observation.heap_bytes();
+                self.memory_bytes =
+                    self.memory_bytes - heap_bytes_before + entry.observation.heap_bytes();
                 self.update_degraded_time(member, previous_degraded_at);
                 return true;
             }
@@ -346,6 +351,7 @@ impl Journal {
         false
     }
 
+    /// Removes a member's oldest entry. The caller accounts for the entry's slot in `eviction_queue`.
     fn evict_oldest(&mut self, member: &NodeName) {
         let previous_degraded_at = self.last_degraded_at(member);
         let Some(entries) = self.entries.get_mut(member) else {
@@ -366,14 +372,16 @@ impl Journal {
         if previous_degraded_at == degraded_at {
             return;
         }
-        if let Some(at) = previous_degraded_at
-            && let Ok(index) = self.degraded_times.binary_search(&at)
+        if let Some(previous_degraded_at) = previous_degraded_at
+            && let Ok(index) = self.degraded_times.binary_search(&previous_degraded_at)
         {
             self.degraded_times.remove(index);
         }
-        if let Some(at) = degraded_at {
-            let index = self.degraded_times.partition_point(|other| *other <= at);
-            self.degraded_times.insert(index, at);
+        if let Some(degraded_at) = degraded_at {
+            let index = self
+                .degraded_times
+                .partition_point(|time| *time <= degraded_at);
+            self.degraded_times.insert(index, degraded_at);
         }
     }
 
@@ -419,17 +427,18 @@ impl Journal {
     /// Number of members other than `excluded_member` whose latest degraded probe or failure was within
     /// [`CORRELATION_WINDOW`] of `at`.
     pub fn degraded_count_around(&self, at: Instant, excluded_member: &str) -> usize {
-        let is_too_early = |other: &Instant| *other + CORRELATION_WINDOW < at;
-        let is_too_late = |other: &Instant| *other > at + CORRELATION_WINDOW;
-        let start = self.degraded_times.partition_point(is_too_early);
-        let end = (self.degraded_times).partition_point(|other| !is_too_late(other));
+        let is_too_early = |degraded_at: &Instant| *degraded_at + CORRELATION_WINDOW < at;
+        let is_too_late = |degraded_at: &Instant| *degraded_at > at + CORRELATION_WINDOW;
+        let first_index = self.degraded_times.partition_point(is_too_early);
+        let end_index =
+            (self.degraded_times).partition_point(|degraded_at| !is_too_late(degraded_at));
         let includes_excluded_member = self
             .last_degraded_at(excluded_member)
-            .is_some_and(|other| !is_too_early(&other) && !is_too_late(&other));
-        end - start - usize::from(includes_excluded_member)
+            .is_some_and(|degraded_at| !is_too_early(&degraded_at) && !is_too_late(&degraded_at));
+        end_index - first_index - usize::from(includes_excluded_member)
     }
 
-    /// Memory usage in bytes.
+    /// The memory that the entries use, in bytes. Stays within the journal's limit.
     pub const fn memory_bytes(&self) -> usize {
         self.memory_bytes
     }
@@ -438,6 +447,9 @@ impl Journal {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const VERIFIED: bool = true;
+    const UNVERIFIED: bool = false;
 
     fn degraded_probe(ack: AckPath, packet_bytes: u32) -> Observation {
         Observation::DegradedProbe(Box::new(DegradedProbe {
@@ -448,19 +460,30 @@ mod tests {
         }))
     }
 
+    /// The number of occurrences in each entry about a member, oldest first.
     fn repeat_counts(journal: &Journal, member: &str) -> Vec<u32> {
         journal.entries(member).map(|entry| entry.count).collect()
     }
 
     #[test]
-    fn repeated_observations_are_coalesced_within_window_and_membership_state() {
+    fn repeated_observations_are_coalesced_and_totals_stay_consistent() {
         let (mut journal, mut now) = (Journal::default(), Instant::now());
         let [n2, n3]: [NodeName; 2] = ["n2".into(), "n3".into()];
-        for bytes in [90, 1200, 80] {
+        for packet_bytes in [90, 1200, 80] {
             now += Duration::from_secs(1);
-            journal.record(now, &n3, true, degraded_probe(AckPath::Relayed, bytes));
-            journal.record(now, &n3, true, Observation::DirectAck(bytes));
-            journal.record(now, &n2, true, degraded_probe(AckPath::None, bytes));
+            journal.record(
+                now,
+                &n3,
+                VERIFIED,
+                degraded_probe(AckPath::Relayed, packet_bytes),
+            );
+            journal.record(now, &n3, VERIFIED, Observation::DirectAck(packet_bytes));
+            journal.record(
+                now,
+                &n2,
+                VERIFIED,
+                degraded_probe(AckPath::None, packet_bytes),
+            );
         }
         // Losses of large and small packets are recorded separately.
         assert_eq!(repeat_counts(&journal, "n3"), [2, 3, 1]);
@@ -468,7 +491,8 @@ mod tests {
             .entries("n3")
             .map(|entry| &entry.observation)
             .collect();
-        let [small, large] = [80, 1200].map(|bytes| degraded_probe(AckPath::Relayed, bytes));
+        let [small, large] =
+            [80, 1200].map(|packet_bytes| degraded_probe(AckPath::Relayed, packet_bytes));
         assert_eq!(
             observations,
             [&small, &Observation::DirectAck(1200), &large]
@@ -476,62 +500,62 @@ mod tests {
         assert!(journal.is_degraded("n2") && !journal.is_degraded("n3"));
         assert_eq!(journal.degraded_count_around(now, "n3"), 1);
         let offset = 2 * CORRELATION_WINDOW;
-        for distant in [now + offset, now.checked_sub(offset).unwrap()] {
-            assert_eq!(journal.degraded_count_around(distant, "n3"), 0);
+        for distant_time in [now + offset, now.checked_sub(offset).unwrap()] {
+            assert_eq!(journal.degraded_count_around(distant_time, "n3"), 0);
         }
         // After a membership change or the coalescing window, a repetition gets a new entry.
-        journal.record(now, &n3, true, Observation::Recovered);
-        journal.record(now, &n3, true, Observation::DirectAck(1));
+        journal.record(now, &n3, VERIFIED, Observation::Recovered);
+        journal.record(now, &n3, VERIFIED, Observation::DirectAck(1));
         now += 2 * COALESCE_WINDOW;
-        journal.record(now, &n3, true, Observation::DirectAck(1));
+        journal.record(now, &n3, VERIFIED, Observation::DirectAck(1));
         assert_eq!(repeat_counts(&journal, "n3"), [2, 3, 1, 1, 1, 1]);
         let entries = journal.entries.values().flatten();
         // Only the length of the member name matters, and both names have two characters.
-        let total: usize = entries.map(|entry| entry.memory_bytes("nX")).sum();
-        assert_eq!(journal.memory_bytes(), total);
+        let total_bytes: usize = entries.map(|entry| entry.memory_bytes("nX")).sum();
+        assert_eq!(journal.memory_bytes(), total_bytes);
     }
 
     #[test]
     fn evidence_of_failure_is_kept_while_member_is_down() {
         let (mut journal, mut now) = (Journal::default(), Instant::now());
         let n3: NodeName = "n3".into();
-        journal.record(now, &n3, true, degraded_probe(AckPath::None, 80));
-        journal.record(now, &n3, true, Observation::Failed(None));
+        journal.record(now, &n3, VERIFIED, degraded_probe(AckPath::None, 80));
+        journal.record(now, &n3, VERIFIED, Observation::Failed(None));
         for port in 0..1000 {
             now += 2 * COALESCE_WINDOW;
             let source = SocketAddr::from(([10, 0, 0, 3], port));
-            journal.record(now, &n3, true, Observation::HeardFrom(source));
+            journal.record(now, &n3, VERIFIED, Observation::HeardFrom(source));
         }
         assert_eq!(repeat_counts(&journal, "n3"), [1, 1, 1000]);
-        journal.record(now, &n3, true, Observation::Recovered);
-        journal.record(now, &n3, true, Observation::DirectAck(1));
+        journal.record(now, &n3, VERIFIED, Observation::Recovered);
+        journal.record(now, &n3, VERIFIED, Observation::DirectAck(1));
         now += 2 * COALESCE_WINDOW;
-        journal.record(now, &n3, true, Observation::DirectAck(1));
+        journal.record(now, &n3, VERIFIED, Observation::DirectAck(1));
         assert_eq!(repeat_counts(&journal, "n3"), [1, 1, 1000, 1, 1, 1]);
     }
 
     #[test]
     fn only_new_verified_members_evict_entries_of_other_members() {
         let (mut journal, now) = (Journal::default(), Instant::now());
-        journal.record(now, &"quiet".into(), true, Observation::Left);
+        journal.record(now, &"quiet".into(), VERIFIED, Observation::Left);
         for _ in 0..10_000 {
-            journal.record(now, &"flapping".into(), true, Observation::Recovered);
+            journal.record(now, &"flapping".into(), VERIFIED, Observation::Recovered);
         }
         assert_eq!(
             repeat_counts(&journal, "flapping").len(),
             ENTRIES_PER_MEMBER_MAX
         );
-        for number in 0..10_000 {
-            let spoofed = format!("x{number}").into();
-            journal.record(now, &spoofed, false, Observation::Failed(None));
+        for index in 0..10_000 {
+            let spoofed_member = format!("x{index}").into();
+            journal.record(now, &spoofed_member, UNVERIFIED, Observation::Failed(None));
         }
         assert_eq!(repeat_counts(&journal, "quiet"), [1]);
-        assert!((MEMORY_BYTES_MAX / 2..=MEMORY_BYTES_MAX).contains(&journal.memory_bytes()));
-        for number in 0..10_000 {
-            let verified = format!("r{number}").into();
-            journal.record(now, &verified, true, Observation::Failed(None));
+        assert!((JOURNAL_BYTES_MAX / 2..=JOURNAL_BYTES_MAX).contains(&journal.memory_bytes()));
+        for index in 0..10_000 {
+            let verified_member = format!("r{index}").into();
+            journal.record(now, &verified_member, VERIFIED, Observation::Failed(None));
         }
-        assert_eq!(repeat_counts(&journal, "quiet"), [0; 0]);
-        assert!(journal.memory_bytes() <= MEMORY_BYTES_MAX);
+        assert!(repeat_counts(&journal, "quiet").is_empty());
+        assert!(journal.memory_bytes() <= JOURNAL_BYTES_MAX);
     }
 }

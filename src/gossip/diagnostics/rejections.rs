@@ -9,7 +9,7 @@ use std::time::Instant;
 use crate::gossip::codec::stream::StreamError;
 
 /// Maximum number of entries that are counted separately.
-const ENTRIES_MAX: usize = 32;
+const REJECTION_ENTRIES_MAX: usize = 32;
 
 /// How the rejected input arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,8 +35,7 @@ impl Transport {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RejectionReason {
-    /// The sender is outside the allowed networks, or belongs to another cluster, one of whose members used to have
-    /// this node's address.
+    /// The sender is outside the allowed networks, or meant to reach a node that previously had this node's address.
     NotAllowed,
     /// The label belongs to a different cluster.
     LabelMismatch,
@@ -100,7 +99,7 @@ impl RejectionReason {
     }
 }
 
-/// The input that was rejected from one source, on one transport, for one reason.
+/// How often input from one source was rejected, on one transport and for one reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RejectionEntry {
@@ -118,10 +117,12 @@ pub struct RejectionEntry {
     pub last_at: Instant,
 }
 
-/// Counts of rejected packets and streams.
+/// Counts of rejected packets and streams, by source, transport and reason. Operators use them to find a
+/// misconfigured or hostile sender.
 #[derive(Debug, Default)]
 pub struct RejectionTable {
     entries: Vec<RejectionEntry>,
+    /// The sum of the counts of all evicted entries.
     evicted_count: u64,
 }
 
@@ -143,7 +144,7 @@ impl RejectionTable {
             entry.last_at = now;
             return;
         }
-        if self.entries.len() >= ENTRIES_MAX
+        if self.entries.len() >= REJECTION_ENTRIES_MAX
             && let Some((index, _)) = self.iter().enumerate().min_by_key(|(_, entry)| entry.count)
         {
             self.evicted_count += self.entries.swap_remove(index).count;
@@ -221,19 +222,22 @@ mod tests {
     fn spoofed_sources_do_not_evict_heavy_hitter() {
         let (mut rejections, now) = (RejectionTable::default(), Instant::now());
         let heavy_hitter = SocketAddr::from(([10, 0, 0, 1], 7946));
-        for number in 0..10_000u32 {
+        for index in 0..10_000u32 {
             rejections.record(
                 now,
                 heavy_hitter,
                 Transport::Packet,
                 RejectionReason::DecryptionFailed,
             );
-            let spoofed = SocketAddr::from((number.to_be_bytes(), 7946));
+            let spoofed = SocketAddr::from((index.to_be_bytes(), 7946));
             rejections.record(now, spoofed, Transport::Packet, RejectionReason::Malformed);
         }
-        assert_eq!(rejections.iter().count(), ENTRIES_MAX);
-        let largest = rejections.iter().max_by_key(|entry| entry.count).unwrap();
-        assert_eq!((largest.source, largest.count), (heavy_hitter.ip(), 10_000));
+        assert_eq!(rejections.iter().count(), REJECTION_ENTRIES_MAX);
+        let top_entry = rejections.iter().max_by_key(|entry| entry.count).unwrap();
+        assert_eq!(
+            (top_entry.source, top_entry.count),
+            (heavy_hitter.ip(), 10_000)
+        );
         let listed_count: u64 = rejections.iter().map(|entry| entry.count).sum();
         assert_eq!(listed_count + rejections.evicted_count(), 20_000);
     }

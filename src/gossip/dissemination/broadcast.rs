@@ -1,4 +1,7 @@
-//! The broadcast type that the direct send queue and the rumor queues share, and the options that callers set on it.
+//! The broadcast type and the options that callers set on it.
+//!
+//! A broadcast may first be *sent directly* from its source to each member. It is then gossiped as a *rumor*. Both
+//! queues hold the same type.
 
 use std::time::Instant;
 
@@ -10,13 +13,15 @@ use crate::model::NodeName;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct BroadcastToken(pub u64);
 
-/// Options of a broadcast. By default, a broadcast spreads by gossip only, and has no key, token or deadline.
+/// How a broadcast, a message for all members, is delivered. By default, a broadcast spreads by gossip only, and has
+/// no subject, token or deadline.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct BroadcastOptions {
-    /// The node that the broadcast is about. A broadcast replaces a queued one with the same key.
+    /// The node that the broadcast is about. A broadcast replaces a queued one with the same subject.
     pub subject: Option<NodeName>,
-    /// Returned in [`GossipEvent::BroadcastDone`](crate::gossip::GossipEvent::BroadcastDone).
+    /// If set, [`GossipEvent::BroadcastDone`](crate::gossip::GossipEvent::BroadcastDone) reports this token once the
+    /// broadcast has left all queues.
     pub token: Option<BroadcastToken>,
     /// Whether to send the message directly to all members before gossiping it. This is for
     /// messages that originate at this node.
@@ -30,11 +35,11 @@ pub struct BroadcastOptions {
 pub enum BroadcastKind {
     /// Alive, suspect and dead messages.
     Membership = 0,
-    /// Join and leave intents.
+    /// Serf's announcements that a node is about to join or leave.
     Intents = 1,
-    /// Queries.
+    /// Serf's queries, which expect responses.
     Queries = 2,
-    /// User events.
+    /// Serf's user events.
     Events = 3,
 }
 
@@ -48,7 +53,8 @@ impl BroadcastKind {
     }
 }
 
-/// A queued broadcast.
+/// A message for all members, while it waits for a direct send or is being gossiped. The optional fields come from
+/// [`BroadcastOptions`].
 #[derive(Debug, Clone)]
 pub(super) struct Broadcast {
     pub(super) kind: BroadcastKind,
@@ -80,7 +86,7 @@ impl Broadcast {
         !self.is_expired(now) && (!self.kind.is_event_or_query() || self.seq >= first_seq)
     }
 
-    /// An event without a key, token or deadline.
+    /// An event without a subject, token or deadline.
     #[cfg(test)]
     pub(super) fn for_tests(seq: u64, message: &[u8]) -> Self {
         Self {

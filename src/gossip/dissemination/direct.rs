@@ -1,4 +1,4 @@
-//! Direct send: the origin of a broadcast transmits it to every member itself.
+//! Direct send: the source of a broadcast transmits it to every member itself.
 //!
 //! This is "direct mail" from Demers et al., "Epidemic Algorithms for Replicated Database Maintenance" (1987).
 //! Broadcasts wait in one FIFO queue. The head of the queue forms a *batch* of at most one packet, which is fanned
@@ -51,18 +51,21 @@ struct BacklogSize {
     bytes: usize,
 }
 
-/// The send queue, and the fan-out in progress.
+/// The queue of broadcasts that wait for a direct send, and the one batch that is being fanned out.
+///
+/// A fan-out may span several event loop iterations, and the next batch starts only after it is complete.
 #[derive(Debug)]
 pub(super) struct DirectSender {
     queue: VecDeque<Broadcast>,
     /// Indexed by [`BroadcastKind`].
     backlogs: [BacklogSize; BroadcastKind::COUNT],
-    /// Number of queued broadcasts that have a key. Events have none, so this count lets a lookup by key skip the
-    /// linear scan of a queue that holds only events.
+    /// Number of queued broadcasts that have a subject (the node that they are about). Events have none, so this
+    /// count lets a lookup by subject skip the linear scan of a queue that holds only events.
     with_subject_count: usize,
     /// The batch that is being fanned out, oldest message first.
     batch: Vec<Broadcast>,
-    /// The members that have not been sent the batch yet, verified members first.
+    /// The members that have not been sent the batch yet. Verified members, which have acked a ping and so are not
+    /// spoofed, come first.
     receivers: VecDeque<NodeId>,
     bucket: TokenBucket,
     /// The next batch does not start before this time.
@@ -72,15 +75,15 @@ pub(super) struct DirectSender {
 }
 
 impl DirectSender {
-    /// Creates an empty queue that sends at most `rate` bytes per second.
-    pub(super) fn new(now: Instant, rate: usize) -> Self {
+    /// Creates an empty queue that sends at most `bytes_per_second`.
+    pub(super) fn new(now: Instant, bytes_per_second: usize) -> Self {
         Self {
             queue: VecDeque::new(),
             backlogs: Default::default(),
             with_subject_count: 0,
             batch: Vec::new(),
             receivers: VecDeque::new(),
-            bucket: TokenBucket::new(now, rate, BURST_DURATION),
+            bucket: TokenBucket::new(now, bytes_per_second, BURST_DURATION),
             next_batch_at: now,
             deadline: None,
         }
@@ -122,12 +125,12 @@ impl DirectSender {
         // With Serf agents, only one packet is sent per batch interval, which lowers the limit.
         let serf_batch_count =
             BACKLOG_DURATION_MAX.as_millis() / SERF_BATCH_INTERVAL_MIN.as_millis();
-        let serf_backlog_max = serf_batch_count as usize * cx.envelope.payload_bytes_max();
+        let serf_backlog_bytes_max = serf_batch_count as usize * cx.envelope.payload_bytes_max();
         backlog_bytes < rate_per_receiver / 1000 * BACKLOG_DURATION_MAX.as_millis() as usize
-            && (backlog_bytes < serf_backlog_max || !members.nodes.may_have_serf_agents())
+            && (backlog_bytes < serf_backlog_bytes_max || !members.nodes.may_have_serf_agents())
     }
 
-    /// Appends a broadcast.
+    /// Appends a broadcast, even if the backlog is over its limit.
     pub(super) fn push(&mut self, now: Instant, broadcast: Broadcast) {
         let backlog = &mut self.backlogs[broadcast.kind as usize];
         backlog.message_count += 1;
@@ -139,12 +142,12 @@ impl DirectSender {
         }
     }
 
-    /// Whether a broadcast with this key is queued.
+    /// Whether a broadcast about `subject` is queued.
     pub(super) fn contains(&self, kind: BroadcastKind, subject: &str) -> bool {
         self.position(kind, subject).is_some()
     }
 
-    /// Removes the queued broadcast with this key.
+    /// Removes the queued broadcast about `subject`.
     pub(super) fn remove(&mut self, kind: BroadcastKind, subject: &str) -> Option<Broadcast> {
         self.remove_at(self.position(kind, subject)?)
     }
@@ -153,8 +156,7 @@ impl DirectSender {
         if self.with_subject_count == 0 {
             return None;
         }
-        let mut entries = self.queue.iter();
-        entries.position(|broadcast| {
+        self.queue.iter().position(|broadcast| {
             broadcast.kind == kind && broadcast.subject.as_deref() == Some(subject)
         })
     }
@@ -231,15 +233,15 @@ impl DirectSender {
     /// Moves one packet's worth of broadcasts, or one oversized broadcast, into the batch and
     /// selects its receivers. Returns how many of them are verified.
     fn start_batch(&mut self, cx: &mut GossipContext, members: &Membership) -> usize {
-        let max_payload_len = cx.envelope.payload_bytes_max();
+        let payload_bytes_max = cx.envelope.payload_bytes_max();
         let mut batch_bytes = 0;
-        while let Some(next) = self.queue.front()
+        while let Some(broadcast) = self.queue.front()
             && self.batch.len() < COMPOUND_MESSAGES_MAX
-            && (batch_bytes == 0 || batch_bytes + next.encoded_len() <= max_payload_len)
+            && (batch_bytes == 0 || batch_bytes + broadcast.encoded_len() <= payload_bytes_max)
         {
-            batch_bytes += next.encoded_len();
-            let next = self.remove_at(0);
-            self.batch.extend(next);
+            batch_bytes += broadcast.encoded_len();
+            let dequeued = self.remove_at(0);
+            self.batch.extend(dequeued);
         }
         if members.nodes.may_have_serf_agents() {
             self.next_batch_at = cx.now + SERF_BATCH_INTERVAL_MIN;
@@ -258,42 +260,46 @@ impl DirectSender {
     ) -> usize {
         let now = cx.now;
         self.batch.retain(|broadcast| !broadcast.is_expired(now));
-        let Some(oldest_sequence) = self.batch.first().map(|broadcast| broadcast.seq) else {
+        let Some(oldest_seq) = self.batch.first().map(|broadcast| broadcast.seq) else {
             return 0;
         };
         let packet_bytes =
             IP_UDP_HEADER_BYTES + self.batch.iter().map(Broadcast::encoded_len).sum::<usize>();
-        let mut ids = Vec::with_capacity(packet_budget.min(self.receivers.len()));
-        let mut receiver_count = 0;
-        while receiver_count < packet_budget
+        let mut receiver_ids = Vec::with_capacity(packet_budget.min(self.receivers.len()));
+        let mut dequeued_count = 0;
+        while dequeued_count < packet_budget
             && self.bucket.is_ready(now)
             && let Some(id) = self.receivers.pop_front()
         {
-            receiver_count += 1;
+            dequeued_count += 1;
             self.bucket.spend(now, packet_bytes);
             match members.get(id).filter(|node| !node.is_departed()) {
-                Some(node) if node.first_broadcast_seq <= oldest_sequence => ids.push(id),
+                Some(node) if node.first_broadcast_seq <= oldest_seq => receiver_ids.push(id),
+                // This member joined after part of the batch was queued, so it gets a packet of its own.
                 Some(newcomer) => self.send_batch(cx, vec![id], newcomer.first_broadcast_seq),
                 None => {}
             }
         }
-        self.send_batch(cx, ids, oldest_sequence);
+        self.send_batch(cx, receiver_ids, oldest_seq);
         if self.receivers.is_empty() {
             self.batch.clear();
         }
-        receiver_count
+        dequeued_count
     }
 
     /// Queues the batch for these members. Events and queries older than `first_seq` are left out, because they
     /// predate the members' joins.
-    fn send_batch(&self, cx: &mut GossipContext, ids: Vec<NodeId>, first_seq: u64) {
+    fn send_batch(&self, cx: &mut GossipContext, receiver_ids: Vec<NodeId>, first_seq: u64) {
         // memberlist handles the last message of a packet first, so the newest goes in front.
         let batch = self.batch.iter().rev();
         let batch = batch.filter(|broadcast| broadcast.should_send(cx.now, first_seq));
         let mut messages = Vec::with_capacity(self.batch.len());
         messages.extend(batch.map(|broadcast| broadcast.message.clone()));
-        if !ids.is_empty() && !messages.is_empty() {
-            cx.queue_action(GossipAction::SendToMany { ids, messages });
+        if !receiver_ids.is_empty() && !messages.is_empty() {
+            cx.queue_action(GossipAction::SendToMany {
+                ids: receiver_ids,
+                messages,
+            });
         }
     }
 }

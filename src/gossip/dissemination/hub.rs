@@ -48,13 +48,15 @@ impl HubDetector {
         self.buckets
             .remove_where(|_, bucket| bucket.empty_at <= now);
         // Each ping in a bucket postpones `empty_at` by this much.
-        let leak_time = leak_interval(cx, members);
+        let time_per_ping = leak_interval(cx, members);
         let bucket = self.buckets.get_or_insert_with(id.into(), || RelayBucket {
             empty_at: now,
             is_spoke: false,
         });
-        bucket.empty_at = (bucket.empty_at + leak_time).min(now + leak_time * BUCKET_PINGS_MAX);
-        bucket.is_spoke |= bucket.empty_at >= now + leak_time * (SPOKE_PING_THRESHOLD - 1);
+        bucket.empty_at =
+            (bucket.empty_at + time_per_ping).min(now + time_per_ping * BUCKET_PINGS_MAX);
+        // The bucket leaks continuously, so any level above `SPOKE_PING_THRESHOLD - 1` rounds up to the threshold.
+        bucket.is_spoke |= bucket.empty_at >= now + time_per_ping * (SPOKE_PING_THRESHOLD - 1);
     }
 
     /// Whether this node has at least two spokes. A single spoke is more likely a lossy link.
@@ -71,12 +73,13 @@ impl HubDetector {
 /// that member per `total_loss_interval`. The leak interval is a third longer, so a spoke's bucket fills faster than
 /// it drains, while the occasional relayed ping caused by packet loss drains away.
 fn leak_interval(cx: &GossipContext, members: &Membership) -> Duration {
-    let interval = cx.timing.probe_interval;
+    let probe_interval = cx.timing.probe_interval;
     let peer_count = u32::try_from(members.live_peer_count).unwrap_or(u32::MAX);
     let relay_count = u32::try_from(cx.timing.indirect_checks).unwrap_or(u32::MAX);
     let total_loss_interval =
-        interval.saturating_mul(peer_count.saturating_sub(1)) / relay_count.max(1);
-    (total_loss_interval.saturating_mul(4) / 3).clamp(interval, interval * LEAK_PROBE_INTERVALS_MAX)
+        probe_interval.saturating_mul(peer_count.saturating_sub(1)) / relay_count.max(1);
+    (total_loss_interval.saturating_mul(4) / 3)
+        .clamp(probe_interval, probe_interval * LEAK_PROBE_INTERVALS_MAX)
 }
 
 #[cfg(test)]
@@ -106,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn node_that_relays_to_two_members_in_every_interval_is_a_hub() {
+    fn node_is_hub_while_relaying_to_two_members_every_interval() {
         for peer_count in [5, 7, 20] {
             let (mut cx, members) = cluster_with_peers(peer_count);
             let mut detector = HubDetector::default();
@@ -130,17 +133,17 @@ mod tests {
     /// With 10% packet loss, 19% of the probes lose their ping or their ack. Each of these probes picks three
     /// relays.
     #[test]
-    fn packet_loss_rarely_makes_a_node_a_hub() {
+    fn packet_loss_is_rarely_mistaken_for_hub() {
         const SIMULATED_INTERVALS: usize = 20_000;
         for peer_count in [7, 20] {
             let (mut cx, members) = cluster_with_peers(peer_count);
             let mut detector = HubDetector::default();
-            let probability = 0.19 * 3.0 / f64::from(peer_count - 1);
+            let relay_probability = 0.19 * 3.0 / f64::from(peer_count - 1);
             let mut intervals_as_hub = 0;
             for _ in 0..SIMULATED_INTERVALS {
                 cx.now += cx.timing.probe_interval;
                 let relayed_ids =
-                    (1..=peer_count.into()).filter(|_| cx.rng.random_bool(probability));
+                    (1..=peer_count.into()).filter(|_| cx.rng.random_bool(relay_probability));
                 for id in relayed_ids.collect::<Vec<_>>() {
                     detector.record_relayed_ack(&cx, &members, id);
                 }

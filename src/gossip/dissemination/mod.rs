@@ -7,11 +7,13 @@
 //! | [`direct`] send | broadcasts that originate here | one hop, FIFO, rate limited, never dropped |
 //! | [`rumors`] | all other broadcasts | memberlist's gossip; may be dropped under load |
 //!
-//! Each verified receiver of a direct send counts as one transmission toward the broadcast's retransmit limit. If the
-//! limit has not been reached, the broadcast is then gossiped as a rumor. The [`hub`] of a hub-and-spoke network also
-//! uses direct send for the broadcasts that it forwards, because its spokes cannot receive them from any other node.
+//! Each verified receiver of a direct send (one that has acked a ping, and so is not spoofed) counts as one
+//! transmission toward the broadcast's retransmit limit. If the limit has not been reached, the broadcast is then
+//! gossiped as a rumor. The [`hub`] of a hub-and-spoke network also uses direct send for the broadcasts that it
+//! forwards, because its spokes cannot receive them from any other node.
 //!
-//! Invariant: of two broadcasts with the same key, the older never replaces the newer.
+//! Invariant: of two broadcasts with the same subject (the node that they are about), the older never replaces the
+//! newer.
 
 mod broadcast;
 pub(crate) mod direct;
@@ -36,10 +38,11 @@ use crate::gossip::membership::table::NodeId;
 use crate::gossip::timing::Timing;
 use crate::model::NodeName;
 
-/// Routes broadcasts to the direct send queue or the rumor queues.
+/// Routes broadcasts to the direct send queue or the rumor queues, and moves each broadcast from the former to the
+/// latter once its direct send has begun.
 #[derive(Debug)]
 pub(crate) struct Disseminator {
-    direct: DirectSender,
+    direct_sender: DirectSender,
     rumors: RumorMonger,
     hub_detector: HubDetector,
     /// The sequence number for the next broadcast, which orders broadcasts across all queues.
@@ -49,7 +52,7 @@ pub(crate) struct Disseminator {
 impl Disseminator {
     pub(crate) fn new(now: Instant, timing: &Timing) -> Self {
         Self {
-            direct: DirectSender::new(now, timing.broadcast_rate),
+            direct_sender: DirectSender::new(now, timing.broadcast_rate),
             rumors: RumorMonger::new(),
             hub_detector: HubDetector::default(),
             next_seq: 0,
@@ -81,14 +84,14 @@ impl Disseminator {
         }
         // A broadcast is sent directly if the caller asks for that, if it replaces one that was waiting for a direct
         // send, or if this node is a hub with spare capacity.
-        let key = broadcast.subject.as_ref();
-        let replaced = key.and_then(|key| self.direct.remove(kind, key));
+        let subject = broadcast.subject.as_ref();
+        let replaced = subject.and_then(|subject| self.direct_sender.remove(kind, subject));
         let replaced = replaced.inspect(|replaced| emit_broadcast_done(cx, replaced));
         let is_direct = options.direct
             || replaced.is_some()
             || self.hub_detector.is_hub(cx.now) && self.has_capacity(cx, members, kind);
         if is_direct && !is_alone {
-            return self.direct.push(cx.now, broadcast);
+            return self.direct_sender.push(cx.now, broadcast);
         }
         if broadcast.encoded_len() > cx.envelope.payload_bytes_max() {
             // An oversized message cannot be piggybacked, so send it once, on its own, to `gossip_nodes` random
@@ -115,12 +118,12 @@ impl Disseminator {
             .piggyback(cx, members, to, message, is_direct_path);
     }
 
-    /// Restarts the gossip timer. Call it when a member joins or returns.
+    /// Restarts the gossip timer. Call it when a member joins or rejoins.
     pub(crate) fn resume_gossip(&mut self, cx: &mut GossipContext, members: &Membership) {
         self.rumors.schedule_round(cx, members);
     }
 
-    /// Records that a member has acked a ping that this node relayed.
+    /// Records that a member has acked a ping that this node relayed, which is evidence that this node is a hub.
     pub(crate) fn record_relayed_ack(
         &mut self,
         cx: &GossipContext,
@@ -132,7 +135,7 @@ impl Disseminator {
 
     /// Transmits the direct sends and rumors that are due.
     pub(crate) fn handle_timeout(&mut self, cx: &mut GossipContext, members: &Membership) {
-        self.direct
+        self.direct_sender
             .transmit(cx, members, |cx, broadcast, verified_count| {
                 self.rumors.push(cx, members, broadcast, verified_count);
             });
@@ -147,7 +150,7 @@ impl Disseminator {
     /// The time of the next direct send. This time stays in the past while a backlog drains, so unlike a late timer
     /// it does not indicate a stall.
     pub(crate) const fn next_direct_send_at(&self) -> Option<Instant> {
-        self.direct.poll_timeout()
+        self.direct_sender.poll_timeout()
     }
 
     /// The sequence number that the next broadcast will get.
@@ -162,28 +165,28 @@ impl Disseminator {
         members: &Membership,
         kind: BroadcastKind,
     ) -> bool {
-        self.direct.has_capacity(cx, members, kind)
+        self.direct_sender.has_capacity(cx, members, kind)
     }
 
     /// Whether all direct sends of this kind are complete.
     pub(crate) fn is_flushed(&self, kind: BroadcastKind) -> bool {
-        self.direct.is_flushed(kind)
+        self.direct_sender.is_flushed(kind)
     }
 
     /// Number of queued broadcasts.
     pub(crate) fn len(&self) -> usize {
-        self.direct.len() + self.rumors.len()
+        self.direct_sender.len() + self.rumors.len()
     }
 
     /// Number of queued broadcasts of one kind.
     pub(crate) fn queue_len(&self, kind: BroadcastKind) -> usize {
-        self.direct.queue_len(kind) + self.rumors.queue_len(kind)
+        self.direct_sender.queue_len(kind) + self.rumors.queue_len(kind)
     }
 
-    /// Whether a membership update about this node is queued.
+    /// Whether a membership update about the node `name` is queued.
     pub(crate) fn has_queued_update(&self, name: &NodeName) -> bool {
         let kind = BroadcastKind::Membership;
-        self.rumors.contains(kind, name) || self.direct.contains(kind, name)
+        self.rumors.contains(kind, name) || self.direct_sender.contains(kind, name)
     }
 }
 

@@ -1,15 +1,15 @@
 //! A transmit-limited queue of rumors, after hashicorp/memberlist's `queue.go`. A *rumor* is a broadcast that is
 //! gossiped to random members until it reaches the retransmit limit.
 //!
-//! The longest rumor that fits goes first, then the newest. A rumor replaces an older one with the same key. Two
-//! things differ from memberlist:
+//! The longest rumor that fits goes first, then the newest. A rumor replaces an older one with the same *subject*,
+//! the node that it is about. Two things differ from memberlist:
 //!
 //! - The queue is bounded on insertion: the rumor that would be sent last is dropped.
 //! - A rumor that has been transmitted once stays at the front until it reaches the retransmit limit. memberlist
 //!   sends the least transmitted rumor first, so during a burst the same members can get the same packet in every
 //!   round while others never do.
 //!
-//! Invariant: `priority_by_subject` has exactly one entry for each rumor in `entries` that has a key.
+//! Invariant: `priority_by_subject` has exactly one entry for each rumor in `rumors` that has a subject.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ use crate::gossip::codec::shared_message::SharedMessage;
 use crate::model::NodeName;
 use crate::name_map::NameMap;
 
-/// The sort key of the queue: most transmissions first, then longest, then newest.
+/// The position of a rumor in the queue: most transmissions first, then longest, then newest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct RumorPriority {
     transmit_count: Reverse<usize>,
@@ -39,21 +39,22 @@ pub(super) struct TransmitParams {
     pub(super) retransmit_limit: Option<usize>,
 }
 
-/// A transmit-limited queue of rumors.
+/// The rumors of one broadcast kind, ordered by when they are sent.
 #[derive(Debug, Default)]
 pub(super) struct RumorQueue {
-    entries: BTreeMap<RumorPriority, Broadcast>,
+    rumors: BTreeMap<RumorPriority, Broadcast>,
     priority_by_subject: NameMap<RumorPriority>,
+    /// The tokens that wait for [`drain_finished`](Self::drain_finished).
     finished_tokens: Vec<BroadcastToken>,
 }
 
 impl RumorQueue {
     pub(super) fn len(&self) -> usize {
-        self.entries.len()
+        self.rumors.len()
     }
 
-    pub(super) fn contains(&self, key: &NodeName) -> bool {
-        self.priority_by_subject.get(key).is_some()
+    pub(super) fn contains(&self, subject: &NodeName) -> bool {
+        self.priority_by_subject.get(subject).is_some()
     }
 
     /// Returns the tokens of rumors that were fully transmitted, replaced, dropped or expired.
@@ -66,8 +67,8 @@ impl RumorQueue {
     pub(super) fn push(&mut self, rumor: Broadcast, transmit_count: usize, capacity: usize) -> u64 {
         self.remove_superseded(&rumor);
         let mut dropped_count = 0;
-        while self.entries.len() >= capacity
-            && let Some((_, evicted)) = self.entries.pop_last()
+        while self.rumors.len() >= capacity
+            && let Some((_, evicted)) = self.rumors.pop_last()
         {
             self.finish(evicted);
             dropped_count += 1;
@@ -76,8 +77,8 @@ impl RumorQueue {
         dropped_count
     }
 
-    /// Reports a rumor as finished without queuing it. An older rumor with the same key is still removed, because it
-    /// is out of date.
+    /// Reports a rumor as finished without queuing it. An older rumor with the same subject is still removed, because
+    /// it is out of date.
     pub(super) fn discard(&mut self, rumor: Broadcast) {
         self.remove_superseded(&rumor);
         self.finish(rumor);
@@ -85,29 +86,27 @@ impl RumorQueue {
 
     /// Removes the rumors whose deadline has passed.
     pub(super) fn expire(&mut self, now: Instant) {
-        let expired = self
-            .entries
-            .extract_if(.., |_, rumor| rumor.is_expired(now));
+        let expired = self.rumors.extract_if(.., |_, rumor| rumor.is_expired(now));
         for (_, rumor) in expired.collect::<Vec<_>>() {
             self.finish(rumor);
         }
     }
 
-    /// Fills `available_bytes` with rumors, and appends their sequence numbers and messages to `taken`. A rumor
+    /// Fills `available_bytes` with rumors, and appends their sequence numbers and messages to `packet_rumors`. A rumor
     /// stays queued until it reaches the retransmit limit. Returns the number of bytes used.
     pub(super) fn fill_packet(
         &mut self,
         transmission: TransmitParams,
         available_bytes: usize,
-        taken: &mut Vec<(u64, SharedMessage)>,
+        packet_rumors: &mut Vec<(u64, SharedMessage)>,
     ) -> usize {
         let mut used_bytes = 0;
         for priority in self.select_fitting(transmission, available_bytes) {
-            let Some(rumor) = self.entries.remove(&priority) else {
+            let Some(rumor) = self.rumors.remove(&priority) else {
                 continue;
             };
             used_bytes += rumor.encoded_len();
-            taken.push((rumor.seq, rumor.message.clone()));
+            packet_rumors.push((rumor.seq, rumor.message.clone()));
             let transmit_count = priority.transmit_count.0;
             match transmission.retransmit_limit {
                 Some(limit) if transmit_count + 1 >= limit => self.finish(rumor),
@@ -124,12 +123,14 @@ impl RumorQueue {
         transmission: TransmitParams,
         mut available_bytes: usize,
     ) -> Vec<RumorPriority> {
-        let mut chosen = Vec::new();
-        let mut start = Bound::Unbounded;
-        while let Some((&priority, rumor)) = self.entries.range((start, Bound::Unbounded)).next() {
+        let mut selected = Vec::new();
+        let mut lower_bound = Bound::Unbounded;
+        while let Some((&priority, rumor)) =
+            self.rumors.range((lower_bound, Bound::Unbounded)).next()
+        {
             if rumor.encoded_len() > available_bytes {
                 // Skip the rumors with the same transmit count that are also too long.
-                start = Bound::Included(RumorPriority {
+                lower_bound = Bound::Included(RumorPriority {
                     encoded_len: Reverse(available_bytes),
                     seq: Reverse(u64::MAX),
                     ..priority
@@ -138,11 +139,11 @@ impl RumorQueue {
             }
             if rumor.should_send(transmission.now, transmission.first_seq) {
                 available_bytes -= rumor.encoded_len();
-                chosen.push(priority);
+                selected.push(priority);
             }
-            start = Bound::Excluded(priority);
+            lower_bound = Bound::Excluded(priority);
         }
-        chosen
+        selected
     }
 
     fn insert(&mut self, rumor: Broadcast, transmit_count: usize) {
@@ -151,29 +152,29 @@ impl RumorQueue {
             encoded_len: Reverse(rumor.encoded_len()),
             seq: Reverse(rumor.seq),
         };
-        if let Some(key) = &rumor.subject {
-            self.priority_by_subject.insert(key, priority);
+        if let Some(subject) = &rumor.subject {
+            self.priority_by_subject.insert(subject, priority);
         }
-        self.entries.insert(priority, rumor);
+        self.rumors.insert(priority, rumor);
     }
 
-    /// Finishes the queued rumor that has the same key as `replacement`, if there is one.
+    /// Finishes the queued rumor that has the same subject as `replacement`, if there is one.
     fn remove_superseded(&mut self, replacement: &Broadcast) {
         let superseded_priority = replacement
             .subject
             .as_ref()
-            .and_then(|key| self.priority_by_subject.get(key));
+            .and_then(|subject| self.priority_by_subject.get(subject));
         if let Some(superseded) =
-            superseded_priority.and_then(|priority| self.entries.remove(priority))
+            superseded_priority.and_then(|priority| self.rumors.remove(priority))
         {
             self.finish(superseded);
         }
     }
 
-    /// Releases the key of a rumor that has left the queue, and stores its token for `drain_finished`.
+    /// Removes a rumor that has left the queue from the subject index, and stores its token for `drain_finished`.
     fn finish(&mut self, rumor: Broadcast) {
-        if let Some(key) = rumor.subject {
-            self.priority_by_subject.remove(&key);
+        if let Some(subject) = rumor.subject {
+            self.priority_by_subject.remove(&subject);
         }
         self.finished_tokens.extend(rumor.token);
     }
@@ -186,18 +187,27 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::gossip::codec::packet::COMPOUND_ENTRY_BYTES;
 
     const NO_RUMORS: [&str; 0] = [];
+    /// A queue capacity that no test reaches.
+    const AMPLE_CAPACITY: usize = 100;
+    /// Enough space in a packet for all rumors of a test.
+    const AMPLE_BYTES: usize = 1000;
 
     fn queue_of(messages: &[&str]) -> RumorQueue {
         let mut queue = RumorQueue::default();
         for (seq, message) in (0..).zip(messages) {
-            queue.push(Broadcast::for_tests(seq, message.as_bytes()), 0, 100);
+            queue.push(
+                Broadcast::for_tests(seq, message.as_bytes()),
+                0,
+                AMPLE_CAPACITY,
+            );
         }
         queue
     }
 
-    fn keyed_rumor(seq: u64, message: &str) -> Broadcast {
+    fn rumor_with_subject(seq: u64, message: &str) -> Broadcast {
         Broadcast {
             subject: Some("node".into()),
             token: Some(BroadcastToken(seq)),
@@ -205,24 +215,26 @@ mod tests {
         }
     }
 
-    fn counted_transmission(limit: usize) -> TransmitParams {
+    /// Parameters for a packet that counts toward this retransmit limit.
+    fn counted_transmission(retransmit_limit: usize) -> TransmitParams {
         TransmitParams {
             now: Instant::now(),
             first_seq: 0,
-            retransmit_limit: Some(limit),
+            retransmit_limit: Some(retransmit_limit),
         }
     }
 
-    fn take(
+    /// Fills one packet from the queue, and returns its messages. Each takes two bytes more than its length.
+    fn transmit(
         queue: &mut RumorQueue,
         available_bytes: usize,
         transmission: TransmitParams,
     ) -> Vec<String> {
-        let mut taken = Vec::new();
-        queue.fill_packet(transmission, available_bytes, &mut taken);
+        let mut packet_rumors = Vec::new();
+        queue.fill_packet(transmission, available_bytes, &mut packet_rumors);
         let to_string =
             |(_, message): &(u64, SharedMessage)| String::from_utf8_lossy(message).into();
-        taken.iter().map(to_string).collect()
+        packet_rumors.iter().map(to_string).collect()
     }
 
     fn drain_finished_tokens(queue: &mut RumorQueue) -> Vec<u64> {
@@ -230,59 +242,68 @@ mod tests {
     }
 
     #[test]
-    fn started_rumors_go_first_then_the_longest_then_the_newest() {
+    fn started_rumors_go_first_then_longest_then_newest() {
         let mut queue = queue_of(&["old", "long one", "new"]);
         assert_eq!(
-            take(&mut queue, 15, counted_transmission(3)),
+            transmit(&mut queue, 15, counted_transmission(3)),
             ["long one", "new"]
         );
-        queue.push(Broadcast::for_tests(3, b"the longest"), 0, 100);
+        queue.push(Broadcast::for_tests(3, b"the longest"), 0, AMPLE_CAPACITY);
         assert_eq!(
-            take(&mut queue, 15, counted_transmission(3)),
+            transmit(&mut queue, 15, counted_transmission(3)),
             ["long one", "new"]
         );
-        assert_eq!(take(&mut queue, 5, counted_transmission(3)), ["new"]);
+        assert_eq!(transmit(&mut queue, 5, counted_transmission(3)), ["new"]);
         assert_eq!(
-            take(&mut queue, 15, counted_transmission(3)),
+            transmit(&mut queue, 15, counted_transmission(3)),
             ["long one", "old"]
         );
-        assert_eq!(take(&mut queue, 4, counted_transmission(3)), NO_RUMORS);
+        assert_eq!(transmit(&mut queue, 4, counted_transmission(3)), NO_RUMORS);
     }
 
     #[test]
-    fn rumor_finishes_at_the_retransmit_limit_including_earlier_transmissions() {
+    fn rumor_finishes_at_retransmit_limit_including_earlier_transmissions() {
         let mut queue = RumorQueue::default();
-        queue.push(keyed_rumor(7, "x"), 1, 100);
-        assert_eq!(take(&mut queue, 1000, counted_transmission(3)), ["x"]);
+        queue.push(rumor_with_subject(7, "x"), 1, AMPLE_CAPACITY);
+        assert_eq!(
+            transmit(&mut queue, AMPLE_BYTES, counted_transmission(3)),
+            ["x"]
+        );
         assert!(drain_finished_tokens(&mut queue).is_empty());
-        assert_eq!(take(&mut queue, 1000, counted_transmission(3)), ["x"]);
+        assert_eq!(
+            transmit(&mut queue, AMPLE_BYTES, counted_transmission(3)),
+            ["x"]
+        );
         assert_eq!(drain_finished_tokens(&mut queue), [7]);
         assert!(queue.len() == 0 && queue.priority_by_subject.is_empty());
     }
 
     #[test]
-    fn rumor_replaces_an_older_one_with_the_same_key() {
+    fn rumor_replaces_older_rumor_with_same_subject() {
         let mut queue = RumorQueue::default();
-        queue.push(keyed_rumor(1, "alive"), 0, 100);
-        queue.push(keyed_rumor(2, "suspect"), 0, 100);
+        queue.push(rumor_with_subject(1, "alive"), 0, AMPLE_CAPACITY);
+        queue.push(rumor_with_subject(2, "suspect"), 0, AMPLE_CAPACITY);
         assert_eq!(drain_finished_tokens(&mut queue), [1]);
-        assert_eq!(take(&mut queue, 1000, counted_transmission(9)), ["suspect"]);
-        queue.discard(keyed_rumor(3, "dead"));
+        assert_eq!(
+            transmit(&mut queue, AMPLE_BYTES, counted_transmission(9)),
+            ["suspect"]
+        );
+        queue.discard(rumor_with_subject(3, "dead"));
         assert_eq!(drain_finished_tokens(&mut queue), [2, 3]);
         assert_eq!(queue.len(), 0);
     }
 
     #[test]
-    fn uncounted_transmission_leaves_the_queue_unchanged() {
+    fn uncounted_transmission_leaves_queue_unchanged() {
         let mut queue = queue_of(&["a", "b", "long"]);
         let uncounted = TransmitParams {
             retransmit_limit: None,
             ..counted_transmission(1)
         };
         for transmission in [uncounted, uncounted, counted_transmission(1)] {
-            assert_eq!(take(&mut queue, 9, transmission), ["long", "b"]);
+            assert_eq!(transmit(&mut queue, 9, transmission), ["long", "b"]);
         }
-        assert_eq!(take(&mut queue, 9, counted_transmission(1)), ["a"]);
+        assert_eq!(transmit(&mut queue, 9, counted_transmission(1)), ["a"]);
     }
 
     #[test]
@@ -292,7 +313,7 @@ mod tests {
             first_seq: 2,
             ..counted_transmission(9)
         };
-        assert_eq!(take(&mut queue, 1000, newcomer), ["3", "2"]);
+        assert_eq!(transmit(&mut queue, AMPLE_BYTES, newcomer), ["3", "2"]);
     }
 
     #[test]
@@ -301,12 +322,12 @@ mod tests {
         let mut transmission = counted_transmission(9);
         let rumor = Broadcast {
             deadline: Some(transmission.now),
-            ..keyed_rumor(1, "query")
+            ..rumor_with_subject(1, "query")
         };
-        queue.push(rumor, 0, 100);
-        assert_eq!(take(&mut queue, 1000, transmission), ["query"]);
+        queue.push(rumor, 0, AMPLE_CAPACITY);
+        assert_eq!(transmit(&mut queue, AMPLE_BYTES, transmission), ["query"]);
         transmission.now += Duration::from_millis(1);
-        assert_eq!(take(&mut queue, 1000, transmission), NO_RUMORS);
+        assert_eq!(transmit(&mut queue, AMPLE_BYTES, transmission), NO_RUMORS);
         queue.expire(transmission.now);
         assert_eq!(
             (queue.len(), drain_finished_tokens(&mut queue)),
@@ -315,38 +336,38 @@ mod tests {
     }
 
     #[test]
-    fn full_queue_drops_the_rumor_that_would_be_sent_last() {
+    fn full_queue_evicts_lowest_priority_rumor() {
         let mut queue = queue_of(&["sent"]);
-        take(&mut queue, 1000, counted_transmission(9));
+        transmit(&mut queue, AMPLE_BYTES, counted_transmission(9));
         assert_eq!(queue.push(Broadcast::for_tests(1, b"a"), 0, 2), 0);
         assert_eq!(queue.push(Broadcast::for_tests(2, b"b"), 0, 2), 1);
         assert_eq!(
-            take(&mut queue, 1000, counted_transmission(9)),
+            transmit(&mut queue, AMPLE_BYTES, counted_transmission(9)),
             ["sent", "b"]
         );
     }
 
     proptest! {
         #[test]
-        fn packets_fit_and_every_rumor_reaches_the_retransmit_limit(
-            lengths in proptest::collection::vec(1usize..300, 1..60),
+        fn packets_fit_and_every_rumor_reaches_retransmit_limit(
+            message_lens in proptest::collection::vec(1usize..300, 1..60),
             available_bytes in 310usize..1400,
             limit in 1usize..6,
         ) {
             let mut queue = RumorQueue::default();
-            for (seq, length) in (0..).zip(&lengths) {
-                queue.push(Broadcast::for_tests(seq, &vec![0; *length]), 0, 1000);
+            for (seq, message_len) in (0..).zip(&message_lens) {
+                queue.push(Broadcast::for_tests(seq, &vec![0; *message_len]), 0, 1000);
             }
             let mut sent_count = 0;
             while queue.len() > 0 {
-                let mut taken = Vec::new();
-                let used_bytes = queue.fill_packet(counted_transmission(limit), available_bytes, &mut taken);
-                prop_assert!(used_bytes <= available_bytes && !taken.is_empty());
-                let bytes = taken.iter().map(|(_, message)| message.len() + 2);
-                prop_assert_eq!(used_bytes, bytes.sum::<usize>());
-                sent_count += taken.len();
+                let mut packet_rumors = Vec::new();
+                let used_bytes = queue.fill_packet(counted_transmission(limit), available_bytes, &mut packet_rumors);
+                prop_assert!(used_bytes <= available_bytes && !packet_rumors.is_empty());
+                let encoded_lens = packet_rumors.iter().map(|(_, message)| message.len() + COMPOUND_ENTRY_BYTES);
+                prop_assert_eq!(used_bytes, encoded_lens.sum::<usize>());
+                sent_count += packet_rumors.len();
             }
-            prop_assert_eq!(sent_count, lengths.len() * limit);
+            prop_assert_eq!(sent_count, message_lens.len() * limit);
         }
     }
 }

@@ -26,7 +26,7 @@ use crate::gossip::action::GossipAction;
 use crate::gossip::codec::message::GossipMessage;
 use crate::gossip::codec::packet::COMPOUND_ENTRY_BYTES;
 use crate::gossip::codec::shared_message::SharedMessage;
-use crate::gossip::context::GossipContext;
+use crate::gossip::context::{GossipContext, UNKNOWN_PROTOCOL};
 use crate::gossip::event::GossipEvent;
 use crate::gossip::membership::state::Membership;
 use crate::gossip::membership::table::{LOCAL_ID, NodeEntry, NodeId};
@@ -40,12 +40,21 @@ const USER_MESSAGE_RESERVE_DIVISOR: usize = 4;
 /// Lifetime of an event or query rumor, in gossip intervals: 10 s with the LAN profile.
 const EVENT_OR_QUERY_TTL_ROUNDS: u32 = 50;
 
-/// The rumor queues and the gossip timer.
+/// Which members to pick gossip targets from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TargetPool {
+    Verified,
+    Unverified,
+}
+
+/// Gossips the queued rumors: runs the gossip rounds, picks their targets, and fills each packet from one queue per
+/// kind of broadcast.
 #[derive(Debug)]
 pub(super) struct RumorMonger {
     /// Indexed by [`BroadcastKind`].
     queues: [RumorQueue; BroadcastKind::COUNT],
-    /// The order in which user queues fill the next packet. It rotates, so none is starved.
+    /// The order in which the queues of user messages (all kinds except membership updates) fill the next packet. The
+    /// order rotates, so that no queue is starved.
     user_queue_order: [BroadcastKind; 3],
     /// The targets of the latest transmissions, most recent last. Avoiding these members implements sampling without
     /// replacement.
@@ -79,9 +88,9 @@ impl RumorMonger {
         self.queues[kind as usize].len()
     }
 
-    /// Whether a rumor with this key is queued.
-    pub(super) fn contains(&self, kind: BroadcastKind, key: &NodeName) -> bool {
-        self.queues[kind as usize].contains(key)
+    /// Whether a rumor about the node `subject` is queued.
+    pub(super) fn contains(&self, kind: BroadcastKind, subject: &NodeName) -> bool {
+        self.queues[kind as usize].contains(subject)
     }
 
     /// Queues a rumor that has already been sent to `transmit_count` verified members.
@@ -94,16 +103,17 @@ impl RumorMonger {
     ) {
         let kind = rumor.kind;
         let capacity = if kind.is_event_or_query() {
-            let expiry = cx.now + cx.timing.gossip_interval * EVENT_OR_QUERY_TTL_ROUNDS;
+            let expires_at = cx.now + cx.timing.gossip_interval * EVENT_OR_QUERY_TTL_ROUNDS;
             rumor.deadline = Some(
                 rumor
                     .deadline
-                    .map_or(expiry, |deadline| deadline.min(expiry)),
+                    .map_or(expires_at, |deadline| deadline.min(expires_at)),
             );
             cx.memory_budget
                 .queued_broadcasts_max()
                 .min(EVENT_OR_QUERY_RUMORS_MAX)
         } else {
+            // Each node may have a rumor about it, so the capacity grows with the cluster.
             cx.memory_budget
                 .queued_broadcasts_max()
                 .max(2 * members.nodes.len())
@@ -115,7 +125,7 @@ impl RumorMonger {
             rumor_queue.discard(rumor);
         } else {
             let dropped_count = rumor_queue.push(rumor, transmit_count, capacity);
-            // Dropping event and query rumors is routine under load, and their origin has already sent them
+            // Dropping event and query rumors is routine under load, and their source has already sent them
             // directly.
             if !kind.is_event_or_query() {
                 cx.stats.queue_drops += dropped_count;
@@ -157,8 +167,13 @@ impl RumorMonger {
         // Prefer verified members, but always include at least one unverified member, so that members that have just
         // joined receive gossip too.
         let fanout = cx.timing.gossip_nodes;
-        let verified = self.pick_targets(cx, members, fanout, true);
-        let unverified = self.pick_targets(cx, members, (fanout - verified.len()).max(1), false);
+        let verified = self.pick_targets(cx, members, fanout, TargetPool::Verified);
+        let unverified = self.pick_targets(
+            cx,
+            members,
+            (fanout - verified.len()).max(1),
+            TargetPool::Unverified,
+        );
         if verified.is_empty() && unverified.is_empty() {
             return;
         }
@@ -197,20 +212,18 @@ impl RumorMonger {
         } else {
             messages.extend(encode_accusation(members, id));
         }
-        // Protocol version 0 means unknown, so the packet gets no checksum. This matches memberlist, which looks up
-        // the receiver's version only in gossip rounds.
-        cx.send_packet(to, &messages, 0);
+        cx.send_packet(to, &messages, UNKNOWN_PROTOCOL);
     }
 
-    /// Picks up to `count` random targets whose verification status equals `is_verified`. Recent targets are picked
-    /// only if there are no others.
+    /// Picks up to `count` random targets from `pool`. Recent targets are picked only if there are no others.
     fn pick_targets(
         &self,
         cx: &mut GossipContext,
         members: &Membership,
         count: usize,
-        is_verified: bool,
+        pool: TargetPool,
     ) -> Vec<NodeId> {
+        let is_verified = pool == TargetPool::Verified;
         let (nodes, now, retention) = (&members.nodes, cx.now, cx.timing.gossip_to_the_dead);
         let is_eligible = |id: NodeId, node: &NodeEntry| {
             id != LOCAL_ID
@@ -256,41 +269,44 @@ impl RumorMonger {
             first_seq: node.first_broadcast_seq,
             retransmit_limit: counts_toward_limit.then_some(limit),
         };
-        let wire_lens = messages
+        let encoded_lens = messages
             .iter()
             .map(|message| message.len() + COMPOUND_ENTRY_BYTES);
         let mut remaining_bytes = cx
             .envelope
             .payload_bytes_max()
-            .saturating_sub(wire_lens.sum());
+            .saturating_sub(encoded_lens.sum());
         let has_user_rumors = self.len() > self.queue_len(BroadcastKind::Membership);
         let reserved_bytes = if has_user_rumors {
             remaining_bytes / USER_MESSAGE_RESERVE_DIVISOR
         } else {
             0
         };
-        let mut taken = Vec::new();
+        let mut packet_rumors = Vec::new();
         let membership_queue = &mut self.queues[BroadcastKind::Membership as usize];
         remaining_bytes -= membership_queue.fill_packet(
             transmission,
             remaining_bytes - reserved_bytes,
-            &mut taken,
+            &mut packet_rumors,
         );
-        let first_user_index = taken.len();
+        let first_user_index = packet_rumors.len();
         for kind in self.user_queue_order {
-            remaining_bytes -=
-                self.queues[kind as usize].fill_packet(transmission, remaining_bytes, &mut taken);
+            remaining_bytes -= self.queues[kind as usize].fill_packet(
+                transmission,
+                remaining_bytes,
+                &mut packet_rumors,
+            );
         }
         self.user_queue_order.rotate_left(1);
         // memberlist handles the last message of a packet first, so the newest goes in front.
-        taken[first_user_index..].sort_by_key(|(sequence, _)| Reverse(*sequence));
-        if counts_toward_limit && !taken.is_empty() {
+        packet_rumors[first_user_index..].sort_by_key(|(seq, _)| Reverse(*seq));
+        if counts_toward_limit && !packet_rumors.is_empty() {
             self.recent_targets.retain(|target_id| *target_id != id);
             self.recent_targets.push_back(id);
             self.recent_targets
                 .drain(..self.recent_targets.len().saturating_sub(limit));
         }
-        messages.extend(taken.into_iter().map(|(_, message)| message));
+        messages.extend(packet_rumors.into_iter().map(|(_, message)| message));
         self.emit_finished_broadcasts(cx);
     }
 

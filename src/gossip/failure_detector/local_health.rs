@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-/// The local health score, which memberlist calls "awareness".
+/// The local health score, which memberlist calls "awareness": an estimate of how likely a failed probe is this
+/// node's own fault.
 #[derive(Debug, Clone)]
 pub(crate) struct LocalHealth {
     /// Zero for a healthy node. Higher values indicate more local problems.
@@ -16,7 +17,7 @@ pub(crate) struct LocalHealth {
 }
 
 impl LocalHealth {
-    /// Creates a healthy score with the exclusive upper bound `score_limit`.
+    /// Starts at a score of zero. The score always stays below `score_limit`.
     pub(crate) const fn new(score_limit: u32) -> Self {
         Self {
             score: 0,

@@ -25,11 +25,22 @@ pub(crate) enum UdpPathState {
     Blocked,
 }
 
+/// The directions in which direct UDP works between this node and a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum UdpConnectivity {
+    /// No direct probe is known to fail.
+    Bidirectional,
+    /// Direct probes fail, but the member's packets arrive.
+    InboundOnly,
+    /// Direct probes fail, and no packet has arrived from the member since.
+    Blocked,
+}
+
 /// What is known about the path to one member.
 #[derive(Debug)]
 struct PathStatus {
     name: NodeName,
-    udp: UdpPathState,
+    udp_state: UdpPathState,
     /// Number of consecutive probes that were acked indirectly.
     consecutive_indirect_acks: u8,
     /// Whether a packet has arrived from the member since the path broke, which shows that the reverse path works.
@@ -52,25 +63,30 @@ impl PathTracker {
         &mut self,
         name: &NodeName,
         addr: SocketAddr,
-        udp: UdpPathState,
+        udp_state: UdpPathState,
     ) {
-        self.consecutive_tcp_only_acks = match udp {
+        self.consecutive_tcp_only_acks = match udp_state {
             UdpPathState::Blocked => self.consecutive_tcp_only_acks.saturating_add(1),
             UdpPathState::Direct | UdpPathState::Indirect => 0,
         };
         let apply_ack = |path: &mut PathStatus| {
-            path.consecutive_indirect_acks = match udp {
+            path.consecutive_indirect_acks = match udp_state {
                 UdpPathState::Indirect => path.consecutive_indirect_acks.saturating_add(1),
                 UdpPathState::Direct | UdpPathState::Blocked => 0,
             };
-            path.udp = udp;
+            path.udp_state = udp_state;
         };
         self.update(name, addr, apply_ack);
     }
 
-    /// Records whether a push/pull with a member succeeded or received no response.
-    pub(crate) fn record_push_pull(&mut self, name: &NodeName, addr: SocketAddr, succeeded: bool) {
-        self.update(name, addr, |path| path.is_tcp_blocked = !succeeded);
+    /// Marks the TCP path to a member as working, because a push/pull has succeeded.
+    pub(crate) fn mark_tcp_working(&mut self, name: &NodeName, addr: SocketAddr) {
+        self.update(name, addr, |path| path.is_tcp_blocked = false);
+    }
+
+    /// Marks the TCP path to a member as blocked, because a push/pull has received no response.
+    pub(crate) fn mark_tcp_blocked(&mut self, name: &NodeName, addr: SocketAddr) {
+        self.update(name, addr, |path| path.is_tcp_blocked = true);
     }
 
     /// Modifies a path, and keeps the entry only while the path is broken.
@@ -80,13 +96,13 @@ impl PathTracker {
             .remove(&addr)
             .unwrap_or_else(|| PathStatus {
                 name: name.clone(),
-                udp: UdpPathState::Direct,
+                udp_state: UdpPathState::Direct,
                 consecutive_indirect_acks: 0,
                 has_received_packet: false,
                 is_tcp_blocked: false,
             });
         modify(&mut path);
-        if path.udp != UdpPathState::Direct || path.is_tcp_blocked {
+        if path.udp_state != UdpPathState::Direct || path.is_tcp_blocked {
             self.broken_paths.insert(addr, path);
         }
     }
@@ -106,13 +122,13 @@ impl PathTracker {
         self.broken_paths.remove(&addr);
     }
 
-    /// The UDP status of the path to this address.
+    /// The state of the UDP path to this address. All paths count as blocked after several consecutive TCP-only acks.
     pub(crate) fn udp_path_to(&self, addr: SocketAddr) -> UdpPathState {
         if self.consecutive_tcp_only_acks >= TCP_ONLY_ACK_THRESHOLD {
             return UdpPathState::Blocked;
         }
         let path = self.broken_paths.get(&addr);
-        path.map_or(UdpPathState::Direct, |path| path.udp)
+        path.map_or(UdpPathState::Direct, |path| path.udp_state)
     }
 
     /// Whether this address is reachable only through indirect probes.
@@ -121,25 +137,27 @@ impl PathTracker {
         path.is_some_and(|path| path.consecutive_indirect_acks >= INDIRECT_ACK_THRESHOLD)
     }
 
-    /// For an address to which direct UDP fails, whether packets arrive in the opposite direction. Returns `None` if
-    /// direct UDP works.
-    pub(crate) fn receives_packets_from(&self, addr: SocketAddr) -> Option<bool> {
+    /// The directions in which direct UDP works between this node and an address.
+    pub(crate) fn udp_connectivity(&self, addr: SocketAddr) -> UdpConnectivity {
         let path = self.broken_paths.get(&addr);
-        let path = path.filter(|path| path.udp != UdpPathState::Direct);
-        path.map(|path| path.has_received_packet)
+        match path.filter(|path| path.udp_state != UdpPathState::Direct) {
+            None => UdpConnectivity::Bidirectional,
+            Some(path) if path.has_received_packet => UdpConnectivity::InboundOnly,
+            Some(_) => UdpConnectivity::Blocked,
+        }
     }
 
-    /// Returns a human-readable description of each broken path, without the local node's name.
+    /// Describes each broken path for operators, as in `no TCP to web-1`.
     pub(crate) fn describe_broken_paths(&self) -> impl Iterator<Item = String> + '_ {
         self.broken_paths.values().flat_map(|path| {
             let name = &path.name;
-            let udp = match path.udp {
+            let udp_problem = match path.udp_state {
                 UdpPathState::Direct => None,
                 _ if path.has_received_packet => Some(format!("no UDP to {name}")),
                 _ => Some(format!("no UDP to or from {name}")),
             };
-            let tcp = path.is_tcp_blocked.then(|| format!("no TCP to {name}"));
-            udp.into_iter().chain(tcp)
+            let tcp_problem = path.is_tcp_blocked.then(|| format!("no TCP to {name}"));
+            udp_problem.into_iter().chain(tcp_problem)
         })
     }
 }
@@ -162,13 +180,13 @@ mod tests {
     fn path_stays_broken_until_direct_udp_ack() {
         let mut paths = PathTracker::default();
         let name = "n2".into();
-        for udp in [
+        for udp_state in [
             UdpPathState::Blocked,
             UdpPathState::Indirect,
             UdpPathState::Direct,
         ] {
-            paths.record_probe_ack(&name, addr(2), udp);
-            assert_eq!(paths.udp_path_to(addr(2)), udp);
+            paths.record_probe_ack(&name, addr(2), udp_state);
+            assert_eq!(paths.udp_path_to(addr(2)), udp_state);
             assert_eq!(paths.udp_path_to(addr(3)), UdpPathState::Direct);
         }
         assert!(paths.broken_paths.is_empty());
@@ -193,13 +211,13 @@ mod tests {
         let (n2, n3) = ("n2".into(), "n3".into());
         paths.record_packet(addr(2));
         paths.record_probe_ack(&n2, addr(2), UdpPathState::Blocked);
-        paths.record_push_pull(&n3, addr(3), false);
+        paths.mark_tcp_blocked(&n3, addr(3));
         assert_eq!(
             sorted_descriptions(&paths),
             ["no TCP to n3", "no UDP to or from n2"]
         );
         paths.record_packet(addr(2));
-        paths.record_push_pull(&n3, addr(3), true);
+        paths.mark_tcp_working(&n3, addr(3));
         assert_eq!(sorted_descriptions(&paths), ["no UDP to n2"]);
         paths.remove(addr(2));
         assert!(sorted_descriptions(&paths).is_empty());

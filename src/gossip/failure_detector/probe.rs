@@ -46,18 +46,20 @@ struct Probe {
     sent_at: Instant,
     /// Size of the packet that carried the ping, in bytes; 0 if sending failed.
     packet_bytes: u32,
-    /// The first timer starts the fallback, and the second ends the probe.
-    timers: [TimerKey; 2],
+    /// Fires when the direct ping times out, and starts the fallback.
+    fallback_timer: TimerKey,
+    /// Fires when the probe ends without a UDP ack.
+    end_timer: TimerKey,
     fallback: Option<ProbeFallback>,
 }
 
 /// The second phase of a probe, after the direct ping has timed out: indirect probes and a TCP ping.
 struct ProbeFallback {
-    nacks_expected: u32,
-    nacks_received: u32,
+    expected_nack_count: u32,
+    received_nack_count: u32,
     /// The members that were asked for an indirect probe.
     relays: Vec<Box<str>>,
-    /// The stream of the TCP ping.
+    /// The stream of the TCP ping; `None` if the member's protocol version predates TCP pings.
     stream: Option<StreamId>,
     tcp_outcome: TcpOutcome,
 }
@@ -97,6 +99,15 @@ struct Isolation {
     detected_at: Instant,
 }
 
+/// An ongoing isolation, as reported to diagnostics.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct IsolationStatus {
+    /// When the first probe without any response was sent.
+    pub(crate) since: Instant,
+    /// Whether pings have arrived since then, which means that this node can receive but not send.
+    pub(crate) receives_pings: bool,
+}
+
 /// Runs this node's probes, and tracks whether this node is isolated.
 #[derive(Default)]
 pub(crate) struct Prober {
@@ -117,25 +128,29 @@ pub(crate) struct Prober {
 
 /// Tracking whether this node is cut off from all other nodes.
 impl Prober {
-    /// If this node is isolated, returns when the isolation began and whether pings have arrived since then.
-    pub(crate) fn isolation(
+    /// The current isolation, once it has lasted for `grace_period` after its detection.
+    pub(crate) fn isolation_status(
         &self,
         now: Instant,
         grace_period: Duration,
-    ) -> Option<(Instant, bool)> {
+    ) -> Option<IsolationStatus> {
         // Wait for the grace period, because the nacks for the last probe may still be in flight.
         let isolation = self
             .isolation
-            .filter(|period| now >= period.detected_at + grace_period)?;
-        let was_pinged = self
+            .filter(|isolation| now >= isolation.detected_at + grace_period)?;
+        let receives_pings = self
             .last_ping_received_at
             .is_some_and(|pinged_at| pinged_at > isolation.since);
-        Some((isolation.since, was_pinged))
+        Some(IsolationStatus {
+            since: isolation.since,
+            receives_pings,
+        })
     }
 
     /// Whether this node was isolated at any time from `since` until now.
     pub(crate) fn was_isolated_since(&self, cx: &GossipContext, since: Instant) -> bool {
-        self.isolation(cx.now, cx.timing.probe_timeout).is_some()
+        self.isolation_status(cx.now, cx.timing.probe_timeout)
+            .is_some()
             || self
                 .isolation_ended_at
                 .is_some_and(|isolation_ended_at| isolation_ended_at >= since)
@@ -143,7 +158,10 @@ impl Prober {
 
     /// Records that another node has responded to this node, which ends any isolation.
     pub(crate) fn record_response(&mut self, cx: &GossipContext) {
-        if self.isolation(cx.now, cx.timing.probe_timeout).is_some() {
+        if self
+            .isolation_status(cx.now, cx.timing.probe_timeout)
+            .is_some()
+        {
             self.isolation_ended_at = Some(cx.now);
         }
         self.isolation = None;
@@ -221,12 +239,12 @@ impl Prober {
             nonce,
             sent_at: cx.now,
             packet_bytes: 0,
-            timers: [
-                cx.timers
-                    .insert(ack_deadline, GossipTimer::ProbeTimeout(nonce)),
-                cx.timers
-                    .insert(cx.now + probe_duration, GossipTimer::ProbeEnd(nonce)),
-            ],
+            fallback_timer: cx
+                .timers
+                .insert(ack_deadline, GossipTimer::ProbeTimeout(nonce)),
+            end_timer: cx
+                .timers
+                .insert(cx.now + probe_duration, GossipTimer::ProbeEnd(nonce)),
             fallback: None,
         });
     }
@@ -243,7 +261,7 @@ impl Prober {
     fn take_probe(&mut self, cx: &mut GossipContext, nonce: Option<u32>) -> Option<Probe> {
         let has_nonce = |probe: &mut Probe| nonce.is_none_or(|nonce| probe.nonce == nonce);
         let probe = self.probe.take_if(has_nonce)?;
-        for timer in probe.timers {
+        for timer in [probe.fallback_timer, probe.end_timer] {
             cx.timers.cancel(timer);
         }
         if let Some(stream) = probe.fallback.as_ref().and_then(|fallback| fallback.stream) {
@@ -259,7 +277,7 @@ impl Prober {
         }
     }
 
-    /// Handles the ack of a probe, which came from the address `from`.
+    /// Handles the UDP ack of a probe. `from` is the address of the member itself, or of a relay.
     pub(crate) fn handle_ack(
         &mut self,
         cx: &mut GossipContext,
@@ -268,6 +286,7 @@ impl Prober {
         ack: &Ack<'_>,
     ) {
         let Some(probe) = self.take_probe(cx, Some(ack.seq)) else {
+            // The probe has already ended. Its verdict stands, but the journal shows that the member was only slow.
             if let Some(probe) = self
                 .last_failed_probe
                 .take_if(|probe| probe.nonce == ack.seq)
@@ -288,13 +307,13 @@ impl Prober {
             };
             probe.record_in_journal(cx, members, ack_path);
         } else {
-            let round_trip = cx.now.saturating_duration_since(probe.sent_at);
+            let rtt = cx.now.saturating_duration_since(probe.sent_at);
             cx.stats.probe_acks += 1;
-            cx.stats.probe_ack_micros += u64::try_from(round_trip.as_micros()).unwrap_or(0);
-            self.rtts.record(round_trip);
+            cx.stats.probe_ack_micros += u64::try_from(rtt.as_micros()).unwrap_or(0);
+            self.rtts.record(rtt);
             cx.emit(GossipEvent::ProbeAcked {
                 name: probe.name.clone(),
-                rtt: round_trip,
+                rtt,
                 payload: ack.payload.to_vec(),
                 extensions: ack.extensions.as_bytes().to_vec(),
             });
@@ -351,7 +370,9 @@ impl Prober {
     pub(crate) fn handle_nack(&mut self, cx: &GossipContext, nonce: u32) {
         self.record_response(cx);
         if let Some(fallback) = self.fallback_mut(nonce) {
-            fallback.nacks_received = fallback.nacks_expected.min(fallback.nacks_received + 1);
+            fallback.received_nack_count = fallback
+                .expected_nack_count
+                .min(fallback.received_nack_count + 1);
         }
     }
 
@@ -363,7 +384,7 @@ impl Prober {
         nonce: u32,
         outcome: TcpOutcome,
     ) {
-        if reached_host(outcome) {
+        if has_host_responded(outcome) {
             self.record_response(cx);
         }
         if let Some(fallback) = self.fallback_mut(nonce) {
@@ -402,24 +423,18 @@ impl Prober {
         };
         debug!("memberlist: Failed ping: {} (timeout reached)", probe.name);
         let relay_nodes = send_indirect_pings(cx, members, paths, (&probe.name, probe.addr), nonce);
-        let nacks_expected = relay_nodes
+        let expected_nack_count = relay_nodes
             .iter()
             .filter(|relay| supports_nacks(relay))
             .count() as u32;
         let relays = relay_nodes.iter().map(|relay| (&*relay.info.name).into());
         let stream = (probe.protocol_max >= TCP_PING_PROTOCOL_MIN).then(|| {
-            let (sequence, ping) = (nonce, members.encode_ping(nonce, &probe.name));
-            cx.open_stream(
-                probe.addr,
-                StreamPurpose::TcpPing {
-                    seq: sequence,
-                    ping,
-                },
-            )
+            let ping = members.encode_ping(nonce, &probe.name);
+            cx.open_stream(probe.addr, StreamPurpose::TcpPing { seq: nonce, ping })
         });
         probe.fallback = Some(ProbeFallback {
-            nacks_expected,
-            nacks_received: 0,
+            expected_nack_count,
+            received_nack_count: 0,
             relays: relays.collect(),
             // The TCP ping counts as a failed connection until its stream reports progress.
             tcp_outcome: stream.map_or(TcpOutcome::NotAttempted, |_| TcpOutcome::ConnectFailed),
@@ -456,8 +471,8 @@ impl Prober {
         // Lifeguard: each missing nack suggests that the problem is at this node, and costs one point of local
         // health. If no nacks were expected, the failed probe costs one point.
         let penalty = match &probe.fallback {
-            Some(fallback) if fallback.nacks_expected > 0 => {
-                fallback.nacks_expected - fallback.nacks_received
+            Some(fallback) if fallback.expected_nack_count > 0 => {
+                fallback.expected_nack_count - fallback.received_nack_count
             }
             _ => 1,
         };
@@ -465,11 +480,17 @@ impl Prober {
         if probe
             .fallback
             .as_ref()
-            .is_none_or(|fallback| fallback.nacks_received == 0)
-            && !reached_host(tcp_outcome)
+            .is_none_or(|fallback| fallback.received_nack_count == 0)
+            && !has_host_responded(tcp_outcome)
         {
-            if let Some((_, was_pinged)) = self.isolation(cx.now, cx.timing.probe_timeout) {
-                cx.record_in_journal(members, &members.name, Observation::Isolated(was_pinged));
+            if let Some(IsolationStatus { receives_pings, .. }) =
+                self.isolation_status(cx.now, cx.timing.probe_timeout)
+            {
+                cx.record_in_journal(
+                    members,
+                    &members.name,
+                    Observation::Isolated(receives_pings),
+                );
             }
             self.isolation.get_or_insert(Isolation {
                 since: probe.sent_at,
@@ -497,7 +518,7 @@ impl Prober {
 }
 
 /// Whether the target's host responded to the TCP ping in any way, even with a reset.
-const fn reached_host(outcome: TcpOutcome) -> bool {
+const fn has_host_responded(outcome: TcpOutcome) -> bool {
     !matches!(
         outcome,
         TcpOutcome::NotAttempted | TcpOutcome::ConnectFailed
@@ -590,7 +611,7 @@ mod tests {
     }
 
     #[test]
-    fn unresponsive_member_is_suspected_at_its_incarnation() {
+    fn failed_probe_suspects_member_and_raises_health_score() {
         let (mut cx, mut members, mut prober, nonce) = probing_fixture();
         prober.handle_probe_end(&mut cx, &mut members, nonce);
         let [GossipAction::Suspect { incarnation, .. }] = cx.drain_actions()[..] else {
@@ -606,14 +627,17 @@ mod tests {
         let (sent_at, grace_period) = (cx.now, cx.timing.probe_timeout);
         prober.start_fallback(&mut cx, &members, &PathTracker::default(), nonce);
         prober.handle_probe_end(&mut cx, &mut members, nonce);
-        assert_eq!(prober.isolation(sent_at, grace_period), None);
+        assert_eq!(prober.isolation_status(sent_at, grace_period), None);
         cx.now += grace_period;
         assert_eq!(
-            prober.isolation(cx.now, grace_period),
-            Some((sent_at, false))
+            prober.isolation_status(cx.now, grace_period),
+            Some(IsolationStatus {
+                since: sent_at,
+                receives_pings: false
+            })
         );
         prober.handle_nack(&cx, nonce);
-        assert_eq!(prober.isolation(cx.now, grace_period), None);
+        assert_eq!(prober.isolation_status(cx.now, grace_period), None);
         assert!(prober.was_isolated_since(&cx, sent_at));
         assert!(!prober.was_isolated_since(&cx, cx.now + grace_period));
     }

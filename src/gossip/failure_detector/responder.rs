@@ -1,8 +1,8 @@
 //! The passive side of the failure detector: acks for pings, and indirect probes on behalf of other nodes.
 //!
 //! A ping names the address for its ack, and anyone can spoof that address. To limit amplification attacks, each
-//! incoming packet has a budget for the bytes sent in reply, and only members get the delegate's data. Source:
-//! hashicorp/memberlist, `net.go` (`handlePing`, `handleIndirectPing`).
+//! incoming packet has a budget for the bytes sent in response, and only members get the data that the delegate (the
+//! Serf layer above) attaches to acks. Source: hashicorp/memberlist, `net.go` (`handlePing`, `handleIndirectPing`).
 
 use std::net::SocketAddr;
 
@@ -16,11 +16,12 @@ use crate::gossip::context::GossipContext;
 use crate::gossip::membership::state::Membership;
 use crate::gossip::membership::table::NodeId;
 
-/// Limits the bytes sent in reply to a packet, as a multiple of the packet's size. Once the limit is reached, the
-/// packet's remaining pings are ignored. The first ping always gets a reply.
+/// Limits the bytes sent in response to a packet, as a multiple of the packet's size. Once the limit is reached, the
+/// packet's remaining pings are ignored. The first ping always gets an ack.
 const AMPLIFICATION_FACTOR_MAX: usize = 2;
 
-/// Acks pings and relays indirect pings.
+/// Acks pings, and acts as the *relay* of indirect probes: pings the target, and reports its ack or a nack to the
+/// requester.
 #[derive(Debug, Default)]
 pub(crate) struct PingResponder {
     /// The delegate's payload for acks to members.
@@ -29,12 +30,12 @@ pub(crate) struct PingResponder {
     pub(crate) ack_extensions: Vec<u8>,
     /// The delegate's part of the digest.
     pub(crate) delegate_hash: u32,
-    /// Bytes that may still be sent in reply to the current packet.
+    /// Bytes that may still be sent in response to the current packet.
     amplification_budget: usize,
 }
 
 impl PingResponder {
-    /// This node's digest.
+    /// The summary of this node's state that acks to serfling members carry, so that divergence is detected cheaply.
     pub(crate) fn digest(&self, members: &Membership) -> StateDigest {
         StateDigest {
             member_count: u16::try_from(members.live_peer_count + 1).unwrap_or(u16::MAX),
@@ -60,15 +61,15 @@ impl PingResponder {
             return;
         }
         let mut ack = Ack::new(ping.seq, member_id.map_or(&[], |_| &self.ack_payload));
-        let mut records = Vec::new();
+        let mut extensions = Vec::new();
         // Only serfling nodes send the extensions field. Include the field in the ack, so that the sender learns that
         // this node runs serfling too. For a non-member, the field stays empty.
         if ping.extensions.is_present() {
             if member_id.is_some() {
-                self.digest(members).encode(&mut records);
-                records.extend_from_slice(&self.ack_extensions);
+                self.digest(members).encode(&mut extensions);
+                extensions.extend_from_slice(&self.ack_extensions);
             }
-            ack.extensions = Extensions::new(&records);
+            ack.extensions = Extensions::new(&extensions);
         }
         let encoded_ack = GossipMessage::Ack(ack).to_bytes();
         self.send_and_charge(cx, to, member_id, encoded_ack);
@@ -82,18 +83,18 @@ impl PingResponder {
         from: SocketAddr,
         request: &Ping<'_>,
     ) {
-        let Some(target) = request.target else {
+        let Some(target_ip) = request.target else {
             cx.stats.malformed += 1;
             return;
         };
         let requester_addr = request.reply_addr(from);
-        let is_member = members
+        let is_requester_member = members
             .find_by_name_and_addr(&request.source_node, requester_addr)
             .is_some();
         // If neither the requester nor the target is known, the request was meant for the previous owner of this
         // address. Serving it would introduce this node to another cluster.
         if self.amplification_budget == 0
-            || !is_member && members.get_by_name(&request.node).is_none()
+            || !is_requester_member && members.get_by_name(&request.node).is_none()
         {
             return;
         }
@@ -101,16 +102,16 @@ impl PingResponder {
             0 => members.default_port,
             port => port,
         };
-        let addr = SocketAddr::new(target.to_canonical(), port);
+        let target_addr = SocketAddr::new(target_ip.to_canonical(), port);
         let challenge = Challenge {
             purpose: ChallengePurpose::Relay(RelayRequester {
                 addr: requester_addr,
                 seq: request.seq,
                 wants_nack: request.nack,
-                wants_digest: is_member && request.extensions.is_present(),
+                wants_digest: is_requester_member && request.extensions.is_present(),
             }),
             name: (&*request.node).into(),
-            addr,
+            addr: target_addr,
         };
         let expiry = cx.now + cx.timing.probe_timeout;
         let Some(nonce) = cx.register_challenge(challenge, PingSchedule::Once { expiry }) else {
@@ -119,8 +120,8 @@ impl PingResponder {
         let ping = members.encode_ping(nonce, &request.node);
         self.send_and_charge(
             cx,
-            addr,
-            members.find_by_name_and_addr(&request.node, addr),
+            target_addr,
+            members.find_by_name_and_addr(&request.node, target_addr),
             ping,
         );
     }
@@ -136,10 +137,10 @@ impl PingResponder {
         requester: &RelayRequester,
     ) {
         let mut ack = Ack::new(requester.seq, &[]);
-        let mut records = Vec::new();
+        let mut extensions = Vec::new();
         if requester.wants_digest {
-            self.digest(members).encode(&mut records);
-            ack.extensions = Extensions::new(&records);
+            self.digest(members).encode(&mut extensions);
+            ack.extensions = Extensions::new(&extensions);
         }
         cx.send_without_rumors(requester.addr, &GossipMessage::Ack(ack).to_bytes());
     }

@@ -49,7 +49,13 @@ impl Suspicion {
     }
 }
 
-/// All active suspicions.
+/// A suspicion that the member did not refute in time.
+pub(crate) struct ExpiredSuspicion {
+    pub(crate) started_at: Instant,
+    pub(crate) confirmation_count: u32,
+}
+
+/// All active suspicions, each with its timer.
 #[derive(Debug)]
 pub(crate) struct SuspicionTable {
     entries: HashMap<NodeId, Suspicion>,
@@ -103,13 +109,18 @@ impl SuspicionTable {
 
     /// Adds a confirmation by `accuser`. Returns whether the confirmation shortens the timeout and should therefore
     /// be rebroadcast.
-    pub(crate) fn confirm(&mut self, cx: &mut GossipContext, id: NodeId, accuser: &str) -> bool {
+    pub(crate) fn try_confirm(
+        &mut self,
+        cx: &mut GossipContext,
+        id: NodeId,
+        accuser: &str,
+    ) -> bool {
         let Some(suspicion) = self.entries.get_mut(&id) else {
             return false;
         };
-        let mut existing = suspicion.accusers.iter();
+        let mut known_accusers = suspicion.accusers.iter();
         if suspicion.confirmation_count() >= suspicion.expected_confirmations
-            || existing.any(|existing| **existing == *accuser)
+            || known_accusers.any(|known| **known == *accuser)
         {
             return false;
         }
@@ -135,13 +146,12 @@ impl SuspicionTable {
         self.extended_until = self.extended_until.max(until);
     }
 
-    /// Handles a suspicion's timer. Returns the start time and the number of confirmations if the suspicion has
-    /// expired, or `None` if it has been extended or canceled.
+    /// Handles a suspicion's timer. Returns `None` if the suspicion has been extended or canceled.
     pub(crate) fn handle_timeout(
         &mut self,
         cx: &mut GossipContext,
         id: NodeId,
-    ) -> Option<(Instant, u32)> {
+    ) -> Option<ExpiredSuspicion> {
         if cx.now < self.extended_until {
             let suspicion = self.entries.get_mut(&id)?;
             suspicion.timer = cx
@@ -150,7 +160,10 @@ impl SuspicionTable {
             return None;
         }
         let suspicion = self.entries.remove(&id)?;
-        Some((suspicion.started_at, suspicion.confirmation_count()))
+        Some(ExpiredSuspicion {
+            started_at: suspicion.started_at,
+            confirmation_count: suspicion.confirmation_count(),
+        })
     }
 }
 
@@ -163,7 +176,7 @@ mod tests {
     #[test]
     fn confirmations_reduce_timeout_logarithmically() {
         let (now, mut timers) = (Instant::now(), GossipTimers::new(Instant::now()));
-        for (expected_confirmations, accusers, millis) in [
+        for (expected_confirmations, accusers, expected_millis) in [
             (3, &["me"][..], 30_000),
             (3, &["me", "a"], 16_000),
             (3, &["me", "a", "b"], 7_810),
@@ -180,7 +193,7 @@ mod tests {
             };
             assert_eq!(
                 (suspicion.deadline() - now).as_millis(),
-                millis,
+                expected_millis,
                 "{accusers:?}"
             );
         }

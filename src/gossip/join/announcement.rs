@@ -3,13 +3,15 @@
 //! Gossip alone converges slowly in a join storm, because every node has more new members to report than its packets
 //! hold. An announcement reaches each member in a single hop instead.
 //!
-//! Each announcement starts with a [challenge](crate::gossip::challenge) that names the receiver. A serfling node of
-//! another cluster that has taken over a member's address drops the whole packet. The intended receiver acks, which
-//! proves that the member is not spoofed. The ping and the ack also tell each side whether the other runs Serf or
-//! serfling. A lost announcement is not repeated: rumors and anti-entropy cover the loss.
+//! Each announcement starts with a [challenge](crate::gossip::challenge), a ping with a random nonce that names the
+//! receiver. A serfling node of another cluster that has taken over a member's address drops the whole packet. The
+//! intended receiver acks, which proves that the member is not spoofed. The ping and the ack also tell each side
+//! whether the other runs Serf or serfling. A lost announcement is not repeated: rumors and anti-entropy cover the
+//! loss.
 //!
-//! Members that this node learns of later need no announcement. They are [pinged](JoinAnnouncer::probe_implementations),
-//! without the alive message, only when a direct send needs to know whether they run Serf or serfling.
+//! Members that this node learns of later need no announcement. They are
+//! [pinged](JoinAnnouncer::probe_implementations), without the alive message, only when a direct send needs to know
+//! whether they run Serf or serfling.
 //!
 //! A sliding window of unacked announcements paces the send, so the acks cannot overflow the socket buffer.
 
@@ -38,13 +40,22 @@ enum AnnouncementPhase {
     Announced,
 }
 
+/// What the packets of a round contain.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum RoundKind {
+    /// Only a ping, whose ack reveals whether the member runs Serf or serfling.
+    #[default]
+    PingOnly,
+    /// A ping, followed by this node's alive message.
+    PingAndAlive,
+}
+
 /// Sends announcements in rounds, paced by a sliding window.
 #[derive(Debug, Default)]
 pub(crate) struct JoinAnnouncer {
     /// The members that have not been pinged yet in the current round.
     pending_receivers: Vec<NodeId>,
-    /// Whether the current round carries this node's alive message.
-    includes_alive: bool,
+    round_kind: RoundKind,
     phase: AnnouncementPhase,
     /// The earliest time at which [`probe_implementations`](Self::probe_implementations) may start another round.
     next_round_at: Option<Instant>,
@@ -58,7 +69,7 @@ impl JoinAnnouncer {
             // Skip the members whose implementation is known. The implementation is learned from a member's own
             // messages, so those members have already been in contact with this node.
             let receivers = pick_with_unknown_implementation(cx, members);
-            self.start_round(cx, members, receivers, true);
+            self.start_round(cx, members, receivers, RoundKind::PingAndAlive);
         }
     }
 
@@ -74,22 +85,17 @@ impl JoinAnnouncer {
         if self.phase == AnnouncementPhase::NameConflict {
             self.phase = AnnouncementPhase::Announced;
             let receivers = members.pick_live(&mut cx.rng, RECEIVERS_MAX);
-            self.start_round(cx, members, receivers, true);
+            self.start_round(cx, members, receivers, RoundKind::PingAndAlive);
         }
     }
 
     /// Pings the members whose implementation is unknown, unless a round is in progress or began less than a probe
     /// interval ago.
     pub(crate) fn probe_implementations(&mut self, cx: &mut GossipContext, members: &Membership) {
-        let is_allowed = self.next_round_at.is_none_or(|next| next <= cx.now);
-        if is_allowed
-            && cx
-                .challenges
-                .count_with_purpose(&ChallengePurpose::JoinAnnouncement)
-                == 0
-        {
+        let is_round_due = self.next_round_at.is_none_or(|round_at| round_at <= cx.now);
+        if is_round_due && unacked_count(cx) == 0 {
             let receivers = pick_with_unknown_implementation(cx, members);
-            self.start_round(cx, members, receivers, false);
+            self.start_round(cx, members, receivers, RoundKind::PingOnly);
         }
     }
 
@@ -98,9 +104,9 @@ impl JoinAnnouncer {
         cx: &mut GossipContext,
         members: &Membership,
         receivers: Vec<NodeId>,
-        includes_alive: bool,
+        round_kind: RoundKind,
     ) {
-        (self.pending_receivers, self.includes_alive) = (receivers, includes_alive);
+        (self.pending_receivers, self.round_kind) = (receivers, round_kind);
         self.next_round_at = Some(cx.now + cx.timing.probe_interval);
         self.fill_window(cx, members);
     }
@@ -108,21 +114,23 @@ impl JoinAnnouncer {
     /// Sends queued announcements while the window has capacity. Call it whenever an announcement is acked, expires
     /// or is invalidated.
     pub(crate) fn fill_window(&mut self, cx: &mut GossipContext, members: &Membership) {
-        while !members.has_left
-            && cx
-                .challenges
-                .count_with_purpose(&ChallengePurpose::JoinAnnouncement)
-                < UNACKED_ANNOUNCEMENTS_MAX
-        {
+        while !members.has_left && unacked_count(cx) < UNACKED_ANNOUNCEMENTS_MAX {
             let Some(id) = self.pending_receivers.pop() else {
+                // The round is complete, so release the list's memory.
                 self.pending_receivers = Vec::new();
                 return;
             };
             if let Some(node) = members.get(id).filter(|node| !node.is_departed()) {
-                send_announcement(cx, members, node, self.includes_alive);
+                send_announcement(cx, members, node, self.round_kind);
             }
         }
     }
+}
+
+/// Number of announcements that await their ack.
+fn unacked_count(cx: &GossipContext) -> usize {
+    cx.challenges
+        .count_with_purpose(&ChallengePurpose::JoinAnnouncement)
 }
 
 /// Picks the live members whose implementation is unknown, in random order.
@@ -135,12 +143,12 @@ fn pick_with_unknown_implementation(cx: &mut GossipContext, members: &Membership
     members.nodes.pick(&mut cx.rng, count, is_unknown)
 }
 
-/// Pings a member, and appends this node's alive message if `includes_alive` is set.
+/// Sends one member the packet of a round, and registers its ping as a challenge.
 fn send_announcement(
     cx: &mut GossipContext,
     members: &Membership,
     node: &NodeEntry,
-    includes_alive: bool,
+    round_kind: RoundKind,
 ) {
     let addr = node.info.socket_addr();
     let challenge = Challenge {
@@ -151,7 +159,7 @@ fn send_announcement(
     let expiry = cx.now + cx.timing.probe_timeout;
     if let Some(nonce) = cx.register_challenge(challenge, PingSchedule::Once { expiry }) {
         let mut messages = vec![members.encode_ping(nonce, &node.info.name)];
-        if includes_alive {
+        if round_kind == RoundKind::PingAndAlive {
             messages.push(GossipMessage::Update(members.nodes.local().to_update()).to_bytes());
         }
         cx.send_packet(addr, &messages, node.info.protocol.max);

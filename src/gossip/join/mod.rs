@@ -1,9 +1,9 @@
-//! Joins a cluster: resolves the given addresses and host names, and runs a push/pull with each address that
+//! Joins a cluster: resolves the given addresses and hostnames, and runs a push/pull with each address that
 //! responds.
 //!
-//! A join makes one attempt per IP address, and a host name can resolve to several. Attempts run concurrently, up to
-//! a limit, so a few unresponsive addresses do not delay the others. memberlist tries them sequentially
-//! (`memberlist.go`, `Join` and `resolveAddr`).
+//! Each address or hostname that the caller passes in is a *target*. A join makes one *attempt* per IP address, and a
+//! hostname can resolve to several. Attempts run concurrently, up to a limit, so a few unresponsive addresses do not
+//! delay the others. memberlist tries them sequentially (`memberlist.go`, `Join` and `resolveAddr`).
 //!
 //! Joins cannot starve each other. Joins requested by clients and this node's own joins use separate pools of
 //! attempts and lookups, and the joins within a pool are served round-robin. A join resolves one name at a time,
@@ -15,7 +15,7 @@ pub(crate) mod announcement;
 pub(crate) mod nonce_challenge;
 pub(crate) mod reconnect;
 mod retry;
-mod seed;
+pub(crate) mod seed;
 
 use std::collections::VecDeque;
 use std::fmt::Display;
@@ -43,11 +43,12 @@ const ATTEMPTS_PER_JOIN_MAX: usize = 16;
 const SHARED_ATTEMPT_SLOTS: usize = 48;
 /// Maximum number of concurrent attempts in a pool.
 const ATTEMPTS_PER_POOL_MAX: usize = 192;
-/// Maximum number of concurrent DNS lookups, including abandoned ones, indexed by pool: client joins, then this
-/// node's own joins.
-const LOOKUPS_PER_POOL_MAX: [usize; 2] = [3, 16];
+/// Maximum number of concurrent DNS lookups for client joins, including lookups that have timed out.
+const CLIENT_LOOKUPS_MAX: usize = 3;
+/// The same limit for the joins that this node starts itself.
+const NODE_LOOKUPS_MAX: usize = 16;
 /// How long a timed-out or canceled DNS lookup keeps its slot. After this time, the lookup is considered stuck and no
-/// longer counts toward `LOOKUPS_PER_POOL_MAX`.
+/// longer counts toward its pool's limit.
 const LOOKUP_ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Who requested a join, which selects its pool of attempts and lookups.
@@ -59,15 +60,24 @@ pub enum JoinInitiator {
     Node,
 }
 
-/// A join in progress. An *entry* is one of the addresses or host names that the caller passed in.
+impl JoinInitiator {
+    /// Maximum number of concurrent DNS lookups in this initiator's pool.
+    const fn lookups_max(self) -> usize {
+        match self {
+            Self::Client => CLIENT_LOOKUPS_MAX,
+            Self::Node => NODE_LOOKUPS_MAX,
+        }
+    }
+}
+
+/// A join in progress: its remaining attempts, and the results so far.
 struct ActiveJoin {
-    /// Index of the pool: 0 for client joins, 1 for this node's own joins.
-    pool: usize,
+    initiator: JoinInitiator,
     /// Why the [reconnector](crate::gossip::join::reconnect) started the join; `None` if the delegate started it.
     reconnect_reason: Option<ReconnectReason>,
-    /// The result for each entry so far. Not collected for a client's join, which may have thousands of entries.
+    /// The result for each target so far. Not collected for a client's join, which may have thousands of targets.
     targets: Vec<JoinTargetReport>,
-    /// Attempts that have not started. IP addresses come before host names.
+    /// Attempts that have not started. IP addresses come before hostnames.
     pending_attempts: VecDeque<JoinAttempt>,
     /// Number of running attempts.
     running_count: usize,
@@ -77,29 +87,29 @@ struct ActiveJoin {
     /// Whether a lookup is running.
     is_resolving: bool,
     joined_count: usize,
-    /// Errors, each with the index of its entry.
+    /// Errors, each with the index of its target.
     failures: Vec<(usize, String)>,
 }
 
 impl ActiveJoin {
-    /// Records an address of the entry at `target_index`, and returns whether to dial it. A reconnect skips addresses
+    /// Records an address of the target at `target_index`, and returns whether to dial it. A reconnect skips addresses
     /// at which a member is alive, and addresses outside a seed's allowlist.
-    fn admit_address(
+    fn record_and_admit_addr(
         &mut self,
         members: &Membership,
         target_index: usize,
         addr: SocketAddr,
     ) -> bool {
-        let Some(entry) = self.targets.get_mut(target_index) else {
+        let Some(target) = self.targets.get_mut(target_index) else {
             return true;
         };
-        entry.resolved_addrs.push(addr);
+        target.resolved_addrs.push(addr);
         match &self.reconnect_reason {
             Some(_) if members.has_alive_member_at(addr) => false,
             Some(ReconnectReason::Seed {
                 allowed_addrs: Some(allowed_addrs),
             }) if !allowed_addrs.contains(&addr) => {
-                entry.skipped_addrs.push(addr);
+                target.skipped_addrs.push(addr);
                 false
             }
             _ => true,
@@ -107,16 +117,16 @@ impl ActiveJoin {
     }
 }
 
-/// An attempt to join one IP address, or to resolve a host name and join its first address.
+/// An attempt to join one IP address, or to resolve a hostname and join its first address.
 struct JoinAttempt {
     join_id: u64,
-    /// Index of the attempt's entry in the join.
+    /// Index of the attempt's target in the join.
     target_index: usize,
-    /// The entry as given by the caller.
+    /// The target as given by the caller.
     target_text: String,
     address: JoinAddress,
     dialed_addr: Option<SocketAddr>,
-    /// The stream to the address that is being tried.
+    /// The stream to `dialed_addr`, while the push/pull runs.
     stream: Option<StreamId>,
     /// The IP address to dial. `None` before the lookup, and again after dialing.
     ip: Option<IpAddr>,
@@ -145,7 +155,7 @@ impl JoinAttempt {
     }
 
     /// Creates an attempt for another IP address of the same host.
-    fn for_address(&self, ip: IpAddr) -> Self {
+    fn for_ip(&self, ip: IpAddr) -> Self {
         Self::new(
             self.join_id,
             self.target_index,
@@ -156,7 +166,10 @@ impl JoinAttempt {
     }
 }
 
-/// The joins in progress.
+/// The joins in progress, and the scheduler of their attempts.
+///
+/// An attempt waits in its join until the pool has capacity. It then resolves its hostname, if any, and runs a
+/// push/pull. Once a join has no attempts left, [`GossipAction::FinishJoin`] reports its result.
 #[derive(Default)]
 pub(crate) struct JoinTable {
     next_join_id: u64,
@@ -166,8 +179,8 @@ pub(crate) struct JoinTable {
     running_attempts: SlabMap<u64, JoinAttempt>,
     /// Attempts that are ready to dial or to finish.
     ready_attempts: VecDeque<u64>,
-    /// The pool of each lookup that has not returned, by attempt ID.
-    lookups: SlabMap<u64, usize>,
+    /// The initiator of each lookup that has not returned, by attempt ID.
+    lookups: SlabMap<u64, JoinInitiator>,
 }
 
 impl JoinTable {
@@ -181,13 +194,14 @@ impl JoinTable {
         self.running_attempts.len()
     }
 
-    /// Whether an attempt for this address or host name is running.
-    pub(crate) fn is_attempting(&self, entry: &str) -> bool {
+    /// Whether an attempt for this address or hostname is running.
+    pub(crate) fn is_attempting(&self, target: &str) -> bool {
         self.running_attempts
             .values()
-            .any(|attempt| attempt.target_text == entry)
+            .any(|attempt| attempt.target_text == target)
     }
 
+    /// Logs the error of an attempt, and adds it to the results of the attempt's join.
     fn record_failure(&mut self, attempt_id: u64, error: &dyn Display) {
         let Some(attempt) = self.running_attempts.get(&attempt_id) else {
             return;
@@ -198,8 +212,8 @@ impl JoinTable {
         };
         debug!("memberlist: {message}");
         if let Some(join) = self.joins.get_mut(&attempt.join_id) {
-            if let Some(entry) = join.targets.get_mut(attempt.target_index) {
-                entry.failures.push(message.clone());
+            if let Some(target) = join.targets.get_mut(attempt.target_index) {
+                target.failures.push(message.clone());
             }
             join.failures.push((attempt.target_index, message));
         }
@@ -215,39 +229,40 @@ impl JoinTable {
         members: &Membership,
         initiator: JoinInitiator,
         reconnect_reason: Option<ReconnectReason>,
-        addresses: &[String],
+        target_texts: &[String],
     ) -> u64 {
         let join_id = self.next_join_id;
         self.next_join_id += 1;
-        let mut pending = Vec::new();
+        let mut attempts = Vec::new();
         let mut failures = Vec::new();
-        let capacity = match initiator {
+        let targets_max = match initiator {
             JoinInitiator::Client => self.remaining_client_capacity(cx),
-            JoinInitiator::Node => addresses.len(),
+            JoinInitiator::Node => target_texts.len(),
         };
-        if addresses.len() > capacity {
-            let skipped_count = addresses.len() - capacity;
+        if target_texts.len() > targets_max {
+            let skipped_count = target_texts.len() - targets_max;
             let error = format!("Skipped {skipped_count} addresses: too many joins are pending");
             log::warn!("memberlist: {error}");
-            failures.push((capacity, error));
+            failures.push((targets_max, error));
         }
-        for (target_index, target_text) in addresses.iter().enumerate().take(capacity) {
+        for (target_index, target_text) in target_texts.iter().enumerate().take(targets_max) {
             match JoinAddress::parse(target_text, members.default_port) {
                 Ok(address) => {
                     let ips = address.literal_ips();
                     let attempt =
                         JoinAttempt::new(join_id, target_index, target_text.clone(), address, None);
-                    pending.extend(ips.iter().map(|ip| attempt.for_address(*ip)));
-                    pending.extend(ips.is_empty().then_some(attempt));
+                    attempts.extend(ips.iter().map(|ip| attempt.for_ip(*ip)));
+                    // A hostname has no literal IP addresses, so its attempt begins with a lookup.
+                    attempts.extend(ips.is_empty().then_some(attempt));
                 }
                 Err(error) => failures.push((target_index, error.to_string())),
             }
         }
-        // Dial IP addresses before host names, which need a lookup first.
-        sort::by_key(&mut pending, |attempt| attempt.ip.is_none());
+        // Dial IP addresses before hostnames, which need a lookup first.
+        sort::by_key(&mut attempts, |attempt| attempt.ip.is_none());
         let mut targets = Vec::new();
         if initiator == JoinInitiator::Node {
-            targets.extend(addresses.iter().map(|target_text| JoinTargetReport {
+            targets.extend(target_texts.iter().map(|target_text| JoinTargetReport {
                 address: target_text.clone(),
                 ..JoinTargetReport::default()
             }));
@@ -256,10 +271,10 @@ impl JoinTable {
             }
         }
         let join = ActiveJoin {
-            pool: usize::from(initiator == JoinInitiator::Node),
+            initiator,
             reconnect_reason,
             targets,
-            pending_attempts: pending.into(),
+            pending_attempts: attempts.into(),
             running_count: 0,
             last_attempt_id: self.next_attempt_id,
             is_resolving: false,
@@ -279,11 +294,11 @@ impl JoinTable {
         let used_count: usize = joins
             .map(|join| join.pending_attempts.len() + join.failures.len())
             .sum();
-        let available = cx
+        let remaining_count = cx
             .memory_budget
             .index_entries_max()
             .saturating_sub(used_count);
-        available.max(ATTEMPTS_PER_JOIN_MAX)
+        remaining_count.max(ATTEMPTS_PER_JOIN_MAX)
     }
 
     /// Cancels a join and its attempts without reporting a result.
@@ -295,7 +310,7 @@ impl JoinTable {
                 cx.timers.cancel(timer);
                 let abandon_at = cx.now + LOOKUP_ABANDON_TIMEOUT;
                 cx.timers
-                    .insert(abandon_at, GossipTimer::Resolve(attempt_id));
+                    .insert(abandon_at, GossipTimer::LookupTimeout(attempt_id));
             }
             if let Some(stream) = attempt.stream {
                 cx.queue_action(GossipAction::AbortStream(stream));
@@ -330,7 +345,9 @@ impl JoinTable {
     pub(crate) fn resume(&mut self, cx: &mut GossipContext, members: &Membership) {
         let mut slice = cx.new_time_slice();
         loop {
-            (0..LOOKUPS_PER_POOL_MAX.len()).for_each(|pool| self.start_attempts(cx, pool));
+            for initiator in [JoinInitiator::Client, JoinInitiator::Node] {
+                self.start_attempts(cx, initiator);
+            }
             let Some(attempt_id) = self.ready_attempts.pop_front() else {
                 return;
             };
@@ -341,29 +358,32 @@ impl JoinTable {
         }
     }
 
-    /// Starts attempts while the pool has capacity, beginning with the join that has waited longest.
-    fn start_attempts(&mut self, cx: &mut GossipContext, pool: usize) {
-        let joins = self.joins.values().filter(|join| join.pool == pool);
+    /// Starts attempts while the initiator's pool has capacity, beginning with the join that has waited longest.
+    fn start_attempts(&mut self, cx: &mut GossipContext, initiator: JoinInitiator) {
+        let joins = self
+            .joins
+            .values()
+            .filter(|join| join.initiator == initiator);
         let (join_count, mut running_count) =
             joins.fold((0, 0), |(join_count, running_count), join| {
                 (join_count + 1, running_count + join.running_count)
             });
-        let per_join_limit =
+        let attempts_per_join_max =
             (SHARED_ATTEMPT_SLOTS / join_count.max(1)).clamp(1, ATTEMPTS_PER_JOIN_MAX);
         while running_count < ATTEMPTS_PER_POOL_MAX {
             let lookups = self
                 .lookups
                 .values()
-                .filter(|lookup_pool| **lookup_pool == pool);
-            let can_resolve = lookups.count() < LOOKUPS_PER_POOL_MAX[pool];
+                .filter(|lookup_initiator| **lookup_initiator == initiator);
+            let can_resolve = lookups.count() < initiator.lookups_max();
             let can_start = |join: &&mut ActiveJoin| {
                 let next_attempt = join.pending_attempts.front();
                 // An IP address needs no lookup.
                 let is_ready = |next_attempt: &JoinAttempt| {
                     next_attempt.ip.is_some() || can_resolve && !join.is_resolving
                 };
-                join.pool == pool
-                    && join.running_count < per_join_limit
+                join.initiator == initiator
+                    && join.running_count < attempts_per_join_max
                     && next_attempt.is_some_and(is_ready)
             };
             let joins = self
@@ -385,10 +405,12 @@ impl JoinTable {
             join.last_attempt_id = attempt_id;
             join.is_resolving |= is_resolving;
             if is_resolving {
-                self.lookups.insert(attempt_id, pool);
+                self.lookups.insert(attempt_id, initiator);
                 let deadline = cx.now + cx.timing.stream_timeout;
-                attempt.lookup_timer =
-                    Some(cx.timers.insert(deadline, GossipTimer::Resolve(attempt_id)));
+                attempt.lookup_timer = Some(
+                    cx.timers
+                        .insert(deadline, GossipTimer::LookupTimeout(attempt_id)),
+                );
                 let host = attempt.address.host.clone();
                 cx.queue_command(NetworkCommand::Resolve {
                     request_id: attempt_id,
@@ -401,36 +423,57 @@ impl JoinTable {
         }
     }
 
-    /// Handles the result of a lookup. `None` means that the lookup's timer has fired.
-    ///
-    /// A lookup cannot be canceled, so after a timeout it keeps its slot until it returns or is abandoned.
+    /// Handles the result of a DNS lookup.
     pub(crate) fn handle_resolved(
         &mut self,
         cx: &mut GossipContext,
         members: &Membership,
         attempt_id: u64,
-        result: Option<Result<Vec<IpAddr>, ResolveError>>,
+        resolved: Result<Vec<IpAddr>, ResolveError>,
+    ) {
+        self.finish_lookup(cx, members, attempt_id, Some(resolved));
+    }
+
+    /// Handles the timer of a DNS lookup. The first timeout fails the attempt, and the second abandons the lookup.
+    pub(crate) fn handle_lookup_timeout(
+        &mut self,
+        cx: &mut GossipContext,
+        members: &Membership,
+        attempt_id: u64,
+    ) {
+        self.finish_lookup(cx, members, attempt_id, None);
+    }
+
+    /// Continues the attempt that waits for a lookup, if any. `resolved` is `None` if the lookup is still running.
+    ///
+    /// A lookup cannot be canceled, so after a timeout it keeps its slot until it returns or is abandoned.
+    fn finish_lookup(
+        &mut self,
+        cx: &mut GossipContext,
+        members: &Membership,
+        attempt_id: u64,
+        resolved: Option<Result<Vec<IpAddr>, ResolveError>>,
     ) {
         let attempt = self.running_attempts.get_mut(&attempt_id);
         let waiting = attempt.and_then(|attempt| Some((attempt.lookup_timer.take()?, attempt)));
         // The slot is freed when the lookup returns, or when the timer fires with no attempt waiting, which abandons
         // the lookup. After the first timeout, the lookup keeps its slot.
-        if result.is_some() || waiting.is_none() {
+        if resolved.is_some() || waiting.is_none() {
             self.lookups.remove(&attempt_id);
         } else {
             let abandon_at = cx.now + LOOKUP_ABANDON_TIMEOUT;
             cx.timers
-                .insert(abandon_at, GossipTimer::Resolve(attempt_id));
+                .insert(abandon_at, GossipTimer::LookupTimeout(attempt_id));
         }
         if let Some((timer, attempt)) = waiting {
             cx.timers.cancel(timer);
             let join_id = attempt.join_id;
             let mut extra_attempts = Vec::new();
-            match result.unwrap_or(Err(ResolveError::TimedOut)) {
+            match resolved.unwrap_or(Err(ResolveError::TimedOut)) {
                 Ok(ips) => {
                     let mut ips = ips.into_iter();
                     attempt.ip = ips.next();
-                    extra_attempts.extend(ips.map(|ip| attempt.for_address(ip)));
+                    extra_attempts.extend(ips.map(|ip| attempt.for_ip(ip)));
                 }
                 Err(error) => self.record_failure(attempt_id, &error),
             }
@@ -462,7 +505,7 @@ impl JoinTable {
         };
         let to = SocketAddr::new(ip, attempt.address.port);
         attempt.dialed_addr = Some(to);
-        if join.is_some_and(|join| !join.admit_address(members, attempt.target_index, to)) {
+        if join.is_some_and(|join| !join.record_and_admit_addr(members, attempt.target_index, to)) {
             return self.ready_attempts.push_back(attempt_id);
         }
         if let Err(error) = members.admission.check_ip(to.ip()) {
@@ -492,8 +535,8 @@ impl JoinTable {
             && let Some(join) = self.joins.get_mut(&attempt.join_id)
         {
             join.joined_count += 1;
-            if let Some(entry) = join.targets.get_mut(attempt.target_index) {
-                entry.joined_addrs.extend(attempt.dialed_addr);
+            if let Some(target) = join.targets.get_mut(attempt.target_index) {
+                target.joined_addrs.extend(attempt.dialed_addr);
             }
         }
         self.ready_attempts.push_back(attempt_id);

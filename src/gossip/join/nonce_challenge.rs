@@ -1,17 +1,17 @@
 //! Nonce challenges, which protect an encrypted cluster against replay attacks.
 //!
 //! A replayed message decrypts just as a fresh message does. To establish freshness, this node sends the peer a TCP
-//! ping with a random sequence number. The ack echoes the number, and a serfling node adds its delegate's current
-//! state as the payload.
+//! ping with a random sequence number. The ack echoes the number, and a serfling node adds a payload from its
+//! delegate, the Serf layer above.
 //!
-//! A challenge precedes two operations:
+//! A nonce challenge precedes two operations:
 //!
-//! - Every join, and the first push/pull of a node that has just started. The response supplies current *Lamport
-//!   floors*, the logical times below which events and queries are rejected as old.
+//! - Every join, and the first push/pull of a node that has just started. The response supplies the current minimum
+//!   Lamport times, below which events and queries are rejected as old.
 //! - A key operation that another node requests, so that a replayed request cannot change the keyring.
 //!
-//! Without encryption there are no challenges, because an attacker could simply forge messages instead of replaying
-//! them.
+//! Without encryption there are no nonce challenges, because an attacker could simply forge messages instead of
+//! replaying them.
 
 use std::net::SocketAddr;
 
@@ -25,7 +25,7 @@ pub(crate) fn wrap_in_nonce_challenge(
     members: &Membership,
     purpose: StreamPurpose,
 ) -> StreamPurpose {
-    let name = match &purpose {
+    let peer_name = match &purpose {
         StreamPurpose::PushPull(
             PushPullKind::AntiEntropy(name) | PushPullKind::FirstContact { name, .. },
         ) => name.clone(),
@@ -34,14 +34,18 @@ pub(crate) fn wrap_in_nonce_challenge(
         _ => return purpose,
     };
     match purpose {
-        StreamPurpose::PushPull(kind) if cx.envelope.keyring().is_some() => {
-            new_nonce_challenge(cx, members, &name, NonceChallengeSubject::PushPull(kind))
-        }
+        StreamPurpose::PushPull(kind) if cx.envelope.keyring().is_some() => new_nonce_challenge(
+            cx,
+            members,
+            &peer_name,
+            NonceChallengeSubject::PushPull(kind),
+        ),
         purpose => purpose,
     }
 }
 
-/// Challenges the node with this name and address to confirm that it sent a message.
+/// Sends a nonce challenge to the apparent sender of a message that may be a replay. The result is reported to the
+/// delegate under `challenge_id`.
 pub(crate) fn challenge_sender(
     cx: &mut GossipContext,
     members: &Membership,
@@ -57,7 +61,7 @@ pub(crate) fn challenge_sender(
     cx.open_stream(addr, purpose);
 }
 
-/// Builds the stream purpose for a challenge: a ping for `name` with a fresh nonce.
+/// Builds the stream purpose for a nonce challenge: a ping for `name` with a fresh nonce.
 fn new_nonce_challenge(
     cx: &mut GossipContext,
     members: &Membership,

@@ -1,17 +1,17 @@
 //! Reconnects to departed members and to [seeds](super::seed), which heals partitions and rejoins the cluster after a
 //! restart.
 //!
-//! **Schedule.** Every target has its own [`RetrySchedule`]: exponential backoff with jitter, from `probe_interval`
-//! up to `reconnect_interval`. The schedule describes the attempts of all nodes together. As in Serf (`serf.go`,
-//! `reconnect`), each of `n` live nodes makes only one in `n` of the attempts.
+//! **Schedule.** Every *target*, a seed or a departed member, has its own [`RetrySchedule`]: exponential backoff with
+//! jitter, from `probe_interval` up to `reconnect_interval`. The schedule describes the attempts of all nodes
+//! together. As in Serf (`serf.go`, `reconnect`), each of `n` live nodes makes only one in `n` of the attempts.
 //!
 //! **Identity.** An address may have been reassigned to a node of another cluster, even one that has the same
-//! encryption key. A departed member is therefore pinged by name, which only a node of that name acknowledges, and
+//! encryption key. A departed member is therefore pinged by name, which only a node of that name acks, and
 //! joined only after the ack. Members may also have swapped addresses, so one attempt in four also pings an address
 //! that another member used before.
 //!
 //! **Limits.** A node sends at most [`ATTEMPTS_PER_ROUND_MAX`] attempts per round, and starts one join per round,
-//! because a single push/pull reveals the rest of the cluster. The number of departed members that never acknowledged
+//! because a single push/pull reveals the rest of the cluster. The number of departed members that never acked
 //! a ping is bounded, since they may be spoofed.
 
 use std::collections::VecDeque;
@@ -23,7 +23,7 @@ use rand::RngExt;
 use rand::seq::IteratorRandom;
 
 use super::retry::RetrySchedule;
-use super::seed::Seed;
+use super::seed::{Seed, SeedJoinOutcome};
 use crate::gossip::action::{GossipAction, JoinTargetReport, ReconnectReason};
 use crate::gossip::challenge::{Challenge, ChallengePurpose, PingSchedule};
 use crate::gossip::context::GossipContext;
@@ -37,17 +37,28 @@ use crate::util::sort;
 const ATTEMPTS_PER_ROUND_MAX: usize = 8;
 /// Maximum average number of attempts that a node makes per `reconnect_interval`. A Serf agent makes one TCP
 /// connection attempt per interval, which takes more packets than this once the SYN retransmissions are counted.
-const ATTEMPTS_PER_INTERVAL: f64 = 4.0;
+const ATTEMPTS_PER_INTERVAL_MAX: f64 = 4.0;
 /// Fraction of the attempts that also try another member's former address.
 const ALTERNATE_ADDR_PROBABILITY: f64 = 0.25;
-/// Maximum number of former addresses of returned members that are kept for these attempts.
+/// Maximum number of former addresses of rejoined members that are kept for these attempts.
 const VACATED_ADDRS_MAX: usize = 8;
-/// Lower bound for the limit on unverified departed members. The limit is the larger of this value and twice the
-/// number of verified members.
+/// Lower bound of the capacity for unverified departed members, which never acked a ping. The capacity is the larger
+/// of this value and twice the number of verified members.
 const UNVERIFIED_CAPACITY_MIN: usize = 512;
 
-/// When the limit on unverified members is exceeded, `limit / EVICTION_BATCH_DIVISOR` members are evicted together.
+/// When that capacity is exceeded, `capacity / EVICTION_BATCH_DIVISOR` members are evicted together.
 const EVICTION_BATCH_DIVISOR: usize = 8;
+
+/// Why a node is not a live member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DepartureKind {
+    /// The member has failed.
+    Failed,
+    /// The member has left gracefully.
+    Left,
+    /// The node is listed in the snapshot, and has not rejoined since this node started. It counts as verified.
+    MissingPeer,
+}
 
 /// A member that failed or left, or a node from the snapshot that has not rejoined yet.
 #[derive(Debug)]
@@ -57,9 +68,9 @@ struct DepartedMember {
     /// The retry schedule; `None` if the member left gracefully. Such a member has to rejoin by itself, and is
     /// tracked only for the limit on unverified members.
     retry: Option<RetrySchedule>,
-    /// Whether the member ever acknowledged a ping from this node, or is listed in the snapshot.
+    /// Whether the member ever acked a ping from this node, or is listed in the snapshot.
     is_verified: bool,
-    /// Whether the member failed without acknowledging a ping since it was last reported alive. Such a member may be
+    /// Whether the member failed without acking a ping since it was last reported alive. Such a member may be
     /// able to send but not to receive.
     is_unresponsive: bool,
 }
@@ -71,7 +82,7 @@ pub(crate) struct Reconnector {
     departed: SlabMap<NodeName, DepartedMember>,
     /// Number of entries in `departed` that are not verified.
     unverified_count: usize,
-    /// Former addresses of members that returned at another address, oldest first.
+    /// Former addresses of members that rejoined at another address, oldest first.
     vacated_addrs: VecDeque<SocketAddr>,
     next_round_at: Option<Instant>,
     /// No round starts before this time.
@@ -87,7 +98,7 @@ pub(crate) struct Reconnector {
 /// Adding and removing targets.
 impl Reconnector {
     pub(crate) fn new(cx: &mut GossipContext, seeds: &[String]) -> Self {
-        let seeds: Vec<Seed> = seeds.iter().map(|entry| Seed::new(cx, entry)).collect();
+        let seeds: Vec<Seed> = seeds.iter().map(|address| Seed::new(cx, address)).collect();
         Self {
             next_round_at: seeds.iter().map(|seed| seed.retry.deadline()).min(),
             seeds,
@@ -127,36 +138,37 @@ impl Reconnector {
         self.target(name).map(|member| member.addr)
     }
 
-    /// The address of a member that failed without acknowledging a ping since it was last reported alive.
+    /// The address of a member that failed without acking a ping since it was last reported alive.
     pub(crate) fn unresponsive_addr(&self, name: &str) -> Option<SocketAddr> {
         let member = self.target(name)?;
         member.is_unresponsive.then_some(member.addr)
     }
 
-    /// Tracks a departed member until it returns or is [removed](Self::remove). A member that left gracefully is not
-    /// contacted, unless it is a seed. `is_verified`, if set, overrides the membership table.
+    /// Tracks a departed member until it rejoins or is [removed](Self::remove). A member that left gracefully is not
+    /// contacted, unless it is a seed.
     pub(crate) fn handle_departed(
         &mut self,
         cx: &mut GossipContext,
         members: &Membership,
         (name, addr): (NodeName, SocketAddr),
-        has_left: bool,
-        is_verified: Option<bool>,
+        departure: DepartureKind,
     ) {
         if self.is_stopped {
             return;
         }
+        // Retry a seed promptly if this node is now alone, or if the member was found at that seed.
         for seed in &mut self.seeds {
             if members.live_peer_count == 0 || seed.has_member(&name) {
                 seed.retry = RetrySchedule::new(cx);
             }
         }
+        let is_missing_peer = departure == DepartureKind::MissingPeer;
         let member = DepartedMember {
             addr,
             departed_at: cx.now,
-            retry: (!has_left).then(|| RetrySchedule::new(cx)),
-            is_verified: is_verified.unwrap_or_else(|| members.is_verified(&name)),
-            is_unresponsive: is_verified.is_none() && members.is_alive_unconfirmed(&name),
+            retry: (departure != DepartureKind::Left).then(|| RetrySchedule::new(cx)),
+            is_verified: is_missing_peer || members.is_verified(&name),
+            is_unresponsive: !is_missing_peer && members.is_alive_unconfirmed(&name),
         };
         self.remove(&name);
         self.unverified_count += usize::from(!member.is_verified);
@@ -168,8 +180,8 @@ impl Reconnector {
     /// Evicts the oldest unverified members if there are too many.
     fn evict_unverified(&mut self, cx: &mut GossipContext, members: &Membership) {
         let verified_count = members.nodes.len() - members.nodes.unverified_count();
-        let limit = UNVERIFIED_CAPACITY_MIN.max(2 * verified_count);
-        if self.unverified_count <= limit {
+        let capacity = UNVERIFIED_CAPACITY_MIN.max(2 * verified_count);
+        if self.unverified_count <= capacity {
             return;
         }
         let candidates = self
@@ -181,7 +193,7 @@ impl Reconnector {
             .collect();
         sort::by(&mut oldest, Ord::cmp);
         // Evicting in batches amortizes the scan under a flood of spoofed members.
-        oldest.truncate(limit / EVICTION_BATCH_DIVISOR);
+        oldest.truncate(capacity / EVICTION_BATCH_DIVISOR);
         for (_, name) in oldest {
             self.remove(&name);
             cx.emit(GossipEvent::UnverifiedEvicted(name));
@@ -195,7 +207,7 @@ impl Reconnector {
         Some(member.addr)
     }
 
-    /// Handles a member that joined or returned at `addr`.
+    /// Handles a member that joined or rejoined at `addr`.
     pub(crate) fn handle_alive(
         &mut self,
         cx: &mut GossipContext,
@@ -227,7 +239,7 @@ impl Reconnector {
         let deadline = deadline.max(self.earliest_round_at);
         self.next_round_at = Some(
             self.next_round_at
-                .map_or(deadline, |next| next.min(deadline)),
+                .map_or(deadline, |round_at| round_at.min(deadline)),
         );
     }
 
@@ -252,10 +264,10 @@ impl Reconnector {
                 .for_each(|retry| *retry = RetrySchedule::new(cx));
         }
         let live_count = members.live_peer_count + 1;
-        let ceiling = cx.timing.reconnect_interval;
+        let backoff_max = cx.timing.reconnect_interval;
         for seed in &mut self.seeds {
-            if seed.retry.poll_attempt_ready(cx, live_count, ceiling) {
-                seed.retry.record_attempt(cx, ceiling);
+            if seed.retry.poll_attempt_ready(cx, live_count, backoff_max) {
+                seed.retry.record_attempt(cx, backoff_max);
                 seed.start_attempt(cx, members);
             }
         }
@@ -269,11 +281,11 @@ impl Reconnector {
 
     /// Pings a random sample of the departed members whose attempt is due.
     fn ping_departed(&mut self, cx: &mut GossipContext, members: &Membership, live_count: usize) {
-        let ceiling = self.departed_backoff_max(cx, live_count);
+        let backoff_max = self.departed_backoff_max(cx, live_count);
         let mut ready_targets = Vec::new();
         for (name, member) in self.departed.iter_mut() {
             if let Some(retry) = &mut member.retry
-                && retry.poll_attempt_ready(cx, live_count, ceiling)
+                && retry.poll_attempt_ready(cx, live_count, backoff_max)
             {
                 ready_targets.push((name, member.addr, retry));
             }
@@ -285,16 +297,17 @@ impl Reconnector {
             .into_iter()
             .sample(&mut cx.rng, ATTEMPTS_PER_ROUND_MAX)
         {
-            retry.record_attempt(cx, ceiling);
+            retry.record_attempt(cx, backoff_max);
             chosen_targets.push((name.clone(), addr));
         }
         for (name, addr) in chosen_targets {
+            // If an alive member has the address now, the departed member can only be elsewhere.
             let is_reassigned = members.has_alive_member_at(addr);
             if (is_reassigned || cx.rng.random_bool(ALTERNATE_ADDR_PROBABILITY))
-                && let Some(alternate) = self.pick_alternate_addr(cx, addr)
-                && !members.has_alive_member_at(alternate)
+                && let Some(alternate_addr) = self.pick_alternate_addr(cx, addr)
+                && !members.has_alive_member_at(alternate_addr)
             {
-                ping_by_name(cx, members, name.clone(), alternate);
+                ping_by_name(cx, members, name.clone(), alternate_addr);
             }
             if !is_reassigned {
                 ping_by_name(cx, members, name, addr);
@@ -305,10 +318,10 @@ impl Reconnector {
     /// The longest delay between attempts for a departed member.
     ///
     /// This is `reconnect_interval`, stretched if there are so many targets that a node would exceed
-    /// [`ATTEMPTS_PER_INTERVAL`]. A node that is alone sends no probes, so it always uses the full rate: with few
+    /// [`ATTEMPTS_PER_INTERVAL_MAX`]. A node that is alone sends no probes, so it always uses the full rate: with few
     /// targets, its delay is shorter than `reconnect_interval`, and it reconnects sooner when its network comes back.
     fn departed_backoff_max(&self, cx: &GossipContext, live_count: usize) -> Duration {
-        let load = self.targets().count() as f64 / (live_count as f64 * ATTEMPTS_PER_INTERVAL);
+        let load = self.targets().count() as f64 / (live_count as f64 * ATTEMPTS_PER_INTERVAL_MAX);
         let scale = if live_count == 1 { load } else { load.max(1.0) };
         cx.timing.reconnect_interval.mul_f64(scale)
     }
@@ -338,9 +351,9 @@ impl Reconnector {
     ) {
         // Anyone can spoof a ping, so a ping in the name of a reconnect target must not redirect attempts to another
         // address.
-        let is_new = !name.is_empty() && self.target(name).is_none();
+        let is_unknown_sender = !name.is_empty() && self.target(name).is_none();
         if members.live_peer_count == 0
-            && is_new
+            && is_unknown_sender
             && !self.is_stopped
             && self.next_ping_back_at <= cx.now
         {
@@ -352,11 +365,11 @@ impl Reconnector {
 
 /// Handling acks and join results.
 impl Reconnector {
-    /// Joins a node that has acknowledged a ping by name. The other pings are canceled, because one join reveals the
+    /// Joins a node that has acked a ping by name. The other pings are canceled, because one join reveals the
     /// whole cluster.
     pub(crate) fn handle_ack(cx: &mut GossipContext, name: &str, addr: SocketAddr) {
         cx.challenges
-            .cancel(|goal, _| matches!(goal, ChallengePurpose::Reconnect));
+            .cancel(|purpose, _| matches!(purpose, ChallengePurpose::Reconnect));
         info!("serf: attempting reconnect to {name} {addr}");
         cx.queue_action(GossipAction::Join(
             ReconnectReason::Member,
@@ -364,30 +377,30 @@ impl Reconnector {
         ));
     }
 
-    /// Handles the result for one entry of a join that the reconnector or the application started. Returns whether
-    /// the entry is a seed that led to a new contact.
+    /// Handles the result for one target of a join that the reconnector or the application started. Only a target
+    /// that is a seed can lead to a new contact.
     pub(crate) fn handle_join_completed(
         &mut self,
         cx: &mut GossipContext,
         members: &Membership,
-        entry: &JoinTargetReport,
-    ) -> bool {
+        report: &JoinTargetReport,
+    ) -> SeedJoinOutcome {
         let Some(seed) = self
             .seeds
             .iter_mut()
-            .find(|seed| seed.is_configured_as(&entry.address))
+            .find(|seed| seed.is_configured_as(&report.address))
         else {
-            return false;
+            return SeedJoinOutcome::NoNewContact;
         };
-        let is_new_contact = seed.handle_join_completed(cx, members, entry);
-        for (name, addr) in seed.pick_ping_targets(cx, members, entry) {
+        let outcome = seed.handle_join_completed(cx, members, report);
+        for (name, addr) in seed.pick_ping_targets(cx, members, report) {
             ping_by_name(cx, members, name, addr);
         }
-        is_new_contact
+        outcome
     }
 }
 
-/// Challenges the node of this name at an address.
+/// Sends a ping that only a node of this name acks. An ack leads to [`Reconnector::handle_ack`].
 fn ping_by_name(cx: &mut GossipContext, members: &Membership, name: NodeName, addr: SocketAddr) {
     let challenge = Challenge {
         purpose: ChallengePurpose::Reconnect,

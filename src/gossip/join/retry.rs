@@ -19,7 +19,7 @@ const BACKOFF_POLICY: BackoffPolicy = BackoffPolicy {
     jitter: 0.2,
 };
 
-/// When this node makes its next attempt to reach a target.
+/// Decides when this node makes its next attempt to reach a target, which is a seed or a departed member.
 #[derive(Debug)]
 pub(super) struct RetrySchedule {
     backoff: Backoff,
@@ -45,11 +45,11 @@ impl RetrySchedule {
     /// Starts a schedule whose first step is due after `delay`, and results in an attempt regardless of the cluster
     /// size.
     pub(super) fn with_initial_attempt(cx: &mut GossipContext, delay: Duration) -> Self {
-        let retry = Self::new(cx);
+        let schedule = Self::new(cx);
         Self {
             next_step_at: cx.now + delay,
-            attempt_credit: 1.0 + retry.attempt_credit,
-            ..retry
+            attempt_credit: 1.0 + schedule.attempt_credit,
+            ..schedule
         }
     }
 
@@ -58,14 +58,14 @@ impl RetrySchedule {
         self.next_step_at
     }
 
-    /// Advances the schedule in a cluster of `live_count` members, with `ceiling` as the longest backoff delay.
+    /// Advances the schedule in a cluster of `live_count` members, with `backoff_max` as the longest backoff delay.
     /// Returns whether an attempt is ready. The attempt stays ready, and the deadline does not move, until the
-    /// attempt is [consumed](Self::record_attempt).
+    /// attempt is [recorded](Self::record_attempt).
     pub(super) fn poll_attempt_ready(
         &mut self,
         cx: &mut GossipContext,
         live_count: usize,
-        ceiling: Duration,
+        backoff_max: Duration,
     ) -> bool {
         if cx.now < self.next_step_at {
             return false;
@@ -74,21 +74,21 @@ impl RetrySchedule {
             self.attempt_credit += 1.0 / live_count as f64;
         }
         if self.attempt_credit < 1.0 {
-            self.schedule_next_step(cx, ceiling);
+            self.schedule_next_step(cx, backoff_max);
         }
         self.attempt_credit >= 1.0
     }
 
-    /// Records that the ready attempt was made.
-    pub(super) fn record_attempt(&mut self, cx: &mut GossipContext, ceiling: Duration) {
+    /// Spends the credit for the ready attempt, and backs off until the next step.
+    pub(super) fn record_attempt(&mut self, cx: &mut GossipContext, backoff_max: Duration) {
         self.attempt_credit -= 1.0;
-        self.schedule_next_step(cx, ceiling);
+        self.schedule_next_step(cx, backoff_max);
     }
 
-    fn schedule_next_step(&mut self, cx: &mut GossipContext, ceiling: Duration) {
+    fn schedule_next_step(&mut self, cx: &mut GossipContext, backoff_max: Duration) {
         self.next_step_at = cx.now
             + self
                 .backoff
-                .next_delay(BACKOFF_POLICY, ceiling, &mut cx.rng);
+                .next_delay(BACKOFF_POLICY, backoff_max, &mut cx.rng);
     }
 }

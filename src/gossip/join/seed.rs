@@ -1,4 +1,4 @@
-//! Seeds: the configured addresses and host names through which a node finds its cluster, and the policy for
+//! Seeds: the configured addresses and hostnames through which a node finds its cluster, and the policy for
 //! retrying them.
 //!
 //! Joining a seed merges this cluster with whichever node responds. That is intended at first, but later the address
@@ -28,8 +28,19 @@ use crate::gossip::event::GossipEvent;
 use crate::gossip::membership::state::Membership;
 use crate::model::NodeName;
 
-/// Maximum number of addresses, and of members, tracked for one seed.
-const TRACKED_PER_SEED_MAX: usize = 16;
+/// Maximum number of a seed's resolved addresses that are tracked.
+const ADDRS_PER_SEED_MAX: usize = 16;
+/// Maximum number of members that are remembered for one seed. A further member evicts the oldest.
+const MEMBERS_PER_SEED_MAX: usize = 16;
+
+/// Whether joining a seed has extended this node's view of the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SeedJoinOutcome {
+    /// The join reached a node that this node was not connected to.
+    NewContact,
+    /// The join failed, or reached only known members, as through a load balancer that responds every time.
+    NoNewContact,
+}
 
 /// A member that was found at one of a seed's addresses.
 #[derive(Debug)]
@@ -38,18 +49,18 @@ struct SeedMember {
     addr: SocketAddr,
 }
 
-/// One entry of the seed list.
+/// One configured join address, with the history that determines how it is retried.
 #[derive(Debug)]
 pub(super) struct Seed {
-    /// The address or host name as configured.
-    entry: NodeName,
+    /// The address or hostname as configured.
+    address: NodeName,
     pub(super) retry: RetrySchedule,
     /// Whether a member has been found at one of the seed's addresses. The local node counts too: all nodes usually
     /// share one seed list, so the seed node finds only itself. If that did not count, the seed node would keep
-    /// joining its own host name, even after the name was pointed at another cluster.
+    /// joining its own hostname, even after the name was pointed at another cluster.
     is_reached: bool,
     /// The members that were found at the seed's addresses, oldest first.
-    members: Vec<SeedMember>,
+    known_members: Vec<SeedMember>,
     /// Addresses that have never responded. Once the seed is reached, this list only shrinks.
     unreached_addrs: Vec<SocketAddr>,
     /// Whether [`GossipEvent::SeedFailed`] was emitted since the seed last led to a member.
@@ -57,27 +68,27 @@ pub(super) struct Seed {
 }
 
 impl Seed {
-    pub(super) fn new(cx: &mut GossipContext, entry: &str) -> Self {
+    pub(super) fn new(cx: &mut GossipContext, address: &str) -> Self {
         // Nodes that start together should not all join at the same moment.
         let delay = cx.random_fraction_of(cx.timing.probe_timeout);
         Self {
-            entry: entry.into(),
+            address: address.into(),
             retry: RetrySchedule::with_initial_attempt(cx, delay),
             is_reached: false,
-            members: Vec::new(),
+            known_members: Vec::new(),
             unreached_addrs: Vec::new(),
             is_failure_reported: false,
         }
     }
 
-    /// Whether this seed was configured as `entry`.
-    pub(super) fn is_configured_as(&self, entry: &str) -> bool {
-        *self.entry == *entry
+    /// Whether this seed was configured as `address`.
+    pub(super) fn is_configured_as(&self, address: &str) -> bool {
+        *self.address == *address
     }
 
     /// Whether a member of this name was found at one of the seed's addresses.
     pub(super) fn has_member(&self, name: &NodeName) -> bool {
-        self.members.iter().any(|member| member.name == *name)
+        self.known_members.iter().any(|member| member.name == *name)
     }
 
     /// The members that were found at this seed and have since failed or left.
@@ -85,29 +96,29 @@ impl Seed {
         &'a self,
         members: &'a Membership,
     ) -> impl Iterator<Item = &'a SeedMember> {
-        let seed_members = self.members.iter();
+        let seed_members = self.known_members.iter();
         seed_members.filter(|member| members.live_member(&member.name).is_none())
     }
 
     /// Starts a join if the seed's state calls for one. See the table in the module documentation.
     pub(super) fn start_attempt(&self, cx: &mut GossipContext, members: &Membership) {
-        let has_departed = self.departed_members(members).next().is_some();
+        let has_departed_member = self.departed_members(members).next().is_some();
         let is_cluster_identified = cx.envelope.rejects_other_clusters();
         // `None` joins all addresses. An empty list only resolves the seed, so that departed members can be pinged.
         let allowed_addrs = if !self.is_reached
             || members.live_peer_count == 0
-            || is_cluster_identified && (has_departed || self.members.is_empty())
+            || is_cluster_identified && (has_departed_member || self.known_members.is_empty())
         {
             None
-        } else if has_departed || !self.unreached_addrs.is_empty() {
+        } else if has_departed_member || !self.unreached_addrs.is_empty() {
             Some(self.unreached_addrs.clone())
         } else {
             return;
         };
-        debug!("memberlist: Retrying seed {}", self.entry);
+        debug!("memberlist: Retrying seed {}", self.address);
         cx.queue_action(GossipAction::Join(
             ReconnectReason::Seed { allowed_addrs },
-            self.entry.to_string(),
+            self.address.to_string(),
         ));
     }
 
@@ -122,71 +133,79 @@ impl Seed {
             self.unreached_addrs
                 .retain(|unreached_addr| *unreached_addr != addr);
             self.add_member(name, addr);
-            self.mark_reached(cx, true);
+            self.mark_reached();
+            self.emit_reached(cx);
         }
     }
 
-    /// Updates the seed's state after a join. Returns whether the join reached a node that this node was not
-    /// connected to. A successful join does not imply that, because a load balancer in front of known members
-    /// responds every time.
+    /// Records which members a join found at the seed and which addresses did not respond, and notifies the delegate
+    /// (the Serf layer above) of the result.
     pub(super) fn handle_join_completed(
         &mut self,
         cx: &mut GossipContext,
         members: &Membership,
-        entry: &JoinTargetReport,
-    ) -> bool {
+        report: &JoinTargetReport,
+    ) -> SeedJoinOutcome {
         let was_reached = self.is_reached;
         let (mut found_members, mut unresponsive_addrs) = (Vec::new(), Vec::new());
-        for addr in entry.resolved_addrs.iter().take(TRACKED_PER_SEED_MAX) {
+        for addr in report.resolved_addrs.iter().take(ADDRS_PER_SEED_MAX) {
             match members.live_member_name_at(*addr) {
                 Some(name) => found_members.push((name, *addr)),
-                None if entry.joined_addrs.contains(addr) => {}
+                None if report.joined_addrs.contains(addr) => {}
                 None => unresponsive_addrs.push(*addr),
             }
         }
         // A failed lookup gives no information about the seed's addresses.
-        if !entry.resolved_addrs.is_empty() {
+        if !report.resolved_addrs.is_empty() {
             unresponsive_addrs.retain(|addr| !was_reached || self.unreached_addrs.contains(addr));
             self.unreached_addrs = unresponsive_addrs;
         }
         if !found_members.is_empty() {
             // Replace the stored members with those just found. If no member was found at some of the addresses, keep
             // the departed members, because they may come back at those addresses.
-            let has_other_addrs = found_members.len() < entry.resolved_addrs.len();
-            self.members
+            let has_other_addrs = found_members.len() < report.resolved_addrs.len();
+            self.known_members
                 .retain(|member| has_other_addrs && members.live_member(&member.name).is_none());
         }
         for (name, addr) in &found_members {
             self.add_member(name, *addr);
         }
-        let has_joined_peer = !entry.joined_addrs.is_empty() && members.live_peer_count > 0;
+        let has_joined_peer = !report.joined_addrs.is_empty() && members.live_peer_count > 0;
         if has_joined_peer || !found_members.is_empty() {
             let has_found_peer = found_members.iter().any(|(name, _)| **name != members.name);
-            self.mark_reached(cx, has_joined_peer || has_found_peer);
-        } else if !entry.failures.is_empty() && !self.is_failure_reported {
+            self.mark_reached();
+            // Finding only the local node is not worth reporting.
+            if has_joined_peer || has_found_peer {
+                self.emit_reached(cx);
+            }
+        } else if !report.failures.is_empty() && !self.is_failure_reported {
             self.is_failure_reported = true;
             cx.emit(GossipEvent::SeedFailed {
-                seed: self.entry.clone(),
-                reason: entry.failures.join("; "),
+                seed: self.address.clone(),
+                reason: report.failures.join("; "),
             });
         }
         let has_joined_found_member = found_members
             .iter()
-            .any(|(_, addr)| entry.joined_addrs.contains(addr));
-        has_joined_found_member || has_joined_peer && !was_reached
+            .any(|(_, addr)| report.joined_addrs.contains(addr));
+        if has_joined_found_member || has_joined_peer && !was_reached {
+            SeedJoinOutcome::NewContact
+        } else {
+            SeedJoinOutcome::NoNewContact
+        }
     }
 
-    /// Chooses a departed member to ping by name at each address that the join did not dial. The address's former
+    /// Picks a departed member to ping by name at each address that the join did not dial. The address's former
     /// owner is preferred.
     pub(super) fn pick_ping_targets(
         &self,
         cx: &mut GossipContext,
         members: &Membership,
-        entry: &JoinTargetReport,
+        report: &JoinTargetReport,
     ) -> Vec<(NodeName, SocketAddr)> {
         let departed: Vec<&SeedMember> = self.departed_members(members).collect();
         let mut targets = Vec::new();
-        for addr in entry.skipped_addrs.iter().take(TRACKED_PER_SEED_MAX) {
+        for addr in report.skipped_addrs.iter().take(ADDRS_PER_SEED_MAX) {
             let former_owner = departed.iter().find(|member| member.addr == *addr);
             let member = former_owner.or_else(|| departed.choose(&mut cx.rng));
             targets.extend(member.map(|member| (member.name.clone(), *addr)));
@@ -195,20 +214,21 @@ impl Seed {
     }
 
     fn add_member(&mut self, name: &NodeName, addr: SocketAddr) {
-        self.members.retain(|member| member.name != *name);
-        if self.members.len() == TRACKED_PER_SEED_MAX {
-            self.members.remove(0);
+        self.known_members.retain(|member| member.name != *name);
+        if self.known_members.len() == MEMBERS_PER_SEED_MAX {
+            self.known_members.remove(0);
         }
         let name = name.clone();
-        self.members.push(SeedMember { name, addr });
+        self.known_members.push(SeedMember { name, addr });
     }
 
-    /// Records that the seed has led to a member. The delegate is notified only if that member is not this node.
-    fn mark_reached(&mut self, cx: &mut GossipContext, led_to_another_node: bool) {
+    /// Records that the seed has led to a member, which may be the local node.
+    const fn mark_reached(&mut self) {
         self.is_reached = true;
         self.is_failure_reported = false;
-        if led_to_another_node {
-            cx.emit(GossipEvent::SeedReached(self.entry.clone()));
-        }
+    }
+
+    fn emit_reached(&self, cx: &mut GossipContext) {
+        cx.emit(GossipEvent::SeedReached(self.address.clone()));
     }
 }

@@ -2,9 +2,9 @@
 //!
 //! [`Membership::apply`] implements SWIM's precedence rules: a higher incarnation overrides a lower one; at the same
 //! incarnation, dead overrides suspect and suspect overrides alive. Only the node itself raises its incarnation, to
-//! refute that it is suspect or dead. This module has no timers, queues or logging: the caller receives a
-//! [`UpdateOutcome`] and acts on it. Source: hashicorp/memberlist, `state.go` (`aliveNode`, `suspectNode`, `deadNode`,
-//! `refute`).
+//! refute that it is suspect or dead. This module has no timers, queues or logging: the caller receives an
+//! [`UpdateOutcome`] and acts on it. Source: hashicorp/memberlist, `state.go` (`aliveNode`, `suspectNode`,
+//! `deadNode`, `refute`).
 //!
 //! Differences from memberlist:
 //!
@@ -98,25 +98,38 @@ pub(crate) enum UpdateOutcome {
     DeclaredDeadAgain(NodeId),
 }
 
-/// The membership table, including the local node.
+/// The result of one step in applying an update. `Err` is not a failure: it holds an outcome that ends the work
+/// early, so that the steps can be chained with `?`.
+type StepResult<T = UpdateOutcome> = Result<T, UpdateOutcome>;
+
+/// The address that this node advertised before it moved.
+///
+/// Serf agents accept a new address only after the node has left at the old one, so this node broadcasts such a leave.
+#[derive(Debug, Clone, Copy)]
+struct FormerAddr {
+    addr: SocketAddr,
+    /// The incarnation reserved for the leave. It is lower than any used at the new address, so nodes that already
+    /// know the new address ignore the leave.
+    incarnation: u32,
+}
+
+/// This node's view of the cluster: the table of all known nodes, the local node's identity, and the rules by which
+/// [updates](Self::apply) change them.
 #[derive(Debug)]
 pub(crate) struct Membership {
     /// All nodes, including the local node and nodes that failed or left.
     pub(crate) nodes: NodeTable,
+    /// The local node's name.
     pub(crate) name: NodeName,
     /// The address that this node advertises.
     pub(crate) advertise_addr: SocketAddr,
-    /// The address that this node advertised before it moved, and an incarnation reserved for that address. Serf
-    /// agents accept a new address only after the node has left at the old one, so this node broadcasts such a leave
-    /// with the reserved incarnation. That incarnation is lower than any used at the new address, so nodes that
-    /// already know the new address ignore the leave.
-    former_addr: Option<(SocketAddr, u32)>,
+    former_addr: Option<FormerAddr>,
     /// The gossip port assumed when a message omits the port.
     pub(crate) default_port: u16,
     /// Which nodes may be members.
     pub(crate) admission: MemberAdmission,
     interner: Option<NodeInfoInterner>,
-    /// The cap on unverified members.
+    /// Limits on the nodes that have never acked a ping.
     pub(crate) unverified_limits: UnverifiedLimits,
     /// Number of remote nodes that are alive or suspect.
     pub(crate) live_peer_count: usize,
@@ -125,7 +138,7 @@ pub(crate) struct Membership {
     allows_incarnation_jump: bool,
     /// Whether this node has left the cluster. It then no longer refutes updates about itself.
     pub(crate) has_left: bool,
-    /// The cached result of [`has_member_with_ip`](Self::has_member_with_ip).
+    /// The latest argument and result of [`has_member_with_ip`](Self::has_member_with_ip).
     member_ip_cache: Cell<Option<(IpAddr, bool)>>,
 }
 
@@ -177,15 +190,15 @@ impl Membership {
     /// Whether a live member has this IP address. The result is cached, so the linear scan runs at most once per
     /// packet.
     pub(crate) fn has_member_with_ip(&self, ip: IpAddr) -> bool {
-        if let Some((cached_ip, is_member_host)) = self.member_ip_cache.get()
+        if let Some((cached_ip, is_member_ip)) = self.member_ip_cache.get()
             && cached_ip == ip
         {
-            return is_member_host;
+            return is_member_ip;
         }
         let mut nodes = self.nodes.iter();
-        let is_member_host = nodes.any(|node| !node.is_departed() && node.info.addr == ip);
-        self.member_ip_cache.set(Some((ip, is_member_host)));
-        is_member_host
+        let is_member_ip = nodes.any(|node| !node.is_departed() && node.info.addr == ip);
+        self.member_ip_cache.set(Some((ip, is_member_ip)));
+        is_member_ip
     }
 
     /// Clears the cache of [`has_member_with_ip`](Self::has_member_with_ip) before a new packet.
@@ -207,11 +220,11 @@ impl Membership {
         self.nodes.pick_verified_first(rng, count, is_live_peer)
     }
 
-    /// Encodes a ping from this node.
-    pub(crate) fn encode_ping(&self, seq: u32, target: &str) -> Vec<u8> {
+    /// Encodes a ping from this node that only the node `target_name` acks. Any node acks if the name is empty.
+    pub(crate) fn encode_ping(&self, seq: u32, target_name: &str) -> Vec<u8> {
         let ping = Ping {
             seq,
-            node: Cow::Borrowed(target),
+            node: Cow::Borrowed(target_name),
             ..self.ping_template()
         };
         GossipMessage::Ping(ping).to_bytes()
@@ -228,7 +241,7 @@ impl Membership {
         }
     }
 
-    /// Removes a node without emitting an event.
+    /// Removes a node from the table, regardless of its state.
     pub(crate) fn remove(&mut self, id: NodeId) -> Option<NodeEntry> {
         let node = self.nodes.remove(id)?;
         if !node.is_departed() {
@@ -278,7 +291,7 @@ impl Membership {
     }
 
     /// Whether this node knows only from other nodes that a member is alive: the member has never acked a ping, or
-    /// has not acked since it reportedly returned from a failure.
+    /// has not acked since it reportedly rejoined after a failure.
     pub(crate) fn is_alive_unconfirmed(&self, name: &str) -> bool {
         self.get_by_name(name)
             .is_some_and(|node| node.has_unconfirmed_rejoin || !node.is_verified)
@@ -300,15 +313,14 @@ impl Membership {
         outcome.unwrap_or_else(|early_outcome| early_outcome)
     }
 
-    /// Applies an alive update. In this and the following methods, `Err` holds an outcome that leaves the table
-    /// unchanged, so that `?` can return early.
+    /// Applies an alive update, which adds a node, or revives, moves or redescribes a known one.
     fn apply_alive(
         &mut self,
         now: Instant,
         rng: &mut StdRng,
         alive: &MembershipUpdate<'_>,
         trust: UpdateTrust,
-    ) -> Result<UpdateOutcome, UpdateOutcome> {
+    ) -> StepResult {
         let known_id = self.nodes.find(&alive.node);
         let node = known_id.and_then(|id| self.nodes.get(id));
         // Fast path for push/pulls and join storms, where most updates are duplicates.
@@ -360,7 +372,7 @@ impl Membership {
         } else {
             check_incarnation(id, node, alive, trust)?;
         }
-        let has_failed = node.state == NodeState::Dead;
+        let was_failed = node.state == NodeState::Dead;
         let is_meta_changed = *node.info.meta() != *meta;
         let versions = alive.versions.unwrap_or_else(|| node.versions());
         // Admission control runs again if the description has changed or the node rejoins.
@@ -380,7 +392,7 @@ impl Membership {
         }
         if let Some(node) = self.nodes.get_mut(id) {
             node.has_ipv4_mapped_addr = alive.has_ipv4_mapped_addr();
-            node.has_unconfirmed_rejoin |= has_failed && trust == UpdateTrust::ThirdParty;
+            node.has_unconfirmed_rejoin |= was_failed && trust == UpdateTrust::ThirdParty;
         }
         // The node may have been downgraded from serfling to Serf since its last incarnation, so take the serfling
         // mark from this update only.
@@ -449,15 +461,15 @@ impl Membership {
         &mut self,
         alive: &MembershipUpdate<'_>,
         reported_addr: SocketAddr,
-    ) -> Result<UpdateOutcome, UpdateOutcome> {
+    ) -> StepResult {
         if self.has_left {
             return Err(UpdateOutcome::Unchanged);
         }
         let node = self.nodes.local();
         let local_addr = self.advertise_addr;
         let state = node.state;
-        let is_stale_former_addr = |(addr, last_incarnation)| {
-            addr == reported_addr && alive.incarnation <= last_incarnation
+        let is_stale_former_addr = |former: FormerAddr| {
+            former.addr == reported_addr && alive.incarnation <= former.incarnation
         };
         if self.former_addr.is_some_and(is_stale_former_addr) {
             return Err(UpdateOutcome::Unchanged);
@@ -482,17 +494,18 @@ impl Membership {
         Ok(self.refute(alive.incarnation))
     }
 
-    /// Whether `incarnation` can be from the current or a previous run of the local node.
-    fn is_plausible_local_incarnation(&self, current: u32, incarnation: u32) -> bool {
-        incarnation.saturating_sub(current) <= INCARNATION_DISTANCE_MAX
-            || (self.allows_incarnation_jump && incarnation <= u32::MAX - INCARNATION_HEADROOM)
+    /// Whether `reported_incarnation` can be from the current or a previous run of the local node.
+    fn is_plausible_local_incarnation(
+        &self,
+        local_incarnation: u32,
+        reported_incarnation: u32,
+    ) -> bool {
+        reported_incarnation.saturating_sub(local_incarnation) <= INCARNATION_DISTANCE_MAX
+            || (self.allows_incarnation_jump
+                && reported_incarnation <= u32::MAX - INCARNATION_HEADROOM)
     }
 
-    fn apply_suspect(
-        &mut self,
-        now: Instant,
-        suspect: &MembershipUpdate<'_>,
-    ) -> Result<UpdateOutcome, UpdateOutcome> {
+    fn apply_suspect(&mut self, now: Instant, suspect: &MembershipUpdate<'_>) -> StepResult {
         let id = self.find_accused(suspect)?;
         let node = self.nodes.get(id).ok_or(UpdateOutcome::Unchanged)?;
         Ok(match node.state {
@@ -507,11 +520,7 @@ impl Membership {
         })
     }
 
-    fn apply_dead(
-        &mut self,
-        now: Instant,
-        dead: &MembershipUpdate<'_>,
-    ) -> Result<UpdateOutcome, UpdateOutcome> {
+    fn apply_dead(&mut self, now: Instant, dead: &MembershipUpdate<'_>) -> StepResult {
         let id = self.find_accused(dead)?;
         let node = self.nodes.get(id).ok_or(UpdateOutcome::Unchanged)?;
         if id == LOCAL_ID && !node.is_departed() {
@@ -537,7 +546,7 @@ impl Membership {
 
     /// Finds the node that a suspect or dead message is about. Fails if the node is unknown, or if the update's
     /// incarnation is stale or implausibly high.
-    fn find_accused(&self, update: &MembershipUpdate<'_>) -> Result<NodeId, UpdateOutcome> {
+    fn find_accused(&self, update: &MembershipUpdate<'_>) -> StepResult<NodeId> {
         let id = self
             .nodes
             .find(&update.node)
@@ -567,9 +576,10 @@ impl Membership {
         UpdateOutcome::Refuted
     }
 
-    /// Raises this node's incarnation above its current value and above `floor`. Returns the new value.
-    fn raise_incarnation(&mut self, floor: u32) -> u32 {
-        let incarnation = next_incarnation(self.nodes.local().incarnation.max(floor));
+    /// Raises this node's incarnation above its current value and above `reported_incarnation`. Returns the new value.
+    fn raise_incarnation(&mut self, reported_incarnation: u32) -> u32 {
+        let incarnation =
+            next_incarnation(self.nodes.local().incarnation.max(reported_incarnation));
         self.nodes.set_incarnation(LOCAL_ID, incarnation);
         incarnation
     }
@@ -577,8 +587,8 @@ impl Membership {
     /// Changes the address that this node advertises, and raises its incarnation.
     pub(crate) fn set_advertise_addr(&mut self, advertise_addr: SocketAddr) {
         let incarnation = self.raise_incarnation(0);
-        let former_addr = std::mem::replace(&mut self.advertise_addr, advertise_addr);
-        self.former_addr = Some((former_addr, incarnation));
+        let addr = std::mem::replace(&mut self.advertise_addr, advertise_addr);
+        self.former_addr = Some(FormerAddr { addr, incarnation });
         self.bump_incarnation();
     }
 
@@ -590,11 +600,11 @@ impl Membership {
 
     /// An alive update for the local node at its former address.
     pub(crate) fn alive_at_former_addr(&self) -> Option<MembershipUpdate<'_>> {
-        let (former_addr, incarnation) = self.former_addr.filter(|_| !self.has_left)?;
+        let FormerAddr { addr, incarnation } = self.former_addr.filter(|_| !self.has_left)?;
         Some(MembershipUpdate {
             incarnation,
-            addr: Some(former_addr.ip()),
-            port: former_addr.port(),
+            addr: Some(addr.ip()),
+            port: addr.port(),
             ..self.nodes.local().to_update()
         })
     }
@@ -630,7 +640,7 @@ fn check_address_change_allowed(
     node: &NodeEntry,
     trust: UpdateTrust,
     reported_addr: SocketAddr,
-) -> Result<(), UpdateOutcome> {
+) -> StepResult<()> {
     if trust != UpdateTrust::ThirdParty || node.state == NodeState::Left {
         return Ok(());
     }
@@ -647,7 +657,7 @@ fn check_incarnation(
     node: &NodeEntry,
     alive: &MembershipUpdate<'_>,
     trust: UpdateTrust,
-) -> Result<(), UpdateOutcome> {
+) -> StepResult<()> {
     let (known_incarnation, reported_incarnation) = (node.incarnation, alive.incarnation);
     let is_implausible =
         known_incarnation.abs_diff(reported_incarnation) > INCARNATION_DISTANCE_MAX;
@@ -681,7 +691,7 @@ pub const INCARNATION_HEADROOM: u32 = 1 << 16;
 /// Increments an incarnation, wrapping around to 1. Peers learn of the wraparound through a push/pull with this node.
 pub(crate) const fn next_incarnation(incarnation: u32) -> u32 {
     match incarnation.checked_add(1) {
-        Some(next) => next,
+        Some(incremented) => incremented,
         None => 1,
     }
 }

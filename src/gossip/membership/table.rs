@@ -74,7 +74,8 @@ impl Implementation {
     }
 }
 
-/// A known node.
+/// What this node knows about one node: the description and state that gossip spreads, and what direct contact has
+/// shown.
 #[derive(Debug)]
 pub(crate) struct NodeEntry {
     pub(crate) info: Arc<NodeInfo>,
@@ -85,13 +86,13 @@ pub(crate) struct NodeEntry {
     /// Unlike `implementation`, which requires direct contact, the mark spreads by gossip, so it is also known for
     /// nodes that this node cannot reach.
     has_serfling_mark: bool,
-    /// Whether the node has acked a challenge from the local node, or is the local node. Unverified nodes may be
+    /// Whether the node has acked a ping from the local node, or is the local node. Unverified nodes may be
     /// spoofed.
     pub(crate) is_verified: bool,
-    /// The sequence number of the first [broadcast](crate::gossip::dissemination) after the node joined or returned.
+    /// The sequence number of the first [broadcast](crate::gossip::dissemination) after the node joined or rejoined.
     /// Earlier events and queries are not sent to the node.
     pub(crate) first_broadcast_seq: u64,
-    /// Whether the node has returned from a failure according to other members, but has not acked a ping since.
+    /// Whether the node has rejoined after a failure according to other members, but has not acked a ping since.
     pub(crate) has_unconfirmed_rejoin: bool,
     /// Whether the node encodes its IPv4 address in 16 bytes, as Serf does by default. The encoding must be
     /// preserved, because memberlist compares addresses bytewise and would detect a conflict with itself.
@@ -170,6 +171,7 @@ impl NodeEntry {
             IpAddr::V6(ip) => ip,
         };
         // Each call to `update` has a fixed cost, so the short fields are hashed together.
+        // The layout is: state (1 byte), incarnation (4), IP address (16), port (2).
         let mut fixed_fields = [0; 23];
         fixed_fields[0] = self.state as u8;
         fixed_fields[1..5].copy_from_slice(&self.incarnation.to_be_bytes());
@@ -218,13 +220,14 @@ impl NodeEntry {
         }
     }
 
-    /// The suspect or dead message about this node, with `from` as the accuser; `None` if the node is alive.
-    pub(crate) fn to_accusation<'a>(&'a self, from: &'a str) -> Option<MembershipUpdate<'a>> {
+    /// The suspect or dead message about this node, in the name of `accuser`; `None` if the node is alive.
+    pub(crate) fn to_accusation<'a>(&'a self, accuser: &'a str) -> Option<MembershipUpdate<'a>> {
         let (name, incarnation) = (&*self.info.name, self.incarnation);
         match self.state {
             NodeState::Alive => None,
-            NodeState::Suspect => Some(MembershipUpdate::suspect(name, incarnation, from)),
-            NodeState::Dead => Some(MembershipUpdate::dead(name, incarnation, from)),
+            NodeState::Suspect => Some(MembershipUpdate::suspect(name, incarnation, accuser)),
+            NodeState::Dead => Some(MembershipUpdate::dead(name, incarnation, accuser)),
+            // memberlist encodes a leave as a dead message that a node sends about itself.
             NodeState::Left => Some(MembershipUpdate::dead(name, incarnation, name)),
         }
     }
@@ -287,7 +290,7 @@ pub(crate) const fn growth_increment(len: usize) -> usize {
 }
 
 /// Candidates are shuffled rather than sampled if there are at most this many per requested node.
-const SHUFFLE_THRESHOLD_FACTOR: usize = 3;
+const SHUFFLE_CANDIDATES_PER_PICK_MAX: usize = 3;
 /// Number of random samples drawn per requested node, before a pick falls back to a scan.
 const SAMPLES_PER_PICK: usize = 4;
 /// Keeps a small name index from being shrunk repeatedly. The index is shrunk once its capacity exceeds four times
@@ -302,13 +305,15 @@ const fn slab_key(id: NodeId) -> Option<usize> {
     }
 }
 
-/// The hash of a remote node's name.
+/// The hash of a remote node's name. The name index stores only IDs, so rehashing has to look up each name.
 fn hash_name(remote_nodes: &Slab<NodeEntry>, hasher: &RandomState, id: NodeId) -> u64 {
     let node = slab_key(id).and_then(|key| remote_nodes.get(key));
     node.map_or(0, |node| hasher.hash_one(&*node.info.name))
 }
 
-/// The table of known nodes, with the ring in which they are probed.
+/// The known nodes, including the local node and recently departed ones.
+///
+/// The table supports lookups by ID and by name, random picks, and round-robin traversal for the failure detector.
 #[derive(Debug)]
 pub(crate) struct NodeTable {
     local: NodeEntry,
@@ -318,12 +323,12 @@ pub(crate) struct NodeTable {
     hasher: RandomState,
     /// All nodes, in the order in which they are probed.
     probe_ring: Vec<NodeId>,
-    /// Position in `ring` of the next node to probe.
+    /// Position in `probe_ring` of the next node to probe.
     ring_cursor: usize,
     /// The verified nodes, so that sampling them stays fast among many spoofed members.
     verified_ids: Vec<NodeId>,
     totals: NodeTotals,
-    /// When nodes left or failed.
+    /// When each departed node left or failed. This is not in `NodeEntry`, because most nodes are live.
     departed_at: HashMap<NodeId, Instant>,
 }
 
@@ -384,13 +389,13 @@ impl NodeTable {
         }
         self.update(id, |node| node.is_verified = is_verified);
         if is_verified {
-            self.add_to_verified(id);
+            self.push_verified_id(id);
         } else {
             self.verified_ids.retain(|verified_id| *verified_id != id);
         }
     }
 
-    fn add_to_verified(&mut self, id: NodeId) {
+    fn push_verified_id(&mut self, id: NodeId) {
         if self.verified_ids.len() == self.verified_ids.capacity() {
             self.verified_ids
                 .reserve_exact(growth_increment(self.verified_ids.len()));
@@ -424,14 +429,15 @@ impl NodeTable {
 
     /// Records which implementation a remote node runs.
     pub(crate) fn set_implementation(&mut self, id: NodeId, implementation: Implementation) {
-        let new_values = (implementation, implementation == Implementation::Serfling);
+        // Direct contact also settles the serfling mark.
+        let inferred = (implementation, implementation == Implementation::Serfling);
         if id != LOCAL_ID
             && self
                 .get(id)
-                .is_some_and(|node| (node.implementation, node.has_serfling_mark) != new_values)
+                .is_some_and(|node| (node.implementation, node.has_serfling_mark) != inferred)
         {
             self.update(id, |node| {
-                (node.implementation, node.has_serfling_mark) = new_values
+                (node.implementation, node.has_serfling_mark) = inferred
             });
         }
     }
@@ -443,7 +449,7 @@ impl NodeTable {
             return;
         };
         let has_serfling_mark = has_serfling_mark && node.implementation != Implementation::Serf;
-        // An update hashes the node twice, and the mark rarely changes.
+        // `update` hashes the node twice, so skip it in the common case that the mark is unchanged.
         if node.has_serfling_mark != has_serfling_mark {
             self.update(id, |node| node.has_serfling_mark = has_serfling_mark);
         }
@@ -472,7 +478,7 @@ impl NodeTable {
         }
     }
 
-    /// Time since a node left or failed.
+    /// Time since a node left or failed; zero for a live node.
     pub(crate) fn time_since_departure(&self, now: Instant, id: NodeId) -> Duration {
         let departed_at = self.departed_at.get(&id);
         departed_at.map_or(Duration::ZERO, |departed_at| {
@@ -528,7 +534,7 @@ impl NodeTable {
         self.by_name
             .insert_unique(name_hash, id, |id| hash_name(remote_nodes, hasher, *id));
         if is_verified {
-            self.add_to_verified(id);
+            self.push_verified_id(id);
         }
         let last_index = self.probe_ring.len();
         if last_index == self.probe_ring.capacity() {
@@ -670,9 +676,9 @@ impl NodeTable {
         mut predicate: impl FnMut(NodeId, &NodeEntry) -> bool,
     ) -> Vec<NodeId> {
         let mut picked = self.pick_verified(rng, count, &mut predicate);
-        let remaining = count - picked.len();
-        if remaining > 0 {
-            let unverified = self.pick(rng, remaining, |id, node| {
+        let remaining_count = count - picked.len();
+        if remaining_count > 0 {
+            let unverified = self.pick(rng, remaining_count, |id, node| {
                 !node.is_verified && predicate(id, node)
             });
             picked.extend(unverified);
@@ -690,7 +696,7 @@ impl NodeTable {
     ) -> Vec<NodeId> {
         let mut is_eligible = |id: NodeId| self.get(id).is_some_and(|node| predicate(id, node));
         // Random sampling misses too many matches in a small set, so shuffle the whole set.
-        if ids.len() <= count * SHUFFLE_THRESHOLD_FACTOR {
+        if ids.len() <= count * SHUFFLE_CANDIDATES_PER_PICK_MAX {
             let mut ids = ids.to_vec();
             ids.shuffle(rng);
             ids.retain(|&id| is_eligible(id));

@@ -1,6 +1,6 @@
 //! Applies membership updates (alive, suspect and dead messages) to the membership table, and propagates each change
-//! to the other components: suspicion timers, dissemination, the journal and the delegate. No other code reacts to a
-//! change of the table.
+//! to the other components: suspicion timers, dissemination, the journal and the delegate (the Serf layer above). No
+//! other code reacts to a change of the table.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -15,6 +15,7 @@ use crate::gossip::codec::message::{GossipMessage, MembershipUpdate, NodeState};
 use crate::gossip::codec::stream::RemoteState;
 use crate::gossip::diagnostics::journal::{Observation, TcpOutcome};
 use crate::gossip::dissemination::{BroadcastKind, BroadcastOptions, BroadcastToken};
+use crate::gossip::failure_detector::suspicion::ExpiredSuspicion;
 use crate::gossip::membership::state::{UpdateOutcome, UpdateTrust};
 use crate::gossip::membership::table::{LOCAL_ID, NodeEntry, NodeId};
 use crate::gossip::timing::GossipTimer;
@@ -23,6 +24,8 @@ use crate::model::{NodeInfo, NodeName};
 
 /// Time that other nodes need to validate an address change, in probe timeouts.
 const ADDRESS_CHANGE_PROBE_TIMEOUTS: u32 = 6;
+/// Time for one step of an address change to spread, in gossip intervals.
+const ADDRESS_CHANGE_STEP_ROUNDS: u32 = 2;
 
 /// Which changes to the membership table are gossiped to other members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,15 +47,15 @@ impl Gossip {
         trust: UpdateTrust,
         rebroadcast: RebroadcastPolicy,
     ) {
-        // Flap damping: a member that can send but not receive would fail and return indefinitely. If a member failed
-        // without acking any ping since it joined or returned, it must therefore ack one before it is revived.
+        // Flap damping: a member that can send but not receive would fail and rejoin indefinitely. If a member failed
+        // without acking any ping since it joined or rejoined, it must therefore ack one before it is revived.
         if trust == UpdateTrust::ThirdParty
-            && let Some(unconfirmed_addr) = self.reconnector.unresponsive_addr(&update.node)
+            && let Some(unresponsive_addr) = self.reconnector.unresponsive_addr(&update.node)
             && self.validator.defer_rejoin_until_ack(
                 &mut self.cx,
                 &self.members,
                 update,
-                unconfirmed_addr,
+                unresponsive_addr,
             )
         {
             return;
@@ -74,7 +77,7 @@ impl Gossip {
                 existing,
                 conflicting,
                 state,
-            } => self.handle_conflict(update, (existing, conflicting), state),
+            } => self.handle_name_conflict(update, (existing, conflicting), state),
             UpdateOutcome::Implausible { authority } => {
                 self.cx.stats.implausible_updates += 1;
                 warn!(
@@ -101,8 +104,8 @@ impl Gossip {
                 if is_new_or_rejoined && let Some(node) = self.members.nodes.get_mut(id) {
                     node.first_broadcast_seq = self.dissemination.next_seq();
                 }
-                if let Some(old_addr) = moved_from {
-                    self.record_address_change(&update.node, id, old_addr);
+                if let Some(former_addr) = moved_from {
+                    self.record_address_change(&update.node, id, former_addr);
                 }
                 if should_rebroadcast {
                     self.broadcast_alive(id, BroadcastOptions::default());
@@ -124,7 +127,7 @@ impl Gossip {
                 self.rebroadcast_update(id, update);
             }
             UpdateOutcome::SuspicionConfirmed(id) => {
-                if self.suspicions.confirm(&mut self.cx, id, &update.from) {
+                if self.suspicions.try_confirm(&mut self.cx, id, &update.from) {
                     self.record_suspicion(update);
                     self.rebroadcast_update(id, update);
                 }
@@ -147,7 +150,7 @@ impl Gossip {
     }
 
     /// Handles an alive message whose address differs from the known one.
-    fn handle_conflict(
+    fn handle_name_conflict(
         &mut self,
         update: &MembershipUpdate<'_>,
         (existing, conflicting): (SocketAddr, SocketAddr),
@@ -161,7 +164,7 @@ impl Gossip {
         }
         // A failed node has probably restarted at a new address, so no conflict is reported.
         if state == NodeState::Dead {
-            // If the new address is unreachable, this is the only trace of the member's return.
+            // If the new address is unreachable, this is the only trace of the member's restart.
             let observation = Observation::HeardFrom(conflicting);
             return self.cx.record_in_journal(&self.members, name, observation);
         }
@@ -192,15 +195,15 @@ impl Gossip {
             .record_in_journal(&self.members, &update.node, observation);
     }
 
-    fn record_address_change(&mut self, name: &str, id: NodeId, old_addr: SocketAddr) {
+    fn record_address_change(&mut self, name: &str, id: NodeId, former_addr: SocketAddr) {
         let new_addr = self.members.get(id).map(|node| node.info.socket_addr());
-        let new_addr = new_addr.unwrap_or(old_addr);
-        let observation = Observation::AddressChanged(Box::new((old_addr, new_addr)));
+        let new_addr = new_addr.unwrap_or(former_addr);
+        let observation = Observation::AddressChanged(Box::new((former_addr, new_addr)));
         self.cx.record_in_journal(&self.members, name, observation);
         info!(
-            "memberlist: Updating address for left or failed node {name} from {old_addr} to {new_addr}"
+            "memberlist: Updating address for left or failed node {name} from {former_addr} to {new_addr}"
         );
-        self.paths.remove(old_addr);
+        self.paths.remove(former_addr);
     }
 
     /// Starts the timers for probes, push/pulls and gossip, which stop while this node is alone.
@@ -214,8 +217,8 @@ impl Gossip {
             .resume_gossip(&mut self.cx, &self.members);
     }
 
-    /// Evicts random unverified members until they are within their limits. When the limits are exceeded, most
-    /// unverified members are spoofed.
+    /// Evicts random unverified members, which have never acked a ping, until they are within their limits. When the
+    /// limits are exceeded, most unverified members are spoofed.
     fn evict_excess_unverified(&mut self) {
         let limits = self.members.unverified_limits;
         while self.unverified_count() > limits.count_max
@@ -287,8 +290,13 @@ impl Gossip {
     /// local: once the network is back, a rumor would make every node report a live member as failed.
     pub(crate) fn handle_suspicion_timeout(&mut self, id: NodeId) {
         let expired = self.suspicions.handle_timeout(&mut self.cx, id);
-        let (Some((suspected_at, confirmation_count)), Some(node)) =
-            (expired, self.members.get(id))
+        let (
+            Some(ExpiredSuspicion {
+                started_at: suspected_at,
+                confirmation_count,
+            }),
+            Some(node),
+        ) = (expired, self.members.get(id))
         else {
             return;
         };
@@ -323,7 +331,7 @@ impl Gossip {
         }
     }
 
-    /// Merges nodes of one state until the pass is complete or this iteration's budget is exhausted.
+    /// Merges nodes of one state until the pass is complete or the merge yields to the event loop.
     fn merge_slice(&mut self, mut merge: MembershipMerge) {
         let rebroadcast = if merge
             .should_rebroadcast_new_members(self.push_pull_server.has_sent_state_at_most_once())
@@ -335,7 +343,7 @@ impl Gossip {
         let stop_reason = loop {
             match merge.step(&mut self.cx, &self.members) {
                 MergeStep::Continue => {}
-                MergeStep::Apply(remote) => self.merge_node(remote, rebroadcast),
+                MergeStep::Apply(remote_node) => self.merge_node(remote_node, rebroadcast),
                 MergeStep::Stop(stop_reason) => break stop_reason,
             }
         };
@@ -373,10 +381,10 @@ impl Gossip {
     }
 
     /// Applies one node of a received state to the membership table.
-    fn merge_node(&mut self, remote: RemoteNode<'_>, rebroadcast: RebroadcastPolicy) {
+    fn merge_node(&mut self, remote_node: RemoteNode<'_>, rebroadcast: RebroadcastPolicy) {
         let local_name = self.members.name.clone();
-        let mut update = remote.update;
-        let trust = if remote.is_authoritative {
+        let mut update = remote_node.update;
+        let trust = if remote_node.is_authoritative {
             UpdateTrust::Authoritative
         } else {
             UpdateTrust::ThirdParty
@@ -390,10 +398,10 @@ impl Gossip {
             }
         }
         self.handle_update(&update, trust, rebroadcast);
-        if remote.is_verified {
+        if remote_node.is_verified {
             self.mark_verified(&update.node);
         }
-        if let Some(implementation) = remote.implementation {
+        if let Some(implementation) = remote_node.implementation {
             self.members
                 .set_implementation(&update.node, implementation);
         }
@@ -464,7 +472,7 @@ impl Gossip {
     /// Schedules the next step of an address change for when the previous update has spread. The delay is needed
     /// because memberlist handles an alive message first if several updates arrive together.
     fn schedule_address_change_step(&mut self, step: GossipTimer) {
-        let deadline = self.cx.now + self.cx.timing.gossip_interval * 2;
+        let deadline = self.cx.now + self.cx.timing.gossip_interval * ADDRESS_CHANGE_STEP_ROUNDS;
         self.cx.timers.insert(deadline, step);
     }
 
@@ -556,12 +564,12 @@ impl Gossip {
         Some(self.members.get_by_name(name)?.info.name.clone())
     }
 
-    fn emit_departed(&mut self, id: NodeId, has_left: bool, from: Option<NodeName>) {
+    fn emit_departed(&mut self, id: NodeId, has_left: bool, reporter: Option<NodeName>) {
         if let Some(node) = self.members.get(id) {
             self.cx.emit(GossipEvent::Departed {
                 name: node.info.name.clone(),
                 has_left,
-                from,
+                from: reporter,
             });
         }
     }

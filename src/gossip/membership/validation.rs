@@ -1,16 +1,16 @@
 //! Validates untrusted membership updates by [challenging](crate::gossip::challenge) the node that they are about,
 //! that is, by pinging it with a random nonce.
 //!
-//! | goal | trigger | on ack | on timeout |
+//! | purpose | trigger | on ack | on timeout |
 //! |---|---|---|---|
-//! | [`ChallengePurpose::VerifyMember`] | a delegate request, or an unverified member failed | mark the member verified | suspect the member |
+//! | [`ChallengePurpose::VerifyMember`] | the Serf layer asks, or an unverified member failed | mark the member verified | suspect the member |
 //! | [`ChallengePurpose::Rejoin`] | a member that failed without acking is reported alive | apply the update | the member stays failed |
 //! | [`ChallengePurpose::OldAddress`] | a member has reportedly moved | drop the update | try the new address |
 //! | [`ChallengePurpose::NewAddress`] | no ack at the old address | apply the update | drop the update |
 //! | [`ChallengePurpose::PushPull`] | only the member itself can confirm an update | push/pull with the member | nothing |
 //! | [`ChallengePurpose::NameConflict`] | another node seems to use this node's name | report the conflict | this node keeps the name |
 //!
-//! There is at most one challenge per goal and name. A member may raise its incarnation while the challenge is
+//! There is at most one challenge per purpose and name. A member may raise its incarnation while the challenge is
 //! outstanding, for example to refute a suspicion, so a newer update replaces the pending one.
 
 use std::net::SocketAddr;
@@ -27,10 +27,11 @@ use crate::gossip::membership::table::{NodeEntry, NodeId};
 use crate::model::NodeName;
 
 /// Maximum number of members that are verified concurrently in a [sweep](UpdateValidator::sweep_unverified). The
-/// goal's other slots in the challenge table stay free for verifications that the delegate requests.
+/// purpose's other slots in the challenge table stay free for verifications that the Serf layer requests.
 const SWEEP_CHALLENGES_MAX: usize = 64;
 
-/// Starts validations and acts on their results.
+/// Starts the challenges in the table above, and acts on their results. The challenges themselves, and the updates
+/// that wait for them, are stored in the shared challenge table.
 #[derive(Debug, Default)]
 pub(crate) struct UpdateValidator {
     /// The earliest time at which [`confirm_by_push_pull`](Self::confirm_by_push_pull) may start another push/pull.
@@ -40,14 +41,14 @@ pub(crate) struct UpdateValidator {
 
 /// Starting validations.
 impl UpdateValidator {
-    /// Schedules a challenge for `start`. If one with the same goal and name is outstanding, only its pending update
-    /// is updated. Returns whether the node is being challenged.
-    fn start_challenge(
+    /// Schedules a challenge for `start_at`. If one with the same purpose and name is outstanding, only its pending
+    /// update is refreshed. Returns whether the node is being challenged.
+    fn ensure_challenge(
         &self,
         cx: &mut GossipContext,
         purpose: ChallengePurpose,
         (name, addr): (NodeName, SocketAddr),
-        start: Instant,
+        start_at: Instant,
     ) -> bool {
         let Some(outstanding) = cx.challenges.find_mut(&purpose, &name) else {
             let challenge = Challenge {
@@ -55,38 +56,38 @@ impl UpdateValidator {
                 name,
                 addr,
             };
-            let schedule = PingSchedule::Retried { start };
+            let schedule = PingSchedule::Retried { start: start_at };
             return !self.is_stopped && cx.register_challenge(challenge, schedule).is_some();
         };
         match (&mut outstanding.purpose, purpose) {
             (ChallengePurpose::OldAddress(pending), ChallengePurpose::OldAddress(newer)) => {
-                keep_newer(pending, newer)
+                replace_if_newer(pending, newer)
             }
             (ChallengePurpose::Rejoin(pending), ChallengePurpose::Rejoin(newer))
             | (ChallengePurpose::NewAddress(pending), ChallengePurpose::NewAddress(newer))
                 if newer.addr == pending.addr =>
             {
-                keep_newer(pending, newer);
+                replace_if_newer(pending, newer);
             }
             _ => {}
         }
         true
     }
 
-    /// Checks, beginning at `start`, whether a member really exists, even if other nodes report it as alive.
+    /// Checks, beginning at `start_at`, whether a member really exists, even if other nodes report it as alive.
     pub(crate) fn verify_member(
         &self,
         cx: &mut GossipContext,
         members: &Membership,
-        start: Instant,
+        start_at: Instant,
         id: NodeId,
     ) {
         if let Some(node) = members.get(id).filter(|node| !node.is_departed()) {
-            self.start_challenge(
+            self.ensure_challenge(
                 cx,
                 ChallengePurpose::VerifyMember,
                 name_and_addr(node),
-                start,
+                start_at,
             );
         }
     }
@@ -102,12 +103,10 @@ impl UpdateValidator {
         members: &Membership,
         count: usize,
     ) {
-        let count = count.min(
-            SWEEP_CHALLENGES_MAX.saturating_sub(
-                cx.challenges
-                    .count_with_purpose(&ChallengePurpose::VerifyMember),
-            ),
-        );
+        let running_count = cx
+            .challenges
+            .count_with_purpose(&ChallengePurpose::VerifyMember);
+        let count = count.min(SWEEP_CHALLENGES_MAX.saturating_sub(running_count));
         if count == 0 {
             return;
         }
@@ -118,23 +117,23 @@ impl UpdateValidator {
         }
     }
 
-    /// Checks, beginning at `start`, whether the node at `conflicting_addr` uses this node's name. Of several such
+    /// Checks, beginning at `start_at`, whether the node at `conflicting_addr` uses this node's name. Of several such
     /// requests, the one with the earliest start wins.
     pub(crate) fn check_name_conflict(
         &self,
         cx: &mut GossipContext,
         members: &Membership,
-        start: Instant,
+        start_at: Instant,
         conflicting_addr: SocketAddr,
     ) {
-        cx.challenges.cancel(|purpose, pending_start| {
-            matches!(purpose, ChallengePurpose::NameConflict) && pending_start > Some(start)
+        cx.challenges.cancel(|purpose, scheduled_at| {
+            matches!(purpose, ChallengePurpose::NameConflict) && scheduled_at > Some(start_at)
         });
-        self.start_challenge(
+        self.ensure_challenge(
             cx,
             ChallengePurpose::NameConflict,
             (members.name.clone(), conflicting_addr),
-            start,
+            start_at,
         );
     }
 
@@ -146,10 +145,12 @@ impl UpdateValidator {
         members: &Membership,
         id: NodeId,
     ) {
-        let is_allowed = self.next_push_pull_at.is_none_or(|next| next <= cx.now);
-        if let Some(node) = members.get(id).filter(|_| is_allowed) {
+        let is_due = self
+            .next_push_pull_at
+            .is_none_or(|allowed_at| allowed_at <= cx.now);
+        if let Some(node) = members.get(id).filter(|_| is_due) {
             self.next_push_pull_at = Some(cx.now + cx.timing.probe_interval);
-            self.start_challenge(cx, ChallengePurpose::PushPull, name_and_addr(node), cx.now);
+            self.ensure_challenge(cx, ChallengePurpose::PushPull, name_and_addr(node), cx.now);
         }
     }
 
@@ -161,7 +162,7 @@ impl UpdateValidator {
         members: &Membership,
         update: &MembershipUpdate<'_>,
     ) {
-        let (Some(addr), Some(node)) = (
+        let (Some(new_addr), Some(node)) = (
             members.validated_addr(update),
             members.get_by_name(&update.node),
         ) else {
@@ -171,20 +172,20 @@ impl UpdateValidator {
             return;
         }
         let name = node.info.name.clone();
-        let new_addr_goal = ChallengePurpose::NewAddress(pending_update(update, addr));
-        let outstanding = cx.challenges.find_mut(&new_addr_goal, &name);
-        if outstanding.is_some_and(|challenge| challenge.addr == addr) {
-            self.start_challenge(cx, new_addr_goal, (name, addr), cx.now);
+        let new_addr_purpose = ChallengePurpose::NewAddress(pending_update(update, new_addr));
+        let outstanding = cx.challenges.find_mut(&new_addr_purpose, &name);
+        if outstanding.is_some_and(|challenge| challenge.addr == new_addr) {
+            self.ensure_challenge(cx, new_addr_purpose, (name, new_addr), cx.now);
         } else {
-            let old_addr_goal = ChallengePurpose::OldAddress(pending_update(update, addr));
-            self.start_challenge(cx, old_addr_goal, name_and_addr(node), cx.now);
+            let old_addr_purpose = ChallengePurpose::OldAddress(pending_update(update, new_addr));
+            self.ensure_challenge(cx, old_addr_purpose, name_and_addr(node), cx.now);
         }
     }
 
     /// Challenges a member that failed at `addr` without having acked, if `update` would revive it. Returns true if
     /// the update has been deferred until the member acks.
     ///
-    /// This is flap damping: a node that can send but not receive would otherwise fail and return indefinitely.
+    /// This is flap damping: a node that can send but not receive would otherwise fail and rejoin indefinitely.
     pub(crate) fn defer_rejoin_until_ack(
         &self,
         cx: &mut GossipContext,
@@ -203,7 +204,7 @@ impl UpdateValidator {
         // If the challenge table is full, the update is applied immediately, and the regular probes check the member.
         is_rejoin && {
             let purpose = ChallengePurpose::Rejoin(pending_update(update, addr));
-            self.start_challenge(cx, purpose, ((&*update.node).into(), addr), cx.now)
+            self.ensure_challenge(cx, purpose, ((&*update.node).into(), addr), cx.now)
         }
     }
 
@@ -223,14 +224,12 @@ impl UpdateValidator {
 /// Handling the results of validations.
 impl UpdateValidator {
     /// Handles the ack of a validation challenge.
-    pub(crate) fn handle_ack(
-        cx: &mut GossipContext,
-        Challenge {
+    pub(crate) fn handle_ack(cx: &mut GossipContext, challenge: Challenge) {
+        let Challenge {
             purpose,
             name,
             addr,
-        }: Challenge,
-    ) {
+        } = challenge;
         match purpose {
             ChallengePurpose::VerifyMember => cx.queue_action(GossipAction::MarkVerified(name)),
             ChallengePurpose::Rejoin(update) => {
@@ -274,7 +273,7 @@ impl UpdateValidator {
             }
             ChallengePurpose::OldAddress(update) => {
                 let addr = update.addr;
-                self.start_challenge(
+                self.ensure_challenge(
                     cx,
                     ChallengePurpose::NewAddress(update),
                     (name, addr),
@@ -300,7 +299,7 @@ fn pending_update(update: &MembershipUpdate<'_>, addr: SocketAddr) -> PendingUpd
 }
 
 /// Replaces the pending update if the candidate has a higher incarnation.
-fn keep_newer(pending: &mut PendingUpdate, candidate: PendingUpdate) {
+fn replace_if_newer(pending: &mut PendingUpdate, candidate: PendingUpdate) {
     if candidate.incarnation > pending.incarnation {
         *pending = candidate;
     }

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rand::{RngExt, TryCryptoRng, TryRng};
 
 use super::*;
+use crate::gossip::DepartureKind;
 use crate::gossip::codec::message::{NodeState, Ping};
 use crate::gossip::codec::packet::PACKET_BYTES_BUDGET;
 use crate::reactor::system_random;
@@ -563,9 +564,12 @@ fn ping_from_left_member_triggers_no_reconnect() {
 #[test]
 fn spoofed_ping_does_not_redirect_reconnect() {
     let mut fixture = Fixture::new();
-    fixture
-        .gossip
-        .start_reconnecting(fixture.now, "n2".into(), addr(2), false, Some(true));
+    fixture.gossip.start_reconnecting(
+        fixture.now,
+        "n2".into(),
+        addr(2),
+        DepartureKind::MissingPeer,
+    );
     fixture.receive(&ping("me", ping_source("n2", 66)));
     // Discard the ack.
     fixture.drain_messages();

@@ -8,6 +8,7 @@ use super::stream_helpers::{
     written_bytes,
 };
 use super::*;
+use crate::gossip::DepartureKind;
 use crate::gossip::action::{PushPullKind, StreamPurpose};
 use crate::gossip::anti_entropy::merge::{INBOUND_PUSH_PULLS_MAX, MEMBER_EVENTS_PER_ITERATION_MAX};
 use crate::gossip::challenge::ChallengePurpose;
@@ -236,7 +237,12 @@ fn ack_that_waited_during_a_stall_starts_no_push_pull() {
     type Trigger<'a> = &'a dyn Fn(&mut Fixture, Duration);
     let start_reconnect = |fixture: &mut Fixture, stall: Duration| {
         let gossip = &mut fixture.gossip;
-        gossip.start_reconnecting(fixture.now, "n9".into(), addr(9), false, Some(true));
+        gossip.start_reconnecting(
+            fixture.now,
+            "n9".into(),
+            addr(9),
+            DepartureKind::MissingPeer,
+        );
         while gossip
             .cx
             .challenges

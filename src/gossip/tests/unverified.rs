@@ -2,6 +2,7 @@
 //! only for a limited time.
 
 use super::*;
+use crate::gossip::DepartureKind;
 use crate::gossip::codec::message::Ack;
 
 /// The number of spoofed members that regular probes are expected to remove without a bulk check.
@@ -143,9 +144,14 @@ fn wait_for_cleanup(fixture: &mut Fixture, is_responsive: impl Fn(SocketAddr) ->
         advance_with_acks(fixture, Duration::from_secs(5), &is_responsive);
         for event in fixture.drain_events() {
             if let GossipEvent::Departed { name, has_left, .. } = event {
+                let departure = if has_left {
+                    DepartureKind::Left
+                } else {
+                    DepartureKind::Failed
+                };
                 fixture
                     .gossip
-                    .start_reconnecting(fixture.now, name, addr(99), has_left, None);
+                    .start_reconnecting(fixture.now, name, addr(99), departure);
             }
         }
         elapsed_secs += 5;
@@ -228,7 +234,7 @@ fn unresponsive_member_returns_only_after_ack() {
     let (now, name) = (fixture.now, "n2".into());
     fixture
         .gossip
-        .start_reconnecting(now, name, addr(2), false, None);
+        .start_reconnecting(now, name, addr(2), DepartureKind::Failed);
     for incarnation in [2, 3] {
         fixture.receive(&GossipMessage::Update(alive("n2", 2, incarnation)));
         fixture.advance(Duration::from_secs(3));

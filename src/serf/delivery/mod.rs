@@ -477,9 +477,13 @@ impl EventDelivery {
             DelegateRequestEvent::Received(message) => {
                 sync_scheduler.handle_request(cx, inbox, history, stream, &message)
             }
-            DelegateRequestEvent::Responded(_) if self.is_stopped => {}
+            DelegateRequestEvent::Responded(_) | DelegateRequestEvent::Failed
+                if self.is_stopped => {}
             DelegateRequestEvent::Responded(response) => {
-                sync_scheduler.handle_response(cx, inbox, history, stream, response.as_deref())
+                sync_scheduler.handle_response(cx, inbox, history, stream, Some(&response))
+            }
+            DelegateRequestEvent::Failed => {
+                sync_scheduler.handle_response(cx, inbox, history, stream, None)
             }
         }
     }

@@ -28,15 +28,16 @@ impl Fixture {
         }
     }
 
-    fn fail_member(&mut self, host: u8) {
+    /// Makes `n<host>` a reconnect target, as if it were listed in the snapshot.
+    fn add_missing_peer(&mut self, host: u8) {
         let member = (format!("n{host}").as_str().into(), addr(host));
         let (cx, members) = (&mut self.cx, &self.members);
         self.reconnector
-            .handle_departed(cx, members, member, false, Some(true));
+            .handle_departed(cx, members, member, DepartureKind::MissingPeer);
     }
 
     /// Advances the clock, running every round that falls due. Returns the address and nonce of each ping sent.
-    fn advance(&mut self, duration: Duration) -> Vec<(SocketAddr, u32)> {
+    fn advance_and_drain_pings(&mut self, duration: Duration) -> Vec<(SocketAddr, u32)> {
         let end = self.cx.now + duration;
         while let Some(deadline) = self
             .reconnector
@@ -55,30 +56,31 @@ impl Fixture {
     fn drain_started_joins(&mut self) -> Vec<(ReconnectReason, String)> {
         let actions = self.cx.drain_actions().into_iter();
         let joins = actions.map(|action| match action {
-            GossipAction::Join(reason, entry) => (reason, entry),
-            other => panic!("{other:?}"),
+            GossipAction::Join(reason, address) => (reason, address),
+            unexpected => panic!("{unexpected:?}"),
         });
         joins.collect()
     }
 
-    /// Reports a join of the seed `seed.example` that resolved to these hosts, of which `joined` responded.
-    fn finish_seed_join(&mut self, resolved: &[u8], joined: &[u8]) -> bool {
-        let entry = JoinTargetReport {
+    /// Reports a join of the seed `seed.example` that resolved to these hosts, of which `joined_hosts` responded.
+    fn finish_seed_join(&mut self, resolved_hosts: &[u8], joined_hosts: &[u8]) -> SeedJoinOutcome {
+        let report = JoinTargetReport {
             address: "seed.example".to_owned(),
-            resolved_addrs: resolved.iter().copied().map(addr).collect(),
-            joined_addrs: joined.iter().copied().map(addr).collect(),
+            resolved_addrs: resolved_hosts.iter().copied().map(addr).collect(),
+            joined_addrs: joined_hosts.iter().copied().map(addr).collect(),
             ..JoinTargetReport::default()
         };
         let (cx, members) = (&mut self.cx, &self.members);
-        self.reconnector.handle_join_completed(cx, members, &entry)
+        self.reconnector.handle_join_completed(cx, members, &report)
     }
 }
 
 #[test]
-fn only_the_first_ack_of_a_round_starts_a_join() {
+fn only_first_ack_of_round_starts_join() {
     let mut fixture = Fixture::new(0, &[]);
-    (50..60).for_each(|host| fixture.fail_member(host));
-    let pings = fixture.advance(Duration::ZERO);
+    (50..60).for_each(|host| fixture.add_missing_peer(host));
+    let pings = fixture.advance_and_drain_pings(Duration::ZERO);
+    // Each attempt may also ping an alternate address.
     assert!((ATTEMPTS_PER_ROUND_MAX..=2 * ATTEMPTS_PER_ROUND_MAX).contains(&pings.len()));
     for (_, nonce) in &pings {
         if let Some(challenge) = fixture.cx.challenges.remove(*nonce) {
@@ -92,25 +94,26 @@ fn only_the_first_ack_of_a_round_starts_a_join() {
 }
 
 #[test]
-fn restart_resets_the_backoff() {
+fn restart_resets_backoff() {
     let mut fixture = Fixture::new(0, &[]);
-    fixture.fail_member(9);
+    fixture.add_missing_peer(9);
     // Let the backoff reach its ceiling.
-    fixture.advance(600 * SECOND);
-    assert!(fixture.advance(5 * SECOND).len() <= 1);
+    fixture.advance_and_drain_pings(600 * SECOND);
+    assert!(fixture.advance_and_drain_pings(5 * SECOND).len() <= 1);
     fixture.reconnector.restart_schedules(fixture.cx.now);
-    assert!(fixture.advance(5 * SECOND).len() >= 3);
+    assert!(fixture.advance_and_drain_pings(5 * SECOND).len() >= 3);
 }
 
 #[test]
 fn departed_members_are_also_pinged_at_vacated_addresses() {
     let mut fixture = Fixture::new(0, &[]);
-    (98..100).for_each(|host| fixture.fail_member(host));
+    (98..100).for_each(|host| fixture.add_missing_peer(host));
+    // `n98` rejoins elsewhere, so `n99` may have taken over its address.
     let cx = &mut fixture.cx;
     fixture
         .reconnector
         .handle_alive(cx, &"n98".into(), addr(50));
-    let pings = fixture.advance(600 * SECOND);
+    let pings = fixture.advance_and_drain_pings(600 * SECOND);
     let addrs: BTreeSet<_> = pings.into_iter().map(|(addr, _)| addr).collect();
     assert_eq!(addrs, BTreeSet::from([addr(98), addr(99)]));
 }
@@ -118,55 +121,63 @@ fn departed_members_are_also_pinged_at_vacated_addresses() {
 #[test]
 fn oldest_unverified_members_are_evicted_and_stop_clears_all_targets() {
     let mut fixture = Fixture::new(1, &[]);
-    fixture.fail_member(9);
+    fixture.add_missing_peer(9);
     for index in 0..UNVERIFIED_CAPACITY_MIN + 3 {
         fixture.cx.now += Duration::from_millis(1);
         let member = (format!("x{index}").as_str().into(), addr(99));
-        let has_left = index % 2 == 1;
+        let departure = [DepartureKind::Failed, DepartureKind::Left][index % 2];
         let (cx, members) = (&mut fixture.cx, &fixture.members);
         fixture
             .reconnector
-            .handle_departed(cx, members, member, has_left, Some(false));
+            .handle_departed(cx, members, member, departure);
     }
-    let evicted = std::iter::from_fn(|| fixture.cx.poll_event());
-    let oldest = 0..UNVERIFIED_CAPACITY_MIN / 8;
-    let oldest =
-        oldest.map(|index| GossipEvent::UnverifiedEvicted(format!("x{index}").as_str().into()));
-    assert!(evicted.eq(oldest));
+    let events = std::iter::from_fn(|| fixture.cx.poll_event());
+    let oldest_indexes = 0..UNVERIFIED_CAPACITY_MIN / EVICTION_BATCH_DIVISOR;
+    let expected_events = oldest_indexes
+        .map(|index| GossipEvent::UnverifiedEvicted(format!("x{index}").as_str().into()));
+    assert!(events.eq(expected_events));
     assert_eq!(fixture.reconnector.target_addr("n9"), Some(addr(9)));
 
     // A stopped reconnector drops its targets and accepts no new ones.
     fixture.reconnector.stop();
-    fixture.fail_member(9);
+    fixture.add_missing_peer(9);
     assert_eq!(fixture.reconnector.targets().count(), 0);
 }
 
 #[test]
 fn reached_seed_retries_only_unresponsive_addresses_still_in_dns() {
     let mut fixture = Fixture::new(1, &["seed.example"]);
+    // Host 2 is a member, and hosts 8 and 9 do not respond. Hosts 6 and 7 enter DNS later, and are never dialed.
     fixture.finish_seed_join(&[2, 8, 9], &[2]);
-    for (resolved, retried) in [([2, 7, 8], vec![8, 9]), ([2, 6, 7], vec![8])] {
-        fixture.advance(60 * SECOND);
-        let allowed_addrs = Some(retried.into_iter().map(addr).collect());
+    for (resolved_hosts, retried_hosts) in [([2, 7, 8], vec![8, 9]), ([2, 6, 7], vec![8])] {
+        fixture.advance_and_drain_pings(60 * SECOND);
+        let allowed_addrs = Some(retried_hosts.into_iter().map(addr).collect());
         assert_eq!(
             fixture.drain_started_joins()[0].0,
             ReconnectReason::Seed { allowed_addrs }
         );
-        fixture.finish_seed_join(&resolved, &[]);
+        fixture.finish_seed_join(&resolved_hosts, &[]);
     }
-    fixture.advance(600 * SECOND);
+    fixture.advance_and_drain_pings(600 * SECOND);
     assert_eq!(fixture.drain_started_joins(), []);
 }
 
 #[test]
-fn load_balancer_is_a_new_contact_only_once() {
+fn load_balancer_is_new_contact_only_once() {
     let mut fixture = Fixture::new(1, &["seed.example"]);
-    assert!(fixture.finish_seed_join(&[99], &[99]));
-    assert!(!fixture.finish_seed_join(&[99], &[99]));
+    // No member has the load balancer's address.
+    let balancer_host = [99];
+    for expected in [SeedJoinOutcome::NewContact, SeedJoinOutcome::NoNewContact] {
+        assert_eq!(
+            fixture.finish_seed_join(&balancer_host, &balancer_host),
+            expected
+        );
+    }
 }
 
 #[test]
 fn seed_resolving_to_local_node_is_not_reported() {
+    // Host 1 is the local node, and host 2 is its peer.
     for (host, is_reported) in [(1, false), (2, true)] {
         let mut fixture = Fixture::new(1, &["seed.example"]);
         fixture.finish_seed_join(&[host], &[]);

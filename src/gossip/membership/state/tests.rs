@@ -5,20 +5,24 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
+use proptest::sample::select;
 use rand::SeedableRng;
 
 use super::*;
 
+const GOSSIP_PORT: u16 = 7946;
+
 fn addr(host: u8) -> SocketAddr {
-    ([10, 0, 0, host], 7946).into()
+    ([10, 0, 0, host], GOSSIP_PORT).into()
 }
 
+/// An alive update that places the node `name` at 10.0.0.`host`.
 fn alive(name: &str, host: u8, incarnation: u32) -> MembershipUpdate<'_> {
     MembershipUpdate {
         incarnation,
         node: name.into(),
         addr: Some(addr(host).ip()),
-        port: 7946,
+        port: GOSSIP_PORT,
         meta: b"",
         versions: Some(ProtocolVersions::CURRENT),
         ..MembershipUpdate::default()
@@ -29,8 +33,9 @@ fn suspect(name: &str, incarnation: u32) -> MembershipUpdate<'_> {
     MembershipUpdate::suspect(name, incarnation, "x")
 }
 
-fn dead<'a>(name: &'a str, from: &'a str, incarnation: u32) -> MembershipUpdate<'a> {
-    MembershipUpdate::dead(name, incarnation, from)
+/// A dead update. It is a leave if `accuser` is the node itself.
+fn dead<'a>(name: &'a str, accuser: &'a str, incarnation: u32) -> MembershipUpdate<'a> {
+    MembershipUpdate::dead(name, incarnation, accuser)
 }
 
 impl Membership {
@@ -40,7 +45,7 @@ impl Membership {
         let local_info = NodeInfo::new("me".into(), addr(1), b"", protocol, delegate).into();
         Self::new(
             local_info,
-            7946,
+            GOSSIP_PORT,
             MemberAdmission::default(),
             None,
             UnverifiedLimits::default(),
@@ -97,6 +102,14 @@ impl Fixture {
 }
 
 const N2_ID: NodeId = 1;
+
+/// The states that a generated update can report.
+const UPDATE_KINDS: [NodeState; 4] = [
+    NodeState::Alive,
+    NodeState::Suspect,
+    NodeState::Dead,
+    NodeState::Left,
+];
 
 const STILL_ALIVE: UpdateOutcome = UpdateOutcome::Alive {
     id: N2_ID,
@@ -334,20 +347,23 @@ proptest! {
     /// For updates in any order, the number of live peers matches the table, and a repeated update changes nothing.
     #[test]
     fn updates_are_idempotent_and_keep_counts_consistent(
-        updates in proptest::collection::vec((0u8..4, 2u8..6, 0u8..2, 0u32..8, 0u64..9), 1..80),
+        updates in proptest::collection::vec(
+            (select(&UPDATE_KINDS[..]), 2u8..6, any::<bool>(), 0u32..8, 0u64..9),
+            1..80,
+        ),
     ) {
-        // Indexed by `node`, which is also the last octet of a peer's address.
+        // Indexed by `name_index`, which is also the last octet of a peer's address.
         let names = ["", "", "n2", "n3", "n4", "me"];
         let mut fixture = Fixture::new();
-        for (kind, node, is_moved, incarnation, seconds) in updates {
-            fixture.now += Duration::from_secs(seconds);
-            let name = names[usize::from(node)];
-            let host = if name == "me" { 1 } else { node };
+        for (kind, name_index, is_moved, incarnation, elapsed_secs) in updates {
+            fixture.now += Duration::from_secs(elapsed_secs);
+            let name = names[usize::from(name_index)];
+            let host = if name == "me" { 1 } else { name_index };
             let update = match kind {
-                0 => alive(name, host + 100 * is_moved, incarnation),
-                1 => suspect(name, incarnation),
-                2 => dead(name, "x", incarnation),
-                _ => dead(name, name, incarnation),
+                NodeState::Alive => alive(name, host + 100 * u8::from(is_moved), incarnation),
+                NodeState::Suspect => suspect(name, incarnation),
+                NodeState::Dead => dead(name, "x", incarnation),
+                NodeState::Left => dead(name, name, incarnation),
             };
             fixture.apply(&update);
             let before = fixture.members.get_by_name(name).map(|node| (node.state, node.incarnation));
@@ -362,11 +378,11 @@ proptest! {
     }
 }
 
-/// Builds an update about `n2` from a kind (alive, dead or suspect) and an incarnation.
-fn update_about_n2((kind, incarnation): (u8, u32)) -> MembershipUpdate<'static> {
+/// Builds an update about `n2` from a state (alive, dead or suspect) and an incarnation.
+fn update_about_n2((kind, incarnation): (NodeState, u32)) -> MembershipUpdate<'static> {
     match kind {
-        0 => alive("n2", 2, incarnation),
-        1 => dead("n2", "x", incarnation),
+        NodeState::Alive => alive("n2", 2, incarnation),
+        NodeState::Dead => dead("n2", "x", incarnation),
         _ => suspect("n2", incarnation),
     }
 }
@@ -375,34 +391,37 @@ proptest! {
     /// Suspect updates are excluded, because a dead node ignores them at any incarnation.
     #[test]
     fn alive_and_dead_updates_commute(
-        updates in proptest::collection::vec((0u8..2, 5u32..11), 1..20),
-        seed in any::<u64>(),
+        updates in proptest::collection::vec((select(&[NodeState::Alive, NodeState::Dead][..]), 5u32..11), 1..20),
+        shuffle_seed in any::<u64>(),
     ) {
         use rand::seq::SliceRandom;
         let mut shuffled = updates.clone();
-        shuffled.shuffle(&mut StdRng::seed_from_u64(seed));
-        let [original_result, shuffled_result] = [updates, shuffled].map(|updates| {
+        shuffled.shuffle(&mut StdRng::seed_from_u64(shuffle_seed));
+        let [original_state, shuffled_state] = [updates, shuffled].map(|updates| {
             let mut fixture = Fixture::new();
             updates.into_iter().for_each(|update| _ = fixture.apply(&update_about_n2(update)));
             (fixture.state_and_incarnation("n2"), fixture.members.live_peer_count)
         });
-        prop_assert_eq!(original_result, shuffled_result);
+        prop_assert_eq!(original_state, shuffled_state);
     }
 
     /// As in memberlist, only the order of incarnations counts, not their values.
     #[test]
     fn precedence_is_independent_of_incarnation_offset(
-        updates in proptest::collection::vec((0u8..3, 0u32..12), 1..20),
-        base in prop_oneof![Just(0), Just(u32::MAX - 12), 0..u32::MAX - 12],
+        updates in proptest::collection::vec(
+            (select(&[NodeState::Alive, NodeState::Dead, NodeState::Suspect][..]), 0u32..12),
+            1..20,
+        ),
+        offset in prop_oneof![Just(0), Just(u32::MAX - 12), 0..u32::MAX - 12],
     ) {
-        let (mut low, mut high) = (Fixture::new(), Fixture::new());
-        let n2 = high.members.nodes.get_mut(N2_ID).unwrap();
-        n2.incarnation += base;
+        let (mut baseline, mut shifted) = (Fixture::new(), Fixture::new());
+        let n2 = shifted.members.nodes.get_mut(N2_ID).unwrap();
+        n2.incarnation += offset;
         for (kind, incarnation) in updates {
-            let outcome = low.apply(&update_about_n2((kind, incarnation)));
-            prop_assert_eq!(high.apply(&update_about_n2((kind, base + incarnation))), outcome);
-            let (state, incarnation) = low.state_and_incarnation("n2");
-            prop_assert_eq!(high.state_and_incarnation("n2"), (state, base + incarnation));
+            let outcome = baseline.apply(&update_about_n2((kind, incarnation)));
+            prop_assert_eq!(shifted.apply(&update_about_n2((kind, offset + incarnation))), outcome);
+            let (state, incarnation) = baseline.state_and_incarnation("n2");
+            prop_assert_eq!(shifted.state_and_incarnation("n2"), (state, offset + incarnation));
         }
     }
 }

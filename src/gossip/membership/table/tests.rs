@@ -15,10 +15,10 @@ fn node_info(index: u32) -> Arc<NodeInfo> {
     NodeInfo::new(name.into(), addr.into(), b"", protocol, delegate).into()
 }
 
-/// Creates a table of `count` nodes, including the local node. Node `n<i>` has the ID `i`.
-fn table_with_nodes(rng: &mut StdRng, count: u32) -> NodeTable {
+/// Creates a table of `node_count` nodes, including the local node. Node `n<i>` has the ID `i`.
+fn table_with_nodes(rng: &mut StdRng, node_count: u32) -> NodeTable {
     let mut table = NodeTable::new(node_info(0));
-    for index in 1..count {
+    for index in 1..node_count {
         table.insert(rng, NodeEntry::new(node_info(index), 1));
     }
     table
@@ -29,6 +29,7 @@ fn each_pass_probes_every_node_once() {
     let (now, mut rng) = (Instant::now(), StdRng::seed_from_u64(1));
     let mut table = table_with_nodes(&mut rng, 20);
     for _ in 0..3 {
+        // A pass consists of the 19 remote nodes.
         let probed: BTreeSet<_> = (0..19)
             .filter_map(|_| table.next_to_probe(now, &mut rng, RETENTION))
             .collect();
@@ -48,13 +49,13 @@ fn unused_index_capacity_is_released() {
 }
 
 #[test]
-fn departed_nodes_are_removed_after_timeout() {
+fn departed_nodes_are_skipped_and_reaped_after_retention() {
     let (now, mut rng) = (Instant::now(), StdRng::seed_from_u64(2));
     let mut table = table_with_nodes(&mut rng, 3);
     table.set_state(now, 1, NodeState::Dead);
-    for time in [now, now + RETENTION] {
+    for probed_at in [now, now + RETENTION] {
         for _ in 0..3 {
-            assert_eq!(table.next_to_probe(time, &mut rng, RETENTION), Some(2));
+            assert_eq!(table.next_to_probe(probed_at, &mut rng, RETENTION), Some(2));
         }
         assert_eq!(table.len(), 3);
     }
@@ -67,7 +68,7 @@ fn departed_nodes_are_removed_after_timeout() {
 }
 
 #[test]
-fn removing_nodes_keeps_the_order_of_probes() {
+fn reaping_mid_pass_probes_no_node_twice() {
     let (now, mut rng) = (Instant::now(), StdRng::seed_from_u64(5));
     let mut table = table_with_nodes(&mut rng, 20);
     let mut probed = BTreeSet::new();
@@ -82,6 +83,7 @@ fn removing_nodes_keeps_the_order_of_probes() {
     let later = now + RETENTION + Duration::from_secs(1);
     table.reap_departed(later, RETENTION);
     assert_eq!(table.len(), 18);
+    // Nine live nodes remain in this pass.
     for _ in 0..9 {
         let next_id = table.next_to_probe(later, &mut rng, RETENTION).unwrap();
         assert!(probed.insert(next_id), "{next_id} was probed twice");
@@ -111,16 +113,17 @@ fn pick_without_candidates_is_empty() {
 #[test]
 fn picks_are_distinct_and_match_predicate() {
     let mut rng = StdRng::seed_from_u64(4);
-    for count in [4, 100] {
-        let table = table_with_nodes(&mut rng, count);
-        let mut seen = BTreeSet::new();
+    // The small table is shuffled, and the large one is sampled.
+    for node_count in [4, 100] {
+        let table = table_with_nodes(&mut rng, node_count);
+        let mut picked_ids = BTreeSet::new();
         for _ in 0..1000 {
-            let picked = table.pick(&mut rng, 3, |id, _| id != 0);
+            let picked = table.pick(&mut rng, 3, |id, _| id != LOCAL_ID);
             let distinct: BTreeSet<_> = picked.iter().copied().collect();
             assert_eq!(distinct.len(), 3);
-            seen.extend(distinct);
+            picked_ids.extend(distinct);
         }
-        assert_eq!(seen, (1..count).collect());
+        assert_eq!(picked_ids, (1..node_count).collect());
     }
 }
 
@@ -130,9 +133,10 @@ fn unverified_bytes_track_node_changes() {
     let mut table = table_with_nodes(&mut rng, 3);
     let longer_info = node_info(1_000_000);
     let extra_len = longer_info.name.len() - node_info(1).name.len();
-    let before = table.unverified_bytes();
+    let bytes_before = table.unverified_bytes();
     table.set_info(1, Arc::clone(&longer_info));
-    assert_eq!(table.unverified_bytes(), before + extra_len);
+    assert_eq!(table.unverified_bytes(), bytes_before + extra_len);
+    // Once node 1 is verified, only node 2 counts.
     table.set_verified(1, true);
     table.set_info(1, node_info(1));
     assert_eq!(table.unverified_count(), 1);
@@ -143,7 +147,7 @@ fn unverified_bytes_track_node_changes() {
 }
 
 #[test]
-fn totals_equal_the_sum_over_all_nodes_after_any_changes() {
+fn totals_match_sum_over_nodes_after_random_changes() {
     let (now, mut rng) = (Instant::now(), StdRng::seed_from_u64(7));
     let mut table = table_with_nodes(&mut rng, 20);
     let states = [NodeState::Alive, NodeState::Suspect, NodeState::Dead];
@@ -157,10 +161,10 @@ fn totals_equal_the_sum_over_all_nodes_after_any_changes() {
             4 => _ = table.remove(id),
             _ => _ = table.insert(&mut rng, NodeEntry::new(node_info(100 + step as u32), 1)),
         }
-        let mut sum = NodeTotals::default();
+        let mut recomputed_totals = NodeTotals::default();
         for node in table.iter() {
-            sum.replace(NodeTotals::default(), NodeTotals::from_node(node));
+            recomputed_totals.replace(NodeTotals::default(), NodeTotals::from_node(node));
         }
-        assert_eq!(table.totals, sum);
+        assert_eq!(table.totals, recomputed_totals);
     }
 }
