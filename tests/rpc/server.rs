@@ -58,7 +58,9 @@ fn concurrent_clients_are_served_and_closed_on_shutdown() {
 fn idle_connections_use_tcp_keepalive_on_both_ends() {
     let http_port = free_port();
     let serf_agent = Agent::start(AgentKind::GoSerf, &[]);
-    let agent = start_serfling(&[&format!("-http-addr=127.0.0.1:{http_port}")]);
+    // The HTTP client sends nothing, so the default handshake timeout could close it before it is inspected.
+    let http_flag = format!("-http-addr=127.0.0.1:{http_port}");
+    let agent = start_serfling(&[&http_flag, "-rpc-handshake-timeout=10m"]);
     let _clients = [&serf_agent, &agent].map(Agent::connect);
     let _http_client = std::net::TcpStream::connect(("127.0.0.1", http_port)).unwrap();
     // Each connection has two sockets. Both ends of an RPC connection enable keepalive, but the plain HTTP client

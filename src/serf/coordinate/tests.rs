@@ -165,8 +165,9 @@ fn height_models_non_euclidean_latency() {
 #[ignore = "slow"]
 fn gravity_pulls_nodes_toward_origin() {
     const SIDE_SECS: f64 = 0.5;
+    // The nodes are the corners of a square, in order, so those with the same parity are diagonally opposite.
     let network = SimulatedNetwork::new(4, |from, to| {
-        if from % 2 == 0 && to % 2 == 0 {
+        if from % 2 == to % 2 {
             SIDE_SECS * std::f64::consts::SQRT_2
         } else {
             SIDE_SECS
@@ -176,7 +177,7 @@ fn gravity_pulls_nodes_toward_origin() {
         [0.0, 0.0],
         [0.0, SIDE_SECS],
         [SIDE_SECS, SIDE_SECS],
-        [SIDE_SECS, SIDE_SECS],
+        [SIDE_SECS, 0.0],
     ];
     let runs = (0..SEED_COUNT).map(|seed| {
         let mut trackers = new_trackers(4, 2);
