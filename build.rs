@@ -16,11 +16,12 @@ fn main() {
     let relr_arg = "-Wl,-z,pack-relative-relocs";
     let is_native = env_var("HOST") == env_var("TARGET");
     // The loader must support RELR too. A native build can test that, and a static musl binary relocates itself.
-    let is_loader_known = is_native || env_var("CARGO_CFG_TARGET_ENV") == "musl";
+    let can_verify_loader = is_native || env_var("CARGO_CFG_TARGET_ENV") == "musl";
     let is_linux = env_var("CARGO_CFG_TARGET_OS") == "linux";
-    if is_linux && is_loader_known && linker_supports(relr_arg) {
+    if is_linux && can_verify_loader && linker_supports(relr_arg) {
         println!("cargo::rustc-link-arg-bins={relr_arg}");
     }
+    // A custom linker script is only safe if the result can be run, so cross builds keep their unwind tables.
     if is_linux
         && is_native
         && is_default_release_build()
@@ -32,7 +33,9 @@ fn main() {
 }
 
 /// Whether this is a release build against glibc, without debug info or custom settings that may need unwind tables.
-/// Static C runtimes refer to the tables, other linkers may reject the script, and unwinding panics read them.
+///
+/// Other builds keep the tables: static C runtimes refer to them, unwinding panics read them, and custom flags may
+/// select a linker that rejects the script.
 fn is_default_release_build() -> bool {
     env_var("PROFILE") == "release"
         && matches!(&*env_var("OPT_LEVEL"), "3" | "z")
@@ -58,27 +61,29 @@ fn env_var(name: &str) -> String {
     env::var(name).unwrap_or_default()
 }
 
-/// Whether an empty executable links with this argument and, in a native build, runs. The probe is written in C
+/// Whether an empty executable links with `link_arg` and, in a native build, runs. The probe is written in C
 /// because Rust's standard library may not have been built yet for the target.
-fn linker_supports(argument: &str) -> bool {
+fn linker_supports(link_arg: &str) -> bool {
     let out_dir = env_var("OUT_DIR");
-    let [source, executable] = ["empty.c", "empty"].map(|name| Path::new(&out_dir).join(name));
+    let [source_path, executable_path] =
+        ["empty.c", "empty"].map(|name| Path::new(&out_dir).join(name));
     let rustflags = env_var("CARGO_ENCODED_RUSTFLAGS");
     // Cargo separates the flags with the ASCII unit separator.
     let user_link_args = rustflags
         .split('\x1f')
         .filter_map(|flag| flag.trim_start_matches("-C").strip_prefix("link-arg="));
     let linker = env::var("RUSTC_LINKER").unwrap_or_else(|_| "cc".to_owned());
-    let succeeds = |command: &mut Command| {
+    let run_succeeds = |command: &mut Command| {
         let command = command.stdout(Stdio::null()).stderr(Stdio::null());
         command.status().is_ok_and(|status| status.success())
     };
-    fs::write(&source, "int main(void) { return 0; }").is_ok()
-        && succeeds(
+    fs::write(&source_path, "int main(void) { return 0; }").is_ok()
+        && run_succeeds(
             Command::new(linker)
                 .args(user_link_args)
-                .args([argument, "-o"])
-                .args([&executable, &source]),
+                .args([link_arg, "-o"])
+                .args([&executable_path, &source_path]),
         )
-        && (env_var("HOST") != env_var("TARGET") || succeeds(&mut Command::new(&executable)))
+        && (env_var("HOST") != env_var("TARGET")
+            || run_succeeds(&mut Command::new(&executable_path)))
 }

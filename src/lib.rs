@@ -119,4 +119,4 @@ pub mod wire;
 /// Runs the examples in the embedding guide as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../docs/embedding.md")]
-struct Embedding;
+struct EmbeddingGuideDoctests;

@@ -1,4 +1,4 @@
-//! The `serfling` program: [`serfling::cli`] does all the work.
+//! The entry point of the `serfling` binary. [`serfling::cli`] parses the arguments and runs the command.
 
 use std::process::ExitCode;
 

@@ -2,7 +2,7 @@
 //!
 //! [`AddressWatcher`] detects changes and updates everything that depends on them:
 //!
-//! - the advertised address, which is chosen by [`AdvertiseHistory`] or resolved from the host name in `-advertise`;
+//! - the advertised address, which is selected by [`AdvertiseHistory`] or resolved from the hostname in `-advertise`;
 //! - the gossip sockets, if `-iface` is set;
 //! - the mDNS sockets and records.
 //!
@@ -34,27 +34,29 @@ const DEBOUNCE_DELAY_MAX: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// How long to wait before checking again after a failed check.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
-/// Interval between lookups of the host name in `-advertise`, which matches the typical TTL of dynamic DNS records.
+/// Interval between lookups of the hostname in `-advertise`, which matches the typical TTL of dynamic DNS records.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The host name in `-advertise`, which is periodically resolved again in the background.
+/// The hostname in `-advertise`, which is periodically resolved again in the background.
 struct AdvertisedHostname {
     host: String,
     resolver: Resolver,
     next_resolve_at: Instant,
 }
 
-/// Watches the host's addresses. The default value is inactive, for configurations in which nothing depends on them.
+/// Reacts to changes of the host's addresses by rebinding sockets and advertising a new address.
+///
+/// The default value is inactive, for configurations in which nothing depends on those addresses.
 #[derive(Default)]
 pub(super) struct AddressWatcher {
-    /// The automatically chosen address and its predecessors; `None` if the address is configured explicitly.
+    /// The automatically selected address and its predecessors; `None` if the address is configured explicitly.
     history: Option<AdvertiseHistory>,
-    /// Whether gossip is bound to the chosen address (`-iface`), and must be rebound when that address changes.
+    /// Whether gossip is bound to the selected address (`-iface`), and must be rebound when that address changes.
     is_bound_to_interface: bool,
-    /// Whether the node advertises the chosen address rather than a configured address.
+    /// Whether the node advertises the selected address rather than a configured address.
     advertises_selected_addr: bool,
     advertised_hostname: Option<AdvertisedHostname>,
-    /// The gossip bind address.
+    /// The address of the gossip sockets; `None` if the watcher is inactive.
     bind_addr: Option<SocketAddr>,
     /// Whether the system sends change notifications.
     has_notifications: bool,
@@ -115,11 +117,11 @@ impl AddressWatcher {
 
     /// Schedules a debounced check after the operating system has reported an address change.
     pub(super) fn handle_address_change(&mut self, now: Instant) {
-        let first_change = *self.first_change_at.get_or_insert(now);
-        self.next_check_at = Some((now + DEBOUNCE_DELAY).min(first_change + DEBOUNCE_DELAY_MAX));
+        let first_change_at = *self.first_change_at.get_or_insert(now);
+        self.next_check_at = Some((now + DEBOUNCE_DELAY).min(first_change_at + DEBOUNCE_DELAY_MAX));
     }
 
-    /// The latest time at which [`run_due_checks`](Self::run_due_checks) must be called next.
+    /// When to call [`run_due_checks`](Self::run_due_checks) next, at the latest.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         let resolve_at = self
             .advertised_hostname
@@ -128,7 +130,7 @@ impl AddressWatcher {
         self.next_check_at.into_iter().chain(resolve_at).min()
     }
 
-    /// Checks the host's addresses and resolves the advertised host name if either is due, and applies any change.
+    /// Checks the host's addresses and resolves the advertised hostname if either is due, and applies any change.
     ///
     /// Call this after every event loop iteration, because it also collects the results of background lookups.
     pub(super) fn run_due_checks(
@@ -154,9 +156,9 @@ impl AddressWatcher {
             }
             #[cfg(feature = "mdns")]
             if let Some(bind_addr) = self.bind_addr
-                && let Some(port) =
+                && let Some(sockets) =
                     agent_core.rebind_discovery(now, &bind_addr.ip(), server.node_mut())
-                && let Err(error) = server.open_multicast(port)
+                && let Err(error) = server.open_multicast(sockets)
             {
                 warn!("agent.mdns: Failed to reopen the multicast sockets: {error}");
             }
@@ -174,7 +176,7 @@ impl AddressWatcher {
         }
     }
 
-    /// Chooses an address from the host's current ones. If it differs from the previous choice, rebinds the gossip
+    /// Selects an address from the host's current ones. If it differs from the previous selection, rebinds the gossip
     /// sockets (with `-iface`) and advertises the new address (unless one is configured).
     fn reselect_advertise_addr(
         &mut self,
@@ -209,7 +211,7 @@ impl AddressWatcher {
 }
 
 impl AdvertisedHostname {
-    /// Resolves the host name when due. Returns a new address if a lookup has completed and its result does not
+    /// Resolves the hostname when due. Returns a new address if a lookup has completed and its result does not
     /// include the advertised address.
     fn poll_changed_ip(&mut self, now: Instant, server: &Server<Serf>) -> Option<IpAddr> {
         if self.next_resolve_at <= now {
@@ -220,23 +222,25 @@ impl AdvertisedHostname {
             }
         }
         // Keep the current address if the lookup fails.
-        let (_, resolved) = self.resolver.poll()?;
-        let resolved = resolved.ok()?;
-        let advertised = server.node().cluster().local_member().addr;
-        if resolved.contains(&advertised) {
+        let (_, lookup_result) = self.resolver.poll()?;
+        let resolved_ips = lookup_result.ok()?;
+        let advertised_ip = server.node().cluster().local_member().addr;
+        if resolved_ips.contains(&advertised_ip) {
             return None;
         }
         // Prefer IPv4, as at startup.
-        resolved.into_iter().min_by_key(|ip| !ip.is_ipv4())
+        resolved_ips.into_iter().min_by_key(|ip| !ip.is_ipv4())
     }
 }
 
-/// Changes the node's advertised address.
+/// Advertises `ip` with the current port, unless the node already does.
 fn set_advertise_ip(now: Instant, server: &mut Server<Serf>, ip: IpAddr) {
     server.node_mut().with_cluster(now, |serf| {
-        let NodeInfo { addr, port, .. } = **serf.local_member();
-        if addr != ip {
-            info!("agent: Host address changed; advertising {ip} instead of {addr}");
+        let NodeInfo {
+            addr: old_ip, port, ..
+        } = **serf.local_member();
+        if old_ip != ip {
+            info!("agent: Host address changed; advertising {ip} instead of {old_ip}");
             serf.set_advertise_addr(now, SocketAddr::new(ip, port));
         }
     });

@@ -1,8 +1,8 @@
-//! Chooses which of the host's addresses to advertise to other nodes.
+//! Selects which of the host's addresses to advertise to other nodes.
 //!
 //! A node that binds a wildcard address advertises one of the host's private addresses. A public address is
 //! advertised only if it is configured explicitly, and a loopback address would make every other node contact
-//! itself. The initial choice matches Serf's (hashicorp/go-sockaddr), as `tests/cluster/addresses.rs` verifies,
+//! itself. The initial selection matches Serf's (hashicorp/go-sockaddr), as `tests/cluster/addresses.rs` verifies,
 //! except that container bridges rank last. Unlike Serf, the agent does not need the `ip` command to find the
 //! default route.
 //!
@@ -10,12 +10,13 @@
 //! is no other address. IPv6 link-local addresses are never advertised, because their zone ID differs on each host.
 //!
 //! When the host's addresses change later, the `address_watcher` module asks [`AdvertiseHistory`] for the next
-//! address. That choice is a pure function of the host's current addresses and the previously advertised ones.
+//! address. That selection is a pure function of the host's current addresses and the previously advertised ones.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 
-use if_addrs::{IfAddr, Interface};
+// `if_addrs` returns one `Interface` per address, not per network interface.
+use if_addrs::{IfAddr, Interface as InterfaceAddr};
 use log::warn;
 
 use super::error::{InterfaceError, StartError};
@@ -31,6 +32,8 @@ const PRIVATE_NETWORKS: &str = "10.0.0.0/8 100.64.0.0/10 172.16.0.0/12 192.88.99
 const EXCLUDED_NETWORKS: &str = "2001:10::/28 2001:db8::/32";
 /// Linux's IPv4 routing table.
 const ROUTE_TABLE_PATH: &str = "/proc/net/route";
+/// The flags `RTF_UP` and `RTF_GATEWAY` of an entry in the routing table.
+const ROUTE_FLAGS_UP_GATEWAY: u32 = 0x1 | 0x2;
 
 /// Name prefixes of the interfaces for containers and virtual machines.
 const CONTAINER_INTERFACE_PREFIXES: [&str; 12] = [
@@ -48,15 +51,15 @@ pub(super) fn bind_ip_on_interface(name: &str, bind_ip: IpAddr) -> Result<IpAddr
     let addresses = interface_addresses(name)?;
     let mut candidates = addresses.iter();
     let (selected, error_if_missing) = if bind_ip.is_unspecified() {
-        let usable = candidates.find(|interface| !interface.is_link_local());
+        let usable = candidates.find(|address| !address.is_link_local());
         let usable =
             usable.or_else(|| addresses.iter().find(|address| is_ipv4_link_local(address)));
         (usable, InterfaceError::NoUsableAddress)
     } else {
-        let exact = candidates.find(|interface| interface.ip() == bind_ip);
+        let exact = candidates.find(|address| address.ip() == bind_ip);
         (exact, InterfaceError::AddressNotAssigned(bind_ip))
     };
-    let ip = selected.map(Interface::ip);
+    let ip = selected.map(InterfaceAddr::ip);
     ip.ok_or_else(|| StartError::Interface {
         name: name.to_owned(),
         error: error_if_missing,
@@ -64,12 +67,15 @@ pub(super) fn bind_ip_on_interface(name: &str, bind_ip: IpAddr) -> Result<IpAddr
 }
 
 /// The addresses of an interface. Fails if there are none.
-pub(super) fn interface_addresses(name: &str) -> Result<Vec<Interface>, StartError> {
-    let interfaces = if_addrs::get_if_addrs()?.into_iter();
-    let (matching, others): (Vec<_>, Vec<_>) =
-        interfaces.partition(|interface| interface.name == name);
+pub(super) fn interface_addresses(name: &str) -> Result<Vec<InterfaceAddr>, StartError> {
+    let all_addresses = if_addrs::get_if_addrs()?.into_iter();
+    let (matching, other_addresses): (Vec<_>, Vec<_>) =
+        all_addresses.partition(|address| address.name == name);
     if matching.is_empty() {
-        let mut available: Vec<String> = others.into_iter().map(|other| other.name).collect();
+        let mut available: Vec<String> = other_addresses
+            .into_iter()
+            .map(|address| address.name)
+            .collect();
         sort::by(&mut available, Ord::cmp);
         available.dedup();
         let error = InterfaceError::NotFound { available };
@@ -81,7 +87,7 @@ pub(super) fn interface_addresses(name: &str) -> Result<Vec<Interface>, StartErr
     Ok(matching)
 }
 
-/// Chooses the address to advertise at startup. If the network is not up yet, the node advertises the loopback
+/// Selects the address to advertise at startup. If the network is not up yet, the node advertises the loopback
 /// address until another address appears.
 pub(super) fn select_advertise_ip() -> Result<IpAddr, StartError> {
     let host_addresses = HostAddresses::from_system().map_err(StartError::ListAddresses)?;
@@ -108,7 +114,7 @@ pub(super) enum AddressScope {
 }
 
 impl AddressScope {
-    fn includes(&self, address: &Interface, default_interface: Option<&str>) -> bool {
+    fn includes(&self, address: &InterfaceAddr, default_interface: Option<&str>) -> bool {
         match self {
             Self::Private => {
                 (is_private(address.ip()) || is_ipv4_link_local(address))
@@ -130,7 +136,7 @@ struct AdvertisedAddr {
 }
 
 impl AdvertisedAddr {
-    fn new(address: &Interface) -> Self {
+    fn new(address: &InterfaceAddr) -> Self {
         let network = format!("{}/{}", address.ip(), prefix_len(address));
         Self {
             ip: address.ip(),
@@ -139,8 +145,9 @@ impl AdvertisedAddr {
         }
     }
 
-    /// Whether `address` is on the same interface and subnet as this entry, as it would be after a new DHCP lease.
-    fn shares_subnet_with(&self, address: &Interface) -> bool {
+    /// Whether `address` is on the same interface and subnet as this advertised address, as it would be after a new
+    /// DHCP lease.
+    fn shares_subnet_with(&self, address: &InterfaceAddr) -> bool {
         let network = self.network.as_ref();
         self.interface == interface_base_name(address)
             && network.is_some_and(|network| network.contains(address.ip()))
@@ -160,7 +167,7 @@ impl AdvertiseHistory {
     /// Starts the history with `ip`, the address advertised at startup.
     pub(super) fn new(scope: AddressScope, ip: IpAddr, host_addresses: &HostAddresses) -> Self {
         let address = host_addresses
-            .interfaces
+            .addresses
             .iter()
             .find(|address| address.ip() == ip);
         let entry_without_interface = || AdvertisedAddr {
@@ -180,7 +187,7 @@ impl AdvertiseHistory {
         self.current.ip
     }
 
-    /// Chooses the address to advertise given the host's current addresses, and returns the updated history.
+    /// Selects the address to advertise given the host's current addresses, and returns the updated history.
     ///
     /// 1. Prefer the oldest address in the history that the host currently has. The current address therefore
     ///    survives changes of the default route, and a node that had to switch addresses switches back when it can.
@@ -191,8 +198,8 @@ impl AdvertiseHistory {
     ///    would mistake the other nodes for itself.
     pub(super) fn with_next_address(&self, host_addresses: &HostAddresses) -> Self {
         let default_interface = host_addresses.default_interface.as_deref();
-        let candidates = host_addresses.interfaces.iter();
-        let mut candidates: Vec<&Interface> = candidates
+        let candidates = host_addresses.addresses.iter();
+        let mut candidates: Vec<&InterfaceAddr> = candidates
             .filter(|address| self.scope.includes(address, default_interface))
             .collect();
         let has_routable_address = match self.scope {
@@ -202,23 +209,26 @@ impl AdvertiseHistory {
             }
         };
         candidates.retain(|address| !has_routable_address || !is_ipv4_link_local(address));
-        let find_current_address = |entry: &AdvertisedAddr| {
-            let exact = candidates.iter().find(|address| address.ip() == entry.ip);
+        // Finds a once-advertised address on the host, or else its replacement in the same subnet.
+        let find_successor = |advertised: &AdvertisedAddr| {
+            let exact = candidates
+                .iter()
+                .find(|address| address.ip() == advertised.ip);
             exact.or_else(|| {
                 candidates
                     .iter()
-                    .find(|address| entry.shares_subnet_with(address))
+                    .find(|address| advertised.shares_subnet_with(address))
             })
         };
-        let entries = self.previous.iter().chain([&self.current]).enumerate();
+        let history = self.previous.iter().chain([&self.current]).enumerate();
         let mut history_matches =
-            entries.filter_map(|(index, entry)| Some((index, find_current_address(entry)?)));
+            history.filter_map(|(index, advertised)| Some((index, find_successor(advertised)?)));
         let fallback = || {
             let best = candidates.iter().min_by_key(|address| {
                 let is_other_interface = self.current.interface != interface_base_name(address);
                 (
                     is_other_interface,
-                    preference_key(address, default_interface),
+                    AddrRank::new(address, default_interface),
                 )
             });
             best.map(|address| (self.previous.len() + 1, address))
@@ -245,12 +255,13 @@ impl AdvertiseHistory {
 /// A snapshot of the host's addresses and default route.
 #[derive(Debug, Clone)]
 pub(super) struct HostAddresses {
-    interfaces: Vec<Interface>,
+    addresses: Vec<InterfaceAddr>,
+    /// The name of the interface that has the default route.
     default_interface: Option<String>,
 }
 
 impl HostAddresses {
-    /// Queries the operating system.
+    /// Lists the addresses of the interfaces that are up, and finds the default route.
     ///
     /// # Errors
     ///
@@ -258,18 +269,18 @@ impl HostAddresses {
     pub(super) fn from_system() -> io::Result<Self> {
         // If the routing table is unavailable, there is no default interface to prefer.
         let routes = std::fs::read_to_string(ROUTE_TABLE_PATH).unwrap_or_default();
-        let mut interfaces = if_addrs::get_if_addrs()?;
-        interfaces.retain(|interface| is_admin_up(interface, &routes));
+        let mut addresses = if_addrs::get_if_addrs()?;
+        addresses.retain(|address| is_admin_up(address, &routes));
         let default_interface = default_route_interface(&routes).map(str::to_owned);
         Ok(Self {
-            interfaces,
+            addresses,
             default_interface,
         })
     }
 
     /// Whether the host has no address that another host could reach.
     fn is_offline(&self) -> bool {
-        let mut addresses = self.interfaces.iter();
+        let mut addresses = self.addresses.iter();
         addresses.all(|address| {
             address.is_loopback() || address.is_link_local() && !is_ipv4_link_local(address)
         })
@@ -278,7 +289,7 @@ impl HostAddresses {
     /// Whether other hosts can reach this host only at link-local addresses.
     fn has_only_link_local(&self) -> bool {
         let default_interface = self.default_interface.as_deref();
-        let mut addresses = self.interfaces.iter();
+        let mut addresses = self.addresses.iter();
         addresses.all(|address| {
             address.is_loopback()
                 || address.is_link_local()
@@ -290,33 +301,43 @@ impl HostAddresses {
     fn initial_advertise_ip(&self) -> Option<IpAddr> {
         let default_interface = self.default_interface.as_deref();
         let allow_link_local = self.has_only_link_local();
-        let usable = self.interfaces.iter();
+        let usable = self.addresses.iter();
         let usable = usable.filter(|address| {
             is_private(address.ip()) || allow_link_local && is_ipv4_link_local(address)
         });
         let best = usable.min_by_key(|address| {
             (
                 is_container_bridge(address, default_interface),
-                preference_key(address, default_interface),
+                AddrRank::new(address, default_interface),
             )
         });
-        best.map(Interface::ip)
+        best.map(InterfaceAddr::ip)
     }
 }
 
-/// Returns a key that is smaller for better addresses. In order of importance, it prefers the default route's
-/// interface, IPv4, a larger subnet, and an older interface.
-fn preference_key(address: &Interface, default_interface: Option<&str>) -> (bool, bool, u8, u32) {
-    (
-        default_interface != Some(interface_base_name(address)),
-        address.ip().is_ipv6(),
-        prefix_len(address),
-        // Newer interfaces have higher indices.
-        address.index.unwrap_or(u32::MAX),
-    )
+/// Orders addresses from best to worst. The fields are compared in order, and smaller values are better.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct AddrRank {
+    lacks_default_route: bool,
+    is_ipv6: bool,
+    /// A shorter prefix means a larger subnet.
+    prefix_len: u8,
+    /// Older interfaces have lower indices.
+    interface_index: u32,
 }
 
-const fn prefix_len(address: &Interface) -> u8 {
+impl AddrRank {
+    fn new(address: &InterfaceAddr, default_interface: Option<&str>) -> Self {
+        Self {
+            lacks_default_route: default_interface != Some(interface_base_name(address)),
+            is_ipv6: address.ip().is_ipv6(),
+            prefix_len: prefix_len(address),
+            interface_index: address.index.unwrap_or(u32::MAX),
+        }
+    }
+}
+
+const fn prefix_len(address: &InterfaceAddr) -> u8 {
     match &address.addr {
         IfAddr::V4(addr) => addr.prefixlen,
         IfAddr::V6(addr) => addr.prefixlen,
@@ -325,7 +346,7 @@ const fn prefix_len(address: &Interface) -> u8 {
 
 /// Whether an address belongs to a bridge for local containers or virtual machines, judging by the interface names
 /// that Docker, Podman, Kubernetes, LXC, libvirt, VirtualBox and VMware use.
-fn is_container_bridge(address: &Interface, default_interface: Option<&str>) -> bool {
+fn is_container_bridge(address: &InterfaceAddr, default_interface: Option<&str>) -> bool {
     let name = interface_base_name(address);
     // `docker network create` names its bridge `br-` plus the first 12 hex digits of the network ID.
     let is_docker_network = name.strip_prefix("br-").is_some_and(|network_id| {
@@ -338,7 +359,7 @@ fn is_container_bridge(address: &Interface, default_interface: Option<&str>) -> 
 }
 
 /// Whether this is a self-assigned IPv4 link-local address, which hosts on the same link can reach.
-fn is_ipv4_link_local(address: &Interface) -> bool {
+fn is_ipv4_link_local(address: &InterfaceAddr) -> bool {
     address.ip().is_ipv4() && address.is_link_local()
 }
 
@@ -363,24 +384,23 @@ fn default_route_interface(routes: &str) -> Option<&str> {
         let flags = u32::from_str_radix(fields.nth(1)?, 16).ok()?;
         let mask = fields.nth(3)?;
         let is_default = [destination, mask] == ["00000000"; 2];
-        // Require the flags `RTF_UP` (0x1) and `RTF_GATEWAY` (0x2).
-        (is_default && flags & 0b11 == 0b11).then_some(name)
+        (is_default && flags & ROUTE_FLAGS_UP_GATEWAY == ROUTE_FLAGS_UP_GATEWAY).then_some(name)
     })
 }
 
 /// The name of an interface without its `:alias` suffix.
-fn interface_base_name(interface: &Interface) -> &str {
-    interface.name.split(':').next().unwrap_or_default()
+fn interface_base_name(address: &InterfaceAddr) -> &str {
+    address.name.split(':').next().unwrap_or_default()
 }
 
 /// Whether an interface is administratively up, even if it has no carrier.
 ///
 /// An interface without carrier is not operationally up, but keeps its routes. An IPv6 address proves that the
 /// interface is up, because such addresses are removed when it goes down.
-fn is_admin_up(interface: &Interface, routes: &str) -> bool {
+fn is_admin_up(address: &InterfaceAddr, routes: &str) -> bool {
     let has_route =
-        |line: &str| line.split_whitespace().next() == Some(interface_base_name(interface));
-    interface.ip().is_ipv6() || interface.is_oper_up() || routes.lines().any(has_route)
+        |line: &str| line.split_whitespace().next() == Some(interface_base_name(address));
+    address.ip().is_ipv6() || address.is_oper_up() || routes.lines().any(has_route)
 }
 
 #[cfg(test)]
@@ -389,10 +409,10 @@ mod tests {
 
     use super::*;
 
-    fn interface_with_address(name: &str, index: u32, network: &str) -> Interface {
+    fn interface_with_address(name: &str, index: u32, network: &str) -> InterfaceAddr {
         let (ip, prefix) = network.split_once('/').unwrap();
         let (prefixlen, broadcast) = (prefix.parse().unwrap(), None);
-        Interface {
+        InterfaceAddr {
             name: name.to_owned(),
             addr: match ip.parse().unwrap() {
                 IpAddr::V4(ip) => IfAddr::V4(Ifv4Addr {
@@ -420,13 +440,14 @@ mod tests {
         let entries = addresses.split(", ").filter(|entry| !entry.is_empty());
         let entries = entries.map(|entry| {
             let (name, network) = entry.split_once(' ').unwrap();
-            let index = ["lo", "eth0", "wlan0", "tun0"]
+            let known_names = ["lo", "eth0", "wlan0", "tun0"];
+            let index = known_names
                 .iter()
                 .position(|known_name| *known_name == name);
-            interface_with_address(name, index.unwrap_or(9) as u32, network)
+            interface_with_address(name, index.unwrap_or(known_names.len()) as u32, network)
         });
         HostAddresses {
-            interfaces: entries.collect(),
+            addresses: entries.collect(),
             default_interface: Some(default_interface.to_owned()).filter(|name| !name.is_empty()),
         }
     }
@@ -624,9 +645,10 @@ mod tests {
     }
 
     #[test]
-    fn default_interface_requires_an_active_default_route_with_a_gateway() {
+    fn default_interface_requires_active_default_route_with_gateway() {
         let header = "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT\n";
         let routes = |lines: &str| format!("{header}{lines}");
+        // The route of `v0` has no gateway.
         let table = routes(
             "v0\t00000000\t00000000\t0001\t0\t0\t50\t00000000\t0\t0\t0\n\
              w0\t00000000\t0102010A\t0003\t0\t0\t100\t00000000\t0\t0\t0\n\

@@ -1,7 +1,7 @@
 //! The agent's application logic: how the agent reacts to events, timers and signals.
 //!
 //! [`AgentCore`] owns the event handlers, the startup joins, mDNS discovery and metrics reporting. It is sans-I/O
-//! and never blocks. Its owner passes in the node's events and executes the resulting commands, which lets the
+//! and never blocks. Its driver passes in the node's events and executes the resulting commands, which lets the
 //! daemon run it with real processes and the simulator with simulated ones.
 
 use std::collections::VecDeque;
@@ -57,13 +57,13 @@ pub enum AgentExit {
     Abrupt,
 }
 
-/// An I/O action that the owner of an [`AgentCore`] must execute.
+/// An I/O action that the driver of an [`AgentCore`] must execute.
 #[derive(Debug)]
 pub enum AgentCommand {
     /// Start a child process.
     StartChild(ChildSpec),
-    /// Send a signal to a child and its descendants. Holds the child's ID and the signal number.
-    SignalChild(u64, i32),
+    /// Send a signal to a child process and its descendants.
+    SignalChild { child_id: u64, signal: i32 },
     /// Send a packet for multicast DNS.
     #[cfg(feature = "mdns")]
     SendMulticast(crate::mdns::Transmit),
@@ -74,11 +74,21 @@ pub enum AgentCommand {
     Stop,
 }
 
+/// A tag change that a reload has started.
+struct PendingTagChange {
+    operation_id: OperationId,
+    /// The tags of the old configuration, which are restored if the change fails.
+    previous_tags: Tags,
+}
+
 /// The sans-I/O state machine for everything that the agent does on top of its node.
+///
+/// Shutdown has up to three phases: a graceful leave, if the signal calls for one; *draining*, in which the queued
+/// event handlers get a last chance to run; and saving the user events that are still queued, for the next start.
 #[derive(Default)]
 pub struct AgentCore {
     startup_joins: StartupJoins,
-    handlers: HandlerScheduler,
+    handler_scheduler: HandlerScheduler,
     config: Config,
     logger: Option<&'static Logger>,
     /// Number of unfinished reloads, including the one in progress.
@@ -87,17 +97,17 @@ pub struct AgentCore {
     pub(super) metrics_reporter: Option<MetricsReporter>,
     #[cfg(feature = "mdns")]
     discovery: Option<PeerDiscovery>,
-    /// The tag change that a reload has started, with the previously configured tags to restore if it fails.
-    pending_tag_change: Option<(OperationId, Tags)>,
+    pending_tag_change: Option<PendingTagChange>,
     /// When to give up on a graceful leave and exit abruptly. Only set while a signal-triggered leave is in
     /// progress.
     leave_deadline: Option<Instant>,
-    is_stopping: bool,
+    /// Whether shutdown has reached the draining phase.
+    is_draining: bool,
     /// The deadline for draining the handler queue at shutdown. Cleared when it expires.
     drain_deadline: Option<Instant>,
     /// When to save the queued user events in the snapshot. Set when shutdown begins, and cleared when it expires.
     save_unhandled_at: Option<Instant>,
-    /// How the agent will exit.
+    /// Graceful, unless the agent stops without leaving the cluster.
     pub(super) exit_reason: AgentExit,
     commands: VecDeque<AgentCommand>,
 }
@@ -106,31 +116,37 @@ impl AgentCore {
     /// Creates the agent core and starts the joins configured with `-join` and `-retry-join`.
     pub fn new(now: Instant, config: Config, node: &mut Node<Serf>) -> Self {
         let handler_timeout = (!config.handler_timeout.is_zero()).then_some(config.handler_timeout);
-        let (scripts, max_delay) = (&config.event_handlers, config.handler_max_delay);
+
         let mut agent_core = Self {
             startup_joins: node.with_cluster(now, |serf| StartupJoins::start(now, &config, serf)),
-            handlers: HandlerScheduler::new(scripts, max_delay, handler_timeout)
-                .with_memory_budget(config.memory_budget()),
+            handler_scheduler: HandlerScheduler::new(
+                &config.event_handlers,
+                config.handler_max_delay,
+                handler_timeout,
+            )
+            .with_memory_budget(config.memory_budget()),
             config,
             ..Self::default()
         };
-        let unhandled = node.with_cluster(now, |serf| serf.take_unhandled_events(now));
-        if !unhandled.is_empty() {
-            let count = unhandled.len();
+        let unhandled_events = node.with_cluster(now, |serf| serf.take_unhandled_events(now));
+        if !unhandled_events.is_empty() {
+            let count = unhandled_events.len();
             info!("agent: Restored {count} events that were waiting for handlers at shutdown");
         }
-        agent_core.handlers.restore_unhandled_events(now, unhandled);
+        agent_core
+            .handler_scheduler
+            .restore_unhandled_events(now, unhandled_events);
         agent_core.apply_config_to_node(node);
         agent_core
     }
 
-    /// Attaches the log and prints the rest of the startup banner.
+    /// Attaches the logger and prints the rest of the startup banner.
     pub(super) fn finish_banner(&mut self, logger: &'static Logger) {
         self.logger = Some(logger);
         self.startup_joins.finish_banner(logger);
     }
 
-    /// Starts mDNS discovery.
+    /// Takes over `discovery`, and queues its first mDNS packets.
     #[cfg(feature = "mdns")]
     pub(super) fn start_discovery(
         &mut self,
@@ -154,13 +170,13 @@ impl AgentCore {
         node: &mut Node<Serf>,
     ) -> Option<MulticastSockets> {
         let advertise_addr = node.cluster().local_member().socket_addr();
-        let port = self.discovery.as_mut()?.handle_address_change(
+        let sockets = self.discovery.as_mut()?.handle_address_change(
             &self.config,
             bind_ip,
             advertise_addr,
         )?;
         node.with_cluster(now, |serf| self.advance_discovery(now, serf));
-        Some(port)
+        Some(sockets)
     }
 
     /// Joins newly discovered nodes and queues the pending mDNS packets for sending.
@@ -174,10 +190,10 @@ impl AgentCore {
         }
     }
 
-    /// Prints a status line, unless no log is attached yet.
-    fn print_status(&self, text: &str) {
+    /// Prints a status line, unless no logger is attached yet.
+    fn print_status(&self, status: &str) {
         if let Some(logger) = &self.logger {
-            logger.print_status(text);
+            logger.print_status(status);
         }
     }
 
@@ -200,7 +216,7 @@ impl AgentCore {
             self.pending_reload_count = PENDING_RELOADS_MAX.min(self.pending_reload_count + 1);
             return;
         }
-        if self.is_stopping {
+        if self.is_draining {
             // A signal during shutdown skips the handlers' grace period.
             (self.drain_deadline, self.save_unhandled_at) = (None, None);
         } else if should_leave && self.leave_deadline.is_none() {
@@ -215,23 +231,23 @@ impl AgentCore {
 
     /// Starts draining the handler queue at shutdown.
     pub(super) fn start_draining(&mut self, now: Instant) {
-        if !std::mem::replace(&mut self.is_stopping, true) {
+        if !std::mem::replace(&mut self.is_draining, true) {
             self.drain_deadline = Some(now + HANDLER_DRAIN_TIMEOUT);
             self.save_unhandled_at = Some(now + SAVE_UNHANDLED_DELAY);
-            self.handlers.start_draining();
+            self.handler_scheduler.start_draining();
         }
     }
 
     /// During shutdown, moves the user events that are still queued after `SAVE_UNHANDLED_DELAY` into the snapshot,
     /// so that their handlers run after a restart. Call this after every event loop iteration.
     pub(super) fn save_unhandled_events(&mut self, now: Instant, node: &mut Node<Serf>) {
-        if !self.is_stopping
+        if !self.is_draining
             || self.save_unhandled_at.is_some()
             || !node.cluster().can_save_unhandled_events()
         {
             return;
         }
-        let events = self.handlers.take_unhandled_events();
+        let events = self.handler_scheduler.take_unhandled_events();
         if !events.is_empty() {
             let count = events.len();
             info!(
@@ -243,12 +259,12 @@ impl AgentCore {
 
     /// Whether the agent is stopping and its event handlers have either finished or run out of time.
     pub(super) fn is_drained(&self) -> bool {
-        self.is_stopping && (self.drain_deadline.is_none() || self.handlers.is_drained())
+        self.is_draining && (self.drain_deadline.is_none() || self.handler_scheduler.is_drained())
     }
 
     /// Logs the events whose handlers will never run, or may not finish.
     pub(super) fn log_unhandled_events(&mut self) {
-        self.handlers.log_unhandled_events();
+        self.handler_scheduler.log_unhandled_events();
     }
 
     fn stop_abruptly(&mut self) {
@@ -320,22 +336,25 @@ impl AgentCore {
         if let Some(logger) = &self.logger {
             logger.set_level(level);
         }
-        self.handlers.set_handlers(&new_config.event_handlers);
+        self.handler_scheduler
+            .set_handlers(&new_config.event_handlers);
         // `handler_stdout_only` is read whenever a handler starts, but is not reloadable, so keep its old value.
         new_config.handler_stdout_only = self.config.handler_stdout_only;
         let previous_tags = std::mem::replace(&mut self.config, new_config).tags;
         if let Some(new_tags) = new_tags {
             // This supersedes any pending tag change.
-            self.pending_tag_change =
-                Some((serf.start(now, Operation::SetTags(new_tags)), previous_tags));
+            self.pending_tag_change = Some(PendingTagChange {
+                operation_id: serf.start(now, Operation::SetTags(new_tags)),
+                previous_tags,
+            });
         }
     }
 
     /// Logs the result of the tag change that a reload started. Other operations are ignored.
     fn handle_tag_change_outcome(&mut self, operation_id: OperationId, outcome: &OperationOutcome) {
-        let Some((_, previous_tags)) = self
+        let Some(PendingTagChange { previous_tags, .. }) = self
             .pending_tag_change
-            .take_if(|(id, _)| *id == operation_id)
+            .take_if(|change| change.operation_id == operation_id)
         else {
             return;
         };
@@ -358,13 +377,13 @@ impl AgentCore {
         if !handlers.is_empty() || !self.config.collectors.is_empty() {
             node.enable_events();
         }
-        let stats = node.app_stats_mut();
+        let app_stats = node.app_stats_mut();
         let filters_and_scripts = handlers.iter().flat_map(|handler| {
             let filters = handler.filters.iter();
             filters.map(|filter| (filter.to_string(), handler.script.to_string()))
         });
-        stats.event_handlers = filters_and_scripts.collect();
-        stats.config_json = self.config.http_addr.as_ref().and_then(|_| {
+        app_stats.event_handlers = filters_and_scripts.collect();
+        app_stats.config_json = self.config.http_addr.as_ref().and_then(|_| {
             let json = serde_json::to_string(&self.config.settings.to_effective_json());
             json.ok().map(Into::into)
         });
@@ -373,7 +392,7 @@ impl AgentCore {
     /// Handles an event from the node.
     pub fn handle_event(&mut self, now: Instant, event: NodeEvent, node: &mut Node<Serf>) {
         if let NodeEvent::Event(query_event @ Event::Query(query)) = &event {
-            if self.handlers.has_handler_for(query_event) {
+            if self.handler_scheduler.has_handler_for(query_event) {
                 // Defer the query's outcome until all matching handlers have finished, because one handler may
                 // respond before another one fails.
                 node.with_cluster(now, |serf| serf.defer_outcome(query.id));
@@ -407,9 +426,12 @@ impl AgentCore {
                 if let Some(reporter) = &mut self.metrics_reporter {
                     reporter.handle_event(&event);
                 }
-                self.handlers.handle_event(now, event);
+                self.handler_scheduler.handle_event(now, event);
             }
-            NodeEvent::Child(job_id, event) => self.handlers.handle_child_event(now, job_id, event),
+            NodeEvent::Child(invocation_id, event) => {
+                self.handler_scheduler
+                    .handle_child_event(now, invocation_id, event)
+            }
             NodeEvent::Output(Output::NameConflictLost { reason }) => {
                 error!(
                     "agent: {reason}: restart this agent with a different name (-node=NAME), or stop the other agent"
@@ -422,15 +444,13 @@ impl AgentCore {
             }) => {
                 #[cfg(feature = "mdns")]
                 if let Some(discovery) = &mut self.discovery {
-                    discovery.log_join_outcome(operation_id, &outcome);
+                    discovery.handle_operation_completed(operation_id, &outcome);
                 }
-                if self.startup_joins.handle_operation_completed(
-                    now,
-                    operation_id,
-                    &outcome,
-                    self.logger,
-                    serf,
-                ) {
+                if self
+                    .startup_joins
+                    .handle_operation_completed(now, operation_id, &outcome, self.logger, serf)
+                    .is_break()
+                {
                     self.stop_abruptly();
                 }
                 self.handle_tag_change_outcome(operation_id, &outcome);
@@ -452,18 +472,19 @@ impl AgentCore {
             reporter.report(now, &node.sessions().rpc_stats(), node.cluster());
         }
         if self.poll_timeout().is_some_and(|deadline| deadline <= now) {
-            node.with_cluster(now, |serf| self.fire_timers(now, serf));
+            node.with_cluster(now, |serf| self.handle_expired_timers(now, serf));
         }
     }
 
-    fn fire_timers(&mut self, now: Instant, serf: &mut Serf) {
+    fn handle_expired_timers(&mut self, now: Instant, serf: &mut Serf) {
         if self.leave_deadline.is_some_and(|deadline| deadline <= now) {
             self.stop_abruptly();
         }
+        // Expired deadlines are only cleared here. `is_drained` and `save_unhandled_events` act on that.
         self.drain_deadline.take_if(|deadline| *deadline <= now);
-        self.save_unhandled_at.take_if(|at| *at <= now);
+        self.save_unhandled_at.take_if(|save_at| *save_at <= now);
         self.startup_joins.handle_timeout(now, serf);
-        self.handlers.handle_timeout(now);
+        self.handler_scheduler.handle_timeout(now);
         #[cfg(feature = "mdns")]
         if let Some(discovery) = &mut self.discovery {
             discovery.mdns.handle_timeout(now);
@@ -481,7 +502,7 @@ impl AgentCore {
                 .as_ref()
                 .map(|reporter| reporter.next_report_at),
             self.startup_joins.next_retry_at,
-            self.handlers.poll_timeout(),
+            self.handler_scheduler.poll_timeout(),
             #[cfg(feature = "mdns")]
             self.discovery
                 .as_ref()
@@ -497,46 +518,55 @@ impl AgentCore {
     /// Query responses and outcomes from event handlers are not returned as commands; they are passed directly to
     /// `node`.
     pub fn poll_command(&mut self, now: Instant, node: &mut Node<Serf>) -> Option<AgentCommand> {
-        while let Some(command) = self.handlers.poll_command() {
+        while let Some(command) = self.handler_scheduler.poll_command() {
             match command {
                 HandlerCommand::Start {
-                    invocation_id: job,
+                    invocation_id,
                     script,
                     event,
                 } => {
                     return Some(AgentCommand::StartChild(ChildSpec {
-                        id: job,
+                        id: invocation_id,
                         script,
                         removed_env: ENV_VARS_HIDDEN_FROM_HANDLERS,
                         separate_stderr: self.config.handler_stdout_only,
                         ..build_child_spec(&event, node.cluster().local_member())
                     }));
                 }
-                HandlerCommand::Signal(job_id, signal) => {
-                    return Some(AgentCommand::SignalChild(job_id, signal));
+                HandlerCommand::Signal {
+                    invocation_id,
+                    signal,
+                } => {
+                    return Some(AgentCommand::SignalChild {
+                        child_id: invocation_id,
+                        signal,
+                    });
                 }
                 HandlerCommand::Respond {
-                    query,
-                    name,
+                    query_id,
+                    query_name,
                     payload,
                 } => {
-                    let result = node.with_cluster(now, |serf| serf.respond(now, query, &payload));
-                    if let Err(error) = result {
-                        let length = payload.len();
+                    let send_result =
+                        node.with_cluster(now, |serf| serf.respond(now, query_id, &payload));
+                    if let Err(error) = send_result {
+                        let response_len = payload.len();
                         warn!(
-                            "agent: Failed to respond to query 'query: {name}': {error} (the response is {length} bytes)"
+                            "agent: Failed to respond to query 'query: {query_name}': {error} (the response is {response_len} bytes)"
                         );
                     }
                 }
-                HandlerCommand::ReportOutcome(query, outcome) => {
-                    node.with_cluster(now, |serf| serf.report_outcome(now, query, &outcome));
+                HandlerCommand::ReportOutcome { query_id, outcome } => {
+                    node.with_cluster(now, |serf| serf.report_outcome(now, query_id, &outcome));
                 }
             }
         }
-        let (handler_stats, stats) = (self.handlers.stats(), node.app_stats_mut());
-        if stats.handlers != Some(handler_stats) {
-            stats.handlers = Some(handler_stats);
-            stats.handler_durations = self.handlers.durations;
+        // Publish the handler stats. The histogram is copied only if the counters have changed.
+        let handler_stats = self.handler_scheduler.stats();
+        let app_stats = node.app_stats_mut();
+        if app_stats.handlers != Some(handler_stats) {
+            app_stats.handlers = Some(handler_stats);
+            app_stats.handler_durations = self.handler_scheduler.durations;
         }
         self.commands.pop_front()
     }

@@ -19,18 +19,18 @@ const MONTH_ABBREVIATIONS: [&str; 12] = [
     "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
 ];
 
-/// What a clock and a calendar show at some instant, without a time zone. Displays as `2026-11-23 15:18:48`.
+/// A date and a time of day, without a time zone. Displays as `2026-11-23 15:18:48`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CivilTime(
-    /// `tz-rs` has no type without a zone, but UTC has the same arithmetic.
+    /// `tz-rs` has no zoneless type. UTC stands in for one, because it has no daylight saving time.
     UtcDateTime,
 );
 
 impl CivilTime {
     /// Parses the timestamp of a log line, such as `2026/11/23 15:18:48`.
     #[cfg(feature = "top")]
-    pub(crate) fn parse_log_timestamp(text: &str) -> Option<Self> {
-        let mut fields = text.split(['/', ' ', ':']);
+    pub(crate) fn parse_log_timestamp(timestamp: &str) -> Option<Self> {
+        let mut fields = timestamp.split(['/', ' ', ':']);
         let year = fields.next()?.parse().ok()?;
         let [month, day, hour, minute, second] = [(); 5].map(|()| fields.next()?.parse().ok());
         let time = UtcDateTime::new(year, month?, day?, hour?, minute?, second?, 0);
@@ -43,9 +43,12 @@ impl CivilTime {
         self.0.duration_since(earlier.0).unwrap_or_default()
     }
 
-    /// The year, the month from 1 to 12, and the day of the month.
-    pub(crate) const fn date(self) -> (i32, u8, u8) {
-        (self.0.year(), self.0.month(), self.0.month_day())
+    pub(crate) const fn date(self) -> Date {
+        Date {
+            year: self.0.year(),
+            month: self.0.month(),
+            day: self.0.month_day(),
+        }
     }
 
     /// The English name of the month in three letters.
@@ -64,9 +67,17 @@ impl CivilTime {
 
 impl fmt::Display for CivilTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (year, month, day) = self.date();
+        let Date { year, month, day } = self.date();
         write!(f, "{year}-{month:02}-{day:02} {}", self.time_of_day())
     }
+}
+
+/// A day in the Gregorian calendar. Months and days count from 1.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Date {
+    pub(crate) year: i32,
+    pub(crate) month: u8,
+    pub(crate) day: u8,
 }
 
 /// The time on a 24-hour clock. Displays as `15:18:48`.
@@ -119,7 +130,7 @@ impl ZonedTime {
         self.since_epoch.as_secs().cast_signed()
     }
 
-    /// The date and time in this instant's own zone.
+    /// The date and time in this value's time zone.
     pub(crate) fn local(self) -> CivilTime {
         let time_type = self.zone.find_local_time_type(self.unix_secs());
         self.at_utc_offset(time_type.map_or(0, LocalTimeType::ut_offset))
@@ -136,9 +147,9 @@ impl ZonedTime {
     }
 
     fn at_utc_offset(self, offset_secs: i32) -> CivilTime {
-        let secs = self.unix_secs().saturating_add(offset_secs.into());
+        let local_secs = self.unix_secs().saturating_add(offset_secs.into());
         // The conversion fails only beyond the year 2,147,483,647.
-        CivilTime(UtcDateTime::from_timespec(secs, 0).unwrap_or(UtcDateTime::MAX))
+        CivilTime(UtcDateTime::from_timespec(local_secs, 0).unwrap_or(UtcDateTime::MAX))
     }
 }
 
@@ -162,6 +173,7 @@ mod tests {
     /// 2026-07-01 at noon UTC.
     const SUMMER_NOON: ZonedTime = ZonedTime::utc_from_unix_millis(1_782_907_200_000);
 
+    /// Returns the same instant in the zone that `tz_variable` selects. The zone is leaked to make it `'static`.
     fn in_zone(time: ZonedTime, tz_variable: &str) -> ZonedTime {
         let zone = Box::leak(Box::new(load_time_zone(Some(tz_variable))));
         ZonedTime {
@@ -187,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_instant_uses_utc_offset_of_its_own_date() {
+    fn earlier_instant_uses_utc_offset_in_effect_then() {
         let summer = in_zone(SUMMER_NOON, "CET-1CEST,M3.5.0,M10.5.0/3");
         let winter = summer.saturating_sub(Duration::from_hours(180 * 24));
         assert_eq!(winter.local().to_string(), "2026-01-02 13:00:00");

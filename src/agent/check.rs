@@ -16,7 +16,8 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{Access, access};
 
-use super::config::{Config, ConfigReport, PipePolicy, RawSettings};
+use super::config::{Config, ConfigReport, ConfigSources, PipePolicy, RawSettings};
+use super::daemon::ListenerConfig;
 #[cfg(feature = "mdns")]
 use super::discovery::PeerDiscovery;
 use super::syslog::Syslog;
@@ -43,9 +44,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Checks whether an agent would start with this configuration, and returns all errors and warnings.
-pub fn check_config(config_paths: &[PathBuf], flags: &RawSettings) -> ConfigReport {
+pub fn check_config(sources: &ConfigSources) -> ConfigReport {
     let (config, mut report) =
-        Config::load_with_report(flags.clone(), config_paths, PipePolicy::Read);
+        Config::load_with_report(sources.flags.clone(), &sources.paths, PipePolicy::Read);
     // An invalid option falls back to its default. If loading reported errors, a default address may therefore stand
     // in for the address that the user intended. Binding it could cause a misleading error, so it is skipped.
     let (has_errors, defaults) = (!report.errors.is_empty(), RawSettings::defaults());
@@ -75,8 +76,7 @@ impl ConfigReport {
         self.record_error(daemon::catch_unused_signals());
         self.record_error(daemon::ensure_descriptor_limit());
         if let Some(facility) = config.syslog {
-            let result = Syslog::connect(facility).map_err(StartError::Syslog);
-            self.record_error(result);
+            self.record_error(Syslog::connect(facility).map_err(StartError::SyslogUnavailable));
         }
         // An invalid key has already been reported.
         let is_key_invalid =
@@ -88,7 +88,7 @@ impl ConfigReport {
         self.check_handlers(config);
         let should_bind = config.bind != HostPort::default() && should_check_address("bind");
         let bind_addr = should_bind
-            .then(|| serf_config::resolve_bind_address(config))
+            .then(|| serf_config::resolve_bind_addr(config))
             .and_then(|bind_addr| self.record_error(bind_addr));
         // Keep each port open until all have been bound, to detect conflicts between them.
         let gossip_port = bind_addr
@@ -106,16 +106,19 @@ impl ConfigReport {
             let node_config =
                 serf_config::build_serf_config(config, keyring.flatten(), tags, local_addr);
             if let Some(node_config) = self.record_error(node_config) {
-                let result = Serf::new(Instant::now(), node_config, system_random());
-                self.record_error(result);
+                self.record_error(Serf::new(Instant::now(), node_config, system_random()));
             }
         }
-        let listeners = self.check_listeners(config, should_check_address);
+        let listeners = self.bind_listeners(config, should_check_address);
         #[cfg(feature = "mdns")]
         if let Some(local_addr) = local_addr
-            && let Ok(advertised) = serf_config::advertised_address(config, local_addr)
+            && let Ok(advertise_addr) = serf_config::resolve_advertise_addr(config, local_addr)
         {
-            self.record_error(PeerDiscovery::open(config, &local_addr.ip(), advertised));
+            self.record_error(PeerDiscovery::open(
+                config,
+                &local_addr.ip(),
+                advertise_addr,
+            ));
         }
         // Close the listeners so that the following connections reach the intended agent instead of this process.
         drop(listeners);
@@ -125,37 +128,34 @@ impl ConfigReport {
 
     /// Checks the files and directories that the agent writes to.
     fn check_files(&mut self, config: &Config) {
-        let keyring = config.settings.keyring_path();
-        self.warn_if_unwritable("changed keys", keyring.as_ref());
+        let keyring_path = config.settings.keyring_path();
+        self.warn_if_unwritable("changed keys", keyring_path.as_ref());
         self.warn_if_unwritable("tags_file: changed tags", config.tags_file.as_ref());
-        match config.snapshot_path.as_ref().map(|path| {
-            (
-                path,
-                check_replaceable(path).and_then(|()| check_snapshot_unlocked(path)),
-            )
-        }) {
-            Some((path, Err(error))) if !is_unwritable(&error) => {
+        if let Some(path) = &config.snapshot_path
+            && let Err(error) = check_replaceable(path).and_then(|()| check_snapshot_unlocked(path))
+        {
+            // An unwritable snapshot is only a warning, because the agent can start without it.
+            if is_unwritable(&error) {
+                self.warn_if_unwritable("snapshot_path: the snapshot", Some(path));
+            } else {
                 let error = ServerError::Snapshot(error_with_path(path, &error));
                 self.errors.push(error.into());
             }
-            // An unwritable snapshot is only a warning, because the agent can start without it.
-            Some((path, Err(_))) => {
-                self.warn_if_unwritable("snapshot_path: the snapshot", Some(path))
-            }
-            _ => {}
         }
         if let Some(path) = &config.rpc_addr_file
             && config.rpc_addr.is_some()
         {
-            let result = check_replaceable(path);
-            self.record_error(result.map_err(|source| StartError::RpcAddressFile {
-                path: path.clone(),
-                source,
+            self.record_error(check_replaceable(path).map_err(|source| {
+                StartError::RpcAddrFileUnwritable {
+                    path: path.clone(),
+                    source,
+                }
             }));
         }
     }
 
-    /// Checks that the command of each event handler exists. The agent itself starts regardless, as Serf does.
+    /// Checks that the first command in each event handler's script exists. The agent itself starts regardless, as
+    /// Serf does.
     fn check_handlers(&mut self, config: &Config) {
         for handler in &config.event_handlers {
             if let Some(command) = command_name(&handler.script)
@@ -168,18 +168,24 @@ impl ConfigReport {
         }
     }
 
-    /// Binds the addresses of all client services. Returns the sockets, which keep the ports reserved.
-    fn check_listeners(
+    /// Binds the addresses of all client services. Returns each listener, with the UDP socket in the case of DNS, so
+    /// that the caller can keep the ports reserved. Also warns about metrics collectors that do not resolve.
+    fn bind_listeners(
         &mut self,
         config: &Config,
         should_check_address: &dyn Fn(&str) -> bool,
     ) -> Vec<(Listener, Option<PacketSocket>)> {
         let mut sockets = Vec::new();
         let should_check =
-            |&(_, flag, _): &(_, &str, _)| should_check_address(&flag.replace('-', "_"));
+            |listener: &ListenerConfig| should_check_address(&listener.flag.replace('-', "_"));
         let has_auth_token = daemon::build_rpc_config(config).auth_token.is_some();
-        for (service, flag, address) in daemon::listen_addresses(config).filter(should_check) {
-            let result = Listener::open(&address).and_then(|listener| {
+        for ListenerConfig {
+            service,
+            flag,
+            address,
+        } in daemon::listener_configs(config).filter(should_check)
+        {
+            let bind_result = Listener::open(&address).and_then(|listener| {
                 let dns_udp_socket = match &address {
                     RpcAddr::Tcp(address) if service == Service::Dns => {
                         Some(PacketSocket::open(address)?)
@@ -192,7 +198,7 @@ impl ConfigReport {
                 Ok((listener, dns_udp_socket))
             });
             sockets.extend(
-                self.record_error(result.map_err(|source| StartError::Listen {
+                self.record_error(bind_result.map_err(|source| StartError::Listen {
                     flag,
                     source: source.into(),
                 })),
@@ -221,9 +227,9 @@ impl ConfigReport {
         if let Some(retries_max) = config.retry_max_attempts
             && let Some((failures, _)) = failures_if_all_unreachable(&config.retry_join, config)
         {
-            let attempts = retries_max.saturating_add(1);
+            let attempt_count = retries_max.saturating_add(1);
             self.warnings.push(format!(
-                "retry_join: no address is reachable ({failures}); the agent would exit after {attempts} attempts (retry_max_attempts)"
+                "retry_join: no address is reachable ({failures}); the agent would exit after {attempt_count} attempts (retry_max_attempts)"
             ));
         }
     }
@@ -269,8 +275,10 @@ impl ConfigReport {
 fn command_name(script: &str) -> Option<&str> {
     let mut tokens = script.split_whitespace();
     let command = tokens.next()?.trim_end_matches(';');
-    let is_literal = |char: char| char.is_alphanumeric() || "_-+./@".contains(char);
-    let defines_function = tokens.next().is_some_and(|next| next.starts_with('('));
+    let is_literal = |ch: char| ch.is_alphanumeric() || "_-+./@".contains(ch);
+    let defines_function = tokens
+        .next()
+        .is_some_and(|next_token| next_token.starts_with('('));
     (command.chars().all(is_literal) && !defines_function).then_some(command)
 }
 
@@ -320,17 +328,17 @@ fn failures_if_all_unreachable(
 /// Connects to a node over TCP, as a join does.
 fn connect_to_node(join_address: JoinAddress) -> io::Result<()> {
     let (ips, port) = (join_address.literal_ips().into_iter(), join_address.port);
-    let mut addresses: Vec<_> = ips.map(|ip| SocketAddr::new(ip, port)).collect();
-    if addresses.is_empty() {
+    let mut addrs: Vec<_> = ips.map(|ip| SocketAddr::new(ip, port)).collect();
+    if addrs.is_empty() {
         let host = join_address.host;
-        addresses = (HostPort { host, port }).resolve_all()?;
+        addrs = (HostPort { host, port }).resolve_all()?;
     }
-    connect_to_first(&addresses, CONNECT_TIMEOUT).map(drop)
+    connect_to_first(&addrs, CONNECT_TIMEOUT).map(drop)
 }
 
 /// Whether the running agent reports a different node name.
-fn has_different_name(client: &mut Client, name: &str) -> bool {
+fn has_different_name(client: &mut Client, configured_name: &str) -> bool {
     let stats = client.stats().unwrap_or_default();
     let running_name = stats.get("agent").and_then(|agent| agent.get("name"));
-    running_name.is_some_and(|running_name| running_name != name)
+    running_name.is_some_and(|running_name| running_name != configured_name)
 }

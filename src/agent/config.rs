@@ -4,7 +4,7 @@
 //! parses the result into values that the rest of the agent need not validate again. Errors identify the file and
 //! line, or the option. Settings that are unusual but work produce warnings, which the caller prints.
 //!
-//! Loading does not use the network: host names are resolved later ([`HostPort::resolve`]). Network interfaces and
+//! Loading does not use the network: hostnames are resolved later ([`HostPort::resolve`]). Network interfaces and
 //! files are checked when they are used. The only file check at load time is that no two paths that the agent writes
 //! to refer to the same file.
 //!
@@ -56,10 +56,11 @@ pub const AGENT_AUTH_TOKEN_ENV: &str = "SERFLING_RPC_AUTH";
 pub const CLIENT_AUTH_TOKEN_ENV: &str = "SERF_RPC_AUTH";
 /// The longest node name that [`Config::validate_node_names`] allows, in bytes.
 const NODE_NAME_BYTES_MAX: usize = 128;
-/// The lower bound for `retry_interval` and `broadcast_timeout`. Faster retries only add traffic, and a leave needs
-/// this long to reach other nodes.
-const RETRY_AND_BROADCAST_DURATION_MIN: Duration = Duration::from_secs(1);
-/// The shortest positive duration. It is substituted for negative durations, which Serf accepts.
+/// The lower bound for `retry_interval`. Faster retries only add traffic.
+const RETRY_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// The lower bound for `broadcast_timeout`. A leave needs this long to reach other nodes.
+const BROADCAST_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+/// The shortest positive duration. It replaces the negative durations that Serf accepts, because zero means "not set".
 const POSITIVE_DURATION_MIN: Duration = Duration::from_nanos(1);
 
 /// The standard statsd port, which statsite uses too.
@@ -82,6 +83,15 @@ impl CollectorProtocol {
             Self::Statsite => "statsite_addr",
         }
     }
+}
+
+/// Where a configuration comes from. The agent reads the same sources again on every reload.
+#[derive(Clone, PartialEq)]
+pub struct ConfigSources {
+    /// The files and directories to read, in order.
+    pub paths: Vec<PathBuf>,
+    /// The settings from the command line, which take precedence over the files.
+    pub flags: RawSettings,
 }
 
 /// The errors and warnings found in a configuration.
@@ -112,7 +122,7 @@ impl ConfigReport {
             .push(StartError::InvalidOption { option, error });
     }
 
-    /// Records an error in the value of an option that does not prevent startup.
+    /// Records an error in an option's value that, for compatibility with Serf, does not prevent startup.
     fn record_tolerated_error(&mut self, option: &str, error: impl Into<OptionError>) {
         let (option, error) = (option.to_owned(), error.into());
         self.tolerated_errors
@@ -125,23 +135,23 @@ impl ConfigReport {
 }
 
 impl Config {
-    /// Loads the configuration like [`load_with_report`](Self::load_with_report), but fails on the first error. Also
-    /// returns any warnings.
+    /// Loads the configuration like [`load_with_report`](Self::load_with_report), but fails if there is any error.
+    /// On success, also returns the warnings to log.
     ///
     /// # Errors
     ///
     /// Fails if a file is unreadable or invalid, or if options conflict.
     pub fn load(
-        command_line: RawSettings,
+        flags: RawSettings,
         paths: &[PathBuf],
-        pipes: PipePolicy,
+        pipe_policy: PipePolicy,
     ) -> Result<(Self, Vec<String>), StartError> {
-        let (config, report) = Self::load_with_report(command_line, paths, pipes);
+        let (config, report) = Self::load_with_report(flags, paths, pipe_policy);
         let error_count = report.errors.len();
         match report.errors.into_iter().next() {
             Some(error) if error_count > 1 => Err(StartError::Multiple {
                 first: Box::new(error),
-                more: error_count - 1,
+                more_count: error_count - 1,
             }),
             Some(error) => Err(error),
             None => {
@@ -154,17 +164,17 @@ impl Config {
     /// Loads the configuration and collects all errors and warnings. Invalid values are replaced with their
     /// defaults.
     ///
-    /// The `paths` are read in order, and the command line is applied last. For a directory, its `*.json` files are
+    /// The `paths` are read in order, and `flags` are applied last. For a directory, its `*.json` files are
     /// read in alphabetical order. A path can also be a pipe, such as a shell's `<(command)`, which is read until
     /// the writer closes it.
     pub fn load_with_report(
-        command_line: RawSettings,
+        flags: RawSettings,
         paths: &[PathBuf],
-        pipes: PipePolicy,
+        pipe_policy: PipePolicy,
     ) -> (Self, ConfigReport) {
         let mut report = ConfigReport::default();
-        let mut explicit_settings = files::read_and_merge(paths, &command_line, pipes, &mut report);
-        explicit_settings.merge(command_line);
+        let mut explicit_settings = files::read_and_merge(paths, &flags, pipe_policy, &mut report);
+        explicit_settings.merge(flags);
         let defaults = derived::derive_defaults(&explicit_settings);
         let mut merged = defaults.clone();
         merged.set_scalar("node_name", system_hostname());
@@ -173,8 +183,8 @@ impl Config {
         let mut config = Self::from_settings(merged, &defaults, &mut report);
         config.derive_fields(&mut report);
         config.validate(&mut report);
-        config.check_timing(&mut report);
-        config.check_memory_budget(&mut report);
+        config.validate_or_reset_timing(&mut report);
+        config.validate_memory_budget(&mut report);
         (config, report)
     }
 
@@ -212,7 +222,7 @@ impl Config {
     ///
     /// Invalid intervals are reset to the profile's values, so that later checks do not report the same problem
     /// again.
-    fn check_timing(&mut self, report: &mut ConfigReport) {
+    fn validate_or_reset_timing(&mut self, report: &mut ConfigReport) {
         let timing = self.timing();
         if let Err(mut error) = timing.validate() {
             // Report the name of the option, which lacks the `timing.` prefix of the library's field.
@@ -234,21 +244,25 @@ impl Config {
     }
 
     /// Rejects a memory budget below the minimum, and warns if the budget exceeds the cgroup's limit.
-    fn check_memory_budget(&self, report: &mut ConfigReport) {
-        let (budget, min) = (self.memory_budget().bytes(), MemoryBudget::MIN.bytes());
-        if let Some(bytes) = self.memory_budget_bytes.filter(|bytes| *bytes < min) {
+    fn validate_memory_budget(&self, report: &mut ConfigReport) {
+        let (budget_bytes, budget_bytes_min) =
+            (self.memory_budget().bytes(), MemoryBudget::MIN.bytes());
+        if let Some(bytes) = self
+            .memory_budget_bytes
+            .filter(|bytes| *bytes < budget_bytes_min)
+        {
             report.reject_option("memory_budget_bytes", OptionError::BudgetTooSmall(bytes));
-        } else if let Some(limit) =
-            memory::cgroup_memory_limit().filter(|limit| *limit < budget as u64)
+        } else if let Some(cgroup_limit) =
+            memory::cgroup_memory_limit().filter(|cgroup_limit| *cgroup_limit < budget_bytes as u64)
         {
             report.warn(format!(
-                "memory_budget_bytes of {budget} exceeds the cgroup's limit of {limit}: the agent may be killed under load"
+                "memory_budget_bytes of {budget_bytes} exceeds the cgroup's limit of {cgroup_limit}: the agent may be killed under load"
             ));
         }
     }
 
     /// Computes the values that depend on several options: the `role` tag, the syslog facility and the metrics
-    /// collectors. Also drops event handlers that have no command.
+    /// collectors. Also drops event handlers that have no script.
     fn derive_fields(&mut self, report: &mut ConfigReport) {
         if let Some(role) = &self.role {
             report.warn(format!(
@@ -266,7 +280,7 @@ impl Config {
             (CollectorProtocol::Statsite, &self.statsite_addr),
         ] {
             let address = address.as_ref();
-            let address = address.map(|text| HostPort::parse(text, DEFAULT_STATSD_PORT));
+            let address = address.map(|address| HostPort::parse(address, DEFAULT_STATSD_PORT));
             match address.transpose() {
                 Ok(address) => self
                     .collectors
@@ -274,8 +288,8 @@ impl Config {
                 Err(error) => report.record_tolerated_error(protocol.option_name(), error),
             }
         }
-        let has_no_command = |handler: &mut EventHandler| handler.script.is_empty();
-        for handler in self.event_handlers.extract_if(.., has_no_command) {
+        let has_no_script = |handler: &mut EventHandler| handler.script.is_empty();
+        for handler in self.event_handlers.extract_if(.., has_no_script) {
             let filters = handler.filters.iter().map(ToString::to_string);
             let filters = filters.collect::<Vec<_>>().join(",");
             report.warn(format!("an event handler for {filters} has no command"));
@@ -294,15 +308,15 @@ impl Config {
         }
     }
 
-    /// Builds the sans-I/O DNS server.
+    /// Builds the sans-I/O DNS server. Fails if `dns_domain` is not a valid domain name.
     #[cfg(feature = "dns")]
     pub(super) fn build_dns_server(
         &self,
     ) -> Result<crate::dns::DnsServer, crate::model::InvalidField> {
         use rand::{RngExt, SeedableRng, rngs::StdRng};
-        let ttl = u32::try_from(self.dns_ttl.as_secs()).unwrap_or(u32::MAX);
+        let ttl_secs = u32::try_from(self.dns_ttl.as_secs()).unwrap_or(u32::MAX);
         let rng = StdRng::from_seed(crate::reactor::system_random().random());
-        crate::dns::DnsServer::new(&self.dns_domain, ttl, rng)
+        crate::dns::DnsServer::new(&self.dns_domain, ttl_secs, rng)
     }
 
     /// Returns the node's tags after a reload to `new_config`, or `None` if they are unchanged.
@@ -414,28 +428,30 @@ impl Config {
 /// Clamps values that Serf accepts but that cannot work, with a warning: size limits above the largest UDP packet,
 /// and durations that are too short.
 fn clamp_unusable_values(settings: &mut RawSettings, report: &mut ConfigReport) {
-    for option in [
-        "query_response_size_limit",
-        "query_size_limit",
-        "retry_interval",
-        "broadcast_timeout",
+    // The size limits have no minimum duration.
+    for (option, duration_min) in [
+        ("query_response_size_limit", Duration::ZERO),
+        ("query_size_limit", Duration::ZERO),
+        ("retry_interval", RETRY_INTERVAL_MIN),
+        ("broadcast_timeout", BROADCAST_TIMEOUT_MIN),
     ] {
-        let text = settings.scalar(option).unwrap_or_default();
-        let is_too_large = text
+        let configured = settings.scalar(option).unwrap_or_default();
+        let is_too_large = configured
             .parse::<usize>()
             .is_ok_and(|bytes| bytes > PACKET_BYTES_MAX);
-        let (reason, clamped) = match parse_duration(text) {
-            Ok(duration) if duration < RETRY_AND_BROADCAST_DURATION_MIN => (
-                "is too low",
-                format_duration(RETRY_AND_BROADCAST_DURATION_MIN),
-            ),
+        let (reason, clamped) = match parse_duration(configured) {
+            Ok(duration) if duration < duration_min => {
+                ("is too low", format_duration(duration_min))
+            }
             _ if is_too_large => (
                 "bytes does not fit in a UDP packet",
                 PACKET_BYTES_MAX.to_string(),
             ),
             _ => continue,
         };
-        report.warn(format!("{option} of {text} {reason}: using {clamped}"));
+        report.warn(format!(
+            "{option} of {configured} {reason}: using {clamped}"
+        ));
         settings.set_scalar(option, clamped);
     }
 }
@@ -445,7 +461,7 @@ pub(super) fn system_hostname() -> String {
     uname.nodename().to_string_lossy().into_owned()
 }
 
-/// Whether a node may have this name while [`Config::validate_node_names`] is set.
+/// Whether `name` passes the check that [`Config::validate_node_names`] enables.
 fn is_valid_node_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.');
     (1..=NODE_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
@@ -456,12 +472,12 @@ fn is_valid_node_name(name: &str) -> bool {
 /// # Errors
 ///
 /// Fails if the input is malformed, negative, or longer than Go's maximum of 292 years.
-pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
-    parse_go_duration(text).ok_or_else(|| ValueError::InvalidDuration(text.to_owned()))
+pub fn parse_duration(input: &str) -> Result<Duration, ValueError> {
+    parse_go_duration(input).ok_or_else(|| ValueError::InvalidDuration(input.to_owned()))
 }
 
-fn parse_gossip_addr(text: &str) -> Result<HostPort, AddrError> {
-    HostPort::parse(text, DEFAULT_GOSSIP_PORT)
+fn parse_gossip_addr(address: &str) -> Result<HostPort, AddrError> {
+    HostPort::parse(address, DEFAULT_GOSSIP_PORT)
 }
 
 fn parse_log_level(name: &str) -> Result<Option<Level>, ValueError> {
@@ -474,14 +490,14 @@ fn parse_log_level(name: &str) -> Result<Option<Level>, ValueError> {
 }
 
 /// Parses the RPC address. Returns `None` for `off`; a host named `off` needs an explicit port.
-fn parse_rpc_addr(text: &str) -> Result<Option<RpcAddr>, AddrError> {
-    let is_enabled = text != "off";
-    is_enabled.then(|| RpcAddr::parse(text)).transpose()
+fn parse_rpc_addr(address: &str) -> Result<Option<RpcAddr>, AddrError> {
+    let is_enabled = address != "off";
+    is_enabled.then(|| RpcAddr::parse(address)).transpose()
 }
 
-fn parse_encrypt_key(base64: &str) -> Result<Option<keyring::EncryptionKey>, ValueError> {
+fn parse_encrypt_key(encoded_key: &str) -> Result<Option<keyring::EncryptionKey>, ValueError> {
     let key_bytes =
-        Zeroizing::new(decode_base64(base64).map_err(|_| ValueError::InvalidKeyEncoding)?);
+        Zeroizing::new(decode_base64(encoded_key).map_err(|_| ValueError::InvalidKeyEncoding)?);
     let length_error = |_| ValueError::InvalidKeyLength(key_bytes.len());
     keyring::EncryptionKey::new(&key_bytes)
         .map(Some)

@@ -10,7 +10,7 @@
 use std::fmt;
 use std::hash::RandomState;
 use std::io;
-use std::path::PathBuf;
+
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
@@ -24,14 +24,16 @@ use signal_hook::consts::{
 use super::StartError;
 use super::address_watcher::AddressWatcher;
 use super::agent_core::{AgentCommand, AgentCore, AgentExit};
-use super::config::{AGENT_AUTH_TOKEN_ENV, CLIENT_AUTH_TOKEN_ENV, Config, PipePolicy, RawSettings};
+use super::config::{
+    AGENT_AUTH_TOKEN_ENV, CLIENT_AUTH_TOKEN_ENV, Config, ConfigSources, PipePolicy,
+};
 #[cfg(feature = "mdns")]
 use super::discovery::PeerDiscovery;
 use super::error::DESCRIPTOR_LIMIT_MIN;
 use super::heap::HeapTrimmer;
 use super::log::{Logger, install_logger};
 use super::metrics::{self, MetricsReporter};
-use super::serf_config;
+use super::serf_config::{PreparedNode, prepare_node};
 use super::systemd::notify_service_manager;
 use crate::node::files::{FileAccess, write_atomically};
 use crate::node::{NodeEvent, RunError, Server};
@@ -57,48 +59,48 @@ const REAL_TIME_SIGNALS: std::ops::RangeInclusive<i32> = 35..=64;
 
 /// Runs the agent until it exits.
 ///
-/// The configuration is read from `config_paths`, with `flags` taking precedence. `flag_warnings` come from parsing
-/// the command line and are logged at startup.
+/// `flag_warnings` come from parsing the command line, and are logged at startup.
 ///
 /// # Errors
 ///
 /// Fails if the agent cannot start or its event loop fails. The caller should print the error with
 /// [`print_fatal_error`](super::log::print_fatal_error).
-pub fn run(
-    config_paths: &[PathBuf],
-    flags: &RawSettings,
-    flag_warnings: &[String],
-) -> Result<AgentExit, StartError> {
+pub fn run(sources: &ConfigSources, flag_warnings: &[String]) -> Result<AgentExit, StartError> {
     catch_unused_signals()?;
-    let (mut config, warnings) = Config::load(flags.clone(), config_paths, PipePolicy::Read)?;
-    let log = install_logger(&config)?;
-    log.print_status("==> Starting Serf agent...");
+    let (mut config, warnings) =
+        Config::load(sources.flags.clone(), &sources.paths, PipePolicy::Read)?;
+    let logger = install_logger(&config)?;
+    logger.print_status("==> Starting Serf agent...");
     info!("agent: Serf agent starting");
     ensure_descriptor_limit()?;
     for warning in flag_warnings.iter().chain(&warnings) {
         warn!("agent: {warning}");
     }
-    let (gossip_port, node_config, is_encrypted) = serf_config::prepare_node(&mut config)?;
-    let key_hasher = RandomState::new();
-    config.discard_encrypt_key(&key_hasher);
+    let PreparedNode {
+        gossip_port,
+        serf_config,
+        is_encrypted,
+    } = prepare_node(&mut config)?;
+    let encrypt_key_hasher = RandomState::new();
+    config.discard_encrypt_key(&encrypt_key_hasher);
     let bind_addr = gossip_port.local_addr();
     #[cfg(feature = "mdns")]
-    let advertise_addr = node_config.advertise_addr;
-    let after_leave = if config.rejoin_after_leave {
+    let advertise_addr = serf_config.advertise_addr;
+    let rejoin_policy = if config.rejoin_after_leave {
         RejoinPolicy::Rejoin
     } else {
         RejoinPolicy::DoNotRejoin
     };
-    let (rpc_server_config, log_ring) = (build_rpc_config(&config), Arc::clone(&log.ring));
-    let server = Server::serf_with_port(
+    let (rpc_server_config, log_ring) = (build_rpc_config(&config), Arc::clone(&logger.ring));
+    let mut server = Server::serf_with_port(
         gossip_port,
-        node_config,
-        after_leave,
+        serf_config,
+        rejoin_policy,
         rpc_server_config,
         log_ring,
-    );
-    let mut server = server?;
-    server.node_mut().app_stats_mut().process = Some(metrics::process_stats_callback(log, &config));
+    )?;
+    server.node_mut().app_stats_mut().process =
+        Some(metrics::process_stats_callback(logger, &config));
     let mut agent_core = AgentCore::new(Instant::now(), config.clone(), server.node_mut());
     if !config.collectors.is_empty() {
         agent_core.metrics_reporter =
@@ -112,19 +114,30 @@ pub fn run(
     if config.dns_addr.is_some() {
         server.serve_dns(config.build_dns_server()?);
     }
-    if let (true, Some((name, _))) = (config.rpc_auth.is_empty(), auth_token_from_environment()) {
-        info!("agent: Using the RPC auth token from the environment variable {name}");
+    if config.rpc_auth.is_empty()
+        && let Some((env_var, _)) = auth_token_from_environment()
+    {
+        info!("agent: Using the RPC auth token from the environment variable {env_var}");
     }
-    let (mut rpc_addr, mut http_addr) = (None, None);
-    for (service, flag, address) in listen_addresses(&config) {
-        let result = server.listen_for(service, &address);
-        let local_addr = result.map_err(|source| StartError::Listen { flag, source })?;
+    let mut client_addrs = ClientAddrs {
+        rpc: None,
+        http: None,
+    };
+    for ListenerConfig {
+        service,
+        flag,
+        address,
+    } in listener_configs(&config)
+    {
+        let local_addr = server
+            .listen_for(service, &address)
+            .map_err(|source| StartError::Listen { flag, source })?;
         match service {
             Service::Rpc => {
-                log.print_status("==> Starting Serf agent RPC...");
-                rpc_addr = Some(local_addr);
+                logger.print_status("==> Starting Serf agent RPC...");
+                client_addrs.rpc = Some(local_addr);
             }
-            Service::Http => http_addr = Some(local_addr),
+            Service::Http => client_addrs.http = Some(local_addr),
             Service::Metrics => info!("agent: Serving metrics at http://{local_addr}/metrics"),
             Service::Dns => {
                 let domain = &config.dns_domain;
@@ -133,32 +146,34 @@ pub fn run(
         }
     }
     server.watch_signals(&HANDLED_SIGNALS)?;
-    if let (Some(path), Some(rpc_addr)) = (&config.rpc_addr_file, &rpc_addr) {
+    if let (Some(path), Some(rpc_addr)) = (&config.rpc_addr_file, &client_addrs.rpc) {
         // Write atomically, because other processes wait for this file to appear.
-        let result = write_atomically(path, format!("{rpc_addr}\n").as_bytes(), FileAccess::Public);
-        result.map_err(|source| StartError::RpcAddressFile {
-            path: path.clone(),
-            source,
-        })?;
+        write_atomically(path, format!("{rpc_addr}\n").as_bytes(), FileAccess::Public).map_err(
+            |source| StartError::RpcAddrFileUnwritable {
+                path: path.clone(),
+                source,
+            },
+        )?;
     }
     #[cfg(feature = "mdns")]
-    if let Some((discovery, port)) = PeerDiscovery::open(&config, &bind_addr.ip(), advertise_addr)?
+    if let Some((discovery, sockets)) =
+        PeerDiscovery::open(&config, &bind_addr.ip(), advertise_addr)?
     {
-        server.open_multicast(port)?;
+        server.open_multicast(sockets)?;
         server.with_cluster(|serf, now| agent_core.start_discovery(now, serf, discovery));
     }
-    let client_addrs = (rpc_addr.as_ref(), http_addr.as_ref());
-    print_banner(log, &config, &bind_addr, client_addrs, is_encrypted);
-    agent_core.finish_banner(log);
+
+    print_banner(logger, &config, &bind_addr, &client_addrs, is_encrypted);
+    agent_core.finish_banner(logger);
     let daemon = Daemon {
         agent_core,
         address_watcher: AddressWatcher::new(&config, bind_addr, &mut server),
         heap_trimmer: HeapTrimmer::new(Instant::now()),
         config_loader: HelperPool::new("config", 1, Some(server.waker())),
-        config_sources: (flags.clone(), config_paths.to_vec()),
-        key_hasher,
+        config_sources: sources.clone(),
+        encrypt_key_hasher,
     };
-    Ok(daemon.run_event_loop(server, log)?)
+    Ok(daemon.run_event_loop(server, logger)?)
 }
 
 /// Raises the file descriptor limit as far as the system allows.
@@ -171,7 +186,9 @@ pub(super) fn ensure_descriptor_limit() -> Result<(), StartError> {
         warn!("agent: Failed to raise the file descriptor limit: {error}");
     }
     match descriptor_limit() {
-        Some(limit) if limit < DESCRIPTOR_LIMIT_MIN => Err(StartError::DescriptorLimit(limit)),
+        Some(limit) if limit < DESCRIPTOR_LIMIT_MIN => {
+            Err(StartError::DescriptorLimitTooLow(limit))
+        }
         _ => Ok(()),
     }
 }
@@ -179,9 +196,11 @@ pub(super) fn ensure_descriptor_limit() -> Result<(), StartError> {
 /// Returns the RPC auth token from the environment, together with the name of the variable that holds it.
 fn auth_token_from_environment() -> Option<(&'static str, Secret)> {
     let mut env_vars = [AGENT_AUTH_TOKEN_ENV, CLIENT_AUTH_TOKEN_ENV].into_iter();
-    env_vars.find_map(|name| {
-        let token = std::env::var(name).ok().filter(|token| !token.is_empty());
-        Some((name, token?.into()))
+    env_vars.find_map(|env_var| {
+        let token = std::env::var(env_var)
+            .ok()
+            .filter(|token| !token.is_empty());
+        Some((env_var, token?.into()))
     })
 }
 
@@ -213,10 +232,16 @@ pub(super) fn build_rpc_config(config: &Config) -> rpc::Config {
     }
 }
 
-/// Returns the service, flag name and address of each configured client listener.
-pub(super) fn listen_addresses(
-    config: &Config,
-) -> impl Iterator<Item = (Service, &'static str, RpcAddr)> {
+/// A listener for clients that the configuration enables.
+pub(super) struct ListenerConfig {
+    pub(super) service: Service,
+    /// The flag that sets the address, such as `rpc-addr`, for error messages.
+    pub(super) flag: &'static str,
+    pub(super) address: RpcAddr,
+}
+
+/// Returns the enabled listeners, in the order in which the agent opens them.
+pub(super) fn listener_configs(config: &Config) -> impl Iterator<Item = ListenerConfig> {
     let to_tcp_addr = |address: &Option<HostPort>| address.clone().map(RpcAddr::Tcp);
     let listeners = [
         (Service::Rpc, "rpc-addr", config.rpc_addr.clone()),
@@ -230,59 +255,72 @@ pub(super) fn listen_addresses(
     ];
     listeners
         .into_iter()
-        .filter_map(|(service, flag, address)| Some((service, flag, address?)))
+        .filter_map(|(service, flag, address)| {
+            Some(ListenerConfig {
+                service,
+                flag,
+                address: address?,
+            })
+        })
 }
 
 /// Builds the HTTP server's settings, including the host names under which clients may address this agent.
 #[cfg(feature = "http")]
 fn build_http_config(config: &Config) -> crate::http::Config {
     use rand::RngExt;
-    let mut host_names = vec![config.node_name.clone(), super::config::system_hostname()];
+    let mut local_hostnames = vec![config.node_name.clone(), super::config::system_hostname()];
     let http_addr = match &config.http_addr {
         Some(RpcAddr::Tcp(address)) => Some(address),
         _ => None,
     };
     let http_addresses = http_addr.into_iter().chain(&config.metrics_addr);
-    host_names.extend(http_addresses.map(|address| address.host.clone()));
+    local_hostnames.extend(http_addresses.map(|address| address.host.clone()));
     // An address that consists of only a port has no host name.
-    host_names.retain(|name| !name.is_empty());
+    local_hostnames.retain(|name| !name.is_empty());
     let run_id = crate::reactor::system_random().random();
-    let configured_proxy_names = config.http_allowed_names.clone();
+
     crate::http::Config {
-        local_hostnames: host_names,
-        proxy_hostnames: configured_proxy_names,
+        local_hostnames,
+        proxy_hostnames: config.http_allowed_names.clone(),
         run_id,
     }
 }
 
+/// The bound addresses of the listeners that the banner shows. They differ from the configured addresses for port 0.
+struct ClientAddrs {
+    rpc: Option<RpcAddr>,
+    http: Option<RpcAddr>,
+}
+
 /// Prints the summary of the agent's settings that appears at startup, in Serf's layout.
 fn print_banner(
-    log: &Logger,
+    logger: &Logger,
     config: &Config,
     bind_addr: &dyn fmt::Display,
-    (rpc_addr, http_addr): (Option<&RpcAddr>, Option<&RpcAddr>),
+    client_addrs: &ClientAddrs,
     is_encrypted: bool,
 ) {
-    log.print_status("==> Serf agent running!");
-    let print_field =
-        |label: &str, value: &dyn fmt::Display| log.print_status(&format!("{label:>31}: {value}"));
+    logger.print_status("==> Serf agent running!");
+    let print_field = |label: &str, value: &dyn fmt::Display| {
+        logger.print_status(&format!("{label:>31}: {value}"))
+    };
     print_field("Node name", &format_args!("'{}'", config.node_name));
     print_field("Bind addr", &format_args!("'{bind_addr}'"));
     if let Some(advertise) = &config.advertise {
         print_field("Advertise addr", &format_args!("'{advertise}'"));
     }
-    match rpc_addr {
+    match &client_addrs.rpc {
         Some(rpc_addr) => print_field("RPC addr", &format_args!("'{rpc_addr}'")),
         None => print_field("RPC addr", &"off"),
     }
-    match http_addr {
+    match &client_addrs.http {
         Some(RpcAddr::Tcp(address)) => {
             print_field(
                 "Status page",
                 &format_args!("http://{}/ui/", browsable_address(address)),
             );
         }
-        Some(path) => print_field("HTTP addr", &format_args!("'{path}'")),
+        Some(unix_addr) => print_field("HTTP addr", &format_args!("'{unix_addr}'")),
         None => {}
     }
     print_field("Encrypted", &is_encrypted);
@@ -305,55 +343,59 @@ fn browsable_address(address: &HostPort) -> HostPort {
     address
 }
 
-/// The state that the event loop keeps in addition to the server.
+/// The driver of [`AgentCore`]: runs the server's event loop, and performs the process, file and socket I/O that the
+/// core requests.
 struct Daemon {
     agent_core: AgentCore,
     address_watcher: AddressWatcher,
     heap_trimmer: HeapTrimmer,
     /// Reloads the configuration on a helper thread, so that a slow disk cannot stall the event loop.
     config_loader: HelperPool<Result<Config, StartError>>,
-    /// The command-line flags and the configuration paths, kept for reloads.
-    config_sources: (RawSettings, Vec<PathBuf>),
+    /// Kept for reloads.
+    config_sources: ConfigSources,
     /// Hashes the encryption key, so that a reload can detect a changed key without keeping the key in memory; see
     /// [`Config::discard_encrypt_key`].
-    key_hasher: RandomState,
+    encrypt_key_hasher: RandomState,
 }
 
 impl Daemon {
     /// Runs the event loop until a client, a signal or the cluster stops the agent.
-    fn run_event_loop(mut self, mut server: Server<Serf>, log: &Logger) -> io::Result<AgentExit> {
+    fn run_event_loop(
+        mut self,
+        mut server: Server<Serf>,
+        logger: &Logger,
+    ) -> io::Result<AgentExit> {
         notify_service_manager("READY=1");
-        log.register_event_loop_thread();
+        logger.register_event_loop_thread();
         loop {
             self.process_events(&mut server);
             // Keep the server running until the queued event handlers have finished.
             server.set_stop_deferred(!self.agent_core.is_drained());
-            log.handle_timeout(Instant::now());
+            logger.handle_timeout(Instant::now());
             if server.is_stopped() {
                 break;
             }
             let deadlines = self.agent_core.poll_timeout().into_iter();
             let deadlines = deadlines.chain(self.address_watcher.poll_timeout());
-            let deadline = deadlines.chain(log.poll_timeout()).min();
-            match server
-                .turn(deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())))
-            {
-                // An eviction (losing a name conflict) needs no handling here, because `AgentCore` also receives it
-                // as an event.
+            let deadline = deadlines.chain(logger.poll_timeout()).min();
+            let timeout =
+                deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            match server.turn(timeout) {
+                // `AgentCore` also receives a lost name conflict as an event, and reports it.
                 Ok(()) | Err(RunError::NameConflictLost(_)) => {}
                 Err(RunError::Poll(error)) => return Err(error),
             }
         }
         notify_service_manager("STOPPING=1");
         // Print the buffered log even if the agent exits before startup completes.
-        log.flush_startup_buffer();
+        logger.flush_startup_buffer();
         self.agent_core.log_unhandled_events();
         info!("agent: requesting serf shutdown");
         if self.agent_core.exit_reason == AgentExit::Abrupt {
             warn!("serf: Shutdown without a Leave");
         }
         info!("agent: shutdown complete");
-        log.drain();
+        logger.drain();
         Ok(self.agent_core.exit_reason)
     }
 
@@ -386,23 +428,23 @@ impl Daemon {
             }
             match agent_core.poll_command(now, server.node_mut()) {
                 Some(AgentCommand::StartChild(spec)) => server.start_child(spec),
-                Some(AgentCommand::SignalChild(child_id, signal)) => {
+                Some(AgentCommand::SignalChild { child_id, signal }) => {
                     server.signal_child(child_id, signal)
                 }
                 #[cfg(feature = "mdns")]
                 Some(AgentCommand::SendMulticast(transmit)) => server.send_multicast(&transmit),
                 Some(AgentCommand::ReloadConfig) => {
-                    let (flags, config_paths) = self.config_sources.clone();
-                    let key_hasher = self.key_hasher.clone();
+                    let ConfigSources { paths, flags } = self.config_sources.clone();
+                    let encrypt_key_hasher = self.encrypt_key_hasher.clone();
                     self.config_loader.start(move |spawn_result| {
                         // Fail the reload if the helper thread could not be spawned.
                         spawn_result?;
                         let (mut config, warnings) =
-                            Config::load(flags, &config_paths, PipePolicy::Reject)?;
+                            Config::load(flags, &paths, PipePolicy::Reject)?;
                         for warning in warnings {
                             warn!("agent: {warning}");
                         }
-                        config.discard_encrypt_key(&key_hasher);
+                        config.discard_encrypt_key(&encrypt_key_hasher);
                         Ok(config)
                     });
                 }
@@ -420,16 +462,17 @@ impl Daemon {
 /// Makes the process survive signals that it does not use. The signals are caught rather than ignored, because child
 /// processes would inherit an ignored disposition.
 pub(super) fn catch_unused_signals() -> io::Result<()> {
-    let ignored_flag = Arc::new(AtomicBool::new(false));
+    // `signal-hook` needs an action for each signal, and setting a flag is the cheapest one that is safe.
+    let unread_flag = Arc::new(AtomicBool::new(false));
     for signal in DISCARDED_SIGNALS {
-        signal_hook::flag::register(signal, Arc::clone(&ignored_flag))?;
+        signal_hook::flag::register(signal, Arc::clone(&unread_flag))?;
     }
     #[cfg(target_os = "linux")]
     for signal in [SIGPWR].into_iter().chain(REAL_TIME_SIGNALS) {
-        match signal_hook::flag::register(signal, Arc::clone(&ignored_flag)) {
+        match signal_hook::flag::register(signal, Arc::clone(&unread_flag)) {
             // Valgrind and QEMU reserve the last real-time signals.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
-            result => drop(result?),
+            registration => drop(registration?),
         }
     }
     Ok(())

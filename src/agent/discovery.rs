@@ -32,9 +32,15 @@ use crate::serf::Serf;
 const JOINS_PER_ROUND_MAX: usize = 16;
 
 /// The interface that discovery uses, and the address that it advertises.
-type MdnsBinding = (MulticastInterface, SocketAddr);
+#[derive(PartialEq)]
+struct MdnsBinding {
+    interface: MulticastInterface,
+    advertise_addr: SocketAddr,
+}
 
-/// The agent's discovery state. The owner passes timeouts and received packets directly to the `mdns` field.
+/// Joins the nodes that mDNS discovers, and keeps mDNS bound to a usable interface.
+///
+/// `AgentCore` passes timeouts and received packets directly to the `mdns` field.
 pub(super) struct PeerDiscovery {
     pub(super) mdns: Mdns,
     /// The interface and address in use, or `None` while no usable interface exists.
@@ -48,7 +54,7 @@ pub(super) struct PeerDiscovery {
 impl PeerDiscovery {
     /// Starts discovery, or returns `None` if it is not configured.
     ///
-    /// `bind_ip` is the address that gossip is bound to. The caller must register the returned port with the event
+    /// `bind_ip` is the address that gossip is bound to. The caller must register the returned sockets with the event
     /// loop.
     pub(super) fn open(
         config: &Config,
@@ -60,18 +66,21 @@ impl PeerDiscovery {
         }
         let mdns = new_mdns(config, advertise_addr)?;
         let interface = select_interface(config, bind_ip, advertise_addr)?;
-        let port = open_multicast_port(&interface)?;
+        let sockets = open_multicast_sockets(&interface)?;
         info!(
             "agent: Starting mDNS listener on interface {}",
             interface.name
         );
         let discovery = Self {
             mdns,
-            binding: Some((interface, advertise_addr)),
+            binding: Some(MdnsBinding {
+                interface,
+                advertise_addr,
+            }),
             replay: config.replay_on_join,
             pending_joins: HashMap::new(),
         };
-        Ok(Some((discovery, port)))
+        Ok(Some((discovery, sockets)))
     }
 
     /// Reopens the multicast sockets after the host's addresses have changed, and returns them for the caller to
@@ -87,9 +96,9 @@ impl PeerDiscovery {
     ) -> Option<MulticastSockets> {
         let previous_binding = self.binding.take();
         match self.rebind(config, bind_ip, advertise_addr, previous_binding.as_ref()) {
-            Ok((binding, port)) => {
+            Ok((binding, sockets)) => {
                 self.binding = Some(binding);
-                Some(port)
+                Some(sockets)
             }
             Err(error) => {
                 // Warn only once per outage. The next address change triggers another attempt.
@@ -109,30 +118,35 @@ impl PeerDiscovery {
         advertise_addr: SocketAddr,
         previous_binding: Option<&MdnsBinding>,
     ) -> Result<(MdnsBinding, MulticastSockets), StartError> {
-        let binding = (
-            select_interface(config, bind_ip, advertise_addr)?,
+        let binding = MdnsBinding {
+            interface: select_interface(config, bind_ip, advertise_addr)?,
             advertise_addr,
-        );
-        let port = open_multicast_port(&binding.0)?;
+        };
+        let sockets = open_multicast_sockets(&binding.interface)?;
         if previous_binding != Some(&binding) {
             info!(
                 "agent: Starting mDNS listener on interface {}",
-                binding.0.name
+                binding.interface.name
             );
             self.mdns = new_mdns(config, advertise_addr)?;
         }
-        Ok((binding, port))
+        Ok((binding, sockets))
     }
 
     /// Starts joins for the nodes that mDNS has discovered since the last call.
     pub(super) fn join_discovered(&mut self, now: Instant, serf: &mut Serf) {
-        while let Some(discovered) = self.mdns.poll_discovered() {
-            self.join_random_sample(now, discovered, serf);
+        while let Some(discovered_addrs) = self.mdns.poll_discovered() {
+            self.join_random_sample(now, discovered_addrs, serf);
         }
     }
 
-    /// Joins a random sample of the `discovered` addresses that are neither live members nor already being joined.
-    fn join_random_sample(&mut self, now: Instant, discovered: Vec<SocketAddr>, serf: &mut Serf) {
+    /// Joins a random sample of the `discovered_addrs` that are neither live members nor already being joined.
+    fn join_random_sample(
+        &mut self,
+        now: Instant,
+        discovered_addrs: Vec<SocketAddr>,
+        serf: &mut Serf,
+    ) {
         let mut known_addrs = HashSet::new();
         serf.visit_members(&mut |member| {
             if member.status == MemberStatus::Alive {
@@ -140,7 +154,7 @@ impl PeerDiscovery {
             }
         });
         known_addrs.extend(self.pending_joins.values().flatten());
-        let candidates = discovered
+        let candidates = discovered_addrs
             .into_iter()
             .filter(|addr| !known_addrs.contains(addr));
         // Sample at random, because an attacker could otherwise crowd out the real nodes by sending spoofed responses
@@ -157,14 +171,14 @@ impl PeerDiscovery {
         self.pending_joins.insert(operation_id, sample);
     }
 
-    /// Logs the result of a join that discovery started.
-    pub(super) fn log_join_outcome(
+    /// Logs the outcome of a join that discovery started, and stops tracking it. Ignores other operations.
+    pub(super) fn handle_operation_completed(
         &mut self,
         operation_id: OperationId,
         outcome: &OperationOutcome,
     ) {
         if let OperationOutcome::Joined {
-            joined_count: count,
+            joined_count,
             failures,
         } = outcome
             && self.pending_joins.remove(&operation_id).is_some()
@@ -172,27 +186,28 @@ impl PeerDiscovery {
             if let Some(failures) = failures {
                 error!("agent.mdns: Failed to join: {}", failures.0.join("; "));
             }
-            if *count > 0 {
-                info!("agent.mdns: Joined {count} hosts");
+            if *joined_count > 0 {
+                info!("agent.mdns: Joined {joined_count} hosts");
             }
         }
     }
 }
 
+/// Creates the mDNS state machine for the cluster named in `-discover`.
 fn new_mdns(config: &Config, advertise_addr: SocketAddr) -> Result<Mdns, StartError> {
-    let seed = system_random().random();
-    let cluster = config.discover.as_deref().unwrap_or_default();
+    let rng_seed = system_random().random();
+    let cluster_name = config.discover.as_deref().unwrap_or_default();
     Mdns::new(
         Instant::now(),
-        cluster,
+        cluster_name,
         &config.node_name,
         advertise_addr,
-        seed,
+        rng_seed,
     )
     .map_err(StartError::Mdns)
 }
 
-fn open_multicast_port(interface: &MulticastInterface) -> Result<MulticastSockets, StartError> {
+fn open_multicast_sockets(interface: &MulticastInterface) -> Result<MulticastSockets, StartError> {
     MulticastSockets::open(interface).map_err(|source| {
         let interface = interface.name.clone();
         StartError::Multicast(MulticastError::Open { interface, source })
@@ -225,9 +240,9 @@ fn infer_interface_name(
 
 /// The source address that the system uses for the mDNS multicast groups.
 fn multicast_source_ip() -> io::Result<IpAddr> {
-    let v4 = source_ip(Ipv4Addr::UNSPECIFIED.into(), mdns::MDNS_GROUP_V4.into());
-    let v6 = || source_ip(Ipv6Addr::UNSPECIFIED.into(), mdns::MDNS_GROUP_V6.into());
-    v4.or_else(|error| v6().map_err(|_| error))
+    let ipv4_source = source_ip(Ipv4Addr::UNSPECIFIED.into(), mdns::MDNS_GROUP_V4.into());
+    let ipv6_source = || source_ip(Ipv6Addr::UNSPECIFIED.into(), mdns::MDNS_GROUP_V6.into());
+    ipv4_source.or_else(|error| ipv6_source().map_err(|_| error))
 }
 
 /// Selects the interface for mDNS (`-mdns-iface`, else `-iface`, else an inferred one) and looks up its index and

@@ -21,7 +21,7 @@ pub(super) const DESCRIPTOR_LIMIT_MIN: u64 = 32;
 ///
 /// An error whose source chain contains an I/O error counts as [possibly transient](Self::may_be_transient). Variants
 /// that must not count as transient store their cause in a field named `error`, which `thiserror` does not treat as a
-/// source.
+/// source. An `advice` field is either empty or a suffix for the message, starting with `; `.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error("cannot read {}: {error}{advice}", .path.display())]
@@ -31,17 +31,19 @@ pub enum StartError {
         advice: String,
     },
     #[error("{}:{line}: {source}", .path.display())]
-    ConfigFile {
+    InvalidConfigFile {
         path: PathBuf,
         line: usize,
         source: Box<ConfigFileError>,
     },
     #[error("{option}: {error}")]
     InvalidOption { option: String, error: OptionError },
+    /// A setting that the library, rather than the option parser, has rejected.
     #[error("{0}")]
     InvalidField(#[from] InvalidField),
-    #[error("{first} (and {more} more; run with -check to list all errors)")]
-    Multiple { first: Box<Self>, more: usize },
+    /// Several configuration errors, of which only the first is shown.
+    #[error("{first} (and {more_count} more; run with -check to list all errors)")]
+    Multiple { first: Box<Self>, more_count: usize },
     #[error("tags_file {}: {error}", .path.display())]
     TagsFile { path: PathBuf, error: TagsFileError },
     #[error("cannot read keyring_file {}: {source}{advice}", .path.display())]
@@ -51,22 +53,25 @@ pub enum StartError {
         advice: String,
     },
     #[error("keyring_file {}: {source}", .path.display())]
-    KeyringFile {
+    InvalidKeyringFile {
         path: PathBuf,
         source: KeyringFileError,
     },
     #[error("encrypt_key does not match any key in keyring_file {}; remove one of the two options", .0.display())]
     KeyNotInKeyring(PathBuf),
     #[error("cannot write the RPC address to {}: {source}", .path.display())]
-    RpcAddressFile { path: PathBuf, source: io::Error },
+    RpcAddrFileUnwritable { path: PathBuf, source: io::Error },
+    /// Reported only by `agent -check`.
     #[error("event_handlers: cannot run {command}: {}", os_error_message(.source))]
     HandlerNotExecutable { command: String, source: io::Error },
 
     #[error("cannot resolve the {role} address {address}: {source}{}", iface_flag_advice(.address, *.is_interface))]
-    Resolve {
+    Unresolvable {
+        /// What the address is for: `bind` or `advertise`.
         role: &'static str,
         address: HostPort,
         source: io::Error,
+        /// Whether the host is the name of a network interface, which suggests that the user meant `-iface`.
         is_interface: bool,
     },
     #[error("interface {name}: {error}")]
@@ -84,14 +89,17 @@ pub enum StartError {
     )]
     ListenGossip {
         addr: SocketAddr,
+        /// The likely cause of `source`, in terms that an operator can act on.
         diagnosis: String,
         source: io::Error,
     },
+    /// A listener for clients could not be opened. `flag` is the flag that sets its address.
     #[error("-{flag}: {source}")]
     Listen {
         flag: &'static str,
         source: ServerError,
     },
+    /// Reported only by `agent -check`.
     #[error(
         "start_join: no address is reachable ({failures}), so the agent would exit; use retry_join to keep trying"
     )]
@@ -106,13 +114,13 @@ pub enum StartError {
     #[error(
         "the file descriptor limit is {0}, but the agent needs at least {DESCRIPTOR_LIMIT_MIN}; raise the limit (LimitNOFILE or ulimit -n)"
     )]
-    DescriptorLimit(u64),
+    DescriptorLimitTooLow(u64),
     #[error("cannot write the log to standard output: {0}")]
-    Stdout(#[source] io::Error),
+    StdoutUnavailable(#[source] io::Error),
     #[error("cannot connect to syslog: {0}; is a syslog daemon running?")]
-    Syslog(#[source] io::Error),
+    SyslogUnavailable(#[source] io::Error),
     #[error("{0}")]
-    Logger(#[from] log::SetLoggerError),
+    LoggerAlreadyInstalled(#[from] log::SetLoggerError),
     #[error("Failed to start the Serf agent: {0}")]
     Serf(#[from] SerfError),
     #[error("{0}")]
@@ -156,9 +164,9 @@ impl StartError {
     /// transient.
     pub fn may_be_transient(&self) -> bool {
         match self {
-            Self::Interface { .. } | Self::NoPrivateAddress { .. } | Self::DescriptorLimit(_) => {
-                true
-            }
+            Self::Interface { .. }
+            | Self::NoPrivateAddress { .. }
+            | Self::DescriptorLimitTooLow(_) => true,
             #[cfg(feature = "mdns")]
             Self::Multicast(_) => true,
             _ => self.io_kind().is_some(),

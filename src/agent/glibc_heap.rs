@@ -24,9 +24,9 @@ pub(super) fn allocated_bytes() -> u32 {
     {
         // mallinfo2 has wider counters, but Debian 11 does not have it.
         // SAFETY: mallinfo(3) has no preconditions, and locks each arena while it reads the arena's counters.
-        let info = unsafe { libc::mallinfo() };
+        let stats = unsafe { libc::mallinfo() };
         // `hblkhd` counts the bytes allocated with `mmap`, and `uordblks` the bytes in use on the heap.
-        info.hblkhd.wrapping_add(info.uordblks) as u32
+        stats.hblkhd.wrapping_add(stats.uordblks) as u32
     }
     #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
     0

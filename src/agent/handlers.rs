@@ -1,19 +1,22 @@
-//! Schedules event handlers, the shell commands that run for events and queries. This core is sans-I/O: it starts no
-//! processes and reads no clock.
+//! Schedules event handlers. This core is sans-I/O: it starts no processes and reads no clock.
 //!
-//! As in Serf, commands run one at a time: event by event, and for each event in the order of the configuration. A
-//! command counts as finished when it has exited and its output is closed; background jobs that keep the output open
-//! are waited for only briefly. Unlike in Serf, a slow command does not cause indefinite head-of-line blocking:
+//! A *handler* is an event filter plus a *script*, which is a shell command line. An *invocation* is one run of a
+//! script for one event or query.
 //!
-//! - After `delay_max`, other handlers run concurrently with the slow command.
-//! - A query handler starts shortly before the query's deadline, even if another command is still running.
+//! As in Serf, scripts run one at a time: event by event, and for each event in the order of the configuration. An
+//! invocation is complete when its process has exited and its output is closed; background processes that keep the
+//! output open are waited for only briefly. Unlike in Serf, a slow script does not cause indefinite head-of-line
+//! blocking:
 //!
-//! Invariants: a command never runs concurrently with itself for user and member events, and receives those events in
+//! - After `delay_max`, other handlers run concurrently with the slow script.
+//! - A query handler starts shortly before the query's deadline, even if another script is still running.
+//!
+//! Invariants: a script never runs concurrently with itself for user and member events, and receives those events in
 //! order. Queries with the same name are likewise handled one at a time and in order. RPC clients that stream events
 //! receive each event before the handlers do, and never wait for handlers.
 //!
-//! [`HandlerScheduler::poll_command`] returns the processes to start and signal, and the owner passes in their output and
-//! exit status. The output of a successful query handler is the query's response.
+//! [`HandlerScheduler::poll_command`] returns the processes to start and signal, and the driver passes in their output
+//! and exit status. The output of a successful query handler is the query's response.
 //!
 //! Source: hashicorp/serf, `cmd/serf/command/agent/event_handler.go` and `invoke.go`.
 
@@ -30,7 +33,7 @@ use log::{debug, error, warn};
 use signal_hook::consts::{SIGKILL, SIGTERM};
 
 use self::invocations::{
-    ActiveInvocation, DeadlineAction, Invocation, OUTPUT_BYTES_MAX, OutputTail,
+    ActiveInvocation, Invocation, OUTPUT_BYTES_MAX, OutputTail, Timer, TimerAction,
     must_wait_for_running_invocation,
 };
 use self::outcomes::{PendingOutcomes, outcome_from_exit};
@@ -44,57 +47,67 @@ use crate::serf::UnhandledEvent;
 use crate::util::log_batch::LogBatch;
 use crate::util::slab_map::SlabMap;
 
-/// A command that runs longer than this is logged as slow (Serf's `warnSlow`).
+/// A script that runs longer than this is logged as slow (Serf's `warnSlow`).
 const SLOW_HANDLER_THRESHOLD: Duration = Duration::from_secs(1);
-/// How long the next command waits for a command's output to close after its exit. Serf waits indefinitely, but most
-/// background jobs finish within this time.
+/// How long the next script waits for a script's output to close after its exit. Serf waits indefinitely, but most
+/// background processes finish within this time.
 const OUTPUT_CLOSE_TIMEOUT: Duration = Duration::from_millis(1500);
-/// A query's handler starts this long before the query's deadline, even if another command is still running. The
+/// A query's handler starts this long before the query's deadline, even if another script is still running. The
 /// margin is capped at half of the remaining time.
 const QUERY_START_MARGIN: Duration = Duration::from_secs(2);
-/// If background jobs keep a handler's output open, the output so far is sent as the response this long before the
+/// If background processes keep a handler's output open, the output so far is sent as the response this long before the
 /// query's deadline. The margin is capped at a quarter of the remaining time.
 const QUERY_RESPONSE_MARGIN: Duration = Duration::from_millis(500);
-/// This many bytes of a failed command's output are logged with the failure.
+/// This many bytes of a failed script's output are logged with the failure.
 const LOGGED_OUTPUT_BYTES_MAX: usize = 512;
 /// Time between SIGTERM and SIGKILL.
 const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Maximum number of queued events and queries. Beyond this limit, the oldest are dropped.
 const QUEUED_EVENTS_MAX: usize = 16_384;
 
-/// An operation for the owner to perform.
+/// An action that the driver of a [`HandlerScheduler`] must perform.
 #[derive(Debug, Clone, PartialEq)]
 pub enum HandlerCommand {
-    /// Start a command.
+    /// Run `script` in a shell, with the environment and standard input that describe `event`.
     Start {
-        /// Identifies the command in later calls.
+        /// Identifies the process in [`HandlerScheduler::handle_child_event`].
         invocation_id: u64,
-        /// The command line, for the shell.
         script: Arc<str>,
-        /// The event that it handles.
         event: Arc<Event>,
     },
-    /// Send a signal to a command and all processes that it started. Holds the job ID and the signal number.
-    Signal(u64, i32),
+    /// Send a signal to an invocation's process and all its descendants.
+    Signal { invocation_id: u64, signal: i32 },
     /// Respond to a query with the output of its handler.
     Respond {
-        /// The query.
-        query: QueryId,
-        /// The query's name, for the log.
-        name: String,
-        /// The response.
+        query_id: QueryId,
+        /// Used in the log if the response cannot be sent.
+        query_name: String,
         payload: Vec<u8>,
     },
     /// Report the outcome of a query whose handlers have all finished.
-    ReportOutcome(QueryId, QueryOutcome),
+    ReportOutcome {
+        query_id: QueryId,
+        outcome: QueryOutcome,
+    },
 }
 
-/// The event handler scheduler.
+/// The invocation that the next script waits for.
+#[derive(Debug, Clone, Copy)]
+struct BlockingInvocation {
+    id: u64,
+    /// When other handlers stop waiting.
+    deadline: Instant,
+}
+
+/// Decides when each script runs, enforces its timeout, and turns its output into query responses and outcomes.
+///
+/// Events wait in two queues, so that a query can overtake other events to meet its deadline. Otherwise, sequence
+/// numbers merge both queues in the order of arrival.
 #[derive(Debug, Default)]
 pub struct HandlerScheduler {
-    /// Maximum time that other handlers wait for a running command.
+    /// Maximum time that other handlers wait for a running script.
     delay_max: Duration,
-    /// Maximum run time of a command; `None` for no limit.
+    /// Maximum run time of a script; `None` for no limit.
     timeout: Option<Duration>,
     /// The configured handlers, in configuration order.
     handlers: Vec<EventHandler>,
@@ -103,30 +116,31 @@ pub struct HandlerScheduler {
     queries: HandlerQueue,
     /// Limits the bytes in both queues.
     memory_budget: MemoryBudget,
+    /// The sequence number of the next event to arrive.
     next_seq: u64,
-    /// The sequence number of the latest event whose handlers have started. A command for an earlier event is part of
+    /// The sequence number of the latest event whose handlers have started. A script for an earlier event is part of
     /// a slow handler's backlog, and does not block other handlers.
     last_started_seq: u64,
-    /// The ID of the job that the next command waits for, and the deadline of that wait.
-    blocking_invocation: Option<(u64, Instant)>,
-    /// When the next query's handler starts even if the blocking job is still running, to meet the query's deadline.
+    blocking_invocation: Option<BlockingInvocation>,
+    /// When the next query's handler starts even if the blocking invocation is still running, to meet the query's
+    /// deadline.
     forced_query_start_at: Option<Instant>,
-    /// The jobs whose output is still open, by job ID.
+    /// The invocations whose output is still open, by ID.
     invocations: SlabMap<u64, Invocation>,
     outcomes: PendingOutcomes,
     next_invocation_id: u64,
-    /// The lowest job ID that shutdown waits for. `None` until shutdown begins.
+    /// The lowest invocation ID that shutdown waits for. `None` until shutdown begins.
     first_awaited_invocation_id: Option<u64>,
     stats: HandlerStats,
     /// Number of events that the full queue has dropped since the last log line.
     unlogged_drops: LogBatch<u64>,
-    /// Run times of the commands that have exited.
+    /// Run times of the scripts that have exited.
     pub(super) durations: DurationHistogram,
     commands: VecDeque<HandlerCommand>,
 }
 
 impl HandlerScheduler {
-    /// Creates a scheduler for `handlers`. Other handlers wait at most `delay_max` for a running command, which is
+    /// Creates a scheduler for `handlers`. Other handlers wait at most `delay_max` for a running script, which is
     /// killed after `timeout`.
     pub fn new(handlers: &[EventHandler], delay_max: Duration, timeout: Option<Duration>) -> Self {
         Self {
@@ -159,22 +173,23 @@ impl HandlerScheduler {
         }
     }
 
-    /// Records that the agent has begun to shut down.
+    /// Begins shutdown: from now on, [`is_drained`](Self::is_drained) waits for the scripts that start.
     pub(super) const fn start_draining(&mut self) {
         self.first_awaited_invocation_id = Some(self.next_invocation_id);
     }
 
-    /// Whether no event is queued, and the commands that were started during shutdown have exited. Earlier commands
+    /// Whether no event is queued, and the scripts that were started during shutdown have exited. Earlier scripts
     /// may outlive the agent, as in Serf.
     pub(super) fn is_drained(&self) -> bool {
         let mut invocations = self
             .invocations
             .range(self.first_awaited_invocation_id.unwrap_or(0)..);
-        self.stats().queued == 0 && !invocations.any(|(_, job)| job.running().is_some())
+        self.stats().queued == 0
+            && !invocations.any(|(_, invocation)| invocation.running().is_some())
     }
 
-    /// Removes the queued user events, so that the next run of the agent can [restore](Self::restore) them. Shutdown
-    /// then waits for all running commands, because the restored events must not overtake them.
+    /// Removes the queued user events, so that the next run of the agent can [restore](Self::restore_unhandled_events)
+    /// them. Shutdown then waits for all running scripts, because the restored events must not overtake them.
     pub(super) fn take_unhandled_events(&mut self) -> Vec<UnhandledEvent> {
         let events = self.events.take_user_events();
         if !events.is_empty() {
@@ -185,8 +200,12 @@ impl HandlerScheduler {
 
     /// Queues the events that the previous run of the agent has left unhandled.
     pub(super) fn restore_unhandled_events(&mut self, now: Instant, events: Vec<UnhandledEvent>) {
-        for saved in events {
-            self.enqueue(now, Event::User(saved.event), saved.started_handlers);
+        for unhandled in events {
+            self.enqueue(
+                now,
+                Event::User(unhandled.event),
+                unhandled.started_handlers,
+            );
         }
     }
 
@@ -196,20 +215,22 @@ impl HandlerScheduler {
             .take()
             .into_iter()
             .for_each(log_dropped_events);
-        let (queued, running) = (self.queued_count(), self.stats.running);
-        if running > 0 && !self.is_drained() {
+        let (queued_count, running_count) = (self.queued_count(), self.stats.running);
+        if running_count > 0 && !self.is_drained() {
             warn!(
-                "agent: Exiting while {running} handlers are still running; they will not be repeated"
+                "agent: Exiting while {running_count} handlers are still running; they will not be repeated"
             );
         }
-        if queued > 0 {
-            error!("agent: Lost {queued} events: their handlers did not start before the shutdown");
+        if queued_count > 0 {
+            error!(
+                "agent: Lost {queued_count} events: their handlers did not start before the shutdown"
+            );
         }
     }
 
     /// Whether any handler matches the event.
     pub fn has_handler_for(&self, event: &Event) -> bool {
-        self.handlers.iter().any(|script| script.matches(event))
+        self.handlers.iter().any(|handler| handler.matches(event))
     }
 
     /// Queues an event for the handlers that match it.
@@ -217,21 +238,21 @@ impl HandlerScheduler {
         self.enqueue(now, event, Vec::new());
     }
 
-    /// Queues an event for the matching commands, except those that started before a restart (`started_ids`).
-    fn enqueue(&mut self, now: Instant, event: Event, started_ids: Vec<u32>) {
+    /// Queues an event for the matching scripts, except those that started before a restart.
+    fn enqueue(&mut self, now: Instant, event: Event, started_script_ids: Vec<u32>) {
         if !self.has_handler_for(&event) {
             return;
         }
-        let sequence = self.next_seq;
+        let seq = self.next_seq;
         self.next_seq += 1;
         // A query keeps the handlers that it had on arrival, because its outcome waits for exactly those.
-        let mut commands = None;
+        let mut scripts = None;
         if let Event::Query(query) = &event {
-            let matching = commands.insert(matching_scripts(&self.handlers, &event));
+            let matching = scripts.insert(matching_scripts(&self.handlers, &event));
             self.outcomes.register(query.id, matching.len());
         }
         self.queue_for(&event)
-            .push(sequence, event, commands, started_ids);
+            .push(seq, event, scripts, started_script_ids);
         // Drop the oldest events until the queues fit their limits. A dropped query is reported as failed.
         while self.queued_count() > QUEUED_EVENTS_MAX
             || self.queued_bytes() > self.memory_budget.handler_queue_bytes_max()
@@ -242,8 +263,10 @@ impl HandlerScheduler {
                 oldest_queue.and_then(HandlerQueue::pop_oldest).as_deref()
             {
                 let outcome = self.outcomes.discard(query.id);
-                self.commands
-                    .push_back(HandlerCommand::ReportOutcome(query.id, outcome));
+                self.commands.push_back(HandlerCommand::ReportOutcome {
+                    query_id: query.id,
+                    outcome,
+                });
             }
             self.stats.dropped += 1;
             *self.unlogged_drops.pending_mut(now) += 1;
@@ -266,21 +289,22 @@ impl HandlerScheduler {
         }
     }
 
-    /// Starts all commands that need not wait any longer.
+    /// Starts all scripts that need not wait any longer.
     fn start_ready_scripts(&mut self, now: Instant) {
         while self.queued_count() > 0 {
             self.expire_blocking_invocation(now);
             let invocations = &self.invocations;
-            let is_command_busy = |command: &str, event: &Event| {
-                must_wait_for_running_invocation(invocations, command, event)
+            let is_script_busy = |script: &str, event: &Event| {
+                must_wait_for_running_invocation(invocations, script, event)
             };
-            let query_candidate = self.queries.find_ready(&self.handlers, is_command_busy);
+            let query_candidate = self.queries.scan_for_ready(&self.handlers, is_script_busy);
             if self.blocking_invocation.is_some() {
+                // Only a query may bypass the blocking invocation, and only when its deadline is near.
                 let Some(query) = query_candidate else { break };
-                let start_at = forced_query_start_time(now, &query.event);
+                let start_at = latest_query_start_time(now, &query.event);
                 let start_at = self
                     .forced_query_start_at
-                    .map_or(start_at, |at| at.min(start_at));
+                    .map_or(start_at, |scheduled_at| scheduled_at.min(start_at));
                 if now < start_at {
                     self.forced_query_start_at = Some(start_at);
                     return;
@@ -288,46 +312,45 @@ impl HandlerScheduler {
                 self.start_invocation(now, query);
                 continue;
             }
-            let event_candidate = self.events.find_ready(&self.handlers, is_command_busy);
+            let event_candidate = self.events.scan_for_ready(&self.handlers, is_script_busy);
             let candidates = event_candidate.into_iter().chain(query_candidate);
-            let Some(next) = candidates.min_by_key(|candidate| candidate.seq) else {
+            let Some(next_script) = candidates.min_by_key(|candidate| candidate.seq) else {
                 break;
             };
-            // Only a command for the newest event blocks other handlers. Otherwise, a slow handler that is working
-            // through its backlog would delay them again with every run.
-            if next.seq >= self.last_started_seq {
-                self.last_started_seq = next.seq;
-                self.blocking_invocation = Some((self.next_invocation_id, now + self.delay_max));
+            // Only a script for the newest event blocks other handlers. Otherwise, a slow handler that is working
+            // through its backlog would delay them again with every invocation.
+            if next_script.seq >= self.last_started_seq {
+                self.last_started_seq = next_script.seq;
+                self.blocking_invocation = Some(BlockingInvocation {
+                    id: self.next_invocation_id,
+                    deadline: now + self.delay_max,
+                });
             }
-            self.start_invocation(now, next);
+            self.start_invocation(now, next_script);
         }
         self.forced_query_start_at = None;
     }
 
-    /// Stops waiting for the blocking job once its deadline has passed.
+    /// Stops waiting for the blocking invocation once its deadline has passed.
     fn expire_blocking_invocation(&mut self, now: Instant) {
-        if let Some((invocation_id, _)) = self
+        if let Some(blocking) = self
             .blocking_invocation
-            .take_if(|(_, deadline)| *deadline <= now)
-            && let Some(job) = self.invocations.get(&invocation_id)
-            && let Some(run) = job.running()
+            .take_if(|blocking| blocking.deadline <= now)
+            && let Some(invocation) = self.invocations.get(&blocking.id)
+            && let Some(active) = invocation.running()
         {
             warn!(
                 "agent: Script '{}' is still running after {:.1?}: other handlers no longer wait for it",
-                job.script,
-                now.saturating_duration_since(run.started_at)
+                invocation.script,
+                now.saturating_duration_since(active.started_at)
             );
         }
     }
 
-    /// Removes a command from its queue, creates its job and asks the owner to launch the process.
+    /// Removes a script from its queue, creates its invocation and asks the driver to launch the process.
     fn start_invocation(&mut self, now: Instant, candidate: ReadyScript) {
         self.queue_for(&candidate.event).mark_started(&candidate);
-        let ReadyScript {
-            script: command,
-            event,
-            ..
-        } = candidate;
+        let ReadyScript { script, event, .. } = candidate;
         if matches!(*event, Event::Query(_)) {
             self.forced_query_start_at = None;
         }
@@ -335,170 +358,187 @@ impl HandlerScheduler {
         self.next_invocation_id += 1;
         self.stats.started += 1;
         self.stats.running += 1;
+        // An invocation has one timer at a time, so start with whichever deadline comes first.
         let timer = match self.timeout {
             Some(timeout) if timeout <= SLOW_HANDLER_THRESHOLD => {
-                (now + timeout, DeadlineAction::Terminate)
+                Timer::new(now + timeout, TimerAction::Terminate)
             }
-            _ => (now + SLOW_HANDLER_THRESHOLD, DeadlineAction::WarnSlow),
+            _ => Timer::new(now + SLOW_HANDLER_THRESHOLD, TimerAction::WarnSlow),
         };
-        let run = ActiveInvocation {
+        let active = ActiveInvocation {
             event: Arc::clone(&event),
             output: OutputTail::default(),
             stderr: OutputTail::default(),
             started_at: now,
-            result: None,
+            exit_result: None,
             is_outcome_recorded: false,
             is_timed_out: false,
             timer: Some(timer),
         };
         self.commands.push_back(HandlerCommand::Start {
             invocation_id,
-            script: Arc::clone(&command),
+            script: Arc::clone(&script),
             event,
         });
-        let run = Some(run);
+
         self.invocations.insert(
             invocation_id,
             Invocation {
-                script: command,
-                active: run,
+                script,
+                active: Some(active),
             },
         );
     }
 
-    /// How long to wait for the background jobs that a command has left. The time halves with each earlier run of the
-    /// same command whose background jobs are still alive, so a handler that starts a daemon for every event soon
-    /// stops delaying the queue.
-    fn output_close_timeout(&self, invocation_id: u64, command: &str) -> Duration {
-        let other_jobs = self
+    /// How long to wait for the background processes that a script has left. The time halves with each earlier
+    /// invocation of the same script whose background processes are still alive, so a handler that starts a daemon for
+    /// every event soon stops delaying the queue.
+    fn output_close_timeout(&self, invocation_id: u64, script: &str) -> Duration {
+        let other_invocations = self
             .invocations
             .iter()
-            .filter(|(other, _)| **other != invocation_id);
-        let lingering =
-            other_jobs.filter(|(_, job)| *job.script == *command && job.running().is_none());
+            .filter(|(other_id, _)| **other_id != invocation_id);
+        let lingering = other_invocations.filter(|(_, invocation)| {
+            *invocation.script == *script && invocation.running().is_none()
+        });
         // Cap the shift so that the `u32` divisor cannot overflow.
         OUTPUT_CLOSE_TIMEOUT / (1 << lingering.count().min(31))
     }
 
-    /// Handles an event from a command's process.
+    /// Handles the output, the exit or the closing of the output of a script's process.
     pub fn handle_child_event(&mut self, now: Instant, invocation_id: u64, event: ChildEvent) {
-        let run = self
+        let active = self
             .invocations
             .get_mut(&invocation_id)
-            .and_then(|job| job.active.as_mut());
-        match (event, run) {
-            (ChildEvent::Stdout(bytes), Some(run)) => run.output.extend(&bytes),
-            (ChildEvent::Stderr(bytes), Some(run)) => run.stderr.extend(&bytes),
-            (ChildEvent::Exited(result), _) => self.handle_exit(now, invocation_id, result),
+            .and_then(|invocation| invocation.active.as_mut());
+        match (event, active) {
+            (ChildEvent::Stdout(bytes), Some(active)) => active.output.extend(&bytes),
+            (ChildEvent::Stderr(bytes), Some(active)) => active.stderr.extend(&bytes),
+            (ChildEvent::Exited(exit_result), _) => {
+                self.handle_exit(now, invocation_id, exit_result)
+            }
             (ChildEvent::Closed, _) => self.handle_output_closed(now, invocation_id),
             _ => {}
         }
     }
 
-    /// Handles the exit of a command's process. Background jobs may continue to produce output.
-    fn handle_exit(&mut self, now: Instant, invocation_id: u64, result: Result<(), ChildError>) {
-        let job = self
+    /// Handles the exit of a script's process. Background processes may continue to produce output.
+    fn handle_exit(
+        &mut self,
+        now: Instant,
+        invocation_id: u64,
+        exit_result: Result<(), ChildError>,
+    ) {
+        let invocation = self
             .invocations
             .get_mut(&invocation_id)
-            .filter(|job| job.running().is_some());
+            .filter(|invocation| invocation.running().is_some());
         let Some(Invocation {
-            script: command,
-            active: Some(run),
-        }) = job
+            script,
+            active: Some(active),
+        }) = invocation
         else {
             return;
         };
         self.stats.running -= 1;
-        self.stats.failed += u64::from(result.is_err());
-        let elapsed = now.saturating_duration_since(run.started_at);
+        self.stats.failed += u64::from(exit_result.is_err());
+        let elapsed = now.saturating_duration_since(active.started_at);
         self.durations.record(elapsed);
-        let background_deadline = now + OUTPUT_CLOSE_TIMEOUT;
+        let output_close_deadline = now + OUTPUT_CLOSE_TIMEOUT;
         // Bound the wait for the output to close. A successful query handler may take until shortly before the
         // query's deadline, because the output is the response, but its outcome is reported sooner.
-        run.timer = Some(match &*run.event {
-            Event::Query(query) if result.is_ok() => {
+        active.timer = Some(match &*active.event {
+            Event::Query(query) if exit_result.is_ok() => {
                 let remaining = query.deadline.saturating_duration_since(now);
                 let response_deadline = now + remaining - QUERY_RESPONSE_MARGIN.min(remaining / 4);
-                if background_deadline < response_deadline {
-                    (
-                        background_deadline,
-                        DeadlineAction::ReportOutcome(response_deadline),
+                if output_close_deadline < response_deadline {
+                    Timer::new(
+                        output_close_deadline,
+                        TimerAction::ReportOutcome { response_deadline },
                     )
                 } else {
-                    (response_deadline, DeadlineAction::Finish)
+                    Timer::new(response_deadline, TimerAction::Complete)
                 }
             }
-            _ => (background_deadline, DeadlineAction::Finish),
+            _ => Timer::new(output_close_deadline, TimerAction::Complete),
         });
-        run.result = Some(result);
-        let (command, event) = (Arc::clone(command), Arc::clone(&run.event));
+        active.exit_result = Some(exit_result);
+        let (script, event) = (Arc::clone(script), Arc::clone(&active.event));
         let blocking_invocation = self
             .blocking_invocation
-            .filter(|(id, _)| *id == invocation_id);
-        if let Some((_, deadline)) = blocking_invocation {
-            let wait = self.output_close_timeout(invocation_id, &command);
-            self.blocking_invocation = Some((invocation_id, deadline.min(now + wait)));
+            .filter(|blocking| blocking.id == invocation_id);
+        if let Some(BlockingInvocation { id, deadline }) = blocking_invocation {
+            let close_timeout = self.output_close_timeout(invocation_id, &script);
+            self.blocking_invocation = Some(BlockingInvocation {
+                id,
+                deadline: deadline.min(now + close_timeout),
+            });
         }
-        // The command is no longer busy, so rescan the entries that were skipped because of it. This is unnecessary
-        // for the blocking job of a user or member event, because the event queue is not scanned while a job is
-        // blocking.
+        // The script is no longer busy, so rescan the events that were skipped because of it. This is unnecessary
+        // for the blocking invocation of a user or member event, because the event queue is not scanned while an
+        // invocation is blocking.
         if blocking_invocation.is_none() || matches!(*event, Event::Query(_)) {
             self.queue_for(&event).reset_scan();
         }
         self.start_ready_scripts(now);
     }
 
-    /// Handles the final event of a job: the command has exited, and all of its background jobs have closed the output.
+    /// Handles the final event of an invocation: the script has exited, and all of its background processes have closed
+    /// the output.
     fn handle_output_closed(&mut self, now: Instant, invocation_id: u64) {
-        self.finish_invocation(invocation_id);
+        self.complete_invocation(invocation_id);
         self.invocations.remove(&invocation_id);
         self.blocking_invocation
-            .take_if(|(id, _)| *id == invocation_id);
+            .take_if(|blocking| blocking.id == invocation_id);
         self.start_ready_scripts(now);
     }
 
-    /// Finishes a run: logs its errors and output, and emits the response and the outcome if the event is a query.
-    fn finish_invocation(&mut self, invocation_id: u64) {
+    /// Completes an invocation: logs its errors and output, and emits the response and the outcome if the event is a
+    /// query.
+    fn complete_invocation(&mut self, invocation_id: u64) {
         let outcome = self.record_outcome(invocation_id);
-        let Some(job) = self.invocations.get_mut(&invocation_id) else {
+        let Some(invocation) = self.invocations.get_mut(&invocation_id) else {
             return;
         };
-        let Some(run) = job.active.take() else {
+        let Some(active) = invocation.active.take() else {
             return;
         };
-        let command = &job.script;
-        if run.output.total_bytes > OUTPUT_BYTES_MAX as u64 {
+        let script = &invocation.script;
+        if active.output.total_bytes > OUTPUT_BYTES_MAX as u64 {
             warn!(
-                "agent: Script '{command}' generated {} bytes of output, truncated to {OUTPUT_BYTES_MAX}",
-                run.output.total_bytes
+                "agent: Script '{script}' generated {} bytes of output, truncated to {OUTPUT_BYTES_MAX}",
+                active.output.total_bytes
             );
         }
-        let (output, stderr) = (Vec::from(run.output.bytes), Vec::from(run.stderr.bytes));
+        let (output, stderr) = (
+            Vec::from(active.output.bytes),
+            Vec::from(active.stderr.bytes),
+        );
         debug!(
             "agent: Event '{}' script output: {}",
-            script::event_type(&run.event),
+            script::event_type(&active.event),
             String::from_utf8_lossy(&output)
         );
-        let response = match run.result {
+        let response = match active.exit_result {
             Some(Err(error)) => {
                 let excerpt =
                     format_output_excerpt(if stderr.is_empty() { &output } else { &stderr });
-                error!(subject = *command; "agent: Error invoking script '{command}': {error}{excerpt}");
+                error!(subject = *script; "agent: Error invoking script '{script}': {error}{excerpt}");
                 None
             }
             _ => {
                 if !stderr.is_empty() {
                     let excerpt = format_output_excerpt(&stderr);
-                    warn!(subject = *command; "agent: Script '{command}' printed errors{excerpt}");
+                    warn!(subject = *script; "agent: Script '{script}' printed errors{excerpt}");
                 }
-                (!output.is_empty() && !self.has_earlier_responder(invocation_id, &run.event))
+                (!output.is_empty() && !self.has_earlier_responder(invocation_id, &active.event))
                     .then_some(output)
             }
         };
-        if let (Event::Query(query), Some(payload)) = (&*run.event, response) {
+        if let (Event::Query(query), Some(payload)) = (&*active.event, response) {
             self.commands.push_back(HandlerCommand::Respond {
-                query: query.id,
-                name: query.name.clone(),
+                query_id: query.id,
+                query_name: query.name.clone(),
                 payload,
             });
         }
@@ -509,35 +549,38 @@ impl HandlerScheduler {
     /// Adds the result of an exited handler to the outcome of its query, at most once. Returns the command that
     /// reports the outcome if this was the last handler.
     fn record_outcome(&mut self, invocation_id: u64) -> Option<HandlerCommand> {
-        let run = self.invocations.get_mut(&invocation_id)?.active.as_mut()?;
-        let (Event::Query(query), Some(result)) = (&*run.event, &run.result) else {
+        let active = self.invocations.get_mut(&invocation_id)?.active.as_mut()?;
+        let (Event::Query(query), Some(exit_result)) = (&*active.event, &active.exit_result) else {
             return None;
         };
-        if std::mem::replace(&mut run.is_outcome_recorded, true) {
+        if std::mem::replace(&mut active.is_outcome_recorded, true) {
             return None;
         }
-        let should_report_stderr = result.is_err() && !run.stderr.bytes.is_empty();
+        let should_report_stderr = exit_result.is_err() && !active.stderr.bytes.is_empty();
         let tail = if should_report_stderr {
-            &mut run.stderr
+            &mut active.stderr
         } else {
-            &mut run.output
+            &mut active.output
         };
-        let outcome =
-            outcome_from_exit(result, run.is_timed_out).with_output(tail.bytes.make_contiguous());
-        let combined = self.outcomes.record(query.id, outcome)?;
-        Some(HandlerCommand::ReportOutcome(query.id, combined))
+        let outcome = outcome_from_exit(exit_result, active.is_timed_out)
+            .with_output(tail.bytes.make_contiguous());
+        let combined_outcome = self.outcomes.record(query.id, outcome)?;
+        Some(HandlerCommand::ReportOutcome {
+            query_id: query.id,
+            outcome: combined_outcome,
+        })
     }
 
     /// Whether an earlier handler of the same event has succeeded with output, and will respond once that output is
-    /// complete.
+    /// complete. A node responds only once, so the earlier handler takes precedence.
     fn has_earlier_responder(&self, invocation_id: u64, event: &Arc<Event>) -> bool {
         let earlier = self.invocations.range(..invocation_id);
         earlier
-            .filter_map(|(_, job)| job.active.as_ref())
-            .any(|run| {
-                Arc::ptr_eq(&run.event, event)
-                    && run.result == Some(Ok(()))
-                    && run.output.total_bytes > 0
+            .filter_map(|(_, invocation)| invocation.active.as_ref())
+            .any(|active| {
+                Arc::ptr_eq(&active.event, event)
+                    && active.exit_result == Some(Ok(()))
+                    && active.output.total_bytes > 0
             })
     }
 
@@ -547,48 +590,58 @@ impl HandlerScheduler {
             .take_due(now)
             .into_iter()
             .for_each(log_dropped_events);
-        let expired_timer = |(invocation_id, job): (&u64, &Invocation)| {
-            let (_, action) = job.active.as_ref()?.timer.filter(|(at, _)| *at <= now)?;
-            Some((*invocation_id, action))
+        let expired_timer = |(invocation_id, invocation): (&u64, &Invocation)| {
+            let timer = invocation
+                .active
+                .as_ref()?
+                .timer
+                .filter(|timer| timer.deadline <= now)?;
+            Some((*invocation_id, timer.action))
         };
         while let Some((invocation_id, action)) = self.invocations.iter().find_map(expired_timer) {
-            if let DeadlineAction::Finish = action {
-                self.finish_invocation(invocation_id);
+            if let TimerAction::Complete = action {
+                self.complete_invocation(invocation_id);
                 continue;
             }
-            if let DeadlineAction::ReportOutcome(_) = action {
+            if let TimerAction::ReportOutcome { .. } = action {
                 let outcome = self.record_outcome(invocation_id);
                 self.commands.extend(outcome);
             }
             let Some(Invocation {
-                script: command,
-                active: Some(run),
+                script,
+                active: Some(active),
             }) = self.invocations.get_mut(&invocation_id)
             else {
                 break;
             };
-            run.timer = match action {
-                DeadlineAction::WarnSlow => {
+            active.timer = match action {
+                TimerAction::WarnSlow => {
                     warn!(
-                        "agent: Script '{command}' slow, execution exceeding {SLOW_HANDLER_THRESHOLD:?}"
+                        "agent: Script '{script}' slow, execution exceeding {SLOW_HANDLER_THRESHOLD:?}"
                     );
-                    self.timeout
-                        .map(|timeout| (run.started_at + timeout, DeadlineAction::Terminate))
+                    self.timeout.map(|timeout| {
+                        Timer::new(active.started_at + timeout, TimerAction::Terminate)
+                    })
                 }
-                DeadlineAction::Terminate => {
-                    error!("agent: Script '{command}' exceeded handler_timeout: terminating it");
+                TimerAction::Terminate => {
+                    error!("agent: Script '{script}' exceeded handler_timeout: terminating it");
                     self.stats.timeouts += 1;
-                    run.is_timed_out = true;
-                    self.commands
-                        .push_back(HandlerCommand::Signal(invocation_id, SIGTERM));
-                    Some((now + KILL_GRACE_PERIOD, DeadlineAction::Kill))
+                    active.is_timed_out = true;
+                    self.commands.push_back(HandlerCommand::Signal {
+                        invocation_id,
+                        signal: SIGTERM,
+                    });
+                    Some(Timer::new(now + KILL_GRACE_PERIOD, TimerAction::Kill))
                 }
-                DeadlineAction::ReportOutcome(response_deadline) => {
-                    Some((response_deadline, DeadlineAction::Finish))
+                TimerAction::ReportOutcome { response_deadline } => {
+                    Some(Timer::new(response_deadline, TimerAction::Complete))
                 }
-                DeadlineAction::Kill | DeadlineAction::Finish => {
-                    self.commands
-                        .push_back(HandlerCommand::Signal(invocation_id, SIGKILL));
+                // `Complete` has been handled above, and is listed only to make the match exhaustive.
+                TimerAction::Kill | TimerAction::Complete => {
+                    self.commands.push_back(HandlerCommand::Signal {
+                        invocation_id,
+                        signal: SIGKILL,
+                    });
                     None
                 }
             };
@@ -599,12 +652,12 @@ impl HandlerScheduler {
     /// When to call [`handle_timeout`](Self::handle_timeout).
     pub fn poll_timeout(&self) -> Option<Instant> {
         let blocking_invocation = self.blocking_invocation.filter(|_| self.queued_count() > 0);
-        let deadline = blocking_invocation.map(|(_, deadline)| deadline);
-        let runs = self
+        let deadline = blocking_invocation.map(|blocking| blocking.deadline);
+        let active_invocations = self
             .invocations
             .values()
-            .filter_map(|job| job.active.as_ref());
-        let timers = runs.filter_map(|run| Some(run.timer?.0));
+            .filter_map(|invocation| invocation.active.as_ref());
+        let timers = active_invocations.filter_map(|active| Some(active.timer?.deadline));
         let log_at = self.unlogged_drops.poll_timeout();
         timers
             .chain(deadline)
@@ -613,14 +666,14 @@ impl HandlerScheduler {
             .min()
     }
 
-    /// Returns the next operation for the owner.
+    /// Returns the next command for the driver. Call this until it returns `None` after any other input.
     pub fn poll_command(&mut self) -> Option<HandlerCommand> {
         self.commands.pop_front()
     }
 }
 
 /// Returns the latest time to start the handler of a query that reaches the head of the queue at `now`.
-fn forced_query_start_time(now: Instant, event: &Event) -> Instant {
+fn latest_query_start_time(now: Instant, event: &Event) -> Instant {
     let Event::Query(query) = event else {
         return now;
     };
@@ -632,7 +685,7 @@ fn log_dropped_events(count: u64) {
     error!("agent: Event handlers are too slow: dropped the {count} oldest events");
 }
 
-/// Formats the tail of a command's output as the suffix of a log line.
+/// Formats the tail of a script's output as the suffix of a log line.
 fn format_output_excerpt(output: &[u8]) -> String {
     let output = output.trim_ascii_end();
     let tail_start = output.len().saturating_sub(LOGGED_OUTPUT_BYTES_MAX);

@@ -35,15 +35,17 @@ impl HeapTrimmer {
         }
     }
 
-    /// Checks the heap if the interval has elapsed. Call this once per event loop iteration.
+    /// Trims the heap if a check is due and the overhead has grown. Call this once per event loop iteration.
     pub(super) fn trim_if_due(&mut self, now: Instant) {
         if now >= self.next_check_at {
             self.next_check_at = now + TRIM_CHECK_INTERVAL;
-            self.trim_if_overhead_grew(unallocated_resident_bytes, trim_heap);
+            self.trim_if_overhead_grew(measure_overhead_bytes, trim_heap);
         }
     }
 
     /// Calls `trim` if the overhead exceeds the baseline by the threshold, and updates the baseline.
+    ///
+    /// Both steps are parameters so that tests can simulate the allocator.
     fn trim_if_overhead_grew(
         &mut self,
         measure_overhead: impl Fn() -> Option<usize>,
@@ -61,14 +63,14 @@ impl HeapTrimmer {
     }
 }
 
-/// Resident memory that is not allocated, in bytes.
-fn unallocated_resident_bytes() -> Option<usize> {
-    resident_bytes().map(|resident| overhead_bytes(resident as u64, allocated_bytes()))
+/// Returns the resident memory that is not allocated, or `None` if the system does not report the RSS.
+fn measure_overhead_bytes() -> Option<usize> {
+    resident_bytes().map(|resident| subtract_allocated(resident as u64, allocated_bytes()))
 }
 
 /// Subtracts the allocated bytes from the resident bytes. glibc counts allocations modulo 4 GiB, so the result is
 /// modulo 4 GiB too.
-const fn overhead_bytes(resident: u64, allocated: u32) -> usize {
+const fn subtract_allocated(resident: u64, allocated: u32) -> usize {
     (resident.saturating_sub(allocated as u64) % (1 << u32::BITS)) as usize
 }
 
@@ -83,8 +85,8 @@ mod tests {
     #[test]
     fn heap_is_trimmed_once_per_burst() {
         let mut trimmer = HeapTrimmer::new(Instant::now());
-        // Each step has the RSS, the allocated memory, and whether a trim is expected. The simulated trim leaves 2
-        // MiB of overhead.
+        // Each step has the RSS, the allocated memory, and whether a trim is expected. The simulated trim leaves
+        // 2 MiB of overhead.
         for (rss_mib, allocated_mib, should_trim) in [
             (5, 3, true),
             (5, 3, false),
@@ -98,14 +100,14 @@ mod tests {
             (20, 4, true),
             (6, 4, false),
         ] {
-            let (resident, trimmed) = (Cell::new(rss_mib * MIB), Cell::new(false));
+            let (resident, was_trimmed) = (Cell::new(rss_mib * MIB), Cell::new(false));
             let trim = || {
                 resident.set((allocated_mib + 2) * MIB);
-                trimmed.set(true);
+                was_trimmed.set(true);
             };
             trimmer.trim_if_overhead_grew(|| Some(resident.get() - allocated_mib * MIB), trim);
             assert_eq!(
-                trimmed.get(),
+                was_trimmed.get(),
                 should_trim,
                 "{rss_mib} MiB, {allocated_mib} allocated"
             );
@@ -115,9 +117,12 @@ mod tests {
     #[test]
     fn overhead_is_correct_above_4_gib() {
         let (resident, free): (u64, u64) = (9 << 30, 3 << 20);
-        assert_eq!(overhead_bytes(resident, (resident - free) as u32), 3 * MIB);
-        assert_eq!(overhead_bytes(5 << 20, 2 << 20), 3 * MIB);
+        assert_eq!(
+            subtract_allocated(resident, (resident - free) as u32),
+            3 * MIB
+        );
+        assert_eq!(subtract_allocated(5 << 20, 2 << 20), 3 * MIB);
         // Memory that is allocated but never touched is not resident.
-        assert_eq!(overhead_bytes(5 << 20, 6 << 20), 0);
+        assert_eq!(subtract_allocated(5 << 20, 6 << 20), 0);
     }
 }

@@ -1,7 +1,7 @@
 //! Loads the encryption keyring at startup and reconciles it with the `encrypt_key` option.
 //!
 //! A cluster rotates its keys at runtime (`keys -rotate`) without changing the configuration, so `encrypt_key` only
-//! seeds the keyring. The current keyring is saved in `keyring_file`, or else next to the snapshot. If the user
+//! initializes the keyring. The current keyring is saved in `keyring_file`, or else next to the snapshot. If the user
 //! later changes `encrypt_key`, the new key takes effect, unless the cluster has already used and removed it. The
 //! file keeps fingerprints of removed keys to recognize that case.
 //!
@@ -61,17 +61,17 @@ fn unused_keyring_warning(config: &Config) -> Option<String> {
     })
 }
 
-/// Combines the saved keyring with the configured `key`, and tells the user if the key has replaced the saved keys or
-/// is ignored.
+/// Combines the saved keyring with `configured_key`. Warns if that key has replaced the saved keys, and logs if it is
+/// ignored because the cluster has rotated it out.
 fn reconcile_with_encrypt_key(
-    keyring: Keyring,
-    key: EncryptionKey,
+    saved_keyring: Keyring,
+    configured_key: EncryptionKey,
     path: &Path,
     warnings: &mut Vec<String>,
 ) -> Result<Keyring, StartError> {
-    let saved_keys = keyring.keys().to_vec();
-    let keyring = keyring
-        .reconcile(key.clone())
+    let saved_keys = saved_keyring.keys().to_vec();
+    let keyring = saved_keyring
+        .reconcile(configured_key.clone())
         .map_err(|_| StartError::KeyNotInKeyring(path.to_owned()))?;
     let path = path.display();
     if !saved_keys.iter().all(|key| keyring.keys().contains(key)) {
@@ -79,7 +79,7 @@ fn reconcile_with_encrypt_key(
             "encrypt_key has changed and replaces the keys in {path}; if the other members still use the old keys, set encrypt_key to a key that `serfling keys -list` shows on one of them"
         ));
     }
-    if !keyring.keys().contains(&key) {
+    if !keyring.keys().contains(&configured_key) {
         info!("agent: Ignoring encrypt_key because the cluster has rotated its keys");
     }
     Ok(keyring)
@@ -113,6 +113,7 @@ pub(super) fn persist_keyring(config: &Config, keyring: &Keyring) -> Option<Path
     }
 }
 
+/// Reads and parses a keyring file. If the file is missing or access is denied, the error includes advice.
 fn read_keyring(path: &Path) -> Result<Keyring, StartError> {
     let json = regular_file::read_to_string(path).map_err(|source| {
         let advice = match source.kind() {
@@ -121,8 +122,8 @@ fn read_keyring(path: &Path) -> Result<Keyring, StartError> {
                     .to_owned()
             }
             io::ErrorKind::PermissionDenied => {
-                let hint = chown_hint(path).unwrap_or_default();
-                format!("; the agent's user needs read and write permission{hint}")
+                let chown_command = chown_advice(path).unwrap_or_default();
+                format!("; the agent's user needs read and write permission{chown_command}")
             }
             _ => String::new(),
         };
@@ -133,7 +134,7 @@ fn read_keyring(path: &Path) -> Result<Keyring, StartError> {
         }
     })?;
     let json = Zeroizing::new(json);
-    Keyring::from_json(&json).map_err(|source| StartError::KeyringFile {
+    Keyring::from_json(&json).map_err(|source| StartError::InvalidKeyringFile {
         path: path.to_owned(),
         source,
     })
@@ -141,7 +142,7 @@ fn read_keyring(path: &Path) -> Result<Keyring, StartError> {
 
 /// Suggests a `chown` command if the current user owns the directory but not the file, which happens after running
 /// the agent as root.
-fn chown_hint(path: &Path) -> Option<String> {
+fn chown_advice(path: &Path) -> Option<String> {
     let dir = path.parent()?;
     let is_owned_by_user =
         |path: &Path| Some(path.metadata().ok()?.uid() == rustix::process::geteuid().as_raw());

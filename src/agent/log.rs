@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use self::output_stream::OutputStream;
 use super::StartError;
-use super::calendar::ZonedTime;
+use super::calendar::{Date, ZonedTime};
 use super::config::Config;
 use super::syslog::Syslog;
 use crate::util::log_ring::{
@@ -42,6 +42,8 @@ const TRUNCATION_SUFFIX: &str = " [cut]";
 
 /// The global logger, set by [`install_logger`].
 static LOGGER: OnceLock<Logger> = OnceLock::new();
+/// Standard error, set by [`install_logger`].
+static STDERR: OnceLock<OutputStream> = OnceLock::new();
 
 /// What happens to log lines that are destined for standard output.
 enum OutputMode {
@@ -60,11 +62,19 @@ pub struct Logger {
     pub(super) ring: Arc<LogRing>,
     /// The least severe level that is printed, as a `Level` discriminant.
     level: AtomicU8,
+    /// Whether standard output gets JSON objects instead of text (`-log-json`).
     is_json: bool,
     stdout: OutputStream,
-    writer: Mutex<LoggerState>,
+    state: Mutex<LoggerState>,
     /// The thread that calls [`handle_timeout`](Self::handle_timeout).
     event_loop_thread: OnceLock<ThreadId>,
+}
+
+/// How many lines each destination has dropped because it could not keep up. The ring buffer still received them.
+#[derive(Debug, Clone, Copy)]
+pub struct DroppedLines {
+    pub stdout: u64,
+    pub syslog: u64,
 }
 
 /// The logger's mutable state. Holding its lock while writing keeps lines in the same order in all destinations.
@@ -81,7 +91,7 @@ impl Logger {
             level: AtomicU8::new(Level::Info as u8),
             is_json,
             stdout,
-            writer: Mutex::new(LoggerState { syslog, mode }),
+            state: Mutex::new(LoggerState { syslog, mode }),
             event_loop_thread: OnceLock::new(),
         }
     }
@@ -113,36 +123,36 @@ impl Logger {
     }
 
     /// Prints status text verbatim on standard output, in order with the log lines.
-    pub fn print_status(&self, text: &str) {
-        self.print_status_at(Level::Info, text);
+    pub fn print_status(&self, status: &str) {
+        self.print_status_at(Level::Info, status);
     }
 
-    fn print_status_at(&self, level: Level, text: &str) {
+    fn print_status_at(&self, level: Level, status: &str) {
         self.stdout.push(&if self.is_json {
-            status_to_json(&ZonedTime::now(), level, text)
+            format_status_as_json(&ZonedTime::now(), level, status)
         } else {
-            format!("{text}\n")
+            format!("{status}\n")
         });
     }
 
     /// Prints the buffered warnings, followed by the reason why startup failed. Later log lines are discarded.
-    pub fn print_startup_failure(&self, text: &str) {
+    pub fn print_startup_failure(&self, message: &str) {
         self.flush_warnings();
-        self.print_final_error(text);
+        self.print_final_error(message);
     }
 
     /// Prints the reason why startup failed, and discards all buffered and later log lines.
     ///
     /// Unlike `print_startup_failure`, this does not print the buffered warnings first. Use it when they would only
     /// repeat the error.
-    pub fn print_final_error(&self, text: &str) {
-        lock_ignoring_poison(&self.writer).mode = OutputMode::Discarding;
-        self.print_status_at(Level::Error, text);
+    pub fn print_final_error(&self, message: &str) {
+        lock_ignoring_poison(&self.state).mode = OutputMode::Discarding;
+        self.print_status_at(Level::Error, message);
     }
 
-    /// Prints the buffered warnings and errors.
+    /// Prints the warnings and errors in the startup buffer now, leaving the less severe lines buffered.
     pub fn flush_warnings(&self) {
-        if let OutputMode::Buffering(buffered) = &mut lock_ignoring_poison(&self.writer).mode {
+        if let OutputMode::Buffering(buffered) = &mut lock_ignoring_poison(&self.state).mode {
             let warnings = buffered.extract_if(.., |(level, _)| *level <= Level::Warn);
             warnings.for_each(|(_, line)| self.stdout.push(&line));
         }
@@ -150,7 +160,7 @@ impl Logger {
 
     /// Prints the lines buffered since [`install_logger`], and stops buffering. Idempotent.
     pub fn flush_startup_buffer(&self) {
-        lock_ignoring_poison(&self.writer).flush_startup_buffer(&self.stdout);
+        lock_ignoring_poison(&self.state).flush_startup_buffer(&self.stdout);
     }
 
     /// Waits briefly for all lines to be written. Call this before the process exits.
@@ -158,19 +168,15 @@ impl Logger {
         self.stdout.drain(Instant::now() + DRAIN_TIMEOUT);
     }
 
-    /// Returns the number of lines dropped by standard output and by syslog, in that order. The ring buffer still
-    /// received those lines.
-    pub fn dropped_counts(&self) -> (u64, u64) {
-        let syslog = &lock_ignoring_poison(&self.writer).syslog;
-        (
-            self.stdout.dropped_count(),
-            syslog.as_ref().map_or(0, |syslog| syslog.dropped_count),
-        )
+    /// The lines dropped since startup.
+    pub fn dropped_lines(&self) -> DroppedLines {
+        let syslog = &lock_ignoring_poison(&self.state).syslog;
+        DroppedLines {
+            stdout: self.stdout.dropped_count(),
+            syslog: syslog.as_ref().map_or(0, |syslog| syslog.dropped_count),
+        }
     }
 }
-
-/// Standard error, set by [`install_logger`].
-static STDERR: OnceLock<OutputStream> = OnceLock::new();
 
 /// Prints newline-terminated lines on standard error without blocking. Does nothing before the logger is installed.
 pub(super) fn print_to_stderr(lines: &str) {
@@ -179,16 +185,16 @@ pub(super) fn print_to_stderr(lines: &str) {
     }
 }
 
-/// Installs the global logger.
+/// Installs the global logger, which buffers log lines until [`Logger::flush_startup_buffer`].
 ///
 /// # Errors
 ///
 /// Fails if a logger is already installed, or if standard output or syslog cannot be opened.
 pub(super) fn install_logger(config: &Config) -> Result<&'static Logger, StartError> {
     let syslog = config.syslog.map(Syslog::connect).transpose();
-    let syslog = syslog.map_err(StartError::Syslog)?;
+    let syslog = syslog.map_err(StartError::SyslogUnavailable)?;
     let new_logger = Logger::new(open_stdout(config.log_json)?, config.log_json, syslog);
-    lock_ignoring_poison(&new_logger.writer).mode = OutputMode::Buffering(Vec::new());
+    lock_ignoring_poison(&new_logger.state).mode = OutputMode::Buffering(Vec::new());
     let logger = LOGGER.get_or_init(|| new_logger);
     ::log::set_logger(logger)?;
     // Standard error is rarely needed, but is opened now because inspecting it may block on a disk.
@@ -205,8 +211,8 @@ fn install_panic_hook(logger: &'static Logger) {
     let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         // The panicking thread may hold this lock.
-        if let Ok(mut writer) = logger.writer.try_lock() {
-            writer.flush_startup_buffer(&logger.stdout);
+        if let Ok(mut state) = logger.state.try_lock() {
+            state.flush_startup_buffer(&logger.stdout);
         }
         logger.drain();
         previous_hook(panic);
@@ -217,18 +223,18 @@ fn open_stdout(is_json: bool) -> Result<OutputStream, StartError> {
     OutputStream::open(io::stdout(), move |count| {
         format_drop_notice(is_json, count)
     })
-    .map_err(StartError::Stdout)
+    .map_err(StartError::StdoutUnavailable)
 }
 
 /// Prints a fatal error on standard output, through the logger if one is installed, and waits briefly for the write.
-pub fn print_fatal_error(text: &str) {
+pub fn print_fatal_error(message: &str) {
     if LOGGER.get().is_none()
-        && let Ok(output) = open_stdout(false)
+        && let Ok(stdout) = open_stdout(false)
     {
-        let _ = LOGGER.set(Logger::new(output, false, None));
+        let _ = LOGGER.set(Logger::new(stdout, false, None));
     }
     if let Some(logger) = LOGGER.get() {
-        logger.print_startup_failure(text);
+        logger.print_startup_failure(message);
         logger.drain();
     }
 }
@@ -255,7 +261,7 @@ impl ::log::Log for Logger {
             return;
         };
         let client_id = client_id_of(record);
-        let writer = &mut *lock_ignoring_poison(&self.writer);
+        let state = &mut *lock_ignoring_poison(&self.state);
         let now = ZonedTime::now();
         let line = format_line(
             &now,
@@ -264,17 +270,17 @@ impl ::log::Log for Logger {
         );
         self.ring.push(level, client_id, &line);
         if is_printed {
-            if let Some(syslog) = &mut writer.syslog {
+            if let Some(syslog) = &mut state.syslog {
                 syslog.send(&now, level, strip_time_and_level(&line));
             }
             let line = format_for_stdout(self.is_json, &now, level, client_id, &line);
             let event_loop_thread = self.event_loop_thread.get();
             // `Level` orders more verbose levels higher, so this excludes warnings and errors.
             let can_batch = level > Level::Warn
-                && event_loop_thread.is_some_and(|id| *id == thread::current().id());
-            match writer.mode {
+                && event_loop_thread.is_some_and(|thread_id| *thread_id == thread::current().id());
+            match state.mode {
                 OutputMode::Immediate if can_batch => self.stdout.push_batched(&line),
-                _ => writer.print(level, line, &self.stdout),
+                _ => state.print_or_buffer(level, line, &self.stdout),
             }
         }
     }
@@ -284,24 +290,24 @@ impl ::log::Log for Logger {
 
 impl LoggerState {
     /// Prints, buffers or discards a line, depending on the output mode.
-    fn print(&mut self, level: Level, line: String, output: &OutputStream) {
+    fn print_or_buffer(&mut self, level: Level, line: String, stdout: &OutputStream) {
         match &mut self.mode {
-            OutputMode::Immediate => output.push(&line),
+            OutputMode::Immediate => stdout.push(&line),
             OutputMode::Buffering(buffered) if buffered.len() < STARTUP_LINES_MAX => {
                 buffered.push((level, line))
             }
             OutputMode::Buffering(_) => {
-                self.flush_startup_buffer(output);
-                output.push(&line);
+                self.flush_startup_buffer(stdout);
+                stdout.push(&line);
             }
             OutputMode::Discarding => {}
         }
     }
 
-    /// Prints the buffered lines.
-    fn flush_startup_buffer(&mut self, output: &OutputStream) {
+    /// Prints the buffered lines, and switches to immediate output.
+    fn flush_startup_buffer(&mut self, stdout: &OutputStream) {
         if let OutputMode::Buffering(buffered) = &self.mode {
-            buffered.iter().for_each(|(_, line)| output.push(line));
+            buffered.iter().for_each(|(_, line)| stdout.push(line));
             self.mode = OutputMode::Immediate;
         }
     }
@@ -319,7 +325,7 @@ fn format_drop_notice(is_json: bool, dropped_count: u64) -> String {
 /// Formats a log line without a newline, escaping control characters and truncating it to `LINE_BYTES_MAX`.
 fn format_line(now: &ZonedTime, level: Level, message: &fmt::Arguments<'_>) -> String {
     let now = now.local();
-    let (year, month, day) = now.date();
+    let Date { year, month, day } = now.date();
     let mut log_line = String::with_capacity(TYPICAL_LINE_BYTES);
     // Writing to a string cannot fail.
     let _ = write!(
@@ -338,7 +344,7 @@ fn format_line(now: &ZonedTime, level: Level, message: &fmt::Arguments<'_>) -> S
     log_line
 }
 
-/// Strips the time and level from a log line.
+/// Returns the message of a line that `format_line` has produced.
 fn strip_time_and_level(line: &str) -> &str {
     line.split_once("] ").map_or(line, |(_, message)| message)
 }
@@ -354,24 +360,24 @@ fn format_for_stdout(
     if !is_json {
         return format!("    {line}\n");
     }
-    let mut object = json_log_entry(now, level, strip_time_and_level(line));
-    if let (Some(client_id), Some(fields)) = (client_id, object.as_object_mut()) {
+    let mut json_entry = build_json_entry(now, level, strip_time_and_level(line));
+    if let (Some(client_id), Some(fields)) = (client_id, json_entry.as_object_mut()) {
         fields.insert(CLIENT_KEY.to_owned(), client_id.into());
     }
-    format!("{object}\n")
+    format!("{json_entry}\n")
 }
 
 /// Formats status text as newline-terminated JSON objects, skipping empty lines.
-fn status_to_json(now: &ZonedTime, level: Level, text: &str) -> String {
-    let messages = text.lines().map(str::trim);
+fn format_status_as_json(now: &ZonedTime, level: Level, status: &str) -> String {
+    let messages = status.lines().map(str::trim);
     let messages = messages.map(|line| line.strip_prefix("==> ").unwrap_or(line));
     let messages = messages.filter(|line| !line.is_empty());
     messages
-        .map(|line| format!("{}\n", json_log_entry(now, level, line)))
+        .map(|line| format!("{}\n", build_json_entry(now, level, line)))
         .collect()
 }
 
-fn json_log_entry(now: &ZonedTime, level: Level, message: &str) -> serde_json::Value {
+fn build_json_entry(now: &ZonedTime, level: Level, message: &str) -> serde_json::Value {
     serde_json::json!({
         "time": now.to_rfc3339(),
         "level": level_name(level),

@@ -54,31 +54,43 @@ const UNREACHABLE_WARNING_INTERVAL: Duration = Duration::from_secs(60 * 60);
 /// The largest wall clock adjustment that leaves the reported process start time unchanged, in seconds.
 const CLOCK_ADJUSTMENT_TOLERANCE_SECS: u64 = 10;
 
-/// Returns the cumulative value of each counter.
-fn counter_totals(rpc: &RpcStats, serf: &Serf) -> [(&'static str, u64); 16] {
-    let (gossip, event_counts) = (serf.gossip().stats(), serf.event_counts());
-    let member_events = |kind: MemberEventKind| event_counts.member_events[kind as usize];
+/// Returns the total of each counter since startup, under Serf's metric name.
+fn counter_totals(rpc_stats: &RpcStats, serf: &Serf) -> [(&'static str, u64); 16] {
+    let (gossip_stats, event_counts) = (serf.gossip().stats(), serf.event_counts());
+    let member_event_count = |kind: MemberEventKind| event_counts.member_events[kind as usize];
     [
-        ("agent.ipc.accept", rpc.accepted),
-        ("agent.ipc.command", rpc.requests),
-        ("memberlist.msg.alive", gossip.alive),
-        ("memberlist.msg.dead", gossip.dead),
-        ("memberlist.msg.suspect", gossip.suspect),
-        ("memberlist.tcp.accept", gossip.streams_accepted),
-        ("memberlist.tcp.connect", gossip.streams_opened),
-        ("memberlist.tcp.sent", gossip.stream_bytes_out),
-        ("memberlist.udp.received", gossip.bytes_in),
-        ("memberlist.udp.sent", gossip.bytes_out),
+        ("agent.ipc.accept", rpc_stats.accepted),
+        ("agent.ipc.command", rpc_stats.requests),
+        ("memberlist.msg.alive", gossip_stats.alive),
+        ("memberlist.msg.dead", gossip_stats.dead),
+        ("memberlist.msg.suspect", gossip_stats.suspect),
+        ("memberlist.tcp.accept", gossip_stats.streams_accepted),
+        ("memberlist.tcp.connect", gossip_stats.streams_opened),
+        ("memberlist.tcp.sent", gossip_stats.stream_bytes_out),
+        ("memberlist.udp.received", gossip_stats.bytes_in),
+        ("memberlist.udp.sent", gossip_stats.bytes_out),
         ("serf.events", event_counts.user_events),
-        ("serf.member.failed", member_events(MemberEventKind::Failed)),
-        ("serf.member.join", member_events(MemberEventKind::Join)),
-        ("serf.member.left", member_events(MemberEventKind::Leave)),
-        ("serf.member.update", member_events(MemberEventKind::Update)),
+        (
+            "serf.member.failed",
+            member_event_count(MemberEventKind::Failed),
+        ),
+        (
+            "serf.member.join",
+            member_event_count(MemberEventKind::Join),
+        ),
+        (
+            "serf.member.left",
+            member_event_count(MemberEventKind::Leave),
+        ),
+        (
+            "serf.member.update",
+            member_event_count(MemberEventKind::Update),
+        ),
         ("serf.queries", event_counts.queries),
     ]
 }
 
-/// Returns the current value of each gauge.
+/// Returns the current value of each gauge, under Serf's metric name.
 fn gauge_values(gossip: &Gossip) -> [(&'static str, u64); 4] {
     [
         ("memberlist.health.score", u64::from(gossip.health_score())),
@@ -107,7 +119,7 @@ pub(super) fn format_signal_dump(node: &Node<Serf>) -> String {
     for (name, value) in gauge_values(gossip) {
         let _ = writeln!(dump, "{timestamp}[G] '{METRIC_PREFIX}.{name}': {value}.000");
     }
-    let counters = gossip.stats();
+    let gossip_stats = gossip.stats();
     for (name, total) in counter_totals(&sessions.rpc_stats(), serf) {
         let _ = writeln!(
             dump,
@@ -115,19 +127,19 @@ pub(super) fn format_signal_dump(node: &Node<Serf>) -> String {
         );
     }
     // The only sample is the probe round-trip time, which Serf reports in milliseconds.
-    let sum = format_micros_as_millis(counters.probe_ack_micros);
+    let sum = format_micros_as_millis(gossip_stats.probe_ack_micros);
     let (count, mean) = (
-        counters.probe_acks,
-        format_micros_as_millis(counters.probe_ack_micros / counters.probe_acks.max(1)),
+        gossip_stats.probe_acks,
+        format_micros_as_millis(gossip_stats.probe_ack_micros / gossip_stats.probe_acks.max(1)),
     );
     let _ = writeln!(
         dump,
         "{timestamp}[S] '{METRIC_PREFIX}.memberlist.probeNode': Count: {count} Mean: {mean} Sum: {sum}"
     );
-    for name in ["gossip", "handlers", "process", "refused", "rpc", "serf"] {
-        let _ = writeln!(dump, "{name}:");
-        sessions.visit_section(serf, name, &mut |key, value| {
-            let _ = writeln!(dump, "\t{key} = {value}");
+    for section in ["gossip", "handlers", "process", "refused", "rpc", "serf"] {
+        let _ = writeln!(dump, "{section}:");
+        sessions.visit_section(serf, section, &mut |stat_name, value| {
+            let _ = writeln!(dump, "\t{stat_name} = {value}");
         });
     }
     dump
@@ -152,9 +164,9 @@ impl ProcessStartTime {
         }
     }
 
-    /// Returns the start time according to the current wall clock. Small clock adjustments are ignored, which keeps
-    /// the value stable.
-    fn start_unix_secs(&self, now_secs: i64, uptime: Duration) -> u64 {
+    /// Recomputes and returns the start time according to the current wall clock. Small clock adjustments are ignored,
+    /// which keeps the value stable.
+    fn update_unix_secs(&self, now_secs: i64, uptime: Duration) -> u64 {
         let age_secs = uptime.saturating_sub(self.uptime_at_start).as_secs();
         let start_secs = now_secs.saturating_sub_unsigned(age_secs);
         if start_secs.abs_diff(self.last_reported_secs.get()) > CLOCK_ADJUSTMENT_TOLERANCE_SECS {
@@ -171,51 +183,54 @@ struct ProcessSample {
     taken_at: Instant,
     cpu_time: Option<Duration>,
     descriptor_limit: Option<u64>,
-    /// In seconds since the Unix epoch.
     start_unix_secs: u64,
 }
 
 impl ProcessSample {
     const MAX_AGE: Duration = Duration::from_millis(1);
 
-    fn capture(start: &ProcessStartTime) -> Self {
+    fn capture(start_time: &ProcessStartTime) -> Self {
         Self {
             taken_at: Instant::now(),
             cpu_time: cpu_time(),
             descriptor_limit: descriptor_limit(),
-            start_unix_secs: start.start_unix_secs(ZonedTime::now().unix_secs(), system_uptime()),
+            start_unix_secs: start_time
+                .update_unix_secs(ZonedTime::now().unix_secs(), system_uptime()),
         }
     }
 }
 
 /// Returns a callback that reports the `process` section of `stats`. `start_time` is a Unix timestamp in seconds,
 /// and `cpu_millis` is the CPU time used so far.
-pub(super) fn process_stats_callback(log: &'static Logger, config: &Config) -> ProcessStatsFn {
-    let domain = config.dns_domain.trim_end_matches('.').to_ascii_lowercase();
-    let domain = config.dns_addr.as_ref().map(|_| domain);
-    let start = ProcessStartTime::now();
-    let last_sample = Cell::new(ProcessSample::capture(&start));
-    let memory_budget = config.memory_budget().bytes() as u64;
+pub(super) fn process_stats_callback(logger: &'static Logger, config: &Config) -> ProcessStatsFn {
+    let dns_domain = config.dns_domain.trim_end_matches('.').to_ascii_lowercase();
+    let dns_domain = config.dns_addr.as_ref().map(|_| dns_domain);
+    let start_time = ProcessStartTime::now();
+    let last_sample = Cell::new(ProcessSample::capture(&start_time));
+    let memory_budget_bytes = config.memory_budget().bytes() as u64;
     Box::new(move |visit| {
         if last_sample.get().taken_at.elapsed() >= ProcessSample::MAX_AGE {
-            last_sample.set(ProcessSample::capture(&start));
+            last_sample.set(ProcessSample::capture(&start_time));
         }
         let sample = last_sample.get();
-        if let Some(time) = sample.cpu_time {
-            let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        if let Some(used_cpu_time) = sample.cpu_time {
+            let millis = u64::try_from(used_cpu_time.as_millis()).unwrap_or(u64::MAX);
             visit("cpu_millis", millis.into());
         }
         if let Some(limit) = sample.descriptor_limit {
             visit("descriptor_limit", limit.into());
         }
-        if let Some(domain) = &domain {
-            visit("dns_domain", StatValue::Text(domain));
+        if let Some(dns_domain) = &dns_domain {
+            visit("dns_domain", StatValue::Text(dns_domain));
         }
-        let (stdout_dropped, syslog_dropped) = log.dropped_counts();
-        visit("log_lines_lost", stdout_dropped.into());
-        visit("log_lines_lost_syslog", syslog_dropped.into());
-        visit("log_lines_suppressed", log.ring.suppressed_count().into());
-        visit("memory_budget_bytes", memory_budget.into());
+        let dropped_lines = logger.dropped_lines();
+        visit("log_lines_lost", dropped_lines.stdout.into());
+        visit("log_lines_lost_syslog", dropped_lines.syslog.into());
+        visit(
+            "log_lines_suppressed",
+            logger.ring.suppressed_count().into(),
+        );
+        visit("memory_budget_bytes", memory_budget_bytes.into());
         visit("start_time", sample.start_unix_secs.into());
         visit("version", StatValue::Text(env!("CARGO_PKG_VERSION")));
     })
@@ -227,9 +242,10 @@ fn format_micros_as_millis(micros: u64) -> String {
 
 /// Builds a report every second and hands it to the collector threads.
 pub(super) struct MetricsReporter {
+    /// Part of the name of each gauge, as in Serf.
     hostname: String,
     /// The channels to the collector threads.
-    collectors: Vec<Sender<Arc<[String]>>>,
+    report_senders: Vec<Sender<Arc<[String]>>>,
     /// The counter increments for the next report, by metric name.
     pending_counts: SlabMap<String, u64>,
     /// The counter totals at the last report, from which the deltas are computed.
@@ -248,13 +264,13 @@ impl MetricsReporter {
             let (sender, reports) = thread::channel();
             let (protocol, address) = (*protocol, address.clone());
             thread::spawn(Builder::new(), move || {
-                run_report_sender(protocol, &address, &reports)
+                deliver_reports(protocol, &address, &reports)
             })?;
             Ok(sender)
         };
         Ok(Self {
             hostname: system_hostname(),
-            collectors: collectors
+            report_senders: collectors
                 .iter()
                 .map(spawn_collector)
                 .collect::<io::Result<_>>()?,
@@ -281,32 +297,34 @@ impl MetricsReporter {
     }
 
     /// Sends a report to every collector and schedules the next one.
-    pub(super) fn report(&mut self, now: Instant, rpc: &RpcStats, serf: &Serf) {
+    pub(super) fn report(&mut self, now: Instant, rpc_stats: &RpcStats, serf: &Serf) {
         self.next_report_at = now + REPORT_INTERVAL;
-        let lines =
-            self.build_report_lines(&counter_totals(rpc, serf), &gauge_values(serf.gossip()));
-        for collector in &self.collectors {
+        let lines = self.take_report_lines(
+            &counter_totals(rpc_stats, serf),
+            &gauge_values(serf.gossip()),
+        );
+        for sender in &self.report_senders {
             // Drop the report if the thread is still busy with an earlier report.
-            if collector.is_empty() {
-                collector.send(Arc::clone(&lines));
+            if sender.is_empty() {
+                sender.send(Arc::clone(&lines));
             }
         }
     }
 
     /// Formats a report as statsd lines, and resets the counters. Counters that have not increased are omitted.
-    fn build_report_lines(
+    fn take_report_lines(
         &mut self,
         totals: &[(&'static str, u64)],
         gauges: &[(&'static str, u64)],
     ) -> Arc<[String]> {
         for (name, total) in totals {
-            let previous = self
+            let previous_total = self
                 .previous_totals
                 .insert(name, *total)
                 .unwrap_or_default();
-            if *total > previous {
+            if *total > previous_total {
                 self.pending_counts
-                    .insert((*name).to_owned(), total - previous);
+                    .insert((*name).to_owned(), total - previous_total);
             }
         }
         let counter_lines = std::mem::take(&mut self.pending_counts).into_entries();
@@ -323,20 +341,22 @@ impl MetricsReporter {
 }
 
 /// Delivers reports to a collector until the channel is closed. Persistent failures are logged once an hour.
-fn run_report_sender(
+fn deliver_reports(
     protocol: CollectorProtocol,
     address: &HostPort,
     reports: &Receiver<Arc<[String]>>,
 ) {
     let (mut connection, mut last_warning_at) = (None, None::<Instant>);
     while let Some(lines) = reports.recv() {
-        let connected = connection
+        let connect_result = connection
             .take()
             .map_or_else(|| connect_to_collector(protocol, address), Ok);
-        match connected.and_then(|connection| send_lines(connection, &lines)) {
+        match connect_result.and_then(|connection| send_lines(connection, &lines)) {
             Ok(reusable) => connection = Some(reusable),
             Err(error) => {
-                if last_warning_at.is_none_or(|at| at.elapsed() >= UNREACHABLE_WARNING_INTERVAL) {
+                if last_warning_at
+                    .is_none_or(|warned_at| warned_at.elapsed() >= UNREACHABLE_WARNING_INTERVAL)
+                {
                     last_warning_at = Some(Instant::now());
                     let option = protocol.option_name();
                     warn!(
@@ -349,13 +369,13 @@ fn run_report_sender(
     }
 }
 
-/// The socket to a collector.
+/// A connected socket of the type that the collector's protocol uses.
 enum CollectorConnection {
     Statsd(UdpSocket),
     Statsite(TcpStream),
 }
 
-/// Resolves the address, which may have changed, and connects.
+/// Connects to a collector. The address is resolved on every call, because its DNS record may have changed.
 fn connect_to_collector(
     protocol: CollectorProtocol,
     address: &HostPort,
@@ -383,9 +403,9 @@ fn send_lines(
     mut connection: CollectorConnection,
     lines: &[String],
 ) -> io::Result<CollectorConnection> {
-    let mut send_batch = |text: &str| match &mut connection {
-        CollectorConnection::Statsd(socket) => socket.send(text.as_bytes()).map(drop),
-        CollectorConnection::Statsite(stream) => stream.write_all(text.as_bytes()),
+    let mut send_batch = |batch: &str| match &mut connection {
+        CollectorConnection::Statsd(socket) => socket.send(batch.as_bytes()).map(drop),
+        CollectorConnection::Statsite(stream) => stream.write_all(batch.as_bytes()),
     };
     let mut batch = String::new();
     for line in lines {
@@ -428,7 +448,7 @@ mod tests {
             (NOW + 1000, 1027, NOW as u64 - 20),
         ] {
             assert_eq!(
-                start.start_unix_secs(now, secs(uptime_secs)),
+                start.update_unix_secs(now, secs(uptime_secs)),
                 expected,
                 "{now}"
             );
@@ -458,7 +478,7 @@ mod tests {
                 }));
             }
             let totals = [("memberlist.udp.sent", total), ("memberlist.tcp.accept", 0)];
-            let lines = reporter.build_report_lines(&totals, &[("memberlist.health.score", 2)]);
+            let lines = reporter.take_report_lines(&totals, &[("memberlist.health.score", 2)]);
             let gauge = "serf-agent.host.memberlist.health.score:2.000000|g\n";
             assert_eq!(lines.concat(), format!("{expected}{gauge}"));
         }
@@ -469,16 +489,16 @@ mod tests {
         let listener = UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let address = HostPort::parse(&address, 0).unwrap();
-        let lines = (0..200).map(|number| format!("serf.events.{number}:1.000000|c\n"));
+        let lines = (0..200).map(|index| format!("serf.events.{index}:1.000000|c\n"));
         let lines: Vec<_> = lines.collect();
         let connection = connect_to_collector(CollectorProtocol::Statsd, &address).unwrap();
         send_lines(connection, &lines).unwrap();
-        let (mut text, mut buffer) = (String::new(), [0; 2000]);
-        while text.len() < lines.concat().len() {
-            let length = listener.recv(&mut buffer).unwrap();
-            assert!(length <= DATAGRAM_BYTES_MAX && buffer[..length].ends_with(b"|c\n"));
-            text.push_str(std::str::from_utf8(&buffer[..length]).unwrap());
+        let (mut received, mut buf) = (String::new(), [0; 2000]);
+        while received.len() < lines.concat().len() {
+            let len = listener.recv(&mut buf).unwrap();
+            assert!(len <= DATAGRAM_BYTES_MAX && buf[..len].ends_with(b"|c\n"));
+            received.push_str(std::str::from_utf8(&buf[..len]).unwrap());
         }
-        assert_eq!(text, lines.concat());
+        assert_eq!(received, lines.concat());
     }
 }

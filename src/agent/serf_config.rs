@@ -25,24 +25,31 @@ use crate::serf::SerfConfig;
 use crate::serf::coalesce::Coalescer;
 use crate::util::address::HostPort;
 
-/// Approximate memory per unverified node, which converts `unverified_nodes_max` into a memory limit.
+/// Approximate memory per unverified node, which is a node that has not acked a ping from this node yet. It converts
+/// `unverified_nodes_max` into a memory limit.
 const BYTES_PER_UNVERIFIED_NODE: usize = 1024;
 
-/// Loads the keyring and tags and binds the gossip port. Returns the port, the node's configuration, and whether
-/// gossip is encrypted.
-pub(super) fn prepare_node(
-    config: &mut Config,
-) -> Result<(GossipPort, SerfConfig, bool), StartError> {
+/// Everything that is needed to start the agent's node.
+pub(super) struct PreparedNode {
+    pub(super) gossip_port: GossipPort,
+    pub(super) serf_config: SerfConfig,
+    pub(super) is_encrypted: bool,
+}
+
+/// Loads the keyring and tags, binds the gossip port, and builds the node's configuration.
+///
+/// If the hostname in `config.advertise` resolves to an unusable loopback address, it is replaced in `config`.
+pub(super) fn prepare_node(config: &mut Config) -> Result<PreparedNode, StartError> {
     let mut warnings = Vec::new();
     let keyring = keys::load_keyring(config, &mut warnings)?;
     for warning in warnings {
         warn!("agent: {warning}");
     }
     let tags = load_tags(config)?;
-    let gossip_port = bind_gossip_port(resolve_bind_address(config)?)?;
+    let gossip_port = bind_gossip_port(resolve_bind_addr(config)?)?;
     let keyring_file = keyring
         .as_ref()
-        .and_then(|loaded_keyring| keys::persist_keyring(config, loaded_keyring));
+        .and_then(|keyring| keys::persist_keyring(config, keyring));
     let is_encrypted = keyring.is_some();
     let bind_ip = gossip_port.local_addr().ip();
     let mut serf_config = build_serf_config(config, keyring, tags, gossip_port.local_addr())?;
@@ -58,19 +65,23 @@ pub(super) fn prepare_node(
         serf_config
             .advertise_addr
             .set_ip(advertise_ip_for(bind_ip)?);
-        let (ip, name) = (serf_config.advertise_addr.ip(), &advertise.host);
-        info!("agent: {name} resolves to a loopback address; advertising {ip} instead");
-        // Replace the host name, so that the address watcher does not resolve it again.
+        let (ip, hostname) = (serf_config.advertise_addr.ip(), &advertise.host);
+        info!("agent: {hostname} resolves to a loopback address; advertising {ip} instead");
+        // Replace the hostname, so that the address watcher does not resolve it again.
         advertise.host = bind_ip.to_string();
     }
     serf_config.snapshot_path.clone_from(&config.snapshot_path);
     serf_config.keyring_file = keyring_file;
-    Ok((gossip_port, serf_config, is_encrypted))
+    Ok(PreparedNode {
+        gossip_port,
+        serf_config,
+        is_encrypted,
+    })
 }
 
 /// Resolves the address to bind for gossip. If an interface is configured, the IP address is taken from that
 /// interface.
-pub(super) fn resolve_bind_address(config: &Config) -> Result<SocketAddr, StartError> {
+pub(super) fn resolve_bind_addr(config: &Config) -> Result<SocketAddr, StartError> {
     let mut bind_addr = resolve_address("bind", &config.bind)?;
     if let Some(interface_name) = &config.interface {
         bind_addr.set_ip(bind_ip_on_interface(interface_name, bind_addr.ip())?);
@@ -95,7 +106,7 @@ pub(super) fn build_serf_config(
     tags: Tags,
     local_addr: SocketAddr,
 ) -> Result<SerfConfig, StartError> {
-    let advertise_addr = advertised_address(config, local_addr)?;
+    let advertise_addr = resolve_advertise_addr(config, local_addr)?;
     let mut serf_config = SerfConfig::new(config.node_name.clone(), advertise_addr);
     serf_config.tags = tags;
     serf_config.gossip.default_port = local_addr.port();
@@ -140,20 +151,20 @@ pub(super) fn build_serf_config(
 
 /// Returns the address to advertise: the `advertise` option, or else `local_addr`. A port of 0 is replaced by the
 /// bound port.
-pub(super) fn advertised_address(
+pub(super) fn resolve_advertise_addr(
     config: &Config,
     local_addr: SocketAddr,
 ) -> Result<SocketAddr, StartError> {
-    let advertise = match &config.advertise {
+    let configured_addr = match &config.advertise {
         Some(advertise) => resolve_address("advertise", advertise)?,
         None => local_addr,
     };
-    let advertise_port = match advertise.port() {
+    let advertise_port = match configured_addr.port() {
         0 => local_addr.port(),
         port => port,
     };
     Ok(SocketAddr::new(
-        advertise_ip_for(advertise.ip())?,
+        advertise_ip_for(configured_addr.ip())?,
         advertise_port,
     ))
 }
@@ -170,12 +181,14 @@ fn advertise_ip_for(bind_ip: IpAddr) -> Result<IpAddr, StartError> {
 
 /// Resolves a configured address. This blocks, which is acceptable during startup.
 fn resolve_address(role: &'static str, address: &HostPort) -> Result<SocketAddr, StartError> {
-    address.resolve().map_err(|source| StartError::Resolve {
-        role,
-        address: address.clone(),
-        source,
-        is_interface: interface_addresses(&address.host).is_ok(),
-    })
+    address
+        .resolve()
+        .map_err(|source| StartError::Unresolvable {
+            role,
+            address: address.clone(),
+            source,
+            is_interface: interface_addresses(&address.host).is_ok(),
+        })
 }
 
 /// Returns the node's initial tags, from `tags_file` if it is set and from the configuration otherwise.
@@ -208,6 +221,6 @@ fn read_tags_file(path: &Path) -> Result<Tags, TagsFileError> {
         serde_json::from_str(&decode_utf8_lossy(&contents)).map_err(TagsFileError::Parse)?;
     let tags = tags.unwrap_or_default().into_iter();
     Ok(tags
-        .map(|(key, value)| (key, value.unwrap_or_default()))
+        .map(|(name, value)| (name, value.unwrap_or_default()))
         .collect())
 }

@@ -11,6 +11,7 @@
 //!
 //! Source: hashicorp/serf, `cmd/serf/command/agent/command.go` (`startupJoin`, `retryJoin`).
 
+use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use log::{error, info, warn};
@@ -25,20 +26,22 @@ use crate::model::{JoinFailures, MemberStatus, Operation, OperationId, Operation
 const SELF_JOIN_WARNING: &str =
     "The join reached only this node itself; there are no other live members yet";
 
-/// The state of an agent's startup joins.
+/// Runs `-join` and `-retry-join`, and decides when their failure makes the agent exit.
 #[derive(Debug, Default)]
 pub(super) struct StartupJoins {
     /// Whether the joins replay past user events (`-replay`).
     replay: bool,
     /// The `-join` operation while it is in progress. If it fails, the agent exits.
     initial_join_id: Option<OperationId>,
+    /// The join targets of `-retry-join`.
     retry_addresses: Vec<String>,
     /// The `-retry-join` operation while an attempt is in progress.
     retry_join_id: Option<OperationId>,
     /// When the next `-retry-join` attempt is due. Call [`handle_timeout`](Self::handle_timeout) at that time.
     pub(super) next_retry_at: Option<Instant>,
-    failed_attempts: usize,
-    /// How often `-retry-join` is repeated after the first failure before the agent exits; `None` for no limit.
+    /// The number of `-retry-join` attempts that have failed.
+    failed_attempt_count: usize,
+    /// How many times `-retry-join` is repeated after the first failure before the agent exits; `None` for no limit.
     retries_max: Option<usize>,
     retry_interval: Duration,
 }
@@ -55,7 +58,7 @@ impl StartupJoins {
             ..Self::default()
         };
         if !config.start_join.is_empty() {
-            let operation = joins.new_join_operation(&config.start_join);
+            let operation = joins.prepare_join(&config.start_join);
             joins.initial_join_id = Some(cluster.start_internal(now, operation));
         }
         joins.handle_timeout(now, cluster);
@@ -64,18 +67,18 @@ impl StartupJoins {
 
     /// Prints the end of the startup banner and the buffered log. If `-join` is still in progress, both are
     /// postponed until it completes.
-    pub(super) fn finish_banner(&self, log: &Logger) {
+    pub(super) fn finish_banner(&self, logger: &Logger) {
         match self.initial_join_id {
             Some(_) => {
-                log.flush_warnings();
-                log.print_status(&format!("==> Joining cluster...(replay: {})", self.replay));
+                logger.flush_warnings();
+                logger.print_status(&format!("==> Joining cluster...(replay: {})", self.replay));
             }
-            None => start_log_streaming(log),
+            None => start_log_streaming(logger),
         }
     }
 
     /// Logs the join attempt as Serf does, and returns the operation to start.
-    fn new_join_operation(&self, addresses: &[String]) -> Operation {
+    fn prepare_join(&self, addresses: &[String]) -> Operation {
         info!(
             "agent: joining: [{}] replay: {}",
             addresses.join(" "),
@@ -92,73 +95,80 @@ impl StartupJoins {
         if self.next_retry_at.is_some_and(|deadline| deadline <= now) {
             self.next_retry_at = None;
             info!("agent: Joining cluster...(replay: {})", self.replay);
-            let operation = self.new_join_operation(&self.retry_addresses);
+            let operation = self.prepare_join(&self.retry_addresses);
             self.retry_join_id = Some(cluster.start_internal(now, operation));
         }
     }
 
     /// Handles a completed operation, ignoring any that is not a startup join.
     ///
-    /// Returns `true` if the agent must exit, because `-join` failed or `-retry-join` has used up its attempts.
+    /// The outcome of `-join` is printed through `logger`, as the end of the banner.
+    ///
+    /// Returns `Break` if the agent must exit, because `-join` failed or `-retry-join` has used up its attempts.
     pub(super) fn handle_operation_completed<C: Cluster>(
         &mut self,
         now: Instant,
         operation_id: OperationId,
         outcome: &OperationOutcome,
-        log: Option<&Logger>,
+        logger: Option<&Logger>,
         cluster: &C,
-    ) -> bool {
+    ) -> ControlFlow<()> {
         let OperationOutcome::Joined {
-            joined_count: count,
+            joined_count,
             failures,
         } = outcome
         else {
-            return false;
+            return ControlFlow::Continue(());
         };
         let is_this_operation = |id: &mut OperationId| *id == operation_id;
         if self.initial_join_id.take_if(is_this_operation).is_some() {
-            log_join_result(*count, failures.as_ref());
-            match (log, failures) {
-                (Some(log), Some(failures)) => log.print_final_error(&format!("==> {failures}")),
-                (Some(log), None) => {
-                    log.print_status(&format!("    {}", completion_message(*count)));
-                    if is_only_live_member(cluster) {
-                        log.print_status(&format!("    {SELF_JOIN_WARNING}"));
+            log_join_outcome(*joined_count, failures.as_ref());
+            match (logger, failures) {
+                (Some(logger), Some(failures)) => {
+                    logger.print_final_error(&format!("==> {failures}"))
+                }
+                (Some(logger), None) => {
+                    logger.print_status(&format!("    {}", format_success_message(*joined_count)));
+                    if is_only_alive_member(cluster) {
+                        logger.print_status(&format!("    {SELF_JOIN_WARNING}"));
                     }
-                    start_log_streaming(log);
+                    start_log_streaming(logger);
                 }
                 (None, _) => {}
             }
-            return failures.is_some();
+            return match failures {
+                Some(_) => ControlFlow::Break(()),
+                None => ControlFlow::Continue(()),
+            };
         }
         if self.retry_join_id.take_if(is_this_operation).is_none() {
-            return false;
+            return ControlFlow::Continue(());
         }
-        log_join_result(*count, failures.as_ref());
+        log_join_outcome(*joined_count, failures.as_ref());
         let Some(failures) = failures else {
-            info!("agent: {}", completion_message(*count));
-            if is_only_live_member(cluster) {
+            info!("agent: {}", format_success_message(*joined_count));
+            if is_only_alive_member(cluster) {
                 warn!("agent: {SELF_JOIN_WARNING}");
             }
-            return false;
+            return ControlFlow::Continue(());
         };
-        self.failed_attempts += 1;
+        self.failed_attempt_count += 1;
         if self
             .retries_max
-            .is_some_and(|max| self.failed_attempts > max)
+            .is_some_and(|retries_max| self.failed_attempt_count > retries_max)
         {
             error!("agent: maximum retry join attempts made, exiting");
-            return true;
+            return ControlFlow::Break(());
         }
         let (failures, retry_interval) = (failures.0.join("; "), self.retry_interval);
         warn!("agent: Join failed: {failures}, retrying in {retry_interval:?}");
         self.next_retry_at = Some(now + self.retry_interval);
-        false
+        ControlFlow::Continue(())
     }
 }
 
 /// Logs the result of a join, in the same form as for a join that a client requested.
-fn log_join_result(joined_count: usize, failures: Option<&JoinFailures>) {
+fn log_join_outcome(joined_count: usize, failures: Option<&JoinFailures>) {
     if joined_count > 0 {
         info!("agent: joined: {joined_count} nodes");
     }
@@ -167,21 +177,21 @@ fn log_join_result(joined_count: usize, failures: Option<&JoinFailures>) {
     }
 }
 
-/// Whether the local node is the only live member.
-fn is_only_live_member<C: Cluster>(cluster: &C) -> bool {
-    let mut live_count = 0;
+/// Whether the local node is the only member with the status `alive`.
+fn is_only_alive_member<C: Cluster>(cluster: &C) -> bool {
+    let mut alive_count = 0;
     cluster.visit_members(&mut |member| {
-        live_count += usize::from(member.status == MemberStatus::Alive)
+        alive_count += usize::from(member.status == MemberStatus::Alive)
     });
-    live_count <= 1
+    alive_count <= 1
 }
 
-fn completion_message(joined_count: usize) -> String {
+fn format_success_message(joined_count: usize) -> String {
     format!("Join completed. Synced with {joined_count} initial agents")
 }
 
 /// Ends the startup banner and prints the log lines that were buffered behind it.
-fn start_log_streaming(log: &Logger) {
-    log.print_status("\n==> Log data will now stream in as it occurs:\n");
-    log.flush_startup_buffer();
+fn start_log_streaming(logger: &Logger) {
+    logger.print_status("\n==> Log data will now stream in as it occurs:\n");
+    logger.flush_startup_buffer();
 }

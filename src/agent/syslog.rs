@@ -54,7 +54,7 @@ impl SyslogFacility {
     }
 }
 
-/// The name is not a syslog facility.
+/// The error of [`SyslogFacility::parse`]. Holds the rejected name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("'{0}' is not a syslog facility: expected LOCAL0 to LOCAL7, DAEMON, USER, ...")]
 pub struct UnknownFacility(String);
@@ -72,7 +72,7 @@ pub(super) struct Syslog {
 }
 
 impl Syslog {
-    /// Connects to syslog.
+    /// Connects to the syslog daemon at the first of the standard socket paths that accepts.
     pub(super) fn connect(facility: SyslogFacility) -> io::Result<Self> {
         Self::connect_to(SOCKET_PATHS.map(PathBuf::from).to_vec(), facility)
     }
@@ -90,26 +90,26 @@ impl Syslog {
     /// Sends a line, preceded by a notice if earlier lines were dropped. If the notice cannot be sent, the line is
     /// dropped too.
     pub(super) fn send(&mut self, now: &ZonedTime, level: Level, message: &str) {
-        let count = self.unreported_drop_count;
-        let notice = format!("agent: Dropped {count} log lines: syslog did not accept them");
-        if count > 0 && self.send_datagram(now, Level::Warn, &notice) {
+        let drop_count = self.unreported_drop_count;
+        let notice = format!("agent: Dropped {drop_count} log lines: syslog did not accept them");
+        if drop_count > 0 && self.try_send_datagram(now, Level::Warn, &notice) {
             self.unreported_drop_count = 0;
         }
-        if self.unreported_drop_count > 0 || !self.send_datagram(now, level, message) {
+        if self.unreported_drop_count > 0 || !self.try_send_datagram(now, level, message) {
             self.unreported_drop_count += 1;
             self.dropped_count += 1;
         }
     }
 
     /// Sends a datagram, reconnecting once on failure. Returns whether syslog accepted the datagram.
-    fn send_datagram(&mut self, now: &ZonedTime, level: Level, message: &str) -> bool {
+    fn try_send_datagram(&mut self, now: &ZonedTime, level: Level, message: &str) -> bool {
         // `Level` counts from 1 (error) to 5 (trace). Serf's `levelPriority` maps these to the severities 3 to 7.
         let severity = level as u8 + 2;
         // The priority value packs the facility above the three bits of the severity (RFC 3164, section 4.1.1).
         let priority = self.facility.0 * 8 + severity;
         let pid = std::process::id();
         let now = now.local();
-        let (month, (_, _, day)) = (now.month_abbreviation(), now.date());
+        let (month, day) = (now.month_abbreviation(), now.date().day);
         let timestamp = format_args!("{month} {day:2} {}", now.time_of_day());
         let datagram = format!("<{priority}>{timestamp} {SYSLOG_TAG}[{pid}]: {message}");
         match self.socket.send(datagram.as_bytes()) {
@@ -128,11 +128,11 @@ impl Syslog {
 fn connect_to_first_listening(paths: &[PathBuf]) -> io::Result<UnixDatagram> {
     let socket = UnixDatagram::unbound()?;
     socket.set_nonblocking(true)?;
-    let mut result = Err(io::ErrorKind::NotFound.into());
+    let mut connect_result = Err(io::ErrorKind::NotFound.into());
     for path in paths {
-        result = result.or_else(|_| socket.connect(path));
+        connect_result = connect_result.or_else(|_| socket.connect(path));
     }
-    result.map(|()| socket)
+    connect_result.map(|()| socket)
 }
 
 #[cfg(test)]
@@ -146,21 +146,22 @@ mod tests {
         ZonedTime::utc_from_unix_millis(1_795_496_400_000)
     }
 
+    /// Connects with the facility LOCAL3.
     fn connect(path: &Path) -> io::Result<Syslog> {
         // No process listens on the first path.
         let paths = vec![path.with_extension("never"), path.to_owned()];
         Syslog::connect_to(paths, SyslogFacility::parse("local3").unwrap())
     }
 
-    fn receive(listener: &UnixDatagram) -> String {
-        let mut buffer = [0; 200];
-        let length = listener.recv(&mut buffer).unwrap();
-        String::from_utf8_lossy(&buffer[..length]).into_owned()
+    fn receive_datagram(listener: &UnixDatagram) -> String {
+        let mut buf = [0; 200];
+        let len = listener.recv(&mut buf).unwrap();
+        String::from_utf8_lossy(&buf[..len]).into_owned()
     }
 
     /// Receives the next line and strips its syslog header.
     fn receive_message(listener: &UnixDatagram) -> String {
-        let line = receive(listener);
+        let line = receive_datagram(listener);
         line.split_once("]: ").unwrap().1.to_owned()
     }
 
@@ -175,27 +176,30 @@ mod tests {
             syslog.send(&fixed_time(), level, "agent: hello");
             let pid = std::process::id();
             let expected = format!("<{priority}>Nov 24 05:00:00 serf[{pid}]: agent: hello");
-            assert_eq!(receive(&listener), expected);
+            assert_eq!(receive_datagram(&listener), expected);
         }
     }
 
     #[test]
-    fn full_socket_drops_lines_and_reports_the_count() {
+    fn full_socket_drops_lines_and_reports_count() {
+        /// Far more than the socket buffer holds.
+        const LINE_COUNT: u64 = 10_000;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let listener = UnixDatagram::bind(&path).unwrap();
         let mut syslog = connect(&path).unwrap();
         // Nothing reads from the socket, so its buffer fills up. Sending must not block.
-        for number in 0..10_000 {
-            syslog.send(&fixed_time(), Level::Info, &format!("line {number}"));
+        for index in 0..LINE_COUNT {
+            syslog.send(&fixed_time(), Level::Info, &format!("line {index}"));
         }
-        let dropped = syslog.dropped_count;
-        assert!(dropped > 0);
-        for number in 0..10_000 - dropped {
-            assert_eq!(receive_message(&listener), format!("line {number}"));
+        let dropped_count = syslog.dropped_count;
+        assert!(dropped_count > 0);
+        for index in 0..LINE_COUNT - dropped_count {
+            assert_eq!(receive_message(&listener), format!("line {index}"));
         }
         syslog.send(&fixed_time(), Level::Info, "again");
-        let notice = format!("agent: Dropped {dropped} log lines: syslog did not accept them");
+        let notice =
+            format!("agent: Dropped {dropped_count} log lines: syslog did not accept them");
         assert_eq!(receive_message(&listener), notice);
         assert_eq!(receive_message(&listener), "again");
     }
@@ -228,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn facility_names_parse_case_insensitively() {
+    fn facility_names_parse_case_insensitively_and_default_is_local0() {
         assert_eq!(SyslogFacility::parse("LOCAL0"), Ok(SyslogFacility(16)));
         assert_eq!(SyslogFacility::parse("daemon"), Ok(SyslogFacility(3)));
         assert_eq!(

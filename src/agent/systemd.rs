@@ -16,24 +16,24 @@ use log::warn;
 pub(super) const NOTIFY_SOCKET_ENV: &str = "NOTIFY_SOCKET";
 
 /// Sends a state change such as `READY=1` to the service manager, if there is one. A failure is only logged.
-pub(super) fn notify_service_manager(state: &str) {
+pub(super) fn notify_service_manager(notification: &str) {
     if let Some(socket_path) = std::env::var_os(NOTIFY_SOCKET_ENV)
-        && let Err(error) = send_notification(&socket_path, state)
+        && let Err(error) = send_notification(&socket_path, notification)
     {
         warn!("agent: Failed to notify the service manager: {error}");
     }
 }
 
-fn send_notification(socket_path: &OsStr, state: &str) -> io::Result<()> {
-    let address = match socket_path.as_bytes().split_first() {
+fn send_notification(socket_path: &OsStr, notification: &str) -> io::Result<()> {
+    let addr = match socket_path.as_bytes().split_first() {
         // A leading `@` denotes a socket in the abstract namespace, which exists only on Linux.
         #[cfg(target_os = "linux")]
-        Some((b'@', name)) => SocketAddr::from_abstract_name(name)?,
+        Some((b'@', abstract_name)) => SocketAddr::from_abstract_name(abstract_name)?,
         _ => SocketAddr::from_pathname(socket_path)?,
     };
     let socket = UnixDatagram::unbound()?;
     socket.set_nonblocking(true)?;
-    socket.send_to_addr(state.as_bytes(), &address)?;
+    socket.send_to_addr(notification.as_bytes(), &addr)?;
     Ok(())
 }
 
@@ -42,20 +42,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notification_reaches_path_and_abstract_sockets_but_not_missing_ones() {
+    fn notification_reaches_path_and_abstract_sockets_and_fails_for_missing_socket() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let path_socket = UnixDatagram::bind(&path).unwrap();
-        let name = format!("serfling-test-{}", std::process::id());
-        let address = SocketAddr::from_abstract_name(&name).unwrap();
-        let abstract_socket = UnixDatagram::bind_addr(&address).unwrap();
+        let abstract_name = format!("serfling-test-{}", std::process::id());
+        let addr = SocketAddr::from_abstract_name(&abstract_name).unwrap();
+        let abstract_socket = UnixDatagram::bind_addr(&addr).unwrap();
         send_notification(path.as_os_str(), "READY=1").unwrap();
-        send_notification(OsStr::new(&format!("@{name}")), "STOPPING=1").unwrap();
-        let mut buffer = [0; 100];
-        let length = path_socket.recv(&mut buffer).unwrap();
-        assert_eq!(&buffer[..length], b"READY=1");
-        let length = abstract_socket.recv(&mut buffer).unwrap();
-        assert_eq!(&buffer[..length], b"STOPPING=1");
+        send_notification(OsStr::new(&format!("@{abstract_name}")), "STOPPING=1").unwrap();
+        let mut buf = [0; 100];
+        let len = path_socket.recv(&mut buf).unwrap();
+        assert_eq!(&buf[..len], b"READY=1");
+        let len = abstract_socket.recv(&mut buf).unwrap();
+        assert_eq!(&buf[..len], b"STOPPING=1");
         assert!(send_notification(OsStr::new("/no/such/socket"), "READY=1").is_err());
     }
 }

@@ -10,14 +10,14 @@ use super::{CliError, Result, printable, service_check};
 use crate::agent::StartError;
 use crate::agent::agent_core::AgentExit;
 use crate::agent::check::check_config;
-use crate::agent::config::{ConfigReport, RawSettings, ValueKind, all_options};
+use crate::agent::config::{ConfigReport, ConfigSources, RawSettings, ValueKind, all_options};
 use crate::agent::daemon;
 use crate::agent::log::print_fatal_error;
 
 /// Runs the agent until it exits or, with `-check`, only validates its configuration.
 pub(super) fn run(arguments: &Arguments) -> Result {
     let mut flag_errors = Vec::new();
-    let (config_paths, flag_overrides) = config_sources(arguments, &mut flag_errors);
+    let sources = config_sources(arguments, &mut flag_errors);
     if arguments.is_enabled("check") {
         if let Some(result) = service_check::check_as_service(arguments, |service_arguments| {
             config_sources(service_arguments, &mut Vec::new())
@@ -25,16 +25,12 @@ pub(super) fn run(arguments: &Arguments) -> Result {
             return result;
         }
         // `-check` reports all invalid flags, whereas a normal start fails on the first one.
-        return print_check_report(
-            arguments,
-            &flag_errors,
-            &check_config(&config_paths, &flag_overrides),
-        );
+        return print_check_report(arguments, &flag_errors, &check_config(&sources));
     }
     if let Some(error) = flag_errors.into_iter().next() {
         return Err(error);
     }
-    match daemon::run(&config_paths, &flag_overrides, &arguments.warnings) {
+    match daemon::run(&sources, &arguments.warnings) {
         Ok(AgentExit::Graceful) => Ok(()),
         Ok(AgentExit::Abrupt) => Err(CliError::AlreadyReported),
         Err(error) => {
@@ -47,13 +43,12 @@ pub(super) fn run(arguments: &Arguments) -> Result {
 }
 
 /// Returns the configuration paths and the settings from flags. Errors for invalid flags are added to `flag_errors`.
-fn config_sources(
-    arguments: &Arguments,
-    flag_errors: &mut Vec<CliError>,
-) -> (Vec<PathBuf>, RawSettings) {
+fn config_sources(arguments: &Arguments, flag_errors: &mut Vec<CliError>) -> ConfigSources {
     let config_paths = arguments.all_values(&["config-file", "config-dir"]);
-    let config_paths = config_paths.into_iter().map(PathBuf::from).collect();
-    (config_paths, settings_from_flags(arguments, flag_errors))
+    ConfigSources {
+        paths: config_paths.into_iter().map(PathBuf::from).collect(),
+        flags: settings_from_flags(arguments, flag_errors),
+    }
 }
 
 /// Prints the warnings and errors that `-check` found, including those for invalid flags. Fails if there is any

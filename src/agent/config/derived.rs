@@ -9,20 +9,20 @@ use super::profile::Profile;
 use crate::model::MemoryBudget;
 use crate::rpc;
 
-/// Returns the defaults for all options, given the `explicit` settings from files and flags.
+/// Returns the defaults for all options, given the settings from files and flags.
 ///
 /// An invalid profile or memory budget is ignored here, and is reported later when the options are parsed.
-pub(super) fn derive_defaults(explicit: &RawSettings) -> RawSettings {
+pub(super) fn derive_defaults(explicit_settings: &RawSettings) -> RawSettings {
     let mut defaults = RawSettings::defaults();
-    let profile = explicit
+    let profile = explicit_settings
         .scalar("profile")
         .and_then(|name| name.parse().ok());
     apply_profile_defaults(&mut defaults, profile.unwrap_or_default());
-    let budget_bytes = explicit.scalar("memory_budget_bytes");
-    let budget_bytes = budget_bytes.and_then(|text| text.parse().ok());
+    let budget_bytes = explicit_settings.scalar("memory_budget_bytes");
+    let budget_bytes = budget_bytes.and_then(|digits| digits.parse().ok());
     let budget = budget_bytes.map_or_else(default_budget, MemoryBudget::new);
-    let broadcast_rate = explicit.scalar("broadcast_rate");
-    let broadcast_rate = broadcast_rate.and_then(|text| text.parse().ok());
+    let broadcast_rate = explicit_settings.scalar("broadcast_rate");
+    let broadcast_rate = broadcast_rate.and_then(|digits| digits.parse().ok());
     apply_budget_defaults(&mut defaults, budget, broadcast_rate.unwrap_or_default());
     defaults
 }
@@ -42,8 +42,8 @@ fn apply_profile_defaults(defaults: &mut RawSettings, profile: Profile) {
     defaults.set_scalar("retransmit_mult", timing.retransmit_mult.to_string());
     defaults.set_scalar("gossip_nodes", timing.gossip_nodes.to_string());
     defaults.set_scalar("broadcast_rate", timing.broadcast_rate.to_string());
-    for (option, value) in profile.option_overrides() {
-        defaults.set_scalar(option, *value);
+    for (option, default_value) in profile.option_overrides() {
+        defaults.set_scalar(option, *default_value);
     }
 }
 
@@ -51,8 +51,8 @@ fn apply_profile_defaults(defaults: &mut RawSettings, profile: Profile) {
 /// server's own defaults.
 fn apply_budget_defaults(defaults: &mut RawSettings, budget: MemoryBudget, broadcast_rate: usize) {
     let rpc_defaults = rpc::Config::default();
-    let budgeted_connections = budget.connections_max();
-    for (option, value) in [
+    let connections_max = budget.connections_max();
+    for (option, default_value) in [
         ("memory_budget_bytes", budget.bytes()),
         ("received_queries_max", budget.received_queries_max()),
         (
@@ -62,20 +62,20 @@ fn apply_budget_defaults(defaults: &mut RawSettings, budget: MemoryBudget, broad
         ("unverified_nodes_max", budget.unverified_nodes_max()),
         (
             "rpc_max_clients",
-            budgeted_connections.min(rpc_defaults.clients_max),
+            connections_max.min(rpc_defaults.clients_max),
         ),
         (
             "rpc_max_handshakes",
-            budgeted_connections.min(rpc_defaults.handshakes_max),
+            connections_max.min(rpc_defaults.handshakes_max),
         ),
         (
             "rpc_filters_max",
-            budgeted_connections.min(rpc_defaults.filters_max),
+            connections_max.min(rpc_defaults.filters_max),
         ),
         // A single client may use half of the memory that is reserved for all clients.
         ("rpc_queue_bytes", budget.client_bytes_max() / 2),
         ("rpc_memory_bytes", budget.client_bytes_max()),
     ] {
-        defaults.set_scalar(option, value.to_string());
+        defaults.set_scalar(option, default_value.to_string());
     }
 }

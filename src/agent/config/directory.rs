@@ -20,10 +20,11 @@ pub(super) struct ConfigDirEntries {
 }
 
 impl ConfigDirEntries {
+    /// Lists and classifies the entries of `dir`, without descending into subdirectories.
     pub(super) fn scan(dir: &Path) -> io::Result<Self> {
         let entries = dir.read_dir()?.map(|entry| Ok(entry?.path()));
         let mut paths = entries.collect::<io::Result<Vec<_>>>()?;
-        // Skip Emacs lock files.
+        // Skip Emacs lock files, which are dangling links with names such as `.#agent.json`.
         paths.retain(|path| !file_name_bytes(path).starts_with(b".#"));
         sort::by(&mut paths, Ord::cmp);
         // `is_dir` follows links, which matters because a mounted volume, as in Kubernetes, contains links to both
@@ -61,21 +62,23 @@ fn belongs_to_other_tool(path: &Path) -> bool {
 pub(super) struct KnownFiles<'a> {
     /// Canonical paths of the files and directories that were read.
     loaded_paths: Vec<PathBuf>,
-    /// The settings from the files and from the command line.
-    settings: [&'a RawSettings; 2],
+    file_settings: &'a RawSettings,
+    flags: &'a RawSettings,
 }
 
 impl<'a> KnownFiles<'a> {
     pub(super) fn new(
         loaded_paths: impl Iterator<Item = &'a PathBuf>,
-        settings: [&'a RawSettings; 2],
+        file_settings: &'a RawSettings,
+        flags: &'a RawSettings,
     ) -> Self {
         let loaded_paths = loaded_paths
             .filter_map(|path| path.canonicalize().ok())
             .collect();
         Self {
             loaded_paths,
-            settings,
+            file_settings,
+            flags,
         }
     }
 
@@ -92,7 +95,7 @@ impl<'a> KnownFiles<'a> {
                 || is_snapshot_sidecar
                     && settings.option_owning_file(&path_without_extension) == Some("snapshot_path")
         };
-        self.settings.iter().any(is_referenced)
+        [self.file_settings, self.flags].iter().any(is_referenced)
             || path
                 .canonicalize()
                 .is_ok_and(|canonical| self.loaded_paths.contains(&canonical))
@@ -101,16 +104,18 @@ impl<'a> KnownFiles<'a> {
     /// Returns the warning for an ignored directory entry, or `None` if the entry has a known purpose.
     ///
     /// For a subdirectory, the warning names the first file in it that has no known purpose.
-    pub(super) fn ignored_entry_warning(&self, entry: &Path) -> Option<String> {
-        let is_known = self.contains(entry);
-        if !entry.is_dir() {
-            let entry = entry.display();
-            return (!is_known)
-                .then(|| format!("{entry} is ignored because its name does not end in .json"));
+    pub(super) fn ignored_entry_warning(&self, entry_path: &Path) -> Option<String> {
+        let is_known = self.contains(entry_path);
+        if !entry_path.is_dir() {
+            let entry_path = entry_path.display();
+            return (!is_known).then(|| {
+                format!("{entry_path} is ignored because its name does not end in .json")
+            });
         }
-        let Ok(subdir_entries) = ConfigDirEntries::scan(entry) else {
-            let entry = entry.display();
-            return (!is_known).then(|| format!("{entry} is ignored because it is a subdirectory"));
+        let Ok(subdir_entries) = ConfigDirEntries::scan(entry_path) else {
+            let entry_path = entry_path.display();
+            return (!is_known)
+                .then(|| format!("{entry_path} is ignored because it is a subdirectory"));
         };
         // In a subdirectory with a known purpose, such as one for event handlers, warn only about `*.json` files.
         let ignored = subdir_entries.ignored.iter().filter(|_| !is_known);

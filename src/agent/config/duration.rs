@@ -17,8 +17,8 @@ const UNITS: [(&str, u64); 6] = [
 
 /// Parses a duration such as `500ms`, `30s` or `1h30m`. Returns `None` if the input is malformed, negative, or longer
 /// than Go's maximum of 292 years.
-pub(super) fn parse_go_duration(text: &str) -> Option<Duration> {
-    let nanos = parse_nanos(text.strip_prefix('+').unwrap_or(text))?;
+pub(super) fn parse_go_duration(input: &str) -> Option<Duration> {
+    let nanos = parse_nanos(input.strip_prefix('+').unwrap_or(input))?;
     i64::try_from(nanos)
         .is_ok()
         .then(|| Duration::from_nanos(nanos))
@@ -29,39 +29,41 @@ pub fn format_duration(duration: Duration) -> String {
     if duration.is_zero() {
         return "0s".to_owned();
     }
-    let mut text = String::new();
+    let mut formatted = String::new();
     let mut remaining_nanos = duration.as_nanos();
     for (unit, unit_nanos) in UNITS {
         let count = remaining_nanos / u128::from(unit_nanos);
         remaining_nanos %= u128::from(unit_nanos);
         if count > 0 {
-            text += &format!("{count}{unit}");
+            formatted += &format!("{count}{unit}");
         }
     }
-    text
+    formatted
 }
 
 /// Sums the components of a duration. Returns `None` on a syntax error or an overflow.
-fn parse_nanos(text: &str) -> Option<u64> {
+fn parse_nanos(input: &str) -> Option<u64> {
     // Zero is the only number that needs no unit.
-    if text == "0" {
+    if input == "0" {
         return Some(0);
     }
     let is_number_char = |ch: char| ch == '.' || ch.is_ascii_digit();
     let mut total_nanos = 0_u64;
-    let mut rest = text;
+    let mut unparsed = input;
     loop {
-        let (number, tail) = rest.split_at(rest.find(|ch| !is_number_char(ch))?);
+        // Split off one component: `1.5h30m` becomes `1.5`, `h` and the tail `30m`.
+        let (number, tail) = unparsed.split_at(unparsed.find(|ch| !is_number_char(ch))?);
         let (unit, tail) = tail.split_at(tail.find(is_number_char).unwrap_or(tail.len()));
-        total_nanos = total_nanos.checked_add(scale_decimal(number, unit_nanos(unit)?)?)?;
+        total_nanos = total_nanos.checked_add(scale_decimal(number, nanos_per_unit(unit)?)?)?;
         if tail.is_empty() {
             return Some(total_nanos);
         }
-        rest = tail;
+        unparsed = tail;
     }
 }
 
-fn unit_nanos(unit: &str) -> Option<u64> {
+/// The length of `unit` in nanoseconds, or `None` if Go does not know the unit.
+fn nanos_per_unit(unit: &str) -> Option<u64> {
     // Microseconds can also be written in ASCII, or with the Greek letter mu instead of the micro sign.
     let unit = match unit {
         "us" | "\u{3bc}s" => "µs",
@@ -93,7 +95,7 @@ mod tests {
 
     #[test]
     fn go_syntax_is_parsed_and_normalized() {
-        for (text, nanos, normalized) in [
+        for (input, nanos, normalized) in [
             ("0", 0, "0s"),
             ("1h30m", 5_400_000_000_000, "1h30m"),
             ("30m1h", 5_400_000_000_000, "1h30m"),
@@ -111,8 +113,8 @@ mod tests {
                 "2562047h47m16s",
             ),
         ] {
-            let duration = parse_go_duration(text).unwrap();
-            assert_eq!(duration, Duration::from_nanos(nanos), "{text}");
+            let duration = parse_go_duration(input).unwrap();
+            assert_eq!(duration, Duration::from_nanos(nanos), "{input}");
             assert_eq!(format_duration(duration), normalized);
         }
     }
@@ -121,8 +123,8 @@ mod tests {
     fn malformed_negative_and_overflowing_durations_are_rejected() {
         let malformed = ["", "5", "s", ".s", "1.2.3s", "1m5", "5d", "5 s", "5secs"];
         let out_of_range = ["-5s", "2562048h", "99999999999h", "99999999999999999999ns"];
-        for text in malformed.into_iter().chain(out_of_range) {
-            assert!(parse_go_duration(text).is_none(), "{text:?}");
+        for input in malformed.into_iter().chain(out_of_range) {
+            assert!(parse_go_duration(input).is_none(), "{input:?}");
         }
     }
 

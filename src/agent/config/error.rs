@@ -22,7 +22,7 @@ pub enum ValueError {
     /// The value is not a number in the allowed range.
     #[error("must be between {min} and {max}, got {value}")]
     OutOfRange {
-        /// The rejected value.
+        /// The value as the user wrote it.
         value: String,
         /// The smallest allowed value.
         min: String,
@@ -32,7 +32,7 @@ pub enum ValueError {
     /// The value is not one of the allowed choices.
     #[error("must be one of {}, got {value:?}", .choices.replace('|', ", "))]
     UnknownChoice {
-        /// The rejected value.
+        /// The value as the user wrote it.
         value: String,
         /// The allowed choices, separated by `|`.
         choices: &'static str,
@@ -65,6 +65,7 @@ pub enum OptionError {
     Address(#[from] AddrError),
     #[error(transparent)]
     SyslogFacility(#[from] UnknownFacility),
+    /// The option needs a Cargo feature that this binary was built without.
     #[error("not supported by this build")]
     FeatureDisabled,
     /// Gossip is so infrequent that a suspect member would be declared failed before its refutation spreads.
@@ -87,11 +88,12 @@ pub enum OptionError {
     MissingHost,
     #[error("{0:?} must consist of 1 to {NODE_NAME_BYTES_MAX} letters, digits, dashes and dots")]
     InvalidNodeName(String),
+    /// The agent would overwrite a file that it reads as configuration.
     #[error("{} is a configuration file; choose a different path", .0.display())]
     IsConfigFile(PathBuf),
     #[error("{} is a directory; specify a file", .0.display())]
     IsDirectory(PathBuf),
-    /// Another option, or standard output, uses the same file.
+    /// The file is already in use. Holds the name of the other option, or "standard output".
     #[error("{0} refers to the same file; use a different path")]
     SameFile(&'static str),
 }
@@ -111,6 +113,7 @@ pub enum ConfigFileError {
     Syntax(serde_json::Error),
     #[error("expected a JSON object")]
     NotAnObject,
+    /// The option appears twice with different capitalization. An identical spelling only causes a warning.
     #[error("{0:?} is set twice")]
     DuplicateOption(&'static str),
     /// The value has the wrong JSON type. The message omits the value, which may be a secret.
@@ -129,20 +132,21 @@ pub enum ConfigFileError {
 }
 
 impl ConfigFileError {
-    /// Diagnoses why `text` is not valid JSON.
+    /// Diagnoses why a file's `content` is not valid JSON.
     ///
     /// The parser's own message would be confusing for an empty file, a file in another format, or JSON with
     /// comments, so those cases get errors of their own.
-    pub(super) fn from_parse_error(text: &str, error: serde_json::Error) -> Self {
-        let starts_with_comment = |text: &str| {
+    pub(super) fn from_parse_error(content: &str, error: serde_json::Error) -> Self {
+        let starts_with_comment = |line: &str| {
             ["#", "//", "/*"]
                 .iter()
-                .any(|marker| text.starts_with(marker))
+                .any(|marker| line.starts_with(marker))
         };
-        let mut lines = text.lines().map(str::trim_start);
+        let mut lines = content.lines().map(str::trim_start);
         let first_content_line = lines.find(|line| !line.is_empty() && !starts_with_comment(line));
-        let line = text.lines().nth(error.line().saturating_sub(1));
-        let text_at_error = line.and_then(|line| line.get(error.column().saturating_sub(1)..));
+        let error_line = content.lines().nth(error.line().saturating_sub(1));
+        let text_at_error =
+            error_line.and_then(|line| line.get(error.column().saturating_sub(1)..));
         match first_content_line {
             Some(first_content_line) if !first_content_line.starts_with('{') => Self::NotJson,
             _ if text_at_error.is_some_and(starts_with_comment) => Self::ContainsComment,

@@ -52,22 +52,31 @@ pub enum PipePolicy {
     Reject,
 }
 
+/// How the agent came to read a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FileSource {
+    /// The user gave the file's path.
+    Explicit,
+    /// The file was found in a configuration directory.
+    Directory,
+}
+
 /// One configuration file, with the settings, errors and warnings that it produced.
 struct ParsedConfigFile {
     path: PathBuf,
-    /// Whether the file was found in a directory, as opposed to specified by the user.
-    is_from_directory: bool,
+
+    source: FileSource,
     settings: RawSettings,
     report: ConfigReport,
 }
 
 impl ParsedConfigFile {
-    fn read(path: PathBuf, pipes: PipePolicy, is_from_directory: bool) -> Self {
+    fn read(path: PathBuf, pipe_policy: PipePolicy, source: FileSource) -> Self {
         let mut report = ConfigReport::default();
-        let settings = read_config_file(&path, pipes, &mut report);
+        let settings = read_config_file(&path, pipe_policy, &mut report);
         Self {
             path,
-            is_from_directory,
+            source,
             settings,
             report,
         }
@@ -80,7 +89,7 @@ impl ParsedConfigFile {
 pub(super) fn read_and_merge(
     paths: &[PathBuf],
     flags: &RawSettings,
-    pipes: PipePolicy,
+    pipe_policy: PipePolicy,
     report: &mut ConfigReport,
 ) -> RawSettings {
     let (mut parsed_files, mut ignored_entries) = (Vec::new(), Vec::new());
@@ -91,10 +100,15 @@ pub(super) fn read_and_merge(
             let entries = report.record_error(entries).unwrap_or_default();
             ignored_entries.extend(entries.ignored);
             let files = entries.config_files.into_iter();
-            parsed_files
-                .extend(files.map(|file| ParsedConfigFile::read(file, PipePolicy::Reject, true)));
+            parsed_files.extend(files.map(|file| {
+                ParsedConfigFile::read(file, PipePolicy::Reject, FileSource::Directory)
+            }));
         } else {
-            parsed_files.push(ParsedConfigFile::read(path.clone(), pipes, false));
+            parsed_files.push(ParsedConfigFile::read(
+                path.clone(),
+                pipe_policy,
+                FileSource::Explicit,
+            ));
         }
     }
     // A configuration directory may also hold JSON files that the agent writes, such as the keyring. Skip a file if
@@ -102,20 +116,22 @@ pub(super) fn read_and_merge(
     let is_owned_by_agent = |parsed_file: &ParsedConfigFile| {
         let other_files = parsed_files
             .iter()
-            .filter(|other| other.path != parsed_file.path);
-        let mut other_sources = other_files.map(|other| &other.settings).chain([flags]);
-        parsed_file.is_from_directory
+            .filter(|other_file| other_file.path != parsed_file.path);
+        let mut other_sources = other_files
+            .map(|other_file| &other_file.settings)
+            .chain([flags]);
+        parsed_file.source == FileSource::Directory
             && other_sources
                 .any(|settings| settings.option_owning_file(&parsed_file.path).is_some())
     };
-    let is_owned_by_index: Vec<bool> = parsed_files.iter().map(is_owned_by_agent).collect();
-    let parsed_files = parsed_files.into_iter().zip(is_owned_by_index);
+    let owned_mask: Vec<bool> = parsed_files.iter().map(is_owned_by_agent).collect();
+    let parsed_files = parsed_files.into_iter().zip(owned_mask);
     let mut merged = RawSettings::default();
     let mut loaded_paths = Vec::new();
     for (parsed_file, _) in parsed_files.filter(|(_, is_owned)| !is_owned) {
         warn_if_secret_overridden(&merged, &parsed_file, report);
         // Pipes are rejected only on a reload, which is also when systemd's copy of a file can be out of date.
-        if pipes == PipePolicy::Reject {
+        if pipe_policy == PipePolicy::Reject {
             report
                 .warnings
                 .extend(stale_credential_warning(&parsed_file.path));
@@ -134,7 +150,7 @@ pub(super) fn read_and_merge(
     }
     // Warn about ignored directory entries, except for those with a known purpose, such as keyrings, tags files and
     // event handlers.
-    let known_files = KnownFiles::new(loaded_paths.iter().chain(paths), [&merged, flags]);
+    let known_files = KnownFiles::new(loaded_paths.iter().chain(paths), &merged, flags);
     let ignored_warnings = ignored_entries
         .iter()
         .filter_map(|entry| known_files.ignored_entry_warning(entry));
@@ -220,22 +236,26 @@ fn world_readable_secrets_warning(path: &Path) -> Option<String> {
 
 /// Reads a file, falling back to systemd's copy if permission is denied.
 fn read_with_credential_fallback(path: &Path) -> io::Result<Vec<u8>> {
-    let result = regular_file::read(path);
+    let read_result = regular_file::read(path);
     let is_denied = |error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied;
-    if result.as_ref().is_err_and(is_denied)
+    if read_result.as_ref().is_err_and(is_denied)
         && let Some(copy) = credential_path(path)
         && let Ok(bytes) = regular_file::read(&copy)
     {
         return Ok(bytes);
     }
-    result
+    read_result
 }
 
 /// Reads and parses one configuration file. If it cannot be read, records the error and returns empty settings.
-fn read_config_file(path: &Path, pipes: PipePolicy, report: &mut ConfigReport) -> RawSettings {
+fn read_config_file(
+    path: &Path,
+    pipe_policy: PipePolicy,
+    report: &mut ConfigReport,
+) -> RawSettings {
     let metadata = path.metadata();
     let is_pipe = metadata.is_ok_and(|metadata| metadata.file_type().is_fifo());
-    let bytes = match pipes {
+    let bytes = match pipe_policy {
         _ if !is_pipe => read_with_credential_fallback(path),
         PipePolicy::Read => read_pipe(path),
         PipePolicy::Reject => Err(io::Error::other(
@@ -275,26 +295,26 @@ impl RawSettings {
     /// and the line number.
     pub fn from_json(path: &Path, json: &[u8], report: &mut ConfigReport) -> Self {
         let mut settings = Self::default();
-        let text = decode_utf8_lossy(json);
+        let json_text = decode_utf8_lossy(json);
         let mut warn = |message: &str| report.warn(format!("{}: {message}", path.display()));
-        if text.as_bytes() != json {
+        if json_text.as_bytes() != json {
             warn("invalid UTF-8 was replaced with U+FFFD");
         }
-        let mut deserializer = serde_json::Deserializer::from_str(&text);
+        let mut deserializer = serde_json::Deserializer::from_str(&json_text);
         let mut file_errors = Vec::new();
         match Json::deserialize(&mut deserializer) {
             Err(error) => file_errors.push((
                 error.line(),
-                ConfigFileError::from_parse_error(&text, error),
+                ConfigFileError::from_parse_error(&json_text, error),
             )),
-            Ok(value) => {
+            Ok(document) => {
                 // Serf silently ignores text after the JSON value, so existing files may contain some and it cannot
                 // be an error.
                 if deserializer.end().is_err() {
                     warn("text after the configuration is ignored");
                 }
                 // `serde_json` keeps only the last of several identical keys, so detecting them takes a second pass.
-                let mut second_pass = serde_json::Deserializer::from_str(&text);
+                let mut second_pass = serde_json::Deserializer::from_str(&json_text);
                 for option in second_pass
                     .deserialize_map(DuplicateOptionsVisitor)
                     .unwrap_or_default()
@@ -303,10 +323,10 @@ impl RawSettings {
                         "{option:?} is set more than once; using the last value"
                     ));
                 }
-                settings.add_json_object("", &value, &mut |name, error| {
+                settings.add_json_object("", &document, &mut |name, error| {
                     // Cap the number of errors, because finding each line number takes a linear search.
                     if file_errors.len() < DIAGNOSTICS_MAX {
-                        file_errors.push((find_option_line(&text, name), error));
+                        file_errors.push((find_option_line(&json_text, name), error));
                     }
                 });
             }
@@ -314,7 +334,7 @@ impl RawSettings {
         sort::by_key(&mut file_errors, |(line, _)| *line);
         let errors = file_errors
             .into_iter()
-            .map(|(line, source)| StartError::ConfigFile {
+            .map(|(line, source)| StartError::InvalidConfigFile {
                 path: path.to_owned(),
                 line,
                 source: Box::new(source),
@@ -340,24 +360,24 @@ impl RawSettings {
             }
         };
         for (name, value) in object {
-            let path = format!("{prefix}{name}").to_ascii_lowercase();
-            let nested_prefix = format!("{path}.");
-            let result = match all_options().find(|option| option.path.eq_ignore_ascii_case(&path))
-            {
-                Some(option) if self.scalar(option.path).is_some() => {
-                    Err(ConfigFileError::DuplicateOption(option.path))
-                }
-                Some(option) => {
-                    let values = json_to_strings(option, option.kind, option.path, value);
-                    values.map(|values| self.set(option, values))
-                }
-                None if all_options().any(|option| option.path.starts_with(&nested_prefix)) => {
-                    self.add_json_object(&nested_prefix, value, on_error);
-                    Ok(())
-                }
-                None => Err(unknown_option_error(prefix, name)),
-            };
-            if let Err(error) = result {
+            let option_path = format!("{prefix}{name}").to_ascii_lowercase();
+            let nested_prefix = format!("{option_path}.");
+            let add_result =
+                match all_options().find(|option| option.path.eq_ignore_ascii_case(&option_path)) {
+                    Some(option) if self.scalar(option.path).is_some() => {
+                        Err(ConfigFileError::DuplicateOption(option.path))
+                    }
+                    Some(option) => {
+                        let values = json_to_strings(option, option.kind, option.path, value);
+                        values.map(|values| self.set(option, values))
+                    }
+                    None if all_options().any(|option| option.path.starts_with(&nested_prefix)) => {
+                        self.add_json_object(&nested_prefix, value, on_error);
+                        Ok(())
+                    }
+                    None => Err(unknown_option_error(prefix, name)),
+                };
+            if let Err(error) = add_result {
                 on_error(name, error);
             }
         }
@@ -389,16 +409,22 @@ impl<'de> Visitor<'de> for DuplicateOptionsVisitor {
     }
 }
 
-/// Returns the one-based line number of a JSON key.
-fn find_option_line(text: &str, name: &str) -> usize {
-    let name = Json::from(name).to_string();
+/// Returns the one-based line number of the first JSON key called `name`, or 1 if there is none.
+fn find_option_line(json_text: &str, name: &str) -> usize {
+    let quoted_name = Json::from(name).to_string();
     let is_key = |offset: &usize| {
-        let after = text.get(offset + name.len()..).unwrap_or_default();
-        after.trim_start().starts_with(':')
+        let after_name = json_text
+            .get(offset + quoted_name.len()..)
+            .unwrap_or_default();
+        after_name.trim_start().starts_with(':')
     };
-    let mut offsets = text.match_indices(&name).map(|(offset, _)| offset);
-    let before = offsets.find(is_key).and_then(|offset| text.get(..offset));
-    1 + before.unwrap_or_default().matches('\n').count()
+    let mut offsets = json_text
+        .match_indices(&quoted_name)
+        .map(|(offset, _)| offset);
+    let before_key = offsets
+        .find(is_key)
+        .and_then(|offset| json_text.get(..offset));
+    1 + before_key.unwrap_or_default().matches('\n').count()
 }
 
 /// Converts an option's JSON value, or one element of it, to the strings that `RawSettings` stores.
@@ -503,10 +529,12 @@ pub(crate) fn similar_names<'a>(input: &str, names: &[&'a str]) -> Vec<&'a str> 
         &|name| strip_generic_suffix(name) == strip_generic_suffix(&input),
     ];
     let mut matches = rules.iter().map(|rule| {
-        let found = names.iter().copied().filter(|name| rule(name));
-        found.take(SUGGESTIONS_MAX).collect::<Vec<_>>()
+        let similar = names.iter().copied().filter(|name| rule(name));
+        similar.take(SUGGESTIONS_MAX).collect::<Vec<_>>()
     });
-    matches.find(|found| !found.is_empty()).unwrap_or_default()
+    matches
+        .find(|similar| !similar.is_empty())
+        .unwrap_or_default()
 }
 
 /// Strips a final word that only describes the type of the value, such as `addr` in `bind_addr`.
@@ -519,16 +547,16 @@ fn strip_generic_suffix(name: &str) -> &str {
 }
 
 /// Computes the Levenshtein distance with the Wagner-Fischer algorithm, keeping a single row of the matrix.
-fn edit_distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.chars().collect();
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, a) in a.chars().enumerate() {
+fn edit_distance(source: &str, target: &str) -> usize {
+    let target: Vec<char> = target.chars().collect();
+    let mut row: Vec<usize> = (0..=target.len()).collect();
+    for (row_index, source_char) in source.chars().enumerate() {
         // `diagonal`, `left` and `above` are the three neighbors of the matrix cell that is being computed.
-        let mut diagonal = i;
-        let mut left = i + 1;
+        let mut diagonal = row_index;
+        let mut left = row_index + 1;
         row[0] = left;
-        for (&b, above) in b.iter().zip(row.iter_mut().skip(1)) {
-            let substitution_cost = diagonal + usize::from(a != b);
+        for (&target_char, above) in target.iter().zip(row.iter_mut().skip(1)) {
+            let substitution_cost = diagonal + usize::from(source_char != target_char);
             diagonal = *above;
             left = substitution_cost.min(left + 1).min(*above + 1);
             *above = left;
@@ -555,20 +583,24 @@ mod tests {
 
     #[test]
     fn pipe_is_read_until_eof() {
-        // The text is larger than the pipe's capacity, and the writer opens the pipe late.
+        // The content is larger than the pipe's capacity, and the writer opens the pipe late.
         let dir = tempfile::tempdir().unwrap();
         let path = create_fifo(&dir);
-        let text = "{}".repeat(500_000);
+        let content = "{}".repeat(500_000);
         let writer_thread = thread::spawn({
-            let (path, text) = (path.clone(), text.clone());
+            let (path, content) = (path.clone(), content.clone());
             move || {
                 let mut file = OpenOptions::new().write(true).open(path).unwrap();
-                file.write_all(text.as_bytes()).unwrap();
+                file.write_all(content.as_bytes()).unwrap();
             }
         });
-        assert_eq!(read_pipe(&path).unwrap(), text.as_bytes());
+        assert_eq!(read_pipe(&path).unwrap(), content.as_bytes());
         writer_thread.join().unwrap();
-        // The writer has already exited, as with a shell's `<(echo {})`.
+    }
+
+    #[test]
+    fn pipe_is_read_after_writer_has_exited() {
+        // This is the situation with a shell's `<(echo {})`.
         let (reader, mut writer) = io::pipe().unwrap();
         writer.write_all(b"{}").unwrap();
         drop(writer);
@@ -589,7 +621,7 @@ mod tests {
 
     #[test]
     fn edit_distance_matches_known_values() {
-        for (a, b, distance) in [
+        for (source, target, distance) in [
             ("", "", 0),
             ("", "abc", 3),
             ("abc", "", 3),
@@ -598,7 +630,11 @@ mod tests {
             ("flaw", "lawn", 2),
             ("é", "e", 1),
         ] {
-            assert_eq!(edit_distance(a, b), distance, "{a:?} {b:?}");
+            assert_eq!(
+                edit_distance(source, target),
+                distance,
+                "{source:?} {target:?}"
+            );
         }
     }
 }

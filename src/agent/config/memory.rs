@@ -13,29 +13,29 @@ const SYSTEM_MEMORY_DIVISOR: u64 = 4;
 
 /// The budget to use if none is configured.
 pub(super) fn default_budget() -> MemoryBudget {
-    let bytes = cgroup_memory_limit()
+    let limit_bytes = cgroup_memory_limit()
         .into_iter()
-        .chain(system_memory_budget())
+        .chain(system_memory_share())
         .min();
     // A limit that exceeds the address space of a 32-bit process is treated as no limit.
-    let bytes = bytes.and_then(|bytes| usize::try_from(bytes).ok());
-    bytes.map_or(MemoryBudget::UNLIMITED, MemoryBudget::new)
+    let limit_bytes = limit_bytes.and_then(|limit_bytes| usize::try_from(limit_bytes).ok());
+    limit_bytes.map_or(MemoryBudget::UNLIMITED, MemoryBudget::new)
 }
 
 /// The share of the system's memory that the agent may use by default, in bytes.
 #[cfg(target_os = "linux")]
-fn system_memory_budget() -> Option<u64> {
-    let system = rustix::system::sysinfo();
+fn system_memory_share() -> Option<u64> {
+    let system_info = rustix::system::sysinfo();
     #[allow(
         clippy::useless_conversion,
         reason = "the field is 32 bits wide on some targets"
     )]
-    let bytes = u64::from(system.totalram).checked_mul(system.mem_unit.into())?;
-    Some(bytes / SYSTEM_MEMORY_DIVISOR)
+    let total_bytes = u64::from(system_info.totalram).checked_mul(system_info.mem_unit.into())?;
+    Some(total_bytes / SYSTEM_MEMORY_DIVISOR)
 }
 
 #[cfg(not(target_os = "linux"))]
-const fn system_memory_budget() -> Option<u64> {
+const fn system_memory_share() -> Option<u64> {
     None
 }
 
@@ -56,24 +56,28 @@ fn lowest_cgroup_limit(proc_cgroup: &str, root: &Path) -> Option<u64> {
     for line in proc_cgroup.lines() {
         let Some((controllers, path)) = line
             .split_once(':')
-            .and_then(|(_, rest)| rest.split_once(':'))
+            .and_then(|(_, after_id)| after_id.split_once(':'))
         else {
             continue;
         };
         // An empty controller list denotes cgroup v2. Version 1 has a separate hierarchy for the memory controller.
         let (mount, limit_files): (_, &[&str]) = if controllers.is_empty() {
             (root.to_owned(), &["memory.max", "memory.high"])
-        } else if controllers.split(',').any(|name| name == "memory") {
+        } else if controllers
+            .split(',')
+            .any(|controller| controller == "memory")
+        {
             (root.join("memory"), &["memory.limit_in_bytes"])
         } else {
             continue;
         };
         for cgroup in Path::new(path.trim_start_matches('/')).ancestors() {
-            for file in limit_files {
+            for limit_file in limit_files {
                 // Without a limit, cgroup v2 has `max`, which does not parse, and v1 has a number near 2^63, which
                 // is never the effective limit.
-                let text = fs::read_to_string(mount.join(cgroup).join(file)).unwrap_or_default();
-                limits.extend(text.trim().parse::<u64>());
+                let content =
+                    fs::read_to_string(mount.join(cgroup).join(limit_file)).unwrap_or_default();
+                limits.extend(content.trim().parse::<u64>());
             }
         }
     }
@@ -109,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn cgroup_v2_finds_a_container_limit_at_the_mount_root() {
+    fn cgroup_v2_finds_container_limit_at_mount_root() {
         let files = [("memory.max", "700\n"), ("init.scope/memory.max", "max\n")];
         // The process runs at the root of a cgroup namespace, in a child of that root, or without a namespace.
         for path in ["/", "/init.scope", "/system.slice/docker-abc.scope"] {
@@ -122,13 +126,13 @@ mod tests {
     }
 
     #[test]
-    fn cgroup_v2_ignores_the_limits_of_descendants() {
+    fn cgroup_v2_ignores_limits_of_descendants() {
         let files = [("a/memory.max", "800\n"), ("a/b/memory.max", "1\n")];
         assert_eq!(limit_in_fake_cgroup_fs("0::/a\n", &files), Some(800));
     }
 
     #[test]
-    fn path_may_contain_colons() {
+    fn cgroup_path_may_contain_colons() {
         let files = [("pod.slice:cri-containerd:abc/memory.max", "700\n")];
         assert_eq!(
             limit_in_fake_cgroup_fs("0::/pod.slice:cri-containerd:abc\n", &files),

@@ -41,12 +41,12 @@ use crate::util::log_ring::Level;
 use crate::util::secret::Secret;
 use crate::util::sort;
 
-/// A group of options in the documentation.
+/// A section of related options in help and documentation.
 #[derive(Debug, Clone, Copy)]
 pub struct OptionGroup {
     /// The heading in help and documentation.
     pub title: &'static str,
-    /// The options in the group.
+    /// The options, in the order in which they are documented.
     pub options: &'static [OptionSpec],
 }
 
@@ -128,7 +128,7 @@ macro_rules! parse_field {
 macro_rules! option_table {
     ($($title:literal {$(
         $(#[doc = $doc:literal])*
-        $option:literal $(-$flag:literal)? $(= $value:literal)? => $field:ident: $type:ty $(= $default:literal)?
+        $option:literal $(-$flag:literal)? $(= $placeholder:literal)? => $field:ident: $type:ty $(= $default:literal)?
         $(, by $parse:expr)? $(, any $bytes:ident)? $(, keeps $zero:ident)? $(, unset_behavior $unset:literal)?
         $(, since $since:literal)?;
     )*})*) => {
@@ -138,7 +138,7 @@ macro_rules! option_table {
             options: &[$(OptionSpec {
                 path: $option,
                 flag: concat!($($flag)?),
-                placeholder: concat!($($value)?),
+                placeholder: concat!($($placeholder)?),
                 kind: <$type as HasValueKind>::KIND,
                 allows_non_utf8: !concat!($(stringify!($bytes))?).is_empty(),
                 keeps_zero: !concat!($(stringify!($zero))?).is_empty(),
@@ -388,7 +388,7 @@ option_table! {
     }
 }
 
-/// Returns all options.
+/// Iterates over the options of all groups, in documentation order.
 pub(crate) fn all_options() -> impl Iterator<Item = &'static OptionSpec> {
     OPTION_GROUPS.iter().flat_map(|group| group.options)
 }
@@ -400,11 +400,12 @@ impl OptionSpec {
     /// # Errors
     ///
     /// Fails if the input is not a valid duration.
-    pub fn normalize_duration(&self, text: &str) -> Result<String, ValueError> {
-        let magnitude = text.strip_prefix('-').filter(|_| self.since.is_empty());
+    pub fn normalize_duration(&self, input: &str) -> Result<String, ValueError> {
+        // Only the options inherited from Serf have an empty `since`.
+        let magnitude = input.strip_prefix('-').filter(|_| self.since.is_empty());
         let duration = match magnitude.map(parse_duration) {
             Some(Ok(duration)) => duration.min(POSITIVE_DURATION_MIN),
-            _ => parse_duration(text)?,
+            _ => parse_duration(input)?,
         };
         Ok(format_duration(duration))
     }
@@ -418,7 +419,7 @@ impl OptionSpec {
 pub struct RawSettings(HashMap<&'static str, Vec<Secret>>);
 
 impl RawSettings {
-    /// Returns the default settings.
+    /// Returns the fixed defaults from the option table, without those derived from the profile or memory budget.
     pub fn defaults() -> Self {
         let mut settings = Self::default();
         for option in all_options().filter(|option| !option.default.is_empty()) {
@@ -438,7 +439,7 @@ impl RawSettings {
         let values: Vec<Secret> = values.into_iter().map(Into::into).collect();
         let is_unset = match (&values[..], option.kind) {
             (values, ValueKind::List | ValueKind::Map) => values.is_empty(),
-            ([text], kind) => match (text.as_str(), kind) {
+            ([value], kind) => match (value.as_str(), kind) {
                 ("", _) => true,
                 ("0" | "0s", ValueKind::Number | ValueKind::Duration) => !option.keeps_zero,
                 ("false", ValueKind::Boolean) => option.default != "true",
@@ -458,10 +459,10 @@ impl RawSettings {
         self.0.get(path)?.last().map(Secret::as_str)
     }
 
-    /// Whether any value contains `path`, for example as part of an event handler's command. An occurrence that is
+    /// Whether any value contains `path`, for example as part of an event handler's script. An occurrence that is
     /// only the prefix of a longer file name does not count.
     pub(super) fn mentions_path(&self, path: &str) -> bool {
-        let is_name_char = |char: char| char.is_alphanumeric() || "._-+~".contains(char);
+        let is_name_char = |ch: char| ch.is_alphanumeric() || "._-+~".contains(ch);
         self.0.values().flatten().any(|value| {
             // Each piece after the first is the text that follows an occurrence of `path`.
             let mut suffixes = value.as_str().split(path).skip(1);
@@ -470,8 +471,8 @@ impl RawSettings {
     }
 
     /// Replaces the value of a scalar option.
-    pub(super) fn set_scalar(&mut self, path: &'static str, text: impl Into<Secret>) {
-        self.0.insert(path, vec![text.into()]);
+    pub(super) fn set_scalar(&mut self, path: &'static str, value: impl Into<Secret>) {
+        self.0.insert(path, vec![value.into()]);
     }
 
     /// Merges `later` into these settings. Its lists and maps are appended, and its scalars replace the existing
@@ -489,7 +490,7 @@ impl RawSettings {
         }
     }
 
-    /// Returns the options whose values differ.
+    /// Returns the names of the options whose values differ between the two settings.
     pub fn differing_options(&self, other: &Self) -> Vec<&'static str> {
         let paths = all_options().map(|option| option.path);
         paths
@@ -503,7 +504,7 @@ impl RawSettings {
         for option in all_options().filter(|option| option.kind != ValueKind::Secret) {
             let values = self.0.get(option.path).into_iter().flatten();
             let values: Vec<&str> = values.map(Secret::as_str).collect();
-            let value = match (option.kind, &values[..]) {
+            let json_value = match (option.kind, &values[..]) {
                 (ValueKind::Boolean, values) => json!(values == ["true"]),
                 (ValueKind::List, values) => json!(values),
                 (ValueKind::Map, values) => {
@@ -518,8 +519,8 @@ impl RawSettings {
                 _ => continue,
             };
             match option.path.split_once('.') {
-                Some((object, name)) => json[object][name] = value,
-                None => json[option.path] = value,
+                Some((object, name)) => json[object][name] = json_value,
+                None => json[option.path] = json_value,
             }
         }
         json
@@ -537,13 +538,13 @@ impl RawSettings {
         report: &mut ConfigReport,
         parse: fn(&[Secret]) -> Result<T, BoxedParseError>,
     ) -> T {
-        let value = self.0.get(path).map(|values| parse(values)).transpose();
-        let value = value.unwrap_or_else(|error| {
+        let parsed = self.0.get(path).map(|values| parse(values)).transpose();
+        let parsed = parsed.unwrap_or_else(|error| {
             report.reject_option(path, OptionError::Parse(error));
             all_options().find(|option| option.path == path && option.kind == ValueKind::Number)?;
             parse(defaults.0.get(path)?).ok()
         });
-        value.unwrap_or_default()
+        parsed.unwrap_or_default()
     }
 }
 
@@ -578,7 +579,7 @@ impl<T: HasValueKind> HasValueKind for Option<T> {
     const KIND: ValueKind = T::KIND;
 }
 
-/// A field type that can be parsed from settings.
+/// The default parser for a field of [`Config`], used unless its row specifies one with `by`.
 trait FromOptionValues: Sized {
     /// Parses the option's strings, of which there is at least one.
     fn from_option_values(values: &[Secret]) -> Result<Self, BoxedParseError>;
@@ -589,25 +590,25 @@ fn parse_scalar<T, E: Into<BoxedParseError>>(
     values: &[Secret],
     parse: impl FnOnce(&str) -> Result<T, E>,
 ) -> Result<T, BoxedParseError> {
-    let text = values.last().map_or("", Secret::as_str);
-    parse(text).map_err(Into::into)
+    let input = values.last().map_or("", Secret::as_str);
+    parse(input).map_err(Into::into)
 }
 
 /// Parses a number in an inclusive range.
 fn parse_in_range<T: FromStr + PartialOrd + Display>(
-    text: &str,
+    input: &str,
     min: T,
     max: T,
 ) -> Result<T, ValueError> {
-    let number = text.parse().ok();
+    let number = input.parse().ok();
     let number = number.filter(|number| (&min..=&max).contains(&number));
-    number.ok_or_else(|| ValueError::out_of_range(text, min, max))
+    number.ok_or_else(|| ValueError::out_of_range(input, min, max))
 }
 
 /// Accepts one of `choices`, which are separated by `|`.
-fn parse_choice(text: &str, choices: &'static str) -> Result<String, ValueError> {
-    let value = text.to_owned();
-    if choices.split('|').any(|choice| choice == text) {
+fn parse_choice(input: &str, choices: &'static str) -> Result<String, ValueError> {
+    let value = input.to_owned();
+    if choices.split('|').any(|choice| choice == input) {
         Ok(value)
     } else {
         Err(ValueError::UnknownChoice { value, choices })
@@ -627,7 +628,7 @@ macro_rules! impl_from_option_values {
 
 impl_from_option_values! {
     String: str::parse,
-    Secret: |text: &str| Ok::<_, Infallible>(text.into()),
+    Secret: |input: &str| Ok::<_, Infallible>(input.into()),
     bool: str::parse,
     usize: str::parse,
     Duration: parse_duration,
@@ -641,7 +642,7 @@ impl<T: FromStr<Err: Into<BoxedParseError>>> FromOptionValues for Option<T> {
 
 impl<T: FromStr<Err: Into<BoxedParseError>>> FromOptionValues for Vec<T> {
     fn from_option_values(values: &[Secret]) -> Result<Self, BoxedParseError> {
-        let parse = |text: &Secret| text.as_str().parse().map_err(Into::into);
+        let parse = |input: &Secret| input.as_str().parse().map_err(Into::into);
         values.iter().map(parse).collect()
     }
 }

@@ -11,7 +11,7 @@ use super::{ConfigReport, OptionError, RawSettings};
 use crate::node::files::FileIdentity;
 use crate::util::address::RpcAddr;
 
-/// How errors refer to the default keyring file. Other paths are identified by their option, but this path has none.
+/// The name that errors use for the default keyring file, which has no option of its own.
 const DEFAULT_KEYRING_LABEL: &str = "the keyring next to snapshot_path";
 
 impl RawSettings {
@@ -55,21 +55,21 @@ impl RawSettings {
 
     /// If `file` is one of the owned paths, returns the name of the option that sets it.
     pub(super) fn option_owning_file(&self, file: &Path) -> Option<&'static str> {
-        let mut owned = self.owned_paths().into_iter().peekable();
+        let mut owned_paths = self.owned_paths().into_iter().peekable();
         // Avoid accessing the file system if the agent owns no paths.
-        owned.peek()?;
+        owned_paths.peek()?;
         let identity = FileIdentity::of_path(file).ok()?;
-        let found = owned.find(|(_, path)| {
+        let same_file = owned_paths.find(|(_, path)| {
             FileIdentity::of_path(path).is_ok_and(|candidate| candidate == identity)
         });
-        found.map(|(option, _)| option)
+        same_file.map(|(option, _)| option)
     }
 
-    /// Checks that no owned path is a directory or refers to the same file as another.
+    /// Checks that no owned path is a directory or refers to the same file as another owned path or standard output.
     pub(super) fn check_owned_paths(&self, report: &mut ConfigReport) {
         let stdout_identity = FileIdentity::of_stream(io::stdout());
         let mut files_in_use: Vec<_> = stdout_identity
-            .map(|stdout_identity| ("standard output", stdout_identity))
+            .map(|identity| ("standard output", identity))
             .into_iter()
             .collect();
         for (option, path) in self.owned_paths() {
@@ -82,8 +82,9 @@ impl RawSettings {
             let Ok(identity) = FileIdentity::of_path(&path) else {
                 continue;
             };
-            if let Some((other_option, _)) =
-                files_in_use.iter().find(|(_, other)| *other == identity)
+            if let Some((other_option, _)) = files_in_use
+                .iter()
+                .find(|(_, used_identity)| *used_identity == identity)
             {
                 report.reject_option(option, OptionError::SameFile(other_option));
             }

@@ -24,7 +24,7 @@ pub enum Profile {
     Fast,
 }
 
-/// An unknown profile name.
+/// The error of parsing a [`Profile`]. Holds the rejected name.
 #[derive(Debug, thiserror::Error)]
 #[error("must be one of lan, wan, local, metered, fast, got {0:?}")]
 pub struct UnknownProfile(String);
@@ -42,7 +42,7 @@ impl Profile {
         }
     }
 
-    /// The protocol timing of this profile.
+    /// The profile's probe, gossip and push/pull settings, before any individual option overrides them.
     pub const fn timing(self) -> Timing {
         match self {
             Self::Lan => Timing::LAN,

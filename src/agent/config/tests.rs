@@ -22,8 +22,8 @@ mod invalid;
 /// Writes each string to a file in a temporary directory. Returns the directory and the paths, in the same order.
 fn write_config_files(contents: &[&str]) -> (TempDir, Vec<PathBuf>) {
     let directory = TempDir::new().unwrap();
-    let paths = contents.iter().enumerate().map(|(i, content)| {
-        let path = directory.path().join(format!("{i}.json"));
+    let paths = contents.iter().enumerate().map(|(index, content)| {
+        let path = directory.path().join(format!("{index}.json"));
         fs::write(&path, content).unwrap();
         // Some of the files contain secrets.
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
@@ -48,10 +48,10 @@ fn parse_settings(json: &str) -> RawSettings {
 
 fn load_with_flags(
     contents: &[&str],
-    command_line: RawSettings,
+    flags: RawSettings,
 ) -> Result<(Config, Vec<String>), StartError> {
     let (_directory, paths) = write_config_files(contents);
-    Config::load(command_line, &paths, PipePolicy::Read)
+    Config::load(flags, &paths, PipePolicy::Read)
 }
 
 /// Loads one file, and asserts that it causes no errors or warnings.
@@ -91,8 +91,8 @@ fn empty_config_uses_defaults() {
     assert_eq!(config.retry_interval, Duration::from_secs(30));
     assert_eq!(config.retry_max_attempts, None);
     assert_eq!(config.broadcast_timeout, Duration::from_secs(5));
-    assert_eq!(config.reconnect_timeout, Duration::from_secs(86_400));
-    assert_eq!(config.tombstone_timeout, Duration::from_secs(86_400));
+    assert_eq!(config.reconnect_timeout, Duration::from_hours(24));
+    assert_eq!(config.tombstone_timeout, Duration::from_hours(24));
     assert_eq!(config.syslog, None);
     assert!(config.enable_compression);
     assert!(config.encrypt_verify_incoming && config.encrypt_verify_outgoing);
@@ -112,8 +112,8 @@ fn effective_config_round_trips_as_file() {
         !rendered.contains("secret") && !rendered.contains("AAECAw"),
         "{rendered}"
     );
-    for part in [r#""rpc_max_clients":65536"#, r#""gossip_label":"blue""#] {
-        assert!(rendered.contains(part), "{rendered}");
+    for fragment in [r#""rpc_max_clients":65536"#, r#""gossip_label":"blue""#] {
+        assert!(rendered.contains(fragment), "{rendered}");
     }
     let reloaded = load_valid(&rendered);
     assert_eq!(
@@ -127,20 +127,22 @@ fn effective_config_round_trips_as_file() {
 fn debug_output_omits_secrets() {
     let config =
         load_valid(r#"{"rpc_auth": "opensesame", "encrypt_key": "AAECAwQFBgcICQoLDA0ODw=="}"#);
-    let rpc = rpc::Config {
+    let rpc_config = rpc::Config {
         auth_token: Some(config.rpc_auth.clone()),
         ..rpc::Config::default()
     };
-    let client = client::ClientOptions::new("unix:/s".parse().unwrap()).auth_token("opensesame");
+    let client_options =
+        client::ClientOptions::new("unix:/s".parse().unwrap()).auth_token("opensesame");
     let operation = KeyOperation::Install("AAECAwQFBgcICQoLDA0ODw==".to_owned());
-    let rendered = format!("{config:?} {rpc:?} {client:?} {operation:?}");
+    let rendered = format!("{config:?} {rpc_config:?} {client_options:?} {operation:?}");
+    // The auth token, the key in base64, and the key as `Debug` would print its bytes.
     for secret in ["opensesame", "AAECAw", "0, 1, 2, 3"] {
         assert!(!rendered.contains(secret), "{secret}: {rendered}");
     }
 }
 
 #[test]
-fn every_option_in_a_file_is_applied() {
+fn every_option_in_file_is_applied() {
     let input = r#"{
             "node_name": "n1", "disable_coordinates": true, "tags": {"role": "web", "dc": "east"},
             "bind": "[::1]:1000", "advertise": "10.0.0.1", "encrypt_key": "AAECAwQFBgcICQoLDA0ODw==",
@@ -165,11 +167,12 @@ fn every_option_in_a_file_is_applied() {
             "statsd_addr": "127.0.0.1:8125", "broadcast_timeout": "10s", "validate_node_names": true
         }"#;
     // This configuration causes a warning, because some gossip is unencrypted.
-    let ((config, _), defaults) = (load(&[input]).unwrap(), load_valid("{}"));
+    let (config, _) = load(&[input]).unwrap();
+    let default_config = load_valid("{}");
     let input: serde_json::Map<_, _> = serde_json::from_str(input).unwrap();
     let (rendered, defaults) = (
         config.settings.to_effective_json(),
-        defaults.settings.to_effective_json(),
+        default_config.settings.to_effective_json(),
     );
     let secrets = ["encrypt_key", "rpc_auth"];
     for option in input
@@ -243,14 +246,14 @@ fn numbers_are_truncated_and_saturated() {
 /// The expected values are what `serf info` shows for a Serf agent with the same files and flags.
 #[test]
 fn later_files_and_flags_take_precedence() {
-    let command_line =
+    let flags =
         parse_settings(r#"{"event_handlers": ["query:q=z=1"], "role": "r2", "tags": {"b": "3"}}"#);
     let (config, warnings) = load_with_flags(
         &[
             r#"{"tags": {"a": "1", "b": "1"}, "event_handlers": ["member-join,user:=x.sh"]}"#,
             r#"{"tags": {"a": "2"}, "event_handlers": ["y.sh"], "profile": "wan", "role": "r1"}"#,
         ],
-        command_line,
+        flags,
     )
     .unwrap();
     assert_eq!(
@@ -260,7 +263,7 @@ fn later_files_and_flags_take_precedence() {
     let expected = ["member-join,user:=x.sh", "y.sh", "query:q=z=1"];
     assert_eq!(
         config.event_handlers,
-        expected.map(|text| text.parse().unwrap())
+        expected.map(|definition| definition.parse().unwrap())
     );
     assert_eq!(config.profile, Profile::Wan);
     assert_eq!(
@@ -308,18 +311,19 @@ fn empty_zero_and_false_do_not_override_earlier_values() {
 
 #[test]
 fn zero_and_false_are_ordinary_values_of_string_options() {
-    for text in ["0", "0s", "false"] {
-        let config = load_valid(&format!(r#"{{"node_name": "{text}"}}"#));
-        assert_eq!(config.node_name, text);
-        let settings = parse_settings(&format!(r#"{{"rpc_auth": "{text}"}}"#));
-        assert_eq!(settings.scalar("rpc_auth"), Some(text));
+    for value in ["0", "0s", "false"] {
+        let config = load_valid(&format!(r#"{{"node_name": "{value}"}}"#));
+        assert_eq!(config.node_name, value);
+        let settings = parse_settings(&format!(r#"{{"rpc_auth": "{value}"}}"#));
+        assert_eq!(settings.scalar("rpc_auth"), Some(value));
     }
 }
 
 #[test]
 fn directory_is_read_in_name_order_following_links_without_recursion() {
     let directory = TempDir::new().unwrap();
-    let write = |name: &str, text: &str| fs::write(directory.path().join(name), text).unwrap();
+    let write =
+        |name: &str, content: &str| fs::write(directory.path().join(name), content).unwrap();
     write("b.json", r#"{"node_name": "b", "start_join": ["b"]}"#);
     write("a.json", r#"{"node_name": "a", "start_join": ["a"]}"#);
     write("10.json", r#"{"start_join": ["10"]}"#);
@@ -444,20 +448,20 @@ proptest! {
     fn merging_is_associative(values in prop::array::uniform3(
         (prop::collection::vec("[ab]", 0..3), "[ab]?", any::<bool>(), 0..3_usize, prop::option::of(any::<bool>()))
     )) {
-        let [a, b, c] = values.map(|(list, text, flag, number, compression)| {
+        let [first, second, third] = values.map(|(names, node_name, should_leave, number, compression)| {
             let tags: serde_json::Map<_, _> =
-                list.iter().map(|name| (name.clone(), text.clone().into())).collect();
+                names.iter().map(|name| (name.clone(), node_name.clone().into())).collect();
             parse_settings(&serde_json::json!({
-                "tags": tags, "start_join": list, "node_name": text, "leave_on_terminate": flag, "protocol": number,
+                "tags": tags, "start_join": names, "node_name": node_name, "leave_on_terminate": should_leave, "protocol": number,
                 "retry_interval": format!("{number}s"), "enable_compression": compression,
             }).to_string())
         });
-        let merge = |a: &RawSettings, b: &RawSettings| {
-            let mut merged = a.clone();
-            merged.merge(b.clone());
+        let merge = |earlier: &RawSettings, later: &RawSettings| {
+            let mut merged = earlier.clone();
+            merged.merge(later.clone());
             merged
         };
-        prop_assert_eq!(merge(&merge(&a, &b), &c), merge(&a, &merge(&b, &c)));
+        prop_assert_eq!(merge(&merge(&first, &second), &third), merge(&first, &merge(&second, &third)));
     }
 
     #[test]

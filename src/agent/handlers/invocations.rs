@@ -1,5 +1,5 @@
-//! Tracks *jobs*. A job is one execution of an event handler's command. It lasts until the command's output is
-//! closed, which can be long after the process has exited if the command started background processes.
+//! Tracks *invocations*. An invocation is one run of an event handler's script. It lasts until the script's output is
+//! closed, which can be long after the process has exited if the script started background processes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,12 +9,12 @@ use crate::model::Event;
 use crate::reactor::ChildError;
 use crate::util::slab_map::SlabMap;
 
-/// Maximum number of concurrent runs of one command, for queries with different names.
+/// Maximum number of concurrent invocations of one script, for queries with different names.
 pub(super) const CONCURRENT_QUERIES_MAX: usize = 8;
-/// Only this many bytes at the end of a command's output are kept (Serf's `maxBufSize`).
+/// Only this many bytes at the end of a script's output are kept (Serf's `maxBufSize`).
 pub(super) const OUTPUT_BYTES_MAX: usize = 8 * 1024;
 
-/// A command that is running or has left background jobs behind.
+/// One run of a script, whose process is either still running or has left background processes behind.
 #[derive(Debug)]
 pub(super) struct Invocation {
     pub(super) script: Arc<str>,
@@ -22,25 +22,26 @@ pub(super) struct Invocation {
     pub(super) active: Option<ActiveInvocation>,
 }
 
-/// The part of a job's state that is needed only until its result has been reported.
+/// The part of an invocation's state that is needed only until its result has been reported.
 #[derive(Debug)]
 pub(super) struct ActiveInvocation {
     pub(super) event: Arc<Event>,
+    /// Standard output, including standard error unless that is captured separately.
     pub(super) output: OutputTail,
     /// Standard error, if it is captured separately.
     pub(super) stderr: OutputTail,
     pub(super) started_at: Instant,
     /// `None` while the process is running.
-    pub(super) result: Option<Result<(), ChildError>>,
+    pub(super) exit_result: Option<Result<(), ChildError>>,
     /// Whether the result has been added to the outcome of its query.
     pub(super) is_outcome_recorded: bool,
-    /// Whether the command was signaled because it exceeded the timeout.
+    /// Whether the script was signaled because it exceeded the timeout.
     pub(super) is_timed_out: bool,
-    /// The job's next deadline, and the action to take then.
-    pub(super) timer: Option<(Instant, DeadlineAction)>,
+    /// `None` if the script may keep running indefinitely.
+    pub(super) timer: Option<Timer>,
 }
 
-/// The last bytes of a command's output.
+/// The last bytes of a script's output.
 #[derive(Debug, Default)]
 pub(super) struct OutputTail {
     pub(super) bytes: VecDeque<u8>,
@@ -49,63 +50,78 @@ pub(super) struct OutputTail {
 }
 
 impl OutputTail {
+    /// Appends `bytes`, discarding the oldest output beyond [`OUTPUT_BYTES_MAX`].
     pub(super) fn extend(&mut self, bytes: &[u8]) {
         self.total_bytes += bytes.len() as u64;
         self.bytes.extend(bytes);
-        let excess = self.bytes.len().saturating_sub(OUTPUT_BYTES_MAX);
-        self.bytes.drain(..excess);
+        let excess_len = self.bytes.len().saturating_sub(OUTPUT_BYTES_MAX);
+        self.bytes.drain(..excess_len);
     }
 }
 
-/// The action to take at a command's deadline.
+/// An invocation's next deadline.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum DeadlineAction {
-    /// Log that the command is slow.
+pub(super) struct Timer {
+    pub(super) deadline: Instant,
+    pub(super) action: TimerAction,
+}
+
+impl Timer {
+    pub(super) const fn new(deadline: Instant, action: TimerAction) -> Self {
+        Self { deadline, action }
+    }
+}
+
+/// What the scheduler does when a [`Timer`] expires.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum TimerAction {
+    /// Log that the script is slow.
     WarnSlow,
-    /// Send SIGTERM, because the command has exceeded its timeout.
+    /// Send SIGTERM, because the script has exceeded its timeout.
     Terminate,
-    /// Send SIGKILL, because the command has ignored SIGTERM.
+    /// Send SIGKILL, because the script has ignored SIGTERM.
     Kill,
-    /// Report the query outcome without waiting further for background jobs. The response still waits for their
-    /// output, until the given time.
-    ReportOutcome(Instant),
+    /// Report the query outcome without waiting further for background processes. The response still waits for their
+    /// output, until `response_deadline`.
+    ReportOutcome { response_deadline: Instant },
     /// Treat the output as complete and report the result.
-    Finish,
+    Complete,
 }
 
 impl Invocation {
-    /// The run, while the command's process is alive.
+    /// Returns the active state if the script's process has not exited yet.
     pub(super) fn running(&self) -> Option<&ActiveInvocation> {
         self.active
             .as_ref()
-            .filter(|active| active.result.is_none())
+            .filter(|active| active.exit_result.is_none())
     }
 }
 
-/// Whether `command` has to wait for a running job before it handles `event`. This upholds the scheduler's ordering
-/// invariants:
+/// Whether `script` has to wait for a running invocation before it handles `event`. This upholds the scheduler's
+/// ordering invariants:
 ///
-/// - A user or member event waits while the same command is handling another user or member event.
-/// - A query waits while any command is handling a query with the same name.
-/// - A query also waits while the same command is handling `CONCURRENT_QUERIES_MAX` queries.
+/// - A user or member event waits while the same script is handling another user or member event.
+/// - A query waits while any script is handling a query with the same name.
+/// - A query also waits while the same script is handling `CONCURRENT_QUERIES_MAX` queries.
 pub(super) fn must_wait_for_running_invocation(
     invocations: &SlabMap<u64, Invocation>,
-    command: &str,
+    script: &str,
     event: &Event,
 ) -> bool {
-    let mut running_query_count = 0;
-    invocations.values().any(|job| {
-        let Some(run) = job.running() else {
+    let mut same_script_query_count = 0;
+    invocations.values().any(|invocation| {
+        let Some(active) = invocation.running() else {
             return false;
         };
-        let is_same_command = *job.script == *command;
-        match (&*run.event, event) {
-            (Event::Query(running), Event::Query(next)) => {
-                running_query_count += usize::from(is_same_command);
-                running.name == next.name || running_query_count == CONCURRENT_QUERIES_MAX
+        let is_same_script = *invocation.script == *script;
+        match (&*active.event, event) {
+            (Event::Query(running_query), Event::Query(next_query)) => {
+                same_script_query_count += usize::from(is_same_script);
+                running_query.name == next_query.name
+                    || same_script_query_count == CONCURRENT_QUERIES_MAX
             }
             (Event::Query(_), _) | (_, Event::Query(_)) => false,
-            _ => is_same_command,
+            _ => is_same_script,
         }
     })
 }

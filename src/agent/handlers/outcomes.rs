@@ -25,56 +25,73 @@ struct PendingOutcome {
 
 impl PendingOutcomes {
     /// Registers a query that `handler_count` handlers will process. There must be at least one.
-    pub(super) fn register(&mut self, query: QueryId, handler_count: usize) {
+    pub(super) fn register(&mut self, query_id: QueryId, handler_count: usize) {
         let pending = PendingOutcome {
             unfinished_count: handler_count,
             outcome: None,
         };
-        self.queries.insert(query, pending);
+        self.queries.insert(query_id, pending);
     }
 
-    /// Records the result of one handler. Returns the combined outcome if that handler was the last.
-    pub(super) fn record(&mut self, query: QueryId, outcome: QueryOutcome) -> Option<QueryOutcome> {
-        let pending = self.queries.get_mut(&query)?;
-        let earlier = pending.outcome.as_ref();
-        if earlier.is_none_or(|earlier| outcome_rank(&outcome) > outcome_rank(earlier)) {
+    /// Records the outcome of one handler. Returns the combined outcome if that handler was the last.
+    pub(super) fn record(
+        &mut self,
+        query_id: QueryId,
+        outcome: QueryOutcome,
+    ) -> Option<QueryOutcome> {
+        let pending = self.queries.get_mut(&query_id)?;
+        let best_so_far = pending.outcome.as_ref();
+        if best_so_far.is_none_or(|best_so_far| rank_outcome(&outcome) > rank_outcome(best_so_far))
+        {
             pending.outcome = Some(outcome);
         }
         pending.unfinished_count -= 1;
         if pending.unfinished_count > 0 {
             return None;
         }
-        self.queries.remove(&query)?.outcome
+        self.queries.remove(&query_id)?.outcome
     }
 
-    /// Gives up on a query whose remaining handlers will not run. Returns its outcome.
-    pub(super) fn discard(&mut self, query: QueryId) -> QueryOutcome {
-        self.queries.remove(&query);
+    /// Gives up on a query whose remaining handlers will not run. Returns the failure to report.
+    pub(super) fn discard(&mut self, query_id: QueryId) -> QueryOutcome {
+        self.queries.remove(&query_id);
         QueryOutcome::failed("dropped from the full handler queue")
     }
 }
 
-/// Orders outcomes: a failure outranks a success with output, which outranks a silent success.
-fn outcome_rank(outcome: &QueryOutcome) -> (bool, bool) {
-    let is_failure = outcome.status != OutcomeStatus::Ok;
-    (is_failure, !is_failure && !outcome.output.is_empty())
+/// Which handler's outcome represents the query. A later variant outranks an earlier one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum OutcomeRank {
+    SilentSuccess,
+    SuccessWithOutput,
+    Failure,
+}
+
+fn rank_outcome(outcome: &QueryOutcome) -> OutcomeRank {
+    if outcome.status != OutcomeStatus::Ok {
+        OutcomeRank::Failure
+    } else if outcome.output.is_empty() {
+        OutcomeRank::SilentSuccess
+    } else {
+        OutcomeRank::SuccessWithOutput
+    }
 }
 
 /// The outcome of a single handler, without its output. `is_timed_out` means that the handler exceeded
 /// `handler_timeout`.
 pub(super) fn outcome_from_exit(
-    result: &Result<(), ChildError>,
+    exit_result: &Result<(), ChildError>,
     is_timed_out: bool,
 ) -> QueryOutcome {
-    let Err(error) = result else {
+    let Err(error) = exit_result else {
         return QueryOutcome::ok().with_exit_code(0);
     };
     let mut outcome = QueryOutcome::failed(error.to_string());
     if is_timed_out {
         outcome.reason.push_str(" after exceeding handler_timeout");
     }
-    if let ChildError::NonZeroExit(code) = error {
-        outcome.exit_code = Some(*code);
+    if let ChildError::NonZeroExit(exit_code) = error {
+        outcome.exit_code = Some(*exit_code);
     }
     outcome
 }

@@ -10,20 +10,20 @@ use crate::model::{Event, EventFilter, InvalidEventFilter, Member, MemberEvent};
 use crate::reactor::ChildSpec;
 use crate::util::lossless;
 
-/// An event handler, configured as `filter=command`, or as a bare command that runs for every event.
+/// An event handler, configured as `filter=script`, or as a bare script that runs for every event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventHandler {
-    /// The command runs for an event that matches any of these.
+    /// The script runs for an event that matches any of these filters.
     pub filters: Vec<EventFilter>,
-    /// The command, for the shell.
+    /// A shell command line.
     pub script: Arc<str>,
 }
 
 /// An event handler definition has an invalid filter.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?}: {source}")]
+#[error("{definition:?}: {source}")]
 pub struct InvalidHandler {
-    text: String,
+    definition: String,
     source: InvalidEventFilter,
 }
 
@@ -31,12 +31,12 @@ impl FromStr for EventHandler {
     type Err = InvalidHandler;
 
     /// Parses a handler. The filter is the part before the first `=`.
-    fn from_str(text: &str) -> Result<Self, InvalidHandler> {
-        let (filter, script) = text.split_once('=').unwrap_or(("", text));
+    fn from_str(definition: &str) -> Result<Self, InvalidHandler> {
+        let (filter, script) = definition.split_once('=').unwrap_or(("", definition));
         let filters = EventFilter::parse_list(filter);
         Ok(Self {
             filters: filters.map_err(|source| InvalidHandler {
-                text: text.to_owned(),
+                definition: definition.to_owned(),
                 source,
             })?,
             script: script.into(),
@@ -45,7 +45,7 @@ impl FromStr for EventHandler {
 }
 
 impl EventHandler {
-    /// Whether the command runs for this event.
+    /// Whether the script runs for this event.
     pub fn matches(&self, event: &Event) -> bool {
         self.filters.iter().any(|filter| filter.matches(event))
     }
@@ -67,11 +67,11 @@ pub(in crate::agent) fn build_child_spec(event: &Event, local_member: &Member) -
         Event::User(event) => with_trailing_newline(&event.payload),
         Event::Query(event) => with_trailing_newline(&event.payload),
     };
-    let mut environment = Vec::new();
+    let mut env_vars = Vec::new();
     // An environment variable cannot contain NUL, but a name or tag from another node can. Strip NULs so that the
-    // command still runs.
+    // script still runs.
     let mut set_var =
-        |key: &str, value: &str| environment.push((key.to_owned(), value.replace('\0', "")));
+        |name: &str, value: &str| env_vars.push((name.to_owned(), value.replace('\0', "")));
     set_var("SERF_EVENT", event_type(event));
     set_var("SERF_SELF_NAME", &local_member.name);
     set_var(
@@ -81,8 +81,8 @@ pub(in crate::agent) fn build_child_spec(event: &Event, local_member: &Member) -
     // Serf does not set these two variables.
     set_var("SERF_SELF_IP", &local_member.addr.to_string());
     set_var("SERF_SELF_PORT", &local_member.port.to_string());
-    for (key, value) in local_member.tags.iter() {
-        set_var(&tag_env_var_name(key), value);
+    for (tag_name, value) in local_member.tags.iter() {
+        set_var(&tag_env_var_name(tag_name), value);
     }
     match event {
         Event::Member(_) => {}
@@ -96,7 +96,7 @@ pub(in crate::agent) fn build_child_spec(event: &Event, local_member: &Member) -
         }
     }
     ChildSpec {
-        added_env: environment,
+        added_env: env_vars,
         stdin,
         ..ChildSpec::default()
     }
@@ -104,18 +104,18 @@ pub(in crate::agent) fn build_child_spec(event: &Event, local_member: &Member) -
 
 /// The name of the environment variable for a tag: `SERF_TAG_` plus the tag name in uppercase, with every character
 /// other than ASCII letters and digits replaced by `_`.
-fn tag_env_var_name(tag: &str) -> String {
-    let sanitized = tag.chars().map(|char| match char {
-        // Go converts one character at a time, and only these two have an uppercase form in ASCII.
+fn tag_env_var_name(tag_name: &str) -> String {
+    let sanitized = tag_name.chars().map(|ch| match ch {
+        // Serf converts to uppercase first, and these are the only non-ASCII characters that Go maps to ASCII.
         'ı' => 'I',
         'ſ' => 'S',
-        _ if char.is_ascii_alphanumeric() => char.to_ascii_uppercase(),
+        _ if ch.is_ascii_alphanumeric() => ch.to_ascii_uppercase(),
         _ => '_',
     });
     "SERF_TAG_".chars().chain(sanitized).collect()
 }
 
-/// Terminates a non-empty payload with a newline.
+/// Ends a non-empty payload with a newline, as Serf does, so that a shell's `read` accepts it.
 fn with_trailing_newline(payload: &[u8]) -> Vec<u8> {
     let mut line = payload.to_vec();
     if !line.is_empty() && !line.ends_with(b"\n") {
@@ -124,16 +124,18 @@ fn with_trailing_newline(payload: &[u8]) -> Vec<u8> {
     line
 }
 
-/// A member's tags, as `KEY=VALUE,KEY=VALUE`.
+/// Formats a member's tags as `NAME=VALUE,NAME=VALUE`.
 pub(crate) fn format_tags(member: &Member) -> String {
     let tags = member.tags.iter();
-    let tags: Vec<String> = tags.map(|(key, value)| format!("{key}={value}")).collect();
+    let tags: Vec<String> = tags
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
     tags.join(",")
 }
 
 /// Formats one tab-separated line per member: name, address, role and tags.
 fn format_member_lines(event: &MemberEvent) -> Vec<u8> {
-    let escape = |text: &str| text.replace('\t', "\\t").replace('\n', "\\n");
+    let escape = |field: &str| field.replace('\t', "\\t").replace('\n', "\\n");
     let mut lines = String::new();
     for member in &event.members {
         // Writing to a `String` cannot fail.
@@ -160,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn tag_variables_are_sanitized() {
+    fn user_event_sets_sanitized_environment_and_stdin() {
         let event = Event::User(UserEvent {
             ltime: 7,
             name: "deploy".into(),
@@ -168,13 +170,13 @@ mod tests {
             coalesce: false,
         });
         let spec = build_child_spec(&event, &local_member());
-        let environment: Vec<(&str, &str)> = spec
+        let env_vars: Vec<(&str, &str)> = spec
             .added_env
             .iter()
-            .map(|(key, value)| (key.as_str(), value.as_str()))
+            .map(|(name, value)| (name.as_str(), value.as_str()))
             .collect();
         assert_eq!(
-            environment,
+            env_vars,
             [
                 ("SERF_EVENT", "user"),
                 ("SERF_SELF_NAME", "me"),
@@ -206,8 +208,8 @@ mod tests {
     }
 
     #[test]
-    fn filter_ends_at_the_first_equals_sign() {
-        for (text, filters, script) in [
+    fn filter_ends_at_first_equals_sign() {
+        for (definition, filters, script) in [
             ("a.sh", "*", "a.sh"),
             ("=a.sh", "*", "a.sh"),
             ("member-join=a.sh", "member-join", "a.sh"),
@@ -219,13 +221,13 @@ mod tests {
             ("*=a.sh --x=y", "*", "a.sh --x=y"),
             ("user=", "user", ""),
         ] {
-            let handler = text.parse::<EventHandler>().unwrap();
+            let handler = definition.parse::<EventHandler>().unwrap();
             assert_eq!(
                 handler.filters,
                 EventFilter::parse_list(filters).unwrap(),
-                "{text:?}"
+                "{definition:?}"
             );
-            assert_eq!(&*handler.script, script, "{text:?}");
+            assert_eq!(&*handler.script, script, "{definition:?}");
         }
     }
 
@@ -236,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn command_with_an_equals_sign_requires_a_filter() {
+    fn script_with_equals_sign_requires_filter() {
         let error = "a.sh --x=y"
             .parse::<EventHandler>()
             .unwrap_err()

@@ -25,7 +25,7 @@ use crate::node::files::regular_file;
 use crate::util::log_ring::lock_ignoring_poison;
 use crate::util::thread::spawn;
 
-/// Capacity of the line buffer, in bytes.
+/// Maximum size of the unwritten lines. Further lines are dropped.
 const BUFFER_BYTES_MAX: usize = 256 * 1024;
 /// Maximum size of a direct write, in bytes. Pipe writes up to this size are atomic (`PIPE_BUF`).
 const DIRECT_WRITE_BYTES_MAX: usize = 4096;
@@ -38,7 +38,9 @@ const BATCH_BYTES_MAX: usize = 16 * 1024;
 pub(super) const WRITER_STACK_BYTES: usize = 1024 * 1024;
 
 /// A handle to standard output or standard error whose writes never block.
-pub(super) struct OutputStream(Arc<SharedOutputState>);
+pub(super) struct OutputStream {
+    shared: Arc<SharedOutputState>,
+}
 
 /// Formats the notice that reports the given number of dropped lines.
 type DropNoticeFn = dyn Fn(u64) -> String + Send + Sync;
@@ -73,9 +75,10 @@ struct LineBuffer {
     /// Size of the lines that are being written, in bytes.
     in_flight_bytes: usize,
     /// The number of unreported lines that were dropped before the buffered lines. Their notice is written first.
-    drops_before_lines: u64,
+    dropped_before_count: u64,
     /// The number of unreported lines that were dropped after the buffered lines. Their notice is written last.
-    drops_after_lines: u64,
+    dropped_after_count: u64,
+    /// The total number of dropped lines, whether reported or not.
     dropped_count: u64,
     has_writer_thread: bool,
     /// When to wake the thread for the current batch.
@@ -85,19 +88,21 @@ struct LineBuffer {
 }
 
 impl OutputStream {
-    /// Wraps a stream. `drop_notice` formats the line that reports dropped lines.
+    /// Wraps a stream. `format_drop_notice` formats the line that reports dropped lines.
     pub(super) fn open(
         stream: impl AsFd,
-        drop_notice: impl Fn(u64) -> String + Send + Sync + 'static,
+        format_drop_notice: impl Fn(u64) -> String + Send + Sync + 'static,
     ) -> io::Result<Self> {
         let file = File::from(stream.as_fd().try_clone_to_owned()?);
-        Ok(Self(Arc::new(SharedOutputState {
-            direct_writer: DirectWriter::for_file(&file),
-            file,
-            format_drop_notice: Box::new(drop_notice),
-            buffer: Mutex::default(),
-            buffer_changed: Condvar::new(),
-        })))
+        Ok(Self {
+            shared: Arc::new(SharedOutputState {
+                direct_writer: DirectWriter::for_file(&file),
+                file,
+                format_drop_notice: Box::new(format_drop_notice),
+                buffer: Mutex::default(),
+                buffer_changed: Condvar::new(),
+            }),
+        })
     }
 
     /// Writes newline-terminated lines directly, queues them for the thread, or drops them if the buffer is full.
@@ -123,12 +128,12 @@ impl OutputStream {
 
     /// When to call [`handle_timeout`](Self::handle_timeout).
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        lock_ignoring_poison(&self.0.buffer).flush_at
+        lock_ignoring_poison(&self.shared.buffer).flush_at
     }
 
     /// Wakes the thread if the current batch is due.
     pub(super) fn handle_timeout(&self, now: Instant) {
-        let buffer = lock_ignoring_poison(&self.0.buffer);
+        let buffer = lock_ignoring_poison(&self.shared.buffer);
         if buffer.flush_at.is_some_and(|flush_at| flush_at <= now) {
             self.wake_writer(buffer);
         }
@@ -137,17 +142,18 @@ impl OutputStream {
     /// Writes, drops or queues lines. Returns the lock guard only if lines were queued.
     fn write_or_queue(&self, lines: &str) -> Option<MutexGuard<'_, LineBuffer>> {
         let mut lines = lines.as_bytes();
-        let mut buffer = lock_ignoring_poison(&self.0.buffer);
+        let mut buffer = lock_ignoring_poison(&self.shared.buffer);
         // Write directly only if no earlier lines or notices are waiting, to preserve the order.
-        if buffer.pending_bytes() == 0 && buffer.drops_before_lines + buffer.drops_after_lines == 0
+        if buffer.unwritten_bytes() == 0
+            && buffer.dropped_before_count + buffer.dropped_after_count == 0
         {
-            let written = self.0.direct_writer.write(&self.0.file, lines);
-            lines = lines.get(written..).unwrap_or_default();
+            let written_len = self.shared.direct_writer.write(&self.shared.file, lines);
+            lines = lines.get(written_len..).unwrap_or_default();
         }
         if lines.is_empty() {
             return None;
         }
-        if buffer.pending_bytes() + lines.len() > BUFFER_BYTES_MAX {
+        if buffer.unwritten_bytes() + lines.len() > BUFFER_BYTES_MAX {
             buffer.record_dropped(count_lines(lines));
             return None;
         }
@@ -167,30 +173,30 @@ impl OutputStream {
         }
         // Unlock first, because the thread needs the lock as soon as it wakes.
         drop(buffer);
-        self.0.buffer_changed.notify_all();
+        self.shared.buffer_changed.notify_all();
     }
 
     fn spawn_writer(&self) -> io::Result<()> {
         let builder = thread::Builder::new()
             .name("log".to_owned())
             .stack_size(WRITER_STACK_BYTES);
-        let shared = Arc::clone(&self.0);
+        let shared = Arc::clone(&self.shared);
         spawn(builder, move || shared.run_writer())
     }
 
     /// Returns the total number of dropped lines.
     pub(super) fn dropped_count(&self) -> u64 {
-        lock_ignoring_poison(&self.0.buffer).dropped_count
+        lock_ignoring_poison(&self.shared.buffer).dropped_count
     }
 
     /// Waits until all lines are written, or until the deadline.
     pub(super) fn drain(&self, deadline: Instant) {
-        self.wake_writer(lock_ignoring_poison(&self.0.buffer));
+        self.wake_writer(lock_ignoring_poison(&self.shared.buffer));
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let has_unwritten_lines = |buffer: &mut LineBuffer| buffer.pending_bytes() > 0;
-        let buffer = lock_ignoring_poison(&self.0.buffer);
+        let has_unwritten_lines = |buffer: &mut LineBuffer| buffer.unwritten_bytes() > 0;
+        let buffer = lock_ignoring_poison(&self.shared.buffer);
         drop(
-            self.0
+            self.shared
                 .buffer_changed
                 .wait_timeout_while(buffer, timeout, has_unwritten_lines),
         );
@@ -199,7 +205,7 @@ impl OutputStream {
 
 impl Drop for OutputStream {
     fn drop(&mut self) {
-        let mut buffer = lock_ignoring_poison(&self.0.buffer);
+        let mut buffer = lock_ignoring_poison(&self.shared.buffer);
         buffer.is_closed = true;
         self.wake_writer(buffer);
     }
@@ -207,13 +213,13 @@ impl Drop for OutputStream {
 
 impl LineBuffer {
     /// Size of all unwritten lines, in bytes.
-    fn pending_bytes(&self) -> usize {
+    fn unwritten_bytes(&self) -> usize {
         self.in_flight_bytes + self.lines.len()
     }
 
     /// Records that new lines were dropped, so that a notice follows the lines that are already buffered.
     fn record_dropped(&mut self, line_count: u64) {
-        self.drops_after_lines += line_count;
+        self.dropped_after_count += line_count;
         self.dropped_count += line_count;
     }
 }
@@ -223,6 +229,7 @@ fn count_lines(lines: &[u8]) -> u64 {
 }
 
 impl DirectWriter {
+    /// Selects the method that suits the type of `file`.
     fn for_file(file: &File) -> Self {
         let Ok(metadata) = file.metadata() else {
             return Self::Unsupported;
@@ -246,7 +253,7 @@ impl DirectWriter {
     /// Writes without blocking, and returns the number of bytes written. Errors are ignored here, because the thread
     /// will hit the same error and count the loss.
     fn write(&self, stream: &File, lines: &[u8]) -> usize {
-        let written = match self {
+        let written_len = match self {
             _ if lines.len() > DIRECT_WRITE_BYTES_MAX => Ok(0),
             Self::File(file) => (&*file).write(lines),
             Self::Socket => {
@@ -255,41 +262,42 @@ impl DirectWriter {
             }
             Self::Unsupported => Ok(0),
         };
-        written.unwrap_or(0)
+        written_len.unwrap_or(0)
     }
 }
 
 impl SharedOutputState {
-    /// The writer thread's main loop.
+    /// Writes the buffered lines and drop notices until the handle is dropped. Runs on the writer thread, which does
+    /// not hold the lock during a write.
     fn run_writer(&self) {
         let mut buffer = lock_ignoring_poison(&self.buffer);
         loop {
             let is_idle = |buffer: &mut LineBuffer| buffer.lines.is_empty() && !buffer.is_closed;
-            let woken = self.buffer_changed.wait_while(buffer, is_idle);
-            buffer = woken.unwrap_or_else(PoisonError::into_inner);
+            let wait_result = self.buffer_changed.wait_while(buffer, is_idle);
+            buffer = wait_result.unwrap_or_else(PoisonError::into_inner);
             // The wait ends with an empty buffer only if the stream is closed. One last pass then writes any pending
             // notice.
             let is_closed = buffer.lines.is_empty();
             let lines = std::mem::take(&mut buffer.lines);
             buffer.flush_at = None;
-            let overflow_count = std::mem::take(&mut buffer.drops_after_lines);
-            let unreported_count = buffer.drops_before_lines;
+            let overflow_count = std::mem::take(&mut buffer.dropped_after_count);
+            let unreported_count = buffer.dropped_before_count;
             buffer.in_flight_bytes = lines.len();
             drop(buffer);
             // Lines must not overtake the notice about earlier drops, so they are dropped too if that notice cannot
             // be written.
             let unreported_count = self.write_drop_notice(unreported_count);
-            let lost_count = if unreported_count == 0 {
+            let unwritten_count = if unreported_count == 0 {
                 self.write_lines(&lines)
             } else {
                 count_lines(&lines)
             };
             let unreported_count =
-                self.write_drop_notice(unreported_count + lost_count + overflow_count);
+                self.write_drop_notice(unreported_count + unwritten_count + overflow_count);
             buffer = lock_ignoring_poison(&self.buffer);
             buffer.in_flight_bytes = 0;
-            buffer.drops_before_lines = unreported_count;
-            buffer.dropped_count += lost_count;
+            buffer.dropped_before_count = unreported_count;
+            buffer.dropped_count += unwritten_count;
             self.buffer_changed.notify_all();
             if is_closed {
                 return;
@@ -309,7 +317,9 @@ impl SharedOutputState {
         let mut remaining = lines;
         while !remaining.is_empty() {
             match (&self.file).write(remaining) {
-                Ok(written @ 1..) => remaining = remaining.get(written..).unwrap_or_default(),
+                Ok(written_len @ 1..) => {
+                    remaining = remaining.get(written_len..).unwrap_or_default()
+                }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     let _ = poll(&mut [PollFd::new(&self.file, PollFlags::OUT)], None);

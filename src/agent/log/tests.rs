@@ -6,45 +6,51 @@ use ::log::Log as _;
 
 use super::*;
 
+/// Generous, so that the tests pass on a busy host.
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// 2026-11-23 at 15:18:48.042 UTC.
+const FIXED_TIME: ZonedTime = ZonedTime::utc_from_unix_millis(1_795_447_128_042);
+
 /// Creates a logger that writes to a pipe.
-fn piped_logger(is_json: bool) -> (Logger, PipeReader) {
+fn new_piped_logger(is_json: bool) -> (Logger, PipeReader) {
     let (reader, writer) = io::pipe().unwrap();
     let stream =
         OutputStream::open(writer, move |count| format_drop_notice(is_json, count)).unwrap();
     (Logger::new(stream, is_json, None), reader)
 }
 
-fn log_at(logger: &Logger, level: ::log::Level, text: &str) {
+fn log_at(logger: &Logger, level: ::log::Level, message: &str) {
     let mut record = ::log::Record::builder();
     record.target("serfling::agent").level(level);
-    logger.log(&record.args(format_args!("{text}")).build());
+    logger.log(&record.args(format_args!("{message}")).build());
 }
 
-fn log_info(logger: &Logger, text: &str) {
-    log_at(logger, ::log::Level::Info, text);
+fn log_info(logger: &Logger, message: &str) {
+    log_at(logger, ::log::Level::Info, message);
 }
 
 /// Drops the logger and returns everything that it wrote.
 fn collect_output(logger: Logger, mut reader: PipeReader) -> String {
     drop(logger);
-    let mut text = String::new();
-    reader.read_to_string(&mut text).unwrap();
-    text
+    let mut output = String::new();
+    reader.read_to_string(&mut output).unwrap();
+    output
 }
 
 /// Splits output into lines and strips the time and level from each.
-fn log_messages(text: &str) -> Vec<&str> {
-    text.lines().map(strip_time_and_level).collect()
+fn log_messages(output: &str) -> Vec<&str> {
+    output.lines().map(strip_time_and_level).collect()
 }
 
 #[test]
 fn log_lines_are_ordered_and_indented_only_on_stdout() {
-    let (logger, reader) = piped_logger(false);
+    let (logger, reader) = new_piped_logger(false);
     logger.print_status("==> hello");
     log_info(&logger, "agent: one");
     let ring = Arc::clone(&logger.ring);
-    let text = collect_output(logger, reader);
-    let (status, line) = text.split_once('\n').unwrap();
+    let output = collect_output(logger, reader);
+    let (status, line) = output.split_once('\n').unwrap();
     assert_eq!(status, "==> hello");
     let line = line.strip_prefix("    ").unwrap();
     assert!(line.starts_with("20") && line.ends_with(" [INFO] agent: one\n"));
@@ -55,32 +61,34 @@ fn log_lines_are_ordered_and_indented_only_on_stdout() {
 #[test]
 #[ignore = "slow"]
 fn blocked_output_drops_and_reports_excess_lines() {
+    /// Enough to fill both the pipe and the line buffer.
+    const LINE_COUNT: u64 = 10_000;
     for is_json in [false, true] {
-        let (logger, reader) = piped_logger(is_json);
-        for number in 0..10_000 {
-            log_info(&logger, &format!("agent: line {number}"));
+        let (logger, reader) = new_piped_logger(is_json);
+        for index in 0..LINE_COUNT {
+            log_info(&logger, &format!("agent: line {index}"));
         }
-        let dropped = logger.dropped_counts().0;
-        assert!(dropped > 0);
+        let dropped_count = logger.dropped_lines().stdout;
+        assert!(dropped_count > 0);
         // Nothing reads the pipe yet, so this must time out instead of blocking forever.
         logger.drain();
-        let text = collect_output(logger, reader);
-        let notice_counts = text.lines().filter_map(|line| {
-            let level = if is_json {
+        let output = collect_output(logger, reader);
+        let notice_counts = output.lines().filter_map(|line| {
+            let warn_marker = if is_json {
                 r#""level":"WARN""#
             } else {
                 "[WARN]"
             };
             let (_, count) = line.split_once("agent: Dropped ")?;
-            let (count, rest) = count.split_once(' ')?;
-            assert!(line.contains(level), "{line}");
-            assert!(rest.starts_with("log lines: standard output was blocked"));
+            let (count, notice_tail) = count.split_once(' ')?;
+            assert!(line.contains(warn_marker), "{line}");
+            assert!(notice_tail.starts_with("log lines: standard output was blocked"));
             count.parse::<u64>().ok()
         });
         let notice_counts: Vec<u64> = notice_counts.collect();
-        assert_eq!(notice_counts.iter().sum::<u64>(), dropped);
-        let written_count = text.lines().count() - notice_counts.len();
-        assert_eq!(written_count as u64, 10_000 - dropped);
+        assert_eq!(notice_counts.iter().sum::<u64>(), dropped_count);
+        let written_count = output.lines().count() - notice_counts.len();
+        assert_eq!(written_count as u64, LINE_COUNT - dropped_count);
     }
 }
 
@@ -89,7 +97,7 @@ fn failed_log_writes_are_counted() {
     let dev_full = std::fs::File::options().write(true).open("/dev/full");
     let stream = OutputStream::open(dev_full.unwrap(), |_| String::new()).unwrap();
     stream.push("one\ntwo\n");
-    stream.drain(Instant::now() + Duration::from_secs(60));
+    stream.drain(Instant::now() + TEST_TIMEOUT);
     assert_eq!(stream.dropped_count(), 2);
 }
 
@@ -100,11 +108,7 @@ fn file_output_is_batched_except_for_warnings_and_other_threads() {
     let logger = Logger::new(stream, false, None);
     logger.register_event_loop_thread();
     let read_file = || std::fs::read_to_string(file.path()).unwrap();
-    let drain = || {
-        logger
-            .stdout
-            .drain(Instant::now() + Duration::from_secs(60))
-    };
+    let drain = || logger.stdout.drain(Instant::now() + TEST_TIMEOUT);
     log_info(&logger, "agent: one");
     let deadline = logger.poll_timeout().unwrap();
     log_info(&logger, "agent: two");
@@ -132,18 +136,21 @@ fn file_output_is_batched_except_for_warnings_and_other_threads() {
 }
 
 #[test]
-fn startup_lines_follow_banner_and_survive_overflow() {
-    let (logger, reader) = piped_logger(false);
-    lock_ignoring_poison(&logger.writer).mode = OutputMode::Buffering(Vec::new());
+fn startup_lines_follow_banner() {
+    let (logger, reader) = new_piped_logger(false);
+    lock_ignoring_poison(&logger.state).mode = OutputMode::Buffering(Vec::new());
     log_info(&logger, "agent: starting");
     logger.print_status("==> running");
     logger.flush_startup_buffer();
     log_info(&logger, "agent: one");
     let expected = ["==> running", "agent: starting", "agent: one"];
     assert_eq!(log_messages(&collect_output(logger, reader)), expected);
-    // If the startup buffer overflows, no lines are lost.
-    let (logger, reader) = piped_logger(false);
-    lock_ignoring_poison(&logger.writer).mode = OutputMode::Buffering(Vec::new());
+}
+
+#[test]
+fn startup_buffer_overflow_loses_no_lines() {
+    let (logger, reader) = new_piped_logger(false);
+    lock_ignoring_poison(&logger.state).mode = OutputMode::Buffering(Vec::new());
     (0..=STARTUP_LINES_MAX).for_each(|_| log_info(&logger, "agent: x"));
     assert_eq!(
         log_messages(&collect_output(logger, reader)).len(),
@@ -153,8 +160,8 @@ fn startup_lines_follow_banner_and_survive_overflow() {
 
 #[test]
 fn failed_startup_prints_buffered_warnings() {
-    let (logger, reader) = piped_logger(false);
-    lock_ignoring_poison(&logger.writer).mode = OutputMode::Buffering(Vec::new());
+    let (logger, reader) = new_piped_logger(false);
+    lock_ignoring_poison(&logger.state).mode = OutputMode::Buffering(Vec::new());
     log_info(&logger, "agent: starting");
     log_at(&logger, ::log::Level::Warn, "agent: early warning");
     logger.print_startup_failure("==> failed");
@@ -165,16 +172,16 @@ fn failed_startup_prints_buffered_warnings() {
 }
 
 #[test]
-fn lines_are_escaped_truncated_and_formatted_as_text_or_json() {
-    let now = ZonedTime::utc_from_unix_millis(1_795_447_128_042);
-    let text = format_args!("serf: [odd] \"name\"\n\x1b");
-    let formatted = format_line(&now, Level::Warn, &text);
+fn log_line_is_escaped_in_text_and_json() {
+    let now = FIXED_TIME;
+    let message = format_args!("serf: [odd] \"name\"\n\x1b");
+    let line = format_line(&now, Level::Warn, &message);
     let expected = "2026/11/23 15:18:48 [WARN] serf: [odd] \"name\"\\n\\x1b";
-    assert_eq!(formatted, expected);
-    let json = format_for_stdout(true, &now, Level::Warn, Some(7), &formatted);
-    let object: serde_json::Value = serde_json::from_str(&json).unwrap();
+    assert_eq!(line, expected);
+    let json = format_for_stdout(true, &now, Level::Warn, Some(7), &line);
+    let json_entry: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!(
-        object,
+        json_entry,
         serde_json::json!({
             "time": "2026-11-23T15:18:48.042Z",
             "level": "WARN",
@@ -182,17 +189,25 @@ fn lines_are_escaped_truncated_and_formatted_as_text_or_json() {
             "client": 7,
         })
     );
+}
+
+#[test]
+fn status_becomes_one_json_object_per_nonempty_line() {
     let status = "\n==> Log data will now stream in:\n\n      Encrypted: false\n";
-    let status = status_to_json(&now, Level::Info, status);
-    let message =
+    let json_lines = format_status_as_json(&FIXED_TIME, Level::Info, status);
+    let message_of =
         |line| serde_json::from_str::<serde_json::Value>(line).unwrap()["message"].clone();
-    let log_messages: Vec<_> = status.lines().map(message).collect();
+    let messages: Vec<_> = json_lines.lines().map(message_of).collect();
     assert_eq!(
-        log_messages,
+        messages,
         ["Log data will now stream in:", "Encrypted: false"]
     );
-    let long_line = "é".repeat(LINE_BYTES_MAX);
-    let long_line = format_line(&now, Level::Warn, &format_args!("{long_line}"));
+}
+
+#[test]
+fn long_line_is_truncated_at_character_boundary() {
+    let long_message = "é".repeat(LINE_BYTES_MAX);
+    let long_line = format_line(&FIXED_TIME, Level::Warn, &format_args!("{long_message}"));
     assert!(long_line.len() <= LINE_BYTES_MAX && long_line.ends_with(TRUNCATION_SUFFIX));
 }
 
@@ -200,8 +215,8 @@ fn lines_are_escaped_truncated_and_formatted_as_text_or_json() {
 /// small, this test would abort the process when run on its own.
 #[test]
 fn log_thread_stack_suffices_to_load_time_zone() {
-    let thread = thread::Builder::new().stack_size(output_stream::WRITER_STACK_BYTES);
-    let line = thread
+    let builder = thread::Builder::new().stack_size(output_stream::WRITER_STACK_BYTES);
+    let line = builder
         .spawn(|| format_drop_notice(false, 3))
         .unwrap()
         .join()

@@ -412,7 +412,10 @@ fn format_log_line(line: &EventLogLine, now: Instant) -> Line<'static> {
     let timestamp = if now.saturating_duration_since(line.received_at) < ONE_DAY {
         time.to_string()
     } else {
-        let (month, (_, _, day)) = (line.timestamp.month_abbreviation(), line.timestamp.date());
+        let (month, day) = (
+            line.timestamp.month_abbreviation(),
+            line.timestamp.date().day,
+        );
         format!("{day:02} {month} {:02}:{:02}", time.hour, time.minute)
     };
     let color = match line.kind {

@@ -3,18 +3,18 @@
 use super::*;
 
 #[test]
-fn each_profile_yields_its_timing() {
-    for name in ["lan", "wan", "local", "metered", "fast"] {
-        let config = load_valid(&format!(r#"{{"profile": "{name}"}}"#));
-        assert_eq!(config.profile.to_string(), name);
+fn profile_sets_timing_and_overrides_option_defaults() {
+    for profile_name in ["lan", "wan", "local", "metered", "fast"] {
+        let config = load_valid(&format!(r#"{{"profile": "{profile_name}"}}"#));
+        assert_eq!(config.profile.to_string(), profile_name);
         assert_eq!(config.timing(), config.profile.timing());
-        assert_eq!(config.coalesce_period.is_zero(), name == "fast");
-        assert_eq!(config.disable_coordinates, name == "metered");
+        assert_eq!(config.coalesce_period.is_zero(), profile_name == "fast");
+        assert_eq!(config.disable_coordinates, profile_name == "metered");
     }
 }
 
 #[test]
-fn timing_options_override_a_profile_from_a_later_file() {
+fn timing_options_override_profile_from_later_file() {
     let json = r#"{"probe_interval": "7s", "probe_timeout": "2s", "suspicion_mult": 2, "gossip_interval": "1s",
         "gossip_nodes": 5, "broadcast_rate": 4096, "retransmit_mult": 6, "push_pull_interval": "1h", "user_coalesce_period": "0s"}"#;
     let (config, _) = load(&[json, r#"{"profile": "wan"}"#]).unwrap();
@@ -34,12 +34,14 @@ fn timing_options_override_a_profile_from_a_later_file() {
 }
 
 #[test]
-fn event_history_grows_with_the_broadcast_rate_within_the_memory_budget() {
+fn event_history_grows_with_broadcast_rate_within_memory_budget() {
     const MIB: usize = 1024 * 1024;
     // With a large budget, the history holds half a second of broadcasts. A small budget caps it.
-    for (budget, expected_history_bytes) in [(1024 * MIB, 32 * MIB), (20 * MIB, MIB)] {
-        let rate = 64 * MIB;
-        let json = format!(r#"{{"broadcast_rate": {rate}, "memory_budget_bytes": {budget}}}"#);
+    for (budget_bytes, expected_history_bytes) in [(1024 * MIB, 32 * MIB), (20 * MIB, MIB)] {
+        let broadcast_rate = 64 * MIB;
+        let json = format!(
+            r#"{{"broadcast_rate": {broadcast_rate}, "memory_budget_bytes": {budget_bytes}}}"#
+        );
         assert_eq!(
             load_valid(&json).event_history_bytes,
             expected_history_bytes
@@ -81,7 +83,8 @@ fn invalid_timing_and_memory_values_cause_one_error_each() {
 }
 
 #[test]
-fn unset_limits_are_derived_from_the_memory_budget() {
+fn unset_limits_are_derived_from_memory_budget() {
+    // Of this 8 MiB budget, clients get a sixteenth and the event history a thirty-second.
     let config = load_valid(r#"{"memory_budget_bytes": 8388608, "unverified_nodes_max": 3000}"#);
     assert_eq!(config.rpc_memory_bytes, 512 * 1024);
     assert_eq!(config.rpc_max_clients, 64);

@@ -11,13 +11,14 @@ use super::{load, load_error, write_config_files};
 
 #[test]
 fn missing_or_oversized_file_error_includes_path() {
-    let files = ["/nonexistent/x.json".into()];
-    let error = Config::load(RawSettings::default(), &files, PipePolicy::Read).unwrap_err();
+    let paths = ["/nonexistent/x.json".into()];
+    let error = Config::load(RawSettings::default(), &paths, PipePolicy::Read).unwrap_err();
     let message = error.to_string();
     assert!(
         message.starts_with("cannot read /nonexistent/x.json: No such file"),
         "{message}"
     );
+    // One byte more than the limit of 4 MiB.
     let oversized_content = " ".repeat(4 * 1024 * 1024 + 1);
     assert_eq!(
         load_error(&oversized_content),
@@ -81,7 +82,7 @@ fn file_errors_include_line_option_and_expected_type() {
 #[test]
 fn files_that_are_not_plain_json_get_specific_errors() {
     const NOT_JSON: &str = "the file must contain a JSON object; other formats";
-    for (text, expected_fragment) in [
+    for (content, expected_fragment) in [
         ("node_name: a\n", NOT_JSON),
         ("# agent\n---\ntags:\n  role: web\n", NOT_JSON),
         ("[tags]\nrole = \"web\"\n", NOT_JSON),
@@ -91,17 +92,17 @@ fn files_that_are_not_plain_json_get_specific_errors() {
         ("{\"bind\": \"a\",}", "invalid JSON: trailing comma"),
     ] {
         assert!(
-            load_error(text).contains(expected_fragment),
-            "{text:?}: {}",
-            load_error(text)
+            load_error(content).contains(expected_fragment),
+            "{content:?}: {}",
+            load_error(content)
         );
     }
 }
 
 #[test]
-fn all_errors_in_a_file_are_reported() {
-    let text = "{\"bnd\": \"10.0.0.1\",\n\"retry_interval\": 5,\n\"mdns\": {\"x\": 1, \"disable_ipv4\": 1},\n\"protocol\": 9, \"node_name\": \"a\"}";
-    let (_dir, paths) = write_config_files(&[text]);
+fn all_errors_in_file_are_reported() {
+    let content = "{\"bnd\": \"10.0.0.1\",\n\"retry_interval\": 5,\n\"mdns\": {\"x\": 1, \"disable_ipv4\": 1},\n\"protocol\": 9, \"node_name\": \"a\"}";
+    let (_dir, paths) = write_config_files(&[content]);
     let (config, report) =
         Config::load_with_report(RawSettings::default(), &paths, PipePolicy::Read);
     let errors: Vec<_> = report.errors.iter().map(ToString::to_string).collect();
@@ -118,7 +119,7 @@ fn all_errors_in_a_file_are_reported() {
     }
     assert_eq!(config.node_name, "a");
     assert!(
-        load_error(text)
+        load_error(content)
             .ends_with("did you mean \"bind\"? (and 4 more; run with -check to list all errors)")
     );
 }
@@ -247,7 +248,7 @@ fn invalid_option_values_are_rejected() {
 }
 
 #[test]
-fn unusual_values_cause_warnings_and_are_corrected() {
+fn unusual_values_cause_warnings() {
     for (json, expected) in [
         (
             r#"{"role": "web"}"#,
@@ -307,6 +308,10 @@ fn unusual_values_cause_warnings_and_are_corrected() {
             .collect();
         assert_eq!(warnings, [expected], "{json}");
     }
+}
+
+#[test]
+fn unusable_values_are_clamped_or_dropped() {
     let (config, _) = load(&[
         r#"{"retry_interval": "1ns", "broadcast_timeout": "1ns", "query_response_size_limit": 70000,
             "node_name": "a", "node_name": "b", "event_handlers": ["user="]}"#,
