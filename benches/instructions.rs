@@ -173,7 +173,11 @@ fn measure_batches(member_count: usize, batches: &[Vec<u8>]) {
         for requests in batches {
             node.handle_client_bytes(now, id, requests);
             sent_bytes += node::drain_output(&mut node, id, &mut gather_buffer);
-            while node.handle_deferred_requests(now) {
+            loop {
+                node.handle_deferred_requests(now);
+                if !node.has_deferred_work() {
+                    break;
+                }
                 sent_bytes += node::drain_output(&mut node, id, &mut gather_buffer);
             }
         }

@@ -219,7 +219,8 @@ impl Fixture {
             if is_due {
                 self.timed_call(Node::handle_timeout);
             }
-            let has_more_work = self.timed_call(Node::handle_deferred_requests);
+            self.timed_call(Node::handle_deferred_requests);
+            let has_more_work = self.node.has_deferred_work();
             while self.node.poll_network().is_some() {}
             while let Some(id) = self.node.connections_mut().poll_flush() {
                 loop {

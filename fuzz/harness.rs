@@ -115,7 +115,8 @@ pub(crate) fn run_session(data: &[u8], service: Service, configure: impl FnOnce(
 /// Runs the node's deferred work, for a bounded number of event loop iterations.
 fn process_pending(node: &mut Node<Serf>, now: Instant) {
     for _ in 0..100 {
-        if !node.handle_deferred_requests(now) {
+        node.handle_deferred_requests(now);
+        if !node.has_deferred_work() {
             break;
         }
     }

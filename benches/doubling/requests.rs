@@ -467,7 +467,8 @@ pub(crate) fn run_until_idle(node: &mut Node<Serf>, now: Instant) {
         if is_due {
             node.handle_timeout(now);
         }
-        if !node.handle_deferred_requests(now) && !is_due {
+        node.handle_deferred_requests(now);
+        if !node.has_deferred_work() && !is_due {
             return;
         }
     }

@@ -295,7 +295,7 @@ impl Gossip {
                 },
             }
             self.execute_actions();
-            if slice.is_expired() {
+            if slice.tick().is_expired() {
                 return;
             }
         }

@@ -1,7 +1,8 @@
-//! Consul-style blocking queries: a client passes the index it last saw, and the request returns when the index changes.
+//! Consul-style blocking queries: a client passes the index it last saw, and the request returns when the index
+//! changes.
 //!
-//! A blocking request is parked before its response starts. It is reevaluated whenever the members change and when its timer
-//! fires, and then either completes or keeps waiting.
+//! A blocking request is parked before its response starts. It is reevaluated whenever the members change and when its
+//! timer fires, and then either completes or keeps waiting.
 //!
 //! Invariants:
 //! - A list's index differs from that of every earlier state, including states from earlier runs.
@@ -16,10 +17,10 @@ use super::response::{Response, bad_request};
 use super::router::ListKind;
 use crate::sessions::{Connections, PauseReason, SessionId};
 
-/// Default wait time for a blocking query.
+/// How long a query blocks if it has no `wait` parameter, as in Consul.
 const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(5 * 60);
-/// Interval at which the index of the coordinate list advances, in seconds. Coordinates change with every probe, so their index
-/// is based on time.
+/// Interval at which the index of the coordinate list advances, in seconds. Coordinates change with every probe, so
+/// their index is based on time.
 const COORDINATE_INDEX_INTERVAL_SECS: f64 = 5.0;
 /// Number of low bits of an index that count changes. The 32-bit run ID fills the bits above them, so the index
 /// stays below 2^53 and is exactly representable in JavaScript.
@@ -77,39 +78,50 @@ pub(super) fn list_index(
     (u64::from(run_id) << CHANGE_COUNT_BITS).saturating_add(change_count)
 }
 
-/// The clients with parked blocking queries.
+/// The current version of the list that a blocking query watches.
+#[derive(Clone, Copy)]
+pub(super) struct ListVersion {
+    pub(super) list_kind: ListKind,
+    /// The cluster's counter of membership changes.
+    pub(super) members_version: u64,
+    /// The list's `X-Consul-Index`, as computed by [`list_index`].
+    pub(super) index: u64,
+}
+
+/// The blocking queries that are *parked*: their clients are paused until the list changes or the wait times out.
 #[derive(Debug, Default)]
 pub(super) struct ParkedRequests {
     /// When to reevaluate each client's request.
     wakeup_queue: BTreeSet<(Instant, SessionId)>,
+    /// Each client's time in `wakeup_queue`, so that its entry can be removed.
     wakeup_by_client: HashMap<SessionId, Instant>,
     /// The member list version that all parked clients have seen.
     members_version: u64,
 }
 
 impl ParkedRequests {
-    /// Parks a client if the list's current `index` equals the one that the client last saw and the request has not
+    /// Parks a client if the list's current index equals the one that the client last saw and the request has not
     /// timed out. Returns whether the client was parked.
     pub(super) fn park_if_unchanged(
         &mut self,
         now: Instant,
         connections: &mut Connections,
         id: SessionId,
-        (params, list_kind): (BlockingQueryParams, ListKind),
-        (members_version, index): (u64, u64),
+        params: BlockingQueryParams,
+        current: ListVersion,
     ) -> bool {
-        if params.last_index != index || params.deadline <= now {
+        if params.last_index != current.index || params.deadline <= now {
             return false;
         }
         // The coordinate index advances with time alone, so such requests are reevaluated periodically.
-        let wake_at = match list_kind {
+        let wake_at = match current.list_kind {
             ListKind::Coordinates => params
                 .deadline
                 .min(now + Duration::from_secs_f64(COORDINATE_INDEX_INTERVAL_SECS)),
             ListKind::Members | ListKind::ScrapeTargets => params.deadline,
         };
         if self.wakeup_queue.is_empty() {
-            self.members_version = members_version;
+            self.members_version = current.members_version;
         }
         self.wakeup_queue.insert((wake_at, id));
         self.wakeup_by_client.insert(id, wake_at);
@@ -141,12 +153,12 @@ impl ParkedRequests {
         connections: &mut Connections,
         members_version: u64,
     ) {
-        let members_changed = self.has_updates(members_version);
+        let have_members_changed = self.has_updates(members_version);
         self.members_version = members_version;
         let due_clients = self
             .wakeup_queue
             .iter()
-            .take_while(|(wake_at, _)| members_changed || *wake_at <= now);
+            .take_while(|(wake_at, _)| have_members_changed || *wake_at <= now);
         let due_clients: Vec<SessionId> = due_clients.map(|(_, id)| *id).collect();
         for id in due_clients {
             self.remove(id);

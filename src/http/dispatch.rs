@@ -37,7 +37,7 @@ impl HttpServer {
         body: Vec<u8>,
     ) -> Result<Option<Response>, Response> {
         let PendingRequest { head, route, .. } = request;
-        let (argument, parameters) = (route.path_argument, &route.parameters);
+        let (path_argument, parameters) = (route.path_argument, &route.parameters);
         // HTTP has no sequence numbers, because a client has only one request in progress.
         let requester = RequestId {
             session: id,
@@ -46,13 +46,13 @@ impl HttpServer {
         let operation = match route.endpoint {
             Endpoint::Join => {
                 let replay = parameters.flag("replay")?;
-                let addresses = vec![argument];
+                let addresses = vec![path_argument];
                 Operation::Join { addresses, replay }
             }
             Endpoint::Leave => Operation::Leave,
             Endpoint::Keyring => Operation::Key(KeyOperation::List),
             Endpoint::ForceLeave => {
-                let (node, prune) = (argument, parameters.flag("prune")?);
+                let (node, prune) = (path_argument, parameters.flag("prune")?);
                 Operation::ForceLeave { node, prune }
             }
             Endpoint::Tags => Operation::SetTags(patch_tags(&cluster.local_member().tags, &body)?),
@@ -64,13 +64,12 @@ impl HttpServer {
                 {
                     return Err(bad_request(format!("dc is not a filter; use tag=dc={dc}")));
                 }
-                let request = queries::parse_query(argument, body, parameters)?;
-                // Whether the client wants each response streamed as a server-sent event.
+                let query = queries::parse_query(path_argument, body, parameters)?;
                 let is_streaming = head
                     .headers
                     .get_all("accept")
                     .any(|accept| accept.contains(media_type::CONTENT_TYPE_EVENT_STREAM));
-                self.start_query(sessions, cluster, requester, request, is_streaming)?;
+                self.start_query(sessions, cluster, requester, query, is_streaming)?;
                 return Ok(None);
             }
             Endpoint::EventStream if head.method == "HEAD" => {
@@ -82,7 +81,7 @@ impl HttpServer {
             }
             Endpoint::EventStream => {
                 let replay = parameters.flag("replay")?;
-                let next_event_number = match head.headers.get("last-event-id") {
+                let next_event_seq = match head.headers.get("last-event-id") {
                     Some(last_event_id) => self.event_log.resume_seq_after(last_event_id),
                     None if replay => self.event_log.oldest_seq(),
                     None => self.event_log.next_seq(),
@@ -92,7 +91,7 @@ impl HttpServer {
                 self.open_stream(
                     sessions,
                     id,
-                    EventStream::new(filters, next_event_number, close_when_idle),
+                    EventStream::new(filters, next_event_seq, close_when_idle),
                 );
                 return Ok(None);
             }
@@ -133,7 +132,7 @@ impl HttpServer {
                 return metrics_response(sessions, cluster, parameters).map(Some);
             }
             Endpoint::FireEvent => {
-                return fire_event(sessions, cluster, &argument, &body, parameters).map(Some);
+                return fire_event(sessions, cluster, &path_argument, &body, parameters).map(Some);
             }
         };
         sessions.start_operation(cluster, requester, operation);
@@ -151,9 +150,9 @@ impl HttpServer {
         is_streaming: bool,
     ) -> Result<(), Response> {
         let id = requester.session;
-        let replies = QueryReplyCollector::new(is_streaming, request.request_outcomes);
-        let result = sessions.send_query(cluster, requester, request);
-        result.map_err(|error| cluster_error_response(&error))?;
+        let reply_collector = QueryReplyCollector::new(is_streaming, request.request_outcomes);
+        let send_result = sessions.send_query(cluster, requester, request);
+        send_result.map_err(|error| cluster_error_response(&error))?;
         let connections = &mut sessions.connections;
         if is_streaming {
             connections.pause(id, PauseReason::Query, SSE_HEARTBEAT);
@@ -162,7 +161,7 @@ impl HttpServer {
             connections.pause(id, PauseReason::Query, b"");
         }
         if let Some(http_session) = self.http_sessions.get_mut(&id) {
-            http_session.active_response = ActiveResponse::Query(replies);
+            http_session.active_response = ActiveResponse::Query(reply_collector);
         }
         Ok(())
     }
@@ -172,9 +171,9 @@ impl HttpServer {
 pub(super) fn operation_response(outcome: &OperationOutcome) -> Response {
     match outcome {
         OperationOutcome::Done(Ok(())) | OperationOutcome::Left => Response::empty("200 OK"),
-        OperationOutcome::LeftUnconfirmed {
-            event_count: events,
-        } => Response::json(&json!({"UnconfirmedEvents": events})),
+        OperationOutcome::LeftUnconfirmed { event_count } => {
+            Response::json(&json!({"UnconfirmedEvents": event_count}))
+        }
         // Some nodes failed or did not respond, so the key counts would be incomplete. Report an error instead, with
         // the first node's message as an example.
         OperationOutcome::Keys {
@@ -206,10 +205,9 @@ pub(super) fn operation_response(outcome: &OperationOutcome) -> Response {
             joined_count: 0,
             failures: Some(failures),
         } => Response::error("502 Bad Gateway", &failures.to_string()),
-        OperationOutcome::Joined {
-            joined_count: count,
-            ..
-        } => Response::json(&json!({ "Joined": count })),
+        OperationOutcome::Joined { joined_count, .. } => {
+            Response::json(&json!({ "Joined": joined_count }))
+        }
     }
 }
 
@@ -221,12 +219,13 @@ fn keyring_summary(report: &KeyReport) -> Value {
     let mut sorted_keys: Vec<&str> = all_keys.map(|(key, _)| key.as_str()).collect();
     sort::by(&mut sorted_keys, Ord::cmp);
     sorted_keys.dedup();
-    let rank = |text: &str| sorted_keys.partition_point(|key| *key < text);
+    let count_keys_before = |bound: &str| sorted_keys.partition_point(|key| *key < bound);
     let counts_by_label = |keys: &[(String, u64)]| {
         let mut counts = serde_json::Map::new();
         for (key, node_count) in keys {
             let prefix: String = key.chars().take(KEY_PREFIX_CHARS).collect();
-            let label = match rank(key) - rank(&prefix) {
+            // Keys with the same prefix are adjacent when sorted, so the difference is this key's position among them.
+            let label = match count_keys_before(key) - count_keys_before(&prefix) {
                 0 => format!("{prefix}…"),
                 index => format!("{prefix}… ({})", index + 1),
             };
@@ -289,27 +288,30 @@ fn metrics_response<C: Cluster>(
     }
 }
 
-/// Describes the local node: its configuration, member entry, coordinate and statistics. A few fields that Consul clients expect
-/// are added to the configuration.
+/// Describes the local node: its configuration, member entry, coordinate and statistics. A few fields that Consul
+/// clients expect are added to the configuration.
 fn agent_self_response<C: Cluster>(sessions: &Sessions, cluster: &C) -> Response {
     let config_json = sessions.app_stats.config_json.as_deref();
     let config = config_json.and_then(|config_json| serde_json::from_str(config_json).ok());
     let mut config: serde_json::Map<String, Value> = config.unwrap_or_default();
     let mut stats = serde_json::Map::new();
-    for name in STATS_SECTIONS {
+    for section_name in STATS_SECTIONS {
         let mut section = serde_json::Map::new();
-        sessions.visit_section(cluster, name, &mut |key, value| {
+        sessions.visit_section(cluster, section_name, &mut |stat_name, value| {
             let value = lossless::to_display(&value.to_string()).into_owned();
-            section.insert(lossless::to_display(key).into_owned(), Value::String(value));
+            section.insert(
+                lossless::to_display(stat_name).into_owned(),
+                Value::String(value),
+            );
         });
-        stats.insert(name.to_owned(), Value::Object(section));
+        stats.insert(section_name.to_owned(), Value::Object(section));
     }
-    let local = cluster.local_member();
-    let coordinate = cluster.coordinate(&local.name);
-    let last_change = cluster.last_status_change(&local.name);
-    let member = MemberView::from(local).with_status_change(sessions.now(), last_change);
-    let datacenter = local.tags.get("dc").unwrap_or_default();
-    config.insert("NodeName".to_owned(), json!(LossyStr(&local.name)));
+    let local_member = cluster.local_member();
+    let coordinate = cluster.coordinate(&local_member.name);
+    let last_change = cluster.last_status_change(&local_member.name);
+    let member = MemberView::from(local_member).with_status_change(sessions.now(), last_change);
+    let datacenter = local_member.tags.get("dc").unwrap_or_default();
+    config.insert("NodeName".to_owned(), json!(LossyStr(&local_member.name)));
     config.insert("Datacenter".to_owned(), json!(LossyStr(datacenter)));
     config.insert("Version".to_owned(), json!(env!("CARGO_PKG_VERSION")));
     Response::json(&json!({
@@ -358,7 +360,8 @@ fn patch_tags(tags: &Tags, body: &[u8]) -> Result<Tags, Response> {
     Ok(tags.with_changes(removed_tags.map(|(tag, _)| &**tag), new_tags))
 }
 
-/// Parses event filters from repeated parameters (`?event=member-join&event=user:deploy`) or a comma-separated list, as in RPC.
+/// Parses event filters from repeated parameters (`?event=member-join&event=user:deploy`) or a comma-separated list, as
+/// in RPC.
 fn parse_event_filters(parameters: &NameValuePairs) -> Result<Vec<EventFilter>, Response> {
     let filter_lists: Vec<&str> = parameters.get_all("event").collect();
     let filters = EventFilter::parse_list(&filter_lists.join(","));
@@ -371,9 +374,9 @@ fn parse_event_filters(parameters: &NameValuePairs) -> Result<Vec<EventFilter>, 
     Ok(filters)
 }
 
-/// Returns the path prefix under which a reverse proxy serves this server, with a trailing slash, or an empty string if the
-/// proxy does not report one. Without the prefix, a browser that requested `/serf` would resolve a relative redirect outside of
-/// that path.
+/// Returns the path prefix under which a reverse proxy serves this server, with a trailing slash, or an empty string if
+/// the proxy does not report one. Without the prefix, a browser that requested `/serf` would resolve a relative
+/// redirect outside of that path.
 fn forwarded_prefix(headers: &NameValuePairs) -> String {
     let prefix = headers.get("x-forwarded-prefix").unwrap_or_default();
     let is_safe =

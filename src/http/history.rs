@@ -22,15 +22,19 @@ use crate::sessions::Sessions;
 
 /// Maximum total size of the stored events, in bytes.
 const EVENT_LOG_BYTES_MAX: usize = 1024 * 1024;
-/// Maximum number of members per record. A larger event, as when a whole cluster joins, is split across several records.
-const MEMBERS_PER_RECORD_MAX: usize = 16;
+/// Maximum number of members per logged event. A larger member event, as when a whole cluster joins, is split.
+const MEMBERS_PER_EVENT_MAX: usize = 16;
 /// Maximum number of filter comparisons in one read of the log, which bounds the time spent on a stream that matches
 /// few events.
 const COMPARISONS_PER_READ_MAX: usize = 8 * 1024;
 
+/// The position of a client whose last event ID is from another run. It precedes every event, and the number of events
+/// that such a client has missed is unknown.
+const UNKNOWN_SEQ: u64 = 0;
+
 #[derive(Debug)]
 struct LoggedEvent {
-    /// The narrowest filter that matches the event.
+    /// The event's *topic*: the narrowest filter that matches it, such as `user:deploy`.
     topic: EventFilter,
     encoded: Box<[u8]>,
 }
@@ -40,7 +44,7 @@ struct LoggedEvent {
 pub(super) struct SseEventLog {
     /// Distinguishes this run's event IDs from those of earlier runs.
     run_id: u32,
-    records: VecDeque<LoggedEvent>,
+    events: VecDeque<LoggedEvent>,
     /// Sequence number of the oldest stored event.
     first_seq: u64,
     total_bytes: usize,
@@ -50,7 +54,7 @@ impl SseEventLog {
     pub(super) const fn new(run_id: u32) -> Self {
         Self {
             run_id,
-            records: VecDeque::new(),
+            events: VecDeque::new(),
             first_seq: 1,
             total_bytes: 0,
         }
@@ -63,22 +67,22 @@ impl SseEventLog {
 
     /// Sequence number that the next event will get.
     pub(super) fn next_seq(&self) -> u64 {
-        self.first_seq + self.records.len() as u64
+        self.first_seq + self.events.len() as u64
     }
 
     /// Stores an event that occurred `uptime_secs` after startup.
     pub(super) fn add(&mut self, uptime_secs: f64, event: &Event) {
         #[derive(Serialize)]
         #[serde(rename_all = "PascalCase")]
-        struct MemberEventView<'a> {
+        struct MemberEventView<'left> {
             event: &'static str,
             at: f64,
-            members: Vec<MemberView<'a>>,
+            members: Vec<MemberView<'left>>,
         }
         match event {
             Event::Member(MemberEvent { kind, members }) => {
                 let (topic, event_type) = (EventFilter::Member(*kind), kind.as_str());
-                for chunk in members.chunks(MEMBERS_PER_RECORD_MAX) {
+                for chunk in members.chunks(MEMBERS_PER_EVENT_MAX) {
                     let members = chunk.iter().map(Into::into).collect();
                     self.push(
                         topic.clone(),
@@ -93,16 +97,16 @@ impl SseEventLog {
             }
             Event::User(event) => {
                 let (name, ltime) = (LossyStr(&event.name), event.ltime);
-                let object = json!({"Event": "user", "At": uptime_secs, "Name": name, "LTime": ltime, "Coalesce": event.coalesce});
+                let event_json = json!({"Event": "user", "At": uptime_secs, "Name": name, "LTime": ltime, "Coalesce": event.coalesce});
                 let topic = EventFilter::User(Some(event.name.as_str().into()));
-                self.push(topic, "user", &with_payload(object, &event.payload));
+                self.push(topic, "user", &with_payload(event_json, &event.payload));
             }
             Event::Query(event) => {
                 let (name, ltime) = (LossyStr(&event.name), event.id.ltime);
-                let object =
+                let event_json =
                     json!({"Event": "query", "At": uptime_secs, "Name": name, "LTime": ltime});
                 let topic = EventFilter::Query(Some(event.name.as_str().into()));
-                self.push(topic, "query", &with_payload(object, &event.payload));
+                self.push(topic, "query", &with_payload(event_json, &event.payload));
             }
         }
     }
@@ -110,11 +114,11 @@ impl SseEventLog {
     /// Stores a report of lost user events. Their names are unknown, so the report matches every filter for user
     /// events.
     pub(super) fn add_events_lost(&mut self, uptime_secs: f64, sender: &str, count: u64) {
-        let object = json!({"Event": "events-lost", "At": uptime_secs, "Sender": LossyStr(sender), "Count": count});
-        self.push(EventFilter::User(None), "events-lost", &object);
+        let event_json = json!({"Event": "events-lost", "At": uptime_secs, "Sender": LossyStr(sender), "Count": count});
+        self.push(EventFilter::User(None), "events-lost", &event_json);
     }
 
-    /// Appends a record with the next event ID, then evicts the oldest records until the log fits its size limit.
+    /// Appends an event with the next ID, then evicts the oldest events until the log fits its size limit.
     fn push(&mut self, topic: EventFilter, event_type: &str, event: &impl Serialize) {
         let mut encoded = Vec::new();
         // Writing to a `Vec` cannot fail.
@@ -122,35 +126,38 @@ impl SseEventLog {
         push_sse_event(&mut encoded, event_type, event);
         self.total_bytes += encoded.len();
         let encoded = encoded.into_boxed_slice();
-        self.records.push_back(LoggedEvent { topic, encoded });
+        self.events.push_back(LoggedEvent { topic, encoded });
         while self.total_bytes > EVENT_LOG_BYTES_MAX
-            && let Some(oldest) = self.records.pop_front()
+            && let Some(oldest) = self.events.pop_front()
         {
             self.total_bytes -= oldest.encoded.len();
             self.first_seq += 1;
         }
     }
 
-    /// Returns the sequence number at which to resume after the event whose ID (`RUN-NUMBER`) a client sent as
-    /// `Last-Event-ID`. Returns 0 for an ID from another run, for which the number of missed events is unknown.
+    /// Returns the sequence number at which to resume after the event whose ID (`RUN-SEQ`) a client sent as
+    /// `Last-Event-ID`. Returns [`UNKNOWN_SEQ`] for an ID from another run.
     pub(super) fn resume_seq_after(&self, event_id: &str) -> u64 {
-        let parse_number = |(run_id, number): (&str, &str)| {
+        let parse_seq = |(run_id, seq): (&str, &str)| {
             let is_current_run = run_id.parse() == Ok(self.run_id);
-            number.parse::<u64>().ok().filter(|_| is_current_run)
+            seq.parse::<u64>().ok().filter(|_| is_current_run)
         };
-        let number = event_id.split_once('-').and_then(parse_number);
-        number.map_or(0, |number| number.saturating_add(1).min(self.next_seq()))
+        let seq = event_id.split_once('-').and_then(parse_seq);
+        seq.map_or(UNKNOWN_SEQ, |seq| {
+            seq.saturating_add(1).min(self.next_seq())
+        })
     }
 
     /// Returns the topics of the events from `start_seq` onward.
     pub(super) fn topics_from(&self, start_seq: u64) -> impl Iterator<Item = &EventFilter> {
-        self.iter_from(start_seq).map(|record| &record.topic)
+        self.iter_from(start_seq)
+            .map(|logged_event| &logged_event.topic)
     }
 
     fn iter_from(&self, start_seq: u64) -> impl Iterator<Item = &LoggedEvent> {
         let skip_count =
             usize::try_from(start_seq.saturating_sub(self.first_seq)).unwrap_or(usize::MAX);
-        self.records.iter().skip(skip_count)
+        self.events.iter().skip(skip_count)
     }
 
     /// Appends the events from `start_seq` onward that match any of `filters`, until `out` reaches `target_len`
@@ -165,11 +172,10 @@ impl SseEventLog {
     ) -> u64 {
         let (mut cursor, mut comparison_count) = (start_seq.max(self.first_seq), 0);
         if start_seq < cursor {
-            // A start of 0 stands for an event ID from another run, so the number of missed events is unknown.
-            let missed_count = (start_seq > 0).then(|| cursor - start_seq);
+            let missed_count = (start_seq != UNKNOWN_SEQ).then(|| cursor - start_seq);
             push_sse_event(out, "gap", &json!({ "Missed": missed_count }));
         }
-        for record in self.iter_from(cursor) {
+        for logged_event in self.iter_from(cursor) {
             if out.len() >= target_len || comparison_count >= COMPARISONS_PER_READ_MAX {
                 break;
             }
@@ -177,9 +183,9 @@ impl SseEventLog {
             comparison_count += filters.len();
             if filters
                 .iter()
-                .any(|filter| filter_matches_topic(filter, &record.topic))
+                .any(|filter| filter_matches_topic(filter, &logged_event.topic))
             {
-                out.extend_from_slice(&record.encoded);
+                out.extend_from_slice(&logged_event.encoded);
             }
         }
         cursor
@@ -187,10 +193,10 @@ impl SseEventLog {
 }
 
 /// Appends a server-sent event.
-pub(super) fn push_sse_event(out: &mut Vec<u8>, event_type: &str, data: &impl Serialize) {
-    // Writing to a `Vec` cannot fail. Compact JSON contains no newlines, so it fits on one `data` line.
+pub(super) fn push_sse_event(out: &mut Vec<u8>, event_type: &str, payload: &impl Serialize) {
+    // Writing to a `Vec` cannot fail. Compact JSON contains no newlines, so it fits on one `payload` line.
     let _ = write!(out, "event: {event_type}\ndata: ");
-    let _ = serde_json::to_writer(&mut *out, data);
+    let _ = serde_json::to_writer(&mut *out, payload);
     out.extend_from_slice(b"\n\n");
 }
 
@@ -225,12 +231,15 @@ const SAMPLED_STATS: [&str; 11] = [
     "requests",
 ];
 
-/// A timestamp in seconds since startup, and the values at that time.
+/// A timestamp in seconds since startup, and the values at that time. This is a tuple because it is serialized as a
+/// JSON array.
 type StatsSample = (f64, [u64; SAMPLED_STATS.len()]);
 
 /// Samples of selected `stats` values, oldest first, for the charts on the status page.
 #[derive(Debug, Default)]
-pub(super) struct StatsHistory(Vec<StatsSample>);
+pub(super) struct StatsHistory {
+    samples: Vec<StatsSample>,
+}
 
 impl StatsHistory {
     /// Adds a sample, unless the last one is recent.
@@ -240,30 +249,31 @@ impl StatsHistory {
         sessions: &Sessions,
         cluster: &C,
     ) {
-        if self.0.last().is_none_or(|(last_sampled_at, _)| {
+        if self.samples.last().is_none_or(|(last_sampled_at, _)| {
             uptime_secs - last_sampled_at >= SAMPLE_INTERVAL_SECS
         }) {
-            self.add(take_sample(uptime_secs, sessions, cluster));
+            self.add(read_sample(uptime_secs, sessions, cluster));
         }
     }
 
     /// Appends a sample. If the history is full, first evicts the sample that contributes the least detail.
     fn add(&mut self, sample: StatsSample) {
-        if self.0.len() == SAMPLES_MAX {
+        let (now_secs, _) = sample;
+        if self.samples.len() == SAMPLES_MAX {
             // Removing a sample leaves a gap between its neighbors. Evict the sample that leaves the smallest gap
             // relative to its age, so that recent history keeps the most detail. The first and last samples are
             // kept.
-            let detail_lost = |index: &usize| match self.0.get(index - 1..index + 2) {
-                Some([(previous_time, _), (sample_time, _), (next_time, _)]) => {
-                    (next_time - previous_time) / (sample.0 - sample_time)
+            let detail_lost = |index: &usize| match self.samples.get(index - 1..index + 2) {
+                Some([(previous_secs, _), (sample_secs, _), (next_secs, _)]) => {
+                    (next_secs - previous_secs) / (now_secs - sample_secs)
                 }
                 _ => f64::INFINITY,
             };
-            let evicted_index =
-                (1..SAMPLES_MAX - 1).min_by(|a, b| detail_lost(a).total_cmp(&detail_lost(b)));
-            self.0.remove(evicted_index.unwrap_or_default());
+            let evicted_index = (1..SAMPLES_MAX - 1)
+                .min_by(|left, right| detail_lost(left).total_cmp(&detail_lost(right)));
+            self.samples.remove(evicted_index.unwrap_or_default());
         }
-        self.0.push(sample);
+        self.samples.push(sample);
     }
 
     /// Returns all samples and the current values.
@@ -273,17 +283,17 @@ impl StatsHistory {
         sessions: &Sessions,
         cluster: &C,
     ) -> Value {
-        json!({"Keys": SAMPLED_STATS, "Samples": self.0, "Now": take_sample(uptime_secs, sessions, cluster)})
+        json!({"Keys": SAMPLED_STATS, "Samples": self.samples, "Now": read_sample(uptime_secs, sessions, cluster)})
     }
 }
 
 /// Reads the current values of `SAMPLED_STATS`.
-fn take_sample<C: Cluster>(uptime_secs: f64, sessions: &Sessions, cluster: &C) -> StatsSample {
+fn read_sample<C: Cluster>(uptime_secs: f64, sessions: &Sessions, cluster: &C) -> StatsSample {
     let mut values = [0; SAMPLED_STATS.len()];
-    let mut record_value = |key: &str, value: StatValue<'_>| {
+    let mut record_value = |stat_name: &str, value: StatValue<'_>| {
         let mut slots = SAMPLED_STATS.iter().zip(&mut values);
         if let StatValue::Count(count) = value
-            && let Some((_, slot)) = slots.find(|(sampled_key, _)| **sampled_key == key)
+            && let Some((_, slot)) = slots.find(|(sampled_name, _)| **sampled_name == stat_name)
         {
             *slot = count;
         }
@@ -314,17 +324,20 @@ mod tests {
         }
         let count_within = |max_age: f64| {
             history
-                .0
+                .samples
                 .iter()
                 .filter(|(sampled_at, _)| uptime_secs - sampled_at <= max_age)
                 .count()
         };
-        assert_eq!((history.0.len(), history.0[0].0), (SAMPLES_MAX, 0.0));
-        let counts = [3600.0, 86_400.0, year_secs].map(count_within);
+        assert_eq!(
+            (history.samples.len(), history.samples[0].0),
+            (SAMPLES_MAX, 0.0)
+        );
+        let [hour_count, day_count, year_count] = [3600.0, 86_400.0, year_secs].map(count_within);
         // The last hour is sampled most densely, and the rest of the day and of the year each keep further samples.
         assert!(
-            counts[0] >= 40 && counts[1] >= counts[0] + 15 && counts[2] >= counts[1] + 25,
-            "{counts:?}"
+            hour_count >= 40 && day_count >= hour_count + 15 && year_count >= day_count + 25,
+            "{hour_count}, {day_count}, {year_count}"
         );
     }
 }

@@ -32,7 +32,8 @@ impl ListKind {
     }
 }
 
-/// Returns the cache key for a list. Some lists include elapsed times, so a cached list is shared only within the same second.
+/// Returns the cache key for a list. Some lists include elapsed times, so a cached list is shared only within the same
+/// second.
 pub(super) fn cache_key(target: &str, uptime_secs: f64) -> Vec<u8> {
     format!("{target} {}", uptime_secs as u64).into_bytes()
 }
@@ -44,12 +45,12 @@ pub(super) fn list_filter(
 ) -> Result<Option<MemberFilter>, Response> {
     Ok(match list_kind {
         ListKind::Members if !list_kind.is_filtered(parameters) => None,
-        ListKind::Members => Some(member_filter(parameters, "")?),
+        ListKind::Members => Some(compile_member_filter(parameters, "")?),
         ListKind::Coordinates => Some(MemberFilter::with_coordinate()),
         // Prometheus fetches this list through `http_sd_config`. By default, members that have left are excluded, but
         // failed members remain so that Prometheus reports them as down.
         ListKind::ScrapeTargets => {
-            let filter = member_filter(parameters, "alive|leaving|failed")?;
+            let filter = compile_member_filter(parameters, "alive|leaving|failed")?;
             Some(filter.require_port(port_tag(parameters)))
         }
     })
@@ -57,7 +58,7 @@ pub(super) fn list_filter(
 
 /// Compiles the parameters `name`, `status` and `tag`, which have the same meaning as the flags of the `members`
 /// command.
-fn member_filter(
+fn compile_member_filter(
     parameters: &NameValuePairs,
     default_status: &str,
 ) -> Result<MemberFilter, Response> {
@@ -70,13 +71,13 @@ fn member_filter(
     MemberFilter::compile(&request).map_err(|error| bad_request(error.to_string()))
 }
 
-/// Returns the name of the tag that holds a target's port.
+/// Returns the `port` parameter: the name of the tag that holds a target's port, or a literal port number.
 fn port_tag(parameters: &NameValuePairs) -> &str {
     parameters.get("port").unwrap_or("port")
 }
 
-/// A JSON list that is being sent to a client. A multipart list uses chunked encoding (RFC 9112, section 7.1), unless the
-/// response is delimited by closing the connection.
+/// A JSON list that is being sent to a client. A multipart list uses chunked encoding (RFC 9112, section 7.1), unless
+/// the response is delimited by closing the connection.
 #[derive(Debug)]
 pub(super) struct MemberListResponse {
     list_kind: ListKind,
@@ -139,17 +140,17 @@ impl MemberListResponse {
                 );
             }
             ListKind::Coordinates => {
-                let node = NodeCoordinate {
+                let node_coordinate = NodeCoordinate {
                     node: LossyStr(&member.name),
                     segment: "",
                     // The coordinate may have been removed since the member was selected.
                     coord: cluster.coordinate(&member.name),
                 };
-                push_json(out, &node);
+                push_json(out, &node_coordinate);
             }
             ListKind::ScrapeTargets => {
                 let port = service_port(member, &self.port_tag).unwrap_or_default();
-                push_json(out, &scrape_target(member, port));
+                push_json(out, &build_scrape_target(member, port));
             }
         }
     }
@@ -176,14 +177,14 @@ impl MemberListResponse {
             self.is_chunked = options.keep_alive && !is_last;
         }
         if !options.omit_body {
-            let is_chunk = self.is_chunked && !bytes.is_empty();
-            if is_chunk {
+            let needs_chunk_framing = self.is_chunked && !bytes.is_empty();
+            if needs_chunk_framing {
                 let chunk_len = bytes.len();
                 // Writing to a `Vec` cannot fail.
                 let _ = connections.append(id, |out| write!(out, "{chunk_len:x}\r\n"));
             }
             connections.append_part(id, bytes);
-            if is_chunk {
+            if needs_chunk_framing {
                 connections.append(id, |out| out.extend_from_slice(b"\r\n"));
             }
             // An empty chunk terminates a chunked body.
@@ -238,25 +239,25 @@ impl HttpServer {
 
 /// Returns a member's entry for Prometheus HTTP service discovery, with its name, status and tags as `__meta_serf_`
 /// labels.
-fn scrape_target(member: &model::Member, port: u16) -> serde_json::Value {
-    let meta_label = |key: &str, value: &str| {
+fn build_scrape_target(member: &model::Member, port: u16) -> serde_json::Value {
+    let meta_label = |name: &str, value: &str| {
         // Prometheus label names allow only letters, digits and underscores.
-        let key = key.replace(|character: char| !character.is_ascii_alphanumeric(), "_");
+        let name = name.replace(|character: char| !character.is_ascii_alphanumeric(), "_");
         let value = lossless::to_display(value).into_owned();
-        (format!("__meta_serf_{key}"), value)
+        (format!("__meta_serf_{name}"), value)
     };
     let tags = member.tags.iter();
-    let tags = tags.map(|(key, value)| meta_label(&format!("tag_{key}"), value));
+    let tags = tags.map(|(name, value)| meta_label(&format!("tag_{name}"), value));
     let builtin_labels = [
         meta_label("name", &member.name),
         meta_label("status", member.status.as_str()),
     ];
     let labels: BTreeMap<String, String> = sort::collect(tags.chain(builtin_labels));
-    let address = SocketAddr::new(member.addr, port);
-    json!({"targets": [address], "labels": labels})
+    let addr = SocketAddr::new(member.addr, port);
+    json!({"targets": [addr], "labels": labels})
 }
 
-fn push_json(out: &mut Vec<u8>, item: &impl Serialize) {
+fn push_json(out: &mut Vec<u8>, element: &impl Serialize) {
     // Writing to a `Vec` cannot fail.
-    let _ = serde_json::to_writer(out, item);
+    let _ = serde_json::to_writer(out, element);
 }

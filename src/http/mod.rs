@@ -1,20 +1,22 @@
 //! The agent's HTTP API, for curl, dashboards and browsers.
 //!
-//! Paths, methods and field names follow Consul's agent API wherever there is an equivalent, so that existing clients and
-//! knowledge carry over. Events and query responses are streamed as server-sent events. All other responses except pages are
-//! JSON, and error messages suggest a fix. `dist/openapi.yaml` specifies the API.
+//! Paths, methods and field names follow Consul's agent API wherever there is an equivalent, so that existing clients
+//! and knowledge carry over. Events and query responses are streamed as server-sent events. All other responses except
+//! pages are JSON, and error messages suggest a fix. `dist/openapi.yaml` specifies the API.
 //!
-//! [`HttpServer`] is a sans-I/O protocol core that never reads the clock. Its clients are part of the shared [`Sessions`], which
-//! accept connections, buffer output, and track operations and queries. [`HttpServer`] owns only HTTP-specific state, such as
-//! partially received requests and recent events, and takes the cluster and the [`Sessions`] as arguments.
+//! [`HttpServer`] is a sans-I/O protocol core that never reads the clock. Its clients are part of the shared
+//! [`Sessions`], which accept connections, buffer output, and track operations and queries. [`HttpServer`] owns only
+//! HTTP-specific state, such as partially received requests and recent events, and takes the cluster and the
+//! [`Sessions`] as arguments.
 //!
-//! Sources: RFC 9110 (HTTP semantics), RFC 9112 (HTTP/1.1), and the HTML (server-sent events) and Fetch living standards.
+//! Sources: RFC 9110 (HTTP semantics), RFC 9112 (HTTP/1.1), and the HTML (server-sent events) and Fetch living
+//! standards.
 //!
 //! Invariants:
 //! - Each request gets exactly one response, in request order. A pending request blocks the client's later requests.
 //! - All of a client's state is removed when it disconnects.
-//! - Buffered output counts against [`rpc::Config::memory_bytes_max`](crate::rpc::Config). Beyond that limit, clients that are
-//!   not reading are closed.
+//! - Buffered output counts against [`rpc::Config::memory_bytes_max`](crate::rpc::Config). Beyond that limit, clients
+//!   that are not reading are closed.
 
 mod blocking;
 mod dispatch;
@@ -33,7 +35,7 @@ use std::time::Instant;
 use log::debug;
 use serde_json::json;
 
-use self::blocking::{BlockingQueryParams, ParkedRequests};
+use self::blocking::{BlockingQueryParams, ListVersion, ParkedRequests};
 use self::dispatch::operation_response;
 use self::history::{SseEventLog, StatsHistory, push_sse_event};
 use self::lists::MemberListResponse;
@@ -72,7 +74,8 @@ struct PendingRequest {
 }
 
 impl PendingRequest {
-    /// Whether the request is expensive regardless of its body, because it uses regular expressions or scans all members.
+    /// Whether the request is expensive regardless of its body, because it uses regular expressions or scans all
+    /// members.
     fn is_expensive(&self) -> bool {
         let parameters = &self.route.parameters;
         match self.route.endpoint {
@@ -111,7 +114,10 @@ struct HttpSession {
     active_response: ActiveResponse,
 }
 
-/// A sans-I/O HTTP server.
+/// A sans-I/O HTTP/1.1 server for the agent's API.
+///
+/// A [`Node`](crate::node::Node) passes it client input, cluster events and timeouts. Responses are queued on the
+/// client's connection in the shared [`Sessions`].
 pub struct HttpServer {
     config: Config,
     started_at: Instant,
@@ -119,7 +125,7 @@ pub struct HttpServer {
     stats_history: StatsHistory,
     http_sessions: HashMap<SessionId, HttpSession>,
     streams: EventStreams,
-    blocking_queries: ParkedRequests,
+    parked_requests: ParkedRequests,
 }
 
 impl HttpServer {
@@ -143,21 +149,26 @@ impl HttpServer {
             started_at: now,
             http_sessions: HashMap::new(),
             streams: EventStreams::default(),
-            blocking_queries: ParkedRequests::default(),
+            parked_requests: ParkedRequests::default(),
         })
     }
 
-    /// Sends the next batch of events if the client has an event stream. Returns whether the client has a stream, in
-    /// which case it can make no further requests.
-    pub(crate) fn send_stream_batch(&mut self, sessions: &mut Sessions, id: SessionId) -> bool {
+    /// Whether the client has an event stream, in which case it can make no further requests.
+    pub(crate) fn has_event_stream(&self, id: SessionId) -> bool {
+        let http_session = self.http_sessions.get(&id);
+        http_session.is_some_and(|http_session| {
+            matches!(http_session.active_response, ActiveResponse::Stream(_))
+        })
+    }
+
+    /// Sends the next batch of events, if the client has an event stream.
+    pub(crate) fn send_stream_batch(&mut self, sessions: &mut Sessions, id: SessionId) {
         if let Some(http_session) = self.http_sessions.get_mut(&id)
             && let ActiveResponse::Stream(stream) = &mut http_session.active_response
         {
             self.streams
                 .send_next_batch(&self.event_log, sessions, id, stream);
-            return true;
         }
-        false
     }
 
     /// Returns the memory used by a client's partially received request, in bytes.
@@ -168,11 +179,11 @@ impl HttpServer {
 
     /// Removes the state of a disconnected client.
     pub fn handle_disconnect(&mut self, sessions: &mut Sessions, id: SessionId) {
-        self.blocking_queries.remove(id);
+        self.parked_requests.remove(id);
         let http_session = self.http_sessions.remove(&id);
         match http_session.map(|http_session| http_session.active_response) {
-            Some(ActiveResponse::Query(replies)) => {
-                replies.release_memory(&mut sessions.connections)
+            Some(ActiveResponse::Query(reply_collector)) => {
+                reply_collector.release_memory(&mut sessions.connections)
             }
             Some(ActiveResponse::Stream(_)) => self.streams.close(id),
             Some(ActiveResponse::Idle | ActiveResponse::List(_)) | None => {}
@@ -183,7 +194,8 @@ impl HttpServer {
         }
     }
 
-    /// Resumes blocking queries that have timed out, and periodically samples statistics. Call this whenever any timer fires.
+    /// Resumes blocking queries that have timed out, and periodically samples statistics. Call this whenever any timer
+    /// fires.
     pub(crate) fn handle_timeout<C: Cluster>(
         &mut self,
         now: Instant,
@@ -192,13 +204,13 @@ impl HttpServer {
     ) {
         self.stats_history
             .sample_if_due(self.uptime_secs(now), sessions, cluster);
-        self.blocking_queries
+        self.parked_requests
             .wake(now, &mut sessions.connections, cluster.members_version());
     }
 
     /// When to call [`handle_timeout`](Self::handle_timeout) next.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        self.blocking_queries.poll_timeout()
+        self.parked_requests.poll_timeout()
     }
 
     /// Appends a cluster event to the event log, from which the event streams read it.
@@ -216,11 +228,11 @@ impl HttpServer {
     /// Whether new events or membership changes are waiting to be passed on to streams or blocking queries.
     pub(crate) fn has_updates<C: Cluster>(&self, cluster: &C) -> bool {
         self.streams.has_updates(&self.event_log)
-            || self.blocking_queries.has_updates(cluster.members_version())
+            || self.parked_requests.has_updates(cluster.members_version())
     }
 
-    /// Schedules the clients affected by events or membership changes since the last call. Call this once per event loop
-    /// iteration.
+    /// Schedules the clients affected by events or membership changes since the last call. Call this once per event
+    /// loop iteration.
     pub(crate) fn wake_clients<C: Cluster>(
         &mut self,
         now: Instant,
@@ -228,18 +240,18 @@ impl HttpServer {
         cluster: &C,
     ) {
         let members_version = cluster.members_version();
-        if self.blocking_queries.has_updates(members_version) {
-            self.blocking_queries
+        if self.parked_requests.has_updates(members_version) {
+            self.parked_requests
                 .wake(now, &mut sessions.connections, members_version);
         }
         if !self.streams.has_updates(&self.event_log) {
             return;
         }
-        let (first_new_number, matching_clients) = self.streams.take_updates(&self.event_log);
+        let (first_new_seq, matching_clients) = self.streams.take_updates(&self.event_log);
         for id in matching_clients {
             if let Some(http_session) = self.http_sessions.get_mut(&id)
                 && let ActiveResponse::Stream(stream) = &mut http_session.active_response
-                && stream.wake(first_new_number)
+                && stream.wake_if_idle(first_new_seq)
             {
                 sessions.connections.set_has_more_output(id, true);
             }
@@ -257,8 +269,8 @@ impl HttpServer {
         let active_response = http_session.map(|http_session| &mut http_session.active_response);
         match (output, active_response) {
             (Output::QueryDone { .. }, Some(active_response)) => {
-                if let ActiveResponse::Query(replies) = std::mem::take(active_response) {
-                    match replies.finish(&mut sessions.connections, id) {
+                if let ActiveResponse::Query(reply_collector) = std::mem::take(active_response) {
+                    match reply_collector.finish(&mut sessions.connections, id) {
                         Some(response) => self.respond(sessions, id, &response),
                         None => sessions.connections.close_after_flush(id),
                     }
@@ -267,8 +279,8 @@ impl HttpServer {
             (Output::Completed { outcome, .. }, _) => {
                 self.respond(sessions, id, &operation_response(outcome));
             }
-            (output, Some(ActiveResponse::Query(replies))) => {
-                return replies.handle_output(&mut sessions.connections, id, output);
+            (output, Some(ActiveResponse::Query(reply_collector))) => {
+                return reply_collector.handle_output(&mut sessions.connections, id, output);
             }
             _ => return,
         }
@@ -296,14 +308,16 @@ impl HttpServer {
             let members_version = cluster.members_version();
             let index =
                 blocking::list_index(self.config.run_id, list_kind, members_version, uptime_secs);
+            let list_version = ListVersion {
+                list_kind,
+                members_version,
+                index,
+            };
             let (now, connections) = (sessions.now(), &mut sessions.connections);
-            if self.blocking_queries.park_if_unchanged(
-                now,
-                connections,
-                id,
-                (blocking, list_kind),
-                (members_version, index),
-            ) {
+            if self
+                .parked_requests
+                .park_if_unchanged(now, connections, id, blocking, list_version)
+            {
                 return None;
             }
         }
@@ -324,20 +338,20 @@ impl HttpServer {
         {
             return None;
         }
-        let (consumed, parse_result) = match http_session.parser.advance(input) {
-            Ok(progress) => progress,
+        let (consumed_len, progress) = match http_session.parser.advance(input) {
+            Ok(parsed) => parsed,
             Err(rejection) => {
                 self.respond_and_close(sessions, id, &rejection);
                 return None;
             }
         };
-        match parse_result {
-            ParseProgress::Incomplete if consumed == 0 => return None,
+        match progress {
+            ParseProgress::Incomplete if consumed_len == 0 => return None,
             ParseProgress::Incomplete => {}
             ParseProgress::Head(head) => self.handle_head(sessions, id, *head),
             ParseProgress::Body(body) => self.handle_body(sessions, cluster, id, body),
         }
-        Some(consumed)
+        Some(consumed_len)
     }
 
     /// Handles a request head. Unauthorized requests are rejected before their body is read.

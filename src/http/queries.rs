@@ -1,5 +1,5 @@
-//! Queries over HTTP: parses the request, and either streams the replies as server-sent events or collects them into one
-//! JSON response. Replies that exceed the client's memory budget are dropped, and counted in `Dropped`.
+//! Queries over HTTP: parses the request, and either streams the replies as server-sent events or collects them into
+//! one JSON response. Replies that exceed the client's memory budget are dropped, and counted in `Dropped`.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -49,7 +49,9 @@ impl QueryReplyCollector {
         output: &Output,
     ) {
         let buffered_bytes = self.buffered_bytes();
-        let (event_type, collection, raw_bytes, reply): (_, _, _, Value) = match output {
+        // Each reply yields its event type for streaming, the array that collects it otherwise, its size before JSON
+        // encoding, and its JSON form.
+        let (event_type, array, raw_bytes, reply): (_, _, _, Value) = match output {
             Output::QueryAck { from, .. } => {
                 let ack = json!({"Node": LossyStr(from)});
                 ("ack", Some(&mut self.acks), from.len(), ack)
@@ -81,8 +83,8 @@ impl QueryReplyCollector {
             self.dropped_count += 1;
         } else if self.is_streaming {
             connections.append(id, |out| push_sse_event(out, event_type, &reply));
-        } else if let Some(collection) = collection {
-            collection.push(&reply);
+        } else if let Some(array) = array {
+            array.push(&reply);
             connections.account_external_bytes(buffered_bytes, self.buffered_bytes());
         }
     }
@@ -97,7 +99,7 @@ impl QueryReplyCollector {
                 .map_or(0, JsonArrayWriter::encoded_len)
     }
 
-    /// Returns the memory of the collected replies to the budget.
+    /// Stops counting the collected replies against the clients' memory budget.
     pub(super) fn release_memory(&self, connections: &mut Connections) {
         connections.account_external_bytes(self.buffered_bytes(), 0);
     }
@@ -131,14 +133,14 @@ pub(super) fn parse_query(
     payload: Vec<u8>,
     parameters: &NameValuePairs,
 ) -> Result<QueryRequest, Response> {
-    let relay_factor = parameters.get("relay-factor").map(|text| {
-        let factor = text.parse::<u8>();
+    let relay_factor = parameters.get("relay-factor").map(|parameter_value| {
+        let factor = parameter_value.parse::<u8>();
         factor.map_err(|_| bad_request("relay-factor must be between 0 and 255"))
     });
     let filter_tags = parse_tag_filters(parameters, str::to_owned)?;
     // An empty pattern usually comes from an unset shell variable. Query filters are not anchored, so it would
     // select every node.
-    if let Some((tag, _)) = filter_tags.iter().find(|(_, regex)| regex.is_empty()) {
+    if let Some((tag, _)) = filter_tags.iter().find(|(_, pattern)| pattern.is_empty()) {
         return Err(bad_request(format!(
             "the filter for tag '{tag}' is empty and would match every node; use ^$ to match nodes without the tag"
         )));
@@ -154,7 +156,7 @@ pub(super) fn parse_query(
         timeout: parameters
             .get("timeout")
             .filter(|timeout| !timeout.is_empty())
-            .map(|text| parse_duration("timeout", text))
+            .map(|parameter_value| parse_duration("timeout", parameter_value))
             .transpose()?,
     })
 }
@@ -164,8 +166,9 @@ pub(super) fn parse_tag_filters<'a, T>(
     parameters: &'a NameValuePairs,
     convert: impl Fn(&'a str) -> T,
 ) -> Result<Vec<(T, T)>, Response> {
-    let filters = parameters.get_all("tag").map(|text| {
-        text.split_once('=')
+    let filters = parameters.get_all("tag").map(|parameter_value| {
+        parameter_value
+            .split_once('=')
             .filter(|(tag, _)| !tag.is_empty())
             .map(|(tag, pattern)| (convert(tag), convert(pattern)))
     });
@@ -175,19 +178,25 @@ pub(super) fn parse_tag_filters<'a, T>(
 
 /// Parses a duration such as `5s`, `500ms` or `2m`. A bare number is in seconds. Zero and durations above
 /// [`REQUEST_TIMEOUT_MAX`] are rejected.
-pub(super) fn parse_duration(parameter_name: &str, text: &str) -> Result<Duration, Response> {
-    let digit_count = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digit_count);
+pub(super) fn parse_duration(
+    parameter_name: &str,
+    parameter_value: &str,
+) -> Result<Duration, Response> {
+    let digit_count = parameter_value
+        .bytes()
+        .take_while(u8::is_ascii_digit)
+        .count();
+    let (amount, unit) = parameter_value.split_at(digit_count);
     let unit_millis = match unit {
         "ms" => Some(1),
         "s" | "" => Some(1000),
         "m" => Some(60_000),
         _ => None,
     };
-    let number = number.parse::<u64>().ok();
-    let total_millis = number
+    let amount = amount.parse::<u64>().ok();
+    let total_millis = amount
         .zip(unit_millis)
-        .and_then(|(number, unit_millis)| number.checked_mul(unit_millis));
+        .and_then(|(amount, unit_millis)| amount.checked_mul(unit_millis));
     total_millis
         .map(Duration::from_millis)
         .filter(|duration| !duration.is_zero() && *duration <= REQUEST_TIMEOUT_MAX)

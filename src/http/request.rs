@@ -1,11 +1,11 @@
 //! An incremental HTTP/1.1 request parser.
 //!
-//! A [`RequestParser`] is fed bytes as they arrive and reports how many it consumed. It yields a request's head first, so that the
-//! request can be rejected before its body arrives, and then the complete body. `httparse` runs only once the end of the head
-//! has been found, which keeps parsing linear even if the head arrives one byte at a time.
+//! A [`RequestParser`] is fed bytes as they arrive and reports how many it consumed. It yields a request's head first,
+//! so that the request can be rejected before its body arrives, and then the complete body. `httparse` runs only once
+//! the end of the head has been found, which keeps parsing linear even if the head arrives one byte at a time.
 //!
-//! Ambiguously framed requests are rejected to prevent request smuggling (RFC 9112, sections 6.3 and 11.2): a proxy might
-//! disagree with this server about where the next request starts.
+//! Ambiguously framed requests are rejected to prevent request smuggling (RFC 9112, sections 6.3 and 11.2): a proxy
+//! might disagree with this server about where the next request starts.
 
 use super::response::{Response, bad_request};
 use crate::sessions::CHEAP_REQUEST_BYTES_MAX;
@@ -52,15 +52,15 @@ impl NameValuePairs {
 
     /// Returns all values with this name, in order.
     pub(super) fn get_all(&self, name: &str) -> impl Iterator<Item = &str> {
-        let fields = self
+        let matching_pairs = self
             .0
             .iter()
-            .filter(move |(field_name, _)| field_name == name);
-        fields.map(|(_, value)| &**value)
+            .filter(move |(pair_name, _)| pair_name == name);
+        matching_pairs.map(|(_, value)| &**value)
     }
 }
 
-/// The result of parsing a client's bytes.
+/// What one call to [`RequestParser::advance`] has completed.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ParseProgress {
     /// More bytes are needed.
@@ -77,15 +77,20 @@ enum ParserState {
     #[default]
     Head,
     /// The remaining bytes of the body or the current chunk. A chunk is followed by CRLF.
-    Data { remaining: usize, is_chunked: bool },
+    Data {
+        remaining_bytes: usize,
+        is_chunked: bool,
+    },
     /// A chunk size line.
     ChunkSize,
-    /// Trailers, which are ignored, and the empty line that ends them. Holds the number of bytes that the trailers
-    /// may still use.
-    Trailers(usize),
+    /// Trailers, which are ignored, and the empty line that ends them.
+    Trailers {
+        /// The number of bytes that the trailers may still use.
+        remaining_bytes: usize,
+    },
 }
 
-/// Splits a client's bytes into requests.
+/// A state machine that splits a client's bytes into requests, yielding each head and then its body.
 #[derive(Debug, Default)]
 pub(super) struct RequestParser {
     state: ParserState,
@@ -100,9 +105,9 @@ impl RequestParser {
     pub(super) const fn has_large_body(&self) -> bool {
         match self.state {
             ParserState::Data {
-                remaining,
+                remaining_bytes,
                 is_chunked,
-            } => is_chunked || self.body.len() + remaining > CHEAP_REQUEST_BYTES_MAX,
+            } => is_chunked || self.body.len() + remaining_bytes > CHEAP_REQUEST_BYTES_MAX,
             _ => true,
         }
     }
@@ -115,24 +120,29 @@ impl RequestParser {
     /// Parses unconsumed input, and returns the number of bytes consumed along with the result. `Err` holds the
     /// response for a malformed or oversized request, after which the connection must be closed.
     ///
-    /// If any bytes were consumed, call this again immediately with the remainder. Otherwise, call it again once more input has
-    /// arrived.
+    /// If any bytes were consumed, call this again immediately with the remainder. Otherwise, call it again once more
+    /// input has arrived.
     pub(super) fn advance(&mut self, input: &[u8]) -> Result<(usize, ParseProgress), Response> {
         match self.state {
             ParserState::Head => self.advance_head(input),
             ParserState::Data {
-                remaining,
+                remaining_bytes,
                 is_chunked,
-            } if remaining > 0 || !is_chunked => {
-                let consumed = input.len().min(remaining);
+            } if remaining_bytes > 0 || !is_chunked => {
+                let consumed_len = input.len().min(remaining_bytes);
                 self.body
-                    .extend_from_slice(input.get(..consumed).unwrap_or_default());
-                let remaining = remaining - consumed;
+                    .extend_from_slice(input.get(..consumed_len).unwrap_or_default());
+                let remaining_bytes = remaining_bytes - consumed_len;
                 self.state = ParserState::Data {
-                    remaining,
+                    remaining_bytes,
                     is_chunked,
                 };
-                Ok((consumed, self.finish_body_if(remaining == 0 && !is_chunked)))
+                let progress = if remaining_bytes == 0 && !is_chunked {
+                    self.finish_body()
+                } else {
+                    ParseProgress::Incomplete
+                };
+                Ok((consumed_len, progress))
             }
             _ => self.advance_chunk_framing(input),
         }
@@ -140,28 +150,30 @@ impl RequestParser {
 
     /// Parses one framing line of a chunked body: a chunk size, the CRLF after a chunk's data, or a trailer.
     fn advance_chunk_framing(&mut self, input: &[u8]) -> Result<(usize, ParseProgress), Response> {
-        let max_len = match self.state {
-            ParserState::Trailers(remaining) => remaining,
+        let line_len_max = match self.state {
+            ParserState::Trailers { remaining_bytes } => remaining_bytes,
             _ => CHUNK_SIZE_LINE_BYTES_MAX,
         };
-        let Some(line) = next_line(input, max_len)? else {
+        let Some(line) = next_line(input, line_len_max)? else {
             return Ok((0, ParseProgress::Incomplete));
         };
-        let consumed = line.len() + CRLF.len();
+        let consumed_len = line.len() + CRLF.len();
         self.state = match self.state {
-            ParserState::Trailers(_) if line.is_empty() => {
-                return Ok((consumed, self.finish_body_if(true)));
+            ParserState::Trailers { .. } if line.is_empty() => {
+                return Ok((consumed_len, self.finish_body()));
             }
-            ParserState::Trailers(remaining) => {
-                ParserState::Trailers(remaining.saturating_sub(consumed))
-            }
+            ParserState::Trailers { remaining_bytes } => ParserState::Trailers {
+                remaining_bytes: remaining_bytes.saturating_sub(consumed_len),
+            },
             ParserState::ChunkSize => match parse_chunk_size(line)? {
-                0 => ParserState::Trailers(TRAILERS_BYTES_MAX),
-                size if size > BODY_BYTES_MAX - self.body.len() => {
+                0 => ParserState::Trailers {
+                    remaining_bytes: TRAILERS_BYTES_MAX,
+                },
+                chunk_len if chunk_len > BODY_BYTES_MAX - self.body.len() => {
                     return Err(body_too_large_error());
                 }
-                remaining => ParserState::Data {
-                    remaining,
+                remaining_bytes => ParserState::Data {
+                    remaining_bytes,
                     is_chunked: true,
                 },
             },
@@ -169,14 +181,11 @@ impl RequestParser {
             _ if line.is_empty() => ParserState::ChunkSize,
             _ => return Err(bad_request("a chunk is longer than its declared size")),
         };
-        Ok((consumed, ParseProgress::Incomplete))
+        Ok((consumed_len, ParseProgress::Incomplete))
     }
 
-    /// If `is_complete`, returns the body and resets the parser for the next request.
-    fn finish_body_if(&mut self, is_complete: bool) -> ParseProgress {
-        if !is_complete {
-            return ParseProgress::Incomplete;
-        }
+    /// Returns the complete body and resets the parser for the next request.
+    fn finish_body(&mut self) -> ParseProgress {
         self.state = ParserState::Head;
         ParseProgress::Body(std::mem::take(&mut self.body))
     }
@@ -207,8 +216,8 @@ impl RequestParser {
         if head_len > HEAD_BYTES_MAX {
             return Err(head_too_large_error());
         }
-        let (head, state) = parse_head(input.get(..head_len).unwrap_or_default())?;
-        self.state = state;
+        let (head, body_state) = parse_head(input.get(..head_len).unwrap_or_default())?;
+        self.state = body_state;
         Ok((skipped_len + head_len, ParseProgress::Head(Box::new(head))))
     }
 }
@@ -308,9 +317,9 @@ fn parse_head(bytes: &[u8]) -> Result<(RequestHead, ParserState), Response> {
         .get("content-length")
         .map(parse_content_length)
         .transpose()?;
-    let state = match head.headers.get("transfer-encoding") {
+    let body_state = match head.headers.get("transfer-encoding") {
         None => ParserState::Data {
-            remaining: content_length.unwrap_or_default(),
+            remaining_bytes: content_length.unwrap_or_default(),
             is_chunked: false,
         },
         Some(coding) if !coding.eq_ignore_ascii_case("chunked") => {
@@ -324,9 +333,9 @@ fn parse_head(bytes: &[u8]) -> Result<(RequestHead, ParserState), Response> {
         }
         Some(_) => ParserState::ChunkSize,
     };
-    head.has_body = state == ParserState::ChunkSize
+    head.has_body = body_state == ParserState::ChunkSize
         || content_length.is_some_and(|content_length| content_length > 0);
-    Ok((head, state))
+    Ok((head, body_state))
 }
 
 /// Returns the error response for an oversized body.
@@ -340,9 +349,9 @@ fn parse_content_length(value: &str) -> Result<usize, Response> {
     if value.is_empty() || !value.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(bad_request("Content-Length is not a number"));
     }
-    let length = value.parse().ok();
-    length
-        .filter(|length| *length <= BODY_BYTES_MAX)
+    let content_length = value.parse().ok();
+    content_length
+        .filter(|content_length| *content_length <= BODY_BYTES_MAX)
         .ok_or_else(body_too_large_error)
 }
 
@@ -362,12 +371,12 @@ fn bearer_token(value: &[u8]) -> Option<&[u8]> {
 
 const CRLF: &[u8] = b"\r\n";
 
-/// Returns the next line without its CRLF, or `None` if the line is incomplete. Other control characters except tabs are
-/// rejected, because a proxy might treat them as line endings.
-fn next_line(input: &[u8], max_len: usize) -> Result<Option<&[u8]>, Response> {
+/// Returns the next line without its CRLF, or `None` if the line is incomplete. Other control characters except tabs
+/// are rejected, because a proxy might treat them as line endings.
+fn next_line(input: &[u8], line_len_max: usize) -> Result<Option<&[u8]>, Response> {
     let is_control = |byte: &u8| byte.is_ascii_control() && *byte != b'\t';
-    let Some(end) = input.iter().take(max_len).position(is_control) else {
-        return if input.len() >= max_len {
+    let Some(end) = input.iter().take(line_len_max).position(is_control) else {
+        return if input.len() >= line_len_max {
             Err(bad_request("a chunk header or trailer is too long"))
         } else {
             Ok(None)
@@ -390,7 +399,8 @@ fn parse_chunk_size(line: &[u8]) -> Result<usize, Response> {
     let digits = line.split(|byte| *byte == b';').next().unwrap_or_default();
     let digits = digits.trim_ascii_end();
     let is_number = !digits.is_empty() && digits.iter().all(u8::is_ascii_hexdigit);
-    let text = std::str::from_utf8(digits).ok().filter(|_| is_number);
-    let text = text.ok_or_else(|| bad_request("the chunk size is not a hexadecimal number"))?;
-    usize::from_str_radix(text, 16).map_err(|_| body_too_large_error())
+    let hex_digits = std::str::from_utf8(digits).ok().filter(|_| is_number);
+    let hex_digits =
+        hex_digits.ok_or_else(|| bad_request("the chunk size is not a hexadecimal number"))?;
+    usize::from_str_radix(hex_digits, 16).map_err(|_| body_too_large_error())
 }

@@ -33,7 +33,9 @@ const COMMON_HEADERS: &str = "Cache-Control: no-store\r\nX-Content-Type-Options:
 /// A fully buffered response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Response {
+    /// The status code and reason phrase, such as `200 OK`.
     pub(super) status: &'static str,
+    /// Empty if the response has no `Content-Type` header.
     content_type: &'static str,
     /// Additional headers, each terminated by CRLF.
     extra_headers: String,
@@ -58,6 +60,7 @@ impl Response {
         Self::new(status, "", Vec::new())
     }
 
+    /// Creates a `200 OK` response. The trailing newline keeps curl's output readable.
     pub(super) fn json(value: &impl Serialize) -> Self {
         // All maps have string keys, so serialization cannot fail.
         let mut body = serde_json::to_vec(value).unwrap_or_default();
@@ -111,7 +114,8 @@ impl Response {
     }
 }
 
-/// A JSON array that is serialized incrementally, because it may have thousands of items. The buffer lacks the closing bracket.
+/// A JSON array that is serialized incrementally, because it may have thousands of items. The buffer lacks the closing
+/// bracket.
 #[derive(Debug, Default)]
 pub(super) struct JsonArrayWriter(Vec<u8>);
 
@@ -149,10 +153,10 @@ fn push_head(out: &mut Vec<u8>, status: &str, content_type: &str, extra_headers:
 pub(super) fn push_list_head(
     out: &mut Vec<u8>,
     options: ResponseOptions,
-    index: u64,
+    consul_index: u64,
     content_length: Option<usize>,
 ) {
-    let index_header = format!("X-Consul-Index: {index}\r\n");
+    let index_header = format!("X-Consul-Index: {consul_index}\r\n");
     push_head(out, "200 OK", media_type::CONTENT_TYPE_JSON, &index_header);
     // Writing to a `Vec` cannot fail.
     let _ = match content_length {

@@ -1,7 +1,7 @@
 //! Request routing and access control.
 //!
-//! Paths and methods follow Consul's agent API wherever there is an equivalent. Routes are kept in a single table, so that a
-//! `405` response can list the allowed methods.
+//! Paths and methods follow Consul's agent API wherever there is an equivalent. Routes are kept in a single table, so
+//! that a `405` response can list the allowed methods.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -43,7 +43,7 @@ const IGNORED_CONSUL_PARAMETERS: &[&str] = &[
     "wan",
 ];
 
-/// An API endpoint.
+/// What a request asks for. [`ROUTES`] maps paths to endpoints, and the `dispatch` module executes them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Endpoint {
     /// Redirects to the status page.
@@ -120,7 +120,8 @@ pub(super) struct Route {
     pub(super) endpoint: Endpoint,
     /// The allowed methods, if this is an `OPTIONS` request.
     pub(super) allowed_methods: Option<&'static str>,
-    /// The rest of the path: a node, an address or a name. Empty if the endpoint has no argument.
+    /// The rest of the path: a node, an address, or the name of an event or query. Empty if the endpoint has no
+    /// argument.
     pub(super) path_argument: String,
     pub(super) parameters: NameValuePairs,
 }
@@ -128,7 +129,7 @@ pub(super) struct Route {
 impl Route {
     /// Rejects unknown parameters on requests with side effects, so that a mistyped filter cannot widen a query.
     pub(super) fn reject_unknown_parameters(&self) -> Result<(), Response> {
-        let supported: &[&str] = match self.endpoint {
+        let supported_names: &[&str] = match self.endpoint {
             Endpoint::Query => &["ack", "node", "outcomes", "relay-factor", "tag", "timeout"],
             Endpoint::FireEvent => &["coalesce"],
             Endpoint::Join => &["replay"],
@@ -137,23 +138,24 @@ impl Route {
             _ => return Ok(()),
         };
         let mut names = self.parameters.0.iter().map(|(name, _)| name.as_str());
-        let is_unknown =
-            |name: &&str| !supported.contains(name) && !IGNORED_CONSUL_PARAMETERS.contains(name);
+        let is_unknown = |name: &&str| {
+            !supported_names.contains(name) && !IGNORED_CONSUL_PARAMETERS.contains(name)
+        };
         let Some(name) = names.find(is_unknown) else {
             return Ok(());
         };
-        let hint = match (self.endpoint, supported) {
+        let hint = match (self.endpoint, supported_names) {
             (Endpoint::FireEvent, _) => {
                 "the only parameter is coalesce. Events go to every node; use /v1/query/ to target some".to_owned()
             }
             (_, []) => "this endpoint has no parameters".to_owned(),
-            _ => format!("this endpoint supports {}", supported.join(", ")),
+            _ => format!("this endpoint supports {}", supported_names.join(", ")),
         };
         Err(bad_request(format!("unknown parameter '{name}': {hint}")))
     }
 
-    /// Whether this is the status page or a redirect to it. Neither requires authentication, because they reveal nothing about
-    /// the cluster.
+    /// Whether this is the status page or a redirect to it. Neither requires authentication, because they reveal
+    /// nothing about the cluster.
     fn is_status_page(&self) -> bool {
         matches!(
             self.endpoint,
@@ -187,14 +189,14 @@ pub(super) fn resolve_route(method: &str, target: &str) -> Result<Route, Respons
     // A proxy that rewrites `/serf` to `/` produces a double slash.
     let path = path
         .strip_prefix('/')
-        .filter(|rest| rest.starts_with('/'))
+        .filter(|remainder| remainder.starts_with('/'))
         .unwrap_or(path);
     let matched_route = ROUTES
         .into_iter()
         .find_map(|(route_path, allowed_methods, endpoint)| {
             let argument = if route_path.starts_with("/v1/") && route_path.ends_with('/') {
                 path.strip_prefix(route_path)
-                    .filter(|rest| !rest.is_empty())?
+                    .filter(|remainder| !remainder.is_empty())?
             } else {
                 (path == route_path).then_some("")?
             };
@@ -233,7 +235,7 @@ fn parse_parameters(query: &str) -> Result<NameValuePairs, Response> {
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
     let decode_pair = |pair: &str| {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let decode = |text: &str| percent_decode_lossless(&text.replace('+', " "));
+        let decode = |encoded: &str| percent_decode_lossless(&encoded.replace('+', " "));
         (decode(name), decode(value))
     };
     let pairs: Vec<_> = pairs.take(PARAMETERS_MAX + 1).map(decode_pair).collect();
@@ -245,8 +247,8 @@ fn parse_parameters(query: &str) -> Result<NameValuePairs, Response> {
 }
 
 /// Percent-decodes a path segment or parameter. Names can contain arbitrary bytes, so invalid UTF-8 is preserved.
-fn percent_decode_lossless(text: &str) -> String {
-    match Cow::from(percent_decode(text.as_bytes())) {
+fn percent_decode_lossless(encoded: &str) -> String {
+    match Cow::from(percent_decode(encoded.as_bytes())) {
         Cow::Borrowed(bytes) => lossless::from_bytes(bytes).into_owned(),
         Cow::Owned(bytes) => lossless::from_bytes(&bytes).into_owned(),
     }
@@ -257,16 +259,18 @@ fn percent_decode_lossless(text: &str) -> String {
 // A browser lets any page send requests to any address, including localhost, and a page can repoint its own hostname to
 // 127.0.0.1 after loading (DNS rebinding). Three checks block such pages even if no auth token is configured:
 //
-// - `Sec-Fetch-Site`, which scripts cannot set, must not indicate another site. Following a link to the status page is allowed.
+// - `Sec-Fetch-Site`, which scripts cannot set, must not indicate another site. Following a link to the status page is
+//   allowed.
 // - `Origin`, which accompanies every state-changing request, must match this server. Many proxies rewrite `Host`, so a
 //   same-origin `Sec-Fetch-Site`, an auth token or a configured hostname is accepted as well.
-// - `Host` must be an IP address, one of this node's own hostnames, or a configured hostname, because a rebound page still sends
-//   its original hostname. This check is skipped if an auth token is required, which such a page would not know. It is also
-//   skipped for non-browser clients, which may use service names and aliases that the agent does not know.
+// - `Host` must be an IP address, one of this node's own hostnames, or a configured hostname, because a rebound page
+//   still sends its original hostname. This check is skipped if an auth token is required, which such a page would not
+//   know. It is also skipped for non-browser clients, which may use service names and aliases that the agent does not
+//   know.
 
 impl Config {
-    /// Checks that a request is authorized, and otherwise returns the error response to send. An authorized request
-    /// also admits the client and resets its idle timeout.
+    /// Checks that a request is authorized, and otherwise returns the error response to send. As a side effect, an
+    /// authorized request counts the client against the client limit and resets its idle timeout.
     pub(super) fn authorize(
         &self,
         sessions: &mut Sessions,
@@ -292,8 +296,9 @@ impl Config {
             }
             check_auth_token(sessions, id, head)?;
         }
-        let result = sessions.connections.record_authorized_request(id);
-        result.map_err(|error| Response::error("429 Too Many Requests", &error.to_string()))
+        let admission_result = sessions.connections.record_authorized_request(id);
+        admission_result
+            .map_err(|error| Response::error("429 Too Many Requests", &error.to_string()))
     }
 
     /// Rejects browser requests whose `Host` header is not a known name for this server, which defeats DNS
@@ -371,7 +376,7 @@ impl Config {
         let authority = origin.split_once("://").map(|(_, authority)| authority);
         let is_trusted_origin = authority.is_some_and(|authority| {
             let is_proxy_origin =
-                HostPort::parse(authority, 0).map(|parts| self.is_proxy_host(&parts.host));
+                HostPort::parse(authority, 0).map(|address| self.is_proxy_host(&address.host));
             !host.is_empty() && authority.eq_ignore_ascii_case(host)
                 || is_proxy_origin.unwrap_or_default()
         });

@@ -23,7 +23,7 @@ const CACHED_BATCHES_MAX: usize = 64;
 #[derive(Debug)]
 pub(super) struct EventStream {
     filters: Arc<[EventFilter]>,
-    /// Sequence number of the next event.
+    /// Sequence number of the next event to examine for this stream.
     next_event_seq: u64,
     /// Whether the stream has read to the end of the log and is waiting for a matching event.
     is_idle: bool,
@@ -48,7 +48,7 @@ impl EventStream {
     /// Wakes the stream because an event at or after `first_new_seq` matches its filters. Returns whether the
     /// stream was idle. An idle stream skips ahead to `first_new_seq`: none of the events in between can match,
     /// or the stream would already have been woken.
-    pub(super) fn wake(&mut self, first_new_seq: u64) -> bool {
+    pub(super) fn wake_if_idle(&mut self, first_new_seq: u64) -> bool {
         if self.is_idle {
             self.next_event_seq = self.next_event_seq.max(first_new_seq);
         }
@@ -59,21 +59,28 @@ impl EventStream {
 /// Cache key for a batch: a stream's filters and the sequence number of its next event.
 type BatchKey = (Arc<[EventFilter]>, u64);
 
-/// The set of open event streams.
+/// Encoded events that every stream with the same [`BatchKey`] shares.
+struct CachedBatch {
+    bytes: SharedResponsePart,
+    /// The sequence number at which a stream continues after this batch.
+    next_event_seq: u64,
+}
+
+/// The open event streams, indexed by topic. An event's topic is the narrowest filter that matches it.
 #[derive(Default)]
 pub(super) struct EventStreams {
     subscriptions: Subscriptions,
     /// Sequence number of the first event that has not yet been matched against the streams' filters.
     first_new_seq: u64,
-    /// Batches encoded since the last call to `take_updates`, each with the sequence number at which a stream
-    /// continues after that batch.
-    batch_cache: HashMap<BatchKey, (SharedResponsePart, u64)>,
+    /// Batches encoded since the last call to `take_updates`.
+    batch_cache: HashMap<BatchKey, CachedBatch>,
 }
 
 impl EventStreams {
-    /// Adds a client's stream.
+    /// Subscribes a client to its stream's filters, so that matching events wake the stream.
     pub(super) fn open(&mut self, event_log: &SseEventLog, id: SessionId, stream: &EventStream) {
         if self.subscriptions.is_empty() {
+            // Events are not matched while there are no streams, so skip the backlog.
             self.first_new_seq = event_log.next_seq();
         }
         // HTTP has no request sequence numbers, so every stream uses 0.
@@ -129,8 +136,8 @@ impl EventStreams {
     ) {
         let connections = &mut sessions.connections;
         if connections.sendable_bytes(id) == 0 && stream.next_event_seq < event_log.next_seq() {
-            let key = (Arc::clone(&stream.filters), stream.next_event_seq);
-            if !self.batch_cache.contains_key(&key) {
+            let batch_key = (Arc::clone(&stream.filters), stream.next_event_seq);
+            if !self.batch_cache.contains_key(&batch_key) {
                 if !connections.has_memory_for_part(BATCH_TARGET_BYTES) {
                     return connections.wait_for_memory(id);
                 }
@@ -144,12 +151,15 @@ impl EventStreams {
                 if self.batch_cache.len() >= CACHED_BATCHES_MAX {
                     self.batch_cache.clear();
                 }
-                let batch = (connections.share_response_part(bytes), next_event_seq);
-                self.batch_cache.insert(key.clone(), batch);
+                let batch = CachedBatch {
+                    bytes: connections.share_response_part(bytes),
+                    next_event_seq,
+                };
+                self.batch_cache.insert(batch_key.clone(), batch);
             }
-            if let Some((batch, next_event_seq)) = self.batch_cache.get(&key) {
-                connections.append_part(id, batch);
-                stream.next_event_seq = *next_event_seq;
+            if let Some(batch) = self.batch_cache.get(&batch_key) {
+                connections.append_part(id, &batch.bytes);
+                stream.next_event_seq = batch.next_event_seq;
             }
         }
         stream.is_idle = stream.next_event_seq >= event_log.next_seq();

@@ -34,14 +34,15 @@ pub(super) struct TagsView<'a>(pub(super) &'a model::Tags);
 impl Serialize for TagsView<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
-        for (key, value) in self.0.iter() {
-            map.serialize_entry(&LossyStr(key), &LossyStr(value))?;
+        for (name, value) in self.0.iter() {
+            map.serialize_entry(&LossyStr(name), &LossyStr(value))?;
         }
         map.end()
     }
 }
 
-/// A member in `/v1/agent/members`.
+/// A member in `/v1/agent/members`. The fields up to `delegate_cur` are Consul's, and the rest are serfling's
+/// additions.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct MemberView<'a> {
@@ -50,6 +51,8 @@ pub(super) struct MemberView<'a> {
     port: u16,
     tags: TagsView<'a>,
     status: u8,
+    // The supported and current versions of the memberlist protocol, and of the Serf ("delegate") protocol on top of
+    // it.
     protocol_min: u8,
     protocol_max: u8,
     protocol_cur: u8,
@@ -72,14 +75,14 @@ impl MemberView<'_> {
     pub(super) fn with_status_change(mut self, now: Instant, change: Option<StatusChange>) -> Self {
         if let Some(StatusChange {
             at: changed_at,
-            reported_by: reporter,
-            reason: cause,
+            reported_by,
+            reason,
         }) = change
         {
             self.status_seconds = Some(now.saturating_duration_since(changed_at).as_secs());
             self.status_from =
-                reporter.map(|reporter| lossless::to_display(&reporter).into_owned());
-            self.status_why = cause.map(|cause| lossless::to_display(&cause).into_owned());
+                reported_by.map(|reporter| lossless::to_display(&reporter).into_owned());
+            self.status_why = reason.map(|reason| lossless::to_display(&reason).into_owned());
         }
         self
     }
@@ -144,7 +147,7 @@ impl MetricsFormat for JsonMetrics {
     }
 
     fn add_sample(&mut self, name: &str, labels: &[(&str, &str)], value: MetricValue) {
-        let (list, value_field) = match self.current_kind {
+        let (metrics_of_kind, value_field) = match self.current_kind {
             Some(MetricKind::Counter) => (&mut self.counters, "Count"),
             _ => (&mut self.gauges, "Value"),
         };
@@ -152,14 +155,14 @@ impl MetricsFormat for JsonMetrics {
             .iter()
             .map(|(label, label_value)| ((*label).to_owned(), json!(LossyStr(label_value))));
         let labels: serde_json::Map<_, _> = sort::collect(labels);
-        list.push(json!({"Name": name, value_field: value.as_f64(), "Labels": labels}));
+        metrics_of_kind.push(json!({"Name": name, value_field: value.as_f64(), "Labels": labels}));
     }
 
     /// Adds a histogram's count, along with its sum and mean in seconds.
     fn add_histogram(&mut self, name: &str, histogram: &DurationHistogram) {
-        let (count, sum) = (histogram.count() as f64, histogram.sum().as_secs_f64());
-        let mean = if count > 0.0 { sum / count } else { 0.0 };
-        let sample = json!({"Name": name, "Count": count, "Sum": sum, "Mean": mean});
+        let (count, sum_secs) = (histogram.count() as f64, histogram.sum().as_secs_f64());
+        let mean_secs = if count > 0.0 { sum_secs / count } else { 0.0 };
+        let sample = json!({"Name": name, "Count": count, "Sum": sum_secs, "Mean": mean_secs});
         self.samples.push(sample);
     }
 }
@@ -171,13 +174,11 @@ impl JsonMetrics {
     }
 }
 
-// The status page: a single file embedded in the binary, with inline script and style.
-
-/// The status page, which loads no external resources.
+/// The status page: a single file with inline script and style, which loads no external resources.
 const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 
-/// The Content Security Policy. It allows only the page's own script and style, identified by their SHA-256 hashes, and requests
-/// to this server. If the page changes, a test fails and prints the new hashes.
+/// The Content Security Policy. It allows only the page's own script and style, identified by their SHA-256 hashes, and
+/// requests to this server. If the page changes, a test fails and prints the new hashes.
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
     "style-src 'sha256-QtiLeE69MevcV3ImP20ln9bkbns907CBdoy/xJ7FpgE='; ",

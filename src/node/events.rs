@@ -1,7 +1,8 @@
 //! The queue of events for the embedding application.
 //!
-//! The queue is bounded. If the application does not poll in time, the oldest events that peers or clients can trigger
-//! are dropped first, and the loss is reported.
+//! The queue is bounded. If the application does not poll in time, the oldest events are dropped, and
+//! [`NodeEvent::Dropped`] reports how many. Rare events that the application depends on, such as signals and completed
+//! operations, are dropped last.
 
 use super::Node;
 use crate::cluster::{Cluster, Output};
@@ -11,19 +12,19 @@ use crate::util::queue::pop_and_shrink;
 /// Maximum number of events queued for the application. Beyond this limit, the oldest events are dropped.
 pub const UNPOLLED_EVENTS_MAX: usize = 16 * 1024;
 
-/// An event for the embedding application.
+/// An event for the embedding application, as returned by [`Node::poll_event`].
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub enum NodeEvent {
     /// A cluster event.
     Event(Event),
     /// Any cluster output other than [`Output::Event`]: a reply to one of the application's queries, the result of
-    /// one of its operations, a report of lost events, a seed status update, or the node's eviction.
+    /// one of its operations, a report of lost events, a seed status update, or a lost name conflict.
     Output(Output),
     /// This many events were dropped because the application did not poll them in time.
     Dropped(u64),
-    /// The node has left the cluster at the request of a client or the application. The event loop is stopping. If events may
-    /// be lost, an output with [`OperationOutcome::LeftUnconfirmed`] comes first.
+    /// The node has left the cluster at the request of a client or the application. The event loop is stopping. If
+    /// events may be lost, an output with [`OperationOutcome::LeftUnconfirmed`] comes first.
     Left,
     /// One of the watched signals arrived.
     Signal(i32),
@@ -45,7 +46,8 @@ pub enum NodeEvent {
 }
 
 impl NodeEvent {
-    /// Whether peers or clients can trigger this kind of event without limit. Such events are dropped first on overflow.
+    /// Whether peers or clients can trigger this kind of event without limit. Such events are dropped first on
+    /// overflow.
     const fn is_droppable(&self) -> bool {
         match self {
             Self::Event(_) => true,
@@ -89,8 +91,9 @@ impl<C: Cluster> Node<C> {
             _ => {}
         }
         if self.app_events.len() >= UNPOLLED_EVENTS_MAX {
-            let oldest_droppable = self.app_events.iter().position(NodeEvent::is_droppable);
-            self.app_events.remove(oldest_droppable.unwrap_or_default());
+            let oldest_droppable_index = self.app_events.iter().position(NodeEvent::is_droppable);
+            self.app_events
+                .remove(oldest_droppable_index.unwrap_or_default());
             self.pollable_event_count = self.pollable_event_count.saturating_sub(1);
             self.dropped_event_count += 1;
         }
@@ -108,27 +111,30 @@ mod tests {
     use std::sync::Arc;
     use std::time::Instant;
 
+    use signal_hook::consts::SIGINT;
+
     use super::*;
     use crate::model::QueryId;
     use crate::serf::testing::{standalone_config, standalone_node};
     use crate::sessions::Sessions;
 
     #[test]
-    fn unpolled_events_are_bounded_and_drops_are_reported() {
+    fn full_queue_drops_oldest_droppable_events_and_reports_count() {
         const OVERFLOW_COUNT: u64 = 100;
         let now = Instant::now();
         let sessions = Sessions::new(now, Default::default(), Arc::default()).unwrap();
         let mut node = Node::new(now, standalone_node(now, standalone_config("n1")), sessions);
+        // Finished queries are droppable, and signals are not.
         let query_done = |ltime| {
             let query = QueryId { ltime, id: 1 };
             NodeEvent::Output(Output::QueryDone { query })
         };
-        node.push_event(NodeEvent::Signal(1));
+        node.push_event(NodeEvent::Signal(SIGINT));
         for ltime in 1..UNPOLLED_EVENTS_MAX as u64 + OVERFLOW_COUNT {
             node.push_event(query_done(ltime));
         }
         assert_eq!(node.poll_event(), Some(NodeEvent::Dropped(OVERFLOW_COUNT)));
-        assert_eq!(node.poll_event(), Some(NodeEvent::Signal(1)));
+        assert_eq!(node.poll_event(), Some(NodeEvent::Signal(SIGINT)));
         let oldest_retained = Some(query_done(OVERFLOW_COUNT + 1));
         assert_eq!(
             node.poll_event(),

@@ -7,7 +7,7 @@ use std::io;
 pub const TERMINATION_SIGNALS: [i32; 2] =
     [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM];
 
-/// Why the event loop finished, in the cases that are not errors.
+/// Why [`Server::run`](super::Server::run) returned without an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExitReason {
     /// The node left the cluster gracefully, at the request of a client, a signal or the application.
@@ -28,7 +28,8 @@ pub enum RunError {
     /// Polling for I/O events failed.
     #[error("failed to poll for events: {0}")]
     Poll(#[from] io::Error),
-    /// The node was evicted from the cluster because it lost a name conflict with another node. Holds the reason.
+    /// Another node has the same name, and the cluster resolved the conflict in favor of that node. Holds the
+    /// explanation for the operator.
     #[error("{0}")]
     NameConflictLost(String),
 }

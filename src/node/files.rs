@@ -41,10 +41,16 @@ pub(crate) struct NodeFiles {
     keyring_path: PathBuf,
     tags_path: PathBuf,
     /// `None` if there is no snapshot, or while the helper thread owns the file.
-    snapshot: Option<SnapshotFile>,
-    /// Runs writes on a helper thread. Each job returns its result, along with the snapshot file if it took
-    /// ownership of it.
-    writer_pool: HelperPool<(Option<SnapshotFile>, io::Result<()>)>,
+    snapshot_file: Option<SnapshotFile>,
+    /// Runs one write at a time on a helper thread.
+    writer_pool: HelperPool<CompletedWrite>,
+}
+
+/// What a write job hands back to the event loop.
+struct CompletedWrite {
+    /// The snapshot file, if the job took ownership of it.
+    snapshot_file: Option<SnapshotFile>,
+    result: io::Result<()>,
 }
 
 impl NodeFiles {
@@ -54,17 +60,18 @@ impl NodeFiles {
         config: &mut SerfConfig,
         rejoin_policy: RejoinPolicy,
     ) -> io::Result<Self> {
-        let mut snapshot = None;
+        let mut snapshot_file = None;
         if let Some(path) = &config.snapshot_path {
             let open_result = SnapshotFile::open(now, path, rejoin_policy);
-            let (file, recovered) = open_result.map_err(|error| error_with_path(path, &error))?;
-            (snapshot, config.snapshot) = (Some(file), Some(recovered));
+            let (file, recovered_snapshot) =
+                open_result.map_err(|error| error_with_path(path, &error))?;
+            (snapshot_file, config.snapshot) = (Some(file), Some(recovered_snapshot));
         }
         Ok(Self {
             // The default paths are never used, because the node only writes files that are configured.
             keyring_path: config.keyring_file.clone().unwrap_or_default(),
             tags_path: config.tags_file.clone().unwrap_or_default(),
-            snapshot,
+            snapshot_file,
             writer_pool: HelperPool::new("disk", 1, None),
         })
     }
@@ -79,10 +86,13 @@ impl NodeFiles {
     fn start_write(&mut self, command: FileCommand) {
         let (path, contents) = match command {
             FileCommand::Snapshot(command) => {
-                if let Some(mut file) = self.snapshot.take() {
+                if let Some(mut file) = self.snapshot_file.take() {
                     self.writer_pool.start(move |spawn_result| {
                         let result = spawn_result.and_then(|()| file.execute(command));
-                        (Some(file), result)
+                        CompletedWrite {
+                            snapshot_file: Some(file),
+                            result,
+                        }
                     });
                 }
                 return;
@@ -95,19 +105,17 @@ impl NodeFiles {
         self.writer_pool.start(move |spawn_result| {
             let result = spawn_result
                 .and_then(|()| write_atomically(&path, contents.as_bytes(), FileAccess::Secret));
-            (None, result.map_err(|error| error_with_path(&path, &error)))
+            CompletedWrite {
+                snapshot_file: None,
+                result: result.map_err(|error| error_with_path(&path, &error)),
+            }
         });
     }
 
     /// Takes back the snapshot file, if the write used it, and reports the result to the node.
-    fn complete_write(
-        &mut self,
-        now: Instant,
-        serf: &mut Serf,
-        (file, result): (Option<SnapshotFile>, io::Result<()>),
-    ) {
-        self.snapshot = file.or_else(|| self.snapshot.take());
-        serf.handle_file_written(now, result);
+    fn complete_write(&mut self, now: Instant, serf: &mut Serf, write: CompletedWrite) {
+        self.snapshot_file = write.snapshot_file.or_else(|| self.snapshot_file.take());
+        serf.handle_file_written(now, write.result);
     }
 }
 
@@ -137,9 +145,9 @@ impl Persistence<Serf> for NodeFiles {
         self.drive_writes(now, serf);
         while self.writer_pool.has_outstanding_jobs() {
             let Some(completed) = self.writer_pool.wait(Some(deadline)) else {
-                let seconds = SHUTDOWN_FLUSH_TIMEOUT.as_secs();
+                let timeout_secs = SHUTDOWN_FLUSH_TIMEOUT.as_secs();
                 log::error!(
-                    "agent: Disk writes did not complete within {seconds}s; saved files may be out of date"
+                    "agent: Disk writes did not complete within {timeout_secs}s; saved files may be out of date"
                 );
                 return;
             };
@@ -156,9 +164,9 @@ const SNAPSHOT_READ_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// The file in which a node records its peers and Lamport clocks, so that it can rejoin after a restart. Executes
 /// the commands from [`serf::snapshot`](crate::serf::snapshot).
 ///
-/// The file is locked, because two agents sharing a snapshot would each rejoin the other's cluster after a restart. Before each
-/// append, the open file is checked against its path, because appending to an unlinked file would silently lose data. After a
-/// failed write, the node requests a rewrite of the whole file.
+/// The file is locked, because two agents sharing a snapshot would each rejoin the other's cluster after a restart.
+/// Before each append, the open file is checked against its path, because appending to an unlinked file would silently
+/// lose data. After a failed write, the node requests a rewrite of the whole file.
 #[derive(Debug)]
 struct SnapshotFile {
     path: PathBuf,
@@ -201,16 +209,16 @@ impl SnapshotFile {
         ))
     }
 
-    /// Executes an append, replace or sync command from the node's snapshot logic.
+    /// Executes an append, replace or fsync command from the node's snapshot logic.
     fn execute(&mut self, command: SnapshotCommand) -> io::Result<()> {
-        let result = match command {
+        let write_result = match command {
             SnapshotCommand::Append(lines) => self
                 .file_if_still_linked()
                 .and_then(|mut file| file.write_all(&lines)),
             SnapshotCommand::Replace(lines) => self.replace(&lines),
             SnapshotCommand::Fsync => self.file_if_still_linked().and_then(File::sync_all),
         };
-        result.map_err(|error| error_with_path(&self.path, &error))
+        write_result.map_err(|error| error_with_path(&self.path, &error))
     }
 
     /// Returns the open file, provided that the path still refers to it.
@@ -287,7 +295,7 @@ fn tags_to_json(tags: &Tags) -> String {
     }
     let entries = tags
         .iter()
-        .map(|(key, value)| format!("\n  {}: {}", json_string(key), json_string(value)));
+        .map(|(name, value)| format!("\n  {}: {}", json_string(name), json_string(value)));
     let entries = entries.collect::<Vec<_>>().join(",");
     format!("{{{entries}\n}}")
 }

@@ -1,7 +1,8 @@
 //! Thread-safe access to a running node.
 //!
-//! A [`Handle`] pushes jobs onto a bounded queue and wakes the event loop, which runs each job with access to the cluster. The
-//! caller gets a [`CallFuture`] that it can await, block on or drop. If the queue is full, the call fails immediately.
+//! A *call* is a closure that needs access to the cluster. A [`Handle`] pushes calls onto a bounded queue and wakes the
+//! event loop, which runs them on its own thread. The caller gets a [`CallFuture`] that it can await, block on or drop.
+//! If the queue is full, the call fails immediately.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -19,41 +20,49 @@ use crate::cluster::Cluster;
 use crate::model::{ClusterError, Operation};
 use crate::util::log_ring::lock_ignoring_poison;
 
-/// Maximum number of queued jobs.
+/// Maximum number of queued calls.
 pub(super) const QUEUED_CALLS_MAX: usize = 4096;
 
 /// A closure that runs on the event loop thread with access to the cluster.
 type CallFn<C> = Box<dyn FnOnce(&mut C, Instant) + Send>;
 
-/// A closure that is waiting in the job queue.
+/// A closure that is waiting in the call queue.
 struct QueuedCall<C> {
     callback: CallFn<C>,
-    /// Whether the job sends a user event. Such a job stays queued while the cluster applies backpressure to events.
-    sends_event: bool,
+    kind: CallKind,
 }
 
-/// The reason a job was rejected or produced no result.
+/// Determines whether a call is subject to backpressure.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CallKind {
+    /// Runs as soon as it reaches the front of the queue.
+    General,
+    /// Sends a user event, and therefore stays queued while the cluster has no capacity for events.
+    UserEvent,
+}
+
+/// The reason a call was rejected or produced no result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HandleError {
-    /// The job queue is full.
+    /// The call queue is full.
     #[error("the node's queue is full: {QUEUED_CALLS_MAX} jobs are pending; try again later")]
     QueueFull,
     /// The event loop has stopped.
     #[error("the node has stopped")]
     Stopped,
-    /// The job did not complete within the timeout.
+    /// The call did not complete within the timeout.
     #[error("the node did not respond in time")]
     TimedOut,
-    /// The job panicked. The node keeps running, unless the binary was built with `panic = "abort"`.
+    /// The call panicked. The node keeps running, unless the binary was built with `panic = "abort"`.
     #[error("the job panicked")]
     Panicked,
 }
 
-/// Jobs waiting for the event loop.
+/// Calls waiting for the event loop.
 struct CallQueue<C> {
     calls: VecDeque<QueuedCall<C>>,
-    /// Set when the event loop has stopped, after which new jobs are rejected.
+    /// Set when the event loop has stopped, after which new calls are rejected.
     is_closed: bool,
 }
 
@@ -67,7 +76,7 @@ struct HandleState<C> {
 }
 
 impl<C> HandleState<C> {
-    /// Wakes the event loop, unless a wakeup is already pending. A burst of jobs thus costs one system call.
+    /// Wakes the event loop, unless a wakeup is already pending. A burst of calls thus costs one system call.
     fn wake(&self) {
         if !self.is_wakeup_pending.swap(true, Ordering::AcqRel) {
             // This fails only after the event loop has shut down, when no wakeup is needed.
@@ -78,7 +87,7 @@ impl<C> HandleState<C> {
 
 /// A thread-safe handle to a node. Clones refer to the same node.
 ///
-/// Each call wakes the event loop, which runs the jobs in submission order during its next iteration.
+/// Submitting a call wakes the event loop, which runs the queued calls in order during its next iteration.
 pub struct Handle<C>(Arc<HandleState<C>>);
 
 impl<C> Clone for Handle<C> {
@@ -93,7 +102,7 @@ impl<C> fmt::Debug for Handle<C> {
     }
 }
 
-/// The pending result of a job. Asynchronous code can `.await` it, and synchronous code can call [`wait`](Self::wait).
+/// The pending result of a call. Asynchronous code can `.await` it, and synchronous code can call [`wait`](Self::wait).
 #[derive(Debug)]
 pub struct CallFuture<T>(Arc<Mutex<ResultSlot<T>>>);
 
@@ -131,12 +140,12 @@ impl<T> Drop for ResultSender<T> {
 impl<T> Future for CallFuture<T> {
     type Output = Result<T, HandleError>;
 
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut slot = lock_ignoring_poison(&self.0);
         if let Some(result) = slot.result.take() {
             return Poll::Ready(result);
         }
-        slot.waker = Some(context.waker().clone());
+        slot.waker = Some(cx.waker().clone());
         Poll::Pending
     }
 }
@@ -151,11 +160,12 @@ impl Wake for ThreadWaker {
 }
 
 impl<T> CallFuture<T> {
-    /// Blocks until the result is available. This deadlocks on the node's own thread, where you must use `.await` instead.
+    /// Blocks until the result is available. This deadlocks on the node's own thread, where you must use `.await`
+    /// instead.
     ///
     /// # Errors
-    /// Returns [`HandleError::Stopped`] if the event loop stopped before running the job, or [`HandleError::Panicked`] if the
-    /// job panicked.
+    /// Returns [`HandleError::Stopped`] if the event loop stopped before running the call, or [`HandleError::Panicked`]
+    /// if the call panicked.
     pub fn wait(self) -> Result<T, HandleError> {
         self.wait_until(None)
     }
@@ -163,12 +173,12 @@ impl<T> CallFuture<T> {
     /// Blocks until the result is available or `timeout` has elapsed.
     ///
     /// # Errors
-    /// Fails like [`wait`](Self::wait), or with [`HandleError::TimedOut`]. A timeout does not cancel the job.
+    /// Fails like [`wait`](Self::wait), or with [`HandleError::TimedOut`]. A timeout does not cancel the call.
     pub fn wait_timeout(self, timeout: Duration) -> Result<T, HandleError> {
         self.wait_until(Instant::now().checked_add(timeout))
     }
 
-    /// Polls the reply as a future, and parks the current thread between polls.
+    /// Polls the future until `deadline`, and parks the current thread between polls.
     fn wait_until(mut self, deadline: Option<Instant>) -> Result<T, HandleError> {
         let waker = Arc::new(ThreadWaker(thread::current())).into();
         loop {
@@ -204,34 +214,33 @@ impl<C> Handle<C> {
         self.0.wake();
     }
 
-    /// Runs `job` on the event loop thread, passing it the cluster and the current time. A panic in `job` is caught and reported
-    /// through the reply.
+    /// Runs `callback` on the event loop thread, passing it the cluster and the current time. A panic in `callback` is
+    /// caught and reported through the returned future.
     ///
     /// # Errors
-    /// Returns [`HandleError::QueueFull`] or [`HandleError::Stopped`], in which case `job` is not run.
+    /// Returns [`HandleError::QueueFull`] or [`HandleError::Stopped`], in which case `callback` is not run.
     pub fn call<T: Send + 'static>(
         &self,
-        job: impl FnOnce(&mut C, Instant) -> T + Send + 'static,
+        callback: impl FnOnce(&mut C, Instant) -> T + Send + 'static,
     ) -> Result<CallFuture<T>, HandleError> {
-        self.submit(false, job)
+        self.submit(CallKind::General, callback)
     }
 
-    /// Queues a job and wakes the event loop. If `sends_event` is set, the job waits for event capacity in the
-    /// cluster.
+    /// Queues a call and wakes the event loop.
     fn submit<T: Send + 'static>(
         &self,
-        sends_event: bool,
-        job: impl FnOnce(&mut C, Instant) -> T + Send + 'static,
+        kind: CallKind,
+        callback: impl FnOnce(&mut C, Instant) -> T + Send + 'static,
     ) -> Result<CallFuture<T>, HandleError> {
         let slot = Arc::new(Mutex::new(ResultSlot {
             result: None,
             waker: None,
         }));
-        let reply_sender = ResultSender(Arc::clone(&slot));
-        let run_and_reply = move |cluster: &mut C, now| {
-            // After a panic, the cluster remains in whatever state the job left it.
-            let result = catch_unwind(AssertUnwindSafe(|| job(cluster, now)));
-            reply_sender.send(result.map_err(|_| HandleError::Panicked));
+        let result_sender = ResultSender(Arc::clone(&slot));
+        let run_and_send_result = move |cluster: &mut C, now| {
+            // After a panic, the cluster remains in whatever state the call left it.
+            let result = catch_unwind(AssertUnwindSafe(|| callback(cluster, now)));
+            result_sender.send(result.map_err(|_| HandleError::Panicked));
         };
         let mut queue = lock_ignoring_poison(&self.0.queue);
         if queue.is_closed {
@@ -240,10 +249,9 @@ impl<C> Handle<C> {
         if queue.calls.len() >= QUEUED_CALLS_MAX {
             return Err(HandleError::QueueFull);
         }
-        let callback = Box::new(run_and_reply);
         queue.calls.push_back(QueuedCall {
-            callback,
-            sends_event,
+            callback: Box::new(run_and_send_result),
+            kind,
         });
         drop(queue);
         self.0.wake();
@@ -255,16 +263,16 @@ impl<C> Handle<C> {
         self.0.is_stop_requested.load(Ordering::Acquire)
     }
 
-    /// Clears the pending wakeup flag, so that the next job wakes the event loop again.
+    /// Clears the pending wakeup flag, so that the next call wakes the event loop again.
     pub(super) fn clear_wakeup(&self) {
         self.0.is_wakeup_pending.store(false, Ordering::Release);
     }
 
-    /// Rejects further jobs and drops the queued jobs.
+    /// Rejects further calls and drops the queued calls.
     pub(super) fn close(&self) {
         let mut queue = lock_ignoring_poison(&self.0.queue);
         queue.is_closed = true;
-        // Drop the jobs only after releasing the lock, because dropping a job wakes its caller.
+        // Drop the calls only after releasing the lock, because dropping a call wakes its caller.
         let calls = std::mem::take(&mut queue.calls);
         drop(queue);
         drop(calls);
@@ -272,26 +280,26 @@ impl<C> Handle<C> {
 }
 
 impl<C: Cluster> QueuedCall<C> {
-    /// Whether the job can run now, rather than wait for the cluster to accept user events again.
+    /// Whether the call can run now, rather than wait for the cluster to accept user events again.
     fn can_run(&self, cluster: &C) -> bool {
-        !self.sends_event || cluster.has_event_capacity()
+        self.kind == CallKind::General || cluster.has_event_capacity()
     }
 }
 
 impl<C: Cluster> Handle<C> {
-    /// Removes the next job, unless it has to wait for capacity in the cluster.
+    /// Removes the next call, unless it has to wait for capacity in the cluster.
     pub(super) fn pop_call(&self, cluster: &C) -> Option<CallFn<C>> {
         let calls = &mut lock_ignoring_poison(&self.0.queue).calls;
-        if calls.front().is_some_and(|job| !job.can_run(cluster)) {
+        if calls.front().is_some_and(|call| !call.can_run(cluster)) {
             return None;
         }
-        crate::util::queue::pop_and_shrink(calls).map(|job| job.callback)
+        crate::util::queue::pop_and_shrink(calls).map(|call| call.callback)
     }
 
-    /// Whether the job at the front of the queue can run now. Later jobs never overtake it.
+    /// Whether the call at the front of the queue can run now. Later calls never overtake it.
     pub(super) fn has_runnable_call(&self, cluster: &C) -> bool {
         let calls = &lock_ignoring_poison(&self.0.queue).calls;
-        calls.front().is_some_and(|job| job.can_run(cluster))
+        calls.front().is_some_and(|call| call.can_run(cluster))
     }
 
     /// Leaves the cluster gracefully, then stops the event loop.
@@ -307,11 +315,11 @@ impl<C: Cluster> Handle<C> {
 
     /// Sends a user event to every node.
     ///
-    /// While the cluster has [no capacity](Cluster::has_event_capacity), the event waits in the job queue, and later
-    /// jobs wait behind it. Await the reply to apply this backpressure to the caller.
+    /// While the cluster has [no capacity](Cluster::has_event_capacity), the event waits in the call queue, and later
+    /// calls wait behind it. Await the returned future to apply this backpressure to the caller.
     ///
     /// # Errors
-    /// Fails like [`call`](Self::call). Errors from the cluster are returned through the reply.
+    /// Fails like [`call`](Self::call). Errors from the cluster are returned through the future.
     pub fn user_event(
         &self,
         name: impl Into<String>,
@@ -319,7 +327,7 @@ impl<C: Cluster> Handle<C> {
         coalesce: bool,
     ) -> Result<CallFuture<Result<(), ClusterError>>, HandleError> {
         let (name, payload) = (name.into(), payload.into());
-        self.submit(true, move |cluster, now| {
+        self.submit(CallKind::UserEvent, move |cluster, now| {
             cluster.user_event(now, &name, &payload, coalesce)
         })
     }

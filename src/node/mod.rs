@@ -1,15 +1,16 @@
 //! Connects a cluster to its clients, their protocols, and the embedding application.
 //!
-//! [`Node`] is sans-I/O and never reads the clock. It owns the cluster and the [`Sessions`], and lends both to the RPC, HTTP and
-//! DNS modules for each request. Cluster outputs are routed to clients or queued for the application
-//! ([`poll_event`](Node::poll_event)). [`Server`] drives a node over real sockets, and the simulator drives the same [`Node`]
-//! with a simulated network and clock.
+//! [`Node`] is sans-I/O and never reads the clock. It owns the cluster and the [`Sessions`], and lends both to the RPC,
+//! HTTP and DNS modules for each request. Cluster outputs are routed to clients or queued for the application
+//! ([`poll_event`](Node::poll_event)). [`Server`] drives a node over real sockets, and the simulator drives the same
+//! [`Node`] with a simulated network and clock.
 //!
-//! One invariant keeps latency low: **the event loop never sleeps on pending work.** After every call that takes `&mut self`,
-//! the owner must call [`poll_network`](Node::poll_network), [`poll_flush`](crate::rpc::Connections::poll_flush) and
-//! [`poll_close`](crate::rpc::Connections::poll_close) until they return `None`, and then sleep no longer than
-//! [`poll_timeout`](Node::poll_timeout) allows. [`find_unpolled_output`](Node::find_unpolled_output) checks this invariant before each wait and identifies
-//! any output that was missed.
+//! One invariant keeps latency low: **the event loop never sleeps on pending work.** After every call that takes `&mut
+//! self`, the driver (the code that performs the node's I/O) must call [`poll_network`](Node::poll_network),
+//! [`poll_flush`](crate::rpc::Connections::poll_flush) and [`poll_close`](crate::rpc::Connections::poll_close) until
+//! they return `None`, and then sleep no longer than [`poll_timeout`](Node::poll_timeout) allows.
+//! [`find_unpolled_output`](Node::find_unpolled_output) checks this invariant before each wait and identifies any
+//! output that was missed.
 
 mod events;
 mod exit;
@@ -48,6 +49,9 @@ use crate::sessions::{AppStats, Connections, RequestId, ResponseBodyKind, Sessio
 use crate::util::address::RpcAddr;
 
 /// A sans-I/O node: a cluster, its client sessions, and an event queue for the application.
+///
+/// The `handle_` methods take input from the driver. Before returning, each of them routes the cluster's resulting
+/// outputs to clients and to the application.
 pub struct Node<C> {
     cluster: C,
     pub(crate) sessions: Sessions,
@@ -61,7 +65,7 @@ pub struct Node<C> {
     /// Whether cluster events are queued for the application too. Off by default, because many applications do not
     /// need them.
     forwards_cluster_events: bool,
-    /// Number of events at the front of `app_events` that are *offered*: they were already queued when the last
+    /// Number of events at the front of `app_events` that were already queued when the last
     /// iteration ended, so the application has had a chance to poll them. Only newer events keep the event loop
     /// awake. Otherwise, an application that never polls would make the loop spin.
     pollable_event_count: usize,
@@ -71,9 +75,9 @@ pub struct Node<C> {
     has_left: bool,
     /// Number of user events that no member had confirmed when the node left.
     unconfirmed_event_count: u64,
-    /// The reason for the node's eviction, if it was evicted.
+    /// Set if the node has lost a name conflict and must stop. Holds the explanation for the operator.
     name_conflict_reason: Option<String>,
-    /// Whether a client requested the leave.
+    /// Whether a client requested the leave, in which case shutdown gives that client time to read the response.
     leave_requested_by_client: bool,
     /// The RPC address, which is reported to RPC clients that connect to the wrong port.
     pub(crate) rpc_addr: Option<RpcAddr>,
@@ -142,7 +146,7 @@ impl<C: Cluster> Node<C> {
         self.dns = Some(dns);
     }
 
-    /// Returns the statistics that the node's owner contributes to the `stats` response, so that it can update them.
+    /// Returns the statistics that the application contributes to the `stats` response, so that it can update them.
     pub const fn app_stats_mut(&mut self) -> &mut AppStats {
         &mut self.sessions.app_stats
     }
@@ -155,19 +159,19 @@ impl<C: Cluster> Node<C> {
         self.pollable_event_count = self.app_events.len();
     }
 
-    /// Whether the node has left the cluster or been evicted, in which case the event loop must stop.
+    /// Whether the node has left the cluster or lost a name conflict, in which case the event loop must stop.
     pub const fn has_exited(&self) -> bool {
         self.has_left || self.name_conflict_reason.is_some()
     }
 
     /// Runs `f` on the cluster, then dispatches the resulting outputs to clients and the application.
     pub fn with_cluster<R>(&mut self, now: Instant, f: impl FnOnce(&mut C) -> R) -> R {
-        let result = f(&mut self.cluster);
+        let return_value = f(&mut self.cluster);
         self.process_pending(now);
-        result
+        return_value
     }
 
-    /// Passes a packet, stream event or completed background task to the cluster, and dispatches the resulting outputs.
+    /// Passes a packet, stream event or completed compute task to the cluster, and dispatches the resulting outputs.
     pub fn handle_network(&mut self, now: Instant, event: NetworkEvent<'_>) {
         self.cluster.handle_network(now, event);
         self.process_pending(now);
@@ -193,8 +197,8 @@ impl<C: Cluster> Node<C> {
         }
     }
 
-    /// Returns when [`handle_timeout`](Self::handle_timeout) should be called next. The time is already due if work was deferred
-    /// to the next event loop iteration.
+    /// Returns when [`handle_timeout`](Self::handle_timeout) should be called next. The deadline is already due if work
+    /// was deferred to the next event loop iteration.
     pub fn poll_timeout(&self) -> Option<Instant> {
         let cluster_deadline = self.cluster.poll_timeout();
         let sessions_deadline = self.sessions.poll_timeout();
@@ -267,7 +271,7 @@ impl<C: Cluster> Node<C> {
             if let Some(http) = &mut self.http {
                 http.handle_disconnect(&mut self.sessions, id);
             }
-            if slice.is_expired() {
+            if slice.tick().is_expired() {
                 break;
             }
         }
@@ -306,14 +310,11 @@ impl<C: Cluster> Node<C> {
                 self.push_event(NodeEvent::Left);
             }
             Output::Completed {
-                outcome:
-                    OperationOutcome::LeftUnconfirmed {
-                        event_count: events,
-                    },
+                outcome: OperationOutcome::LeftUnconfirmed { event_count },
                 ..
             } => {
                 self.leave_requested_by_client |= requester.is_some();
-                self.unconfirmed_event_count = events;
+                self.unconfirmed_event_count = event_count;
                 self.push_event(NodeEvent::Output(output));
                 self.push_event(NodeEvent::Left);
             }

@@ -7,8 +7,8 @@ use std::time::Instant;
 
 /// Executes the file writes that a cluster of type `C` requests.
 pub(super) trait Persistence<C>: Send {
-    /// Starts the writes that the cluster has requested and reports completed writes back to it, without blocking. Returns
-    /// whether any progress was made. The event loop is woken when a write completes.
+    /// Starts the writes that the cluster has requested and reports completed writes back to it, without blocking.
+    /// Returns whether any progress was made. The event loop is woken when a write completes.
     fn drive_writes(&mut self, now: Instant, cluster: &mut C) -> bool;
 
     /// Whether the cluster has a write that can start now.

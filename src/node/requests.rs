@@ -3,6 +3,7 @@
 //! Each client's requests run until its time slice expires. The remaining requests are deferred to the next event loop
 //! iteration, so that no client can delay the others.
 
+use std::ops::ControlFlow;
 use std::time::Instant;
 
 use super::Node;
@@ -27,46 +28,51 @@ impl<C: Cluster> Node<C> {
         self.process_pending(now);
     }
 
-    /// Processes a client's requests one at a time until its time slice expires. Any remaining requests are rescheduled behind
-    /// the other clients.
+    /// Processes a client's requests one at a time until its time slice expires. Any remaining requests are rescheduled
+    /// behind the other clients.
     fn process_requests(&mut self, now: Instant, id: SessionId, bytes: &[u8]) {
         let Some(service) = self.connections().service(id) else {
             return;
         };
-        if self.reject_misdirected_rpc_client(id, service, bytes)
-            || self.resume_streaming_response(now, id, service, bytes)
+        if self
+            .reject_misdirected_rpc_client(id, service, bytes)
+            .is_break()
+            || self
+                .resume_streaming_response(now, id, service, bytes)
+                .is_break()
         {
             return;
         }
         let Some(input) = self.connections_mut().take_input(now, id, bytes) else {
             return;
         };
-        let mut consumed = 0;
+        let mut consumed_len = 0;
         let mut slice = self.sessions.new_client_slice();
         while self.connections().can_execute(id) {
-            let unprocessed = input.get(consumed..).unwrap_or_default();
+            let unprocessed = input.get(consumed_len..).unwrap_or_default();
             let Some(request_len) = self.process_next_request(id, service, unprocessed) else {
                 break;
             };
-            consumed += request_len;
-            // Publish the event before handling the next request, so that slow subscribers are detected early in a burst.
+            consumed_len += request_len;
+            // Publish the event before handling the next request, so that slow subscribers are detected early in a
+            // burst.
             if std::mem::take(&mut self.sessions.has_undispatched_event) {
                 self.dispatch_outputs(now);
             }
             self.rpc.finish_request(&mut self.sessions);
-            if slice.is_expired() {
+            if slice.tick().is_expired() {
                 self.connections_mut().mark_ready(id);
                 break;
             }
         }
         let partial_request_bytes = self.partial_request_bytes(id, service);
         self.connections_mut()
-            .buffer_unprocessed(id, input, consumed, partial_request_bytes);
+            .buffer_unprocessed(id, input, consumed_len, partial_request_bytes);
         self.rpc.enforce_memory_budget(&mut self.sessions);
     }
 
-    /// Passes input to the client's protocol. Returns the number of bytes consumed, or `None` if the request is incomplete or
-    /// deferred.
+    /// Passes input to the client's protocol. Returns the number of bytes consumed, or `None` if the request is
+    /// incomplete or deferred.
     fn process_next_request(
         &mut self,
         id: SessionId,
@@ -91,9 +97,9 @@ impl<C: Cluster> Node<C> {
         }
     }
 
-    /// Continues a response that is sent in parts: a member list or an HTTP event stream. Returns whether such a
-    /// response was in progress, in which case the client's further requests must wait. `bytes` is the newly received
-    /// input, and is empty when a deferred client is resumed.
+    /// Continues a response that is sent in parts: a member list or an HTTP event stream. Breaks if such a response was
+    /// in progress, because the client's further requests must wait for it. `bytes` is the newly received input, and is
+    /// empty when a deferred client is resumed.
     #[cfg_attr(not(feature = "http"), expect(unused_variables))]
     fn resume_streaming_response(
         &mut self,
@@ -101,7 +107,7 @@ impl<C: Cluster> Node<C> {
         id: SessionId,
         service: Service,
         bytes: &[u8],
-    ) -> bool {
+    ) -> ControlFlow<()> {
         if bytes.is_empty()
             && let Some(requester) = self.sessions.member_lists.requester(id)
         {
@@ -111,20 +117,21 @@ impl<C: Cluster> Node<C> {
                 && let Some(http) = &mut self.http
             {
                 http.send_list(&mut self.sessions, &self.cluster, id);
-                return true;
+                return ControlFlow::Break(());
             }
             RpcServer::send_list(&mut self.sessions, &self.cluster, requester);
-            return true;
+            return ControlFlow::Break(());
         }
         #[cfg(feature = "http")]
         if service == Service::Http
             && let Some(http) = &mut self.http
-            && http.send_stream_batch(&mut self.sessions, id)
+            && http.has_event_stream(id)
         {
+            http.send_stream_batch(&mut self.sessions, id);
             self.rpc.enforce_memory_budget(&mut self.sessions);
-            return true;
+            return ControlFlow::Break(());
         }
-        false
+        ControlFlow::Continue(())
     }
 
     /// Returns how many bytes of a partially received request the protocol handler has buffered itself, in addition
@@ -141,31 +148,31 @@ impl<C: Cluster> Node<C> {
     }
 
     /// Detects an RPC handshake that was sent to the HTTP, metrics or DNS port, and responds with an error that
-    /// contains the correct address. Returns whether such a response was sent.
+    /// contains the correct address. Breaks if the input was such a handshake.
     fn reject_misdirected_rpc_client(
         &mut self,
         id: SessionId,
         service: Service,
         bytes: &[u8],
-    ) -> bool {
+    ) -> ControlFlow<()> {
         let service_name = match service {
-            Service::Rpc => return false,
+            Service::Rpc => return ControlFlow::Continue(()),
             Service::Http => "HTTP",
             Service::Metrics => "metrics",
             Service::Dns => "DNS",
         };
         if !self.connections().awaits_first_request(id) {
-            return false;
+            return ControlFlow::Continue(());
         }
         let rpc_address = self.rpc_addr.as_ref().map(ToString::to_string);
         let rpc_address = rpc_address.unwrap_or_else(|| "rpc_addr, which is disabled".to_owned());
         let Some(response) = rpc_wrong_port_response(bytes, service_name, &rpc_address) else {
-            return false;
+            return ControlFlow::Continue(());
         };
         // Leave closing to the client, because Serf's client can miss the response if the server closes first.
         let connections = self.connections_mut();
         connections.append(id, |out: &mut Vec<u8>| out.extend(response));
-        true
+        ControlFlow::Break(())
     }
 
     /// Handles a DNS query packet and returns the response, if any.
@@ -179,26 +186,27 @@ impl<C: Cluster> Node<C> {
         dns.respond(packet, source, &self.cluster)
     }
 
-    /// Handles end of stream from a client.
+    /// Handles end of stream: the client sends no more requests, but may still be reading responses.
     pub fn handle_eof(&mut self, now: Instant, id: SessionId) {
         self.connections_mut().handle_eof(now, id);
         self.process_pending(now);
     }
 
-    /// Handles a client disconnecting.
+    /// Handles a closed connection, and releases the client's session.
     pub fn handle_disconnect(&mut self, now: Instant, id: SessionId) {
         self.connections_mut().handle_disconnect(id);
         self.process_pending(now);
     }
 
-    /// Resumes deferred requests, and returns whether more remain. Call this once per event loop iteration.
-    pub fn handle_deferred_requests(&mut self, now: Instant) -> bool {
-        self.resume_requests(now, true)
+    /// Resumes deferred requests. Call this once per event loop iteration, and do not sleep while
+    /// [`has_deferred_work`](Self::has_deferred_work) returns `true`.
+    pub fn handle_deferred_requests(&mut self, now: Instant) {
+        self.resume_requests(now, true);
     }
 
-    /// Resumes deferred requests, and returns whether more remain. Expensive requests keep waiting unless
+    /// Resumes deferred requests. Expensive requests, such as filtered member lists, keep waiting unless
     /// `allow_expensive` is set.
-    pub(crate) fn resume_requests(&mut self, now: Instant, allow_expensive: bool) -> bool {
+    pub(crate) fn resume_requests(&mut self, now: Instant, allow_expensive: bool) {
         self.begin_iteration();
         self.rpc.report_drops(&mut self.sessions);
         RpcServer::resume_publishers_if_cluster_ready(&mut self.sessions, &self.cluster);
@@ -212,7 +220,7 @@ impl<C: Cluster> Node<C> {
             if let Some(id) = self.rpc.poll_ready_client(&mut self.sessions) {
                 self.process_requests(now, id, &[]);
             }
-            if slice.is_expired() {
+            if slice.tick().is_expired() {
                 break;
             }
         }
@@ -220,7 +228,7 @@ impl<C: Cluster> Node<C> {
         if allow_expensive && let Some(mut slice) = self.sessions.slow_queue_slice() {
             while let Some(id) = self.sessions.poll_slow_client() {
                 self.process_requests(now, id, &[]);
-                if slice.is_expired() {
+                if slice.tick().is_expired() {
                     break;
                 }
             }
@@ -228,7 +236,6 @@ impl<C: Cluster> Node<C> {
         self.process_pending(now);
         // Reset the quotas again, so that the next input does not inherit what the deferred requests used.
         self.begin_iteration();
-        self.has_deferred_work()
     }
 
     /// Resets the per-iteration quotas.

@@ -63,9 +63,11 @@ const GOSSIP_TCP_TOKEN: Token = Token(3);
 #[cfg(target_os = "linux")]
 const ADDRESS_WATCH_TOKEN: Token = Token(4);
 const DNS_UDP_TOKEN: Token = Token(5);
-/// Sources that exist in variable numbers each own a range of poll tokens, which starts at one of the `FIRST_*_TOKEN`
-/// constants. This range belongs to client connections.
+
+// Each kind of source with many instances owns a range of poll tokens, which ends where the next range starts.
+/// The first token for client connections.
 const FIRST_CLIENT_TOKEN: usize = 6;
+/// The first token for client listeners.
 const FIRST_LISTENER_TOKEN: usize = 1 << 28;
 /// The first token for the pipes of child processes.
 const FIRST_CHILD_TOKEN: usize = 1 << 29;
@@ -81,8 +83,8 @@ const POLL_EVENTS_MAX: usize = 1024;
 const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// How long clients have to read their remaining output when the server stops.
 const SHUTDOWN_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long to wait for a client that requested a leave to close its connection. Serf's CLI can miss the response if the
-/// connection closes immediately after it.
+/// How long to wait for a client that requested a leave to close its connection. Serf's CLI can miss the response if
+/// the connection closes immediately after it.
 const SHUTDOWN_LINGER_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// An error from creating a server.
@@ -134,8 +136,8 @@ enum ShutdownState {
 ///
 /// To integrate with another event loop, wait until the server's file descriptor ([`AsFd`], [`AsRawFd`]) is readable or
 /// [`poll_timeout`](Self::poll_timeout) has elapsed. Then call [`turn`](Self::turn) with a zero timeout, followed by
-/// [`poll_event`](Self::poll_event) until it returns `None`. This also works with edge-triggered polling, because `poll_timeout`
-/// returns zero whenever an iteration leaves work pending.
+/// [`poll_event`](Self::poll_event) until it returns `None`. This also works with edge-triggered polling, because
+/// `poll_timeout` returns zero whenever an iteration leaves work pending.
 ///
 /// ```
 /// use serfling::node::{NodeEvent, Server};
@@ -179,7 +181,7 @@ pub struct Server<C> {
     address_watch: Option<AddressChangeSocket>,
     waker: Arc<Waker>,
     handle: Handle<C>,
-    /// Whether jobs from a [`Handle`] run before client requests when both are waiting to send an event. The
+    /// Whether calls from a [`Handle`] run before client requests when both are waiting to send an event. The
     /// priority alternates, so that neither starves.
     calls_have_priority: bool,
     /// The buffer that all socket and pipe reads share.
@@ -193,13 +195,14 @@ pub struct Server<C> {
 impl Server<Serf> {
     /// Creates a Serf cluster node and binds its gossip port. Call [`listen`](Self::listen) to accept RPC clients.
     ///
-    /// The node binds to the configured advertise address. With port 0, the operating system chooses a port. With a wildcard
-    /// address, the node listens on all interfaces and advertises the source address of the default route.
+    /// The node binds to the configured advertise address. With port 0, the operating system chooses a port. With a
+    /// wildcard address, the node listens on all interfaces and advertises the source address of the default route.
     ///
     /// The node recovers its state from the snapshot, and writes the configured files on a helper thread.
     ///
     /// # Errors
-    /// Returns [`ServerError::Gossip`], [`ServerError::Snapshot`], [`ServerError::Serf`], or any error from [`new`](Self::new).
+    /// Returns [`ServerError::Gossip`], [`ServerError::Snapshot`], [`ServerError::Serf`], or any error from
+    /// [`new`](Self::new).
     pub fn serf(mut config: SerfConfig, rpc_config: rpc::Config) -> Result<Self, ServerError> {
         let addr = config.advertise_addr;
         let gossip_error = |source| ServerError::Gossip { addr, source };
@@ -227,8 +230,8 @@ impl Server<Serf> {
         )
     }
 
-    /// Creates a node that gossips on an already bound port and advertises the configured address. The node recovers its state
-    /// from the snapshot.
+    /// Creates a node that gossips on an already bound port and advertises the configured address. The node recovers
+    /// its state from the snapshot.
     ///
     /// # Errors
     /// Returns [`ServerError::Snapshot`], [`ServerError::Serf`], or any error from [`new`](Self::new).
@@ -276,10 +279,11 @@ impl Server<Serf> {
 
 impl<C: Cluster> Server<C> {
     /// Creates a server for `cluster`, with no listeners. Clients that send a `monitor` request receive the lines
-    /// written to `log`.
+    /// written to `log_ring`.
     ///
     /// # Errors
-    /// Returns [`ServerError::EventLoop`] if the event loop cannot be set up, or [`ServerError::Config`] if `config` is invalid.
+    /// Returns [`ServerError::EventLoop`] if the event loop cannot be set up, or [`ServerError::Config`] if `config` is
+    /// invalid.
     pub fn new(
         config: rpc::Config,
         cluster: C,
@@ -321,7 +325,8 @@ impl<C: Cluster> Server<C> {
         })
     }
 
-    /// Listens for RPC clients on `address`. Returns the bound address, including the assigned port if port 0 was requested.
+    /// Listens for RPC clients on `address`. Returns the bound address, including the assigned port if port 0 was
+    /// requested.
     ///
     /// # Errors
     /// Returns [`ServerError::Listen`] if the address cannot be bound.
@@ -344,12 +349,10 @@ impl<C: Cluster> Server<C> {
         let mut listener = Listener::open(address)?;
         let register_result = listener.register(self.poll.registry(), token);
         register_result.map_err(|error| ListenError::new(address.clone(), error))?;
-        let local_address = listener.local_addr();
-        if let Some(warning) = exposure_warning(
-            service,
-            &local_address,
-            self.node.sessions().requires_auth(),
-        ) {
+        let local_addr = listener.local_addr();
+        if let Some(warning) =
+            exposure_warning(service, &local_addr, self.node.sessions().requires_auth())
+        {
             let log_component = if service == Service::Dns {
                 "dns"
             } else {
@@ -359,17 +362,17 @@ impl<C: Cluster> Server<C> {
         }
         #[cfg(feature = "dns")]
         if service == Service::Dns
-            && let RpcAddr::Tcp(bound_address) = &local_address
+            && let RpcAddr::Tcp(bound_address) = &local_addr
         {
             let mut dns_socket = PacketSocket::open(bound_address)?;
             dns_socket.register(self.poll.registry(), DNS_UDP_TOKEN)?;
             self.dns_socket = Some(dns_socket);
         }
         if service == Service::Rpc {
-            self.node.rpc_addr = Some(local_address.clone());
+            self.node.rpc_addr = Some(local_addr.clone());
         }
         self.listeners.push((listener, service));
-        Ok(local_address)
+        Ok(local_addr)
     }
 
     /// Serves the HTTP API on the addresses passed to [`listen_for`](Self::listen_for).
@@ -403,9 +406,12 @@ impl<C: Cluster> Server<C> {
     /// # Errors
     /// Fails if the sockets cannot be registered with the poller.
     #[cfg(feature = "mdns")]
-    pub fn open_multicast(&mut self, mut port: crate::reactor::MulticastSockets) -> io::Result<()> {
-        port.register(self.poll.registry(), FIRST_MULTICAST_TOKEN)?;
-        self.multicast = Some(port);
+    pub fn open_multicast(
+        &mut self,
+        mut sockets: crate::reactor::MulticastSockets,
+    ) -> io::Result<()> {
+        sockets.register(self.poll.registry(), FIRST_MULTICAST_TOKEN)?;
+        self.multicast = Some(sockets);
         Ok(())
     }
 
@@ -418,9 +424,9 @@ impl<C: Cluster> Server<C> {
 
     /// Reports the given signals as [`NodeEvent::Signal`] and disables their default action.
     ///
-    /// [`run`](Self::run) leaves the cluster when a watched signal arrives. In your own event loop, call [`leave`](Self::leave)
-    /// instead. Include `SIGCHLD` if you start child processes, so that their exits are detected. On Windows, Ctrl-C is reported
-    /// as [`SIGINT`](signal_hook::consts::SIGINT), and no other signals exist.
+    /// [`run`](Self::run) leaves the cluster when a watched signal arrives. In your own event loop, call
+    /// [`leave`](Self::leave) instead. Include `SIGCHLD` if you start child processes, so that their exits are
+    /// detected. On Windows, Ctrl-C is reported as [`SIGINT`](signal_hook::consts::SIGINT), and no other signals exist.
     ///
     /// # Errors
     /// Fails if the signal handlers cannot be installed.
@@ -509,8 +515,8 @@ impl<C: Cluster> Server<C> {
     /// Sends a multicast DNS packet.
     #[cfg(feature = "mdns")]
     pub fn send_multicast(&mut self, transmit: &crate::mdns::Transmit) {
-        if let Some(port) = &mut self.multicast {
-            port.send(self.poll.registry(), transmit);
+        if let Some(multicast) = &mut self.multicast {
+            multicast.send(self.poll.registry(), transmit);
         }
     }
 
@@ -519,8 +525,8 @@ impl<C: Cluster> Server<C> {
         self.with_cluster(|cluster, now| cluster.start(now, Operation::Leave));
     }
 
-    /// Starts shutting down: the server stops accepting clients, flushes pending output, and then closes all connections. This
-    /// is idempotent.
+    /// Starts shutting down: the server stops accepting clients, flushes pending output, and then closes all
+    /// connections. This is idempotent.
     pub fn stop(&mut self) {
         if self.shutdown_state == ShutdownState::Serving {
             self.listeners.clear();
@@ -548,11 +554,12 @@ impl<C: Cluster> Server<C> {
         self.shutdown_state == ShutdownState::Stopped
     }
 
-    /// Runs one event loop iteration: completes any pending work, waits up to `timeout` for I/O events, and handles them. A wait
-    /// that is interrupted by a signal is not an error.
+    /// Runs one event loop iteration: completes any pending work, waits up to `timeout` for I/O events, and handles
+    /// them. A wait that is interrupted by a signal is not an error.
     ///
     /// # Errors
-    /// Returns [`RunError::Poll`] if polling fails. If the node was evicted, the final iteration returns [`RunError::NameConflictLost`].
+    /// Returns [`RunError::Poll`] if polling fails. If the node lost a name conflict, the final iteration returns
+    /// [`RunError::NameConflictLost`].
     pub fn turn(&mut self, timeout: Option<Duration>) -> Result<(), RunError> {
         if self.is_stopped() {
             return Ok(());
@@ -597,13 +604,12 @@ impl<C: Cluster> Server<C> {
         Ok(match self.node.unconfirmed_event_count {
             _ if !self.node.has_left => ExitReason::Stopped,
             0 => ExitReason::Left,
-            events => ExitReason::LeftUnconfirmed {
-                event_count: events,
-            },
+            event_count => ExitReason::LeftUnconfirmed { event_count },
         })
     }
 
-    /// Returns the maximum time to wait for I/O before the next [`turn`](Self::turn), or `None` if there is no deadline.
+    /// Returns the maximum time to wait for I/O before the next [`turn`](Self::turn), or `None` if there is no
+    /// deadline.
     pub fn poll_timeout(&self) -> Option<Duration> {
         let now = Instant::now();
         if self.has_pending_work(now) {
@@ -631,14 +637,14 @@ impl<C: Cluster> Server<C> {
 /// Returns a warning if listening on `local_addr` exposes a service to other hosts without authentication.
 pub(crate) fn exposure_warning(
     service: Service,
-    local_address: &RpcAddr,
+    local_addr: &RpcAddr,
     requires_auth: bool,
 ) -> Option<String> {
     let service_name = match service {
-        _ if local_address.is_local() => return None,
+        _ if local_addr.is_local() => return None,
         Service::Dns => {
             return Some(format!(
-                "DNS is listening on {local_address}; anyone who can connect can read the names, addresses and tags of all members"
+                "DNS is listening on {local_addr}; anyone who can connect can read the names, addresses and tags of all members"
             ));
         }
         Service::Rpc => "RPC",
@@ -647,7 +653,7 @@ pub(crate) fn exposure_warning(
     };
     (!requires_auth).then(|| {
         format!(
-            "{service_name} is listening on {local_address} without an auth token and is reachable from other hosts; set rpc_auth"
+            "{service_name} is listening on {local_addr} without an auth token and is reachable from other hosts; set rpc_auth"
         )
     })
 }
@@ -660,8 +666,8 @@ impl<C> Drop for Server<C> {
 
 #[cfg(unix)]
 impl<C> AsRawFd for Server<C> {
-    /// Returns the poller's file descriptor, for integration with another event loop. It becomes readable when [`Server::turn`]
-    /// has work to do.
+    /// Returns the poller's file descriptor, for integration with another event loop. It becomes readable when
+    /// [`Server::turn`] has work to do.
     fn as_raw_fd(&self) -> RawFd {
         self.poll.as_raw_fd()
     }
@@ -669,8 +675,8 @@ impl<C> AsRawFd for Server<C> {
 
 #[cfg(unix)]
 impl<C> AsFd for Server<C> {
-    /// Returns the poller's file descriptor, for integration with another event loop. It becomes readable when [`Server::turn`]
-    /// has work to do.
+    /// Returns the poller's file descriptor, for integration with another event loop. It becomes readable when
+    /// [`Server::turn`] has work to do.
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.poll.registry().as_fd()
     }

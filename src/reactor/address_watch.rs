@@ -14,8 +14,8 @@ use rustix::net::{
 /// Netlink multicast groups for IPv4 and IPv6 address changes (`RTMGRP_IPV4_IFADDR`, `RTMGRP_IPV6_IFADDR`).
 const ADDRESS_CHANGE_GROUPS: u32 = 0x10 | 0x100;
 
-/// A netlink socket that becomes readable when an address is added or removed. The messages are not parsed: the owner queries
-/// the addresses again instead.
+/// A netlink socket that becomes readable when an address is added or removed. The messages are not parsed: the
+/// application lists the host's addresses again instead.
 #[derive(Debug)]
 pub(crate) struct AddressChangeSocket(OwnedFd);
 
@@ -34,9 +34,9 @@ impl AddressChangeSocket {
     }
 
     /// Discards all pending messages. The loop is short because the socket's receive buffer is small.
-    pub(crate) fn drain(&self, scratch: &mut [u8]) {
+    pub(crate) fn drain(&self, read_buffer: &mut [u8]) {
         while matches!(
-            recv(&self.0, &mut *scratch, RecvFlags::empty()),
+            recv(&self.0, &mut *read_buffer, RecvFlags::empty()),
             // `NOBUFS` reports dropped messages, which is harmless because their contents are not needed.
             Ok(_) | Err(Errno::NOBUFS | Errno::INTR)
         ) {}

@@ -1,8 +1,9 @@
 //! Socket binding, with dual-stack support for wildcard addresses.
 //!
-//! As in Go, a wildcard (`0.0.0.0`, `::` or an empty host) binds an IPv6 socket that also accepts IPv4. If the system lacks IPv6
-//! or dual-stack support, an IPv4 socket is used instead. On a dual-stack socket, IPv4 peers have IPv4-mapped addresses
-//! (`::ffff:10.0.0.1`): [`unmap_ipv4`] converts source addresses and [`map_ipv4`] converts destination addresses.
+//! As in Go, a wildcard (`0.0.0.0`, `::` or an empty host) binds an IPv6 socket that also accepts IPv4. If the system
+//! lacks IPv6 or dual-stack support, an IPv4 socket is used instead. On a dual-stack socket, IPv4 peers have
+//! IPv4-mapped addresses (`::ffff:10.0.0.1`): [`unmap_ipv4`] converts source addresses and [`map_ipv4`] converts
+//! destination addresses.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -14,7 +15,7 @@ use socket2::{Domain, Socket, Type};
 use crate::util::address::RpcAddr;
 use crate::util::os_error::os_error_message;
 
-/// Listen backlog, equal to Linux's default limit.
+/// Maximum number of connections waiting to be accepted. This is Linux's default for `net.core.somaxconn`.
 const LISTEN_BACKLOG: i32 = 4096;
 
 /// Binds a TCP listener to `addr`.
@@ -53,21 +54,27 @@ pub(crate) fn source_ip(wildcard: IpAddr, to: IpAddr) -> io::Result<IpAddr> {
 
 /// Binds a socket to `addr`. A wildcard is bound dual-stack, falling back to IPv4 if the system lacks IPv6.
 fn bind_socket(addr: SocketAddr, socket_type: Type) -> io::Result<Socket> {
-    let canonical = unmap_ipv4(addr);
-    if !canonical.ip().is_unspecified() {
+    let canonical_addr = unmap_ipv4(addr);
+    if !canonical_addr.ip().is_unspecified() {
         // A link-local address needs its zone, which only the original address preserves.
-        let exact_addr = if canonical.is_ipv4() { canonical } else { addr };
-        return bind_exact(exact_addr, socket_type, None);
+        let exact_addr = if canonical_addr.is_ipv4() {
+            canonical_addr
+        } else {
+            addr
+        };
+        return bind_exact(exact_addr, socket_type, IpStack::SystemDefault);
     }
     let port = addr.port();
     match bind_exact(
         (Ipv6Addr::UNSPECIFIED, port).into(),
         socket_type,
-        Some(false),
+        IpStack::Dual,
     ) {
-        Err(error) if is_ipv6_unsupported(&error) => {
-            bind_exact((Ipv4Addr::UNSPECIFIED, port).into(), socket_type, None)
-        }
+        Err(error) if is_ipv6_unsupported(&error) => bind_exact(
+            (Ipv4Addr::UNSPECIFIED, port).into(),
+            socket_type,
+            IpStack::SystemDefault,
+        ),
         result => result,
     }
 }
@@ -86,16 +93,24 @@ fn is_ipv6_unsupported(error: &io::Error) -> bool {
     )
 }
 
-/// Binds a non-blocking socket to exactly `addr`. `ipv6_only` sets `IPV6_V6ONLY`, and `None` keeps the system
-/// default.
-fn bind_exact(addr: SocketAddr, socket_type: Type, ipv6_only: Option<bool>) -> io::Result<Socket> {
+/// Which IP versions an IPv6 socket accepts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IpStack {
+    /// Leaves `IPV6_V6ONLY` unchanged. An IPv4 socket does not have that option.
+    SystemDefault,
+    /// Clears `IPV6_V6ONLY`, so that the socket accepts IPv4 too.
+    Dual,
+}
+
+/// Binds a non-blocking socket to exactly `addr`, without any fallback.
+fn bind_exact(addr: SocketAddr, socket_type: Type, ip_stack: IpStack) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(addr), socket_type, None)?;
     socket.set_nonblocking(true)?;
-    if let Some(only_v6) = ipv6_only {
-        socket.set_only_v6(only_v6)?;
+    if ip_stack == IpStack::Dual {
+        socket.set_only_v6(false)?;
     }
-    // Allow a restarted agent to bind while old connections linger in TIME_WAIT. Windows allows this by default, and there
-    // `SO_REUSEADDR` would let two agents share a port.
+    // Allow a restarted agent to bind while old connections linger in TIME_WAIT. Windows allows this by default, and
+    // there `SO_REUSEADDR` would let two agents share a port.
     if cfg!(unix) && socket_type == Type::STREAM {
         socket.set_reuse_address(true)?;
     }
@@ -158,7 +173,7 @@ const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 #[cfg(feature = "cli")]
 pub(crate) fn explain_gossip_bind_error(addr: SocketAddr, error: &io::Error) -> String {
     // The error does not identify the protocol, so bind each again to find out which fails.
-    let port_kind = match (
+    let port_description = match (
         bind_udp_socket(addr).is_err(),
         bind_tcp_listener(addr).is_err(),
     ) {
@@ -166,7 +181,7 @@ pub(crate) fn explain_gossip_bind_error(addr: SocketAddr, error: &io::Error) -> 
         (false, true) => "TCP port",
         _ => "UDP and TCP port",
     };
-    format_bind_error_with_hint(addr.port(), port_kind, error)
+    format_bind_error_with_hint(addr.port(), port_description, error)
 }
 
 /// An error from binding a server's listening address.
@@ -198,11 +213,11 @@ pub(crate) fn explain_bind_error(port: u16, error: &io::Error) -> String {
     format_bind_error_with_hint(port, "port", error)
 }
 
-/// Like `explain_bind_error`, with `port_kind` describing the port that may be in use, such as "UDP port".
-fn format_bind_error_with_hint(port: u16, port_kind: &str, error: &io::Error) -> String {
+/// Like `explain_bind_error`, with `port_description` describing the port that may be in use, such as "UDP port".
+fn format_bind_error_with_hint(port: u16, port_description: &str, error: &io::Error) -> String {
     let hint = match error.raw_os_error().map(Errno::from_raw_os_error) {
         Some(Errno::ADDRINUSE) => {
-            format!("another process is using that {port_kind} (find it with `ss -lntup`)")
+            format!("another process is using that {port_description} (find it with `ss -lntup`)")
         }
         Some(Errno::ACCESS) if port < FIRST_UNPRIVILEGED_PORT => {
             "ports below 1024 require root or the CAP_NET_BIND_SERVICE capability".to_owned()

@@ -1,14 +1,14 @@
 //! Non-blocking management of child processes. Pipes are registered with the poller, and `SIGCHLD` reports exits.
 //!
-//! A child's output is read in bounded chunks from one pipe, or two if standard error is separate. Input is written as fast as
-//! the child consumes it. The child's descendants inherit the output pipe, so the pipe is drained until the last writer closes
-//! it and no background job is killed by `SIGPIPE`. If exited children leave more than [`process::orphan_pipes_max`] pipes open,
-//! the oldest child's pipes are handed off to a separate process.
+//! A child's output is read in bounded chunks from one pipe, or two if standard error is separate. Input is written as
+//! fast as the child consumes it. The child's descendants inherit the output pipe, so the pipe is drained until the
+//! last writer closes it and no background process is killed by `SIGPIPE`. If exited children leave more than
+//! [`process::orphan_pipes_max`] pipes open, the oldest child's pipes are handed off to a separate process.
 //!
 //! Children are spawned on a helper thread, because spawning blocks while the shell is loaded from disk.
 //!
-//! Children inherit only the file descriptors that they need. Each child leads its own process group, so signals also reach its
-//! descendants. When running as PID 1, this module also reaps orphans.
+//! Children inherit only the file descriptors that they need. Each child leads its own process group, so signals also
+//! reach its descendants. When running as PID 1, as in a container, this module also reaps orphaned processes.
 
 use std::collections::VecDeque;
 use std::ffi::OsStr;
@@ -39,6 +39,9 @@ const SHUTDOWN_SPAWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Number of poll tokens per child: one each for standard input, standard output and standard error, in that order.
 const TOKENS_PER_CHILD: usize = 3;
+
+/// Index of standard output among a child's output pipes. Standard error follows.
+const STDOUT_INDEX: usize = 0;
 
 /// An event from a child process.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,14 +88,18 @@ pub struct ChildSpec {
     pub removed_env: &'static [&'static str],
     /// Data for the child's standard input.
     pub stdin: Vec<u8>,
-    /// Whether to capture standard error separately. Otherwise both streams share a pipe, which preserves their relative order.
+    /// Whether to capture standard error separately. Otherwise both streams share a pipe, which preserves their
+    /// relative order.
     pub separate_stderr: bool,
 }
 
 #[derive(Debug)]
 enum ProcessState {
-    /// The spawn is in progress. Holds a signal to deliver once the process exists.
-    Starting(Option<i32>),
+    /// The helper thread has not spawned the process yet.
+    Starting {
+        /// A signal to deliver once the process exists.
+        deferred_signal: Option<i32>,
+    },
     Running(Child),
     Exited,
 }
@@ -131,7 +138,7 @@ impl ChildEntry {
     /// Signals the child's process group. If the child is still being spawned, the signal is deferred.
     fn signal(&mut self, signal: i32) {
         match &mut self.process {
-            ProcessState::Starting(deferred) => *deferred = Some(signal),
+            ProcessState::Starting { deferred_signal } => *deferred_signal = Some(signal),
             ProcessState::Running(process) => {
                 if let Some(signal) = Signal::from_named_raw(signal) {
                     // This fails harmlessly if the process has already exited.
@@ -143,6 +150,14 @@ impl ChildEntry {
     }
 }
 
+/// Identifies one output pipe of one child.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct OutputPipeId {
+    slot: usize,
+    /// Index into the child's `output_pipes`.
+    output_index: usize,
+}
+
 /// The set of children that are still running or whose output is still open.
 pub(crate) struct ChildProcesses {
     first_token: usize,
@@ -152,12 +167,12 @@ pub(crate) struct ChildProcesses {
     children: Slab<ChildEntry>,
     /// Spawns processes sequentially on a helper thread. Each result carries the child's slot.
     spawner: HelperPool<(usize, io::Result<Child>)>,
-    /// The output pipes that may be readable, as `(child slot, output index)`. Index 0 is standard output and 1 is
-    /// standard error.
-    readable_pipes: VecDeque<(usize, usize)>,
-    /// Events that the owner has not polled yet, each with the ID of its child.
+    /// The output pipes that may be readable, in round-robin order.
+    readable_pipes: VecDeque<OutputPipeId>,
+    /// Events that the server has not polled yet, each with the ID of its child.
     events: VecDeque<(u64, ChildEvent)>,
-    /// The `cat` processes that discard the output of exited children's background jobs. Kept so that they are reaped.
+    /// The `cat` processes that discard the output of exited children's background processes. Kept so that they are
+    /// reaped.
     pipe_drainers: Vec<Child>,
     /// Whether orphaned processes are reparented to this process, because it is PID 1.
     adopts_orphans: bool,
@@ -205,16 +220,19 @@ impl ChildProcesses {
     /// Collects the results of completed spawns. Call this when the event loop's waker fires.
     pub(crate) fn collect_spawned(&mut self, registry: &Registry) {
         let mut any_spawn_completed = false;
-        while let Some((slot, result)) = self.spawner.poll() {
+        while let Some((slot, spawn_result)) = self.spawner.poll() {
             any_spawn_completed = true;
             let Some(child) = self.children.get_mut(slot) else {
                 continue;
             };
-            match result {
+            match spawn_result {
                 Ok(process) => {
-                    let previous =
+                    let previous_state =
                         std::mem::replace(&mut child.process, ProcessState::Running(process));
-                    if let ProcessState::Starting(Some(signal)) = previous {
+                    if let ProcessState::Starting {
+                        deferred_signal: Some(signal),
+                    } = previous_state
+                    {
                         child.signal(signal);
                     }
                     self.write_stdin(slot);
@@ -238,15 +256,15 @@ impl ChildProcesses {
         for name in spec.removed_env {
             command.env_remove(name);
         }
-        for (key, value) in &spec.added_env {
-            command.env(key, OsStr::from_bytes(&lossless::to_bytes(value)));
+        for (name, value) in &spec.added_env {
+            command.env(name, OsStr::from_bytes(&lossless::to_bytes(value)));
         }
         let (mut stdin_writer, child_stdin) = pipe::new()?;
         // Child processes expect blocking pipes.
         child_stdin.set_nonblocking(false)?;
-        let (child_stdout, stdout_reader) = output_pipe()?;
+        let (child_stdout, stdout_reader) = create_output_pipe()?;
         let (child_stderr, stderr_reader) = if spec.separate_stderr {
-            let (child_end, parent_end) = output_pipe()?;
+            let (child_end, parent_end) = create_output_pipe()?;
             (child_end, Some(parent_end))
         } else {
             (child_stdout.try_clone()?, None)
@@ -262,11 +280,11 @@ impl ChildProcesses {
         let mut output_pipes = [Some(stdout_reader), stderr_reader];
         let mut register_result =
             registry.register(&mut stdin_writer, Token(stdin_token), Interest::WRITABLE);
-        for (index, output) in output_pipes.iter_mut().enumerate() {
-            if let Some(output) = output {
+        for (output_index, pipe) in output_pipes.iter_mut().enumerate() {
+            if let Some(pipe) = pipe {
                 let interest = Interest::READABLE;
                 register_result = register_result.and_then(|()| {
-                    registry.register(output, Token(stdin_token + 1 + index), interest)
+                    registry.register(pipe, Token(stdin_token + 1 + output_index), interest)
                 });
             }
         }
@@ -275,7 +293,9 @@ impl ChildProcesses {
         }
         entry.insert(ChildEntry {
             id: spec.id,
-            process: ProcessState::Starting(None),
+            process: ProcessState::Starting {
+                deferred_signal: None,
+            },
             stdin: Some(stdin_writer),
             pending_stdin: spec.stdin,
             output_pipes,
@@ -303,7 +323,7 @@ impl ChildProcesses {
         let slot = offset / TOKENS_PER_CHILD;
         // A child's first token belongs to its standard input, and the others to its output pipes.
         match (offset % TOKENS_PER_CHILD).checked_sub(1) {
-            Some(output_index) => self.mark_readable(slot, output_index),
+            Some(output_index) => self.mark_readable(OutputPipeId { slot, output_index }),
             None if event.is_write_closed() || event.is_error() => {
                 // The child closed its input without reading it all, which is not an error.
                 if let Some(child) = self.children.get_mut(slot) {
@@ -314,17 +334,17 @@ impl ChildProcesses {
         }
     }
 
-    fn mark_readable(&mut self, slot: usize, output_index: usize) {
-        if !self.readable_pipes.contains(&(slot, output_index)) {
-            self.readable_pipes.push_back((slot, output_index));
+    fn mark_readable(&mut self, pipe_id: OutputPipeId) {
+        if !self.readable_pipes.contains(&pipe_id) {
+            self.readable_pipes.push_back(pipe_id);
         }
     }
 
-    /// Writes pending input to a child. Input is withheld until the spawn completes, because the child's resource limits are not
-    /// set before then.
+    /// Writes pending input to a child. Input is withheld until the spawn completes, because the child's resource
+    /// limits are not set before then.
     fn write_stdin(&mut self, slot: usize) {
         let is_spawned =
-            |child: &&mut ChildEntry| !matches!(child.process, ProcessState::Starting(_));
+            |child: &&mut ChildEntry| !matches!(child.process, ProcessState::Starting { .. });
         if let Some(child) = self.children.get_mut(slot).filter(is_spawned) {
             child.write_stdin();
         }
@@ -332,32 +352,28 @@ impl ChildProcesses {
 
     /// Reads from the pipes that may have output available.
     pub(crate) fn read_output(&mut self, read_buffer: &mut [u8]) {
-        let mut read_budget = READ_BYTES_PER_ITERATION_MAX;
-        while read_budget > 0
-            && let Some((slot, output_index)) = self.readable_pipes.pop_front()
+        let mut remaining_bytes = READ_BYTES_PER_ITERATION_MAX;
+        while remaining_bytes > 0
+            && let Some(pipe_id) = self.readable_pipes.pop_front()
         {
-            if let Some(read_len) = self.read_pipe(slot, output_index, read_buffer) {
-                read_budget = read_budget.saturating_sub(read_len);
-                self.mark_readable(slot, output_index);
+            if let Some(read_len) = self.read_pipe(pipe_id, read_buffer) {
+                remaining_bytes = remaining_bytes.saturating_sub(read_len);
+                self.mark_readable(pipe_id);
             }
         }
     }
 
     /// Reads once from a pipe. Returns the number of bytes read, or `None` if no data is available.
-    fn read_pipe(
-        &mut self,
-        slot: usize,
-        output_index: usize,
-        read_buffer: &mut [u8],
-    ) -> Option<usize> {
+    fn read_pipe(&mut self, pipe_id: OutputPipeId, read_buffer: &mut [u8]) -> Option<usize> {
+        let OutputPipeId { slot, output_index } = pipe_id;
         let child = self.children.get_mut(slot)?;
-        let pipe_slot = child.output_pipes.get_mut(output_index)?;
-        let pipe = pipe_slot.as_mut()?;
+        let open_pipe = child.output_pipes.get_mut(output_index)?;
+        let pipe = open_pipe.as_mut()?;
         match try_io(|| pipe.read(read_buffer)) {
             IoOutcome::Transferred(read_len @ 1..) => {
                 let bytes = read_buffer.get(..read_len).unwrap_or_default().to_vec();
                 let event = match output_index {
-                    0 => ChildEvent::Stdout(bytes),
+                    STDOUT_INDEX => ChildEvent::Stdout(bytes),
                     _ => ChildEvent::Stderr(bytes),
                 };
                 self.events.push_back((child.id, event));
@@ -366,19 +382,19 @@ impl ChildProcesses {
             IoOutcome::WouldBlock => {}
             // End of file or a read error: close the pipe.
             _ => {
-                *pipe_slot = None;
-                self.remove_if_finished(slot);
+                *open_pipe = None;
+                self.remove_if_closed(slot);
             }
         }
         None
     }
 
     /// Removes the child if it has exited and its output is closed.
-    fn remove_if_finished(&mut self, slot: usize) {
-        let is_finished = |child: &ChildEntry| {
+    fn remove_if_closed(&mut self, slot: usize) {
+        let is_closed = |child: &ChildEntry| {
             child.has_exited() && child.output_pipes.iter().all(Option::is_none)
         };
-        if self.children.get(slot).is_some_and(is_finished) {
+        if self.children.get(slot).is_some_and(is_closed) {
             let child = self.children.remove(slot);
             self.events.push_back((child.id, ChildEvent::Closed));
         }
@@ -386,9 +402,9 @@ impl ChildProcesses {
 
     /// Reaps exited children. Call this on `SIGCHLD`.
     pub(crate) fn reap(&mut self, registry: &Registry) {
-        let mut exited = Vec::new();
+        let mut exits = Vec::new();
         if self.adopts_orphans {
-            exited = self.reap_all_processes();
+            exits = self.reap_all_processes();
         } else {
             for (slot, child) in &mut self.children {
                 let ProcessState::Running(process) = &mut child.process else {
@@ -396,14 +412,14 @@ impl ChildProcesses {
                 };
                 match process.try_wait() {
                     Ok(None) => {}
-                    Ok(Some(status)) => exited.push((slot, exit_result(status))),
-                    Err(error) => exited.push((slot, Err(ChildError::Wait(error.to_string())))),
+                    Ok(Some(status)) => exits.push((slot, classify_exit_status(status))),
+                    Err(error) => exits.push((slot, Err(ChildError::Wait(error.to_string())))),
                 }
             }
         }
         self.pipe_drainers
             .retain_mut(|drainer| matches!(drainer.try_wait(), Ok(None)));
-        for (slot, result) in exited {
+        for (slot, result) in exits {
             if let Some(child) = self.children.get_mut(slot) {
                 child.process = ProcessState::Exited;
                 child.stdin = None;
@@ -411,7 +427,7 @@ impl ChildProcesses {
                 self.events
                     .push_back((child.id, ChildEvent::Exited(result)));
             }
-            self.remove_if_finished(slot);
+            self.remove_if_closed(slot);
             self.hand_off_excess_pipes(registry);
         }
     }
@@ -423,21 +439,21 @@ impl ChildProcesses {
             let status = ExitStatus::from_raw(status.as_raw());
             self.unclaimed_exits.push((pid, status));
         }
-        let mut exited = Vec::new();
+        let mut exits = Vec::new();
         let children = &self.children;
         self.unclaimed_exits.retain(|(pid, status)| {
             let has_pid = |child: &ChildEntry| {
                 matches!(&child.process, ProcessState::Running(process) if Pid::from_child(process) == *pid)
             };
             let matching_child = children.iter().find(|(_, child)| has_pid(child));
-            exited.extend(matching_child.map(|(slot, _)| (slot, exit_result(*status))));
+            exits.extend(matching_child.map(|(slot, _)| (slot, classify_exit_status(*status))));
             matching_child.is_none()
         });
         // With no spawn in progress, the unclaimed exits can only belong to processes that are not tracked here.
         if !self.spawner.has_outstanding_jobs() {
             self.unclaimed_exits = Vec::new();
         }
-        exited
+        exits
     }
 
     /// Hands the oldest exited child's pipes off to `cat` if exited children have left too many pipes open.
@@ -475,7 +491,8 @@ impl ChildProcesses {
 }
 
 impl Drop for ChildProcesses {
-    /// Completes pending spawns and hands off all output pipes, so that children which outlive this process can keep writing.
+    /// Completes pending spawns and hands off all output pipes, so that children which outlive this process can keep
+    /// writing.
     fn drop(&mut self) {
         // Write pending input now, so that children which are still being spawned find it in their pipes.
         self.children
@@ -484,8 +501,8 @@ impl Drop for ChildProcesses {
         let deadline = Instant::now() + SHUTDOWN_SPAWN_TIMEOUT;
         while self.spawner.has_outstanding_jobs() && self.spawner.wait(Some(deadline)).is_some() {}
         let children = self.children.drain();
-        for output in children.flat_map(|child| child.output_pipes).flatten() {
-            let _ = spawn_pipe_drainer(output);
+        for pipe in children.flat_map(|child| child.output_pipes).flatten() {
+            let _ = spawn_pipe_drainer(pipe);
         }
     }
 }
@@ -504,14 +521,14 @@ fn spawn_pipe_drainer(pipe: Receiver) -> io::Result<Child> {
 }
 
 /// Creates an output pipe. Returns the child's blocking end and the parent's non-blocking end.
-fn output_pipe() -> io::Result<(OwnedFd, Receiver)> {
+fn create_output_pipe() -> io::Result<(OwnedFd, Receiver)> {
     let (child_end, parent_end) = pipe::new()?;
     child_end.set_nonblocking(false)?;
     Ok((child_end.into(), parent_end))
 }
 
 /// Converts an exit status to a result whose error uses Serf's wording.
-fn exit_result(status: ExitStatus) -> Result<(), ChildError> {
+fn classify_exit_status(status: ExitStatus) -> Result<(), ChildError> {
     if status.success() {
         return Ok(());
     }

@@ -1,10 +1,11 @@
-//! Socket I/O for client connections. [`Connections`], passed in by the caller, decides which clients to read from and what to
-//! write.
+//! Socket I/O for client connections. [`Connections`], passed in by the caller, decides which clients to read from and
+//! what to write.
 //!
-//! Readiness is edge-triggered, so it is cached until a read or write would block. For fairness, each client gets one read and a
-//! bounded number of written bytes before the next client is served. Each event loop iteration also writes to a bounded number
-//! of clients, so fanning an event out to thousands of subscribers does not delay the next request. Clients that are waiting for
-//! a response take priority, and data for the remaining clients accumulates until their next write.
+//! Readiness is edge-triggered, so it is cached until a read or write would block. For fairness, each client gets one
+//! read and a bounded number of written bytes before the next client is served. Each event loop iteration also writes
+//! to a bounded number of clients, so fanning an event out to thousands of subscribers does not delay the next request.
+//! Clients that are waiting for a response take priority, and data for the remaining clients accumulates until their
+//! next write.
 
 use std::collections::VecDeque;
 
@@ -29,7 +30,8 @@ struct ClientSocket {
     id: SessionId,
     /// Set by a readiness event, and cleared once the socket is known to be drained.
     is_readable: bool,
-    /// Whether the peer has closed its side, in which case the socket is read until end of stream, even after a short read.
+    /// Whether the peer has closed its side, in which case the socket is read until end of stream, even after a short
+    /// read.
     is_read_closed: bool,
     /// Cleared when the kernel's send buffer is full, and set again by a readiness event.
     is_writable: bool,
@@ -37,7 +39,7 @@ struct ClientSocket {
     is_in_read_queue: bool,
 }
 
-/// The sockets of all connected clients.
+/// The sockets of all connected clients, with the queues and quotas that schedule their reads and writes fairly.
 #[derive(Debug)]
 pub(crate) struct ClientSockets {
     /// Clients, indexed by session slot.
@@ -76,7 +78,7 @@ impl ClientSockets {
         }
     }
 
-    /// Adds the socket of a new session.
+    /// Registers the socket of a new session with the poller, and stores it in the session's slot.
     pub(crate) fn add(
         &mut self,
         registry: &Registry,
@@ -96,8 +98,8 @@ impl ClientSockets {
             is_writable: true,
             is_in_read_queue: false,
         };
-        if let Some(entry) = self.clients.get_mut(slot) {
-            *entry = Some(client);
+        if let Some(table_slot) = self.clients.get_mut(slot) {
+            *table_slot = Some(client);
         }
         Ok(())
     }
@@ -220,7 +222,8 @@ impl ClientSockets {
         self.remaining_write_bytes > 0 && self.remaining_client_writes > 0
     }
 
-    /// Writes new output and closes finished clients, within this iteration's quotas. Returns whether any progress was made.
+    /// Writes new output and closes finished clients, within this iteration's quotas. Returns whether any progress was
+    /// made.
     pub(crate) fn flush_and_close_clients(&mut self, connections: &mut Connections) -> bool {
         let mut made_progress = false;
         while self.has_write_quota()
@@ -229,7 +232,7 @@ impl ClientSockets {
             made_progress = true;
             self.flush_client(connections, id);
         }
-        while self.remaining_client_closes > 0 && self.close_next(connections) {
+        while self.remaining_client_closes > 0 && self.try_close_next(connections) {
             made_progress = true;
             self.remaining_client_closes -= 1;
         }
@@ -237,7 +240,7 @@ impl ClientSockets {
     }
 
     /// Closes the next client whose session has requested it. Returns `false` if there is none.
-    pub(crate) fn close_next(&mut self, connections: &mut Connections) -> bool {
+    pub(crate) fn try_close_next(&mut self, connections: &mut Connections) -> bool {
         let next_id = connections.poll_close();
         if let Some(id) = next_id {
             self.close(connections, id);
@@ -245,7 +248,7 @@ impl ClientSockets {
         next_id.is_some()
     }
 
-    /// Closes all clients.
+    /// Closes all clients immediately, discarding any unsent output.
     pub(crate) fn close_all(&mut self, connections: &mut Connections) {
         for client in std::mem::take(&mut self.clients).into_iter().flatten() {
             connections.handle_disconnect(client.id);
@@ -272,9 +275,9 @@ impl ClientSockets {
                 self.write_queue.push_back(id);
                 return;
             }
-            let pending = connections.next_write_bytes(id, &mut self.gather_buffer);
-            let chunk = pending
-                .get(..remaining_bytes.min(pending.len()))
+            let unsent = connections.next_write_bytes(id, &mut self.gather_buffer);
+            let chunk = unsent
+                .get(..remaining_bytes.min(unsent.len()))
                 .unwrap_or_default();
             match client.socket.write(chunk) {
                 IoOutcome::Transferred(written_len) => {
@@ -325,10 +328,10 @@ impl ClientSockets {
     /// Closes a client's socket and removes its session.
     fn close(&mut self, connections: &mut Connections, id: SessionId) {
         if self.client_mut(id).is_some()
-            && let Some(entry) = self.clients.get_mut(id.slot())
+            && let Some(table_slot) = self.clients.get_mut(id.slot())
         {
             // Closing the file descriptor also deregisters it from the poller.
-            *entry = None;
+            *table_slot = None;
         }
         // Trim unused slots, and free the table once the last client has disconnected.
         while let Some(None) = self.clients.last() {

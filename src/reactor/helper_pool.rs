@@ -1,7 +1,7 @@
 //! Helper threads for blocking operations, such as name resolution, file writes and the encryption of large streams.
 //!
-//! The threads are stateless: a job owns all the data it needs and hands that data back in its result. Each job runs on its own
-//! short-lived thread. Concurrency is bounded, and excess jobs are queued.
+//! The threads are stateless: a job owns all the data it needs and hands that data back in its result. Each job runs on
+//! its own short-lived thread. Concurrency is bounded, and excess jobs are queued.
 
 use std::collections::VecDeque;
 use std::io;
@@ -21,8 +21,7 @@ type BlockingJob<T> = Box<dyn FnOnce(io::Result<()>) -> T + Send>;
 
 /// Runs one kind of blocking job with bounded concurrency.
 pub(crate) struct HelperPool<T> {
-    /// Name given to the spawned threads.
-    name: &'static str,
+    thread_name: &'static str,
     /// Wakes the event loop when a job completes.
     waker: Option<Arc<Waker>>,
     threads_max: usize,
@@ -31,20 +30,24 @@ pub(crate) struct HelperPool<T> {
     queued_jobs: VecDeque<BlockingJob<T>>,
     /// Helper threads return their results through clones of this sender.
     result_sender: Sender<T>,
-    results: Receiver<T>,
+    result_receiver: Receiver<T>,
 }
 
 impl<T: Send + 'static> HelperPool<T> {
-    pub(crate) fn new(name: &'static str, threads_max: usize, waker: Option<Arc<Waker>>) -> Self {
-        let (result_sender, results) = thread::channel();
+    pub(crate) fn new(
+        thread_name: &'static str,
+        threads_max: usize,
+        waker: Option<Arc<Waker>>,
+    ) -> Self {
+        let (result_sender, result_receiver) = thread::channel();
         Self {
-            name,
+            thread_name,
             waker,
             threads_max,
             running_count: 0,
             queued_jobs: VecDeque::new(),
             result_sender,
-            results,
+            result_receiver,
         }
     }
 
@@ -73,7 +76,7 @@ impl<T: Send + 'static> HelperPool<T> {
         let timeout = deadline.map_or(Duration::ZERO, |deadline| {
             deadline.saturating_duration_since(Instant::now())
         });
-        let result = self.results.recv_timeout(timeout)?;
+        let result = self.result_receiver.recv_timeout(timeout)?;
         self.running_count -= 1;
         self.start_queued();
         Some(result)
@@ -91,13 +94,13 @@ impl<T: Send + 'static> HelperPool<T> {
 
     /// Runs `job` on a new thread, which queues the result and wakes the event loop.
     fn spawn(&self, job: BlockingJob<T>) {
-        let (results, waker) = (self.result_sender.clone(), self.waker.clone());
-        let task = move |spawn_result| {
-            results.send(job(spawn_result));
+        let (result_sender, waker) = (self.result_sender.clone(), self.waker.clone());
+        let run_and_wake = move |spawn_result| {
+            result_sender.send(job(spawn_result));
             // This fails only after the event loop has shut down, when nobody needs the result.
             let _ = waker.map(|waker| waker.wake());
         };
-        run_on_thread(self.name, Box::new(task));
+        run_on_thread(self.thread_name, Box::new(run_and_wake));
     }
 }
 
@@ -129,18 +132,18 @@ impl Resolver {
         Self::new("resolver", CONCURRENT_LOOKUPS_MAX, Some(waker))
     }
 
-    /// Starts resolving a hostname.
+    /// Starts a lookup with the system resolver. [`poll`](Self::poll) returns the result along with `request_id`.
     pub(crate) fn resolve(&mut self, request_id: u64, host: String) {
         self.start(move |spawn_result| {
-            let resolved = spawn_result.and_then(|()| (&*host, 0).to_socket_addrs());
-            let result = match resolved {
-                Ok(resolved) => {
-                    let mut addresses: Vec<IpAddr> = resolved.map(|address| address.ip()).collect();
-                    addresses.dedup();
-                    if addresses.is_empty() {
+            let lookup_result = spawn_result.and_then(|()| (&*host, 0).to_socket_addrs());
+            let result = match lookup_result {
+                Ok(addrs) => {
+                    let mut ips: Vec<IpAddr> = addrs.map(|addr| addr.ip()).collect();
+                    ips.dedup();
+                    if ips.is_empty() {
                         Err(ResolveError::NoSuchHost(host))
                     } else {
-                        Ok(addresses)
+                        Ok(ips)
                     }
                 }
                 Err(error) => Err(ResolveError::System {
@@ -162,9 +165,10 @@ mod tests {
 
     #[test]
     fn jobs_run_on_threads_with_bounded_concurrency() {
+        // Three jobs compete for two threads.
         let mut pool = HelperPool::new("helper", 2, None);
         // Each job blocks until the test sends one message through this gate.
-        let (release, gate) = channel::<()>();
+        let (gate_opener, gate) = channel::<()>();
         let gate = Arc::new(Mutex::new(gate));
         for job_index in 0..3 {
             let gate = Arc::clone(&gate);
@@ -179,7 +183,7 @@ mod tests {
         let deadline = Some(Instant::now() + Duration::from_secs(60));
         let mut job_indexes = Vec::new();
         for _ in 0..3 {
-            release.send(()).unwrap();
+            gate_opener.send(()).unwrap();
             let (job_index, name, was_spawned) = pool.wait(deadline).unwrap();
             assert_eq!((&*name, was_spawned), ("helper", true));
             job_indexes.push(job_index);

@@ -1,10 +1,10 @@
 //! TCP and Unix socket listeners.
 //!
-//! A Unix socket is accessible only to its owner. The socket file is removed when the listener is dropped, and a stale file left
-//! by a crashed agent is replaced.
+//! A Unix socket is accessible only to its owner. The socket file is removed when the listener is dropped, and a stale
+//! file left by a crashed agent is replaced.
 //!
-//! When file descriptors run out, the listener backs off for [`ACCEPT_BACKOFF`] instead of spinning. Pending connections stay in the
-//! kernel's backlog, and existing clients are unaffected.
+//! When file descriptors run out, the listener backs off for [`ACCEPT_RETRY_DELAY`] instead of spinning. Pending
+//! connections stay in the kernel's backlog, and existing clients are unaffected.
 
 use std::io;
 use std::net::SocketAddr;
@@ -32,7 +32,7 @@ use crate::util::address::{HostPort, RpcAddr};
 use crate::util::keepalive::enable_keepalive;
 
 /// How long to stop accepting after `accept` fails.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(250);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Minimum interval between log messages about failed accepts.
 const ACCEPT_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -56,12 +56,13 @@ enum ListenerSocket {
     },
 }
 
-/// A listening socket.
+/// A non-blocking listening socket that caches its readiness and backs off after errors.
 #[derive(Debug)]
 pub(crate) struct Listener {
     socket: ListenerSocket,
-    /// Set by a readiness event, and cleared when `accept` would block, because readiness is edge-triggered.
-    may_have_pending: bool,
+    /// Whether connections may be pending. Set by a readiness event, and cleared when `accept` would block, because
+    /// readiness is edge-triggered.
+    is_ready: bool,
     /// When accepting may resume after a failure.
     backoff_until: Option<Instant>,
     last_error_logged_at: Option<Instant>,
@@ -95,7 +96,7 @@ impl Listener {
     const fn new(socket: ListenerSocket) -> Self {
         Self {
             socket,
-            may_have_pending: true,
+            is_ready: true,
             backoff_until: None,
             last_error_logged_at: None,
         }
@@ -130,13 +131,13 @@ impl Listener {
 
     /// Records that connections are pending.
     pub(crate) fn mark_ready(&mut self) {
-        self.may_have_pending = true;
+        self.is_ready = true;
     }
 
     /// Whether connections may be pending and no backoff is in effect, so that [`accept`](Self::accept) should be
     /// called.
     pub(crate) fn can_accept(&self, now: Instant) -> bool {
-        self.may_have_pending && self.backoff_until.is_none_or(|until| until <= now)
+        self.is_ready && self.backoff_until.is_none_or(|until| until <= now)
     }
 
     /// Returns when the current backoff expires, if there is one.
@@ -169,14 +170,15 @@ impl Listener {
                 Ok(connection) => return Some(connection),
                 Err(error) => match error.kind() {
                     io::ErrorKind::WouldBlock => {
-                        self.may_have_pending = false;
+                        self.is_ready = false;
                         return None;
                     }
                     io::ErrorKind::Interrupted => {}
                     // The client disconnected before it was accepted. Windows reports this as a reset.
                     io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset => {}
                     _ => {
-                        if self.start_accept_backoff(now) {
+                        self.start_accept_backoff(now);
+                        if self.try_acquire_log_permit(now) {
                             let address = self.local_addr();
                             error!(
                                 "agent: Failed to accept a connection at {address}: {error}; will retry"
@@ -189,10 +191,13 @@ impl Listener {
         }
     }
 
-    /// Pauses accepting for `ACCEPT_BACKOFF`. Returns whether the caller should log the cause, which is true at most
-    /// once per `ACCEPT_ERROR_LOG_INTERVAL`.
-    pub(super) fn start_accept_backoff(&mut self, now: Instant) -> bool {
-        self.backoff_until = Some(now + ACCEPT_BACKOFF);
+    /// Pauses accepting for `ACCEPT_RETRY_DELAY`.
+    pub(super) fn start_accept_backoff(&mut self, now: Instant) {
+        self.backoff_until = Some(now + ACCEPT_RETRY_DELAY);
+    }
+
+    /// Rate-limits log lines about failed accepts. Succeeds at most once per `ACCEPT_ERROR_LOG_INTERVAL`.
+    pub(super) fn try_acquire_log_permit(&mut self, now: Instant) -> bool {
         let should_log = self
             .last_error_logged_at
             .is_none_or(|logged_at| now.duration_since(logged_at) >= ACCEPT_ERROR_LOG_INTERVAL);

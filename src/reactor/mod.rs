@@ -1,11 +1,12 @@
 //! The I/O layer: the only code that touches sockets, processes, signals and the clock.
 //!
-//! Its components share one mio `Poll`, owned by [`node::Server`](crate::node::Server). They cover client sockets and listeners,
-//! the gossip port and peer streams, name resolution, child processes and multicast DNS. No component interprets data: received
-//! bytes are returned to the caller or passed to a callback, and commands come from the layers above.
+//! Its components share one mio `Poll`, owned by [`node::Server`](crate::node::Server). They cover client sockets and
+//! listeners, the gossip port and peer streams, name resolution, child processes and multicast DNS. No component
+//! interprets data: received bytes are returned to the caller or passed to a callback, and commands come from the
+//! layers above.
 //!
-//! Readiness is edge-triggered. Each component caches readiness until a read or write would block, and reports whether work
-//! remains when its time slice ends. On Unix, a short read or write also implies that the next call would block
+//! Readiness is edge-triggered. Each component caches readiness until a read or write would block, and reports whether
+//! work remains when its time slice ends. On Unix, a short read or write also implies that the next call would block
 //! (`socket::SHORT_IO_MEANS_BLOCKED`).
 
 #[cfg(all(feature = "cli", not(unix)))]
@@ -46,8 +47,8 @@ pub(crate) use signal_hook_mio::v1_0::Signals;
 #[cfg(not(unix))]
 pub(crate) use windows::Signals;
 
-/// Returns a random number generator for `Serf::new`. Every call to the generator reads from the operating system, so values do
-/// not repeat when a virtual machine is cloned or restored from a snapshot.
+/// Returns a random number generator for `Serf::new`. Every call to the generator reads from the operating system, so
+/// values do not repeat when a virtual machine is cloned or restored from a snapshot.
 ///
 /// # Panics
 /// The generator panics if the operating system cannot supply randomness, because continuing would be insecure.

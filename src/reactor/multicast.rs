@@ -1,8 +1,8 @@
 //! Multicast DNS sockets.
 //!
-//! Each address family has two sockets: a group socket, whose port is shared with other responders on the host, and a query
-//! socket, which receives only the responses to our queries. Group sockets bind to the group address and join the group on a
-//! single interface, so they receive neither unicast packets nor packets from other networks.
+//! Each address family has two sockets: a group socket, whose port is shared with other responders on the host, and a
+//! query socket, which receives only the responses to our queries. Group sockets bind to the group address and join the
+//! group on a single interface, so they receive neither unicast packets nor packets from other networks.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
@@ -15,23 +15,23 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::socket::PacketSocket;
 use crate::mdns::{Destination, MDNS_GROUP_V4, MDNS_GROUP_V6, MDNS_PORT, SocketKind, Transmit};
 
-/// Hop limit for outgoing packets. Receivers may ignore packets with a lower limit as coming from another network (RFC 6762,
-/// section 11).
+/// Hop limit for outgoing packets. Receivers may ignore packets with a lower limit as coming from another network (RFC
+/// 6762, section 11).
 const HOP_LIMIT: u32 = 255;
-/// Maximum packets read per event loop iteration. A packet with the maximum number and length of names takes about 0.4 ms to
-/// process.
+/// Maximum packets read per event loop iteration. A packet with the maximum number and length of names takes about 0.4
+/// ms to process.
 pub(crate) const PACKETS_PER_ITERATION_MAX: usize = 16;
 
 /// The network interface that multicast DNS uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MulticastInterface {
-    /// The interface name.
+    /// The interface's name, such as `eth0`, for log messages.
     pub name: String,
     /// The interface index assigned by the operating system.
     pub index: u32,
     /// The interface's IPv4 address, or `None` to disable IPv4.
     pub ipv4_addr: Option<Ipv4Addr>,
-    /// Whether to use IPv6.
+    /// Whether to open IPv6 sockets on the interface. They need only its index, not an address.
     pub use_ipv6: bool,
 }
 
@@ -46,7 +46,7 @@ struct MdnsSocket {
     last_send_succeeded: bool,
 }
 
-/// The set of sockets used for multicast DNS.
+/// The multicast DNS sockets of one interface: a group socket and a query socket for each usable address family.
 #[derive(Debug)]
 pub struct MulticastSockets(Vec<MdnsSocket>);
 
@@ -64,7 +64,7 @@ impl MulticastSockets {
         let mut last_error = None;
         for (ip_version, open_result) in [("IPv4", ipv4_result), ("IPv6", ipv6_result)] {
             match open_result {
-                Some(Ok(pair)) => sockets.extend(pair),
+                Some(Ok(socket_pair)) => sockets.extend(socket_pair),
                 Some(Err(error)) => {
                     log::warn!(
                         "agent.mdns: {ip_version} multicast is unavailable on {}: {error}",
@@ -120,8 +120,8 @@ impl MulticastSockets {
         })
     }
 
-    /// Sends a packet through each socket that suits its destination. A response that cannot be sent is treated as
-    /// packet loss.
+    /// Sends a multicast packet once per address family, or a unicast packet through the group socket of the
+    /// destination's family. A response that cannot be sent is treated as packet loss.
     pub(crate) fn send(&mut self, registry: &Registry, transmit: &Transmit) {
         for mdns_socket in &mut self.0 {
             match (transmit.to, mdns_socket.kind) {
@@ -162,18 +162,18 @@ impl MdnsSocket {
     }
 }
 
-/// Opens the IPv4 group socket and query socket on the interface that has the address `addr`.
-fn open_ipv4_sockets(addr: Ipv4Addr) -> io::Result<[MdnsSocket; 2]> {
+/// Opens the IPv4 group socket and query socket on the interface that has the address `interface_ip`.
+fn open_ipv4_sockets(interface_ip: Ipv4Addr) -> io::Result<[MdnsSocket; 2]> {
     let group = SocketAddr::from((MDNS_GROUP_V4, MDNS_PORT));
     let configure = |socket: &Socket| {
-        socket.set_multicast_if_v4(&addr)?;
+        socket.set_multicast_if_v4(&interface_ip)?;
         socket.set_multicast_ttl_v4(HOP_LIMIT)
     };
     open_socket_pair(group, Ipv4Addr::UNSPECIFIED.into(), configure, |socket| {
         // Without this, Linux delivers packets for groups that other sockets have joined on other interfaces.
         #[cfg(any(target_os = "linux", target_os = "android"))]
         socket.set_multicast_all_v4(false)?;
-        socket.join_multicast_v4(&MDNS_GROUP_V4, &addr)
+        socket.join_multicast_v4(&MDNS_GROUP_V4, &interface_ip)
     })
 }
 

@@ -1,11 +1,12 @@
 //! The cluster's network driver: executes network commands and feeds network events back to the cluster.
 //!
-//! The driver owns the gossip port's sockets and the streams to other nodes. Work per event loop iteration is bounded: each
-//! stream gets one read, and datagrams and streams each have a time slice ([`TimeSlice`](crate::util::time_slice::TimeSlice)). Unread
-//! datagrams stay in the socket's receive buffer.
+//! The driver owns the gossip port's sockets and the streams to other nodes. Work per event loop iteration is bounded:
+//! each stream gets one read, and datagrams and streams each have a time slice
+//! ([`TimeSlice`](crate::util::time_slice::TimeSlice)). Unread datagrams stay in the socket's receive buffer.
 //!
-//! A node bound to a link-local IPv6 address (`fe80::1%eth0`) reaches its peers through the same interface. The gossip protocol
-//! cannot carry a zone, so the driver adds the zone to destination addresses and strips it from source addresses.
+//! A node bound to a link-local IPv6 address (`fe80::1%eth0`) reaches its peers through the same interface. The gossip
+//! protocol cannot carry a zone, so the driver adds the zone to destination addresses and strips it from source
+//! addresses.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -24,8 +25,9 @@ use crate::model::{ComputeOutput, NetworkCommand, NetworkEvent, SocketError, Str
 use crate::sessions::ClientAddr;
 use crate::util::time_slice::{Clock, PHASE_SLICE_DURATION};
 
-/// Maximum bytes written to a stream per event loop iteration. In a large cluster, the push/pull state can be several megabytes.
-const STREAM_WRITE_BYTES_MAX: usize = 256 * 1024;
+/// Maximum bytes written to a stream per event loop iteration. In a large cluster, the push/pull state can be several
+/// megabytes.
+const WRITE_BYTES_PER_STREAM_MAX: usize = 256 * 1024;
 
 /// The IPv6 scope ID of an address without a zone.
 const NO_ZONE: u32 = 0;
@@ -33,13 +35,14 @@ const NO_ZONE: u32 = 0;
 /// The callback through which the driver delivers network events to the cluster.
 pub(crate) type NetworkSink<'a> = &'a mut dyn FnMut(NetworkEvent<'_>);
 
-/// A TCP connection to another node, as used for push/pull state exchange.
+/// A TCP connection to another node, as used for push/pull.
 #[derive(Debug)]
 struct PeerStream {
     token: usize,
     socket: StreamSocket,
     is_connected: bool,
-    /// Whether the poller has reported the socket as writable, meaning that the connection attempt has succeeded or failed.
+    /// Whether the poller has reported the socket as writable, meaning that the connection attempt has succeeded or
+    /// failed.
     is_writable: bool,
     /// Whether the cluster has asked to close the stream once the pending output is written.
     is_closing: bool,
@@ -48,8 +51,9 @@ struct PeerStream {
     send_buffer: VecDeque<u8>,
 }
 
-/// Executes a cluster's network commands.
+/// Executes a cluster's network commands, and reports what happens on its sockets through a [`NetworkSink`].
 pub(crate) struct NetworkDriver {
+    /// `None` until the application opens a gossip port.
     pub(crate) port: Option<GossipPort>,
     resolver: Resolver,
     /// Runs the cluster's CPU-bound tasks, such as the encryption of large streams, off the event loop.
@@ -107,7 +111,7 @@ impl NetworkDriver {
         sink: NetworkSink<'_>,
     ) {
         let mut slice = clock.new_slice(PHASE_SLICE_DURATION);
-        while !slice.is_expired() {
+        while !slice.tick().is_expired() {
             let port = self.port.as_mut();
             let port = port.filter(|port| port.listener.can_accept(now));
             let Some((socket, from)) = port.and_then(|port| port.accept(now)) else {
@@ -144,19 +148,16 @@ impl NetworkDriver {
             // Strip the IPv6 zone, which the gossip protocol cannot carry.
             let from = bind::with_zone(from, NO_ZONE);
             sink(NetworkEvent::Packet { from, payload });
-            if slice.is_expired() {
+            if slice.tick().is_expired() {
                 return;
             }
         }
     }
 
-    /// Delivers completed name lookups and tasks to the cluster.
+    /// Delivers completed name lookups and compute tasks to the cluster.
     pub(crate) fn deliver_completed_jobs(&mut self, sink: NetworkSink<'_>) {
-        while let Some((request, result)) = self.resolver.poll() {
-            sink(NetworkEvent::Resolved {
-                request_id: request,
-                result,
-            });
+        while let Some((request_id, result)) = self.resolver.poll() {
+            sink(NetworkEvent::Resolved { request_id, result });
         }
         while let Some(output) = self.compute_pool.poll() {
             sink(NetworkEvent::Computed(output));
@@ -171,17 +172,15 @@ impl NetworkDriver {
         sink: NetworkSink<'_>,
     ) {
         match command {
-            NetworkCommand::Resolve {
-                request_id: request,
-                host,
-            } => self.resolver.resolve(request, host),
-            // If no thread can be spawned, the task runs on the event loop, because a stall is better than a failed state sync.
+            NetworkCommand::Resolve { request_id, host } => self.resolver.resolve(request_id, host),
+            // If no thread can be spawned, the task runs on the event loop, because a stall is better than a failed
+            // push/pull.
             NetworkCommand::Compute(task) => self.compute_pool.start(move |_| task.run()),
             NetworkCommand::Connect { stream, to } => {
                 let zone = self.port.as_ref().map_or(NO_ZONE, GossipPort::zone);
-                let result = TcpStream::connect(bind::with_zone(to, zone))
+                let connect_result = TcpStream::connect(bind::with_zone(to, zone))
                     .and_then(|socket| self.add_stream(registry, stream, socket.into(), false));
-                if let Err(error) = result {
+                if let Err(error) = connect_result {
                     self.close_stream(sink, stream, Some(&error));
                 }
             }
@@ -260,8 +259,8 @@ impl NetworkDriver {
                 return;
             };
             stream.is_writable |= event.is_writable();
-            // Windows reports writability again after every read that would block, so ignore it unless there is something to
-            // write.
+            // Windows reports writability again after every read that would block, so ignore it unless there is
+            // something to write.
             let is_readable = event.is_readable() || event.is_read_closed() || event.is_error();
             if is_readable || !stream.is_connected || !stream.send_buffer.is_empty() {
                 self.mark_ready(id);
@@ -269,8 +268,9 @@ impl NetworkDriver {
         }
     }
 
-    /// Returns whether a stream is connected. Notifies the cluster when a connection attempt succeeds or fails.
-    fn poll_connected(&mut self, sink: NetworkSink<'_>, id: StreamId) -> bool {
+    /// Checks on a stream's connection attempt, and notifies the cluster when the attempt succeeds or fails. Returns
+    /// whether the stream is connected.
+    fn try_complete_connect(&mut self, sink: NetworkSink<'_>, id: StreamId) -> bool {
         let Some(stream) = self.streams.get_mut(&id) else {
             return false;
         };
@@ -315,7 +315,7 @@ impl NetworkDriver {
             if let Some(id) = self.ready_queue.pop_front() {
                 self.serve_stream(sink, read_buffer, id);
             }
-            if slice.is_expired() {
+            if slice.tick().is_expired() {
                 return;
             }
         }
@@ -326,7 +326,7 @@ impl NetworkDriver {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.is_in_ready_queue = false;
         }
-        if !self.poll_connected(sink, id) {
+        if !self.try_complete_connect(sink, id) {
             return;
         }
         self.flush_stream(sink, id);
@@ -352,18 +352,18 @@ impl NetworkDriver {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
-        let mut write_budget = STREAM_WRITE_BYTES_MAX;
+        let mut remaining_bytes = WRITE_BYTES_PER_STREAM_MAX;
         while stream.is_connected && !stream.send_buffer.is_empty() {
-            if write_budget == 0 {
+            if remaining_bytes == 0 {
                 return self.mark_ready(id);
             }
             let (front, _) = stream.send_buffer.as_slices();
             match stream
                 .socket
-                .write(front.get(..write_budget).unwrap_or(front))
+                .write(front.get(..remaining_bytes).unwrap_or(front))
             {
                 IoOutcome::Transferred(written_len) => {
-                    write_budget -= written_len;
+                    remaining_bytes -= written_len;
                     stream.send_buffer.drain(..written_len);
                 }
                 IoOutcome::WouldBlock | IoOutcome::Eof => return,
@@ -415,15 +415,16 @@ impl GossipPort {
     /// # Errors
     /// Fails if the address is in use or is not a local address.
     pub fn bind(addr: SocketAddr) -> io::Result<Self> {
-        let mut attempts_left = if addr.port() == 0 {
+        let mut remaining_attempts = if addr.port() == 0 {
             BIND_ATTEMPTS_MAX
         } else {
             1
         };
         loop {
-            attempts_left -= 1;
+            remaining_attempts -= 1;
             match Self::bind_once(addr) {
-                Err(error) if attempts_left > 0 && error.kind() == io::ErrorKind::AddrInUse => {}
+                Err(error)
+                    if remaining_attempts > 0 && error.kind() == io::ErrorKind::AddrInUse => {}
                 result => return result,
             }
         }
@@ -441,7 +442,8 @@ impl GossipPort {
         })
     }
 
-    /// Returns the bound address and port. A wildcard is reported in the requested address family, although it covers both.
+    /// Returns the bound address and port. A wildcard is reported in the requested address family, although it covers
+    /// both.
     pub const fn local_addr(&self) -> SocketAddr {
         self.addr
     }
@@ -466,10 +468,11 @@ impl GossipPort {
         let (socket, ClientAddr::Tcp(from)) = self.listener.accept(now)? else {
             return None;
         };
-        // Reject the stream to keep the last file descriptors for files and event handlers, which would fail without
-        // them. The peer will retry.
+        // The last few file descriptors are reserved for files and event handlers, which cannot retry. The peer can, so
+        // reject its stream.
         if process::is_reserved_descriptor(&socket) {
-            if self.listener.start_accept_backoff(now) {
+            self.listener.start_accept_backoff(now);
+            if self.listener.try_acquire_log_permit(now) {
                 log::error!(
                     "memberlist: Closing a TCP connection: the remaining file descriptors are reserved for files and event handlers"
                 );

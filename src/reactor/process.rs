@@ -1,12 +1,12 @@
 //! Process resources: file descriptors, CPU time and memory.
 //!
-//! Each client needs a file descriptor. The default soft limit is usually far below the hard limit, for the sake of applications
-//! that use `select`. serfling does not use `select`, so it can raise the soft limit. Child processes get the original limit
-//! back.
+//! Each client needs a file descriptor. The default soft limit is usually far below the hard limit, for the sake of
+//! applications that use `select`. serfling does not use `select`, so it can raise the soft limit. Child processes get
+//! the original limit back.
 //!
-//! Clients cannot use every file descriptor. A reserve is kept for gossip streams, files and event handlers, and the last part
-//! of that reserve is also off limits to inbound streams. The kernel always assigns the lowest free number, so a new file
-//! descriptor's number indicates how many are in use.
+//! Clients cannot use every file descriptor. A reserve is kept for gossip streams, files and event handlers, and the
+//! last part of that reserve is also off limits to inbound streams. The kernel always assigns the lowest free number,
+//! so a new file descriptor's number indicates how many are in use.
 
 #[cfg(all(unix, feature = "serf"))]
 pub(crate) use unix::suspended_time;
@@ -46,21 +46,23 @@ pub(super) fn orphan_pipes_max() -> usize {
     usize::try_from(orphan_pipes_max_for_limit(limit)).unwrap_or(usize::MAX)
 }
 
-/// Number of file descriptors set aside for the event loop, listeners, log and metrics collectors.
+/// Number of file descriptors that are always in use: the poller, listeners, log output and metrics sockets.
 const BASELINE_DESCRIPTOR_COUNT: u64 = 24;
 
 /// The lower bound on the client limit, so that the agent stays reachable under a very low file descriptor limit.
-const CLIENT_LIMIT_MIN: u64 = 4;
+const CLIENT_CAPACITY_MIN: u64 = 4;
 
 /// Maximum number of clients under the current file descriptor limit.
 pub(crate) fn clients_max() -> usize {
-    let client_limit = descriptor_limit().map_or(u64::MAX, |limit| {
-        let reserved = BASELINE_DESCRIPTOR_COUNT
+    let client_capacity = descriptor_limit().map_or(u64::MAX, |limit| {
+        let reserved_count = BASELINE_DESCRIPTOR_COUNT
             + reserved_descriptor_count(limit)
             + orphan_pipes_max_for_limit(limit);
-        limit.saturating_sub(reserved).max(CLIENT_LIMIT_MIN)
+        limit
+            .saturating_sub(reserved_count)
+            .max(CLIENT_CAPACITY_MIN)
     });
-    usize::try_from(client_limit).unwrap_or(usize::MAX)
+    usize::try_from(client_capacity).unwrap_or(usize::MAX)
 }
 
 #[cfg(unix)]
@@ -84,17 +86,17 @@ mod unix {
     /// # Errors
     /// Returns the OS error, in which case the limit is unchanged.
     pub fn raise_descriptor_limit() -> io::Result<()> {
-        let original = getrlimit(Resource::Nofile);
-        if original.current == original.maximum {
+        let original_limits = getrlimit(Resource::Nofile);
+        if original_limits.current == original_limits.maximum {
             return Ok(());
         }
-        let raised = Rlimit {
-            current: original.maximum,
-            maximum: original.maximum,
+        let raised_limits = Rlimit {
+            current: original_limits.maximum,
+            maximum: original_limits.maximum,
         };
-        setrlimit(Resource::Nofile, raised)?;
+        setrlimit(Resource::Nofile, raised_limits)?;
         // Only the first call stores a value, which preserves the original limits.
-        let _ = ORIGINAL_DESCRIPTOR_LIMITS.set(original);
+        let _ = ORIGINAL_DESCRIPTOR_LIMITS.set(original_limits);
         Ok(())
     }
 
@@ -105,20 +107,20 @@ mod unix {
 
     /// Whether a new file descriptor falls in the last quarter of the reserve, which is off limits to inbound streams.
     pub(in crate::reactor) fn is_reserved_descriptor(descriptor: &impl AsFd) -> bool {
-        let fd_number = u64::try_from(descriptor.as_fd().as_raw_fd()).unwrap_or(0);
+        let descriptor_number = u64::try_from(descriptor.as_fd().as_raw_fd()).unwrap_or(0);
         descriptor_limit()
-            .is_some_and(|limit| fd_number >= limit - reserved_descriptor_count(limit) / 4)
+            .is_some_and(|limit| descriptor_number >= limit - reserved_descriptor_count(limit) / 4)
     }
 
     /// Spawns a child. On Linux, also restores the original file descriptor limits for the child.
     pub(in crate::reactor) fn spawn(command: &mut Command) -> std::io::Result<Child> {
         let child = command.spawn()?;
         #[cfg(target_os = "linux")]
-        if let Some(original) = ORIGINAL_DESCRIPTOR_LIMITS.get() {
+        if let Some(original_limits) = ORIGINAL_DESCRIPTOR_LIMITS.get() {
             let pid = rustix::process::Pid::from_child(&child);
             // The limit is applied just after the child starts, but before it receives any input. If the child has
             // already exited, this fails harmlessly.
-            let _ = rustix::process::prlimit(Some(pid), Resource::Nofile, *original);
+            let _ = rustix::process::prlimit(Some(pid), Resource::Nofile, *original_limits);
         }
         Ok(child)
     }
@@ -165,11 +167,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn descriptor_reserve_is_a_capped_quarter() {
+    fn descriptor_reserve_is_quarter_of_limit_up_to_cap() {
         for limit in [0, 1, 3, 16, 64, 1024, 65_536, u64::MAX] {
-            let reserved = reserved_descriptor_count(limit);
-            assert!(reserved <= limit / 4 && reserved <= 128);
-            assert!(limit < 4 || reserved > 0);
+            let reserved_count = reserved_descriptor_count(limit);
+            assert!(reserved_count <= limit / 4 && reserved_count <= 128);
+            assert!(limit < 4 || reserved_count > 0);
         }
         assert_eq!(
             (

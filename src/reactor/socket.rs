@@ -1,5 +1,5 @@
-//! Non-blocking wrappers for stream sockets (TCP and Unix) and UDP sockets. UDP packets that cannot be sent immediately wait in
-//! a bounded queue.
+//! Non-blocking wrappers for stream sockets (TCP and Unix) and UDP sockets. UDP packets that cannot be sent immediately
+//! wait in a bounded queue.
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
@@ -56,7 +56,7 @@ impl AsFd for StreamSocket {
     }
 }
 
-/// The result of a read or write.
+/// The outcome of one non-blocking read or write.
 #[derive(Debug)]
 pub(crate) enum IoOutcome {
     /// This many bytes were transferred.
@@ -82,12 +82,12 @@ impl StreamSocket {
 
     /// Sets the kernel buffer sizes of a TCP socket, which disables buffer autotuning.
     #[cfg_attr(not(unix), expect(irrefutable_let_patterns))]
-    pub(crate) fn set_buffer_sizes(&self, bytes: usize) {
+    pub(crate) fn set_buffer_sizes(&self, size_bytes: usize) {
         if let Self::Tcp(stream) = self {
             let socket = socket2::SockRef::from(stream);
             // Errors are ignored because the connection works with any buffer size.
-            let _ = socket.set_send_buffer_size(bytes);
-            let _ = socket.set_recv_buffer_size(bytes);
+            let _ = socket.set_send_buffer_size(size_bytes);
+            let _ = socket.set_recv_buffer_size(size_bytes);
         }
     }
 
@@ -159,8 +159,8 @@ pub(crate) struct PacketSocket {
     local_ip: IpAddr,
     /// Set by a readiness event, and cleared when a receive would block.
     is_readable: bool,
-    /// Packets waiting for space in the send buffer. Write interest is registered only while this queue is nonempty, because
-    /// otherwise every transmitted packet would wake the event loop.
+    /// Packets waiting for space in the send buffer. Write interest is registered only while this queue is nonempty,
+    /// because otherwise every transmitted packet would wake the event loop.
     send_queue: VecDeque<(SocketAddr, Vec<u8>)>,
 }
 
@@ -190,8 +190,8 @@ impl PacketSocket {
     }
 
     /// Requests a receive buffer size. The kernel may grant less, in which case bursts cause more packet loss.
-    pub(crate) fn request_recv_buffer(&self, bytes: usize) {
-        let _ = socket2::SockRef::from(&self.socket).set_recv_buffer_size(bytes);
+    pub(crate) fn request_recv_buffer(&self, size_bytes: usize) {
+        let _ = socket2::SockRef::from(&self.socket).set_recv_buffer_size(size_bytes);
     }
 
     pub(crate) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
@@ -296,8 +296,10 @@ mod tests {
 
     use super::*;
 
+    const SOCKET_TOKEN: Token = Token(7);
+
     /// Waits for one readiness event and passes it to the socket. Returns whether an event arrived in time.
-    fn poll_once(poll: &mut Poll, socket: &mut PacketSocket, timeout: Duration) -> bool {
+    fn try_dispatch_event(poll: &mut Poll, socket: &mut PacketSocket, timeout: Duration) -> bool {
         let mut events = Events::with_capacity(1);
         poll.poll(&mut events, Some(timeout)).unwrap();
         let event = events.iter().next();
@@ -314,32 +316,36 @@ mod tests {
         let to = receiver.local_addr().unwrap();
         let mut poll = Poll::new().unwrap();
         let mut socket = PacketSocket::bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        socket.register(poll.registry(), Token(7)).unwrap();
+        socket.register(poll.registry(), SOCKET_TOKEN).unwrap();
 
         // Loopback sends never block, so queue the first packet directly to simulate a full send buffer.
         socket.enqueue(poll.registry(), to, &[0]).unwrap();
-        for packet_number in 1..10 {
-            socket.send(poll.registry(), to, &[packet_number]).unwrap();
+        for seq in 1..10 {
+            socket.send(poll.registry(), to, &[seq]).unwrap();
         }
         assert_eq!(socket.send_queue.len(), 10);
-        assert!(poll_once(&mut poll, &mut socket, Duration::from_secs(10)));
+        assert!(try_dispatch_event(
+            &mut poll,
+            &mut socket,
+            Duration::from_secs(10)
+        ));
         assert!(socket.send_queue.is_empty());
         socket.send(poll.registry(), to, &[10]).unwrap();
-        for packet_number in 0..=10 {
+        for seq in 0..=10 {
             let mut buffer = [0; 2];
             assert_eq!(receiver.recv(&mut buffer).unwrap(), 1);
-            assert_eq!(buffer[0], packet_number);
+            assert_eq!(buffer[0], seq);
         }
         // Transmitted packets do not wake the event loop.
         let timeout = Duration::from_millis(20);
-        assert!(!poll_once(&mut poll, &mut socket, timeout));
+        assert!(!try_dispatch_event(&mut poll, &mut socket, timeout));
     }
 
     #[test]
     fn packet_send_queue_is_bounded() {
         let poll = Poll::new().unwrap();
         let mut socket = PacketSocket::bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        socket.register(poll.registry(), Token(7)).unwrap();
+        socket.register(poll.registry(), SOCKET_TOKEN).unwrap();
         let to = socket.socket.local_addr().unwrap();
         for _ in 0..SEND_QUEUE_PACKETS_MAX {
             socket.enqueue(poll.registry(), to, b"x").unwrap();

@@ -1,7 +1,7 @@
 //! Signal emulation on Windows, covering Ctrl-C and the end of the console or session.
 //!
-//! Windows delivers these events on a dedicated thread. That thread wakes each event loop with a loopback datagram, like the
-//! self-pipe trick on Unix.
+//! Windows delivers these events on a dedicated thread. That thread wakes each event loop with a loopback datagram,
+//! like the self-pipe trick on Unix.
 
 use std::io;
 use std::sync::{Mutex, PoisonError};
@@ -15,10 +15,13 @@ use signal_hook::consts::SIGINT;
 static WAKEUP_SOCKETS: Mutex<Vec<std::net::UdpSocket>> = Mutex::new(Vec::new());
 
 /// Reports Ctrl-C as `SIGINT`. Windows has no other external signals.
+///
+/// The methods mirror those of `signal_hook_mio`'s `Signals`, which takes this type's place on Unix.
 #[derive(Debug)]
 pub(crate) struct Signals(UdpSocket);
 
 impl Signals {
+    /// Subscribes to Ctrl-C if `signals` contains `SIGINT`. Other signals are ignored.
     pub(crate) fn new(signals: &[i32]) -> io::Result<Self> {
         let receiver = std::net::UdpSocket::bind("127.0.0.1:0")?;
         let sender = std::net::UdpSocket::bind("127.0.0.1:0")?;
@@ -38,7 +41,7 @@ impl Signals {
         Ok(Self(UdpSocket::from_std(receiver)))
     }
 
-    /// Returns the signals received since the last call.
+    /// Drains the signals received since the last call. Each wakeup datagram stands for one `SIGINT`.
     pub(crate) fn pending(&mut self) -> impl Iterator<Item = i32> {
         std::iter::from_fn(|| self.0.recv(&mut [0]).ok().map(|_| SIGINT))
     }

@@ -198,7 +198,7 @@ impl RpcServer {
                     out.extend_from_slice(body)
                 });
             }
-            if time_slice.is_expired() {
+            if time_slice.tick().is_expired() {
                 return;
             }
         }

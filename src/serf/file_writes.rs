@@ -239,7 +239,7 @@ impl FileWriteQueue {
             } else {
                 reject_oversized_tags(cx, operation_id);
             }
-            if slice.is_expired() && !operation_ids.is_empty() {
+            if slice.tick().is_expired() && !operation_ids.is_empty() {
                 break;
             }
         }

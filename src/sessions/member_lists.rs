@@ -161,7 +161,7 @@ impl Sessions {
         if reader
             .time_slice
             .as_mut()
-            .is_some_and(TimeSlice::is_expired)
+            .is_some_and(|slice| slice.tick().is_expired())
         {
             self.connections.mark_ready(id);
             return self.pause_list(reader);

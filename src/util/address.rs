@@ -17,7 +17,7 @@ pub const DEFAULT_HTTP_PORT: u16 = 7374;
 /// Prefix that marks an address as a Unix socket path.
 const UNIX_PREFIX: &str = "unix:";
 
-/// A host and a port.
+/// An unresolved address: a hostname or IP address, and a port. It is displayed as `host:port` or `[IPv6]:port`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct HostPort {
     /// An IP address without brackets, or a hostname. Empty for the wildcard address.
@@ -79,13 +79,13 @@ impl HostPort {
         if input.contains("://") {
             return Err(AddrError::UnexpectedUrl(input.to_owned()));
         }
-        if input.contains(|char: char| char == ',' || char.is_whitespace()) {
+        if input.contains(|character: char| character == ',' || character.is_whitespace()) {
             return Err(AddrError::MultipleAddresses(input.to_owned()));
         }
-        let (host, port) = if let Some(rest) = input.strip_prefix('[') {
-            let (host, rest) = rest.split_once(']').unwrap_or_default();
-            let port = rest.strip_prefix(':');
-            if !is_ipv6(host) || port.is_none() && !rest.is_empty() {
+        let (host, port) = if let Some(bracketed) = input.strip_prefix('[') {
+            let (host, after_bracket) = bracketed.split_once(']').unwrap_or_default();
+            let port = after_bracket.strip_prefix(':');
+            if !is_ipv6(host) || port.is_none() && !after_bracket.is_empty() {
                 return Err(AddrError::InvalidBrackets(input.to_owned()));
             }
             (host, port)
@@ -103,6 +103,7 @@ impl HostPort {
         }
         let port = match port {
             None => default_port,
+            // As in Go, an empty port after the colon means port 0.
             Some("") => 0,
             // Reject a leading plus sign, which `u16::from_str` would accept.
             Some(port) => Some(port)
@@ -116,7 +117,7 @@ impl HostPort {
             return Err(AddrError::MissingHost(input.to_owned()));
         }
         let is_invalid_host_char =
-            |char: char| !char.is_alphanumeric() && !matches!(char, '-' | '_' | '.');
+            |character: char| !character.is_alphanumeric() && !matches!(character, '-' | '_' | '.');
         if !is_ipv6(host) && host.contains(is_invalid_host_char) {
             return Err(AddrError::InvalidHost(input.to_owned()));
         }
@@ -155,7 +156,8 @@ impl HostPort {
 
     /// Resolves the address, preferring IPv4.
     ///
-    /// Resolving a hostname blocks on the system resolver, so call this before the event loop starts or on another thread.
+    /// Resolving a hostname blocks on the system resolver, so call this before the event loop starts or on another
+    /// thread.
     ///
     /// # Errors
     /// Fails if the hostname has no addresses or the resolver returns an error.
@@ -174,7 +176,7 @@ impl HostPort {
         }
         let addrs = (self.host.as_str(), self.port).to_socket_addrs()?;
         let mut addrs: Vec<_> = addrs.collect();
-        super::sort::by_key(&mut addrs, |address| !address.is_ipv4());
+        super::sort::by_key(&mut addrs, |addr| !addr.is_ipv4());
         Ok(addrs)
     }
 }
@@ -192,8 +194,8 @@ impl fmt::Display for HostPort {
 /// Whether `input` is an IPv6 address with an optional zone (`fe80::1%eth0`).
 fn is_ipv6(input: &str) -> bool {
     // The zone is optional but must not be empty, so a placeholder stands in for an absent zone.
-    let (address, zone) = input.split_once('%').unwrap_or((input, "-"));
-    !zone.is_empty() && address.parse::<Ipv6Addr>().is_ok()
+    let (ip, zone) = input.split_once('%').unwrap_or((input, "-"));
+    !zone.is_empty() && ip.parse::<Ipv6Addr>().is_ok()
 }
 
 /// The address of an RPC or HTTP server.
@@ -263,10 +265,10 @@ impl std::str::FromStr for RpcAddr {
 }
 
 impl From<SocketAddr> for RpcAddr {
-    fn from(address: SocketAddr) -> Self {
+    fn from(addr: SocketAddr) -> Self {
         Self::Tcp(HostPort {
-            host: address.ip().to_string(),
-            port: address.port(),
+            host: addr.ip().to_string(),
+            port: addr.port(),
         })
     }
 }
@@ -275,7 +277,8 @@ impl fmt::Display for RpcAddr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Tcp(address) => address.fmt(f),
-            // The parser strips `//` after the prefix, so a path that starts with `//` needs an extra pair to round-trip.
+            // The parser strips `//` after the prefix, so a path that starts with `//` needs an extra pair to
+            // round-trip.
             Self::Unix(path) if path.as_os_str().as_encoded_bytes().starts_with(b"//") => {
                 write!(f, "{UNIX_PREFIX}//{}", path.display())
             }
@@ -326,11 +329,11 @@ mod tests {
 
     #[test]
     fn malformed_addresses_are_rejected() {
-        let parse = |input: &str| HostPort::parse(input, 1).unwrap_err();
-        assert_eq!(parse(""), AddrError::Empty);
+        let parse_error = |input: &str| HostPort::parse(input, 1).unwrap_err();
+        assert_eq!(parse_error(""), AddrError::Empty);
         for input in ["a:65536", "a:-1", "a:+1", "a:http", "[::1]:x"] {
             assert!(
-                matches!(parse(input), AddrError::InvalidPort(_)),
+                matches!(parse_error(input), AddrError::InvalidPort(_)),
                 "{input:?}"
             );
         }
@@ -344,7 +347,7 @@ mod tests {
             "a]:1",
             "[fe80::1%]",
         ] {
-            let error = parse(input);
+            let error = parse_error(input);
             assert!(
                 matches!(
                     error,
@@ -355,7 +358,7 @@ mod tests {
         }
         for input in ["::1:22952", "a:b:c", "1.2.3.4:5:6"] {
             assert!(
-                matches!(parse(input), AddrError::TooManyColons(_)),
+                matches!(parse_error(input), AddrError::TooManyColons(_)),
                 "{input:?}"
             );
         }
@@ -363,8 +366,8 @@ mod tests {
 
     #[test]
     fn common_input_errors_map_to_specific_variants() {
-        type Variant = fn(String) -> AddrError;
-        let cases: [(Variant, &[&str]); 5] = [
+        type ErrorConstructor = fn(String) -> AddrError;
+        let cases: [(ErrorConstructor, &[&str]); 5] = [
             (
                 AddrError::UnexpectedUrl,
                 &["http://a:7373", "tcp://a", "https://[::1]/ui/"],
@@ -380,9 +383,12 @@ mod tests {
                 &["10.0.0.1/24", "$HOST:1", "user@host", "*:1"],
             ),
         ];
-        for (variant, inputs) in cases {
+        for (expected_error, inputs) in cases {
             for input in inputs {
-                assert_eq!(RpcAddr::parse(input), Err(variant((*input).to_owned())));
+                assert_eq!(
+                    RpcAddr::parse(input),
+                    Err(expected_error((*input).to_owned()))
+                );
             }
         }
         for input in ["0", "0:7373", "127.1", "1a", "my_host", "bücher.example."] {

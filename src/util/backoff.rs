@@ -1,7 +1,8 @@
 //! Truncated exponential backoff with jitter.
 //!
-//! Each delay is a constant factor longer than the previous one, up to a ceiling. A random fraction is subtracted from every delay,
-//! so that nodes that started retrying together drift apart. See "GRPC Connection Backoff Protocol" for the same algorithm.
+//! Each delay is a constant factor longer than the previous one, up to a limit. A random fraction is subtracted from
+//! every delay, so that nodes that started retrying together drift apart. See "GRPC Connection Backoff Protocol" for
+//! the same algorithm.
 
 use std::time::Duration;
 
@@ -25,14 +26,14 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    /// Starts a schedule whose first delay is `initial`.
-    pub(crate) const fn new(initial: Duration) -> Self {
+    /// Starts a schedule whose first delay is `initial_delay`.
+    pub(crate) const fn new(initial_delay: Duration) -> Self {
         Self {
-            nominal_delay: initial,
+            nominal_delay: initial_delay,
         }
     }
 
-    /// Returns the next delay, which is at most `delay_max`. The ceiling may change between calls.
+    /// Returns the next delay, which is at most `delay_max`. The limit may change between calls.
     pub(crate) fn next_delay(
         &mut self,
         policy: BackoffPolicy,
@@ -52,17 +53,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delays_grow_to_the_ceiling_and_vary_within_the_jitter() {
+    fn delays_grow_to_limit_and_vary_within_jitter() {
         let policy = BackoffPolicy {
             multiplier: 2.0,
             jitter: 0.25,
         };
         let mut rng = StdRng::seed_from_u64(1);
         let mut backoff = Backoff::new(Duration::from_secs(1));
-        for nominal in [1.0, 2.0, 4.0, 8.0, 10.0, 10.0] {
+        for nominal_secs in [1.0, 2.0, 4.0, 8.0, 10.0, 10.0] {
             let delay = backoff.next_delay(policy, Duration::from_secs(10), &mut rng);
-            let ratio = delay.as_secs_f64() / nominal;
-            assert!((0.75..1.0).contains(&ratio), "{delay:?} for {nominal} s");
+            let ratio = delay.as_secs_f64() / nominal_secs;
+            assert!(
+                (0.75..1.0).contains(&ratio),
+                "{delay:?} for {nominal_secs} s"
+            );
         }
     }
 }

@@ -1,9 +1,9 @@
 //! TCP connection setup, with keepalive for dead peer detection.
 //!
 //! Routers drop the state of connections that are idle for a few minutes, and a host that loses power never closes its
-//! connections. Keepalive probes handle both cases and use the same timing as the Serf agent (the defaults of Go's `net`
-//! package). `TCP_USER_TIMEOUT` applies the same limit to unacknowledged data, which Linux would otherwise retransmit for about
-//! 15 minutes.
+//! connections. Keepalive probes handle both cases and use the same timing as the Serf agent (the defaults of Go's
+//! `net` package). `TCP_USER_TIMEOUT` applies the same limit to unacknowledged data, which Linux would otherwise
+//! retransmit for about 15 minutes.
 
 #[cfg(feature = "client")]
 use std::io;
@@ -47,14 +47,11 @@ pub(crate) fn connect(address: &HostPort, timeout: Duration) -> io::Result<TcpSt
 /// Tries each address in order, splitting `timeout` evenly between them. If all attempts fail, returns the first
 /// error.
 #[cfg(feature = "client")]
-pub(crate) fn connect_to_first(
-    addresses: &[SocketAddr],
-    timeout: Duration,
-) -> io::Result<TcpStream> {
-    let attempt_timeout = timeout / u32::try_from(addresses.len()).unwrap_or(1).max(1);
+pub(crate) fn connect_to_first(addrs: &[SocketAddr], timeout: Duration) -> io::Result<TcpStream> {
+    let attempt_timeout = timeout / u32::try_from(addrs.len()).unwrap_or(1).max(1);
     let mut first_error = None;
-    for address in addresses {
-        match TcpStream::connect_timeout(address, attempt_timeout) {
+    for addr in addrs {
+        match TcpStream::connect_timeout(addr, attempt_timeout) {
             Ok(stream) => return Ok(stream),
             Err(error) => first_error = first_error.or(Some(error)),
         }

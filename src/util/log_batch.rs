@@ -1,7 +1,7 @@
 //! Aggregates a frequent occurrence, such as a dropped message, into one periodic log line with a count.
 //!
-//! The [logger](super::log_ring) suppresses the lines of a call site that logs too often, which would hide the counts in them. A
-//! batch is logged rarely enough to pass that limit, so the counts in the log add up to the true total.
+//! The [logger](super::log_ring) suppresses the lines of a call site that logs too often, which would hide the counts
+//! in them. A batch is logged rarely enough to pass that limit, so the counts in the log add up to the true total.
 
 use std::time::{Duration, Instant};
 
@@ -12,38 +12,45 @@ const LOG_INTERVAL_MIN: Duration = Duration::from_secs(2);
 /// The occurrences since the last log line, accumulated in a `T`.
 #[derive(Debug, Default)]
 pub(crate) struct LogBatch<T> {
-    /// The occurrences that have not been logged yet, and the time at which to log them.
-    pending: Option<(T, Instant)>,
+    pending: Option<PendingBatch<T>>,
     last_logged_at: Option<Instant>,
+}
+
+/// Occurrences that have not been logged yet.
+#[derive(Debug)]
+struct PendingBatch<T> {
+    occurrences: T,
+    due_at: Instant,
 }
 
 impl<T: Default> LogBatch<T> {
     /// Returns the batch to add an occurrence to. The first batch after a quiet period is due immediately.
     pub(crate) fn pending_mut(&mut self, now: Instant) -> &mut T {
-        let deadline = self
+        let due_at = self
             .last_logged_at
-            .map_or(now, |at| now.max(at + LOG_INTERVAL_MIN));
-        &mut self
-            .pending
-            .get_or_insert_with(|| (T::default(), deadline))
-            .0
+            .map_or(now, |logged_at| now.max(logged_at + LOG_INTERVAL_MIN));
+        let batch = self.pending.get_or_insert_with(|| PendingBatch {
+            occurrences: T::default(),
+            due_at,
+        });
+        &mut batch.occurrences
     }
 
     /// When to call [`take_due`](Self::take_due) next.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        self.pending.as_ref().map(|(_, deadline)| *deadline)
+        self.pending.as_ref().map(|batch| batch.due_at)
     }
 
     /// Returns the batch if it is time to log it.
     pub(crate) fn take_due(&mut self, now: Instant) -> Option<T> {
-        let (batch, _) = self.pending.take_if(|(_, deadline)| *deadline <= now)?;
+        let batch = self.pending.take_if(|batch| batch.due_at <= now)?;
         self.last_logged_at = Some(now);
-        Some(batch)
+        Some(batch.occurrences)
     }
 
     /// Returns the batch even if it is not due, for a last line at shutdown.
     pub(crate) fn take(&mut self) -> Option<T> {
-        self.pending.take().map(|(batch, _)| batch)
+        self.pending.take().map(|batch| batch.occurrences)
     }
 }
 
@@ -53,22 +60,29 @@ mod tests {
     use crate::util::log_ring::{Level, LogRing};
 
     #[test]
-    fn logged_counts_add_up_despite_the_loggers_rate_limit() {
+    fn logged_counts_add_up_despite_logger_rate_limit() {
+        const OCCURRENCE_COUNT: u32 = 10_000;
         let (start, ring, mut batch) = (Instant::now(), LogRing::new(), LogBatch::<u64>::default());
         let mut record = log::Record::builder();
         record.target("serfling").level(Level::Warn);
         let record = record.file_static(Some(file!())).line(Some(1)).build();
-        let mut logged = 0;
-        for step in 0..10_000 {
+        let mut logged_count = 0;
+        for step in 0..OCCURRENCE_COUNT {
             let now = start + step * Duration::from_millis(30);
             *batch.pending_mut(now) += 1;
             if let Some(count) = batch.take_due(now)
                 && ring.admit(now, &record).is_some()
             {
-                logged += count;
+                logged_count += count;
             }
-            assert!(logged > 0, "the first occurrence is logged immediately");
+            assert!(
+                logged_count > 0,
+                "the first occurrence is logged immediately"
+            );
         }
-        assert_eq!(logged + batch.take().unwrap_or(0), 10_000);
+        assert_eq!(
+            logged_count + batch.take().unwrap_or(0),
+            u64::from(OCCURRENCE_COUNT)
+        );
     }
 }

@@ -27,8 +27,8 @@ const WARNINGS_PER_PERIOD_MAX: u32 = 8;
 /// Maximum number of lines at level info or below per call site and period. The limit is high because a large cluster
 /// logs one line per member at startup.
 const INFO_LINES_PER_PERIOD_MAX: u32 = 1024;
-/// Initial rate limiting period. Warnings and errors back off exponentially: after a period with suppressed lines, the next
-/// period is twice as long and admits a single line, which reports the suppressed count.
+/// Initial rate limiting period. Warnings and errors back off exponentially: after a period with suppressed lines, the
+/// next period is twice as long and admits a single line, which reports the suppressed count.
 const INITIAL_RATE_LIMIT_PERIOD: Duration = Duration::from_secs(10);
 /// Longest rate limiting period that the backoff can reach.
 const RATE_LIMIT_PERIOD_MAX: Duration = Duration::from_secs(60 * 60);
@@ -36,8 +36,8 @@ const RATE_LIMIT_PERIOD_MAX: Duration = Duration::from_secs(60 * 60);
 const BACKOFF_RESET_INTERVAL: Duration = Duration::from_secs(60);
 /// Structured logging key that identifies the RPC client a record is about.
 pub(crate) const CLIENT_KEY: &str = "client";
-/// Structured logging key that identifies a record's subject, such as an event handler. Each subject is rate-limited separately,
-/// so the number of subjects must be bounded by the configuration.
+/// Structured logging key that identifies a record's subject, such as an event handler. Each subject is rate-limited
+/// separately, so the number of subjects must be bounded by the configuration.
 const SUBJECT_KEY: &str = "subject";
 
 /// Returns Serf's name for a level, as it appears in brackets in a log line.
@@ -57,14 +57,25 @@ pub fn parse_level(name: &str) -> Option<Level> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LogLine {
-    /// Sequence number, starting at 0.
+    /// The line's position among all lines that the ring has received, starting at 0.
     pub seq: u64,
-    /// Severity.
+    /// The severity, by which monitors filter lines.
     pub level: Level,
     /// The session ID of the RPC client that the line concerns, if any.
     pub client_id: Option<u64>,
     /// The text, without a trailing newline.
     pub text: Arc<str>,
+}
+
+/// Identifies a logging statement and its subject. Even suppressed records need a lookup, so this key must be cheap to
+/// build and compare.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct CallSite {
+    /// The memory address of the static file name, which stands in for the name itself.
+    file_name_ptr: usize,
+    line: u32,
+    /// Zero if the record has no subject.
+    subject_hash: u64,
 }
 
 /// Rate limiter state for one call site and subject.
@@ -113,15 +124,14 @@ struct RingState {
     lines: VecDeque<LogLine>,
     /// Sequence number of the next line.
     next_seq: u64,
-    /// Rate limiters, keyed by the address of the file name, the line number and a hash of the subject (0 if absent). Even
-    /// suppressed records need a lookup, so the key must be cheap to build and compare.
-    limiters: BTreeMap<(usize, u32, u64), CallSiteLimiter>,
+    limiters: BTreeMap<CallSite, CallSiteLimiter>,
     /// Hashes the subjects for the keys of `limiters`.
     hasher: RandomState,
     suppressed_count: u64,
 }
 
-/// A ring buffer of the most recent log lines.
+/// A thread-safe ring buffer of the last [`RING_CAPACITY`] log lines, which `monitor` clients replay and then follow.
+/// It also holds the rate limiters behind [`admit`](Self::admit).
 #[derive(Default)]
 pub struct LogRing {
     state: Mutex<RingState>,
@@ -144,12 +154,12 @@ impl LogRing {
     ///
     /// Records from other crates, and debug records that a monitor has requested, are always admitted.
     pub fn admit(&self, now: Instant, record: &::log::Record<'_>) -> Option<String> {
-        let call_site = record.file_static().zip(record.line());
+        let source_location = record.file_static().zip(record.line());
         let is_from_this_crate = record.target().starts_with("serfling");
         let monitor_level = self.monitor_level.load(Ordering::Relaxed);
         let is_rate_limited = is_from_this_crate
             && (record.level() <= Level::Info || record.level() as u8 > monitor_level);
-        let Some((file, line)) = call_site.filter(|_| is_rate_limited) else {
+        let Some((file, line)) = source_location.filter(|_| is_rate_limited) else {
             return Some(String::new());
         };
         let lines_max = if record.level() <= Level::Warn {
@@ -161,22 +171,23 @@ impl LogRing {
         let subject = record.key_values().get(SUBJECT_KEY.into());
         let subject = subject.and_then(|subject| subject.to_borrowed_str());
         let subject_hash = subject.map_or(0, |subject| state.hasher.hash_one(subject));
-        let limiter_key = (file.as_ptr().addr(), line, subject_hash);
-        let limiter = state
-            .limiters
-            .entry(limiter_key)
-            .or_insert(CallSiteLimiter {
-                period: INITIAL_RATE_LIMIT_PERIOD,
-                period_started_at: now,
-                last_seen_at: now,
-                admitted_count: 0,
-                suppressed_count: 0,
-            });
+        let call_site = CallSite {
+            file_name_ptr: file.as_ptr().addr(),
+            line,
+            subject_hash,
+        };
+        let limiter = state.limiters.entry(call_site).or_insert(CallSiteLimiter {
+            period: INITIAL_RATE_LIMIT_PERIOD,
+            period_started_at: now,
+            last_seen_at: now,
+            admitted_count: 0,
+            suppressed_count: 0,
+        });
         let admission = limiter.admit(now, lines_max);
         state.suppressed_count += u64::from(admission.is_none());
         Some(match admission? {
             0 => String::new(),
-            count => format!(" ({count} similar lines suppressed)"),
+            suppressed_count => format!(" ({suppressed_count} similar lines suppressed)"),
         })
     }
 
@@ -286,8 +297,9 @@ mod tests {
     #[test]
     fn full_ring_evicts_oldest_lines() {
         let ring = LogRing::new();
-        for number in 0..600 {
-            ring.push(Level::Info, None, &number.to_string());
+        // 600 lines overflow the ring by 88.
+        for seq in 0..600 {
+            ring.push(Level::Info, None, &seq.to_string());
         }
         assert_eq!(ring.next_seq(), 600);
         let lines = ring.lines_since(0);
@@ -301,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn log_records_keep_their_client_id() {
+    fn log_records_keep_client_id() {
         let ring = LogRing::new();
         let client_field = ("client", 7);
         let mut record = ::log::Record::builder();
@@ -344,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_warnings_back_off_until_a_pause() {
+    fn repeated_warnings_back_off_until_pause() {
         let (start, ring) = (Instant::now(), LogRing::new());
         let at_second = |second| start + Duration::from_secs(second);
         let every_100_ms_for_a_day =
@@ -392,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn info_lines_have_a_high_limit_and_other_crates_have_none() {
+    fn info_lines_have_high_limit_and_other_crates_have_none() {
         let (now, ring) = (Instant::now(), LogRing::new());
         let times = std::iter::repeat_n(now, 2 * INFO_LINES_PER_PERIOD_MAX as usize);
         assert_eq!(log_at_times(&ring, Level::Info, times).len(), 1024);
@@ -408,6 +420,7 @@ mod tests {
     fn debug_lines_are_unlimited_only_while_monitored() {
         let (now, ring) = (Instant::now(), LogRing::new());
         let times = || std::iter::repeat_n(now, 5000);
+        // The first round uses up the period's limit, so the last round admits nothing.
         for (monitor_level, admitted_count) in [(None, 1024), (Some(Level::Debug), 5000), (None, 0)]
         {
             ring.set_monitor_level(monitor_level);

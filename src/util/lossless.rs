@@ -1,12 +1,13 @@
 //! A lossless encoding of arbitrary bytes as `str`, similar to Python's `surrogateescape`.
 //!
-//! Serf's protocols treat node names, tags and event names as bytes and do not validate them as UTF-8. A lossy conversion would
-//! turn one node's name into another's. This encoding lets the crate store, compare and sort such values as `str`:
+//! Serf's protocols treat node names, tags and event names as bytes and do not validate them as UTF-8. A lossy
+//! conversion would turn one node's name into another's. This encoding lets the crate store, compare and sort such
+//! values as `str`:
 //!
 //! - Valid UTF-8 encodes as itself.
 //! - Each invalid byte maps to one character in the private use range U+10FE80 to U+10FEFF.
-//! - If the input contains a character from that range, its UTF-8 bytes are escaped in the same way. Every byte sequence
-//!   therefore has exactly one encoding, and every encoding decodes to one byte sequence.
+//! - If the input contains a character from that range, its UTF-8 bytes are escaped in the same way. Every byte
+//!   sequence therefore has exactly one encoding, and every encoding decodes to one byte sequence.
 //!
 //! [`from_bytes`] and [`to_bytes`] convert at the I/O boundary, and [`to_display`] produces text for display and JSON.
 
@@ -19,7 +20,7 @@ const LAST_ESCAPE_CHAR: char = '\u{10feff}';
 /// UTF-8 prefix shared by all escape characters. Text without this prefix encodes as itself, which is the common case.
 const ESCAPE_PREFIX: [u8; 2] = [0xf4, 0x8f];
 /// Replaces invalid bytes in human-readable output.
-const REPLACEMENT: char = char::REPLACEMENT_CHARACTER;
+const REPLACEMENT_CHAR: char = char::REPLACEMENT_CHARACTER;
 
 /// Encodes arbitrary bytes as text. Borrows the input unless it needs escaping.
 pub fn from_bytes(bytes: &[u8]) -> Cow<'_, str> {
@@ -45,10 +46,10 @@ pub fn to_bytes(text: &str) -> Cow<'_, [u8]> {
         return Cow::Borrowed(text.as_bytes());
     }
     let mut bytes = Vec::with_capacity(text.len());
-    for char in text.chars() {
-        match unescape_char(char) {
+    for character in text.chars() {
+        match unescape_char(character) {
             Some(byte) => bytes.push(byte),
-            None => bytes.extend_from_slice(char.encode_utf8(&mut [0; 4]).as_bytes()),
+            None => bytes.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes()),
         }
     }
     Cow::Owned(bytes)
@@ -60,7 +61,7 @@ pub fn decoded_len(text: &str) -> usize {
         text.len()
     } else {
         text.chars()
-            .map(|char| unescape_char(char).map_or_else(|| char.len_utf8(), |_| 1))
+            .map(|character| unescape_char(character).map_or_else(|| character.len_utf8(), |_| 1))
             .sum()
     }
 }
@@ -73,7 +74,7 @@ pub fn to_display(text: &str) -> Cow<'_, str> {
     let mut displayed = String::with_capacity(text.len());
     for chunk in to_bytes(text).utf8_chunks() {
         displayed.push_str(chunk.valid());
-        displayed.extend(chunk.invalid().iter().map(|_| REPLACEMENT));
+        displayed.extend(chunk.invalid().iter().map(|_| REPLACEMENT_CHAR));
     }
     if displayed == text {
         return Cow::Borrowed(text);
@@ -90,10 +91,10 @@ pub fn to_text(text: &str) -> Option<Cow<'_, str>> {
 }
 
 /// Returns the byte that an escape character stands for, or `None` for an ordinary character.
-pub fn unescape_char(char: char) -> Option<u8> {
+pub fn unescape_char(character: char) -> Option<u8> {
     (FIRST_ESCAPE_CHAR..=LAST_ESCAPE_CHAR)
-        .contains(&char)
-        .then_some((u32::from(char) & 0xff) as u8)
+        .contains(&character)
+        .then_some((u32::from(character) & 0xff) as u8)
 }
 
 /// Whether `bytes` is free of escape characters. The check is conservative: it returns `false` for any occurrence of
@@ -112,9 +113,10 @@ pub fn is_escape_free(bytes: &[u8]) -> bool {
 /// Whether `bytes` contains the first byte of [`ESCAPE_PREFIX`]. Compares 16 bytes at a time, with an overlapping
 /// final chunk.
 fn contains_prefix_byte(bytes: &[u8]) -> bool {
+    // Folding instead of returning early lets the compiler vectorize the comparison.
     let has_prefix_byte = |chunk: &[u8; 16]| {
-        chunk.iter().fold(false, |has_prefix_byte, byte| {
-            has_prefix_byte | (*byte == ESCAPE_PREFIX[0])
+        chunk.iter().fold(false, |is_found, byte| {
+            is_found | (*byte == ESCAPE_PREFIX[0])
         })
     };
     match bytes.last_chunk() {
@@ -156,12 +158,12 @@ fn escape(bytes: &[u8]) -> String {
         text.extend(char::from_u32(u32::from(FIRST_ESCAPE_CHAR) + offset));
     };
     for chunk in bytes.utf8_chunks() {
-        for char in chunk.valid().chars() {
-            if unescape_char(char).is_none() {
-                text.push(char);
+        for character in chunk.valid().chars() {
+            if unescape_char(character).is_none() {
+                text.push(character);
                 continue;
             }
-            for byte in char.encode_utf8(&mut [0; 4]).bytes() {
+            for byte in character.encode_utf8(&mut [0; 4]).bytes() {
                 push_escaped(&mut text, byte);
             }
         }
@@ -185,7 +187,7 @@ mod tests {
             ".{0,5}".prop_map(String::into_bytes),
             proptest::collection::vec(any::<u8>(), 0..6),
             proptest::char::range(FIRST_ESCAPE_CHAR, LAST_ESCAPE_CHAR)
-                .prop_map(|char| char.to_string().into_bytes()),
+                .prop_map(|character| character.to_string().into_bytes()),
             Just(vec![0xf4, 0x8f, 0xba]),
             Just(vec![0x80]),
         ];
@@ -201,8 +203,8 @@ mod tests {
         }
 
         #[test]
-        fn encoding_is_injective(a in arbitrary_bytes(), b in arbitrary_bytes()) {
-            prop_assert_eq!(from_bytes(&a) == from_bytes(&b), a == b);
+        fn encoding_is_injective(left in arbitrary_bytes(), right in arbitrary_bytes()) {
+            prop_assert_eq!(from_bytes(&left) == from_bytes(&right), left == right);
         }
 
         #[test]
@@ -214,12 +216,12 @@ mod tests {
 
     #[test]
     fn is_ascii_checks_every_position() {
-        for length in 0..40 {
-            let mut bytes = vec![b'x'; length];
+        for len in 0..40 {
+            let mut bytes = vec![b'x'; len];
             assert!(is_ascii(&bytes));
-            for index in 0..length {
+            for index in 0..len {
                 bytes[index] = 0x80;
-                assert!(!is_ascii(&bytes), "{index} of {length}");
+                assert!(!is_ascii(&bytes), "{index} of {len}");
                 bytes[index] = 0x7f;
             }
         }

@@ -1,12 +1,13 @@
 //! Escapes untrusted text to prevent terminal and log injection.
 //!
-//! Names, tags, payloads, log lines and errors come from other nodes, or from a server that may be impersonating an agent. Raw
-//! control characters in such text can move the cursor, set the window title, overwrite the clipboard or inject keystrokes, and
-//! a newline can forge a log entry. All command output and all log lines pass through this module. Printable text, including
-//! tabs, is left unchanged.
+//! Names, tags, payloads, log lines and errors come from other nodes, or from a server that may be impersonating an
+//! agent. Raw control characters in such text can move the cursor, set the window title, overwrite the clipboard or
+//! inject keystrokes, and a newline can forge a log entry. All command output and all log lines pass through this
+//! module. Printable text, including tabs, is left unchanged.
 //!
-//! Control characters (C0, DEL and C1) and bidirectional overrides are escaped. Newlines are kept in multiline text such as
-//! payloads, but escaped wherever a line represents one member or one response. Invalid UTF-8 bytes are shown as `\xNN`.
+//! Control characters (C0, DEL and C1) and bidirectional overrides are escaped. Newlines are kept in multiline text
+//! such as payloads, but escaped wherever a line represents one member or one response. Invalid UTF-8 bytes are shown
+//! as `\xNN`.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write};
@@ -16,20 +17,20 @@ use crate::util::lossless;
 /// Escapes text that may span multiple lines, such as a payload. Tabs, LF and CRLF are kept. A lone CR is escaped,
 /// because it would let the following text overwrite the line.
 pub fn escape_multiline(text: &str) -> Cow<'_, str> {
-    escape_except(text, |char, next| {
-        matches!(char, '\n' | '\t') || char == '\r' && next == Some('\n')
+    escape_except(text, |character, next_char| {
+        matches!(character, '\n' | '\t') || character == '\r' && next_char == Some('\n')
     })
 }
 
 /// Escapes text that must stay on a single line. Only tabs are kept.
 pub fn escape_line(text: &str) -> Cow<'_, str> {
-    escape_except(text, |char, _| char == '\t')
+    escape_except(text, |character, _| character == '\t')
 }
 
 /// Escapes a log entry. Indented continuation lines are allowed because they cannot be mistaken for new entries.
 pub fn escape_log_entry(text: &str) -> Cow<'_, str> {
-    escape_except(text, |char, next| {
-        char == '\t' || char == '\n' && next == Some('\t')
+    escape_except(text, |character, next_char| {
+        character == '\t' || character == '\n' && next_char == Some('\t')
     })
 }
 
@@ -66,32 +67,32 @@ impl fmt::Debug for LossyBytes<'_> {
 pub fn quote_like_go(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
-    for char in text.chars() {
-        match char {
-            '"' | '\\' => out.extend(['\\', char]),
+    for character in text.chars() {
+        match character {
+            '"' | '\\' => out.extend(['\\', character]),
             '\u{7}' => out.push_str("\\a"),
             '\u{8}' => out.push_str("\\b"),
             '\u{c}' => out.push_str("\\f"),
             '\u{b}' => out.push_str("\\v"),
-            '\'' => out.push(char),
-            _ if is_printable_in_go(char) && lossless::unescape_char(char).is_none() => {
-                out.push(char)
+            '\'' => out.push(character),
+            _ if is_printable_in_go(character) && lossless::unescape_char(character).is_none() => {
+                out.push(character)
             }
-            _ => push_escaped(&mut out, char),
+            _ => push_escaped(&mut out, character),
         }
     }
     out.push('"');
     out
 }
 
-/// Whether Go leaves the character unescaped in a quoted string. Go uses Unicode categories, which Rust's standard library
-/// exposes only in part.
-fn is_printable_in_go(char: char) -> bool {
+/// Whether Go leaves the character unescaped in a quoted string. Go uses Unicode categories, which Rust's standard
+/// library exposes only in part.
+fn is_printable_in_go(character: char) -> bool {
     // Use Rust's `escape_debug` to test for printability. It escapes a combining mark at the start of a string, which
     // Go does not, so put an ordinary letter in front of the character.
     let mut prefixed = String::from("a");
-    prefixed.push(char);
-    prefixed.escape_debug().nth(1) == Some(char)
+    prefixed.push(character);
+    prefixed.escape_debug().nth(1) == Some(character)
 }
 
 /// Escapes every character that needs escaping, except where `is_exempt` returns `true`. The predicate receives the
@@ -104,34 +105,34 @@ fn escape_except(text: &str, is_exempt: impl Fn(char, Option<char>) -> bool) -> 
     }
     let mut out = String::with_capacity(text.len());
     let mut chars = text.chars().peekable();
-    while let Some(char) = chars.next() {
-        if !needs_escaping(char) || is_exempt(char, chars.peek().copied()) {
-            out.push(char);
+    while let Some(character) = chars.next() {
+        if !needs_escaping(character) || is_exempt(character, chars.peek().copied()) {
+            out.push(character);
         } else {
-            push_escaped(&mut out, char);
+            push_escaped(&mut out, character);
         }
     }
     Cow::Owned(out)
 }
 
 /// Whether the character is a control character or stands for an invalid UTF-8 byte.
-fn needs_escaping(char: char) -> bool {
-    is_terminal_control(char) || lossless::unescape_char(char).is_some()
+fn needs_escaping(character: char) -> bool {
+    is_terminal_control(character) || lossless::unescape_char(character).is_some()
 }
 
 /// Whether a terminal interprets the character instead of displaying it. Besides the C0 and C1 controls, this covers
 /// the line and paragraph separators and the bidirectional embeddings, overrides and isolates.
-pub fn is_terminal_control(char: char) -> bool {
-    char.is_control() || matches!(char, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+pub fn is_terminal_control(character: char) -> bool {
+    character.is_control() || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Appends the escape sequence for `char` in Go's notation: `\n`, `\xNN`, `\uNNNN` or `\UNNNNNNNN`.
-fn push_escaped(out: &mut String, char: char) {
-    if let Some(byte) = lossless::unescape_char(char) {
+/// Appends the escape sequence for `character` in Go's notation: `\n`, `\xNN`, `\uNNNN` or `\UNNNNNNNN`.
+fn push_escaped(out: &mut String, character: char) {
+    if let Some(byte) = lossless::unescape_char(character) {
         push_fmt(out, format_args!("\\x{byte:02x}"));
         return;
     }
-    match (char, u32::from(char)) {
+    match (character, u32::from(character)) {
         ('\n', _) => out.push_str("\\n"),
         ('\r', _) => out.push_str("\\r"),
         ('\t', _) => out.push_str("\\t"),
@@ -189,17 +190,17 @@ mod tests {
 
     #[test]
     fn escaped_output_has_no_control_characters() {
-        for char in (0..=0x2_0000).filter_map(char::from_u32) {
-            let raw = format!("a{char}b");
+        for character in (0..=0x2_0000).filter_map(char::from_u32) {
+            let raw = format!("a{character}b");
             for escaped in [
                 escape_multiline(&raw),
                 escape_line(&raw),
                 quote_like_go(&raw).into(),
             ] {
-                let unescaped = escaped.chars().find(|char| needs_escaping(*char));
+                let unescaped = escaped.chars().find(|character| needs_escaping(*character));
                 assert!(
                     unescaped.is_none_or(|unescaped| matches!(unescaped, '\n' | '\t')),
-                    "{char:?}"
+                    "{character:?}"
                 );
             }
         }

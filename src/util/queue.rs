@@ -20,7 +20,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn drained_queue_frees_only_a_large_allocation() {
+    fn drained_queue_frees_only_large_allocation() {
         let mut queue: VecDeque<usize> = (0..10 * IDLE_CAPACITY_MAX).collect();
         let drained: Vec<usize> = std::iter::from_fn(|| pop_and_shrink(&mut queue)).collect();
         assert_eq!(drained, (0..10 * IDLE_CAPACITY_MAX).collect::<Vec<_>>());

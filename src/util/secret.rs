@@ -1,7 +1,8 @@
 //! Secret strings, such as the RPC auth token.
 //!
-//! A [`Secret`] is zeroed on drop, redacted in `Debug` output and compared in constant time. Other copies may remain in memory:
-//! the process cannot clear its arguments or environment, and socket buffers hold received bytes until they are overwritten.
+//! A [`Secret`] is zeroed on drop, redacted in `Debug` output and compared in constant time. Other copies may remain in
+//! memory: the process cannot clear its arguments or environment, and socket buffers hold received bytes until they are
+//! overwritten.
 
 use std::fmt;
 
@@ -46,14 +47,14 @@ impl Eq for Secret {}
 
 impl From<String> for Secret {
     /// Takes ownership of the allocation, so no copy is left behind.
-    fn from(text: String) -> Self {
-        Self(Zeroizing::new(text))
+    fn from(plaintext: String) -> Self {
+        Self(Zeroizing::new(plaintext))
     }
 }
 
 impl From<&str> for Secret {
-    fn from(text: &str) -> Self {
-        text.to_owned().into()
+    fn from(plaintext: &str) -> Self {
+        plaintext.to_owned().into()
     }
 }
 

@@ -1,8 +1,9 @@
 //! An ordered map with little generated code.
 //!
-//! A `BTreeMap` is instantiated anew for every pair of key and value types, at about 8 KB of code each. [`SlabMap`] keeps its
-//! values in a slab, and a B-tree maps each key to the value's slot. All maps with the same key type therefore share one copy
-//! of the B-tree code. Operations have the same complexity as those of a `BTreeMap`, amortized.
+//! A `BTreeMap` is instantiated anew for every pair of key and value types, at about 8 KB of code each. [`SlabMap`]
+//! keeps its values in a slab, and a B-tree maps each key to the value's slot. All maps with the same key type
+//! therefore share one copy of the B-tree code. Operations have the same complexity as those of a `BTreeMap`,
+//! amortized.
 //!
 //! Invariants:
 //! - Every slot is either occupied and listed once in the B-tree, or vacant and listed once in the free list.
@@ -16,10 +17,14 @@ use std::ops::{Bound, RangeBounds};
 /// A slab with at most this many slots is never compacted, so that a small map does not allocate in the steady state.
 const UNCOMPACTED_SLOTS_MAX: usize = 16;
 
+/// A larger slab is compacted once it has more than this many slots per entry.
+const SLOTS_PER_ENTRY_MAX: usize = 4;
+
 /// A map that is ordered by key. Methods behave like the `BTreeMap` methods of the same name.
 #[derive(Clone)]
 pub struct SlabMap<K, V> {
     index: SlotIndex<K>,
+    /// The values, indexed by slot. A vacant slot is `None`.
     slab: Vec<Option<V>>,
 }
 
@@ -122,12 +127,12 @@ impl<K: Ord, V> SlabMap<K, V> {
 
     /// Inserts a value, and returns the previous value for `key`.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
-        self.slot_for(key).replace(value)
+        self.find_or_assign_slot(key).replace(value)
     }
 
     /// Returns the value for `key`, which is first inserted if it is missing.
     pub fn get_or_insert_with(&mut self, key: K, new_value: impl FnOnce() -> V) -> &mut V {
-        self.slot_for(key).get_or_insert_with(new_value)
+        self.find_or_assign_slot(key).get_or_insert_with(new_value)
     }
 
     /// Returns the value for `key`. A missing value is first inserted as the default.
@@ -145,7 +150,7 @@ impl<K: Ord, V> SlabMap<K, V> {
     {
         let slot = self.index.remove(key)?;
         let value = self.slab[slot].take();
-        if self.slab.len() > UNCOMPACTED_SLOTS_MAX.max(4 * self.len()) {
+        if self.slab.len() > UNCOMPACTED_SLOTS_MAX.max(SLOTS_PER_ENTRY_MAX * self.len()) {
             self.compact();
         }
         value
@@ -170,14 +175,14 @@ impl<K: Ord, V> SlabMap<K, V> {
     where
         K: Clone,
     {
-        let mut keys = Vec::new();
+        let mut matching_keys = Vec::new();
         for (key, value) in self.iter() {
             if predicate(key, value) {
-                keys.push(key.clone());
+                matching_keys.push(key.clone());
             }
         }
-        let mut removed = Vec::with_capacity(keys.len());
-        for key in keys {
+        let mut removed = Vec::with_capacity(matching_keys.len());
+        for key in matching_keys {
             if let Some(value) = self.remove(&key) {
                 removed.push((key, value));
             }
@@ -186,7 +191,7 @@ impl<K: Ord, V> SlabMap<K, V> {
     }
 
     /// Returns the slot for `key`. If the key is new, the slot is vacant and the caller must fill it.
-    fn slot_for(&mut self, key: K) -> &mut Option<V> {
+    fn find_or_assign_slot(&mut self, key: K) -> &mut Option<V> {
         let slot = self.index.find_or_assign(key);
         if slot == self.slab.len() {
             self.slab.push(None);
@@ -281,10 +286,12 @@ impl<I: Clone, V> Clone for Entries<'_, I, V> {
     }
 }
 
-/// The part of a map that does not depend on the value type. Its methods are never inlined, so that maps share their code.
+/// The part of a map that does not depend on the value type. Its methods are never inlined, so that maps share their
+/// code.
 #[derive(Clone)]
 struct SlotIndex<K> {
     slots: BTreeMap<K, usize>,
+    /// The vacant slots, which are reused before the slab grows.
     free_list: Vec<usize>,
 }
 
@@ -344,23 +351,24 @@ mod tests {
             operations in proptest::collection::vec((0u8..100, any::<u8>(), any::<u8>()), 0..300),
         ) {
             let (mut map, mut model) = (SlabMap::new(), BTreeMap::new());
-            for (operation, key, value) in operations {
-                match operation {
+            for (percentile, key, value) in operations {
+                // The width of each range is the operation's probability in percent.
+                match percentile {
                     0..40 => prop_assert_eq!(map.insert(key, value), model.insert(key, value)),
                     40..60 => prop_assert_eq!(map.get_or_insert_with(key, || value), model.entry(key).or_insert(value)),
                     60..80 => prop_assert_eq!(map.remove(&key), model.remove(&key)),
                     80..90 => prop_assert_eq!(map.pop_first(), model.pop_first()),
                     90..98 => prop_assert!(map.iter_mut().eq(&mut model)),
                     _ => {
-                        let expected: Vec<_> = model.extract_if(.., |_, other| *other < value).collect();
-                        prop_assert_eq!(map.remove_where(|_, other| *other < value), expected);
+                        let expected: Vec<_> = model.extract_if(.., |_, stored| *stored < value).collect();
+                        prop_assert_eq!(map.remove_where(|_, stored| *stored < value), expected);
                     }
                 }
                 prop_assert_eq!(map.get(&value), model.get(&value));
                 prop_assert_eq!(map.range(..=key).next_back(), model.range(..=key).next_back());
                 prop_assert_eq!(map.unordered_values_mut().count(), model.len());
                 prop_assert_eq!(map.slab.len(), map.len() + map.index.free_list.len());
-                prop_assert!(map.slab.len() <= UNCOMPACTED_SLOTS_MAX.max(4 * map.len()));
+                prop_assert!(map.slab.len() <= UNCOMPACTED_SLOTS_MAX.max(SLOTS_PER_ENTRY_MAX * map.len()));
             }
             prop_assert!(map.iter().eq(&model));
             prop_assert!(map.into_entries().eq(model));

@@ -1,8 +1,8 @@
 //! Threads and channels with little generated code, for callers that are not performance-critical.
 //!
-//! The standard library's channel has three lock-free implementations, which add about 8 KB of code for every message type,
-//! and its `spawn` is instantiated anew for every closure. This channel is a queue behind a mutex, and [`spawn`] boxes its
-//! closure.
+//! The standard library's channel has three lock-free implementations, which add about 8 KB of code for every message
+//! type, and its `spawn` is instantiated anew for every closure. This channel is a queue behind a mutex, and [`spawn`]
+//! boxes its closure.
 
 use std::collections::VecDeque;
 use std::io;
@@ -37,6 +37,7 @@ pub fn channel<T>() -> (Sender<T>, Receiver<T>) {
     (Sender(Arc::clone(&shared)), Receiver(shared))
 }
 
+/// The part of a channel that its senders and its receiver share.
 struct Channel<T> {
     state: Mutex<ChannelState<T>>,
     /// Notified when a message is sent or a sender is dropped.
@@ -93,13 +94,13 @@ impl<T> Receiver<T> {
     pub fn recv_timeout(&self, timeout: Duration) -> Option<T> {
         let mut state = lock_ignoring_poison(&self.0.state);
         if !timeout.is_zero() {
-            let must_wait =
+            let should_wait =
                 |state: &mut ChannelState<T>| state.messages.is_empty() && state.sender_count > 0;
-            let result = self
+            let wait_result = self
                 .0
                 .state_changed
-                .wait_timeout_while(state, timeout, must_wait);
-            (state, _) = result.unwrap_or_else(PoisonError::into_inner);
+                .wait_timeout_while(state, timeout, should_wait);
+            (state, _) = wait_result.unwrap_or_else(PoisonError::into_inner);
         }
         state.messages.pop_front()
     }
@@ -114,7 +115,7 @@ mod tests {
         let (sender, receiver) = channel();
         let thread_sender = sender.clone();
         drop(sender);
-        let send_all = move || (0..1000).for_each(|number| thread_sender.send(number));
+        let send_all = move || (0..1000).for_each(|seq| thread_sender.send(seq));
         spawn(Builder::new(), send_all).unwrap();
         assert!(std::iter::from_fn(|| receiver.recv()).eq(0..1000));
     }

@@ -1,7 +1,7 @@
 //! Cooperative time slicing for the event loop.
 //!
-//! A single event loop serves all clients and peers. **Loops over untrusted input process one item, then check whether their
-//! time slice ([`TimeSlice`]) has expired. Remaining work is deferred to the next event loop iteration.**
+//! A single event loop serves all clients and peers. **Loops over untrusted input process one item, then check whether
+//! their time slice ([`TimeSlice`]) has expired. Remaining work is deferred to the next event loop iteration.**
 //!
 //! Time slices are measured with a clock, so the work that fits in a slice depends on the host's speed. An expired
 //! slice therefore only defers work and never rejects input. Rejection is left to byte and count limits, which are
@@ -9,20 +9,20 @@
 
 use std::time::{Duration, Instant};
 
-/// Time slice per event loop iteration for each class of externally triggered work, such as packets, streams, all clients
-/// together, and expensive requests.
+/// Time slice for one phase of an event loop iteration. A phase handles one class of externally triggered work, such as
+/// packets, streams, client reads or expensive requests.
 pub const PHASE_SLICE_DURATION: Duration = Duration::from_millis(1);
 /// Time slice for a single client. Even if 100 clients send at full speed, a request from another client waits only
 /// a few milliseconds.
 pub const CLIENT_SLICE_DURATION: Duration = Duration::from_micros(50);
-/// Simulated time that elapses per expiry check.
+/// Simulated time that elapses per processed item.
 const SIMULATED_ITEM_DURATION: Duration = Duration::from_micros(2);
 
-/// The time source for [time slices](TimeSlice). The event loop's owner injects it once, because the protocol cores never read the
-/// system clock directly.
+/// The time source for [time slices](TimeSlice). The driver injects the clock once, because the protocol cores never
+/// read the system clock directly.
 #[derive(Debug, Clone, Copy, Default)]
 pub enum Clock {
-    /// Advances by 2 µs per expiry check, which keeps simulations deterministic.
+    /// Advances by 2 µs per tick, which keeps simulations deterministic.
     #[default]
     Simulated,
     /// A real clock, normally `Instant::now`.
@@ -30,7 +30,7 @@ pub enum Clock {
 }
 
 impl Clock {
-    /// Creates a time slice of the given length, which starts at the first expiry check.
+    /// Creates a time slice of the given length, which starts at the first [`tick`](TimeSlice::tick).
     pub const fn new_slice(self, duration: Duration) -> TimeSlice {
         TimeSlice {
             clock: self,
@@ -49,7 +49,7 @@ pub struct TimeSlice {
     duration: Duration,
     /// Number of items between two reads of the clock.
     items_per_clock_read: u32,
-    /// Number of items processed so far, which equals the number of calls to `is_expired`.
+    /// Number of items processed so far, which equals the number of calls to `tick`.
     item_count: u32,
     /// When the real clock was first read. Always `None` with a simulated clock.
     started_at: Option<Instant>,
@@ -65,7 +65,7 @@ impl TimeSlice {
         }
     }
 
-    /// Starts the time slice now instead of at the first expiry check, unless it has already started. Use this when a single
+    /// Starts the time slice now instead of at the first tick, unless it has already started. Use this when a single
     /// item may be expensive.
     #[must_use]
     pub fn started(self) -> Self {
@@ -76,20 +76,41 @@ impl TimeSlice {
         Self { started_at, ..self }
     }
 
-    /// Counts one processed item and returns whether the time slice has expired. Call this after each item rather
+    /// Counts one processed item and reports whether time remains. Call this after each item rather
     /// than before it, so that every event loop iteration makes progress.
-    pub fn is_expired(&mut self) -> bool {
+    pub fn tick(&mut self) -> SliceStatus {
         self.item_count += 1;
         if !self.item_count.is_multiple_of(self.items_per_clock_read) {
-            return false;
+            return SliceStatus::Running;
         }
-        match self.clock {
+        let is_expired = match self.clock {
             Clock::Simulated => SIMULATED_ITEM_DURATION * self.item_count >= self.duration,
             Clock::Real(read_clock) => {
                 let now = read_clock();
                 now.saturating_duration_since(*self.started_at.get_or_insert(now)) >= self.duration
             }
+        };
+        if is_expired {
+            SliceStatus::Expired
+        } else {
+            SliceStatus::Running
         }
+    }
+}
+
+/// Whether a task may continue after [`TimeSlice::tick`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SliceStatus {
+    /// Time remains for another item.
+    Running,
+    /// The task must defer its remaining items to the next event loop iteration.
+    Expired,
+}
+
+impl SliceStatus {
+    /// Whether the task must yield.
+    pub const fn is_expired(self) -> bool {
+        matches!(self, Self::Expired)
     }
 }
 
@@ -105,19 +126,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_slice_starts_lazily_and_expires() {
-        // The slice starts at the first check, so the second item runs regardless of how long the first took.
+    fn time_slice_starts_at_first_tick() {
+        // The slice starts at the first tick, so the second item runs regardless of how long the first took.
         let mut slice = Clock::Real(slow_clock).new_slice(Duration::from_millis(1));
-        assert_eq!([slice.is_expired(), slice.is_expired()], [false, true]);
+        assert_eq!(
+            [slice.tick().is_expired(), slice.tick().is_expired()],
+            [false, true]
+        );
+    }
+
+    #[test]
+    fn started_time_slice_includes_first_item() {
         let mut slice = Clock::Real(slow_clock)
             .new_slice(Duration::from_millis(1))
             .started();
-        assert!(slice.is_expired());
+        assert!(slice.tick().is_expired());
+    }
+
+    #[test]
+    fn expiry_is_reported_only_on_ticks_that_read_clock() {
         let mut slice = Clock::Real(slow_clock)
             .new_slice(Duration::ZERO)
             .with_items_per_clock_read(4);
         assert_eq!(
-            [(); 5].map(|()| slice.is_expired()),
+            [(); 5].map(|()| slice.tick().is_expired()),
             [false, false, false, true, false]
         );
     }
@@ -127,6 +159,6 @@ mod tests {
         let mut slice = Clock::Simulated
             .new_slice(Duration::from_micros(10))
             .started();
-        assert_eq!((1..).find(|_| slice.is_expired()), Some(5));
+        assert_eq!((1..).find(|_| slice.tick().is_expired()), Some(5));
     }
 }

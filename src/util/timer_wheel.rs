@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use slab::Slab;
 
+const NANOS_PER_TICK: u128 = 1_000_000;
 /// Number of bits of a tick that select the slot within one level.
 const SLOT_BITS: u32 = 6;
 const SLOTS_PER_LEVEL: usize = 1 << SLOT_BITS;
@@ -43,10 +44,13 @@ struct TimerEntry<T> {
     value: T,
 }
 
-/// A hierarchical timer wheel.
+/// A set of timers, each carrying a value of type `T`.
+///
+/// The wheel never reads the clock. The caller sleeps until [`next_deadline`](Self::next_deadline), and then collects
+/// the due timers with [`pop_expired`](Self::pop_expired).
 #[derive(Debug)]
 pub struct TimerWheel<T> {
-    start: Instant,
+    started_at: Instant,
     /// The current tick. No timer has an earlier tick.
     current_tick: u64,
     entries: Slab<TimerEntry<T>>,
@@ -63,7 +67,7 @@ impl<T> TimerWheel<T> {
     /// Creates an empty wheel with tick 0 at `start`.
     pub const fn new(start: Instant) -> Self {
         Self {
-            start,
+            started_at: start,
             current_tick: 0,
             entries: Slab::new(),
             slots: Vec::new(),
@@ -84,13 +88,13 @@ impl<T> TimerWheel<T> {
 
     /// Schedules a timer. A deadline in the past fires at the current tick.
     pub fn insert(&mut self, deadline: Instant, value: T) -> TimerKey {
-        let elapsed = deadline.saturating_duration_since(self.start);
-        let current_tick = elapsed.as_nanos().div_ceil(1_000_000) as u64;
+        let elapsed = deadline.saturating_duration_since(self.started_at);
+        let deadline_tick = elapsed.as_nanos().div_ceil(NANOS_PER_TICK) as u64;
         self.generation = self.generation.wrapping_add(1);
         let generation = self.generation;
         let index = self.entries.insert(TimerEntry {
             generation,
-            expiry_tick: current_tick.max(self.current_tick),
+            expiry_tick: deadline_tick.max(self.current_tick),
             position_in_slot: 0,
             value,
         });
@@ -107,7 +111,7 @@ impl<T> TimerWheel<T> {
 
     /// Removes and returns the next timer that is due at `now`. Call this until it returns `None`.
     pub fn pop_expired(&mut self, now: Instant) -> Option<T> {
-        let now_tick = now.saturating_duration_since(self.start).as_millis() as u64;
+        let now_tick = now.saturating_duration_since(self.started_at).as_millis() as u64;
         while let Some((slot, slot_start)) = self
             .first_occupied_slot()
             .filter(|(_, slot_start)| *slot_start <= now_tick)
@@ -134,36 +138,37 @@ impl<T> TimerWheel<T> {
     /// result is the start of that slot, when its timers cascade to a lower level.
     pub fn next_deadline(&self) -> Option<Instant> {
         let (slot, slot_start) = self.first_occupied_slot()?;
-        let timers = &self.slots[slot];
-        let mut current_tick = slot_start;
-        if timers.len() <= SCANNED_TIMERS_MAX {
-            current_tick = timers
+        let slot_timers = &self.slots[slot];
+        let mut earliest_tick = slot_start;
+        if slot_timers.len() <= SCANNED_TIMERS_MAX {
+            earliest_tick = slot_timers
                 .iter()
                 .map(|index| self.entries[*index].expiry_tick)
                 .min()?;
         }
-        self.start.checked_add(Duration::from_millis(current_tick))
+        self.started_at
+            .checked_add(Duration::from_millis(earliest_tick))
     }
 
     /// Returns the index of the first occupied slot and the tick at which that slot starts.
     fn first_occupied_slot(&self) -> Option<(usize, u64)> {
         let level = self.occupied_slots.iter().position(|bitmap| *bitmap != 0)?;
-        let slot = self.occupied_slots[level].trailing_zeros() as usize;
+        let slot_in_level = self.occupied_slots[level].trailing_zeros() as usize;
         let shift = SLOT_BITS * level as u32;
         // The slot's start tick shares its higher digits with the current tick, and its lower digits are zero.
         let rotation_start = self.current_tick >> shift & !(SLOTS_PER_LEVEL as u64 - 1);
         Some((
-            level * SLOTS_PER_LEVEL + slot,
-            (rotation_start | slot as u64) << shift,
+            level * SLOTS_PER_LEVEL + slot_in_level,
+            (rotation_start | slot_in_level as u64) << shift,
         ))
     }
 
-    /// Returns the index of the slot for a timer that expires at `tick`. The XOR isolates the digits that differ
+    /// Returns the index of the slot for a timer that expires at `expiry_tick`. The XOR isolates the digits that differ
     /// from the current tick, and `| 1` maps equal ticks to level 0.
-    const fn slot_for_tick(&self, current_tick: u64) -> usize {
-        let level = (current_tick ^ self.current_tick | 1).ilog2() / SLOT_BITS;
+    const fn slot_for_tick(&self, expiry_tick: u64) -> usize {
+        let level = (expiry_tick ^ self.current_tick | 1).ilog2() / SLOT_BITS;
         level as usize * SLOTS_PER_LEVEL
-            + (current_tick >> (level * SLOT_BITS)) as usize % SLOTS_PER_LEVEL
+            + (expiry_tick >> (level * SLOT_BITS)) as usize % SLOTS_PER_LEVEL
     }
 
     /// Adds an entry to its slot.
@@ -173,25 +178,25 @@ impl<T> TimerWheel<T> {
             self.slots.resize_with(slot + 1, Vec::new);
         }
         self.occupied_slots[slot / SLOTS_PER_LEVEL] |= 1 << (slot % SLOTS_PER_LEVEL);
-        let indexes = &mut self.slots[slot];
-        self.entries[index].position_in_slot = indexes.len();
-        indexes.push(index);
+        let slot_timers = &mut self.slots[slot];
+        self.entries[index].position_in_slot = slot_timers.len();
+        slot_timers.push(index);
     }
 
     /// Removes an entry, moving the slot's last entry into its position.
     fn unlink(&mut self, index: usize) -> T {
         let TimerEntry {
-            expiry_tick: current_tick,
+            expiry_tick,
             position_in_slot: position,
             value,
             ..
         } = self.entries.remove(index);
-        let slot = self.slot_for_tick(current_tick);
-        let indexes = &mut self.slots[slot];
-        indexes.swap_remove(position);
-        if let Some(moved_index) = indexes.get(position) {
+        let slot = self.slot_for_tick(expiry_tick);
+        let slot_timers = &mut self.slots[slot];
+        slot_timers.swap_remove(position);
+        if let Some(moved_index) = slot_timers.get(position) {
             self.entries[*moved_index].position_in_slot = position;
-        } else if indexes.is_empty() {
+        } else if slot_timers.is_empty() {
             self.occupied_slots[slot / SLOTS_PER_LEVEL] &= !(1 << (slot % SLOTS_PER_LEVEL));
         }
         if self.entries.is_empty() && self.entries.capacity() > IDLE_CAPACITY_MAX {
@@ -259,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn cancel_with_stale_key_is_a_no_op() {
+    fn cancel_ignores_stale_key() {
         let start = Instant::now();
         let mut wheel = TimerWheel::new(start);
         let stale_key = wheel.insert(start + ms(1), 1);
@@ -323,14 +328,14 @@ mod tests {
         #[test]
         fn wheel_matches_sorted_map_model(operations in proptest::collection::vec(arbitrary_operation(), 1..200)) {
             let start = Instant::now();
-            let mut now = 0;
+            let mut now_millis = 0;
             let mut wheel = TimerWheel::new(start);
             let mut model: BTreeMap<(u64, u64), TimerKey> = BTreeMap::new();
             for (id, operation) in (0u64..).zip(operations) {
                 match operation {
                     Operation::Insert(delay) => {
-                        let key = wheel.insert(start + ms(now + delay), id);
-                        model.insert((now + delay, id), key);
+                        let key = wheel.insert(start + ms(now_millis + delay), id);
+                        model.insert((now_millis + delay, id), key);
                     }
                     Operation::Cancel(index) if !model.is_empty() => {
                         let (&(millis, id), &key) = model.iter().nth(index.index(model.len())).unwrap();
@@ -340,10 +345,10 @@ mod tests {
                     }
                     Operation::Cancel(_) => {}
                     Operation::Advance(elapsed) => {
-                        now += elapsed;
-                        let pending = model.split_off(&(now + 1, 0));
+                        now_millis += elapsed;
+                        let pending = model.split_off(&(now_millis + 1, 0));
                         let due = std::mem::replace(&mut model, pending);
-                        let fired = drain_expired(&mut wheel, start + ms(now));
+                        let fired = drain_expired(&mut wheel, start + ms(now_millis));
                         let mut expected: Vec<_> = due.keys().copied().collect();
                         let mut actual: Vec<_> =
                             fired.iter().map(|id| *due.keys().find(|(_, due_id)| due_id == id).unwrap()).collect();

@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_time_refills_the_bucket_only_to_its_capacity() {
+    fn idle_time_refills_bucket_only_to_capacity() {
         let start = Instant::now();
         let mut bucket = TokenBucket::new(start, 100, SECOND / 2);
         // The capacity is 50 tokens, and the last call overdraws the bucket by one.
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn overdraft_delays_the_next_item() {
+    fn overdraft_delays_next_item() {
         let start = Instant::now();
         let mut bucket = TokenBucket::new(start, 100, SECOND);
         bucket.spend(start, 300);

@@ -237,7 +237,7 @@ impl MembershipMerge {
 
     /// Examines the next node of the state.
     pub(crate) fn step(&mut self, cx: &mut GossipContext, members: &Membership) -> MergeStep<'_> {
-        if self.slice.is_expired() || cx.pending_event_count() >= self.pending_events_max {
+        if self.slice.tick().is_expired() || cx.pending_event_count() >= self.pending_events_max {
             return MergeStep::Stop(MergeStopReason::Yielded);
         }
         let implementation = Implementation::from_extensions(self.state.extensions());

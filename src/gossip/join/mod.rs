@@ -352,7 +352,7 @@ impl JoinTable {
                 return;
             };
             self.advance_attempt(cx, members, attempt_id);
-            if slice.is_expired() {
+            if slice.tick().is_expired() {
                 return;
             }
         }

@@ -5,7 +5,7 @@ use crate::rpc::FAILED_AUTHS_MAX;
 
 const GET_MEMBERS: &str = "GET /v1/agent/members";
 
-/// Headers that only browsers send.
+/// Headers that only browsers send. Either one makes the server treat a client as a browser.
 const BROWSER_HEADERS: [&str; 2] = [
     "Accept-Language: en\r\n",
     "User-Agent: Mozilla/5.0 (X11)\r\n",
@@ -21,7 +21,7 @@ fn token_is_required_except_for_status_page() {
             .headers
             .contains("\r\nWWW-Authenticate: Bearer\r\n")
     );
-    for (header, status) in [
+    for (header, expected_status) in [
         ("Authorization: Bearer secret\r\n", 200),
         ("Authorization: bearer  secret \r\n", 200),
         ("X-Consul-Token: secret\r\n", 200),
@@ -41,7 +41,7 @@ fn token_is_required_except_for_status_page() {
     ] {
         assert_eq!(
             fixture.request(GET_MEMBERS, header, "").status,
-            status,
+            expected_status,
             "{header}"
         );
     }
@@ -54,7 +54,7 @@ fn token_is_required_except_for_status_page() {
 #[test]
 fn cross_site_requests_are_rejected() {
     let mut fixture = Fixture::new();
-    for (request_line, headers, status) in [
+    for (request_line, headers, expected_status) in [
         (GET_MEMBERS, "Sec-Fetch-Site: same-origin\r\n", 200),
         (GET_MEMBERS, "Sec-Fetch-Site: none\r\n", 200),
         (GET_MEMBERS, "Sec-Fetch-Site: cross-site\r\n", 403),
@@ -99,7 +99,7 @@ fn cross_site_requests_are_rejected() {
     ] {
         let response = fixture.request(request_line, headers, "");
         assert_eq!(
-            response.status, status,
+            response.status, expected_status,
             "{request_line} {headers}: {response:?}"
         );
     }
@@ -108,7 +108,8 @@ fn cross_site_requests_are_rejected() {
 
 #[test]
 fn unknown_hosts_are_rejected_only_for_browsers_without_token() {
-    let status_for_browser = |fixture: &mut Fixture, host: &str| {
+    // Sends the request once with each browser header, and returns the status, which must be the same.
+    let request_as_browser = |fixture: &mut Fixture, host: &str| {
         let statuses = BROWSER_HEADERS.map(|browser_header| {
             let request = format!("{GET_MEMBERS} HTTP/1.1\r\nHost: {host}\r\n{browser_header}\r\n");
             fixture.request_raw(&request).status
@@ -117,7 +118,7 @@ fn unknown_hosts_are_rejected_only_for_browsers_without_token() {
         statuses[0]
     };
     let mut fixture = Fixture::new();
-    for (host, status) in [
+    for (host, expected_status) in [
         ("127.0.0.1:7374", 200),
         ("[::1]:7374", 200),
         ("10.0.0.1", 200),
@@ -132,7 +133,11 @@ fn unknown_hosts_are_rejected_only_for_browsers_without_token() {
         ("localhost.evil.example", 403),
         ("", 403),
     ] {
-        assert_eq!(status_for_browser(&mut fixture, host), status, "{host}");
+        assert_eq!(
+            request_as_browser(&mut fixture, host),
+            expected_status,
+            "{host}"
+        );
     }
     // Non-browser clients may use service names and aliases.
     let request =
@@ -149,7 +154,7 @@ fn unknown_hosts_are_rejected_only_for_browsers_without_token() {
 #[test]
 fn metrics_page_rejects_unknown_hosts_from_browsers() {
     for mut fixture in [Fixture::new(), Fixture::with_auth_token("secret")] {
-        for (host, status) in [
+        for (host, expected_status) in [
             ("10.0.0.1:9102", 200),
             // On the metrics port, only the first label has to match a local name.
             ("db1.internal.example:9102", 200),
@@ -162,7 +167,7 @@ fn metrics_page_rejects_unknown_hosts_from_browsers() {
             fixture.send(id, request.as_bytes());
             assert_eq!(
                 parse_responses(&fixture.drain_output(id))[0].status,
-                status,
+                expected_status,
                 "{host}"
             );
         }

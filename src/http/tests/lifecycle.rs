@@ -25,18 +25,18 @@ fn slow_requests_and_idle_connections_time_out() {
     fixture.drain_output(idle_client);
     // Trickling bytes does not extend the 10-second limit for the first request.
     for _ in 0..9 {
-        fixture.advance(Duration::from_secs(1));
+        fixture.advance_clock(Duration::from_secs(1));
         fixture.send(slow_client, b"b");
         assert_eq!(fixture.drain_closed(), []);
     }
-    fixture.advance(Duration::from_secs(2));
+    fixture.advance_clock(Duration::from_secs(2));
     let mut closed = fixture.drain_closed();
     closed.sort();
     assert_eq!(closed, [slow_client, silent_client]);
     // A client that has completed a request has an idle timeout of 60 seconds.
-    fixture.advance(Duration::from_secs(40));
+    fixture.advance_clock(Duration::from_secs(40));
     assert_eq!(fixture.drain_closed(), []);
-    fixture.advance(Duration::from_secs(20));
+    fixture.advance_clock(Duration::from_secs(20));
     assert_eq!(fixture.drain_closed(), [idle_client]);
 }
 
@@ -45,12 +45,12 @@ fn client_that_stops_reading_times_out() {
     let mut fixture = Fixture::new();
     let id = fixture.connect();
     fixture.send(id, MEMBERS_REQUEST.as_bytes());
-    fixture.advance(Duration::from_secs(59));
+    fixture.advance_clock(Duration::from_secs(59));
     // Reading a single byte restarts the 60-second idle timeout.
     fixture.node.connections_mut().handle_sent(id, 1);
-    fixture.advance(Duration::from_secs(50));
+    fixture.advance_clock(Duration::from_secs(50));
     assert_eq!(fixture.drain_closed(), []);
-    fixture.advance(Duration::from_secs(25));
+    fixture.advance_clock(Duration::from_secs(25));
     assert_eq!(fixture.drain_closed(), [id]);
 }
 
@@ -99,6 +99,7 @@ fn total_buffered_output_is_bounded() {
         // Advance the clock, because a client counts as stalled only once time has passed since its last progress.
         fixture.now += Duration::from_millis(1);
     }
+    // 200 clients requested 100 pages each, yet memory stays near the budget, because stalled clients are closed.
     assert!(
         page_len > 5000 && peak_bytes < 2 * MEMORY_BUDGET_BYTES + 3 * page_len,
         "{peak_bytes}, {page_len}"
@@ -112,9 +113,9 @@ fn large_list_is_chunked_and_shared_between_clients() {
     for index in 0..3000 {
         cluster.put(Member::alive(format!("m{index}"), [10, 0, 0, 1].into(), 1));
     }
-    let budget = 1 << 20;
+    let budget_bytes = 1 << 20;
     let config = rpc::Config {
-        memory_bytes_max: budget,
+        memory_bytes_max: budget_bytes,
         ..rpc::Config::default()
     };
     let mut fixture = Fixture::with_cluster(config, cluster);
@@ -125,11 +126,12 @@ fn large_list_is_chunked_and_shared_between_clients() {
         .iter()
         .map(|member| member.name.to_string())
         .collect();
-    let ids = [0; 100].map(|_| fixture.connect());
-    for id in ids {
+    let stalled_clients = [0; 100].map(|_| fixture.connect());
+    // The budget could not hold a separate copy of the list for each of these clients.
+    for id in stalled_clients {
         fixture.send(id, MEMBERS_REQUEST.as_bytes());
         assert!(fixture.node.connections().sendable_bytes(id) > 0);
-        assert!(memory_bytes(fixture.node.sessions()) < budget);
+        assert!(memory_bytes(fixture.node.sessions()) < budget_bytes);
     }
     let targets_request =
         "GET /v1/sd/prometheus?port=9100 HTTP/1.1\r\nHost: ::1\r\nConnection: close\r\n\r\n";
@@ -137,26 +139,26 @@ fn large_list_is_chunked_and_shared_between_clients() {
         let id = fixture.connect();
         fixture.send(id, request.as_bytes());
         let response = fixture.drain_output(id);
-        let (head, mut rest) = response.split_once("\r\n\r\n").unwrap();
+        let (head, mut unparsed) = response.split_once("\r\n\r\n").unwrap();
         assert!(!head.contains("Content-Length"));
         let mut body = String::new();
         if keep_alive {
             assert!(head.contains("Transfer-Encoding: chunked"));
-            while let Some((chunk_size, after_size_line)) = rest.split_once("\r\n") {
-                let chunk_size = usize::from_str_radix(chunk_size, 16).unwrap();
-                body += &after_size_line[..chunk_size];
-                rest = after_size_line[chunk_size..].strip_prefix("\r\n").unwrap();
+            while let Some((chunk_len, after_size_line)) = unparsed.split_once("\r\n") {
+                let chunk_len = usize::from_str_radix(chunk_len, 16).unwrap();
+                body += &after_size_line[..chunk_len];
+                unparsed = after_size_line[chunk_len..].strip_prefix("\r\n").unwrap();
             }
         } else {
             assert!(head.contains("Connection: close"));
-            body += rest;
+            body += unparsed;
         }
         assert_eq!(fixture.flush_and_check_closing(id), !keep_alive);
         let list: serde_json::Value = serde_json::from_str(&body).unwrap();
-        let member_name = |item: &serde_json::Value| {
-            let name = item
+        let member_name = |member_json: &serde_json::Value| {
+            let name = member_json
                 .get("Name")
-                .unwrap_or_else(|| &item["labels"]["__meta_serf_name"]);
+                .unwrap_or_else(|| &member_json["labels"]["__meta_serf_name"]);
             name.as_str().unwrap().to_owned()
         };
         let listed_names: Vec<String> = list.as_array().unwrap().iter().map(member_name).collect();
@@ -177,21 +179,21 @@ fn query_responses_are_bounded_and_drops_counted() {
         let id = sessions
             .connections
             .accept(now, ClientAddr::Unix(1), Service::Http);
-        let mut replies = QueryReplyCollector::new(is_streaming, false);
+        let mut reply_collector = QueryReplyCollector::new(is_streaming, false);
         let query_response = crate::cluster::Output::QueryResponse {
             query: crate::model::QueryId { ltime: 1, id: 1 },
             from: "n2".to_owned(),
             payload: vec![7; 1000],
         };
         for _ in 0..1000 {
-            replies.handle_output(&mut sessions.connections, id, &query_response);
+            reply_collector.handle_output(&mut sessions.connections, id, &query_response);
         }
         let peak_bytes = memory_bytes(&sessions);
         assert!(
             peak_bytes > MEMORY_BUDGET_BYTES / 2 && peak_bytes <= 2 * MEMORY_BUDGET_BYTES,
             "{peak_bytes}"
         );
-        let response = replies.finish(&mut sessions.connections, id);
+        let response = reply_collector.finish(&mut sessions.connections, id);
         let mut output = sessions
             .connections
             .next_write_bytes(id, &mut GatherBuffer::default())
@@ -230,5 +232,5 @@ fn http_disconnects_leave_no_state() {
     assert_eq!(fixture.node.sessions().gauges(), RpcStats::default());
     assert!(!fixture.node.connections().has_queued_output());
     // Let the disconnected client's query time out, which must not panic.
-    fixture.advance(Duration::from_secs(6));
+    fixture.advance_clock(Duration::from_secs(6));
 }

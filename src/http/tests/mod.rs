@@ -84,11 +84,11 @@ impl<C: Cluster> Fixture<C> {
     /// Feeds bytes from a client to the node, then runs the work that they cause.
     fn send(&mut self, id: SessionId, bytes: &[u8]) {
         self.node.handle_client_bytes(self.now, id, bytes);
-        self.run_pending();
+        self.run_pending_work();
     }
 
     /// Runs deferred requests, and any timers that are due.
-    fn run_pending(&mut self) {
+    fn run_pending_work(&mut self) {
         while self.node.has_deferred_work() {
             self.node.handle_deferred_requests(self.now);
         }
@@ -105,16 +105,16 @@ impl<C: Cluster> Fixture<C> {
     fn drain_output(&mut self, id: SessionId) -> String {
         let mut bytes = Vec::new();
         let mut gather_buffer = GatherBuffer::default();
-        self.run_pending();
+        self.run_pending_work();
         while self.node.connections().sendable_bytes(id) > 0 {
-            let pending = self
+            let unsent = self
                 .node
                 .connections()
                 .next_write_bytes(id, &mut gather_buffer)
                 .to_vec();
-            self.node.connections_mut().handle_sent(id, pending.len());
-            bytes.extend(pending);
-            self.run_pending();
+            self.node.connections_mut().handle_sent(id, unsent.len());
+            bytes.extend(unsent);
+            self.run_pending_work();
         }
         String::from_utf8(bytes).unwrap()
     }
@@ -142,15 +142,19 @@ impl<C: Cluster> Fixture<C> {
     }
 
     /// Advances the clock by `duration`, firing each timer at its deadline, then runs deferred work.
-    fn advance(&mut self, duration: Duration) {
-        let end = self.now + duration;
-        while let Some(deadline) = self.node.poll_timeout().filter(|deadline| *deadline <= end) {
+    fn advance_clock(&mut self, duration: Duration) {
+        let advance_until = self.now + duration;
+        while let Some(deadline) = self
+            .node
+            .poll_timeout()
+            .filter(|deadline| *deadline <= advance_until)
+        {
             self.now = deadline.max(self.now);
             self.node.handle_timeout(self.now);
         }
-        self.now = end;
+        self.now = advance_until;
         self.node.handle_timeout(self.now);
-        self.run_pending();
+        self.run_pending_work();
     }
 
     /// Reports the client's outbox as flushed, and returns whether the server then closes the connection.
@@ -180,16 +184,16 @@ fn format_request(request_line: &str, headers: &str, body: &str) -> String {
 }
 
 /// Splits text into responses, using `Content-Length` for framing.
-fn parse_responses(mut text: &str) -> Vec<HttpResponse> {
+fn parse_responses(mut output: &str) -> Vec<HttpResponse> {
     let mut responses = Vec::new();
-    while !text.is_empty() {
-        let (head, rest) = text.split_once("\r\n\r\n").unwrap();
+    while !output.is_empty() {
+        let (head, remaining_output) = output.split_once("\r\n\r\n").unwrap();
         // The status code follows `HTTP/1.1` and a space.
         let status = head[9..12].parse().unwrap();
         let content_length = head
             .lines()
             .find_map(|line| line.strip_prefix("Content-Length: "));
-        let (body, rest) = rest
+        let (body, remaining_output) = remaining_output
             .split_at(content_length.map_or(0, |content_length| content_length.parse().unwrap()));
         let (headers, body) = (head.to_owned(), body.to_owned());
         responses.push(HttpResponse {
@@ -197,7 +201,7 @@ fn parse_responses(mut text: &str) -> Vec<HttpResponse> {
             headers,
             body,
         });
-        text = rest;
+        output = remaining_output;
     }
     responses
 }

@@ -13,6 +13,7 @@ fn members_self_and_coordinates_include_consul_fields() {
     assert!(response.headers.contains("Content-Type: application/json"));
     let members = response.json();
     assert_eq!(members[0]["Name"], "n1");
+    // Status 1 means alive.
     assert_eq!(members[0]["Status"], 1);
     let fields =
         "Addr Port Tags ProtocolMin ProtocolMax ProtocolCur DelegateMin DelegateMax DelegateCur";
@@ -29,7 +30,7 @@ fn members_self_and_coordinates_include_consul_fields() {
 }
 
 #[test]
-fn fired_event_reaches_matching_stream_and_invalid_events_are_rejected() {
+fn fired_event_is_echoed_and_reaches_matching_stream() {
     let mut fixture = Fixture::new();
     let stream = fixture.start_request("GET /v1/event/stream?event=user:a%20b", "", "");
     fixture.drain_output(stream);
@@ -46,14 +47,20 @@ fn fired_event_reaches_matching_stream_and_invalid_events_are_rejected() {
         stream_output.contains("\"Name\":\"a b\"") && !stream_output.contains("other"),
         "{stream_output}"
     );
+}
+
+#[test]
+fn fire_event_validates_parameters_and_payload_size() {
+    let mut fixture = Fixture::new();
     let uncoalesced = fixture.request("PUT /v1/event/fire/a?coalesce=false", "", "");
     assert_eq!(
         (uncoalesced.status, &uncoalesced.json()["Coalesce"]),
         (200, &json!(false))
     );
-    for invalid in ["node=x", "coalesce=maybe"] {
-        let rejected = fixture.request(&format!("PUT /v1/event/fire/a?{invalid}"), "", "");
-        assert_eq!(rejected.status, 400, "{invalid}");
+    for invalid_parameter in ["node=x", "coalesce=maybe"] {
+        let rejected =
+            fixture.request(&format!("PUT /v1/event/fire/a?{invalid_parameter}"), "", "");
+        assert_eq!(rejected.status, 400, "{invalid_parameter}");
     }
     let oversized = fixture.request("PUT /v1/event/fire/a", "", &"x".repeat(10_000));
     assert_eq!(oversized.status, 413);
@@ -66,7 +73,7 @@ fn fired_event_reaches_matching_stream_and_invalid_events_are_rejected() {
 }
 
 #[test]
-fn tags_patch_sets_and_removes_tags() {
+fn tags_patch_sets_and_removes_tags_and_rejects_malformed_bodies() {
     let mut fixture = Fixture::new();
     let response = fixture.request("PUT /v1/agent/tags", "", r#"{"role":"web","dc":"east"}"#);
     assert_eq!((response.status, &*response.body), (200, ""));
@@ -111,7 +118,7 @@ fn service_discovery_lists_members_as_scrape_targets() {
 }
 
 #[test]
-fn query_responses_are_collected_or_streamed_and_invalid_queries_rejected() {
+fn query_replies_are_collected_or_streamed() {
     let mut fixture = Fixture::new();
     let collecting_client = fixture.start_request("PUT /v1/query/uptime?timeout=2s", "", "q");
     assert_eq!(fixture.drain_output(collecting_client), "");
@@ -126,7 +133,7 @@ fn query_responses_are_collected_or_streamed_and_invalid_queries_rejected() {
         stream_start.contains("event: ack\ndata: {\"Node\":\"n1\"}\n\n"),
         "{stream_start}"
     );
-    fixture.advance(Duration::from_secs(3));
+    fixture.advance_clock(Duration::from_secs(3));
     let collected = parse_responses(&fixture.drain_output(collecting_client));
     assert_eq!(collected[0].json()["Acks"], json!([{"Node": "n1"}]));
     assert_eq!(
@@ -137,15 +144,20 @@ fn query_responses_are_collected_or_streamed_and_invalid_queries_rejected() {
         fixture.flush_and_check_closing(streaming_client)
             && !fixture.flush_and_check_closing(collecting_client)
     );
-    for invalid in [
+}
+
+#[test]
+fn query_with_invalid_parameter_or_reserved_name_is_rejected() {
+    let mut fixture = Fixture::new();
+    for invalid_parameter in [
         "timeout=0",
         "timeout=x",
         "timeout=1h",
         "tag=role",
         "relay-factor=300",
     ] {
-        let rejected = fixture.request(&format!("PUT /v1/query/x?{invalid}"), "", "");
-        assert_eq!(rejected.status, 400, "{invalid}");
+        let rejected = fixture.request(&format!("PUT /v1/query/x?{invalid_parameter}"), "", "");
+        assert_eq!(rejected.status, 400, "{invalid_parameter}");
     }
     assert_eq!(
         fixture.request("PUT /v1/query/_serf_ping", "", "").status,
@@ -156,17 +168,18 @@ fn query_responses_are_collected_or_streamed_and_invalid_queries_rejected() {
 #[test]
 fn history_covers_time_since_startup() {
     let mut fixture = Fixture::new();
-    fixture.advance(Duration::from_secs(60));
+    fixture.advance_clock(Duration::from_secs(60));
     let history = fixture.request("GET /v1/agent/history", "", "").json();
     let keys = history["Keys"].as_array().unwrap();
     let members_column = keys.iter().position(|key| key == "members").unwrap();
+    // Each sample is `[uptime in seconds, [one value per key]]`.
     assert_eq!(history["Samples"][0][0], 0.0);
     assert_eq!(history["Now"][0], 60.0);
     assert_eq!(history["Now"][1][members_column], 1);
 }
 
 #[test]
-fn keyring_shows_only_key_prefixes_and_numbers_equal_ones() {
+fn keyring_shows_only_key_prefixes_and_numbers_duplicates() {
     let mut config = standalone_config("n1");
     // The keys differ only after the prefix.
     let mut keyring = Keyring::new(EncryptionKey::new(&[7; 32]).unwrap());
@@ -179,7 +192,7 @@ fn keyring_shows_only_key_prefixes_and_numbers_equal_ones() {
         standalone_node(Instant::now(), config),
     );
     let id = fixture.start_request("GET /v1/operator/keyring", "", "");
-    fixture.advance(Duration::from_secs(60));
+    fixture.advance_clock(Duration::from_secs(60));
     let keyring = parse_responses(&fixture.drain_output(id))[0].json();
     // The first four base64 characters of each key.
     let (keys, primary_keys) = (json!({"BwcH…": 1, "BwcH… (2)": 1}), json!({"BwcH… (2)": 1}));
@@ -190,7 +203,7 @@ fn keyring_shows_only_key_prefixes_and_numbers_equal_ones() {
 }
 
 #[test]
-fn keyring_reports_nodes_that_fail_to_list_their_keys() {
+fn keyring_reports_nodes_that_fail_to_list_keys() {
     let response = Fixture::new().request("GET /v1/operator/keyring", "", "");
     assert_eq!(response.status, 502);
     let error = "1/1 nodes reported failure; n1: Keyring is empty (encryption not enabled)";
@@ -198,13 +211,18 @@ fn keyring_reports_nodes_that_fail_to_list_their_keys() {
 }
 
 #[test]
-fn router_handles_unknown_paths_methods_and_redirects() {
+fn unknown_paths_get_404() {
     let mut fixture = Fixture::new();
     for path in ["/v1", "/v1/agent/members/", "/v1/agent/join/", "/ui/x", "*"] {
         let response = fixture.request(&format!("GET {path}"), "", "");
         assert_eq!(response.status, 404, "{path}");
         assert!(response.json()["Error"].is_string());
     }
+}
+
+#[test]
+fn wrong_method_and_options_list_allowed_methods() {
+    let mut fixture = Fixture::new();
     let response = fixture.request("DELETE /v1/agent/leave", "", "");
     assert_eq!(response.status, 405);
     assert!(
@@ -215,8 +233,18 @@ fn router_handles_unknown_paths_methods_and_redirects() {
     let options = fixture.request("OPTIONS /v1/agent/members", "", "");
     assert_eq!((options.status, &*options.body), (204, ""));
     assert!(options.headers.contains("\r\nAllow: GET, HEAD, OPTIONS"));
+}
+
+#[test]
+fn root_redirects_to_status_page() {
+    let mut fixture = Fixture::new();
     let redirect = fixture.request("GET /", "", "");
     assert!(redirect.status == 302 && redirect.headers.contains("Location: ui/\r\n"));
+}
+
+#[test]
+fn head_request_gets_content_length_without_body() {
+    let mut fixture = Fixture::new();
     let id = fixture.start_request("HEAD /v1/agent/members", "", "");
     let head = fixture.drain_output(id);
     assert!(
@@ -261,7 +289,7 @@ fn consul_index(response: &HttpResponse) -> u64 {
 }
 
 #[test]
-fn blocking_query_returns_when_index_changes() {
+fn blocking_query_returns_when_index_changes_or_wait_elapses() {
     let mut fixture = Fixture::new();
     for path in ["/v1/agent/members", "/v1/sd/prometheus?port=1"] {
         let last_index = consul_index(&fixture.request(&format!("GET {path}"), "", ""));
@@ -278,7 +306,7 @@ fn blocking_query_returns_when_index_changes() {
             fixture.start_request(&blocking_request_line("&wait=10s"), "", ""),
             fixture.start_request(&blocking_request_line(""), "", ""),
         );
-        fixture.advance(Duration::from_secs(9));
+        fixture.advance_clock(Duration::from_secs(9));
         assert_eq!(
             (
                 fixture.drain_output(short_waiter),
@@ -286,7 +314,7 @@ fn blocking_query_returns_when_index_changes() {
             ),
             Default::default()
         );
-        fixture.advance(Duration::from_secs(1));
+        fixture.advance_clock(Duration::from_secs(1));
         let unchanged = parse_responses(&fixture.drain_output(short_waiter)).remove(0);
         assert_eq!(
             (unchanged.status, consul_index(&unchanged)),
@@ -303,20 +331,29 @@ fn blocking_query_returns_when_index_changes() {
         let other_run_request = format!("GET {path}{separator}index={}", last_index + (1 << 20));
         assert_eq!(fixture.request(&other_run_request, "", "").status, 200);
     }
-    for invalid in ["index=x", "index=1&wait=x", "index=1&wait=1h"] {
-        let rejected = fixture.request(&format!("GET /v1/agent/members?{invalid}"), "", "");
-        assert_eq!(rejected.status, 400, "{invalid}");
+}
+
+#[test]
+fn blocking_query_with_invalid_index_or_wait_is_rejected() {
+    let mut fixture = Fixture::new();
+    for invalid_parameter in ["index=x", "index=1&wait=x", "index=1&wait=1h"] {
+        let rejected = fixture.request(
+            &format!("GET /v1/agent/members?{invalid_parameter}"),
+            "",
+            "",
+        );
+        assert_eq!(rejected.status, 400, "{invalid_parameter}");
     }
 }
 
 #[test]
-fn eof_cancels_only_that_clients_blocking_query() {
+fn eof_cancels_blocking_query_without_affecting_other_clients() {
     let mut fixture = Fixture::new();
     let last_index = consul_index(&fixture.request("GET /v1/coordinate/nodes", "", ""));
-    let line = format!("GET /v1/coordinate/nodes?index={last_index}");
+    let request_line = format!("GET /v1/coordinate/nodes?index={last_index}");
     let (connected, disconnected) = (
-        fixture.start_request(&line, "", ""),
-        fixture.start_request(&line, "", ""),
+        fixture.start_request(&request_line, "", ""),
+        fixture.start_request(&request_line, "", ""),
     );
     fixture.node.handle_eof(fixture.now, disconnected);
     assert_eq!(
@@ -325,14 +362,14 @@ fn eof_cancels_only_that_clients_blocking_query() {
     );
     fixture.node.handle_disconnect(fixture.now, disconnected);
     // The index of the coordinate list advances every five seconds, so the remaining query returns.
-    fixture.advance(Duration::from_secs(5));
+    fixture.advance_clock(Duration::from_secs(5));
     assert!(
         consul_index(&parse_responses(&fixture.drain_output(connected)).remove(0)) > last_index
     );
 }
 
 #[test]
-fn query_outcomes_are_collected_or_streamed_without_waiting_for_the_timeout() {
+fn query_outcomes_are_collected_or_streamed_before_timeout() {
     let mut fixture = Fixture::new();
     let expected_outcome = json!({"Node": "n1", "Status": "no-handler", "ExitCode": null, "Reason": "", "Output": "", "Truncated": false});
     let collected = fixture.request("PUT /v1/query/deploy?outcomes&timeout=5m", "", "v2");
@@ -390,7 +427,7 @@ fn mistyped_parameter_is_rejected_before_anything_changes() {
 fn members_are_filtered_by_status_name_and_tag() {
     let mut fixture = Fixture::new();
     fixture.request("PUT /v1/agent/tags", "", r#"{"role":"web"}"#);
-    for (filter, count) in [
+    for (filter, expected_count) in [
         ("status=alive", 1),
         ("status=failed", 0),
         ("name=n2", 0),
@@ -398,7 +435,11 @@ fn members_are_filtered_by_status_name_and_tag() {
         ("tag=role=we", 0),
     ] {
         let members = fixture.request(&format!("GET /v1/agent/members?{filter}"), "", "");
-        assert_eq!(members.json().as_array().unwrap().len(), count, "{filter}");
+        assert_eq!(
+            members.json().as_array().unwrap().len(),
+            expected_count,
+            "{filter}"
+        );
     }
     assert_eq!(
         fixture

@@ -1,6 +1,6 @@
 //! Tests for server-sent event streams and the reporting of missed events.
 //!
-//! Event IDs have the form `RUN-NUMBER`, and the fixture's run ID is 7.
+//! Event IDs have the form `RUN-SEQ`, and the fixture's run ID is 7.
 
 use super::*;
 use crate::cluster::Cluster as _;
@@ -14,20 +14,24 @@ fn fire_event(fixture: &mut Fixture, name: &str, payload_len: usize) {
 
 /// Extracts the event names from a stream's output. A `gap` event yields `gap N`, where N is the number of missed
 /// events.
-fn event_names(text: &str) -> Vec<String> {
-    let data = text.lines().filter_map(|line| line.strip_prefix("data: "));
-    let values = data.map(|data| serde_json::from_str::<serde_json::Value>(data).unwrap());
-    values
-        .filter_map(|value| match (&value["Name"], &value["Missed"]) {
+fn event_names(stream_output: &str) -> Vec<String> {
+    let data_lines = stream_output
+        .lines()
+        .filter_map(|line| line.strip_prefix("data: "));
+    let events = data_lines.map(|json| serde_json::from_str::<serde_json::Value>(json).unwrap());
+    events
+        .filter_map(|event| match (&event["Name"], &event["Missed"]) {
             (serde_json::Value::String(name), _) => Some(name.clone()),
-            (_, missed) if value.get("Missed").is_some() => Some(format!("gap {missed}")),
+            (_, missed) if event.get("Missed").is_some() => Some(format!("gap {missed}")),
             _ => None,
         })
         .collect()
 }
 
-fn last_event_id(text: &str) -> String {
-    let mut ids = text.lines().filter_map(|line| line.strip_prefix("id: "));
+fn last_event_id(stream_output: &str) -> String {
+    let mut ids = stream_output
+        .lines()
+        .filter_map(|line| line.strip_prefix("id: "));
     ids.next_back().unwrap().to_owned()
 }
 
@@ -87,7 +91,7 @@ fn stalled_stream_stays_small_and_reports_gap() {
     for _ in 0..event_count {
         fire_event(&mut fixture, "e", 400);
     }
-    fixture.run_pending();
+    fixture.run_pending_work();
     let pending_bytes = fixture.node.connections().sendable_bytes(id);
     assert!(pending_bytes < 10_000, "{pending_bytes}");
     let names = event_names(&fixture.drain_output(id));
@@ -104,35 +108,38 @@ fn stalled_stream_stays_small_and_reports_gap() {
 #[test]
 fn filters_per_stream_are_limited() {
     let mut fixture = Fixture::new();
-    for (count, status) in [(64, 200), (65, 400)] {
-        let filters = "event=user:x&".repeat(count);
+    for (filter_count, expected_status) in [(64, 200), (65, 400)] {
+        let filters = "event=user:x&".repeat(filter_count);
         let stream = fixture.start_request(&format!("GET /v1/event/stream?{filters}"), "", "");
         let response = fixture.drain_output(stream);
         assert!(
-            response.starts_with(&format!("HTTP/1.1 {status}")),
+            response.starts_with(&format!("HTTP/1.1 {expected_status}")),
             "{response}"
         );
     }
 }
 
 #[test]
-fn stream_sends_heartbeats_rejects_bad_filters_and_closes_on_eof() {
+fn idle_stream_sends_heartbeats_and_closes_on_eof() {
     let mut fixture = Fixture::new();
     let id = fixture.start_request("GET /v1/event/stream?event=user:x,query", "", "");
     fixture.drain_output(id);
     // The heartbeat interval is 15 seconds, and a heartbeat is an empty comment line.
-    fixture.advance(Duration::from_secs(16));
+    fixture.advance_clock(Duration::from_secs(16));
     assert_eq!(fixture.drain_output(id), ":\n\n");
-    let rejected = fixture.request("GET /v1/event/stream?event=bogus", "", "");
-    assert_eq!(rejected.status, 400);
-    assert!(rejected.body.contains("member-join"), "{rejected:?}");
-    let now = fixture.now;
-    fixture.node.handle_eof(now, id);
+    fixture.node.handle_eof(fixture.now, id);
     assert_eq!(fixture.drain_closed(), [id]);
 }
 
 #[test]
-fn streams_wake_once_per_iteration_for_matching_events() {
+fn unknown_filter_is_rejected_with_list_of_valid_filters() {
+    let rejected = Fixture::new().request("GET /v1/event/stream?event=bogus", "", "");
+    assert_eq!(rejected.status, 400);
+    assert!(rejected.body.contains("member-join"), "{rejected:?}");
+}
+
+#[test]
+fn streams_wake_only_for_matching_events_and_share_batches() {
     let mut fixture = Fixture::new();
     let mut open_streams = |filter: &str| {
         let ids = [0; 50]

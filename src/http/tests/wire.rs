@@ -25,7 +25,7 @@ fn pipelined_http_requests_get_responses_in_order() {
         1,
         "the query is not done"
     );
-    fixture.advance(Duration::from_secs(2));
+    fixture.advance_clock(Duration::from_secs(2));
     let statuses: Vec<_> = parse_responses(&fixture.drain_output(id))
         .iter()
         .map(|response| response.status)
@@ -88,7 +88,7 @@ fn tls_handshake_is_rejected_immediately() {
 fn malformed_or_ambiguous_request_is_rejected_and_closed() {
     let mut fixture = Fixture::new();
     let long_value = "x".repeat(20_000);
-    for (request, status) in [
+    for (request, expected_status) in [
         // A missing or duplicate `Host` header.
         ("GET / HTTP/1.1\r\n\r\n", 400),
         ("GET / HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n", 400),
@@ -96,6 +96,7 @@ fn malformed_or_ambiguous_request_is_rejected_and_closed() {
         ("nonsense\r\n\r\n", 400),
         ("GET /\r\n\r\n", 400),
         ("GET / HTTP/2.0\r\nHost: ::1\r\n\r\n", 400),
+        // A duplicate, malformed or oversized `Content-Length`.
         (
             &*format!("{FIRE_EVENT_HEAD}Content-Length: 1\r\nContent-Length: 1\r\n\r\nx"),
             400,
@@ -112,6 +113,7 @@ fn malformed_or_ambiguous_request_is_rejected_and_closed() {
             &*format!("{FIRE_EVENT_HEAD}Content-Length: 99999999999999999999999\r\n\r\nx"),
             413,
         ),
+        // Conflicting framing headers, then an unsupported transfer encoding.
         (
             &*format!("{FIRE_EVENT_HEAD}Content-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n"),
             400,
@@ -120,6 +122,7 @@ fn malformed_or_ambiguous_request_is_rejected_and_closed() {
             &*format!("{FIRE_EVENT_HEAD}Transfer-Encoding: gzip, chunked\r\n\r\n"),
             501,
         ),
+        // A chunk size that is not a number, is smaller than the data, or exceeds the body limit.
         (
             &*format!("{FIRE_EVENT_HEAD}Transfer-Encoding: chunked\r\n\r\nx\r\n"),
             400,
@@ -132,6 +135,7 @@ fn malformed_or_ambiguous_request_is_rejected_and_closed() {
             &*format!("{FIRE_EVENT_HEAD}Transfer-Encoding: chunked\r\n\r\nffffff\r\n"),
             413,
         ),
+        // A bare line feed, a form feed and a bare carriage return, which a proxy might treat as line endings.
         (
             &*format!("{FIRE_EVENT_HEAD}Transfer-Encoding: chunked\r\n\r\n1\na\r\n0\r\n\r\n"),
             400,
@@ -172,7 +176,7 @@ fn malformed_or_ambiguous_request_is_rejected_and_closed() {
         fixture.send(id, request.as_bytes());
         let responses = parse_responses(&fixture.drain_output(id));
         assert_eq!(responses.len(), 1, "{request:.200}");
-        assert_eq!(responses[0].status, status, "{request:.200}");
+        assert_eq!(responses[0].status, expected_status, "{request:.200}");
         assert!(
             responses[0].headers.contains("Connection: close")
                 && fixture.flush_and_check_closing(id)
@@ -180,7 +184,7 @@ fn malformed_or_ambiguous_request_is_rejected_and_closed() {
     }
 }
 
-fn arb_request() -> impl Strategy<Value = String> {
+fn arbitrary_request() -> impl Strategy<Value = String> {
     let chunked = "Transfer-Encoding: chunked\r\n";
     prop_oneof![
         Just(format_request("GET /v1/agent/members", "", "")),
@@ -203,7 +207,7 @@ proptest! {
     /// Responses do not depend on how the request bytes are split across reads.
     #[test]
     fn parsing_is_independent_of_read_boundaries(
-        requests in prop::collection::vec(arb_request(), 1..8),
+        requests in prop::collection::vec(arbitrary_request(), 1..8),
         chunk_lens in prop::collection::vec(1..40usize, 1..200),
     ) {
         let bytes = requests.concat().into_bytes();

@@ -1,8 +1,8 @@
 //! Helpers that open only regular files.
 //!
-//! A FIFO without a writer would block the agent, opening a device may have side effects, and neither can be replaced by a
-//! regular file. The file type is therefore checked both before and after a non-blocking open. Symlinks to regular files are
-//! followed, because the operator chooses these paths. The `replace` module handles writing.
+//! A FIFO without a writer would block the agent, opening a device may have side effects, and neither can be replaced
+//! by a regular file. The file type is therefore checked both before and after a non-blocking open. Symlinks to regular
+//! files are followed, because the operator chooses these paths. The `replace` module handles writing.
 
 use std::fs::{self, File, FileType, OpenOptions};
 use std::io;
@@ -13,7 +13,8 @@ use std::{io::Read, os::unix::fs::MetadataExt};
 
 use rustix::fs::OFlags;
 
-/// Maximum size of a file that is read whole, in bytes. Even a configuration with thousands of tags or handlers is far smaller.
+/// Maximum size of a file that is read whole, in bytes. Even a configuration with thousands of tags or handlers is far
+/// smaller.
 #[cfg(feature = "cli")]
 pub(crate) const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// The UTF-8 byte order mark. Some editors add it, but none of the formats that the agent reads allows it.
@@ -71,18 +72,19 @@ pub(crate) fn read_to_string(path: &Path) -> io::Result<String> {
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.utf8_error()))
 }
 
-/// Returns a warning, including a command that fixes the problem, if the mode bits make a file with secrets world-readable.
+/// Returns a warning, including a command that fixes the problem, if the mode bits make a file with secrets
+/// world-readable.
 #[cfg(feature = "cli")]
 pub(crate) fn world_readable_warning(path: &Path) -> Option<String> {
-    let canonical = path.canonicalize().ok()?;
+    let canonical_path = path.canonicalize().ok()?;
     let has_mode_bits = |path: &Path, bits: u32| {
         fs::metadata(path).is_ok_and(|metadata| metadata.mode() & bits == bits)
     };
     const WORLD_READABLE: u32 = 0o004;
     const WORLD_SEARCHABLE: u32 = 0o001;
-    let mut ancestors = canonical.ancestors().skip(1);
+    let mut ancestors = canonical_path.ancestors().skip(1);
     // Other users need read permission on the file, and search permission on every directory above it.
-    let is_world_readable = has_mode_bits(&canonical, WORLD_READABLE)
+    let is_world_readable = has_mode_bits(&canonical_path, WORLD_READABLE)
         && ancestors.all(|dir| has_mode_bits(dir, WORLD_SEARCHABLE));
     is_world_readable.then(|| {
         let (display_path, quoted_path) = (path.display(), shell_quote(path));
@@ -95,13 +97,13 @@ pub(crate) fn world_readable_warning(path: &Path) -> Option<String> {
 /// Quotes a path for use as a shell argument.
 #[cfg(feature = "cli")]
 pub(crate) fn shell_quote(path: &Path) -> String {
-    let text = path.display().to_string();
-    let needs_no_quoting =
+    let unquoted = path.display().to_string();
+    let is_shell_safe =
         |character: char| character.is_alphanumeric() || "/._-+".contains(character);
-    if text.chars().all(needs_no_quoting) {
-        text
+    if unquoted.chars().all(is_shell_safe) {
+        unquoted
     } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
+        format!("'{}'", unquoted.replace('\'', r"'\''"))
     }
 }
 
@@ -113,7 +115,7 @@ pub(crate) fn nonblocking_options(options: &OpenOptions) -> OpenOptions {
     options
 }
 
-/// Rejects anything other than a regular file.
+/// Fails, with a message that names the actual file type, unless `file_type` is a regular file.
 pub(super) fn require_regular_file(file_type: FileType) -> io::Result<()> {
     let description = if file_type.is_file() {
         return Ok(());

@@ -1,8 +1,8 @@
 //! Crash-safe file replacement that preserves the file's links, owner and mode.
 //!
-//! Where possible, the new contents are written to a temporary sibling file, synced, and renamed over the original, so a crash
-//! leaves either the old or the new version intact. The result must look like the same file to other applications: symlinks are
-//! followed, and the new file inherits the original's owner, mode and extended attributes.
+//! Where possible, the new contents are written to a temporary sibling file, synced, and renamed over the original, so
+//! a crash leaves either the old or the new version intact. The result must look like the same file to other
+//! applications: symlinks are followed, and the new file inherits the original's owner, mode and extended attributes.
 //!
 //! The file is overwritten in place instead if:
 //!
@@ -12,12 +12,13 @@
 //! - the agent cannot transfer the new file to the original's owner; or
 //! - the disk has no space for a second file.
 //!
-//! An in-place write first pads the file with newlines to the required size, so that a full disk leaves the contents unchanged.
-//! It then writes the new contents, padded with newlines to the old length, and finally truncates the padding. A crash between
-//! any two steps leaves a valid file, because trailing newlines are harmless in both JSON and snapshots.
+//! An in-place write first pads the file with newlines to the required size, so that a full disk leaves the contents
+//! unchanged. It then writes the new contents, padded with newlines to the old length, and finally truncates the
+//! padding. A crash between any two steps leaves a valid file, because trailing newlines are harmless in both JSON and
+//! snapshots.
 //!
-//! The temporary file always has a fresh random name. An existing file or link, whether left by a crash or planted by another
-//! process, is never opened, followed or removed.
+//! The temporary file always has a fresh random name. An existing file or link, whether left by a crash or planted by
+//! another process, is never opened, followed or removed.
 
 use std::ffi::OsString;
 use std::fs::{File, Metadata, Permissions};
@@ -53,12 +54,12 @@ impl FileAccess {
     }
 }
 
-/// Replaces a file's contents, creating the file if necessary. To reduce flash wear, nothing is written if the contents are
-/// unchanged.
+/// Replaces a file's contents, creating the file if necessary. To reduce flash wear, nothing is written if the contents
+/// are unchanged.
 ///
 /// # Errors
-/// Fails if the path does not refer to a regular file or a system call fails. The file then keeps its old contents, barring a
-/// disk failure.
+/// Fails if the path does not refer to a regular file or a system call fails. The file then keeps its old contents,
+/// barring a disk failure.
 pub(crate) fn write_atomically(path: &Path, bytes: &[u8], access: FileAccess) -> io::Result<()> {
     let resolved = ResolvedPath::resolve(path)?;
     let original = resolved.open_existing()?;
@@ -75,7 +76,7 @@ pub(crate) fn write_atomically(path: &Path, bytes: &[u8], access: FileAccess) ->
         (Err(error), Some(_)) if should_retry_in_place(&error) => {
             overwrite_in_place(&resolved, bytes)
         }
-        (result, _) => result,
+        (replace_result, _) => replace_result,
     }
 }
 
@@ -86,8 +87,8 @@ fn contents_match(file: &File, bytes: &[u8]) -> bool {
         return false;
     }
     // Wipe the buffer after use, because the file may be a keyring.
-    let mut content = Zeroizing::new(vec![0; bytes.len()]);
-    file.read_exact_at(&mut content, 0).is_ok() && *content == bytes
+    let mut contents = Zeroizing::new(vec![0; bytes.len()]);
+    file.read_exact_at(&mut contents, 0).is_ok() && *contents == bytes
 }
 
 /// Checks whether a file could be replaced, by creating and removing a temporary sibling.
@@ -133,11 +134,11 @@ fn rename_over(
     original: Option<&File>,
 ) -> io::Result<()> {
     let (temp_name, mut file) = create_replacement(resolved, access, original)?;
-    let result = file
+    let replace_result = file
         .write_all(bytes)
         .and_then(|()| file.sync_all())
         .and_then(|()| match resolved.rename_from(&temp_name) {
-            Ok(()) => resolved.sync_dir(),
+            Ok(()) => resolved.fsync_dir(),
             // Keep the complete temporary file as a backup until the in-place write has finished.
             Err(error) if original.is_some() && should_retry_in_place(&error) => {
                 overwrite_in_place(resolved, bytes)
@@ -146,7 +147,7 @@ fn rename_over(
         });
     // Best-effort cleanup. The temporary file no longer exists if the rename succeeded.
     let _ = resolved.remove_sibling(&temp_name);
-    result
+    replace_result
 }
 
 /// Creates the empty temporary file that will replace the original, with the original's metadata. Returns its name
@@ -216,19 +217,19 @@ fn copy_xattrs(replacement: &File, original: &File) -> io::Result<()> {
     /// Size limit for the list of names and for each value. This fits an access control list for 100 users.
     const XATTR_BYTES_MAX: usize = 4096;
     let (mut names, mut value) = ([0; XATTR_BYTES_MAX], [0; XATTR_BYTES_MAX]);
-    let len = match flistxattr(original, &mut names[..]) {
+    let names_len = match flistxattr(original, &mut names[..]) {
         // The file system does not support extended attributes.
         Err(rustix::io::Errno::NOTSUP) => 0,
-        len => len?,
+        names_len => names_len?,
     };
-    let names = names.get(..len).unwrap_or_default();
+    let names = names.get(..names_len).unwrap_or_default();
     for name in names.split(|byte| *byte == 0) {
         // The system assigns security labels to new files itself.
         if name.is_empty() || name.starts_with(b"security.") {
             continue;
         }
-        let len = fgetxattr(original, name, &mut value[..])?;
-        let value = value.get(..len).unwrap_or_default();
+        let value_len = fgetxattr(original, name, &mut value[..])?;
+        let value = value.get(..value_len).unwrap_or_default();
         fsetxattr(replacement, name, value, XattrFlags::empty())?;
     }
     Ok(())
@@ -246,11 +247,11 @@ fn overwrite_in_place(resolved: &ResolvedPath, bytes: &[u8]) -> io::Result<()> {
     file.read_to_end(&mut old_contents)?;
     // At most one padding is nonempty. The first reserves disk space if the file grows. The second blanks out the old
     // tail if the file shrinks.
-    let extension_padding = vec![b'\n'; bytes.len().saturating_sub(old_contents.len())];
+    let growth_padding = vec![b'\n'; bytes.len().saturating_sub(old_contents.len())];
     let tail_padding = vec![b'\n'; old_contents.len().saturating_sub(bytes.len())];
     let new_contents = Zeroizing::new([bytes, &tail_padding].concat());
     let write_result = file
-        .write_all_at(&extension_padding, old_contents.len() as u64)
+        .write_all_at(&growth_padding, old_contents.len() as u64)
         .and_then(|()| file.sync_all())
         .and_then(|()| file.write_all_at(&new_contents, 0))
         .and_then(|()| file.sync_all());
@@ -275,7 +276,7 @@ mod tests {
 
     use super::*;
 
-    fn mode(path: &Path) -> u32 {
+    fn permission_bits(path: &Path) -> u32 {
         fs::metadata(path).unwrap().permissions().mode() & PERMISSION_BITS
     }
 
@@ -288,32 +289,38 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keyring.json");
         write_atomically(&path, b"old", FileAccess::Secret).unwrap();
-        assert_eq!((mode(&path), entry_count(dir.path())), (0o600, 1));
+        assert_eq!(
+            (permission_bits(&path), entry_count(dir.path())),
+            (0o600, 1)
+        );
         for permissions in [0o640, 0o666, 0o444] {
             fs::set_permissions(&path, Permissions::from_mode(permissions)).unwrap();
             let old_inode = fs::metadata(&path).unwrap().ino();
-            let content = permissions.to_string().into_bytes();
-            write_atomically(&path, &content, FileAccess::Secret).unwrap();
-            assert_eq!(fs::read(&path).unwrap(), content);
-            assert_eq!((mode(&path), entry_count(dir.path())), (permissions, 1));
+            let contents = permissions.to_string().into_bytes();
+            write_atomically(&path, &contents, FileAccess::Secret).unwrap();
+            assert_eq!(fs::read(&path).unwrap(), contents);
+            assert_eq!(
+                (permission_bits(&path), entry_count(dir.path())),
+                (permissions, 1)
+            );
             assert_ne!(
                 fs::metadata(&path).unwrap().ino(),
                 old_inode,
                 "replaced by rename"
             );
         }
-        let public = dir.path().join("address");
-        write_atomically(&public, b"127.0.0.1:7373\n", FileAccess::Public).unwrap();
+        let public_path = dir.path().join("address");
+        write_atomically(&public_path, b"127.0.0.1:7373\n", FileAccess::Public).unwrap();
         // The umask may clear additional bits.
-        assert_eq!(mode(&public) & !0o644, 0);
+        assert_eq!(permission_bits(&public_path) & !0o644, 0);
     }
 
     #[test]
     fn unchanged_content_is_not_written() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("tags");
-        let [initial_inode, unchanged_inode, changed_inode] = [b"a", b"a", b"b"].map(|content| {
-            write_atomically(&path, content, FileAccess::Secret).unwrap();
+        let [initial_inode, unchanged_inode, changed_inode] = [b"a", b"a", b"b"].map(|contents| {
+            write_atomically(&path, contents, FileAccess::Secret).unwrap();
             path.metadata().unwrap().ino()
         });
         assert_eq!(initial_inode, unchanged_inode);
@@ -328,9 +335,9 @@ mod tests {
         let (link, link_to_link) = (dir.path().join("tags"), dir.path().join("second"));
         symlink("volume/tags", &link).unwrap();
         symlink(&link, &link_to_link).unwrap();
-        for (path, text) in [(&link, "one"), (&link_to_link, "two")] {
-            write_atomically(path, text.as_bytes(), FileAccess::Secret).unwrap();
-            assert_eq!(fs::read_to_string(volume.join("tags")).unwrap(), text);
+        for (path, contents) in [(&link, "one"), (&link_to_link, "two")] {
+            write_atomically(path, contents.as_bytes(), FileAccess::Secret).unwrap();
+            assert_eq!(fs::read_to_string(volume.join("tags")).unwrap(), contents);
             assert!(fs::symlink_metadata(path).unwrap().is_symlink());
         }
         assert_eq!((entry_count(&volume), entry_count(dir.path())), (1, 3));
@@ -348,11 +355,11 @@ mod tests {
         fs::write(&first_link, "old").unwrap();
         fs::write(&long_name, "old").unwrap();
         fs::hard_link(&first_link, &second_link).unwrap();
-        for text in ["longer than before", "short", "", "again"] {
-            write_atomically(&long_name, text.as_bytes(), FileAccess::Secret).unwrap();
-            assert_eq!(fs::read_to_string(&long_name).unwrap(), text);
-            write_atomically(&first_link, text.as_bytes(), FileAccess::Secret).unwrap();
-            assert_eq!(fs::read_to_string(&second_link).unwrap(), text);
+        for contents in ["longer than before", "short", "", "again"] {
+            write_atomically(&long_name, contents.as_bytes(), FileAccess::Secret).unwrap();
+            assert_eq!(fs::read_to_string(&long_name).unwrap(), contents);
+            write_atomically(&first_link, contents.as_bytes(), FileAccess::Secret).unwrap();
+            assert_eq!(fs::read_to_string(&second_link).unwrap(), contents);
         }
         assert_eq!(entry_count(dir.path()), 3);
     }

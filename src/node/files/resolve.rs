@@ -1,8 +1,9 @@
 //! Race-free path resolution that guards against symlink and hard link attacks.
 //!
-//! Other users may replace links and files along a path while the agent is running. This module therefore resolves symlinks
-//! itself, one component at a time, and performs every operation relative to an open directory handle, which cannot be swapped.
-//! Another user's link or file is accepted only if that user could have written to the file without the agent's help:
+//! Other users may replace links and files along a path while the agent is running. This module therefore resolves
+//! symlinks itself, one component at a time, and performs every operation relative to an open directory handle, which
+//! cannot be swapped. Another user's link or file is accepted only if that user could have written to the target
+//! anyway, so that the agent cannot be used as a confused deputy:
 //!
 //! | Path contains | Accepted if |
 //! |---|---|
@@ -46,15 +47,33 @@ pub(super) struct ResolvedPath {
     untrusted_link_owner: Option<u32>,
 }
 
-/// The identity of the file that a path refers to. All paths and links to the same file compare equal, even if the file does not
-/// exist yet.
+/// The identity of the file that a path refers to. All paths and links to the same file compare equal, even if the file
+/// does not exist yet.
 #[derive(Debug, PartialEq, Eq)]
 #[cfg(feature = "cli")]
 pub(crate) enum FileIdentity {
-    /// The file's device and inode numbers.
-    Existing(u64, u64),
-    /// The directory's device and inode numbers, and the name of the missing file.
-    Missing(u64, u64, OsString),
+    /// A file that exists.
+    Existing(InodeId),
+    /// A file that would be created as `name` in the directory `dir`.
+    Missing { dir: InodeId, name: OsString },
+}
+
+/// The device and inode numbers, which together identify a file or directory on this host.
+#[derive(Debug, PartialEq, Eq)]
+#[cfg(feature = "cli")]
+pub(crate) struct InodeId {
+    device: u64,
+    inode: u64,
+}
+
+#[cfg(feature = "cli")]
+impl From<std::fs::Metadata> for InodeId {
+    fn from(metadata: std::fs::Metadata) -> Self {
+        Self {
+            device: metadata.dev(),
+            inode: metadata.ino(),
+        }
+    }
 }
 
 #[cfg(feature = "cli")]
@@ -65,15 +84,13 @@ impl FileIdentity {
     /// Fails if the directory does not exist or a system call fails.
     pub(crate) fn of_path(path: &Path) -> io::Result<Self> {
         match path.metadata() {
-            Ok(metadata) => Ok(Self::Existing(metadata.dev(), metadata.ino())),
+            Ok(metadata) => Ok(Self::Existing(metadata.into())),
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 let resolved = ResolvedPath::resolve(path)?;
-                let dir_metadata = resolved.dir.metadata()?;
-                Ok(Self::Missing(
-                    dir_metadata.dev(),
-                    dir_metadata.ino(),
-                    resolved.name,
-                ))
+                Ok(Self::Missing {
+                    dir: resolved.dir.metadata()?.into(),
+                    name: resolved.name,
+                })
             }
             Err(error) => Err(error),
         }
@@ -83,9 +100,7 @@ impl FileIdentity {
     pub(crate) fn of_stream(stream: impl AsFd) -> Option<Self> {
         let stream = stream.as_fd().try_clone_to_owned().ok()?;
         let metadata = File::from(stream).metadata().ok()?;
-        metadata
-            .is_file()
-            .then(|| Self::Existing(metadata.dev(), metadata.ino()))
+        metadata.is_file().then(|| Self::Existing(metadata.into()))
     }
 }
 
@@ -94,7 +109,7 @@ fn is_trusted_user(uid: u32) -> bool {
     uid == 0 || uid == rustix::process::geteuid().as_raw()
 }
 
-fn permission_denied(message: &str) -> io::Error {
+fn permission_denied_error(message: &str) -> io::Error {
     io::Error::new(ErrorKind::PermissionDenied, message)
 }
 
@@ -122,9 +137,9 @@ impl ResolvedPath {
                     if is_world_writable
                         || untrusted_link_owner
                             .replace(link_owner)
-                            .is_some_and(|previous| previous != link_owner)
+                            .is_some_and(|previous_owner| previous_owner != link_owner)
                     {
-                        return Err(permission_denied(
+                        return Err(permission_denied_error(
                             "the path contains a symbolic link owned by another user",
                         ));
                     }
@@ -183,7 +198,7 @@ impl ResolvedPath {
         self.check_link_target_owner(metadata.uid())?;
         let dir_metadata = self.dir.metadata()?;
         if dir_metadata.mode() & WORLD_WRITABLE != 0 && !is_trusted_user(metadata.uid()) {
-            return Err(permission_denied(
+            return Err(permission_denied_error(
                 "the file is owned by another user and its directory is world-writable",
             ));
         }
@@ -192,7 +207,7 @@ impl ResolvedPath {
         if metadata.nlink() > 1
             && !(has_trusted_dir_owner && dir_metadata.mode() & GROUP_OR_WORLD_WRITABLE == 0)
         {
-            return Err(permission_denied(
+            return Err(permission_denied_error(
                 "the file has multiple hard links and its directory is writable by other users",
             ));
         }
@@ -202,7 +217,7 @@ impl ResolvedPath {
     /// If the path led through an untrusted user's symlink, checks that the same user is the `owner` of the target.
     fn check_link_target_owner(&self, owner: u32) -> io::Result<()> {
         match self.untrusted_link_owner {
-            Some(link_owner) if link_owner != owner => Err(permission_denied(
+            Some(link_owner) if link_owner != owner => Err(permission_denied_error(
                 "the path contains a symbolic link owned by another user",
             )),
             _ => Ok(()),
@@ -226,18 +241,18 @@ impl ResolvedPath {
         Ok((name, file.into()))
     }
 
-    /// Renames the sibling file `from` over this file.
-    pub(super) fn rename_from(&self, from: &OsStr) -> io::Result<()> {
-        Ok(renameat(&self.dir, from, &self.dir, &self.name)?)
+    /// Renames the sibling file `sibling_name` over this file.
+    pub(super) fn rename_from(&self, sibling_name: &OsStr) -> io::Result<()> {
+        Ok(renameat(&self.dir, sibling_name, &self.dir, &self.name)?)
     }
 
-    /// Removes a sibling file.
+    /// Removes a file that [`create_sibling`](Self::create_sibling) created.
     pub(super) fn remove_sibling(&self, name: &OsStr) -> io::Result<()> {
         Ok(unlinkat(&self.dir, name, AtFlags::empty())?)
     }
 
     /// Syncs the directory, so that a rename survives a crash.
-    pub(super) fn sync_dir(&self) -> io::Result<()> {
+    pub(super) fn fsync_dir(&self) -> io::Result<()> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         match openat(&self.dir, ".", flags, Mode::empty()) {
             // A directory can be writable without being readable.

@@ -15,21 +15,21 @@ use crate::serf::snapshot::{
 /// Creates a node that keeps its tags and its snapshot in `dir`.
 fn open_node(dir: &Path) -> (NodeFiles, Serf) {
     let now = Instant::now();
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 7946));
-    let mut config = SerfConfig::new("me".to_owned(), address);
+    let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, 7946));
+    let mut config = SerfConfig::new("me".to_owned(), addr);
     config.tags_file = Some(dir.join("tags"));
     config.snapshot_path = Some(dir.join("snapshot"));
     let files = NodeFiles::open(now, &mut config, RejoinPolicy::DoNotRejoin).unwrap();
     (files, Serf::new(now, config, system_random()).unwrap())
 }
 
-fn set_role_tag(serf: &mut Serf, value: &str) -> OperationId {
-    let tags = [("role", value)].into_iter().collect();
+fn set_role_tag(serf: &mut Serf, role: &str) -> OperationId {
+    let tags = [("role", role)].into_iter().collect();
     serf.start(Instant::now(), Operation::SetTags(tags))
 }
 
 /// Drains the node's outputs until the operation completes, and returns its outcome.
-fn find_outcome(serf: &mut Serf, operation_id: OperationId) -> Option<OperationOutcome> {
+fn drain_until_outcome(serf: &mut Serf, operation_id: OperationId) -> Option<OperationOutcome> {
     std::iter::from_fn(|| serf.poll_output()).find_map(|output| match output {
         Output::Completed {
             operation_id: completed_id,
@@ -58,7 +58,8 @@ fn failed_tags_write_reports_path() {
     let operation_id = set_role_tag(&mut serf, "web");
     files.drive_writes(Instant::now(), &mut serf);
     complete_pending_write(&mut files, &mut serf);
-    let Some(OperationOutcome::Done(Err(error))) = find_outcome(&mut serf, operation_id) else {
+    let Some(OperationOutcome::Done(Err(error))) = drain_until_outcome(&mut serf, operation_id)
+    else {
         panic!("the operation should have failed");
     };
     assert!(error.to_string().contains(&*path.to_string_lossy()));
@@ -135,7 +136,7 @@ impl SnapshotFixture {
     }
 
     /// Records a member event, advances the clock by `elapsed`, and executes the resulting file commands.
-    fn apply_event(&mut self, event: &MemberEvent, elapsed: Duration) {
+    fn record_and_advance(&mut self, event: &MemberEvent, elapsed: Duration) {
         self.snapshot.record_member_event(self.now, event);
         self.now += elapsed;
         self.snapshot.handle_timeout(self.now);
@@ -152,17 +153,17 @@ fn appends_continue_after_snapshot_compaction() {
     let dir = tempfile::tempdir().expect("a temporary directory should be created");
     let path = dir.path().join("snapshot");
     // The file is large enough to be compacted by the first write.
-    let garbage = vec![b'x'; COMPACTION_THRESHOLD_BYTES_MIN as usize];
-    fs::write(&path, garbage).expect("the write should succeed");
+    let filler = vec![b'x'; COMPACTION_THRESHOLD_BYTES_MIN as usize];
+    fs::write(&path, filler).expect("the write should succeed");
     let mut fixture = SnapshotFixture::new(&path);
-    fixture.apply_event(&join_event("a"), DEFAULT_FLUSH_INTERVAL);
+    fixture.record_and_advance(&join_event("a"), DEFAULT_FLUSH_INTERVAL);
     assert!(
         fs::metadata(&path)
             .expect("the snapshot should exist")
             .len()
             < 200
     );
-    fixture.apply_event(&join_event("b"), DEFAULT_FLUSH_INTERVAL);
+    fixture.record_and_advance(&join_event("b"), DEFAULT_FLUSH_INTERVAL);
     assert_eq!(recovered_member_names(&path), ["a", "b"]);
     let entry_count = fs::read_dir(dir.path())
         .expect("the directory should be readable")
@@ -180,13 +181,13 @@ fn failed_snapshot_replacement_is_retried() {
     fs::remove_file(&path).expect("the removal should succeed");
     // A directory at the path makes every write fail until it is removed.
     fs::create_dir(&path).expect("the directory should be created");
-    fixture.apply_event(&join_event("a"), DEFAULT_FLUSH_INTERVAL);
+    fixture.record_and_advance(&join_event("a"), DEFAULT_FLUSH_INTERVAL);
     let entry_count = fs::read_dir(dir.path())
         .expect("the directory should be readable")
         .count();
     assert_eq!((entry_count, path.is_dir()), (1, true));
     fs::remove_dir(&path).expect("the removal should succeed");
-    fixture.apply_event(&join_event("b"), WRITE_RETRY_DELAY);
+    fixture.record_and_advance(&join_event("b"), WRITE_RETRY_DELAY);
     assert_eq!(recovered_member_names(&path), ["a", "b"]);
 }
 
@@ -195,15 +196,15 @@ fn deleted_or_swapped_snapshot_is_recreated() {
     let dir = tempfile::tempdir().expect("a temporary directory should be created");
     let path = dir.path().join("snapshot");
     let mut fixture = SnapshotFixture::new(&path);
-    fixture.apply_event(&join_event("a"), DEFAULT_FLUSH_INTERVAL);
+    fixture.record_and_advance(&join_event("a"), DEFAULT_FLUSH_INTERVAL);
     fs::remove_file(&path).expect("the removal should succeed");
-    fixture.apply_event(&join_event("b"), DEFAULT_FLUSH_INTERVAL);
+    fixture.record_and_advance(&join_event("b"), DEFAULT_FLUSH_INTERVAL);
     assert_eq!(recovered_member_names(&path), ["a", "b"]);
     // Another process renames its own file over the snapshot.
     let replacement = dir.path().join("other");
     fs::write(&replacement, "alive: x 127.0.0.1:1\n").expect("the write should succeed");
     fs::rename(&replacement, &path).expect("the rename should succeed");
-    fixture.apply_event(&join_event("c"), DEFAULT_FLUSH_INTERVAL);
+    fixture.record_and_advance(&join_event("c"), DEFAULT_FLUSH_INTERVAL);
     assert_eq!(recovered_member_names(&path), ["a", "b", "c"]);
 }
 
@@ -212,8 +213,10 @@ fn snapshot_lock_excludes_second_agent() {
     let dir = tempfile::tempdir().expect("a temporary directory should be created");
     let path = dir.path().join("snapshot");
     let mut fixture = SnapshotFixture::new(&path);
-    let open = || SnapshotFile::open(Instant::now(), &path, RejoinPolicy::DoNotRejoin).map(drop);
-    let is_locked = || open().is_err_and(|error| error.to_string().contains("another agent"));
+    let open_second =
+        || SnapshotFile::open(Instant::now(), &path, RejoinPolicy::DoNotRejoin).map(drop);
+    let is_locked =
+        || open_second().is_err_and(|error| error.to_string().contains("another agent"));
     assert!(is_locked());
     for command in [
         SnapshotCommand::Append(b"clock: 1\n".to_vec()),
@@ -239,5 +242,5 @@ fn snapshot_lock_excludes_second_agent() {
         .expect("the write should succeed");
     assert!(is_locked());
     drop(fixture);
-    open().expect("the lock should be released");
+    open_second().expect("the lock should be released");
 }

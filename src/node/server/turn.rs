@@ -32,8 +32,8 @@ pub(super) const SYSTEM_CLOCK: Clock = Clock::Real(Instant::now);
 /// How long due timers may be deferred while packets are waiting to be read. Without this limit, a packet flood would
 /// keep timers from ever firing.
 const TIMER_DEFERRAL_MAX: Duration = Duration::from_millis(50);
-/// Maximum rounds of output dispatch per event loop iteration. A few rounds normally suffice. Needing more means that two
-/// components keep triggering each other.
+/// Maximum rounds of output dispatch per event loop iteration. A few rounds normally suffice. Needing more means that
+/// two components keep triggering each other.
 const DISPATCH_ROUNDS_MAX: usize = 64;
 
 /// Number of client reads between checks of the time slice, which amortizes the cost of reading the clock.
@@ -98,21 +98,21 @@ impl<C: Cluster> Server<C> {
         // From here until the poll returns, a new log line wakes the event loop.
         self.log_ring.arm_waker();
         let timeout = [self.poll_timeout(), timeout].into_iter().flatten().min();
-        let result = self.poll.poll(&mut self.poll_events, timeout);
+        let poll_result = self.poll.poll(&mut self.poll_events, timeout);
         self.log_ring.disarm_waker();
         self.handle.clear_wakeup();
-        match result {
+        match poll_result {
             Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
             Err(_) => self.poll_events.clear(),
             Ok(()) => {}
         }
-        // If the event buffer is full, more events may be pending, and an outer edge-triggered loop would not be woken for them
-        // again.
+        // A full event buffer may have left events in the kernel. An application that polls the server's descriptor in
+        // edge-triggered mode would get no new wakeup for those events.
         self.has_more_poll_events = self.poll_events.iter().nth(POLL_EVENTS_MAX - 1).is_some();
         Ok(())
     }
 
-    /// Reads from every ready source, runs queued jobs, fires due timers, and resumes deferred requests and writes.
+    /// Reads from every ready source, runs queued calls, fires due timers, and resumes deferred requests and writes.
     pub(super) fn process_input(&mut self, now: Instant) {
         self.dispatch_readiness(now);
         if self.handle.is_stop_requested() {
@@ -139,8 +139,8 @@ impl<C: Cluster> Server<C> {
         }) {
             self.node.handle_timeout(now);
         }
-        // When the cluster can accept user events again, both queued jobs and paused clients want to send theirs.
-        // Jobs that run here go before the clients, which resume below. Alternate, so that neither starves.
+        // When the cluster can accept user events again, both queued calls and paused clients want to send theirs.
+        // Calls that run here go before the clients, which resume below. Alternate, so that neither starves.
         if self.node.connections().awaits_cluster_capacity()
             && self.handle.has_runnable_call(self.node.cluster())
         {
@@ -166,11 +166,11 @@ impl<C: Cluster> Server<C> {
         network.serve_streams(SYSTEM_CLOCK, &mut sink, read_buffer);
     }
 
-    /// Executes file writes and network commands and writes to clients, repeating until none of them makes progress,
-    /// because each can trigger the others.
+    /// Performs the node's pending output: file writes, network commands and writes to clients. Each kind can produce
+    /// more of the others, so this repeats until a round makes no progress.
     pub(super) fn drain_outputs(&mut self, now: Instant) {
         for _ in 0..DISPATCH_ROUNDS_MAX {
-            // Handle files first, because their results may cause the cluster to send messages.
+            // Handle files first, because a completed write may cause the cluster to send messages.
             let persistence = self.persistence.as_mut();
             let mut made_progress = persistence
                 .is_some_and(|persistence| persistence.drive_writes(now, &mut self.node.cluster));
@@ -203,12 +203,12 @@ impl<C: Cluster> Server<C> {
         }
     }
 
-    /// Runs the jobs that other threads have submitted through a handle, for at most one time slice.
+    /// Runs the calls that other threads have submitted through a handle, for at most one time slice.
     fn run_queued_calls(&mut self, now: Instant) {
         let mut slice = SYSTEM_CLOCK.new_slice(PHASE_SLICE_DURATION);
-        while let Some(job) = self.handle.pop_call(self.node.cluster()) {
-            self.node.with_cluster(now, |cluster| job(cluster, now));
-            if slice.is_expired() {
+        while let Some(call) = self.handle.pop_call(self.node.cluster()) {
+            self.node.with_cluster(now, |cluster| call(cluster, now));
+            if slice.tick().is_expired() {
                 return;
             }
         }
@@ -219,7 +219,7 @@ impl<C: Cluster> Server<C> {
         let node = &mut self.node;
         for event in &self.poll_events {
             match event.token() {
-                // The wakeup itself needs no handling, because logs, jobs and helper thread results are checked in
+                // The wakeup itself needs no handling, because logs, calls and helper thread results are checked in
                 // every iteration.
                 WAKER_TOKEN => {}
                 SIGNALS_TOKEN => {
@@ -267,8 +267,8 @@ impl<C: Cluster> Server<C> {
                 }
                 #[cfg(feature = "mdns")]
                 token if (FIRST_MULTICAST_TOKEN..FIRST_STREAM_TOKEN).contains(&token.0) => {
-                    if let Some(port) = &mut self.multicast {
-                        port.handle_readiness(
+                    if let Some(multicast) = &mut self.multicast {
+                        multicast.handle_readiness(
                             self.poll.registry(),
                             token.0 - FIRST_MULTICAST_TOKEN,
                             event,
@@ -291,11 +291,11 @@ impl<C: Cluster> Server<C> {
     /// Forwards a bounded number of received multicast DNS packets to the application.
     #[cfg(feature = "mdns")]
     fn read_multicast(&mut self) {
-        let Some(port) = &mut self.multicast else {
+        let Some(multicast) = &mut self.multicast else {
             return;
         };
         for _ in 0..crate::reactor::multicast::PACKETS_PER_ITERATION_MAX {
-            let Some((len, via, from)) = port.receive(&mut self.read_buffer) else {
+            let Some((len, via, from)) = multicast.receive(&mut self.read_buffer) else {
                 return;
             };
             let payload = self.read_buffer.get(..len).unwrap_or_default().to_vec();
@@ -321,7 +321,7 @@ impl<C: Cluster> Server<C> {
                 // If the response is lost, the resolver retries.
                 let _ = dns_socket.send(self.poll.registry(), from, &response);
             }
-            if slice.is_expired() {
+            if slice.tick().is_expired() {
                 return;
             }
         }
@@ -333,11 +333,11 @@ impl<C: Cluster> Server<C> {
             return;
         }
         let clients_max = process::clients_max();
-        let slice_per_listener =
+        let listener_slice_duration =
             PHASE_SLICE_DURATION / u32::try_from(self.listeners.len()).unwrap_or(u32::MAX);
         for (listener, service) in &mut self.listeners {
-            let mut slice = SYSTEM_CLOCK.new_slice(slice_per_listener);
-            while !slice.is_expired() {
+            let mut slice = SYSTEM_CLOCK.new_slice(listener_slice_duration);
+            while !slice.tick().is_expired() {
                 let connections = self.node.connections();
                 if !listener.can_accept(now) || !connections.can_accept(*service, clients_max) {
                     break;
@@ -345,8 +345,8 @@ impl<C: Cluster> Server<C> {
                 let Some((socket, peer)) = listener.accept(now) else {
                     break;
                 };
-                if let Some(buffer_size) = self.node.sessions().config.socket_buffer_bytes {
-                    socket.set_buffer_sizes(buffer_size);
+                if let Some(buffer_bytes) = self.node.sessions().config.socket_buffer_bytes {
+                    socket.set_buffer_sizes(buffer_bytes);
                 }
                 let id = self.node.accept(now, peer, *service);
                 if let Err(error) = self.client_sockets.add(self.poll.registry(), socket, id) {
@@ -362,7 +362,8 @@ impl<C: Cluster> Server<C> {
                 // This connection exceeded the limit, so close an unauthenticated client to compensate.
                 if client_count > clients_max {
                     self.node.connections_mut().evict_unauthenticated(*service);
-                    self.client_sockets.close_next(self.node.connections_mut());
+                    self.client_sockets
+                        .try_close_next(self.node.connections_mut());
                     // Stop accepting, so that the new client is read from before another connection can evict it.
                     break;
                 }
@@ -387,14 +388,14 @@ impl<C: Cluster> Server<C> {
                 Some((id, bytes)) => self.node.handle_client_bytes(now, id, bytes),
                 None => {}
             }
-            if slice.is_expired() {
+            if slice.tick().is_expired() {
                 return;
             }
         }
     }
 
-    /// Advances shutdown. The server stops once all client output and application events have been delivered, or the deadline
-    /// has passed.
+    /// Advances shutdown. The server stops once all client output and application events have been delivered, or the
+    /// deadline has passed.
     pub(super) fn advance_shutdown(&mut self, now: Instant) {
         let has_clients = self.node.connections().client_count() > 0;
         match self.shutdown_state {

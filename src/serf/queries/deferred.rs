@@ -56,7 +56,7 @@ impl DeferredQueries {
 
     /// Records that a query was processed, and ends the time slice if it is used up.
     pub(in crate::serf) fn record_processed(&mut self) {
-        self.slice.take_if(TimeSlice::is_expired);
+        self.slice.take_if(|slice| slice.tick().is_expired());
     }
 
     /// Whether any queries are deferred.

@@ -438,7 +438,7 @@ impl Connections {
                 }
                 ConnectionTimer::Deadline(id) => self.close_queue.push(id),
             }
-            if time_slice.is_expired() {
+            if time_slice.tick().is_expired() {
                 break;
             }
         }

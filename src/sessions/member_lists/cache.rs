@@ -55,7 +55,7 @@ impl FilterPass {
             if self.filter.matches(cluster, member)? {
                 self.selected_members.push(member.clone());
             }
-            if time_slice.is_expired() {
+            if time_slice.tick().is_expired() {
                 return Ok(Poll::Pending);
             }
         }

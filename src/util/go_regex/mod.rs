@@ -1,12 +1,12 @@
 //! Regular expressions with Go's (RE2) syntax and semantics, as used by Serf.
 //!
-//! `members-filtered` requests and query filters contain regular expressions, which Serf and serfling agents in the same cluster
-//! must interpret identically. Go's [syntax] is therefore translated for the `regex` crates, which then parse and compile the
-//! pattern.
+//! `members-filtered` requests and query filters contain regular expressions, which Serf and serfling agents in the
+//! same cluster must interpret identically. Go's [syntax] is therefore translated for the `regex` crates, which then
+//! parse and compile the pattern.
 //!
-//! Patterns are untrusted input and can even arrive in gossip packets. Each request or query has a single [`RegexBudget`] that covers
-//! all of its patterns. Parsing and compilation run in linear time up to a size limit, and [matching](Matcher) is charged per
-//! step.
+//! Patterns are untrusted input and can even arrive in gossip packets. Each request or query has a single
+//! [`RegexBudget`] that covers all of its patterns. Parsing and compilation run in linear time up to a size limit, and
+//! [matching](RegexMatcher) is charged per step.
 //!
 //! The semantics were checked against Go 1.19, which Serf is built with (see `tests/rpc/expressions`). The deliberate
 //! differences are:
@@ -28,11 +28,11 @@ use crate::util::lossless;
 
 /// Maximum length of a pattern, in bytes.
 pub const PATTERN_BYTES_MAX: usize = 16 * 1024;
-/// Memory limit for all compiled patterns of one request or query, in bytes. This fits an ASCII class repeated 1,000 times, or
-/// an alternation of 250 node names.
+/// Memory limit for all compiled patterns of one request or query, in bytes. This fits an ASCII class repeated 1,000
+/// times, or an alternation of 250 node names.
 pub const COMPILED_BYTES_MAX: usize = 256 * 1024;
-/// Limit on the total estimated size of the patterns in one request or query, in the units of `size::estimate_nfa_size`. At
-/// the limit, compilation takes about 2 ms and cannot be interrupted.
+/// Limit on the total estimated size of the patterns in one request or query, in the units of
+/// `size::estimate_nfa_size`. At the limit, compilation takes about 2 ms and cannot be interrupted.
 const ESTIMATED_SIZE_MAX: usize = 20 * 1024;
 /// Fixed memory overhead of a compiled pattern, excluding its states, in bytes.
 const NFA_OVERHEAD_BYTES: usize = 1024;
@@ -42,8 +42,8 @@ const STEPS_PER_PATTERN_BYTE: usize = 256;
 const NESTING_DEPTH_MAX: u32 = 250;
 /// Step budget for a client request, about 10 ms. Matching 10,000 members against `\w+-\d+` uses a fifth of the budget.
 const REQUEST_STEPS_MAX: u64 = 4 * 1024 * 1024;
-/// Step budget for an incoming query, about 2 ms. This is enough for an alternation of 250 node names, while `\w+-\d+` takes a
-/// few thousand steps.
+/// Step budget for an incoming query, about 2 ms. This is enough for an alternation of 250 node names, while `\w+-\d+`
+/// takes a few thousand steps.
 const QUERY_STEPS_MAX: u64 = 3 * 512 * 1024;
 
 /// Tracks and limits the cost of the regular expressions in one request or query.
@@ -139,11 +139,11 @@ pub enum Anchoring {
     None,
 }
 
-/// A compiled regular expression.
+/// A regular expression compiled to a Thompson NFA. Evaluate it with a [`RegexMatcher`].
 #[derive(Debug, Clone)]
 pub struct GoRegex {
     nfa: NFA,
-    anchors: Anchoring,
+    anchoring: Anchoring,
 }
 
 impl GoRegex {
@@ -153,7 +153,7 @@ impl GoRegex {
     /// Returns [`RegexError`] if the pattern is invalid or too large.
     pub fn compile(
         pattern: &str,
-        anchors: Anchoring,
+        anchoring: Anchoring,
         budget: &mut RegexBudget,
     ) -> Result<Self, RegexError> {
         if pattern.len() > PATTERN_BYTES_MAX {
@@ -165,8 +165,8 @@ impl GoRegex {
         let pattern = lossless::to_text(pattern)
             .ok_or_else(|| RegexError::Syntax("invalid UTF-8".to_owned()))?;
         let translated = syntax::translate(&pattern, budget)?;
-        let config = parser::Config::new().nest_limit(NESTING_DEPTH_MAX);
-        let hir = parser::parse_with(&translated, &config).map_err(|error| {
+        let parser_config = parser::Config::new().nest_limit(NESTING_DEPTH_MAX);
+        let hir = parser::parse_with(&translated, &parser_config).map_err(|error| {
             // Keep only the last line, because the preceding lines quote the translated pattern.
             let message = error.to_string();
             let reason = message.lines().last().unwrap_or_default();
@@ -175,15 +175,15 @@ impl GoRegex {
         budget.charge_estimated_size(size::estimate_nfa_size(&hir))?;
         // Allow twice the available memory, because a state takes up to twice its final size during construction.
         // The pattern has already been parsed, so the build can fail only by exceeding this limit.
-        let config = NFA::config()
+        let nfa_config = NFA::config()
             .nfa_size_limit(Some(2 * budget.available_bytes()))
             .which_captures(WhichCaptures::None);
-        let build_result = Compiler::new().configure(config).build_from_hir(&hir);
+        let build_result = Compiler::new().configure(nfa_config).build_from_hir(&hir);
         let nfa = build_result.map_err(|_| {
             budget.exhaust();
             RegexError::TooLarge
         })?;
-        let regex = Self { nfa, anchors };
+        let regex = Self { nfa, anchoring };
         budget.charge_bytes(regex.memory_bytes())?;
         Ok(regex)
     }
@@ -197,8 +197,8 @@ impl GoRegex {
 /// A Thompson NFA simulation that charges every step to a budget.
 ///
 /// The search engines of the `regex` crate are faster on long inputs, but do not report their cost. The inputs here are
-/// untrusted names and tags, so exact accounting matters more. Reuse a matcher to avoid allocations: its memory is bounded by
-/// the size of the largest NFA.
+/// untrusted names and tags, so exact accounting matters more. Reuse a matcher to avoid allocations: its memory is
+/// bounded by the size of the largest NFA.
 #[derive(Debug, Default)]
 pub struct RegexMatcher {
     /// Work list of the epsilon closure: states that have been reached but not yet visited.
@@ -212,32 +212,33 @@ pub struct RegexMatcher {
 }
 
 impl RegexMatcher {
-    /// Matches `text`, which is in [lossless] encoding. As in Go, each invalid UTF-8 byte is treated as U+FFFD.
+    /// Matches `haystack`, which is in [lossless] encoding. As in Go, each invalid UTF-8 byte is treated as U+FFFD.
     ///
     /// # Errors
     /// Returns [`BudgetExceeded`] if the budget runs out before the result is known.
     pub fn matches(
         &mut self,
         regex: &GoRegex,
-        text: &str,
+        haystack: &str,
         budget: &mut RegexBudget,
     ) -> Result<bool, BudgetExceeded> {
-        let text = lossless::to_display(text);
-        let start = regex.nfa.start_anchored();
+        let haystack = lossless::to_display(haystack);
+        let start_state = regex.nfa.start_anchored();
         let state_count = self
             .last_visited_generations
             .len()
             .max(regex.nfa.states().len());
         self.last_visited_generations.resize(state_count, 0);
         self.next_states.clear();
-        for position in 0..=text.len() {
+        for position in 0..=haystack.len() {
             std::mem::swap(&mut self.stack, &mut self.next_states);
             // An unanchored match may begin at any character, so the start state is added at each one.
-            if position == 0 || regex.anchors == Anchoring::None && text.is_char_boundary(position)
+            if position == 0
+                || regex.anchoring == Anchoring::None && haystack.is_char_boundary(position)
             {
-                self.stack.push(start);
+                self.stack.push(start_state);
             }
-            if self.advance(regex, text.as_bytes(), position, budget)? {
+            if self.advance_and_match(regex, haystack.as_bytes(), position, budget)? {
                 return Ok(true);
             }
         }
@@ -246,7 +247,7 @@ impl RegexMatcher {
 
     /// Computes the epsilon closure of the reached states, then consumes the byte at `position`. Returns whether a
     /// match was found.
-    fn advance(
+    fn advance_and_match(
         &mut self,
         regex: &GoRegex,
         haystack: &[u8],
@@ -258,14 +259,14 @@ impl RegexMatcher {
         self.generation += 1;
         self.next_states.clear();
         let mut steps = 1;
-        let mut matched = false;
-        while let Some(id) = self.stack.pop() {
+        let mut is_match = false;
+        while let Some(state_id) = self.stack.pop() {
             steps += 1;
-            match self.last_visited_generations.get_mut(id.as_usize()) {
+            match self.last_visited_generations.get_mut(state_id.as_usize()) {
                 Some(generation) if *generation != self.generation => *generation = self.generation,
                 _ => continue,
             }
-            match nfa.state(id) {
+            match nfa.state(state_id) {
                 State::ByteRange { trans } => {
                     self.next_states
                         .extend(trans.matches(haystack, position).then_some(trans.next));
@@ -289,12 +290,12 @@ impl RegexMatcher {
                 State::Capture { next, .. } => self.stack.push(*next),
                 State::Fail => {}
                 State::Match { .. } => {
-                    matched |= regex.anchors == Anchoring::None || position == haystack.len();
+                    is_match |= regex.anchoring == Anchoring::None || position == haystack.len();
                 }
             }
         }
         budget.charge_steps(steps)?;
-        Ok(matched)
+        Ok(is_match)
     }
 }
 

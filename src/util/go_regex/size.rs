@@ -7,7 +7,7 @@ use regex_syntax::utf8::Utf8Sequences;
 /// class counts as one unit, and a repetition multiplies the size of its operand. One unit takes about 0.1 µs to
 /// compile.
 pub(super) fn estimate_nfa_size(hir: &Hir) -> usize {
-    let sum = |children: &[Hir]| {
+    let total_size = |children: &[Hir]| {
         children
             .iter()
             .map(estimate_nfa_size)
@@ -23,10 +23,11 @@ pub(super) fn estimate_nfa_size(hir: &Hir) -> usize {
             sequences.map(|sequence| sequence.len()).sum()
         }
         HirKind::Repetition(repetition) => {
-            let count = repetition.max.unwrap_or(repetition.min).max(1);
-            estimate_nfa_size(&repetition.sub).saturating_mul(count as usize)
+            // The compiler emits one copy of the operand per repetition. An unbounded repetition ends in a loop.
+            let copy_count = repetition.max.unwrap_or(repetition.min).max(1);
+            estimate_nfa_size(&repetition.sub).saturating_mul(copy_count as usize)
         }
         HirKind::Capture(group) => estimate_nfa_size(&group.sub),
-        HirKind::Concat(children) | HirKind::Alternation(children) => sum(children),
+        HirKind::Concat(children) | HirKind::Alternation(children) => total_size(children),
     }
 }

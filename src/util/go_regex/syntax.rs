@@ -1,8 +1,8 @@
 //! Translates Go (RE2) regular expressions into the syntax of the `regex` crates.
 //!
-//! The two syntaxes largely agree. In Go, however, `\d`, `\s`, `\w` and `\b` are ASCII-only, `[…]` supports neither nested
-//! classes nor operators such as `&&`, braces without a count are literals, and `\Q…\E` quotes text. Patterns that only the
-//! `regex` crates accept are rejected, so that all agents in a cluster agree on what is valid.
+//! The two syntaxes largely agree. In Go, however, `\d`, `\s`, `\w` and `\b` are ASCII-only, `[…]` supports neither
+//! nested classes nor operators such as `&&`, braces without a count are literals, and `\Q…\E` quotes text. Patterns
+//! that only the `regex` crates accept are rejected, so that all agents in a cluster agree on what is valid.
 
 use std::fmt::Write as _;
 
@@ -32,18 +32,20 @@ pub(super) fn translate(pattern: &str, budget: &mut RegexBudget) -> Result<Strin
     };
     let mut group_depth = 0_u32;
     let mut is_repetition = false;
-    while let Some(ch) = translator.next_char() {
+    while let Some(character) = translator.take_char() {
         let follows_repetition = std::mem::take(&mut is_repetition);
-        match ch {
+        match character {
             '*' | '+' | '?' => {
-                translator.out.push(ch);
+                translator.out.push(character);
                 is_repetition = true;
             }
             '{' => {
-                is_repetition = translator.translate_repeat_count()?;
+                is_repetition = translator.translate_open_brace()? == BraceKind::RepeatCount;
             }
             '(' => {
-                group_depth += u32::from(translator.translate_group_start()?);
+                if translator.translate_open_paren()? == ParenKind::Group {
+                    group_depth += 1;
+                }
             }
             ')' if group_depth == 0 => return Err(translator.syntax_error("unexpected )")),
             ')' => {
@@ -56,17 +58,34 @@ pub(super) fn translate(pattern: &str, budget: &mut RegexBudget) -> Result<Strin
                 translator.charge(CLASS_STEPS)?;
                 translator.out.push('.');
             }
-            _ => translator.out.push(ch),
+            _ => translator.out.push(character),
         }
         if is_repetition {
             if follows_repetition {
                 return Err(translator.syntax_error("invalid nested repetition operator"));
             }
             // Laziness does not affect whether the input matches, so drop the modifier.
-            translator.eat("?");
+            translator.try_consume("?");
         }
     }
     Ok(translator.out)
+}
+
+/// What an opening brace turns out to be.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BraceKind {
+    /// The start of `{2}`, `{2,}` or `{2,3}`.
+    RepeatCount,
+    Literal,
+}
+
+/// What an opening parenthesis turns out to be.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ParenKind {
+    /// The start of a group, which a later `)` must close.
+    Group,
+    /// A flag setting such as `(?i)`, which includes its own `)`.
+    FlagsOnly,
 }
 
 /// A single-pass translator that consumes a Go pattern and builds the equivalent `regex` pattern in `out`.
@@ -82,7 +101,7 @@ struct Translator<'s, 'b> {
 }
 
 impl<'s> Translator<'s, '_> {
-    fn next_char(&mut self) -> Option<char> {
+    fn take_char(&mut self) -> Option<char> {
         let mut chars = self.rest.chars();
         let next = chars.next();
         self.rest = chars.as_str();
@@ -90,7 +109,7 @@ impl<'s> Translator<'s, '_> {
     }
 
     /// Consumes `prefix` if the remaining input starts with it, and returns whether it did.
-    fn eat(&mut self, prefix: &str) -> bool {
+    fn try_consume(&mut self, prefix: &str) -> bool {
         let rest = self.rest.strip_prefix(prefix);
         self.rest = rest.unwrap_or(self.rest);
         rest.is_some()
@@ -109,8 +128,8 @@ impl<'s> Translator<'s, '_> {
 
     /// Deducts `steps` from the budget. An exhausted budget means that the pattern is too large.
     fn charge(&mut self, steps: usize) -> Result<(), RegexError> {
-        let result = self.budget.charge_steps(steps);
-        result.map_err(|_| RegexError::TooLarge)
+        let charge_result = self.budget.charge_steps(steps);
+        charge_result.map_err(|_| RegexError::TooLarge)
     }
 
     /// Appends a character as a hexadecimal escape, which has no special meaning in any context.
@@ -119,58 +138,68 @@ impl<'s> Translator<'s, '_> {
         let _ = write!(self.out, r"\x{{{:x}}}", u32::from(literal));
     }
 
-    /// Translates the input after `{`. Returns `true` for a repeat count such as `{2}`, `{2,}` or `{2,3}`, and
-    /// `false` if the brace is a literal.
-    fn translate_repeat_count(&mut self) -> Result<bool, RegexError> {
-        let end = self.rest.find(|ch: char| ch != ',' && !ch.is_ascii_digit());
+    /// Translates the input after `{`. As in Go, a brace that does not start a well-formed repeat count is a literal.
+    fn translate_open_brace(&mut self) -> Result<BraceKind, RegexError> {
+        let end = self
+            .rest
+            .find(|character: char| character != ',' && !character.is_ascii_digit());
         let (bounds, tail) = self.rest.split_at(end.unwrap_or(self.rest.len()));
         let (min, max) = bounds.split_once(',').unwrap_or((bounds, ""));
-        let is_number = |text: &str| text == "0" || !text.starts_with('0') && !text.contains(',');
-        if min.is_empty() || !is_number(min) || !is_number(max) || !tail.starts_with('}') {
+        // Go allows neither leading zeros nor a second comma.
+        let is_well_formed =
+            |bound: &str| bound == "0" || !bound.starts_with('0') && !bound.contains(',');
+        if min.is_empty() || !is_well_formed(min) || !is_well_formed(max) || !tail.starts_with('}')
+        {
             self.out.push_str(r"\{");
-            return Ok(false);
+            return Ok(BraceKind::Literal);
         }
-        let is_within_limit = |text: &str| {
-            text.is_empty()
-                || text
+        let is_within_limit = |bound: &str| {
+            bound.is_empty()
+                || bound
                     .parse()
                     .is_ok_and(|count: u32| count <= REPEAT_COUNT_MAX)
         };
         if !is_within_limit(min) || !is_within_limit(max) {
             return Err(self.syntax_error("invalid repeat count"));
         }
-        self.eat(bounds);
-        self.eat("}");
+        self.try_consume(bounds);
+        self.try_consume("}");
         let _ = write!(self.out, "{{{bounds}}}");
-        Ok(true)
+        Ok(BraceKind::RepeatCount)
     }
 
-    /// Translates the input after `(`. Returns `true` if it opens a group, and `false` if it only sets flags, as
-    /// `(?i)` does. All groups become non-capturing, because captures are never read.
-    fn translate_group_start(&mut self) -> Result<bool, RegexError> {
-        if !self.eat("?") {
+    /// Translates the input after `(`. All groups become non-capturing, because captures are never read.
+    fn translate_open_paren(&mut self) -> Result<ParenKind, RegexError> {
+        if !self.try_consume("?") {
             self.out.push_str("(?:");
-            return Ok(true);
+            return Ok(ParenKind::Group);
         }
-        if self.eat("P<") {
+        if self.try_consume("P<") {
             let name = self.take_until(">").unwrap_or_default();
-            let is_name_char = |ch: char| ch == '_' || ch.is_ascii_alphanumeric();
+            let is_name_char =
+                |character: char| character == '_' || character.is_ascii_alphanumeric();
             if name.is_empty() || !name.chars().all(is_name_char) {
                 return Err(self.syntax_error("invalid named capture"));
             }
             self.out.push_str("(?:");
-            return Ok(true);
+            return Ok(ParenKind::Group);
         }
-        let end = self.rest.find(|ch: char| !"imsU-".contains(ch));
+        let end = self
+            .rest
+            .find(|character: char| !"imsU-".contains(character));
         let (flags, tail) = self.rest.split_at(end.unwrap_or(self.rest.len()));
         self.is_case_insensitive |= flags.contains('i');
         self.rest = tail;
-        let is_group = self.eat(":");
-        if !is_group && !self.eat(")") {
+        let is_group = self.try_consume(":");
+        if !is_group && !self.try_consume(")") {
             return Err(self.syntax_error("invalid or unsupported Perl syntax"));
         }
         let _ = write!(self.out, "(?{flags}{}", if is_group { ':' } else { ')' });
-        Ok(is_group)
+        Ok(if is_group {
+            ParenKind::Group
+        } else {
+            ParenKind::FlagsOnly
+        })
     }
 
     /// Translates an escape sequence outside a character class.
@@ -181,12 +210,12 @@ impl<'s> Translator<'s, '_> {
             ("A", r"\A"),
             ("z", r"\z"),
         ] {
-            if self.eat(assertion) {
+            if self.try_consume(assertion) {
                 self.out.push_str(translation);
                 return Ok(());
             }
         }
-        if self.eat("Q") {
+        if self.try_consume("Q") {
             let quoted_text = self.take_until(r"\E");
             let quoted_text = quoted_text.unwrap_or_else(|| std::mem::take(&mut self.rest));
             quoted_text
@@ -209,14 +238,14 @@ impl<'s> Translator<'s, '_> {
             ("w", "[0-9A-Za-z_]"),
             ("W", "[^0-9A-Za-z_]"),
         ] {
-            if self.eat(letter) {
+            if self.try_consume(letter) {
                 self.charge(CLASS_STEPS)?;
                 self.out.push_str(class);
                 return Ok(true);
             }
         }
-        let is_negated = self.eat("P");
-        if !is_negated && !self.eat("p") {
+        let is_negated = self.try_consume("P");
+        if !is_negated && !self.try_consume("p") {
             return Ok(false);
         }
         let steps = if self.is_case_insensitive {
@@ -225,10 +254,10 @@ impl<'s> Translator<'s, '_> {
             UNICODE_CLASS_STEPS
         };
         self.charge(steps)?;
-        let name = if self.eat("{") {
+        let name = if self.try_consume("{") {
             self.take_until("}").unwrap_or_default().to_owned()
         } else {
-            self.next_char().map(String::from).unwrap_or_default()
+            self.take_char().map(String::from).unwrap_or_default()
         };
         // `\P{^…}` is equivalent to `\p{…}`.
         let (is_negated, name) = match name.strip_prefix('^') {
@@ -243,24 +272,24 @@ impl<'s> Translator<'s, '_> {
     /// Parses the escaped literal character after a backslash.
     fn parse_escaped_literal(&mut self) -> Result<char, RegexError> {
         let escape_start = self.rest;
-        let code_point = match self.next_char() {
+        let code_point = match self.take_char() {
             Some('a') => Some(0x07),
             Some('f') => Some(0x0C),
             Some('n') => Some(0x0A),
             Some('r') => Some(0x0D),
             Some('t') => Some(0x09),
             Some('v') => Some(0x0B),
-            Some('x') if self.eat("{") => self
+            Some('x') if self.try_consume("{") => self
                 .take_until("}")
                 .and_then(|digits| parse_number(digits, 16)),
             Some('x') => Some(self.take_digits(2, 16))
                 .filter(|digits| digits.len() == 2)
                 .and_then(|digits| parse_number(digits, 16)),
             // A single nonzero digit would be a backreference, which Go does not support.
-            Some(first @ '0'..='7') => {
+            Some(first_digit @ '0'..='7') => {
                 self.rest = escape_start;
                 let digits = self.take_digits(3, 8);
-                parse_number(digits, 8).filter(|_| first == '0' || digits.len() > 1)
+                parse_number(digits, 8).filter(|_| first_digit == '0' || digits.len() > 1)
             }
             Some(punctuation) if punctuation.is_ascii() && !punctuation.is_ascii_alphanumeric() => {
                 Some(punctuation.into())
@@ -276,7 +305,9 @@ impl<'s> Translator<'s, '_> {
     /// Consumes and returns up to `count_max` digits in the given radix.
     fn take_digits(&mut self, count_max: usize, radix: u32) -> &'s str {
         let digits = self.rest.chars().take(count_max);
-        let count = digits.take_while(|ch| ch.is_digit(radix)).count();
+        let count = digits
+            .take_while(|character| character.is_digit(radix))
+            .count();
         let (digits, rest) = self.rest.split_at(count);
         self.rest = rest;
         digits
@@ -286,11 +317,11 @@ impl<'s> Translator<'s, '_> {
     /// the brackets.
     fn translate_bracket_class(&mut self) -> Result<(), RegexError> {
         self.charge(CLASS_STEPS)?;
-        let opening = if self.eat("^") { "[^" } else { "[" };
+        let opening = if self.try_consume("^") { "[^" } else { "[" };
         self.out.push_str(opening);
         let mut is_first = true;
-        while let Some(ch) = self.next_char() {
-            match ch {
+        while let Some(character) = self.take_char() {
+            match character {
                 // A `]` in the first position is a literal.
                 ']' if !is_first => {
                     self.out.push(']');
@@ -298,7 +329,7 @@ impl<'s> Translator<'s, '_> {
                 }
                 '[' if self.rest.starts_with(':') && self.try_translate_posix_class()? => {}
                 '\\' if self.try_translate_class_escape()? => {}
-                _ => self.translate_class_range(ch)?,
+                _ => self.translate_class_range(character)?,
             }
             is_first = false;
         }
@@ -323,32 +354,32 @@ impl<'s> Translator<'s, '_> {
         }
         let _ = write!(self.out, "[{class}:]");
         self.rest = rest;
-        self.eat(":]");
+        self.try_consume(":]");
         Ok(true)
     }
 
-    /// Translates a single character, or a range that starts with `ch`, inside a character class.
-    fn translate_class_range(&mut self, ch: char) -> Result<(), RegexError> {
-        let first = self.parse_class_char(ch)?;
-        self.push_literal(first);
-        if self.rest.len() > 1 && !self.rest.starts_with("-]") && self.eat("-") {
-            let ch = self.next_char().unwrap_or_default();
-            let last = self.parse_class_char(ch)?;
+    /// Translates a single character, or a range that starts with `character`, inside a character class.
+    fn translate_class_range(&mut self, character: char) -> Result<(), RegexError> {
+        let range_start = self.parse_class_char(character)?;
+        self.push_literal(range_start);
+        if self.rest.len() > 1 && !self.rest.starts_with("-]") && self.try_consume("-") {
+            let character = self.take_char().unwrap_or_default();
+            let range_end = self.parse_class_char(character)?;
             if self.is_case_insensitive {
                 // Case folding visits every code point in the range.
-                self.charge(u32::from(last).saturating_sub(first.into()) as usize)?;
+                self.charge(u32::from(range_end).saturating_sub(range_start.into()) as usize)?;
             }
             self.out.push('-');
-            self.push_literal(last);
+            self.push_literal(range_end);
         }
         Ok(())
     }
 
-    /// Returns the literal that starts with `ch` in a character class, consuming the rest of an escape sequence.
-    fn parse_class_char(&mut self, ch: char) -> Result<char, RegexError> {
-        match ch {
+    /// Returns the literal that starts with `character` in a character class, consuming the rest of an escape sequence.
+    fn parse_class_char(&mut self, character: char) -> Result<char, RegexError> {
+        match character {
             '\\' => self.parse_escaped_literal(),
-            _ => Ok(ch),
+            _ => Ok(character),
         }
     }
 }

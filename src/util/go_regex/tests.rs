@@ -2,15 +2,15 @@
 
 use super::*;
 
-fn compile(pattern: &str, anchors: Anchoring) -> Result<GoRegex, RegexError> {
-    GoRegex::compile(pattern, anchors, &mut RegexBudget::for_request())
+fn compile(pattern: &str, anchoring: Anchoring) -> Result<GoRegex, RegexError> {
+    GoRegex::compile(pattern, anchoring, &mut RegexBudget::for_request())
 }
 
-fn is_match(pattern: &str, anchors: Anchoring, text: &str) -> bool {
-    let expression = compile(pattern, anchors).unwrap_or_else(|error| panic!("{pattern}: {error}"));
+fn is_match(pattern: &str, anchoring: Anchoring, haystack: &str) -> bool {
+    let regex = compile(pattern, anchoring).unwrap_or_else(|error| panic!("{pattern}: {error}"));
     let mut budget = RegexBudget::for_request();
     RegexMatcher::default()
-        .matches(&expression, text, &mut budget)
+        .matches(&regex, haystack, &mut budget)
         .unwrap()
 }
 
@@ -25,9 +25,9 @@ fn matches_agree_with_recorded_serf_results() {
     for row in &rows {
         match &row[..] {
             [pattern, anchored, unanchored] => {
-                let format_match_results = |anchors| -> String {
+                let format_match_results = |anchoring| -> String {
                     let inputs = inputs.iter();
-                    let results = inputs.map(|input| is_match(pattern, anchors, input));
+                    let results = inputs.map(|input| is_match(pattern, anchoring, input));
                     results
                         .map(|matched| if matched { 'x' } else { '.' })
                         .collect()
@@ -43,13 +43,13 @@ fn matches_agree_with_recorded_serf_results() {
                     "{pattern}"
                 );
             }
-            [pattern, expected] => {
+            [pattern, serf_error] => {
                 let error = compile(pattern, Anchoring::None)
                     .expect_err(pattern)
                     .to_string();
                 assert!(
                     error.starts_with("error parsing regexp: "),
-                    "{pattern}: {error}, {expected}"
+                    "{pattern}: {error}, {serf_error}"
                 );
             }
             _ => panic!("{row:?}"),
@@ -59,8 +59,9 @@ fn matches_agree_with_recorded_serf_results() {
 
 #[test]
 fn invalid_utf8_matches_as_replacement_character() {
-    let matches =
-        |pattern, anchors, text: &[u8]| is_match(pattern, anchors, &lossless::from_bytes(text));
+    let matches = |pattern, anchoring, haystack: &[u8]| {
+        is_match(pattern, anchoring, &lossless::from_bytes(haystack))
+    };
     assert!(matches(r"^a.b$", Anchoring::None, b"a\xffb"));
     assert!(matches(r"\x{fffd}", Anchoring::Both, b"\xff"));
     // As in Go, each byte of an incomplete character counts as one character.
@@ -70,15 +71,15 @@ fn invalid_utf8_matches_as_replacement_character() {
 
 #[test]
 fn nesting_depth_is_limited() {
-    let nested = |depth: usize| format!("{}a{}", "(b|".repeat(depth), ")*c".repeat(depth));
-    assert!(compile(&nested(40), Anchoring::None).is_ok());
-    assert!(compile(&nested(1000), Anchoring::None).is_err());
+    let nested_pattern = |depth: usize| format!("{}a{}", "(b|".repeat(depth), ")*c".repeat(depth));
+    assert!(compile(&nested_pattern(40), Anchoring::None).is_ok());
+    assert!(compile(&nested_pattern(1000), Anchoring::None).is_err());
     // Consecutive groups do not add to the nesting depth.
     assert!(compile(&"(a)".repeat(1000), Anchoring::None).is_ok());
 }
 
 #[test]
-fn realistic_name_patterns_fit_the_budget() {
+fn realistic_name_patterns_fit_budget() {
     for pattern in [
         ".{1,128}",
         r"\w{1000}",
@@ -107,8 +108,8 @@ fn realistic_name_patterns_fit_the_budget() {
 /// compilation.
 fn compile_with_budget(pattern: &str) -> (Result<usize, RegexError>, RegexBudget) {
     let mut budget = RegexBudget::for_request();
-    let result = GoRegex::compile(pattern, Anchoring::None, &mut budget);
-    (result.map(|expression| expression.memory_bytes()), budget)
+    let memory_result = GoRegex::compile(pattern, Anchoring::None, &mut budget);
+    (memory_result.map(|regex| regex.memory_bytes()), budget)
 }
 
 #[test]
@@ -137,8 +138,8 @@ fn size_estimate_rejects_patterns_cheaply() {
         r"\pL{40}",
         ".{900}",
     ] {
-        let (result, budget) = compile_with_budget(pattern);
-        assert_eq!(result, Err(RegexError::TooLarge), "{pattern}");
+        let (memory_result, budget) = compile_with_budget(pattern);
+        assert_eq!(memory_result, Err(RegexError::TooLarge), "{pattern}");
         assert!(
             budget.charged_steps() < 40_000,
             "{pattern}: {}",
@@ -150,8 +151,8 @@ fn size_estimate_rejects_patterns_cheaply() {
 #[test]
 fn rejection_during_compilation_exhausts_budget() {
     // These loops use NFA memory but barely count toward the size estimate.
-    let (result, mut budget) = compile_with_budget(&"(?:a*){1000}".repeat(13));
-    assert_eq!(result, Err(RegexError::TooLarge));
+    let (memory_result, mut budget) = compile_with_budget(&"(?:a*){1000}".repeat(13));
+    assert_eq!(memory_result, Err(RegexError::TooLarge));
     assert_eq!(budget.charged_steps(), REQUEST_STEPS_MAX);
     let next_result = GoRegex::compile("a", Anchoring::None, &mut budget);
     assert_eq!(next_result.err(), Some(RegexError::TooLarge));
@@ -160,19 +161,19 @@ fn rejection_during_compilation_exhausts_budget() {
 #[test]
 fn budget_is_shared_across_patterns() {
     let mut budget = RegexBudget::for_request();
-    let expressions: Vec<_> = (0..10_000)
+    let regexes: Vec<_> = (0..10_000)
         .map_while(|index| GoRegex::compile(&index.to_string(), Anchoring::Both, &mut budget).ok())
         .collect();
-    assert!(expressions.len() > 100, "{}", expressions.len());
-    let total_bytes: usize = expressions.iter().map(GoRegex::memory_bytes).sum();
+    assert!(regexes.len() > 100, "{}", regexes.len());
+    let total_bytes: usize = regexes.iter().map(GoRegex::memory_bytes).sum();
     assert!(total_bytes <= COMPILED_BYTES_MAX, "{total_bytes}");
 }
 
 /// Doubling the length of the pattern or the input may multiply the step count by at most 2.3.
 #[test]
 fn step_count_is_linear_in_pattern_and_input() {
-    let compile_steps = |fragment: &str, count: usize| {
-        compile_with_budget(&fragment.repeat(count))
+    let compile_steps = |fragment: &str, repeat_count: usize| {
+        compile_with_budget(&fragment.repeat(repeat_count))
             .1
             .charged_steps()
     };
@@ -194,12 +195,12 @@ fn step_count_is_linear_in_pattern_and_input() {
             "{fragment}: {base_steps}, {doubled_steps}"
         );
     }
-    let match_steps = |pattern: &str, length: usize| {
-        let expression = compile(pattern, Anchoring::None).unwrap();
+    let match_steps = |pattern: &str, haystack_len: usize| {
+        let regex = compile(pattern, Anchoring::None).unwrap();
         let mut budget = RegexBudget::for_request();
-        let text = "a".repeat(length);
-        let result = RegexMatcher::default().matches(&expression, &text, &mut budget);
-        assert_eq!(result, Ok(false), "{pattern}");
+        let haystack = "a".repeat(haystack_len);
+        let match_result = RegexMatcher::default().matches(&regex, &haystack, &mut budget);
+        assert_eq!(match_result, Ok(false), "{pattern}");
         budget.charged_steps()
     };
     for pattern in [
@@ -219,10 +220,10 @@ fn step_count_is_linear_in_pattern_and_input() {
 
 #[test]
 fn matching_stops_when_budget_is_exhausted() {
-    let expression = compile("(a{0,40}){1,25}b", Anchoring::None).unwrap();
+    let regex = compile("(a{0,40}){1,25}b", Anchoring::None).unwrap();
     let mut budget = RegexBudget::for_query();
-    let text = "a".repeat(10_000);
-    let result = RegexMatcher::default().matches(&expression, &text, &mut budget);
-    assert_eq!(result, Err(BudgetExceeded));
+    let haystack = "a".repeat(10_000);
+    let match_result = RegexMatcher::default().matches(&regex, &haystack, &mut budget);
+    assert_eq!(match_result, Err(BudgetExceeded));
     assert_eq!(budget.charged_steps(), QUERY_STEPS_MAX);
 }

@@ -4,8 +4,10 @@
 //! kilobytes per struct, enum and list. [`Decoder`] follows serde's type hints instead, and reads the expected encoding
 //! with shared, non-generic functions. All other input goes to `rmp_serde`:
 //!
-//! - A scalar in an unusual encoding, or a value without a type hint, is decoded by `rmp_serde` ([`Decoder::delegate`]).
-//! - A container or key of the wrong type is passed to `rmp_serde` only to obtain the error ([`Decoder::reject`]).
+//! - A scalar in an unusual encoding, or a value without a type hint, is decoded by `rmp_serde`
+//!   ([`Decoder::delegate`]).
+//! - A container or key of the wrong type is passed to `rmp_serde` only to obtain the error
+//!   ([`Decoder::unexpected_value_error`]).
 //!
 //! Values and errors therefore match those of `rmp_serde`, except that a struct cannot be read from the bytes of a bin.
 
@@ -65,7 +67,7 @@ type RmpDeserializer<'de> = rmp_serde::Deserializer<ReadRefReader<'de, [u8]>>;
 pub(super) struct Decoder<'de> {
     input: &'de [u8],
     /// Decreases by one in each nested array or map, and must stay above zero.
-    depth_remaining: usize,
+    remaining_depth: usize,
 }
 
 /// How a struct is encoded: as a map, or as an array of its fields in order.
@@ -74,17 +76,26 @@ enum StructLayout {
     Array,
 }
 
+/// How an enum variant is encoded.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum VariantLayout {
+    /// Only the variant's name or index, which suffices for a unit variant.
+    BareIdentifier,
+    /// A map from the variant's identifier to its value.
+    SingleEntryMap,
+}
+
 impl<'de> Decoder<'de> {
     pub(super) const fn new(input: &'de [u8]) -> Self {
         Self {
             input,
-            depth_remaining: NESTING_DEPTH_MAX,
+            remaining_depth: NESTING_DEPTH_MAX,
         }
     }
 
     /// Consumes the next byte if it equals `marker`.
     #[inline]
-    const fn skip_marker(&mut self, marker: u8) -> bool {
+    const fn try_skip_marker(&mut self, marker: u8) -> bool {
         match self.input {
             [first, rest @ ..] if *first == marker => {
                 self.input = rest;
@@ -114,10 +125,10 @@ impl<'de> Decoder<'de> {
     }
 
     fn read_f64(&mut self) -> Option<f64> {
-        let [FLOAT64_MARKER, data @ ..] = self.input else {
+        let [FLOAT64_MARKER, after_marker @ ..] = self.input else {
             return None;
         };
-        let (bytes, rest) = data.split_first_chunk()?;
+        let (bytes, rest) = after_marker.split_first_chunk()?;
         self.input = rest;
         Some(f64::from_be_bytes(*bytes))
     }
@@ -141,8 +152,8 @@ impl<'de> Decoder<'de> {
 
     /// Descends into an array or map whose header has been read. [`Elements::finish`] ascends again.
     fn descend(&mut self) -> Result<()> {
-        self.depth_remaining -= 1;
-        if self.depth_remaining == 0 {
+        self.remaining_depth -= 1;
+        if self.remaining_depth == 0 {
             return Err(Error::DepthLimitExceeded.into());
         }
         Ok(())
@@ -152,7 +163,7 @@ impl<'de> Decoder<'de> {
     #[inline(never)]
     fn enter_array(&mut self, expected: &dyn Expected) -> Result<u32> {
         let len = self.read_with(read_array_len);
-        let len = len.ok_or_else(|| self.reject(expected))?;
+        let len = len.ok_or_else(|| self.unexpected_value_error(expected))?;
         self.descend().map(|()| len)
     }
 
@@ -160,7 +171,7 @@ impl<'de> Decoder<'de> {
     #[inline(never)]
     fn enter_map(&mut self, expected: &dyn Expected) -> Result<u32> {
         let len = self.read_with(read_map_len);
-        let len = len.ok_or_else(|| self.reject(expected))?;
+        let len = len.ok_or_else(|| self.unexpected_value_error(expected))?;
         self.descend().map(|()| len)
     }
 
@@ -176,7 +187,7 @@ impl<'de> Decoder<'de> {
     /// Returns an `rmp_serde` deserializer for the remaining input.
     fn rmp_deserializer(&self) -> RmpDeserializer<'de> {
         let mut deserializer = rmp_serde::Deserializer::from_read_ref(self.input);
-        deserializer.set_max_depth(self.depth_remaining);
+        deserializer.set_max_depth(self.remaining_depth);
         deserializer
     }
 
@@ -192,6 +203,7 @@ impl<'de> Decoder<'de> {
         Ok(value)
     }
 
+    /// Advances past the next value without decoding it.
     #[inline(never)]
     fn skip_value(&mut self) {
         let len = FrameScanner::new(self.input.len()).scan(self.input);
@@ -202,7 +214,7 @@ impl<'de> Decoder<'de> {
     /// Returns the error for a next value that is incomplete or does not have the `expected` type.
     #[cold]
     #[inline(never)]
-    fn reject(&self, expected: &dyn Expected) -> BoxedError {
+    fn unexpected_value_error(&self, expected: &dyn Expected) -> BoxedError {
         /// Accepts nothing, so that serde describes the value that was found.
         struct RejectingVisitor<'a>(&'a dyn Expected);
 
@@ -226,16 +238,15 @@ impl<'de> Decoder<'de> {
         // These are the markers for positive fixint and for uint 8 to 64.
         let is_unsigned = matches!(self.input, [0..=0x7f | 0xcc..=0xcf, ..]);
         let index = is_unsigned.then(|| self.read_unsigned()).flatten();
-        index.ok_or_else(|| self.reject(expected))
+        index.ok_or_else(|| self.unexpected_value_error(expected))
     }
 
-    /// Reads the header of an enum value, if it has one. A variant is encoded as a map with a single entry, and a unit
-    /// variant may also be a bare identifier. Returns whether a value follows the identifier.
+    /// Reads the header of an enum value, if it has one.
     #[inline(never)]
-    fn enter_enum(&mut self) -> Result<bool> {
+    fn enter_enum(&mut self) -> Result<VariantLayout> {
         match self.read_with(read_map_len) {
-            None => Ok(false),
-            Some(1) => Ok(true),
+            None => Ok(VariantLayout::BareIdentifier),
+            Some(1) => Ok(VariantLayout::SingleEntryMap),
             Some(len) => Err(Error::LengthMismatch(len).into()),
         }
     }
@@ -282,9 +293,9 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     }
 
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        let value = self.skip_marker(TRUE_MARKER);
-        if value || self.skip_marker(FALSE_MARKER) {
-            return visitor.visit_bool(value);
+        let is_true = self.try_skip_marker(TRUE_MARKER);
+        if is_true || self.try_skip_marker(FALSE_MARKER) {
+            return visitor.visit_bool(is_true);
         }
         self.delegate(|rmp| rmp.deserialize_bool(visitor))
     }
@@ -299,13 +310,13 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         match self.read_bytes() {
             Some(bytes) => visitor.visit_borrowed_bytes(bytes),
-            None if self.skip_marker(NIL_MARKER) => visitor.visit_unit(),
+            None if self.try_skip_marker(NIL_MARKER) => visitor.visit_unit(),
             None => self.delegate(|rmp| rmp.deserialize_bytes(visitor)),
         }
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        if self.skip_marker(NIL_MARKER) {
+        if self.try_skip_marker(NIL_MARKER) {
             visitor.visit_none()
         } else {
             visitor.visit_some(self)
@@ -328,8 +339,8 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         }
         let len = self.enter_array(&visitor)?;
         let mut elements = Elements::new(self, len);
-        let result = visitor.visit_seq(&mut elements);
-        elements.finish(result)
+        let visit_result = visitor.visit_seq(&mut elements);
+        elements.finish(visit_result)
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, _len: usize, visitor: V) -> Result<V::Value> {
@@ -339,8 +350,8 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         let len = self.enter_map(&visitor)?;
         let mut entries = Elements::new(self, len);
-        let result = visitor.visit_map(&mut entries);
-        entries.finish(result)
+        let visit_result = visitor.visit_map(&mut entries);
+        entries.finish(visit_result)
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -351,11 +362,11 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     ) -> Result<V::Value> {
         let (layout, len) = self.enter_struct(&visitor)?;
         let mut fields = Elements::new(self, len);
-        let result = match layout {
+        let visit_result = match layout {
             StructLayout::Map => visitor.visit_map(&mut fields),
             StructLayout::Array => visitor.visit_seq(&mut fields),
         };
-        fields.finish(result)
+        fields.finish(visit_result)
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -364,10 +375,10 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         _variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value> {
-        let has_value = self.enter_enum()?;
+        let layout = self.enter_enum()?;
         visitor.visit_enum(Variant {
             decoder: self,
-            has_value,
+            layout,
         })
     }
 }
@@ -388,14 +399,14 @@ impl<'a, 'de> Elements<'a, 'de> {
         }
     }
 
-    /// Ascends from the container. Passes on the visitor's `result`, unless the visitor left elements unread.
+    /// Ascends from the container. Passes on the visitor's `visit_result`, unless the visitor left elements unread.
     #[inline]
-    fn finish<T>(self, result: Result<T>) -> Result<T> {
-        self.decoder.depth_remaining += 1;
-        if self.remaining > 0 && result.is_ok() {
+    fn finish<T>(self, visit_result: Result<T>) -> Result<T> {
+        self.decoder.remaining_depth += 1;
+        if self.remaining > 0 && visit_result.is_ok() {
             return Err(Error::LengthMismatch(self.len - self.remaining).into());
         }
-        result
+        visit_result
     }
 }
 
@@ -430,17 +441,16 @@ impl<'de> MapAccess<'de> for Elements<'_, 'de> {
     }
 }
 
-/// The variant of an enum value.
+/// Gives serde access to an enum value whose header has been read.
 struct Variant<'a, 'de> {
     decoder: &'a mut Decoder<'de>,
-    /// Whether a value follows the identifier.
-    has_value: bool,
+    layout: VariantLayout,
 }
 
 impl<'a, 'de> Variant<'a, 'de> {
     /// Returns the decoder for the value of a variant of the given `kind`.
-    fn value(self, kind: &'static str) -> Result<&'a mut Decoder<'de>> {
-        if !self.has_value {
+    fn into_value_decoder(self, kind: &'static str) -> Result<&'a mut Decoder<'de>> {
+        if self.layout == VariantLayout::BareIdentifier {
             return Err(de::Error::invalid_type(Unexpected::UnitVariant, &kind));
         }
         Ok(self.decoder)
@@ -461,18 +471,19 @@ impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
 
     #[inline(never)]
     fn unit_variant(self) -> Result<()> {
-        if self.has_value {
+        if self.layout == VariantLayout::SingleEntryMap {
             rmp::decode::read_nil(&mut self.decoder.input).map_err(Error::from)?;
         }
         Ok(())
     }
 
     fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value> {
-        seed.deserialize(self.value("newtype variant")?)
+        seed.deserialize(self.into_value_decoder("newtype variant")?)
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value> {
-        self.value("tuple variant")?.deserialize_tuple(len, visitor)
+        self.into_value_decoder("tuple variant")?
+            .deserialize_tuple(len, visitor)
     }
 
     fn struct_variant<V: Visitor<'de>>(
@@ -480,7 +491,7 @@ impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value> {
-        self.value("struct variant")?
+        self.into_value_decoder("struct variant")?
             .deserialize_struct("", fields, visitor)
     }
 }

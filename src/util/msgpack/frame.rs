@@ -22,7 +22,7 @@ pub struct FrameScanner {
     /// Offset of the next item from the start of the object.
     offset: usize,
     /// Number of items still expected, summed over all nesting levels.
-    pending_items: usize,
+    expected_item_count: usize,
 }
 
 /// The size of an item, as declared by its header. An item is a scalar, a string, or the header of an array or map.
@@ -39,24 +39,26 @@ impl FrameScanner {
         Self {
             bytes_max,
             offset: 0,
-            pending_items: 1,
+            expected_item_count: 1,
         }
     }
 
-    /// Resumes scanning `bytes`, which must start at the object's first byte on every call. Returns the object's length, or
-    /// `None` if more input is needed.
+    /// Resumes scanning `bytes`, which must start at the object's first byte on every call. Returns the object's
+    /// length, or `None` if more input is needed.
     ///
     /// # Errors
-    /// Returns [`FrameTooLong`] as soon as the object is known to exceed the limit. The scanner cannot be used afterward.
+    /// Returns [`FrameTooLong`] as soon as the object is known to exceed the limit. The scanner cannot be used
+    /// afterward.
     pub fn scan(&mut self, bytes: &[u8]) -> Result<Option<usize>, FrameTooLong> {
-        while self.pending_items > 0 {
+        while self.expected_item_count > 0 {
             let Some(header) = bytes.get(self.offset..).and_then(parse_item_header) else {
                 return Ok(None);
             };
             self.offset = self.offset.saturating_add(header.len);
-            self.pending_items = (self.pending_items - 1).saturating_add(header.child_count);
+            self.expected_item_count =
+                (self.expected_item_count - 1).saturating_add(header.child_count);
             // Each remaining item takes at least one byte.
-            if self.offset.saturating_add(self.pending_items) > self.bytes_max {
+            if self.offset.saturating_add(self.expected_item_count) > self.bytes_max {
                 return Err(FrameTooLong(self.bytes_max));
             }
         }
@@ -77,8 +79,11 @@ pub fn parse_item_header(bytes: &[u8]) -> Option<ItemHeader> {
     // Length fields are big-endian and directly follow the marker.
     let read_length = |width: usize| {
         let length_field = bytes.get(1..=width)?.iter();
-        Some(length_field.fold(0usize, |length, &byte| length << 8 | usize::from(byte)))
+        Some(length_field.fold(0usize, |declared_len, &byte| {
+            declared_len << 8 | usize::from(byte)
+        }))
     };
+    // `width` is the size of the length field, and `extra_bytes` the size of any header fields after it.
     let length_prefixed = |width, extra_bytes: usize| {
         leaf_item(read_length(width)?.saturating_add(1 + width + extra_bytes))
     };
@@ -138,9 +143,12 @@ pub fn split_text(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     }
     // Bin and str with an 8-, 16- or 32-bit length.
     let (len, rest) = match (marker, rest) {
-        (0xc4 | 0xd9, [a, rest @ ..]) => (u32::from(*a), rest),
-        (0xc5 | 0xda, [a, b, rest @ ..]) => (u16::from_be_bytes([*a, *b]).into(), rest),
-        (0xc6 | 0xdb, [a, b, c, d, rest @ ..]) => (u32::from_be_bytes([*a, *b, *c, *d]), rest),
+        (0xc4 | 0xd9, [len, rest @ ..]) => (u32::from(*len), rest),
+        (0xc5 | 0xda, [high, low, rest @ ..]) => (u16::from_be_bytes([*high, *low]).into(), rest),
+        (0xc6 | 0xdb, _) => {
+            let (len_field, rest) = rest.split_first_chunk()?;
+            (u32::from_be_bytes(*len_field), rest)
+        }
         _ => return None,
     };
     rest.split_at_checked(usize::try_from(len).ok()?)
@@ -153,13 +161,15 @@ mod tests {
 
     use super::*;
 
+    const OBJECT_BYTES_MAX: usize = 4096;
+
     fn scan(bytes: &[u8]) -> Result<Option<usize>, FrameTooLong> {
-        FrameScanner::new(4096).scan(bytes)
+        FrameScanner::new(OBJECT_BYTES_MAX).scan(bytes)
     }
 
     #[test]
     fn scan_finds_end_of_simple_objects() {
-        for (bytes, length) in [
+        for (bytes, object_len) in [
             (&b"\x05"[..], 1),
             (b"\xc0", 1),
             (b"\xa3abc\xff", 4),
@@ -170,7 +180,7 @@ mod tests {
             (b"\xc7\x02\x05..!", 5),
             (b"\xdc\x00\x02\x01\x02", 5),
         ] {
-            assert_eq!(scan(bytes), Ok(Some(length)), "{bytes:x?}");
+            assert_eq!(scan(bytes), Ok(Some(object_len)), "{bytes:x?}");
         }
     }
 
@@ -196,7 +206,7 @@ mod tests {
 
     #[test]
     fn oversized_declared_length_is_rejected_early() {
-        let too_long = Err(FrameTooLong(4096));
+        let too_long = Err(FrameTooLong(OBJECT_BYTES_MAX));
         assert_eq!(scan(b"\xc6\xff\xff\xff\xff"), too_long);
         assert_eq!(scan(b"\xdd\xff\xff\xff\xff"), too_long);
         assert_eq!(scan(b"\xdf\xff\xff\xff\xff"), too_long);
@@ -209,8 +219,11 @@ mod tests {
     #[test]
     fn pending_nested_items_count_toward_limit() {
         // Each 0x91 opens an array of one element, so the innermost element needs one more byte.
-        assert_eq!(scan(&[0x91; 4096]), Err(FrameTooLong(4096)));
-        assert_eq!(scan(&[0x91; 4095]), Ok(None));
+        assert_eq!(
+            scan(&[0x91; OBJECT_BYTES_MAX]),
+            Err(FrameTooLong(OBJECT_BYTES_MAX))
+        );
+        assert_eq!(scan(&[0x91; OBJECT_BYTES_MAX - 1]), Ok(None));
     }
 
     fn arbitrary_value() -> impl Strategy<Value = Value> {
@@ -224,7 +237,7 @@ mod tests {
             ".{0,40}".prop_map(Value::from),
             proptest::collection::vec(any::<u8>(), 0..300).prop_map(Value::from),
             (any::<i8>(), proptest::collection::vec(any::<u8>(), 0..20))
-                .prop_map(|(kind, data)| Value::Ext(kind, data)),
+                .prop_map(|(kind, payload)| Value::Ext(kind, payload)),
         ];
         leaf.prop_recursive(4, 40, 20, |inner| {
             prop_oneof![

@@ -1,7 +1,8 @@
 //! MessagePack as used by Serf's protocols, built on the `rmp` crates.
 //!
-//! [`frame`] finds the end of an object without decoding it. [`value`] provides lenient types that accept every representation
-//! clients send. [`write`] produces the RPC protocol's encoding, and [`RawWriter`] produces the legacy encoding used by gossip.
+//! [`frame`] finds the end of an object without decoding it. [`value`] provides lenient types that accept every
+//! representation clients send. [`write`] produces the RPC protocol's encoding, and [`RawWriter`] produces the legacy
+//! encoding used by gossip.
 
 mod decoder;
 pub mod frame;
@@ -13,22 +14,28 @@ use self::decoder::{BoxedError, Decoder};
 use self::frame::parse_item_header;
 use crate::util::lossless;
 
+// The first byte of an item, as defined by the MessagePack specification.
 const FIXSTR_MARKER: u8 = 0xa0;
 const NIL_MARKER: u8 = 0xc0;
 const FALSE_MARKER: u8 = 0xc2;
 const TRUE_MARKER: u8 = 0xc3;
 const FLOAT64_MARKER: u8 = 0xcb;
+const RAW16_MARKER: u8 = 0xda;
+const RAW32_MARKER: u8 = 0xdb;
+
+/// The longest string whose length fits in the low bits of a fixstr marker.
+const FIXSTR_LEN_MAX: usize = 31;
 
 /// Decodes the object at the start of `bytes`, ignoring trailing data.
 ///
-/// Use this for all untrusted input. Unlike `rmp_serde::from_slice`, it limits nesting tightly enough to rule out a stack
-/// overflow.
+/// Use this for all untrusted input. Unlike `rmp_serde::from_slice`, it limits nesting tightly enough to rule out a
+/// stack overflow.
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, rmp_serde::decode::Error> {
     T::deserialize(&mut Decoder::new(bytes)).map_err(BoxedError::into_inner)
 }
 
-/// Appends a value in the RPC protocol's encoding. Structs become maps keyed by field name, and strings are converted back to
-/// their original bytes ([`lossless`]).
+/// Appends a value in the RPC protocol's encoding. Structs become maps keyed by field name, and strings are converted
+/// back to their original bytes ([`lossless`]).
 ///
 /// # Errors
 /// Fails if the value cannot be represented in MessagePack. `out` may then contain a partial value.
@@ -62,8 +69,8 @@ fn restore_escaped_bytes(out: &mut Vec<u8>, start: usize) {
 pub fn write_raw<T: Serialize + ?Sized>(out: &mut Vec<u8>, value: &T) {
     let start = out.len();
     // All gossip messages are representable, and writing to a `Vec` cannot fail.
-    let result = rmp_serde::encode::write_named(out, value);
-    debug_assert!(result.is_ok(), "{result:?}");
+    let encode_result = rmp_serde::encode::write_named(out, value);
+    debug_assert!(encode_result.is_ok(), "{encode_result:?}");
     convert_to_legacy_encoding(out, start);
 }
 
@@ -87,12 +94,12 @@ fn convert_to_legacy_encoding(out: &mut Vec<u8>, start: usize) {
 /// is flat: the header of an array or map is one item, and its elements follow as separate items.
 fn rewrite_items(out: &mut Vec<u8>, start: usize, write_item: impl Fn(&mut Vec<u8>, &[u8])) {
     let mut encoded = out.split_off(start);
-    let mut rest = &encoded[..];
+    let mut unread = &encoded[..];
     while let Some((item, tail)) =
-        parse_item_header(rest).and_then(|header| rest.split_at_checked(header.len))
+        parse_item_header(unread).and_then(|header| unread.split_at_checked(header.len))
     {
         write_item(out, item);
-        rest = tail;
+        unread = tail;
     }
     // The buffer may contain a secret. `black_box` keeps the compiler from eliding the zeroing as a dead store.
     encoded.fill(0);
@@ -104,15 +111,15 @@ pub fn write_text(out: &mut Vec<u8>, text: &str) {
     let bytes = lossless::to_bytes(text);
     match bytes.len() {
         // Fast path: a fixstr holds its length in the marker.
-        length @ 0..=31 => out.push(FIXSTR_MARKER | length as u8),
+        len @ 0..=FIXSTR_LEN_MAX => out.push(FIXSTR_MARKER | len as u8),
         // Writing to a `Vec` cannot fail.
-        length => _ = rmp::encode::write_str_len(out, saturating_u32(length)),
+        len => _ = rmp::encode::write_str_len(out, saturating_u32(len)),
     }
     out.extend_from_slice(&bytes);
 }
 
-/// Writes the legacy MessagePack encoding used by gossip, which has a single "raw" type for strings and bytes and lacks bin and
-/// str 8.
+/// Writes the legacy MessagePack encoding used by gossip, which has a single "raw" type for strings and bytes and lacks
+/// bin and str 8.
 ///
 /// The output matches go-msgpack with its default settings, which memberlist and Serf use. That library encodes a
 /// struct as a map with sorted keys, so callers must write fields in sorted order.
@@ -143,16 +150,16 @@ impl RawWriter<'_> {
         self.bytes(&lossless::to_bytes(text))
     }
 
-    /// Writes a byte string with the shortest legacy header: fixraw (0xa0), raw 16 (0xda) or raw 32 (0xdb).
+    /// Writes a byte string with the shortest legacy header: fixraw (now called fixstr), raw 16 or raw 32.
     pub fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
         match u16::try_from(bytes.len()) {
-            Ok(length @ 0..=31) => self.0.push(FIXSTR_MARKER | length as u8),
-            Ok(length) => {
-                self.0.push(0xda);
-                self.0.extend_from_slice(&length.to_be_bytes());
+            Ok(len) if usize::from(len) <= FIXSTR_LEN_MAX => self.0.push(FIXSTR_MARKER | len as u8),
+            Ok(len) => {
+                self.0.push(RAW16_MARKER);
+                self.0.extend_from_slice(&len.to_be_bytes());
             }
             Err(_) => {
-                self.0.push(0xdb);
+                self.0.push(RAW32_MARKER);
                 self.0
                     .extend_from_slice(&saturating_u32(bytes.len()).to_be_bytes());
             }
@@ -191,8 +198,8 @@ impl RawWriter<'_> {
 
 /// Converts a length for a MessagePack header. Message sizes are limited to far less than `u32::MAX`, so this never
 /// saturates in practice.
-fn saturating_u32(length: usize) -> u32 {
-    u32::try_from(length).unwrap_or(u32::MAX)
+fn saturating_u32(len: usize) -> u32 {
+    u32::try_from(len).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]
@@ -205,7 +212,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn non_utf8_strings_are_written_verbatim(
+        fn non_utf8_strings_are_written_verbatim_and_round_trip(
             byte_strings in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..60), 0..6),
             number in any::<f64>(),
         ) {
@@ -219,23 +226,24 @@ mod tests {
             for (original_key, (key, (decoded_number, decoded_text))) in value.keys().zip(&decoded) {
                 prop_assert!(&*key.0 == original_key && decoded_text == key && decoded_number.to_bits() == number.to_bits());
             }
-            let is_verbatim = byte_strings.iter().all(|bytes| encoded.windows(bytes.len().max(1)).any(|window| window == bytes) || bytes.is_empty());
-            prop_assert!(is_verbatim);
+            for bytes in byte_strings.iter().filter(|bytes| !bytes.is_empty()) {
+                prop_assert!(encoded.windows(bytes.len()).any(|window| window == bytes));
+            }
         }
     }
 
     #[test]
     fn raw_writer_uses_fixraw_raw16_and_raw32_headers() {
-        let header = |length: usize| {
+        let header_for_len = |len: usize| {
             let mut out = Vec::new();
-            RawWriter(&mut out).bytes(&vec![0; length]);
-            out.truncate(out.len() - length);
+            RawWriter(&mut out).bytes(&vec![0; len]);
+            out.truncate(out.len() - len);
             out
         };
-        assert_eq!(header(0), [0xa0]);
-        assert_eq!(header(31), [0xbf]);
-        assert_eq!(header(32), [0xda, 0, 32]);
-        assert_eq!(header(65_535), [0xda, 0xff, 0xff]);
-        assert_eq!(header(65_536), [0xdb, 0, 1, 0, 0]);
+        assert_eq!(header_for_len(0), [0xa0]);
+        assert_eq!(header_for_len(31), [0xbf]);
+        assert_eq!(header_for_len(32), [0xda, 0, 32]);
+        assert_eq!(header_for_len(65_535), [0xda, 0xff, 0xff]);
+        assert_eq!(header_for_len(65_536), [0xdb, 0, 1, 0, 0]);
     }
 }

@@ -19,12 +19,12 @@ use crate::util::lossless;
 pub struct Text<'a>(pub Cow<'a, str>);
 
 impl<'a> Text<'a> {
-    /// Wraps a borrowed string.
+    /// Wraps a string that is already in the [`lossless`] encoding.
     pub const fn new(text: &'a str) -> Self {
         Self(Cow::Borrowed(text))
     }
 
-    /// Converts the value into an owned string.
+    /// Returns the string, still in the [`lossless`] encoding. Allocates only if the string is borrowed.
     #[must_use]
     pub fn into_owned(self) -> String {
         self.0.into_owned()
@@ -45,8 +45,8 @@ pub struct Bytes<'a>(pub &'a [u8]);
 
 /// The payload of a client's event, query or response.
 ///
-/// Decoded from a byte string, from an array of integers from 0 to 255 (where a nil element means 0), or from nil. Only `None`
-/// is encoded as nil.
+/// Decoded from a byte string, from an array of integers from 0 to 255 (where a nil element means 0), or from nil. Only
+/// `None` is encoded as nil.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Payload<'a>(pub Option<Cow<'a, [u8]>>);
 
@@ -80,14 +80,15 @@ where
 
 /// Serializes an empty list as nil, matching Go's encoding of a nil slice.
 pub(crate) fn nil_if_empty<T: Serialize, S: Serializer>(
-    items: &[T],
+    elements: &[T],
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    Some(items)
-        .filter(|items| !items.is_empty())
+    Some(elements)
+        .filter(|elements| !elements.is_empty())
         .serialize(serializer)
 }
 
+/// Accepts str, bin and nil, borrowing from the input unless bytes need escaping.
 struct TextVisitor;
 
 impl<'de> Visitor<'de> for TextVisitor {
@@ -123,6 +124,7 @@ impl Serialize for Text<'_> {
     }
 }
 
+/// Accepts str, bin, nil and arrays of integers. Only an array needs an allocation.
 struct PayloadVisitor;
 
 impl<'de> Visitor<'de> for PayloadVisitor {
@@ -140,9 +142,9 @@ impl<'de> Visitor<'de> for PayloadVisitor {
         Ok(bytes.into())
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self::Value, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Self::Value, A::Error> {
         let mut bytes = Vec::new();
-        while let Some(byte) = items.next_element::<Option<u8>>()? {
+        while let Some(byte) = elements.next_element::<Option<u8>>()? {
             bytes.push(byte.unwrap_or_default());
         }
         Ok(Payload(Some(Cow::Owned(bytes))))

@@ -62,7 +62,7 @@ impl StreamTable {
             if let Some(message) = compression.step(COMPRESS_BYTES_PER_CALL) {
                 return self.write_or_queue_encryption(cx, &ids, &message);
             }
-            if slice.is_expired() {
+            if slice.tick().is_expired() {
                 return self.compression_queue.push_front((compression, ids));
             }
         }

@@ -9,16 +9,18 @@ use serde::Deserialize;
 use super::*;
 use crate::util::msgpack::value::{Bytes, Payload, Text};
 
+/// The field names are single letters, so that the generated map keys often match them.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
-struct Message {
+struct SampleStruct {
     a: u8,
     b: Option<Vec<u8>>,
 }
 
+/// Has a unit, a newtype and a tuple variant, named to match the generated strings.
 #[derive(Debug, PartialEq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Choice {
+enum SampleEnum {
     A,
     B(i32),
     C(u8, bool),
@@ -26,8 +28,8 @@ enum Choice {
 
 /// Decodes every prefix of `bytes` with both decoders, and compares the values or errors.
 fn assert_matches_rmp_serde<'de, T: Deserialize<'de> + fmt::Debug>(bytes: &'de [u8]) {
-    for length in 0..=bytes.len() {
-        let mut decoder = Decoder::new(&bytes[..length]);
+    for prefix_len in 0..=bytes.len() {
+        let mut decoder = Decoder::new(&bytes[..prefix_len]);
         let expected = T::deserialize(&mut decoder.rmp_deserializer());
         let actual = T::deserialize(&mut decoder);
         assert_eq!(
@@ -35,7 +37,7 @@ fn assert_matches_rmp_serde<'de, T: Deserialize<'de> + fmt::Debug>(bytes: &'de [
             format!("{:?}", expected.map_err(|error| error.to_string())),
             "{} from {:x?}",
             std::any::type_name::<T>(),
-            &bytes[..length]
+            &bytes[..prefix_len]
         );
     }
 }
@@ -60,6 +62,8 @@ fn arbitrary_scalar() -> impl Strategy<Value = Value> {
     ]
 }
 
+/// Generates a scalar or a bin. A struct cannot be compared on a bin, because only `rmp_serde` reads one from its
+/// bytes.
 fn arbitrary_leaf() -> impl Strategy<Value = Value> {
     let bin = "[abc]{0,2}".prop_map(|text| text.into_bytes().into());
     prop_oneof![4 => arbitrary_scalar(), 1 => bin]
@@ -72,6 +76,7 @@ fn arbitrary_nested() -> impl Strategy<Value = Value> {
         .prop_map(|(leaf, depth)| (0..depth).fold(leaf, |value, _| vec![value].into()))
 }
 
+/// Generates a short array, or a short map whose keys often name a field or variant of the sample types.
 fn arbitrary_container() -> impl Strategy<Value = Value> {
     let array = || proptest::collection::vec(arbitrary_nested(), 0..4).prop_map(Value::Array);
     let key = prop_oneof![arbitrary_leaf(), "[abcd]".prop_map(Value::from)];
@@ -85,7 +90,7 @@ fn arbitrary_container() -> impl Strategy<Value = Value> {
 proptest! {
     #[test]
     fn structs_match_rmp_serde(value in prop_oneof![1 => arbitrary_scalar(), 4 => arbitrary_container()]) {
-        assert_matches_rmp_serde::<Message>(&encode(&value));
+        assert_matches_rmp_serde::<SampleStruct>(&encode(&value));
     }
 
     #[test]
@@ -101,7 +106,7 @@ proptest! {
         assert_matches_rmp_serde::<(Bytes<'_>, u8)>(&bytes);
         assert_matches_rmp_serde::<(Payload<'_>, u8)>(&bytes);
         assert_matches_rmp_serde::<(BTreeMap<Text<'_>, Text<'_>>, u8)>(&bytes);
-        assert_matches_rmp_serde::<(Choice, u8)>(&bytes);
+        assert_matches_rmp_serde::<(SampleEnum, u8)>(&bytes);
     }
 }
 
