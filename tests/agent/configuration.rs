@@ -11,7 +11,7 @@ use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
 use crate::common::namespace::Namespace;
 use crate::common::raw::{RawClient, field, map, str_field};
 use crate::common::sockets::listening_addresses;
-use crate::common::{ChildGuard, wait_for};
+use crate::common::{ChildGuard, TEST_TIMEOUT, wait_for};
 use serfling::client::QueryReply;
 use serfling::model::QueryRequest;
 
@@ -113,22 +113,22 @@ const NEWER_SERF_OPTIONS: &[(&str, &str)] = &[
 ];
 
 /// Runs a subcommand. Returns whether it succeeded, and its combined standard output and standard error.
-fn run_command(binary: &str, command: &str, arguments: &[String]) -> (bool, String) {
+fn run_command(binary: &str, subcommand: &str, args: &[String]) -> (bool, String) {
     let output = Command::new(binary)
-        .arg(command)
-        .args(arguments)
+        .arg(subcommand)
+        .args(args)
         .env_remove("SERF_RPC_ADDR")
         .output()
-        .expect("the agent runs");
-    let printed = [output.stdout, output.stderr].concat();
+        .expect("failed to run the command");
+    let combined_output = [output.stdout, output.stderr].concat();
     (
         output.status.success(),
-        String::from_utf8_lossy(&printed).into_owned(),
+        String::from_utf8_lossy(&combined_output).into_owned(),
     )
 }
 
 /// Returns the long flags that `command -h` lists, without leading dashes.
-fn flags_in_help(kind: AgentKind, command: &str) -> BTreeSet<String> {
+fn read_flags_from_help(kind: AgentKind, command: &str) -> BTreeSet<String> {
     let (_, help) = run_command(kind.binary(), command, &["-h".to_owned()]);
     let flags = help
         .lines()
@@ -141,8 +141,7 @@ fn flags_in_help(kind: AgentKind, command: &str) -> BTreeSet<String> {
             .to_owned()
     });
     let is_flag_name = |name: &String| {
-        let is_flag_char =
-            |char: char| char.is_ascii_lowercase() || char == '-' || char.is_ascii_digit();
+        let is_flag_char = |character: char| matches!(character, 'a'..='z' | '0'..='9' | '-');
         name.len() > 1 && name.chars().all(is_flag_char)
     };
     names.filter(is_flag_name).collect()
@@ -155,24 +154,25 @@ fn all_serf_agent_flags_are_accepted() {
         .iter()
         .map(|(flag, _)| (*flag).to_owned())
         .collect();
-    let serf_flags = flags_in_help(AgentKind::GoSerf, "agent");
+    let serf_flags = read_flags_from_help(AgentKind::GoSerf, "agent");
+    // Guard against a change in the help format, which would make the comparison vacuous.
     assert!(serf_flags.len() > 20, "{serf_flags:?}");
-    let untested: Vec<_> = serf_flags.difference(&tested_flags).collect();
+    let untested_names: Vec<_> = serf_flags.difference(&tested_flags).collect();
     assert!(
-        untested.is_empty(),
-        "Serf flags without a test: {untested:?}"
+        untested_names.is_empty(),
+        "Serf flags without a test: {untested_names:?}"
     );
     for (flag, value) in SERF_FLAGS {
         // Check that Serf itself accepts the value. Parsing stops at the first error, so a complaint about the
         // trailing `-nosuch` shows that the flag before it was valid.
-        let arguments = [format!("-{flag}={value}"), "-nosuch".to_owned()];
-        let (_, output) = run_command(AgentKind::GoSerf.binary(), "agent", &arguments);
+        let args = [format!("-{flag}={value}"), "-nosuch".to_owned()];
+        let (_, output) = run_command(AgentKind::GoSerf.binary(), "agent", &args);
         assert!(
             output.contains("not defined: -nosuch"),
             "-{flag}={value}: {output}"
         );
     }
-    let namespace = default_route_namespace();
+    let namespace = new_namespace_with_default_route();
     for (flag, value) in SERF_FLAGS.iter().chain(NEWER_SERF_FLAGS) {
         let spellings = match *value {
             "true" => vec![vec![format!("-{flag}")], vec![format!("--{flag}=true")]],
@@ -190,7 +190,7 @@ fn all_serf_agent_flags_are_accepted() {
 
 /// Creates a network namespace with a private address and a default route, which an agent needs to start with
 /// default flags.
-fn default_route_namespace() -> Namespace {
+fn new_namespace_with_default_route() -> Namespace {
     let namespace = Namespace::new();
     namespace.add_interface("v0");
     namespace.ip("address add 10.5.5.5/24 dev v0");
@@ -198,36 +198,46 @@ fn default_route_namespace() -> Namespace {
     namespace
 }
 
-/// Asserts that `agent -check` accepts these flags.
+/// Asserts that `agent -check`, which validates the configuration without starting the agent, accepts `flags`.
 fn assert_check_passes(namespace: &Namespace, flags: &[String]) {
     let mut command = namespace.command(&[AgentKind::Serfling.binary(), "agent", "-check"]);
     let output = command.args(flags).output().unwrap();
-    let printed = [output.stdout, output.stderr].concat();
-    let printed = String::from_utf8_lossy(&printed);
+    let combined_output = [output.stdout, output.stderr].concat();
+    let combined_output = String::from_utf8_lossy(&combined_output);
     // These errors describe the test machine, not the flags: it may have no syslog, and it has neither the package's
     // state directory nor the nodes in the example values.
-    let tolerated_errors = [
+    let tolerated_prefixes = [
         "==> cannot connect to syslog",
         "==> snapshot_path /var/lib/serfling/",
         "==> start_join: no address is reachable",
     ];
-    let errors = printed.lines().filter(|line| line.starts_with("==> "));
+    let errors = combined_output
+        .lines()
+        .filter(|line| line.starts_with("==> "));
     let errors: Vec<&str> = errors.collect();
-    let is_tolerated = |line: &&str| tolerated_errors.iter().any(|text| line.starts_with(text));
+    let is_tolerated = |line: &&str| {
+        tolerated_prefixes
+            .iter()
+            .any(|prefix| line.starts_with(prefix))
+    };
     let passed = output.status.success() || !errors.is_empty() && errors.iter().all(is_tolerated);
-    assert!(passed, "{flags:?}: {printed}");
+    assert!(passed, "{flags:?}: {combined_output}");
 }
 
 /// Extracts the option names from the struct tags in Serf's binary. No other list of them exists.
-fn serf_config_options() -> BTreeSet<String> {
+fn read_serf_config_options() -> BTreeSet<String> {
     let path = Path::new(AgentKind::GoSerf.binary());
     // For a tool that it has unpacked, `tests/task tools` installs a wrapper script instead of the binary.
-    let unpacked = path.with_file_name("../root/usr/bin/serf");
-    let path = if unpacked.exists() { &*unpacked } else { path };
+    let unpacked_path = path.with_file_name("../root/usr/bin/serf");
+    let path = if unpacked_path.exists() {
+        &*unpacked_path
+    } else {
+        path
+    };
     let binary = std::fs::read(path).unwrap();
     let binary = String::from_utf8_lossy(&binary);
-    let tags = binary.split("mapstructure:\"").skip(1);
-    let options = tags.filter_map(|tag| tag.split('"').next());
+    let struct_tags = binary.split("mapstructure:\"").skip(1);
+    let options = struct_tags.filter_map(|tag| tag.split('"').next());
     options
         .filter(|option| *option != "-")
         .map(str::to_owned)
@@ -240,14 +250,14 @@ fn all_serf_config_options_are_accepted() {
     let options = || SERF_OPTIONS.iter().chain(NEWER_SERF_OPTIONS);
     let tested_options: BTreeSet<String> =
         options().map(|(option, _)| (*option).to_owned()).collect();
-    let serf_options = serf_config_options();
+    let serf_options = read_serf_config_options();
     assert!(serf_options.len() >= SERF_OPTIONS.len(), "{serf_options:?}");
-    let untested: Vec<_> = serf_options.difference(&tested_options).collect();
+    let untested_names: Vec<_> = serf_options.difference(&tested_options).collect();
     assert!(
-        untested.is_empty(),
-        "Serf options without a test: {untested:?}"
+        untested_names.is_empty(),
+        "Serf options without a test: {untested_names:?}"
     );
-    let namespace = default_route_namespace();
+    let namespace = new_namespace_with_default_route();
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("agent.json");
     for (option, value) in options() {
@@ -276,10 +286,10 @@ fn client_commands_have_all_serf_flags() {
         "tags",
         "version",
     ] {
-        let serf_flags = flags_in_help(AgentKind::GoSerf, command);
-        let serfling_flags = flags_in_help(AgentKind::Serfling, command);
-        let missing: Vec<_> = serf_flags.difference(&serfling_flags).collect();
-        assert!(missing.is_empty(), "{command}: {missing:?}");
+        let serf_flags = read_flags_from_help(AgentKind::GoSerf, command);
+        let serfling_flags = read_flags_from_help(AgentKind::Serfling, command);
+        let missing_flags: Vec<_> = serf_flags.difference(&serfling_flags).collect();
+        assert!(missing_flags.is_empty(), "{command}: {missing_flags:?}");
     }
 }
 
@@ -289,7 +299,7 @@ fn all_flags_and_options_are_documented() {
         let quoted = format!("`{name}`");
         COMPATIBILITY_DOC.contains(&quoted) || CONFIGURATION_DOC.contains(&quoted)
     };
-    let serfling_flags = flags_in_help(AgentKind::Serfling, "agent");
+    let serfling_flags = read_flags_from_help(AgentKind::Serfling, "agent");
     assert!(serfling_flags.len() >= 40, "{serfling_flags:?}");
     for flag in serfling_flags.iter().filter(|flag| *flag != "help") {
         assert!(is_documented(&format!("-{flag}")), "-{flag}");
@@ -309,7 +319,7 @@ fn rpc_off_opens_no_client_port() {
     std::fs::write(&config_path, r#"{"rpc_addr": "off"}"#).unwrap();
     let config_flag = format!("-config-file={}", config_path.display());
     for disable_flag in ["-rpc-addr=off", &config_flag] {
-        let arguments = [
+        let args = [
             "agent".to_owned(),
             "-node=quiet".to_owned(),
             format!("-bind=127.0.0.1:{gossip_port}"),
@@ -319,13 +329,13 @@ fn rpc_off_opens_no_client_port() {
         let (passed, output) = run_command(
             AgentKind::Serfling.binary(),
             "agent",
-            &[&["-check".to_owned()], &arguments[1..]].concat(),
+            &[&["-check".to_owned()], &args[1..]].concat(),
         );
         assert!(passed, "{output}");
         let log = std::fs::File::create(dir.path().join("log")).unwrap();
         let mut command = Command::new(AgentKind::Serfling.binary());
         command
-            .args(&arguments)
+            .args(&args)
             .stdout(log.try_clone().unwrap())
             .stderr(log);
         let mut agent = ChildGuard(command.spawn().unwrap());
@@ -335,11 +345,11 @@ fn rpc_off_opens_no_client_port() {
         });
         // `/proc/net` lists 127.0.0.1 in little-endian hex, followed by the port.
         let proc_net_addr = format!("0100007F:{gossip_port:04X}");
-        let expected = BTreeSet::from([
+        let gossip_sockets = BTreeSet::from([
             format!("tcp4 {proc_net_addr}"),
             format!("udp4 {proc_net_addr}"),
         ]);
-        assert_eq!(listening_addresses(agent.0.id()), expected);
+        assert_eq!(listening_addresses(agent.0.id()), gossip_sockets);
         wait_for("the banner reports that RPC is off", || {
             let output = std::fs::read_to_string(dir.path().join("log")).unwrap();
             output.contains("RPC addr: off\n")
@@ -368,9 +378,7 @@ fn late_statsd_collector_receives_metrics() {
         agent.log().contains("unreachable")
     });
     let collector = std::net::UdpSocket::bind(("127.0.0.1", port)).unwrap();
-    collector
-        .set_read_timeout(Some(crate::common::TEST_TIMEOUT))
-        .unwrap();
+    collector.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     let mut buffer = [0; 2000];
     let len = collector.recv(&mut buffer).expect("a metrics packet");
     assert!(buffer[..len].starts_with(b"serf-agent."));
@@ -386,12 +394,11 @@ fn low_soft_fd_limit_applies_to_handlers_but_not_clients() {
     };
     // The agent closes the handler's standard input only after it has set the handler's limit, so `cat` delays
     // `ulimit` until then.
-    let handler = "-event-handler=query:limit=cat > /dev/null; ulimit -Sn";
-    let (dir, ports) = (tempfile::tempdir().unwrap(), (free_port(), free_port()));
+    let handler_flag = "-event-handler=query:limit=cat > /dev/null; ulimit -Sn";
     let agent =
-        Agent::start_with_options(dir, AgentKind::Serfling, &[handler], launch_options, ports);
-    let clients = (0..CLIENT_COUNT).map(|number| {
-        println!("client {number}");
+        Agent::start_with_launch_options(AgentKind::Serfling, &[handler_flag], launch_options);
+    let clients = (0..CLIENT_COUNT).map(|index| {
+        println!("client {index}");
         agent.raw_client()
     });
     let mut clients: Vec<RawClient> = clients.collect();
@@ -399,13 +406,11 @@ fn low_soft_fd_limit_applies_to_handlers_but_not_clients() {
         assert_eq!(client.fetch_stat("serf", "members"), 1);
     }
     let mut client = agent.connect();
-    let mut query = QueryRequest::default();
-    query.name = "limit".into();
-    query.timeout = Some(crate::common::TEST_TIMEOUT);
-    let replies = client.query(&query).unwrap();
-    let reply = client
-        .next(&replies, Some(crate::common::TEST_TIMEOUT))
-        .unwrap();
+    let mut request = QueryRequest::default();
+    request.name = "limit".into();
+    request.timeout = Some(TEST_TIMEOUT);
+    let query = client.query(&request).unwrap();
+    let reply = client.next(&query, Some(TEST_TIMEOUT)).unwrap();
     let Some(QueryReply::Response { payload, .. }) = reply else {
         panic!("{reply:?}");
     };
@@ -414,11 +419,11 @@ fn low_soft_fd_limit_applies_to_handlers_but_not_clients() {
 
 #[test]
 #[ignore = "needs serf"]
-fn reload_reports_oversized_tags() {
+fn reload_rejects_oversized_tags_and_keeps_previous_tags() {
     let expected_error =
         "==> Failed to update tags: Encoded length of tags exceeds limit of 512 bytes";
-    let write_and_reload = |agent: &Agent, value: &str| {
-        let config = format!("{{\"tags\": {{\"a\": \"{value}\"}}, \"log_level\": \"debug\"}}");
+    let write_and_reload = |agent: &Agent, tag_value: &str| {
+        let config = format!("{{\"tags\": {{\"a\": \"{tag_value}\"}}, \"log_level\": \"debug\"}}");
         std::fs::write(agent.dir().join("config.json"), config).unwrap();
         agent.signal(rustix::process::Signal::HUP);
     };

@@ -54,8 +54,6 @@ const CONFIG_FILES: &[&str] = &[
     r#"{"": 1}"#,
     r#"{"_comment": "x"}"#,
     // Integers.
-    r#"{"retry_interval": "1s1h"}"#,
-    r#"{"retry_interval": ".5m"}"#,
     r#"{"protocol": 4.0}"#,
     r#"{"protocol": 4.9}"#,
     r#"{"protocol": 1.9}"#,
@@ -109,6 +107,8 @@ const CONFIG_FILES: &[&str] = &[
     r#"{"leave_on_terminate": "true"}"#,
     r#"{"leave_on_terminate": TRUE}"#,
     // Durations.
+    r#"{"retry_interval": "1s1h"}"#,
+    r#"{"retry_interval": ".5m"}"#,
     r#"{"retry_interval": 5}"#,
     r#"{"retry_interval": "5"}"#,
     r#"{"retry_interval": "-5s"}"#,
@@ -142,7 +142,7 @@ const CONFIG_FILES: &[&str] = &[
     r#"{"statsd_addr": "127.0.0.1:x"}"#,
     r#"{"statsd_addr": "a:b:c"}"#,
     r#"{"statsite_addr": "127.0.0.1:1"}"#,
-    // Other files.
+    // Paths of state files.
     r#"{"snapshot_path": "/nonexistent/x"}"#,
     r#"{"keyring_file": "/nonexistent/x"}"#,
     r#"{"tags_file": "/nonexistent/x"}"#,
@@ -214,19 +214,21 @@ const KEYRING_FILES: &[&[u8]] = &[
 struct AgentState {
     /// The lines of the startup banner that a configuration file can change.
     banner: Vec<String>,
+    /// The tags as `serf members` prints them, each in the form `name=value`.
     tags: BTreeSet<String>,
 }
 
-/// Starts an agent with `bytes` as the file for `flag`. Returns `None` if the agent rejects the file.
-fn start_with_file(
+/// Starts an agent with `content` as the file for `flag`, records its state, and stops it. Returns `None` if the
+/// agent rejects the file.
+fn observe_agent_with_file(
     namespace: &Namespace,
     kind: AgentKind,
     flag: &str,
-    bytes: &[u8],
+    content: &[u8],
 ) -> Option<AgentState> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("file.json");
-    std::fs::write(&path, bytes).unwrap();
+    std::fs::write(&path, content).unwrap();
     let file_flag = format!("{flag}={}", path.display());
     let mut agent = NamespacedAgent::start(namespace, kind, &["-bind=127.0.0.1", &file_flag]);
     if !agent.wait_until_serving() {
@@ -259,20 +261,22 @@ fn run_differential(
     files: &[&[u8]],
     compare: impl Fn(&[u8], [Option<AgentState>; 2]) + Sync,
 ) -> usize {
-    const CONCURRENCY: usize = 4;
-    let pending = Mutex::new(files.iter());
+    const WORKER_COUNT: usize = 4;
+    let remaining_files = Mutex::new(files.iter());
     let accepted_count = AtomicUsize::new(0);
     std::thread::scope(|scope| {
-        for _ in 0..CONCURRENCY {
+        for _ in 0..WORKER_COUNT {
             scope.spawn(|| {
                 let namespace = Namespace::new();
                 loop {
-                    let Some(file) = pending.lock().unwrap().next() else {
+                    let Some(file) = remaining_files.lock().unwrap().next() else {
                         break;
                     };
-                    let states =
-                        AgentKind::BOTH.map(|kind| start_with_file(&namespace, kind, flag, file));
-                    accepted_count.fetch_add(states[1].iter().count(), Ordering::Relaxed);
+                    let states = AgentKind::BOTH
+                        .map(|kind| observe_agent_with_file(&namespace, kind, flag, file));
+                    let [_, serfling_state] = &states;
+                    accepted_count
+                        .fetch_add(usize::from(serfling_state.is_some()), Ordering::Relaxed);
                     compare(file, states);
                 }
             });
@@ -292,36 +296,44 @@ fn assert_same_state(file: &[u8], [serf_state, serfling_state]: [Option<AgentSta
 #[test]
 #[ignore = "needs namespaces, serf"]
 fn config_file_acceptance_matches_serf() {
-    let texts = CONFIG_FILES.iter().map(|text| text.as_bytes());
-    let files: Vec<&[u8]> = texts.chain(BINARY_CONFIG_FILES.iter().copied()).collect();
+    let text_files = CONFIG_FILES.iter().map(|content| content.as_bytes());
+    let files: Vec<&[u8]> = text_files
+        .chain(BINARY_CONFIG_FILES.iter().copied())
+        .collect();
     assert!(files.len() >= 100);
     let accepted_count = run_differential("-config-file", &files, assert_same_state);
+    // Guard against a broken setup in which both agents reject everything.
     assert!(
         accepted_count > files.len() / 3,
         "{accepted_count} of {}",
         files.len()
     );
+}
+
+#[test]
+#[ignore = "needs namespaces, serf"]
+fn divergent_config_files_are_accepted_by_one_implementation() {
     let files: Vec<&[u8]> = DIVERGENT_CONFIG_FILES
         .iter()
-        .map(|(text, _)| text.as_bytes())
+        .map(|(content, _)| content.as_bytes())
         .collect();
     run_differential(
         "-config-file",
         &files,
         |file, [serf_state, serfling_state]| {
-            let entry = DIVERGENT_CONFIG_FILES
+            let divergence = DIVERGENT_CONFIG_FILES
                 .iter()
-                .find(|(text, _)| text.as_bytes() == file);
-            let (text, accepted_by) = entry.unwrap();
+                .find(|(content, _)| content.as_bytes() == file);
+            let (content, accepted_by) = divergence.unwrap();
             assert_eq!(
                 serf_state.is_some(),
                 *accepted_by == AgentKind::GoSerf,
-                "{text}"
+                "{content}"
             );
             assert_eq!(
                 serfling_state.is_some(),
                 *accepted_by == AgentKind::Serfling,
-                "{text}"
+                "{content}"
             );
         },
     );

@@ -6,16 +6,17 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions};
 use crate::common::cli;
 use crate::common::mounts::{mount_tmpfs, run_in_mount_namespace};
 use crate::common::wait_for;
 
+const DISK_SIZE_KIB: u32 = 64;
 /// The test keeps the disk full until the agent has lost at least this many log lines.
 const LOST_LINES_MIN: u64 = 50;
 /// The delay that strace injects into each write to the log. It is far longer than the agent needs for all of the
 /// test's requests.
-const WRITE_LATENCY: Duration = Duration::from_secs(15);
+const LOG_WRITE_DELAY: Duration = Duration::from_secs(15);
 
 #[test]
 #[ignore = "needs namespaces"]
@@ -23,43 +24,38 @@ fn full_disk_drops_whole_log_lines_and_counts_them() {
     let test_name = "disks::full_disk_drops_whole_log_lines_and_counts_them";
     run_in_mount_namespace(test_name, || {
         let disk = tempfile::tempdir().unwrap();
-        mount_tmpfs(disk.path(), 64);
+        mount_tmpfs(disk.path(), DISK_SIZE_KIB);
         let log_path = disk.path().join("log");
         let launch_options = LaunchOptions {
             stdout: Some(Stdio::from(File::create(&log_path).unwrap())),
             ..LaunchOptions::default()
         };
-        let ports = (free_port(), free_port());
-        let dir = tempfile::tempdir().unwrap();
-        let agent = Agent::start_with_options(
-            dir,
-            AgentKind::Serfling,
-            &["-log-json"],
-            launch_options,
-            ports,
-        );
+        let agent =
+            Agent::start_with_launch_options(AgentKind::Serfling, &["-log-json"], launch_options);
         let mut client = agent.connect();
         // Returns the logged messages, and asserts that every line is a complete JSON object.
         let read_messages = || {
-            let mut text = String::new();
+            let mut log = String::new();
             // The agent may be writing a line, or truncating a partial line that did not fit.
             wait_for("the log ends with a complete line", || {
-                text = fs::read_to_string(&log_path).unwrap();
-                text.is_empty() || text.ends_with('\n')
+                log = fs::read_to_string(&log_path).unwrap();
+                log.is_empty() || log.ends_with('\n')
             });
             let parse_message = |line| {
                 let object: serde_json::Value = serde_json::from_str(line).expect(line);
                 object["message"].as_str().unwrap().to_owned()
             };
-            text.lines().map(parse_message).collect::<Vec<_>>()
+            log.lines().map(parse_message).collect::<Vec<_>>()
         };
         let mut send_event = |event: &str| client.user_event(event, b"", false).unwrap();
         send_event("first");
         wait_for("the first event is logged", || {
-            read_messages().iter().any(|line| line.ends_with(": first"))
+            read_messages()
+                .iter()
+                .any(|message| message.ends_with(": first"))
         });
         let filler_path = disk.path().join("filler");
-        assert!(fs::write(&filler_path, vec![b'x'; 65_536]).is_err());
+        assert!(fs::write(&filler_path, vec![b'x'; DISK_SIZE_KIB as usize * 1024]).is_err());
         // The first few lines still fit into the log file's last allocated page. The following lines are lost.
         let padding = "x".repeat(400);
         let mut sent_count = 0;
@@ -67,21 +63,25 @@ fn full_disk_drops_whole_log_lines_and_counts_them() {
             send_event(&format!("{padding}{sent_count}"));
             sent_count += 1;
         }
+        // Even while the disk is full, the log must not contain a partial line.
         read_messages();
         fs::remove_file(filler_path).unwrap();
         send_event("last");
         wait_for("logging resumes", || {
-            read_messages().iter().any(|line| line.ends_with(": last"))
+            read_messages()
+                .iter()
+                .any(|message| message.ends_with(": last"))
         });
         let lost_count = agent.raw_client().fetch_stat("process", "log_lines_lost");
-        let reported_drops = read_messages().into_iter().filter_map(|line| {
-            let (_, count) = line.split_once("Dropped ")?;
-            count.split_once(" log lines")?.0.parse::<u64>().ok()
+        let reported_drop_counts = read_messages().into_iter().filter_map(|message| {
+            let (_, after_prefix) = message.split_once("Dropped ")?;
+            let (count, _) = after_prefix.split_once(" log lines")?;
+            count.parse::<u64>().ok()
         });
-        assert_eq!(reported_drops.sum::<u64>(), lost_count);
+        assert_eq!(reported_drop_counts.sum::<u64>(), lost_count);
         let logged_count = read_messages()
             .iter()
-            .filter(|line| line.contains(&padding))
+            .filter(|message| message.contains(&padding))
             .count();
         let missing_count = sent_count - logged_count;
         assert!(
@@ -96,8 +96,8 @@ fn full_disk_drops_whole_log_lines_and_counts_them() {
 fn hanging_log_disk_does_not_stall_agent() {
     let dir = tempfile::tempdir().unwrap();
     let log_path = dir.path().join("log");
-    let path = log_path.display().to_string();
-    let delay_injection = format!("inject=write:delay_enter={}", WRITE_LATENCY.as_micros());
+    let traced_path = log_path.display().to_string();
+    let delay_injection = format!("inject=write:delay_enter={}", LOG_WRITE_DELAY.as_micros());
     // `-D` keeps the agent as this test's child, and `-P` limits the delay to the log file.
     let wrapper = [
         "strace",
@@ -105,7 +105,7 @@ fn hanging_log_disk_does_not_stall_agent() {
         "-f",
         "-o/dev/null",
         "-P",
-        &path,
+        &traced_path,
         "-e",
         "trace=write",
         "-e",
@@ -116,14 +116,11 @@ fn hanging_log_disk_does_not_stall_agent() {
         stdout: Some(Stdio::from(File::create(&log_path).unwrap())),
         ..LaunchOptions::default()
     };
-    let ports = (free_port(), free_port());
-    let agent_dir = tempfile::tempdir().unwrap();
-    let agent =
-        Agent::start_with_options(agent_dir, AgentKind::Serfling, &[], launch_options, ports);
+    let agent = Agent::start_with_launch_options(AgentKind::Serfling, &[], launch_options);
     let mut client = agent.connect();
-    for number in 0..20 {
-        let event = format!("event{number}");
-        client.user_event(&event, b"", false).unwrap();
+    for index in 0..20 {
+        let event_name = format!("event{index}");
+        client.user_event(&event_name, b"", false).unwrap();
         assert_eq!(client.members().unwrap().len(), 1);
     }
     let log_content = fs::read_to_string(&log_path).unwrap();
@@ -155,11 +152,11 @@ fn disk_system_calls(trace: &str, pid: u32) -> Vec<&str> {
 #[ignore = "needs strace"]
 fn event_loop_performs_no_disk_io() {
     let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name).display().to_string();
+    let path_of = |name: &str| dir.path().join(name).display().to_string();
     let config = r#"{"event_handlers": ["user:deploy=cat", "query:ask=echo yes"]}"#;
-    fs::write(path("config.json"), config).unwrap();
-    fs::write(path("keys"), r#"["AAAAAAAAAAAAAAAAAAAAAA=="]"#).unwrap();
-    let trace_path = path("trace");
+    fs::write(path_of("config.json"), config).unwrap();
+    fs::write(path_of("keys"), r#"["AAAAAAAAAAAAAAAAAAAAAA=="]"#).unwrap();
+    let trace_path = path_of("trace");
     let trace_filter = "trace=%file,%desc,fsync,fdatasync,ftruncate,flock,execve,vfork";
     let output_flag = format!("-o{trace_path}");
     let wrapper = ["strace", "-D", "-f", "-y", &output_flag, "-e", trace_filter];
@@ -173,17 +170,10 @@ fn event_loop_performs_no_disk_io() {
         ("tags-file", "tags"),
         ("keyring-file", "keys"),
     ]
-    .map(|(flag, name)| format!("-{flag}={}", path(name)));
+    .map(|(flag, name)| format!("-{flag}={}", path_of(name)));
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-    let ports = (free_port(), free_port());
-    let agent_dir = tempfile::tempdir().unwrap();
-    let mut agent = Agent::start_with_options(
-        agent_dir,
-        AgentKind::Serfling,
-        &flags,
-        launch_options,
-        ports,
-    );
+    let mut agent = Agent::start_with_launch_options(AgentKind::Serfling, &flags, launch_options);
+    // Trigger every feature that reads or writes a file, starts a process or resolves a hostname.
     for command_line in [
         "event deploy payload",
         "query -timeout=500ms ask",
@@ -204,17 +194,18 @@ fn event_loop_performs_no_disk_io() {
         agent.log().contains("memberlist.udp.sent")
     });
     wait_for("the snapshot is written", || {
-        fs::read_to_string(path("snapshot"))
+        fs::read_to_string(path_of("snapshot"))
             .unwrap()
             .contains("alive: n1")
     });
     agent.signal(Signal::KILL);
     agent.wait_for_exit();
     let trace = fs::read_to_string(trace_path).unwrap();
+    // Other threads did access the disk and start handlers, which shows that the trace is complete.
     assert!(
         trace.contains("snapshot") && trace.contains("/bin/sh"),
         "{trace}"
     );
-    let calls = disk_system_calls(&trace, agent.child.id());
-    assert!(calls.is_empty(), "{calls:#?}");
+    let disk_calls = disk_system_calls(&trace, agent.child.id());
+    assert!(disk_calls.is_empty(), "{disk_calls:#?}");
 }

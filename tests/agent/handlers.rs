@@ -5,14 +5,14 @@ mod scripts;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
-use crate::common::{collect_query_replies, prerequisites, wait_for};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions};
+use crate::common::{TEST_TIMEOUT, collect_query_replies, prerequisites, wait_for};
 use rustix::process::Signal;
 use serfling::client::{Client, QueryReply, Subscription};
 use serfling::model::QueryRequest;
 
 /// Fetches a counter from the `handlers` section of the agent's stats.
-fn handler_stat(client: &mut Client, stat_name: &str) -> u64 {
+fn fetch_handler_stat(client: &mut Client, stat_name: &str) -> u64 {
     client.stats().unwrap()["handlers"][stat_name]
         .parse()
         .unwrap()
@@ -34,7 +34,7 @@ fn send_query(client: &mut Client, name: &str, payload: &[u8]) -> Subscription<Q
 
 /// Sends a query for each name and returns each query's replies. The queries run concurrently, because each stays
 /// open until its timeout.
-fn collect_replies<const COUNT: usize>(
+fn run_queries<const COUNT: usize>(
     client: &mut Client,
     names: [&str; COUNT],
 ) -> [Vec<QueryReply>; COUNT] {
@@ -43,7 +43,7 @@ fn collect_replies<const COUNT: usize>(
 }
 
 /// A shell command that prints a handler's `SERF_*` variables, except those that only serfling or the test sets.
-const PRINT_ENVIRONMENT: &str =
+const PRINT_ENVIRONMENT_COMMAND: &str =
     "env | grep ^SERF_ | grep -v -e ^SERF_RPC -e ^SERF_SELF_IP= -e ^SERF_SELF_PORT= | sort";
 
 /// Sorts the tags at the end of a member line, because Serf writes them in random order.
@@ -61,14 +61,13 @@ fn with_sorted_tags(line: &str) -> String {
 #[test]
 #[ignore = "needs serf"]
 fn handler_environment_and_input_match_serf() {
-    let mut outputs = Vec::new();
-    for kind in AgentKind::BOTH {
+    let [serf_output, serfling_output] = AgentKind::BOTH.map(|kind| {
         let dir = tempfile::tempdir().unwrap();
         let output_path = dir.path().join("seen");
-        // Each run ends its output with a line containing a dot. The test waits for that line before it sends the
-        // next event, so that runs do not interleave.
+        // Each invocation ends its output with a line containing a dot. The test waits for that line before it sends
+        // the next event, so that invocations do not interleave.
         let handler_flag = format!(
-            "-event-handler=*=({PRINT_ENVIRONMENT}; echo =; cat; echo .) >> {}",
+            "-event-handler=*=({PRINT_ENVIRONMENT_COMMAND}; echo =; cat; echo .) >> {}",
             output_path.display()
         );
         let agent = Agent::start(
@@ -81,37 +80,37 @@ fn handler_environment_and_input_match_serf() {
                 "Data-Centre.1=a b\tc",
             ],
         );
-        let wait_for_runs = |run_count: usize| {
+        let mut invocation_count = 0;
+        let mut wait_for_next_invocation = || {
+            invocation_count += 1;
             wait_for("the handler has run", || {
-                read_lossy(&output_path).matches("\n.\n").count() >= run_count
+                read_lossy(&output_path).matches("\n.\n").count() >= invocation_count
             });
         };
-        wait_for_runs(1);
+        // The agent's own join triggers the first invocation.
+        wait_for_next_invocation();
         let mut client = agent.connect();
-        for (index, (name, payload)) in [
+        for (name, payload) in [
             ("deploy", &b"two\nlines"[..]),
             ("empty", b""),
             ("ended", b"by a line\n"),
             ("bytes", b"\x01\x02\xff"),
-        ]
-        .into_iter()
-        .enumerate()
-        {
+        ] {
             client.user_event(name, payload, false).unwrap();
-            wait_for_runs(2 + index);
+            wait_for_next_invocation();
         }
         send_query(&mut client, "load", b"how much?");
-        wait_for_runs(6);
+        wait_for_next_invocation();
         client.update_tags(&[("role", "db")], &[]).unwrap();
-        wait_for_runs(7);
+        wait_for_next_invocation();
         let output = read_lossy(&output_path);
         assert!(
             output.contains("SERF_TAG_DATA_CENTRE_1=a b\tc\n"),
             "{output}"
         );
-        outputs.push(output.lines().map(with_sorted_tags).collect::<Vec<_>>());
-    }
-    assert_eq!(outputs[1], outputs[0]);
+        output.lines().map(with_sorted_tags).collect::<Vec<_>>()
+    });
+    assert_eq!(serfling_output, serf_output);
 }
 
 /// Triggers every type of event and returns what a handler saw, sorted. Each line holds the handler's environment, a
@@ -120,7 +119,7 @@ fn record_handler_input(kind: AgentKind) -> Vec<String> {
     let dir = tempfile::tempdir().unwrap();
     let output_path = dir.path().join("seen");
     let handler_flag = format!(
-        "-event-handler=*=while IFS= read -r line; do echo \"$({PRINT_ENVIRONMENT} | tr '\\n' ' ')|$line\"; done >> {}",
+        "-event-handler=*=while IFS= read -r line; do echo \"$({PRINT_ENVIRONMENT_COMMAND} | tr '\\n' ' ')|$line\"; done >> {}",
         output_path.display()
     );
     // Reap departed members soon, but only after the 3 s coalescing period for member events, so that the handler
@@ -187,17 +186,18 @@ fn record_handler_input(kind: AgentKind) -> Vec<String> {
 fn handler_input_matches_serf_for_every_event_type() {
     let threads =
         AgentKind::BOTH.map(|kind| std::thread::spawn(move || record_handler_input(kind)));
-    let outputs = threads.map(|thread| thread.join().unwrap());
-    assert_eq!(outputs[0].len(), 10, "{outputs:?}");
+    let [serf_output, serfling_output] = threads.map(|thread| thread.join().unwrap());
+    // Three joins, a failure, an update, a leave, two reaps, the user event and the query.
+    assert_eq!(serf_output.len(), 10, "{serf_output:?}");
     // Lamport times differ between the implementations, because other messages also advance the clocks.
     let without_ltime = |lines: &[String]| {
         let strip_ltime = |line: &String| {
-            let tokens = line.split(' ').filter(|word| !word.contains("_LTIME="));
-            tokens.collect::<Vec<_>>().join(" ")
+            let words = line.split(' ').filter(|word| !word.contains("_LTIME="));
+            words.collect::<Vec<_>>().join(" ")
         };
         lines.iter().map(strip_ltime).collect::<Vec<_>>()
     };
-    assert_eq!(without_ltime(&outputs[1]), without_ltime(&outputs[0]));
+    assert_eq!(without_ltime(&serfling_output), without_ltime(&serf_output));
 }
 
 #[test]
@@ -212,13 +212,13 @@ fn stdout_only_excludes_stderr_from_responses() {
         ],
     );
     let mut client = agent.connect();
-    let [mixed, stderr_only] = collect_replies(&mut client, ["mixed", "wrong"]);
+    let [mixed_replies, stderr_only_replies] = run_queries(&mut client, ["mixed", "wrong"]);
     let (from, payload) = ("n1".to_owned(), b"answer\n".to_vec());
     assert_eq!(
-        mixed,
+        mixed_replies,
         [QueryReply::Response { from, payload }, QueryReply::Done]
     );
-    assert_eq!(stderr_only, [QueryReply::Done]);
+    assert_eq!(stderr_only_replies, [QueryReply::Done]);
     wait_for("both error outputs are logged", || {
         let log = agent.log();
         log.contains("printed errors: complaint\n")
@@ -229,7 +229,7 @@ fn stdout_only_excludes_stderr_from_responses() {
 #[test]
 #[ignore = "needs serf"]
 fn handlers_inherit_same_process_state_as_in_serf() {
-    let outputs = AgentKind::BOTH.map(|kind| {
+    let [serf_output, serfling_output] = AgentKind::BOTH.map(|kind| {
         let dir = tempfile::tempdir().unwrap();
         let output_path = dir.path().join("seen");
         let handler_flag = format!(
@@ -252,8 +252,11 @@ fn handlers_inherit_same_process_state_as_in_serf() {
         };
         read_lossy(&output_path).lines().map(normalize_line).collect::<Vec<_>>()
     });
-    assert!(outputs[0].contains(&"SigIgn 0".to_owned()), "{outputs:?}");
-    assert_eq!(outputs[1], outputs[0]);
+    assert!(
+        serf_output.contains(&"SigIgn 0".to_owned()),
+        "{serf_output:?}"
+    );
+    assert_eq!(serfling_output, serf_output);
 }
 
 #[test]
@@ -291,14 +294,8 @@ fn agent_as_pid_1_reaps_orphans() {
         wrapper: &wrapper,
         ..LaunchOptions::default()
     };
-    let (agent_dir, ports) = (tempfile::tempdir().unwrap(), (free_port(), free_port()));
-    let mut agent = Agent::start_with_options(
-        agent_dir,
-        AgentKind::Serfling,
-        &[&handler_flag],
-        launch_options,
-        ports,
-    );
+    let mut agent =
+        Agent::start_with_launch_options(AgentKind::Serfling, &[&handler_flag], launch_options);
     let mut client = agent.connect();
     for _ in 0..3 {
         client.user_event("x", b"", false).unwrap();
@@ -321,8 +318,7 @@ fn agent_as_pid_1_reaps_orphans() {
 #[test]
 #[ignore = "needs serf"]
 fn handler_query_responses_match_serf() {
-    let mut replies_by_kind = Vec::new();
-    for kind in AgentKind::BOTH {
+    let [serf_replies, serfling_replies] = AgentKind::BOTH.map(|kind| {
         let agent = Agent::start(
             kind,
             &[
@@ -333,8 +329,8 @@ fn handler_query_responses_match_serf() {
             ],
         );
         let mut client = agent.connect();
-        let mut replies = collect_replies(&mut client, ["load", "fails", "silent", "long"]);
-        for replies in &mut replies {
+        let mut replies_by_query = run_queries(&mut client, ["load", "fails", "silent", "long"]);
+        for replies in &mut replies_by_query {
             // Only serfling reports the outcome of a handler that sends no response, so exclude outcomes from the
             // comparison.
             replies.retain(|reply| !matches!(reply, QueryReply::Outcome { .. }));
@@ -347,20 +343,19 @@ fn handler_query_responses_match_serf() {
         };
         let expected_error = format!("response exceeds limit of 1024 bytes{size_suffix}");
         assert!(log.contains(&expected_error), "{kind:?}: {log}");
-        replies_by_kind.push(replies);
-    }
+        replies_by_query
+    });
     let from = "n1".to_owned();
     let payload = b"cpu: 0.7\nmore\n".to_vec();
-    assert_eq!(
-        replies_by_kind[1][0][0],
-        QueryReply::Response { from, payload }
-    );
-    assert_eq!(replies_by_kind[1], replies_by_kind[0]);
+    let [load_replies, ..] = &serfling_replies;
+    assert_eq!(load_replies[0], QueryReply::Response { from, payload });
+    assert_eq!(serfling_replies, serf_replies);
 }
 
 #[test]
 #[ignore = "slow"]
-fn two_thousand_handler_runs_leak_nothing() {
+fn many_invocations_run_in_order_and_leak_nothing() {
+    const EVENT_COUNT: u64 = 2000;
     let dir = tempfile::tempdir().unwrap();
     let output_path = dir.path().join("runs");
     let handler_flag = format!(
@@ -374,31 +369,36 @@ fn two_thousand_handler_runs_leak_nothing() {
             .unwrap()
             .count()
     };
+    // Run one handler first, so that the baseline includes descriptors that the agent opens only once.
     client.user_event("first", b"", false).unwrap();
     wait_for("the first handler has run", || {
         read_lossy(&output_path).contains("first")
     });
     wait_for("the handler has exited", || {
-        handler_stat(&mut client, "running") == 0
+        fetch_handler_stat(&mut client, "running") == 0
     });
     let initial_fd_count = open_fd_count();
-    for number in 0..2000 {
+    for index in 0..EVENT_COUNT {
         client
-            .user_event(&format!("e{number}"), b"payload", false)
+            .user_event(&format!("e{index}"), b"payload", false)
             .unwrap();
     }
     let deadline = Instant::now() + Duration::from_secs(600);
-    while handler_stat(&mut client, "started") < 2001 || handler_stat(&mut client, "running") > 0 {
+    while fetch_handler_stat(&mut client, "started") < 1 + EVENT_COUNT
+        || fetch_handler_stat(&mut client, "running") > 0
+    {
         assert!(
             Instant::now() < deadline,
             "the handlers did not finish in time"
         );
         std::thread::sleep(Duration::from_millis(100));
     }
-    assert_eq!(handler_stat(&mut client, "dropped"), 0);
-    assert_eq!(handler_stat(&mut client, "failed"), 0);
+    assert_eq!(fetch_handler_stat(&mut client, "dropped"), 0);
+    assert_eq!(fetch_handler_stat(&mut client, "failed"), 0);
     // All events arrive in order.
-    let expected: String = (0..2000).map(|number| format!("e{number}\n")).collect();
+    let expected: String = (0..EVENT_COUNT)
+        .map(|index| format!("e{index}\n"))
+        .collect();
     assert_eq!(read_lossy(&output_path), format!("first\n{expected}"));
     wait_for("all file descriptors are released", || {
         open_fd_count() == initial_fd_count
@@ -408,10 +408,10 @@ fn two_thousand_handler_runs_leak_nothing() {
 }
 
 #[test]
-fn hung_handler_delays_other_handlers_once_and_never_the_agent() {
+fn hung_handler_delays_other_handlers_once_and_never_blocks_agent() {
     let dir = tempfile::tempdir().unwrap();
     let output_path = dir.path().join("quick");
-    let fast_handler = format!(
+    let fast_handler_flag = format!(
         "-event-handler=user=echo $SERF_USER_EVENT >> {}",
         output_path.display()
     );
@@ -419,26 +419,22 @@ fn hung_handler_delays_other_handlers_once_and_never_the_agent() {
         AgentKind::Serfling,
         &[
             "-event-handler=user=sleep 600",
-            &fast_handler,
+            &fast_handler_flag,
             "-handler-max-delay=1s",
         ],
     );
     let mut client = agent.connect();
     let stream = client.stream("user").unwrap();
     let started_at = Instant::now();
-    let event_names = (0..100).map(|number| format!("e{number}"));
+    let event_names = (0..100).map(|index| format!("e{index}"));
     let event_names: Vec<String> = event_names.collect();
     for name in &event_names {
         client.user_event(name, b"", false).unwrap();
     }
     for _ in &event_names {
-        assert!(
-            client
-                .next(&stream, Some(crate::common::TEST_TIMEOUT))
-                .unwrap()
-                .is_some()
-        );
+        assert!(client.next(&stream, Some(TEST_TIMEOUT)).unwrap().is_some());
     }
+    // Subscribers get the events immediately, but the fast handler waits behind the hung one for `-handler-max-delay`.
     assert!(read_lossy(&output_path).is_empty() || started_at.elapsed() >= Duration::from_secs(1));
     wait_for("the fast handler has finished", || {
         read_lossy(&output_path).lines().count() == 100
@@ -450,7 +446,8 @@ fn hung_handler_delays_other_handlers_once_and_never_the_agent() {
     );
     // The hung handler does not start again, and its other events stay queued.
     wait_for("only the hung handler runs", || {
-        handler_stat(&mut client, "running") == 1 && handler_stat(&mut client, "queued") == 99
+        fetch_handler_stat(&mut client, "running") == 1
+            && fetch_handler_stat(&mut client, "queued") == 99
     });
     let log = agent.log();
     assert!(
@@ -461,42 +458,38 @@ fn hung_handler_delays_other_handlers_once_and_never_the_agent() {
 }
 
 #[test]
-fn disconnects_during_handler_run_do_not_affect_other_clients() {
+fn disconnects_during_invocation_do_not_affect_other_clients() {
     let dir = tempfile::tempdir().unwrap();
     let snapshot_flag = format!("-snapshot={}", dir.path().join("snapshot").display());
-    let slow_handler = "-event-handler=user=sleep 0.05";
-    let agent = Agent::start(AgentKind::Serfling, &[slow_handler, &snapshot_flag]);
+    let slow_handler_flag = "-event-handler=user=sleep 0.05";
+    let agent = Agent::start(AgentKind::Serfling, &[slow_handler_flag, &snapshot_flag]);
     let mut client = agent.connect();
     let stream = client.stream("user").unwrap();
-    for number in 0..20 {
+    for index in 0..20 {
         let mut subscribers: Vec<Client> = (0..8).map(|_| agent.connect()).collect();
         for subscriber in &mut subscribers {
             subscriber.stream("*").unwrap();
         }
-        client
-            .user_event(&format!("e{number}"), b"", false)
-            .unwrap();
-        // Check the number of started runs, because a short run may already have exited.
+        client.user_event(&format!("e{index}"), b"", false).unwrap();
+        // Check the number of started invocations, because a short one may already have exited.
         wait_for("the handler runs", || {
-            handler_stat(&mut client, "started") > number
+            fetch_handler_stat(&mut client, "started") > index
         });
         drop(subscribers);
     }
     for _ in 0..20 {
-        let event = client
-            .next(&stream, Some(crate::common::TEST_TIMEOUT))
-            .unwrap();
+        let event = client.next(&stream, Some(TEST_TIMEOUT)).unwrap();
         assert!(event.is_some());
     }
-    wait_for("all handler runs are counted", || {
-        handler_stat(&mut client, "started") == 20
+    wait_for("all invocations are counted", || {
+        fetch_handler_stat(&mut client, "started") == 20
     });
-    assert_eq!(handler_stat(&mut client, "dropped"), 0);
+    assert_eq!(fetch_handler_stat(&mut client, "dropped"), 0);
 }
 
 #[test]
 #[ignore = "slow"]
-fn handler_ignoring_sigterm_is_killed_with_its_children() {
+fn handler_ignoring_sigterm_is_killed_with_descendants() {
     let dir = tempfile::tempdir().unwrap();
     let pids_path = dir.path().join("pids");
     let handler_flag = format!(
@@ -507,7 +500,7 @@ fn handler_ignoring_sigterm_is_killed_with_its_children() {
     let mut client = agent.connect();
     client.user_event("x", b"", false).unwrap();
     wait_for("the handler has failed", || {
-        handler_stat(&mut client, "failed") == 1
+        fetch_handler_stat(&mut client, "failed") == 1
     });
     wait_for("the kill is logged", || agent.log().contains("signal 9"));
     let pids = read_lossy(&pids_path);
@@ -535,14 +528,16 @@ fn handler_failures_are_logged_with_last_output() {
     for _ in 0..5 {
         client.user_event("x", &[b'x'; 400], false).unwrap();
     }
-    wait_for("all handler runs are counted", || {
-        handler_stat(&mut client, "started") == 15 && handler_stat(&mut client, "running") == 0
+    wait_for("all invocations are counted", || {
+        fetch_handler_stat(&mut client, "started") == 15
+            && fetch_handler_stat(&mut client, "running") == 0
     });
-    assert_eq!(handler_stat(&mut client, "failed"), 10);
+    // Each of the five events invokes three handlers. Excessive output is only logged; the other two fail.
+    assert_eq!(fetch_handler_stat(&mut client, "failed"), 10);
     let log = agent.log();
     assert!(log.contains("generated 3000000 bytes of output"), "{log}");
-    for text in ["signal 9", "exit status 4: begins"] {
-        assert!(log.contains(text), "{text}: {log}");
+    for failure_reason in ["signal 9", "exit status 4: begins"] {
+        assert!(log.contains(failure_reason), "{failure_reason}: {log}");
     }
 }
 
@@ -551,11 +546,12 @@ fn sighup_reloads_handlers_and_tags_and_reports_restart_only_options() {
     let dir = tempfile::tempdir().unwrap();
     let config_path = dir.path().join("agent.json");
     let output_path = dir.path().join("seen");
-    let write_config = |text: String| std::fs::write(&config_path, text).unwrap();
-    let handler = |marker: &str| format!("user=echo {marker} >> {}", output_path.display());
+    let write_config = |config: String| std::fs::write(&config_path, config).unwrap();
+    let handler_printing =
+        |marker: &str| format!("user=echo {marker} >> {}", output_path.display());
     write_config(format!(
         r#"{{"tags": {{"role": "web", "keep": "1"}}, "event_handlers": ["{}"]}}"#,
-        handler("before")
+        handler_printing("before")
     ));
     let config_flag = format!("-config-file={}", config_path.display());
     let agent = Agent::start(AgentKind::Serfling, &[&config_flag]);
@@ -567,7 +563,7 @@ fn sighup_reloads_handlers_and_tags_and_reports_restart_only_options() {
     });
     write_config(format!(
         r#"{{"tags": {{"role": "db"}}, "event_handlers": ["{}"], "snapshot_path": "/somewhere/else"}}"#,
-        handler("after")
+        handler_printing("after")
     ));
     agent.signal(Signal::HUP);
     wait_for("the configuration is reloaded", || {
@@ -580,6 +576,7 @@ fn sighup_reloads_handlers_and_tags_and_reports_restart_only_options() {
     });
     let tags = client.members().unwrap().remove(0).tags.clone();
     let tags: Vec<_> = tags.iter().collect();
+    // The tag that was removed from the file is gone, but the tag that was set over RPC remains.
     assert_eq!(tags, [("role", "db"), ("rpc", "x")]);
     let handlers = client.stats().unwrap().remove("event_handlers").unwrap();
     assert_eq!(

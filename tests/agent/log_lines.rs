@@ -12,16 +12,28 @@ use crate::common::wait_for;
 const INITIAL_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
 const NEW_KEY: &str = "AQEBAQEBAQEBAQEBAQEBAQ==";
 
+/// Something that the test does to the agent under test, `n1`, or to its peer, `n2`.
+#[derive(Debug, Clone, Copy)]
+enum Action {
+    /// Does nothing, because the agents have already started and joined.
+    Start,
+    /// Runs a client command line against `n1`.
+    RunOnAgent(&'static str),
+    /// Runs a client command line against `n2`.
+    RunOnPeer(&'static str),
+    SendUnencryptedPacket,
+    SendMalformedRequest,
+    Reload,
+    KillPeer,
+}
+
 /// An action, and the prefixes of the log lines that it must cause. `ADDR` stands for any socket address.
-type Step = (&'static str, &'static [&'static str]);
+type Step = (Action, &'static [&'static str]);
 
 /// The steps, in order, with the lines expected in the log of agent `n1`.
-///
-/// A step is either a special action that `execute_step` matches by name, or a client command line. Commands are
-/// sent to `n1`, or to its peer `n2` if they have the prefix `peer: `.
 const STEPS: &[Step] = &[
     (
-        "start",
+        Action::Start,
         &[
             "[INFO] agent: Serf agent starting",
             "[INFO] serf: EventMemberJoin: n1 127.0.0.1",
@@ -33,7 +45,7 @@ const STEPS: &[Step] = &[
         ],
     ),
     (
-        "event deploy v\"1",
+        Action::RunOnAgent("event deploy v\"1"),
         &[
             "[INFO] agent.ipc: Accepted client: ADDR",
             "[DEBUG] agent: Requesting user event send: deploy. Coalesced: true. Payload: \"v\\\"1\"",
@@ -41,7 +53,7 @@ const STEPS: &[Step] = &[
         ],
     ),
     (
-        "peer: event out",
+        Action::RunOnPeer("event out"),
         &[
             "[DEBUG] serf: messageUserEventType: out",
             "[INFO] agent: Received event: user-event: out",
@@ -49,18 +61,18 @@ const STEPS: &[Step] = &[
         ],
     ),
     (
-        "peer: event fail",
+        Action::RunOnPeer("event fail"),
         &[
             "[DEBUG] agent: Event 'user' script output: ",
             "[ERR] agent: Error invoking script 'exit 3': exit status 3",
         ],
     ),
     (
-        "peer: event slow",
+        Action::RunOnPeer("event slow"),
         &["[WARN] agent: Script 'sleep 2' slow, execution exceeding 1s"],
     ),
     (
-        "peer: query -timeout=15s ok x",
+        Action::RunOnPeer("query -timeout=15s ok x"),
         &[
             "[DEBUG] serf: messageQueryType: ok",
             "[INFO] agent: Received event: query: ok",
@@ -68,42 +80,42 @@ const STEPS: &[Step] = &[
         ],
     ),
     (
-        "peer: query -timeout=15s big x",
+        Action::RunOnPeer("query -timeout=15s big x"),
         &[
             "[WARN] agent: Failed to respond to query 'query: big': failed to respond to key query: response exceeds limit \
              of 1024 bytes",
         ],
     ),
     (
-        "query -timeout=15s mine x",
+        Action::RunOnAgent("query -timeout=15s mine x"),
         &[
             "[DEBUG] agent: Requesting query send: mine. Payload: \"x\"",
             "[DEBUG] serf: messageQueryResponseType: n2",
         ],
     ),
     (
-        "peer: tags -set a=b",
+        Action::RunOnPeer("tags -set a=b"),
         &[
             "[INFO] serf: EventMemberUpdate: n2",
             "[INFO] agent: Received event: member-update",
         ],
     ),
     (
-        "keys -list",
+        Action::RunOnAgent("keys -list"),
         &[
             "[INFO] agent: Initiating key listing",
             "[INFO] serf: Received list-keys query",
         ],
     ),
     (
-        "keys -install AQEBAQEBAQEBAQEBAQEBAQ==",
+        Action::RunOnAgent("keys -install AQEBAQEBAQEBAQEBAQEBAQ=="),
         &[
             "[INFO] agent: Initiating key installation",
             "[INFO] serf: Received install-key query",
         ],
     ),
     (
-        "keys -remove AAAAAAAAAAAAAAAAAAAAAA==",
+        Action::RunOnAgent("keys -remove AAAAAAAAAAAAAAAAAAAAAA=="),
         &[
             "[INFO] agent: Initiating key removal",
             "[INFO] serf: Received remove-key query",
@@ -111,7 +123,7 @@ const STEPS: &[Step] = &[
         ],
     ),
     (
-        "keys -use AgICAgICAgICAgICAgICAg==",
+        Action::RunOnAgent("keys -use AgICAgICAgICAgICAgICAg=="),
         &[
             "[INFO] agent: Initiating primary key change",
             "[INFO] serf: Received use-key query",
@@ -119,7 +131,7 @@ const STEPS: &[Step] = &[
         ],
     ),
     (
-        "join -replay 127.0.0.1:1",
+        Action::RunOnAgent("join -replay 127.0.0.1:1"),
         &[
             "[INFO] agent: joining: [ADDR] replay: true",
             "[WARN] agent: error joining: 1 error occurred:",
@@ -127,22 +139,22 @@ const STEPS: &[Step] = &[
         ],
     ),
     (
-        "send an unencrypted packet",
+        Action::SendUnencryptedPacket,
         &["[ERR] memberlist: Decrypt packet failed: Unsupported encryption version 104 from=ADDR"],
     ),
     (
-        "send a malformed RPC request",
+        Action::SendMalformedRequest,
         &["[ERR] agent.ipc: failed to decode request header: "],
     ),
     (
-        "reload",
+        Action::Reload,
         &[
             "==> Caught signal: hangup",
             "==> Reloading configuration...",
         ],
     ),
     (
-        "kill the peer",
+        Action::KillPeer,
         &[
             "[DEBUG] memberlist: Failed ping: n2 (timeout reached)",
             "[INFO] memberlist: Suspect n2 has failed, no acks received",
@@ -152,7 +164,7 @@ const STEPS: &[Step] = &[
         ],
     ),
     (
-        "force-leave n2",
+        Action::RunOnAgent("force-leave n2"),
         &[
             "[INFO] agent: Force leaving node: n2",
             "[INFO] serf: EventMemberLeave (forced): n2 127.0.0.1",
@@ -160,7 +172,7 @@ const STEPS: &[Step] = &[
         ],
     ),
     (
-        "force-leave -prune n2",
+        Action::RunOnAgent("force-leave -prune n2"),
         &[
             "[INFO] agent: Force leaving node (prune): n2",
             "[INFO] serf: EventMemberReap (forced): n2 127.0.0.1",
@@ -168,7 +180,7 @@ const STEPS: &[Step] = &[
         ],
     ),
     (
-        "leave",
+        Action::RunOnAgent("leave"),
         &[
             "[INFO] agent.ipc: Graceful leave triggered",
             "[INFO] agent: requesting graceful leave from Serf",
@@ -181,20 +193,20 @@ const STEPS: &[Step] = &[
 
 /// The log's lines without indentation and timestamps, and with each socket address replaced by `ADDR`.
 fn normalized_lines(log: &str) -> Vec<String> {
-    let timestamp_pattern = regex::Regex::new(r"^    \d{4}/\d\d/\d\d \d\d:\d\d:\d\d ").unwrap();
-    let address_pattern = regex::Regex::new(r"127\.0\.0\.1:\d+").unwrap();
+    let timestamp_regex = regex::Regex::new(r"^    \d{4}/\d\d/\d\d \d\d:\d\d:\d\d ").unwrap();
+    let address_regex = regex::Regex::new(r"127\.0\.0\.1:\d+").unwrap();
     let normalize = |line| {
-        address_pattern
-            .replace_all(&timestamp_pattern.replace(line, ""), "ADDR")
+        address_regex
+            .replace_all(&timestamp_regex.replace(line, ""), "ADDR")
             .into_owned()
     };
     log.lines().map(normalize).collect()
 }
 
 /// Starts the agent under test, `n1`, and joins it to a Serf peer, `n2`.
-fn start_pair(kind: AgentKind) -> [Agent; 2] {
+fn start_agent_and_peer(kind: AgentKind) -> [Agent; 2] {
     let key_flag = format!("-encrypt={INITIAL_KEY}");
-    let node = Agent::start(
+    let agent = Agent::start(
         kind,
         &[
             "-log-level=debug",
@@ -214,50 +226,49 @@ fn start_pair(kind: AgentKind) -> [Agent; 2] {
     let address = format!("127.0.0.1:{}", peer.gossip_port);
     // In the local profile, a join attempt times out after a second, so retry.
     wait_for("the join succeeds", || {
-        let output = cli::run(AgentKind::Serfling, node.rpc_port, &["join", &address]);
+        let output = cli::run(AgentKind::Serfling, agent.rpc_port, &["join", &address]);
         output.status.success()
     });
-    [node, peer]
+    [agent, peer]
 }
 
-fn execute_step(step: &'static str, node: &Agent, peer: &mut Agent) {
-    match step {
-        "start" => {}
-        "send an unencrypted packet" => {
+fn perform(action: Action, agent: &Agent, peer: &mut Agent) {
+    match action {
+        Action::Start => {}
+        Action::SendUnencryptedPacket => {
             let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-            let gossip_addr = ("127.0.0.1", node.gossip_port);
+            let gossip_addr = ("127.0.0.1", agent.gossip_port);
             socket
                 .send_to(b"hello, this is not encrypted at all", gossip_addr)
                 .unwrap();
         }
-        "send a malformed RPC request" => {
-            let mut socket = TcpStream::connect(("127.0.0.1", node.rpc_port)).unwrap();
+        Action::SendMalformedRequest => {
+            let mut socket = TcpStream::connect(("127.0.0.1", agent.rpc_port)).unwrap();
             socket.write_all(b"no request").unwrap();
         }
-        "reload" => node.signal(rustix::process::Signal::HUP),
-        "kill the peer" => peer.child.kill().unwrap(),
-        line => {
-            let (port, line) = match line.strip_prefix("peer: ") {
-                Some(line) => (peer.rpc_port, line),
-                None => (node.rpc_port, line),
-            };
-            let args: Vec<&str> = line.split(' ').collect();
-            // Some steps provoke errors, so the exit code is ignored.
-            let run = move || drop(cli::run(AgentKind::Serfling, port, &args));
-            // A query stays open until its timeout, so run it in the background.
-            if line.starts_with("query ") {
-                std::thread::spawn(run);
-            } else {
-                run();
-            }
-        }
+        Action::Reload => agent.signal(rustix::process::Signal::HUP),
+        Action::KillPeer => peer.child.kill().unwrap(),
+        Action::RunOnAgent(command_line) => run_client_command(agent.rpc_port, command_line),
+        Action::RunOnPeer(command_line) => run_client_command(peer.rpc_port, command_line),
+    }
+}
+
+/// Runs a client command. Some steps provoke errors, so the exit code is ignored.
+fn run_client_command(rpc_port: u16, command_line: &'static str) {
+    let args: Vec<&str> = command_line.split(' ').collect();
+    let run = move || drop(cli::run(AgentKind::Serfling, rpc_port, &args));
+    // A query stays open until its timeout, so run it in the background.
+    if command_line.starts_with("query ") {
+        std::thread::spawn(run);
+    } else {
+        run();
     }
 }
 
 /// Tests the harness: in Serf's log, several entries can end up on the same line.
 #[test]
 fn interleaved_serf_log_entries_are_split() {
-    let entry = |text: &str| format!("    2026/12/26 01:27:59 [INFO] {text}");
+    let entry = |message: &str| format!("    2026/12/26 01:27:59 [INFO] {message}");
     let (first, second, third) = (entry("a"), entry("b"), entry("c"));
     let log = format!("{first}{second}==> Caught signal\n\n\n{third}\n");
     let mut lines = normalized_lines(&split_interleaved_lines(&log));
@@ -271,25 +282,28 @@ fn interleaved_serf_log_entries_are_split() {
 #[test]
 #[ignore = "needs serf"]
 fn log_lines_parsed_by_scripts_match_serf() {
-    assert!(STEPS.iter().any(|(step, _)| step.contains(NEW_KEY)));
+    let mentions_new_key =
+        |(action, _): &Step| matches!(action, Action::RunOnAgent(line) if line.contains(NEW_KEY));
+    assert!(STEPS.iter().any(mentions_new_key));
     let threads = AgentKind::BOTH.map(|kind| {
         std::thread::spawn(move || {
-            let [node, mut peer] = start_pair(kind);
-            for (step, expected_lines) in STEPS {
-                execute_step(step, &node, &mut peer);
-                for expected in *expected_lines {
+            let [agent, mut peer] = start_agent_and_peer(kind);
+            for (action, expected_lines) in STEPS {
+                perform(*action, &agent, &mut peer);
+                for expected_prefix in *expected_lines {
                     // Scripts parse the last word of a member line, so the whole line must match.
-                    let needs_exact_match = expected.contains("serf: EventMember");
+                    let needs_exact_match = expected_prefix.contains("serf: EventMember");
                     let matches_expected = |line: &String| {
-                        line.strip_prefix(expected)
+                        line.strip_prefix(expected_prefix)
                             .is_some_and(|suffix| suffix.is_empty() || !needs_exact_match)
                     };
-                    let is_logged = || normalized_lines(&node.log()).iter().any(matches_expected);
-                    let result = std::panic::catch_unwind(|| wait_for(expected, is_logged));
+                    let is_logged = || normalized_lines(&agent.log()).iter().any(matches_expected);
+                    let wait_result =
+                        std::panic::catch_unwind(|| wait_for(expected_prefix, is_logged));
                     assert!(
-                        result.is_ok(),
-                        "{kind:?}: {step}: {expected:?} in {}",
-                        node.log()
+                        wait_result.is_ok(),
+                        "{kind:?}: {action:?}: {expected_prefix:?} in {}",
+                        agent.log()
                     );
                 }
             }

@@ -38,11 +38,14 @@ const SAMPLES_PER_VERDICT: usize = 3;
 /// Maximum number of mDNS questions to respond to. Several may be needed, because a response to the second question
 /// of a discovery round arrives after the round has closed.
 #[cfg(feature = "mdns")]
-const DISCOVERIES_MAX: usize = 6;
+const DISCOVERY_ATTEMPTS_MAX: usize = 6;
 /// The minimum interval between join attempts.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The quiescent period for coalescing member events.
 const COALESCE_PERIOD: Duration = Duration::from_secs(1);
+
+/// The line that the `member-join` handler writes to the pipe.
+const JOIN_MARKER: &str = "up";
 
 /// A lone, idle agent with a pipe for its event handlers.
 struct IdleAgent {
@@ -52,12 +55,13 @@ struct IdleAgent {
 
 impl IdleAgent {
     /// Starts an agent and waits until its handlers have run for its own join.
-    fn start(arguments: &[&str], config: Option<&str>, fifo: Fifo) -> Self {
-        let join_handler = fifo.handler_flag("member-join", "up");
-        let mut all_arguments = vec![&*join_handler, "-log-level=debug"];
-        all_arguments.extend(arguments);
-        let agent = Agent::start_with_config(AgentKind::Serfling, &all_arguments, config);
-        fifo.wait_for_line("up", TEST_TIMEOUT)
+    fn start(args: &[&str], config: Option<&str>, fifo: Fifo) -> Self {
+        // This handler also reports the joins of other nodes, as the same line.
+        let join_handler = fifo.handler_flag("member-join", JOIN_MARKER);
+        let mut all_args = vec![&*join_handler, "-log-level=debug"];
+        all_args.extend(args);
+        let agent = Agent::start_with_config(AgentKind::Serfling, &all_args, config);
+        fifo.wait_for_line(JOIN_MARKER, TEST_TIMEOUT)
             .expect("the handler runs");
         let idle_agent = Self { agent, fifo };
         idle_agent.wait_for_handlers();
@@ -96,29 +100,29 @@ fn context_switches_while_asleep(agent: &Agent) -> Option<u64> {
         .map(|task| {
             let status = std::fs::read_to_string(task.unwrap().path().join("status")).unwrap();
             let status_field = |field_name: &str| {
-                let value = status
+                let field_value = status
                     .lines()
                     .find_map(|line| line.strip_prefix(field_name));
-                value.expect("the field is in the status file").trim()
+                field_value.expect("the field is in the status file").trim()
             };
-            let count = status_field("voluntary_ctxt_switches:").parse::<u64>();
+            let switch_count = status_field("voluntary_ctxt_switches:").parse::<u64>();
             status_field("State:")
                 .starts_with('S')
-                .then_some(count.unwrap())
+                .then_some(switch_count.unwrap())
         })
         .sum()
 }
 
-/// Runs `attempt`, which returns the time that it measured, until `SAMPLES_PER_VERDICT` runs have finished within
-/// `bound`. Panics if that many runs exceed the bound first.
-fn assert_completes_within(bound: Duration, action: &str, mut attempt: impl FnMut() -> Duration) {
+/// Runs `measure`, which returns the time that it measured, until `SAMPLES_PER_VERDICT` samples are within
+/// `limit`. Panics if that many samples exceed the limit first.
+fn assert_completes_within(limit: Duration, action: &str, mut measure: impl FnMut() -> Duration) {
     let mut durations = Vec::new();
     loop {
-        durations.push(attempt());
-        let late_count = durations.iter().filter(|elapsed| **elapsed > bound).count();
+        durations.push(measure());
+        let late_count = durations.iter().filter(|elapsed| **elapsed > limit).count();
         assert!(
             late_count < SAMPLES_PER_VERDICT,
-            "{action} takes longer than {bound:?}: {durations:?}"
+            "{action} takes longer than {limit:?}: {durations:?}"
         );
         if durations.len() - late_count == SAMPLES_PER_VERDICT {
             println!("{action}: {durations:?}");
@@ -127,8 +131,8 @@ fn assert_completes_within(bound: Duration, action: &str, mut attempt: impl FnMu
     }
 }
 
-fn assert_prompt(action: &str, attempt: impl FnMut() -> Duration) {
-    assert_completes_within(REACTION_TIME_MAX, action, attempt);
+fn assert_prompt(action: &str, measure: impl FnMut() -> Duration) {
+    assert_completes_within(REACTION_TIME_MAX, action, measure);
 }
 
 /// A Base64-encoded encryption key of 16 equal bytes.
@@ -139,21 +143,21 @@ fn encryption_key(byte: u8) -> String {
 /// The handler's exit must wake the agent to send the response to the RPC client.
 #[test]
 fn handler_response_reaches_client_promptly() {
-    let idle = IdleAgent::start(&["-event-handler=query:x=echo hi"], None, Fifo::new());
-    let mut client = idle.connect();
+    let idle_agent = IdleAgent::start(&["-event-handler=query:x=echo hi"], None, Fifo::new());
+    let mut client = idle_agent.connect();
     assert_prompt("a response", || {
         let mut request = QueryRequest::default();
         request.name = "x".into();
         // Use a distant deadline, so that the query timer cannot hide a lost wakeup.
         request.timeout = Some(Duration::from_secs(60));
-        let started = Instant::now();
+        let started_at = Instant::now();
         let query = client.query(&request).unwrap();
         let reply = client.next(&query, Some(2 * TEST_TIMEOUT)).unwrap();
         assert!(
             matches!(reply, Some(QueryReply::Response { .. })),
             "{reply:?}"
         );
-        started.elapsed()
+        started_at.elapsed()
     });
 }
 
@@ -162,23 +166,24 @@ fn handler_response_reaches_client_promptly() {
 #[test]
 fn handler_response_reaches_remote_node_promptly() {
     /// memberlist's message type for application messages.
-    const USER_MESSAGE: u8 = 8;
+    const USER_MESSAGE_TYPE: u8 = 8;
     /// Serf's message type for a query.
-    const QUERY: u8 = 4;
+    const SERF_QUERY_TYPE: u8 = 4;
     /// The query flag that suppresses rebroadcasting.
-    const NO_BROADCAST: u8 = 2;
-    let idle = IdleAgent::start(&["-event-handler=query:x=echo hi"], None, Fifo::new());
-    send_empty_push_pull(idle.agent.gossip_port);
+    const NO_BROADCAST_FLAG: u8 = 2;
+    let idle_agent = IdleAgent::start(&["-event-handler=query:x=echo hi"], None, Fifo::new());
+    send_empty_push_pull(idle_agent.agent.gossip_port);
     let requester = UdpSocket::bind("127.0.0.1:0").unwrap();
     requester.set_read_timeout(Some(2 * TEST_TIMEOUT)).unwrap();
     let port = requester.local_addr().unwrap().port();
+    // Each query needs a new Lamport time, or the agent would drop it as a duplicate.
     let mut ltime = 1;
     assert_prompt("a response to a remote node", || {
         ltime += 1;
         let query = map([
             ("Addr", Value::Binary(vec![127, 0, 0, 1])),
             ("Filters", Value::Nil),
-            ("Flags", NO_BROADCAST.into()),
+            ("Flags", NO_BROADCAST_FLAG.into()),
             ("ID", ltime.into()),
             ("LTime", ltime.into()),
             ("Name", "x".into()),
@@ -186,16 +191,17 @@ fn handler_response_reaches_remote_node_promptly() {
             ("Port", port.into()),
             ("RelayFactor", 0.into()),
             ("SourceNode", "requester".into()),
+            // One minute, in nanoseconds.
             ("Timeout", 60_000_000_000_u64.into()),
         ]);
-        let packet = [vec![USER_MESSAGE, QUERY], encode(&query)].concat();
-        let started = Instant::now();
+        let packet = [vec![USER_MESSAGE_TYPE, SERF_QUERY_TYPE], encode(&query)].concat();
+        let started_at = Instant::now();
         requester
-            .send_to(&packet, ("127.0.0.1", idle.agent.gossip_port))
+            .send_to(&packet, ("127.0.0.1", idle_agent.agent.gossip_port))
             .unwrap();
         let mut buffer = [0; 2000];
         let len = requester.recv(&mut buffer).expect("a response");
-        let elapsed = started.elapsed();
+        let elapsed = started_at.elapsed();
         assert!(buffer[..len].windows(3).any(|window| window == b"hi\n"));
         elapsed
     });
@@ -204,41 +210,41 @@ fn handler_response_reaches_remote_node_promptly() {
 /// Sends a push/pull with no members. An agent accepts no queries before its first push/pull.
 fn send_empty_push_pull(gossip_port: u16) {
     /// memberlist's message type for a push/pull.
-    const PUSH_PULL: u8 = 6;
+    const PUSH_PULL_TYPE: u8 = 6;
     /// Serf's message type for the state inside a push/pull.
-    const STATE: u8 = 2;
+    const SERF_STATE_TYPE: u8 = 2;
     let clocks = ["EventLTime", "LTime", "QueryLTime"].map(|field| (field.into(), 1.into()));
-    let state = [vec![STATE], encode(&Value::Map(clocks.into()))].concat();
+    let serf_state = [vec![SERF_STATE_TYPE], encode(&Value::Map(clocks.into()))].concat();
     let header = map([
         ("Join", false.into()),
         ("Nodes", 0.into()),
-        ("UserStateLen", state.len().into()),
+        ("UserStateLen", serf_state.len().into()),
     ]);
     let mut stream = TcpStream::connect(("127.0.0.1", gossip_port)).unwrap();
-    let push_pull = [vec![PUSH_PULL], encode(&header), state].concat();
+    let push_pull = [vec![PUSH_PULL_TYPE], encode(&header), serf_state].concat();
     stream.write_all(&push_pull).unwrap();
     // The agent responds with its own state and merges the received state.
     stream.read_to_end(&mut Vec::new()).unwrap();
 }
 
-/// A client's event starts the first handler run, and each run's exit must start the next.
+/// A client's event starts the first invocation, and each invocation's exit must start the next.
 #[test]
 fn queued_handlers_start_promptly() {
     let fifo = Fifo::new();
-    let handler = fifo.handler_flag("user:x", "$SERF_USER_LTIME");
-    let idle = IdleAgent::start(&[&handler], None, fifo);
-    let mut client = idle.connect();
+    let handler_flag = fifo.handler_flag("user:x", "$SERF_USER_LTIME");
+    let idle_agent = IdleAgent::start(&[&handler_flag], None, fifo);
+    let mut client = idle_agent.connect();
     let mut ltime = 0;
-    assert_prompt("three runs of a handler", || {
-        let started = Instant::now();
+    assert_prompt("three invocations of a handler", || {
+        let started_at = Instant::now();
         for _ in 0..3 {
             client.user_event("x", b"", false).unwrap();
         }
         ltime += 3;
-        let handled_at = idle
+        let handled_at = idle_agent
             .fifo
             .wait_for_line(&ltime.to_string(), 2 * TEST_TIMEOUT);
-        handled_at.expect("the handler runs") - started
+        handled_at.expect("the handler runs") - started_at
     });
 }
 
@@ -250,19 +256,20 @@ fn tags_response_follows_file_write_promptly() {
     let tags_flag = format!("-tags-file={}", path.display());
     let fifo = Fifo::new();
     let update_handler = fifo.handler_flag("member-update", "updated");
-    let idle = IdleAgent::start(&[&tags_flag, &update_handler], None, fifo);
-    let mut client = idle.connect();
+    let idle_agent = IdleAgent::start(&[&tags_flag, &update_handler], None, fifo);
+    let mut client = idle_agent.connect();
     client.update_tags(&[("role", "web")], &[]).unwrap();
-    idle.fifo
+    idle_agent
+        .fifo
         .wait_for_line("updated", TEST_TIMEOUT)
         .expect("the handler runs");
-    idle.wait_for_handlers();
+    idle_agent.wait_for_handlers();
     assert_prompt("the response to tags", || {
         // The tags stay the same, so no member event follows a second later, which would wake the agent.
         std::fs::remove_file(&path).unwrap();
-        let started = Instant::now();
+        let started_at = Instant::now();
         client.update_tags(&[("role", "web")], &[]).unwrap();
-        let elapsed = started.elapsed();
+        let elapsed = started_at.elapsed();
         assert!(std::fs::read_to_string(&path).unwrap().contains("web"));
         elapsed
     });
@@ -275,14 +282,14 @@ fn key_response_follows_file_write_promptly() {
     let path = dir.path().join("keys");
     std::fs::write(&path, format!(r#"["{}"]"#, encryption_key(0))).unwrap();
     let keyring_flag = format!("-keyring-file={}", path.display());
-    let idle = IdleAgent::start(&[&keyring_flag], None, Fifo::new());
-    let mut client = idle.connect();
+    let idle_agent = IdleAgent::start(&[&keyring_flag], None, Fifo::new());
+    let mut client = idle_agent.connect();
     let mut generation = 0;
     assert_prompt("a key rotation", || {
         let old_key = encryption_key(generation);
         generation += 1;
         let new_key = encryption_key(generation);
-        let started = Instant::now();
+        let started_at = Instant::now();
         let responses = [
             client
                 .keys(&KeyOperation::Install(new_key.clone()))
@@ -290,7 +297,7 @@ fn key_response_follows_file_write_promptly() {
             client.keys(&KeyOperation::Use(new_key.clone())).unwrap(),
             client.keys(&KeyOperation::Remove(old_key.clone())).unwrap(),
         ];
-        let elapsed = started.elapsed();
+        let elapsed = started_at.elapsed();
         assert!(
             responses.iter().all(|response| response.error.is_none()),
             "{responses:?}"
@@ -319,34 +326,34 @@ fn join_is_retried_on_time() {
             .is_ok_and(|_| sender.send(Instant::now()).is_ok())
         {}
     });
-    let arguments = ["-node=late", &join_flag, "-retry-interval=1s"];
-    let _retrying_agent = IdleAgent::start(&arguments, None, Fifo::new());
+    let args = ["-node=late", &join_flag, "-retry-interval=1s"];
+    let _retrying_agent = IdleAgent::start(&args, None, Fifo::new());
     assert_completes_within(
         2 * RETRY_INTERVAL + REACTION_TIME_MAX,
         "two more join attempts",
         || {
             // Skip the attempts that were queued before this measurement started.
-            let started = Instant::now();
+            let started_at = Instant::now();
             let mut attempt_count = 0;
             while attempt_count < 2 {
                 let attempted_at = attempt_times
                     .recv_timeout(4 * TEST_TIMEOUT)
                     .expect("a join attempt");
-                attempt_count += usize::from(attempted_at > started);
+                attempt_count += usize::from(attempted_at > started_at);
             }
-            started.elapsed()
+            started_at.elapsed()
         },
     );
     drop(attempt_times);
     rejecting_thread.join().unwrap();
     // Start the real seed on the same port, so that the next attempt succeeds.
     let fifo = Fifo::new();
-    let handler = format!(
+    let handler_flag = format!(
         "-event-handler=member-join=cut -f1 > {}",
         fifo.path().display()
     );
     let ports = (free_port(), address.port());
-    let _seed = Agent::start_on_ports(AgentKind::Serfling, &[&handler], ports);
+    let _seed = Agent::start_on_ports(AgentKind::Serfling, &[&handler_flag], ports);
     fifo.wait_for_line("late", TEST_TIMEOUT)
         .expect("the agent has joined");
 }
@@ -360,13 +367,13 @@ fn exhausted_join_retries_exit_promptly() {
         "exiting after the last join attempt",
         || {
             let join_flag = format!("-retry-join=127.0.0.1:{}", free_port());
-            let arguments = [&*join_flag, "-retry-interval=1s", "-retry-max=2"];
+            let args = [&*join_flag, "-retry-interval=1s", "-retry-max=2"];
             let ports = (free_port(), free_port());
-            let started = Instant::now();
-            let mut agent = Agent::spawn_on_ports(AgentKind::Serfling, &arguments, ports);
+            let started_at = Instant::now();
+            let mut agent = Agent::spawn_on_ports(AgentKind::Serfling, &args, ports);
             let status = agent.wait_for_exit();
             assert_eq!(status.code(), Some(1), "{}", agent.log());
-            started.elapsed()
+            started_at.elapsed()
         },
     );
 }
@@ -377,19 +384,19 @@ fn exhausted_join_retries_exit_promptly() {
 #[ignore = "slow"]
 fn rpc_join_completes_promptly() {
     assert_prompt("the response to join", || {
-        let agents = [start_idle_agent("-node=n1"), start_idle_agent("-node=n2")];
-        let mut client = agents[0].connect();
+        let (joiner, seed) = (start_idle_agent("-node=n1"), start_idle_agent("-node=n2"));
+        let mut client = joiner.connect();
         // `127.1` does not parse as an IP address, so it goes through the resolver.
-        let address = format!("127.1:{}", agents[1].agent.gossip_port);
-        let started = Instant::now();
-        let join_result = client.join(&[address], false).unwrap();
-        let elapsed = started.elapsed();
-        assert!(join_result.joined_count > 0, "{join_result:?}");
+        let address = format!("127.1:{}", seed.agent.gossip_port);
+        let started_at = Instant::now();
+        let join_response = client.join(&[address], false).unwrap();
+        let elapsed = started_at.elapsed();
+        assert!(join_response.joined_count > 0, "{join_response:?}");
         elapsed
     });
 }
 
-/// The bound includes the seed's one-second coalescing period.
+/// The time limit includes the seed's one-second coalescing period.
 #[test]
 #[ignore = "slow"]
 fn startup_join_runs_promptly() {
@@ -399,12 +406,12 @@ fn startup_join_runs_promptly() {
         || {
             let seed = start_idle_agent("-node=n1");
             let join_flag = format!("-join=127.0.0.1:{}", seed.agent.gossip_port);
-            let arguments = ["-node=n2", &*join_flag];
+            let args = ["-node=n2", &*join_flag];
             let ports = (free_port(), free_port());
-            let started = Instant::now();
-            let _joiner = Agent::spawn_on_ports(AgentKind::Serfling, &arguments, ports);
-            let handled_at = seed.fifo.wait_for_line("up", 2 * TEST_TIMEOUT);
-            handled_at.expect("the seed's handler runs") - started
+            let started_at = Instant::now();
+            let _joiner = Agent::spawn_on_ports(AgentKind::Serfling, &args, ports);
+            let handled_at = seed.fifo.wait_for_line(JOIN_MARKER, 2 * TEST_TIMEOUT);
+            handled_at.expect("the seed's handler runs") - started_at
         },
     );
 }
@@ -426,26 +433,26 @@ fn discovered_node_is_joined_promptly() {
         {}
     });
     let discover_flag = format!("-discover={cluster}");
-    let arguments = [&*discover_flag, "-mdns-iface=lo"];
+    let args = [&*discover_flag, "-mdns-iface=lo"];
     let ports = (free_port(), free_port());
-    let _agent = Agent::spawn_on_ports(AgentKind::Serfling, &arguments, ports);
+    let _agent = Agent::spawn_on_ports(AgentKind::Serfling, &args, ports);
     // Discovery rounds back off to 1, 2, 4 and 8 s. Skip the first questions, so that the next round is too far away
     // to hide a lost wakeup.
     for _ in 0..2 {
         responder.wait_for_question();
     }
     let mut delays = Vec::new();
-    while delays.len() < DISCOVERIES_MAX && !delays.iter().any(Option::is_some) {
+    while delays.len() < DISCOVERY_ATTEMPTS_MAX && !delays.iter().any(Option::is_some) {
         let requester = responder.wait_for_question();
         // Respond after the round's second question, which is sent at 500 ms and also wakes the agent, but before
         // the round closes at 1 s.
         std::thread::sleep(Duration::from_millis(600));
-        let started = Instant::now();
+        let started_at = Instant::now();
         responder.respond(requester, port);
         // Ignore a late join from the previous attempt.
         let joined_at = std::iter::from_fn(|| join_times.recv_timeout(REACTION_TIME_MAX).ok())
-            .find(|joined_at| *joined_at > started);
-        delays.push(joined_at.map(|joined_at| joined_at - started));
+            .find(|joined_at| *joined_at > started_at);
+        delays.push(joined_at.map(|joined_at| joined_at - started_at));
     }
     println!("joins of a discovered node: {delays:?}");
     assert!(
@@ -454,24 +461,24 @@ fn discovered_node_is_joined_promptly() {
     );
 }
 
-/// The bound includes the one-second coalescing period.
+/// The time limit includes the one-second coalescing period.
 #[test]
 fn sighup_applies_tags_promptly() {
-    let configuration = |revision| format!(r#"{{"tags": {{"change": "{revision}"}}}}"#);
+    let config_with_revision = |revision| format!(r#"{{"tags": {{"change": "{revision}"}}}}"#);
     let fifo = Fifo::new();
-    let handler = fifo.handler_flag("member-update", "$SERF_TAG_CHANGE");
-    let idle = IdleAgent::start(&[&handler], Some(&configuration(0)), fifo);
+    let handler_flag = fifo.handler_flag("member-update", "$SERF_TAG_CHANGE");
+    let idle_agent = IdleAgent::start(&[&handler_flag], Some(&config_with_revision(0)), fifo);
     let mut revision = 0;
     assert_completes_within(COALESCE_PERIOD + REACTION_TIME_MAX, "new tags", || {
         revision += 1;
-        let path = idle.agent.dir().join("config.json");
-        std::fs::write(path, configuration(revision)).unwrap();
-        let started = Instant::now();
-        idle.agent.signal(Signal::HUP);
-        let handled_at = idle
+        let path = idle_agent.agent.dir().join("config.json");
+        std::fs::write(path, config_with_revision(revision)).unwrap();
+        let started_at = Instant::now();
+        idle_agent.agent.signal(Signal::HUP);
+        let handled_at = idle_agent
             .fifo
             .wait_for_line(&revision.to_string(), 2 * TEST_TIMEOUT);
-        handled_at.expect("the handler runs") - started
+        handled_at.expect("the handler runs") - started_at
     });
 }
 
@@ -481,18 +488,18 @@ fn sighup_applies_tags_promptly() {
 fn leave_exits_promptly() {
     for by_signal in [false, true] {
         assert_prompt("leaving", || {
-            let mut idle = start_idle_agent("-node=n1");
-            let mut client = idle.connect();
-            let started = Instant::now();
+            let mut idle_agent = start_idle_agent("-node=n1");
+            let mut client = idle_agent.connect();
+            let started_at = Instant::now();
             if by_signal {
-                idle.agent.signal(Signal::INT);
+                idle_agent.agent.signal(Signal::INT);
             } else {
                 client.leave().unwrap();
             }
-            let status = idle.agent.wait_for_exit();
+            let status = idle_agent.agent.wait_for_exit();
             // Exit code 0 shows that the leave completed instead of timing out.
-            assert_eq!(status.code(), Some(0), "{}", idle.agent.log());
-            started.elapsed()
+            assert_eq!(status.code(), Some(0), "{}", idle_agent.agent.log());
+            started_at.elapsed()
         });
     }
 }
@@ -501,11 +508,11 @@ fn leave_exits_promptly() {
 #[test]
 fn sigterm_exits_promptly() {
     assert_completes_within(Duration::from_millis(700), "exiting", || {
-        let mut idle = start_idle_agent("-node=n1");
-        let started = Instant::now();
-        idle.agent.signal(Signal::TERM);
-        idle.agent.wait_for_exit();
-        started.elapsed()
+        let mut idle_agent = start_idle_agent("-node=n1");
+        let started_at = Instant::now();
+        idle_agent.agent.signal(Signal::TERM);
+        idle_agent.agent.wait_for_exit();
+        started_at.elapsed()
     });
 }
 
@@ -513,23 +520,23 @@ fn sigterm_exits_promptly() {
 #[test]
 #[ignore = "slow"]
 fn lone_idle_agent_does_not_wake() {
-    let started = Instant::now();
-    let idle = start_idle_agent("-node=n1");
-    let _client = idle.connect();
-    idle.wait_for_handlers();
-    let (mut last_switch_count, mut unchanged_since) = (None, started);
+    let started_at = Instant::now();
+    let idle_agent = start_idle_agent("-node=n1");
+    let _client = idle_agent.connect();
+    idle_agent.wait_for_handlers();
+    let (mut last_switch_count, mut unchanged_since) = (None, started_at);
     // Log lines may be batched for a tenth of a second.
     wait_for("the agent sleeps", || {
-        let switch_count = context_switches_while_asleep(&idle.agent);
+        let switch_count = context_switches_while_asleep(&idle_agent.agent);
         if switch_count.is_none() || switch_count != last_switch_count {
             (last_switch_count, unchanged_since) = (switch_count, Instant::now());
         }
         unchanged_since.elapsed() > Duration::from_millis(500)
     });
-    let idle_until = started + TIMER_FREE_PERIOD + 2 * COALESCE_PERIOD;
+    let idle_until = started_at + TIMER_FREE_PERIOD + 2 * COALESCE_PERIOD;
     std::thread::sleep(idle_until.saturating_duration_since(Instant::now()));
     assert_eq!(
-        context_switches_while_asleep(&idle.agent),
+        context_switches_while_asleep(&idle_agent.agent),
         last_switch_count
     );
 }

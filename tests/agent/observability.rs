@@ -8,7 +8,7 @@ use std::os::unix::net::UnixDatagram;
 use std::process::{Command, Stdio};
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
-use crate::common::{prerequisites, wait_for};
+use crate::common::{TEST_TIMEOUT, prerequisites, wait_for};
 
 #[test]
 fn log_json_writes_one_object_per_line() {
@@ -32,11 +32,9 @@ fn log_json_writes_one_object_per_line() {
 }
 
 /// Sends a raw HTTP request to `port` and reads the response until the agent closes the connection.
-fn http_request(port: u16, request: &str) -> String {
+fn send_http_request(port: u16, request: &str) -> String {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    stream
-        .set_read_timeout(Some(crate::common::TEST_TIMEOUT))
-        .unwrap();
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     stream.write_all(request.as_bytes()).unwrap();
     let mut response = String::new();
     let _ = stream.read_to_string(&mut response);
@@ -48,7 +46,7 @@ fn assert_prometheus_conventions(exposition: &str) {
     for line in exposition.lines() {
         if let Some(name) = line
             .strip_prefix("# TYPE ")
-            .and_then(|rest| rest.split(' ').next())
+            .and_then(|declaration| declaration.split(' ').next())
         {
             assert!(
                 exposition.contains(&format!("# HELP {name} ")),
@@ -62,9 +60,9 @@ fn assert_prometheus_conventions(exposition: &str) {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let mut input = promtool.stdin.take().unwrap();
-    input.write_all(exposition.as_bytes()).unwrap();
-    drop(input);
+    let mut promtool_stdin = promtool.stdin.take().unwrap();
+    promtool_stdin.write_all(exposition.as_bytes()).unwrap();
+    drop(promtool_stdin);
     let output = promtool.wait_with_output().unwrap();
     assert!(
         output.status.success(),
@@ -76,11 +74,11 @@ fn assert_prometheus_conventions(exposition: &str) {
 #[test]
 #[ignore = "needs promtool"]
 fn alert_rules_fire_on_lost_events() {
-    let tests = concat!(
+    let rule_tests_path = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/dist/prometheus/serfling.rules.test.yml"
     );
-    let output = prerequisites::command(&["promtool", "test", "rules", tests])
+    let output = prerequisites::command(&["promtool", "test", "rules", rule_tests_path])
         .output()
         .unwrap();
     assert!(output.status.success(), "{output:?}");
@@ -88,7 +86,7 @@ fn alert_rules_fire_on_lost_events() {
 
 #[test]
 #[ignore = "needs promtool"]
-fn metrics_follow_prometheus_conventions() {
+fn metrics_endpoint_reports_values_and_follows_prometheus_conventions() {
     let port = free_port();
     let metrics_flag = format!("-metrics-addr=127.0.0.1:{port}");
     let agent = Agent::start(
@@ -103,15 +101,15 @@ fn metrics_follow_prometheus_conventions() {
         .collect();
     let mut response = String::new();
     wait_for("the handler has failed", || {
-        response = http_request(
+        response = send_http_request(
             port,
             "GET /metrics HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n",
         );
         response.contains("serfling_handlers_failed_total 1")
     });
     drop(idle_connections);
-    let (head, body) = response.split_once("\r\n\r\n").unwrap();
-    assert!(head.starts_with("HTTP/1.1 200 OK"));
+    let (header_section, body) = response.split_once("\r\n\r\n").unwrap();
+    assert!(header_section.starts_with("HTTP/1.1 200 OK"));
     let sample_value = |sample: &str| -> f64 {
         let parse_line = |line: &str| line.strip_prefix(sample)?.strip_prefix(' ')?.parse().ok();
         let value = body.lines().find_map(parse_line);
@@ -126,6 +124,7 @@ fn metrics_follow_prometheus_conventions() {
     assert!(sample_value("serfling_rpc_requests_total") >= 1.0);
     assert!(sample_value("process_resident_memory_bytes") > 1e6);
     assert!(sample_value("process_cpu_seconds_total") > 0.0);
+    // A Unix timestamp, later than November 2023.
     assert!(sample_value("process_start_time_seconds") > 1.7e9);
     assert!(sample_value("process_max_fds") >= 64.0);
     assert_eq!(sample_value("serfling_process_log_lines_lost_total"), 0.0);
@@ -153,8 +152,9 @@ fn metrics_follow_prometheus_conventions() {
         assert!(body.contains(&type_line), "{name}");
     }
     assert_prometheus_conventions(body);
-    assert!(http_request(port, "GET / HTTP/1.0\r\n\r\n").starts_with("HTTP/1.1 404"));
-    assert!(http_request(port, &"x".repeat(20_000)).starts_with("HTTP/1.1 431"));
+    assert!(send_http_request(port, "GET / HTTP/1.0\r\n\r\n").starts_with("HTTP/1.1 404"));
+    // 431 is "Request Header Fields Too Large".
+    assert!(send_http_request(port, &"x".repeat(20_000)).starts_with("HTTP/1.1 431"));
 }
 
 #[test]
@@ -162,36 +162,29 @@ fn service_manager_is_notified_of_ready_and_stopping() {
     let dir = tempfile::tempdir().unwrap();
     let socket_path = dir.path().join("notify");
     let notify_socket = UnixDatagram::bind(&socket_path).unwrap();
-    notify_socket
-        .set_read_timeout(Some(crate::common::TEST_TIMEOUT))
-        .unwrap();
+    notify_socket.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     let launch_options = LaunchOptions {
         shell_prelude: &format!("export NOTIFY_SOCKET={}", socket_path.display()),
         ..LaunchOptions::default()
     };
-    let (agent_dir, ports) = (tempfile::tempdir().unwrap(), (free_port(), free_port()));
-    let mut agent =
-        Agent::start_with_options(agent_dir, AgentKind::Serfling, &[], launch_options, ports);
+    let mut agent = Agent::start_with_launch_options(AgentKind::Serfling, &[], launch_options);
     let mut buffer = [0; 100];
-    let mut receive = || {
+    let mut receive_notification = || {
         let len = notify_socket.recv(&mut buffer).unwrap();
         String::from_utf8_lossy(&buffer[..len]).into_owned()
     };
-    assert_eq!(receive(), "READY=1");
+    assert_eq!(receive_notification(), "READY=1");
     agent.signal(rustix::process::Signal::INT);
-    assert_eq!(receive(), "STOPPING=1");
+    assert_eq!(receive_notification(), "STOPPING=1");
     assert_eq!(agent.wait_for_exit().code(), Some(0));
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn statsd_metric_names_match_serf() {
-    let mut names_by_kind = Vec::new();
     for kind in AgentKind::BOTH {
         let collector = UdpSocket::bind("127.0.0.1:0").unwrap();
-        collector
-            .set_read_timeout(Some(crate::common::TEST_TIMEOUT))
-            .unwrap();
+        collector.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         let addr = collector.local_addr().unwrap();
         let config = format!(r#"{{"statsd_addr": "{addr}"}}"#);
         let agent = Agent::start_with_config(kind, &[], Some(&config));
@@ -211,23 +204,26 @@ fn statsd_metric_names_match_serf() {
             .all(|name| received_names.contains(*name))
         {
             let len = collector.recv(&mut buffer).unwrap();
-            let text = String::from_utf8_lossy(&buffer[..len]).into_owned();
-            for line in text.lines().filter(|line| line.ends_with("|c")) {
-                let (name, value) = line.split_once(':').unwrap();
-                assert!(value.trim_end_matches("|c").parse::<f64>().unwrap() > 0.0);
+            let datagram = String::from_utf8_lossy(&buffer[..len]).into_owned();
+            // A statsd counter has the format `NAME:COUNT|c`.
+            for line in datagram.lines().filter(|line| line.ends_with("|c")) {
+                let (name, count_and_type) = line.split_once(':').unwrap();
+                assert!(
+                    count_and_type
+                        .trim_end_matches("|c")
+                        .parse::<f64>()
+                        .unwrap()
+                        > 0.0
+                );
                 received_names.insert(name.to_owned());
             }
         }
-        names_by_kind.push(received_names);
+        println!("{kind:?}: {received_names:?}");
     }
-    println!(
-        "Serf: {:?}, serfling: {:?}",
-        names_by_kind[0], names_by_kind[1]
-    );
 }
 
 #[test]
-fn joining_only_the_local_node_is_reported() {
+fn self_join_is_reported_only_without_peers() {
     const SELF_JOIN_NOTICE: &str = "The join reached only this node itself";
     for flag in ["-join", "-retry-join"] {
         let (rpc_port, gossip_port) = (free_port(), free_port());

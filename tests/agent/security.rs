@@ -1,4 +1,5 @@
-//! Verifies the claims in `tests/security-claims.md` that need a whole agent: unauthenticated access and the secrecy of keys.
+//! Verifies the claims in `tests/security-claims.md` that need a whole agent: unauthenticated access and the secrecy
+//! of keys.
 
 use std::fs::File;
 use std::net::UdpSocket;
@@ -14,9 +15,12 @@ use crate::common::raw::{RawClient, encode_request, map, str_field, u64_field};
 use crate::common::wait_for;
 
 const AUTH_TOKEN: &str = "rpc-key-that-nobody-may-see";
+
+// Encryption keys, in Base64. The agent starts with `INITIAL_KEY`, the tests add and remove `SECOND_KEY`, and
+// `UNINSTALLED_KEY` appears only in a request that fails.
 const INITIAL_KEY: &str = "MDEyMzQ1Njc4OWFiY2RlZg==";
 const UNINSTALLED_KEY: &str = "Z29zc2lwLWtleS1zZWVu";
-const NEXT_KEY: &str = "bmV4dC1rZXktYS1zZWNyZXQhISEhISEh";
+const SECOND_KEY: &str = "bmV4dC1rZXktYS1zZWNyZXQhISEhISEh";
 
 /// Starts an agent with an auth token, gossip encryption and trace logging. The returned directory holds its keyring
 /// file.
@@ -26,8 +30,8 @@ fn start_secured_agent() -> (Agent, tempfile::TempDir) {
     std::fs::write(&keyring_path, format!("[\"{INITIAL_KEY}\"]")).unwrap();
     let config = format!(r#"{{"rpc_auth": "{AUTH_TOKEN}"}}"#);
     let keyring_flag = format!("-keyring-file={}", keyring_path.display());
-    let arguments = ["-log-level=trace", &keyring_flag];
-    let agent = Agent::start_with_config(AgentKind::Serfling, &arguments, Some(&config));
+    let args = ["-log-level=trace", &keyring_flag];
+    let agent = Agent::start_with_config(AgentKind::Serfling, &args, Some(&config));
     (agent, dir)
 }
 
@@ -39,6 +43,7 @@ fn authenticate(client: &mut RawClient, token: &str) -> String {
 
 #[test]
 fn commands_are_rejected_before_auth() {
+    const SEQ: u64 = 7;
     let (agent, _dir) = start_secured_agent();
     for command in serfling::wire::rpc::Command::ALL {
         if matches!(command.name(), "handshake" | "auth") {
@@ -46,9 +51,9 @@ fn commands_are_rejected_before_auth() {
         }
         let mut client = agent.raw_client();
         let body = command.request_has_body().then(|| map([]));
-        client.send_raw(&encode_request(command.name(), 7, body.as_ref()));
-        let header = client.read().0;
-        assert_eq!(u64_field(&header, "Seq"), 7);
+        client.send_raw(&encode_request(command.name(), SEQ, body.as_ref()));
+        let (header, _) = client.read();
+        assert_eq!(u64_field(&header, "Seq"), SEQ);
         assert_eq!(
             str_field(&header, "Error"),
             "Authentication required",
@@ -70,10 +75,10 @@ fn secrets_never_appear_in_logs_stats_or_errors() {
     assert!(!rejection.contains(invalid_token));
     assert_eq!(authenticate(&mut client, AUTH_TOKEN), "");
     for (command, key) in [
-        ("install-key", NEXT_KEY),
-        ("use-key", NEXT_KEY),
+        ("install-key", SECOND_KEY),
+        ("use-key", SECOND_KEY),
         ("use-key", UNINSTALLED_KEY),
-        ("remove-key", NEXT_KEY),
+        ("remove-key", SECOND_KEY),
     ] {
         client.call(command, Some(map([("Key", key.into())])));
     }
@@ -83,7 +88,7 @@ fn secrets_never_appear_in_logs_stats_or_errors() {
     for secret in [
         AUTH_TOKEN,
         UNINSTALLED_KEY,
-        NEXT_KEY,
+        SECOND_KEY,
         invalid_token,
         INITIAL_KEY,
     ] {
@@ -108,6 +113,13 @@ fn memory_contains(pid: u32, needle: &[u8]) -> bool {
     })
 }
 
+/// Where an agent gets the encryption key that the test later removes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeySource {
+    KeyringFile,
+    ConfigFile,
+}
+
 /// Runs both with the default environment and with the environment that the packaged systemd unit sets for the C
 /// library.
 #[test]
@@ -119,72 +131,69 @@ fn removed_key_leaves_no_copy_in_memory() {
         .lines()
         .filter_map(|line| line.strip_prefix("Environment="));
     let service_env: String = assignments.map(|line| format!("export {line}\n")).collect();
-    for shell_setup in ["", &service_env] {
-        for key_from_config in [false, true] {
-            assert_removed_key_is_erased(shell_setup, key_from_config);
+    for shell_prelude in ["", &service_env] {
+        for key_source in [KeySource::KeyringFile, KeySource::ConfigFile] {
+            assert_removed_key_is_erased(shell_prelude, key_source);
         }
     }
 }
 
-/// Starts two agents after running `shell_setup`, removes an encryption key, and waits until no copy remains in
-/// memory. The key comes from either the configuration or a keyring file.
-fn assert_removed_key_is_erased(shell_setup: &str, key_from_config: bool) {
-    let start_agent = |extra_flag: &str| {
+/// Starts two agents after running `shell_prelude`, removes an encryption key, and waits until no copy remains in
+/// memory.
+fn assert_removed_key_is_erased(shell_prelude: &str, key_source: KeySource) {
+    let start_agent = |node_flag: &str, extra_flag: &str| {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keys.json");
-        let (file_kind, content) = if key_from_config {
+        let (file_kind, content) = if key_source == KeySource::ConfigFile {
             // The keyring is stored next to the snapshot.
             let snapshot = dir.path().join("snapshot");
             let content = format!(
-                r#"{{"encrypt_key": "{NEXT_KEY}", "snapshot_path": "{}"}}"#,
+                r#"{{"encrypt_key": "{SECOND_KEY}", "snapshot_path": "{}"}}"#,
                 snapshot.display()
             );
             ("config", content)
         } else {
-            ("keyring", format!(r#"["{INITIAL_KEY}", "{NEXT_KEY}"]"#))
+            ("keyring", format!(r#"["{INITIAL_KEY}", "{SECOND_KEY}"]"#))
         };
         std::fs::write(&path, content).unwrap();
         let file_flag = format!("-{file_kind}-file={}", path.display());
-        // The two agents get flags of different lengths, which gives them different names.
-        let arguments = [
-            &*format!("-node=n{}", extra_flag.len()),
-            extra_flag,
-            &file_flag,
-        ];
+        let args = [node_flag, extra_flag, &file_flag];
         let launch_options = LaunchOptions {
-            shell_prelude: shell_setup,
+            shell_prelude,
             ..LaunchOptions::default()
         };
         let ports = (free_port(), free_port());
-        Agent::start_with_options(dir, AgentKind::Serfling, &arguments, launch_options, ports)
+        Agent::start_with_options(dir, AgentKind::Serfling, &args, launch_options, ports)
     };
-    let agent = start_agent("-profile=local");
+    let agent = start_agent("-node=n1", "-profile=local");
     // Broadcasts leave the queue only if there is a peer to send them to.
-    let _peer = start_agent(&format!("-join=127.0.0.1:{}", agent.gossip_port));
-    let key_bytes = decode_base64(NEXT_KEY).unwrap();
-    // Search for both the raw key and its Base64 encoding.
-    let key_in_memory =
-        || [&key_bytes, NEXT_KEY.as_bytes()].map(|key| memory_contains(agent.child.id(), key));
-    assert!(key_in_memory()[0]);
+    let _peer = start_agent(
+        "-node=n2",
+        &format!("-join=127.0.0.1:{}", agent.gossip_port),
+    );
+    let key_bytes = decode_base64(SECOND_KEY).unwrap();
+    let is_in_memory = |needle: &[u8]| memory_contains(agent.child.id(), needle);
+    assert!(is_in_memory(&key_bytes));
     let mut client = agent.raw_client();
-    if key_from_config {
+    if key_source == KeySource::ConfigFile {
+        // The configured key is the primary key, which must be replaced before it can be removed.
         for command in ["install-key", "use-key"] {
             client.call(command, Some(map([("Key", INITIAL_KEY.into())])));
         }
     }
-    client.call("remove-key", Some(map([("Key", NEXT_KEY.into())])));
+    client.call("remove-key", Some(map([("Key", SECOND_KEY.into())])));
     wait_for("the key is erased from memory", || {
-        key_in_memory() == [false, false]
+        !is_in_memory(&key_bytes) && !is_in_memory(SECOND_KEY.as_bytes())
     });
 }
 
 #[test]
-fn forged_gossip_without_the_key_changes_nothing() {
+fn forged_gossip_without_encryption_key_changes_nothing() {
     let (agent, _dir) = start_secured_agent();
     let mut client = agent.raw_client();
     assert_eq!(authenticate(&mut client, AUTH_TOKEN), "");
     let attacker = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let forged_claim = GossipMessage::Update(MembershipUpdate {
+    let forged_update = GossipMessage::Update(MembershipUpdate {
         incarnation: 1,
         node: "attacker".into(),
         addr: Some([127, 0, 0, 1].into()),
@@ -194,13 +203,13 @@ fn forged_gossip_without_the_key_changes_nothing() {
         ..MembershipUpdate::default()
     })
     .to_bytes();
-    // Send the claim both as plaintext and behind the version byte that starts an encrypted packet.
-    let fake_encrypted: Vec<u8> = std::iter::once(1)
-        .chain(forged_claim.iter().copied())
+    // Send the update both as plaintext and behind the version byte that starts an encrypted packet.
+    let fake_ciphertext: Vec<u8> = std::iter::once(1)
+        .chain(forged_update.iter().copied())
         .collect();
     let initial_error_count = client.fetch_stat("gossip", "decrypt_errors");
     wait_for("both packets are counted as decryption errors", || {
-        for packet in [&forged_claim, &fake_encrypted] {
+        for packet in [&forged_update, &fake_ciphertext] {
             let gossip_addr = ("127.0.0.1", agent.gossip_port);
             attacker.send_to(packet, gossip_addr).unwrap();
         }

@@ -8,15 +8,15 @@ use crate::common::namespace::{Namespace, NamespacedAgent};
 use crate::common::{ChildGuard, prerequisites, wait_for};
 
 /// Runs a tool from Debian's bind9-dnsutils and returns its output.
-fn run_dns_tool(tool: &str, arguments: &str) -> String {
+fn run_dns_tool(tool: &str, args: &str) -> String {
     let mut command = Command::new(prerequisites::find_binary(tool));
-    let output = command.args(arguments.split(' ')).output().unwrap();
+    let output = command.args(args.split(' ')).output().unwrap();
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 /// Runs `dig +short` against the given port and returns the records, sorted.
-fn dig(port: u16, arguments: &str) -> Vec<String> {
-    let output = run_dns_tool("dig", &format!("-p {port} +short {arguments}"));
+fn dig(port: u16, args: &str) -> Vec<String> {
+    let output = run_dns_tool("dig", &format!("-p {port} +short {args}"));
     let mut lines: Vec<String> = output.lines().map(str::to_owned).collect();
     lines.sort();
     lines
@@ -24,7 +24,7 @@ fn dig(port: u16, arguments: &str) -> Vec<String> {
 
 #[test]
 #[ignore = "needs serf"]
-fn dns_resolves_members_until_they_fail() {
+fn dns_resolves_members_until_failure() {
     let port = free_port();
     let dns_flag = format!("-dns-addr=127.0.0.1:{port}");
     let shared_flags = ["-tag=role=web", "-tag=port=80", "-profile=local"];
@@ -36,25 +36,27 @@ fn dns_resolves_members_until_they_fail() {
     wait_for("the peer joins", || {
         agent.log().contains("EventMemberJoin: web2")
     });
+    // The fields of an SRV record are priority, weight, port and target. The port comes from the `port` tag.
     let expected_records = ["1 1 80 n1.node.serf.", "1 1 80 web2.node.serf."];
     for transport in ["+notcp", "+tcp", "+noedns"] {
-        let resolved = dig(
+        let records = dig(
             port,
             &format!("@127.0.0.1 {transport} web.role.tag.serf SRV"),
         );
-        assert_eq!(resolved, expected_records, "{transport}");
+        assert_eq!(records, expected_records, "{transport}");
     }
     assert_eq!(dig(port, "@127.0.0.1 WEB2.node.serf"), ["127.0.0.1"]);
     let python_script = format!(
         "import dns.resolver as d; r = d.Resolver(configure=False); r.nameservers, r.port = ['127.0.0.1'], {port}; \
          print(*sorted(str(a.target) for a in r.resolve('web.role.tag.serf', 'SRV')))"
     );
-    let resolved = Command::new(prerequisites::find_binary("python-clients"))
+    // `python-clients` is a Python interpreter that has the third-party client libraries, including dnspython.
+    let python_output = Command::new(prerequisites::find_binary("python-clients"))
         .args(["-c", &python_script])
         .output()
         .unwrap();
     assert_eq!(
-        String::from_utf8_lossy(&resolved.stdout),
+        String::from_utf8_lossy(&python_output.stdout),
         "n1.node.serf. web2.node.serf.\n"
     );
     let host_output = run_dns_tool("host", &format!("-p {port} web2.node.serf 127.0.0.1"));
@@ -88,10 +90,15 @@ fn dns_wildcard_bind_is_dual_stack_and_warns() {
         agent.log()
     );
     let has_ipv6 = TcpListener::bind("[::1]:0").is_ok();
-    for server in ["127.0.0.1", "::1"].iter().take(1 + usize::from(has_ipv6)) {
+    let server_ips: &[&str] = if has_ipv6 {
+        &["127.0.0.1", "::1"]
+    } else {
+        &["127.0.0.1"]
+    };
+    for server_ip in server_ips {
         for transport in ["+notcp", "+tcp"] {
-            let resolved = dig(port, &format!("@{server} {transport} n1.node.home.arpa"));
-            assert_eq!(resolved, ["127.0.0.1"], "{server} {transport}");
+            let records = dig(port, &format!("@{server_ip} {transport} n1.node.home.arpa"));
+            assert_eq!(records, ["127.0.0.1"], "{server_ip} {transport}");
         }
     }
 }
@@ -107,10 +114,10 @@ fn haproxy_and_prometheus_find_members() {
     let namespace = Namespace::new();
     namespace.add_interface("lan");
     let dir = tempfile::tempdir().unwrap();
-    let start_member = |number: u8, extra_flags: &str| {
-        namespace.ip(&format!("address add 10.7.0.{number}/24 dev lan"));
+    let start_member = |host_number: u8, extra_flags: &str| {
+        namespace.ip(&format!("address add 10.7.0.{host_number}/24 dev lan"));
         let flags = format!(
-            "-node=web{number} -bind=10.7.0.{number} -metrics-addr=10.7.0.{number} -tag=role=web -tag=port=9946 \
+            "-node=web{host_number} -bind=10.7.0.{host_number} -metrics-addr=10.7.0.{host_number} -tag=role=web -tag=port=9946 \
              -profile=local {extra_flags}"
         );
         let flags: Vec<&str> = flags.split_whitespace().collect();
@@ -118,17 +125,17 @@ fn haproxy_and_prometheus_find_members() {
         assert!(agent.wait_until_serving(), "{}", agent.log());
         agent
     };
-    let first_agent = start_member(1, "-dns-addr=127.0.0.1 -http-addr=127.0.0.1");
-    let _second_agent = start_member(
+    let seed = start_member(1, "-dns-addr=127.0.0.1 -http-addr=127.0.0.1");
+    let _joiner = start_member(
         2,
         "-retry-join=10.7.0.1 -retry-interval=1s -rpc-addr=127.0.0.1:7474",
     );
-    first_agent.wait_for_log("EventMemberJoin: web2");
+    seed.wait_for_log("EventMemberJoin: web2");
 
     // Starts a service whose configuration is the first code block of `language` in a documentation page. The block
     // is saved to a file named after the language.
-    let start_documented_service = |docs: &str, language: &str, command_line: &[&str]| {
-        let (_, config_block) = docs.split_once(&format!("```{language}\n")).unwrap();
+    let start_documented_service = |docs_page: &str, language: &str, command_line: &[&str]| {
+        let (_, config_block) = docs_page.split_once(&format!("```{language}\n")).unwrap();
         std::fs::write(
             dir.path().join(language),
             config_block.split("```").next().unwrap(),
@@ -168,7 +175,8 @@ fn haproxy_and_prometheus_find_members() {
     );
     wait_for("Prometheus discovers both members", || {
         let targets = http_get("http://127.0.0.1:9090/api/v1/targets");
-        let has_target = |number| targets.contains(&format!("http://10.7.0.{number}:9946/metrics"));
+        let has_target =
+            |host_number| targets.contains(&format!("http://10.7.0.{host_number}:9946/metrics"));
         has_target(1) && has_target(2) && targets.contains(r#""instance":"web2""#)
     });
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions};
 use crate::common::raw::map;
 use crate::common::wait_for;
 
@@ -19,18 +19,52 @@ const SIGSEGV: u8 = 11;
 const SIGTERM: u8 = 15;
 const SIGCONT: u8 = 18;
 
-/// Signals that both agents survive: HUP, USR1, USR2, PIPE, ALRM, CHLD, CONT, URG, XCPU, XFSZ, VTALRM, PROF, WINCH, IO and PWR.
-const NONFATAL_SIGNALS: [u8; 15] = [1, 10, 12, 13, 14, 17, 18, 23, 24, 25, 26, 27, 28, 29, 30];
-/// Signals that may suspend both agents: TSTP, TTIN and TTOU. Each is followed by CONT.
-const STOP_SIGNALS: [u8; 3] = [20, 21, 22];
-/// Signals that terminate both agents: INT, QUIT, ILL, TRAP, ABRT, BUS, FPE, KILL, SEGV, TERM, STKFLT, SYS and the first
-/// real-time signal.
-const FATAL_SIGNALS: [u8; 13] = [2, 3, 4, 5, 6, 7, 8, 9, 11, 15, 16, 31, 34];
+/// Signals that both agents survive.
+const NONFATAL_SIGNALS: [u8; 15] = [
+    1,  // SIGHUP
+    10, // SIGUSR1
+    12, // SIGUSR2
+    13, // SIGPIPE
+    14, // SIGALRM
+    17, // SIGCHLD
+    18, // SIGCONT
+    23, // SIGURG
+    24, // SIGXCPU
+    25, // SIGXFSZ
+    26, // SIGVTALRM
+    27, // SIGPROF
+    28, // SIGWINCH
+    29, // SIGIO
+    30, // SIGPWR
+];
+/// Signals that may suspend both agents. The test follows each with `SIGCONT`.
+const STOP_SIGNALS: [u8; 3] = [
+    20, // SIGTSTP
+    21, // SIGTTIN
+    22, // SIGTTOU
+];
+/// Signals that terminate both agents.
+const FATAL_SIGNALS: [u8; 13] = [
+    2,  // SIGINT
+    3,  // SIGQUIT
+    4,  // SIGILL
+    5,  // SIGTRAP
+    6,  // SIGABRT
+    7,  // SIGBUS
+    8,  // SIGFPE
+    9,  // SIGKILL
+    11, // SIGSEGV
+    15, // SIGTERM
+    16, // SIGSTKFLT
+    31, // SIGSYS
+    34, // SIGRTMIN
+];
 /// Number of retries for a Serf agent that is not ready for the signal or leaves too slowly.
 const SERF_RETRIES_MAX: usize = 4;
-/// The remaining real-time signals, which both agents survive.
+/// The real-time signals after `SIGRTMIN`, which both agents survive.
 const REAL_TIME_SIGNALS: std::ops::RangeInclusive<u8> = 35..=64;
 
+/// Sends a signal by number. Uses the shell, because `rustix` has no safe way to name a real-time signal.
 fn send_signal(agent: &Agent, signal: u8) {
     let command = format!("kill -{signal} {}", agent.child.id());
     let status = Command::new("sh").args(["-c", &command]).status().unwrap();
@@ -43,8 +77,8 @@ fn nonfatal_signals_match_serf() {
     for kind in AgentKind::BOTH {
         let mut agent = Agent::start(kind, &[]);
         let mut client = agent.raw_client();
-        // Send the real-time signals first, because Serf installs handlers for signals such as HUP only shortly after it starts
-        // serving.
+        // Send the real-time signals first, because Serf installs handlers for signals such as SIGHUP only shortly
+        // after it starts serving.
         for signal in REAL_TIME_SIGNALS.chain(NONFATAL_SIGNALS) {
             send_signal(&agent, signal);
             client.call_ok("stats", None);
@@ -66,9 +100,7 @@ fn exit_code_after_signal(kind: AgentKind, signal: u8) -> Option<i32> {
         shell_prelude: "ulimit -c 0",
         ..LaunchOptions::default()
     };
-    let dir = tempfile::tempdir().unwrap();
-    let ports = (free_port(), free_port());
-    let mut agent = Agent::start_with_options(dir, kind, &[], launch_options, ports);
+    let mut agent = Agent::start_with_launch_options(kind, &[], launch_options);
     wait_for("the agent is serving", || {
         agent.log().contains("Log data will now")
     });
@@ -89,36 +121,35 @@ fn exit_code_after_signal(kind: AgentKind, signal: u8) -> Option<i32> {
 #[ignore = "needs serf"]
 fn fatal_signals_match_serf() {
     for signal in FATAL_SIGNALS {
-        let mut exit_codes = AgentKind::BOTH.map(|kind| exit_code_after_signal(kind, signal));
+        let [mut serf_code, serfling_code] =
+            AgentKind::BOTH.map(|kind| exit_code_after_signal(kind, signal));
         // Serf's exit code for SIGINT and SIGTERM depends on timing, so retry Serf on a mismatch.
         for _ in 0..SERF_RETRIES_MAX {
-            if !matches!(signal, SIGINT | SIGTERM) || exit_codes[0] == exit_codes[1] {
+            if !matches!(signal, SIGINT | SIGTERM) || serf_code == serfling_code {
                 break;
             }
-            println!("Serf was not ready for signal {signal}, or too slow: {exit_codes:?}");
-            exit_codes[0] = exit_code_after_signal(AgentKind::GoSerf, signal);
+            println!("Serf was not ready for signal {signal}, or too slow: {serf_code:?}");
+            serf_code = exit_code_after_signal(AgentKind::GoSerf, signal);
         }
         // Exit codes must match only for SIGINT and SIGTERM. For the other signals, Go's runtime prints a stack dump
         // and exits with 2, so any failure is acceptable.
         if matches!(signal, SIGINT | SIGTERM) {
-            assert_eq!(exit_codes[0], exit_codes[1], "signal {signal}");
+            assert_eq!(serf_code, serfling_code, "signal {signal}");
         } else {
-            assert_ne!(exit_codes[1], Some(0), "signal {signal}");
+            assert_ne!(serfling_code, Some(0), "signal {signal}");
         }
     }
 }
 
-/// Sends an event, then SIGUSR1 until the metrics on standard error contain `marker`. Returns that output.
-fn dump_metrics(kind: AgentKind, marker: &str) -> String {
+/// Sends an event, then SIGUSR1 until the metrics on standard error contain `last_expected_text`. Returns that output.
+fn dump_metrics(kind: AgentKind, last_expected_text: &str) -> String {
     let dir = tempfile::tempdir().unwrap();
     let stderr_path = dir.path().join("errors");
     let launch_options = LaunchOptions {
         stderr: Some(File::create(&stderr_path).unwrap().into()),
         ..LaunchOptions::default()
     };
-    let ports = (free_port(), free_port());
-    let agent_dir = tempfile::tempdir().unwrap();
-    let agent = Agent::start_with_options(agent_dir, kind, &[], launch_options, ports);
+    let agent = Agent::start_with_launch_options(kind, &[], launch_options);
     let event_body = map([
         ("Name", "deploy".into()),
         ("Payload", "".into()),
@@ -134,20 +165,21 @@ fn dump_metrics(kind: AgentKind, marker: &str) -> String {
         agent.signal(Signal::USR1);
         std::thread::sleep(Duration::from_millis(100));
         dump = std::fs::read_to_string(&stderr_path).unwrap();
-        dump.ends_with('\n') && dump.contains(marker)
+        dump.ends_with('\n') && dump.contains(last_expected_text)
     });
     assert!(!agent.log().contains("Caught signal"), "{}", agent.log());
     dump
 }
 
-/// Extracts the type (gauge, counter or sample) and name of each metric in a dump, such as `C
-/// serf-agent.serf.events`.
+/// Extracts the type (gauge, counter or sample) and name of each metric in a dump, such as
+/// `C serf-agent.serf.events`.
 fn metric_names(dump: &str) -> Vec<String> {
-    let pattern = regex::Regex::new(
+    // A line looks like `[2026-01-02 03:04:05 +0000 UTC][C] 'NAME': Count: 1 Sum: 1.000`.
+    let metric_regex = regex::Regex::new(
         r"(?m)^\[\d{4}-\d\d-\d\d \d\d:\d\d:\d\d [+-]\d{4} \w+\]\[([GCS])\] '([^']+)': (?:Count: \d+ .*Sum: )?\d+\.\d{3}",
     )
     .unwrap();
-    pattern
+    metric_regex
         .captures_iter(dump)
         .map(|captures| format!("{} {}", &captures[1], &captures[2]))
         .collect()
@@ -160,8 +192,11 @@ fn sigusr1_dumps_metrics_to_stderr() {
     let serfling_names = metric_names(&serfling_dump);
     for name in metric_names(&dump_metrics(AgentKind::GoSerf, "serf.events'")) {
         // serfling has no Go runtime metrics, no per-event-name metrics, and no timings other than for probes.
-        let unsupported = [".runtime.", ".serf.events.deploy", ".memberlist.gossip"];
-        if !unsupported.iter().any(|part| name.contains(part)) {
+        let unsupported_fragments = [".runtime.", ".serf.events.deploy", ".memberlist.gossip"];
+        if !unsupported_fragments
+            .iter()
+            .any(|fragment| name.contains(fragment))
+        {
             assert!(
                 serfling_names.contains(&name),
                 "{name} is not in {serfling_dump}"

@@ -15,10 +15,10 @@ use crate::common::mounts::run_in_mount_namespace;
 /// - `$AGENT` is the command line of an agent, and `$CLI` is the binary for client commands.
 /// - `retry` retries a command until it succeeds, and fails the script after 400 retries.
 /// - `has_exited` succeeds if a process has exited.
-const PRELUDE: &str = r#"
-AGENT="$PROGRAM agent -node=n1 -bind=127.0.0.1:$GOSSIP -rpc-addr=127.0.0.1:$RPC"
-CLI=$PROGRAM
-export SERF_RPC_ADDR=127.0.0.1:$RPC
+const SCRIPT_PRELUDE: &str = r#"
+AGENT="$BINARY agent -node=n1 -bind=127.0.0.1:$GOSSIP_PORT -rpc-addr=127.0.0.1:$RPC_PORT"
+CLI=$BINARY
+export SERF_RPC_ADDR=127.0.0.1:$RPC_PORT
 retry() {
     tries=0
     until "$@" > /dev/null 2>&1; do
@@ -33,28 +33,28 @@ has_exited() { ! kill -0 "$1"; }
 /// Runs a script in `dir` with the given implementation.
 fn run_script(kind: AgentKind, dir: &Path, script: &str) -> Output {
     Command::new("sh")
-        .args(["-c", &format!("{PRELUDE}{script}")])
+        .args(["-c", &format!("{SCRIPT_PRELUDE}{script}")])
         .current_dir(dir)
-        .env("PROGRAM", kind.binary())
-        .env("GOSSIP", free_port().to_string())
-        .env("RPC", free_port().to_string())
+        .env("BINARY", kind.binary())
+        .env("GOSSIP_PORT", free_port().to_string())
+        .env("RPC_PORT", free_port().to_string())
         .stdin(Stdio::null())
         .output()
         .unwrap()
 }
 
-/// Number of attempts with the Serf agent. It installs signal handlers only shortly after it starts serving, abandons a leave
-/// after three seconds, and may exit before sending its response to `leave`.
+/// Number of attempts with the Serf agent, whose results depend on timing: it installs signal handlers only shortly
+/// after it starts serving, abandons a leave after three seconds, and may exit before responding to `leave`.
 const SERF_ATTEMPTS_MAX: usize = 4;
 
 /// Runs a script with both implementations. The script must succeed and print `expected`.
 fn assert_output_with_both_agents(script: &str, expected: &str) {
-    for (kind, attempts) in [
+    for (kind, attempts_max) in [
         (AgentKind::GoSerf, SERF_ATTEMPTS_MAX),
         (AgentKind::Serfling, 1),
     ] {
         let mut last_output = String::new();
-        let passed = (0..attempts).any(|_| {
+        let passed = (0..attempts_max).any(|_| {
             let dir = tempfile::tempdir().unwrap();
             let output = run_script(kind, dir.path(), script);
             let log = std::fs::read_to_string(dir.path().join("log"));
@@ -67,7 +67,7 @@ fn assert_output_with_both_agents(script: &str, expected: &str) {
 
 #[test]
 #[ignore = "needs serf"]
-fn nohup_script_with_log_watcher_works() {
+fn log_watcher_sees_events_reload_and_shutdown_under_nohup() {
     assert_output_with_both_agents(
         r#"
 nohup $AGENT > log 2> errors &
@@ -75,7 +75,7 @@ pid=$!
 retry grep -q '^==> Log data will now stream in as it occurs:$' log
 # Match the exact line format, including indentation, as real log watchers do.
 tail -n +1 -f log > followed_log &
-listener=$!
+watcher=$!
 $CLI event deploy v1 > /dev/null
 retry grep -E '^    [0-9]{4}/[0-9/]{5} [0-9:]{8} \[INFO\] agent: Received event: user-event: deploy$' followed_log
 # The terminal closes, and the agent treats the SIGHUP as a reload request.
@@ -84,7 +84,7 @@ retry grep -qx '==> Reloading configuration...' followed_log
 grep -x '==> Caught signal: hangup' followed_log
 kill -INT $pid
 retry grep -q 'shutdown complete$' followed_log
-kill $listener
+kill $watcher
 # On a busy machine Serf does not leave in time.
 wait $pid
 sed -n 's/^ *\(Node name\|Encrypted\|Snapshot\|Profile\): /\1: /p' log
@@ -96,7 +96,7 @@ cat errors
 
 #[test]
 #[ignore = "needs serf"]
-fn supervisor_that_treats_stderr_as_failure_works() {
+fn running_agent_writes_nothing_to_stderr() {
     assert_output_with_both_agents(
         r#"
 supervise() {
@@ -115,7 +115,7 @@ wait
 
 #[test]
 #[ignore = "needs serf"]
-fn init_script_with_pid_file_works() {
+fn init_script_sees_same_exit_codes_as_with_serf() {
     assert_output_with_both_agents(
         r#"
 start() {
@@ -146,6 +146,7 @@ grep -o '\[WARN\] serf: Shutdown without a Leave$' log
     );
 }
 
+/// As in Go's flag parser, an empty argument ends the flags, so the `-node` after it has no effect.
 #[test]
 #[ignore = "needs serf"]
 fn empty_argument_from_quoted_variable_is_accepted() {
@@ -164,6 +165,8 @@ cat errors
     );
 }
 
+/// For each invalid flag, the script prints the exit code, the number of errors on standard error, whether standard
+/// output ends with errors, and on a second line how often the agent reported that it is ready.
 #[test]
 #[ignore = "needs serf"]
 fn startup_errors_go_to_stdout() {
@@ -183,16 +186,16 @@ exit 0
 #[test]
 #[ignore = "needs grep, setpriv"]
 fn packaged_service_keeps_secrets_private() {
-    let dist = Path::new(env!("CARGO_MANIFEST_DIR")).join("dist");
-    let unit = std::fs::read_to_string(dist.join("serfling.service")).unwrap();
+    let dist_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("dist");
+    let unit = std::fs::read_to_string(dist_dir.join("serfling.service")).unwrap();
     assert!(unit.contains("\nLoadCredential=secrets.json:/etc/serfling/secrets.json\n"));
     let mut unit_lines = unit.lines();
     let exec_start = unit_lines.find_map(|line| line.strip_prefix("ExecStart="));
     // The directory must be accessible to all users, which `TMPDIR` may not be.
     let dir = tempfile::tempdir_in("/tmp").unwrap();
     let config_path = dir.path().join("agent.json");
-    std::fs::copy(dist.join("agent.json"), config_path).unwrap();
-    let secrets_template = std::fs::read_to_string(dist.join("secrets.json")).unwrap();
+    std::fs::copy(dist_dir.join("agent.json"), config_path).unwrap();
+    let secrets_template = std::fs::read_to_string(dist_dir.join("secrets.json")).unwrap();
     let filled_secrets =
         secrets_template.replace(r#""rpc_auth": """#, r#""rpc_auth": "opensesame""#);
     assert_ne!(filled_secrets, secrets_template);
@@ -201,7 +204,7 @@ fn packaged_service_keeps_secrets_private() {
     std::fs::write(dir.path().join("secrets.json"), secrets_template).unwrap();
     let exec_start = exec_start
         .unwrap()
-        .replace("/usr/bin/serfling", "$UNPRIVILEGED $PROGRAM")
+        .replace("/usr/bin/serfling", "$UNPRIVILEGED $BINARY")
         .replace("/etc/serfling", ".");
     // Simulate `LoadCredential`: the service cannot read the original secrets file, only systemd's copy. `$UNPRIVILEGED`
     // drops the capabilities that would let root read it anyway.
@@ -209,10 +212,10 @@ fn packaged_service_keeps_secrets_private() {
         r#"
 chmod 000 secrets.json
 UNPRIVILEGED=$(id -u | grep -qx 0 && echo setpriv --bounding-set=-dac_override,-dac_read_search --inh-caps=-dac_override,-dac_read_search)
-{exec_start} -bind=127.0.0.1:$GOSSIP -rpc-addr=127.0.0.1:$RPC -snapshot=snapshot > denied
+{exec_start} -bind=127.0.0.1:$GOSSIP_PORT -rpc-addr=127.0.0.1:$RPC_PORT -snapshot=snapshot > denied
 grep -o 'cannot read ./secrets.json: Permission denied' denied
 export CREDENTIALS_DIRECTORY=$PWD/copies
-{exec_start} -bind=127.0.0.1:$GOSSIP -rpc-addr=127.0.0.1:$RPC -snapshot=snapshot > log &
+{exec_start} -bind=127.0.0.1:$GOSSIP_PORT -rpc-addr=127.0.0.1:$RPC_PORT -snapshot=snapshot > log &
 retry $CLI info -rpc-auth=opensesame
 $CLI info 2>&1 | grep -o 'Authentication required'
 # A reload cannot refresh the copy, and warns about world-readable secrets.
@@ -227,7 +230,7 @@ kill $!
 # A file written under a strict umask.
 echo '{{}}' > cluster.json
 chmod 000 cluster.json
-{exec_start} -bind=127.0.0.1:$GOSSIP -rpc-addr=127.0.0.1:$RPC -snapshot=snapshot > strict
+{exec_start} -bind=127.0.0.1:$GOSSIP_PORT -rpc-addr=127.0.0.1:$RPC_PORT -snapshot=snapshot > strict
 grep -o 'run: chmod .*' strict
 "#
     );
@@ -254,8 +257,10 @@ fn openwrt_configuration_is_valid() {
     let files_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("dist/openwrt/files");
     let packaged_config = std::fs::read_to_string(files_dir.join("agent.json")).unwrap();
     let (rpc_port, gossip_port) = (free_port(), free_port());
-    let addresses = format!("127.0.0.1:{rpc_port}\", \"bind\": \"127.0.0.1:{gossip_port}");
-    let config = packaged_config.replace("127.0.0.1:7373", &addresses);
+    // Replace the default ports, so that the check does not conflict with other agents on this host.
+    let rpc_addr_and_bind_option =
+        format!("127.0.0.1:{rpc_port}\", \"bind\": \"127.0.0.1:{gossip_port}");
+    let config = packaged_config.replace("127.0.0.1:7373", &rpc_addr_and_bind_option);
     let config = config.replace(":7353", &format!(":{}", free_port()));
     let config = config.replace("/etc/serfling/", "");
     assert!(!config.contains(":73"), "{config}");
@@ -284,7 +289,7 @@ fn installed_files_are_root_writable_only_regardless_of_umask() {
             umask 0
             mkdir -p "$CARGO_TARGET_DIR/release" /usr/local/lib/systemd/system
             echo > /usr/local/lib/systemd/system/serfling.service
-            ln -s "$PROGRAM" "$CARGO_TARGET_DIR/release/serfling"
+            ln -s "$BINARY" "$CARGO_TARGET_DIR/release/serfling"
             dist/install > /dev/null
             grep -q /usr/local/bin/serfling /usr/local/lib/systemd/system/serfling.service
             find /usr/local /etc /var/lib ! -type l -perm /022 ! -path /usr/local/lib ! -path '/usr/local/lib/systemd*'
@@ -294,7 +299,7 @@ fn installed_files_are_root_writable_only_regardless_of_umask() {
         let output = Command::new("sh")
             .args(["-ec", script])
             .current_dir(env!("CARGO_MANIFEST_DIR"))
-            .env("PROGRAM", AgentKind::Serfling.binary())
+            .env("BINARY", AgentKind::Serfling.binary())
             .env("CARGO_TARGET_DIR", dir.path())
             .output()
             .unwrap();

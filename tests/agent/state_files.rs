@@ -12,7 +12,7 @@ use std::process::Command;
 use rustix::process::{Signal, geteuid};
 use serfling::model::KeyOperation;
 
-use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions};
 use crate::common::mounts::{bind_mount_file, make_read_only, mount_tmpfs, run_in_mount_namespace};
 use crate::common::{ChildGuard, prerequisites, tempdir_in_memory, wait_for};
 
@@ -27,6 +27,15 @@ const STATE_FILES: [(&str, &str); 3] = [
 ];
 /// The ID of another user and group, for tests that are allowed to change ownership.
 const OTHER_USER_ID: u32 = 12_345;
+
+/// The size of the file system in tests that fill it.
+const DISK_SIZE_KIB: u32 = 64;
+
+/// Uses up all free space of the file system at `mount_point`, by writing a file that is too large for it.
+fn fill_disk(mount_point: &Path) {
+    let filler = vec![b'x'; DISK_SIZE_KIB as usize * 1024 + 1];
+    fs::write(mount_point.join("filler"), filler).unwrap_err();
+}
 
 /// How the state files are laid out on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,7 +57,7 @@ enum FileLayout {
 /// Sets up the files for `layout`. Returns the directory to configure the agent with.
 fn set_up_files(layout: FileLayout, root: &Path) -> PathBuf {
     if layout == FileLayout::FullDisk {
-        mount_tmpfs(root, 64);
+        mount_tmpfs(root, DISK_SIZE_KIB);
     }
     let [dir, volume] = ["etc", "volume"].map(|name| root.join(name));
     fs::create_dir(&dir).unwrap();
@@ -88,19 +97,20 @@ fn set_up_files(layout: FileLayout, root: &Path) -> PathBuf {
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o555)).unwrap();
     }
     if layout == FileLayout::FullDisk {
-        fs::write(root.join("ballast"), [b'x'; 65_536]).unwrap_err();
+        fill_disk(root);
     }
     dir
 }
 
+/// Starts an agent that keeps its snapshot, tags and keyring in `dir`.
 fn start_agent(layout: FileLayout, dir: &Path) -> Agent {
-    let arguments = [
+    let args = [
         ("snapshot", "snapshot"),
         ("tags-file", "tags"),
         ("keyring-file", "keyring"),
     ]
     .map(|(flag, name)| format!("-{flag}={}", dir.join(name).display()));
-    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
     // Tests may run as root, which bypasses permission checks. Drop the capabilities that allow this.
     let wrapper = [
         "setpriv",
@@ -114,15 +124,7 @@ fn start_agent(layout: FileLayout, dir: &Path) -> Agent {
         },
         ..LaunchOptions::default()
     };
-    let ports = (free_port(), free_port());
-    let agent_dir = tempfile::tempdir().unwrap();
-    Agent::start_with_options(
-        agent_dir,
-        AgentKind::Serfling,
-        &arguments,
-        launch_options,
-        ports,
-    )
+    Agent::start_with_launch_options(AgentKind::Serfling, &args, launch_options)
 }
 
 #[test]
@@ -144,11 +146,16 @@ fn file_updates_preserve_links_mounts_owner_and_mode() {
             let read_attributes = || {
                 STATE_FILES.map(|(name, _)| {
                     let path = dir.join(name);
-                    let (target, link) = (
+                    let (target_metadata, link_metadata) = (
                         fs::metadata(&path).unwrap(),
                         fs::symlink_metadata(&path).unwrap(),
                     );
-                    (target.mode(), target.uid(), target.gid(), link.is_symlink())
+                    (
+                        target_metadata.mode(),
+                        target_metadata.uid(),
+                        target_metadata.gid(),
+                        link_metadata.is_symlink(),
+                    )
                 })
             };
             let file_count = || fs::read_dir(&dir).unwrap().count();
@@ -157,8 +164,8 @@ fn file_updates_preserve_links_mounts_owner_and_mode() {
             let mut client = agent.connect();
             client.update_tags(&[("role", "new")], &[]).unwrap();
             for operation in [KeyOperation::Install, KeyOperation::Use] {
-                let error = client.keys(&operation(NEW_KEY.into())).unwrap().error;
-                assert_eq!(error, None, "{layout:?}");
+                let key_error = client.keys(&operation(NEW_KEY.into())).unwrap().error;
+                assert_eq!(key_error, None, "{layout:?}");
             }
             client.keys(&KeyOperation::Remove(OLD_KEY.into())).unwrap();
             wait_for("the snapshot is repaired", || {
@@ -173,6 +180,7 @@ fn file_updates_preserve_links_mounts_owner_and_mode() {
                 "{layout:?}"
             );
 
+            // A restarted agent must find every update, although the first one was killed.
             let agent = start_agent(layout, &dir);
             let mut client = agent.connect();
             assert_eq!(client.members().unwrap()[0].tags.get("role"), Some("new"));
@@ -235,6 +243,7 @@ fn snapshot_is_locked_against_second_agent() {
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(1), "{stdout}");
     assert!(stdout.contains("in use by another agent"), "{stdout}");
+    // The lock must not outlive a crashed agent.
     first_agent.signal(Signal::KILL);
     first_agent.wait_for_exit();
     Agent::start(AgentKind::Serfling, &[&snapshot_flag]);
@@ -242,9 +251,9 @@ fn snapshot_is_locked_against_second_agent() {
 
 /// Runs the agent with and without `-check`, asserts that both runs fail, and returns what each printed. Standard
 /// output is redirected to `stdout_path`.
-fn capture_startup_errors(arguments: &[&str], stdout_path: &Path) -> [String; 2] {
+fn capture_startup_errors(args: &[&str], stdout_path: &Path) -> [String; 2] {
     ["-check=true", "-check=false"].map(|check_flag| {
-        let file = fs::File::options()
+        let stdout_file = fs::File::options()
             .append(true)
             .create(true)
             .open(stdout_path);
@@ -255,7 +264,7 @@ fn capture_startup_errors(arguments: &[&str], stdout_path: &Path) -> [String; 2]
             "-bind=127.0.0.1:0",
             "-rpc-addr=127.0.0.1:0",
         ]);
-        let output = command.args(arguments).stdout(file.unwrap()).output();
+        let output = command.args(args).stdout(stdout_file.unwrap()).output();
         let output = output.unwrap();
         let stdout = fs::read_to_string(stdout_path).unwrap();
         fs::write(stdout_path, "").unwrap();
@@ -268,9 +277,9 @@ fn capture_startup_errors(arguments: &[&str], stdout_path: &Path) -> [String; 2]
 #[test]
 fn stdout_redirected_to_snapshot_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("file");
-    let snapshot_flag = format!("-snapshot={}", path.display());
-    for output in capture_startup_errors(&[&snapshot_flag], &path) {
+    let snapshot_path = dir.path().join("file");
+    let snapshot_flag = format!("-snapshot={}", snapshot_path.display());
+    for output in capture_startup_errors(&[&snapshot_flag], &snapshot_path) {
         let expected =
             "snapshot_path: standard output refers to the same file; use a different path";
         assert!(output.contains(expected), "{output}");
@@ -279,14 +288,14 @@ fn stdout_redirected_to_snapshot_is_rejected() {
 
 #[test]
 #[ignore = "needs namespaces"]
-fn check_detects_full_disk() {
-    run_in_mount_namespace("state_files::check_detects_full_disk", || {
+fn check_and_startup_detect_full_disk() {
+    run_in_mount_namespace("state_files::check_and_startup_detect_full_disk", || {
         let (root, agent_dir) = (tempdir_in_memory(), tempfile::tempdir().unwrap());
-        mount_tmpfs(root.path(), 64);
-        fs::write(root.path().join("ballast"), [b'x'; 65_537]).unwrap_err();
+        mount_tmpfs(root.path(), DISK_SIZE_KIB);
+        fill_disk(root.path());
         let addr_file = root.path().join("address");
-        let flag = format!("-rpc-addr-file={}", addr_file.display());
-        for output in capture_startup_errors(&[&flag], &agent_dir.path().join("output")) {
+        let addr_file_flag = format!("-rpc-addr-file={}", addr_file.display());
+        for output in capture_startup_errors(&[&addr_file_flag], &agent_dir.path().join("output")) {
             assert!(output.contains("cannot write the RPC address"), "{output}");
             assert!(output.contains("No space left on device"), "{output}");
         }
@@ -320,28 +329,28 @@ fn symlink_race_exposes_no_file_to_another_user() {
     for mode in [0o777, 0o1777] {
         let root = tempdir_in_memory();
         fs::set_permissions(root.path(), fs::Permissions::from_mode(0o755)).unwrap();
-        let (dir, private_dir) = (root.path().join("shared"), root.path().join("private"));
-        fs::create_dir(&dir).unwrap();
+        let (shared_dir, private_dir) = (root.path().join("shared"), root.path().join("private"));
+        fs::create_dir(&shared_dir).unwrap();
         fs::create_dir(&private_dir).unwrap();
         let secret_path = private_dir.join("secret");
         fs::write(&secret_path, "{}").unwrap();
         fs::set_permissions(&secret_path, fs::Permissions::from_mode(0o600)).unwrap();
-        let tags_flag = format!("-tags-file={}", dir.join("tags").display());
+        let tags_flag = format!("-tags-file={}", shared_dir.join("tags").display());
         let agent = Agent::start(AgentKind::Serfling, &[&tags_flag]);
         let mut client = agent.connect();
-        fs::set_permissions(&dir, fs::Permissions::from_mode(mode)).unwrap();
+        fs::set_permissions(&shared_dir, fs::Permissions::from_mode(mode)).unwrap();
         let uid_flag = format!("--reuid={OTHER_USER_ID}");
         let attacker =
             prerequisites::command(&["setpriv", &uid_flag, "--regid=12345", "--clear-groups"])
                 .args(["perl", "-e", SYMLINK_RACE_SCRIPT])
-                .args([&dir, &secret_path])
+                .args([&shared_dir, &secret_path])
                 .spawn();
         let mut attacker = ChildGuard(attacker.unwrap());
-        for number in 0..500 {
+        for update_index in 0..500 {
             // The agent may reject an update during the race. Only the effect on the files matters.
-            let _ = client.update_tags(&[("key", &number.to_string())], &[]);
+            let _ = client.update_tags(&[("key", &update_index.to_string())], &[]);
         }
-        fs::write(dir.join("done"), "").unwrap();
+        fs::write(shared_dir.join("done"), "").unwrap();
         attacker.wait().unwrap();
         let metadata = fs::metadata(&secret_path).unwrap();
         assert_eq!(
@@ -350,7 +359,8 @@ fn symlink_race_exposes_no_file_to_another_user() {
             "{mode:o}"
         );
         assert_eq!(fs::read(&secret_path).unwrap(), b"{}", "{mode:o}");
-        for entry in fs::read_dir(&dir).unwrap() {
+        // The agent must not have written its tags into a file that the attacker owns.
+        for entry in fs::read_dir(&shared_dir).unwrap() {
             let path = entry.unwrap().path();
             let metadata = fs::symlink_metadata(&path).unwrap();
             if metadata.is_file() && metadata.uid() == OTHER_USER_ID {

@@ -45,12 +45,15 @@ pub fn search_path() -> String {
     let dir = Path::new(AgentKind::Serfling.binary()).parent();
     format!(
         "{}:{}",
-        dir.expect("a directory").display(),
+        dir.expect("the binary has no parent directory").display(),
         prerequisites::search_path()
     )
 }
 
 /// An agent process that listens on loopback ports and logs to a temporary directory. The process is killed on drop.
+///
+/// The `start` functions return once the agent responds to RPC requests. The `spawn` functions return immediately,
+/// for tests of startup itself.
 pub struct Agent {
     pub kind: AgentKind,
     pub child: ChildGuard,
@@ -58,6 +61,9 @@ pub struct Agent {
     pub gossip_port: u16,
     dir: tempfile::TempDir,
 }
+
+/// The loopback ports on which an agent listens: first the RPC port, then the gossip port.
+pub type RpcAndGossipPorts = (u16, u16);
 
 /// Controls how an agent's process is launched.
 #[derive(Default)]
@@ -86,8 +92,7 @@ impl Agent {
             config,
             ..LaunchOptions::default()
         };
-        let ports = (free_port(), free_port());
-        Self::start_with_options(new_temp_dir(), kind, args, options, ports)
+        Self::start_with_launch_options(kind, args, options)
     }
 
     /// Starts a serfling agent that may open at most `fd_limit` file descriptors. `config` is the contents of an
@@ -98,29 +103,39 @@ impl Agent {
             shell_prelude: &format!("ulimit -n {fd_limit}"),
             ..LaunchOptions::default()
         };
-        let ports = (free_port(), free_port());
-        Self::start_with_options(new_temp_dir(), AgentKind::Serfling, args, options, ports)
+        Self::start_with_launch_options(AgentKind::Serfling, args, options)
     }
 
-    /// Starts an agent on the given RPC and gossip ports.
-    pub fn start_on_ports(kind: AgentKind, args: &[&str], ports: (u16, u16)) -> Self {
+    /// Starts an agent with the given launch options, on newly reserved ports, and waits until it responds.
+    pub fn start_with_launch_options(
+        kind: AgentKind,
+        args: &[&str],
+        options: LaunchOptions<'_>,
+    ) -> Self {
+        let ports = (free_port(), free_port());
+        Self::start_with_options(new_temp_dir(), kind, args, options, ports)
+    }
+
+    /// Starts an agent on the given ports, and waits until it responds.
+    pub fn start_on_ports(kind: AgentKind, args: &[&str], ports: RpcAndGossipPorts) -> Self {
         let options = LaunchOptions::default();
         Self::start_with_options(new_temp_dir(), kind, args, options, ports)
     }
 
     /// Spawns an agent on the given RPC and gossip ports, without waiting until it is ready.
-    pub fn spawn_on_ports(kind: AgentKind, args: &[&str], ports: (u16, u16)) -> Self {
+    pub fn spawn_on_ports(kind: AgentKind, args: &[&str], ports: RpcAndGossipPorts) -> Self {
         let options = LaunchOptions::default();
         Self::spawn_with_options(new_temp_dir(), kind, args, options, ports)
     }
 
-    /// Starts an agent with the given launch options, logging to a file in `dir`, and waits until it responds.
+    /// Starts an agent that keeps its log and configuration file in `dir`, and waits until it responds. The agent
+    /// takes ownership of `dir`, so a test can put other files there beforehand.
     pub fn start_with_options(
         dir: tempfile::TempDir,
         kind: AgentKind,
         args: &[&str],
         options: LaunchOptions<'_>,
-        ports: (u16, u16),
+        ports: RpcAndGossipPorts,
     ) -> Self {
         let mut agent = Self::spawn_with_options(dir, kind, args, options, ports);
         agent.wait_until_ready();
@@ -134,7 +149,7 @@ impl Agent {
         kind: AgentKind,
         args: &[&str],
         options: LaunchOptions<'_>,
-        (rpc_port, gossip_port): (u16, u16),
+        (rpc_port, gossip_port): RpcAndGossipPorts,
     ) -> Self {
         let log_file = File::create(dir.path().join("log")).expect("failed to create the log file");
         let mut command = Command::new("sh");
@@ -250,7 +265,7 @@ impl Agent {
             status = self.child.try_wait().expect("failed to poll the agent");
             status.is_some()
         });
-        status.expect("the agent has exited")
+        status.expect("`wait_for` returns only after the exit")
     }
 
     /// Reads a memory field of `/proc/PID/status`, such as `VmRSS`, in KiB.
@@ -263,8 +278,8 @@ impl Agent {
             .expect("the status file has no such field");
         line.split_whitespace()
             .nth(1)
-            .and_then(|value| value.parse().ok())
-            .expect("a number")
+            .and_then(|kib| kib.parse().ok())
+            .expect("the field is not a number")
     }
 
     /// Returns the user and system CPU time used so far, in clock ticks of 10 ms.
@@ -275,11 +290,11 @@ impl Agent {
         let fields: Vec<&str> = stat
             .rsplit(')')
             .next()
-            .expect("fields")
+            .expect("the stat file is empty")
             .split_whitespace()
             .collect();
-        fields[11].parse::<u64>().expect("user time")
-            + fields[12].parse::<u64>().expect("system time")
+        fields[11].parse::<u64>().expect("invalid utime")
+            + fields[12].parse::<u64>().expect("invalid stime")
     }
 }
 
@@ -325,12 +340,12 @@ pub(crate) fn split_interleaved_lines(log: &str) -> String {
         .iter()
         .flat_map(|prefix| log.match_indices(prefix));
     let entry_starts = entry_starts.map(|(offset, _)| offset);
-    let mut missing_newlines = Vec::from_iter(
+    let mut missing_newline_offsets = Vec::from_iter(
         entry_starts.filter(|offset| *offset > 0 && !log[..*offset].ends_with('\n')),
     );
-    missing_newlines.sort_unstable();
+    missing_newline_offsets.sort_unstable();
     let mut log = log.to_owned();
-    for offset in missing_newlines.into_iter().rev() {
+    for offset in missing_newline_offsets.into_iter().rev() {
         log.insert(offset, '\n');
     }
     log
@@ -344,7 +359,7 @@ fn new_temp_dir() -> tempfile::TempDir {
 /// agent's other threads keep responding until the signaled thread is scheduled.
 pub(crate) fn signal(raw_pid: u32, signal: Signal) {
     let pid = i32::try_from(raw_pid).ok().and_then(Pid::from_raw);
-    let pid = pid.expect("a valid process ID");
+    let pid = pid.expect("invalid process ID");
     kill_process(pid, signal).expect("failed to send the signal");
     if signal == Signal::STOP {
         let wait_options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;

@@ -9,9 +9,12 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 
+const PIPE_FILE_NAME: &str = "pipe";
+
 /// A named pipe with a background thread that timestamps each line as it arrives.
 pub struct Fifo {
     dir: tempfile::TempDir,
+    /// Each line that the thread has read, with its arrival time.
     lines: Receiver<(Instant, String)>,
     /// Opened for both reading and writing, so that handlers never block in `open` and the reader thread never sees
     /// EOF.
@@ -21,7 +24,7 @@ pub struct Fifo {
 impl Fifo {
     pub fn new() -> Self {
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
-        let path = dir.path().join("pipe");
+        let path = dir.path().join(PIPE_FILE_NAME);
         mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)
             .expect("failed to create the named pipe");
         let open_pipe = || File::options().read(true).write(true).open(&path);
@@ -43,10 +46,11 @@ impl Fifo {
     }
 
     pub fn path(&self) -> PathBuf {
-        self.dir.path().join("pipe")
+        self.dir.path().join(PIPE_FILE_NAME)
     }
 
-    /// Returns the flag for an event handler that matches `filter` and writes `marker` to the pipe.
+    /// Returns the flag for an event handler that matches `filter` and writes `marker` to the pipe. The shell expands
+    /// variables in `marker`.
     pub fn handler_flag(&self, filter: &str, marker: &str) -> String {
         let path = self.path();
         format!("-event-handler={filter}=echo {marker} > {}", path.display())

@@ -2,6 +2,7 @@
 
 use std::io::Write;
 use std::net::{TcpListener, TcpStream};
+use std::sync::Arc;
 
 use rmpv::Value;
 
@@ -17,11 +18,14 @@ pub type Responder = dyn Fn(&str, u64, &mut TcpStream) + Send + Sync;
 /// thread. Handshakes always succeed; all other requests go to `respond`.
 pub fn spawn_server(respond: impl Fn(&str, u64, &mut TcpStream) + Send + Sync + 'static) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind the listener");
-    let port = listener.local_addr().expect("an address").port();
-    let respond: std::sync::Arc<Responder> = std::sync::Arc::new(respond);
+    let port = listener
+        .local_addr()
+        .expect("failed to read the listener's address")
+        .port();
+    let respond: Arc<Responder> = Arc::new(respond);
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            let respond = std::sync::Arc::clone(&respond);
+            let respond = Arc::clone(&respond);
             std::thread::spawn(move || serve_connection(stream, &*respond));
         }
     });
@@ -46,18 +50,20 @@ fn serve_connection(mut stream: TcpStream, respond: &Responder) {
     }
 }
 
-/// Sends a response or a stream record. Write errors are ignored, because the client may already have disconnected.
+/// Sends a response or a stream record. An empty `error` means success. Write errors are ignored, because the client
+/// may already have disconnected.
 pub fn send_response(stream: &mut TcpStream, seq: u64, error: &str, body: Option<&Value>) {
     let mut bytes = encode(&map([("Error", error.into()), ("Seq", seq.into())]));
     bytes.extend(body.map(encode).unwrap_or_default());
     let _ = stream.write_all(&bytes);
 }
 
-/// Encodes an alive member with the given name and tags, as in a `members` response.
+/// Encodes an alive member with the given name and tags, as in a `members` response. The `Protocol` fields are
+/// memberlist's protocol versions, and the `Delegate` fields are Serf's.
 pub fn encode_member(name: &str, tags: &[(&str, &str)]) -> Value {
     let tags = tags
         .iter()
-        .map(|(key, value)| ((*key).into(), (*value).into()));
+        .map(|(tag_name, value)| ((*tag_name).into(), (*value).into()));
     map([
         ("Addr", Value::Binary(vec![127, 0, 0, 1])),
         ("DelegateCur", 5.into()),

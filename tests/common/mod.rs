@@ -32,9 +32,9 @@ pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Polls `condition` until it holds. Panics with `description` after `TEST_TIMEOUT`.
 pub fn wait_for(description: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
+    let started_at = Instant::now();
     while !condition() {
-        let elapsed = start.elapsed();
+        let elapsed = started_at.elapsed();
         assert!(elapsed < TEST_TIMEOUT, "timed out waiting: {description}");
         // Back off, because polling would otherwise take CPU time from the agents of concurrent tests.
         std::thread::sleep(
@@ -43,7 +43,7 @@ pub fn wait_for(description: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Reads a query's acks and responses up to and including the final `Done`.
+/// Reads a query's replies (acks, responses and outcomes) up to and including the final `Done`.
 pub fn collect_query_replies(
     client: &mut Client,
     query: &Subscription<QueryReply>,

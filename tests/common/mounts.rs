@@ -7,21 +7,21 @@ use std::process::Command;
 use super::prerequisites;
 
 /// The environment variable that marks the child process running inside the mount namespace.
-const IN_NAMESPACE_VAR: &str = "SERFLING_TEST_OWN_MOUNTS";
+const IN_NAMESPACE_ENV: &str = "SERFLING_TEST_OWN_MOUNTS";
 
 /// Runs `test` in a private mount namespace, so that its mounts disappear on exit.
 ///
 /// The test binary re-executes itself under `unshare` and selects only `test_name`, which must be the full name of
 /// the calling test.
 pub fn run_in_mount_namespace(test_name: &str, test: impl FnOnce()) {
-    if std::env::var_os(IN_NAMESPACE_VAR).is_some() {
+    if std::env::var_os(IN_NAMESPACE_ENV).is_some() {
         return test();
     }
     let output = prerequisites::command(prerequisites::unshare_prefix())
         .arg("--mount")
         .arg(std::env::current_exe().expect("the path of the test binary"))
         .args([test_name, "--exact", "--nocapture", "--include-ignored"])
-        .env(IN_NAMESPACE_VAR, "1")
+        .env(IN_NAMESPACE_ENV, "1")
         .output()
         .expect("failed to re-run the test");
     let test_output = [output.stdout, output.stderr].concat();
@@ -31,16 +31,17 @@ pub fn run_in_mount_namespace(test_name: &str, test: impl FnOnce()) {
         output.status.success(),
         "the test failed in the mount namespace"
     );
+    // The test harness also exits successfully if its filter matches nothing.
     assert!(
         test_output.contains("1 passed"),
         "no test has the name {test_name}"
     );
 }
 
-/// Mounts a tmpfs of the given size.
+/// Mounts a tmpfs of the given size, which a test can fill to simulate a full disk.
 pub fn mount_tmpfs(mount_point: &Path, size_kib: u32) {
     let options = format!("size={size_kib}k,mode=700");
-    run_checked(
+    assert_succeeds(
         Command::new("mount")
             .args(["-t", "tmpfs", "-o", &options, "tmpfs"])
             .arg(mount_point),
@@ -49,7 +50,7 @@ pub fn mount_tmpfs(mount_point: &Path, size_kib: u32) {
 
 /// Bind-mounts `file` over the existing file at `mount_point`.
 pub fn bind_mount_file(file: &Path, mount_point: &Path) {
-    run_checked(
+    assert_succeeds(
         Command::new("mount")
             .arg("--bind")
             .args([file, mount_point]),
@@ -58,8 +59,8 @@ pub fn bind_mount_file(file: &Path, mount_point: &Path) {
 
 /// Makes a directory read-only until it is unmounted. Files that are already open for writing stay writable.
 pub fn make_read_only(dir: &Path) {
-    run_checked(Command::new("mount").arg("--bind").args([dir, dir]));
-    run_checked(
+    assert_succeeds(Command::new("mount").arg("--bind").args([dir, dir]));
+    assert_succeeds(
         Command::new("mount")
             .args(["-o", "remount,bind,ro"])
             .arg(dir),
@@ -68,11 +69,11 @@ pub fn make_read_only(dir: &Path) {
 
 /// Removes the most recent mount on a directory.
 pub fn unmount(dir: &Path) {
-    run_checked(Command::new("umount").arg(dir));
+    assert_succeeds(Command::new("umount").arg(dir));
 }
 
-/// Runs a command and asserts that it succeeds.
-fn run_checked(command: &mut Command) {
+/// Runs a command to completion, and panics with its output if it fails.
+fn assert_succeeds(command: &mut Command) {
     let output = command.output().expect("failed to run the command");
     assert!(output.status.success(), "{command:?}: {output:?}");
 }

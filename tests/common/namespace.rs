@@ -12,6 +12,9 @@ use std::process::{Command, Stdio};
 use super::agent::AgentKind;
 use super::{ChildGuard, prerequisites, wait_for};
 
+/// The holder exits by itself after this time, so that a killed test leaves no namespace behind.
+const HOLDER_LIFETIME_SECS: &str = "600";
+
 /// A network namespace with only a loopback interface, which is up.
 pub struct Namespace {
     holder: ChildGuard,
@@ -33,19 +36,21 @@ impl Namespace {
     }
 
     /// Creates a network namespace in the same user namespace as `other`, so that a veth pair can connect the two.
-    pub fn sibling_of(other: &Self) -> Self {
+    pub fn sibling_of(sibling: &Self) -> Self {
         if user_namespace_flags().is_empty() {
             return Self::new();
         }
         let mut command =
-            prerequisites::command(&["nsenter", "--target", &other.holder_pid().to_string()]);
+            prerequisites::command(&["nsenter", "--target", &sibling.holder_pid().to_string()]);
         command.args(user_namespace_flags()).arg("unshare");
         Self::spawn_holder(command)
     }
 
     /// Starts the holder process and waits until it has entered a new network namespace.
-    fn spawn_holder(mut unshare: Command) -> Self {
-        let command = unshare.args(["--net", "sleep", "600"]).stdin(Stdio::null());
+    fn spawn_holder(mut unshare_command: Command) -> Self {
+        let command = unshare_command
+            .args(["--net", "sleep", HOLDER_LIFETIME_SECS])
+            .stdin(Stdio::null());
         let mut holder = ChildGuard(command.spawn().expect("failed to run the command"));
         let test_netns = std::fs::read_link("/proc/self/ns/net")
             .expect("failed to read the test's network namespace");
@@ -91,7 +96,7 @@ impl Namespace {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Runs `ip` in the namespace, asserts success, and returns its output.
+    /// Runs `ip` with the space-separated `args` in the namespace, asserts success, and returns its output.
     pub fn ip(&self, args: &str) -> String {
         let argv: Vec<&str> = ["ip"].into_iter().chain(args.split(' ')).collect();
         self.run(&argv)
@@ -119,12 +124,12 @@ pub struct NamespacedAgent {
 }
 
 impl NamespacedAgent {
-    /// Starts an agent in `namespace`, without waiting until it is ready.
+    /// Spawns an agent in `namespace`, without waiting until it is ready.
     pub fn start(namespace: &Namespace, kind: AgentKind, flags: &[&str]) -> Self {
         Self::start_wrapped(namespace, &[], kind, flags)
     }
 
-    /// Starts an agent through a wrapper command that execs it.
+    /// Like `spawn`, but runs the agent through a wrapper command that execs it.
     pub fn start_wrapped(
         namespace: &Namespace,
         wrapper: &[&str],
@@ -189,8 +194,13 @@ impl NamespacedAgent {
     }
 
     /// Waits until the log contains `text`. On timeout, panics with the whole log.
-    pub fn wait_for_log(&self, text: &str) {
-        let result = std::panic::catch_unwind(|| wait_for(text, || self.log().contains(text)));
-        assert!(result.is_ok(), "{text:?} is not in the log: {}", self.log());
+    pub fn wait_for_log(&self, expected: &str) {
+        let wait_result =
+            std::panic::catch_unwind(|| wait_for(expected, || self.log().contains(expected)));
+        assert!(
+            wait_result.is_ok(),
+            "{expected:?} is not in the log: {}",
+            self.log()
+        );
     }
 }

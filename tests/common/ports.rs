@@ -8,9 +8,9 @@ use std::fs::File;
 use std::net::{TcpListener, UdpSocket};
 use std::sync::Mutex;
 
-/// The range lies above common service ports and below the ephemeral ranges of Linux (32768), the BSDs and macOS
-/// (49152).
+/// The first port to use. Lower ports may belong to common services.
 const PORT_RANGE_START: u16 = 20_000;
+/// The exclusive end of the range. It lies below the ephemeral ranges of Linux (32768), the BSDs and macOS (49152).
 const PORT_RANGE_END: u16 = 32_000;
 /// The range is divided into blocks, and each process starts its search at one of them.
 const PORT_BLOCK_COUNT: u32 = 113;
@@ -18,6 +18,7 @@ const PORTS_PER_BLOCK: u16 = 100;
 
 /// The ports reserved by this process.
 struct Reservations {
+    /// Where the next search starts. It wraps around at the end of the range.
     next_port: u16,
     /// Kept open, because closing a file would release its lock.
     lock_files: Vec<File>,

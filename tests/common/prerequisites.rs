@@ -11,11 +11,12 @@ pub const TOOLS_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/tools/b
 
 /// Returns the current `PATH`, extended by the `sbin` directories and `TOOLS_DIR`.
 pub fn search_path() -> String {
-    let path = std::env::var("PATH").unwrap_or_default();
-    format!("{path}:/usr/sbin:/sbin:{TOOLS_DIR}")
+    let inherited_path = std::env::var("PATH").unwrap_or_default();
+    format!("{inherited_path}:/usr/sbin:/sbin:{TOOLS_DIR}")
 }
 
-/// Resolves an executable's name to its path. A name that contains a slash is returned unchanged.
+/// Resolves an executable's name to its path. A name that contains a slash is returned unchanged. Aborts the
+/// test if the executable is not installed.
 pub fn find_binary(name: &str) -> String {
     if name.contains('/') {
         return name.to_owned();
@@ -32,9 +33,9 @@ pub fn find_binary(name: &str) -> String {
 }
 
 /// Builds a command from an executable's name and its arguments.
-pub fn command(args: &[&str]) -> Command {
-    let mut command = Command::new(find_binary(args[0]));
-    command.args(&args[1..]);
+pub fn command(argv: &[&str]) -> Command {
+    let mut command = Command::new(find_binary(argv[0]));
+    command.args(&argv[1..]);
     command
 }
 
@@ -45,17 +46,22 @@ pub fn unshare_prefix() -> &'static [&'static str] {
     // prerequisite.
     static PREFIX: OnceLock<&[&str]> = OnceLock::new();
     PREFIX.get_or_init(|| {
-        let args: &[&str] = if rustix::process::geteuid().is_root() {
+        let prefix: &[&str] = if rustix::process::geteuid().is_root() {
             &["unshare"]
         } else {
             &["unshare", "--map-root-user"]
         };
-        let mut probe = Command::new(find_binary("unshare"));
-        probe.args(&args[1..]).args(["--net", "--mount", "true"]);
-        if !probe.output().is_ok_and(|output| output.status.success()) {
+        let mut trial_run = Command::new(find_binary("unshare"));
+        trial_run
+            .args(&prefix[1..])
+            .args(["--net", "--mount", "true"]);
+        if !trial_run
+            .output()
+            .is_ok_and(|output| output.status.success())
+        {
             abort_missing("root, or unprivileged user namespaces");
         }
-        args
+        prefix
     })
 }
 

@@ -45,8 +45,8 @@ pub fn encode_request(command: &str, seq: u64, body: Option<&Value>) -> Vec<u8> 
 }
 
 /// Looks up `key` in a MessagePack map.
-pub fn field<'a>(value: &'a Value, key: &str) -> Option<&'a Value> {
-    value
+pub fn field<'a>(object: &'a Value, key: &str) -> Option<&'a Value> {
+    object
         .as_map()?
         .iter()
         .find(|(name, _)| name.as_str() == Some(key))
@@ -54,18 +54,18 @@ pub fn field<'a>(value: &'a Value, key: &str) -> Option<&'a Value> {
 }
 
 /// Returns a string field of a MessagePack map. Panics if the field is missing or has another type.
-pub fn str_field(value: &Value, key: &str) -> String {
-    field(value, key)
+pub fn str_field(object: &Value, key: &str) -> String {
+    field(object, key)
         .and_then(Value::as_str)
-        .unwrap_or_else(|| panic!("missing or mistyped field {key} in {value:?}"))
+        .unwrap_or_else(|| panic!("missing or mistyped field {key} in {object:?}"))
         .to_owned()
 }
 
 /// Returns an unsigned integer field of a MessagePack map. Panics if the field is missing or has another type.
-pub fn u64_field(value: &Value, key: &str) -> u64 {
-    field(value, key)
+pub fn u64_field(object: &Value, key: &str) -> u64 {
+    field(object, key)
         .and_then(Value::as_u64)
-        .unwrap_or_else(|| panic!("missing or mistyped field {key} in {value:?}"))
+        .unwrap_or_else(|| panic!("missing or mistyped field {key} in {object:?}"))
 }
 
 impl RawClient {
@@ -80,6 +80,7 @@ impl RawClient {
         })
     }
 
+    /// Like `try_connect`, but panics if the connection fails.
     pub fn connect(port: u16) -> Self {
         Self::try_connect(port).expect("failed to connect to the agent")
     }
@@ -147,9 +148,9 @@ impl RawClient {
     /// arrive in between.
     pub fn call(&mut self, command: &str, body: Option<Value>) -> (Value, Option<Value>) {
         let seq = self.send(command, body);
-        let header = self.read().0;
+        let (header, _) = self.read();
         assert_eq!(u64_field(&header, "Seq"), seq);
-        let has_body = matches!(
+        let response_has_body = matches!(
             command,
             "join"
                 | "members"
@@ -161,8 +162,8 @@ impl RawClient {
                 | "use-key"
                 | "remove-key"
         );
-        let body = has_body.then(|| self.read().0);
-        (header, body)
+        let response_body = response_has_body.then(|| self.read().0);
+        (header, response_body)
     }
 
     /// Like `call`, but asserts that the response has no error and returns only the body.
@@ -172,12 +173,17 @@ impl RawClient {
         body
     }
 
-    /// Requests `stats` and returns one numeric value.
-    pub fn fetch_stat(&mut self, section: &str, key: &str) -> u64 {
-        let body = self.call_ok("stats", None).expect("a body");
-        str_field(field(&body, section).expect("a section"), key)
-            .parse()
-            .expect("a number")
+    /// Requests `stats` and returns one counter or gauge. Serf's protocol sends these numbers as strings.
+    pub fn fetch_stat(&mut self, section: &str, stat_name: &str) -> u64 {
+        let stats = self
+            .call_ok("stats", None)
+            .expect("the response has no body");
+        str_field(
+            field(&stats, section).expect("the stats have no such section"),
+            stat_name,
+        )
+        .parse()
+        .expect("the stat is not a number")
     }
 
     /// Blocks until the connection closes or more data arrives. Returns whether the agent closed it without sending

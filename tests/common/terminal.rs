@@ -17,6 +17,7 @@ use super::{TEST_TIMEOUT, wait_for};
 
 const ROWS: u16 = 24;
 const COLUMNS: u16 = 80;
+const SCROLLBACK_ROWS: usize = 0;
 
 /// A serfling process attached to an 80x24 pseudo-terminal. The process is killed on drop.
 pub struct Terminal {
@@ -32,7 +33,7 @@ pub struct Terminal {
 }
 
 impl Terminal {
-    /// Runs serfling on a new terminal.
+    /// Runs serfling on a new terminal, as a client of the agent at `rpc_port`.
     pub fn spawn(args: &[&str], rpc_port: u16) -> Self {
         Self::spawn_with(args, rpc_port, None, &[])
     }
@@ -52,6 +53,7 @@ impl Terminal {
         let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
         let slave = rustix::fs::open(slave_path.as_c_str(), flags, Mode::empty()).unwrap();
         resize(&master, ROWS, COLUMNS);
+        // Reads must not block, so that tests can poll the screen.
         rustix::fs::fcntl_setfl(&master, OFlags::RDWR | OFlags::NONBLOCK).unwrap();
         let clone_slave = || slave.try_clone().unwrap();
         let child = Command::new(AgentKind::Serfling.binary())
@@ -70,7 +72,11 @@ impl Terminal {
             keyboard: master.into(),
             slave,
             child,
-            emulator: vt100::Parser::new(nonzero_dimension(ROWS), nonzero_dimension(COLUMNS), 0),
+            emulator: vt100::Parser::new(
+                nonzero_dimension(ROWS),
+                nonzero_dimension(COLUMNS),
+                SCROLLBACK_ROWS,
+            ),
             raw_output: Vec::new(),
         }
     }
@@ -85,7 +91,7 @@ impl Terminal {
     }
 
     /// Reads everything that the child has written so far, without blocking, and feeds it to the emulator.
-    fn pump_output(&mut self) {
+    fn feed_emulator(&mut self) {
         let mut buffer = [0; 65536];
         while let Ok(len) = self.keyboard.read(&mut buffer) {
             self.emulator.process(&buffer[..len]);
@@ -95,22 +101,23 @@ impl Terminal {
 
     /// Processes pending output and returns the text on the screen.
     pub fn screen(&mut self) -> String {
-        self.pump_output();
+        self.feed_emulator();
         self.emulator.screen().contents()
     }
 
-    /// Waits until the screen contains all of `texts`.
-    pub fn wait_for_text(&mut self, texts: &[&str]) {
+    /// Waits until the screen contains all of `fragments`. Panics with the screen's contents on timeout, or if the
+    /// child exits first.
+    pub fn wait_for_text(&mut self, fragments: &[&str]) {
         let deadline = Instant::now() + TEST_TIMEOUT;
         loop {
             let exit_status = self.child.try_wait().unwrap();
             let screen = self.screen();
-            if texts.iter().all(|text| screen.contains(text)) {
+            if fragments.iter().all(|fragment| screen.contains(fragment)) {
                 return;
             }
             assert!(
                 exit_status.is_none() && Instant::now() < deadline,
-                "{texts:?} is not on the screen (exit status {exit_status:?}):\n{screen}"
+                "{fragments:?} is not on the screen (exit status {exit_status:?}):\n{screen}"
             );
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -120,11 +127,11 @@ impl Terminal {
     pub fn wait_for_exit(&mut self) -> ExitStatus {
         let mut status = None;
         wait_for("the process exits", || {
-            self.pump_output();
+            self.feed_emulator();
             status = self.child.try_wait().unwrap();
             status.is_some()
         });
-        self.pump_output();
+        self.feed_emulator();
         status.unwrap()
     }
 
@@ -135,6 +142,7 @@ impl Terminal {
         modes.contains(LocalModes::ICANON | LocalModes::ECHO | LocalModes::ISIG)
     }
 
+    /// Returns the output that has been read so far, including escape sequences.
     pub fn raw_output_text(&self) -> String {
         String::from_utf8_lossy(&self.raw_output).into_owned()
     }

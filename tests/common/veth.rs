@@ -8,9 +8,13 @@ use super::agent::AgentKind;
 use super::namespace::Namespace;
 use super::wait_for;
 
-/// Two otherwise empty network namespaces, with the addresses 10.77.0.1 and 10.77.0.2.
+/// Two otherwise empty network namespaces, connected by a virtual Ethernet cable.
+///
+/// Each namespace is a *side* of the cable. Side 0 has the interface `end0` with the address 10.77.0.1, and side 1
+/// has `end1` with 10.77.0.2. An agent is named after its interface.
 pub struct VethPair {
     namespaces: [Namespace; 2],
+    /// Holds the agents' log files.
     dir: tempfile::TempDir,
 }
 
@@ -47,17 +51,17 @@ impl VethPair {
 
     /// Starts an agent on one `side` (0 or 1), with mDNS discovery for the cluster `test`.
     pub fn start_agent(&self, side: usize, kind: AgentKind, args: &[&str]) -> VethAgent<'_> {
-        let temp_file = tempfile::Builder::new().tempfile_in(self.dir.path());
-        let (log_file, log_path) = temp_file
+        let temp_log = tempfile::Builder::new().tempfile_in(self.dir.path());
+        let (log_file, log_path) = temp_log
             .expect("failed to create the log file")
             .keep()
             .expect("failed to keep the log file");
         let bind_flag = format!("-bind=10.77.0.{}", side + 1);
-        let name_flag = format!("-node=end{side}");
+        let node_flag = format!("-node=end{side}");
         let mut command = self.namespaces[side].command(&[
             kind.binary(),
             "agent",
-            &name_flag,
+            &node_flag,
             &bind_flag,
             "-discover=test",
             "-log-level=debug",
@@ -97,9 +101,14 @@ impl VethAgent<'_> {
     }
 
     /// Waits until the log contains `text`. On timeout, panics with the whole log.
-    pub fn wait_for_log(&self, text: &str) {
-        let result = std::panic::catch_unwind(|| wait_for(text, || self.log().contains(text)));
-        assert!(result.is_ok(), "{text:?} is not in the log: {}", self.log());
+    pub fn wait_for_log(&self, expected: &str) {
+        let wait_result =
+            std::panic::catch_unwind(|| wait_for(expected, || self.log().contains(expected)));
+        assert!(
+            wait_result.is_ok(),
+            "{expected:?} is not in the log: {}",
+            self.log()
+        );
     }
 
     /// Waits until the agent lists exactly `count` alive members, including itself.

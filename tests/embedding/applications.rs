@@ -35,11 +35,11 @@ type Result<T = ()> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 /// Runs the meter: a sensor node that drives the server from its own mio loop, prints events to `out`, and leaves on
 /// a signal. Its query responses are twice as large as the payload, so that a test can provoke an oversized one.
 pub(crate) fn run_meter(
-    addr: &str,
+    bind_address: &str,
     seed: &str,
     out: &mut dyn Write,
 ) -> std::result::Result<(), Box<dyn Error>> {
-    let mut config = SerfConfig::new("meter", addr.parse()?);
+    let mut config = SerfConfig::new("meter", bind_address.parse()?);
     config.gossip.seeds = vec![seed.to_owned()];
     let mut server = Server::serf(config, Default::default())?;
     server.enable_events();
@@ -54,7 +54,7 @@ pub(crate) fn run_meter(
     while !server.is_stopped() {
         match poll.poll(&mut poll_events, server.poll_timeout()) {
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            result => result?,
+            poll_result => poll_result?,
         }
         server.turn(Some(Duration::ZERO))?;
         while let Some(event) = server.poll_event() {
@@ -79,6 +79,7 @@ pub(crate) fn run_meter(
     Ok(())
 }
 
+/// Discards lines until `expected` arrives. Panics on timeout.
 fn wait_for_line(lines: &Receiver<String>, expected: &str) {
     while lines.recv_timeout(TEST_TIMEOUT).expect(expected) != expected {}
 }
@@ -96,15 +97,19 @@ fn query_meter(client: &mut Client, payload: &[u8], timeout: Duration) -> usize 
     replies.len()
 }
 
-/// Sends junk to an open port: packets and streams of varying length and content, and many connections that then stay idle.
+/// Sends junk to an open port: packets and streams of varying length and content, and many connections that then
+/// stay idle.
 fn send_junk(addr: SocketAddr) {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let mut idle_streams = Vec::new();
-    for number in 0..2000u32 {
+    for packet_index in 0..2000u32 {
         // Ignore errors: there may be no UDP listener, and streams may be closed immediately.
-        let packet = number.to_be_bytes().repeat(1 + number as usize % 300);
+        let packet = packet_index
+            .to_be_bytes()
+            .repeat(1 + packet_index as usize % 300);
+        // Start at the low byte of the index, so that the first byte cycles through all message types.
         let _ = socket.send_to(&packet[3..], addr);
-        if number % 20 == 0 {
+        if packet_index % 20 == 0 {
             let mut stream = TcpStream::connect(addr).unwrap();
             stream.set_write_timeout(Some(TEST_TIMEOUT)).unwrap();
             let _ = stream.write_all(&packet);
@@ -146,7 +151,7 @@ fn meter_survives_junk_input_and_leaves_on_signal() {
 }
 
 #[test]
-fn evicted_node_returns_the_reason() {
+fn name_conflict_loser_exits_with_reason() {
     let (sender, exit_results) = channel();
     let start_node = |seeds| {
         let mut config = SerfConfig::new("twin", "127.0.0.1:0".parse().unwrap());
@@ -167,12 +172,12 @@ fn evicted_node_returns_the_reason() {
     // The two nodes have the same name and have both just started, so either may lose the conflict.
     match exit_results.recv_timeout(TEST_TIMEOUT).unwrap() {
         Err(RunError::NameConflictLost(reason)) => assert!(reason.contains("'twin'"), "{reason}"),
-        other => panic!("{other:?}"),
+        unexpected => panic!("{unexpected:?}"),
     }
     let leave_results = [first_handle, second_handle].map(|handle| handle.leave());
     assert!(leave_results.contains(&Err(HandleError::Stopped)) && leave_results.contains(&Ok(())));
-    let exit = exit_results.recv_timeout(TEST_TIMEOUT).unwrap().unwrap();
-    assert_eq!(exit, ExitReason::Left);
+    let exit_reason = exit_results.recv_timeout(TEST_TIMEOUT).unwrap().unwrap();
+    assert_eq!(exit_reason, ExitReason::Left);
 }
 
 #[test]
@@ -183,7 +188,7 @@ fn embedded_node_persists_state_and_rejoins_without_seeds() {
     let addr = ([127, 0, 0, 1], free_port()).into();
     let mut seeds = vec![format!("127.0.0.1:{}", agent.gossip_port)];
     // Only the first run has a seed. The second must find the cluster through its snapshot.
-    for run in ["first", "second"] {
+    for run_name in ["first", "second"] {
         let mut config = SerfConfig::new("persistent", addr);
         config.gossip.seeds = std::mem::take(&mut seeds);
         config.snapshot_path = Some(dir.path().join("snapshot"));
@@ -191,19 +196,19 @@ fn embedded_node_persists_state_and_rejoins_without_seeds() {
         let mut server = Server::serf(config, Default::default()).unwrap();
         let handle = server.handle();
         let server_thread = std::thread::spawn(move || server.run());
-        let set_tags = Operation::SetTags([("run", run)].into_iter().collect());
+        let set_tags = Operation::SetTags([("run", run_name)].into_iter().collect());
         let start_reply = handle.call(|serf, now| serf.start(now, set_tags)).unwrap();
         start_reply.wait().unwrap();
         let mut client = agent.connect();
         wait_for("the tags reach the agent", || {
             let members = client.members().unwrap();
             let mut tags = members.iter().map(|member| member.tags.get("run"));
-            tags.any(|tag| tag == Some(run))
+            tags.any(|tag| tag == Some(run_name))
         });
         handle.stop();
         server_thread.join().unwrap().unwrap();
         let stored_tags = std::fs::read_to_string(dir.path().join("tags.json")).unwrap();
-        assert_eq!(stored_tags, format!("{{\n  \"run\": \"{run}\"\n}}"));
+        assert_eq!(stored_tags, format!("{{\n  \"run\": \"{run_name}\"\n}}"));
     }
 }
 
@@ -238,10 +243,11 @@ async fn run_member_service(
     Ok(())
 }
 
+/// Writes the names of all members to `stream`, separated by spaces.
 async fn serve_connection(handle: &Handle<Serf>, stream: &tokio::net::TcpStream) -> Result {
-    // A job that panics must return an error to its caller, and must not stop the server.
-    let panicking_job = handle.call(|serf, _| serf.member("nobody").unwrap())?;
-    assert!(panicking_job.await.is_err());
+    // A call that panics must return an error to its caller, and must not stop the server.
+    let panicking_call = handle.call(|serf, _| serf.member("nobody").unwrap())?;
+    assert!(panicking_call.await.is_err());
     let members = handle.call(|serf, _| serf.members())?.await?;
     let names: Vec<_> = members.iter().map(|member| &*member.name).collect();
     stream.writable().await?;
@@ -268,8 +274,8 @@ fn single_threaded_service_reads_members_for_each_request() {
     service_thread.join().unwrap().unwrap();
 }
 
-/// A tool that prints events as lines of JSON, and reconnects whenever the agent restarts.
-fn print_events(options: &ClientOptions, lines: &Sender<String>) -> Result {
+/// Sends each user event to `lines` as JSON. Reconnects whenever the agent restarts, and then sends `connected`.
+fn forward_events_as_json(options: &ClientOptions, lines: &Sender<String>) -> Result {
     let mut stream = ReconnectingStream::new(options, "user");
     while let Some(update) = stream.next_update(None)? {
         match update {
@@ -297,15 +303,38 @@ fn impersonate_agent(port: u16) {
     }
 }
 
+/// Pipelines many user events in batches. Each batch starts with an oversized event, which alone must be rejected.
+fn assert_only_oversized_events_are_rejected(client: &mut Client) {
+    const BATCH_COUNT: usize = 100;
+    const EVENTS_PER_BATCH: usize = 1000;
+    const OVERSIZED_PAYLOAD: &[u8] = &[0; 10_000];
+    let (mut accepted_count, mut rejected_count) = (0, 0);
+    for _ in 0..BATCH_COUNT {
+        let begin_event = |index| {
+            let payload = if index == 0 { OVERSIZED_PAYLOAD } else { b"" };
+            client.begin_user_event("load", payload, false).unwrap()
+        };
+        let pending_responses: Vec<_> = (0..EVENTS_PER_BATCH).map(begin_event).collect();
+        for response in &pending_responses {
+            match client.next(response, None) {
+                Ok(_) => accepted_count += 1,
+                Err(_) => rejected_count += 1,
+            }
+        }
+    }
+    assert_eq!(accepted_count, BATCH_COUNT * (EVENTS_PER_BATCH - 1));
+    assert_eq!(rejected_count, BATCH_COUNT);
+}
+
 #[test]
 #[ignore = "slow"]
 fn event_stream_survives_restart_and_pipelined_events_are_counted() {
-    const EVENT_COUNT: u64 = 100_000;
-    let ports = (free_port(), free_port());
-    let options = ClientOptions::new(format!("127.0.0.1:{}", ports.0).parse().unwrap());
+    let (rpc_port, gossip_port) = (free_port(), free_port());
+    let options = ClientOptions::new(format!("127.0.0.1:{rpc_port}").parse().unwrap());
     let (sender, lines) = channel();
-    std::thread::spawn(move || print_events(&options, &sender));
-    for run in 0..2 {
+    std::thread::spawn(move || forward_events_as_json(&options, &sender));
+    for is_first_run in [true, false] {
+        let ports = (rpc_port, gossip_port);
         let agent = Agent::start_on_ports(AgentKind::Serfling, &["-log-level=err"], ports);
         wait_for_line(&lines, "connected");
         let mut client = agent.connect();
@@ -315,46 +344,25 @@ fn event_stream_survives_restart_and_pipelined_events_are_counted() {
         assert_eq!(event["event"], "user");
         assert_eq!(event["name"], "deploy");
         assert_eq!(event["payload"], serde_json::json!([b'v']));
-        if run == 0 {
+        if is_first_run {
             drop(agent);
-            impersonate_agent(ports.0);
+            impersonate_agent(rpc_port);
         } else {
-            let (mut accepted_count, mut rejected_count) = (0, 0);
-            for batch_start in (0..EVENT_COUNT).step_by(1000) {
-                let send_event = |number| {
-                    // The first event of each batch is oversized and must be rejected.
-                    let oversized_payload = [0; 10_000];
-                    let payload = if number == batch_start {
-                        &oversized_payload[..]
-                    } else {
-                        b""
-                    };
-                    client.begin_user_event("load", payload, false).unwrap()
-                };
-                let pending_responses: Vec<_> =
-                    (batch_start..batch_start + 1000).map(send_event).collect();
-                for response in &pending_responses {
-                    match client.next(response, None) {
-                        Ok(_) => accepted_count += 1,
-                        Err(_) => rejected_count += 1,
-                    }
-                }
-            }
-            assert_eq!(
-                (accepted_count, rejected_count),
-                (EVENT_COUNT - EVENT_COUNT / 1000, EVENT_COUNT / 1000)
-            );
+            assert_only_oversized_events_are_rejected(&mut client);
         }
     }
 }
 
-/// Serves a custom backend with 10,000 members to Serf clients, and responds to every query. Sends its RPC address
-/// on the channel once it listens.
+/// Number of members in the large custom backend, in addition to the local one.
+const TRUCK_COUNT: u32 = 10_000;
+
+/// Serves a custom backend to Serf clients, and responds to every query. Sends its RPC address on the channel once
+/// it listens.
 fn run_custom_backend_server(address_sender: &Sender<RpcAddr>) -> Result {
     let mut backend = CustomBackend::new("depot");
-    for number in 0..10_000u32 {
-        let [_, _, high_octet, low_octet] = number.to_be_bytes();
-        let name = format!("truck-{number}");
+    for truck_number in 0..TRUCK_COUNT {
+        let [_, _, high_octet, low_octet] = truck_number.to_be_bytes();
+        let name = format!("truck-{truck_number}");
         backend.put(Member::alive(
             name,
             [10, 0, high_octet, low_octet].into(),
@@ -382,18 +390,20 @@ fn large_custom_backend_is_served_despite_junk_input() {
     let address = addresses.recv_timeout(TEST_TIMEOUT).unwrap();
     send_junk(address.to_string().parse().unwrap());
     let mut client = Client::connect(&ClientOptions::new(address)).unwrap();
-    assert_eq!(client.members().unwrap().len(), 10_001);
-    let load_query = |timeout| {
+    assert_eq!(client.members().unwrap().len(), 1 + TRUCK_COUNT as usize);
+    let new_load_query = |timeout| {
         let mut request = QueryRequest::default();
         request.name = "load".into();
         request.timeout = Some(timeout);
         request
     };
     // With a timeout of one nanosecond, the response may or may not arrive in time. The last reply is always `Done`.
-    for (timeout, response_counts) in [(Duration::from_nanos(1), 0..=1), (TEST_TIMEOUT, 1..=1)] {
-        let query = client.query(&load_query(timeout)).unwrap();
+    for (timeout, expected_response_range) in
+        [(Duration::from_nanos(1), 0..=1), (TEST_TIMEOUT, 1..=1)]
+    {
+        let query = client.query(&new_load_query(timeout)).unwrap();
         let replies = collect_query_replies(&mut client, &query);
-        assert!(response_counts.contains(&(replies.len() - 1)));
+        assert!(expected_response_range.contains(&(replies.len() - 1)));
     }
     client.leave().unwrap();
     server_thread.join().unwrap().unwrap();

@@ -2,7 +2,7 @@
 //! exit status.
 //!
 //! The examples are compiled into this test binary as modules. `ExampleProcess` re-executes the binary with a filter
-//! that selects only the `example` test, which then runs the example named in `EXAMPLE_VAR`.
+//! that selects only the `child_entry_point` test, which then runs the example named in `EXAMPLE_ENV`.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -19,7 +19,7 @@ use crate::common::{ChildGuard, TEST_TIMEOUT, agent, ports, wait_for};
 
 /// The environment variable that holds the name and arguments of the example for a child process to run, separated
 /// by spaces.
-const EXAMPLE_VAR: &str = "SERFLING_TEST_EXAMPLE";
+const EXAMPLE_ENV: &str = "SERFLING_TEST_EXAMPLE";
 
 /// An example running in a child process, which is killed on drop.
 pub(crate) struct ExampleProcess {
@@ -33,8 +33,8 @@ impl ExampleProcess {
     pub(crate) fn start(args: &[&str]) -> Self {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command
-            .args(["--exact", "example_process::example"])
-            .env(EXAMPLE_VAR, args.join(" "))
+            .args(["--exact", "example_process::child_entry_point"])
+            .env(EXAMPLE_ENV, args.join(" "))
             .stdin(Stdio::null())
             .stdout(Stdio::piped());
         let mut child = ChildGuard(command.spawn().unwrap());
@@ -52,14 +52,14 @@ impl ExampleProcess {
     pub(crate) fn start_server(name: &str) -> (Self, String) {
         let address = format!("127.0.0.1:{}", ports::free_port());
         let mut example = Self::start(&[name, &address]);
-        wait_for("the example to listen", || {
+        wait_for("the example listens", || {
             assert_eq!(example.child.try_wait().unwrap(), None);
             TcpStream::connect(&address).is_ok()
         });
         (example, address)
     }
 
-    /// Waits until the example prints this line.
+    /// Waits until the example prints `expected`, and discards the lines before it.
     pub(crate) fn wait_for_line(&self, expected: &str) {
         self.read_lines_until(expected);
     }
@@ -70,7 +70,7 @@ impl ExampleProcess {
         std::iter::from_fn(|| Some(next_line()).filter(|line| line != expected)).collect()
     }
 
-    /// The remaining output until the example exits.
+    /// Blocks until the example exits, and returns the lines that have not been read yet.
     pub(crate) fn read_remaining_lines(&self) -> Vec<String> {
         self.lines.iter().collect()
     }
@@ -91,17 +91,17 @@ impl ExampleProcess {
 
 /// The entry point of an example's child process. In a normal test run, it does nothing.
 #[test]
-fn example() {
-    let Ok(args) = std::env::var(EXAMPLE_VAR) else {
+fn child_entry_point() {
+    let Ok(command_line) = std::env::var(EXAMPLE_ENV) else {
         return;
     };
     serfling::reactor::raise_descriptor_limit().unwrap();
     // The test harness may have printed a partial line. End it, so that the example's first line can be matched
     // exactly.
     println!();
-    let (args, out): (Vec<&str>, &mut dyn Write) =
-        (args.split(' ').collect(), &mut std::io::stdout());
-    let result = match args[..] {
+    let args: Vec<&str> = command_line.split(' ').collect();
+    let out: &mut dyn Write = &mut std::io::stdout();
+    let run_result = match args[..] {
         ["embed_mio", address] => embed_mio::serve(&address.parse().unwrap()),
         ["embed_tokio", address] => embed_tokio::serve(&address.parse().unwrap()),
         ["embed_sensors", address] => embed_sensors::serve(&address.parse().unwrap()),
@@ -120,5 +120,5 @@ fn example() {
         ["meter", address, seed] => applications::run_meter(address, seed, out),
         _ => panic!("{args:?}"),
     };
-    result.unwrap();
+    run_result.unwrap();
 }

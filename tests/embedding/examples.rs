@@ -67,23 +67,24 @@ fn connect(address: &str) -> Client {
     Client::connect(&ClientOptions::new(address.parse().unwrap())).unwrap()
 }
 
+/// Runs an example that serves a custom backend, and checks each RPC feature that the backend implements.
 fn assert_serves_events_queries_and_members(example_name: &str) {
     let (mut example, address) = ExampleProcess::start_server(example_name);
     let mut client = connect(&address);
     let events = client.stream("user").unwrap();
-    let tick = client.next(&events, Some(TEST_TIMEOUT)).unwrap();
-    assert!(matches!(tick, Some(StreamEvent::User(event)) if event.name == "tick"));
-    let member_names = |client: &mut Client| {
+    let first_event = client.next(&events, Some(TEST_TIMEOUT)).unwrap();
+    assert!(matches!(first_event, Some(StreamEvent::User(event)) if event.name == "tick"));
+    let fetch_member_names = |client: &mut Client| {
         let members = client.members().unwrap();
         members
             .iter()
             .map(|member| member.name.to_string())
             .collect::<Vec<_>>()
     };
-    assert_eq!(member_names(&mut client), ["host", "truck-1"]);
-    let mut load_query = QueryRequest::default();
-    load_query.name = "load".into();
-    let replies = client.query(&load_query).unwrap();
+    assert_eq!(fetch_member_names(&mut client), ["host", "truck-1"]);
+    let mut load_request = QueryRequest::default();
+    load_request.name = "load".into();
+    let replies = client.query(&load_request).unwrap();
     let replies: Vec<_> = client.records(&replies).map(Result::unwrap).collect();
     let expected_response = QueryReply::Response {
         from: "host".into(),
@@ -102,7 +103,7 @@ fn assert_serves_events_queries_and_members(example_name: &str) {
 fn assert_burst_is_served(example_name: &str) {
     serfling::reactor::raise_descriptor_limit().unwrap();
     let (mut example, address) = ExampleProcess::start_server(example_name);
-    let receives_response = |stream: &mut TcpStream| {
+    let try_read_response = |stream: &mut TcpStream| {
         let mut bytes = [0; 16 * 1024];
         matches!(stream.read(&mut bytes), Ok(len) if len > 0)
     };
@@ -115,14 +116,14 @@ fn assert_burst_is_served(example_name: &str) {
     let mut clients: Vec<_> = std::iter::repeat_with(open_connection)
         .take(CLIENT_COUNT)
         .collect();
-    assert!(clients.iter_mut().all(receives_response));
+    assert!(clients.iter_mut().all(try_read_response));
     for round in 0..3 {
         for client in &mut clients {
             client.write_all(STATS_REQUEST).unwrap();
         }
         let response_count = clients
             .iter_mut()
-            .map(receives_response)
+            .map(try_read_response)
             .filter(|received| *received)
             .count();
         assert_eq!(response_count, CLIENT_COUNT, "round {round}");
@@ -133,12 +134,12 @@ fn assert_burst_is_served(example_name: &str) {
 }
 
 #[test]
-fn embed_mio_serves_a_custom_backend() {
+fn embed_mio_serves_custom_backend() {
     assert_serves_events_queries_and_members("embed_mio");
 }
 
 #[test]
-fn embed_tokio_serves_a_custom_backend() {
+fn embed_tokio_serves_custom_backend() {
     assert_serves_events_queries_and_members("embed_tokio");
 }
 
@@ -155,12 +156,14 @@ fn embed_tokio_serves_4000_clients_in_every_round() {
 }
 
 #[test]
-fn embed_node_joins_its_seed() {
-    let addresses = [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
-    let second = ExampleProcess::start(&["embed_node", "two", &addresses[1], &addresses[0]]);
-    let first = ExampleProcess::start(&["embed_node", "one", &addresses[0]]);
-    first.wait_for_line("member-join two");
-    second.wait_for_line(&format!("found {}", addresses[0]));
+fn embed_node_joins_late_seed() {
+    let [seed_address, joiner_address] =
+        [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
+    // The joiner starts first, so it has to retry until the seed is up.
+    let joiner = ExampleProcess::start(&["embed_node", "two", &joiner_address, &seed_address]);
+    let seed = ExampleProcess::start(&["embed_node", "one", &seed_address]);
+    seed.wait_for_line("member-join two");
+    joiner.wait_for_line(&format!("found {seed_address}"));
 }
 
 #[test]
@@ -179,43 +182,47 @@ fn watch_members_reconnects_after_agent_restart() {
 fn every_example_leaves_on_signal() {
     let loopback_address = |port| format!("127.0.0.1:{port}");
     for signal in [Signal::TERM, Signal::INT] {
-        for name in ["embed_mio", "embed_tokio", "embed_sensors"] {
-            let (mut example, address) = ExampleProcess::start_server(name);
+        for example_name in ["embed_mio", "embed_tokio", "embed_sensors"] {
+            let (mut example, address) = ExampleProcess::start_server(example_name);
             let mut client = connect(&address);
             example.signal(signal);
-            assert!(example.wait_for_exit().success(), "{name}");
+            assert!(example.wait_for_exit().success(), "{example_name}");
             assert!(client.members().is_err());
         }
-        for name in ["embed_leader", "embed_node"] {
-            let addresses = [free_port(), free_port()].map(loopback_address);
-            let mut leaving_node = ExampleProcess::start(&[name, "a", &addresses[0]]);
+        for example_name in ["embed_leader", "embed_node"] {
+            let [leaver_address, observer_address] =
+                [free_port(), free_port()].map(loopback_address);
+            let mut leaver = ExampleProcess::start(&[example_name, "a", &leaver_address]);
             let observer =
-                ExampleProcess::start(&["embed_node", "b", &addresses[1], &addresses[0]]);
+                ExampleProcess::start(&["embed_node", "b", &observer_address, &leaver_address]);
             observer.wait_for_line("member-join a");
-            leaving_node.signal(signal);
+            leaver.signal(signal);
             // A node that was killed would be reported as failed instead.
             observer.wait_for_line("member-leave a");
-            assert!(leaving_node.wait_for_exit().success(), "{name}");
+            assert!(leaver.wait_for_exit().success(), "{example_name}");
         }
     }
 }
 
+/// In the `embed_leader` example, the alive member whose name sorts first is the leader.
 #[test]
-fn leader_is_chosen_only_after_joining() {
-    let [address_a, address_b, address_c] =
+fn leader_is_chosen_after_joining_and_replaced_after_leaving() {
+    let [leader_address, successor_address, follower_address] =
         [free_port(), free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
     // Start `b` before its seed is running. It must not elect itself in the meantime.
-    let node_b = ExampleProcess::start(&["embed_leader", "b", &address_b, &address_a]);
-    let lines = node_b.read_lines_until(&format!(
-        "still looking for {address_a}: Failed to join 127.0.0.1: dial tcp {address_a}: connect: connection refused"
+    let successor =
+        ExampleProcess::start(&["embed_leader", "b", &successor_address, &leader_address]);
+    let lines_before_join = successor.read_lines_until(&format!(
+        "still looking for {leader_address}: Failed to join 127.0.0.1: dial tcp {leader_address}: connect: connection refused"
     ));
     assert!(
-        !lines.iter().any(|line| line.contains("leads")),
-        "{lines:?}"
+        !lines_before_join.iter().any(|line| line.contains("leads")),
+        "{lines_before_join:?}"
     );
-    let mut leader = ExampleProcess::start(&["embed_leader", "a", &address_a]);
-    let node_c = ExampleProcess::start(&["embed_leader", "c", &address_c, &address_a]);
-    for node in [&leader, &node_b, &node_c] {
+    let mut leader = ExampleProcess::start(&["embed_leader", "a", &leader_address]);
+    let follower =
+        ExampleProcess::start(&["embed_leader", "c", &follower_address, &leader_address]);
+    for node in [&leader, &successor, &follower] {
         let earlier_lines = node.read_lines_until("a leads");
         assert!(
             !earlier_lines.iter().any(|line| line.contains("leads")),
@@ -223,7 +230,7 @@ fn leader_is_chosen_only_after_joining() {
         );
     }
     leader.signal(Signal::TERM);
-    for node in [&node_b, &node_c] {
+    for node in [&successor, &follower] {
         node.wait_for_line("b leads");
     }
     assert!(leader.wait_for_exit().success());
@@ -232,17 +239,26 @@ fn leader_is_chosen_only_after_joining() {
 #[test]
 fn duplicate_of_leader_never_claims_leadership() {
     let free_address = || format!("127.0.0.1:{}", free_port());
-    let [address_a, address_b, address_c] = [(); 3].map(|()| free_address());
-    let _leader = ExampleProcess::start(&["embed_leader", "a", &address_a]);
-    let followers = [("b", &address_b), ("c", &address_c)].map(|(name, bind_address)| {
-        let follower = ExampleProcess::start(&["embed_leader", name, bind_address, &address_a]);
+    let [
+        leader_address,
+        first_follower_address,
+        second_follower_address,
+    ] = [(); 3].map(|()| free_address());
+    let _leader = ExampleProcess::start(&["embed_leader", "a", &leader_address]);
+    let followers = [
+        ("b", &first_follower_address),
+        ("c", &second_follower_address),
+    ]
+    .map(|(name, bind_address)| {
+        let follower =
+            ExampleProcess::start(&["embed_leader", name, bind_address, &leader_address]);
         follower.wait_for_line("a leads");
         follower
     });
-    let seeds = [&address_a, &address_b];
+    let seeds = [&leader_address, &first_follower_address];
     let mut duplicates: Vec<_> = (0..10)
-        .map(|number| {
-            ExampleProcess::start(&["embed_leader", "a", &free_address(), seeds[number % 2]])
+        .map(|index| {
+            ExampleProcess::start(&["embed_leader", "a", &free_address(), seeds[index % 2]])
         })
         .collect();
     for duplicate in &mut duplicates {

@@ -31,6 +31,7 @@ const REQUEST_COUNT: usize = 1500;
 const SERVER_TOKEN: Token = Token(0);
 const WAKER_TOKEN: Token = Token(1);
 
+/// Creates a server for a standalone node, listening on a free port. Returns the server and its RPC address.
 fn bind_server() -> (Server<Serf>, String) {
     let cluster = standalone_node(Instant::now(), standalone_config("host"));
     let mut server = Server::new(Config::default(), cluster, Arc::new(LogRing::new())).unwrap();
@@ -48,6 +49,7 @@ fn work_queued_between_iterations_runs_before_host_sleeps() {
     let handle = server.handle();
     let mut poll = Poll::new().unwrap();
     let waker = Arc::new(Waker::new(poll.registry(), WAKER_TOKEN).unwrap());
+    // The host thread shares the waker, so that it stays registered for as long as the loop runs.
     let host_waker = Arc::clone(&waker);
     let host_thread = std::thread::spawn(move || {
         let mut server = server;
@@ -86,14 +88,16 @@ fn work_queued_between_iterations_runs_before_host_sleeps() {
 fn leftover_work_completes_without_another_wakeup() {
     let (mut server, address) = bind_server();
     let (_, port) = address.rsplit_once(':').unwrap();
-    let stop_body = map([("Stop", 7.into())]);
+    // Stopping a subscription that does not exist is a cheap request with a short response.
+    let stop_request_body = map([("Stop", 7.into())]);
     let handshake = encode_request("handshake", 0, Some(&map([("Version", 1.into())])));
     let burst = [
         handshake,
-        encode_request("stop", 1, Some(&stop_body)).repeat(REQUEST_COUNT),
+        encode_request("stop", 1, Some(&stop_request_body)).repeat(REQUEST_COUNT),
     ]
     .concat();
-    // All requests are in the socket buffers before the first event loop iteration, and take several iterations to process.
+    // All requests are in the socket buffers before the first event loop iteration, and take several iterations to
+    // process.
     let mut clients: Vec<_> = (0..16)
         .map(|_| RawClient::connect(port.parse().unwrap()))
         .collect();
@@ -113,7 +117,7 @@ fn leftover_work_completes_without_another_wakeup() {
     server_thread.join().unwrap();
 }
 
-/// Runs a server on its own thread. Only the test wakes it.
+/// Runs a server on its own thread. Only the test wakes it. Returns its handle, its RPC address and the thread.
 fn spawn_server() -> (Handle<Serf>, String, std::thread::JoinHandle<ExitReason>) {
     let (mut server, address) = bind_server();
     let handle = server.handle();
@@ -122,16 +126,16 @@ fn spawn_server() -> (Handle<Serf>, String, std::thread::JoinHandle<ExitReason>)
 }
 
 #[test]
-fn handle_publishes_updates_and_reads_from_another_thread() {
+fn handle_sends_events_and_updates_tags_until_server_stops() {
     let (handle, address, server_thread) = spawn_server();
     let mut client = connect(&address);
     let stream = client.stream("*").unwrap();
     let reply = handle.user_event("from-thread", b"1", false).unwrap();
     assert_eq!(reply.wait(), Ok(Ok(())));
-    let next_event =
+    let read_event =
         |client: &mut Client| client.next(&stream, Some(TEST_TIMEOUT)).unwrap().unwrap();
     assert!(
-        matches!(next_event(&mut client), StreamEvent::User(event) if event.name == "from-thread")
+        matches!(read_event(&mut client), StreamEvent::User(event) if event.name == "from-thread")
     );
     // An oversized event is rejected rather than silently lost.
     let reply = handle.user_event("large", vec![0; 10_000], false).unwrap();
@@ -139,7 +143,7 @@ fn handle_publishes_updates_and_reads_from_another_thread() {
     let set_tags = Operation::SetTags([("role", "web")].into_iter().collect());
     let start_reply = handle.call(|cluster, now| cluster.start(now, set_tags));
     start_reply.unwrap().wait().unwrap();
-    assert!(matches!(next_event(&mut client), StreamEvent::Member(_)));
+    assert!(matches!(read_event(&mut client), StreamEvent::Member(_)));
     let role_reply =
         handle.call(|cluster, _| cluster.local_member().tags.get("role").map(str::to_owned));
     assert_eq!(role_reply.unwrap().wait(), Ok(Some("web".to_owned())));
@@ -178,8 +182,8 @@ fn query_response_can_come_from_another_thread() {
     let mut request = QueryRequest::default();
     request.name = "answer".into();
     request.timeout = Some(TEST_TIMEOUT);
-    let replies = client.query(&request).unwrap();
-    let reply = client.next(&replies, Some(TEST_TIMEOUT / 2)).unwrap();
+    let query = client.query(&request).unwrap();
+    let reply = client.next(&query, Some(TEST_TIMEOUT / 2)).unwrap();
     assert!(format!("{reply:?}").contains("Response"), "{reply:?}");
     handle.stop();
     host_thread.join().unwrap();
@@ -191,10 +195,10 @@ fn full_handle_queue_returns_error_and_loses_nothing() {
     let (handle, address, server_thread) = spawn_server();
     let mut client = connect(&address);
     let stream = client.stream("user").unwrap();
-    // Block the event loop with a job, so that later calls pile up in the handle's queue.
+    // Block the event loop with one call, so that later calls pile up in the handle's queue.
     let (unblock_tx, unblock_rx) = channel::<()>();
     let (started_tx, started_rx) = channel();
-    let blocking_job = handle.call(move |_, _| {
+    let blocking_call = handle.call(move |_, _| {
         started_tx.send(()).unwrap();
         unblock_rx.recv().unwrap();
     });
@@ -209,10 +213,10 @@ fn full_handle_queue_returns_error_and_loses_nothing() {
     };
     assert_eq!(rejection, HandleError::QueueFull);
     unblock_tx.send(()).unwrap();
-    blocking_job.unwrap().wait().unwrap();
-    for number in 0..accepted_count {
+    blocking_call.unwrap().wait().unwrap();
+    for index in 0..accepted_count {
         let event = client.next(&stream, Some(TEST_TIMEOUT)).unwrap();
-        let name = format!("e{number}");
+        let name = format!("e{index}");
         assert!(matches!(event, Some(StreamEvent::User(event)) if event.name == name));
     }
     handle.stop();
@@ -229,10 +233,10 @@ fn log_line_from_another_thread_wakes_server_for_monitor() {
     let server_thread = std::thread::spawn(move || server.run().unwrap());
     let mut client = connect(&address.to_string());
     let monitor = client.monitor("info").unwrap();
-    for number in 0..50 {
-        log_ring.push(Level::Info, None, &format!("line {number}"));
+    for index in 0..50 {
+        log_ring.push(Level::Info, None, &format!("line {index}"));
         let line = client.next(&monitor, Some(TEST_TIMEOUT)).unwrap();
-        assert_eq!(line, Some(format!("line {number}")));
+        assert_eq!(line, Some(format!("line {index}")));
     }
     handle.stop();
     server_thread.join().unwrap();

@@ -2,6 +2,7 @@
 //! command must terminate and print complete results.
 
 use std::io::{BufRead, BufReader};
+use std::net::Ipv4Addr;
 use std::process::{Command, Output, Stdio};
 
 use super::example_process::ExampleProcess;
@@ -10,12 +11,24 @@ use crate::common::{ChildGuard, prerequisites, wait_for};
 /// Number of members in the `embed_sensors` example, including its gateway.
 const MEMBER_COUNT: usize = 1000;
 
+/// The exit code of `timeout(1)` if it had to kill the command.
+const TIMED_OUT_EXIT_CODE: i32 = 124;
+const COMMAND_TIMEOUT_SECS: &str = "100";
+
+/// Whether a command exits with status zero.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum CommandOutcome {
+    Succeeds,
+    Fails,
+}
+use CommandOutcome::{Fails, Succeeds};
+
 /// Runs a Serf command under `timeout(1)`, and fails if it does not exit on its own. Returns its combined output and
-/// whether it succeeded.
-fn run_serf(address: &str, args: &str) -> (String, bool) {
+/// its outcome.
+fn run_serf(address: &str, args: &str) -> (String, CommandOutcome) {
     let mut command = Command::new(prerequisites::find_binary("timeout"));
     command
-        .args(["100", &prerequisites::find_binary("serf")])
+        .args([COMMAND_TIMEOUT_SECS, &prerequisites::find_binary("serf")])
         .args(args.split(' '))
         .env("SERF_RPC_ADDR", address)
         .env_remove("SERF_RPC_AUTH");
@@ -24,19 +37,23 @@ fn run_serf(address: &str, args: &str) -> (String, bool) {
         stdout,
         stderr,
     } = command.output().unwrap();
-    // `timeout` exits with 124 if it had to kill the command.
-    assert_ne!(status.code(), Some(124), "serf {args} timed out");
+    assert_ne!(
+        status.code(),
+        Some(TIMED_OUT_EXIT_CODE),
+        "serf {args} timed out"
+    );
     let output = [stdout, stderr].concat();
-    (String::from_utf8(output).unwrap(), status.success())
+    let outcome = if status.success() { Succeeds } else { Fails };
+    (String::from_utf8(output).unwrap(), outcome)
 }
 
-/// Runs commands in order. Each entry has the arguments, whether the command must succeed, and text that its output
+/// Runs commands in order. Each entry has the arguments, the expected outcome, and text that its output
 /// must contain.
-fn assert_commands(address: &str, commands: &[(&str, bool, &str)]) {
-    for (args, should_succeed, expected_text) in commands {
-        let (output, succeeded) = run_serf(address, args);
+fn assert_commands(address: &str, commands: &[(&str, CommandOutcome, &str)]) {
+    for (args, expected_outcome, expected_text) in commands {
+        let (output, outcome) = run_serf(address, args);
         assert!(output.contains(expected_text), "serf {args}: {output}");
-        assert_eq!(succeeded, *should_succeed, "serf {args}: {output}");
+        assert_eq!(outcome, *expected_outcome, "serf {args}: {output}");
     }
 }
 
@@ -44,73 +61,88 @@ fn assert_commands(address: &str, commands: &[(&str, bool, &str)]) {
 #[ignore = "needs serf"]
 fn every_command_completes_with_full_results() {
     let (mut sensors, address) = ExampleProcess::start_server("embed_sensors");
-    let line_count = |args: &str| run_serf(&address, args).0.lines().count();
-    assert_eq!(line_count("members"), MEMBER_COUNT);
-    assert_eq!(line_count("members -tag site=north -status alive"), 499);
-    assert_eq!(line_count("members -name sensor-00."), 9);
+    let count_output_lines = |args: &str| {
+        let (output, _) = run_serf(&address, args);
+        output.lines().count()
+    };
+    assert_eq!(count_output_lines("members"), MEMBER_COUNT);
+    // The 999 sensors, `sensor-001` to `sensor-999`, alternate between the sites south and north.
+    assert_eq!(
+        count_output_lines("members -tag site=north -status alive"),
+        499
+    );
+    assert_eq!(count_output_lines("members -name sensor-00."), 9);
     assert_commands(
         &address,
         &[
-            ("info", true, "name = gateway"),
-            ("event deploy v1", true, "Event 'deploy' dispatched!"),
+            ("info", Succeeds, "name = gateway"),
+            ("event deploy v1", Succeeds, "Event 'deploy' dispatched!"),
             (
                 "query temperature",
-                true,
+                Succeeds,
                 "Total Acks: 1000\nTotal Responses: 1000",
             ),
-            ("query -no-ack temperature", true, "Total Responses: 1000"),
+            (
+                "query -no-ack temperature",
+                Succeeds,
+                "Total Responses: 1000",
+            ),
             (
                 "query -tag site=south temperature",
-                true,
+                Succeeds,
                 "Total Acks: 500\nTotal Responses: 500",
             ),
             (
                 "query -node sensor-001 temperature",
-                true,
+                Succeeds,
                 "Response from 'sensor-001': 21.5",
             ),
-            ("query -tag site=( temperature", false, "invalid filter"),
+            ("query -tag site=( temperature", Fails, "invalid filter"),
             (
                 "query pressure",
-                true,
+                Succeeds,
                 "Total Acks: 1000\nTotal Responses: 0",
             ),
             (
                 "reachability",
-                true,
+                Succeeds,
                 "Successfully contacted all live nodes",
             ),
-            ("rtt sensor-001", false, "sensor-001"),
-            ("join 10.0.9.9", true, "contacting 1 nodes"),
-            ("join nowhere", false, "invalid IP address syntax"),
-            ("force-leave sensor-007", true, ""),
-            ("members -status left", true, "sensor-007"),
-            ("force-leave -prune sensor-007", true, ""),
-            ("force-leave sensor-007", false, "there is no sensor-007"),
-            ("tags -set floor=2", true, "Successfully updated agent tags"),
-            ("members -tag floor=2", true, "gateway"),
+            ("rtt sensor-001", Fails, "sensor-001"),
+            ("join 10.0.9.9", Succeeds, "contacting 1 nodes"),
+            ("join nowhere", Fails, "invalid IP address syntax"),
+            ("force-leave sensor-007", Succeeds, ""),
+            ("members -status left", Succeeds, "sensor-007"),
+            ("force-leave -prune sensor-007", Succeeds, ""),
+            ("force-leave sensor-007", Fails, "there is no sensor-007"),
             (
-                "tags -delete floor",
-                true,
+                "tags -set floor=2",
+                Succeeds,
                 "Successfully updated agent tags",
             ),
-            ("keys -list", false, "sensors have no keys"),
+            ("members -tag floor=2", Succeeds, "gateway"),
+            (
+                "tags -delete floor",
+                Succeeds,
+                "Successfully updated agent tags",
+            ),
+            ("keys -list", Fails, "sensors have no keys"),
             (
                 "keys -install AAAAAAAAAAAAAAAAAAAAAA==",
-                false,
+                Fails,
                 "sensors have no keys",
             ),
             (
                 "keys -use AAAAAAAAAAAAAAAAAAAAAA==",
-                false,
+                Fails,
                 "sensors have no keys",
             ),
             (
                 "keys -remove AAAAAAAAAAAAAAAAAAAAAA==",
-                false,
+                Fails,
                 "sensors have no keys",
             ),
-            ("leave", true, "Graceful leave complete"),
+            ("leave", Succeeds, "Graceful leave complete"),
         ],
     );
     assert!(sensors.wait_for_exit().success());
@@ -118,7 +150,7 @@ fn every_command_completes_with_full_results() {
 
 #[test]
 #[ignore = "needs serf"]
-fn monitor_shows_events_until_the_application_exits() {
+fn monitor_shows_events_until_application_exits() {
     let (mut sensors, address) = ExampleProcess::start_server("embed_sensors");
     let mut command = Command::new(prerequisites::find_binary("serf"));
     command.args(["monitor", "-rpc-addr", &address]);
@@ -129,19 +161,20 @@ fn monitor_shows_events_until_the_application_exits() {
     // The monitor subscribes at an unknown time after it starts, so keep joining new members, from 10.0.9.1 upward,
     // until it prints an event.
     let join_sensor = |host_number: u32| {
-        let sensor_ip = std::net::Ipv4Addr::from(0x0a00_0900 + host_number);
-        run_serf(&address, &format!("join {sensor_ip}")).1
+        let sensor_ip = Ipv4Addr::from(Ipv4Addr::new(10, 0, 9, 0).to_bits() + host_number);
+        let (_, outcome) = run_serf(&address, &format!("join {sensor_ip}"));
+        outcome
     };
-    let mut join_results = (1..).map(join_sensor);
+    let mut join_outcomes = (1..).map(join_sensor);
     let join_line = std::thread::scope(|scope| {
         let reader_thread = scope.spawn(|| lines.find(|line| line.contains("member-join")));
         wait_for("the monitor prints an event", || {
-            join_results.next() == Some(true) && reader_thread.is_finished()
+            join_outcomes.next() == Some(Succeeds) && reader_thread.is_finished()
         });
         reader_thread.join().unwrap()
     });
     assert!(join_line.is_some());
-    assert_commands(&address, &[("leave", true, "Graceful leave complete")]);
+    assert_commands(&address, &[("leave", Succeeds, "Graceful leave complete")]);
     let closing_line = lines.find(|line| line.contains("Remote side ended the monitor!"));
     assert!(closing_line.is_some());
     assert!(sensors.wait_for_exit().success());
@@ -156,33 +189,33 @@ fn rejected_commands_fail_with_backend_error() {
     assert_commands(
         &address,
         &[
-            ("join 10.0.9.9", false, "not in this cluster"),
-            ("force-leave truck-1", false, "not in this cluster"),
-            ("tags -set a=b", false, "not in this cluster"),
-            ("keys -list", false, "not in this cluster"),
+            ("join 10.0.9.9", Fails, "not in this cluster"),
+            ("force-leave truck-1", Fails, "not in this cluster"),
+            ("tags -set a=b", Fails, "not in this cluster"),
+            ("keys -list", Fails, "not in this cluster"),
             (
                 "keys -install AAAAAAAAAAAAAAAAAAAAAA==",
-                false,
+                Fails,
                 "not in this cluster",
             ),
             (
                 "keys -use AAAAAAAAAAAAAAAAAAAAAA==",
-                false,
+                Fails,
                 "not in this cluster",
             ),
             (
                 "keys -remove AAAAAAAAAAAAAAAAAAAAAA==",
-                false,
+                Fails,
                 "not in this cluster",
             ),
-            ("event load", true, "dispatched"),
-            ("query load", true, "Total Acks: 2\nTotal Responses: 1"),
+            ("event load", Succeeds, "dispatched"),
+            ("query load", Succeeds, "Total Acks: 2\nTotal Responses: 1"),
             (
                 "reachability",
-                true,
+                Succeeds,
                 "Successfully contacted all live nodes",
             ),
-            ("leave", true, "Graceful leave complete"),
+            ("leave", Succeeds, "Graceful leave complete"),
         ],
     );
     assert!(host.wait_for_exit().success());

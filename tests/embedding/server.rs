@@ -18,6 +18,7 @@ use serfling::serf::{Coalescer, Serf, SerfConfig};
 
 use crate::common::standalone::{standalone_config, standalone_node};
 
+/// Creates a server for a standalone node, listening on a free port. Returns the server and its RPC address.
 fn bind_server(config: Config) -> (Server<Serf>, String) {
     let cluster = standalone_node(Instant::now(), standalone_config("host"));
     let mut server = Server::new(config, cluster, Arc::new(LogRing::new())).unwrap();
@@ -60,6 +61,7 @@ fn repeated_stop_is_harmless_and_frees_all_sessions() {
 
 #[test]
 fn client_multiplexes_subscriptions_and_requests() {
+    const EVENT_COUNT: u8 = 10;
     let (address, handle, server_thread) = spawn_server(Config::default());
     let mut requester = connect(&address);
     let mut responder = connect(&address);
@@ -69,16 +71,17 @@ fn client_multiplexes_subscriptions_and_requests() {
     request.name = "load".into();
     request.request_ack = true;
     request.timeout = Some(Duration::from_secs(3));
-    let replies = requester.query(&request).unwrap();
-    for number in 0..10 {
-        requester.user_event("e", &[number], false).unwrap();
+    let query = requester.query(&request).unwrap();
+
+    for index in 0..EVENT_COUNT {
+        requester.user_event("e", &[index], false).unwrap();
     }
     let Some(StreamEvent::Query { id, name, .. }) = responder.next(&queries, None).unwrap() else {
-        panic!()
+        panic!("the responder did not receive the query")
     };
     assert_eq!((id, name.as_str()), (1, "load"));
     responder.respond(id, b"0.5").unwrap();
-    let replies: Vec<_> = requester.records(&replies).map(Result::unwrap).collect();
+    let replies: Vec<_> = requester.records(&query).map(Result::unwrap).collect();
     let from = "host".to_owned();
     let payload = b"0.5".to_vec();
     assert_eq!(
@@ -93,22 +96,23 @@ fn client_multiplexes_subscriptions_and_requests() {
         std::iter::from_fn(|| requester.next(&events, Some(Duration::ZERO)).unwrap()).collect();
     assert_eq!(
         buffered_events.len(),
-        10,
+        usize::from(EVENT_COUNT),
         "records of other subscriptions are buffered"
     );
     let short_timeout = Some(Duration::from_millis(10));
     assert_eq!(requester.next(&events, short_timeout).unwrap(), None);
     assert!(!requester.wait(short_timeout).unwrap());
     requester.stop(events).unwrap();
+    let unknown_query_id = 99;
     assert!(
-        matches!(responder.respond(99, b""), Err(ClientError::Agent(message)) if message == "No pending queries matching ID")
+        matches!(responder.respond(unknown_query_id, b""), Err(ClientError::Agent(message)) if message == "No pending queries matching ID")
     );
     handle.stop();
     server_thread.join().unwrap();
 }
 
 #[test]
-fn every_client_method_works() {
+fn client_methods_return_agent_results_and_errors() {
     let (address, handle, server_thread) = spawn_server(Config::default());
     let mut client = connect(&address);
     client
@@ -127,13 +131,14 @@ fn every_client_method_works() {
         client.join(&["127.0.0.1:1"], false),
         Err(ClientError::Agent(_))
     ));
-    for result in [
+    // The node runs without encryption, so every key operation reports a failure.
+    for key_response in [
         client.keys(&KeyOperation::Install("AAAA".into())),
         client.keys(&KeyOperation::Use("AAAA".into())),
         client.keys(&KeyOperation::Remove("AAAA".into())),
         client.keys(&KeyOperation::List),
     ] {
-        let KeyOperationResponse { report, error, .. } = result.unwrap();
+        let KeyOperationResponse { report, error, .. } = key_response.unwrap();
         assert_eq!(
             (report.error_count, error.as_deref()),
             (1, Some("1/1 nodes reported failure"))
@@ -156,7 +161,7 @@ fn every_client_method_works() {
 }
 
 #[test]
-fn unix_socket_with_auth_token_works() {
+fn unix_socket_requires_auth_token_and_cannot_be_taken_over() {
     let dir = tempfile::tempdir().unwrap();
     let address = format!("unix://{}", dir.path().join("s").display());
     let cluster = standalone_node(Instant::now(), standalone_config("host"));
@@ -188,8 +193,8 @@ fn unix_socket_with_auth_token_works() {
 /// A function that makes a valid configuration invalid.
 type ConfigMutation<C> = fn(&mut C);
 
-/// Builds a row for `assert_rejected`: a field's name, and a closure that assigns it an invalid value. The prefix
-/// `gossip:` selects a field of `config.gossip`, which errors name without that prefix.
+/// Builds an entry for `assert_each_mutation_is_rejected`: a field's name, and a closure that assigns it an invalid
+/// value. The prefix `gossip:` selects a field of `config.gossip`, which errors name without that prefix.
 macro_rules! invalidate {
     ($($field:ident).+ = $value:expr) => {
         (stringify!($($field).+), |config| config.$($field).+ = $value)
@@ -199,30 +204,31 @@ macro_rules! invalidate {
     };
 }
 
-/// Applies each row's mutation to a fresh valid configuration, and asserts that `build` rejects the result with an
+/// Applies each mutation to a fresh valid configuration, and asserts that `build` rejects the result with an
 /// error that starts with the field's name.
-fn assert_rejected<C, E: std::fmt::Display>(
-    rows: &[(&str, ConfigMutation<C>)],
+fn assert_each_mutation_is_rejected<C, E: std::fmt::Display>(
+    mutations: &[(&str, ConfigMutation<C>)],
     valid_config: impl Fn() -> C,
     build: impl Fn(C) -> Result<(), E>,
 ) {
     assert!(build(valid_config()).is_ok());
-    for (index, (field, invalidate)) in rows.iter().enumerate() {
+    for (index, (field, mutate)) in mutations.iter().enumerate() {
         let mut config = valid_config();
-        invalidate(&mut config);
+        mutate(&mut config);
         let Err(error) = build(config) else {
-            panic!("row {index}, {field}: the invalid value was accepted")
+            panic!("mutation {index}, {field}: the invalid value was accepted")
         };
         let mentions_field = error.to_string().starts_with(&format!("{field}: "));
-        assert!(mentions_field, "row {index}, {field}: {error}");
+        assert!(mentions_field, "mutation {index}, {field}: {error}");
     }
 }
 
 #[test]
 fn invalid_node_config_is_rejected_with_field_name() {
     const HUNDRED_YEARS: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
-    let rows: &[(&str, ConfigMutation<SerfConfig>)] = &[
+    let mutations: &[(&str, ConfigMutation<SerfConfig>)] = &[
         ("name", |config| config.name.clear()),
+        // Where a field has a limit, the value is the nearest one outside it, or an extreme that could overflow.
         invalidate!(name = "n".repeat(1401)),
         ("name", |config| config.name.push('\n')),
         ("advertise_addr", |config| config.advertise_addr.set_port(0)),
@@ -274,10 +280,10 @@ fn invalid_node_config_is_rejected_with_field_name() {
         invalidate!(gossip: timing.indirect_checks = usize::MAX),
     ];
     let valid_config = || SerfConfig::new("host", ([127, 0, 0, 1], 7946).into());
-    assert_rejected(rows, valid_config, |config| {
+    assert_each_mutation_is_rejected(mutations, valid_config, |config| {
         Serf::new(Instant::now(), config, system_random()).map(drop)
     });
-    let rows: &[(&str, ConfigMutation<SerfConfig>)] = &[
+    let mutations: &[(&str, ConfigMutation<SerfConfig>)] = &[
         ("seeds", |config| config.gossip.seeds.push(String::new())),
         ("seeds", |config| {
             config.gossip.seeds.push("10.0.0.1:gossip".into())
@@ -286,7 +292,7 @@ fn invalid_node_config_is_rejected_with_field_name() {
         ("seeds", |config| config.gossip.seeds.push("host\n".into())),
     ];
     let config_with_any_port = || SerfConfig::new("host", ([127, 0, 0, 1], 0).into());
-    assert_rejected(rows, config_with_any_port, |config| {
+    assert_each_mutation_is_rejected(mutations, config_with_any_port, |config| {
         Server::serf(config, Config::default()).map(drop)
     });
     for timing in [Timing::LAN, Timing::WAN, Timing::LOCAL] {
@@ -298,7 +304,7 @@ fn invalid_node_config_is_rejected_with_field_name() {
 
 #[test]
 fn invalid_server_config_is_rejected_with_field_name() {
-    let rows: &[(&str, ConfigMutation<Config>)] = &[
+    let mutations: &[(&str, ConfigMutation<Config>)] = &[
         invalidate!(auth_token = Some("".into())),
         invalidate!(clients_max = 0),
         invalidate!(handshakes_max = 0),
@@ -310,14 +316,14 @@ fn invalid_server_config_is_rejected_with_field_name() {
         invalidate!(handshake_timeout = Duration::ZERO),
         invalidate!(handshake_timeout = Duration::MAX),
     ];
-    assert_rejected(rows, Config::default, |config| {
+    assert_each_mutation_is_rejected(mutations, Config::default, |config| {
         let cluster = standalone_node(Instant::now(), standalone_config("host"));
         Server::new(config, cluster, Arc::new(LogRing::new())).map(drop)
     });
-    let rows: &[(&str, ConfigMutation<http::Config>)] = &[("local_host_names", |config| {
+    let mutations: &[(&str, ConfigMutation<http::Config>)] = &[("local_host_names", |config| {
         config.local_hostnames.push(String::new())
     })];
-    assert_rejected(rows, http::Config::default, |config| {
+    assert_each_mutation_is_rejected(mutations, http::Config::default, |config| {
         HttpServer::new(Instant::now(), config).map(drop)
     });
 }

@@ -17,24 +17,29 @@ use serfling::serf::{Serf, SerfConfig};
 const HANDSHAKE: &[u8] = b"\x82\xa7Command\xa9handshake\xa3Seq\x00\x81\xa7Version\x01";
 /// Number of datagrams in the flood. Each takes longer than one time slice to process.
 const DATAGRAM_COUNT: u64 = 40;
+/// The time slice must end an iteration after at most this many of the datagrams.
+const DATAGRAMS_PER_ITERATION_MAX: u64 = 2;
 /// Timeout for the whole test, generous enough for a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A compound datagram with the maximum number of pings, each of which needs an ack.
-fn compound_pings() -> Vec<u8> {
-    let (seq, node, defaults) = (7, "", Ping::default());
+/// Builds a compound datagram with the maximum number of pings, each of which needs an ack.
+fn build_compound_ping_datagram() -> Vec<u8> {
+    /// memberlist's message type for a compound message.
+    const COMPOUND_MESSAGE: u8 = 7;
+    const PART_COUNT: u8 = u8::MAX;
     let ping = GossipMessage::Ping(Ping {
-        seq,
-        node: node.into(),
-        ..defaults
+        seq: 7,
+        // A ping without a node name is acked by any node.
+        node: "".into(),
+        ..Ping::default()
     })
     .to_bytes();
-    // A compound message is type 7, the number of parts, each part's length, and then the parts.
-    let mut datagram = vec![7, 255];
-    for _ in 0..255 {
+    // A compound message consists of its type, the number of parts, each part's length, and then the parts.
+    let mut datagram = vec![COMPOUND_MESSAGE, PART_COUNT];
+    for _ in 0..PART_COUNT {
         datagram.extend_from_slice(&(ping.len() as u16).to_be_bytes());
     }
-    for _ in 0..255 {
+    for _ in 0..PART_COUNT {
         datagram.extend_from_slice(&ping);
     }
     datagram
@@ -63,31 +68,32 @@ fn bind_server() -> (Server<Serf>, String, std::net::SocketAddr) {
 #[test]
 fn datagram_flood_does_not_starve_rpc_clients() {
     let (mut server, rpc_address, gossip_addr) = bind_server();
-    let packets_in = |server: &Server<Serf>| {
-        let counters = server.node().cluster().gossip().stats();
-        counters.packets_in
+    let received_datagram_count = |server: &Server<Serf>| {
+        let stats = server.node().cluster().gossip().stats();
+        stats.packets_in
     };
     let mut client = TcpStream::connect(rpc_address).unwrap();
     client.write_all(HANDSHAKE).unwrap();
     let attacker = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let datagram = compound_pings();
+    let datagram = build_compound_ping_datagram();
     for _ in 0..DATAGRAM_COUNT {
         attacker.send_to(&datagram, gossip_addr).unwrap();
     }
-    let started = Instant::now();
+    let started_at = Instant::now();
     client.set_nonblocking(true).unwrap();
     let mut buffer = [0; 256];
-    let mut packets_before_response = None;
+    // The number of datagrams that the server had processed when the client got its handshake response.
+    let mut count_at_response = None;
     let mut iteration_count = 0;
-    while packets_in(&server) < DATAGRAM_COUNT || packets_before_response.is_none() {
-        let packets_before = packets_in(&server);
+    while received_datagram_count(&server) < DATAGRAM_COUNT || count_at_response.is_none() {
+        let count_before_iteration = received_datagram_count(&server);
         server.turn(Some(Duration::from_millis(20))).unwrap();
-        let packets_read = packets_in(&server) - packets_before;
+        let count_in_iteration = received_datagram_count(&server) - count_before_iteration;
         assert!(
-            packets_read <= 2,
-            "{packets_read} expensive datagrams in one iteration"
+            count_in_iteration <= DATAGRAMS_PER_ITERATION_MAX,
+            "{count_in_iteration} expensive datagrams in one iteration"
         );
-        if (1..DATAGRAM_COUNT).contains(&packets_in(&server)) {
+        if (1..DATAGRAM_COUNT).contains(&received_datagram_count(&server)) {
             let timeout = server.poll_timeout();
             assert_eq!(
                 timeout,
@@ -96,19 +102,17 @@ fn datagram_flood_does_not_starve_rpc_clients() {
             );
         }
         iteration_count += 1;
-        if packets_before_response.is_none()
-            && matches!(client.read(&mut buffer), Ok(len) if len > 0)
-        {
-            packets_before_response = Some(packets_in(&server));
+        if count_at_response.is_none() && matches!(client.read(&mut buffer), Ok(len) if len > 0) {
+            count_at_response = Some(received_datagram_count(&server));
         }
         assert!(
-            started.elapsed() < TEST_TIMEOUT,
+            started_at.elapsed() < TEST_TIMEOUT,
             "timed out after {iteration_count} iterations"
         );
     }
-    let packet_count = packets_before_response.unwrap();
+    let count_at_response = count_at_response.unwrap();
     assert!(
-        packet_count < DATAGRAM_COUNT / 2,
-        "the client got its response only after {packet_count} datagrams"
+        count_at_response < DATAGRAM_COUNT / 2,
+        "the client got its response only after {count_at_response} datagrams"
     );
 }

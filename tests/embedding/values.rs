@@ -40,20 +40,21 @@ fn members_can_be_looked_up_iterated_and_serialized() {
         format!("{} {}", member.name.clone(), member.status),
         "host alive"
     );
-    for (key, value) in &member.tags {
-        assert_eq!((key, value), ("role", "web"));
+    for (tag_name, value) in &member.tags {
+        assert_eq!((tag_name, value), ("role", "web"));
     }
-    let expected_json = json!({
+    let expected_member_json = json!({
         "name": "host", "addr": "127.0.0.1", "port": member.port, "tags": {"role": "web"}, "status": "alive"
     });
-    assert_eq!(serde_json::to_value(&member).unwrap(), expected_json);
+    assert_eq!(serde_json::to_value(&member).unwrap(), expected_member_json);
     let event = Event::Member(MemberEvent {
         kind: MemberEventKind::Join,
         members: vec![member.clone()],
     });
     let event_json = serde_json::to_value(&event).unwrap();
-    let expected_json = json!({"Member": {"kind": "member-join", "members": [expected_json]}});
-    assert_eq!(event_json, expected_json);
+    let expected_event_json =
+        json!({"Member": {"kind": "member-join", "members": [expected_member_json]}});
+    assert_eq!(event_json, expected_event_json);
     let handle = server.handle();
     let server_thread = std::thread::spawn(move || server.run());
     let members_reply = handle.call(|serf, _| serf.members()).unwrap();
@@ -62,7 +63,7 @@ fn members_can_be_looked_up_iterated_and_serialized() {
     server_thread.join().unwrap().unwrap();
 }
 
-/// Starts an operation and drives the event loop until it completes. Returns its result.
+/// Starts an operation and drives the event loop until it completes. Returns its outcome.
 fn run_operation(server: &mut Server<Serf>, operation: Operation) -> OperationOutcome {
     let started_at = Instant::now();
     let started_id = server.with_cluster(|serf, now| serf.start(now, operation));
@@ -94,6 +95,7 @@ fn keys_and_tags_round_trip_and_keys_are_never_printed() {
     config.gossip.envelope.keyring = Some(Keyring::new(initial_key.clone()));
     config.keyring_file = Some(keyring_file.clone());
     config.tags_file = Some(tags_file.clone());
+    // Collect everything that an application might log, to search it for the keys at the end.
     let mut debug_output = format!("{config:?}");
     let mut server = Server::serf(config, Config::default()).unwrap();
     let tags = Tags::from([("role", "web")]);
@@ -139,15 +141,20 @@ fn node_debug_output_does_not_leak_rng_state() {
 
 #[test]
 fn unpolled_outcomes_are_bounded_and_drops_are_reported() {
+    const EXCESS_COUNT: usize = 5;
     let mut server = Server::new(
         Config::default(),
         CustomBackend::new("host"),
         Arc::default(),
     )
     .unwrap();
-    for _ in 0..UNPOLLED_EVENTS_MAX + 5 {
+    // The backend completes each operation immediately, which queues one event for the application.
+    for _ in 0..UNPOLLED_EVENTS_MAX + EXCESS_COUNT {
         server.with_cluster(|backend, now| backend.start(now, Operation::SetTags(Tags::new())));
     }
-    assert_eq!(server.poll_event(), Some(NodeEvent::Dropped(5)));
+    assert_eq!(
+        server.poll_event(),
+        Some(NodeEvent::Dropped(EXCESS_COUNT as u64))
+    );
     assert_eq!(from_fn(|| server.poll_event()).count(), UNPOLLED_EVENTS_MAX);
 }

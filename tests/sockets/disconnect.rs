@@ -24,6 +24,7 @@ thread_local! {
     static CAPTURED_LINES: RefCell<Vec<(log::Level, String)>> = const { RefCell::new(Vec::new()) };
 }
 
+/// A logger that appends every record to `CAPTURED_LINES`.
 struct CapturingLogger;
 
 impl log::Log for CapturingLogger {
@@ -44,33 +45,37 @@ fn connection_reset_logs_no_error_and_frees_state() {
     log::set_logger(&CapturingLogger).unwrap();
     log::set_max_level(log::LevelFilter::Debug);
     let (mut server, address) = bind_server();
-    let gauges = |server: &Server<CustomBackend>| server.node().sessions().gauges();
+    let rpc_stats = |server: &Server<CustomBackend>| server.node().sessions().gauges();
 
     let mut client = TcpStream::connect(address).unwrap();
     client
         .write_all(&[HANDSHAKE, STREAM_REQUEST, MONITOR_REQUEST].concat())
         .unwrap();
     turn_until(&mut server, "the client subscribes", |server| {
-        gauges(server).monitors == 1
+        rpc_stats(server).monitors == 1
     });
-    assert_eq!((gauges(&server).clients, gauges(&server).streams), (1, 1));
+    assert_eq!(
+        (rpc_stats(&server).clients, rpc_stats(&server).streams),
+        (1, 1)
+    );
     // Wait for a response without consuming it. Closing with unread data makes the OS reset the connection.
     client.peek(&mut [0]).unwrap();
     drop(client);
     turn_until(&mut server, "the client's state is freed", |server| {
-        gauges(server) == RpcStats::default()
+        rpc_stats(server) == RpcStats::default()
     });
 
     let log_lines = CAPTURED_LINES.take();
-    let mut messages = log_lines.iter().map(|(_, line)| line);
-    // Wine consumes the reset itself, so the application sees only an end of stream.
+    let mut messages = log_lines.iter().map(|(_, message)| message);
+    // Make sure that the reset really happened. Wine is exempt: it consumes the reset itself, so the application
+    // sees only an end of stream.
     assert!(
-        messages.any(|line| line.contains("Connection closed")) || cfg!(windows),
+        messages.any(|message| message.contains("Connection closed")) || cfg!(windows),
         "the system reported no reset: {log_lines:?}"
     );
-    let errors: Vec<_> = log_lines
+    let warnings_and_errors: Vec<_> = log_lines
         .iter()
         .filter(|(level, _)| *level <= log::Level::Warn)
         .collect();
-    assert!(errors.is_empty(), "{errors:?}");
+    assert!(warnings_and_errors.is_empty(), "{warnings_and_errors:?}");
 }

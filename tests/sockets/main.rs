@@ -10,7 +10,10 @@
     reason = "a test fails by panicking"
 )]
 
-#[allow(dead_code, reason = "an example's cluster")]
+#[allow(
+    dead_code,
+    reason = "these tests use only part of the example's backend"
+)]
 #[path = "../../examples/embed/custom_backend.rs"]
 mod custom_backend;
 mod disconnect;
@@ -28,13 +31,14 @@ use custom_backend::CustomBackend;
 /// Timeout for any wait. It is generous because the machine may be under load.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// `{"Command": "handshake", "Seq": 0} {"Version": 1}`
+/// An RPC handshake in MessagePack: `{"Command": "handshake", "Seq": 0} {"Version": 1}`.
 const HANDSHAKE: &[u8] = b"\x82\xa7Command\xa9handshake\xa3Seq\x00\x81\xa7Version\x01";
 
-/// Creates a server that listens on a free port. Returns the server and its address.
+/// Creates a server for a custom backend with one member, listening on a free port. Returns the server and its RPC
+/// address.
 fn bind_server() -> (Server<CustomBackend>, String) {
-    let cluster = CustomBackend::new("host");
-    let mut server = Server::new(Config::default(), cluster, Default::default()).unwrap();
+    let backend = CustomBackend::new("host");
+    let mut server = Server::new(Config::default(), backend, Default::default()).unwrap();
     let address = server.listen(&"127.0.0.1:0".parse().unwrap()).unwrap();
     (server, address.to_string())
 }
@@ -45,9 +49,9 @@ fn turn_until<C: Cluster>(
     description: &str,
     condition: impl Fn(&Server<C>) -> bool,
 ) {
-    let started = Instant::now();
+    let started_at = Instant::now();
     while !condition(server) {
-        assert!(started.elapsed() < TEST_TIMEOUT, "{description}");
+        assert!(started_at.elapsed() < TEST_TIMEOUT, "{description}");
         server.turn(Some(Duration::from_millis(10))).unwrap();
     }
 }

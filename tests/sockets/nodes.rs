@@ -14,11 +14,19 @@ use super::TEST_TIMEOUT;
 
 /// A payload size that is too large for a UDP packet, so that the event is sent over TCP.
 const LARGE_PAYLOAD_BYTES: usize = 5000;
+/// Raises the nodes' limit, so that they accept the large payload.
+const USER_EVENT_BYTES_MAX: usize = 9000;
 
-fn start_node(name: &str, seeds: &[String]) -> Server<Serf> {
+fn gossip_address(server: &Server<Serf>) -> String {
+    let local_member = server.node().cluster().local_member();
+    local_member.socket_addr().to_string()
+}
+
+/// Creates a node on a free port, which joins `seeds` once its event loop runs.
+fn new_node(name: &str, seeds: &[String]) -> Server<Serf> {
     let mut config = SerfConfig::new(name, "127.0.0.1:0".parse().unwrap());
     config.gossip.seeds = seeds.to_vec();
-    config.user_event_bytes_max = 9000;
+    config.user_event_bytes_max = USER_EVENT_BYTES_MAX;
     let mut server = Server::serf(config, Default::default()).unwrap();
     server.enable_events();
     server
@@ -31,9 +39,9 @@ fn turn_until_event(
     description: &str,
     is_match: impl Fn(&NodeEvent) -> bool,
 ) {
-    let started = Instant::now();
+    let started_at = Instant::now();
     loop {
-        assert!(started.elapsed() < TEST_TIMEOUT, "{description}");
+        assert!(started_at.elapsed() < TEST_TIMEOUT, "{description}");
         for node in &mut *nodes {
             node.turn(Some(Duration::from_millis(5))).unwrap();
             while let Some(event) = node.poll_event() {
@@ -47,88 +55,82 @@ fn turn_until_event(
 
 #[test]
 fn nodes_join_exchange_large_event_and_leave() {
-    // Nothing listens on this port. The second node must report that seed as failed, and still join through the
-    // other.
+    // Nothing listens on this port. The receiver must report this seed as failed, and still join through the
+    // sender.
     let closed_address = "127.0.0.1:1";
-    let mut first = start_node("first", &[]);
-    let seed_address = first
-        .node()
-        .cluster()
-        .local_member()
-        .socket_addr()
-        .to_string();
-    let mut second = start_node("second", &[closed_address.into(), seed_address]);
+    let mut sender = new_node("sender", &[]);
+    let seed_address = gossip_address(&sender);
+    let mut receiver = new_node("receiver", &[closed_address.into(), seed_address]);
     turn_until_event(
-        &mut [&mut second],
-        "a dead seed fails",
+        &mut [&mut receiver],
+        "the unreachable seed fails",
         |event| matches!(event, NodeEvent::Output(Output::SeedFailed { seed, .. }) if &**seed == closed_address),
     );
-    let started = Instant::now();
+    let started_at = Instant::now();
     let is_alone = |node: &Server<Serf>| node.node().cluster().member_count() == 1;
-    while is_alone(&first) || is_alone(&second) {
+    while is_alone(&sender) || is_alone(&receiver) {
         assert!(
-            started.elapsed() < TEST_TIMEOUT,
+            started_at.elapsed() < TEST_TIMEOUT,
             "the nodes did not join in time"
         );
-        for node in [&mut first, &mut second] {
+        for node in [&mut sender, &mut receiver] {
             node.turn(Some(Duration::from_millis(5))).unwrap();
         }
     }
-    first.with_cluster(|serf, now| {
+    sender.with_cluster(|serf, now| {
         let payload = vec![b'x'; LARGE_PAYLOAD_BYTES];
         serf.user_event(now, "large", &payload, false).unwrap();
     });
     let is_large_event = |event: &NodeEvent| matches!(event, NodeEvent::Event(Event::User(event)) if event.payload.len() == LARGE_PAYLOAD_BYTES);
     // The sender delivers the event too, so the receiver's copy is the second one.
     for description in ["the sender's large event", "the receiver's large event"] {
-        turn_until_event(&mut [&mut first, &mut second], description, is_large_event);
+        turn_until_event(
+            &mut [&mut sender, &mut receiver],
+            description,
+            is_large_event,
+        );
     }
-    second.leave();
-    let started = Instant::now();
+    receiver.leave();
+    let started_at = Instant::now();
     let sees_left_member = |node: &Server<Serf>| {
         let members = node.node().cluster().members();
         members
             .iter()
             .any(|member| member.status == MemberStatus::Left)
     };
-    while !second.is_stopped() || !sees_left_member(&first) {
+    while !receiver.is_stopped() || !sees_left_member(&sender) {
         assert!(
-            started.elapsed() < TEST_TIMEOUT,
+            started_at.elapsed() < TEST_TIMEOUT,
             "the node did not leave in time"
         );
-        for node in [&mut first, &mut second] {
+        for node in [&mut sender, &mut receiver] {
             node.turn(Some(Duration::from_millis(5))).unwrap();
         }
     }
 }
 
-/// The history exceeds 64 KiB, so helper threads encrypt and decrypt it.
+/// A join with `replay` transfers past events in the push/pull. These exceed 64 KiB, so helper threads encrypt and
+/// decrypt the transfer.
 #[test]
-fn large_encrypted_history_is_replayed_to_a_joining_node() {
+fn large_encrypted_history_is_replayed_on_join() {
     const EVENT_COUNT: usize = 20;
-    let [mut first, mut second] = ["first", "second"].map(|name| {
+    let [mut sender, mut receiver] = ["sender", "receiver"].map(|name| {
         let mut config = SerfConfig::new(name, "127.0.0.1:0".parse().unwrap());
         config.gossip.envelope.keyring = Some(Keyring::new(EncryptionKey::new(&[7; 16]).unwrap()));
+        // The repetitive payloads would compress to far less than 64 KiB.
         config.gossip.envelope.compress = false;
-        config.user_event_bytes_max = 9000;
+        config.user_event_bytes_max = USER_EVENT_BYTES_MAX;
         Server::serf(config, Default::default()).unwrap()
     });
-    first.with_cluster(|serf, now| {
+    sender.with_cluster(|serf, now| {
         for index in 0..EVENT_COUNT {
             serf.user_event(now, "large", &[index as u8; LARGE_PAYLOAD_BYTES], false)
                 .unwrap();
         }
     });
-    second.enable_events();
-    let addresses = vec![
-        first
-            .node()
-            .cluster()
-            .local_member()
-            .socket_addr()
-            .to_string(),
-    ];
-    second.with_cluster(|serf, now| {
+    receiver.enable_events();
+    let addresses = vec![gossip_address(&sender)];
+    receiver.with_cluster(|serf, now| {
         serf.start(
             now,
             Operation::Join {
@@ -137,14 +139,14 @@ fn large_encrypted_history_is_replayed_to_a_joining_node() {
             },
         )
     });
-    let received = Cell::new(0);
+    let received_count = Cell::new(0);
     turn_until_event(
-        &mut [&mut first, &mut second],
+        &mut [&mut sender, &mut receiver],
         "all events are replayed",
         |event| {
             let is_user_event = matches!(event, NodeEvent::Event(Event::User(_)));
-            received.set(received.get() + usize::from(is_user_event));
-            received.get() == EVENT_COUNT
+            received_count.set(received_count.get() + usize::from(is_user_event));
+            received_count.get() == EVENT_COUNT
         },
     );
 }

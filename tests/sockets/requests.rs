@@ -13,7 +13,7 @@ use serfling::node::{ExitReason, Handle};
 use super::custom_backend::CustomBackend;
 use super::{HANDSHAKE, TEST_TIMEOUT, bind_server, turn_until};
 
-/// The handshake response: `{"Seq": 0, "Error": ""}`.
+/// The handshake response: `{"Error": "", "Seq": 0}`.
 const HANDSHAKE_RESPONSE: &[u8] = b"\x82\xa5Error\xa0\xa3Seq\x00";
 
 /// Runs a server on its own thread. Returns its RPC address, its handle and the thread.
@@ -29,7 +29,7 @@ fn connect(address: &str) -> Client {
 }
 
 #[test]
-fn every_request_on_a_connection_gets_a_response() {
+fn alternating_clients_get_response_to_every_request() {
     let (address, handle, server_thread) = spawn_server();
     let mut clients = [connect(&address), connect(&address)];
     for _ in 0..100 {
@@ -42,11 +42,12 @@ fn every_request_on_a_connection_gets_a_response() {
 }
 
 #[test]
-fn fragmented_request_before_half_close_gets_a_response() {
+fn fragmented_request_before_half_close_gets_response() {
     let (address, handle, server_thread) = spawn_server();
     let mut client = TcpStream::connect(&address).unwrap();
     client.set_nodelay(true).unwrap();
     client.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+    // Send one byte per segment, and give the server a chance to read each one separately.
     for byte in HANDSHAKE {
         client.write_all(&[*byte]).unwrap();
         thread::yield_now();
@@ -67,8 +68,9 @@ fn slow_reader_gets_every_response() {
     const REQUEST_COUNT: usize = 100;
     let (mut server, address) = bind_server();
     server.with_cluster(|backend, _| {
-        for number in 1..MEMBER_COUNT {
-            let name = format!("truck-{number}");
+        // The local member is the first of the `MEMBER_COUNT`.
+        for truck_number in 1..MEMBER_COUNT {
+            let name = format!("truck-{truck_number}");
             backend.put(Member::alive(name, [10, 0, 0, 1].into(), 7946));
         }
     });
@@ -86,6 +88,7 @@ fn slow_reader_gets_every_response() {
     });
     turn_until(&mut server, "the socket buffers are full", |server| {
         let queued_bytes = server.node().sessions().rpc_stats().response_bytes;
+        // A server that has responses queued, yet wants to sleep, is blocked on the socket.
         queued_bytes > 0 && server.poll_timeout() != Some(Duration::ZERO)
     });
     start_reading_tx.send(()).unwrap();
@@ -96,7 +99,7 @@ fn slow_reader_gets_every_response() {
 }
 
 #[test]
-fn client_distinguishes_timeout_from_close() {
+fn client_distinguishes_timeout_close_and_failed_connect() {
     let (address, handle, server_thread) = spawn_server();
     let mut client = connect(&address);
     let events = client.stream("user").unwrap();

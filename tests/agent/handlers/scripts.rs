@@ -1,7 +1,8 @@
 //! Differential tests with realistic handler scripts.
 //!
 //! Each case runs under both Serf and serfling, and must produce the same output file and query responses. The tests
-//! at the end cover background jobs, which only serfling handles without blocking.
+//! at the end cover background processes, which a script leaves running when it exits. Only serfling handles
+//! them without blocking.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -11,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serfling::client::{Client, QueryReply};
 use serfling::model::QueryRequest;
 
-use super::{handler_stat, read_lossy};
+use super::{fetch_handler_stat, read_lossy};
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
 use crate::common::raw::RawClient;
 use crate::common::{TEST_TIMEOUT, wait_for};
@@ -30,17 +31,18 @@ struct ScriptCase {
     description: &'static str,
     /// Scripts in the agent's working directory, as name and content.
     files: &'static [(&'static str, &'static str)],
+    /// The values of the `-event-handler` flags, each in the form `FILTER=SCRIPT`.
     handlers: &'static [&'static str],
     steps: &'static [Step],
     /// The expected final content of the file `out`.
     expected_output: &'static str,
 }
 
-/// Starts an agent in its own directory, after running `shell_setup`. Handlers find the binary in `$SERF` and the
+/// Starts an agent in its own directory, after running `shell_prelude`. Handlers find the binary in `$SERF` and the
 /// RPC address in `$RPC`.
 fn start_agent(
     kind: AgentKind,
-    shell_setup: &str,
+    shell_prelude: &str,
     files: &[(&str, &str)],
     handlers: &[&str],
 ) -> Agent {
@@ -50,23 +52,22 @@ fn start_agent(
         std::fs::write(&path, content).unwrap();
         std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).unwrap();
     }
-    let ports = (free_port(), free_port());
-    let shell_setup = format!(
-        "cd {}; export SERF={} RPC=127.0.0.1:{}; {shell_setup}",
+    let (rpc_port, gossip_port) = (free_port(), free_port());
+    let shell_prelude = format!(
+        "cd {}; export SERF={} RPC=127.0.0.1:{rpc_port}; {shell_prelude}",
         dir.path().display(),
         kind.binary(),
-        ports.0,
     );
     let launch_options = LaunchOptions {
-        shell_prelude: &shell_setup,
+        shell_prelude: &shell_prelude,
         ..LaunchOptions::default()
     };
-    let handlers = handlers
+    let flags = handlers
         .iter()
         .map(|handler| format!("-event-handler={handler}"));
-    let handlers: Vec<String> = handlers.collect();
-    let handlers: Vec<&str> = handlers.iter().map(String::as_str).collect();
-    Agent::start_with_options(dir, kind, &handlers, launch_options, ports)
+    let flags: Vec<String> = flags.collect();
+    let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
+    Agent::start_with_options(dir, kind, &flags, launch_options, (rpc_port, gossip_port))
 }
 
 /// Sends a query and returns the first response, or `None` if the query times out without one.
@@ -88,7 +89,8 @@ fn fetch_query_response(client: &mut Client, name: &str, timeout: Duration) -> O
     }
 }
 
-fn run_case(kind: AgentKind, case: &ScriptCase) {
+/// Runs the case's steps against a new agent, and checks the query responses and the output file.
+fn assert_case_passes(kind: AgentKind, case: &ScriptCase) {
     let agent = start_agent(kind, "", case.files, case.handlers);
     let context = format!("{}, {kind:?}", case.description);
     let mut client = agent.connect();
@@ -120,7 +122,7 @@ fn run_case(kind: AgentKind, case: &ScriptCase) {
 }
 
 /// Adds or removes a line with a slow read-modify-write, as handlers that configure a load balancer do. Concurrent
-/// runs would lose updates.
+/// invocations would lose updates.
 const EDIT_SCRIPT: &str = "#!/bin/sh\ntouch out\ngrep -v \"^$1\\$\" out > $$\nsleep 0.05\n[ $0 = ./add ] && echo $1 >> $$\nmv $$ out\n";
 
 const SCRIPT_CASES: &[ScriptCase] = &[
@@ -165,7 +167,7 @@ const SCRIPT_CASES: &[ScriptCase] = &[
         expected_output: "run\nrun\n",
     },
     ScriptCase {
-        description: "a background job prints",
+        description: "a background process prints",
         files: &[],
         handlers: &[
             "user=(sleep 0.5; echo pulling; echo pulled >> out) & echo started",
@@ -200,7 +202,7 @@ const SCRIPT_CASES: &[ScriptCase] = &[
         expected_output: "0\n1\n2\n3\n4\n5\n6\n7\n8\n9\n",
     },
     ScriptCase {
-        description: "a background job calls the agent's RPC",
+        description: "a background process calls the agent's RPC",
         files: &[],
         handlers: &[
             "user=($SERF members -rpc-addr=$RPC | cut -d' ' -f1; $SERF tags -rpc-addr=$RPC -set role=$SERF_USER_EVENT) >> out &",
@@ -210,7 +212,7 @@ const SCRIPT_CASES: &[ScriptCase] = &[
         expected_output: "n1\nSuccessfully updated agent tags\n",
     },
     ScriptCase {
-        description: "input is read late, by a job in the background, or not at all",
+        description: "input is read late, by a background process, or not at all",
         files: &[],
         handlers: &[
             "user:late=sleep 0.3; cat >> out",
@@ -291,19 +293,21 @@ fn handler_scripts_behave_as_in_serf() {
         for kind in AgentKind::BOTH {
             scope.spawn(move || {
                 for case in SCRIPT_CASES {
-                    run_case(kind, case);
+                    assert_case_passes(kind, case);
                 }
             });
         }
     });
 }
 
-/// An agent whose handlers' background jobs, listed in the file `pids`, are killed on drop.
-struct AgentWithJobs(Agent);
+/// Owns an agent, and on drop kills the background processes that its handlers have listed in the file `pids`.
+struct BackgroundProcessGuard {
+    agent: Agent,
+}
 
-impl Drop for AgentWithJobs {
+impl Drop for BackgroundProcessGuard {
     fn drop(&mut self) {
-        for pid in read_lossy(&self.0.dir().join("pids")).lines() {
+        for pid in read_lossy(&self.agent.dir().join("pids")).lines() {
             let pid = pid.parse().ok().and_then(Pid::from_raw);
             let _ = pid.map(|pid| kill_process(pid, Signal::KILL));
         }
@@ -328,14 +332,16 @@ fn background_servers_survive_and_do_not_block_later_events() {
         "user:done=echo done >> out",
         "query=./server & echo started",
     ];
-    let agent = AgentWithJobs(start_agent(
-        AgentKind::Serfling,
-        "",
-        &[("server", SERVER_SCRIPT)],
-        &handlers,
-    ));
-    let read_file = |name: &str| read_lossy(&agent.0.dir().join(name));
-    let mut client = agent.0.connect();
+    let guard = BackgroundProcessGuard {
+        agent: start_agent(
+            AgentKind::Serfling,
+            "",
+            &[("server", SERVER_SCRIPT)],
+            &handlers,
+        ),
+    };
+    let read_file = |name: &str| read_lossy(&guard.agent.dir().join(name));
+    let mut client = guard.agent.connect();
     for name in ["plain", "nohup", "setsid", "bash", "done"] {
         client.user_event(name, b"", false).unwrap();
     }
@@ -362,29 +368,32 @@ fn background_servers_survive_and_do_not_block_later_events() {
 /// The handler must outlive the agent that started it. Runs only against serfling: under Serf, the output pipe
 /// closes when the agent exits, so the handler dies on its next write.
 #[test]
-fn handler_can_restart_its_agent() {
+fn handler_can_restart_agent() {
     let restart_script = "#!/bin/sh\n\
         $SERF leave -rpc-addr=$RPC\n\
         while kill -0 $PPID 2> /dev/null; do sleep 0.05; done\n\
         echo starting\n\
         $SERF agent -node=again -bind=127.0.0.1:0 -rpc-addr=$RPC > /dev/null 2>&1 &\n\
         echo $! >> pids\n";
-    let mut agent = AgentWithJobs(start_agent(
-        AgentKind::Serfling,
-        "",
-        &[("restart", restart_script)],
-        &["user=exec ./restart"],
-    ));
-    let mut client = agent.0.connect();
+    let mut guard = BackgroundProcessGuard {
+        agent: start_agent(
+            AgentKind::Serfling,
+            "",
+            &[("restart", restart_script)],
+            &["user=exec ./restart"],
+        ),
+    };
+    let mut client = guard.agent.connect();
     client.user_event("x", b"", false).unwrap();
-    agent.0.wait_for_exit();
+    guard.agent.wait_for_exit();
     wait_for("the agent has restarted", || {
-        RawClient::try_connect(agent.0.rpc_port).is_some_and(|mut client| client.try_handshake())
+        RawClient::try_connect(guard.agent.rpc_port)
+            .is_some_and(|mut client| client.try_handshake())
     });
-    assert_eq!(&*agent.0.connect().members().unwrap()[0].name, "again");
+    assert_eq!(&*guard.agent.connect().members().unwrap()[0].name, "again");
 }
 
-/// A named pipe that blocks jobs until it is opened for writing.
+/// A named pipe that blocks background processes until it is opened for writing.
 struct Gate(PathBuf);
 
 impl Gate {
@@ -394,25 +403,27 @@ impl Gate {
     }
 }
 
-/// Releases the jobs, so that none outlives a failed test.
+/// Releases the blocked processes, so that none outlives a failed test.
 impl Drop for Gate {
     fn drop(&mut self) {
         let _ = self.open();
     }
 }
 
-/// Each background job keeps its handler's output pipe open until it exits. Once these pipes exceed a fraction of
-/// the file descriptor limit, the agent must hand them to other processes to drain.
+/// Each background process keeps its handler's output pipe open until it exits. Once these pipes exceed a fraction
+/// of the file descriptor limit, the agent must hand them to other processes to drain.
 #[test]
 #[ignore = "slow"]
-fn background_jobs_use_bounded_file_descriptors() {
-    const JOB_COUNT: usize = 200;
-    let job_handler = "user=(: < gate; echo ended; echo ended >> out) &";
+fn background_processes_use_bounded_file_descriptors() {
+    const PROCESS_COUNT: usize = 200;
+    /// The pipes may use an eighth of the file descriptor limit of 128.
+    const PIPE_FDS_MAX: usize = 16;
+    let background_handler = "user=(: < gate; echo ended; echo ended >> out) &";
     let agent = start_agent(
         AgentKind::Serfling,
         "mkfifo gate; ulimit -n 128",
         &[],
-        &[job_handler],
+        &[background_handler],
     );
     let gate = Gate(agent.dir().join("gate"));
     let mut client = agent.connect();
@@ -421,23 +432,22 @@ fn background_jobs_use_bounded_file_descriptors() {
         std::fs::read_dir(fd_dir).unwrap().count()
     };
     let initial_fd_count = open_fd_count();
-    for number in 0..JOB_COUNT {
-        client.user_event(&number.to_string(), b"", false).unwrap();
+    for index in 0..PROCESS_COUNT {
+        client.user_event(&index.to_string(), b"", false).unwrap();
     }
-    wait_for("all jobs have started", || {
-        // The pipes may use an eighth of the limit of 128, which is 16 descriptors. Spawning a command briefly needs
-        // a few more.
-        assert!(open_fd_count() < initial_fd_count + 32);
-        handler_stat(&mut client, "started") == JOB_COUNT as u64
-            && handler_stat(&mut client, "running") == 0
+    wait_for("all background processes have started", || {
+        // Spawning a command briefly needs a few more descriptors.
+        assert!(open_fd_count() < initial_fd_count + 2 * PIPE_FDS_MAX);
+        fetch_handler_stat(&mut client, "started") == PROCESS_COUNT as u64
+            && fetch_handler_stat(&mut client, "running") == 0
     });
-    assert!(open_fd_count() >= initial_fd_count + 16);
+    assert!(open_fd_count() >= initial_fd_count + PIPE_FDS_MAX);
     assert_eq!(agent.log().matches("holding output pipes open").count(), 1);
-    // Keep the gate open for jobs that have not reached it yet.
+    // Keep the gate open for processes that have not reached it yet.
     let _gate_writer = gate.open().unwrap();
     let output_path = agent.dir().join("out");
-    wait_for("all jobs have printed and exited", || {
-        read_lossy(&output_path).lines().count() == JOB_COUNT
+    wait_for("all background processes have printed and exited", || {
+        read_lossy(&output_path).lines().count() == PROCESS_COUNT
     });
     wait_for("their pipes are closed", || {
         open_fd_count() == initial_fd_count

@@ -11,17 +11,20 @@ use crate::common::TEST_TIMEOUT;
 
 const MDNS_GROUP: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
 const MDNS_PORT: u16 = 5353;
-const TTL_SECONDS: u32 = 120;
+const RECORD_TTL_SECS: u32 = 120;
+/// The largest mDNS packet that RFC 6762 allows.
+const PACKET_BYTES_MAX: usize = 9000;
 
 /// Listens for the mDNS discovery questions of one cluster.
 pub(super) struct MdnsResponder {
     socket: UdpSocket,
+    /// The DNS-SD service name under which Serf advertises the cluster.
     service_name: String,
 }
 
 impl MdnsResponder {
     /// Joins the mDNS group on loopback, sharing the port with the agent under test.
-    pub(super) fn new(cluster: &str) -> Self {
+    pub(super) fn new(cluster_name: &str) -> Self {
         let socket =
             Socket::new(Domain::IPV4, Type::DGRAM, None).expect("failed to create a socket");
         socket
@@ -41,16 +44,16 @@ impl MdnsResponder {
             .expect("failed to set the read timeout");
         Self {
             socket: socket.into(),
-            service_name: format!("_serf_{cluster}._tcp.local"),
+            service_name: format!("_serf_{cluster_name}._tcp.local"),
         }
     }
 
     /// Waits for a discovery question. Returns the address to respond to.
     pub(super) fn wait_for_question(&self) -> SocketAddr {
         let service_name = Name::new_unchecked(&self.service_name);
-        let mut buffer = [0; 9000];
+        let mut buffer = [0; PACKET_BYTES_MAX];
         loop {
-            let (len, from) = self
+            let (len, sender_addr) = self
                 .socket
                 .recv_from(&mut buffer)
                 .expect("no mDNS question arrived");
@@ -62,37 +65,37 @@ impl MdnsResponder {
                 .iter()
                 .any(|question| question.qname == service_name);
             if is_for_service && !packet.has_flags(PacketFlag::RESPONSE) {
-                return from;
+                return sender_addr;
             }
         }
     }
 
-    /// Sends SRV and A records that advertise a node at `port` of the loopback address.
-    pub(super) fn respond(&self, to: SocketAddr, port: u16) {
-        let instance = format!("other.{}", self.service_name);
-        let instance = Name::new_unchecked(&instance);
-        let host = Name::new_unchecked("other.local");
-        let mut packet = Packet::new_reply(0);
-        packet.set_flags(PacketFlag::RESPONSE);
+    /// Sends SRV and A records that advertise a node at `gossip_port` of the loopback address.
+    pub(super) fn respond(&self, requester: SocketAddr, gossip_port: u16) {
+        let instance_name = format!("other.{}", self.service_name);
+        let instance_name = Name::new_unchecked(&instance_name);
+        let hostname = Name::new_unchecked("other.local");
+        let mut response = Packet::new_reply(0);
+        response.set_flags(PacketFlag::RESPONSE);
         let srv_record = SRV {
             priority: 0,
             weight: 0,
-            port,
-            target: host.clone(),
+            port: gossip_port,
+            target: hostname.clone(),
         };
         let a_record = A::from(Ipv4Addr::LOCALHOST);
-        packet.answers = [
-            (instance, RData::SRV(srv_record)),
-            (host, RData::A(a_record)),
+        response.answers = [
+            (instance_name, RData::SRV(srv_record)),
+            (hostname, RData::A(a_record)),
         ]
-        .map(|(name, data)| ResourceRecord::new(name, CLASS::IN, TTL_SECONDS, data))
+        .map(|(name, rdata)| ResourceRecord::new(name, CLASS::IN, RECORD_TTL_SECS, rdata))
         .into();
         self.socket
             .send_to(
-                &packet
+                &response
                     .build_bytes_vec()
                     .expect("failed to encode the response"),
-                to,
+                requester,
             )
             .expect("failed to send the response");
     }
