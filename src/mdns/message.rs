@@ -1,8 +1,8 @@
 //! Multicast DNS messages: this node's records, queries for other nodes, and their responses.
 //!
-//! A node is the instance `NODE` of the DNS-SD service `_serf_CLUSTER._tcp.local`, with the same SRV, TXT and address records
-//! that hashicorp/mdns sends (`zone.go`). The SRV record uses the instance name as its target, because the hostname belongs to
-//! the host's own responder, and nodes on one host may have different addresses.
+//! A node is the instance `NODE` of the DNS-SD service `_serf_CLUSTER._tcp.local`, with the same SRV, TXT and address
+//! records that hashicorp/mdns sends (`zone.go`). The SRV record uses the instance name as its target, because the
+//! hostname belongs to the host's own responder, and nodes on one host may have different addresses.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -45,17 +45,18 @@ pub(super) type RecordMask = u8;
 /// The DNS-SD service that the local node advertises, and its records.
 #[derive(Debug)]
 pub(super) struct LocalService {
-    /// The service name, `_serf_CLUSTER._tcp.local`.
-    name: Name,
+    /// `_serf_CLUSTER._tcp.local`.
+    service_name: Name,
     /// The local node's instance name: the node name followed by the service name.
-    instance: Name,
+    instance_name: Name,
+    /// The gossip address that the records advertise.
     addr: SocketAddr,
     /// The PTR, SRV, address, TXT and service enumeration records, each with its owner name. A querier resolves a
     /// service in this order, so a response also includes the instance records that follow a requested record.
     records: Vec<(Name, Rdata)>,
 }
 
-/// A received packet.
+/// A decoded packet. The records of a response are flattened, because their section does not matter.
 #[derive(Debug)]
 pub(super) enum MdnsMessage {
     Query(Query),
@@ -79,30 +80,34 @@ pub(super) struct RequestedRecords {
     pub(super) multicast: RecordMask,
 }
 
-/// Parses a packet, up to the limits on questions and records. Returns `None` if the packet is not valid multicast
+/// Decodes a packet, up to the limits on questions and records. Returns `None` if the packet is not valid multicast
 /// DNS.
-pub(super) fn parse_message(payload: &[u8]) -> Option<MdnsMessage> {
+pub(super) fn decode_message(payload: &[u8]) -> Option<MdnsMessage> {
     let (header_section, mut reader) = MessageReader::new(payload)?;
     let (header, counts) = (header_section.header(), header_section.counts());
     if header.opcode() != Opcode::QUERY || header.rcode() != Rcode::NOERROR {
         return None;
     }
-    let [question_count, answer_count, other_counts @ ..] = [
+    let [
+        question_count,
+        answer_count,
+        authority_and_additional_counts @ ..,
+    ] = [
         counts.qdcount(),
         counts.ancount(),
         counts.nscount(),
         counts.arcount(),
     ]
     .map(usize::from);
-    let all_questions_parsed = question_count <= QUESTIONS_MAX;
+    let are_all_questions_read = question_count <= QUESTIONS_MAX;
     let questions = (0..question_count.min(QUESTIONS_MAX)).map(|_| reader.read_question());
     let questions = questions.collect::<Option<Vec<_>>>()?;
     let is_response = header.qr();
     // Records follow the questions, so they cannot be reached if some questions were left unparsed. In a query, only
     // the answer section matters, because it lists the known answers.
     let record_count = match is_response {
-        _ if !all_questions_parsed => 0,
-        true => answer_count + other_counts.iter().sum::<usize>(),
+        _ if !are_all_questions_read => 0,
+        true => answer_count + authority_and_additional_counts.iter().sum::<usize>(),
         false => answer_count,
     };
     let records = (0..record_count.min(RECORDS_MAX)).map(|_| reader.read_record());
@@ -118,8 +123,8 @@ pub(super) fn parse_message(payload: &[u8]) -> Option<MdnsMessage> {
     })
 }
 
-/// Returns a cluster's service name. As in Serf, dots in the cluster name separate labels.
-pub(super) fn service_name(cluster: &str) -> Result<Name, MdnsError> {
+/// Builds a cluster's service name. As in Serf, dots in the cluster name separate labels.
+pub(super) fn build_service_name(cluster: &str) -> Result<Name, MdnsError> {
     // The name must leave space for an instance label of maximum length and its length byte.
     name_from_text(&format!("_serf_{cluster}._tcp.local"))
         .filter(|name| 1 + LABEL_BYTES_MAX + name.len() <= NAME_BYTES_MAX)
@@ -141,32 +146,33 @@ fn node_label(node: &str) -> Cow<'_, str> {
 impl LocalService {
     pub(super) fn new(cluster: &str, node: &str, addr: SocketAddr) -> Result<Self, MdnsError> {
         let invalid_name_error = || MdnsError::InvalidServiceName(cluster.to_owned());
-        let name = service_name(cluster)?;
+        let service_name = build_service_name(cluster)?;
         let label = node_label(node);
-        let instance = name_from_labels([label.as_bytes()].into_iter().chain(labels(&name)));
-        let instance = instance.ok_or_else(invalid_name_error)?;
+        let instance_name =
+            name_from_labels([label.as_bytes()].into_iter().chain(labels(&service_name)));
+        let instance_name = instance_name.ok_or_else(invalid_name_error)?;
         let enumeration_name =
             name_from_text("_services._dns-sd._udp.local").ok_or_else(invalid_name_error)?;
         let description = format!("Serf '{cluster}' cluster");
         let mut records = vec![
-            (name.clone(), Rdata::Ptr(instance.clone())),
+            (service_name.clone(), Rdata::Ptr(instance_name.clone())),
             (
-                instance.clone(),
+                instance_name.clone(),
                 Rdata::Srv(Srv::new(
                     SRV_PRIORITY,
                     SRV_WEIGHT,
                     addr.port(),
-                    instance.clone(),
+                    instance_name.clone(),
                 )),
             ),
-            (instance.clone(), Rdata::Address(addr.ip())),
+            (instance_name.clone(), Rdata::Address(addr.ip())),
         ];
-        records.push((instance.clone(), Rdata::text(description.as_bytes())));
+        records.push((instance_name.clone(), Rdata::text(description.as_bytes())));
         // The record for DNS-SD service type enumeration.
-        records.push((enumeration_name, Rdata::Ptr(name.clone())));
+        records.push((enumeration_name, Rdata::Ptr(service_name.clone())));
         Ok(Self {
-            name,
-            instance,
+            service_name,
+            instance_name,
             addr,
             records,
         })
@@ -174,16 +180,16 @@ impl LocalService {
 
     /// Builds a query for all instances of the service.
     pub(super) fn build_browse_query(&self) -> Vec<u8> {
-        build_query([&self.name].into_iter(), Rtype::PTR)
+        build_query([&self.service_name].into_iter(), Rtype::PTR)
     }
 
-    /// Returns the records that match a question.
+    /// Returns the local records that match the name, type and class of a question.
     fn records_matching(&self, question: &Question) -> RecordMask {
         let class = Class::from_int(question.qclass().to_int() & !UNICAST_RESPONSE_BIT);
         let mut mask = 0;
-        for (index, (name, data)) in self.records.iter().enumerate() {
+        for (index, (name, rdata)) in self.records.iter().enumerate() {
             let is_match = [Class::IN, Class::ANY].contains(&class)
-                && [data.rtype(), Rtype::ANY].contains(&question.qtype())
+                && [rdata.rtype(), Rtype::ANY].contains(&question.qtype())
                 && question.qname() == name;
             mask |= RecordMask::from(is_match) << index;
         }
@@ -201,14 +207,16 @@ impl LocalService {
                 requested.multicast |= matching_records;
             }
         }
-        // Known-answer suppression: skip records that the sender has cached with at least half of their TTL left (RFC 6762,
-        // section 7.1).
+        // Known-answer suppression: skip records that the sender has cached with at least half of their TTL left
+        // (RFC 6762, section 7.1).
         let known_answers = query.known_answers.iter();
-        for cached in known_answers.filter(|cached| cached.ttl().as_secs() >= TTL_SECS / 2) {
-            let local_records = self.records.iter();
-            let mut matches =
-                local_records.map(|(name, data)| name == cached.owner() && data == cached.data());
-            if let Some(index) = matches.position(|is_match| is_match) {
+        for known_answer in
+            known_answers.filter(|known_answer| known_answer.ttl().as_secs() >= TTL_SECS / 2)
+        {
+            let mut local_records = self.records.iter();
+            if let Some(index) = local_records.position(|(name, rdata)| {
+                name == known_answer.owner() && rdata == known_answer.data()
+            }) {
                 requested.unicast &= !(1 << index);
                 requested.multicast &= !(1 << index);
             }
@@ -238,8 +246,8 @@ impl LocalService {
         }
         let (mut response, mut additional) = (response.answer(), Vec::new());
         let first_requested_index = requested_mask.trailing_zeros() as usize;
-        for (index, (name, data)) in self.records.iter().enumerate().skip(first_requested_index) {
-            let is_instance_record = *name == self.instance;
+        for (index, (name, rdata)) in self.records.iter().enumerate().skip(first_requested_index) {
+            let is_instance_record = *name == self.instance_name;
             let (class, ttl) = match legacy_query {
                 Some(_) => (Class::IN, LEGACY_TTL_SECS),
                 // Only this node owns the instance name, so tell receivers to replace what they have cached for it.
@@ -249,8 +257,8 @@ impl LocalService {
                 ),
                 None => (Class::IN, TTL_SECS),
             };
-            let record = (name, class, Ttl::from_secs(ttl), data);
-            if requested_mask & 1 << index != 0 {
+            let record = (name, class, Ttl::from_secs(ttl), rdata);
+            if requested_mask & (1 << index) != 0 {
                 let _ = response.push(record);
             } else if is_instance_record {
                 additional.push(record);
@@ -279,15 +287,19 @@ impl LocalService {
             }
         }
         let is_peer_instance = |name: &Name| {
-            *name != self.instance && *name != self.name && name.ends_with(&self.name)
+            *name != self.instance_name
+                && *name != self.service_name
+                && name.ends_with(&self.service_name)
         };
         let instances = records.iter().filter_map(|record| match record.data() {
-            Rdata::Ptr(instance) if *record.owner() == self.name && is_peer_instance(instance) => {
+            Rdata::Ptr(instance)
+                if *record.owner() == self.service_name && is_peer_instance(instance) =>
+            {
                 Some((instance.clone(), None))
             }
             Rdata::Srv(srv) if is_peer_instance(record.owner()) && srv.port() != 0 => {
-                let addr = ips_by_host.get(srv.target());
-                let addr = addr.map(|ip| SocketAddr::new(*ip, srv.port()));
+                let ip = ips_by_host.get(srv.target());
+                let addr = ip.map(|ip| SocketAddr::new(*ip, srv.port()));
                 Some((record.owner().clone(), addr))
             }
             _ => None,
@@ -296,7 +308,8 @@ impl LocalService {
     }
 }
 
-/// Whether a node can be joined at this address. A link-local IPv6 address needs a zone, which the gossip protocol cannot carry.
+/// Whether a node can be joined at this address. A link-local IPv6 address needs a zone, which the gossip protocol
+/// cannot carry.
 fn is_joinable(ip: IpAddr) -> bool {
     let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
     !ip.is_unspecified() && !ip.is_multicast() && !is_link_local

@@ -52,7 +52,7 @@ const ROUND_INTERVAL_MIN: Duration = ROUND_DURATION;
 /// Discovered nodes are reported once no new node has been found for this long (Serf's `mdnsQuietInterval`).
 const REPORT_DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of instances tracked per round.
-const INSTANCES_MAX: usize = 1024;
+const INSTANCES_PER_ROUND_MAX: usize = 1024;
 /// Maximum number of instances in a round's follow-up query.
 const FOLLOW_UP_INSTANCES_MAX: usize = 16;
 /// Maximum number of unicast responses per second.
@@ -61,8 +61,8 @@ const UNICAST_RESPONSES_PER_SECOND_MAX: u32 = 64;
 const UNICAST_RATE_WINDOW: Duration = Duration::from_secs(1);
 /// Minimum interval between multicast responses (RFC 6762, section 6).
 const MULTICAST_RESPONSE_INTERVAL: Duration = Duration::from_secs(1);
-/// Range of the random delay before a multicast response, in milliseconds. The delay avoids collisions between responders (RFC
-/// 6762, section 6).
+/// Range of the random delay before a multicast response, in milliseconds. The delay avoids collisions between
+/// responders (RFC 6762, section 6).
 const MULTICAST_RESPONSE_DELAY_MILLIS: std::ops::Range<u64> = 20..120;
 /// Maximum packet size, in bytes (RFC 6762, section 17).
 const PACKET_BYTES_MAX: usize = 9000;
@@ -85,7 +85,7 @@ pub enum MdnsError {
 /// # Errors
 /// Returns [`MdnsError::InvalidServiceName`] if the name is not valid as a service name.
 pub fn validate_cluster_name(cluster: &str) -> Result<(), MdnsError> {
-    message::service_name(cluster).map(drop)
+    message::build_service_name(cluster).map(drop)
 }
 
 /// The socket on which a packet arrived.
@@ -117,6 +117,15 @@ pub struct Transmit {
     pub payload: Vec<u8>,
 }
 
+/// How much the current round has learned about another node's instance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum InstanceState {
+    /// A response has listed the instance, but not its address.
+    Unresolved,
+    /// The address is known. Further addresses are ignored in this round.
+    Resolved,
+}
+
 /// One round of discovery: a query, an optional follow-up query, and the responses collected so far.
 #[derive(Debug)]
 struct QueryRound {
@@ -124,8 +133,8 @@ struct QueryRound {
     deadline: Instant,
     /// When to query again for instances whose address is still unknown. `None` once that has been done.
     follow_up_at: Option<Instant>,
-    /// The instances seen so far, and whether each instance's address is known.
-    instances: HashMap<Name, bool>,
+    /// The instances seen so far.
+    instances: HashMap<Name, InstanceState>,
     /// Discovered addresses that have not been queued for the caller yet.
     unreported_addrs: Vec<SocketAddr>,
     /// The addresses found so far, to skip duplicates.
@@ -136,7 +145,7 @@ struct QueryRound {
 
 /// The next multicast response, which is delayed and aggregates the records of all queries received in the meantime.
 #[derive(Debug, Default)]
-struct MulticastResponse {
+struct PendingMulticastResponse {
     /// The records that have been requested since the last multicast response.
     records: RecordMask,
     /// When to send the response, or `None` if no response is pending.
@@ -145,6 +154,9 @@ struct MulticastResponse {
 }
 
 /// A multicast DNS querier and responder for one node.
+///
+/// The caller owns the sockets and the clock. It passes in packets and timeouts, and then drains
+/// [`poll_transmit`](Self::poll_transmit) and [`poll_discovered`](Self::poll_discovered).
 #[derive(Debug)]
 pub struct Mdns {
     service: LocalService,
@@ -152,18 +164,19 @@ pub struct Mdns {
     next_round_at: Instant,
     backoff: Backoff,
     round: Option<QueryRound>,
-    multicast_response: MulticastResponse,
+    multicast_response: PendingMulticastResponse,
     /// Start of the current one-second rate limiting window for unicast responses.
-    unicast_window_start: Instant,
+    unicast_window_started_at: Instant,
     /// Number of unicast responses sent in the current window.
     unicast_response_count: u32,
     transmits: VecDeque<Transmit>,
     /// Batches of discovered addresses that the caller has not polled yet.
-    discovered: VecDeque<Vec<SocketAddr>>,
+    discovered_batches: VecDeque<Vec<SocketAddr>>,
 }
 
 impl Mdns {
-    /// Advertises `node` at `addr` as a member of `cluster`, and starts discovering other nodes.
+    /// Advertises `node` at `addr` as a member of `cluster`, and starts discovering other nodes. `rng_seed` seeds
+    /// the jitter of queries and responses.
     ///
     /// # Errors
     /// Returns [`MdnsError::InvalidServiceName`] if `cluster` is not valid as a service name.
@@ -172,19 +185,19 @@ impl Mdns {
         cluster: &str,
         node: &str,
         addr: SocketAddr,
-        seed: [u8; 32],
+        rng_seed: [u8; 32],
     ) -> Result<Self, MdnsError> {
         Ok(Self {
             service: LocalService::new(cluster, node, addr)?,
-            rng: StdRng::from_seed(seed),
+            rng: StdRng::from_seed(rng_seed),
             next_round_at: now,
             backoff: Backoff::new(ROUND_INTERVAL_MIN),
             round: None,
-            multicast_response: MulticastResponse::default(),
-            unicast_window_start: now,
+            multicast_response: PendingMulticastResponse::default(),
+            unicast_window_started_at: now,
             unicast_response_count: 0,
             transmits: VecDeque::new(),
-            discovered: VecDeque::new(),
+            discovered_batches: VecDeque::new(),
         })
     }
 
@@ -199,7 +212,7 @@ impl Mdns {
         if payload.len() > PACKET_BYTES_MAX {
             return;
         }
-        match message::parse_message(payload) {
+        match message::decode_message(payload) {
             Some(MdnsMessage::Response(records)) => self.handle_response(now, &records),
             Some(MdnsMessage::Query(query)) if socket == SocketKind::Group => {
                 self.handle_query(now, from, &query)
@@ -246,8 +259,8 @@ impl Mdns {
     /// Counts a unicast response against the rate limit, and returns whether the response may be sent. Logs a warning
     /// if the limit is exceeded.
     fn try_admit_unicast_response(&mut self, now: Instant) -> bool {
-        if now.saturating_duration_since(self.unicast_window_start) >= UNICAST_RATE_WINDOW {
-            (self.unicast_window_start, self.unicast_response_count) = (now, 0);
+        if now.saturating_duration_since(self.unicast_window_started_at) >= UNICAST_RATE_WINDOW {
+            (self.unicast_window_started_at, self.unicast_response_count) = (now, 0);
         }
         if self.unicast_response_count < UNICAST_RESPONSES_PER_SECOND_MAX {
             self.unicast_response_count += 1;
@@ -265,13 +278,20 @@ impl Mdns {
             return;
         };
         for (instance, addr) in self.service.extract_instances(records) {
-            if round.instances.len() >= INSTANCES_MAX && !round.instances.contains_key(&instance) {
+            if round.instances.len() >= INSTANCES_PER_ROUND_MAX
+                && !round.instances.contains_key(&instance)
+            {
                 continue;
             }
-            let has_address = round.instances.entry(instance).or_default();
+            let instance_state = round
+                .instances
+                .entry(instance)
+                .or_insert(InstanceState::Unresolved);
             if let Some(addr) = addr
-                && !std::mem::replace(has_address, true)
+                && *instance_state == InstanceState::Unresolved
             {
+                *instance_state = InstanceState::Resolved;
+
                 // Several instances may share an address, which should be joined only once.
                 if round.seen_addrs.insert(addr) {
                     round.unreported_addrs.push(addr);
@@ -293,7 +313,8 @@ impl Mdns {
             .min()
     }
 
-    /// Fires the timers that are due.
+    /// Performs the timed work that is due: the multicast response, the follow-up query, the report of discovered
+    /// nodes, and the next round.
     pub fn handle_timeout(&mut self, now: Instant) {
         if self
             .multicast_response
@@ -301,28 +322,28 @@ impl Mdns {
             .is_some_and(|deadline| deadline <= now)
         {
             let records = std::mem::take(&mut self.multicast_response.records);
-            (
-                self.multicast_response.deadline,
-                self.multicast_response.last_sent_at,
-            ) = (None, Some(now));
+            self.multicast_response.deadline = None;
+            self.multicast_response.last_sent_at = Some(now);
             self.queue_transmit(
                 Destination::MulticastResponse,
                 self.service.build_response(records, None),
             );
         }
         let round = self.round.as_mut();
-        if let Some(round) = round.filter(|round| round.follow_up_at.is_some_and(|at| at <= now)) {
+        if let Some(round) =
+            round.filter(|round| round.follow_up_at.is_some_and(|deadline| deadline <= now))
+        {
             round.follow_up_at = None;
             self.send_follow_up_query();
         }
         // Report discovered nodes after a quiet interval, or at the latest before the next round replaces this one.
         let next_round_at = self.next_round_at;
-        let should_report = |at: Instant| at <= now || next_round_at <= now;
+        let should_report = |deadline: Instant| deadline <= now || next_round_at <= now;
         let round = self.round.as_mut();
         if let Some(round) = round.filter(|round| round.report_deadline.is_some_and(should_report))
         {
             round.report_deadline = None;
-            self.discovered
+            self.discovered_batches
                 .push_back(std::mem::take(&mut round.unreported_addrs));
         }
         if self.next_round_at <= now {
@@ -358,7 +379,7 @@ impl Mdns {
         let unresolved = round
             .instances
             .iter()
-            .filter(|(_, has_address)| !**has_address);
+            .filter(|(_, state)| **state == InstanceState::Unresolved);
         let mut unresolved = unresolved
             .map(|(name, _)| name)
             .take(FOLLOW_UP_INSTANCES_MAX)
@@ -376,9 +397,10 @@ impl Mdns {
         }
     }
 
-    /// Whether [`poll_transmit`](Self::poll_transmit) or [`poll_discovered`](Self::poll_discovered) would return something.
+    /// Whether [`poll_transmit`](Self::poll_transmit) or [`poll_discovered`](Self::poll_discovered) would return
+    /// something.
     pub fn has_pending_output(&self) -> bool {
-        !self.transmits.is_empty() || !self.discovered.is_empty()
+        !self.transmits.is_empty() || !self.discovered_batches.is_empty()
     }
 
     /// Returns the next packet to send.
@@ -388,6 +410,6 @@ impl Mdns {
 
     /// Returns the next batch of discovered node addresses.
     pub fn poll_discovered(&mut self) -> Option<Vec<SocketAddr>> {
-        self.discovered.pop_front()
+        self.discovered_batches.pop_front()
     }
 }

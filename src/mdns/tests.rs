@@ -17,15 +17,20 @@ const SERF_RESPONSE_HEX: &str = "000084000000000400000000085f736572665f7a7a045f7
 const SERF_QUERY_HEX: &str =
     "123400000001000000000000085f736572665f7a7a045f746370056c6f63616c00000c0001";
 
-fn decode_hex(text: &str) -> Vec<u8> {
-    let digits: Vec<u8> = text.bytes().filter(u8::is_ascii_hexdigit).collect();
+/// The DNS-SD service of cluster `zz`.
+const SERVICE_NAME: &str = "_serf_zz._tcp.local";
+/// The TTL of the records that Serf agents and serfling nodes multicast.
+const RECORD_TTL_SECS: u32 = 120;
+
+fn decode_hex(hex: &str) -> Vec<u8> {
+    let digits: Vec<u8> = hex.bytes().filter(u8::is_ascii_hexdigit).collect();
     let parse_byte =
         |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap();
     digits.chunks(2).map(parse_byte).collect()
 }
 
-fn parse_addr(text: &str) -> SocketAddr {
-    text.parse().unwrap()
+fn parse_addr(address: &str) -> SocketAddr {
+    address.parse().unwrap()
 }
 
 /// The node under test and a simulated clock.
@@ -40,19 +45,23 @@ impl Fixture {
         let now = Instant::now();
         let mdns = Mdns::new(now, "zz", "me", parse_addr("10.0.0.1:7946"), [7; 32]).unwrap();
         let mut fixture = Self { now, mdns };
-        fixture.advance(Duration::ZERO);
+        fixture.advance_clock(Duration::ZERO);
         assert_eq!(fixture.drain_transmits().len(), 1);
         fixture
     }
 
     /// Advances the time and fires all timers that are due.
-    fn advance(&mut self, duration: Duration) {
-        let end = self.now + duration;
-        while let Some(deadline) = self.mdns.poll_timeout().filter(|deadline| *deadline <= end) {
+    fn advance_clock(&mut self, duration: Duration) {
+        let target_time = self.now + duration;
+        while let Some(deadline) = self
+            .mdns
+            .poll_timeout()
+            .filter(|deadline| *deadline <= target_time)
+        {
             self.now = self.now.max(deadline);
             self.mdns.handle_timeout(self.now);
         }
-        self.now = end;
+        self.now = target_time;
     }
 
     fn drain_transmits(&mut self) -> Vec<Transmit> {
@@ -71,7 +80,7 @@ impl Fixture {
     }
 
     /// Delivers a query from `from` on the multicast socket, and drains the node's immediate responses.
-    fn query_node(&mut self, from: &str, packet: &Packet<'_>) -> Vec<Transmit> {
+    fn query_and_drain_responses(&mut self, from: &str, packet: &Packet<'_>) -> Vec<Transmit> {
         self.receive(SocketKind::Group, from, &packet.build_bytes_vec().unwrap());
         self.drain_transmits()
     }
@@ -87,10 +96,8 @@ fn build_query(name: &'static str, qtype: QTYPE) -> Packet<'static> {
 }
 
 fn resource_record<'a>(name: &'a str, rdata: RData<'a>) -> ResourceRecord<'a> {
-    ResourceRecord::new(Name::new_unchecked(name), CLASS::IN, 120, rdata)
+    ResourceRecord::new(Name::new_unchecked(name), CLASS::IN, RECORD_TTL_SECS, rdata)
 }
-
-const SERVICE_NAME: &str = "_serf_zz._tcp.local";
 
 fn ptr_record(instance: &str) -> ResourceRecord<'_> {
     resource_record(SERVICE_NAME, RData::PTR(PTR(Name::new_unchecked(instance))))
@@ -136,7 +143,7 @@ fn mdns_query_matches_serf_except_for_id() {
 }
 
 #[test]
-fn serf_response_yields_node_address() {
+fn serf_response_yields_node_address_once_per_round() {
     let mut fixture = Fixture::new();
     fixture.receive(
         SocketKind::Query,
@@ -144,7 +151,7 @@ fn serf_response_yields_node_address() {
         &decode_hex(SERF_RESPONSE_HEX),
     );
     assert_eq!(fixture.drain_discovered(), []);
-    fixture.advance(REPORT_DEBOUNCE_DELAY);
+    fixture.advance_clock(REPORT_DEBOUNCE_DELAY);
     assert_eq!(fixture.drain_discovered(), [parse_addr("127.0.0.1:17946")]);
     // A node is reported once per round.
     fixture.receive(
@@ -152,7 +159,7 @@ fn serf_response_yields_node_address() {
         "127.0.0.1:5353",
         &decode_hex(SERF_RESPONSE_HEX),
     );
-    fixture.advance(REPORT_DEBOUNCE_DELAY);
+    fixture.advance_clock(REPORT_DEBOUNCE_DELAY);
     assert_eq!(fixture.drain_discovered(), []);
 }
 
@@ -236,7 +243,8 @@ fn queries_return_only_matching_records() {
         ("local", QTYPE::ANY, vec![]),
     ] {
         let mut fixture = Fixture::new();
-        let transmits = fixture.query_node("10.0.0.2:40000", &build_query(name, qtype));
+        let transmits =
+            fixture.query_and_drain_responses("10.0.0.2:40000", &build_query(name, qtype));
         let response = transmits
             .first()
             .map(|transmit| Packet::parse(&transmit.payload).unwrap());
@@ -250,17 +258,23 @@ fn queries_return_only_matching_records() {
 fn multicast_responses_are_aggregated_and_throttled_unless_unicast_is_requested() {
     let mut fixture = Fixture::new();
     let multicast_query = build_query(SERVICE_NAME, TYPE::PTR.into());
-    assert_eq!(fixture.query_node("10.0.0.2:5353", &multicast_query), []);
+    assert_eq!(
+        fixture.query_and_drain_responses("10.0.0.2:5353", &multicast_query),
+        []
+    );
     // Two queries in quick succession get a single response.
-    assert_eq!(fixture.query_node("10.0.0.3:5353", &multicast_query), []);
+    assert_eq!(
+        fixture.query_and_drain_responses("10.0.0.3:5353", &multicast_query),
+        []
+    );
     // Wait out the longest random response delay.
-    fixture.advance(Duration::from_millis(120));
+    fixture.advance_clock(Duration::from_millis(MULTICAST_RESPONSE_DELAY_MILLIS.end));
     let transmits = fixture.drain_transmits();
     assert_eq!(transmits.len(), 1);
     assert_eq!(transmits[0].to, Destination::MulticastResponse);
     let response = Packet::parse(&transmits[0].payload).unwrap();
     assert_eq!((response.id(), response.questions.len()), (0, 0));
-    assert_eq!(response.answers[0].ttl, 120);
+    assert_eq!(response.answers[0].ttl, RECORD_TTL_SECS);
     assert!(!response.answers[0].cache_flush && response.additional_records[0].cache_flush);
     // There is at most one multicast response per second.
     let count_multicast_responses = |fixture: &mut Fixture| {
@@ -269,15 +283,16 @@ fn multicast_responses_are_aggregated_and_throttled_unless_unicast_is_requested(
             .filter(|transmit| transmit.to == Destination::MulticastResponse)
             .count()
     };
-    fixture.query_node("10.0.0.2:5353", &multicast_query);
-    fixture.advance(Duration::from_millis(800));
+    fixture.query_and_drain_responses("10.0.0.2:5353", &multicast_query);
+    fixture.advance_clock(Duration::from_millis(800));
     assert_eq!(count_multicast_responses(&mut fixture), 0);
-    fixture.advance(Duration::from_millis(300));
+    fixture.advance_clock(Duration::from_millis(300));
     assert_eq!(count_multicast_responses(&mut fixture), 1);
 
+    // A querier that sets the unicast-response bit is not throttled.
     let mut unicast_query = multicast_query;
     unicast_query.questions[0].unicast_response = true;
-    let transmits = fixture.query_node("10.0.0.2:5353", &unicast_query);
+    let transmits = fixture.query_and_drain_responses("10.0.0.2:5353", &unicast_query);
     assert_eq!(
         transmits[0].to,
         Destination::Unicast(parse_addr("10.0.0.2:5353"))
@@ -286,14 +301,16 @@ fn multicast_responses_are_aggregated_and_throttled_unless_unicast_is_requested(
 
 #[test]
 fn known_answers_are_suppressed_until_half_ttl() {
-    for (ttl, response_count) in [(120, 0), (59, 1)] {
+    for (ttl, response_count) in [(RECORD_TTL_SECS, 0), (RECORD_TTL_SECS / 2 - 1, 1)] {
         let mut fixture = Fixture::new();
         let mut packet = build_query(SERVICE_NAME, TYPE::PTR.into());
         let mut known_answer = ptr_record("me._serf_zz._tcp.local");
         known_answer.ttl = ttl;
         packet.answers.push(known_answer);
         assert_eq!(
-            fixture.query_node("10.0.0.2:40000", &packet).len(),
+            fixture
+                .query_and_drain_responses("10.0.0.2:40000", &packet)
+                .len(),
             response_count,
             "{ttl}"
         );
@@ -304,6 +321,7 @@ fn known_answers_are_suppressed_until_half_ttl() {
 fn legacy_response_echoes_only_matching_questions() {
     let mut fixture = Fixture::new();
     let mut packet = build_query(SERVICE_NAME, TYPE::PTR.into());
+    // Echoing these 30 unrelated questions would let a spoofed query produce a large response.
     let long_name = ["x"; 120].join(".");
     for type_code in 0..30 {
         let name = Name::new(&long_name).unwrap().into_owned();
@@ -311,7 +329,7 @@ fn legacy_response_echoes_only_matching_questions() {
         (question.qname, question.qtype) = (name, TYPE::Unknown(type_code).into());
         packet.questions.insert(0, question);
     }
-    let transmits = fixture.query_node("10.0.0.2:40000", &packet);
+    let transmits = fixture.query_and_drain_responses("10.0.0.2:40000", &packet);
     let response = Packet::parse(&transmits[0].payload).unwrap();
     let echoed_names = response
         .questions
@@ -330,7 +348,11 @@ fn unicast_responses_are_rate_limited() {
     let mut fixture = Fixture::new();
     let packet = build_query(SERVICE_NAME, TYPE::PTR.into());
     let count_responses = |fixture: &mut Fixture| {
-        let counts = (0..200).map(|_| fixture.query_node("10.0.0.2:40000", &packet).len());
+        let counts = (0..200).map(|_| {
+            fixture
+                .query_and_drain_responses("10.0.0.2:40000", &packet)
+                .len()
+        });
         counts.sum::<usize>()
     };
     assert_eq!(
@@ -338,7 +360,7 @@ fn unicast_responses_are_rate_limited() {
         UNICAST_RESPONSES_PER_SECOND_MAX as usize
     );
     // A new rate limiting window starts.
-    fixture.now += Duration::from_secs(1);
+    fixture.now += UNICAST_RATE_WINDOW;
     assert_eq!(
         count_responses(&mut fixture),
         UNICAST_RESPONSES_PER_SECOND_MAX as usize
@@ -360,28 +382,29 @@ fn query_received_on_query_socket_is_ignored() {
 fn query_interval_backs_off_to_one_minute() {
     let mut fixture = Fixture::new();
     let start = fixture.now;
-    let mut query_times = Vec::new();
-    while query_times.len() < 10 {
+    let mut query_times_secs = Vec::new();
+    while query_times_secs.len() < 10 {
         fixture.now = fixture.mdns.poll_timeout().unwrap();
         fixture.mdns.handle_timeout(fixture.now);
-        query_times.extend(
+        query_times_secs.extend(
             fixture
                 .drain_transmits()
                 .iter()
                 .map(|_| (fixture.now - start).as_secs_f64()),
         );
     }
-    let mut previous_elapsed = 0.0;
-    for (elapsed, expected) in query_times
+    let mut previous_query_secs = 0.0;
+    for (query_secs, expected_interval_secs) in query_times_secs
         .iter()
         .zip([1., 2., 4., 8., 16., 32., 60., 60., 60., 60.])
     {
-        let interval = elapsed - previous_elapsed;
+        // Jitter shortens each interval by up to 10%.
+        let interval_secs = query_secs - previous_query_secs;
         assert!(
-            (expected * 0.9..=expected).contains(&interval),
-            "{query_times:?}"
+            (expected_interval_secs * 0.9..=expected_interval_secs).contains(&interval_secs),
+            "{query_times_secs:?}"
         );
-        previous_elapsed = *elapsed;
+        previous_query_secs = *query_secs;
     }
 }
 
@@ -396,7 +419,7 @@ fn instance_without_address_gets_one_follow_up_query() {
     ]);
     fixture.receive(SocketKind::Query, "10.0.0.2:5353", &packet);
     fixture.receive(SocketKind::Query, "10.0.0.2:5353", &packet);
-    fixture.advance(ROUND_DURATION / 2);
+    fixture.advance_clock(ROUND_DURATION / 2);
     let transmits = fixture.drain_transmits();
     assert_eq!(transmits.len(), 1);
     let questions = Packet::parse(&transmits[0].payload).unwrap().questions;
@@ -408,14 +431,14 @@ fn instance_without_address_gets_one_follow_up_query() {
         address_record("host.local", "10.0.0.9"),
     ]);
     fixture.receive(SocketKind::Query, "10.0.0.2:5353", &response);
-    fixture.advance(REPORT_DEBOUNCE_DELAY);
+    fixture.advance_clock(REPORT_DEBOUNCE_DELAY);
     assert_eq!(fixture.drain_discovered(), [parse_addr("10.0.0.9:7")]);
 }
 
 #[test]
-fn discovery_skips_unjoinable_addresses_and_prefers_own_family() {
+fn discovery_skips_unjoinable_addresses_and_prefers_local_family() {
     let instance = "a._serf_zz._tcp.local";
-    for (port, addresses, expected) in [
+    for (port, ips, expected) in [
         (7, vec!["10.0.0.9"], Some("10.0.0.9:7")),
         (7, vec!["fd00::9"], Some("[fd00::9]:7")),
         (7, vec!["fd00::9", "10.0.0.9"], Some("10.0.0.9:7")),
@@ -428,15 +451,15 @@ fn discovery_skips_unjoinable_addresses_and_prefers_own_family() {
     ] {
         let mut fixture = Fixture::new();
         let mut records = vec![srv_record(instance, "h.local", port)];
-        records.extend(addresses.iter().map(|ip| address_record("h.local", ip)));
+        records.extend(ips.iter().map(|ip| address_record("h.local", ip)));
         fixture.receive(
             SocketKind::Query,
             "10.0.0.2:5353",
             &encode_response(records),
         );
-        fixture.advance(REPORT_DEBOUNCE_DELAY);
+        fixture.advance_clock(REPORT_DEBOUNCE_DELAY);
         let expected: Vec<SocketAddr> = expected.into_iter().map(parse_addr).collect();
-        assert_eq!(fixture.drain_discovered(), expected, "{port} {addresses:?}");
+        assert_eq!(fixture.drain_discovered(), expected, "{port} {ips:?}");
     }
 }
 
@@ -444,36 +467,36 @@ fn discovery_skips_unjoinable_addresses_and_prefers_own_family() {
 fn response_after_round_deadline_is_ignored() {
     let mut fixture = Fixture::new();
     // Skip the initial rounds, which run in quick succession.
-    fixture.advance(Duration::from_secs(200));
+    fixture.advance_clock(Duration::from_secs(200));
     fixture.now = fixture.mdns.next_round_at;
     fixture.mdns.handle_timeout(fixture.now);
-    fixture.advance(ROUND_DURATION);
+    fixture.advance_clock(ROUND_DURATION);
     fixture.receive(
         SocketKind::Query,
         "127.0.0.1:5353",
         &decode_hex(SERF_RESPONSE_HEX),
     );
-    fixture.advance(REPORT_DEBOUNCE_DELAY);
+    fixture.advance_clock(REPORT_DEBOUNCE_DELAY);
     assert_eq!(fixture.drain_discovered(), []);
 }
 
 #[test]
 fn instance_flood_is_capped_per_round() {
     let mut fixture = Fixture::new();
-    for number in 0..20_000 {
-        let instance = format!("n{number}.{SERVICE_NAME}");
+    for index in 0..20_000 {
+        let instance = format!("n{index}.{SERVICE_NAME}");
         let records = vec![
             ptr_record(&instance),
-            srv_record(&instance, "h.local", 1 + number),
+            srv_record(&instance, "h.local", 1 + index),
             address_record("h.local", "10.0.0.9"),
         ];
         let packet = encode_response(records);
         fixture.receive(SocketKind::Query, "10.0.0.2:5353", &packet);
     }
-    fixture.advance(REPORT_DEBOUNCE_DELAY);
-    assert_eq!(fixture.drain_discovered().len(), INSTANCES_MAX);
+    fixture.advance_clock(REPORT_DEBOUNCE_DELAY);
+    assert_eq!(fixture.drain_discovered().len(), INSTANCES_PER_ROUND_MAX);
     let round = fixture.mdns.round.as_ref().unwrap();
-    assert_eq!(round.instances.len(), INSTANCES_MAX);
+    assert_eq!(round.instances.len(), INSTANCES_PER_ROUND_MAX);
 }
 
 #[test]
@@ -482,8 +505,8 @@ fn malformed_mdns_packets_are_ignored() {
     let valid_response = decode_hex(SERF_RESPONSE_HEX);
     let valid_query = decode_hex(SERF_QUERY_HEX);
     for packet in [&valid_response, &valid_query] {
-        for end in 0..packet.len() {
-            fixture.receive(SocketKind::Group, "10.0.0.2:40000", &packet[..end]);
+        for prefix_len in 0..packet.len() {
+            fixture.receive(SocketKind::Group, "10.0.0.2:40000", &packet[..prefix_len]);
         }
         // No single-bit flip may cause a panic.
         for bit in 0..packet.len() * 8 {
@@ -493,25 +516,33 @@ fn malformed_mdns_packets_are_ignored() {
         }
     }
     fixture.drain_transmits();
-    // A header with inflated counts, and a name that points to itself.
+    // A header with inflated counts, a name that points to itself, and an oversized packet.
     let inflated_counts = decode_hex("00008400ffffffffffffffff0000");
     let pointer_loop = decode_hex("000000000001000000000000c00c000c0001");
-    for packet in [&inflated_counts[..], &pointer_loop, &[0; 9001]] {
+    for packet in [
+        &inflated_counts[..],
+        &pointer_loop,
+        &[0; PACKET_BYTES_MAX + 1],
+    ] {
         fixture.receive(SocketKind::Group, "10.0.0.2:40000", packet);
     }
     assert_eq!(fixture.drain_transmits(), []);
 }
 
 #[test]
-fn node_and_cluster_names_are_shortened_or_rejected() {
+fn cluster_name_must_form_valid_labels() {
     for cluster in ["", &"x".repeat(58), "a..b", &["x"; 100].join(".")] {
-        let result = validate_cluster_name(cluster);
+        let validation = validate_cluster_name(cluster);
         // As in Serf, a cluster without a name has the service `_serf_`.
-        assert_eq!(result.is_err(), !cluster.is_empty(), "{cluster:?}");
+        assert_eq!(validation.is_err(), !cluster.is_empty(), "{cluster:?}");
     }
     assert_eq!(validate_cluster_name(&"x".repeat(57)), Ok(()));
     assert_eq!(validate_cluster_name("a.b"), Ok(()));
-    // Long names with a common prefix remain distinct.
+}
+
+/// Long names with a common prefix remain distinct, and dots in a name do not split the label.
+#[test]
+fn node_names_become_distinct_instance_labels() {
     let long_name = |suffix: char| format!("{}{suffix}", "é".repeat(60));
     let mut instance_labels = Vec::new();
     for node in [long_name('a'), long_name('b'), "a.b\\c".to_owned()] {
@@ -545,15 +576,15 @@ fn node_and_cluster_names_are_shortened_or_rejected() {
 }
 
 #[test]
-fn instances_sharing_an_address_are_reported_once() {
+fn instances_with_same_address_are_reported_once() {
     let mut fixture = Fixture::new();
-    let names: Vec<String> = (0..16)
+    let instances: Vec<String> = (0..16)
         .map(|index| format!("x{index}.{SERVICE_NAME}"))
         .collect();
-    for name in &names {
+    for instance in &instances {
         let records = vec![
-            ptr_record(name),
-            srv_record(name, "vm.local", 7946),
+            ptr_record(instance),
+            srv_record(instance, "vm.local", 7946),
             address_record("vm.local", "10.0.0.2"),
         ];
         fixture.receive(
@@ -562,17 +593,21 @@ fn instances_sharing_an_address_are_reported_once() {
             &encode_response(records),
         );
     }
-    fixture.advance(Duration::from_secs(1));
+    fixture.advance_clock(Duration::from_secs(1));
     assert_eq!(fixture.drain_discovered(), [parse_addr("10.0.0.2:7946")]);
 }
 
 #[test]
-fn inflated_counts_and_overlong_names_are_rejected() {
+fn inflated_question_count_is_rejected() {
     let mut packet = decode_hex(SERF_QUERY_HEX);
-    assert!(message::parse_message(&packet).is_some());
+    assert!(message::decode_message(&packet).is_some());
     // Byte 4 is the high byte of the question count, so the header now lists 256 questions too many.
     packet[4] = 1;
-    assert!(message::parse_message(&packet).is_none());
+    assert!(message::decode_message(&packet).is_none());
+}
+
+#[test]
+fn service_name_leaves_space_for_instance_label() {
     // Once `_serf_`, `_tcp`, `local` and an instance label are added, one more byte exceeds the 255-byte limit on
     // names.
     let longest_cluster = ["x".repeat(57), "x".repeat(63), "x".repeat(50)].join(".");
@@ -580,6 +615,10 @@ fn inflated_counts_and_overlong_names_are_rejected() {
         (longest_cluster.clone(), true),
         (longest_cluster + "x", false),
     ] {
-        assert_eq!(message::service_name(&cluster).is_ok(), fits, "{cluster}");
+        assert_eq!(
+            message::build_service_name(&cluster).is_ok(),
+            fits,
+            "{cluster}"
+        );
     }
 }

@@ -10,19 +10,20 @@ use aes_gcm::{AeadInOut, AesGcm, KeyInit, Nonce, Tag};
 use base64::Engine as _;
 use zeroize::Zeroizing;
 
-/// Size of the stack region that `wipe_stack` overwrites, in bytes.
+/// Size of the stack region that `wipe_stack` overwrites. It must cover the deepest stack frames of a cipher.
 const STACK_WIPE_BYTES: usize = 16 * 1024;
-/// AES block size in bytes.
+/// AES block size, to which encryption version 0 pads its plaintext.
 pub(super) const BLOCK_BYTES: usize = 16;
 
-/// An AES-GCM instance with an expanded key schedule.
+/// An AES-GCM instance with an expanded key schedule. The trait erases the key size, so that one keyring can hold
+/// keys of different sizes.
 pub(super) trait Cipher: Send + Sync {
     /// Encrypts in place and returns the tag, which also covers the associated data `aad`. Returns `None` only if the
     /// buffer exceeds GCM's limit of 64 GiB.
     fn encrypt(&self, nonce: &Nonce<U12>, aad: &[u8], buffer: &mut [u8]) -> Option<Tag>;
 
     /// Decrypts in place if the tag is correct. Otherwise leaves the buffer unchanged and returns false.
-    fn decrypt(&self, nonce: &Nonce<U12>, aad: &[u8], buffer: &mut [u8], tag: &Tag) -> bool;
+    fn try_decrypt(&self, nonce: &Nonce<U12>, aad: &[u8], buffer: &mut [u8], tag: &Tag) -> bool;
 }
 
 impl<C: AeadInOut<NonceSize = U12, TagSize = U16> + Send + Sync> Cipher for C {
@@ -31,10 +32,9 @@ impl<C: AeadInOut<NonceSize = U12, TagSize = U16> + Send + Sync> Cipher for C {
         self.encrypt_inout_detached(nonce, aad, buffer).ok()
     }
 
-    fn decrypt(&self, nonce: &Nonce<U12>, aad: &[u8], buffer: &mut [u8], tag: &Tag) -> bool {
+    fn try_decrypt(&self, nonce: &Nonce<U12>, aad: &[u8], buffer: &mut [u8], tag: &Tag) -> bool {
         let buffer = InOutBuf::from(buffer);
-        let result = self.decrypt_inout_detached(nonce, aad, buffer, tag);
-        result.is_ok()
+        self.decrypt_inout_detached(nonce, aad, buffer, tag).is_ok()
     }
 }
 

@@ -91,21 +91,21 @@ struct PayloadLayout {
 }
 
 impl PayloadLayout {
-    fn parse(payload: &[u8]) -> Result<Self, DecryptError> {
-        let (&version, rest) = payload.split_first().ok_or(DecryptError::Empty)?;
+    fn decode(payload: &[u8]) -> Result<Self, DecryptError> {
+        let (&version, after_version) = payload.split_first().ok_or(DecryptError::Empty)?;
         let version = match version {
             0 => EncryptionVersion::Padded,
             1 => EncryptionVersion::Unpadded,
-            other => return Err(DecryptError::UnsupportedVersion(other)),
+            unknown => return Err(DecryptError::UnsupportedVersion(unknown)),
         };
-        let too_small = DecryptError::TooShort(payload.len());
+        let too_short = DecryptError::TooShort(payload.len());
         if payload.len() < version.encrypted_len(0) {
-            return Err(too_small);
+            return Err(too_short);
         }
         Ok(Self {
             version,
-            nonce: *rest.first_chunk().ok_or(too_small)?,
-            tag: *rest.last_chunk().ok_or(too_small)?,
+            nonce: *after_version.first_chunk().ok_or(too_short)?,
+            tag: *after_version.last_chunk().ok_or(too_short)?,
             payload_len: payload.len(),
         })
     }
@@ -115,16 +115,18 @@ impl PayloadLayout {
         VERSION_BYTES + NONCE_BYTES..self.payload_len - TAG_BYTES
     }
 
-    /// Length of the plaintext without its padding.
+    /// Length of the plaintext without its padding. In PKCS #7, each padding byte holds the length of the padding.
     fn unpadded_len(&self, plaintext: &[u8]) -> Result<usize, DecryptError> {
         if self.version == EncryptionVersion::Unpadded {
             return Ok(plaintext.len());
         }
-        let pad_len = plaintext.last().map_or(0, |&last| usize::from(last));
-        if pad_len == 0 || pad_len > BLOCK_BYTES.min(plaintext.len()) {
+        let padding_bytes = plaintext
+            .last()
+            .map_or(0, |&last_byte| usize::from(last_byte));
+        if padding_bytes == 0 || padding_bytes > BLOCK_BYTES.min(plaintext.len()) {
             return Err(DecryptError::InvalidPadding);
         }
-        Ok(plaintext.len() - pad_len)
+        Ok(plaintext.len() - padding_bytes)
     }
 }
 
@@ -178,8 +180,8 @@ impl KeyringCiphers {
         rng: &mut R,
         out: &mut Vec<u8>,
     ) {
-        let unsealed = UnsealedPayload::append(version, plaintext, rng, out);
-        unsealed.encrypt(self.ciphers.first(), aad, out);
+        let payload = UnencryptedPayload::append(version, plaintext, rng, out);
+        payload.encrypt(self.ciphers.first(), aad, out);
     }
 
     /// Like [`encrypt`](Self::encrypt), but defers the encryption to a task. The task's output is `out` with the
@@ -192,10 +194,10 @@ impl KeyringCiphers {
         rng: &mut R,
         mut out: Vec<u8>,
     ) -> ComputeTask {
-        let unsealed = UnsealedPayload::append(version, plaintext, rng, &mut out);
-        let primary = self.ciphers.first().cloned();
+        let payload = UnencryptedPayload::append(version, plaintext, rng, &mut out);
+        let primary_cipher = self.ciphers.first().cloned();
         ComputeTask::new(out, move |out| {
-            unsealed.encrypt(primary.as_ref(), &aad, out);
+            payload.encrypt(primary_cipher.as_ref(), &aad, out);
             wipe_stack();
             true
         })
@@ -209,13 +211,13 @@ impl KeyringCiphers {
         out: &mut Vec<u8>,
     ) -> Result<(), DecryptError> {
         out.clear();
-        let layout = PayloadLayout::parse(payload)?;
+        let layout = PayloadLayout::decode(payload)?;
         let nonce = Nonce::<U12>::from(layout.nonce);
         let tag = Tag::from(layout.tag);
         out.extend_from_slice(payload.get(layout.ciphertext_range()).unwrap_or_default());
         let matching_index = self.trial_order().find(|index| {
             let cipher = self.ciphers.get(*index);
-            cipher.is_some_and(|cipher| cipher.decrypt(&nonce, aad, out, &tag))
+            cipher.is_some_and(|cipher| cipher.try_decrypt(&nonce, aad, out, &tag))
         });
         if let Some(secondary_index) = matching_index.filter(|index| *index > 0) {
             self.last_secondary_index.set(secondary_index);
@@ -240,13 +242,13 @@ impl KeyringCiphers {
 }
 
 /// A payload that has been appended to a buffer as plaintext, and still has to be encrypted in place.
-struct UnsealedPayload {
+struct UnencryptedPayload {
     nonce: Nonce<U12>,
     /// Offset of the plaintext in the buffer.
-    start: usize,
+    plaintext_start: usize,
 }
 
-impl UnsealedPayload {
+impl UnencryptedPayload {
     /// Appends the version, a random nonce and the plaintext with any padding, and reserves space for the tag.
     fn append<R: CryptoRng + ?Sized>(
         version: EncryptionVersion,
@@ -259,22 +261,25 @@ impl UnsealedPayload {
         out.reserve(version.encrypted_len(plaintext.len()));
         out.push(version as u8);
         out.extend_from_slice(&nonce);
-        let start = out.len();
+        let plaintext_start = out.len();
         out.extend_from_slice(plaintext);
         if version == EncryptionVersion::Padded {
-            let padding = padding_len(plaintext.len());
-            out.resize(out.len() + padding, padding as u8);
+            let padding_bytes = padding_len(plaintext.len());
+            out.resize(out.len() + padding_bytes, padding_bytes as u8);
         }
-        Self { nonce, start }
+        Self {
+            nonce,
+            plaintext_start,
+        }
     }
 
     /// Encrypts the plaintext in place and appends the tag.
     fn encrypt(&self, cipher: Option<&Arc<dyn Cipher>>, aad: &[u8], out: &mut Vec<u8>) {
-        let plaintext = out.get_mut(self.start..).unwrap_or_default();
+        let plaintext = out.get_mut(self.plaintext_start..).unwrap_or_default();
         match cipher.and_then(|cipher| cipher.encrypt(&self.nonce, aad, plaintext)) {
             Some(tag) => out.extend_from_slice(&tag),
             // Encryption failed, so remove the plaintext, which must never be sent.
-            None => out.truncate(self.start),
+            None => out.truncate(self.plaintext_start),
         }
     }
 }
@@ -285,31 +290,31 @@ pub(in crate::gossip) struct TrialDecryption {
     /// Position of the ciphertext in the caller's buffer. Decryption leaves the plaintext at the same position.
     ciphertext_range: Range<usize>,
     aad: Vec<u8>,
-    /// The keys that remain to be tried. The last element is tried next.
-    candidates: Vec<Arc<dyn Cipher>>,
+    /// In reverse trial order, so the last element is tried next.
+    untried_ciphers: Vec<Arc<dyn Cipher>>,
 }
 
 impl TrialDecryption {
-    /// Prepares to decrypt `payload`, which starts at offset `start` of the caller's buffer. `aad` is the associated
-    /// data.
+    /// Prepares to decrypt `payload`, which starts at offset `payload_start` of the caller's buffer. `aad` is the
+    /// associated data.
     pub(in crate::gossip) fn new(
         ciphers: &KeyringCiphers,
         aad: Vec<u8>,
         payload: &[u8],
-        start: usize,
+        payload_start: usize,
     ) -> Result<Self, DecryptError> {
-        let layout = PayloadLayout::parse(payload)?;
-        let candidates = ciphers
+        let layout = PayloadLayout::decode(payload)?;
+        let untried_ciphers = ciphers
             .trial_order()
             .filter_map(|index| ciphers.ciphers.get(index));
-        let mut candidates: Vec<_> = candidates.cloned().collect();
-        candidates.reverse();
+        let mut untried_ciphers: Vec<_> = untried_ciphers.cloned().collect();
+        untried_ciphers.reverse();
         Ok(Self {
             layout,
-            ciphertext_range: start + layout.ciphertext_range().start
-                ..start + layout.ciphertext_range().end,
+            ciphertext_range: payload_start + layout.ciphertext_range().start
+                ..payload_start + layout.ciphertext_range().end,
             aad,
-            candidates,
+            untried_ciphers,
         })
     }
 
@@ -319,11 +324,11 @@ impl TrialDecryption {
     pub(in crate::gossip) fn next_attempt(
         &self,
     ) -> impl Fn(&mut [u8]) -> bool + Send + Sync + use<> {
-        let cipher = self.candidates.last().cloned();
+        let cipher = self.untried_ciphers.last().cloned();
         let (nonce, tag) = (self.layout.nonce.into(), self.layout.tag.into());
         let (ciphertext_range, aad) = (self.ciphertext_range.clone(), self.aad.clone());
         move |buffer| match (&cipher, buffer.get_mut(ciphertext_range.clone())) {
-            (Some(cipher), Some(ciphertext)) => cipher.decrypt(&nonce, &aad, ciphertext, &tag),
+            (Some(cipher), Some(ciphertext)) => cipher.try_decrypt(&nonce, &aad, ciphertext, &tag),
             _ => false,
         }
     }
@@ -349,13 +354,13 @@ impl TrialDecryption {
             let plaintext = buffer
                 .get(self.ciphertext_range.clone())
                 .unwrap_or_default();
-            let length = self.layout.unpadded_len(plaintext)?;
+            let plaintext_len = self.layout.unpadded_len(plaintext)?;
             return Ok(Some(
-                self.ciphertext_range.start..self.ciphertext_range.start + length,
+                self.ciphertext_range.start..self.ciphertext_range.start + plaintext_len,
             ));
         }
-        self.candidates.pop();
-        if self.candidates.is_empty() {
+        self.untried_ciphers.pop();
+        if self.untried_ciphers.is_empty() {
             return Err(DecryptError::NoMatchingKey);
         }
         Ok(None)
@@ -370,11 +375,13 @@ mod tests {
 
     use super::*;
 
-    fn key(length: usize, byte: u8) -> EncryptionKey {
-        EncryptionKey::new(&vec![byte; length]).unwrap()
+    /// A key that consists of one repeated byte.
+    fn key(key_len: usize, byte: u8) -> EncryptionKey {
+        EncryptionKey::new(&vec![byte; key_len]).unwrap()
     }
 
-    fn ciphers(keys: &[EncryptionKey]) -> KeyringCiphers {
+    /// Builds the ciphers of a keyring whose primary key is `keys[0]`.
+    fn build_ciphers(keys: &[EncryptionKey]) -> KeyringCiphers {
         let mut keyring = Keyring::new(keys[0].clone());
         for key in keys {
             keyring.install(key.clone()).unwrap();
@@ -391,7 +398,7 @@ mod tests {
     ) -> Vec<u8> {
         let mut payload = b"before".to_vec();
         let mut rng = StdRng::seed_from_u64(1);
-        ciphers(&[key]).encrypt(version, aad, plaintext, &mut rng, &mut payload);
+        build_ciphers(&[key]).encrypt(version, aad, plaintext, &mut rng, &mut payload);
         payload.split_off(b"before".len())
     }
 
@@ -406,8 +413,8 @@ mod tests {
         loop {
             let output = decryption.next_attempt_task(buffer).run();
             buffer = output.bytes;
-            if let Some(plaintext) = decryption.record_attempt(output.succeeded, &buffer)? {
-                return Ok(buffer[plaintext].to_vec());
+            if let Some(plaintext_range) = decryption.record_attempt(output.succeeded, &buffer)? {
+                return Ok(buffer[plaintext_range].to_vec());
             }
         }
     }
@@ -417,19 +424,19 @@ mod tests {
         fn tasks_agree_with_direct_encryption_and_decryption(
             plaintext in proptest::collection::vec(any::<u8>(), 0..300),
             aad in proptest::collection::vec(any::<u8>(), 0..40),
-            length in prop_oneof![Just(16), Just(24), Just(32)],
+            key_len in prop_oneof![Just(16), Just(24), Just(32)],
             is_padded in any::<bool>(),
             key_position in 0usize..4,
             corruption in proptest::option::of((any::<prop::sample::Index>(), 0u8..8)),
         ) {
-            let matching_key = key(length, 1);
+            let matching_key = key(key_len, 1);
             let mut keys: Vec<EncryptionKey> = (2..5).map(|byte| key(32, byte)).collect();
-            let unrelated_ciphers = ciphers(&keys);
+            let unrelated_ciphers = build_ciphers(&keys);
             keys.insert(key_position, matching_key.clone());
             let version = if is_padded { EncryptionVersion::Padded } else { EncryptionVersion::Unpadded };
             let mut payload = encrypt_with(matching_key.clone(), version, &aad, &plaintext);
             let mut rng = StdRng::seed_from_u64(1);
-            let task = ciphers(&[matching_key]).encryption_task(version, aad.clone(), &plaintext, &mut rng, b"before".to_vec());
+            let task = build_ciphers(&[matching_key]).encryption_task(version, aad.clone(), &plaintext, &mut rng, b"before".to_vec());
             prop_assert_eq!(task.run().bytes, [b"before", &payload[..]].concat());
             prop_assert_eq!(payload.len(), version.encrypted_len(plaintext.len()));
             prop_assert!(payload.len() <= plaintext.len() + version.overhead_bytes_max());
@@ -438,27 +445,27 @@ mod tests {
                 let index = 1 + index.index(payload.len() - 1);
                 payload[index] ^= 1 << bit;
             }
-            let ciphers = ciphers(&keys);
+            let ciphers = build_ciphers(&keys);
             let mut out = b"left over".to_vec();
-            let one_shot = ciphers.decrypt(&aad, &payload, &mut out).map(|()| out.clone());
-            let result = decrypt_in_tasks(&ciphers, &aad, &payload);
-            prop_assert_eq!(&result, &one_shot);
+            let direct_plaintext = ciphers.decrypt(&aad, &payload, &mut out).map(|()| out.clone());
+            let task_plaintext = decrypt_in_tasks(&ciphers, &aad, &payload);
+            prop_assert_eq!(&task_plaintext, &direct_plaintext);
             if corruption.is_none() {
-                prop_assert_eq!(result, Ok(plaintext));
+                prop_assert_eq!(task_plaintext, Ok(plaintext));
                 let wrong_aad = [&aad[..], b"x"].concat();
                 prop_assert_eq!(ciphers.decrypt(&wrong_aad, &payload, &mut out), Err(DecryptError::NoMatchingKey));
                 prop_assert_eq!(unrelated_ciphers.decrypt(&aad, &payload, &mut out), Err(DecryptError::NoMatchingKey));
             } else {
-                prop_assert!(result.is_err());
+                prop_assert!(task_plaintext.is_err());
             }
-            prop_assert!(one_shot.is_ok() || out.is_empty());
+            prop_assert!(direct_plaintext.is_ok() || out.is_empty());
         }
     }
 
     #[test]
     fn decrypt_errors_are_distinguished() {
         let decrypt =
-            |payload: &[u8]| ciphers(&[key(16, 1)]).decrypt(b"", payload, &mut Vec::new());
+            |payload: &[u8]| build_ciphers(&[key(16, 1)]).decrypt(b"", payload, &mut Vec::new());
         assert_eq!(decrypt(b""), Err(DecryptError::Empty));
         assert_eq!(decrypt(&[2; 60]), Err(DecryptError::UnsupportedVersion(2)));
         // The shortest payload has 29 bytes (version, nonce and tag), or 45 with the padding block of version 0.
@@ -471,8 +478,8 @@ mod tests {
     #[test]
     fn last_successful_key_is_tried_second() {
         let keys = [1, 2, 3, 4].map(|byte| key(16, byte));
-        let ciphers = ciphers(&keys);
-        for (matching_index, order) in [
+        let ciphers = build_ciphers(&keys);
+        for (matching_index, expected_order) in [
             (0, [0, 1, 2, 3]),
             (3, [0, 3, 1, 2]),
             (0, [0, 3, 1, 2]),
@@ -486,27 +493,31 @@ mod tests {
             );
             let decrypted = ciphers.decrypt(b"", &payload, &mut Vec::new());
             assert_eq!(decrypted, Ok(()));
-            assert!(ciphers.trial_order().eq(order), "{matching_index}");
+            assert!(ciphers.trial_order().eq(expected_order), "{matching_index}");
         }
     }
 
     #[test]
     fn invalid_padding_is_rejected() {
-        for last in [0, 17, 255] {
+        for padding_byte in [0, 17, 255] {
             let mut plaintext = [7; 16];
-            plaintext[15] = last;
+            plaintext[15] = padding_byte;
             let mut payload =
                 encrypt_with(key(16, 1), EncryptionVersion::Unpadded, b"", &plaintext);
             // The tag does not cover the version byte, so changing it makes the last plaintext byte the padding
             // length.
             payload[0] = 0;
-            let result = ciphers(&[key(16, 1)]).decrypt(b"", &payload, &mut Vec::new());
-            assert_eq!(result, Err(DecryptError::InvalidPadding), "{last}");
+            let decrypted = build_ciphers(&[key(16, 1)]).decrypt(b"", &payload, &mut Vec::new());
+            assert_eq!(
+                decrypted,
+                Err(DecryptError::InvalidPadding),
+                "{padding_byte}"
+            );
         }
     }
 
     #[test]
     fn debug_output_omits_keys() {
-        assert_eq!(format!("{:?}", ciphers(&[key(16, 1)])), "Ciphers(1)");
+        assert_eq!(format!("{:?}", build_ciphers(&[key(16, 1)])), "Ciphers(1)");
     }
 }

@@ -13,6 +13,7 @@
 
 use std::cell::Cell;
 use std::ops::Range;
+use std::task::Poll;
 
 use serde::Deserialize;
 use weezl::decode::Decoder;
@@ -26,10 +27,10 @@ use crate::util::msgpack;
 use crate::util::msgpack::RawWriter;
 use crate::util::msgpack::value::{Bytes, nil_as_default};
 
-/// The default packet size, in bytes. With IPv6 and UDP headers it is 1,280 bytes, the smallest MTU of IPv6 and of
-/// common tunnels, so packets are not fragmented. (memberlist's `UDPBufferSize` is 1,400, which is too much for
-/// WireGuard.)
-pub(in crate::gossip) const DEFAULT_PACKET_BYTES: usize = 1280 - 48;
+/// The default packet size, in bytes. With the 40-byte IPv6 header and the 8-byte UDP header, a packet fits the
+/// 1,280-byte minimum MTU of IPv6 and of common tunnels, so it is not fragmented. (memberlist's `UDPBufferSize` is
+/// 1,400, which is too much for WireGuard.)
+pub const DEFAULT_PACKET_BYTES: usize = 1280 - 40 - 8;
 /// Longest label, in bytes. Its length is encoded as one byte.
 pub const LABEL_BYTES_MAX: usize = 255;
 
@@ -63,12 +64,12 @@ impl ClusterLabel {
     /// Validates the length of a label. An empty string means no label.
     ///
     /// # Errors
-    /// Returns [`LabelError::TooLong`] if `text` exceeds 255 bytes.
-    pub fn new(text: &str) -> Result<Self, LabelError> {
-        if text.len() > LABEL_BYTES_MAX {
-            return Err(LabelError::TooLong(text.len()));
+    /// Returns [`LabelError::TooLong`] if `label` exceeds 255 bytes.
+    pub fn new(label: &str) -> Result<Self, LabelError> {
+        if label.len() > LABEL_BYTES_MAX {
+            return Err(LabelError::TooLong(label.len()));
         }
-        Ok(Self(text.into()))
+        Ok(Self(label.into()))
     }
 
     /// The label as a string.
@@ -99,7 +100,7 @@ impl ClusterLabel {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct EnvelopeConfig {
-    /// The cluster's label.
+    /// Prefixes all traffic. Nodes reject traffic with a different label.
     pub label: ClusterLabel,
     /// The encryption keys; `None` for an unencrypted cluster.
     pub keyring: Option<Keyring>,
@@ -143,13 +144,13 @@ pub struct EnvelopeCodec {
 }
 
 impl EnvelopeCodec {
-    /// Creates an envelope, and expands the key schedules of the configured keyring.
+    /// Creates a codec, and expands the key schedules of the configured keyring.
     pub fn new(mut config: EnvelopeConfig) -> Self {
         let ciphers = config.keyring.take().map(KeyringCiphers::new);
         Self { config, ciphers }
     }
 
-    /// The encryption keys.
+    /// The installed encryption keys, or `None` in an unencrypted cluster.
     pub fn keyring(&self) -> Option<&Keyring> {
         self.ciphers.as_ref().map(KeyringCiphers::keyring)
     }
@@ -165,12 +166,12 @@ impl EnvelopeCodec {
         self.ciphers = Some(KeyringCiphers::new(keyring));
     }
 
-    /// The keys for decryption.
+    /// The ciphers for received data, or `None` if no keyring is configured.
     pub(in crate::gossip) const fn ciphers(&self) -> Option<&KeyringCiphers> {
         self.ciphers.as_ref()
     }
 
-    /// The keys for encryption; `None` if nothing is to be encrypted.
+    /// The ciphers for outgoing data, or `None` if this node sends plaintext.
     pub(in crate::gossip) fn outgoing_ciphers(&self) -> Option<&KeyringCiphers> {
         self.ciphers().filter(|_| self.config.verify_outgoing)
     }
@@ -181,23 +182,27 @@ impl EnvelopeCodec {
         &self,
         bytes: &'a [u8],
     ) -> Result<Option<&'a [u8]>, LabelError> {
-        let (label, rest) = match bytes {
-            [kind, label @ ..] if *kind == MessageType::HasLabel as u8 => match label {
-                [] => return Ok(None),
-                [0, ..] => return Err(LabelError::Empty),
-                [label_len, rest @ ..] => match rest.split_at_checked(usize::from(*label_len)) {
-                    Some(_) if self.config.skip_inbound_label_check => {
-                        return Err(LabelError::Duplicate);
+        let (label, after_label) = match bytes {
+            [type_byte, after_type @ ..] if *type_byte == MessageType::HasLabel as u8 => {
+                match after_type {
+                    [] => return Ok(None),
+                    [0, ..] => return Err(LabelError::Empty),
+                    [label_len, after_len @ ..] => {
+                        match after_len.split_at_checked(usize::from(*label_len)) {
+                            Some(_) if self.config.skip_inbound_label_check => {
+                                return Err(LabelError::Duplicate);
+                            }
+                            Some(label_and_payload) => label_and_payload,
+                            None => return Ok(None),
+                        }
                     }
-                    Some(parts) => parts,
-                    None => return Ok(None),
-                },
-            },
+                }
+            }
             _ if self.config.skip_inbound_label_check => return Ok(Some(bytes)),
             _ => (&[][..], bytes),
         };
         if label == self.config.label.as_str().as_bytes() {
-            return Ok(Some(rest));
+            return Ok(Some(after_label));
         }
         let label = String::from_utf8_lossy(label).into_owned();
         Err(LabelError::Mismatch(label))
@@ -343,15 +348,16 @@ pub(in crate::gossip) fn decompress(
     cache_tables: bool,
 ) -> Result<(), DecompressError> {
     out.clear();
-    let mut decompression = IncrementalDecompressor::new(body, bytes_max)?;
-    std::mem::swap(out, &mut decompression.out);
-    let result = decompression.step(body, usize::MAX);
-    *out = decompression.out;
+    let mut decompressor = IncrementalDecompressor::new(body, bytes_max)?;
+    std::mem::swap(out, &mut decompressor.out);
+    // An unlimited step always completes. The buffer and the decoder are recovered even if it fails.
+    let completion = decompressor.step(body, usize::MAX);
+    *out = decompressor.out;
     if cache_tables {
-        decompression.decoder.reset();
-        DECODER.set(Some(decompression.decoder));
+        decompressor.decoder.reset();
+        DECODER.set(Some(decompressor.decoder));
     }
-    result.map(drop)
+    completion.map(drop)
 }
 
 /// Decompresses a message incrementally, so that a large message does not stall the event loop.
@@ -375,25 +381,25 @@ impl IncrementalDecompressor {
         let lzw_data = compressed.buf.0;
         // Store offsets rather than a borrow. Unless it is empty, `lzw_data` is a subslice of `body`, so the pointer
         // difference is its offset.
-        let start = (lzw_data.as_ptr() as usize).saturating_sub(body.as_ptr() as usize);
+        let lzw_start = (lzw_data.as_ptr() as usize).saturating_sub(body.as_ptr() as usize);
         let new_decoder = || Decoder::new(BitOrder::Lsb, LZW_LITERAL_BITS);
         Ok(Self {
             decoder: DECODER.take().unwrap_or_else(new_decoder),
-            lzw_range: start..start + lzw_data.len(),
+            lzw_range: lzw_start..lzw_start + lzw_data.len(),
             out: Vec::new(),
             bytes_max,
         })
     }
 
-    /// Decompresses about `step_len` more bytes. `body` must be the same as in [`new`](Self::new). Returns whether
-    /// the decompression is complete.
+    /// Decompresses about `step_len` more bytes. `body` must be the same as in [`new`](Self::new). Returns `Ready`
+    /// once `out` holds the whole message.
     pub(in crate::gossip) fn step(
         &mut self,
         body: &[u8],
         step_len: usize,
-    ) -> Result<bool, DecompressError> {
-        let end = self.out.len().saturating_add(step_len);
-        while self.out.len() < end {
+    ) -> Result<Poll<()>, DecompressError> {
+        let target_len = self.out.len().saturating_add(step_len);
+        while self.out.len() < target_len {
             let filled_len = self.out.len();
             // Double the buffer within the chunk bounds. Allow one byte above the limit, to detect an oversized
             // result.
@@ -410,14 +416,14 @@ impl IncrementalDecompressor {
             }
             match progress.status {
                 Ok(LzwStatus::Done) if self.out.is_empty() => return Err(DecompressError::Empty),
-                Ok(LzwStatus::Done) => return Ok(true),
+                Ok(LzwStatus::Done) => return Ok(Poll::Ready(())),
                 Ok(LzwStatus::Ok) if progress.consumed_in + progress.consumed_out > 0 => {}
                 Ok(LzwStatus::Ok | LzwStatus::NoProgress) | Err(_) => {
                     return Err(DecompressError::Corrupt);
                 }
             }
         }
-        Ok(false)
+        Ok(Poll::Pending)
     }
 }
 
@@ -431,6 +437,7 @@ mod tests {
     use crate::gossip::codec::keyring::EncryptionKey;
     use crate::gossip::codec::packet::PacketScratch;
 
+    /// Encodes the body of a `compress` message, even if that is longer than `message`.
     fn compress_body(message: &[u8]) -> Vec<u8> {
         let lzw_data = Encoder::new(BitOrder::Lsb, LZW_LITERAL_BITS)
             .encode(message)
@@ -440,6 +447,7 @@ mod tests {
         body
     }
 
+    /// Decompresses into a buffer with stale contents, which must not appear in the output.
     fn decompress_body(body: &[u8], bytes_max: usize) -> Result<Vec<u8>, DecompressError> {
         let mut out = b"left over".to_vec();
         decompress(body, bytes_max, &mut out, true).map(|()| out)
@@ -447,11 +455,15 @@ mod tests {
 
     #[test]
     fn decompression_bomb_stops_at_limit() {
+        // Less than 32 KiB of input expands to 16 MiB, against a limit of 64 KiB.
         let bomb = compress_body(&vec![0; 1 << 24]);
         assert!(bomb.len() < 1 << 15);
         let mut out = Vec::new();
-        let result = decompress(&bomb, 1 << 16, &mut out, true);
-        assert!(matches!(result, Err(DecompressError::TooLarge(65_536))));
+        let decompressed = decompress(&bomb, 1 << 16, &mut out, true);
+        assert!(matches!(
+            decompressed,
+            Err(DecompressError::TooLarge(65_536))
+        ));
         assert!(out.capacity() <= 1 << 18);
     }
 
@@ -484,9 +496,10 @@ mod tests {
             Err(DecompressError::Malformed(_))
         ));
         let mut corrupted = compress_body(b"missing end marker");
-        let length = corrupted.len();
-        corrupted[length - 1] = 0;
-        corrupted[length - 2] = 0;
+        let body_len = corrupted.len();
+        // Overwrite the LZW end code.
+        corrupted[body_len - 1] = 0;
+        corrupted[body_len - 2] = 0;
         assert!(matches!(
             decompress_body(&corrupted, 100),
             Err(DecompressError::Corrupt)
@@ -515,9 +528,11 @@ mod tests {
             });
             let (mut sealed, mut rng) = (Vec::new(), StdRng::seed_from_u64(1));
             let send = |packet| sealed.push(packet);
+            // Long enough to be compressed.
             let message = [MessageType::User as u8; 600];
+            let receiver_protocol_max = 5;
             envelope
-                .seal_packets(&[message], 5, &mut rng, send)
+                .seal_packets(&[message], receiver_protocol_max, &mut rng, send)
                 .unwrap();
             let mut scratch = PacketScratch::default();
             envelope.open_packet(&sealed[0], &mut scratch).unwrap();
@@ -541,21 +556,21 @@ mod tests {
 
         #[test]
         fn incremental_compression_matches_one_shot(message in proptest::collection::vec(0u8..8, 1..20_000), step_len in 1usize..30_000) {
-            let mut compression = IncrementalCompressor::new(message.clone());
-            let result = (0..message.len().div_ceil(step_len)).find_map(|_| compression.step(step_len));
-            prop_assert_eq!(result, Some(compress(&message, false).unwrap_or(message)));
+            let mut compressor = IncrementalCompressor::new(message.clone());
+            let compressed = (0..message.len().div_ceil(step_len)).find_map(|_| compressor.step(step_len));
+            prop_assert_eq!(compressed, Some(compress(&message, false).unwrap_or(message)));
         }
 
         #[test]
         fn incremental_decompression_matches_one_shot(message in proptest::collection::vec(0u8..8, 1..20_000), step_len in 1usize..30_000) {
             let body = compress_body(&message);
-            let mut decompression = IncrementalDecompressor::new(&body, 20_000).unwrap();
+            let mut decompressor = IncrementalDecompressor::new(&body, 20_000).unwrap();
             let mut call_count = 1;
-            while !decompression.step(&body, step_len).unwrap() {
+            while decompressor.step(&body, step_len).unwrap().is_pending() {
                 call_count += 1;
-                prop_assert!(decompression.out.len() <= call_count * (step_len + OUTPUT_CHUNK_BYTES_MAX));
+                prop_assert!(decompressor.out.len() <= call_count * (step_len + OUTPUT_CHUNK_BYTES_MAX));
             }
-            prop_assert_eq!(decompression.out, message);
+            prop_assert_eq!(decompressor.out, message);
         }
     }
 }

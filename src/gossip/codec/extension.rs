@@ -23,9 +23,13 @@ use crate::util::msgpack::value::Bytes;
 
 /// The registry of record types. `docs/protocol.md` specifies each value and the messages that carry it.
 ///
-/// A *Serf state* is the part of a push/pull that Serf itself owns. A *challenge response* is the TCP ack to a ping
-/// with a random nonce. A *cursor* is a node's position in the sequence of events from one origin, and an *outcome*
-/// is the result of a query on one node.
+/// The variants use these terms:
+///
+/// - *Serf state*: the part of a push/pull that Serf itself owns.
+/// - *Challenge response*: the TCP ack to a nonce challenge, which is a ping with a random sequence number.
+/// - *Origin*: one run of a node that sends events.
+/// - *Cursor*: the sequence number of the last event that a node has delivered from an origin.
+/// - *Outcome*: the result of a query on one node.
 ///
 /// A type number is never reused. The numbers are allocated in ranges: 1 to 15 membership, 16 to 31 event delivery,
 /// 32 to 39 queries, 40 to 47 dissemination.
@@ -36,7 +40,7 @@ pub enum ExtensionType {
     // Membership.
     /// In an ack: a summary of the responder's membership table, which reveals whether two nodes disagree.
     StateDigest = 1,
-    /// In a suspect message: the outcome of the suspecting node's TCP ping.
+    /// In a suspect message: the outcome of the accuser's TCP ping.
     TcpOutcome = 2,
     /// In a join intent: the node is joining now, rather than refuting a leave.
     NewJoin = 3,
@@ -88,8 +92,8 @@ pub enum ExtensionType {
 }
 
 impl From<ExtensionType> for u8 {
-    fn from(kind: ExtensionType) -> Self {
-        kind as Self
+    fn from(record_type: ExtensionType) -> Self {
+        record_type as Self
     }
 }
 
@@ -105,8 +109,8 @@ impl<'a> Extensions<'a> {
     pub const EMPTY: Self = Self(Some(&[]));
 
     /// Wraps encoded records. They are parsed on access.
-    pub const fn new(records: &'a [u8]) -> Self {
-        Self(Some(records))
+    pub const fn new(encoded: &'a [u8]) -> Self {
+        Self(Some(encoded))
     }
 
     /// Whether the message has the key `X`, which means that a serfling node encoded it.
@@ -114,7 +118,7 @@ impl<'a> Extensions<'a> {
         self.0.is_some()
     }
 
-    /// The encoded records.
+    /// The encoded records, which are empty if the message has no key `X`.
     pub fn as_bytes(self) -> &'a [u8] {
         self.0.unwrap_or_default()
     }
@@ -125,21 +129,22 @@ impl<'a> Extensions<'a> {
     }
 
     /// The value of the first record of this type.
-    pub fn get(self, kind: impl Into<u8>) -> Option<&'a [u8]> {
-        self.get_all(kind).next()
+    pub fn get(self, record_type: impl Into<u8>) -> Option<&'a [u8]> {
+        self.get_all(record_type).next()
     }
 
     /// The values of all records of this type, in order. A truncated record ends the sequence.
-    pub fn get_all(self, kind: impl Into<u8>) -> impl Iterator<Item = &'a [u8]> {
-        let target_kind = kind.into();
+    pub fn get_all(self, record_type: impl Into<u8>) -> impl Iterator<Item = &'a [u8]> {
+        let wanted_type = record_type.into();
         let mut remaining = self.as_bytes();
         let records = std::iter::from_fn(move || {
-            let ([kind, length], tail) = remaining.split_first_chunk()?;
-            let (value, tail) = tail.split_at_checked(usize::from(*length))?;
+            let ([record_type, value_len], tail) = remaining.split_first_chunk()?;
+            let (value, tail) = tail.split_at_checked(usize::from(*value_len))?;
             remaining = tail;
-            Some((*kind, value))
+            Some((*record_type, value))
         });
-        records.filter_map(move |(kind, value)| (kind == target_kind).then_some(value))
+        records
+            .filter_map(move |(record_type, value)| (record_type == wanted_type).then_some(value))
     }
 
     /// The number of map entries that [`write`](Self::write) appends: 0 or 1.
@@ -149,8 +154,8 @@ impl<'a> Extensions<'a> {
 
     /// Appends the map entry, if there is one. Call it last, since map keys are sorted.
     pub(crate) fn write(self, writer: &mut RawWriter<'_>) {
-        if let Some(records) = self.0 {
-            writer.static_str("X").bytes(records);
+        if let Some(encoded) = self.0 {
+            writer.static_str("X").bytes(encoded);
         }
     }
 }
@@ -167,11 +172,11 @@ impl Serialize for Extensions<'_> {
     }
 }
 
-/// Appends a record to `records`. A value of more than 255 bytes does not fit, and the record is omitted.
-pub fn push_extension(records: &mut Vec<u8>, kind: impl Into<u8>, value: &[u8]) {
-    if let Ok(length) = u8::try_from(value.len()) {
-        records.extend_from_slice(&[kind.into(), length]);
-        records.extend_from_slice(value);
+/// Appends a record to `extensions`. A value of more than 255 bytes does not fit, and the record is omitted.
+pub fn push_extension(extensions: &mut Vec<u8>, record_type: impl Into<u8>, value: &[u8]) {
+    if let Ok(value_len) = u8::try_from(value.len()) {
+        extensions.extend_from_slice(&[record_type.into(), value_len]);
+        extensions.extend_from_slice(value);
     }
 }
 
@@ -191,16 +196,18 @@ mod tests {
 
     #[test]
     fn records_are_found_among_unknown_types() {
-        let mut records = vec![200, 2, 0xaa, 0xbb];
-        push_extension(&mut records, 1, b"a");
-        push_extension(&mut records, 1, b"");
-        let values: Vec<_> = Extensions::new(&records).get_all(1).collect();
+        // A two-byte record of the unassigned type 200 comes first.
+        let mut extensions = vec![200, 2, 0xaa, 0xbb];
+        push_extension(&mut extensions, 1, b"a");
+        push_extension(&mut extensions, 1, b"");
+        let values: Vec<_> = Extensions::new(&extensions).get_all(1).collect();
         assert_eq!(values, [&b"a"[..], b""]);
-        assert_eq!(Extensions::new(&records).get(2), None);
+        assert_eq!(Extensions::new(&extensions).get(2), None);
     }
 
     #[test]
     fn truncated_record_keeps_earlier_records() {
+        // A complete record of type 1, then a record of type 2 that declares nine bytes but has only one.
         let extensions = Extensions::new(&[1, 1, 7, 2, 9, 0]);
         assert_eq!(extensions.get(1), Some(&[7][..]));
         assert_eq!(extensions.get(2), None);

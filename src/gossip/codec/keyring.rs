@@ -44,12 +44,12 @@ impl EncryptionKey {
         }
     }
 
-    /// The bytes of the key.
+    /// The raw key material. Copies are not zeroized automatically.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// The key in base64.
+    /// Encodes the key in padded base64, the form used in configuration files and key commands.
     pub fn to_base64(&self) -> String {
         GO_BASE64.encode(self.as_bytes())
     }
@@ -59,8 +59,8 @@ impl FromStr for EncryptionKey {
     type Err = KeyringFileError;
 
     /// Parses the base64 encoding produced by [`to_base64`](Self::to_base64).
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Ok(Self::new(&Zeroizing::new(decode_base64(text)?))?)
+    fn from_str(encoded: &str) -> Result<Self, Self::Err> {
+        Ok(Self::new(&Zeroizing::new(decode_base64(encoded)?))?)
     }
 }
 
@@ -87,7 +87,7 @@ pub enum KeyringError {
     /// The length is not valid for AES.
     #[error("key size must be 16, 24 or 32 bytes")]
     InvalidKeyLength,
-    /// The keyring is full.
+    /// The keyring already holds the maximum of 64 keys.
     #[error("The keyring is full ({KEYS_MAX} keys); remove a key that is no longer used")]
     Full,
     /// The key is not installed, so it can't be made primary.
@@ -103,11 +103,11 @@ pub enum KeyringError {
 pub struct Keyring {
     /// The installed keys. The first is the primary key.
     keys: Vec<EncryptionKey>,
-    /// Fingerprint of the *seed*, the key from the agent's configuration that this keyring was created from. The
-    /// fingerprint is saved in the keyring file, and remains after a key rotation has removed the seed.
+    /// Fingerprint of the *configured key*, the key in the agent's configuration that this keyring was created from.
+    /// The fingerprint is saved in the keyring file, and remains after a key rotation has removed the key.
     configured_key_fingerprint: Option<String>,
     /// Fingerprints of the last [`KEYS_MAX`] removed keys. They let `reconcile` recognize an outdated configuration,
-    /// and are tracked only if the keyring has a seed.
+    /// and are tracked only if there is a configured key.
     removed_fingerprints: Vec<String>,
 }
 
@@ -132,20 +132,20 @@ impl Keyring {
 
     /// Reconciles a keyring loaded from a file with the configured `key`.
     ///
-    /// The *seed* is the configured key that the keyring was created from. The result depends on what `key` is:
+    /// The result depends on what `key` is:
     ///
-    /// - The seed: the configuration has not changed, so the keyring is kept as it is.
+    /// - The previously configured key: the configuration has not changed, so the keyring is kept.
     /// - Another installed key: that key becomes the primary key.
     /// - A key that the cluster has removed: the configuration predates a rotation, so the keyring is kept.
     /// - An unknown key: that key replaces the whole keyring.
     ///
-    /// A keyring without a seed is kept as it is, provided that it contains `key`.
+    /// A keyring that records no configured key is kept, provided that it contains `key`.
     ///
     /// # Errors
-    /// Returns [`KeyringError::NotInstalled`] if the keyring has no seed and does not contain `key`.
+    /// Returns [`KeyringError::NotInstalled`] if the keyring records no configured key and does not contain `key`.
     pub fn reconcile(mut self, key: EncryptionKey) -> Result<Self, KeyringError> {
-        let (key_fingerprint, is_installed) =
-            (fingerprint(key.as_bytes()), self.keys.contains(&key));
+        let key_fingerprint = fingerprint(key.as_bytes());
+        let is_installed = self.keys.contains(&key);
         let was_removed = key_fingerprint
             .as_ref()
             .is_some_and(|candidate| self.removed_fingerprints.contains(candidate));
@@ -248,16 +248,16 @@ pub enum KeyringFileError {
 }
 
 impl Keyring {
-    /// Parses a keyring file: a JSON array of base64 keys, starting with the primary key. A seeded keyring wraps the
-    /// array in an object that also holds the fingerprints of the seed and of removed keys.
+    /// Parses a keyring file: a JSON array of base64 keys, starting with the primary key. If the keyring has a
+    /// configured key, an object wraps the array and adds the fingerprints of that key and of removed keys.
     ///
     /// # Errors
     /// Returns a [`KeyringFileError`] if the JSON or a key is invalid, or if there are no keys or too many.
     #[cfg(feature = "cli")]
     pub fn from_json(json: &str) -> Result<Self, KeyringFileError> {
         #[derive(serde::Deserialize)]
-        struct SeededKeyringFile {
-            /// Fingerprint of the seed.
+        struct FileWithFingerprints {
+            /// Fingerprint of the configured key. The field names are those of the file format.
             begun_with: String,
             #[serde(default)]
             removed: Vec<String>,
@@ -270,19 +270,17 @@ impl Keyring {
         if !json.trim_start().starts_with('{') {
             return Self::from_base64(serde_json::from_str(json).map_err(json_error)?);
         }
-        let seeded: SeededKeyringFile = serde_json::from_str(json).map_err(json_error)?;
-        let mut keyring = Self::from_base64(seeded.keys)?;
-        (
-            keyring.configured_key_fingerprint,
-            keyring.removed_fingerprints,
-        ) = (Some(seeded.begun_with), seeded.removed);
+        let file: FileWithFingerprints = serde_json::from_str(json).map_err(json_error)?;
+        let mut keyring = Self::from_base64(file.keys)?;
+        keyring.configured_key_fingerprint = Some(file.begun_with);
+        keyring.removed_fingerprints = file.removed;
         Ok(keyring)
     }
 
     /// Builds a keyring from base64 keys, of which the first is the primary key.
-    fn from_base64(keys: Vec<String>) -> Result<Self, KeyringFileError> {
-        let keys = Zeroizing::new(keys);
-        let mut keys = keys.iter().map(|key| key.parse());
+    fn from_base64(encoded_keys: Vec<String>) -> Result<Self, KeyringFileError> {
+        let encoded_keys = Zeroizing::new(encoded_keys);
+        let mut keys = encoded_keys.iter().map(|encoded| encoded.parse());
         let mut keyring = Self::new(keys.next().ok_or(KeyringFileError::Empty)??);
         for key in keys {
             keyring.install(key?)?;
@@ -293,7 +291,7 @@ impl Keyring {
     /// Serializes the keyring in the format that `from_json` parses. The key list is formatted as in Serf.
     pub fn to_json(&self) -> String {
         // Allocate up front, because reallocation would leave copies of keys in freed memory. The two additional
-        // entries cover the seed and the field names.
+        // entries cover the configured key and the field names.
         let mut json = String::with_capacity(
             JSON_ENTRY_BYTES_MAX * (2 + self.keys.len() + self.removed_fingerprints.len()),
         );
@@ -324,8 +322,8 @@ impl Keyring {
 }
 
 impl<'de> Deserialize<'de> for Keyring {
-    /// Reads a list of base64 keys, starting with the primary key, as [`to_json`](Self::to_json) writes it for an
-    /// unseeded keyring.
+    /// Reads a list of base64 keys, starting with the primary key, as [`to_json`](Self::to_json) writes it for a
+    /// keyring without a configured key.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         // Discard serde's error, because it quotes the input, which may be a key.
         let keys = Vec::deserialize(deserializer)
@@ -343,11 +341,12 @@ pub struct InvalidBase64(pub usize);
 ///
 /// # Errors
 /// Returns [`InvalidBase64`] with the offset of the invalid input.
-pub fn decode_base64(text: &str) -> Result<Vec<u8>, InvalidBase64> {
+pub fn decode_base64(encoded: &str) -> Result<Vec<u8>, InvalidBase64> {
     use base64::DecodeError::{InvalidByte, InvalidLastSymbol, InvalidLength, InvalidPadding};
     let single_line: Zeroizing<String> = Zeroizing::new(
-        text.chars()
-            .filter(|&char| char != '\n' && char != '\r')
+        encoded
+            .chars()
+            .filter(|&character| character != '\n' && character != '\r')
             .collect(),
     );
     GO_BASE64.decode(&*single_line).map_err(|error| {
@@ -388,10 +387,10 @@ mod tests {
 
     #[test]
     fn full_keyring_rejects_new_keys() {
-        let key = |number: usize| EncryptionKey::new(&[number as u8; 16]).unwrap();
+        let key = |index: usize| EncryptionKey::new(&[index as u8; 16]).unwrap();
         let mut keyring = Keyring::new(key(0));
-        for number in 1..KEYS_MAX {
-            keyring.install(key(number)).unwrap();
+        for index in 1..KEYS_MAX {
+            keyring.install(key(index)).unwrap();
         }
         assert_eq!(keyring.install(key(KEYS_MAX)), Err(KeyringError::Full));
         assert_eq!(keyring.install(key(1)), Ok(()));
@@ -423,13 +422,13 @@ mod tests {
     }
 
     #[test]
-    fn keyring_file_format_matches_serf() {
-        let text = "[\n  \"AgICAgICAgICAgICAgICAg==\",\n  \"AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEB\"\n]";
-        let keyring = Keyring::from_json(text).unwrap();
+    fn keyring_file_matches_serf_format_and_is_validated() {
+        let json = "[\n  \"AgICAgICAgICAgICAgICAg==\",\n  \"AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEB\"\n]";
+        let keyring = Keyring::from_json(json).unwrap();
         assert_eq!(keyring.keys()[0].as_bytes(), [2; 16]);
         assert_eq!(keyring.keys()[1].as_bytes(), [1; 24]);
-        assert_eq!(keyring.to_json(), text);
-        assert_eq!(serde_json::from_str::<Keyring>(text).unwrap(), keyring);
+        assert_eq!(keyring.to_json(), json);
+        assert_eq!(serde_json::from_str::<Keyring>(json).unwrap(), keyring);
         assert_eq!(Keyring::from_json("[]"), Err(KeyringFileError::Empty));
         assert_eq!(
             Keyring::from_json("[\"AQEB\"]"),
@@ -444,7 +443,8 @@ mod tests {
     #[test]
     fn saved_keyring_wins_until_configured_key_changes() {
         let key = |byte: u8| EncryptionKey::new(&[byte; 16]).unwrap();
-        let key_ids = |keyring: &Keyring| {
+        // Identifies each key by the byte that it repeats.
+        let key_fill_bytes = |keyring: &Keyring| {
             keyring
                 .keys()
                 .iter()
@@ -464,7 +464,7 @@ mod tests {
         keyring.install(key(3)).unwrap();
         // The configured key is changed to 2, and later reverted to the removed key 1, which must not return.
         let updated = round_trip(&round_trip(&keyring).reconcile(key(2)).unwrap());
-        assert_eq!(key_ids(&updated.reconcile(key(1)).unwrap()), [2, 3]);
+        assert_eq!(key_fill_bytes(&updated.reconcile(key(1)).unwrap()), [2, 3]);
         for (configured, expected) in [
             (1, &[2, 3][..]),
             (2, &[2, 3]),
@@ -473,15 +473,22 @@ mod tests {
             (5, &[2, 3]),
         ] {
             let resumed = round_trip(&keyring).reconcile(key(configured)).unwrap();
-            assert_eq!(key_ids(&resumed), expected, "{configured}");
+            assert_eq!(key_fill_bytes(&resumed), expected, "{configured}");
             // Restarting with the same key changes nothing.
             let restarted = round_trip(&resumed).reconcile(key(configured)).unwrap();
             assert_eq!(restarted, resumed);
         }
-        // An agent that has a `keyring_file` but no configured key writes a plain list without a seed.
-        let unseeded = Keyring::from_json(&format!("[\"{}\"]", key(2).to_base64())).unwrap();
-        assert_eq!(key_ids(&unseeded.clone().reconcile(key(2)).unwrap()), [2]);
-        assert_eq!(unseeded.reconcile(key(1)), Err(KeyringError::NotInstalled));
+        // An agent that has a `keyring_file` but no configured key writes a plain list without fingerprints.
+        let without_fingerprint =
+            Keyring::from_json(&format!("[\"{}\"]", key(2).to_base64())).unwrap();
+        assert_eq!(
+            key_fill_bytes(&without_fingerprint.clone().reconcile(key(2)).unwrap()),
+            [2]
+        );
+        assert_eq!(
+            without_fingerprint.reconcile(key(1)),
+            Err(KeyringError::NotInstalled)
+        );
     }
 
     #[test]

@@ -13,11 +13,11 @@ use rand::CryptoRng;
 use zeroize::{Zeroizing, zeroize_bytes};
 
 use super::encryption::DecryptError;
-use super::envelope::{DecompressError, EnvelopeCodec, LabelError, compress, decompress};
+use super::envelope::{
+    DEFAULT_PACKET_BYTES, DecompressError, EnvelopeCodec, LabelError, compress, decompress,
+};
 use super::message::{MessageDecodeError, MessageType};
 
-/// The default of [`EnvelopeConfig::packet_bytes`](super::envelope::EnvelopeConfig::packet_bytes).
-pub const PACKET_BYTES_BUDGET: usize = super::envelope::DEFAULT_PACKET_BYTES;
 /// The packet sizes that can be configured: from the 576-byte datagram that every IPv4 host accepts to a 9,000-byte
 /// jumbo frame, each less 28 bytes of IPv4 and UDP headers.
 pub const PACKET_BYTES_RANGE: RangeInclusive<usize> = 576 - 28..=9000 - 28;
@@ -116,8 +116,8 @@ impl PacketScratch {
 /// Iterates over the messages of a packet, type bytes included.
 #[derive(Debug, Clone)]
 pub struct PacketMessages<'a> {
-    /// Lengths of the remaining messages, two bytes each.
-    lengths: &'a [u8],
+    /// The compound's length table for the remaining messages: one big-endian `u16` each.
+    length_table: &'a [u8],
     /// The bytes of the remaining messages.
     remaining: &'a [u8],
     /// Whether the packet is a single message rather than a compound, and that message has not been returned yet.
@@ -127,35 +127,37 @@ pub struct PacketMessages<'a> {
 }
 
 impl<'a> PacketMessages<'a> {
-    fn parse(bytes: &'a [u8]) -> Result<Self, PacketError> {
-        let (&kind, body) = bytes.split_first().ok_or(PacketError::Empty)?;
-        if kind != MessageType::Compound as u8 {
+    /// Decodes the length table of a compound. Any other message is treated as a list of one.
+    fn decode(bytes: &'a [u8]) -> Result<Self, PacketError> {
+        let (&type_byte, body) = bytes.split_first().ok_or(PacketError::Empty)?;
+        if type_byte != MessageType::Compound as u8 {
             return Ok(Self {
-                lengths: &[],
+                length_table: &[],
                 remaining: bytes,
                 has_single_message: true,
                 truncated_count: 0,
             });
         }
         let (&message_count, body) = body.split_first().ok_or(PacketError::Truncated)?;
-        let (lengths, remaining) = body
+        let (length_table, remaining) = body
             .split_at_checked(usize::from(message_count) * COMPOUND_ENTRY_BYTES)
             .ok_or(PacketError::Truncated)?;
         // Keep the messages that arrived in full, and count the others as truncated.
-        let (mut complete_table_len, mut end) = (0, 0);
-        for length in lengths.as_chunks().0 {
-            let next_end = end + read_message_len(length);
-            if next_end > remaining.len() {
+        let (mut complete_table_len, mut complete_len) = (0, 0);
+        for table_entry in length_table.as_chunks().0 {
+            let next_complete_len = complete_len + decode_message_len(table_entry);
+            if next_complete_len > remaining.len() {
                 break;
             }
-            (complete_table_len, end) = (complete_table_len + length.len(), next_end);
+            (complete_table_len, complete_len) =
+                (complete_table_len + table_entry.len(), next_complete_len);
         }
-        let (lengths, missing_lengths) = lengths.split_at(complete_table_len);
+        let (length_table, truncated_entries) = length_table.split_at(complete_table_len);
         Ok(Self {
-            lengths,
-            remaining: &remaining[..end],
+            length_table,
+            remaining: &remaining[..complete_len],
             has_single_message: false,
-            truncated_count: missing_lengths.len() / COMPOUND_ENTRY_BYTES,
+            truncated_count: truncated_entries.len() / COMPOUND_ENTRY_BYTES,
         })
     }
 
@@ -164,7 +166,7 @@ impl<'a> PacketMessages<'a> {
     /// in reverse order.
     pub fn in_processing_order(self) -> impl Iterator<Item = &'a [u8]> {
         let has_priority = |message: &[u8], priority: ProcessingPriority| {
-            ProcessingPriority::of_message(message) == priority
+            ProcessingPriority::classify(message) == priority
         };
         let immediate = self
             .clone()
@@ -185,7 +187,7 @@ impl<'a> PacketMessages<'a> {
 enum ProcessingPriority {
     /// Pings, acks, nacks and invalid messages.
     Immediate,
-    /// Alive messages.
+    /// Alive messages, which memberlist queues with high priority.
     Alive,
     /// Suspect, dead, user and nested messages.
     Deferred,
@@ -194,7 +196,7 @@ enum ProcessingPriority {
 impl ProcessingPriority {
     /// Classifies a message by its type byte. `in_processing_order` calls this three times per message, so it must be
     /// cheap.
-    fn of_message(message: &[u8]) -> Self {
+    fn classify(message: &[u8]) -> Self {
         use MessageType::{Alive, Compound, Compress, Dead, Suspect, User};
         match message.first().copied().and_then(MessageType::from_byte) {
             Some(Alive) => Self::Alive,
@@ -205,7 +207,7 @@ impl ProcessingPriority {
 }
 
 /// Decodes one entry of a compound's length table.
-fn read_message_len(&[high, low]: &[u8; COMPOUND_ENTRY_BYTES]) -> usize {
+fn decode_message_len(&[high, low]: &[u8; COMPOUND_ENTRY_BYTES]) -> usize {
     usize::from(u16::from_be_bytes([high, low]))
 }
 
@@ -217,9 +219,13 @@ impl<'a> Iterator for PacketMessages<'a> {
             self.has_single_message = false;
             return Some(std::mem::take(&mut self.remaining));
         }
-        let (length, lengths) = self.lengths.split_first_chunk::<COMPOUND_ENTRY_BYTES>()?;
-        let (message, remaining) = self.remaining.split_at_checked(read_message_len(length))?;
-        (self.lengths, self.remaining) = (lengths, remaining);
+        let (table_entry, length_table) = self
+            .length_table
+            .split_first_chunk::<COMPOUND_ENTRY_BYTES>()?;
+        let (message, remaining) = self
+            .remaining
+            .split_at_checked(decode_message_len(table_entry))?;
+        (self.length_table, self.remaining) = (length_table, remaining);
         Some(message)
     }
 }
@@ -229,10 +235,15 @@ impl DoubleEndedIterator for PacketMessages<'_> {
         if self.has_single_message {
             return self.next();
         }
-        let (lengths, length) = self.lengths.split_last_chunk::<COMPOUND_ENTRY_BYTES>()?;
-        let start = self.remaining.len().checked_sub(read_message_len(length))?;
-        let (remaining, message) = self.remaining.split_at(start);
-        (self.lengths, self.remaining) = (lengths, remaining);
+        let (length_table, table_entry) = self
+            .length_table
+            .split_last_chunk::<COMPOUND_ENTRY_BYTES>()?;
+        let message_start = self
+            .remaining
+            .len()
+            .checked_sub(decode_message_len(table_entry))?;
+        let (remaining, message) = self.remaining.split_at(message_start);
+        (self.length_table, self.remaining) = (length_table, remaining);
         Some(message)
     }
 }
@@ -269,21 +280,21 @@ impl NestingBudget {
     ) -> Result<Option<PacketMessages<'a>>, PacketError> {
         let remaining_messages = self.remaining_messages.checked_sub(1);
         self.remaining_messages = remaining_messages.ok_or(PacketError::TooManyMessages)?;
-        let (&kind, body) = message.split_first().ok_or(PacketError::Empty)?;
-        let is_compressed = kind == MessageType::Compress as u8;
-        if !is_compressed && kind != MessageType::Compound as u8 {
+        let (&type_byte, body) = message.split_first().ok_or(PacketError::Empty)?;
+        let is_compressed = type_byte == MessageType::Compress as u8;
+        if !is_compressed && type_byte != MessageType::Compound as u8 {
             return Ok(None);
         }
         let remaining_depth = self.remaining_depth.checked_sub(1);
         let remaining_depth = remaining_depth.ok_or(PacketError::TooDeep)?;
         let messages = if is_compressed {
-            let result = decompress(body, self.remaining_bytes, buffer, false);
+            let decompression = decompress(body, self.remaining_bytes, buffer, false);
             // A failed decompression is charged to the budget too.
             self.remaining_bytes = self.remaining_bytes.saturating_sub(buffer.len());
-            result?;
-            PacketMessages::parse(buffer)?
+            decompression?;
+            PacketMessages::decode(buffer)?
         } else {
-            PacketMessages::parse(message)?
+            PacketMessages::decode(message)?
         };
         self.remaining_depth = remaining_depth;
         Ok(Some(messages))
@@ -324,7 +335,7 @@ impl EnvelopeCodec {
         };
         let bytes = verify_checksum(bytes)?;
         let bytes = match bytes.split_first() {
-            Some((&kind, body)) if kind == MessageType::Compress as u8 => {
+            Some((&type_byte, body)) if type_byte == MessageType::Compress as u8 => {
                 // Cached LZW tables could retain parts of a decrypted message, such as an encryption key.
                 let cache_tables = self.ciphers().is_none();
                 decompress(body, DECOMPRESSED_BYTES_MAX, decompressed, cache_tables)?;
@@ -332,7 +343,7 @@ impl EnvelopeCodec {
             }
             _ => bytes,
         };
-        PacketMessages::parse(bytes)
+        PacketMessages::decode(bytes)
     }
 
     /// Bytes available for messages, including [`COMPOUND_ENTRY_BYTES`] for each, in a packet of the configured size.
@@ -375,12 +386,13 @@ impl EnvelopeCodec {
         rng: &mut R,
         mut send: impl FnMut(Vec<u8>),
     ) -> Result<(), MessageTooLarge> {
-        let mut lengths = messages.iter().map(|message| message.as_ref().len());
-        if let Some(length) = lengths.find(|&length| length > PACKET_BYTES_MAX) {
-            return Err(MessageTooLarge(length));
+        let mut message_lens = messages.iter().map(|message| message.as_ref().len());
+        if let Some(message_len) = message_lens.find(|&message_len| message_len > PACKET_BYTES_MAX)
+        {
+            return Err(MessageTooLarge(message_len));
         }
-        for messages in messages.chunks(COMPOUND_MESSAGES_MAX) {
-            match messages {
+        for batch in messages.chunks(COMPOUND_MESSAGES_MAX) {
+            match batch {
                 [message] => send(self.seal_packet(
                     message.as_ref(),
                     receiver_protocol_max,
@@ -388,8 +400,8 @@ impl EnvelopeCodec {
                     rng,
                 )),
                 _ => {
-                    let message = Zeroizing::new(encode_compound(messages));
-                    send(self.seal_packet(&message, receiver_protocol_max, may_compress, rng));
+                    let compound = Zeroizing::new(encode_compound(batch));
+                    send(self.seal_packet(&compound, receiver_protocol_max, may_compress, rng));
                 }
             }
         }
@@ -406,15 +418,16 @@ impl EnvelopeCodec {
     ) -> Vec<u8> {
         let should_compress =
             may_compress && self.config.compress && message.len() >= COMPRESSION_THRESHOLD_BYTES;
-        let cache_tables = self.ciphers().is_none() && message.len() <= PACKET_BYTES_BUDGET;
+        // Cached LZW tables could retain a secret in an encrypted cluster, and would grow with an oversized message.
+        let cache_tables = self.ciphers().is_none() && message.len() <= DEFAULT_PACKET_BYTES;
         let compressed = should_compress
             .then(|| compress(message, cache_tables))
             .flatten();
         let message = compressed.as_deref().unwrap_or(message);
         let label = &self.config.label;
         let encryption_overhead = self.config.encryption.overhead_bytes_max();
-        let overhead = label.header_len() + encryption_overhead + CHECKSUM_HEADER_BYTES;
-        let mut out = Vec::with_capacity(message.len() + overhead);
+        let overhead_bytes = label.header_len() + encryption_overhead + CHECKSUM_HEADER_BYTES;
+        let mut out = Vec::with_capacity(message.len() + overhead_bytes);
         label.write_header(&mut out);
         let write_with_checksum = |out: &mut Vec<u8>| {
             if receiver_protocol_max >= CHECKSUM_PROTOCOL_MIN {
@@ -445,16 +458,20 @@ impl EnvelopeCodec {
 
 /// Verifies the checksum, if there is one, and returns what follows it.
 fn verify_checksum(bytes: &[u8]) -> Result<&[u8], PacketError> {
-    let Some(([kind, checksum @ ..], rest)) = bytes.split_first_chunk::<CHECKSUM_HEADER_BYTES>()
+    let Some(([type_byte, checksum @ ..], covered_bytes)) =
+        bytes.split_first_chunk::<CHECKSUM_HEADER_BYTES>()
     else {
         return Ok(bytes);
     };
-    if *kind != MessageType::HasCrc as u8 {
+    if *type_byte != MessageType::HasCrc as u8 {
         return Ok(bytes);
     }
-    let (actual, expected) = (crc32fast::hash(rest), u32::from_be_bytes(*checksum));
+    let (actual, expected) = (
+        crc32fast::hash(covered_bytes),
+        u32::from_be_bytes(*checksum),
+    );
     if actual == expected {
-        Ok(rest)
+        Ok(covered_bytes)
     } else {
         Err(PacketError::ChecksumMismatch { actual, expected })
     }

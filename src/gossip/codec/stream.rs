@@ -1,8 +1,8 @@
 //! Encodes and decodes the messages that nodes exchange over TCP streams.
 //!
-//! Each side of a stream sends at most one message: a push/pull, a user message, a request or reply, a ping, an ack
-//! or an error. The surrounding layers are all optional: a label header (sent only by the initiator), encryption, and
-//! compression.
+//! Each side of a stream sends at most one message: a push/pull, a user message, a delegate request or response, a
+//! ping, an ack or an error. The *delegate* is the layer above memberlist, here Serf. The layers around the message
+//! are all optional: a label header (sent only by the initiator), encryption, and compression.
 //!
 //! This module defines the messages and their size limits. `encode` writes messages, [`StreamReader`] reads them, and
 //! [`RemoteState`] gives access to a received push/pull.
@@ -50,7 +50,7 @@ pub const PUSH_PULL_NODES_MAX: u64 = 1024 * 1024;
 /// Maximum size of a node entry in a push/pull, in bytes. A larger entry fails the whole stream. An entry between the
 /// [largest valid size](super::message::MESSAGE_BYTES_MAX) and this limit is merely skipped.
 pub const NODE_BYTES_MAX: usize = 64 * 1024;
-/// Maximum size of a delegate request or reply, in bytes.
+/// Maximum size of a delegate request or response, in bytes.
 pub const DELEGATE_REQUEST_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Size of the type and length prefix of an encrypted message, in bytes.
 const ENCRYPTED_HEADER_BYTES: usize = 5;
@@ -60,7 +60,7 @@ const ENCRYPTED_HEADER_BYTES: usize = 5;
 pub enum StreamRole {
     /// The node that opened the stream. Only this node sends the label header.
     Initiator,
-    /// The node that accepted the stream.
+    /// The node that accepted the stream, and may respond on it.
     Acceptor,
 }
 
@@ -104,9 +104,9 @@ pub enum StreamError {
 pub enum StreamMessage {
     /// The full state of a node. On an accepted stream, this node responds with its own state.
     PushPull(RemoteState),
-    /// A user message.
+    /// An event, a query or another message for the delegate, without the type byte.
     User(Vec<u8>),
-    /// A request from the peer's delegate (the layer above memberlist), or the reply to this node's request.
+    /// A request from the peer's delegate, or the response to this node's request.
     DelegateRequest(Vec<u8>),
     /// A ping, to which the receiver responds with [`StreamMessage::Ack`].
     Ping {

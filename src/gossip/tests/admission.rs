@@ -11,6 +11,8 @@ use crate::gossip::codec::message::MembershipUpdate;
 use crate::gossip::codec::stream::{StreamMessage, StreamRole};
 use crate::model::StreamId;
 
+const NO_FAILURES: [&str; 0] = [];
+
 /// Rejects nodes whose metadata is `wrong`.
 #[derive(Debug)]
 struct RejectByMeta;
@@ -40,7 +42,7 @@ fn fixture_with_allowed_cidr() -> Fixture {
     Fixture::with_config(|config| config.allowed_cidrs = vec!["10.0.0.0/25".parse().unwrap()])
 }
 
-fn member_names(fixture: &Fixture) -> Vec<String> {
+fn sorted_member_names(fixture: &Fixture) -> Vec<String> {
     let nodes = fixture.nodes().iter();
     let mut names: Vec<String> = nodes.map(|node| node.info.name.to_string()).collect();
     names.sort_unstable();
@@ -48,9 +50,8 @@ fn member_names(fixture: &Fixture) -> Vec<String> {
 }
 
 /// Joins `n9`, which responds with these nodes. Returns the join's errors.
-fn join_with_remote_state(fixture: &mut Fixture, nodes: &[MembershipUpdate<'_>]) -> Vec<String> {
-    let (client, addresses) = (JoinInitiator::Client, ["10.0.0.9".into()]);
-    fixture.gossip.join(fixture.now, client, &addresses);
+fn join_and_collect_failures(fixture: &mut Fixture, nodes: &[MembershipUpdate<'_>]) -> Vec<String> {
+    fixture.join(&["10.0.0.9"]);
     let stream = StreamId::outbound(0);
     let connected = NetworkEvent::Connected { stream };
     fixture.handle_network(connected);
@@ -74,7 +75,7 @@ fn drain_join_failures(fixture: &mut Fixture) -> Vec<String> {
 }
 
 #[test]
-fn rejected_node_stays_unknown_until_accepted() {
+fn merge_delegate_filters_new_nodes_and_metadata_changes() {
     let mut fixture = fixture_with_merge_delegate();
     let with_meta = |incarnation, meta| MembershipUpdate {
         meta,
@@ -82,7 +83,7 @@ fn rejected_node_stays_unknown_until_accepted() {
     };
     fixture.receive(&GossipMessage::Update(with_meta(1, b"wrong")));
     assert_eq!(
-        (member_names(&fixture), fixture.drain_events()),
+        (sorted_member_names(&fixture), fixture.drain_events()),
         (vec!["me".into()], vec![])
     );
     fixture.receive(&GossipMessage::Update(with_meta(2, b"right")));
@@ -105,11 +106,14 @@ fn rejected_node_aborts_join_but_not_periodic_push_pull() {
     };
     let mut fixture = fixture_with_merge_delegate();
     assert_eq!(
-        join_with_remote_state(&mut fixture, &[alive_node("n9", 9), rejected_node()]),
+        join_and_collect_failures(&mut fixture, &[alive_node("n9", 9), rejected_node()]),
         ["Failed to join 10.0.0.9: n8 has the wrong metadata"]
     );
     assert_eq!(
-        (member_names(&fixture), fixture.gossip.buffered_bytes()),
+        (
+            sorted_member_names(&fixture),
+            fixture.gossip.buffered_bytes()
+        ),
         (vec!["me".into()], 0)
     );
     // The same holds for inbound push/pulls. A freshly started node first pulls the peer's state, and applies the
@@ -136,26 +140,26 @@ fn rejected_node_aborts_join_but_not_periodic_push_pull() {
             let response = sealed_push_pull(&fixture, StreamRole::Acceptor, false, &nodes);
             receive_bytes(&mut fixture, pull_stream, &response);
             fixture.advance(Duration::ZERO);
-            assert_eq!(member_names(&fixture), expected_names);
+            assert_eq!(sorted_member_names(&fixture), expected_names);
         }
         fixture.gossip.send_state(fixture.now, stream, b"mine");
         fixture.advance(Duration::ZERO);
-        assert_eq!(member_names(&fixture), expected_names);
+        assert_eq!(sorted_member_names(&fixture), expected_names);
     }
 }
 
 #[test]
 fn stale_update_about_local_node_does_not_abort_join() {
     let mut fixture = fixture_with_merge_delegate();
-    let local_entry = MembershipUpdate {
+    let local_update = MembershipUpdate {
         meta: b"wrong",
         ..alive_node("me", 1)
     };
     assert_eq!(
-        join_with_remote_state(&mut fixture, &[alive_node("n9", 9), local_entry]),
-        [""; 0]
+        join_and_collect_failures(&mut fixture, &[alive_node("n9", 9), local_update]),
+        NO_FAILURES
     );
-    assert_eq!(member_names(&fixture), ["me", "n9"]);
+    assert_eq!(sorted_member_names(&fixture), ["me", "n9"]);
 }
 
 #[test]
@@ -163,15 +167,16 @@ fn nodes_outside_allowed_networks_are_ignored() {
     let mut fixture = fixture_with_allowed_cidr();
     // The join succeeds, and only the disallowed node in the peer's state is skipped.
     assert_eq!(
-        join_with_remote_state(
+        join_and_collect_failures(
             &mut fixture,
             &[alive_node("n9", 9), alive_node("n200", 200)]
         ),
-        [""; 0]
+        NO_FAILURES
     );
+    // Gossip can neither add a disallowed node nor move a member to a disallowed address.
     fixture.receive(&GossipMessage::Update(alive("n201", 201, 1)));
     fixture.receive(&GossipMessage::Update(alive("n9", 209, 2)));
-    assert_eq!(member_names(&fixture), ["me", "n9"]);
+    assert_eq!(sorted_member_names(&fixture), ["me", "n9"]);
     assert_eq!(
         fixture
             .gossip
@@ -194,7 +199,9 @@ fn traffic_outside_allowed_networks_is_blocked() {
         payload: &payload,
     };
     fixture.handle_network(packet);
-    assert_eq!(member_names(&fixture), ["me"]);
+    assert_eq!(sorted_member_names(&fixture), ["me"]);
+
+    // An inbound stream gets an error and is closed.
     let stream = StreamId::inbound(1);
     let accepted = NetworkEvent::Accepted { stream, from };
     fixture.handle_network(accepted);
@@ -209,15 +216,13 @@ fn traffic_outside_allowed_networks_is_blocked() {
     assert_eq!(error, "10.0.0.128 is not in an allowed network");
     assert_eq!(commands.last(), Some(&NetworkCommand::Close { stream }));
     let rejections = fixture.gossip.rejections().iter();
-    let counts: Vec<_> = rejections
-        .map(|entry| (entry.reason.name(), entry.count))
+    let counts_by_reason: Vec<_> = rejections
+        .map(|rejection| (rejection.reason.name(), rejection.count))
         .collect();
-    assert_eq!(counts, [("not_allowed", 1), ("not_allowed", 1)]);
+    assert_eq!(counts_by_reason, [("not_allowed", 1), ("not_allowed", 1)]);
 
-    let addresses = ["10.0.0.128".into()];
-    fixture
-        .gossip
-        .join(fixture.now, JoinInitiator::Client, &addresses);
+    // An outbound join fails without dialing.
+    fixture.join(&["10.0.0.128"]);
     assert_eq!(fixture.drain_commands(), []);
     assert_eq!(
         drain_join_failures(&mut fixture),

@@ -13,10 +13,10 @@ use crate::gossip::codec::stream::StreamRole;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Advances the clock while the nodes at the `responsive` addresses ack pings and nack indirect pings.
-fn advance_with_acks(fixture: &mut Fixture, duration: Duration, responsive: &[SocketAddr]) {
-    let end = fixture.now + duration;
-    while fixture.now < end {
+/// Advances the clock while the nodes at the `responsive_addrs` addresses ack pings and nack indirect pings.
+fn advance_with_acks(fixture: &mut Fixture, duration: Duration, responsive_addrs: &[SocketAddr]) {
+    let target_time = fixture.now + duration;
+    while fixture.now < target_time {
         fixture.advance(Duration::from_millis(50));
         for (to, message) in fixture.drain_messages() {
             let response = match GossipMessage::decode(&message) {
@@ -24,7 +24,7 @@ fn advance_with_acks(fixture: &mut Fixture, duration: Duration, responsive: &[So
                 Ok(GossipMessage::IndirectPing(request)) => GossipMessage::Nack(request.seq),
                 _ => continue,
             };
-            if responsive.contains(&to) {
+            if responsive_addrs.contains(&to) {
                 fixture.receive(&response);
             }
         }
@@ -34,11 +34,7 @@ fn advance_with_acks(fixture: &mut Fixture, duration: Duration, responsive: &[So
 /// Receives one packet with these messages.
 fn receive_packet(fixture: &mut Fixture, from: SocketAddr, messages: &[GossipMessage<'_>]) {
     let messages: Vec<_> = messages.iter().map(GossipMessage::to_bytes).collect();
-    let mut packets = Vec::new();
-    let envelope = &fixture.envelope;
-    let sealed = envelope.seal_packets(&messages, 0, &mut rng(), |packet| packets.push(packet));
-    sealed.unwrap();
-    fixture.handle_packet_from(from, &packets[0]);
+    fixture.handle_packet_from(from, &fixture.seal_packet(&messages));
 }
 
 /// Joins the node at 10.0.0.9, which responds with these nodes.
@@ -47,15 +43,15 @@ fn join_with_remote_state(fixture: &mut Fixture, nodes: &[MembershipUpdate<'_>])
     fixture.join(&["10.0.0.9"]);
     fixture.handle_network(NetworkEvent::Connected { stream });
     fixture.gossip.send_state(fixture.now, stream, b"");
-    let state = sealed_push_pull(fixture, StreamRole::Acceptor, true, nodes);
-    receive_bytes(fixture, stream, &state);
+    let remote_state = sealed_push_pull(fixture, StreamRole::Acceptor, true, nodes);
+    receive_bytes(fixture, stream, &remote_state);
     fixture.advance(Duration::ZERO);
 }
 
 /// Drains the sent messages, and returns the receiver and nonce of each join announcement, which is a ping followed
 /// by this node's alive message.
 fn drain_join_announcements(fixture: &mut Fixture) -> Vec<(SocketAddr, u32)> {
-    let sent = fixture.drain_messages();
+    let sent_messages = fixture.drain_messages();
     let as_announcement = |pair: &[(SocketAddr, Vec<u8>)]| match (
         GossipMessage::decode(&pair[0].1),
         GossipMessage::decode(&pair[1].1),
@@ -68,7 +64,10 @@ fn drain_join_announcements(fixture: &mut Fixture) -> Vec<(SocketAddr, u32)> {
         }
         _ => None,
     };
-    sent.windows(2).filter_map(as_announcement).collect()
+    sent_messages
+        .windows(2)
+        .filter_map(as_announcement)
+        .collect()
 }
 
 #[test]
@@ -87,7 +86,7 @@ fn probe_nonces_are_not_consecutive() {
 }
 
 #[test]
-fn verification_confirms_responsive_member_and_suspects_unresponsive_one() {
+fn verification_marks_member_verified_or_suspect() {
     for is_responsive in [true, false] {
         let mut fixture = Fixture::with_unprobed_peers(2);
         fixture.gossip.verify_member(fixture.now, "n2");
@@ -105,7 +104,7 @@ fn verification_confirms_responsive_member_and_suspects_unresponsive_one() {
 }
 
 #[test]
-fn stall_restarts_verification_instead_of_failing_it() {
+fn local_stall_restarts_verification() {
     let mut fixture = Fixture::with_unprobed_peers(2);
     fixture.gossip.verify_member(fixture.now, "n2");
     advance_with_acks(&mut fixture, SECOND * 3 / 4, &[]);
@@ -118,7 +117,9 @@ fn stall_restarts_verification_instead_of_failing_it() {
 
 #[test]
 fn address_change_uses_newest_update_if_only_new_address_acks() {
-    for (responsive, expected) in [
+    // `n2` starts at incarnation 1, and updates then place it at 10.0.0.9. Each case lists the addresses that ack, and
+    // the incarnation and address that the node must end up with.
+    for (responsive_addrs, expected) in [
         (&[addr(9)][..], (14, addr(9))),
         (&[addr(2), addr(9)], (1, addr(2))),
         (&[], (1, addr(2))),
@@ -126,9 +127,9 @@ fn address_change_uses_newest_update_if_only_new_address_acks() {
         let mut fixture = Fixture::with_unprobed_peers(2);
         for incarnation in [10, 14, 5] {
             fixture.receive(&GossipMessage::Update(alive("n2", 9, incarnation)));
-            advance_with_acks(&mut fixture, SECOND / 5, responsive);
+            advance_with_acks(&mut fixture, SECOND / 5, responsive_addrs);
         }
-        advance_with_acks(&mut fixture, 3 * SECOND, responsive);
+        advance_with_acks(&mut fixture, 3 * SECOND, responsive_addrs);
         let (_, incarnation, actual_addr) = node_status(&fixture, "n2").unwrap();
         assert_eq!((incarnation, actual_addr), expected);
     }
@@ -136,7 +137,7 @@ fn address_change_uses_newest_update_if_only_new_address_acks() {
 
 #[test]
 fn earliest_name_conflict_check_wins() {
-    for (responsive, expected) in [
+    for (responsive_addrs, expected_event) in [
         (
             &[addr(7), addr(8), addr(9)][..],
             GossipEvent::NameConflictLost(addr(8)),
@@ -149,8 +150,8 @@ fn earliest_name_conflict_check_wins() {
                 .gossip
                 .check_name_conflict(fixture.now + delay_secs * SECOND, addr(host));
         }
-        advance_with_acks(&mut fixture, 20 * SECOND, responsive);
-        assert_eq!(fixture.drain_events(), [expected]);
+        advance_with_acks(&mut fixture, 20 * SECOND, responsive_addrs);
+        assert_eq!(fixture.drain_events(), [expected_event]);
     }
 }
 
@@ -165,19 +166,20 @@ fn only_first_join_is_announced_to_every_member() {
     join_with_remote_state(&mut fixture, &nodes);
     let mut announced_to = BTreeSet::new();
     // The 100 members other than the seed each get an announcement. At most 64 announcements await an ack at a time.
-    for expected in [64, 36, 0] {
-        let sent = drain_join_announcements(&mut fixture);
-        assert_eq!(sent.len(), expected);
-        for (to, nonce) in sent {
+    for expected_count in [64, 36, 0] {
+        let announcements = drain_join_announcements(&mut fixture);
+        assert_eq!(announcements.len(), expected_count);
+        for (to, nonce) in announcements {
             announced_to.insert(to);
             fixture.receive(&GossipMessage::Ack(Ack::new(nonce, b"")));
         }
     }
     assert_eq!(announced_to, (10..110).map(addr).collect());
+    // All members, including the seed, are now verified. Their acks had no extensions, so they count as Serf agents.
     let gossip = &fixture.gossip;
     assert_eq!(
         (gossip.unverified_count(), gossip.serf_agent_count()),
-        (0, 101)
+        (0, announced_to.len() + 1)
     );
 
     // A second join is not announced. The new member is pinged only when a direct send needs to know whether that
@@ -192,7 +194,7 @@ fn only_first_join_is_announced_to_every_member() {
 }
 
 #[test]
-fn name_conflict_defers_join_announcements_until_a_member_pings_this_node() {
+fn name_conflict_defers_join_announcements_until_member_pings() {
     let mut fixture = Fixture::with_unprobed_peers(0);
     join_with_remote_state(
         &mut fixture,
@@ -216,7 +218,7 @@ fn name_conflict_defers_join_announcements_until_a_member_pings_this_node() {
 }
 
 #[test]
-fn unknown_node_is_accepted_from_a_member_host_or_with_a_ping_by_name() {
+fn unknown_node_is_accepted_from_member_host_or_with_named_ping() {
     for (from, ping_target, is_accepted) in [
         (addr(2), None, true),
         (addr(9), Some("me"), true),
@@ -242,13 +244,14 @@ fn unknown_node_is_accepted_from_a_member_host_or_with_a_ping_by_name() {
     }
 }
 
+/// A node that gets no acks from any member is probably the one that is cut off, so its verdicts are unreliable.
 #[test]
 fn failure_detected_while_isolated_is_not_broadcast() {
     for is_isolated in [false, true] {
         let mut fixture = Fixture::with_peers(2);
-        let responsive = Vec::from_iter((!is_isolated).then_some(addr(3)));
+        let responsive_addrs = Vec::from_iter((!is_isolated).then_some(addr(3)));
         while node_status(&fixture, "n2").unwrap().0 != NodeState::Dead {
-            advance_with_acks(&mut fixture, SECOND / 20, &responsive);
+            advance_with_acks(&mut fixture, SECOND / 20, &responsive_addrs);
         }
         let is_queued = fixture.gossip.dissemination.has_queued_update(&"n2".into());
         assert_eq!(is_queued, !is_isolated);

@@ -1,19 +1,19 @@
-//! Tests of direct send, in which the origin of a broadcast transmits it to every member: its rate limit, and its
+//! Tests of direct send, in which the source of a broadcast transmits it to every member: its rate limit, and its
 //! interaction with rumors, which are broadcasts that spread through gossip.
 
 use std::collections::HashSet;
 
 use super::*;
-use crate::gossip::codec::packet::PACKET_BYTES_BUDGET;
+use crate::gossip::codec::envelope::DEFAULT_PACKET_BYTES;
 use crate::gossip::dissemination::direct::{IP_UDP_HEADER_BYTES, RECEIVERS_MAX};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Creates a node with `peer_count` verified serfling members, empty queues, and a send rate of `rate` bytes per
-/// second. The node does not probe.
-fn idle_fixture(peer_count: u8, rate: usize) -> Fixture {
+/// Creates a node with `peer_count` verified serfling members, empty queues, and a send rate of
+/// `bytes_per_second`. The node does not probe.
+fn idle_fixture(peer_count: u8, bytes_per_second: usize) -> Fixture {
     let mut fixture = Fixture::with_config(|config| {
-        config.timing.broadcast_rate = rate;
+        config.timing.broadcast_rate = bytes_per_second;
         config.envelope.compress = false;
     });
     fixture.gossip.prober.disable();
@@ -23,6 +23,7 @@ fn idle_fixture(peer_count: u8, rate: usize) -> Fixture {
         let nodes = &mut fixture.gossip.members.nodes;
         nodes.set_implementation(u32::from(host) - 1, Implementation::Serfling);
     }
+    // Let the rumors about the new members finish.
     fixture.advance(120 * SECOND);
     fixture.drain_commands();
     fixture.drain_events();
@@ -37,28 +38,26 @@ fn advance_and_collect_receivers(
     message: &[u8],
 ) -> HashSet<SocketAddr> {
     fixture.advance(duration);
-    let (sent_messages, message) = (
-        fixture.drain_messages().into_iter(),
-        GossipMessage::User(message).to_bytes(),
-    );
-    let matching = sent_messages.filter(|(_, sent)| *sent == message);
+    let encoded = GossipMessage::User(message).to_bytes();
+    let sent_messages = fixture.drain_messages().into_iter();
+    let matching = sent_messages.filter(|(_, sent)| *sent == encoded);
     matching.map(|(to, _)| to).collect()
 }
 
-fn drain_packet_sizes(fixture: &mut Fixture) -> Vec<usize> {
-    let packet_size = |command| match command {
+fn drain_packet_lens(fixture: &mut Fixture) -> Vec<usize> {
+    let packet_len = |command| match command {
         NetworkCommand::SendPacket { payload, .. } => Some(payload.len()),
         _ => None,
     };
     fixture
         .drain_commands()
         .into_iter()
-        .filter_map(packet_size)
+        .filter_map(packet_len)
         .collect()
 }
 
 #[test]
-fn idle_node_sends_its_event_to_all_members_immediately() {
+fn idle_node_sends_event_to_all_members_immediately() {
     let mut fixture = idle_fixture(100, Timing::LAN.broadcast_rate);
     fixture.send_direct(b"deploy");
     assert_eq!(
@@ -70,8 +69,8 @@ fn idle_node_sends_its_event_to_all_members_immediately() {
 
 #[test]
 fn saturated_sender_respects_rate_limit_and_fills_packets() {
-    const RATE: usize = 1_000_000;
-    let mut fixture = idle_fixture(10, RATE);
+    const BYTES_PER_SECOND: usize = 1_000_000;
+    let mut fixture = idle_fixture(10, BYTES_PER_SECOND);
     for _ in 0..1000 {
         while fixture.gossip.has_broadcast_capacity(BroadcastKind::Events) {
             fixture.send_direct(&[7; 100]);
@@ -88,22 +87,27 @@ fn saturated_sender_respects_rate_limit_and_fills_packets() {
         );
         fixture.advance(Duration::from_millis(1));
     }
-    let sizes = drain_packet_sizes(&mut fixture);
-    let total_bytes: usize = sizes.iter().map(|size| size + IP_UDP_HEADER_BYTES).sum();
+    let packet_lens = drain_packet_lens(&mut fixture);
+    let total_bytes: usize = packet_lens
+        .iter()
+        .map(|len| len + IP_UDP_HEADER_BYTES)
+        .sum();
     assert!(
-        (RATE..RATE + RATE / 20).contains(&total_bytes),
+        (BYTES_PER_SECOND..BYTES_PER_SECOND + BYTES_PER_SECOND / 20).contains(&total_bytes),
         "{total_bytes}"
     );
-    let full_packet_sizes = PACKET_BYTES_BUDGET - 110..=PACKET_BYTES_BUDGET;
+    // A packet is full if it has no space for one more message.
+    let full_packet_lens = DEFAULT_PACKET_BYTES - 110..=DEFAULT_PACKET_BYTES;
     assert!(
-        sizes.iter().all(|size| full_packet_sizes.contains(size)),
-        "{sizes:?}"
+        packet_lens.iter().all(|len| full_packet_lens.contains(len)),
+        "{packet_lens:?}"
     );
 }
 
 #[test]
-fn packets_are_spaced_while_a_member_may_be_a_serf_agent() {
-    for (implementation, expected) in [
+fn packets_are_paced_for_possible_serf_agents() {
+    // Each case lists how many of three large packets are sent in each of three consecutive 4 ms steps.
+    for (implementation, expected_counts) in [
         (Implementation::Serfling, [3, 0, 0]),
         (Implementation::Serf, [1, 1, 1]),
         (Implementation::Unknown, [1, 1, 1]),
@@ -114,22 +118,26 @@ fn packets_are_spaced_while_a_member_may_be_a_serf_agent() {
         (0..3).for_each(|_| fixture.send_direct(&[7; 1000]));
         let sent_counts = [4, 4, 4].map(|millis| {
             fixture.advance(Duration::from_millis(millis));
-            let sizes = drain_packet_sizes(&mut fixture).into_iter();
-            sizes.filter(|size| *size > 1000).count()
+            let packet_lens = drain_packet_lens(&mut fixture).into_iter();
+            packet_lens.filter(|len| *len > 1000).count()
         });
-        assert_eq!(sent_counts, expected, "{implementation:?}");
+        assert_eq!(sent_counts, expected_counts, "{implementation:?}");
     }
 }
 
 #[test]
-fn packets_are_compressed_only_at_a_low_rate() {
+fn packets_are_compressed_only_at_low_rate() {
     let mut fixture = idle_fixture(1, Timing::LAN.broadcast_rate);
     fixture.gossip.cx.envelope = EnvelopeCodec::new(EnvelopeConfig::default());
     for _ in 0..2 {
         (0..100).for_each(|_| fixture.send_direct(&[7; 1000]));
         fixture.advance(Duration::ZERO);
-        let sizes = drain_packet_sizes(&mut fixture);
-        assert!(sizes[0] < 200 && sizes[99] > 1000, "{sizes:?}");
+        let packet_lens = drain_packet_lens(&mut fixture);
+        // The first packet of a burst is compressed and the last is not. Compression resumes after a pause.
+        assert!(
+            packet_lens[0] < 200 && packet_lens[99] > 1000,
+            "{packet_lens:?}"
+        );
         fixture.advance(20 * SECOND);
         fixture.drain_commands();
     }
@@ -155,7 +163,7 @@ fn fan_out_to_unverified_members_is_bounded_and_spread_over_iterations() {
         .are_direct_sends_flushed(BroadcastKind::Events)
     {
         fixture.gossip.handle_timeout(fixture.now);
-        let packet_count = drain_packet_sizes(&mut fixture).len();
+        let packet_count = drain_packet_lens(&mut fixture).len();
         assert!((1..=64).contains(&packet_count), "{packet_count}");
         sent_count += packet_count;
     }
@@ -163,7 +171,7 @@ fn fan_out_to_unverified_members_is_bounded_and_spread_over_iterations() {
 }
 
 #[test]
-fn query_that_expires_in_the_queue_is_not_sent() {
+fn query_that_expires_while_queued_is_not_sent() {
     let mut fixture = idle_fixture(2, 1024);
     for direct in [true, false] {
         // At 1,024 bytes per second, this message overdraws the token bucket by more than a second.
@@ -187,7 +195,7 @@ fn query_that_expires_in_the_queue_is_not_sent() {
 }
 
 #[test]
-fn newer_update_replaces_a_queued_direct_send() {
+fn newer_broadcast_with_same_subject_replaces_queued_direct_send() {
     let mut fixture = idle_fixture(20, Timing::LAN.broadcast_rate);
     for (message, direct) in [(b"old", true), (b"new", false)] {
         let options = BroadcastOptions {
@@ -209,7 +217,7 @@ fn newer_update_replaces_a_queued_direct_send() {
 }
 
 #[test]
-fn forwarded_event_is_a_rumor_except_at_a_hub() {
+fn forwarded_event_is_rumor_except_at_hub() {
     let mut fixture = idle_fixture(50, Timing::LAN.broadcast_rate);
     fixture.broadcast(BroadcastKind::Events, b"first");
     // A rumor goes to three members per round, up to the retransmit limit of eight.
@@ -243,6 +251,7 @@ fn event_rumors_are_bounded_and_expire() {
     for _ in 0..2000 {
         fixture.broadcast(BroadcastKind::Events, &[7; 400]);
     }
+    // The queue keeps at most 512 rumors.
     assert_eq!(
         fixture.gossip.queued_broadcast_count(BroadcastKind::Events),
         512
@@ -257,23 +266,23 @@ fn event_rumors_are_bounded_and_expire() {
 #[test]
 fn membership_rumors_do_not_starve_user_messages() {
     let mut fixture = Fixture::with_unprobed_peers(200);
-    let queues = [
+    let kinds = [
         BroadcastKind::Intents,
         BroadcastKind::Queries,
         BroadcastKind::Events,
     ];
-    for queue in queues {
-        fixture.broadcast(queue, &[queue as u8; 250]);
+    for kind in kinds {
+        fixture.broadcast(kind, &[kind as u8; 250]);
     }
     // A gossip round sends three packets. A quarter of each packet is reserved for user messages, which is enough for
     // one of these.
     fixture.advance(Timing::LAN.gossip_interval);
     let sent_messages = fixture.drain_messages();
-    for queue in queues {
-        let message = GossipMessage::User(&[queue as u8; 250]).to_bytes();
+    for kind in kinds {
+        let message = GossipMessage::User(&[kind as u8; 250]).to_bytes();
         assert!(
             sent_messages.iter().any(|(_, sent)| *sent == message),
-            "{queue:?}"
+            "{kind:?}"
         );
     }
 }

@@ -1,4 +1,7 @@
 //! Tests of incarnation numbers: no update, however high its incarnation, can exclude a node permanently.
+//!
+//! An *accusation* is a suspect or dead update, which a node refutes with a higher incarnation. A jump of more than
+//! `INCARNATION_DISTANCE_MAX` is implausible, and the *headroom* below `u32::MAX` is reserved for refutations.
 
 use proptest::prelude::*;
 
@@ -23,7 +26,7 @@ fn respond_with_state(fixture: &mut Fixture, stream: StreamId, nodes: &[Membersh
 }
 
 #[test]
-fn accusations_with_implausible_incarnations_are_ignored() {
+fn only_accusations_with_plausible_incarnations_take_effect() {
     let mut fixture = Fixture::with_unprobed_peers(2);
     fixture.advance(Duration::from_secs(5));
     for incarnation in [
@@ -49,12 +52,7 @@ fn accusations_with_implausible_incarnations_are_ignored() {
         Some((NodeState::Alive, 1, addr(2)))
     );
     assert_eq!(advance_and_find_refutation(&mut fixture), None);
-    assert_eq!(
-        fixture
-            .gossip
-            .queued_broadcast_count(BroadcastKind::Membership),
-        0
-    );
+    assert_eq!(fixture.queued_update_count(), 0);
     // Eight updates about `n2`, and nine about the local node.
     assert_eq!(fixture.gossip.stats().implausible_updates, 17);
     // A jump within the limit is refuted.
@@ -95,14 +93,17 @@ fn incarnation_jump_triggers_push_pull_with_node() {
     };
     assert_eq!(to, addr(2));
     // The response may raise the peer's own incarnation by any amount, but not the incarnation of `n3`.
-    let state_entry = |name, host, incarnation| MembershipUpdate {
+    let push_pull_node = |name, host, incarnation| MembershipUpdate {
         incarnation,
         ..alive_node(name, host)
     };
     respond_with_state(
         &mut fixture,
         stream,
-        &[state_entry("n2", 2, 9_001), state_entry("n3", 3, 9_001)],
+        &[
+            push_pull_node("n2", 2, 9_001),
+            push_pull_node("n3", 3, 9_001),
+        ],
     );
     assert_eq!(
         node_status(&fixture, "n2"),
@@ -141,11 +142,11 @@ fn forged_maximum_incarnation_is_corrected() {
         let [(stream, _)] = connects[..] else {
             panic!("{connects:?}");
         };
-        let entry = MembershipUpdate {
+        let push_pull_node = MembershipUpdate {
             incarnation,
             ..alive_node(name, host)
         };
-        respond_with_state(&mut fixture, stream, &[entry]);
+        respond_with_state(&mut fixture, stream, &[push_pull_node]);
         assert_eq!(
             node_status(&fixture, name),
             Some((NodeState::Alive, 3, addr(host)))
@@ -165,14 +166,15 @@ fn forged_maximum_incarnation_is_corrected() {
 proptest! {
     /// No sequence of updates can lower the local incarnation or exhaust its headroom.
     #[test]
-    fn refutation_keeps_incarnation_headroom(updates in proptest::collection::vec((0u8..3, any::<u32>(), 0..3 * INCARNATION_DISTANCE_MAX), 1..60)) {
+    fn refutation_keeps_incarnation_headroom(updates in proptest::collection::vec((proptest::sample::select(&[NodeState::Alive, NodeState::Suspect, NodeState::Dead][..]), any::<u32>(), 0..3 * INCARNATION_DISTANCE_MAX), 1..60)) {
         let mut fixture = Fixture::with_peers(2);
-        for (kind, random_incarnation, offset) in updates {
+        for (reported_state, random_incarnation, increment) in updates {
             let incarnation_before = local_incarnation(&fixture);
-            let incarnation = if random_incarnation % 2 == 0 { random_incarnation } else { incarnation_before.saturating_add(offset) };
-            match kind {
-                0 => fixture.receive(&GossipMessage::Update(MembershipUpdate { meta: b"other", ..alive("me", 1, incarnation) })),
-                1 => fixture.receive(&suspect("me", incarnation)),
+            // Half of the updates have an arbitrary incarnation, and half lie just above the current one.
+            let incarnation = if random_incarnation % 2 == 0 { random_incarnation } else { incarnation_before.saturating_add(increment) };
+            match reported_state {
+                NodeState::Alive => fixture.receive(&GossipMessage::Update(MembershipUpdate { meta: b"other", ..alive("me", 1, incarnation) })),
+                NodeState::Suspect => fixture.receive(&suspect("me", incarnation)),
                 _ => fixture.receive(&dead("me", "x", incarnation)),
             }
             let incarnation_after = local_incarnation(&fixture);

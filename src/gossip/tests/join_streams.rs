@@ -1,9 +1,12 @@
 //! Tests of a node's first streams: dialing, the nonce challenge, the push/pull of a join, and the first contact.
+//!
+//! A *nonce challenge* is a TCP ping with a random sequence number, whose ack cannot be a replay. The *first contact*
+//! is the pull that a freshly started node makes before it serves its first push/pull.
 
 use std::io::ErrorKind;
 
 use super::stream_helpers::{
-    accept_stream, ack_challenge, alive_node, decode_stream, receive_bytes, run_until_event,
+    accept_stream, ack_nonce_challenge, alive_node, decode_stream, receive_bytes, run_until_event,
     sealed_push_pull, written_bytes,
 };
 use super::*;
@@ -28,9 +31,9 @@ fn join_runs_push_pull_and_reports_result() {
         [GossipEvent::LocalStateRequested(stream)]
     );
     fixture.gossip.send_state(fixture.now, stream, b"my state");
-    let sent = written_bytes(&fixture.drain_commands(), stream);
+    let sent_bytes = written_bytes(&fixture.drain_commands(), stream);
     let StreamMessage::PushPull(local_state) =
-        decode_stream(&fixture, StreamRole::Initiator, &sent)
+        decode_stream(&fixture, StreamRole::Initiator, &sent_bytes)
     else {
         panic!("expected a push/pull");
     };
@@ -75,9 +78,9 @@ fn join_runs_push_pull_and_reports_result() {
 }
 
 /// Joins `n9` and merges its state, which contains `n9` and `n8`.
-fn join_two_node_cluster(fixture: &mut Fixture, stream_index: u64) {
+fn join_two_node_cluster(fixture: &mut Fixture) {
     fixture.join(&["n9/10.0.0.9"]);
-    let stream = StreamId::outbound(stream_index);
+    let stream = StreamId::outbound(0);
     let connected = NetworkEvent::Connected { stream };
     fixture.handle_network(connected);
     fixture.gossip.send_state(fixture.now, stream, b"mine");
@@ -91,60 +94,39 @@ fn join_two_node_cluster(fixture: &mut Fixture, stream_index: u64) {
 #[test]
 fn newcomer_does_not_rebroadcast_joined_members() {
     let mut fixture = Fixture::new();
-    join_two_node_cluster(&mut fixture, 0);
-    assert_eq!(
-        fixture
-            .gossip
-            .queued_broadcast_count(BroadcastKind::Membership),
-        0
-    );
+    join_two_node_cluster(&mut fixture);
+    assert_eq!(fixture.queued_update_count(), 0);
     // Later updates are rebroadcast.
     fixture.receive(&GossipMessage::Update(alive("n7", 7, 1)));
-    assert_eq!(
-        fixture
-            .gossip
-            .queued_broadcast_count(BroadcastKind::Membership),
-        1
-    );
+    assert_eq!(fixture.queued_update_count(), 1);
 }
 
 #[test]
 fn established_node_rebroadcasts_joined_members() {
     let mut fixture = Fixture::with_unprobed_peers(1);
     fixture.advance(Duration::from_secs(5));
-    assert_eq!(
-        fixture
-            .gossip
-            .queued_broadcast_count(BroadcastKind::Membership),
-        0
-    );
-    join_two_node_cluster(&mut fixture, 0);
-    assert_eq!(
-        fixture
-            .gossip
-            .queued_broadcast_count(BroadcastKind::Membership),
-        2
-    );
-    // A peer that has already received this node's state may not know the new members yet.
+    assert_eq!(fixture.queued_update_count(), 0);
+    join_two_node_cluster(&mut fixture);
+    assert_eq!(fixture.queued_update_count(), 2);
+}
+
+/// A peer that has already received this node's state may not know the new members yet.
+#[test]
+fn node_that_served_push_pull_rebroadcasts_joined_members() {
     let mut fixture = Fixture::new();
     let stream = accept_stream(&mut fixture, 0);
     let remote_state = sealed_push_pull(&fixture, StreamRole::Initiator, true, &[]);
     receive_bytes(&mut fixture, stream, &remote_state);
     fixture.gossip.send_state(fixture.now, stream, b"mine");
-    join_two_node_cluster(&mut fixture, 0);
-    assert_eq!(
-        fixture
-            .gossip
-            .queued_broadcast_count(BroadcastKind::Membership),
-        2
-    );
+    join_two_node_cluster(&mut fixture);
+    assert_eq!(fixture.queued_update_count(), 2);
 }
 
 #[test]
-fn seed_broadcasts_the_newcomer() {
+fn seed_broadcasts_newcomer() {
     // A joining peer is new to the cluster, so this node broadcasts it. A periodic push/pull means that the peer is
     // an established member, so there is nothing to broadcast.
-    for (is_join, expected_queued) in [(true, 1), (false, 0)] {
+    for (is_join, expected_update_count) in [(true, 1), (false, 0)] {
         let mut fixture = Fixture::new();
         let stream = accept_stream(&mut fixture, 0);
         let remote_state = sealed_push_pull(
@@ -157,13 +139,8 @@ fn seed_broadcasts_the_newcomer() {
         fixture.gossip.send_state(fixture.now, stream, b"mine");
         fixture.advance(Duration::ZERO);
         assert_eq!(
-            (
-                fixture
-                    .gossip
-                    .queued_broadcast_count(BroadcastKind::Membership),
-                fixture.gossip.live_count()
-            ),
-            (expected_queued, 2)
+            (fixture.queued_update_count(), fixture.gossip.live_count()),
+            (expected_update_count, 2)
         );
     }
 }
@@ -209,8 +186,9 @@ fn resolved_addresses_are_dialed_concurrently() {
     else {
         panic!("{events:?}");
     };
-    let refused = "Failed to join 10.0.0.7: dial tcp 10.0.0.7:80: connect: connection refused";
-    assert_eq!(failures[0], refused);
+    let refused_message =
+        "Failed to join 10.0.0.7: dial tcp 10.0.0.7:80: connect: connection refused";
+    assert_eq!(failures[0], refused_message);
     assert!(
         failures[1].starts_with("Failed to join 10.0.0.8: EOF: the peer closed the connection")
     );
@@ -262,7 +240,8 @@ fn encrypted_join_requires_nonce_challenge() {
             ..EnvelopeConfig::default()
         });
         let join_id = fixture.join(&["10.0.0.9"]);
-        let push_pull_stream = ack_challenge(&mut fixture, StreamId::outbound(0), nonce_offset);
+        let push_pull_stream =
+            ack_nonce_challenge(&mut fixture, StreamId::outbound(0), nonce_offset);
         if nonce_offset == 0 {
             let (id, payload) = (None, Some(b"now".to_vec()));
             assert_eq!(
@@ -289,16 +268,18 @@ fn unsolicited_state_is_trusted_after_failed_pulls() {
         keyring: Some(Keyring::new(EncryptionKey::new(&[5; 16]).unwrap())),
         ..EnvelopeConfig::default()
     });
+    // Delivers an inbound push/pull, and then refuses every connection for 20 seconds. Returns the `is_unsolicited`
+    // flag of the resulting event, if there is one.
     let mut receive_unsolicited_state = |index| {
-        let inbound = accept_stream(&mut fixture, index);
+        let inbound_stream = accept_stream(&mut fixture, index);
         let request = sealed_push_pull(
             &fixture,
             StreamRole::Initiator,
             false,
             &[alive_node("n50", 50)],
         );
-        receive_bytes(&mut fixture, inbound, &request);
-        let mut last_unsolicited = None;
+        receive_bytes(&mut fixture, inbound_stream, &request);
+        let mut is_reported_unsolicited = None;
         for _ in 0..20 {
             for command in fixture.drain_commands() {
                 match command {
@@ -316,13 +297,13 @@ fn unsolicited_state_is_trusted_after_failed_pulls() {
                         fixture.gossip.send_state(fixture.now, id, b"mine");
                     }
                     GossipEvent::RemoteState { is_unsolicited, .. } => {
-                        last_unsolicited = Some(is_unsolicited)
+                        is_reported_unsolicited = Some(is_unsolicited)
                     }
                     _ => {}
                 }
             }
         }
-        last_unsolicited
+        is_reported_unsolicited
     };
     assert_eq!(
         [receive_unsolicited_state(0), receive_unsolicited_state(1)],
@@ -335,10 +316,10 @@ fn unsolicited_state_is_trusted_after_failed_pulls() {
 fn new_node_pulls_state_before_first_response() {
     for is_responsive in [true, false] {
         let mut fixture = Fixture::before_first_contact(|_| {}, StdRng::seed_from_u64(1));
-        let inbound = accept_stream(&mut fixture, 0);
+        let inbound_stream = accept_stream(&mut fixture, 0);
         let nodes = [alive_node("n9", 9), alive_node("n50", 50)];
         let request = sealed_push_pull(&fixture, StreamRole::Initiator, true, &nodes);
-        receive_bytes(&mut fixture, inbound, &request);
+        receive_bytes(&mut fixture, inbound_stream, &request);
         let pull_stream = StreamId::outbound(0);
         let to = addr(50);
         assert_eq!(
@@ -374,21 +355,16 @@ fn new_node_pulls_state_before_first_response() {
             };
             while run_until_event(&mut fixture) != expected_event {}
             // The other members already know these nodes.
-            assert_eq!(
-                fixture
-                    .gossip
-                    .queued_broadcast_count(BroadcastKind::Membership),
-                0
-            );
+            assert_eq!(fixture.queued_update_count(), 0);
             assert_eq!(
                 run_until_event(&mut fixture),
-                GossipEvent::LocalStateRequested(inbound)
+                GossipEvent::LocalStateRequested(inbound_stream)
             );
         } else {
             fixture.advance(Duration::from_millis(500));
             assert_eq!(
                 fixture.drain_events(),
-                [GossipEvent::LocalStateRequested(inbound)]
+                [GossipEvent::LocalStateRequested(inbound_stream)]
             );
         }
     }

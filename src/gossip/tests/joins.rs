@@ -8,19 +8,21 @@ use proptest::prelude::*;
 use super::*;
 use crate::model::StreamId;
 
-/// Generates `count` unresponsive addresses.
-fn unresponsive_addrs(subnet: u8, count: usize) -> Vec<String> {
+/// The limit on concurrent connection attempts of one join.
+const ATTEMPTS_PER_JOIN_MAX: usize = 16;
+/// The limit on concurrent connection attempts of all joins together.
+const ATTEMPTS_MAX: usize = 256;
+
+/// Generates `count` join targets in 10.`subnet`.0.0/16. No test responds to them.
+fn unresponsive_targets(subnet: u8, count: usize) -> Vec<String> {
     let hosts = (0..count).map(|host| format!("10.{subnet}.{}.{}", host / 250, host % 250 + 1));
     hosts.collect()
 }
 
-/// Drains the network commands, and returns the request ID and host name of each DNS lookup.
+/// Drains the network commands, and returns the request ID and hostname of each DNS lookup.
 fn drain_lookups(fixture: &mut Fixture) -> Vec<(u64, String)> {
     let as_lookup = |command: NetworkCommand| match command {
-        NetworkCommand::Resolve {
-            request_id: request,
-            host,
-        } => Some((request, host)),
+        NetworkCommand::Resolve { request_id, host } => Some((request_id, host)),
         _ => None,
     };
     fixture
@@ -46,17 +48,17 @@ fn drain_completed_joins(fixture: &mut Fixture) -> Vec<(u64, usize)> {
 #[test]
 fn large_joins_do_not_delay_others_and_release_resources_when_canceled() {
     let mut fixture = Fixture::new();
-    let mut joins = Vec::new();
+    let mut join_ids = Vec::new();
     for subnet in 1..=5 {
-        joins.push(fixture.gossip.join(
+        join_ids.push(fixture.gossip.join(
             fixture.now,
             JoinInitiator::Client,
-            &unresponsive_addrs(subnet, 3_000),
+            &unresponsive_targets(subnet, 3_000),
         ));
-        assert!(fixture.ack_pings_and_drain_connects().len() <= 16);
+        assert!(fixture.ack_pings_and_drain_connects().len() <= ATTEMPTS_PER_JOIN_MAX);
     }
-    assert!(fixture.gossip.gauges().join_attempts <= 80);
-    // Each large join holds at most 16 attempts, so another client's join and the node's own join both start
+    assert!(fixture.gossip.gauges().join_attempts <= 5 * ATTEMPTS_PER_JOIN_MAX);
+    // Each large join has only a few attempts in progress, so another client's join and the node's own join both start
     // immediately.
     fixture.join(&["10.0.0.8"]);
     let dialed: Vec<SocketAddr> = fixture
@@ -75,8 +77,8 @@ fn large_joins_do_not_delay_others_and_release_resources_when_canceled() {
         .collect();
     assert_eq!(dialed, [addr(9)]);
     // Canceling a join releases all of its resources.
-    for join in joins {
-        fixture.gossip.cancel_join(fixture.now, join);
+    for join_id in join_ids {
+        fixture.gossip.cancel_join(fixture.now, join_id);
     }
     let gauges = fixture.gossip.gauges();
     assert_eq!(
@@ -92,7 +94,7 @@ fn large_joins_do_not_delay_others_and_release_resources_when_canceled() {
 #[test]
 fn hanging_lookups_block_only_other_client_lookups() {
     let mut fixture = Fixture::new();
-    let host_names = |subnet: u8| -> Vec<String> {
+    let hostnames = |subnet: u8| -> Vec<String> {
         (0..100)
             .map(|index| format!("n{index}.net{subnet}.example"))
             .collect()
@@ -102,7 +104,7 @@ fn hanging_lookups_block_only_other_client_lookups() {
         join_ids.push(
             fixture
                 .gossip
-                .join(fixture.now, JoinInitiator::Client, &host_names(subnet)),
+                .join(fixture.now, JoinInitiator::Client, &hostnames(subnet)),
         );
     }
     // Clients may run three lookups at a time, so the fourth join has to wait.
@@ -145,42 +147,58 @@ fn hanging_lookups_block_only_other_client_lookups() {
     assert!(!drain_lookups(&mut fixture).is_empty());
 }
 
-/// One step of the model test. `Join` holds the numbers of IP addresses and host names, `Resolve` the number of
-/// resulting addresses, and `Wait` a duration in milliseconds.
+/// One step of the model test. An `Index` picks among the pending joins, streams or lookups.
 #[derive(Debug, Clone)]
 enum ModelStep {
-    Join(JoinInitiator, usize, usize),
+    Join {
+        initiator: JoinInitiator,
+        ip_count: usize,
+        hostname_count: usize,
+    },
     Cancel(prop::sample::Index),
     FailStream(prop::sample::Index),
-    Resolve(prop::sample::Index, usize),
-    Wait(u64),
+    /// Completes a lookup with `ip_count` addresses.
+    Resolve {
+        lookup: prop::sample::Index,
+        ip_count: usize,
+    },
+    Wait {
+        millis: u64,
+    },
 }
 
 fn any_step() -> impl Strategy<Value = ModelStep> {
-    let origin = prop_oneof![Just(JoinInitiator::Client), Just(JoinInitiator::Node)];
+    let initiator = prop_oneof![Just(JoinInitiator::Client), Just(JoinInitiator::Node)];
     prop_oneof![
-        (origin, 0..40usize, 0..4usize).prop_map(|(origin, ip_count, name_count)| ModelStep::Join(
-            origin, ip_count, name_count
-        )),
+        (initiator, 0..40usize, 0..4usize).prop_map(|(initiator, ip_count, hostname_count)| {
+            ModelStep::Join {
+                initiator,
+                ip_count,
+                hostname_count,
+            }
+        }),
         any::<prop::sample::Index>().prop_map(ModelStep::Cancel),
         any::<prop::sample::Index>().prop_map(ModelStep::FailStream),
         (any::<prop::sample::Index>(), 0..3usize)
-            .prop_map(|(index, ip_count)| ModelStep::Resolve(index, ip_count)),
-        (0..4_000u64).prop_map(ModelStep::Wait),
+            .prop_map(|(lookup, ip_count)| ModelStep::Resolve { lookup, ip_count }),
+        (0..4_000u64).prop_map(|millis| ModelStep::Wait { millis }),
     ]
 }
 
 /// A node under test with a model of its pending connections and lookups, and of the joins that must still complete.
 struct JoinModel {
     fixture: Fixture,
+    /// The indices of the outbound streams.
     streams: BTreeSet<u64>,
+    /// The request IDs of the DNS lookups.
     lookups: BTreeSet<u64>,
+    /// The IDs of the joins that have neither completed nor been canceled.
     joins: BTreeSet<u64>,
 }
 
 impl JoinModel {
     /// Updates the model from the node's commands and events, and then checks the node against the model.
-    fn check_invariants(&mut self) -> Result<(), TestCaseError> {
+    fn update_and_check(&mut self) -> Result<(), TestCaseError> {
         for command in self.fixture.drain_commands() {
             match command {
                 NetworkCommand::Connect { stream, .. } => {
@@ -195,11 +213,8 @@ impl JoinModel {
                     self.streams
                         .retain(|stream_index| StreamId::outbound(*stream_index) != stream);
                 }
-                NetworkCommand::Resolve {
-                    request_id: request,
-                    ..
-                } => {
-                    self.lookups.insert(request);
+                NetworkCommand::Resolve { request_id, .. } => {
+                    self.lookups.insert(request_id);
                 }
                 _ => {}
             }
@@ -211,7 +226,7 @@ impl JoinModel {
             );
         }
         let gauges = self.fixture.gossip.gauges();
-        prop_assert!(gauges.join_attempts <= 256 && gauges.streams <= 256);
+        prop_assert!(gauges.join_attempts <= ATTEMPTS_MAX && gauges.streams <= ATTEMPTS_MAX);
         prop_assert_eq!(gauges.joins, self.joins.len());
         Ok(())
     }
@@ -219,13 +234,17 @@ impl JoinModel {
     fn apply(&mut self, step: ModelStep) {
         let now = self.fixture.now;
         match step {
-            ModelStep::Join(origin, ip_count, name_count) => {
-                let host_names = (0..name_count).map(|index| format!("n{index}.example"));
-                let addresses: Vec<String> = unresponsive_addrs(1, ip_count)
+            ModelStep::Join {
+                initiator,
+                ip_count,
+                hostname_count,
+            } => {
+                let hostnames = (0..hostname_count).map(|index| format!("n{index}.example"));
+                let targets: Vec<String> = unresponsive_targets(1, ip_count)
                     .into_iter()
-                    .chain(host_names)
+                    .chain(hostnames)
                     .collect();
-                let join = self.fixture.gossip.join(now, origin, &addresses);
+                let join = self.fixture.gossip.join(now, initiator, &targets);
                 self.joins.insert(join);
             }
             ModelStep::Cancel(index) => {
@@ -246,21 +265,18 @@ impl JoinModel {
                     self.fixture.handle_network(closed);
                 }
             }
-            ModelStep::Resolve(index, ip_count) => {
+            ModelStep::Resolve { lookup, ip_count } => {
                 if !self.lookups.is_empty() {
-                    let request = *index.get(&self.lookups.iter().copied().collect::<Vec<_>>());
-                    self.lookups.remove(&request);
+                    let request_id = *lookup.get(&self.lookups.iter().copied().collect::<Vec<_>>());
+                    self.lookups.remove(&request_id);
                     let result = Ok((0..ip_count as u8)
                         .map(|host| addr(100 + host).ip())
                         .collect());
-                    let resolved = NetworkEvent::Resolved {
-                        request_id: request,
-                        result,
-                    };
+                    let resolved = NetworkEvent::Resolved { request_id, result };
                     self.fixture.handle_network(resolved);
                 }
             }
-            ModelStep::Wait(millis) => self.fixture.advance(Duration::from_millis(millis)),
+            ModelStep::Wait { millis } => self.fixture.advance(Duration::from_millis(millis)),
         }
     }
 }
@@ -273,12 +289,12 @@ proptest! {
         let mut model = JoinModel { fixture: Fixture::new(), streams, lookups, joins };
         for step in steps {
             model.apply(step);
-            model.check_invariants()?;
+            model.update_and_check()?;
         }
         // Wait long enough for every remaining connection and lookup to time out.
         for _ in 0..400 {
-            model.apply(ModelStep::Wait(10_000));
-            model.check_invariants()?;
+            model.apply(ModelStep::Wait { millis: 10_000 });
+            model.update_and_check()?;
         }
         prop_assert!(model.joins.is_empty(), "{:?}", model.joins);
         let gauges = model.fixture.gossip.gauges();

@@ -4,7 +4,7 @@ use super::probes::advance_to_next_probe;
 use super::*;
 use crate::gossip::diagnostics::journal::{AckPath, Observation, TcpOutcome};
 
-/// The recorded UDP and TCP outcomes of the probes of a node.
+/// The recorded UDP and TCP outcomes of the degraded probes of the node at `addr`.
 fn probe_outcomes(fixture: &Fixture, addr: SocketAddr) -> Vec<(AckPath, TcpOutcome)> {
     let nodes = fixture.nodes().iter();
     let mut matching_nodes = nodes.filter(|node| node.info.socket_addr() == addr);
@@ -25,8 +25,9 @@ fn seal_response(fixture: &Fixture, message: &[u8]) -> Vec<u8> {
 
 #[test]
 fn journal_records_tcp_outcome_of_probe() {
+    // What the probed peer does with the stream of the TCP ping.
     type PeerBehavior = fn(&mut Fixture, StreamId);
-    let connect: PeerBehavior =
+    let accept_silently: PeerBehavior =
         |fixture, stream| fixture.handle_network(NetworkEvent::Connected { stream });
     let cases: [(PeerBehavior, TcpOutcome); 6] = [
         (|_, _| {}, TcpOutcome::ConnectFailed),
@@ -34,7 +35,7 @@ fn journal_records_tcp_outcome_of_probe() {
             |fixture, stream| fixture.handle_network(NetworkEvent::Refused { stream }),
             TcpOutcome::Refused,
         ),
-        (connect, TcpOutcome::NoResponse),
+        (accept_silently, TcpOutcome::NoResponse),
         (
             |fixture, stream| {
                 fixture.handle_network(NetworkEvent::Connected { stream });
@@ -47,8 +48,8 @@ fn journal_records_tcp_outcome_of_probe() {
             |fixture, stream| {
                 fixture.handle_network(NetworkEvent::Connected { stream });
                 // The header of an encrypted message (type 10) of 64 bytes.
-                let bytes = b"\x0a\0\0\0\x40 encrypted with another key".as_slice();
-                let bytes = &[bytes, &[0; 64]].concat();
+                let prefix = b"\x0a\0\0\0\x40 encrypted with another key".as_slice();
+                let bytes = &[prefix, &[0; 64]].concat();
                 fixture.handle_network(NetworkEvent::Received { stream, bytes });
             },
             TcpOutcome::KeyMismatch,
@@ -66,12 +67,12 @@ fn journal_records_tcp_outcome_of_probe() {
         ),
     ];
     for (behavior, expected_outcome) in cases {
-        // The TCP ping starts when the UDP ping times out after 500 ms, and the probe ends 500 ms later.
+        // The TCP ping starts when the UDP ping times out, and the probe completes one more timeout later.
         let mut fixture = Fixture::with_peers(1);
         let (target, _) = advance_to_next_probe(&mut fixture);
-        fixture.advance(Duration::from_millis(500));
+        fixture.advance(Timing::LAN.probe_timeout);
         behavior(&mut fixture, StreamId::outbound(0));
-        fixture.advance(Duration::from_millis(500));
+        fixture.advance(Timing::LAN.probe_timeout);
         assert_eq!(
             probe_outcomes(&fixture, target),
             [(AckPath::None, expected_outcome)]
@@ -83,6 +84,7 @@ fn journal_records_tcp_outcome_of_probe() {
 fn journal_records_late_and_relayed_acks() {
     let mut fixture = Fixture::with_peers(6);
     // Each case holds the ack's delay, the relay that forwards the ack (if any), and the expected journal entry.
+    // The UDP ping times out after 500 ms, and the probe completes after 1,000 ms.
     for (delay_millis, relay, expected_path) in [
         (300, None, None),
         (600, None, Some(AckPath::Late)),
@@ -115,6 +117,7 @@ fn push_pull_with_target_requires_direct_ack() {
         let (target, seq) = advance_to_next_probe(&mut fixture);
         fixture.advance(Duration::from_millis(600));
         fixture.ack_pings_and_drain_connects();
+        // Make a periodic push/pull due.
         let gossip = &mut fixture.gossip;
         gossip
             .push_pull_scheduler

@@ -36,9 +36,16 @@ use crate::gossip::timing::Timing;
 use crate::gossip::*;
 use crate::model::{NetworkCommand, NetworkEvent, NodeInfo, StreamId};
 
+/// Every node in these tests uses the default gossip port.
+const GOSSIP_PORT: u16 = 7946;
+/// The sequence number of the pings that [`ping`] builds.
+const PING_SEQ: u32 = 7;
+/// The protocol version of a receiver whose version is unknown. Packets to such a receiver have no checksum.
+const UNKNOWN_PROTOCOL: u8 = 0;
+
 /// The gossip address of the node at 10.0.0.`host`.
 fn addr(host: u8) -> SocketAddr {
-    SocketAddr::from(([10, 0, 0, host], 7946))
+    SocketAddr::from(([10, 0, 0, host], GOSSIP_PORT))
 }
 
 /// A node under test at 10.0.0.1, with a simulated clock.
@@ -74,7 +81,6 @@ impl Fixture {
         let mut config = GossipConfig::default();
         configure(&mut config);
         let ProtocolVersions { protocol, delegate } = ProtocolVersions::CURRENT;
-        // The node under test is named `me`.
         let node = NodeInfo::new("me".into(), addr(1), b"mine", protocol, delegate);
         Self {
             now,
@@ -83,7 +89,7 @@ impl Fixture {
         }
     }
 
-    /// Creates a node with `count` peers: `n2` at 10.0.0.2, and so on.
+    /// Creates a node with `peer_count` peers: `n2` at 10.0.0.2, and so on.
     fn with_peers(count: u8) -> Self {
         Self::new().add_peers(count)
     }
@@ -95,7 +101,7 @@ impl Fixture {
         fixture.add_peers(count)
     }
 
-    /// Adds `count` alive peers, and discards the resulting events and messages.
+    /// Adds `peer_count` alive peers, and discards the resulting events and messages.
     fn add_peers(self, count: u8) -> Self {
         let mut fixture = self;
         for host in 2..2 + count {
@@ -145,9 +151,19 @@ impl Fixture {
             .broadcast(self.now, BroadcastKind::Events, message, options);
     }
 
-    /// Receives a packet with one message.
+    /// Delivers a packet with one message to the node.
     fn receive(&mut self, message: &GossipMessage<'_>) {
         self.handle_packet(&message.to_bytes());
+    }
+
+    /// Encodes messages as one packet without a checksum, as a peer would send them.
+    fn seal_packet(&self, messages: &[Vec<u8>]) -> Vec<u8> {
+        let mut packets = Vec::new();
+        let collect = |packet| packets.push(packet);
+        self.envelope
+            .seal_packets(messages, UNKNOWN_PROTOCOL, &mut rng(), collect)
+            .unwrap();
+        packets.remove(0)
     }
 
     fn handle_packet(&mut self, payload: &[u8]) {
@@ -197,12 +213,7 @@ impl Fixture {
         for message in messages {
             if let Ok(GossipMessage::Ping(Ping { seq, .. })) = GossipMessage::decode(&message) {
                 let ack = GossipMessage::Ack(Ack::new(seq, b"")).to_bytes();
-                let mut packets = Vec::new();
-                let sealed = self
-                    .envelope
-                    .seal_packets(&[ack], 0, &mut rng(), |packet| packets.push(packet));
-                sealed.unwrap();
-                packets.iter().for_each(|packet| self.handle_packet(packet));
+                self.handle_packet(&self.seal_packet(&[ack]));
             }
         }
     }
@@ -212,12 +223,18 @@ impl Fixture {
         &self.gossip.members.nodes
     }
 
+    /// Number of membership updates that wait to be gossiped.
+    fn queued_update_count(&self) -> usize {
+        self.gossip
+            .queued_broadcast_count(BroadcastKind::Membership)
+    }
+
     fn drain_commands(&mut self) -> Vec<NetworkCommand> {
         std::iter::from_fn(|| self.gossip.poll_network()).collect()
     }
 
+    /// Drains the events, and returns all except `Verified`, which most tests do not care about.
     fn drain_events(&mut self) -> Vec<GossipEvent> {
-        // Leave out `Verified` events, which most tests do not care about.
         std::iter::from_fn(|| self.gossip.poll_event())
             .filter(|event| !matches!(event, GossipEvent::Verified(_)))
             .collect()
@@ -244,13 +261,14 @@ fn alive(name: &str, host: u8, incarnation: u32) -> MembershipUpdate<'_> {
         incarnation,
         node: name.into(),
         addr: Some(addr(host).ip()),
-        port: 7946,
+        port: GOSSIP_PORT,
         meta: b"",
         versions: Some(ProtocolVersions::CURRENT),
         ..MembershipUpdate::default()
     }
 }
 
+/// Builds a message in which a non-member suspects `node`.
 fn suspect(node: &str, incarnation: u32) -> GossipMessage<'_> {
     GossipMessage::Update(MembershipUpdate::suspect(node, incarnation, "somebody"))
 }
@@ -260,12 +278,11 @@ fn dead<'a>(node: &'a str, from: &'a str, incarnation: u32) -> GossipMessage<'a>
     GossipMessage::Update(MembershipUpdate::dead(node, incarnation, from))
 }
 
-/// Builds a ping for `node` with the sequence number 7. The sender's fields are taken from `source`.
+/// Builds a ping for `node` with the sequence number [`PING_SEQ`]. The sender's fields are taken from `source`.
 fn ping<'a>(node: &'a str, source: Ping<'a>) -> GossipMessage<'a> {
-    let (seq, node) = (7, node.into());
     GossipMessage::Ping(Ping {
-        seq,
-        node,
+        seq: PING_SEQ,
+        node: node.into(),
         ..source
     })
 }

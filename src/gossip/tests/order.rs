@@ -1,9 +1,12 @@
 //! Tests of message order, and of which messages a new member receives.
+//!
+//! memberlist handles most messages of a packet in reverse order, so a sender must pack them in reverse to preserve
+//! their order. A *rumor* is a broadcast that spreads through gossip; a *direct send* goes straight to every member.
 
 use super::*;
 
-/// Drains the network commands. For each packet to `host`, returns its user messages joined by spaces, in the order
-/// in which memberlist handles them.
+/// Drains the network commands. For each packet with user messages to `host`, returns those messages joined by
+/// spaces, in the order in which memberlist handles them.
 fn drain_user_messages_to(fixture: &mut Fixture, host: u8) -> Vec<String> {
     let mut scratch = PacketScratch::default();
     let mut packets = Vec::new();
@@ -19,10 +22,11 @@ fn drain_user_messages_to(fixture: &mut Fixture, host: u8) -> Vec<String> {
             let user_messages = messages
                 .in_processing_order()
                 .filter_map(|message| message.strip_prefix(b"\x08"));
-            let text = user_messages.map(String::from_utf8_lossy);
-            packets.push(Vec::from_iter(text).join(" "));
+            let payloads = user_messages.map(String::from_utf8_lossy);
+            packets.push(Vec::from_iter(payloads).join(" "));
         }
     }
+    packets.retain(|packet| !packet.is_empty());
     packets
 }
 
@@ -31,12 +35,11 @@ fn batched_messages_are_processed_in_send_order() {
     let mut fixture = Fixture::with_unprobed_peers(3).mark_peers_as_serf();
     fixture.advance(Duration::from_secs(3));
     drain_user_messages_to(&mut fixture, 2);
-    for text in [b"1", b"2", b"3"] {
-        fixture.send_direct(text);
+    for payload in [b"1", b"2", b"3"] {
+        fixture.send_direct(payload);
     }
     fixture.advance(Duration::ZERO);
-    let mut received = drain_user_messages_to(&mut fixture, 2);
-    received.retain(|packet| !packet.is_empty());
+    let received = drain_user_messages_to(&mut fixture, 2);
     assert_eq!(received, ["1 2 3"]);
 }
 
@@ -44,18 +47,19 @@ fn batched_messages_are_processed_in_send_order() {
 fn rumors_in_one_packet_are_processed_in_broadcast_order() {
     let mut fixture = Fixture::with_unprobed_peers(1);
     // The queue orders rumors by length, which must not affect their order in the packet.
-    for text in ["1", "222", "33"] {
-        fixture.broadcast(BroadcastKind::Events, text.as_bytes());
+    for payload in ["1", "222", "33"] {
+        fixture.broadcast(BroadcastKind::Events, payload.as_bytes());
     }
     fixture.advance(Duration::from_secs(3));
     let mut received = drain_user_messages_to(&mut fixture, 2);
-    received.retain(|packet| !packet.is_empty());
+
+    // Rumors are retransmitted.
     received.dedup();
     assert_eq!(received, ["1 222 33"]);
 }
 
 #[test]
-fn newcomer_is_not_sent_events_or_queries_from_before_it_joined() {
+fn newcomer_is_not_sent_earlier_events_or_queries() {
     let mut fixture = Fixture::with_unprobed_peers(1);
     fixture.send_direct(b"local");
     fixture.broadcast(BroadcastKind::Events, b"forwarded");
@@ -64,7 +68,8 @@ fn newcomer_is_not_sent_events_or_queries_from_before_it_joined() {
     fixture.send_direct(b"new");
     fixture.advance(Duration::from_secs(20));
     let mut received = drain_user_messages_to(&mut fixture, 3);
-    received.retain(|packet| !packet.is_empty());
+
+    // Rumors are retransmitted.
     received.dedup();
     assert_eq!(received, ["new"]);
 }
@@ -78,19 +83,14 @@ fn incoming_messages_are_processed_in_memberlist_order() {
         GossipMessage::Update(alive("n4", 4, 1)).to_bytes(),
         GossipMessage::User(b"1").to_bytes(),
     ];
-    let mut packets = Vec::new();
-    fixture
-        .envelope
-        .seal_packets(&messages, 0, &mut rng(), |packet| packets.push(packet))
-        .unwrap();
-    fixture.handle_packet(&packets[0]);
+    fixture.handle_packet(&fixture.seal_packet(&messages));
     let events = fixture.drain_events().into_iter().map(|event| match event {
         GossipEvent::Alive(node) => format!("{} alive", node.name),
         GossipEvent::UserMessage { message, .. } => String::from_utf8(message.to_vec()).unwrap(),
         GossipEvent::Departed { name, has_left, .. } => {
             format!("{name} departed, has_left={has_left}")
         }
-        other => panic!("{other:?}"),
+        unexpected => panic!("{unexpected:?}"),
     });
     let events: Vec<_> = events.collect();
     // memberlist handles alive messages first, and then the other messages in reverse packet order.

@@ -11,8 +11,8 @@ use rand::{RngExt, TryCryptoRng, TryRng};
 
 use super::*;
 use crate::gossip::DepartureKind;
-use crate::gossip::codec::message::{NodeState, Ping};
-use crate::gossip::codec::packet::PACKET_BYTES_BUDGET;
+use crate::gossip::codec::envelope::DEFAULT_PACKET_BYTES;
+use crate::gossip::codec::message::{MessageType, NodeState, Ping};
 use crate::reactor::system_random;
 
 /// A ping template with this sender name and reply address.
@@ -26,7 +26,7 @@ fn ping_source(name: &str, host: u8) -> Ping<'_> {
 }
 
 #[test]
-fn dead_nodes_receive_only_their_own_dead_message() {
+fn dead_node_receives_only_acks_and_own_dead_message() {
     let mut fixture = Fixture::with_unprobed_peers(3);
     for node in ["n3", "n4"] {
         fixture.receive(&dead(node, "x", 1));
@@ -94,13 +94,7 @@ fn packet_with_ping_for_another_node_is_dropped() {
         let ping = ping(ping_target, Ping::default());
         let messages =
             [ping, GossipMessage::Update(alive("n9", 9, 1))].map(|message| message.to_bytes());
-        let mut packets = Vec::new();
-        let collect = |packet| packets.push(packet);
-        fixture
-            .envelope
-            .seal_packets(&messages, 0, &mut rng(), collect)
-            .unwrap();
-        fixture.handle_packet(&packets[0]);
+        fixture.handle_packet(&fixture.seal_packet(&messages));
         assert_eq!(
             fixture.gossip.members.get_by_name("n9").is_some(),
             is_accepted
@@ -109,7 +103,7 @@ fn packet_with_ping_for_another_node_is_dropped() {
 }
 
 #[test]
-fn piggybacking_fills_packet_exactly_to_the_limit() {
+fn piggybacking_fills_packet_exactly_to_limit() {
     let mut fixture = Fixture::with_envelope(EnvelopeConfig {
         compress: false,
         ..EnvelopeConfig::default()
@@ -129,7 +123,7 @@ fn piggybacking_fills_packet_exactly_to_the_limit() {
         }
     });
     // The five bytes reserved for the checksum stay unused, because acks are sent without one.
-    assert_eq!(packet_lens.max(), Some(PACKET_BYTES_BUDGET - 5));
+    assert_eq!(packet_lens.max(), Some(DEFAULT_PACKET_BYTES - 5));
 }
 
 #[test]
@@ -146,21 +140,18 @@ fn rejected_packets_are_counted_by_reason() {
     ] {
         fixture.handle_packet(packet);
     }
-    let counters = fixture.gossip.stats();
+    let stats = fixture.gossip.stats();
     assert_eq!(
-        (
-            counters.label_errors,
-            counters.checksum_errors,
-            counters.malformed
-        ),
+        (stats.label_errors, stats.checksum_errors, stats.malformed),
         (1, 1, 4)
     );
-    assert_eq!(counters.packets_in, 6);
+    assert_eq!(stats.packets_in, 6);
     assert_eq!(fixture.drain_events(), []);
 }
 
 #[test]
 fn oversized_broadcast_uses_streams_instead_of_fragments() {
+    // A direct send goes to all five peers, and a rumor to the three of one gossip round.
     for (direct, receiver_count) in [(true, 5), (false, 3)] {
         let mut fixture = Fixture::with_unprobed_peers(5).mark_peers_as_serf();
         fixture.advance(Duration::from_secs(5));
@@ -177,7 +168,7 @@ fn oversized_broadcast_uses_streams_instead_of_fragments() {
             .broadcast(now, BroadcastKind::Events, large_message, options);
         fixture.advance(Duration::ZERO);
         let commands = fixture.drain_commands();
-        let is_fragmented = |command: &NetworkCommand| matches!(command, NetworkCommand::SendPacket { payload, .. } if payload.len() > PACKET_BYTES_BUDGET);
+        let is_fragmented = |command: &NetworkCommand| matches!(command, NetworkCommand::SendPacket { payload, .. } if payload.len() > DEFAULT_PACKET_BYTES);
         assert!(!commands.iter().any(is_fragmented));
         let is_connect = |command: &&_| matches!(command, NetworkCommand::Connect { .. });
         assert_eq!(commands.iter().filter(is_connect).count(), receiver_count);
@@ -213,6 +204,7 @@ fn large_broadcast_reaches_all_with_bounded_concurrency() {
     while reached.len() < 100 {
         fixture.advance(Duration::from_millis(20));
         let opened = drain_opened_streams(&mut fixture);
+        // At most 32 streams connect at a time.
         assert!((1..=32).contains(&opened.len()), "{reached:?}");
         for (stream, to) in opened {
             assert!(reached.insert(to), "{to} twice");
@@ -252,13 +244,13 @@ fn unreachable_receiver_is_retried_without_blocking_others() {
 }
 
 #[test]
-fn unresponsive_receiver_loses_its_oldest_messages_and_delays_no_other_receiver() {
+fn unresponsive_receiver_loses_messages_without_delaying_others() {
     let mut fixture = Fixture::with_unprobed_peers(2);
-    let max_message = vec![7; codec::packet::PACKET_BYTES_MAX];
+    let largest_message = vec![7; codec::packet::PACKET_BYTES_MAX];
     for _ in 0..200 {
         fixture
             .gossip
-            .send_user_message(fixture.now, addr(2), "n2", &max_message);
+            .send_user_message(fixture.now, addr(2), "n2", &largest_message);
     }
     // The default limit of 8 MiB holds 127 of these messages.
     assert_eq!(fixture.gossip.stats().large_messages_failed, 200 - 127);
@@ -266,7 +258,7 @@ fn unresponsive_receiver_loses_its_oldest_messages_and_delays_no_other_receiver(
     for _ in 0..20 {
         fixture
             .gossip
-            .send_user_message(fixture.now, addr(3), "n3", &max_message);
+            .send_user_message(fixture.now, addr(3), "n3", &largest_message);
         let streams = drain_opened_streams(&mut fixture);
         assert_eq!(Vec::from_iter(streams.iter().map(|(_, to)| *to)), [addr(3)]);
         let stream = streams[0].0;
@@ -297,16 +289,16 @@ impl TryRng for RollbackRng {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
-        Ok(self.next() as u32)
+        Ok(self.next_word() as u32)
     }
 
     fn try_next_u64(&mut self) -> Result<u64, Infallible> {
-        Ok(self.next())
+        Ok(self.next_word())
     }
 
     fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
-        for part in bytes.chunks_mut(8) {
-            part.copy_from_slice(&self.next().to_be_bytes()[..part.len()]);
+        for chunk in bytes.chunks_mut(8) {
+            chunk.copy_from_slice(&self.next_word().to_be_bytes()[..chunk.len()]);
         }
         Ok(())
     }
@@ -315,7 +307,7 @@ impl TryRng for RollbackRng {
 impl TryCryptoRng for RollbackRng {}
 
 impl RollbackRng {
-    fn next(&mut self) -> u64 {
+    fn next_word(&mut self) -> u64 {
         if self.is_rolled_back.load(Ordering::Relaxed) {
             system_random().random()
         } else {
@@ -367,27 +359,30 @@ fn nested_messages_are_handled() {
     // The outer compound holds a ping and an inner compound, which holds an alive message and a malformed message.
     let alive = GossipMessage::Update(alive("n2", 2, 1)).to_bytes();
     let ping = ping("me", Ping::default()).to_bytes();
-    let packet = compound(&[compound(&[alive, vec![7]]), ping]);
+    let packet = encode_compound(&[
+        encode_compound(&[alive, vec![MessageType::Compound as u8]]),
+        ping,
+    ]);
     fixture.handle_packet(&packet);
     assert_eq!(fixture.gossip.live_count(), 2);
     assert_eq!(fixture.gossip.stats().malformed, 1);
     let ack_count = fixture
         .drain_messages()
         .iter()
-        .filter(|(_, message)| matches!(GossipMessage::decode(message), Ok(GossipMessage::Ack(ack)) if ack.seq == 7))
+        .filter(|(_, message)| matches!(GossipMessage::decode(message), Ok(GossipMessage::Ack(ack)) if ack.seq == PING_SEQ))
         .count();
     assert_eq!(ack_count, 1);
 }
 
 /// Advances the clock, and counts how often the dead message about `node` is still sent to members other than
-/// `host`.
-fn count_dead_message_transmissions(fixture: &mut Fixture, node: &str, host: u8) -> usize {
+/// `excluded_host`.
+fn count_dead_message_transmissions(fixture: &mut Fixture, node: &str, excluded_host: u8) -> usize {
     fixture.drain_messages();
     fixture.advance(Duration::from_secs(2));
     let messages = fixture.drain_messages();
     let dead_messages = messages.iter().filter(|(to, message)| {
         let is_dead_message = matches!(GossipMessage::decode(message), Ok(GossipMessage::Update(update)) if update.node == node && update.state != NodeState::Alive);
-        is_dead_message && *to != addr(host)
+        is_dead_message && *to != addr(excluded_host)
     });
     dead_messages.count()
 }
@@ -396,12 +391,7 @@ fn count_dead_message_transmissions(fixture: &mut Fixture, node: &str, host: u8)
 fn pings_cannot_exhaust_retransmit_budget() {
     let flood_pings = |fixture: &mut Fixture, node: &str, host: u8| {
         for seq in 0..100 {
-            let source = Ping {
-                source_addr: Some(addr(host).ip()),
-                source_port: 7946,
-                source_node: node.into(),
-                ..Ping::default()
-            };
+            let source = ping_source(node, host);
             fixture.receive(&GossipMessage::Ping(Ping {
                 seq,
                 node: "me".into(),
@@ -410,39 +400,36 @@ fn pings_cannot_exhaust_retransmit_budget() {
         }
     };
     let dead = dead("n2", "n3", 1);
-    for (source_name, host, expected) in [("x", 99, 4..=4), ("n3", 99, 4..=4), ("n3", 3, 3..=4)] {
+    // The dead message is transmitted four times. Pings from a non-member, or from a member at the wrong address,
+    // use up none of those transmissions. The pings of a real member use up at most one.
+    for (source_name, host, expected_range) in
+        [("x", 99, 4..=4), ("n3", 99, 4..=4), ("n3", 3, 3..=4)]
+    {
         let mut fixture = Fixture::with_unprobed_peers(5);
         fixture.advance(Duration::from_secs(5));
         fixture.receive(&dead);
         flood_pings(&mut fixture, source_name, host);
-        let transmissions = count_dead_message_transmissions(&mut fixture, "n2", 2);
+        let transmission_count = count_dead_message_transmissions(&mut fixture, "n2", 2);
         assert!(
-            expected.contains(&transmissions),
-            "{source_name} at {host}: {transmissions}"
+            expected_range.contains(&transmission_count),
+            "{source_name} at {host}: {transmission_count}"
         );
     }
 }
 
-/// Encodes a compound message: the type byte 7, the number of parts, their lengths, and the parts.
-fn compound(parts: &[Vec<u8>]) -> Vec<u8> {
-    let mut out = vec![7, parts.len() as u8];
-    for part in parts {
-        out.extend_from_slice(&(part.len() as u16).to_be_bytes());
+/// Encodes a compound message: the type byte, the number of messages, their lengths, and the messages.
+fn encode_compound(messages: &[Vec<u8>]) -> Vec<u8> {
+    let mut out = vec![MessageType::Compound as u8, messages.len() as u8];
+    for message in messages {
+        out.extend_from_slice(&(message.len() as u16).to_be_bytes());
     }
-    out.extend(parts.concat());
+    out.extend(messages.concat());
     out
 }
 
 fn compound_of_pings(count: usize) -> Vec<u8> {
-    let source = Ping::default();
-    let (seq, node) = (7, "");
-    let ping = GossipMessage::Ping(Ping {
-        seq,
-        node: node.into(),
-        ..source
-    })
-    .to_bytes();
-    compound(&vec![ping.to_vec(); count])
+    let ping = ping("", Ping::default()).to_bytes();
+    encode_compound(&vec![ping; count])
 }
 
 #[test]
@@ -453,7 +440,7 @@ fn messages_beyond_packet_limit_are_dropped() {
     assert_eq!(fixture.drain_messages().len(), 255);
     assert_eq!(fixture.gossip.stats().malformed, 0);
     // Nested compounds can hold more pings, but those beyond the limit are dropped.
-    let packet = compound(&vec![compound_of_pings(150); 15]);
+    let packet = encode_compound(&vec![compound_of_pings(150); 15]);
     assert!(packet.len() <= codec::packet::PACKET_BYTES_MAX);
     fixture.handle_packet(&packet);
     let ack_count = fixture.drain_messages().len();
@@ -472,7 +459,7 @@ fn timer_burst_spans_multiple_iterations() {
         fixture.receive(&GossipMessage::IndirectPing(codec::message::Ping {
             seq,
             target: Some(addr(3).ip()),
-            port: 7946,
+            port: GOSSIP_PORT,
             node: "n3".into(),
             nack: true,
             ..Ping::default()
@@ -497,24 +484,24 @@ fn timer_burst_spans_multiple_iterations() {
     assert!(nack_count >= 20, "{nack_count}");
 }
 
-/// The reply address in a packet can be spoofed, so the replies must not be much larger than the request.
+/// The reply address in a packet can be spoofed, so the responses must not be much larger than the request.
 #[test]
 fn spoofed_reply_address_gets_bounded_amplification() {
-    let spoofed = ping_source("x", 66);
-    let mut compressed_pings = compound(&vec![ping("me", spoofed.clone()).to_bytes(); 50]);
-    compressed_pings = EnvelopeCodec::new(EnvelopeConfig::default())
-        .compress_if_smaller(compressed_pings)
+    let spoofed_source = ping_source("x", 66);
+    let pings = encode_compound(&vec![ping("me", spoofed_source.clone()).to_bytes(); 50]);
+    let compressed_pings = EnvelopeCodec::new(EnvelopeConfig::default())
+        .compress_if_smaller(pings)
         .into_owned();
     let indirect_ping = GossipMessage::IndirectPing(Ping {
         target: Some(addr(66).ip()),
-        port: 7946,
+        port: GOSSIP_PORT,
         node: "x".into(),
         nack: true,
-        ..spoofed.clone()
+        ..spoofed_source.clone()
     });
     for peer_count in [1, 5] {
         for packet in [
-            ping("me", spoofed.clone()).to_bytes(),
+            ping("me", spoofed_source.clone()).to_bytes(),
             compressed_pings.clone(),
             indirect_ping.to_bytes(),
         ] {

@@ -1,4 +1,7 @@
 //! Tests of the failure detector: direct, indirect and TCP probes, suspicion timeouts, and the local health score.
+//!
+//! The health score is Lifeguard's local health multiplier: 0 is healthy, and a higher score lengthens the probes. With
+//! the LAN profile, a ping times out after 500 ms, and a probe fails after one second.
 
 use std::io::ErrorKind;
 
@@ -44,7 +47,7 @@ fn host_of(addr: SocketAddr) -> u8 {
 }
 
 #[test]
-fn acked_probe_reports_round_trip_time() {
+fn acked_probe_reports_rtt_once() {
     let mut fixture = Fixture::with_peers(1);
     let (to, seq) = advance_to_next_probe(&mut fixture);
     assert_eq!(to, addr(2));
@@ -53,20 +56,17 @@ fn acked_probe_reports_round_trip_time() {
     let events = fixture.drain_events();
     let [
         GossipEvent::ProbeAcked {
-            name,
-            rtt: round_trip,
-            payload,
-            ..
+            name, rtt, payload, ..
         },
     ] = &events[..]
     else {
         panic!("{events:?}");
     };
     assert_eq!((&**name, &payload[..]), ("n2", &b"coordinate"[..]));
-    assert!(*round_trip >= Duration::from_millis(30) && *round_trip < Duration::from_millis(90));
-    let counters = fixture.gossip.stats();
-    let micros = u128::from(counters.probe_ack_micros);
-    assert_eq!((counters.probe_acks, micros), (1, round_trip.as_micros()));
+    assert!(*rtt >= Duration::from_millis(30) && *rtt < Duration::from_millis(90));
+    let stats = fixture.gossip.stats();
+    let total_ack_micros = u128::from(stats.probe_ack_micros);
+    assert_eq!((stats.probe_acks, total_ack_micros), (1, rtt.as_micros()));
     // A repeated ack and an unknown sequence number have no effect.
     receive_ack(&mut fixture, seq, b"again");
     receive_ack(&mut fixture, 12345, b"");
@@ -78,7 +78,7 @@ fn unresponsive_node_is_probed_indirectly_then_suspected() {
     for (nack_count, expected_score) in [(0, 3), (2, 1), (3, 0), (9, 0)] {
         let mut fixture = Fixture::with_peers(6);
         let (target, seq) = advance_to_next_probe(&mut fixture);
-        fixture.advance(Duration::from_millis(500));
+        fixture.advance(Timing::LAN.probe_timeout);
         let commands = fixture.drain_commands();
         let is_connect = |command: &&NetworkCommand| matches!(command, NetworkCommand::Connect { to, .. } if *to == target);
         assert_eq!(commands.iter().filter(is_connect).count(), 1);
@@ -137,7 +137,7 @@ fn indirect_ack_completes_probe() {
 fn tcp_ack_completes_probe_and_switches_events_to_streams() {
     let mut fixture = Fixture::with_peers(1);
     let (target, seq) = advance_to_next_probe(&mut fixture);
-    fixture.advance(Duration::from_millis(500));
+    fixture.advance(Timing::LAN.probe_timeout);
     let stream = StreamId::outbound(0);
     assert!(
         fixture
@@ -149,8 +149,8 @@ fn tcp_ack_completes_probe_and_switches_events_to_streams() {
         &fixture.drain_commands()[..],
         [NetworkCommand::Write { .. }]
     ));
-    let payload = &b""[..];
-    let ack_bytes = GossipMessage::Ack(Ack::new(seq, payload)).to_bytes();
+
+    let ack_bytes = GossipMessage::Ack(Ack::new(seq, b"")).to_bytes();
     let bytes =
         &fixture
             .envelope
@@ -210,11 +210,11 @@ fn local_stall_suspects_no_member() {
 #[test]
 fn small_lag_worsens_health_score() {
     let mut fixture = Fixture::with_unprobed_peers(3);
-    for (millis, score) in [(100, 0), (130, 1), (130, 2)] {
+    for (lag_millis, expected_score) in [(100, 0), (130, 1), (130, 2)] {
         let deadline = fixture.gossip.poll_timeout().unwrap();
-        fixture.now = deadline + Duration::from_millis(millis);
+        fixture.now = deadline + Duration::from_millis(lag_millis);
         fixture.gossip.handle_timeout(fixture.now);
-        assert_eq!(fixture.gossip.health_score(), score);
+        assert_eq!(fixture.gossip.health_score(), expected_score);
     }
 }
 
@@ -262,7 +262,7 @@ fn ack_goes_to_reply_address_with_payload_only_for_members() {
         ..Ping::default()
     };
     let member_source = Ping {
-        source_port: 7946,
+        source_port: GOSSIP_PORT,
         ..source.clone()
     };
     let other_port = SocketAddr::new(addr(5).ip(), 1234);
@@ -274,64 +274,61 @@ fn ack_goes_to_reply_address_with_payload_only_for_members() {
         ("other", source, None, b""),
     ] {
         fixture.receive(&ping(target_name, source));
-        let acks: Vec<_> = fixture.drain_messages().into_iter().take(1).collect();
-        let expected = to.map(|to| (to, GossipMessage::Ack(Ack::new(7, payload)).to_bytes()));
-        assert_eq!(acks, Vec::from_iter(expected));
+        let first_messages: Vec<_> = fixture.drain_messages().into_iter().take(1).collect();
+        let expected = to.map(|to| {
+            (
+                to,
+                GossipMessage::Ack(Ack::new(PING_SEQ, payload)).to_bytes(),
+            )
+        });
+        assert_eq!(first_messages, Vec::from_iter(expected));
     }
 }
 
 #[test]
 fn indirect_ping_relays_ack_or_sends_nack() {
+    const REQUEST_SEQ: u32 = 70;
+    let assert_no_response = |fixture: &mut Fixture| {
+        let sent_messages = fixture.drain_messages();
+        assert!(sent_messages.iter().all(|(to, _)| *to != addr(5)));
+    };
+    // `n5` asks this node to ping `n2`.
     let mut fixture = Fixture::with_peers(1);
     let request = GossipMessage::IndirectPing(Ping {
-        seq: 70,
+        seq: REQUEST_SEQ,
         target: Some(addr(2).ip()),
-        port: 7946,
+        port: GOSSIP_PORT,
         node: "n2".into(),
         nack: true,
         source_addr: Some(addr(5).ip()),
-        source_port: 7946,
+        source_port: GOSSIP_PORT,
         source_node: "n5".into(),
         ..Ping::default()
     });
-    let relay_ping = |fixture: &mut Fixture| {
+    // Delivers the request, and returns the sequence number of the ping that this node sends to `n2`.
+    let request_relay = |fixture: &mut Fixture| {
         fixture.receive(&request);
         let sent_pings = extract_pings(&fixture.drain_messages());
         assert_eq!((sent_pings.len(), sent_pings[0].0), (1, addr(2)));
         sent_pings[0].1
     };
-    let seq = relay_ping(&mut fixture);
+    let seq = request_relay(&mut fixture);
     receive_ack(&mut fixture, seq, b"ignored");
-    let payload = &b""[..];
-    let ack_bytes = GossipMessage::Ack(Ack::new(70, payload)).to_bytes();
+
+    let ack_bytes = GossipMessage::Ack(Ack::new(REQUEST_SEQ, b"")).to_bytes();
     assert!(fixture.drain_messages().contains(&(addr(5), ack_bytes)));
     fixture.advance(Duration::from_millis(600));
-    assert!(
-        !fixture
-            .drain_messages()
-            .iter()
-            .any(|(to, _)| *to == addr(5))
-    );
-    let seq = relay_ping(&mut fixture);
+    assert_no_response(&mut fixture);
+    let seq = request_relay(&mut fixture);
     // The target gets the full probe timeout to ack.
     fixture.advance(Timing::LAN.probe_timeout - Duration::from_millis(10));
-    assert!(
-        !fixture
-            .drain_messages()
-            .iter()
-            .any(|(to, _)| *to == addr(5))
-    );
+    assert_no_response(&mut fixture);
     fixture.advance(Duration::from_millis(20));
-    let nack = GossipMessage::Nack(70).to_bytes();
+    let nack = GossipMessage::Nack(REQUEST_SEQ).to_bytes();
     assert!(fixture.drain_messages().contains(&(addr(5), nack)));
     // An ack after the timeout is not relayed.
     receive_ack(&mut fixture, seq, b"");
-    assert!(
-        !fixture
-            .drain_messages()
-            .iter()
-            .any(|(to, _)| *to == addr(5))
-    );
+    assert_no_response(&mut fixture);
 }
 
 #[test]

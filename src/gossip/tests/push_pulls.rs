@@ -3,23 +3,27 @@
 use std::collections::HashSet;
 
 use super::stream_helpers::{
-    accept_stream, ack_challenge, advance_and_collect_push_pull_peers, alive_node, decode_stream,
-    receive_bytes, run_until_event, sealed_push_pull, sealed_push_pull_with_exact_nodes,
-    written_bytes,
+    accept_stream, ack_nonce_challenge, advance_and_collect_push_pull_peers, alive_node,
+    decode_stream, receive_bytes, run_until_event, sealed_push_pull,
+    sealed_push_pull_with_exact_nodes, written_bytes,
 };
 use super::*;
 use crate::gossip::DepartureKind;
 use crate::gossip::action::{PushPullKind, StreamPurpose};
 use crate::gossip::anti_entropy::merge::{INBOUND_PUSH_PULLS_MAX, MEMBER_EVENTS_PER_ITERATION_MAX};
 use crate::gossip::challenge::ChallengePurpose;
-use crate::gossip::codec::message::{MembershipUpdate, NodeState, PushPullHeader};
+use crate::gossip::codec::message::{
+    META_BYTES_MAX, MembershipUpdate, MessageType, NodeState, PushPullHeader,
+};
 use crate::gossip::codec::stream::{StreamMessage, StreamReader, StreamRole};
 use crate::gossip::transport::streams::INBOUND_STREAMS_MAX;
 use crate::model::StreamId;
 use crate::util::time_slice::{Clock, slow_clock};
 
+/// One second longer than the stream timeout of the LAN profile.
+const PAST_STREAM_TIMEOUT: Duration = Duration::from_secs(11);
 /// The type byte of a push/pull. A stream that has sent only this byte is active, but incomplete.
-const PUSH_PULL_TYPE_BYTE: u8 = 6;
+const PUSH_PULL_TYPE_BYTE: u8 = MessageType::PushPull as u8;
 
 #[test]
 fn large_push_pull_gets_response_then_merges_incrementally() {
@@ -44,17 +48,17 @@ fn large_push_pull_gets_response_then_merges_incrementally() {
         &written_bytes(&commands, stream),
     );
     assert!(matches!(response, StreamMessage::PushPull(response) if !response.is_join()));
-    let mut max_per_iteration = 0;
-    let mut total_count = 0;
+    let mut peak_alive_count = 0;
+    let mut total_alive_count = 0;
     while fixture.gossip.poll_timeout() == Some(fixture.now) {
         fixture.gossip.handle_timeout(fixture.now);
         let is_alive = |event: &GossipEvent| matches!(event, GossipEvent::Alive(_));
         let alive_count = fixture.drain_events().into_iter().filter(is_alive).count();
-        max_per_iteration = max_per_iteration.max(alive_count);
-        total_count += alive_count;
+        peak_alive_count = peak_alive_count.max(alive_count);
+        total_alive_count += alive_count;
     }
     assert_eq!(
-        (max_per_iteration, total_count),
+        (peak_alive_count, total_alive_count),
         (MEMBER_EVENTS_PER_ITERATION_MAX, 3000)
     );
     assert_eq!(
@@ -110,7 +114,7 @@ fn stalled_stream_is_reset_and_invalid_stream_gets_error() {
     let mut fixture = Fixture::new();
     let stream = accept_stream(&mut fixture, 0);
     receive_bytes(&mut fixture, stream, &[PUSH_PULL_TYPE_BYTE]);
-    fixture.advance(Duration::from_secs(11));
+    fixture.advance(PAST_STREAM_TIMEOUT);
     assert_eq!(fixture.drain_commands(), [NetworkCommand::Reset { stream }]);
     assert_eq!(fixture.gossip.stats().streams_failed, 1);
     let stream = accept_stream(&mut fixture, 1);
@@ -124,7 +128,7 @@ fn stalled_stream_is_reset_and_invalid_stream_gets_error() {
     );
     assert!(matches!(response, StreamMessage::Error(_)));
     // A peer that does not read the response is reset at the deadline.
-    fixture.advance(Duration::from_secs(11));
+    fixture.advance(PAST_STREAM_TIMEOUT);
     assert_eq!(fixture.drain_commands(), [NetworkCommand::Reset { stream }]);
 }
 
@@ -138,14 +142,15 @@ fn stream_timeout_to_live_member_marks_path_broken() {
         if !is_alive {
             fixture.receive(&dead("n2", "n3", 1));
         }
-        fixture.advance(Duration::from_secs(11));
-        let mut paths = fixture.gossip.describe_broken_paths();
-        assert_eq!(paths.any(|path| path == "no TCP to n2"), is_alive);
+        fixture.advance(PAST_STREAM_TIMEOUT);
+        let mut broken_paths = fixture.gossip.describe_broken_paths();
+        assert_eq!(broken_paths.any(|path| path == "no TCP to n2"), is_alive);
     }
 }
 
 #[test]
 fn stream_limit_evicts_idle_streams_first() {
+    // If only stream 0 has sent data, the oldest idle stream is evicted. If all have, the oldest stream is.
     for (active_count, evicted_index) in [(1, 1), (INBOUND_STREAMS_MAX as u64, 0)] {
         let mut fixture = Fixture::new();
         for index in 0..INBOUND_STREAMS_MAX as u64 {
@@ -216,14 +221,14 @@ fn push_pull_targets_only_responsive_members() {
 /// After a stall, the sender's address may have been reassigned, and a Serf agent there would merge this node's
 /// state. Each trigger starts one push/pull without a stall, and none after a stall of five seconds.
 #[test]
-fn ack_that_waited_during_a_stall_starts_no_push_pull() {
+fn ack_delayed_by_local_stall_starts_no_push_pull() {
     let start_verification = |fixture: &mut Fixture, stall: Duration| {
         // An implausibly high incarnation makes the node verify the update with a push/pull.
         fixture.receive(&GossipMessage::Update(alive("n2", 2, 9_000)));
         fixture.advance(Duration::ZERO);
         fixture.now += stall;
     };
-    let start_probe = |fixture: &mut Fixture, stall: Duration| {
+    let start_periodic_push_pull = |fixture: &mut Fixture, stall: Duration| {
         let gossip = &mut fixture.gossip;
         gossip
             .push_pull_scheduler
@@ -254,11 +259,15 @@ fn ack_that_waited_during_a_stall_starts_no_push_pull() {
         }
         fixture.now += stall;
     };
-    let triggers: [Trigger<'_>; 3] = [&start_verification, &start_probe, &start_reconnect];
+    let triggers: [Trigger<'_>; 3] = [
+        &start_verification,
+        &start_periodic_push_pull,
+        &start_reconnect,
+    ];
     let push_pull_counts = triggers.map(|trigger| {
-        [0, 5].map(|seconds| {
+        [0, 5].map(|stall_secs| {
             let mut fixture = Fixture::with_unprobed_peers(1);
-            trigger(&mut fixture, Duration::from_secs(seconds));
+            trigger(&mut fixture, Duration::from_secs(stall_secs));
             let mut commands = fixture.drain_commands();
             for command in &commands {
                 if let NetworkCommand::SendPacket { payload, .. } = command {
@@ -310,19 +319,20 @@ fn push_pull_overload_serves_newest_first() {
         NetworkCommand::Write { stream, .. } => Some(stream),
         _ => None,
     };
-    let served: Vec<StreamId> = fixture
+    let served_streams: Vec<StreamId> = fixture
         .drain_commands()
         .into_iter()
         .filter_map(written_stream)
         .collect();
-    assert_eq!(served.len(), INBOUND_PUSH_PULLS_MAX);
+    assert_eq!(served_streams.len(), INBOUND_PUSH_PULLS_MAX);
     let expected_first_served = [0, request_count - 1, request_count - 3].map(StreamId::inbound);
-    assert_eq!(served[..3], expected_first_served);
+    assert_eq!(served_streams[..3], expected_first_served);
     fixture.advance(Duration::ZERO);
     assert_eq!(
         fixture.gossip.stats().push_pulls,
         INBOUND_PUSH_PULLS_MAX as u64 + 1
     );
+    // One request was being served and the queue was full, so four of the five extra requests caused an eviction.
     assert_eq!(fixture.gossip.stats().streams_failed, 4);
 }
 
@@ -336,7 +346,7 @@ fn large_encrypted_state_is_decoded_after_peer_closes() {
     let names: Vec<String> = (0..10_000).map(|index| format!("x{index}")).collect();
     let nodes: Vec<MembershipUpdate<'_>> = names.iter().map(|name| alive_node(name, 9)).collect();
     fixture.join(&["10.0.0.9"]);
-    let stream = ack_challenge(&mut fixture, StreamId::outbound(0), 0);
+    let stream = ack_nonce_challenge(&mut fixture, StreamId::outbound(0), 0);
     fixture.handle_network(NetworkEvent::Connected { stream });
     fixture.gossip.send_state(fixture.now, stream, b"");
     let bytes = sealed_push_pull(&fixture, StreamRole::Acceptor, true, &nodes);
@@ -363,12 +373,11 @@ fn oversized_nodes_are_merged_over_many_iterations() {
     // A MessagePack map of 10,000 entries, each with the key "?" and a nil value.
     let mut oversized_node = b"\xde\x27\x10".to_vec();
     oversized_node.extend(b"\xa1?\xc0".repeat(10_000));
-    let (nodes, user_state_len, join) = (100, 0, true);
+
     let mut bytes = Vec::new();
     PushPullHeader {
-        nodes,
-        user_state_len,
-        join,
+        nodes: 100,
+        join: true,
         ..PushPullHeader::default()
     }
     .encode(&mut bytes);
@@ -386,12 +395,12 @@ fn oversized_nodes_are_merged_over_many_iterations() {
         }
     }
     fixture.gossip.set_clock(Clock::Real(slow_clock));
-    let mut iterations = 0;
+    let mut iteration_count = 0;
     while fixture.gossip.gauges().merges > 0 {
         fixture.gossip.handle_timeout(fixture.now);
-        iterations += 1;
+        iteration_count += 1;
     }
-    assert!(iterations >= 10, "{iterations}");
+    assert!(iteration_count >= 10, "{iteration_count}");
     // The malformed nodes do not affect the valid node.
     assert_eq!(
         (
@@ -406,7 +415,8 @@ fn oversized_nodes_are_merged_over_many_iterations() {
 #[ignore = "slow"]
 fn outbound_state_stays_within_peer_limit() {
     let mut fixture = Fixture::with_config(|config| config.envelope.compress = false);
-    let meta = [9; 512];
+    // With names of 1,300 bytes and the largest metadata, the 8,000 nodes exceed the limit for the node list.
+    let meta = [9; META_BYTES_MAX];
     for index in 0..8_000u32 {
         let name = format!("{index:01300}");
         let alive = MembershipUpdate {
@@ -419,8 +429,8 @@ fn outbound_state_stays_within_peer_limit() {
     let stream = accept_stream(&mut fixture, 0);
     let bytes = sealed_push_pull(&fixture, StreamRole::Initiator, false, &[]);
     receive_bytes(&mut fixture, stream, &bytes);
-    let state = vec![7; codec::stream::OUTBOUND_USER_STATE_BYTES_MAX];
-    fixture.gossip.send_state(fixture.now, stream, &state);
+    let user_state = vec![7; codec::stream::OUTBOUND_USER_STATE_BYTES_MAX];
+    fixture.gossip.send_state(fixture.now, stream, &user_state);
     let sent = written_bytes(&fixture.drain_commands(), stream);
     // Leave a margin for the encryption overhead.
     assert!(sent.len() + 100 < codec::stream::INBOUND_STATE_BYTES_MAX);
@@ -429,10 +439,10 @@ fn outbound_state_stays_within_peer_limit() {
     while message.is_none() {
         message = reader.handle_received(&fixture.envelope, &[]).unwrap();
     }
-    let Some(StreamMessage::PushPull(sent)) = message else {
+    let Some(StreamMessage::PushPull(sent_state)) = message else {
         panic!("expected a push/pull");
     };
     // The local node is always included.
-    assert!(sent.nodes().any(|node| node.unwrap().node == "me"));
-    assert_eq!(sent.user_state().len(), state.len());
+    assert!(sent_state.nodes().any(|node| node.unwrap().node == "me"));
+    assert_eq!(sent_state.user_state().len(), user_state.len());
 }

@@ -1,7 +1,10 @@
-//! Tests of node states and the updates that change them.
+//! Tests of node states and the membership updates that change them.
+//!
+//! An *accusation* is a suspect or dead update. The accused node refutes it by broadcasting an alive update with a
+//! higher incarnation.
 
 use super::*;
-use crate::gossip::codec::message::NodeState;
+use crate::gossip::codec::message::{META_BYTES_MAX, NodeState};
 
 /// The state, incarnation and address that the node under test has recorded for `name`.
 pub(super) fn node_status(fixture: &Fixture, name: &str) -> Option<(NodeState, u32, SocketAddr)> {
@@ -16,7 +19,7 @@ pub(super) fn local_incarnation(fixture: &Fixture) -> u32 {
 /// Advances the clock by one gossip round. Returns the incarnation of the alive message that this node sends about
 /// itself, if any.
 pub(super) fn advance_and_find_refutation(fixture: &mut Fixture) -> Option<u32> {
-    fixture.advance(Duration::from_millis(200));
+    fixture.advance(Timing::LAN.gossip_interval);
     fixture
         .drain_messages()
         .iter()
@@ -37,6 +40,7 @@ fn accusations_against_local_node_are_refuted() {
     assert_eq!(advance_and_find_refutation(&mut fixture), Some(6));
     fixture.receive(&dead("me", "x", 6));
     assert_eq!(advance_and_find_refutation(&mut fixture), Some(7));
+    // An outdated accusation does not count as another refutation.
     fixture.receive(&dead("me", "x", 3));
     assert_eq!(fixture.gossip.stats().refuted, 2);
     assert_eq!(fixture.gossip.health_score(), 2);
@@ -49,8 +53,8 @@ fn accusations_against_local_node_are_refuted() {
     );
 }
 
-/// An accusation is a suspect or dead message. One with an outdated incarnation shows that the refutation was lost,
-/// or reached only nodes that cannot reach the accuser.
+/// An accusation with an outdated incarnation shows that the refutation was lost, or reached only
+/// nodes that cannot reach the accuser.
 #[test]
 fn stale_accusation_repeats_refutation() {
     let mut fixture = Fixture::with_peers(2);
@@ -65,7 +69,7 @@ fn stale_accusation_repeats_refutation() {
 
 #[test]
 fn packet_to_accused_node_includes_accusation() {
-    for (update, state) in [
+    for (update, expected_state) in [
         (suspect("n2", 1), NodeState::Suspect),
         (dead("n2", "n3", 1), NodeState::Dead),
         (dead("n2", "n2", 1), NodeState::Left),
@@ -77,7 +81,7 @@ fn packet_to_accused_node_includes_accusation() {
         fixture.drain_messages();
         let source = Ping {
             source_addr: Some(addr(2).ip()),
-            source_port: 7946,
+            source_port: GOSSIP_PORT,
             source_node: "n2".into(),
             ..Ping::default()
         };
@@ -90,14 +94,14 @@ fn packet_to_accused_node_includes_accusation() {
             };
             Some((update.node.to_string(), update.state, update.incarnation))
         });
-        assert_eq!(accusation, Some(("n2".to_owned(), state, 1)));
+        assert_eq!(accusation, Some(("n2".to_owned(), expected_state, 1)));
     }
 }
 
 #[test]
-fn invalid_updates_are_ignored_but_omitted_port_and_versions_are_accepted() {
+fn invalid_updates_are_ignored() {
     let mut fixture = Fixture::new();
-    let oversized_meta = vec![0; 513];
+    let oversized_meta = vec![0; META_BYTES_MAX + 1];
     let with_versions = |versions| MembershipUpdate {
         versions: Some(versions),
         ..alive("n2", 2, 1)
@@ -105,8 +109,8 @@ fn invalid_updates_are_ignored_but_omitted_port_and_versions_are_accepted() {
     let mut zero_min_versions = ProtocolVersions::CURRENT;
     zero_min_versions.protocol.min = 0;
     let mut inverted_versions = ProtocolVersions::CURRENT;
-    inverted_versions.protocol.min = 6;
-    for alive in [
+    inverted_versions.protocol.min = inverted_versions.protocol.max + 1;
+    for invalid_update in [
         MembershipUpdate {
             addr: None,
             ..alive("n2", 2, 1)
@@ -119,17 +123,21 @@ fn invalid_updates_are_ignored_but_omitted_port_and_versions_are_accepted() {
         with_versions(zero_min_versions),
         with_versions(inverted_versions),
     ] {
-        fixture.receive(&GossipMessage::Update(alive));
+        fixture.receive(&GossipMessage::Update(invalid_update));
     }
     assert_eq!(
         (fixture.drain_events(), fixture.gossip.stats().malformed),
         (vec![], 5)
     );
-    // Port 0 means the default port; missing versions mean unknown ones.
-    let (port, versions) = (0, None);
+}
+
+/// Port 0 means the default port, and very old nodes send no versions.
+#[test]
+fn update_without_port_and_versions_is_accepted() {
+    let mut fixture = Fixture::new();
     fixture.receive(&GossipMessage::Update(MembershipUpdate {
-        port,
-        versions,
+        port: 0,
+        versions: None,
         ..alive("n2", 2, 1)
     }));
     assert_eq!(
@@ -163,19 +171,12 @@ fn metadata_change_after_leave_is_not_broadcast() {
     let mut fixture = Fixture::with_peers(2);
     let [leave_token, meta_token] = [1, 2].map(BroadcastToken);
     fixture.gossip.leave(fixture.now, leave_token);
-    let queued_before = fixture
-        .gossip
-        .queued_broadcast_count(BroadcastKind::Membership);
+    let update_count_before = fixture.queued_update_count();
     fixture.gossip.set_meta(fixture.now, b"other", meta_token);
     let events: Vec<_> = std::iter::from_fn(|| fixture.gossip.poll_event()).collect();
     assert!(events.contains(&GossipEvent::BroadcastDone(meta_token)));
     assert!(!events.contains(&GossipEvent::BroadcastDone(leave_token)));
-    assert_eq!(
-        fixture
-            .gossip
-            .queued_broadcast_count(BroadcastKind::Membership),
-        queued_before
-    );
+    assert_eq!(fixture.queued_update_count(), update_count_before);
     assert_eq!(fixture.gossip.stats().dead, 1);
     assert_eq!(local_incarnation(&fixture), 1);
 }
@@ -198,12 +199,7 @@ fn node_without_versions_is_not_gossiped() {
         node_status(&fixture, "n9").map(|(state, ..)| state),
         Some(NodeState::Suspect)
     );
-    assert_eq!(
-        fixture
-            .gossip
-            .queued_broadcast_count(BroadcastKind::Membership),
-        0
-    );
+    assert_eq!(fixture.queued_update_count(), 0);
     // Push/pulls still work, but the node without versions is left out of the state.
     let stream = accept_stream(&mut fixture, 0);
     let bytes = sealed_push_pull(
@@ -214,14 +210,16 @@ fn node_without_versions_is_not_gossiped() {
     );
     receive_bytes(&mut fixture, stream, &bytes);
     fixture.gossip.send_state(fixture.now, stream, b"mine");
-    let sent = written_bytes(&fixture.drain_commands(), stream);
-    let StreamMessage::PushPull(sent) = decode_stream(&fixture, StreamRole::Acceptor, &sent) else {
+    let sent_bytes = written_bytes(&fixture.drain_commands(), stream);
+    let StreamMessage::PushPull(sent_state) =
+        decode_stream(&fixture, StreamRole::Acceptor, &sent_bytes)
+    else {
         panic!("expected a push/pull");
     };
-    let mut names: Vec<_> = sent.nodes().map(|node| node.unwrap().node).collect();
+    let mut names: Vec<_> = sent_state.nodes().map(|node| node.unwrap().node).collect();
     names.sort_unstable();
     assert_eq!(
-        (names, sent.user_state()),
+        (names, sent_state.user_state()),
         (vec!["me".into(), "n2".into()], &b"mine"[..])
     );
     fixture.advance(Duration::ZERO);
@@ -231,7 +229,7 @@ fn node_without_versions_is_not_gossiped() {
 /// A dead node must learn the highest incarnation at which it was accused. Otherwise it would refute an older update,
 /// and its refutation would not override the newest one.
 #[test]
-fn dead_node_is_sent_the_newest_accusation() {
+fn dead_node_is_sent_newest_accusation() {
     let mut fixture = Fixture::with_unprobed_peers(2);
     fixture.gossip.mark_verified("n2");
     for incarnation in [1, 40, 30] {

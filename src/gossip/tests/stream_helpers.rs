@@ -10,7 +10,7 @@ pub(super) fn alive_node(name: &str, host: u8) -> MembershipUpdate<'_> {
     MembershipUpdate {
         node: name.into(),
         addr: Some(addr(host).ip()),
-        port: 7946,
+        port: GOSSIP_PORT,
         meta: b"theirs",
         incarnation: 1,
         state: NodeState::Alive,
@@ -28,11 +28,11 @@ pub(super) fn sealed_push_pull(
     nodes: &[MembershipUpdate<'_>],
 ) -> Vec<u8> {
     let lists_local_node = sender == StreamRole::Initiator && !is_join && !nodes.is_empty();
-    let local_entry = lists_local_node.then(|| MembershipUpdate {
+    let local_node = lists_local_node.then(|| MembershipUpdate {
         incarnation: 0,
         ..alive_node("me", 1)
     });
-    let nodes: Vec<_> = nodes.iter().cloned().chain(local_entry).collect();
+    let nodes: Vec<_> = nodes.iter().cloned().chain(local_node).collect();
     sealed_push_pull_with_exact_nodes(fixture, sender, is_join, &nodes)
 }
 
@@ -48,6 +48,7 @@ pub(super) fn sealed_push_pull_with_exact_nodes(
     fixture.envelope.seal_stream(sender, &message, &mut rng())
 }
 
+/// Delivers bytes from the peer to the node.
 pub(super) fn receive_bytes(fixture: &mut Fixture, stream: StreamId, bytes: &[u8]) {
     let event = NetworkEvent::Received { stream, bytes };
     fixture.handle_network(event);
@@ -62,14 +63,15 @@ pub(super) fn accept_stream(fixture: &mut Fixture, index: u64) -> StreamId {
 }
 
 /// Concatenates the bytes that these commands write to one stream.
-pub(super) fn written_bytes(commands: &[NetworkCommand], id: StreamId) -> Vec<u8> {
-    let bytes = commands.iter().filter_map(|command| match command {
-        NetworkCommand::Write { stream, bytes } if *stream == id => Some(bytes.clone()),
+pub(super) fn written_bytes(commands: &[NetworkCommand], wanted_stream: StreamId) -> Vec<u8> {
+    let chunks = commands.iter().filter_map(|command| match command {
+        NetworkCommand::Write { stream, bytes } if *stream == wanted_stream => Some(bytes.clone()),
         _ => None,
     });
-    bytes.flatten().collect()
+    chunks.flatten().collect()
 }
 
+/// Decodes the complete message that `sender` wrote on a stream. Panics if the message is invalid or incomplete.
 pub(super) fn decode_stream(fixture: &Fixture, sender: StreamRole, bytes: &[u8]) -> StreamMessage {
     let mut reader = StreamReader::new(sender);
     let mut message = reader.handle_received(&fixture.envelope, bytes).unwrap();
@@ -92,19 +94,19 @@ pub(super) fn run_until_event(fixture: &mut Fixture) -> GossipEvent {
 /// Connects an outbound stream. Returns whether the node wants to send its state on the stream.
 pub(super) fn connect_and_check_state_requested(fixture: &mut Fixture, stream: StreamId) -> bool {
     fixture.handle_network(NetworkEvent::Connected { stream });
-    let state_request = GossipEvent::LocalStateRequested(stream);
-    fixture.drain_events().contains(&state_request)
+    let state_requested = GossipEvent::LocalStateRequested(stream);
+    fixture.drain_events().contains(&state_requested)
 }
 
-/// Advances the clock while the matching nodes ack pings. Returns the addresses with which the node starts a
-/// push/pull.
+/// Advances the clock while the peers that `is_responsive` selects ack pings. Returns the addresses with which the
+/// node starts a push/pull.
 pub(super) fn advance_and_collect_push_pull_peers(
     fixture: &mut Fixture,
     duration: Duration,
     is_responsive: impl Fn(SocketAddr) -> bool,
 ) -> Vec<SocketAddr> {
-    let (end, mut peers) = (fixture.now + duration, Vec::new());
-    while fixture.now < end {
+    let (target_time, mut peers) = (fixture.now + duration, Vec::new());
+    while fixture.now < target_time {
         fixture.advance(Duration::from_millis(100));
         for command in fixture.drain_commands() {
             match command {
@@ -121,9 +123,9 @@ pub(super) fn advance_and_collect_push_pull_peers(
     peers
 }
 
-/// Acks the challenge on this stream, adding `nonce_offset` to the nonce. Returns the ID of the stream that the node
-/// opens for the push/pull if the nonce is correct.
-pub(super) fn ack_challenge(
+/// Acks the nonce challenge (a TCP ping with a random sequence number) on the node's first outbound stream. A nonzero
+/// `nonce_offset` makes the ack wrong. Returns the stream on which the push/pull follows a correct ack.
+pub(super) fn ack_nonce_challenge(
     fixture: &mut Fixture,
     stream: StreamId,
     nonce_offset: u32,

@@ -1,4 +1,6 @@
 //! Tests of compression, offloaded encryption, deadlines and memory limits of streams.
+//!
+//! A stream is *shed* when the node closes it to stay within the memory budget.
 
 use super::stream_helpers::{
     accept_stream, alive_node, decode_stream, receive_bytes, sealed_push_pull, written_bytes,
@@ -10,9 +12,11 @@ use crate::model::{ComputeTask, MemoryBudget};
 use crate::util::time_slice::{Clock, slow_clock};
 
 const KIB: usize = 1024;
+/// A memory budget small enough that a few large streams exceed it.
+const LOW_MEMORY_BYTES: usize = 8 * KIB * KIB;
 
 fn low_memory_fixture() -> Fixture {
-    Fixture::with_config(|config| config.memory_budget = MemoryBudget::new(8 * KIB * KIB))
+    Fixture::with_config(|config| config.memory_budget = MemoryBudget::new(LOW_MEMORY_BYTES))
 }
 
 /// Encodes an uncompressed join request with a user state of `user_state_len` bytes.
@@ -36,9 +40,9 @@ fn large_state_is_compressed_incrementally_before_stream_closes() {
     let request = sealed_push_pull(&fixture, StreamRole::Initiator, false, &[]);
     let stream = accept_stream(&mut fixture, 0);
     receive_bytes(&mut fixture, stream, &request);
-    let state = b"deploy v1.2.3 ".repeat(5000);
+    let user_state = b"deploy v1.2.3 ".repeat(5000);
     fixture.gossip.set_clock(Clock::Real(slow_clock));
-    fixture.gossip.send_state(fixture.now, stream, &state);
+    fixture.gossip.send_state(fixture.now, stream, &user_state);
     // With the slow clock, each iteration compresses one 16 KiB chunk, so the 70,000 bytes take five iterations.
     for _ in 0..4 {
         fixture.gossip.handle_timeout(fixture.now);
@@ -48,16 +52,22 @@ fn large_state_is_compressed_incrementally_before_stream_closes() {
     fixture.gossip.handle_timeout(fixture.now);
     let commands = fixture.drain_commands();
     assert_eq!(commands.last(), Some(&NetworkCommand::Close { stream }));
-    let sent = written_bytes(&commands, stream);
-    assert!(sent.len() < state.len() / 10, "{}", sent.len());
-    let StreamMessage::PushPull(sent) = decode_stream(&fixture, StreamRole::Acceptor, &sent) else {
+    let sent_bytes = written_bytes(&commands, stream);
+    assert!(
+        sent_bytes.len() < user_state.len() / 10,
+        "{}",
+        sent_bytes.len()
+    );
+    let StreamMessage::PushPull(sent_state) =
+        decode_stream(&fixture, StreamRole::Acceptor, &sent_bytes)
+    else {
         panic!("expected a push/pull");
     };
-    assert_eq!(sent.user_state(), state);
+    assert_eq!(sent_state.user_state(), user_state);
 }
 
 #[test]
-fn slow_stream_outlives_the_timeout_unless_it_is_below_the_minimum_rate() {
+fn slow_stream_outlives_timeout_only_above_minimum_rate() {
     for (bytes_per_second, should_complete) in [(2 * KIB, true), (KIB / 4, false)] {
         let mut fixture = Fixture::new();
         let stream = accept_stream(&mut fixture, 0);
@@ -73,15 +83,15 @@ fn slow_stream_outlives_the_timeout_unless_it_is_below_the_minimum_rate() {
 }
 
 #[test]
-fn incomplete_streams_are_shed_in_favor_of_a_smaller_one() {
+fn incomplete_streams_are_shed_for_smaller_stream() {
     let mut fixture = low_memory_fixture();
-    let limit = fixture.gossip.memory_budget().received_stream_bytes_max();
-    let request = join_request(limit / 4);
+    let bytes_max = fixture.gossip.memory_budget().received_stream_bytes_max();
+    let request = join_request(bytes_max / 4);
     for index in 0..10 {
         let stream = accept_stream(&mut fixture, index);
-        for chunk in request[..limit / 4 - 100].chunks(32 * KIB) {
+        for chunk in request[..bytes_max / 4 - 100].chunks(32 * KIB) {
             receive_bytes(&mut fixture, stream, chunk);
-            assert!(fixture.gossip.buffered_bytes() <= limit);
+            assert!(fixture.gossip.buffered_bytes() <= bytes_max);
         }
     }
     // Only four of the ten streams fit into the limit.
@@ -94,7 +104,7 @@ fn incomplete_streams_are_shed_in_favor_of_a_smaller_one() {
 }
 
 #[test]
-fn requests_awaiting_a_response_are_bounded() {
+fn requests_awaiting_response_are_bounded() {
     let mut fixture = low_memory_fixture();
     let request = join_request(50 * KIB);
     for index in 0..40 {
@@ -110,7 +120,7 @@ fn requests_awaiting_a_response_are_bounded() {
 }
 
 #[test]
-fn state_above_the_budget_is_rejected_by_its_declared_length() {
+fn oversized_state_is_rejected_by_declared_length() {
     let mut fixture = low_memory_fixture();
     let request = join_request(fixture.gossip.memory_budget().stream_message_bytes_max() + 1);
     let stream = accept_stream(&mut fixture, 0);
@@ -125,16 +135,16 @@ fn unsent_responses_are_bounded() {
         config.memory_budget = MemoryBudget::MIN;
         config.envelope.compress = false;
     });
-    let limit = fixture.gossip.memory_budget().unsent_stream_bytes_max();
+    let bytes_max = fixture.gossip.memory_budget().unsent_stream_bytes_max();
     let request = sealed_push_pull(&fixture, StreamRole::Initiator, false, &[]);
-    let state = vec![7; limit / 4];
+    let user_state = vec![7; bytes_max / 4];
     for index in 0..20 {
         let stream = accept_stream(&mut fixture, index);
         receive_bytes(&mut fixture, stream, &request);
-        fixture.gossip.send_state(fixture.now, stream, &state);
+        fixture.gossip.send_state(fixture.now, stream, &user_state);
         fixture.advance(Duration::ZERO);
     }
-    assert!(fixture.gossip.unsent_bytes() <= limit + 2 * state.len());
+    assert!(fixture.gossip.unsent_bytes() <= bytes_max + 2 * user_state.len());
     assert!(fixture.gossip.stats().streams_failed > 10);
     // Unread responses time out after at most 60 seconds of drain time plus the stream timeout.
     fixture.advance(Duration::from_secs(71));
@@ -144,12 +154,13 @@ fn unsent_responses_are_bounded() {
     assert!(advance_and_check_state_requested(&mut fixture, stream));
 }
 
-/// Creates a node with a small memory budget and two keys, of which `key(1)` is the primary one.
+/// Creates a node with a small memory budget and two keys, of which `key(1)` is the primary key. The tests
+/// forge messages with `key(9)`, which is not installed.
 fn encrypted_fixture() -> Fixture {
     Fixture::with_config(|config| {
         let mut keyring = Keyring::new(key(1));
         keyring.install(key(2)).unwrap();
-        config.memory_budget = MemoryBudget::new(8 * KIB * KIB);
+        config.memory_budget = MemoryBudget::new(LOW_MEMORY_BYTES);
         config.envelope.keyring = Some(keyring);
         config.envelope.compress = false;
     })
@@ -172,8 +183,8 @@ fn encrypted_join_request(key: EncryptionKey, user_state_len: usize) -> Vec<u8> 
     )
 }
 
-/// Discards the queued commands, and returns the task among them.
-fn drain_task(fixture: &mut Fixture) -> Option<ComputeTask> {
+/// Drains the network commands, and returns the compute task among them. Asserts that there is at most one.
+fn drain_compute_task(fixture: &mut Fixture) -> Option<ComputeTask> {
     let mut tasks = fixture
         .drain_commands()
         .into_iter()
@@ -187,7 +198,7 @@ fn drain_task(fixture: &mut Fixture) -> Option<ComputeTask> {
 }
 
 #[test]
-fn large_messages_are_decrypted_and_encrypted_by_the_driver() {
+fn large_messages_are_decrypted_and_encrypted_by_driver() {
     let mut fixture = encrypted_fixture();
     let stream = accept_stream(&mut fixture, 0);
     receive_bytes(
@@ -199,25 +210,25 @@ fn large_messages_are_decrypted_and_encrypted_by_the_driver() {
     for _ in 0..2 {
         assert!(!advance_and_check_state_requested(&mut fixture, stream));
         assert!(fixture.gossip.poll_timeout() > Some(fixture.now));
-        let task = drain_task(&mut fixture).unwrap();
+        let task = drain_compute_task(&mut fixture).unwrap();
         fixture.handle_network(NetworkEvent::Computed(task.run()));
     }
     assert!(advance_and_check_state_requested(&mut fixture, stream));
 
-    let state = vec![7; 100 * KIB];
-    fixture.gossip.send_state(fixture.now, stream, &state);
+    let user_state = vec![7; 100 * KIB];
+    fixture.gossip.send_state(fixture.now, stream, &user_state);
     let [NetworkCommand::Compute(task)] = &fixture.drain_commands()[..] else {
         panic!("the stream must stay open until its message is encrypted");
     };
-    assert!(fixture.gossip.unsent_bytes() > state.len());
+    assert!(fixture.gossip.unsent_bytes() > user_state.len());
     fixture.handle_network(NetworkEvent::Computed(task.clone().run()));
     let commands = fixture.drain_commands();
     assert_eq!(commands.last(), Some(&NetworkCommand::Close { stream }));
-    assert!(written_bytes(&commands, stream).len() > state.len());
+    assert!(written_bytes(&commands, stream).len() > user_state.len());
 }
 
 #[test]
-fn message_is_delivered_if_its_stream_ends_during_decryption() {
+fn message_is_delivered_if_stream_closes_during_decryption() {
     let mut fixture = encrypted_fixture();
     let stream = accept_stream(&mut fixture, 0);
     receive_bytes(
@@ -225,7 +236,7 @@ fn message_is_delivered_if_its_stream_ends_during_decryption() {
         stream,
         &encrypted_join_request(key(1), 200 * KIB),
     );
-    let task = drain_task(&mut fixture).unwrap();
+    let task = drain_compute_task(&mut fixture).unwrap();
     fixture.handle_network(NetworkEvent::Closed {
         stream,
         error: None,
@@ -235,74 +246,86 @@ fn message_is_delivered_if_its_stream_ends_during_decryption() {
 }
 
 #[test]
-fn streams_that_await_decryption_count_against_the_budget() {
+fn streams_awaiting_decryption_count_against_budget() {
     let mut fixture = encrypted_fixture();
-    let limit = fixture.gossip.memory_budget().received_stream_bytes_max();
-    let forged = encrypted_join_request(key(9), limit / 4);
+    let bytes_max = fixture.gossip.memory_budget().received_stream_bytes_max();
+    let forged_request = encrypted_join_request(key(9), bytes_max / 4);
     for index in 0..10 {
         let stream = accept_stream(&mut fixture, index);
-        receive_bytes(&mut fixture, stream, &forged);
+        receive_bytes(&mut fixture, stream, &forged_request);
     }
     // Each request takes slightly more than a quarter of the limit, so only three of the ten fit.
     assert_eq!(fixture.gossip.stats().streams_shed, 7);
-    let task = drain_task(&mut fixture).unwrap();
-    assert_eq!(fixture.gossip.buffered_bytes(), 3 * forged.len());
+    let task = drain_compute_task(&mut fixture).unwrap();
+    assert_eq!(fixture.gossip.buffered_bytes(), 3 * forged_request.len());
     // The task's output is discarded, because all streams have timed out.
     fixture.advance(Duration::from_secs(3600));
     fixture.handle_network(NetworkEvent::Computed(task.run()));
     assert_eq!(
-        (fixture.gossip.buffered_bytes(), drain_task(&mut fixture)),
+        (
+            fixture.gossip.buffered_bytes(),
+            drain_compute_task(&mut fixture)
+        ),
         (0, None)
     );
 }
 
 #[test]
-fn largest_stream_is_shed_even_while_it_is_being_decrypted() {
+fn largest_stream_is_shed_even_during_decryption() {
     let mut fixture = encrypted_fixture();
-    let limit = fixture.gossip.memory_budget().received_stream_bytes_max();
-    let [forged, valid @ ..] = [0, 1, 2].map(|index| accept_stream(&mut fixture, index));
-    let forged_request = encrypted_join_request(key(9), limit * 45 / 100);
-    receive_bytes(&mut fixture, forged, &forged_request);
-    let forged_task = drain_task(&mut fixture).unwrap();
+    let bytes_max = fixture.gossip.memory_budget().received_stream_bytes_max();
+    let [forged_stream, valid_streams @ ..] =
+        [0, 1, 2].map(|index| accept_stream(&mut fixture, index));
+    let forged_request = encrypted_join_request(key(9), bytes_max * 45 / 100);
+    receive_bytes(&mut fixture, forged_stream, &forged_request);
+    let forged_task = drain_compute_task(&mut fixture).unwrap();
     // The valid requests exceed the limit only together with the forged one.
-    let valid_request = encrypted_join_request(key(1), limit * 30 / 100);
-    for stream in valid {
+    let valid_request = encrypted_join_request(key(1), bytes_max * 30 / 100);
+    for stream in valid_streams {
         receive_bytes(&mut fixture, stream, &valid_request);
     }
     let commands = fixture.drain_commands();
     assert_eq!(
         commands.last(),
-        Some(&NetworkCommand::Close { stream: forged })
+        Some(&NetworkCommand::Close {
+            stream: forged_stream
+        })
     );
     assert_eq!(fixture.gossip.stats().streams_shed, 1);
 
     fixture.handle_network(NetworkEvent::Computed(forged_task.run()));
-    let task = drain_task(&mut fixture).unwrap();
+    let task = drain_compute_task(&mut fixture).unwrap();
     fixture.handle_network(NetworkEvent::Computed(task.run()));
-    assert!(advance_and_check_state_requested(&mut fixture, valid[0]));
+    assert!(advance_and_check_state_requested(
+        &mut fixture,
+        valid_streams[0]
+    ));
 }
 
 #[test]
-fn stream_without_a_valid_key_yields_to_others_after_each_key() {
+fn undecryptable_stream_yields_after_each_key() {
     let mut fixture = encrypted_fixture();
-    let [forged, valid] = [0, 1].map(|index| accept_stream(&mut fixture, index));
+    let [forged_stream, valid_stream] = [0, 1].map(|index| accept_stream(&mut fixture, index));
     receive_bytes(
         &mut fixture,
-        forged,
+        forged_stream,
         &encrypted_join_request(key(9), 200 * KIB),
     );
     receive_bytes(
         &mut fixture,
-        valid,
+        valid_stream,
         &encrypted_join_request(key(1), 200 * KIB),
     );
     for _ in 0..2 {
-        let task = drain_task(&mut fixture).unwrap();
+        let task = drain_compute_task(&mut fixture).unwrap();
         fixture.handle_network(NetworkEvent::Computed(task.run()));
     }
-    assert!(advance_and_check_state_requested(&mut fixture, valid));
+    assert!(advance_and_check_state_requested(
+        &mut fixture,
+        valid_stream
+    ));
     assert_eq!(fixture.gossip.stats().stream_decrypt_errors, 0);
-    let task = drain_task(&mut fixture).unwrap();
+    let task = drain_compute_task(&mut fixture).unwrap();
     fixture.handle_network(NetworkEvent::Computed(task.run()));
     assert_eq!(fixture.gossip.stats().stream_decrypt_errors, 1);
 }

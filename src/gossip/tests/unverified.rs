@@ -5,14 +5,20 @@ use super::*;
 use crate::gossip::DepartureKind;
 use crate::gossip::codec::message::Ack;
 
-/// The number of spoofed members that regular probes are expected to remove without a bulk check.
+/// The number of spoofed members that regular probes are expected to remove without a *sweep*, which pings
+/// the unverified members in bulk.
 const PROBEABLE_MEMBERS_MAX: usize = 512;
+const MIB: usize = 1 << 20;
+/// A limit on the number of unverified nodes that no test reaches.
+const AMPLE_COUNT: usize = 16_384;
+/// A limit on the memory of unverified nodes that no test reaches.
+const AMPLE_BYTES: usize = 1024 * MIB;
 
-/// Creates a node with one peer that keeps at most `count` unverified nodes, taking at most `bytes` of memory.
-fn fixture_with_limits(count: usize, bytes: usize) -> Fixture {
+/// Creates a node with one peer that keeps at most `count_max` unverified nodes, in at most `bytes_max` of memory.
+fn fixture_with_limits(count_max: usize, bytes_max: usize) -> Fixture {
     let limits = UnverifiedLimits {
-        count_max: count,
-        bytes_max: bytes,
+        count_max,
+        bytes_max,
     };
     Fixture::with_config(|config| config.unverified_limits = limits).add_peers(1)
 }
@@ -20,7 +26,7 @@ fn fixture_with_limits(count: usize, bytes: usize) -> Fixture {
 /// The address of the spoofed member with this index.
 fn spoofed_addr(index: u32) -> SocketAddr {
     let [_, _, high, low] = index.to_be_bytes();
-    SocketAddr::from(([10, 77, high, low], 7946))
+    SocketAddr::from(([10, 77, high, low], GOSSIP_PORT))
 }
 
 /// Receives an alive message for a spoofed member with each of these indices.
@@ -49,15 +55,14 @@ fn advance_with_acks(
     duration: Duration,
     is_responsive: impl Fn(SocketAddr) -> bool,
 ) {
-    let end = fixture.now + duration;
-    while fixture.now < end {
+    let target_time = fixture.now + duration;
+    while fixture.now < target_time {
         fixture.advance(Duration::from_millis(100));
         for (to, message) in fixture.drain_messages() {
             if let Ok(GossipMessage::Ping(ping)) = GossipMessage::decode(&message)
                 && is_responsive(to)
             {
-                let (seq, payload) = (ping.seq, &[][..]);
-                fixture.receive(&GossipMessage::Ack(Ack::new(seq, payload)));
+                fixture.receive(&GossipMessage::Ack(Ack::new(ping.seq, b"")));
             }
         }
     }
@@ -77,10 +82,11 @@ fn drain_evicted_names(fixture: &mut Fixture) -> Vec<String> {
 
 #[test]
 fn unverified_limit_evicts_only_unverified_nodes() {
-    let mut fixture = fixture_with_limits(100, 1 << 30);
+    let mut fixture = fixture_with_limits(100, AMPLE_BYTES);
     advance_with_acks(&mut fixture, Duration::from_secs(3), |to| to == addr(2));
     assert!(fixture.gossip.is_verified("n2") && fixture.gossip.unverified_count() == 0);
     receive_spoofed_members(&mut fixture, 0..1000, short_name);
+    // The local node and `n2` are live in addition to the 100 spoofed members.
     assert_eq!(
         (
             fixture.gossip.unverified_count(),
@@ -88,14 +94,13 @@ fn unverified_limit_evicts_only_unverified_nodes() {
         ),
         (100, 102)
     );
-    let evicted = drain_evicted_names(&mut fixture);
-    assert_eq!(evicted.len(), 900);
+    let evicted_names = drain_evicted_names(&mut fixture);
+    assert_eq!(evicted_names.len(), 900);
     assert_eq!(fixture.gossip.stats().unverified_evicted, 900);
     // Nodes that are declared dead are still unverified.
     for index in 900..1000 {
         let name = short_name(index);
-        let (incarnation, node, from) = (1, &*name, "n2");
-        fixture.receive(&dead(node, from, incarnation));
+        fixture.receive(&dead(&name, "n2", 1));
     }
     receive_spoofed_members(&mut fixture, 1000..1050, short_name);
     assert_eq!(fixture.gossip.unverified_count(), 100);
@@ -105,23 +110,24 @@ fn unverified_limit_evicts_only_unverified_nodes() {
 
 #[test]
 fn unverified_nodes_are_bounded_in_bytes() {
-    let mut fixture = fixture_with_limits(100_000, 1 << 20);
+    let mut fixture = fixture_with_limits(100_000, MIB);
     receive_spoofed_members(&mut fixture, 0..2000, |index| format!("{index:01000}"));
+    // Each node has a name of 1,000 bytes and some overhead.
     let unverified_count = fixture.gossip.unverified_count();
     assert!(
         unverified_count > 500 && unverified_count < 1050,
         "{unverified_count}"
     );
-    assert!(fixture.nodes().unverified_bytes() <= 1 << 20);
+    assert!(fixture.nodes().unverified_bytes() <= MIB);
 }
 
 #[test]
 #[ignore = "slow"]
 fn spoofed_members_are_removed_within_minutes() {
-    let mut fixture = fixture_with_limits(16_384, 1 << 30);
+    let mut fixture = fixture_with_limits(AMPLE_COUNT, AMPLE_BYTES);
     advance_with_acks(&mut fixture, Duration::from_secs(3), |to| to == addr(2));
     receive_spoofed_members(&mut fixture, 0..2000, short_name);
-    let elapsed_secs = wait_for_cleanup(&mut fixture, |to| to == addr(2));
+    let elapsed_secs = advance_until_cleaned_up(&mut fixture, |to| to == addr(2));
     assert!(elapsed_secs < 300, "{elapsed_secs} s");
     assert!(fixture.gossip.is_verified("n2"));
     assert_resources_bounded(&fixture);
@@ -131,14 +137,17 @@ fn spoofed_members_are_removed_within_minutes() {
 fn lone_node_removes_spoofed_members() {
     let mut fixture = Fixture::new();
     receive_spoofed_members(&mut fixture, 0..2000, short_name);
-    let elapsed_secs = wait_for_cleanup(&mut fixture, |_| false);
+    let elapsed_secs = advance_until_cleaned_up(&mut fixture, |_| false);
     assert!(elapsed_secs < 300, "{elapsed_secs} s");
     assert_resources_bounded(&fixture);
 }
 
 /// Advances the clock until at most twice [`PROBEABLE_MEMBERS_MAX`] nodes are unverified, for up to ten minutes.
-/// Returns the elapsed seconds.
-fn wait_for_cleanup(fixture: &mut Fixture, is_responsive: impl Fn(SocketAddr) -> bool) -> u64 {
+/// Reconnects to departed members, as the Serf layer would. Returns the elapsed seconds.
+fn advance_until_cleaned_up(
+    fixture: &mut Fixture,
+    is_responsive: impl Fn(SocketAddr) -> bool,
+) -> u64 {
     let mut elapsed_secs = 0;
     while fixture.gossip.unverified_count() > 2 * PROBEABLE_MEMBERS_MAX && elapsed_secs < 600 {
         advance_with_acks(fixture, Duration::from_secs(5), &is_responsive);
@@ -165,15 +174,16 @@ fn assert_resources_bounded(fixture: &Fixture) {
     assert!(gauges.timers < 2 * PROBEABLE_MEMBERS_MAX, "{gauges:?}");
 }
 
-/// Unverified members are checked in bulk only after one of them fails. Otherwise, in a join storm, hundreds of
-/// nodes would each ping hundreds of members.
+/// Unverified members are swept only after one of them fails. Otherwise, in a join storm, hundreds of nodes
+/// would each ping hundreds of members.
 #[test]
 fn responsive_unverified_nodes_trigger_no_sweep() {
-    let mut fixture = fixture_with_limits(16_384, 1 << 30);
+    let mut fixture = fixture_with_limits(AMPLE_COUNT, AMPLE_BYTES);
     receive_spoofed_members(&mut fixture, 0..2000, short_name);
     fixture.drain_messages();
     let probes_before = fixture.gossip.stats().probes;
     advance_with_acks(&mut fixture, Duration::from_secs(30), |_| true);
+    // Only the regular probes run, at one per second.
     assert!(fixture.gossip.stats().probes - probes_before <= 31);
     assert_eq!(fixture.gossip.stats().suspect, 0);
     assert_eq!(
@@ -187,7 +197,7 @@ fn responsive_unverified_nodes_trigger_no_sweep() {
 
 #[test]
 fn unsolicited_ack_verifies_no_node() {
-    let mut fixture = fixture_with_limits(16_384, 1 << 30);
+    let mut fixture = fixture_with_limits(AMPLE_COUNT, AMPLE_BYTES);
     receive_spoofed_members(&mut fixture, 0..2000, short_name);
     for seq in 0..5000 {
         fixture.receive(&GossipMessage::Ack(Ack::new(seq, &[])));
@@ -200,8 +210,8 @@ fn unsolicited_ack_verifies_no_node() {
 fn spoofed_members_do_not_dilute_gossip() {
     for spoofed_count in [60, 4000] {
         let mut fixture = Fixture::with_unprobed_peers(3);
-        let verified = ["n2", "n3", "n4"];
-        for name in verified {
+        let verified_names = ["n2", "n3", "n4"];
+        for name in verified_names {
             fixture.gossip.mark_verified(name);
         }
         for index in 0..spoofed_count {
@@ -210,15 +220,12 @@ fn spoofed_members_do_not_dilute_gossip() {
         }
         fixture.drain_messages();
         fixture.drain_events();
-        let (now, options) = (fixture.now, BroadcastOptions::default());
-        fixture
-            .gossip
-            .broadcast(now, BroadcastKind::Events, b"event", options);
+        fixture.broadcast(BroadcastKind::Events, b"event");
         fixture.advance(Duration::from_secs(2));
-        let sent = fixture.drain_messages();
-        for (name, host) in verified.into_iter().zip(2..) {
+        let sent_messages = fixture.drain_messages();
+        for (name, host) in verified_names.into_iter().zip(2..) {
             let event = GossipMessage::User(b"event").to_bytes();
-            let deliveries = sent
+            let deliveries = sent_messages
                 .iter()
                 .filter(|(to, message)| *to == addr(host) && *message == event);
             assert!(deliveries.count() >= 2, "{name} among {spoofed_count}");
@@ -227,7 +234,7 @@ fn spoofed_members_do_not_dilute_gossip() {
 }
 
 #[test]
-fn unresponsive_member_returns_only_after_ack() {
+fn unverified_member_rejoins_only_after_ack() {
     let mut fixture = Fixture::with_unprobed_peers(2);
     fixture.receive(&dead("n2", "n3", 1));
     fixture.drain_events();

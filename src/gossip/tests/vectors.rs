@@ -11,9 +11,9 @@ use crate::gossip::codec::stream::StreamRole;
 use crate::gossip::diagnostics::journal::TcpOutcome;
 
 #[test]
-fn ack_carries_the_documented_digest() {
+fn ping_and_ack_match_vectors() {
     let mut fixture = Fixture::with_unprobed_peers(1);
-    // The value is opaque to gossip. It must match the state digest in the `ack` test vector.
+    // The `ack` vector assumes a member clock of 3 and an event clock of 5, which Serf packs into this hash.
     fixture.gossip.set_delegate_hash(0x0003_0005);
     let source = Ping {
         source_node: "n2".into(),
@@ -28,18 +28,18 @@ fn ack_carries_the_documented_digest() {
 /// The `future-ack` vector is the `ack` vector as a later protocol version might extend it.
 #[test]
 fn unknown_records_and_trailing_bytes_are_skipped() {
-    let [current, future] = ["ack", "future-ack"].map(|name| {
+    let [current_digest, future_digest] = ["ack", "future-ack"].map(|name| {
         let bytes = test_vector(name);
         let Ok(GossipMessage::Ack(ack)) = GossipMessage::decode(&bytes) else {
             panic!("expected an ack");
         };
         StateDigest::decode(ack.extensions).unwrap()
     });
-    assert_eq!(current, future);
+    assert_eq!(current_digest, future_digest);
 }
 
 #[test]
-fn suspicion_carries_the_tcp_outcome() {
+fn suspect_message_with_tcp_outcome_matches_vector() {
     let message = GossipMessage::Update(MembershipUpdate {
         extensions: UpdateExtensions {
             tcp_outcome: TcpOutcome::Refused,
@@ -54,21 +54,23 @@ fn suspicion_carries_the_tcp_outcome() {
 
 /// Before a freshly started node serves its first push/pull, it pulls the peer's state without pushing its own.
 #[test]
-fn first_contact_sends_a_pull_only_request() {
+fn first_contact_request_matches_vector() {
     let mut fixture =
         Fixture::before_first_contact(|config| config.envelope.compress = false, rng());
-    let inbound = accept_stream(&mut fixture, 0);
+    let inbound_stream = accept_stream(&mut fixture, 0);
     let request = sealed_push_pull(
         &fixture,
         StreamRole::Initiator,
         true,
         &[alive_node("n50", 50)],
     );
-    receive_bytes(&mut fixture, inbound, &request);
-    let stream = StreamId::outbound(0);
-    fixture.handle_network(NetworkEvent::Connected { stream });
+    receive_bytes(&mut fixture, inbound_stream, &request);
+    let pull_stream = StreamId::outbound(0);
+    fixture.handle_network(NetworkEvent::Connected {
+        stream: pull_stream,
+    });
     assert_eq!(
-        written_bytes(&fixture.drain_commands(), stream),
+        written_bytes(&fixture.drain_commands(), pull_stream),
         test_vector("pull")
     );
 }

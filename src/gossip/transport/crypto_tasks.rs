@@ -16,25 +16,31 @@ pub(super) enum CryptoOperation {
     Decrypt,
 }
 
+/// The task that the driver is running.
+#[derive(Clone, Copy)]
+struct RunningTask {
+    /// The stream may have closed since the task started.
+    stream_id: StreamId,
+    operation: CryptoOperation,
+    /// Size of the buffer that has moved into the task.
+    buffer_len: usize,
+}
+
 /// A FIFO queue of the streams that wait for an encryption or decryption task.
 #[derive(Default)]
 pub(super) struct CryptoTaskQueue {
     waiting: VecDeque<(StreamId, CryptoOperation)>,
-    /// The stream, operation and buffer size (in bytes) of the task that the driver is running. The stream may have
-    /// closed since the task started.
-    running: Option<(StreamId, CryptoOperation, usize)>,
+    running: Option<RunningTask>,
 }
 
 impl CryptoTaskQueue {
     /// Queues an operation, unless it is already queued or running.
-    pub(super) fn push(&mut self, id: StreamId, operation: CryptoOperation) {
+    pub(super) fn push(&mut self, stream_id: StreamId, operation: CryptoOperation) {
         let is_running = self
             .running
-            .is_some_and(|(running_id, running_operation, _)| {
-                (running_id, running_operation) == (id, operation)
-            });
-        if !is_running && !self.waiting.contains(&(id, operation)) {
-            self.waiting.push_back((id, operation));
+            .is_some_and(|task| task.stream_id == stream_id && task.operation == operation);
+        if !is_running && !self.waiting.contains(&(stream_id, operation)) {
+            self.waiting.push_back((stream_id, operation));
         }
     }
 
@@ -45,9 +51,13 @@ impl CryptoTaskQueue {
         mut take_task: impl FnMut(StreamId, CryptoOperation) -> Option<ComputeTask>,
     ) -> Option<ComputeTask> {
         while self.running.is_none() {
-            let (id, operation) = self.waiting.pop_front()?;
-            if let Some(task) = take_task(id, operation) {
-                self.running = Some((id, operation, task.buffer_len()));
+            let (stream_id, operation) = self.waiting.pop_front()?;
+            if let Some(task) = take_task(stream_id, operation) {
+                self.running = Some(RunningTask {
+                    stream_id,
+                    operation,
+                    buffer_len: task.buffer_len(),
+                });
                 return Some(task);
             }
         }
@@ -58,13 +68,18 @@ impl CryptoTaskQueue {
     pub(super) fn complete_running(&mut self) -> Option<(StreamId, CryptoOperation)> {
         self.running
             .take()
-            .map(|(id, operation, _)| (id, operation))
+            .map(|task| (task.stream_id, task.operation))
     }
 
-    /// Size of the running task's buffer in bytes, or 0 unless that task is an encryption.
+    /// Size of the running task's buffer in bytes, or 0 unless that task is an encryption. The buffer of a
+    /// decryption is counted by the stream's reader instead.
     pub(super) const fn running_encryption_bytes(&self) -> usize {
         match self.running {
-            Some((_, CryptoOperation::Encrypt, bytes)) => bytes,
+            Some(RunningTask {
+                operation: CryptoOperation::Encrypt,
+                buffer_len,
+                ..
+            }) => buffer_len,
             _ => 0,
         }
     }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 /// The slowest transfer that does not time out, in bytes per second.
 const BYTES_PER_SECOND_MIN: usize = 1024;
 /// The longest time that written bytes are given to reach the peer.
-const DRAIN_TIME_MAX: Duration = Duration::from_secs(60);
+const DRAIN_DURATION_MAX: Duration = Duration::from_secs(60);
 
 /// Tracks how much data a stream has transferred, and derives the stream's deadline from it.
 #[derive(Debug)]
@@ -17,6 +17,7 @@ pub(super) struct StreamProgress {
     opened_at: Instant,
     /// The start of the idle timeout. It is in the future while written bytes may still be in transit.
     idle_since: Instant,
+    /// Total for both directions.
     transferred_bytes: usize,
 }
 
@@ -46,21 +47,21 @@ impl StreamProgress {
     /// drain at the minimum rate.
     pub(super) fn record_written(&mut self, now: Instant, len: usize) {
         self.transferred_bytes = self.transferred_bytes.saturating_add(len);
-        let drained_at = now + transfer_time(len).min(DRAIN_TIME_MAX);
+        let drained_at = now + transfer_duration(len).min(DRAIN_DURATION_MAX);
         self.idle_since = self.idle_since.max(drained_at);
     }
 
     /// When the stream times out unless it makes more progress: the earlier of the minimum-rate deadline and the
     /// idle deadline.
     pub(super) fn deadline(&self, timeout: Duration) -> Instant {
-        let rate_deadline = self.opened_at + transfer_time(self.transferred_bytes);
+        let rate_deadline = self.opened_at + transfer_duration(self.transferred_bytes);
         rate_deadline.min(self.idle_since) + timeout
     }
 }
 
-/// The time that `bytes` take at the minimum rate, rounded down to seconds.
-const fn transfer_time(bytes: usize) -> Duration {
-    Duration::from_secs((bytes / BYTES_PER_SECOND_MIN) as u64)
+/// The time that `len` bytes take at the minimum rate, rounded down to seconds.
+const fn transfer_duration(len: usize) -> Duration {
+    Duration::from_secs((len / BYTES_PER_SECOND_MIN) as u64)
 }
 
 #[cfg(test)]
@@ -69,40 +70,48 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(10);
 
-    /// Simulates a stream that receives `bytes_per_second` for `seconds`, and returns when it times out.
-    fn seconds_until_timeout(bytes_per_second: usize, seconds: u64) -> u64 {
-        let start = Instant::now();
-        let mut progress = StreamProgress::new(start);
-        for now in (1..=seconds).map(|second| start + Duration::from_secs(second)) {
+    /// Simulates a stream that receives `bytes_per_second` for `transfer_secs`. Returns the time from opening the
+    /// stream to its timeout.
+    fn secs_until_timeout(bytes_per_second: usize, transfer_secs: u64) -> u64 {
+        let opened_at = Instant::now();
+        let mut progress = StreamProgress::new(opened_at);
+        for now in (1..=transfer_secs).map(|second| opened_at + Duration::from_secs(second)) {
             if now < progress.deadline(TIMEOUT) {
                 progress.record_received(now, bytes_per_second);
             }
         }
-        (progress.deadline(TIMEOUT) - start).as_secs()
+        (progress.deadline(TIMEOUT) - opened_at).as_secs()
     }
 
     #[test]
-    fn slow_transfer_times_out_only_after_it_stops() {
-        assert_eq!(seconds_until_timeout(1024, 600), 610);
+    fn transfer_at_minimum_rate_times_out_only_when_idle() {
+        assert_eq!(
+            secs_until_timeout(BYTES_PER_SECOND_MIN, 600),
+            600 + TIMEOUT.as_secs()
+        );
     }
 
     #[test]
-    fn trickle_does_not_extend_the_deadline() {
-        assert_eq!(seconds_until_timeout(1, 600), 10);
+    fn trickle_does_not_extend_deadline() {
+        assert_eq!(secs_until_timeout(1, 600), TIMEOUT.as_secs());
     }
 
     #[test]
-    fn burst_does_not_extend_the_idle_timeout() {
-        assert_eq!(seconds_until_timeout(1 << 20, 1), 11);
+    fn burst_does_not_extend_idle_timeout() {
+        assert_eq!(secs_until_timeout(1 << 20, 1), 1 + TIMEOUT.as_secs());
     }
 
     #[test]
     fn written_bytes_get_bounded_time_to_drain() {
-        for (bytes, seconds) in [(500, 10), (16 << 10, 26), (20 << 20, 70)] {
-            let start = Instant::now();
-            let mut progress = StreamProgress::new(start);
-            progress.record_written(start, bytes);
-            assert_eq!((progress.deadline(TIMEOUT) - start).as_secs(), seconds);
+        // The timeout of 10 seconds grows by one second per KiB, and by at most 60 seconds.
+        for (written_len, expected_timeout_secs) in [(500, 10), (16 << 10, 26), (20 << 20, 70)] {
+            let opened_at = Instant::now();
+            let mut progress = StreamProgress::new(opened_at);
+            progress.record_written(opened_at, written_len);
+            assert_eq!(
+                (progress.deadline(TIMEOUT) - opened_at).as_secs(),
+                expected_timeout_secs
+            );
         }
     }
 }

@@ -1,5 +1,5 @@
-//! A request/reply exchange between two serfling nodes, which takes one TCP stream. The contents are opaque here:
-//! they belong to the *delegate*, the layer above gossip.
+//! A request/response exchange between two serfling nodes, which takes one TCP stream. The contents are opaque
+//! here: they belong to the *delegate*, the layer above gossip.
 //!
 //! Serf agents reject this message type, so the delegate must address only members that are known to run serfling.
 
@@ -23,7 +23,7 @@ impl Gossip {
         stream
     }
 
-    /// Writes this node's request on an outbound stream, or its reply on an inbound stream, which is then closed.
+    /// Writes this node's request on an outbound stream, or its response on an inbound stream, which is then closed.
     pub fn write_delegate_message(&mut self, now: Instant, stream: StreamId, message: &[u8]) {
         self.cx.now = now;
         self.streams
@@ -34,7 +34,7 @@ impl Gossip {
         self.execute_actions();
     }
 
-    /// Rejects a peer's request with an error message.
+    /// Rejects a peer's request: sends `error` instead of a response, and closes the stream.
     pub fn reject_delegate_request(&mut self, now: Instant, stream: StreamId, error: &str) {
         self.cx.now = now;
         self.streams
@@ -43,7 +43,7 @@ impl Gossip {
     }
 
     /// Passes a request to the delegate, unless the unsent data on all streams exceeds the memory budget. In that
-    /// case the request is rejected, because its reply would add to the backlog.
+    /// case the request is rejected, because its response would add to the backlog.
     pub(in crate::gossip) fn accept_delegate_request(
         &mut self,
         stream: StreamId,

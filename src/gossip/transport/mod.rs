@@ -1,4 +1,8 @@
-//! TCP streams to other nodes, and the user messages that are sent over them.
+//! The TCP transport between nodes.
+//!
+//! `streams` tracks the open streams, with timeouts from `deadline` and offloaded encryption from `crypto_tasks`. Two
+//! services build on it: `reliable` delivers user messages that cannot go over UDP, and `delegate_requests` carries
+//! requests between the Serf layers of two serfling nodes.
 
 mod crypto_tasks;
 mod deadline;

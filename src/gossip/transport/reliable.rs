@@ -28,10 +28,10 @@ use crate::model::StreamId;
 const HEADER_BYTES_MAX: usize = 32;
 /// Approximate size of a queue entry, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
-/// Maximum number of streams that are open for user messages.
-const RELIABLE_STREAMS_MAX: usize = 32;
+/// Maximum number of streams that are connecting at a time. A stream frees its slot once its message is written.
+const CONNECTING_STREAMS_MAX: usize = 32;
 /// Maximum number of streams to one receiver, so that an unresponsive receiver cannot occupy all of them.
-const STREAMS_PER_RECEIVER_MAX: usize = RELIABLE_STREAMS_MAX / 4;
+const STREAMS_PER_RECEIVER_MAX: usize = CONNECTING_STREAMS_MAX / 4;
 /// Maximum number of connection attempts per message and receiver.
 const CONNECT_ATTEMPTS_MAX: u8 = 3;
 
@@ -41,13 +41,21 @@ struct PendingMessage {
     /// The encoded message. Only queue entries hold the outer `Arc`, so `release` can tell when the last entry is
     /// gone and the message no longer counts against the memory limit.
     message: Arc<SharedMessage>,
+    /// Number of streams that have been opened for this message and receiver.
     attempt_count: u8,
+}
+
+/// How an attempt to send a message on its own stream has completed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AttemptOutcome {
+    Written,
+    Failed,
 }
 
 /// The messages for one receiver, oldest first.
 #[derive(Debug, Default)]
 struct ReceiverQueue {
-    queue: VecDeque<PendingMessage>,
+    messages: VecDeque<PendingMessage>,
     /// Number of streams to this receiver that are still connecting.
     connecting_count: usize,
     /// Whether the receiver is listed in `scheduled_receivers`.
@@ -67,7 +75,8 @@ pub(crate) struct ReliableSender {
 }
 
 impl ReliableSender {
-    /// Queues a message for these receivers.
+    /// Queues a message for these receivers, evicting older messages if necessary, and opens as many streams as the
+    /// limits allow.
     pub(crate) fn send(
         &mut self,
         cx: &mut GossipContext,
@@ -84,89 +93,94 @@ impl ReliableSender {
         self.evict_to_fit(cx, total_bytes);
         self.buffered_bytes += total_bytes;
         let message = Arc::new(SharedMessage::from(&encoded[..]));
-        for &to in receiver_addrs {
-            let queue = &mut self.receivers.entry(to).or_default().queue;
-            queue.push_back(PendingMessage {
+        for &receiver_addr in receiver_addrs {
+            let messages = &mut self.receivers.entry(receiver_addr).or_default().messages;
+            messages.push_back(PendingMessage {
                 message: Arc::clone(&message),
                 attempt_count: 0,
             });
-            self.reschedule(to);
+            self.reschedule(receiver_addr);
         }
         self.open_streams(cx);
     }
 
     /// Drops the messages that are queued for a member that has failed or left.
-    pub(crate) fn remove_receiver(&mut self, to: SocketAddr) {
-        let receiver = self.receivers.get_mut(&to);
-        let queue = receiver.map(|receiver| std::mem::take(&mut receiver.queue));
-        for entry in queue.into_iter().flatten() {
-            self.release(entry);
+    pub(crate) fn remove_receiver(&mut self, receiver_addr: SocketAddr) {
+        let receiver = self.receivers.get_mut(&receiver_addr);
+        let messages = receiver.map(|receiver| std::mem::take(&mut receiver.messages));
+        for pending in messages.into_iter().flatten() {
+            self.release(pending);
         }
-        self.reschedule(to);
+        self.reschedule(receiver_addr);
     }
 
     /// Records that the message on this stream has been written.
     pub(crate) fn handle_sent(&mut self, cx: &mut GossipContext, stream: StreamId) {
-        self.finish_attempt(cx, stream, false);
+        self.finish_attempt(cx, stream, AttemptOutcome::Written);
     }
 
     /// Handles a stream that failed before its message was written.
     pub(crate) fn handle_failed(&mut self, cx: &mut GossipContext, stream: StreamId, error: &str) {
         debug!("memberlist: Failed to send a message: {error}");
         cx.stats.large_messages_failed += 1;
-        self.finish_attempt(cx, stream, true);
+        self.finish_attempt(cx, stream, AttemptOutcome::Failed);
     }
 
     /// Frees a stream's slot. A failed message is requeued until it has used all of its attempts.
-    fn finish_attempt(&mut self, cx: &mut GossipContext, stream: StreamId, has_failed: bool) {
-        let Some((to, entry)) = self.connecting.remove(&stream) else {
+    fn finish_attempt(
+        &mut self,
+        cx: &mut GossipContext,
+        stream: StreamId,
+        outcome: AttemptOutcome,
+    ) {
+        let Some((receiver_addr, pending)) = self.connecting.remove(&stream) else {
             return;
         };
-        if let Some(receiver) = self.receivers.get_mut(&to) {
+        if let Some(receiver) = self.receivers.get_mut(&receiver_addr) {
             receiver.connecting_count -= 1;
-            if has_failed && entry.attempt_count < CONNECT_ATTEMPTS_MAX {
-                receiver.queue.push_front(entry);
+            if outcome == AttemptOutcome::Failed && pending.attempt_count < CONNECT_ATTEMPTS_MAX {
+                receiver.messages.push_front(pending);
             } else {
-                self.release(entry);
+                self.release(pending);
             }
         }
-        self.reschedule(to);
+        self.reschedule(receiver_addr);
         self.open_streams(cx);
     }
 
-    /// Opens one stream per ready receiver in turn, until the stream limit is reached.
+    /// Opens one stream per scheduled receiver in turn, until the stream limit is reached.
     fn open_streams(&mut self, cx: &mut GossipContext) {
-        while self.connecting.len() < RELIABLE_STREAMS_MAX
-            && let Some(to) = self.scheduled_receivers.pop_front()
-            && let Some(receiver) = self.receivers.get_mut(&to)
+        while self.connecting.len() < CONNECTING_STREAMS_MAX
+            && let Some(receiver_addr) = self.scheduled_receivers.pop_front()
+            && let Some(receiver) = self.receivers.get_mut(&receiver_addr)
         {
             receiver.is_scheduled = false;
-            if let Some(mut entry) = receiver.queue.pop_front() {
+            if let Some(mut pending) = receiver.messages.pop_front() {
                 receiver.connecting_count += 1;
-                entry.attempt_count += 1;
+                pending.attempt_count += 1;
                 let stream = cx.open_stream(
-                    to,
-                    StreamPurpose::UserMessage(SharedMessage::clone(&entry.message)),
+                    receiver_addr,
+                    StreamPurpose::UserMessage(SharedMessage::clone(&pending.message)),
                 );
-                self.connecting.insert(stream, (to, entry));
+                self.connecting.insert(stream, (receiver_addr, pending));
             }
-            self.reschedule(to);
+            self.reschedule(receiver_addr);
         }
     }
 
     /// Adds a receiver to the round-robin order if it can open another stream, or removes the receiver if it is
     /// idle.
-    fn reschedule(&mut self, to: SocketAddr) {
+    fn reschedule(&mut self, receiver_addr: SocketAddr) {
         let Some(receiver) = self
             .receivers
-            .get_mut(&to)
+            .get_mut(&receiver_addr)
             .filter(|receiver| !receiver.is_scheduled)
         else {
             return;
         };
-        if receiver.queue.is_empty() {
+        if receiver.messages.is_empty() {
             if receiver.connecting_count == 0 {
-                self.receivers.remove(&to);
+                self.receivers.remove(&receiver_addr);
                 if self.receivers.is_empty() {
                     // Release the capacity left over from a large number of receivers.
                     self.receivers = HashMap::new();
@@ -174,28 +188,31 @@ impl ReliableSender {
             }
         } else if receiver.connecting_count < STREAMS_PER_RECEIVER_MAX {
             receiver.is_scheduled = true;
-            self.scheduled_receivers.push_back(to);
+            self.scheduled_receivers.push_back(receiver_addr);
         }
     }
 
-    /// Drops the oldest messages of the longest queues until `additional_bytes` bytes fit, or nothing is queued.
+    /// Drops the oldest messages of the longest queues until `additional_bytes` fit, or nothing is queued.
     fn evict_to_fit(&mut self, cx: &mut GossipContext, additional_bytes: usize) {
         while self.buffered_bytes + additional_bytes > cx.memory_budget.large_message_bytes_max() {
             // The address breaks ties, so that the choice does not depend on the order of the hash table.
             let receivers = self.receivers.iter_mut();
-            let longest = receivers.max_by_key(|(addr, receiver)| (receiver.queue.len(), **addr));
-            let Some(oldest) = longest.and_then(|(_, receiver)| receiver.queue.pop_front()) else {
+            let longest_queue =
+                receivers.max_by_key(|(addr, receiver)| (receiver.messages.len(), **addr));
+            let Some(oldest_message) =
+                longest_queue.and_then(|(_, receiver)| receiver.messages.pop_front())
+            else {
                 return;
             };
             cx.stats.large_messages_failed += 1;
-            self.release(oldest);
+            self.release(oldest_message);
         }
     }
 
     /// Drops a queue entry and subtracts its size from `buffered_bytes`. The message itself is subtracted with its
     /// last entry.
-    fn release(&mut self, entry: PendingMessage) {
-        let message = Arc::into_inner(entry.message);
+    fn release(&mut self, pending: PendingMessage) {
+        let message = Arc::into_inner(pending.message);
         self.buffered_bytes -= ENTRY_OVERHEAD_BYTES + message.map_or(0, |message| message.len());
     }
 }

@@ -1,7 +1,7 @@
 //! Manages the TCP streams to and from other nodes, and enforces their deadlines and memory limits.
 //!
-//! An outbound stream sends one message and waits for the reply. An inbound stream is read until it has delivered one
-//! message, and is closed after the response. Large messages are decoded and compressed incrementally, and their
+//! An outbound stream sends one message and waits for the response. An inbound stream is read until it has delivered
+//! one message, and is closed after the response. Large messages are decoded and compressed incrementally, and their
 //! encryption is offloaded to a worker thread, so that no stream stalls the event loop.
 //!
 //! Three limits protect the node from untrusted peers:
@@ -45,16 +45,18 @@ enum StreamState {
     ReadingRequest,
     /// An inbound stream whose message awaits this node's response.
     Responding,
-    /// The exchange is over, and the stream closes once its written bytes have been flushed.
+    /// The exchange is complete, and the stream closes once its written bytes have been flushed.
     Closing,
 }
 
-/// A stream to or from another node.
+/// A stream to or from another node, from the time it is opened or accepted until both its socket is closed and its
+/// input is processed.
 struct StreamEntry {
     state: StreamState,
     reader: StreamReader,
     peer: SocketAddr,
     opened_at: Instant,
+    /// Whether the connection was established. Stays true after the socket closes.
     is_connected: bool,
     /// The outcome of the connection attempt, if it cannot be inferred from how the stream closed.
     tcp_outcome: Option<TcpOutcome>,
@@ -65,15 +67,32 @@ struct StreamEntry {
     is_write_pending: bool,
     /// The task that encrypts this stream's message, until the task is handed to the driver.
     encryption_task: Option<ComputeTask>,
-    /// Number of bytes written.
+    /// Bytes handed to the driver. They count as unsent until the stream is removed.
     written_bytes: usize,
     /// True until the first bytes arrive.
     received_nothing: bool,
-    /// `Some` once the connection has closed, with the error if it failed. Buffered input must still be processed.
-    close_status: Option<Option<SocketError>>,
+    socket: SocketState,
 }
 
-/// The open inbound and outbound streams.
+/// Whether the driver still holds a stream's socket. The stream outlives its socket while buffered input remains to
+/// be processed.
+#[derive(Clone, Copy)]
+enum SocketState {
+    /// Connecting or connected.
+    Open,
+    /// Closed by the peer, or by `error` if the connection failed.
+    Closed { error: Option<SocketError> },
+}
+
+impl SocketState {
+    const fn is_open(self) -> bool {
+        matches!(self, Self::Open)
+    }
+}
+
+/// The open inbound and outbound streams, and the queues of work that is deferred for them.
+///
+/// The methods for reading, writing and failing a stream are in the submodules `receive`, `send` and `failure`.
 #[derive(Default)]
 pub(crate) struct StreamTable {
     streams: HashMap<StreamId, StreamEntry>,
@@ -105,16 +124,19 @@ impl StreamTable {
 
     /// Bytes written to open streams, including messages that are still being compressed or encrypted.
     pub(crate) fn written_bytes(&self) -> usize {
-        let queued = self.compression_queue.iter();
-        let queued = queued.map(|(compression, _)| compression.message_len());
-        let written_bytes = self.streams.values().map(|stream| {
+        let compressing_lens = self
+            .compression_queue
+            .iter()
+            .map(|(compressor, _)| compressor.message_len());
+        let bytes_per_stream = self.streams.values().map(|stream| {
             stream.written_bytes
                 + stream
                     .encryption_task
                     .as_ref()
                     .map_or(0, ComputeTask::buffer_len)
         });
-        written_bytes.chain(queued).sum::<usize>() + self.crypto_tasks.running_encryption_bytes()
+        bytes_per_stream.chain(compressing_lens).sum::<usize>()
+            + self.crypto_tasks.running_encryption_bytes()
     }
 
     /// Whether a large message is being compressed.
@@ -159,6 +181,7 @@ impl StreamTable {
         cx.queue_command(NetworkCommand::Connect { stream, to });
     }
 
+    /// Adds a stream to the table, and starts its timer.
     fn insert(
         &mut self,
         cx: &mut GossipContext,
@@ -189,7 +212,7 @@ impl StreamTable {
             encryption_task: None,
             written_bytes: 0,
             received_nothing: true,
-            close_status: None,
+            socket: SocketState::Open,
         };
         self.streams.insert(id, stream);
     }
@@ -205,15 +228,18 @@ impl StreamTable {
     ) {
         cx.stats.streams_accepted += 1;
         let inbound = self.streams.iter().filter(|(id, _)| id.is_inbound());
-        let limit = INBOUND_STREAMS_MAX.min(cx.memory_budget.connections_max());
-        if self.streams.len() >= limit && inbound.clone().count() >= limit {
+        let inbound_streams_max = INBOUND_STREAMS_MAX.min(cx.memory_budget.connections_max());
+        // The first comparison avoids counting the inbound streams in the common case.
+        if self.streams.len() >= inbound_streams_max
+            && inbound.clone().count() >= inbound_streams_max
+        {
             let incomplete =
                 inbound.filter(|(_, stream)| matches!(stream.state, StreamState::ReadingRequest));
             // Prefer a stream that has sent nothing, and among equals the oldest.
             let victim = incomplete
                 .min_by_key(|(_, stream)| (!stream.received_nothing, stream.progress.opened_at()));
             let rejected_peer = victim.map_or(from, |(_, stream)| stream.peer);
-            let victim = victim.map(|(id, _)| *id);
+            let victim_id = victim.map(|(id, _)| *id);
             cx.stats.streams_refused += 1;
             cx.rejections.record(
                 cx.now,
@@ -221,10 +247,10 @@ impl StreamTable {
                 Transport::Stream,
                 RejectionReason::OverCapacity,
             );
-            let Some(victim) = victim else {
+            let Some(victim_id) = victim_id else {
                 return cx.queue_command(NetworkCommand::Reset { stream: id });
             };
-            self.abort(cx, victim);
+            self.abort(cx, victim_id);
         }
         self.insert(cx, id, from, StreamState::ReadingRequest);
         if let Err(error) = admission.check_ip(from.ip()) {
@@ -237,10 +263,11 @@ impl StreamTable {
         self.remove(cx, id);
     }
 
+    /// Like [`abort`](Self::abort), but returns the stream.
     fn remove(&mut self, cx: &mut GossipContext, id: StreamId) -> Option<StreamEntry> {
         let stream = self.streams.remove(&id)?;
         cx.timers.cancel(stream.timer);
-        if stream.close_status.is_none() {
+        if stream.socket.is_open() {
             cx.queue_command(NetworkCommand::Reset { stream: id });
         }
         Some(stream)
@@ -254,7 +281,7 @@ impl StreamTable {
     /// Closes a stream once everything is written, and returns the state that the stream was in.
     fn begin_close(&mut self, cx: &mut GossipContext, id: StreamId) -> Option<StreamState> {
         let stream = self.streams.get_mut(&id)?;
-        if stream.close_status.is_some() {
+        if !stream.socket.is_open() {
             return self.remove(cx, id).map(|stream| stream.state);
         }
         if !stream.is_write_pending {
@@ -280,6 +307,7 @@ impl StreamTable {
     }
 
     /// Handles a completed task: writes the encrypted message, or resumes decoding after a decryption attempt.
+    /// `push_pull_bytes` is the part of the memory budget that pending push/pulls are using.
     pub(crate) fn handle_task_output(
         &mut self,
         cx: &mut GossipContext,
@@ -290,7 +318,8 @@ impl StreamTable {
             && let Some(stream) = self.streams.get_mut(&id)
         {
             match operation {
-                CryptoOperation::Encrypt if stream.close_status.is_some() => {}
+                // The socket closed during the encryption, so the message is dropped.
+                CryptoOperation::Encrypt if !stream.socket.is_open() => {}
                 CryptoOperation::Encrypt => {
                     self.write_bytes(cx, id, output.bytes);
                     self.complete_write(cx, id);

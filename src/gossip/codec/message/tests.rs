@@ -1,4 +1,7 @@
 //! Tests of message encoding: round trips, non-canonical input, and the errors for invalid input.
+//!
+//! A byte literal holds a type byte (0 ping, 1 indirect ping, 4 alive) followed by MessagePack, in which `\x8N` opens
+//! a map of N entries and `\xaN` a string of N bytes.
 
 use proptest::prelude::*;
 
@@ -20,7 +23,7 @@ fn ping_decodes_from_non_canonical_encoding() {
 }
 
 #[test]
-fn decode_errors_describe_the_invalid_input() {
+fn decode_errors_describe_invalid_input() {
     let error_message = |bytes: &[u8]| GossipMessage::decode(bytes).unwrap_err().to_string();
     assert_eq!(error_message(b""), "missing message type byte");
     assert_eq!(
@@ -32,8 +35,8 @@ fn decode_errors_describe_the_invalid_input() {
         "message type 99 is not expected here"
     );
     // A ping whose node name has 1,401 (0x0579) bytes.
-    let long_name = [&b"\x00\x81\xa4Node\xda\x05\x79"[..], &[b'x'; 1401]].concat();
-    assert!(error_message(&long_name).contains("a name of 1401 bytes, expected at most 1400"));
+    let long_name_ping = [&b"\x00\x81\xa4Node\xda\x05\x79"[..], &[b'x'; 1401]].concat();
+    assert!(error_message(&long_name_ping).contains("a name of 1401 bytes, expected at most 1400"));
     assert!(
         error_message(b"\x04\x81\xa4Addr\xa3abc")
             .contains("an address of 3 bytes, expected 4 or 16")
@@ -50,7 +53,7 @@ fn versions_must_be_six_bytes_or_empty() {
         RawWriter(&mut bytes).bytes(version_bytes);
         match GossipMessage::decode(&bytes) {
             Ok(GossipMessage::Update(update)) => Ok(update.versions),
-            Ok(other) => panic!("{other:?}"),
+            Ok(unexpected) => panic!("{unexpected:?}"),
             Err(error) => Err(error.to_string()),
         }
     };
@@ -59,31 +62,31 @@ fn versions_must_be_six_bytes_or_empty() {
         decode_versions(&[1, 5, 2, 2, 5, 5]),
         Ok(Some(ProtocolVersions::CURRENT))
     );
-    for invalid in [&[1, 5, 2][..], &[1, 5, 2, 2, 5], &[1, 5, 2, 2, 5, 5, 9]] {
-        let error = decode_versions(invalid).unwrap_err();
+    for invalid_versions in [&[1, 5, 2][..], &[1, 5, 2, 2, 5], &[1, 5, 2, 2, 5, 5, 9]] {
+        let error = decode_versions(invalid_versions).unwrap_err();
         assert!(error.contains("expected none or 6"), "{error}");
     }
 }
 
 #[test]
 fn node_name_length_is_limited() {
-    for (length, is_valid) in [
+    for (name_len, is_valid) in [
         (NODE_NAME_BYTES_MAX, true),
         (NODE_NAME_BYTES_MAX + 1, false),
     ] {
-        let name = "x".repeat(length);
+        let name = "x".repeat(name_len);
         for (node, from) in [(&*name, "x"), ("x", &*name)] {
             let dead = GossipMessage::Update(MembershipUpdate::dead(node, 1, from)).to_bytes();
             assert_eq!(GossipMessage::decode(&dead).is_ok(), is_valid);
         }
-        let mut node = Vec::new();
+        let mut encoded_node = Vec::new();
         MembershipUpdate {
             node: (&*name).into(),
             ..MembershipUpdate::default()
         }
-        .encode_push_pull_node(&mut node);
+        .encode_push_pull_node(&mut encoded_node);
         assert_eq!(
-            MembershipUpdate::decode_push_pull_node(&node).is_ok(),
+            MembershipUpdate::decode_push_pull_node(&encoded_node).is_ok(),
             is_valid
         );
     }
@@ -104,7 +107,7 @@ fn for_each_message_type(
         versions,
         nack,
     } = fields;
-    let source = Ping {
+    let ping_source = Ping {
         source_addr: *addr,
         source_port: *port,
         source_node: sender.into(),
@@ -114,7 +117,7 @@ fn for_each_message_type(
         GossipMessage::Ping(Ping {
             seq: *seq_or_incarnation,
             node: node.into(),
-            ..source.clone()
+            ..ping_source.clone()
         }),
         GossipMessage::IndirectPing(Ping {
             seq: *seq_or_incarnation,
@@ -122,7 +125,7 @@ fn for_each_message_type(
             port: *port,
             node: node.into(),
             nack: *nack,
-            ..source
+            ..ping_source
         }),
         GossipMessage::Ack(Ack::new(*seq_or_incarnation, payload)),
         GossipMessage::Nack(*seq_or_incarnation),
@@ -210,7 +213,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn gossip_messages_round_trip(fields in any_fields()) {
+    fn messages_round_trip_in_canonical_encoding(fields in any_fields()) {
         for_each_message_type(&fields, |message| {
             let bytes = message.to_bytes();
             prop_assert_eq!(GossipMessage::decode(&bytes).unwrap(), message.clone());
@@ -219,17 +222,19 @@ proptest! {
             }
             Ok(())
         });
-        let node = MembershipUpdate {
+        let push_pull_node = MembershipUpdate {
             node: Cow::Borrowed(&fields.node),
             addr: fields.addr,
             port: fields.port,
             meta: &fields.payload,
             incarnation: fields.seq_or_incarnation,
             state: NodeState::Dead,
-            versions: None, ..MembershipUpdate::default() };
+            versions: None,
+            ..MembershipUpdate::default()
+        };
         let mut bytes = Vec::new();
-        node.encode_push_pull_node(&mut bytes);
-        prop_assert_eq!(MembershipUpdate::decode_push_pull_node(&bytes).unwrap(), node);
+        push_pull_node.encode_push_pull_node(&mut bytes);
+        prop_assert_eq!(MembershipUpdate::decode_push_pull_node(&bytes).unwrap(), push_pull_node);
         check_canonical_encoding(&bytes)?;
     }
 
@@ -237,6 +242,7 @@ proptest! {
     fn truncated_messages_are_rejected(fields in any_fields(), truncation_point in any::<proptest::sample::Index>()) {
         for_each_message_type(&fields, |message| {
             let bytes = message.to_bytes();
+            // A user message is opaque, so any prefix of it may decode.
             let truncated = &bytes[..truncation_point.index(bytes.len())];
             prop_assert!(matches!(message, GossipMessage::User(_)) || GossipMessage::decode(truncated).is_err());
             Ok(())
@@ -245,7 +251,7 @@ proptest! {
 }
 
 #[test]
-fn deep_nesting_in_an_unknown_field_is_an_error() {
+fn deep_nesting_in_unknown_field_is_rejected() {
     let mut bytes = b"\x00\x82\xa1x".to_vec();
     // Each 0x91 opens an array of one element.
     bytes.extend_from_slice(&[0x91; 4000]);

@@ -12,8 +12,8 @@ use serde::{Deserialize, Deserializer};
 
 use super::{
     MESSAGE_BYTES_MAX, MessageDecodeError, MessageType, NODE_NAME_BYTES_MAX, begin_message,
-    decode_fields, deserialize_addr, deserialize_bytes, deserialize_name, length_error, parse_addr,
-    write_addr,
+    decode_fields, decode_ip, deserialize_bytes, deserialize_ip, deserialize_name, length_error,
+    write_ip,
 };
 use crate::gossip::codec::extension::{ExtensionType, Extensions};
 use crate::gossip::diagnostics::journal::TcpOutcome;
@@ -26,20 +26,20 @@ use crate::util::msgpack::value::nil_as_default;
 /// The state of a node, as seen by another node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub enum NodeState {
-    /// The node is alive.
+    /// The node is not known to have failed a probe, or has refuted the suspicion.
     #[default]
     Alive = 0,
     /// The node failed a probe and can still refute the suspicion.
     Suspect = 1,
-    /// The node has failed.
+    /// A suspicion of the node has expired without being refuted.
     Dead = 2,
-    /// The node has left.
+    /// The node has announced a graceful leave.
     Left = 3,
 }
 
 impl NodeState {
-    const fn from_code(number: u64) -> Option<Self> {
-        Some(match number {
+    const fn from_code(code: u64) -> Option<Self> {
+        Some(match code {
             0 => Self::Alive,
             1 => Self::Suspect,
             2 => Self::Dead,
@@ -68,7 +68,7 @@ pub struct MembershipUpdate<'a> {
     #[serde(borrow, deserialize_with = "deserialize_name")]
     pub from: Cow<'a, str>,
     /// The node's address. This field, `port`, `meta` and `versions` appear only in push/pulls and alive messages.
-    #[serde(deserialize_with = "deserialize_addr")]
+    #[serde(deserialize_with = "deserialize_ip")]
     pub addr: Option<IpAddr>,
     /// Gossip port of the node; 0 means the default port.
     #[serde(deserialize_with = "nil_as_default")]
@@ -79,12 +79,21 @@ pub struct MembershipUpdate<'a> {
     /// Protocol versions of the node; `None` for very old nodes, which don't send them.
     #[serde(rename = "Vsn", deserialize_with = "deserialize_versions")]
     pub versions: Option<ProtocolVersions>,
-    /// The extension records.
+    /// The data that serfling adds to the update, which Serf agents ignore.
     #[serde(rename = "X")]
     pub extensions: UpdateExtensions,
 }
 
-/// The extension records of a [`MembershipUpdate`].
+/// The two encodings that describe a node in full, including its address and metadata.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NodeEncoding {
+    /// Has the name under the key `Node`. The message type implies the state.
+    AliveMessage,
+    /// Has the name under the key `Name`, and an explicit `State`.
+    PushPullNode,
+}
+
+/// The decoded extension records of a [`MembershipUpdate`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UpdateExtensions {
     /// In suspect messages: the outcome of the TCP ping, so that every member can diagnose the failure.
@@ -96,15 +105,15 @@ pub struct UpdateExtensions {
 
 impl From<Extensions<'_>> for UpdateExtensions {
     /// Parses the records. An unknown TCP outcome code, which a newer version may send, becomes `NotAttempted`.
-    fn from(records: Extensions<'_>) -> Self {
-        let code = records
+    fn from(extensions: Extensions<'_>) -> Self {
+        let code = extensions
             .get(ExtensionType::TcpOutcome)
             .and_then(<[u8]>::first);
         Self {
             tcp_outcome: code.map_or(TcpOutcome::NotAttempted, |code| {
                 TcpOutcome::from_code(*code)
             }),
-            is_serfling: records.get(ExtensionType::SerflingMark).is_some(),
+            is_serfling: extensions.get(ExtensionType::SerflingMark).is_some(),
         }
     }
 }
@@ -116,7 +125,7 @@ impl<'de> Deserialize<'de> for UpdateExtensions {
 }
 
 impl<'a> MembershipUpdate<'a> {
-    /// Creates a suspect update on behalf of the node `from`.
+    /// Creates a suspect update, with `from` as the accuser.
     pub fn suspect(node: &'a str, incarnation: u32, from: &'a str) -> Self {
         Self {
             state: NodeState::Suspect,
@@ -160,7 +169,10 @@ impl<'a> MembershipUpdate<'a> {
     pub(in crate::gossip) fn encode(&self, out: &mut Vec<u8>) {
         let kind = match self.state {
             NodeState::Alive => {
-                return self.encode_node_fields(begin_message(MessageType::Alive, out), false);
+                return self.encode_node_fields(
+                    begin_message(MessageType::Alive, out),
+                    NodeEncoding::AliveMessage,
+                );
             }
             NodeState::Suspect => MessageType::Suspect,
             NodeState::Dead | NodeState::Left => MessageType::Dead,
@@ -171,6 +183,7 @@ impl<'a> MembershipUpdate<'a> {
             .tcp_outcome
             .code()
             .filter(|_| kind == MessageType::Suspect);
+        // Three fields are always present. The extension key `X` adds one.
         writer.map(if tcp_code.is_some() { 4 } else { 3 });
         writer.static_str("From").text(&self.from);
         writer
@@ -205,28 +218,28 @@ impl<'a> MembershipUpdate<'a> {
     /// A push/pull contains one update per node, and most of them change nothing, so decoding speed matters for a
     /// merge. Any other encoding falls back to [`decode_fields`], which also reports errors.
     pub(in crate::gossip) fn decode_canonical(body: &'a [u8]) -> Option<(Self, &'a [u8])> {
-        let (&marker, mut rest) = body.split_first()?;
+        let (&marker, mut remaining) = body.split_first()?;
         // A MessagePack fixmap marker is 0x80 plus the number of entries, up to 15.
         let entry_count = marker.checked_sub(0x80).filter(|count| *count <= 0x0f)?;
         let (mut update, mut previous_key) = (Self::default(), &b""[..]);
         for _ in 0..entry_count {
-            let (key, value) = split_text(rest)?;
+            let (key, after_key) = split_text(remaining)?;
             // Leave unsorted or duplicate keys to the general decoder. `Name` and `Node` are aliases, so they count
             // as duplicates.
             if key <= previous_key || previous_key == b"Name" && key == b"Node" {
                 return None;
             }
             previous_key = key;
-            rest = value;
+            remaining = after_key;
             match key {
-                b"Incarnation" => update.incarnation = read_int(&mut rest).ok()?,
-                b"Port" => update.port = read_int(&mut rest).ok()?,
-                b"State" => update.state = NodeState::from_code(read_int(&mut rest).ok()?)?,
+                b"Incarnation" => update.incarnation = read_int(&mut remaining).ok()?,
+                b"Port" => update.port = read_int(&mut remaining).ok()?,
+                b"State" => update.state = NodeState::from_code(read_int(&mut remaining).ok()?)?,
                 _ => {
                     let bytes;
-                    (bytes, rest) = split_text(value)?;
+                    (bytes, remaining) = split_text(after_key)?;
                     match key {
-                        b"Addr" => update.addr = parse_addr(bytes)?,
+                        b"Addr" => update.addr = decode_ip(bytes).ok()?,
                         b"Meta" => update.meta = bytes,
                         b"Name" | b"Node" if bytes.len() <= NODE_NAME_BYTES_MAX => {
                             update.node = lossless::from_bytes(bytes);
@@ -238,17 +251,17 @@ impl<'a> MembershipUpdate<'a> {
                 }
             }
         }
-        (body.len() - rest.len() <= MESSAGE_BYTES_MAX).then_some((update, rest))
+        (body.len() - remaining.len() <= MESSAGE_BYTES_MAX).then_some((update, remaining))
     }
 
     /// Appends the update as a node in a push/pull, which has no type byte.
     pub fn encode_push_pull_node(&self, out: &mut Vec<u8>) {
-        self.encode_node_fields(RawWriter(out), true);
+        self.encode_node_fields(RawWriter(out), NodeEncoding::PushPullNode);
     }
 
-    /// Writes the map of an alive message or of a push/pull node. The latter adds `State`, and has `Name` instead of
-    /// `Node`.
-    fn encode_node_fields(&self, mut writer: RawWriter<'_>, is_push_pull: bool) {
+    /// Writes the map of an alive message or of a push/pull node.
+    fn encode_node_fields(&self, mut writer: RawWriter<'_>, encoding: NodeEncoding) {
+        let is_push_pull = encoding == NodeEncoding::PushPullNode;
         let is_serfling = self.extensions.is_serfling;
         // Six fields are always present. `State` and the extension key `X` add one each.
         writer.map(match (is_push_pull, is_serfling) {
@@ -257,7 +270,7 @@ impl<'a> MembershipUpdate<'a> {
             _ => 7,
         });
         writer.static_str("Addr");
-        write_addr(&mut writer, self.addr);
+        write_ip(&mut writer, self.addr);
         writer
             .static_str("Incarnation")
             .uint(self.incarnation.into());
@@ -284,7 +297,7 @@ impl<'a> MembershipUpdate<'a> {
         matches!(self.state, NodeState::Alive | NodeState::Suspect)
     }
 
-    /// The node's socket address, if present.
+    /// The node's socket address, if present. An IPv4-mapped IPv6 address is converted to IPv4.
     pub(in crate::gossip) fn socket_addr(&self) -> Option<SocketAddr> {
         let ip = self.addr?.to_canonical();
         Some(SocketAddr::new(ip, self.port))
@@ -315,18 +328,14 @@ impl ProtocolVersions {
     /// Decodes the versions; `None` unless there are six bytes.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (protocol, delegate) = bytes.split_first_chunk()?;
-        let range = |[min, max, cur]: [u8; 3]| VersionRange {
-            min,
-            max,
-            current: cur,
-        };
+        let decode_range = |[min, max, current]: [u8; 3]| VersionRange { min, max, current };
         Some(Self {
-            protocol: range(*protocol),
-            delegate: range(delegate.try_into().ok()?),
+            protocol: decode_range(*protocol),
+            delegate: decode_range(delegate.try_into().ok()?),
         })
     }
 
-    /// Encodes the versions.
+    /// Encodes the minimum, maximum and current version of memberlist's protocol, followed by those of Serf's.
     #[must_use]
     pub const fn to_bytes(self) -> [u8; 6] {
         let (protocol, delegate) = (self.protocol, self.delegate);
@@ -353,9 +362,9 @@ fn deserialize_versions<'de, D: Deserializer<'de>>(
 }
 
 fn deserialize_state<'de, D: Deserializer<'de>>(deserializer: D) -> Result<NodeState, D::Error> {
-    let number = nil_as_default(deserializer)?;
-    let state = NodeState::from_code(number);
-    state.ok_or_else(|| D::Error::custom(format_args!("State is {number}, expected 0 to 3")))
+    let code = nil_as_default(deserializer)?;
+    let state = NodeState::from_code(code);
+    state.ok_or_else(|| D::Error::custom(format_args!("State is {code}, expected 0 to 3")))
 }
 
 #[cfg(test)]
@@ -383,7 +392,8 @@ mod tests {
                 ..MembershipUpdate::default()
             };
             let mut bytes = Vec::new();
-            update.encode_node_fields(RawWriter(&mut bytes), is_push_pull);
+            let encoding = if is_push_pull { NodeEncoding::PushPullNode } else { NodeEncoding::AliveMessage };
+            update.encode_node_fields(RawWriter(&mut bytes), encoding);
             prop_assert_eq!(MembershipUpdate::decode_canonical(&bytes), Some((update, &b""[..])));
             if let Some((index, byte)) = mutation {
                 let index = index.index(bytes.len());
@@ -395,19 +405,26 @@ mod tests {
         }
     }
 
-    /// The cases are, in order: both aliases of the name, a duplicate key, unsorted keys, an unknown key, a nil
-    /// value, an unknown state, truncated versions, a truncated address, and a map16 header.
     #[test]
     fn fast_path_declines_non_canonical_encodings() {
         for bytes in [
+            // Both aliases of the name.
             &b"\x82\xa4Name\xa1a\xa4Node\xa1b"[..],
+            // A duplicate key.
             b"\x82\xa4Port\x01\xa4Port\x01",
+            // Unsorted keys.
             b"\x82\xa4Port\x01\xa4Name\xa1a",
+            // An unknown key.
             b"\x81\xa3new\xa1a",
+            // A nil value.
             b"\x81\xa4Port\xc0",
+            // An unknown state.
             b"\x81\xa5State\x04",
+            // Truncated versions.
             b"\x81\xa3Vsn\xa1a",
+            // A truncated address.
             b"\x81\xa4Addr\xa1a",
+            // A map16 header.
             b"\xde\x00\x00",
         ] {
             assert_eq!(

@@ -37,9 +37,9 @@ pub fn encode_extended_push_pull<'a>(
     user_state: &[u8],
     out: &mut Vec<u8>,
 ) {
-    // Preallocate to avoid repeated copying.
-    let (_, upper_bound) = nodes.size_hint();
-    let capacity = upper_bound
+    // The header precedes the nodes but holds their count, so the nodes are encoded into a separate buffer first.
+    let (_, node_count_max) = nodes.size_hint();
+    let capacity = node_count_max
         .unwrap_or_default()
         .saturating_mul(NODE_BYTES_ESTIMATE);
     let mut encoded_nodes = Vec::with_capacity(capacity.min(OUTBOUND_NODES_BYTES_MAX));
@@ -70,7 +70,7 @@ pub fn encode_user_message(message: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(message);
 }
 
-/// Encodes a request of the delegate or its reply, type byte included.
+/// Encodes a delegate request or its response, type byte included.
 pub fn encode_delegate_request(message: &[u8]) -> Vec<u8> {
     let (len, mut out) = (message.len() as u64, Vec::new());
     UserMessageHeader { len }.encode_as(MessageType::Request, &mut out);
@@ -90,7 +90,7 @@ impl EnvelopeCodec {
         rng: &mut R,
     ) -> Vec<u8> {
         let message = self.compress_if_smaller(message);
-        let mut out = self.stream_label(sender);
+        let mut out = self.encode_label_header(sender);
         let Some(ciphers) = self.outgoing_ciphers() else {
             out.extend_from_slice(&message);
             return out;
@@ -111,13 +111,13 @@ impl EnvelopeCodec {
         let ciphers = self
             .outgoing_ciphers()
             .filter(|_| message.len() > DECODE_BYTES_PER_CALL)?;
-        let mut out = self.stream_label(sender);
+        let mut out = self.encode_label_header(sender);
         let aad = self.write_encryption_header(message.len(), &mut out);
         Some(ciphers.encryption_task(self.config.encryption, aad, message, rng, out))
     }
 
-    /// The label header that `sender` sends, which may be empty.
-    fn stream_label(&self, sender: StreamRole) -> Vec<u8> {
+    /// Encodes the label header that `sender` sends. It is empty for an acceptor, or if no label is configured.
+    fn encode_label_header(&self, sender: StreamRole) -> Vec<u8> {
         let mut out = Vec::new();
         if sender == StreamRole::Initiator {
             self.config.label.write_header(&mut out);
@@ -125,12 +125,13 @@ impl EnvelopeCodec {
         out
     }
 
-    /// Appends the header of an encrypted message with `plaintext_len` of plaintext, and returns the associated data.
+    /// Appends the header of an encrypted message (type byte and big-endian length), and returns the associated data
+    /// that the authentication tag must cover.
     fn write_encryption_header(&self, plaintext_len: usize, out: &mut Vec<u8>) -> Vec<u8> {
         // Peers reject messages long before the length overflows a `u32`.
-        let length = self.config.encryption.encrypted_len(plaintext_len) as u32;
+        let encrypted_len = self.config.encryption.encrypted_len(plaintext_len) as u32;
         let mut header = [MessageType::Encrypt as u8, 0, 0, 0, 0];
-        header[1..].copy_from_slice(&length.to_be_bytes());
+        header[1..].copy_from_slice(&encrypted_len.to_be_bytes());
         out.extend_from_slice(&header);
         associated_data(header, self)
     }

@@ -2,8 +2,8 @@
 //!
 //! [`StreamReader`] accepts input in arbitrary chunks and returns the message only once it is complete, so an
 //! interrupted push/pull has no effect. Memory use is bounded and proportional to the bytes received. Decompression
-//! and scanning are incremental, and the decryption of a large message is offloaded as a [`ComputeTask`], so each call is
-//! short regardless of the message size.
+//! and scanning are incremental, and the decryption of a large message is offloaded as a [`ComputeTask`], so each call
+//! is short regardless of the message size.
 
 use zeroize::zeroize_bytes;
 
@@ -32,12 +32,15 @@ const KEY_ATTEMPT_COST_BYTES: usize = 512;
 const HEADER_BYTES_MAX: usize = 64 * 1024;
 
 /// Incrementally decodes the one message that the peer sends on a stream.
+///
+/// The reader unwraps the *layers* around the message (label, encryption, compression) from the outside in. Feed it
+/// with [`Self::handle_received`] until that returns the message or an error.
 pub struct StreamReader {
     stage: DecodeStage,
     /// The received bytes, or the contents of the layer that was last unwrapped.
     pub(super) bytes: Vec<u8>,
     /// Offset in `bytes` of the type byte of the current layer or message.
-    start: usize,
+    layer_start: usize,
     /// End of the part of `bytes` that decoding may examine. The window grows by one chunk per call, which bounds
     /// the work of a call.
     scan_end: usize,
@@ -82,18 +85,25 @@ enum DecodeStage {
     Decompress(Box<IncrementalDecompressor>),
     /// Reads the first object of a message until it is complete.
     Header(FrameScanner),
-    /// Reads the nodes of a push/pull. Holds the number of nodes remaining.
-    Nodes(RemoteState, u64, FrameScanner),
-    /// Reads the delegate's state, which ends at this offset.
-    UserState(RemoteState, usize),
-    /// Reads the user message or request between these two offsets.
-    Payload(usize, usize),
+    /// Scans the nodes of a push/pull to find where they end, without decoding them.
+    Nodes {
+        remote_state: RemoteState,
+        unscanned_count: u64,
+        scanner: FrameScanner,
+    },
+    /// Reads the delegate's state, which extends to offset `end`.
+    UserState {
+        remote_state: RemoteState,
+        end: usize,
+    },
+    /// Reads the user message or delegate request between the offsets `start` and `end`.
+    Payload { start: usize, end: usize },
     /// The message was returned.
     Done,
 }
 
-/// The result of one decoding step.
-enum DecodeStep {
+/// What the reader does after it has run the current stage once.
+enum StepOutcome {
     /// Continue with this stage.
     Next(DecodeStage),
     /// Repeat the stage with the next chunk. Holds the cost of the last chunk, in bytes.
@@ -120,7 +130,7 @@ impl StreamReader {
                 StreamRole::Acceptor => DecodeStage::DetectEncryption,
             },
             bytes: Vec::new(),
-            start: 0,
+            layer_start: 0,
             scan_end: 0,
             is_layer_complete: false,
             has_pending_work: false,
@@ -168,8 +178,8 @@ impl StreamReader {
     pub fn buffered_bytes(&self) -> usize {
         match (&self.stage, self.task_state) {
             (_, DecryptionTaskState::Running { buffer_len }) => buffer_len,
-            (DecodeStage::Decompress(decompression), _) => {
-                self.bytes.len() + decompression.out.len() + LZW_DECODER_BYTES
+            (DecodeStage::Decompress(decompressor), _) => {
+                self.bytes.len() + decompressor.out.len() + LZW_DECODER_BYTES
             }
             _ => self.bytes.len(),
         }
@@ -192,25 +202,27 @@ impl StreamReader {
             self.bytes.extend_from_slice(bytes);
         }
         self.extend_scan_window();
-        let mut budget = DECODE_BYTES_PER_CALL;
+        let mut budget_bytes = DECODE_BYTES_PER_CALL;
         self.has_pending_work = loop {
             match self.step(envelope)? {
-                DecodeStep::Next(stage) => self.stage = stage,
-                DecodeStep::Repeat(cost) if cost < budget => budget -= cost,
-                DecodeStep::Repeat(_) => break true,
-                DecodeStep::NeedMore if self.scan_end < self.bytes.len() => break true,
-                DecodeStep::NeedMore if self.is_layer_complete => {
+                StepOutcome::Next(stage) => self.stage = stage,
+                StepOutcome::Repeat(cost_bytes) if cost_bytes < budget_bytes => {
+                    budget_bytes -= cost_bytes
+                }
+                StepOutcome::Repeat(_) => break true,
+                StepOutcome::NeedMore if self.scan_end < self.bytes.len() => break true,
+                StepOutcome::NeedMore if self.is_layer_complete => {
                     return Err(StreamError::Truncated);
                 }
-                DecodeStep::NeedMore if self.scan_end > self.bytes_max => {
+                StepOutcome::NeedMore if self.scan_end > self.bytes_max => {
                     return Err(StreamError::TooLarge(self.bytes_max));
                 }
-                DecodeStep::NeedMore => break false,
-                DecodeStep::Offload => {
+                StepOutcome::NeedMore => break false,
+                StepOutcome::Offload => {
                     self.task_state = DecryptionTaskState::Pending;
                     break false;
                 }
-                DecodeStep::Done(message) => {
+                StepOutcome::Done(message) => {
                     // Wipe the buffer, because a user message may contain an encryption key.
                     zeroize_bytes(&mut self.bytes);
                     (self.stage, self.bytes, self.has_pending_work) =
@@ -224,30 +236,30 @@ impl StreamReader {
 
     /// Extends the scan window by one chunk of [`DECODE_BYTES_PER_CALL`].
     fn extend_scan_window(&mut self) {
-        let scan_end = self.scan_end.max(self.start) + DECODE_BYTES_PER_CALL;
+        let scan_end = self.scan_end.max(self.layer_start) + DECODE_BYTES_PER_CALL;
         self.scan_end = scan_end.min(self.bytes.len());
     }
 
     /// Runs the current stage on the bytes within the scan window.
-    fn step(&mut self, envelope: &EnvelopeCodec) -> Result<DecodeStep, StreamError> {
+    fn step(&mut self, envelope: &EnvelopeCodec) -> Result<StepOutcome, StreamError> {
         // Unwrapping a layer may have truncated the buffer.
         self.scan_end = self.scan_end.min(self.bytes.len());
         let window = self
             .bytes
-            .get(self.start..self.scan_end)
+            .get(self.layer_start..self.scan_end)
             .unwrap_or_default();
-        let Some(&kind) = window.first() else {
-            return Ok(DecodeStep::NeedMore);
+        let Some(&type_byte) = window.first() else {
+            return Ok(StepOutcome::NeedMore);
         };
         match &mut self.stage {
             DecodeStage::Label => Ok(match envelope.strip_label(window)? {
-                Some(rest) => {
-                    self.start = self.scan_end - rest.len();
-                    DecodeStep::Next(DecodeStage::DetectEncryption)
+                Some(after_label) => {
+                    self.layer_start = self.scan_end - after_label.len();
+                    StepOutcome::Next(DecodeStage::DetectEncryption)
                 }
-                None => DecodeStep::NeedMore,
+                None => StepOutcome::NeedMore,
             }),
-            DecodeStage::DetectEncryption if kind == MessageType::Encrypt as u8 => {
+            DecodeStage::DetectEncryption if type_byte == MessageType::Encrypt as u8 => {
                 self.begin_decryption(envelope)
             }
             DecodeStage::DetectEncryption
@@ -255,197 +267,213 @@ impl StreamReader {
             {
                 Err(StreamError::NotEncrypted)
             }
-            DecodeStage::DetectEncryption => Ok(DecodeStep::Next(DecodeStage::DetectCompression)),
+            DecodeStage::DetectEncryption => Ok(StepOutcome::Next(DecodeStage::DetectCompression)),
             DecodeStage::Decrypt(decryption) => {
-                let payload_bytes = self.bytes.len() - self.start;
-                let (is_authentic, cost) =
+                let payload_len = self.bytes.len() - self.layer_start;
+                let (is_authentic, cost_bytes) =
                     match std::mem::replace(&mut self.task_state, DecryptionTaskState::Idle) {
                         DecryptionTaskState::Completed { is_authentic } => (is_authentic, 0),
-                        _ if payload_bytes > DECODE_BYTES_PER_CALL => {
-                            return Ok(DecodeStep::Offload);
+                        _ if payload_len > DECODE_BYTES_PER_CALL => {
+                            return Ok(StepOutcome::Offload);
                         }
                         _ => (
                             decryption.next_attempt()(&mut self.bytes),
-                            payload_bytes + KEY_ATTEMPT_COST_BYTES,
+                            payload_len + KEY_ATTEMPT_COST_BYTES,
                         ),
                     };
                 let Some(plaintext_range) = decryption.record_attempt(is_authentic, &self.bytes)?
                 else {
-                    return Ok(DecodeStep::Repeat(cost));
+                    return Ok(StepOutcome::Repeat(cost_bytes));
                 };
                 self.bytes.truncate(plaintext_range.end);
-                (self.start, self.scan_end) = (plaintext_range.start, 0);
+                (self.layer_start, self.scan_end) = (plaintext_range.start, 0);
                 self.extend_scan_window();
-                Ok(DecodeStep::Next(DecodeStage::DetectCompression))
+                Ok(StepOutcome::Next(DecodeStage::DetectCompression))
             }
-            DecodeStage::DetectCompression if kind == MessageType::Compress as u8 => {
-                Ok(DecodeStep::Next(DecodeStage::ScanCompressed(
+            DecodeStage::DetectCompression if type_byte == MessageType::Compress as u8 => {
+                Ok(StepOutcome::Next(DecodeStage::ScanCompressed(
                     FrameScanner::new(self.bytes_max),
                 )))
             }
-            DecodeStage::DetectCompression => begin_message(kind),
-            DecodeStage::ScanCompressed(_) | DecodeStage::Decompress(_) => self.decompress(kind),
-            _ => self.read_message(kind),
+            DecodeStage::DetectCompression => begin_message(type_byte),
+            DecodeStage::ScanCompressed(_) | DecodeStage::Decompress(_) => {
+                self.decompress(type_byte)
+            }
+            _ => self.read_message(type_byte),
         }
     }
 
     /// Waits until the encrypted payload is complete, and then prepares its decryption.
-    fn begin_decryption(&mut self, envelope: &EnvelopeCodec) -> Result<DecodeStep, StreamError> {
+    fn begin_decryption(&mut self, envelope: &EnvelopeCodec) -> Result<StepOutcome, StreamError> {
         let ciphers = envelope
             .ciphers()
             .ok_or(StreamError::UnexpectedEncryption)?;
-        let received = self.bytes.get(self.start..).unwrap_or_default();
-        let Some((header, rest)) = received.split_first_chunk::<ENCRYPTED_HEADER_BYTES>() else {
-            return Ok(DecodeStep::NeedMore);
+        let received = self.bytes.get(self.layer_start..).unwrap_or_default();
+        let Some((header, after_header)) = received.split_first_chunk::<ENCRYPTED_HEADER_BYTES>()
+        else {
+            return Ok(StepOutcome::NeedMore);
         };
         let [_, declared_len @ ..] = *header;
         let bytes_max = self.bytes_max.min(INBOUND_STATE_BYTES_MAX);
         let payload_len = check_declared_len(u32::from_be_bytes(declared_len).into(), bytes_max)?;
-        let Some(payload) = rest.get(..payload_len) else {
-            return Ok(DecodeStep::NeedMore);
+        let Some(payload) = after_header.get(..payload_len) else {
+            return Ok(StepOutcome::NeedMore);
         };
-        self.start += ENCRYPTED_HEADER_BYTES;
+        self.layer_start += ENCRYPTED_HEADER_BYTES;
         let decryption = TrialDecryption::new(
             ciphers,
             associated_data(*header, envelope),
             payload,
-            self.start,
+            self.layer_start,
         )?;
-        self.bytes.truncate(self.start + payload_len);
+        self.bytes.truncate(self.layer_start + payload_len);
         self.is_layer_complete = true;
-        Ok(DecodeStep::Next(DecodeStage::Decrypt(Box::new(decryption))))
+        Ok(StepOutcome::Next(DecodeStage::Decrypt(Box::new(
+            decryption,
+        ))))
     }
 
     /// Waits until the compressed message is complete, and then decompresses one chunk per call.
-    fn decompress(&mut self, kind: u8) -> Result<DecodeStep, StreamError> {
-        let body_start = self.start + 1;
+    fn decompress(&mut self, type_byte: u8) -> Result<StepOutcome, StreamError> {
+        let body_start = self.layer_start + 1;
         if let DecodeStage::ScanCompressed(scanner) = &mut self.stage {
             let marker = self.bytes.get(body_start);
             // The body must be a MessagePack fixmap (markers 0x80 to 0x8f), because it has only two fields.
             if marker.is_some_and(|marker| !(0x80..=0x8f).contains(marker)) {
-                return Err(MessageDecodeError::UnexpectedType(kind).into());
+                return Err(MessageDecodeError::UnexpectedType(type_byte).into());
             }
             let Some(end) = scan_object(&self.bytes, body_start..self.scan_end, scanner)? else {
-                return Ok(DecodeStep::NeedMore);
+                return Ok(StepOutcome::NeedMore);
             };
             self.bytes.truncate(end);
             self.is_layer_complete = true;
             let body = self.bytes.get(body_start..).unwrap_or_default();
-            let decompression = IncrementalDecompressor::new(body, self.bytes_max)?;
-            self.stage = DecodeStage::Decompress(Box::new(decompression));
+            let decompressor = IncrementalDecompressor::new(body, self.bytes_max)?;
+            self.stage = DecodeStage::Decompress(Box::new(decompressor));
         }
-        let DecodeStage::Decompress(decompression) = &mut self.stage else {
-            return Ok(DecodeStep::NeedMore);
+        let DecodeStage::Decompress(decompressor) = &mut self.stage else {
+            return Ok(StepOutcome::NeedMore);
         };
         let body = self.bytes.get(body_start..).unwrap_or_default();
-        if !decompression.step(body, DECODE_BYTES_PER_CALL)? {
-            return Ok(DecodeStep::Repeat(DECODE_BYTES_PER_CALL));
+        if decompressor.step(body, DECODE_BYTES_PER_CALL)?.is_pending() {
+            return Ok(StepOutcome::Repeat(DECODE_BYTES_PER_CALL));
         }
-        self.bytes = std::mem::take(&mut decompression.out);
-        (self.start, self.scan_end) = (0, 0);
+        self.bytes = std::mem::take(&mut decompressor.out);
+        (self.layer_start, self.scan_end) = (0, 0);
         self.extend_scan_window();
         // Nested compression is rejected like any other disallowed type.
         begin_message(self.bytes.first().copied().unwrap_or_default())
     }
 
-    /// Runs the stages that read the innermost message, whose type byte is `kind`.
-    fn read_message(&mut self, kind: u8) -> Result<DecodeStep, StreamError> {
+    /// Runs the stages that read the innermost message, which starts with `type_byte`.
+    fn read_message(&mut self, type_byte: u8) -> Result<StepOutcome, StreamError> {
         match &mut self.stage {
             DecodeStage::Header(scanner) => {
-                match scan_object(&self.bytes, self.start + 1..self.scan_end, scanner)? {
-                    Some(end) => self.read_header(kind, end),
-                    None => Ok(DecodeStep::NeedMore),
+                match scan_object(&self.bytes, self.layer_start + 1..self.scan_end, scanner)? {
+                    Some(end) => self.read_header(type_byte, end),
+                    None => Ok(StepOutcome::NeedMore),
                 }
             }
-            DecodeStage::Nodes(state, remaining, scanner) => {
-                while *remaining > 0 {
-                    let unscanned = state.user_state_start..self.scan_end;
+            DecodeStage::Nodes {
+                remote_state,
+                unscanned_count,
+                scanner,
+            } => {
+                while *unscanned_count > 0 {
+                    let unscanned = remote_state.user_state_start..self.scan_end;
                     let Some(end) = scan_object(&self.bytes, unscanned, scanner)? else {
-                        return Ok(DecodeStep::NeedMore);
+                        return Ok(StepOutcome::NeedMore);
                     };
                     // Until the last node has been scanned, `user_state_start` is the end of the nodes so far.
-                    state.user_state_start = end;
-                    *remaining -= 1;
+                    remote_state.user_state_start = end;
+                    *unscanned_count -= 1;
                     *scanner = FrameScanner::new(NODE_BYTES_MAX);
                 }
                 let bytes_max = self.bytes_max.min(INBOUND_STATE_BYTES_MAX);
-                let end =
-                    state.user_state_start + check_declared_len(state.user_state_len, bytes_max)?;
-                Ok(DecodeStep::Next(DecodeStage::UserState(
-                    std::mem::take(state),
+                let end = remote_state.user_state_start
+                    + check_declared_len(remote_state.user_state_len, bytes_max)?;
+                Ok(StepOutcome::Next(DecodeStage::UserState {
+                    remote_state: std::mem::take(remote_state),
                     end,
-                )))
+                }))
             }
-            DecodeStage::UserState(state, end) if self.bytes.len() >= *end => {
+            DecodeStage::UserState { remote_state, end } if self.bytes.len() >= *end => {
                 self.bytes.truncate(*end);
-                state.bytes = std::mem::take(&mut self.bytes);
-                let state = std::mem::take(state);
-                Ok(DecodeStep::Done(StreamMessage::PushPull(state)))
+                remote_state.bytes = std::mem::take(&mut self.bytes);
+                let remote_state = std::mem::take(remote_state);
+                Ok(StepOutcome::Done(StreamMessage::PushPull(remote_state)))
             }
-            DecodeStage::Payload(start, end) => Ok(match self.bytes.get(*start..*end) {
-                Some(message) if kind == MessageType::Request as u8 => {
-                    DecodeStep::Done(StreamMessage::DelegateRequest(message.to_vec()))
+            DecodeStage::Payload { start, end } => Ok(match self.bytes.get(*start..*end) {
+                Some(message) if type_byte == MessageType::Request as u8 => {
+                    StepOutcome::Done(StreamMessage::DelegateRequest(message.to_vec()))
                 }
-                Some(message) => DecodeStep::Done(StreamMessage::User(message.to_vec())),
-                None => DecodeStep::NeedMore,
+                Some(message) => StepOutcome::Done(StreamMessage::User(message.to_vec())),
+                None => StepOutcome::NeedMore,
             }),
-            _ => Ok(DecodeStep::NeedMore),
+            _ => Ok(StepOutcome::NeedMore),
         }
     }
 
-    /// Decodes the MessagePack object that follows the type byte and ends at offset `end`. For a push/pull, user
-    /// message or request, this object is a header; otherwise it is the whole message.
-    fn read_header(&self, kind: u8, end: usize) -> Result<DecodeStep, StreamError> {
-        let message = self.bytes.get(self.start..end).unwrap_or_default();
+    /// Decodes the MessagePack object that follows the type byte and ends at `header_end`. For a push/pull, user
+    /// message or delegate request, this object is a header; otherwise it is the whole message.
+    fn read_header(&self, type_byte: u8, header_end: usize) -> Result<StepOutcome, StreamError> {
+        let message = self
+            .bytes
+            .get(self.layer_start..header_end)
+            .unwrap_or_default();
         let body = message.get(1..).unwrap_or_default();
-        Ok(match MessageType::from_byte(kind) {
+        Ok(match MessageType::from_byte(type_byte) {
             Some(kind @ MessageType::PushPull) => {
                 let header: PushPullHeader<'_> = decode_fields(kind, body)?;
                 if header.nodes > PUSH_PULL_NODES_MAX {
                     return Err(StreamError::TooManyNodes(header.nodes));
                 }
-                let state = RemoteState::new(&header, end);
-                DecodeStep::Next(DecodeStage::Nodes(
-                    state,
-                    header.nodes,
-                    FrameScanner::new(NODE_BYTES_MAX),
-                ))
+                let remote_state = RemoteState::new(&header, header_end);
+                StepOutcome::Next(DecodeStage::Nodes {
+                    remote_state,
+                    unscanned_count: header.nodes,
+                    scanner: FrameScanner::new(NODE_BYTES_MAX),
+                })
             }
             Some(kind @ MessageType::User) => {
                 let header: UserMessageHeader = decode_fields(kind, body)?;
                 // Apply the same size limit as in a packet. Serf itself never sends user messages over streams.
                 let message_len = check_declared_len(header.len, PACKET_BYTES_MAX)?;
-                DecodeStep::Next(DecodeStage::Payload(end, end + message_len))
+                StepOutcome::Next(DecodeStage::Payload {
+                    start: header_end,
+                    end: header_end + message_len,
+                })
             }
             Some(kind @ MessageType::Request) => {
                 let header: UserMessageHeader = decode_fields(kind, body)?;
-                DecodeStep::Next(DecodeStage::Payload(
-                    end,
-                    end + check_declared_len(header.len, DELEGATE_REQUEST_BYTES_MAX)?,
-                ))
+                let request_len = check_declared_len(header.len, DELEGATE_REQUEST_BYTES_MAX)?;
+                StepOutcome::Next(DecodeStage::Payload {
+                    start: header_end,
+                    end: header_end + request_len,
+                })
             }
             Some(kind @ MessageType::Error) => {
                 let message: ErrorMessage<'_> = decode_fields(kind, body)?;
-                DecodeStep::Done(StreamMessage::Error(message.error.into_owned()))
+                StepOutcome::Done(StreamMessage::Error(message.error.into_owned()))
             }
             _ => match GossipMessage::decode(message)? {
-                GossipMessage::Ping(ping) => DecodeStep::Done(StreamMessage::Ping {
+                GossipMessage::Ping(ping) => StepOutcome::Done(StreamMessage::Ping {
                     seq: ping.seq,
                     node: ping.node.into_owned(),
                 }),
-                GossipMessage::Ack(ack) => DecodeStep::Done(StreamMessage::Ack {
+                GossipMessage::Ack(ack) => StepOutcome::Done(StreamMessage::Ack {
                     seq: ack.seq,
                     payload: ack.payload.to_vec(),
                 }),
-                _ => return Err(MessageDecodeError::UnexpectedType(kind).into()),
+                _ => return Err(MessageDecodeError::UnexpectedType(type_byte).into()),
             },
         })
     }
 }
 
 /// Checks that this message type is allowed on streams, and starts reading its header.
-fn begin_message(kind: u8) -> Result<DecodeStep, StreamError> {
-    match MessageType::from_byte(kind) {
+fn begin_message(type_byte: u8) -> Result<StepOutcome, StreamError> {
+    match MessageType::from_byte(type_byte) {
         Some(
             MessageType::PushPull
             | MessageType::User
@@ -453,14 +481,14 @@ fn begin_message(kind: u8) -> Result<DecodeStep, StreamError> {
             | MessageType::Ping
             | MessageType::Ack
             | MessageType::Error,
-        ) => Ok(DecodeStep::Next(DecodeStage::Header(FrameScanner::new(
+        ) => Ok(StepOutcome::Next(DecodeStage::Header(FrameScanner::new(
             HEADER_BYTES_MAX,
         )))),
-        _ => Err(MessageDecodeError::UnexpectedType(kind).into()),
+        _ => Err(MessageDecodeError::UnexpectedType(type_byte).into()),
     }
 }
 
-/// Checks a declared length against a limit.
+/// Converts a length that the peer has declared to `usize`, and rejects it if it exceeds `bytes_max`.
 fn check_declared_len(declared_len: u64, bytes_max: usize) -> Result<usize, StreamError> {
     let len = usize::try_from(declared_len).ok();
     let len = len.filter(|&len| len <= bytes_max);

@@ -11,23 +11,26 @@ use crate::gossip::codec::message::{MembershipUpdate, MessageDecodeError, PushPu
 use crate::util::lossless;
 use crate::util::msgpack::frame::{FrameScanner, split_text};
 
-/// The full state that a peer sent in a push/pull. Holds the raw bytes and decodes nodes lazily.
+/// The full state that a peer sent in a push/pull: its list of nodes, and its delegate's state.
+///
+/// The reader has checked only the framing, so an individual node may still turn out to be malformed.
 #[derive(Debug, Default)]
 pub struct RemoteState {
     /// The already decoded header, followed by the nodes and the delegate's state.
     pub(super) bytes: Vec<u8>,
     is_join: bool,
-    /// The extension records of the header.
-    records: Option<Vec<u8>>,
+    /// The encoded extension records of the header, or `None` if the peer is a Serf agent.
+    extensions: Option<Vec<u8>>,
     /// Offset of the first node.
     nodes_start: usize,
     node_count: u64,
     /// Number of nodes that `next_node` has not returned yet.
     remaining_node_count: u64,
     /// Offset of the node that `next_node` returns next.
-    node_cursor: usize,
+    next_node_offset: usize,
     /// Offset of the delegate's state, which is also the end of the nodes.
     pub(super) user_state_start: usize,
+    /// The length that the header declares. The reader checks it against its limit.
     pub(super) user_state_len: u64,
 }
 
@@ -38,11 +41,11 @@ impl RemoteState {
         Self {
             bytes: Vec::new(),
             is_join: header.join,
-            records: header.extensions.to_records(),
+            extensions: header.extensions.to_records(),
             nodes_start,
             node_count: header.nodes,
             remaining_node_count: header.nodes,
-            node_cursor: nodes_start,
+            next_node_offset: nodes_start,
             user_state_start: nodes_start,
             user_state_len: header.user_state_len,
         }
@@ -53,10 +56,10 @@ impl RemoteState {
         self.is_join
     }
 
-    /// The extension records of the header.
+    /// The extension records of the header, which only serfling nodes send.
     pub fn extensions(&self) -> Extensions<'_> {
-        let records = self.records.as_deref();
-        records.map(Extensions::new).unwrap_or_default()
+        let encoded = self.extensions.as_deref();
+        encoded.map(Extensions::new).unwrap_or_default()
     }
 
     /// Number of nodes that [`Self::next_node`] has not returned yet.
@@ -73,8 +76,8 @@ impl RemoteState {
     pub fn next_node(&mut self) -> Option<Result<MembershipUpdate<'_>, MessageDecodeError>> {
         self.remaining_node_count = self.remaining_node_count.checked_sub(1)?;
         let node;
-        (node, self.node_cursor) =
-            decode_node_at(&self.bytes, self.node_cursor..self.user_state_start)?;
+        (node, self.next_node_offset) =
+            decode_node_at(&self.bytes, self.next_node_offset..self.user_state_start)?;
         Some(node)
     }
 
@@ -85,7 +88,7 @@ impl RemoteState {
 
     /// Resets [`Self::next_node`] to the first node.
     pub const fn rewind(&mut self) {
-        (self.node_cursor, self.remaining_node_count) = (self.nodes_start, self.node_count);
+        (self.next_node_offset, self.remaining_node_count) = (self.nodes_start, self.node_count);
     }
 
     /// Iterates over the remaining nodes without consuming them.
@@ -93,13 +96,13 @@ impl RemoteState {
         self.nodes_within(usize::MAX)
     }
 
-    /// Iterates over the nodes within the next `max_len` bytes without consuming them.
+    /// Iterates over the nodes within the next `bytes_max` bytes without consuming them.
     pub fn nodes_within(
         &self,
-        max_len: usize,
+        bytes_max: usize,
     ) -> impl Iterator<Item = Result<MembershipUpdate<'_>, MessageDecodeError>> {
-        let mut offset = self.node_cursor;
-        let end = self.user_state_start.min(offset.saturating_add(max_len));
+        let mut offset = self.next_node_offset;
+        let end = self.user_state_start.min(offset.saturating_add(bytes_max));
         (0..self.remaining_node_count).map_while(move |_| {
             let node;
             (node, offset) = decode_node_at(&self.bytes, offset..end)?;
@@ -110,18 +113,19 @@ impl RemoteState {
     /// Whether a node with this name is listed. Searches the raw bytes for the `Name` field, because decoding
     /// thousands of nodes is slow. A tag that is also called `Name` and has this value causes a false positive.
     pub fn contains_node(&self, name: &str) -> bool {
+        // The string "Name" in MessagePack.
         const NAME_KEY: &[u8] = b"\xa4Name";
         let name = lossless::to_bytes(name);
-        let encoded_nodes = self.bytes.get(self.node_cursor..self.user_state_start);
+        let encoded_nodes = self.bytes.get(self.next_node_offset..self.user_state_start);
         let encoded_nodes = encoded_nodes.unwrap_or_default();
-        let windows = encoded_nodes.windows(NAME_KEY.len()).enumerate();
-        windows
+        let key_candidates = encoded_nodes.windows(NAME_KEY.len()).enumerate();
+        key_candidates
             .filter(|(_, window)| *window == NAME_KEY)
             .filter_map(|(offset, _)| split_text(encoded_nodes.get(offset + NAME_KEY.len()..)?))
             .any(|(listed_name, _)| *listed_name == *name)
     }
 
-    /// The delegate's state.
+    /// The state of the delegate (the Serf layer), which memberlist calls the user state.
     pub fn user_state(&self) -> &[u8] {
         self.bytes.get(self.user_state_start..).unwrap_or_default()
     }
@@ -144,17 +148,19 @@ fn decode_node_at(
     bytes: &[u8],
     range: Range<usize>,
 ) -> Option<(Result<MembershipUpdate<'_>, MessageDecodeError>, usize)> {
-    let (start, end) = (range.start, range.end);
-    if let Some((update, rest)) = bytes
+    let Range { start, end } = range;
+    if let Some((update, remaining)) = bytes
         .get(range.clone())
         .and_then(MembershipUpdate::decode_canonical)
     {
-        return Some((Ok(update), end - rest.len()));
+        return Some((Ok(update), end - remaining.len()));
     }
-    let end = scan_object(bytes, range, &mut FrameScanner::new(NODE_BYTES_MAX));
-    let end = end.ok().flatten()?;
+    // The general decoder does not report where the node ends, so scan for the end first.
+    let node_end = scan_object(bytes, range, &mut FrameScanner::new(NODE_BYTES_MAX))
+        .ok()
+        .flatten()?;
     Some((
-        MembershipUpdate::decode_push_pull_node(bytes.get(start..end)?),
-        end,
+        MembershipUpdate::decode_push_pull_node(bytes.get(start..node_end)?),
+        node_end,
     ))
 }

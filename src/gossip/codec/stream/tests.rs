@@ -7,8 +7,8 @@ use rand::rngs::StdRng;
 use super::super::envelope::{ClusterLabel, EnvelopeConfig, compress};
 use super::super::keyring::{EncryptionKey, Keyring};
 use super::super::message::{
-    Ack, ErrorMessage, GossipMessage, MESSAGE_BYTES_MAX, MembershipUpdate, NodeState, Ping,
-    ProtocolVersions, PushPullHeader,
+    Ack, ErrorMessage, GossipMessage, MESSAGE_BYTES_MAX, MembershipUpdate, MessageType, NodeState,
+    Ping, ProtocolVersions, PushPullHeader,
 };
 use super::super::packet::PACKET_BYTES_MAX;
 use super::*;
@@ -32,7 +32,7 @@ fn seal(config: EnvelopeConfig, sender: StreamRole, message: &[u8]) -> Vec<u8> {
     EnvelopeCodec::new(config).seal_stream(sender, message, &mut StdRng::seed_from_u64(1))
 }
 
-/// Decodes a whole stream.
+/// Decodes a whole stream in one call. Leftover bytes count as a truncated message, as if the peer had then closed.
 fn decode_stream(
     config: EnvelopeConfig,
     sender: StreamRole,
@@ -113,6 +113,8 @@ fn push_pull_yields_nodes_lazily() {
 
 #[test]
 fn malformed_node_does_not_affect_other_nodes() {
+    // The map marker, the key "Meta" and the length prefix of its value.
+    const META_FRAMING_BYTES: usize = 9;
     let mut bytes = Vec::new();
     let header = PushPullHeader {
         nodes: 4,
@@ -136,7 +138,7 @@ fn malformed_node_does_not_affect_other_nodes() {
     assert!(error.to_string().contains("State is 9"), "{error}");
     let error = push_pull.next_node().unwrap().unwrap_err();
     assert!(
-        matches!(error, MessageDecodeError::TooLong(4105)),
+        matches!(error, MessageDecodeError::TooLong(len) if len == oversized_meta.len() + META_FRAMING_BYTES),
         "{error}"
     );
     assert_eq!(push_pull.next_node().unwrap().unwrap().node, "c");
@@ -145,10 +147,10 @@ fn malformed_node_does_not_affect_other_nodes() {
 
 #[test]
 fn only_stream_message_types_are_accepted() {
-    let mut user = Vec::new();
-    encode_user_message(b"hello", &mut user);
+    let mut user_message = Vec::new();
+    encode_user_message(b"hello", &mut user_message);
     assert!(matches!(
-        decode_inbound(plain_config(), &user).unwrap(),
+        decode_inbound(plain_config(), &user_message).unwrap(),
         StreamMessage::User(bytes) if bytes == b"hello"
     ));
     assert!(matches!(
@@ -165,7 +167,7 @@ fn only_stream_message_types_are_accepted() {
     message.encode(&mut error);
     assert!(matches!(
         decode_inbound(plain_config(), &error).unwrap(),
-        StreamMessage::Error(text) if text == "no"
+        StreamMessage::Error(error_text) if error_text == "no"
     ));
     let suspect = GossipMessage::Update(MembershipUpdate::suspect("", 0, "")).to_bytes();
     assert!(rejection_message(plain_config(), &suspect).contains("type 3 is not expected"));
@@ -175,8 +177,7 @@ fn only_stream_message_types_are_accepted() {
 #[test]
 fn encrypted_stream_must_match_configuration_and_be_authentic() {
     let bytes = seal(encrypted_config(), StreamRole::Initiator, &encoded_ping());
-    // Type 10 is an encrypted message.
-    assert_eq!(bytes[0], 10);
+    assert_eq!(bytes[0], MessageType::Encrypt as u8);
     assert!(decode_inbound(encrypted_config(), &bytes).is_ok());
     assert_eq!(
         rejection_message(plain_config(), &bytes),
@@ -186,20 +187,21 @@ fn encrypted_stream_must_match_configuration_and_be_authentic() {
         rejection_message(encrypted_config(), &encoded_ping()),
         "Encryption is configured but remote state is not encrypted"
     );
-    let lenient = EnvelopeConfig {
+    let accepts_plaintext = EnvelopeConfig {
         verify_incoming: false,
         ..encrypted_config()
     };
-    assert!(decode_inbound(lenient.clone(), &encoded_ping()).is_ok());
-    assert!(decode_inbound(lenient, &bytes).is_ok());
+    assert!(decode_inbound(accepts_plaintext.clone(), &encoded_ping()).is_ok());
+    assert!(decode_inbound(accepts_plaintext, &bytes).is_ok());
     let mut corrupted = bytes.clone();
+    // Offset 20 lies in the ciphertext.
     corrupted[20] ^= 1;
     assert!(rejection_message(encrypted_config(), &corrupted).contains("No installed keys"));
     // The tag covers the length, so appending a byte and adjusting the length fails authentication.
-    let mut longer = bytes;
-    longer[4] += 1;
-    longer.push(0);
-    assert!(rejection_message(encrypted_config(), &longer).contains("No installed keys"));
+    let mut extended = bytes;
+    extended[ENCRYPTED_HEADER_BYTES - 1] += 1;
+    extended.push(0);
+    assert!(rejection_message(encrypted_config(), &extended).contains("No installed keys"));
     let empty = seal(encrypted_config(), StreamRole::Initiator, b"");
     assert!(rejection_message(encrypted_config(), &empty).contains("the message is truncated"));
 }
@@ -207,44 +209,56 @@ fn encrypted_stream_must_match_configuration_and_be_authentic() {
 #[test]
 fn only_initiator_sends_label() {
     for config in [plain_config(), encrypted_config()] {
-        let blue = EnvelopeConfig {
+        let blue_config = EnvelopeConfig {
             label: ClusterLabel::new("blue").unwrap(),
             ..config.clone()
         };
-        let request = seal(blue.clone(), StreamRole::Initiator, &encoded_ping());
+        let request = seal(blue_config.clone(), StreamRole::Initiator, &encoded_ping());
         assert_eq!(request[..6], *b"\xf4\x04blue");
-        assert!(decode_inbound(blue.clone(), &request).is_ok());
+        assert!(decode_inbound(blue_config.clone(), &request).is_ok());
         assert!(
             rejection_message(config.clone(), &request).contains("unacceptable label \"blue\"")
         );
         let unlabeled = seal(config, StreamRole::Initiator, &encoded_ping());
-        assert!(rejection_message(blue.clone(), &unlabeled).contains("unacceptable label \"\""));
-        let response = seal(blue.clone(), StreamRole::Acceptor, &encoded_ping());
+        assert!(
+            rejection_message(blue_config.clone(), &unlabeled).contains("unacceptable label \"\"")
+        );
+        let response = seal(blue_config.clone(), StreamRole::Acceptor, &encoded_ping());
         assert_eq!(response, request[6..]);
-        let decoded = decode_stream(blue, StreamRole::Acceptor, &response).unwrap();
+        let decoded = decode_stream(blue_config, StreamRole::Acceptor, &response).unwrap();
         assert!(matches!(decoded, Some(StreamMessage::Ping { .. })));
     }
 }
 
 #[test]
-fn empty_stream_is_valid_but_truncated_message_is_not() {
+fn empty_stream_is_accepted_and_truncated_message_rejected() {
     assert!(matches!(
         decode_stream(plain_config(), StreamRole::Initiator, b""),
         Ok(None)
     ));
     let complete = encoded_push_pull(&["a"], b"state");
-    for length in 1..complete.len() {
-        let decoded = decode_stream(plain_config(), StreamRole::Initiator, &complete[..length]);
-        assert!(matches!(decoded, Err(StreamError::Truncated)), "{length}");
+    for prefix_len in 1..complete.len() {
+        let decoded = decode_stream(
+            plain_config(),
+            StreamRole::Initiator,
+            &complete[..prefix_len],
+        );
+        assert!(
+            matches!(decoded, Err(StreamError::Truncated)),
+            "{prefix_len}"
+        );
         // An encrypted payload is complete, so a truncated message inside it is an error immediately.
         let bytes = seal(
             encrypted_config(),
             StreamRole::Initiator,
-            &complete[..length],
+            &complete[..prefix_len],
         );
         let mut reader = StreamReader::new(StreamRole::Initiator);
-        let result = reader.handle_received(&EnvelopeCodec::new(encrypted_config()), &bytes);
-        assert!(matches!(result, Err(StreamError::Truncated)), "{length}");
+        let decoded = reader.handle_received(&EnvelopeCodec::new(encrypted_config()), &bytes);
+        assert!(
+            matches!(decoded, Err(StreamError::Truncated)),
+            "{prefix_len}"
+        );
     }
 }
 
@@ -316,10 +330,10 @@ fn endless_stream_hits_size_limit() {
         .map(1)
         .static_str("Meta")
         .bytes(&[0; 60_000]);
-    let result =
+    let first_error =
         (0..PUSH_PULL_NODES_MAX).find_map(|_| reader.handle_received(&envelope, &node).err());
     assert!(matches!(
-        result,
+        first_error,
         Some(StreamError::TooLarge(STREAM_BYTES_MAX))
     ));
 }
@@ -335,36 +349,42 @@ fn declared_lengths_do_not_allocate() {
         ..PushPullHeader::default()
     };
     header.encode(&mut bytes);
-    let result = reader.handle_received(&EnvelopeCodec::new(plain_config()), &bytes);
-    assert!(matches!(result, Ok(None)));
+    let decoded = reader.handle_received(&EnvelopeCodec::new(plain_config()), &bytes);
+    assert!(matches!(decoded, Ok(None)));
     assert!(reader.bytes.capacity() <= 2 * bytes.len());
     let mut reader = StreamReader::new(StreamRole::Initiator);
-    let result = reader.handle_received(
+    // An encrypted message that declares 16 MiB.
+    let decoded = reader.handle_received(
         &EnvelopeCodec::new(encrypted_config()),
         b"\x0a\x01\0\0\0rest",
     );
-    assert!(matches!(result, Ok(None)));
+    assert!(matches!(decoded, Ok(None)));
     assert!(reader.bytes.capacity() <= 64);
 }
 
 #[test]
-fn nested_stream_compression_is_rejected() {
+fn stream_compression_is_decoded_unless_nested() {
     let config = EnvelopeConfig::default();
     let message = encoded_push_pull(&["same"; 50], b"");
     let bytes = seal(config.clone(), StreamRole::Initiator, &message);
-    assert!(bytes[0] == 9 && bytes.len() < message.len() / 4);
+    assert!(bytes[0] == MessageType::Compress as u8 && bytes.len() < message.len() / 4);
     let StreamMessage::PushPull(push_pull) = decode_inbound(plain_config(), &bytes).unwrap() else {
         panic!("expected a push/pull");
     };
     assert_eq!(push_pull.remaining_node_count(), 50);
-    // Type 9 is a compressed message.
-    let nested_compression = seal(config, StreamRole::Initiator, &[9; 100]);
+
+    let nested_compression = seal(
+        config,
+        StreamRole::Initiator,
+        &[MessageType::Compress as u8; 100],
+    );
     assert!(
         rejection_message(plain_config(), &nested_compression).contains("type 9 is not expected")
     );
 }
 
-/// Passes a whole stream to a reader. Returns the message and the number of calls that it took.
+/// Passes a whole stream to a reader, running its tasks, and asserts that each call grows the buffers only by a
+/// bounded amount. Returns the message and the number of calls that it took.
 fn decode_counting_calls(
     config: EnvelopeConfig,
     bytes: &[u8],
@@ -373,7 +393,7 @@ fn decode_counting_calls(
     let mut reader = StreamReader::new(StreamRole::Initiator);
     let mut bytes = Some(bytes);
     for call_count in 1.. {
-        let before = reader.buffered_bytes();
+        let buffered_before = reader.buffered_bytes();
         match reader.handle_received(&envelope, bytes.take().unwrap_or_default()) {
             Ok(Some(message)) => return (Ok(message), call_count),
             Ok(None) => {}
@@ -383,42 +403,55 @@ fn decode_counting_calls(
             reader.handle_task_output(task.run());
         }
         assert!(reader.has_pending_work());
-        assert!(call_count == 1 || reader.buffered_bytes() <= before + 4 * DECODE_BYTES_PER_CALL);
+        assert!(
+            call_count == 1
+                || reader.buffered_bytes() <= buffered_before + 4 * DECODE_BYTES_PER_CALL
+        );
     }
     unreachable!("the loop only exits by returning")
 }
 
 #[test]
 fn large_message_is_decoded_incrementally() {
-    let state = vec![7; 1_000_000];
-    let message = encoded_push_pull(&["a"; 3_000], &state);
+    let user_state = vec![7; 1_000_000];
+    let message = encoded_push_pull(&["a"; 3_000], &user_state);
     let chunk_count = message.len() / DECODE_BYTES_PER_CALL;
-    let (result, plain_calls) = decode_counting_calls(plain_config(), &message);
-    assert!(matches!(result, Ok(StreamMessage::PushPull(_))));
+    let (decoded, plain_call_count) = decode_counting_calls(plain_config(), &message);
+    assert!(matches!(decoded, Ok(StreamMessage::PushPull(_))));
     assert!(
-        plain_calls >= (message.len() - state.len()) / DECODE_BYTES_PER_CALL,
-        "{plain_calls}"
+        plain_call_count >= (message.len() - user_state.len()) / DECODE_BYTES_PER_CALL,
+        "{plain_call_count}"
     );
-    let (result, encrypted_calls) = decode_counting_calls(
+    let (decoded, encrypted_call_count) = decode_counting_calls(
         encrypted_config(),
         &seal(encrypted_config(), StreamRole::Initiator, &message),
     );
-    assert!(matches!(result, Ok(StreamMessage::PushPull(_))));
-    assert!(encrypted_calls >= plain_calls, "{encrypted_calls}");
-    let compressed = compress(&message, false).unwrap();
-    let (result, compressed_calls) = decode_counting_calls(plain_config(), &compressed);
+    assert!(matches!(decoded, Ok(StreamMessage::PushPull(_))));
     assert!(
-        matches!(result, Ok(StreamMessage::PushPull(push_pull)) if push_pull.user_state() == state)
+        encrypted_call_count >= plain_call_count,
+        "{encrypted_call_count}"
     );
-    assert!(compressed_calls >= chunk_count / 2, "{compressed_calls}");
+    let compressed = compress(&message, false).unwrap();
+    let (decoded, compressed_call_count) = decode_counting_calls(plain_config(), &compressed);
+    assert!(
+        matches!(decoded, Ok(StreamMessage::PushPull(push_pull)) if push_pull.user_state() == user_state)
+    );
+    assert!(
+        compressed_call_count >= chunk_count / 2,
+        "{compressed_call_count}"
+    );
 }
 
 #[test]
 fn decompression_bomb_is_processed_incrementally_and_bounded() {
-    let bomb = compress(&vec![6; STREAM_BYTES_MAX + 1], false).unwrap();
-    let (result, call_count) = decode_counting_calls(plain_config(), &bomb);
+    let bomb = compress(
+        &vec![MessageType::PushPull as u8; STREAM_BYTES_MAX + 1],
+        false,
+    )
+    .unwrap();
+    let (decoded, call_count) = decode_counting_calls(plain_config(), &bomb);
     assert!(matches!(
-        result,
+        decoded,
         Err(StreamError::Decompress(DecompressError::TooLarge(
             STREAM_BYTES_MAX
         )))
@@ -430,7 +463,7 @@ fn decompression_bomb_is_processed_incrementally_and_bounded() {
 }
 
 #[test]
-fn each_key_is_tried_in_a_separate_call() {
+fn each_key_is_tried_in_separate_call() {
     let mut keyring = Keyring::new(EncryptionKey::new(&[9; 16]).unwrap());
     for byte in 10..30 {
         keyring
@@ -450,9 +483,9 @@ fn each_key_is_tried_in_a_separate_call() {
             StreamRole::Initiator,
             &encoded_push_pull(&[], &vec![0; user_state_len]),
         );
-        let (result, call_count) = decode_counting_calls(config.clone(), &bytes);
+        let (decoded, call_count) = decode_counting_calls(config.clone(), &bytes);
         assert!(matches!(
-            result,
+            decoded,
             Err(StreamError::Decrypt(DecryptError::NoMatchingKey))
         ));
         assert_eq!(call_count, expected_call_count);
@@ -505,8 +538,8 @@ proptest! {
         let mut reader = StreamReader::new(StreamRole::Initiator);
         let mut offset = 0;
         for boundary in chunk_boundaries {
-            let partial_result = reader.handle_received(&envelope, &bytes[offset..boundary]).unwrap();
-            prop_assert!(partial_result.is_none());
+            let premature_message = reader.handle_received(&envelope, &bytes[offset..boundary]).unwrap();
+            prop_assert!(premature_message.is_none());
             offset = boundary;
         }
         let last_chunk = [&bytes[offset..], b"more"].concat();
@@ -521,34 +554,37 @@ proptest! {
 }
 
 #[test]
-fn encryption_covers_the_label() {
-    let labeled = |label: &str| EnvelopeConfig {
+fn encryption_authenticates_label() {
+    let labeled_config = |label: &str| EnvelopeConfig {
         label: ClusterLabel::new(label).unwrap(),
         ..encrypted_config()
     };
-    let mut bytes = seal(labeled("a"), StreamRole::Initiator, &encoded_ping());
-    assert!(decode_inbound(labeled("a"), &bytes).is_ok());
+    let mut bytes = seal(labeled_config("a"), StreamRole::Initiator, &encoded_ping());
+    assert!(decode_inbound(labeled_config("a"), &bytes).is_ok());
     // Change the label in transit. It is the third byte, after the header's type and length.
     bytes[2] = b'b';
-    let result = decode_inbound(labeled("b"), &bytes);
-    assert!(matches!(result, Err(StreamError::Decrypt(_))), "{result:?}");
+    let decoded = decode_inbound(labeled_config("b"), &bytes);
+    assert!(
+        matches!(decoded, Err(StreamError::Decrypt(_))),
+        "{decoded:?}"
+    );
 }
 
 #[test]
 fn contains_node_matches_exact_names_only() {
-    let name = |length: usize| "n".repeat(length);
+    let name = |name_len: usize| "n".repeat(name_len);
     // MessagePack's length prefix changes at 32 bytes. The 7-byte name appears only in the user state.
-    let nodes = [1, 31, 32, 128].map(|length| MembershipUpdate {
-        node: name(length).into(),
+    let nodes = [1, 31, 32, 128].map(|name_len| MembershipUpdate {
+        node: name(name_len).into(),
         ..MembershipUpdate::default()
     });
-    let mut state = Vec::new();
-    encode_push_pull(false, nodes.into_iter(), name(7).as_bytes(), &mut state);
-    let Ok(StreamMessage::PushPull(state)) = decode_inbound(plain_config(), &state) else {
+    let mut bytes = Vec::new();
+    encode_push_pull(false, nodes.into_iter(), name(7).as_bytes(), &mut bytes);
+    let Ok(StreamMessage::PushPull(push_pull)) = decode_inbound(plain_config(), &bytes) else {
         panic!("expected a push/pull");
     };
-    let lengths = [1, 2, 7, 30, 31, 32, 33, 127, 128];
-    let is_listed = lengths.map(|length| state.contains_node(&name(length)));
+    let name_lens = [1, 2, 7, 30, 31, 32, 33, 127, 128];
+    let is_listed = name_lens.map(|name_len| push_pull.contains_node(&name(name_len)));
     assert_eq!(
         is_listed,
         [true, false, false, false, true, true, false, false, true]
@@ -563,11 +599,11 @@ fn contains_node_ignores_tag_values_and_field_names() {
         meta: b"\xff\x81\xa4role\xa3web",
         ..MembershipUpdate::default()
     };
-    let mut state = Vec::new();
-    encode_push_pull(false, [node].into_iter(), b"", &mut state);
-    let Ok(StreamMessage::PushPull(state)) = decode_inbound(plain_config(), &state) else {
+    let mut bytes = Vec::new();
+    encode_push_pull(false, [node].into_iter(), b"", &mut bytes);
+    let Ok(StreamMessage::PushPull(push_pull)) = decode_inbound(plain_config(), &bytes) else {
         panic!("expected a push/pull");
     };
-    let is_listed = ["n9", "web", "role", "Port"].map(|name| state.contains_node(name));
+    let is_listed = ["n9", "web", "role", "Port"].map(|name| push_pull.contains_node(name));
     assert_eq!(is_listed, [true, false, false, false]);
 }

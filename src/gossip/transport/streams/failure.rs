@@ -1,4 +1,4 @@
-//! Ends the streams that time out, are closed by the peer, or deliver invalid input.
+//! Closes or aborts the streams that time out, are closed by the peer, or deliver invalid input.
 //!
 //! Every failure is counted. The failure of an outbound stream is also reported to the component that opened it, and
 //! the peer of an inbound stream gets an error message if it can still receive one.
@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 use log::{debug, error};
 
-use super::{StreamEntry, StreamState, StreamTable};
+use super::{SocketState, StreamEntry, StreamState, StreamTable};
 use crate::gossip::action::{FailedStream, GossipAction, StreamPurpose};
 use crate::gossip::codec::message::ErrorMessage;
 use crate::gossip::context::GossipContext;
@@ -19,7 +19,7 @@ use crate::model::{SocketError, StreamId};
 
 impl StreamEntry {
     /// Determines at which point a failed stream broke down, for the diagnostic journal.
-    fn tcp_outcome(&self, cx: &GossipContext, reason: RejectionReason) -> TcpOutcome {
+    fn classify_failure(&self, cx: &GossipContext, reason: RejectionReason) -> TcpOutcome {
         // A peer that closes this late has timed out waiting for the request, rather than rejected it.
         let is_late_close = cx.now >= self.opened_at + cx.timing.stream_timeout / 2;
         match (self.tcp_outcome, reason) {
@@ -28,7 +28,7 @@ impl StreamEntry {
             (None, RejectionReason::DecryptionFailed | RejectionReason::LabelMismatch) => {
                 TcpOutcome::KeyMismatch
             }
-            _ if !self.received_nothing || self.close_status.is_some() && !is_late_close => {
+            _ if !self.received_nothing || (!self.socket.is_open() && !is_late_close) => {
                 TcpOutcome::Closed
             }
             _ => TcpOutcome::NoResponse,
@@ -37,7 +37,7 @@ impl StreamEntry {
 }
 
 impl StreamTable {
-    /// Handles a refused connection.
+    /// Handles a refused connection. It is recorded separately from other errors, because it shows that the host is up.
     pub(crate) fn handle_refused(&mut self, cx: &mut GossipContext, id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.tcp_outcome = Some(TcpOutcome::Refused);
@@ -45,7 +45,7 @@ impl StreamTable {
         }
     }
 
-    /// Handles a connection that was closed or failed.
+    /// Handles a socket that the peer has closed, or that has failed with `error`. Buffered input is still processed.
     pub(crate) fn handle_closed(
         &mut self,
         cx: &mut GossipContext,
@@ -53,7 +53,7 @@ impl StreamTable {
         error: Option<SocketError>,
     ) {
         if let Some(stream) = self.streams.get_mut(&id) {
-            stream.close_status = Some(error);
+            stream.socket = SocketState::Closed { error };
             self.finish_if_drained(cx, id);
         }
     }
@@ -63,13 +63,19 @@ impl StreamTable {
         let Some(stream) = self.streams.get(&id) else {
             return;
         };
-        let is_drained = !stream.reader.has_pending_work() && !stream.reader.awaits_task();
-        let Some(error) = stream.close_status.filter(|_| is_drained) else {
+        let SocketState::Closed {
+            error: socket_error,
+        } = stream.socket
+        else {
             return;
         };
+        if stream.reader.has_pending_work() || stream.reader.awaits_task() {
+            return;
+        }
         let peer = stream.peer;
-        // `None` means that the stream has ended normally.
-        let error = match (&stream.state, error) {
+        // `None` means that the stream has closed normally.
+        let failure_message = match (&stream.state, socket_error) {
+            // The request is complete and must still be handled, even though its sender is gone.
             (StreamState::Responding, _) => return,
             // A peer that connects and closes without sending data is only checking that the port is open.
             (StreamState::ReadingRequest, None) if stream.received_nothing => None,
@@ -83,8 +89,8 @@ impl StreamTable {
             (_, Some(error)) => Some(error.to_string()),
             (_, None) => Some("EOF".to_owned()),
         };
-        match error {
-            Some(error) => self.abort_with_error(cx, id, RejectionReason::Incomplete, &error),
+        match failure_message {
+            Some(message) => self.abort_with_error(cx, id, RejectionReason::Incomplete, &message),
             None => self.abort(cx, id),
         }
     }
@@ -122,9 +128,9 @@ impl StreamTable {
         let Some(stream) = stream.filter(|stream| can_send_error(&stream.state)) else {
             return self.abort_with_error(cx, id, reason, error);
         };
-        let from = stream.peer;
-        record_stream_failure(cx, id, from, reason);
-        error!("memberlist: failed to receive: {error} from={from}");
+        let peer = stream.peer;
+        record_stream_failure(cx, id, peer, reason);
+        error!("memberlist: failed to receive: {error} from={peer}");
         let mut message = Vec::new();
         let error = error.into();
         ErrorMessage { error }.encode(&mut message);
@@ -145,7 +151,7 @@ impl StreamTable {
             return;
         };
         let peer = stream.peer;
-        let tcp_outcome = stream.tcp_outcome(cx, reason);
+        let tcp_outcome = stream.classify_failure(cx, reason);
         match stream.state {
             StreamState::AwaitingResponse(purpose) => {
                 record_stream_failure(cx, id, peer, reason);
@@ -172,19 +178,19 @@ impl StreamTable {
 fn record_stream_failure(
     cx: &mut GossipContext,
     id: StreamId,
-    from: SocketAddr,
+    peer: SocketAddr,
     reason: RejectionReason,
 ) {
-    let counters = &mut cx.stats;
-    counters.streams_failed += 1;
+    let stats = &mut cx.stats;
+    stats.streams_failed += 1;
     match reason {
-        RejectionReason::LabelMismatch => counters.stream_label_errors += 1,
-        RejectionReason::DecryptionFailed => counters.stream_decrypt_errors += 1,
-        RejectionReason::Incomplete => counters.stream_unfinished += 1,
+        RejectionReason::LabelMismatch => stats.stream_label_errors += 1,
+        RejectionReason::DecryptionFailed => stats.stream_decrypt_errors += 1,
+        RejectionReason::Incomplete => stats.stream_unfinished += 1,
         RejectionReason::Malformed
         | RejectionReason::ChecksumMismatch
         | RejectionReason::TooLarge => {
-            counters.stream_malformed += 1;
+            stats.stream_malformed += 1;
         }
         // These reasons have no counter of their own, and appear only in the rejection table.
         RejectionReason::OverCapacity | RejectionReason::NotAllowed => {}
@@ -193,6 +199,6 @@ fn record_stream_failure(
     // invalid.
     if id.is_inbound() || reason != RejectionReason::Incomplete {
         cx.rejections
-            .record(cx.now, from, Transport::Stream, reason);
+            .record(cx.now, peer, Transport::Stream, reason);
     }
 }

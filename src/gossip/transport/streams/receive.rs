@@ -14,7 +14,8 @@ use crate::model::{HTTP_WRONG_PORT_RESPONSE, StreamId, is_http_request, rpc_wron
 const BUDGET_EXEMPT_BYTES_MAX: usize = 4 * 1024;
 
 impl StreamTable {
-    /// Handles received bytes. `push_pull_bytes` is the part of the memory budget that pending push/pulls are using.
+    /// Feeds received bytes to the stream's reader, and dispatches the message once it is complete. Empty `bytes`
+    /// resume deferred decoding. `push_pull_bytes` is the part of the memory budget that pending push/pulls are using.
     pub(crate) fn handle_received(
         &mut self,
         cx: &mut GossipContext,
@@ -33,12 +34,12 @@ impl StreamTable {
         stream.progress.record_received(cx.now, bytes.len());
         match stream.reader.handle_received(&cx.envelope, bytes) {
             // Check the budget here too, because a short compressed state can expand and complete in a single call.
-            Ok(Some(StreamMessage::PushPull(state)))
-                if state.buffered_bytes() > BUDGET_EXEMPT_BYTES_MAX
-                    && state.buffered_bytes() + push_pull_bytes
+            Ok(Some(StreamMessage::PushPull(remote_state)))
+                if remote_state.buffered_bytes() > BUDGET_EXEMPT_BYTES_MAX
+                    && remote_state.buffered_bytes() + push_pull_bytes
                         > cx.memory_budget.received_stream_bytes_max() =>
             {
-                self.fail_over_budget(cx, id);
+                self.shed(cx, id);
             }
             Ok(Some(message)) => self.dispatch_message(cx, id, message),
             Ok(None) => {
@@ -49,10 +50,11 @@ impl StreamTable {
                     self.crypto_tasks.push(id, CryptoOperation::Decrypt);
                 }
                 if stream.reader.buffered_bytes() > BUDGET_EXEMPT_BYTES_MAX {
-                    self.shed_over_budget(cx, id, push_pull_bytes);
+                    self.shed_until_within_budget(cx, id, push_pull_bytes);
                 }
                 self.start_crypto_task(cx);
             }
+            // An HTTP client that has dialed the gossip port gets an error response in its own protocol.
             Err(error) if is_http_request(bytes) => {
                 self.write_bytes(cx, id, HTTP_WRONG_PORT_RESPONSE.as_bytes().to_vec());
                 let message =
@@ -87,7 +89,7 @@ impl StreamTable {
     ///
     /// The largest inbound streams are closed first, because any peer can open them. That protects this node's own
     /// push/pulls during an attack.
-    fn shed_over_budget(
+    fn shed_until_within_budget(
         &mut self,
         cx: &mut GossipContext,
         receiving_id: StreamId,
@@ -96,19 +98,20 @@ impl StreamTable {
         while self.buffered_bytes() + push_pull_bytes > cx.memory_budget.received_stream_bytes_max()
         {
             let inbound = self.streams.iter().filter(|(id, _)| id.is_inbound());
-            let sizes = inbound.map(|(id, stream)| (stream.reader.buffered_bytes(), *id));
-            let largest = sizes
+            let buffer_sizes = inbound.map(|(id, stream)| (stream.reader.buffered_bytes(), *id));
+            let largest = buffer_sizes
                 .max()
-                .filter(|(size, _)| *size > BUDGET_EXEMPT_BYTES_MAX);
-            let victim = largest.map_or(receiving_id, |(_, id)| id);
-            self.fail_over_budget(cx, victim);
-            if victim == receiving_id {
+                .filter(|(buffered_bytes, _)| *buffered_bytes > BUDGET_EXEMPT_BYTES_MAX);
+            let victim_id = largest.map_or(receiving_id, |(_, id)| id);
+            self.shed(cx, victim_id);
+            if victim_id == receiving_id {
                 return;
             }
         }
     }
 
-    fn fail_over_budget(&mut self, cx: &mut GossipContext, id: StreamId) {
+    /// Fails a stream to free its share of the memory budget.
+    fn shed(&mut self, cx: &mut GossipContext, id: StreamId) {
         cx.stats.streams_shed += 1;
         let error = "the memory budget for gossip streams is exhausted";
         self.fail(cx, id, RejectionReason::OverCapacity, error);
@@ -144,11 +147,15 @@ impl StreamTable {
             }
             (
                 StreamState::AwaitingResponse(
-                    StreamPurpose::TcpPing { seq: sequence, .. }
-                    | StreamPurpose::NonceChallenge { seq: sequence, .. },
+                    StreamPurpose::TcpPing {
+                        seq: expected_seq, ..
+                    }
+                    | StreamPurpose::NonceChallenge {
+                        seq: expected_seq, ..
+                    },
                 ),
                 StreamMessage::Ack { seq, .. },
-            ) => seq == sequence,
+            ) => seq == expected_seq,
             (
                 StreamState::AwaitingResponse(StreamPurpose::PushPull(_)),
                 StreamMessage::PushPull(_),
@@ -168,6 +175,7 @@ impl StreamTable {
             let error = "unexpected message type for this connection";
             return self.fail(cx, id, RejectionReason::Malformed, error);
         }
+        // An inbound stream stays open for the response, whereas an outbound stream is now complete.
         let purpose = if id.is_inbound() {
             stream.state = StreamState::Responding;
             None

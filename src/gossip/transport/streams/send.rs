@@ -1,6 +1,6 @@
 //! Writes the one message that this node sends on a stream.
 //!
-//! A short message is written immediately. A large one is compressed in time slices and then encrypted on the helper
+//! A short message is written immediately. A large one is compressed in time slices and then encrypted on a worker
 //! thread. Closing a stream is deferred until its message has been written.
 
 use super::{StreamState, StreamTable};
@@ -35,10 +35,10 @@ impl StreamTable {
         if !cx.envelope.config.compress {
             return self.write_or_queue_encryption(cx, ids, &message);
         }
-        let mut compression = IncrementalCompressor::new(message);
+        let mut compressor = IncrementalCompressor::new(message);
         // A short message does not wait behind long ones.
-        if compression.message_len() <= COMPRESS_BYTES_PER_CALL
-            && let Some(message) = compression.step(COMPRESS_BYTES_PER_CALL)
+        if compressor.message_len() <= COMPRESS_BYTES_PER_CALL
+            && let Some(message) = compressor.step(COMPRESS_BYTES_PER_CALL)
         {
             return self.write_or_queue_encryption(cx, ids, &message);
         }
@@ -47,23 +47,22 @@ impl StreamTable {
                 stream.is_write_pending = true;
             }
         }
-        self.compression_queue
-            .push_back((compression, ids.to_vec()));
+        self.compression_queue.push_back((compressor, ids.to_vec()));
     }
 
     /// Compresses for one time slice, or until one message is complete and written.
     pub(crate) fn continue_compressing(&mut self, cx: &mut GossipContext) {
-        let Some((mut compression, mut ids)) = self.compression_queue.pop_front() else {
+        let Some((mut compressor, mut ids)) = self.compression_queue.pop_front() else {
             return;
         };
         ids.retain(|id| self.streams.contains_key(id));
-        let mut slice = cx.new_time_slice().started();
+        let mut time_slice = cx.new_time_slice().started();
         while !ids.is_empty() {
-            if let Some(message) = compression.step(COMPRESS_BYTES_PER_CALL) {
+            if let Some(message) = compressor.step(COMPRESS_BYTES_PER_CALL) {
                 return self.write_or_queue_encryption(cx, &ids, &message);
             }
-            if slice.tick().is_expired() {
-                return self.compression_queue.push_front((compression, ids));
+            if time_slice.tick().is_expired() {
+                return self.compression_queue.push_front((compressor, ids));
             }
         }
     }
@@ -77,7 +76,7 @@ impl StreamTable {
     ) {
         for &id in ids {
             if let Some(stream) = self.streams.get_mut(&id)
-                && stream.close_status.is_none()
+                && stream.socket.is_open()
                 && let Some(task) = cx.seal_stream_task(local_role(id), message)
             {
                 (stream.encryption_task, stream.is_write_pending) = (Some(task), true);
@@ -103,13 +102,14 @@ impl StreamTable {
     /// Frames and encrypts a message on the event loop and writes it, unless the connection has closed.
     fn seal_and_write(&mut self, cx: &mut GossipContext, id: StreamId, message: &[u8]) {
         let stream = self.streams.get(&id);
-        if stream.is_none_or(|stream| stream.close_status.is_some()) {
+        if stream.is_none_or(|stream| !stream.socket.is_open()) {
             return;
         }
         let bytes = cx.seal_stream(local_role(id), message);
         self.write_bytes(cx, id, bytes);
     }
 
+    /// Hands bytes to the driver as they are, and counts them against the stream's deadline and the memory budget.
     pub(super) fn write_bytes(&mut self, cx: &mut GossipContext, id: StreamId, bytes: Vec<u8>) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.written_bytes += bytes.len();
@@ -119,7 +119,7 @@ impl StreamTable {
         }
     }
 
-    /// Sends the request once an outbound stream is connected.
+    /// Sends the request once an outbound stream is connected, or asks the delegate (the Serf layer) to supply it.
     pub(crate) fn handle_connected(&mut self, cx: &mut GossipContext, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
@@ -149,14 +149,9 @@ impl StreamTable {
                 let ping = std::mem::take(ping);
                 self.write(cx, id, &ping);
             }
-            StreamPurpose::TcpPing {
-                seq: sequence,
-                ping,
-            } => {
-                cx.queue_action(GossipAction::RecordTcpOutcome(
-                    *sequence,
-                    TcpOutcome::NoResponse,
-                ));
+            StreamPurpose::TcpPing { seq, ping } => {
+                // The connection succeeded, so the outcome is "no response" until an ack or an error arrives.
+                cx.queue_action(GossipAction::RecordTcpOutcome(*seq, TcpOutcome::NoResponse));
                 let ping = std::mem::take(ping);
                 self.write(cx, id, &ping);
             }
@@ -172,7 +167,7 @@ impl StreamTable {
     }
 }
 
-/// This node's end of a stream.
+/// Whether this node has initiated or accepted a stream.
 const fn local_role(id: StreamId) -> StreamRole {
     if id.is_inbound() {
         StreamRole::Acceptor
