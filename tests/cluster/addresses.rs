@@ -8,6 +8,9 @@ use crate::common::namespace::{Namespace, NamespacedAgent};
 use crate::common::sockets::listening_addresses;
 use crate::common::wait_for;
 
+/// Matches a `tcp6` or `udp6` socket that is bound to `[::]`, in the hexadecimal notation of `/proc/net`.
+const IPV6_WILDCARD_PATTERN: &str = "6 00000000000000000000000000000000:";
+
 #[test]
 #[ignore = "needs namespaces, serf"]
 fn wildcard_binds_match_serf() {
@@ -28,7 +31,7 @@ fn wildcard_binds_match_serf() {
             &*format!("-bind={bind_addr}"),
             &format!("-rpc-addr={rpc_addr}"),
         ];
-        let listeners = AgentKind::BOTH.map(|kind| {
+        let [go_serf_listeners, serfling_listeners] = AgentKind::BOTH.map(|kind| {
             let mut agent = NamespacedAgent::start(&namespace, kind, &flags);
             assert!(
                 agent.wait_until_serving(),
@@ -37,14 +40,14 @@ fn wildcard_binds_match_serf() {
             );
             listening_addresses(agent.pid())
         });
-        assert_eq!(listeners[0], listeners[1], "{flags:?}");
-        dual_stack_count += listeners[1]
+        assert_eq!(go_serf_listeners, serfling_listeners, "{flags:?}");
+        dual_stack_count += serfling_listeners
             .iter()
-            .filter(|address| address.contains("6 00000000000000000000000000000000:"))
+            .filter(|address| address.contains(IPV6_WILDCARD_PATTERN))
             .count();
     }
     // Five of the cases bind gossip to a wildcard (TCP and UDP each), and four bind RPC to a wildcard.
-    assert_eq!(dual_stack_count, 14);
+    assert_eq!(dual_stack_count, 5 * 2 + 4);
 
     // Without IPv6 addresses, the sockets still cover both families.
     namespace.run(&[
@@ -52,7 +55,7 @@ fn wildcard_binds_match_serf() {
         "-c",
         "echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6",
     ]);
-    let listeners = AgentKind::BOTH.map(|kind| {
+    let [go_serf_listeners, serfling_listeners] = AgentKind::BOTH.map(|kind| {
         let mut agent = NamespacedAgent::start(&namespace, kind, &["-rpc-addr=:7373"]);
         assert!(agent.wait_until_serving(), "{kind:?}: {}", agent.log());
         // An IPv4 client of an IPv6 socket is shown with its IPv4 address.
@@ -60,19 +63,19 @@ fn wildcard_binds_match_serf() {
         agent.wait_for_log("agent.ipc: Accepted client: 127.0.0.1:");
         listening_addresses(agent.pid())
     });
-    assert_eq!(listeners[0], listeners[1]);
+    assert_eq!(go_serf_listeners, serfling_listeners);
 }
 
 /// Starts an agent in `namespace` and returns the address that it advertises, or `none` if it exits for lack of an
 /// address.
-fn advertised_address(kind: AgentKind, namespace: &Namespace, flags: &[&str]) -> String {
+fn observe_advertised_ip(kind: AgentKind, namespace: &Namespace, flags: &[&str]) -> String {
     let flags = [&["-node=x"][..], flags].concat();
     let mut agent = NamespacedAgent::start(namespace, kind, &flags);
     if agent.wait_until_serving() {
         agent.wait_for_log("EventMemberJoin: x ");
         let log = agent.log();
-        let (_, suffix) = log.split_once("EventMemberJoin: x ").unwrap();
-        return suffix.split_whitespace().next().unwrap().to_owned();
+        let (_, after_name) = log.split_once("EventMemberJoin: x ").unwrap();
+        return after_name.split_whitespace().next().unwrap().to_owned();
     }
     let expected_error = match kind {
         AgentKind::GoSerf => "No private IP address found",
@@ -208,7 +211,7 @@ fn advertised_address_matches_serf() {
             namespace.ip(command);
         }
         let [go_serf_addr, serfling_addr] =
-            AgentKind::BOTH.map(|kind| advertised_address(kind, &namespace, &[]));
+            AgentKind::BOTH.map(|kind| observe_advertised_ip(kind, &namespace, &[]));
         // Without a usable address, Serf exits, whereas serfling advertises loopback until a network appears. Treat
         // both as `none`.
         let serfling_addr = if serfling_addr == "127.0.0.1" {
@@ -243,13 +246,13 @@ fn explicit_address_is_advertised_even_if_not_private() {
         (&["-iface=v0"], "10.5.5.5"),
         (&["-iface=v0", "-bind=10.6.6.6"], "10.6.6.6"),
     ] {
-        let advertised = AgentKind::BOTH.map(|kind| advertised_address(kind, &namespace, flags));
+        let advertised = AgentKind::BOTH.map(|kind| observe_advertised_ip(kind, &namespace, flags));
         assert_eq!(advertised, [expected; 2], "{flags:?}");
     }
     // Serf advertises `::` here, which no node can reach.
     for bind_flag in ["-bind=:7946", "-bind=[::]:7946"] {
         assert_eq!(
-            advertised_address(AgentKind::Serfling, &namespace, &[bind_flag]),
+            observe_advertised_ip(AgentKind::Serfling, &namespace, &[bind_flag]),
             "10.5.5.5"
         );
     }
@@ -264,32 +267,34 @@ fn link_local_address_is_advertised_as_last_resort() {
     namespace.ip("address add 169.254.3.3/16 dev v0");
     for flags in [&[][..], &["-iface=v0"]] {
         assert_eq!(
-            advertised_address(AgentKind::Serfling, &namespace, flags),
+            observe_advertised_ip(AgentKind::Serfling, &namespace, flags),
             "169.254.3.3"
         );
     }
     namespace.ip("address add 10.1.2.3/24 dev v0");
     assert_eq!(
-        advertised_address(AgentKind::Serfling, &namespace, &[]),
+        observe_advertised_ip(AgentKind::Serfling, &namespace, &[]),
         "10.1.2.3"
     );
 }
 
 /// Starts two agents in namespaces that are connected by a veth pair and configured by `ip_commands`. The agents get
 /// no address flags. Asserts that they advertise `expected_addrs` and that TCP and UDP work in both directions.
+///
+/// In each array, the first element is for the seed and the second for the joiner.
 fn assert_agents_communicate(
     kinds: [AgentKind; 2],
     ip_commands: [&[&str]; 2],
     seed_addr: &str,
     expected_addrs: [&str; 2],
 ) {
-    let first = Namespace::new();
-    let second = Namespace::sibling_of(&first);
-    let second_pid = second.holder_pid();
-    first.ip(&format!(
-        "link add wire type veth peer name wire netns {second_pid}"
+    let seed_namespace = Namespace::new();
+    let joiner_namespace = Namespace::sibling_of(&seed_namespace);
+    let joiner_pid = joiner_namespace.holder_pid();
+    seed_namespace.ip(&format!(
+        "link add wire type veth peer name wire netns {joiner_pid}"
     ));
-    let namespaces = [first, second];
+    let namespaces = [seed_namespace, joiner_namespace];
     for (namespace, commands) in namespaces.iter().zip(ip_commands) {
         namespace.ip("link set wire up");
         for command in commands {
@@ -297,37 +302,42 @@ fn assert_agents_communicate(
         }
     }
     let dir = tempfile::tempdir().unwrap();
-    let [events_file_one, events_file_two] = ["one", "two"].map(|name| dir.path().join(name));
+    let [seed_events_file, joiner_events_file] =
+        ["seed", "joiner"].map(|name| dir.path().join(name));
     let handler_flag =
         |events_file: &PathBuf| format!("-event-handler=user=cat >> {}", events_file.display());
-    let mut agent_one = NamespacedAgent::start(
+    let mut seed = NamespacedAgent::start(
         &namespaces[0],
         kinds[0],
-        &["-node=one", &handler_flag(&events_file_one)],
+        &["-node=seed", &handler_flag(&seed_events_file)],
     );
-    assert!(agent_one.wait_until_serving(), "{}", agent_one.log());
+    assert!(seed.wait_until_serving(), "{}", seed.log());
     let join_flag = format!("-join={seed_addr}");
-    let mut agent_two = NamespacedAgent::start(
+    let mut joiner = NamespacedAgent::start(
         &namespaces[1],
         kinds[1],
-        &["-node=two", &join_flag, &handler_flag(&events_file_two)],
+        &[
+            "-node=joiner",
+            &join_flag,
+            &handler_flag(&joiner_events_file),
+        ],
     );
-    assert!(agent_two.wait_until_serving(), "{}", agent_two.log());
-    for agent in [&agent_one, &agent_two] {
-        agent.wait_for_log(&format!("EventMemberJoin: one {}", expected_addrs[0]));
-        agent.wait_for_log(&format!("EventMemberJoin: two {}", expected_addrs[1]));
+    assert!(joiner.wait_until_serving(), "{}", joiner.log());
+    for agent in [&seed, &joiner] {
+        agent.wait_for_log(&format!("EventMemberJoin: seed {}", expected_addrs[0]));
+        agent.wait_for_log(&format!("EventMemberJoin: joiner {}", expected_addrs[1]));
     }
     // The join has exercised TCP. Events exercise UDP.
     for (namespace, events_file, payload) in [
-        (&namespaces[0], &events_file_two, "from-one"),
-        (&namespaces[1], &events_file_one, "from-two"),
+        (&namespaces[0], &joiner_events_file, "from-seed"),
+        (&namespaces[1], &seed_events_file, "from-joiner"),
     ] {
         namespace.run(&[AgentKind::Serfling.binary(), "event", "hello", payload]);
         wait_for("the handler receives the event", || {
-            std::fs::read_to_string(events_file).is_ok_and(|text| text.contains(payload))
+            std::fs::read_to_string(events_file).is_ok_and(|payloads| payloads.contains(payload))
         });
     }
-    for agent in [&agent_one, &agent_two] {
+    for agent in [&seed, &joiner] {
         let log = agent.log();
         assert!(!log.contains("::ffff:"), "{log}");
         // A Serf agent reports a conflict with itself unless its address is echoed in exactly the form that it sent.

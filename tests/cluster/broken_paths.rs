@@ -35,8 +35,8 @@ impl TestNetwork {
         let seed_ip = format!("{addr_prefix}1");
         let host_ip = format!("{addr_prefix}{host_number}");
         if host_ip.contains(':') {
-            let add_address = format!("address add {host_ip}/128 dev lo nodad");
-            self.namespace.ip(&add_address);
+            let ip_command = format!("address add {host_ip}/128 dev lo nodad");
+            self.namespace.ip(&ip_command);
         }
         let bracket_ipv6 = |host_ip: &str| match host_ip.contains(':') {
             true => format!("[{host_ip}]"),
@@ -61,10 +61,10 @@ impl TestNetwork {
         self.agents.push(agent);
     }
 
-    /// Runs a serfling command against this host's agent.
-    fn run_cli(&self, host_number: usize, argv: &[&str]) -> Output {
+    /// Runs a serfling CLI command against the agent on the given host.
+    fn run_cli(&self, host_number: usize, command_line: &[&str]) -> Output {
         let rpc_flag = format!("-rpc-addr=127.0.0.{host_number}:7373");
-        let (command, command_args) = argv.split_first().unwrap();
+        let (command, command_args) = command_line.split_first().unwrap();
         let mut args = vec![Serfling.binary(), command, &rpc_flag];
         args.extend(command_args);
         self.namespace.command(&args).output().unwrap()
@@ -84,9 +84,9 @@ impl TestNetwork {
 
     /// Adds an nftables rule that counts and drops matching packets. Priority -450 runs the rule before the kernel
     /// reassembles fragments.
-    fn drop_packets(&self, rule: &str) {
+    fn drop_packets(&self, filter: &str) {
         let create_chain = "add table inet cut; add chain inet cut in { type filter hook prerouting priority -450; }";
-        let script = format!("{create_chain}; add rule inet cut in {rule} counter drop");
+        let script = format!("{create_chain}; add rule inet cut in {filter} counter drop");
         self.namespace.run(&["nft", &script]);
     }
 }
@@ -104,6 +104,7 @@ fn tcp_only_node_sends_and_receives_events_and_queries() {
             net.start_agent(kind, encrypt_flag.as_slice());
         }
         net.wait_for_convergence();
+        // Block UDP from and to n4.
         for direction in ["saddr", "daddr"] {
             net.drop_packets(&format!("ip {direction} 127.0.0.4 meta l4proto udp"));
         }
@@ -112,11 +113,11 @@ fn tcp_only_node_sends_and_receives_events_and_queries() {
         wait_for("the broken paths are reported", || {
             let output = net.run_cli(1, &["reachability"]);
             report = stdout_text(&output);
-            let expected_lines = ["n1: no UDP to or from n4", "n2: no UDP to or from n4"];
-            let has_peer_reports = expected_lines.iter().all(|line| report.contains(line));
-            let expected_paths = ["n1", "n2", "n3"].map(|name| format!("UDP to or from {name}"));
+            let peer_reports = ["n1: no UDP to or from n4", "n2: no UDP to or from n4"];
+            let has_peer_reports = peer_reports.iter().all(|line| report.contains(line));
+            let broken_paths = ["n1", "n2", "n3"].map(|name| format!("UDP to or from {name}"));
             let reports_all_paths =
-                has_peer_reports && expected_paths.iter().all(|path| report.contains(path));
+                has_peer_reports && broken_paths.iter().all(|path| report.contains(path));
             let reached_all = report.contains("Successfully contacted all");
             !output.status.success() && reports_all_paths && reached_all
         });
@@ -126,8 +127,12 @@ fn tcp_only_node_sends_and_receives_events_and_queries() {
             let spawn_query = |host_number| {
                 scope.spawn(move || stdout_text(&net.run_cli(host_number, query_args)))
             };
-            for responses in [1, 4].map(spawn_query).map(|handle| handle.join().unwrap()) {
-                assert_eq!(responses.matches("Ack from 'n").count(), 4, "{responses}");
+            for query_output in [1, 4].map(spawn_query).map(|thread| thread.join().unwrap()) {
+                assert_eq!(
+                    query_output.matches("Ack from 'n").count(),
+                    4,
+                    "{query_output}"
+                );
             }
         });
         for host_number in [1, 3, 4] {
@@ -169,9 +174,14 @@ fn packets_are_not_fragmented_in_tunnel() {
     ];
     let flood_output = net.run_cli(1, &flood_args);
     assert!(flood_output.status.success(), "{flood_output:?}");
+    // Query responses and events that exceed the MTU must still arrive.
     let large_payload = "x".repeat(5000);
-    let responses = stdout_text(&net.run_cli(2, &["query", "-timeout=10s", "long"]));
-    assert_eq!(responses.matches(&large_payload).count(), 4, "{responses}");
+    let query_output = stdout_text(&net.run_cli(2, &["query", "-timeout=10s", "long"]));
+    assert_eq!(
+        query_output.matches(&large_payload).count(),
+        4,
+        "{query_output}"
+    );
     net.run_cli(3, &["event", "long", &large_payload]);
     for agent in &net.agents {
         agent.wait_for_log("messageUserEventType: long");

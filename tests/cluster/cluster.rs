@@ -16,7 +16,7 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 /// operations wait 8 s instead of 1.6 s.
 pub(crate) const WAN_PROFILE: &str = "-profile=wan";
 
-/// A member as one agent lists it. The views of different agents are equal once the cluster has converged.
+/// A member as one agent lists it. Once the cluster has converged, all agents have equal views of each member.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct MemberView {
     pub(crate) addr: IpAddr,
@@ -53,7 +53,7 @@ impl Node {
         Self::from_agent(name, Agent::start_on_ports(kind, &all_args, ports))
     }
 
-    /// Wraps a running agent.
+    /// Connects an RPC client to a running agent.
     pub(crate) fn from_agent(name: &str, agent: Agent) -> Self {
         let client = agent.connect();
         let name = name.to_owned();
@@ -88,7 +88,7 @@ impl Node {
     /// Joins over RPC. Returns the number of nodes joined and any error.
     pub(crate) fn join(&mut self, addresses: &[String]) -> (usize, Option<String>) {
         match self.client.join(addresses, false) {
-            Ok(joined) => (joined.joined_count, joined.error),
+            Ok(response) => (response.joined_count, response.error),
             Err(error) => (0, Some(error.to_string())),
         }
     }
@@ -124,14 +124,17 @@ impl Node {
             .collect()
     }
 
+    /// Fetches the status with which this node lists the named member, or `None` if the member is not listed.
     pub(crate) fn status_of(&mut self, name: &str) -> Option<MemberStatus> {
         self.members().get(name).map(|member| member.status)
     }
 
-    /// Requests `stats` and returns one numeric value.
+    /// Fetches one counter or gauge from the agent's `stats` response.
     pub(crate) fn fetch_stat(&mut self, section: &str, key: &str) -> u64 {
-        let stats = self.client.stats().expect("stats");
-        stats[section][key].parse().expect("a number")
+        let stats = self.client.stats().expect("failed to fetch stats");
+        stats[section][key]
+            .parse()
+            .expect("the stat is not a number")
     }
 }
 
@@ -167,19 +170,19 @@ pub(crate) fn wait_until(
     }
 }
 
-/// Waits until the other nodes have joined the first node, and their join intents have reached it.
+/// Waits until all nodes have joined the seed, `nodes[0]`, and their join intents have reached the seed.
 ///
 /// Call this before a force-leave or prune. A join intent that is still in flight is concurrent with the leave
 /// intent, and can undo it.
 pub(crate) fn wait_for_join_intents(nodes: &mut [Node]) {
     wait_until("the join intents have spread", nodes, |nodes| {
-        let (first, joiners) = nodes.split_first_mut().expect("a node");
+        let (seed, joiners) = nodes.split_first_mut().expect("the cluster is empty");
         let has_spread = |node: &mut Node| {
             node.agent.log().contains("Join completed")
                 && node.fetch_stat("serf", "intent_queue") == 0
-                && node.fetch_stat("serf", "member_time") <= first.fetch_stat("serf", "member_time")
+                && node.fetch_stat("serf", "member_time") <= seed.fetch_stat("serf", "member_time")
         };
-        joiners.iter_mut().all(has_spread) && first.fetch_stat("serf", "intent_queue") == 0
+        joiners.iter_mut().all(has_spread) && seed.fetch_stat("serf", "intent_queue") == 0
     });
 }
 
@@ -193,14 +196,15 @@ pub(crate) fn wait_for_status(nodes: &mut [Node], name: &str, status: Option<Mem
 /// Waits until all nodes have identical member lists, with `alive_count` members alive.
 pub(crate) fn wait_for_convergence(nodes: &mut [Node], alive_count: usize) {
     wait_until("all member lists agree", nodes, |nodes| {
-        let mut views = nodes.iter_mut().map(Node::members);
-        let Some(first_view) = views.next() else {
+        let mut member_lists = nodes.iter_mut().map(Node::members);
+        let Some(first_list) = member_lists.next() else {
             return true;
         };
-        let listed_alive_count = first_view
+        let listed_alive_count = first_list
             .values()
             .filter(|member| member.status == MemberStatus::Alive)
             .count();
-        listed_alive_count == alive_count && views.all(|view| view == first_view)
+        listed_alive_count == alive_count
+            && member_lists.all(|member_list| member_list == first_list)
     });
 }

@@ -1,4 +1,8 @@
-//! Event delivery guarantees between real agents, including Serf agents.
+//! Event delivery guarantees between real agents, including Serf agents: ordering, catch-up after a restart,
+//! and what happens to queued events at shutdown.
+//!
+//! A leaving node waits for a member to confirm that it has the node's last events. Events without such a
+//! confirmation are reported as *unconfirmed*.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -35,8 +39,8 @@ fn next_event(node: &mut Node, stream: &Subscription<StreamEvent>) -> StreamEven
 /// The numbers of the events that an agent has logged, in order.
 fn logged_event_numbers(node: &Node) -> Vec<usize> {
     let log = node.agent.log();
-    let names = log.split("Received event: user-event: e").skip(1);
-    let numbers = names.filter_map(|suffix| suffix.lines().next()?.trim().parse().ok());
+    let log_tails = log.split("Received event: user-event: e").skip(1);
+    let numbers = log_tails.filter_map(|tail| tail.lines().next()?.trim().parse().ok());
     numbers.collect()
 }
 
@@ -48,10 +52,10 @@ fn terminate(node: &mut Node) {
 
 #[test]
 #[ignore = "needs serf"]
-fn serf_agent_gets_new_events_in_order_and_ignores_the_extensions() {
-    let first = Node::start(Serfling, "first", &[]);
-    let second = Node::start_and_join(Serfling, "second", &first, &[]);
-    let mut nodes = vec![first, second];
+fn serf_agent_gets_new_events_in_order_and_ignores_extensions() {
+    let sender = Node::start(Serfling, "sender", &[]);
+    let receiver = Node::start_and_join(Serfling, "receiver", &sender, &[]);
+    let mut nodes = vec![sender, receiver];
     wait_for_convergence(&mut nodes, 2);
     send_events(&mut nodes[0], 0..20);
     wait_until("the old events have spread", &mut nodes, |nodes| {
@@ -126,6 +130,7 @@ fn restarted_agent_catches_up_and_reports_evicted_events() {
             logged_event_numbers(&nodes[1]).len() == 10
         });
         terminate(&mut nodes[1]);
+        // The receiver misses these 700 events, which overflow the smaller history.
         send_events(&mut nodes[0], 10..710);
         // Wait until the receiver is marked as failed. Otherwise, queued broadcasts would reach it after the
         // restart.
@@ -151,7 +156,7 @@ fn restarted_agent_catches_up_and_reports_evicted_events() {
                     assert_eq!(sender, "sender");
                     (next_number, lost_count) = (next_number + count, lost_count + count);
                 }
-                other => panic!("{other:?}"),
+                unexpected => panic!("{unexpected:?}"),
             }
         }
         assert_eq!(lost_count == 0, history_fits_all);
@@ -164,7 +169,7 @@ fn restarted_agent_catches_up_and_reports_evicted_events() {
 }
 
 #[test]
-fn shutdown_runs_the_handlers_of_queued_and_coalesced_events() {
+fn shutdown_runs_handlers_of_queued_and_coalesced_events() {
     let dir = tempfile::tempdir().unwrap();
     let handler_output = dir.path().join("handled");
     let handler_flag = format!(
@@ -195,8 +200,8 @@ fn shutdown_logs_count_of_unhandled_events() {
 }
 
 /// Returns the flag for a handler that appends the event's name and payload to the file `name` in `dir`, and then
-/// waits until the file `gate` exists.
-fn gated_handler(dir: &Path, name: &str) -> String {
+/// blocks until the file `gate` exists or the directory is deleted.
+fn gated_handler_flag(dir: &Path, name: &str) -> String {
     let dir = dir.display();
     format!(
         "-event-handler=user=cd {dir} || exit; echo $SERF_USER_EVENT $(cat) >> {name}; \
@@ -206,26 +211,26 @@ fn gated_handler(dir: &Path, name: &str) -> String {
 
 #[test]
 #[ignore = "needs serf"]
-fn restart_with_a_snapshot_runs_each_queued_handler_once() {
+fn restart_with_snapshot_runs_each_queued_handler_once() {
     for signal in [Signal::TERM, Signal::INT] {
         let dir = tempfile::tempdir().unwrap();
         let read_output = |name| std::fs::read_to_string(dir.path().join(name)).unwrap_or_default();
         let snapshot_flag = format!("-snapshot={}", dir.path().join("snapshot").display());
-        let handler_flags = ["first", "second"].map(|name| gated_handler(dir.path(), name));
-        let arguments = [
+        let handler_flags = ["first", "second"].map(|name| gated_handler_flag(dir.path(), name));
+        let args = [
             &*snapshot_flag,
             "-rejoin",
             &handler_flags[0],
             &handler_flags[1],
         ];
         let ports = (free_port(), free_port());
-        let start_receiver = || Node::start_on_ports(Serfling, "receiver", ports, &arguments);
+        let start_receiver = || Node::start_on_ports(Serfling, "receiver", ports, &args);
         let mut nodes = vec![start_receiver()];
         for (kind, name) in [(Serfling, "serfling"), (GoSerf, "serf")] {
             nodes.push(Node::start_and_join(kind, name, &nodes[0], &[]));
         }
         wait_for_convergence(&mut nodes, 3);
-        let mut expected = String::new();
+        let mut expected_output = String::new();
         for (number, sender) in [1, 0, 2, 1].into_iter().enumerate() {
             let name = format!("e{number}");
             nodes[sender]
@@ -235,7 +240,7 @@ fn restart_with_a_snapshot_runs_each_queued_handler_once() {
             wait_until("the event arrives", &mut nodes, |nodes| {
                 logged_event_numbers(&nodes[0]).contains(&number)
             });
-            expected += &format!("{name} v1\n");
+            expected_output += &format!("{name} v1\n");
         }
         nodes[0].client.user_event("coalesced", b"", true).unwrap();
         nodes[0].agent.signal(signal);
@@ -250,29 +255,30 @@ fn restart_with_a_snapshot_runs_each_queued_handler_once() {
         // The queued handlers run without any other member. The second restart must find nothing left to run.
         nodes.clear();
         std::fs::write(dir.path().join("gate"), "").unwrap();
-        expected += "coalesced\n";
+        expected_output += "coalesced\n";
         for marker in ["restarted", "restarted-again"] {
             let mut node = start_receiver();
             node.client.user_event(marker, b"", false).unwrap();
-            expected += &format!("{marker}\n");
-            wait_for("the last handler", || {
+            expected_output += &format!("{marker}\n");
+            wait_for("the last handler has run", || {
                 read_output("second").ends_with(&format!("{marker}\n"))
             });
             terminate(&mut node);
             assert_eq!(
                 [read_output("first"), read_output("second")],
-                [&*expected; 2]
+                [&*expected_output; 2]
             );
         }
     }
 }
 
+/// Without `-rejoin`, a leave invalidates the snapshot, so the four events behind the blocked handler cannot be saved.
 #[test]
 #[ignore = "slow"]
-fn leave_that_voids_the_snapshot_reports_the_queued_events_as_lost() {
+fn leave_without_rejoin_reports_queued_events_as_lost() {
     let dir = tempfile::tempdir().unwrap();
     let snapshot_path = dir.path().join("snapshot");
-    let handler_flag = gated_handler(dir.path(), "handled");
+    let handler_flag = gated_handler_flag(dir.path(), "handled");
     let mut node = Node::start(
         Serfling,
         "n1",
@@ -297,7 +303,7 @@ fn leave_that_voids_the_snapshot_reports_the_queued_events_as_lost() {
 }
 
 #[test]
-fn shutdown_without_a_leave_sends_all_accepted_events() {
+fn shutdown_without_leave_sends_all_accepted_events() {
     // At this rate, the last event is still in the send queue when the agent acknowledges it.
     let config = tempfile::Builder::new().suffix(".json").tempfile().unwrap();
     std::fs::write(&config, r#"{"broadcast_rate": 16384}"#).unwrap();
@@ -344,7 +350,7 @@ fn leave_command_warns_of_unconfirmed_events_and_succeeds() {
 #[cfg(feature = "http")]
 #[test]
 #[ignore = "slow"]
-fn leave_over_http_returns_the_unconfirmed_events() {
+fn http_leave_returns_unconfirmed_event_count() {
     let address = format!("127.0.0.1:{}", free_port());
     let leaver = Node::start(Serfling, "leaver", &[&format!("-http-addr={address}")]);
     let peer = Node::start_and_join(Serfling, "peer", &leaver, &[]);
@@ -365,7 +371,7 @@ fn leave_over_http_returns_the_unconfirmed_events() {
 }
 
 #[test]
-fn embedded_server_returns_the_unconfirmed_events_of_its_leave() {
+fn embedded_server_leave_returns_unconfirmed_event_count() {
     let mut peer = Node::start(Serfling, "peer", &[]);
     let mut config = SerfConfig::new("leaver", "127.0.0.1:0".parse().unwrap());
     config.gossip.seeds = vec![peer.gossip_addr()];
@@ -384,12 +390,12 @@ fn embedded_server_returns_the_unconfirmed_events_of_its_leave() {
     );
 }
 
-/// Serf promises no order: it handles waiting messages last in, first out, so a stall of the Serf agent reverses a few
+/// Serf does not guarantee order: it handles waiting messages last in, first out, so a stall of the Serf agent reverses a few
 /// packets. The test therefore requires every burst to be complete, but only one of several to be in order. The order
 /// of messages within a packet is covered by a unit test of the gossip layer.
 #[test]
 #[ignore = "needs serf"]
-fn burst_reaches_a_serf_agent_completely_and_in_order() {
+fn burst_reaches_serf_agent_completely_and_in_order() {
     const BURST_LEN: usize = 50;
     let sender = Node::start(Serfling, "sender", &[]);
     let go_serf = Node::start_and_join(GoSerf, "serf", &sender, &[]);
@@ -398,7 +404,7 @@ fn burst_reaches_a_serf_agent_completely_and_in_order() {
     wait_until("the join is complete", &mut nodes, |nodes| {
         nodes[1].agent.log().contains("Join completed")
     });
-    let is_ordered = (0..20).any(|round| {
+    let is_any_burst_ordered = (0..20).any(|round| {
         let numbers = round * BURST_LEN..(round + 1) * BURST_LEN;
         send_events(&mut nodes[0], numbers.clone());
         wait_until("the burst arrives", &mut nodes, |nodes| {
@@ -406,5 +412,9 @@ fn burst_reaches_a_serf_agent_completely_and_in_order() {
         });
         logged_event_numbers(&nodes[1])[numbers.start..] == Vec::from_iter(numbers)
     });
-    assert!(is_ordered, "{:?}", logged_event_numbers(&nodes[1]));
+    assert!(
+        is_any_burst_ordered,
+        "{:?}",
+        logged_event_numbers(&nodes[1])
+    );
 }

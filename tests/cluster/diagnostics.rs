@@ -23,12 +23,13 @@ fn pruned_node_rejoins_promptly_from_snapshot() {
     for kind in [GoSerf, Serfling] {
         let dir = tempfile::tempdir().unwrap();
         let snapshot_flag = format!("-snapshot={}", dir.path().join("snapshot").display());
-        let a = Node::start(Serfling, "a", &[LAN_PROFILE]);
-        let b = Node::start_and_join(Serfling, "b", &a, &[LAN_PROFILE]);
-        let c = Node::start_and_join(GoSerf, "c", &a, &[LAN_PROFILE]);
-        let rejoining_node = Node::start_and_join(kind, "back", &a, &[LAN_PROFILE, &snapshot_flag]);
+        let seed = Node::start(Serfling, "seed", &[LAN_PROFILE]);
+        let serfling = Node::start_and_join(Serfling, "serfling", &seed, &[LAN_PROFILE]);
+        let serf = Node::start_and_join(GoSerf, "serf", &seed, &[LAN_PROFILE]);
+        let rejoining_node =
+            Node::start_and_join(kind, "rejoining", &seed, &[LAN_PROFILE, &snapshot_flag]);
         let ports = rejoining_node.ports();
-        let mut nodes = vec![a, b, c, rejoining_node];
+        let mut nodes = vec![seed, serfling, serf, rejoining_node];
         wait_for_convergence(&mut nodes, 4);
         wait_until("the snapshot lists all peers", &mut nodes, |nodes| {
             // Serf writes its snapshot only when the member clock advances, so advance it by force-leaving a
@@ -36,22 +37,22 @@ fn pruned_node_rejoins_promptly_from_snapshot() {
             nodes[3].client.force_leave("nobody", false).unwrap();
             let snapshot = std::fs::read_to_string(dir.path().join("snapshot")).unwrap();
             let is_recorded = |name: &&str| snapshot.contains(&format!("alive: {name} "));
-            ["a", "b", "c"].iter().all(is_recorded)
+            ["seed", "serfling", "serf"].iter().all(is_recorded)
         });
         let rejoining_node = nodes.pop().unwrap();
         rejoining_node.agent.signal(Signal::KILL);
         drop(rejoining_node);
-        wait_for_status(&mut nodes, "back", Some(MemberStatus::Failed));
-        nodes[0].client.force_leave("back", true).unwrap();
-        wait_for_status(&mut nodes, "back", None);
+        wait_for_status(&mut nodes, "rejoining", Some(MemberStatus::Failed));
+        nodes[0].client.force_leave("rejoining", true).unwrap();
+        wait_for_status(&mut nodes, "rejoining", None);
         assert_eq!(nodes[0].fetch_stat("gossip", "tombstones"), 1);
         let rejoining_node =
-            Node::start_on_ports(kind, "back", ports, &[LAN_PROFILE, &snapshot_flag]);
-        let start = Instant::now();
+            Node::start_on_ports(kind, "rejoining", ports, &[LAN_PROFILE, &snapshot_flag]);
+        let restarted_at = Instant::now();
         // Check only the serfling nodes. Serf may list the node as leaving if it received the prune more than once.
         let serfling_nodes = &mut nodes[..2];
-        wait_for_status(serfling_nodes, "back", Some(MemberStatus::Alive));
-        let elapsed = start.elapsed();
+        wait_for_status(serfling_nodes, "rejoining", Some(MemberStatus::Alive));
+        let elapsed = restarted_at.elapsed();
         println!("{kind:?} rejoined after {elapsed:?}");
         assert!(elapsed < Duration::from_secs(10), "{elapsed:?}");
         drop(rejoining_node);
@@ -60,21 +61,21 @@ fn pruned_node_rejoins_promptly_from_snapshot() {
 
 #[test]
 #[ignore = "needs serf"]
-fn missing_snapshot_members_are_reported() {
+fn missing_peers_are_reported_and_can_be_pruned() {
     let dir = tempfile::tempdir().unwrap();
     let snapshot_path = dir.path().join("snapshot");
-    let a = Node::start(GoSerf, "a", &[]);
-    let text = format!(
-        "alive: a {}\nalive: gone 127.0.0.1:1\nalive: lost 127.0.0.1:2\n",
-        a.gossip_addr()
+    let peer = Node::start(GoSerf, "peer", &[]);
+    let snapshot = format!(
+        "alive: peer {}\nalive: gone 127.0.0.1:1\nalive: lost 127.0.0.1:2\n",
+        peer.gossip_addr()
     );
-    std::fs::write(&snapshot_path, text).unwrap();
-    let b = Node::start(
+    std::fs::write(&snapshot_path, snapshot).unwrap();
+    let restarted = Node::start(
         Serfling,
-        "b",
+        "restarted",
         &[&format!("-snapshot={}", snapshot_path.display())],
     );
-    let mut nodes = [a, b];
+    let mut nodes = [peer, restarted];
     wait_for_convergence(&mut nodes, 2);
     assert_eq!(nodes[1].fetch_stat("gossip", "snapshot_missing"), 2);
     wait_until("the log lists the missing nodes", &mut nodes, |nodes| {
@@ -84,11 +85,11 @@ fn missing_snapshot_members_are_reported() {
         )
     });
     let run_cli = |args: &[&str]| stdout_and_code(&run(Serfling, nodes[1].agent.rpc_port, args));
-    let (text, exit_code) = run_cli(&["why"]);
+    let (stdout, exit_code) = run_cli(&["why"]);
     let expected_lines = ["gone has not rejoined", "lost has not rejoined"];
     assert!(
-        expected_lines.iter().all(|line| text.contains(line)),
-        "{text}"
+        expected_lines.iter().all(|line| stdout.contains(line)),
+        "{stdout}"
     );
     assert_eq!(exit_code, Some(2));
     let prune_result = run_cli(&["force-leave", "-prune", "gone"]);
@@ -96,25 +97,25 @@ fn missing_snapshot_members_are_reported() {
     assert_eq!(nodes[1].fetch_stat("gossip", "snapshot_missing"), 1);
     // The pruned node is also removed from the snapshot, so it is not contacted after a restart.
     wait_until("the snapshot drops the pruned node", &mut nodes, |_| {
-        let text = std::fs::read_to_string(&snapshot_path).unwrap();
-        text.contains("not-alive: gone\n")
+        let snapshot = std::fs::read_to_string(&snapshot_path).unwrap();
+        snapshot.contains("not-alive: gone\n")
     });
 }
 
 /// Serf's `force-leave` returns as soon as the intent is broadcast, and succeeds regardless of the member's eventual
 /// status.
 #[test]
-fn force_leave_succeeds_without_waiting_for_the_failure_detector() {
+fn force_leave_succeeds_without_waiting_for_failure_detector() {
     // In the WAN profile, a crashed member is still considered alive for more than 30 seconds.
-    let flags = ["-profile=wan"];
-    let a = Node::start(Serfling, "a", &flags);
-    let b = Node::start_and_join(Serfling, "b", &a, &flags);
-    let crashed = Node::start_and_join(Serfling, "crashed", &a, &flags);
-    let mut nodes = vec![a, b, crashed];
+    let flags = [WAN_PROFILE];
+    let seed = Node::start(Serfling, "seed", &flags);
+    let running = Node::start_and_join(Serfling, "running", &seed, &flags);
+    let crashed = Node::start_and_join(Serfling, "crashed", &seed, &flags);
+    let mut nodes = vec![seed, running, crashed];
     wait_for_convergence(&mut nodes, 3);
     wait_for_join_intents(&mut nodes);
     drop(nodes.pop());
-    for name in ["b", "crashed"] {
+    for name in ["running", "crashed"] {
         let output = run(Serfling, nodes[0].agent.rpc_port, &["force-leave", name]);
         let warning = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{warning}");
@@ -128,29 +129,29 @@ fn force_leave_succeeds_without_waiting_for_the_failure_detector() {
 #[ignore = "needs serf"]
 fn member_pruned_while_running_is_never_reported_failed() {
     for kind in [GoSerf, Serfling] {
-        let a = Node::start(Serfling, "a", &[]);
-        let b = Node::start_and_join(GoSerf, "b", &a, &[]);
-        let pruned_node = Node::start_and_join(kind, "removed", &a, &[]);
-        let witness = Node::start_and_join(Serfling, "witness", &a, &[]);
-        let mut nodes = vec![a, b, pruned_node, witness];
+        let seed = Node::start(Serfling, "seed", &[]);
+        let serf = Node::start_and_join(GoSerf, "serf", &seed, &[]);
+        let pruned_node = Node::start_and_join(kind, "pruned", &seed, &[]);
+        let witness = Node::start_and_join(Serfling, "witness", &seed, &[]);
+        let mut nodes = vec![seed, serf, pruned_node, witness];
         wait_for_convergence(&mut nodes, 4);
         wait_for_join_intents(&mut nodes);
         let output = run(
             Serfling,
             nodes[0].agent.rpc_port,
-            &["force-leave", "-prune", "removed"],
+            &["force-leave", "-prune", "pruned"],
         );
         assert_eq!(stdout_and_code(&output), (String::new(), Some(0)));
         let witness = nodes.pop().unwrap();
         drop(nodes.pop());
-        wait_for_status(&mut nodes, "removed", None);
+        wait_for_status(&mut nodes, "pruned", None);
         // Kill the witness after the pruned node. Once the witness's failure has been detected, the pruned node's
         // failure would have been too.
         drop(witness);
         wait_for_status(&mut nodes[..1], "witness", Some(MemberStatus::Failed));
-        wait_for_status(&mut nodes, "removed", None);
+        wait_for_status(&mut nodes, "pruned", None);
         let log = nodes[0].agent.log();
-        assert!(!log.contains("EventMemberFailed: removed"), "{log}");
+        assert!(!log.contains("EventMemberFailed: pruned"), "{log}");
     }
 }
 
@@ -160,11 +161,11 @@ fn member_pruned_while_running_is_never_reported_failed() {
 #[ignore = "needs serf"]
 fn pruned_serf_agent_rejoins_after_immediate_restart() {
     for initiates_join in [true, false] {
-        let a = Node::start(Serfling, "a", &[WAN_PROFILE]);
-        let b = Node::start_and_join(Serfling, "b", &a, &[WAN_PROFILE]);
-        let rejoining_node = Node::start_and_join(GoSerf, "back", &a, &[WAN_PROFILE]);
+        let seed = Node::start(Serfling, "seed", &[WAN_PROFILE]);
+        let pruner = Node::start_and_join(Serfling, "pruner", &seed, &[WAN_PROFILE]);
+        let rejoining_node = Node::start_and_join(GoSerf, "rejoining", &seed, &[WAN_PROFILE]);
         let ports = rejoining_node.ports();
-        let mut nodes = vec![a, b, rejoining_node];
+        let mut nodes = vec![seed, pruner, rejoining_node];
         wait_for_convergence(&mut nodes, 3);
         let rejoining_node = nodes.pop().unwrap();
         rejoining_node.agent.signal(Signal::KILL);
@@ -172,12 +173,12 @@ fn pruned_serf_agent_rejoins_after_immediate_restart() {
         wait_until("the node is pruned everywhere", &mut nodes, |nodes| {
             // Repeat the prune, because the node's join intent may not have reached every member at the first
             // attempt.
-            nodes[1].client.force_leave("back", true).unwrap();
+            nodes[1].client.force_leave("rejoining", true).unwrap();
             nodes
                 .iter_mut()
-                .all(|node| node.status_of("back").is_none())
+                .all(|node| node.status_of("rejoining").is_none())
         });
-        let mut rejoining_node = Node::start_on_ports(GoSerf, "back", ports, &[WAN_PROFILE]);
+        let mut rejoining_node = Node::start_on_ports(GoSerf, "rejoining", ports, &[WAN_PROFILE]);
         let (joiner, target) = if initiates_join {
             (&mut rejoining_node, &nodes[0])
         } else {
@@ -185,21 +186,21 @@ fn pruned_serf_agent_rejoins_after_immediate_restart() {
         };
         let address = target.gossip_addr();
         assert_eq!(joiner.join(&[address]), (1, None));
-        wait_for_status(&mut nodes, "back", Some(MemberStatus::Alive));
+        wait_for_status(&mut nodes, "rejoining", Some(MemberStatus::Alive));
     }
 }
 
 #[test]
 #[ignore = "needs serf"]
-fn mass_failure_is_reported_as_outage() {
-    let a = Node::start(Serfling, "a", &[]);
+fn mass_failure_is_reported_in_stats_log_and_key_operations() {
+    let observer = Node::start(Serfling, "observer", &[]);
     let kinds = [Serfling, GoSerf, GoSerf, Serfling, GoSerf];
-    let names = ["b", "c", "d", "e", "f"];
+    let names = ["n1", "n2", "n3", "n4", "n5"];
     let peer_specs = kinds.iter().zip(names);
     let peers: Vec<Node> = peer_specs
-        .map(|(kind, name)| Node::start_and_join(*kind, name, &a, &[]))
+        .map(|(kind, name)| Node::start_and_join(*kind, name, &observer, &[]))
         .collect();
-    let mut nodes = vec![a];
+    let mut nodes = vec![observer];
     nodes.extend(peers);
     wait_for_convergence(&mut nodes, 6);
     drop(nodes.split_off(3));
@@ -221,37 +222,37 @@ fn mass_failure_is_reported_as_outage() {
     );
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     let warning =
-        "Warning: 3 failed members will miss this change: d, e, f. Repeat it when they recover";
+        "Warning: 3 failed members will miss this change: n3, n4, n5. Repeat it when they recover";
     assert!(stderr.starts_with(warning), "{stderr}");
 }
 
 /// Serf agents ignore the diagnostic query without logging an error, and the serfling agents alone have enough
-/// evidence.
+/// evidence. `why` exits with 0 for a healthy member, 2 for a failed member and 1 on error.
 #[test]
 #[ignore = "needs serf"]
 fn why_diagnoses_failed_serf_agent() {
-    let a = Node::start(Serfling, "a", &[]);
-    let b = Node::start_and_join(Serfling, "b", &a, &[]);
-    let c = Node::start_and_join(GoSerf, "c", &a, &[]);
-    let d = Node::start_and_join(GoSerf, "d", &a, &[]);
-    let mut nodes = vec![a, b, c, d];
+    let seed = Node::start(Serfling, "seed", &[]);
+    let serfling = Node::start_and_join(Serfling, "serfling", &seed, &[]);
+    let serf = Node::start_and_join(GoSerf, "serf", &seed, &[]);
+    let victim = Node::start_and_join(GoSerf, "victim", &seed, &[]);
+    let mut nodes = vec![seed, serfling, serf, victim];
     wait_for_convergence(&mut nodes, 4);
     let run_why = |nodes: &[Node], name| {
         stdout_and_code(&run(Serfling, nodes[0].agent.rpc_port, &["why", name]))
     };
     // Retry, because responses can be lost, in which case the output lists more names.
-    let expected_suffix = "\nNo report from c, d. Serf agents do not record failure causes, and responses can be lost.\n";
+    let expected_suffix = "\nNo report from serf, victim. Serf agents do not record failure causes, and responses can be lost.\n";
     wait_until("both serfling agents report", &mut nodes, |nodes| {
-        let (stdout, exit_code) = run_why(nodes, "d");
+        let (stdout, exit_code) = run_why(nodes, "victim");
         println!("{stdout}");
         assert_eq!(exit_code, Some(0));
         // On a busy machine, the output may also mention past problems with the node.
-        stdout.starts_with("d is alive. ") && stdout.ends_with(expected_suffix)
+        stdout.starts_with("victim is alive. ") && stdout.ends_with(expected_suffix)
     });
     drop(nodes.pop());
-    wait_for_status(&mut nodes, "d", Some(MemberStatus::Failed));
+    wait_for_status(&mut nodes, "victim", Some(MemberStatus::Failed));
     wait_until("the cause is known", &mut nodes, |nodes| {
-        let (stdout, exit_code) = run_why(nodes, "d");
+        let (stdout, exit_code) = run_why(nodes, "victim");
         println!("{stdout}");
         assert_eq!(exit_code, Some(2));
         stdout.contains("host was up but refused connections")
@@ -259,7 +260,8 @@ fn why_diagnoses_failed_serf_agent() {
     });
     let log = nodes[2].agent.log();
     assert!(!log.contains("Unhandled internal query"), "{log}");
-    let (stdout, exit_code) = run_why(&nodes, "dd");
+    // An unknown name is an error.
+    let (stdout, exit_code) = run_why(&nodes, "nobody");
     assert_eq!(exit_code, Some(1), "{stdout}");
 }
 
@@ -267,10 +269,10 @@ fn why_diagnoses_failed_serf_agent() {
 #[ignore = "needs serf"]
 fn key_operation_lists_unresponsive_nodes() {
     let args = ["-encrypt=AQEBAQEBAQEBAQEBAQEBAQ==", WAN_PROFILE];
-    let a = Node::start(Serfling, "a", &args);
-    let b = Node::start_and_join(GoSerf, "b", &a, &args);
-    let c = Node::start_and_join(Serfling, "c", &a, &args);
-    let mut nodes = vec![a, b, c];
+    let initiator = Node::start(Serfling, "initiator", &args);
+    let suspended = Node::start_and_join(GoSerf, "suspended", &initiator, &args);
+    let responsive = Node::start_and_join(Serfling, "responsive", &initiator, &args);
+    let mut nodes = vec![initiator, suspended, responsive];
     wait_for_convergence(&mut nodes, 3);
     nodes[1].agent.signal(Signal::STOP);
     let install_args = ["keys", "-install=AgICAgICAgICAgICAgICAg=="];
@@ -278,9 +280,9 @@ fn key_operation_lists_unresponsive_nodes() {
     nodes[1].agent.signal(Signal::CONT);
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{stderr}");
-    let tokens: Vec<&str> = stderr.split_whitespace().collect();
+    let words: Vec<&str> = stderr.split_whitespace().collect();
     assert!(
-        tokens.starts_with(&["failed:", "b", "no", "response", "before"]),
+        words.starts_with(&["failed:", "suspended", "no", "response", "before"]),
         "{stderr}"
     );
     assert!(
@@ -289,7 +291,7 @@ fn key_operation_lists_unresponsive_nodes() {
     );
     wait_until("the log lists the unresponsive node", &mut nodes, |nodes| {
         let log = nodes[0].agent.log();
-        log.contains("serf: No response to a key query from b;")
+        log.contains("serf: No response to a key query from suspended;")
     });
 }
 

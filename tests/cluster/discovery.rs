@@ -15,6 +15,8 @@ use socket2::{Domain, Socket, Type};
 
 /// The IPv4 multicast group and port of mDNS (RFC 6762).
 const MDNS_GROUP_ADDR: &str = "224.0.0.251:5353";
+/// An arbitrary DNS message ID.
+const QUERY_ID: u16 = 77;
 
 #[test]
 #[ignore = "needs namespaces, serf"]
@@ -63,21 +65,21 @@ fn discovery_works_with_either_ip_version() {
 
 #[test]
 #[ignore = "needs namespaces"]
-fn only_the_chosen_interface_is_used() {
+fn discovery_uses_only_configured_interface() {
     let pair = VethPair::new();
     let loopback_only = pair.start_agent(0, AgentKind::Serfling, &["-mdns-iface=lo"]);
     loopback_only.wait_for_log("Starting mDNS listener on interface lo");
-    let serfling = pair.start_agent(1, AgentKind::Serfling, &[]);
-    // Start a third agent next to the loopback-only agent, as a control. By the time the third is discovered, the
+    let observer = pair.start_agent(1, AgentKind::Serfling, &[]);
+    // Start a third agent next to the loopback-only agent, as a control. By the time the control is discovered, the
     // loopback-only agent would have been too.
-    let third_flags = [
-        "-node=third",
+    let control_flags = [
+        "-node=control",
         "-bind=10.77.0.1:7950",
         "-rpc-addr=127.0.0.1:7374",
     ];
-    let third = pair.start_agent(0, AgentKind::Serfling, &third_flags);
-    serfling.wait_for_member_count(2);
-    drop(third);
+    let control = pair.start_agent(0, AgentKind::Serfling, &control_flags);
+    observer.wait_for_member_count(2);
+    drop(control);
     loopback_only.wait_for_member_count(1);
 }
 
@@ -92,7 +94,7 @@ fn query_mdns(cluster_name: &str, name: &str, qtype: QTYPE) -> BTreeSet<String> 
     let read_timeout = Duration::from_secs(1);
     socket.set_read_timeout(Some(read_timeout)).unwrap();
     let socket = std::net::UdpSocket::from(socket);
-    let mut query = Packet::new_query(77);
+    let mut query = Packet::new_query(QUERY_ID);
     let question = Question::new(
         Name::new_unchecked(name),
         qtype,
@@ -101,33 +103,33 @@ fn query_mdns(cluster_name: &str, name: &str, qtype: QTYPE) -> BTreeSet<String> 
     );
     query.questions.push(question);
     let query_bytes = query.build_bytes_vec().unwrap();
-    let (mut buffer, mut len) = ([0; 9000], 0);
+    let (mut buf, mut len) = ([0; 9000], 0);
     // Retry, because Serf accepts RPC clients shortly before it starts its mDNS listener, and agents of other tests
     // may also respond.
     wait_for("an mDNS response", || {
         socket.send_to(&query_bytes, MDNS_GROUP_ADDR).unwrap();
-        len = socket.recv(&mut buffer).unwrap_or_default();
-        let mut windows = buffer[..len].windows(cluster_name.len());
+        len = socket.recv(&mut buf).unwrap_or_default();
+        let mut windows = buf[..len].windows(cluster_name.len());
         windows.any(|window| window == cluster_name.as_bytes())
     });
-    let response = Packet::parse(&buffer[..len]).unwrap();
+    let response = Packet::parse(&buf[..len]).unwrap();
     let records = response.answers.iter().chain(&response.additional_records);
     let descriptions = records.map(|record| match &record.rdata {
         RData::PTR(pointer) => format!("{} PTR {}", record.name, pointer.0),
-        // Omit the target host name, which differs between the implementations.
+        // Omit the target hostname, which differs between the implementations.
         RData::SRV(srv) => format!(
             "{} SRV {} {} {}",
             record.name, srv.priority, srv.weight, srv.port
         ),
-        RData::A(a) => format!("A {}", Ipv4Addr::from(a.address)),
-        RData::TXT(text) => {
-            let texts: Vec<_> = text
+        RData::A(host) => format!("A {}", Ipv4Addr::from(host.address)),
+        RData::TXT(txt) => {
+            let strings: Vec<_> = txt
                 .iter_raw()
-                .map(|(text, _)| String::from_utf8_lossy(text))
+                .map(|(bytes, _)| String::from_utf8_lossy(bytes))
                 .collect();
-            format!("{} TXT {texts:?}", record.name)
+            format!("{} TXT {strings:?}", record.name)
         }
-        other_data => format!("{other_data:?}"),
+        rdata => format!("{rdata:?}"),
     });
     descriptions.collect()
 }
@@ -148,15 +150,15 @@ fn loopback_mdns_records_match_serf_and_nodes_join() {
         (&*instance, QTYPE::ANY),
     ];
     let discover_flag = format!("-discover={cluster_name}");
-    let records = AgentKind::BOTH.map(|kind| {
+    let [go_serf_records, serfling_records] = AgentKind::BOTH.map(|kind| {
         let agent = Agent::start(kind, &[&bind_flag, &discover_flag, "-iface=lo"]);
         let records = questions.map(|(name, qtype)| query_mdns(&cluster_name, name, qtype));
         drop(agent);
         records
     });
     // Serf responds to the service question with four records: PTR, SRV, A and TXT.
-    assert_eq!(records[0][0].len(), 4, "{records:?}");
-    assert_eq!(records[1], records[0]);
+    assert_eq!(go_serf_records[0].len(), 4, "{go_serf_records:?}");
+    assert_eq!(serfling_records, go_serf_records);
 
     let start_agent = |node_flag: &str, discover_flag: &str| {
         Agent::start(
@@ -178,11 +180,11 @@ fn loopback_mdns_records_match_serf_and_nodes_join() {
 
 /// Advertises nodes at these local ports over mDNS on the loopback interface, until the test exits.
 fn spawn_mdns_advertiser(service: &str, ports: &[u16]) {
-    let mut reply = Packet::new_reply(0);
+    let mut response = Packet::new_reply(0);
     let to_name = |name: &str| Name::new(name).unwrap().into_owned();
-    let mut add_record = |name: &str, data| {
-        let record = ResourceRecord::new(to_name(name), CLASS::IN, 10, data);
-        reply.answers.push(record);
+    let mut add_record = |name: &str, rdata| {
+        let record = ResourceRecord::new(to_name(name), CLASS::IN, 10, rdata);
+        response.answers.push(record);
     };
     for port in ports {
         let name = format!("x{port}.{service}");
@@ -196,12 +198,12 @@ fn spawn_mdns_advertiser(service: &str, ports: &[u16]) {
         add_record(&name, RData::SRV(srv));
     }
     add_record("host.local", RData::A(Ipv4Addr::LOCALHOST.into()));
-    let reply = reply.build_bytes_vec().unwrap();
+    let response = response.build_bytes_vec().unwrap();
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None).unwrap();
     socket.set_multicast_if_v4(&Ipv4Addr::LOCALHOST).unwrap();
     let socket = std::net::UdpSocket::from(socket);
     std::thread::spawn(move || {
-        while socket.send_to(&reply, MDNS_GROUP_ADDR).is_ok() {
+        while socket.send_to(&response, MDNS_GROUP_ADDR).is_ok() {
             std::thread::sleep(Duration::from_millis(20));
         }
     });
@@ -243,9 +245,10 @@ fn unresponsive_discovered_nodes_do_not_delay_join() {
 }
 
 #[test]
-fn invalid_settings_are_reported() {
+fn invalid_mdns_options_are_rejected() {
+    // With the prefix `_serf_`, this name is one byte longer than a DNS label may be.
     let long_name_flag = format!("-discover={}", "x".repeat(58));
-    for (args, expected) in [
+    for (args, expected_error) in [
         (
             &["-discover=x", "-mdns-iface=nosuch"][..],
             "interface nosuch: no such interface",
@@ -272,7 +275,7 @@ fn invalid_settings_are_reported() {
             .unwrap();
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(
-            !output.status.success() && stderr.contains(expected),
+            !output.status.success() && stderr.contains(expected_error),
             "{args:?}: {stderr}"
         );
     }

@@ -8,11 +8,11 @@ use crate::common::mounts::{make_read_only, mount_tmpfs, unmount};
 use crate::common::tempdir_in_memory;
 
 /// Size of the disk, in KiB: enough for an agent's log and files.
-const SIZE_KIB: u32 = 4096;
+const DISK_SIZE_KIB: u32 = 4096;
 /// The page size of tmpfs, which is its unit of allocation.
 const PAGE_BYTES: usize = 4096;
 
-/// The injectable disk faults.
+/// A condition that prevents the agent from writing its files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DiskFault {
     /// The disk fills up in the middle of a snapshot line.
@@ -27,7 +27,10 @@ pub(crate) enum DiskFault {
     FdExhaustion,
 }
 
-/// A dedicated tmpfs, or a plain directory if the fault does not need a mount.
+/// Storage for one agent, on which a test can start and stop one `DiskFault`.
+///
+/// A full or read-only disk is a dedicated tmpfs, so the test must run in a mount namespace. The other faults use a
+/// plain directory.
 pub(crate) struct FaultyDisk {
     root: tempfile::TempDir,
     fault: DiskFault,
@@ -37,7 +40,7 @@ impl FaultyDisk {
     pub(crate) fn new(fault: DiskFault) -> Self {
         let root = tempdir_in_memory();
         if matches!(fault, DiskFault::Full | DiskFault::ReadOnly) {
-            mount_tmpfs(root.path(), SIZE_KIB);
+            mount_tmpfs(root.path(), DISK_SIZE_KIB);
         }
         let disk = Self { root, fault };
         fs::create_dir(disk.data_dir()).unwrap();
@@ -75,6 +78,7 @@ impl FaultyDisk {
         names
     }
 
+    /// Starts the fault, which lasts until `clear_fault`. The snapshot file must exist.
     pub(crate) fn inject_fault(&self) {
         match self.fault {
             DiskFault::Full => {
@@ -115,6 +119,7 @@ impl FaultyDisk {
         let path = self.file_path(name);
         let page_used_bytes =
             usize::try_from(fs::metadata(&path).unwrap().len()).unwrap() % PAGE_BYTES;
+        // Leave room for the newline and the two free bytes.
         let mut comment = vec![b'#'; PAGE_BYTES - page_used_bytes - 3];
         comment.push(b'\n');
         let mut file = OpenOptions::new().append(true).open(path).unwrap();

@@ -22,12 +22,12 @@ fn base64_key(byte: u8, len: usize) -> String {
 #[test]
 #[ignore = "needs serf"]
 fn all_key_sizes_interoperate() {
-    for (byte, len) in (1..).zip([16, 24, 32]) {
-        let encrypt_flag = format!("-encrypt={}", base64_key(byte, len));
-        let a = Node::start(GoSerf, "a", &[&encrypt_flag]);
-        let b = Node::start_and_join(Serfling, "b", &a, &[&encrypt_flag]);
-        let c = Node::start_and_join(GoSerf, "c", &b, &[&encrypt_flag]);
-        let mut nodes = [a, b, c];
+    for (fill_byte, key_len) in (1..).zip([16, 24, 32]) {
+        let encrypt_flag = format!("-encrypt={}", base64_key(fill_byte, key_len));
+        let seed = Node::start(GoSerf, "seed", &[&encrypt_flag]);
+        let serfling = Node::start_and_join(Serfling, "serfling", &seed, &[&encrypt_flag]);
+        let go_serf = Node::start_and_join(GoSerf, "go-serf", &serfling, &[&encrypt_flag]);
+        let mut nodes = [seed, serfling, go_serf];
         wait_for_convergence(&mut nodes, 3);
         nodes[1].client.user_event("secret", b"x", false).unwrap();
         wait_until("the event is delivered", &mut nodes, |nodes| {
@@ -65,9 +65,11 @@ fn wrong_or_missing_key_is_rejected_in_both_directions() {
         let join_flag = format!("-join={}", encrypted_node.gossip_addr());
         let bind_flag = format!("-bind=127.0.0.1:{}", free_port());
         let rpc_flag = format!("-rpc-addr=127.0.0.1:{}", free_port());
+        // The agent listens at `rpc_flag`, so the client port is irrelevant.
+        let unused_rpc_port = 1;
         let output = run(
             Serfling,
-            1,
+            unused_rpc_port,
             &[
                 "agent",
                 "-node=x",
@@ -83,6 +85,7 @@ fn wrong_or_missing_key_is_rejected_in_both_directions() {
             stdout.contains("need the same encryption key (-encrypt"),
             "{stdout}"
         );
+        // A node with an encryption key cannot join a plaintext cluster either.
         let mut outsider = Node::start(outsider_kind, "outsider", &[&right_key_flag]);
         let (joined_count, error) = outsider.join(&[plaintext_node.gossip_addr()]);
         println!("{outsider_kind:?} joining an unencrypted cluster: {error:?}");
@@ -101,17 +104,23 @@ fn write_keyring(dir: &Path, name: &str, keys: &[&str]) -> (PathBuf, String) {
     (path, flag)
 }
 
+/// Each implementation in turn installs a new key, makes it the primary key and removes the old one.
 #[test]
 #[ignore = "needs serf"]
 fn key_rotation_works_from_serf_and_serfling() {
     for initiator in [0, 1] {
         let (old_key, new_key) = (base64_key(1, 16), base64_key(2, 32));
         let dir = tempdir_in_memory();
-        let (path_a, flag_a) = write_keyring(dir.path(), "a", &[&old_key]);
-        let (path_b, flag_b) = write_keyring(dir.path(), "b", &[&old_key]);
-        let a = Node::start(GoSerf, "a", &[&flag_a, WAN_PROFILE]);
-        let b = Node::start_and_join(Serfling, "b", &a, &[&flag_b, WAN_PROFILE]);
-        let mut nodes = [a, b];
+        let (go_serf_path, go_serf_flag) = write_keyring(dir.path(), "go-serf", &[&old_key]);
+        let (serfling_path, serfling_flag) = write_keyring(dir.path(), "serfling", &[&old_key]);
+        let go_serf = Node::start(GoSerf, "go-serf", &[&go_serf_flag, WAN_PROFILE]);
+        let serfling = Node::start_and_join(
+            Serfling,
+            "serfling",
+            &go_serf,
+            &[&serfling_flag, WAN_PROFILE],
+        );
+        let mut nodes = [go_serf, serfling];
         wait_for_convergence(&mut nodes, 2);
         let client = &mut nodes[initiator].client;
         let expect_success = |KeyOperationResponse { report, error, .. }| {
@@ -132,13 +141,13 @@ fn key_rotation_works_from_serf_and_serfling() {
                 .unwrap(),
         );
         expect_success(client.keys(&KeyOperation::Use(new_key.clone())).unwrap());
-        let mut keys = expect_success(client.keys(&KeyOperation::List).unwrap())
+        let mut key_counts = expect_success(client.keys(&KeyOperation::List).unwrap())
             .keys
             .unwrap();
-        keys.sort();
-        let mut expected_keys = vec![(old_key.clone(), 2), (new_key.clone(), 2)];
-        expected_keys.sort();
-        assert_eq!(keys, expected_keys);
+        key_counts.sort();
+        let mut expected_key_counts = vec![(old_key.clone(), 2), (new_key.clone(), 2)];
+        expected_key_counts.sort();
+        assert_eq!(key_counts, expected_key_counts);
         // The primary key can't be removed, and every node reports that.
         let KeyOperationResponse { report, error, .. } =
             client.keys(&KeyOperation::Remove(new_key.clone())).unwrap();
@@ -149,17 +158,18 @@ fn key_rotation_works_from_serf_and_serfling() {
         assert_eq!(
             messages,
             [
-                ("a".to_owned(), expected_message.clone()),
-                ("b".to_owned(), expected_message)
+                ("go-serf".to_owned(), expected_message.clone()),
+                ("serfling".to_owned(), expected_message)
             ]
         );
         expect_success(client.keys(&KeyOperation::Remove(old_key.clone())).unwrap());
-        let keys = expect_success(client.keys(&KeyOperation::List).unwrap())
+        let key_counts = expect_success(client.keys(&KeyOperation::List).unwrap())
             .keys
             .unwrap();
-        assert_eq!(keys, [(new_key.clone(), 2)]);
+        assert_eq!(key_counts, [(new_key.clone(), 2)]);
         // Both implementations write identical keyring files.
-        let keyring_files = [path_a, path_b].map(|path| std::fs::read_to_string(path).unwrap());
+        let keyring_files =
+            [go_serf_path, serfling_path].map(|path| std::fs::read_to_string(path).unwrap());
         assert_eq!(keyring_files[0], keyring_files[1]);
         assert_eq!(keyring_files[0], format!("[\n  \"{new_key}\"\n]"));
         // The nodes can still communicate with only the new key.
@@ -173,7 +183,7 @@ fn key_rotation_works_from_serf_and_serfling() {
                 .all(|node| node.agent.log().contains("user-event: after"))
         });
         wait_for_convergence(&mut nodes, 2);
-        assert_eq!(nodes[1].status_of("a"), Some(MemberStatus::Alive));
+        assert_eq!(nodes[1].status_of("go-serf"), Some(MemberStatus::Alive));
     }
 }
 
@@ -181,7 +191,7 @@ fn key_rotation_works_from_serf_and_serfling() {
 #[ignore = "needs serf"]
 fn gossip_label_separates_clusters() {
     let blue = Node::start(Serfling, "blue", &["-gossip-label=blue"]);
-    let blue_peer = Node::start_and_join(Serfling, "other", &blue, &["-gossip-label=blue"]);
+    let blue_peer = Node::start_and_join(Serfling, "blue-peer", &blue, &["-gossip-label=blue"]);
     let mut nodes = [blue, blue_peer];
     wait_for_convergence(&mut nodes, 2);
     for kind in AgentKind::BOTH {
@@ -206,11 +216,11 @@ fn encryption_can_be_enabled_without_downtime() {
         let path = dir
             .path()
             .join(format!("{verify_incoming}-{verify_outgoing}.json"));
-        let text = format!(
+        let config_json = format!(
             r#"{{"encrypt_key": "{}", "encrypt_verify_incoming": {verify_incoming}, "encrypt_verify_outgoing": {verify_outgoing}}}"#,
             base64_key(1, 16)
         );
-        std::fs::write(&path, text).unwrap();
+        std::fs::write(&path, config_json).unwrap();
         format!("-config-file={}", path.display())
     };
     let (accepting_flag, encrypting_flag, strict_flag) = (
@@ -231,17 +241,17 @@ fn encryption_can_be_enabled_without_downtime() {
             (GoSerf, &*go_serf_strict_flag),
         ),
     ] {
-        let a = Node::start(behind_kind, "a", behind_args);
-        let b = Node::start_and_join(ahead_kind, "b", &a, &[ahead_flag]);
-        let mut nodes = [a, b];
+        let behind = Node::start(behind_kind, "behind", behind_args);
+        let ahead = Node::start_and_join(ahead_kind, "ahead", &behind, &[ahead_flag]);
+        let mut nodes = [behind, ahead];
         wait_for_convergence(&mut nodes, 2);
-        for (index, name) in ["from-a", "from-b"].iter().enumerate() {
+        for (index, name) in ["from-behind", "from-ahead"].iter().enumerate() {
             nodes[index].client.user_event(name, b"", false).unwrap();
         }
         wait_until("both events are delivered", &mut nodes, |nodes| {
             nodes.iter().all(|node| {
                 let log = node.agent.log();
-                log.contains("user-event: from-a") && log.contains("user-event: from-b")
+                log.contains("user-event: from-behind") && log.contains("user-event: from-ahead")
             })
         });
         let has_warned = nodes[1]

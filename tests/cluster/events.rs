@@ -25,10 +25,9 @@ use AgentKind::{GoSerf, Serfling};
 /// Time limit for delivery. It is shorter than the push/pull interval, so gossip alone must deliver everything.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Starts a converged cluster in which serfling (even indexes) and Serf (odd indexes) agents alternate.
-fn five_node_cluster(args: &[&str]) -> Vec<Node> {
-    let first = Node::start(Serfling, "n0", args);
-    let mut nodes = vec![first];
+/// Starts a converged cluster of five nodes in which serfling (even indexes) and Serf (odd indexes) agents alternate.
+fn start_mixed_cluster(args: &[&str]) -> Vec<Node> {
+    let mut nodes = vec![Node::start(Serfling, "n0", args)];
     for (index, kind) in [(1, GoSerf), (2, Serfling), (3, GoSerf), (4, Serfling)] {
         let node = Node::start_and_join(kind, &format!("n{index}"), &nodes[0], args);
         nodes.push(node);
@@ -39,49 +38,57 @@ fn five_node_cluster(args: &[&str]) -> Vec<Node> {
 
 /// Reads user events until `expected_count` distinct events have arrived or the timeout expires. Returns how often
 /// each arrived, by name and payload.
-fn collect_user_events(
+fn count_user_events(
     node: &mut Node,
     stream: &Subscription<StreamEvent>,
     expected_count: usize,
 ) -> BTreeMap<(String, Vec<u8>), usize> {
-    let mut received = BTreeMap::new();
+    let mut delivery_counts = BTreeMap::new();
     // Gossip may miss a Serf agent, which then has to wait for a push/pull.
     let timeout = match node.agent.kind {
         GoSerf => 5 * GOSSIP_TIMEOUT,
         Serfling => GOSSIP_TIMEOUT,
     };
     let deadline = Instant::now() + timeout;
-    while received.len() < expected_count && Instant::now() < deadline {
+    while delivery_counts.len() < expected_count && Instant::now() < deadline {
         let record = node.client.next(stream, Some(Duration::from_secs(1)));
         if let Some(StreamEvent::User(event)) = record.unwrap() {
-            *received.entry((event.name, event.payload)).or_default() += 1;
+            *delivery_counts
+                .entry((event.name, event.payload))
+                .or_default() += 1;
         }
     }
-    received
+    delivery_counts
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn bursts_of_events_reach_every_node_once() {
-    let mut nodes = five_node_cluster(&["-profile=lan"]);
+    let mut nodes = start_mixed_cluster(&["-profile=lan"]);
     let streams: Vec<_> = nodes
         .iter_mut()
         .map(|node| node.subscribe("user"))
         .collect();
-    let mut expected = BTreeMap::new();
+    let mut expected_counts = BTreeMap::new();
     for index in 0..200u8 {
         for sender in [0, 1] {
+            // The bytes 0 and 255 check that payloads are binary-safe.
             let payload = vec![index, 0, 255, sender as u8];
             let name = format!("burst-{sender}-{index}");
             let node: &mut Node = &mut nodes[sender];
             node.client.user_event(&name, &payload, false).unwrap();
-            expected.insert((name, payload), 1);
+            expected_counts.insert((name, payload), 1);
         }
     }
     for (node, stream) in nodes.iter_mut().zip(&streams) {
-        let received = collect_user_events(node, stream, expected.len());
-        assert_eq!(received.len(), expected.len(), "{}", node.name);
-        assert_eq!(received, expected, "{}", node.name);
+        let delivery_counts = count_user_events(node, stream, expected_counts.len());
+        assert_eq!(
+            delivery_counts.len(),
+            expected_counts.len(),
+            "{}",
+            node.name
+        );
+        assert_eq!(delivery_counts, expected_counts, "{}", node.name);
     }
 }
 
@@ -95,13 +102,13 @@ fn burst_to_serf_agent_is_rate_limited() {
     let go_serf = Node::start_and_join(GoSerf, "go-serf", &serfling, &["-profile=lan"]);
     let mut nodes = vec![serfling, go_serf];
     wait_for_convergence(&mut nodes, 2);
-    let start = Instant::now();
+    let started_at = Instant::now();
     for index in 0..EVENT_COUNT {
         let name = format!("burst-{index}");
         nodes[0].client.user_event(&name, b"", false).unwrap();
     }
     // The limit is a burst of 256 events, then 100 per second. A slow machine can only make this take longer.
-    assert!(start.elapsed() > Duration::from_secs(1));
+    assert!(started_at.elapsed() > Duration::from_secs(1));
     wait_until("all events arrive", &mut nodes, |nodes| {
         nodes[1].agent.log().matches("user-event: burst-").count() == EVENT_COUNT
     });
@@ -111,9 +118,9 @@ fn burst_to_serf_agent_is_rate_limited() {
 #[test]
 #[ignore = "slow"]
 fn event_flood_is_delivered_without_loss() {
-    let a = Node::start(Serfling, "a", &["-profile=lan"]);
-    let b = Node::start_and_join(Serfling, "b", &a, &["-profile=lan"]);
-    let mut nodes = vec![a, b];
+    let sender = Node::start(Serfling, "sender", &["-profile=lan"]);
+    let receiver = Node::start_and_join(Serfling, "receiver", &sender, &["-profile=lan"]);
+    let mut nodes = vec![sender, receiver];
     wait_for_convergence(&mut nodes, 2);
     let stream = nodes[1].subscribe("user");
     let rpc_flag = format!("-rpc-addr=127.0.0.1:{}", nodes[0].agent.rpc_port);
@@ -140,22 +147,22 @@ fn event_flood_is_delivered_without_loss() {
 #[ignore = "needs serf"]
 fn queries_work_between_serf_and_serfling() {
     // Use the LAN profile, because the local profile transmits a broadcast only twice and may miss a node.
-    let mut nodes = five_node_cluster(&["-tag", "role=web", "-profile=lan"]);
+    let mut nodes = start_mixed_cluster(&["-tag", "role=web", "-profile=lan"]);
     let streams: Vec<_> = nodes
         .iter_mut()
         .map(|node| node.subscribe("query"))
         .collect();
     // Run the queries concurrently, because each stays open until its timeout.
-    let queries = [(0, 0), (1, 0), (0, 2), (1, 2)].map(|(requester, relay_factor)| {
+    let queries = [(0, 0), (1, 0), (0, 2), (1, 2)].map(|(initiator, relay_factor)| {
         let mut request = QueryRequest::default();
-        request.name = format!("load-{requester}-{relay_factor}");
+        request.name = format!("load-{initiator}-{relay_factor}");
         request.payload = Some(vec![7, 0, 255]);
         request.request_ack = true;
         request.relay_factor = relay_factor;
         request.timeout = Some(Duration::from_secs(10));
         request.filter_tags = vec![("role".into(), "^we.$".into())];
-        let subscription = nodes[requester].client.query(&request).unwrap();
-        (requester, request.name, subscription)
+        let subscription = nodes[initiator].client.query(&request).unwrap();
+        (initiator, request.name, subscription)
     });
     for (node_index, stream) in streams.iter().enumerate() {
         let mut missing_queries: BTreeSet<&String> =
@@ -180,9 +187,9 @@ fn queries_work_between_serf_and_serfling() {
             node.client.respond(id, response.as_bytes()).unwrap();
         }
     }
-    for (requester, _, subscription) in queries {
+    for (initiator, _, subscription) in queries {
         let (mut acks, mut responses) = (Vec::new(), BTreeMap::new());
-        let node = &mut nodes[requester];
+        let node = &mut nodes[initiator];
         for reply in collect_query_replies(&mut node.client, &subscription) {
             match reply {
                 QueryReply::Ack { from } => acks.push(from),
@@ -190,7 +197,7 @@ fn queries_work_between_serf_and_serfling() {
                     assert_eq!(responses.insert(from, payload), None, "duplicate response");
                 }
                 QueryReply::Targets { .. } | QueryReply::Outcome { .. } | QueryReply::Done => {}
-                other => panic!("unexpected reply: {other:?}"),
+                unexpected => panic!("unexpected reply: {unexpected:?}"),
             }
         }
         acks.sort();
@@ -215,14 +222,14 @@ fn query_completes_early_once_all_members_respond() {
     // The LAN profile retransmits more often than the local profile, which may miss a node.
     let args = [handler_flag, "-profile=lan"];
     let config_flag = format!("-config-file={}", config_path.display());
-    let requester = Node::start(
+    let initiator = Node::start(
         Serfling,
         "n0",
         &[&config_flag, handler_flag, "-profile=lan"],
     );
     let peers = [(GoSerf, "n1"), (Serfling, "n2")];
-    let peers = peers.map(|(kind, name)| Node::start_and_join(kind, name, &requester, &args));
-    let mut nodes: Vec<Node> = [requester].into_iter().chain(peers).collect();
+    let peers = peers.map(|(kind, name)| Node::start_and_join(kind, name, &initiator, &args));
+    let mut nodes: Vec<Node> = [initiator].into_iter().chain(peers).collect();
     wait_for_convergence(&mut nodes, 3);
     let mut request = QueryRequest::default();
     request.name = "load".into();
@@ -257,7 +264,7 @@ fn query_filters_select_nodes() {
     let mut queries = Vec::new();
     // Run the queries concurrently, because each stays open until its timeout.
     for (node_index, node) in nodes.iter_mut().enumerate() {
-        for (filter_nodes, filter_tags, expected) in [
+        for (filter_nodes, filter_tags, expected_acks) in [
             (vec!["serfling".to_owned()], vec![], vec!["serfling"]),
             (vec!["go-serf".to_owned()], vec![], vec!["go-serf"]),
             (
@@ -280,10 +287,10 @@ fn query_filters_select_nodes() {
             request.filter_tags = filter_tags;
             request.timeout = Some(Duration::from_secs(8));
             let subscription = node.client.query(&request).unwrap();
-            queries.push((node_index, request, subscription, expected));
+            queries.push((node_index, request, subscription, expected_acks));
         }
     }
-    for (node_index, request, subscription, expected) in queries {
+    for (node_index, request, subscription, expected_acks) in queries {
         let node = &mut nodes[node_index];
         let replies = collect_query_replies(&mut node.client, &subscription);
         let acks = replies.into_iter().filter_map(|reply| match reply {
@@ -292,7 +299,7 @@ fn query_filters_select_nodes() {
         });
         let mut acks: Vec<String> = acks.collect();
         acks.sort();
-        assert_eq!(acks, expected, "{request:?} from {}", node.name);
+        assert_eq!(acks, expected_acks, "{request:?} from {}", node.name);
     }
 }
 
@@ -343,24 +350,20 @@ fn coordinates_and_reachability_work_in_mixed_cluster() {
 #[test]
 #[ignore = "needs serf"]
 fn events_before_join_are_delivered_only_with_replay() {
-    for (existing_kind, joiner_kind) in [(GoSerf, Serfling), (Serfling, GoSerf)] {
-        let mut existing_node = Node::start(existing_kind, "old", &[]);
+    for (seed_kind, joiner_kind) in [(GoSerf, Serfling), (Serfling, GoSerf)] {
+        let mut seed = Node::start(seed_kind, "seed", &[]);
         for index in 0..5u8 {
-            existing_node
-                .client
-                .user_event("before", &[index], false)
-                .unwrap();
+            seed.client.user_event("before", &[index], false).unwrap();
         }
-        let replaying_node =
-            Node::start_and_join(joiner_kind, "replaying", &existing_node, &["-replay"]);
-        let mut nodes = vec![existing_node, replaying_node];
+        let replaying_node = Node::start_and_join(joiner_kind, "replaying", &seed, &["-replay"]);
+        let mut nodes = vec![seed, replaying_node];
         // A broadcast that is still queued could reach the next node before the response to its join does.
         wait_until("old events are delivered", &mut nodes, |nodes| {
             nodes[1].agent.log().matches("user-event: before").count() == 5
                 && nodes[0].fetch_stat("serf", "event_queue") == 0
         });
         drop(nodes.pop());
-        let non_replaying_node = Node::start_and_join(joiner_kind, "fresh", &nodes[0], &[]);
+        let non_replaying_node = Node::start_and_join(joiner_kind, "non-replaying", &nodes[0], &[]);
         nodes.push(non_replaying_node);
         // Wait for the join to complete, because events sent during a join may be treated as predating it.
         wait_until("the join is complete", &mut nodes, |nodes| {
@@ -371,10 +374,7 @@ fn events_before_join_are_delivered_only_with_replay() {
             nodes[1].agent.log().contains("user-event: after")
         });
         let log = nodes[1].agent.log();
-        assert!(
-            !log.contains("user-event: before"),
-            "{existing_kind:?}: {log}"
-        );
+        assert!(!log.contains("user-event: before"), "{seed_kind:?}: {log}");
     }
 }
 
@@ -396,9 +396,10 @@ fn replayed_push_pull_does_not_revive_old_events() {
     let mut newcomer = Node::start(Serfling, "new", &[&config_flag]);
     let event_stream = newcomer.subscribe("user");
 
-    let (mut state, mut push_pull) = (Vec::new(), Vec::new());
-    PushPullMessage::default().encode(&mut state);
-    let claim = MembershipUpdate {
+    // Replay the member's join push/pull, with all Lamport clocks at zero.
+    let (mut user_state, mut push_pull) = (Vec::new(), Vec::new());
+    PushPullMessage::default().encode(&mut user_state);
+    let update = MembershipUpdate {
         node: "member".into(),
         addr: Some([127, 0, 0, 1].into()),
         port: member.agent.gossip_port,
@@ -406,23 +407,25 @@ fn replayed_push_pull_does_not_revive_old_events() {
         versions: Some(ProtocolVersions::CURRENT),
         ..MembershipUpdate::default()
     };
-    encode_push_pull(true, iter::once(claim), &state, &mut push_pull);
+    encode_push_pull(true, iter::once(update), &user_state, &mut push_pull);
     let mut connection = TcpStream::connect(newcomer.gossip_addr()).unwrap();
     connection.write_all(&push_pull).unwrap();
     let mut response = Vec::new();
     connection.read_to_end(&mut response).unwrap();
 
-    let mut event = Vec::new();
+    // Replay the third of the five old events.
+    let mut old_event = Vec::new();
     UserEventMessage {
         ltime: 3,
         name: "before".into(),
         ..UserEventMessage::default()
     }
-    .encode(&mut event);
+    .encode(&mut old_event);
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let packet = GossipMessage::User(&event).to_bytes();
+    let packet = GossipMessage::User(&old_event).to_bytes();
     socket.send_to(&packet, newcomer.gossip_addr()).unwrap();
 
+    // The first event that the newcomer delivers must be a new one.
     let mut nodes = vec![member, newcomer];
     wait_for_convergence(&mut nodes, 2);
     nodes[0].client.user_event("after", &[], false).unwrap();
@@ -432,6 +435,6 @@ fn replayed_push_pull_does_not_revive_old_events() {
         .unwrap()
     {
         Some(StreamEvent::User(event)) => assert_eq!(event.name, "after", "{event:?}"),
-        other => panic_with_logs(&format!("{other:?}"), &mut nodes),
+        record => panic_with_logs(&format!("{record:?}"), &mut nodes),
     }
 }

@@ -26,18 +26,19 @@ fn node_killed_at_random_times_rejoins_from_snapshot() {
     ));
     wait_for_convergence(&mut nodes, 2);
     wait_for("the snapshot is written", || {
-        let text = std::fs::read_to_string(dir.path().join("snapshot"));
-        text.is_ok_and(|text| text.contains("alive: survivor"))
+        let snapshot = std::fs::read_to_string(dir.path().join("snapshot"));
+        snapshot.is_ok_and(|snapshot| snapshot.contains("alive: survivor"))
     });
+    // Each event advances the clock in the snapshot, so a random number of events varies what the kill interrupts.
     for round in 0..6 {
         for index in 0..rng.random_range(1..200) {
             let name = format!("r{round}-{index}");
             nodes[0].client.user_event(&name, b"x", false).unwrap();
         }
-        let mut killed_node = nodes.pop().unwrap();
-        let ports = killed_node.ports();
-        killed_node.agent.signal(Signal::KILL);
-        killed_node.agent.wait_for_exit();
+        let mut victim = nodes.pop().unwrap();
+        let ports = victim.ports();
+        victim.agent.signal(Signal::KILL);
+        victim.agent.wait_for_exit();
         nodes.push(Node::start_on_ports(
             Serfling,
             "victim",
@@ -49,8 +50,8 @@ fn node_killed_at_random_times_rejoins_from_snapshot() {
 }
 
 #[test]
-fn signals_are_handled_during_join_and_leave() {
-    let dead_seed_flag = format!("-retry-join=127.0.0.1:{}", free_port());
+fn signals_are_handled_while_join_is_retried() {
+    let unreachable_seed_flag = format!("-retry-join=127.0.0.1:{}", free_port());
     // While the join is being retried, SIGINT and SIGTERM stop the agent with these exit codes. SIGHUP leaves it
     // running.
     for (signal, expected_code) in [
@@ -58,20 +59,23 @@ fn signals_are_handled_during_join_and_leave() {
         (Signal::TERM, Some(1)),
         (Signal::HUP, None),
     ] {
-        let mut node = Node::start(Serfling, "alone", &[&dead_seed_flag]);
+        let mut node = Node::start(Serfling, "alone", &[&unreachable_seed_flag]);
         node.agent.signal(signal);
         match expected_code {
             Some(_) => assert_eq!(node.agent.wait_for_exit().code(), expected_code),
             None => assert!(node.client.members().is_ok()),
         }
     }
-    // A second signal during a leave stops the agent immediately.
-    let mut nodes = vec![Node::start(Serfling, "a", &[])];
-    nodes.push(Node::start_and_join(Serfling, "b", &nodes[0], &[]));
+}
+
+#[test]
+fn second_signal_during_leave_stops_agent() {
+    let mut nodes = vec![Node::start(Serfling, "observer", &[])];
+    nodes.push(Node::start_and_join(Serfling, "leaver", &nodes[0], &[]));
     wait_for_convergence(&mut nodes, 2);
     nodes[1].agent.signal(Signal::INT);
     wait_until("the leave has started", &mut nodes[..1], |nodes| {
-        nodes[0].status_of("b") != Some(MemberStatus::Alive)
+        nodes[0].status_of("leaver") != Some(MemberStatus::Alive)
     });
     nodes[1].agent.signal(Signal::TERM);
     assert!(nodes[1].agent.wait_for_exit().code().is_some());

@@ -38,27 +38,31 @@ impl Capture {
         }
     }
 
-    fn envelope(&self) -> EnvelopeCodec {
-        let parse_key =
-            |text| EncryptionKey::new(&decode_base64(text).expect("base64")).expect("a key");
+    fn codec(&self) -> EnvelopeCodec {
+        let parse_key = |key_base64| {
+            EncryptionKey::new(&decode_base64(key_base64).expect("base64")).expect("a key")
+        };
         let mut config = EnvelopeConfig::default();
         config.compress = self.is_compressed;
         config.keyring = self
             .encryption_key
-            .map(|text| Keyring::new(parse_key(text)));
+            .map(|key_base64| Keyring::new(parse_key(key_base64)));
         EnvelopeCodec::new(config)
     }
 
-    /// Parses each line of the capture into its kind (`packet` or `stream`) and its bytes.
+    /// Parses each line of the capture into its transport (`packet` or `stream`) and its bytes.
     fn lines(&self) -> impl Iterator<Item = (&'static str, Vec<u8>)> {
         self.hex_dump.lines().map(|line| {
-            let (kind, hex) = line
+            let (transport, hex) = line
                 .split_once(' ')
-                .expect("expected a kind and a hex string");
+                .expect("expected a transport and a hex string");
             let parse_byte = |offset: usize| {
                 u8::from_str_radix(&hex[offset..offset + 2], 16).expect("two hex digits")
             };
-            (kind, (0..hex.len()).step_by(2).map(parse_byte).collect())
+            (
+                transport,
+                (0..hex.len()).step_by(2).map(parse_byte).collect(),
+            )
         })
     }
 }
@@ -86,43 +90,46 @@ impl TryRng for FixedNonceRng<'_> {
 
 impl TryCryptoRng for FixedNonceRng<'_> {}
 
-/// Asserts that a packet, and each message in it, round-trips. In an encrypted packet, the nonce follows the version
-/// byte.
-fn check_packet(capture: &Capture, packet: &[u8], seen_types: &mut SeenTypes) {
-    let envelope = capture.envelope();
+/// Asserts that a packet round-trips, both as a whole and message by message.
+fn assert_packet_round_trips(capture: &Capture, packet: &[u8], seen_types: &mut SeenTypes) {
+    let codec = capture.codec();
     let mut scratch = PacketScratch::default();
-    let parts = envelope
+    let parts = codec
         .open_packet(packet, &mut scratch)
         .expect("failed to open the packet");
     assert_eq!(parts.truncated_count, 0);
     let messages: Vec<&[u8]> = parts.collect();
     for bytes in &messages {
-        check_message(bytes, seen_types);
+        assert_gossip_message_round_trips(bytes, seen_types);
     }
     // Serf adds a checksum only if it knows that the receiver supports protocol version 5, so try both forms.
-    let sealed = [0, 5].map(|protocol_max| {
+    let candidates = [0, 5].map(|protocol_max| {
         let mut sealed = Vec::new();
+        // In an encrypted packet, the nonce follows the version byte.
         let mut nonce_rng = FixedNonceRng(packet.get(1..).unwrap_or_default());
         let store_packet = |packet| sealed = packet;
-        let result = envelope.seal_packets(&messages, protocol_max, &mut nonce_rng, store_packet);
-        result.expect("the messages do not fit in a packet");
+        codec
+            .seal_packets(&messages, protocol_max, &mut nonce_rng, store_packet)
+            .expect("the messages do not fit in a packet");
         sealed
     });
     // Serf compresses even the smallest packets, whereas serfling does not, so those cannot match byte for byte.
     let is_small = messages.concat().len() < 256;
     assert!(
-        is_small && capture.is_compressed || sealed.iter().any(|candidate| candidate == packet)
+        is_small && capture.is_compressed || candidates.iter().any(|candidate| candidate == packet)
     );
 }
 
-fn check_message(bytes: &[u8], seen_types: &mut SeenTypes) {
+fn assert_gossip_message_round_trips(bytes: &[u8], seen_types: &mut SeenTypes) {
     let message = GossipMessage::decode(bytes).expect("failed to decode");
     assert_eq!(message.to_bytes(), bytes, "{message:?}");
     let message_type = MessageType::from_byte(bytes[0]).expect("unknown message type");
     seen_types.insert(format!("{message_type:?}"));
     match message {
-        GossipMessage::User(body) => check_serf_message(body, seen_types),
-        GossipMessage::Update(alive) if alive.state == NodeState::Alive => check_tags(alive.meta),
+        GossipMessage::User(body) => assert_serf_message_round_trips(body, seen_types),
+        GossipMessage::Update(alive) if alive.state == NodeState::Alive => {
+            assert_tags_round_trip(alive.meta)
+        }
         GossipMessage::Ack(ack) if !ack.payload.is_empty() => {
             let coordinate =
                 decode_payload(ack.payload).expect("the coordinate has an unknown version");
@@ -133,8 +140,8 @@ fn check_message(bytes: &[u8], seen_types: &mut SeenTypes) {
     }
 }
 
-/// Checks that tags round-trip. Serf writes them in random order, so the bytes cannot be compared.
-fn check_tags(meta: &[u8]) {
+/// Compares the decoded tags rather than the bytes, because Serf writes tags in random order.
+fn assert_tags_round_trip(meta: &[u8]) {
     let tags = Tags::from_meta(meta).expect("tags");
     let reencoded = tags.to_meta();
     // The marker byte 255 introduces a MessagePack tag map. Without it, the metadata is a legacy role string.
@@ -148,15 +155,15 @@ fn check_tags(meta: &[u8]) {
 macro_rules! assert_round_trips {
     ($type:ident, $bytes:expr) => {{
         let message = $type::decode($bytes).expect("failed to decode");
-        let mut out = Vec::new();
-        message.encode(&mut out);
-        assert_eq!(out, $bytes, "{message:?}");
+        let mut reencoded = Vec::new();
+        message.encode(&mut reencoded);
+        assert_eq!(reencoded, $bytes, "{message:?}");
         message
     }};
 }
 
-fn check_serf_message(bytes: &[u8], seen_types: &mut SeenTypes) {
-    let kind = match SerfMessage::decode(bytes).expect("failed to decode the Serf message") {
+fn assert_serf_message_round_trips(bytes: &[u8], seen_types: &mut SeenTypes) {
+    let type_name = match SerfMessage::decode(bytes).expect("failed to decode the Serf message") {
         SerfMessage::Leave(_) => {
             assert_round_trips!(LeaveMessage, bytes);
             "Leave"
@@ -172,7 +179,7 @@ fn check_serf_message(bytes: &[u8], seen_types: &mut SeenTypes) {
         SerfMessage::Query(_) => {
             let query = assert_round_trips!(QueryMessage, bytes);
             for filter in &query.filters {
-                check_filter(filter, seen_types);
+                assert_filter_round_trips(filter, seen_types);
             }
             if query.name.starts_with("_serf_") && query.name.ends_with("key") {
                 assert_round_trips!(NodeKeyRequest, query.payload);
@@ -198,14 +205,14 @@ fn check_serf_message(bytes: &[u8], seen_types: &mut SeenTypes) {
         }
         SerfMessage::Relay(_) => {
             let relay = assert_round_trips!(RelayMessage, bytes);
-            check_serf_message(relay.message, seen_types);
+            assert_serf_message_round_trips(relay.message, seen_types);
             "Relay"
         }
     };
-    seen_types.insert(format!("Serf {kind}"));
+    seen_types.insert(format!("Serf {type_name}"));
 }
 
-fn check_filter(bytes: &[u8], seen_types: &mut SeenTypes) {
+fn assert_filter_round_trips(bytes: &[u8], seen_types: &mut SeenTypes) {
     let reencoded = match DecodedFilter::decode(bytes).expect("a filter") {
         DecodedFilter::Nodes(nodes) => {
             seen_types.insert("Node filter".to_owned());
@@ -225,28 +232,29 @@ fn check_filter(bytes: &[u8], seen_types: &mut SeenTypes) {
 }
 
 /// Asserts that a stream message round-trips. The bytes are fed in small chunks to exercise incremental decoding.
-fn check_stream(capture: &Capture, bytes: &[u8], seen_types: &mut SeenTypes) {
-    let envelope = capture.envelope();
+fn assert_stream_round_trips(capture: &Capture, bytes: &[u8], seen_types: &mut SeenTypes) {
+    let codec = capture.codec();
     let mut reader = StreamReader::new(StreamRole::Initiator);
     let mut chunks = bytes.chunks(7);
     let message = chunks.find_map(|chunk| {
-        let result = reader.handle_received(&envelope, chunk);
-        result.expect("failed to read the stream")
+        reader
+            .handle_received(&codec, chunk)
+            .expect("failed to read the stream")
     });
     let mut plaintext = Vec::new();
     match message.expect("a message") {
         StreamMessage::PushPull(push_pull) => {
-            let nodes: Vec<MembershipUpdate<'_>> =
-                push_pull.nodes().map(|node| node.unwrap()).collect();
-            for node in &nodes {
-                seen_types.insert(format!("Node {:?}", node.state));
-                check_tags(node.meta);
+            let updates: Vec<MembershipUpdate<'_>> =
+                push_pull.nodes().map(|update| update.unwrap()).collect();
+            for update in &updates {
+                seen_types.insert(format!("Node {:?}", update.state));
+                assert_tags_round_trip(update.meta);
             }
-            let state = push_pull.user_state();
-            check_user_state(state);
-            let (is_join, nodes) = (push_pull.is_join(), nodes.into_iter());
+            let user_state = push_pull.user_state();
+            assert_user_state_decodes(user_state);
+            let (is_join, updates) = (push_pull.is_join(), updates.into_iter());
             seen_types.insert(format!("PushPull, join: {is_join}"));
-            encode_push_pull(is_join, nodes, state, &mut plaintext);
+            encode_push_pull(is_join, updates, user_state, &mut plaintext);
         }
         StreamMessage::Error(error) => {
             seen_types.insert("Error".to_owned());
@@ -256,8 +264,8 @@ fn check_stream(capture: &Capture, bytes: &[u8], seen_types: &mut SeenTypes) {
             .encode(&mut plaintext);
         }
         StreamMessage::Ping { .. } | StreamMessage::Ack { .. } => {
-            let kind = MessageType::from_byte(bytes[0]).expect("unknown message type");
-            seen_types.insert(format!("{kind:?} over TCP"));
+            let message_type = MessageType::from_byte(bytes[0]).expect("unknown message type");
+            seen_types.insert(format!("{message_type:?} over TCP"));
             let message = GossipMessage::decode(bytes).expect("failed to decode");
             message.encode(&mut plaintext);
         }
@@ -267,12 +275,12 @@ fn check_stream(capture: &Capture, bytes: &[u8], seen_types: &mut SeenTypes) {
     }
     // In an encrypted stream, the nonce follows the type byte, the 4-byte length and the version byte.
     let mut nonce_rng = FixedNonceRng(bytes.get(6..).unwrap_or_default());
-    let sealed = envelope.seal_stream(StreamRole::Initiator, &plaintext, &mut nonce_rng);
+    let sealed = codec.seal_stream(StreamRole::Initiator, &plaintext, &mut nonce_rng);
     assert_eq!(sealed, bytes);
 }
 
-/// Checks that a push/pull's user state decodes. It is not re-encoded, because Serf also writes empty event slots.
-fn check_user_state(bytes: &[u8]) {
+/// A push/pull's user state is decoded but not re-encoded, because Serf also writes empty event slots.
+fn assert_user_state_decodes(bytes: &[u8]) {
     let mut reader = PushPullReader::new(bytes.to_vec()).expect("failed to decode");
     let mut member_clock_count = 0;
     while !reader.is_done() {
@@ -283,30 +291,35 @@ fn check_user_state(bytes: &[u8]) {
             None => {}
         }
     }
+    // The state has exactly one set of Lamport times, whose member clock is not zero.
     assert_eq!(member_clock_count, 1);
 }
 
-fn check_capture(capture: &Capture) -> SeenTypes {
+/// Asserts that every packet and stream in the capture round-trips. Returns the message types encountered.
+fn round_trip_capture(capture: &Capture) -> SeenTypes {
     let mut seen_types = SeenTypes::new();
-    for (kind, bytes) in capture.lines() {
-        match kind {
-            "packet" => check_packet(capture, &bytes, &mut seen_types),
-            "stream" => check_stream(capture, &bytes, &mut seen_types),
-            other => panic!("unknown line kind: {other}"),
+    for (transport, bytes) in capture.lines() {
+        match transport {
+            "packet" => assert_packet_round_trips(capture, &bytes, &mut seen_types),
+            "stream" => assert_stream_round_trips(capture, &bytes, &mut seen_types),
+            unknown => panic!("unknown transport: {unknown}"),
         }
     }
     seen_types
 }
 
 fn assert_seen(seen_types: &SeenTypes, expected: &[&str]) {
-    for kind in expected {
-        assert!(seen_types.contains(*kind), "no {kind} among {seen_types:?}");
+    for type_name in expected {
+        assert!(
+            seen_types.contains(*type_name),
+            "no {type_name} among {seen_types:?}"
+        );
     }
 }
 
 #[test]
 fn uncompressed_traffic_round_trips() {
-    let seen_types = check_capture(&Capture::plain(include_str!("golden/plain.hex")));
+    let seen_types = round_trip_capture(&Capture::plain(include_str!("golden/plain.hex")));
     assert_seen(
         &seen_types,
         &[
@@ -333,7 +346,7 @@ fn uncompressed_traffic_round_trips() {
 
 #[test]
 fn compressed_traffic_round_trips() {
-    let seen_types = check_capture(&Capture {
+    let seen_types = round_trip_capture(&Capture {
         is_compressed: true,
         ..Capture::plain(include_str!("golden/compressed.hex"))
     });
@@ -345,7 +358,7 @@ fn compressed_traffic_round_trips() {
 
 #[test]
 fn encrypted_traffic_round_trips() {
-    let seen_types = check_capture(&Capture {
+    let seen_types = round_trip_capture(&Capture {
         is_compressed: true,
         encryption_key: Some("AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="),
         ..Capture::plain(include_str!("golden/encrypted.hex"))
@@ -358,7 +371,7 @@ fn encrypted_traffic_round_trips() {
 
 #[test]
 fn encrypted_uncompressed_traffic_round_trips() {
-    let seen_types = check_capture(&Capture {
+    let seen_types = round_trip_capture(&Capture {
         encryption_key: Some("AAECAwQFBgcICQoLDA0ODw=="),
         ..Capture::plain(include_str!("golden/encrypted-uncompressed.hex"))
     });
@@ -370,14 +383,15 @@ fn encrypted_uncompressed_traffic_round_trips() {
 
 #[test]
 fn protocol_2_traffic_round_trips() {
-    let seen_types = check_capture(&Capture::plain(include_str!("golden/protocol-2.hex")));
+    let seen_types = round_trip_capture(&Capture::plain(include_str!("golden/protocol-2.hex")));
     assert_seen(&seen_types, &["Alive", "PushPull, join: true", "Serf Join"]);
 }
 
+/// These captures hold rare messages, which a scripted peer provoked from Serf agents.
 #[test]
 fn responses_to_peer_round_trip() {
-    let mut seen_types = check_capture(&Capture::plain(include_str!("golden/peer.hex")));
-    seen_types.extend(check_capture(&Capture::plain(include_str!(
+    let mut seen_types = round_trip_capture(&Capture::plain(include_str!("golden/peer.hex")));
+    seen_types.extend(round_trip_capture(&Capture::plain(include_str!(
         "golden/indirect.hex"
     ))));
     assert_seen(

@@ -14,9 +14,13 @@ use AgentKind::{GoSerf, Serfling};
 const RAISED_LIMITS_CONFIG: &str = r#"{"user_event_size_limit": 9216, "query_size_limit": 200000,
     "encrypt_key": "AQEBAQEBAQEBAQEBAQEBAQ=="}"#;
 
+// Both payloads are within the raised limits, but far larger than a gossip packet.
+const EVENT_PAYLOAD_BYTES: usize = 9_000;
+const QUERY_PAYLOAD_BYTES: usize = 30_000;
+
 /// Starts six nodes with raised size limits. Four are Serf agents, which do not rebroadcast messages this large, so
 /// the sender must reach every node itself.
-fn mixed_cluster() -> Vec<Node> {
+fn start_mixed_cluster() -> Vec<Node> {
     let kinds = [Serfling, GoSerf, GoSerf, Serfling, GoSerf, GoSerf];
     let mut nodes: Vec<Node> = Vec::new();
     for (index, kind) in kinds.into_iter().enumerate() {
@@ -24,7 +28,7 @@ fn mixed_cluster() -> Vec<Node> {
         let node_flag = format!("-node={name}");
         let join_flag = nodes
             .first()
-            .map(|first| format!("-join={}", first.gossip_addr()));
+            .map(|seed| format!("-join={}", seed.gossip_addr()));
         let mut args = vec![&*node_flag, "-profile=lan", "-log-level=debug"];
         args.extend(join_flag.as_deref());
         let agent = Agent::start_with_config(kind, &args, Some(RAISED_LIMITS_CONFIG));
@@ -38,20 +42,20 @@ fn mixed_cluster() -> Vec<Node> {
 #[test]
 #[ignore = "needs serf"]
 fn large_events_and_queries_reach_every_node_within_seconds() {
-    let mut nodes = mixed_cluster();
+    let mut nodes = start_mixed_cluster();
     let streams: Vec<_> = nodes
         .iter_mut()
         .map(|node| node.subscribe("user,query"))
         .collect();
-    let payload = vec![7; 9_000];
-    let start = Instant::now();
+    let event_payload = vec![7; EVENT_PAYLOAD_BYTES];
+    let sent_at = Instant::now();
     nodes[0]
         .client
-        .user_event("large", &payload, false)
+        .user_event("large", &event_payload, false)
         .unwrap();
     let mut request = QueryRequest::default();
     request.name = "large".to_owned();
-    request.payload = Some(vec![8; 30_000]);
+    request.payload = Some(vec![8; QUERY_PAYLOAD_BYTES]);
     request.request_ack = true;
     request.timeout = Some(Duration::from_secs(15));
     let query_subscription = nodes[0].client.query(&request).unwrap();
@@ -60,8 +64,12 @@ fn large_events_and_queries_reach_every_node_within_seconds() {
         while event_count + query_count < 2 {
             let record = node.client.next(stream, Some(Duration::from_secs(30)));
             match record.unwrap() {
-                Some(StreamEvent::User(event)) if event.payload == payload => event_count += 1,
-                Some(StreamEvent::Query { payload, .. }) if payload.len() == 30_000 => {
+                Some(StreamEvent::User(event)) if event.payload == event_payload => {
+                    event_count += 1
+                }
+                Some(StreamEvent::Query { payload, .. })
+                    if payload.len() == QUERY_PAYLOAD_BYTES =>
+                {
                     query_count += 1
                 }
                 Some(_) => {}
@@ -75,9 +83,9 @@ fn large_events_and_queries_reach_every_node_within_seconds() {
         assert_eq!((event_count, query_count), (1, 1), "{}", node.name);
     }
     assert!(
-        start.elapsed() < Duration::from_secs(10),
+        sent_at.elapsed() < Duration::from_secs(10),
         "{:?}",
-        start.elapsed()
+        sent_at.elapsed()
     );
     let mut ack_count = 0;
     while ack_count < nodes.len() {
@@ -90,9 +98,9 @@ fn large_events_and_queries_reach_every_node_within_seconds() {
             Some(QueryReply::Response { .. }) => {}
             Some(QueryReply::Targets { .. } | QueryReply::Outcome { .. } | QueryReply::Done)
             | None => {
-                panic!("the query ended after only {ack_count} acks")
+                panic!("the query completed after only {ack_count} acks")
             }
-            other => panic!("unexpected reply: {other:?}"),
+            unexpected => panic!("unexpected reply: {unexpected:?}"),
         }
     }
     assert_eq!(nodes[0].fetch_stat("gossip", "large_messages_failed"), 0);
@@ -104,6 +112,7 @@ fn query_above_udp_size_limit_is_rejected() {
     let mut client = agent.connect();
     let mut request = QueryRequest::default();
     request.name = "huge".to_owned();
+    // Within the configured limit, but larger than any UDP datagram.
     request.payload = Some(vec![8; 70_000]);
     let error = client.query(&request).unwrap_err().to_string();
     assert!(

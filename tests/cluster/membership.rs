@@ -10,7 +10,7 @@ use AgentKind::{GoSerf, Serfling};
 
 #[test]
 #[ignore = "needs serf"]
-fn join_from_disallowed_network_gets_an_error() {
+fn join_from_disallowed_network_is_rejected() {
     // Allow only 127.0.0.2. Loopback connections come from 127.0.0.1, so they are rejected.
     let args = ["-advertise=127.0.0.2", "-gossip-allowed-cidr=127.0.0.2/32"];
     let mut restricted_node = Node::start(Serfling, "restricted", &args);
@@ -31,12 +31,11 @@ fn join_from_disallowed_network_gets_an_error() {
 
 #[test]
 #[ignore = "needs serf"]
-fn five_nodes_agree_on_tags_failures_and_leaves() {
+fn mixed_cluster_agrees_on_tags_failures_prunes_and_leaves() {
     // Use the LAN profile. The local profile transmits a broadcast only twice, so both transmissions might go to
-    // dead nodes.
+    // failed nodes.
     let profile_flag = "-profile=lan";
-    let first = Node::start(GoSerf, "n0", &[profile_flag]);
-    let mut nodes = vec![first];
+    let mut nodes = vec![Node::start(GoSerf, "n0", &[profile_flag])];
     for (index, kind) in [(1, Serfling), (2, GoSerf), (3, Serfling), (4, GoSerf)] {
         // Join through the previous node, so that each implementation joins through the other.
         let seed = &nodes[index - 1];
@@ -58,7 +57,7 @@ fn five_nodes_agree_on_tags_failures_and_leaves() {
         })
     });
     wait_for_convergence(&mut nodes, 5);
-    // Kill one node of each implementation. Further down, one of each leaves gracefully.
+    // Kill one node of each implementation. Dropping a node kills its agent.
     drop(nodes.remove(4));
     drop(nodes.remove(3));
     wait_for_status(&mut nodes, "n4", Some(MemberStatus::Failed));
@@ -66,7 +65,7 @@ fn five_nodes_agree_on_tags_failures_and_leaves() {
     // A force-leave reaches every node, and so does a prune.
     nodes[1].client.force_leave("n4", false).unwrap();
     wait_for_status(&mut nodes, "n4", Some(MemberStatus::Left));
-    // Serf agents waste some of their few transmissions on dead nodes, and push/pull does not carry prunes, so the
+    // Serf agents waste some of their few transmissions on failed nodes, and push/pull does not carry prunes, so the
     // prune may need repeating.
     wait_until("n3 is pruned", &mut nodes, |nodes| {
         nodes[0].client.force_leave("n3", true).unwrap();
@@ -77,6 +76,7 @@ fn five_nodes_agree_on_tags_failures_and_leaves() {
         nodes[1].client.force_leave("n4", true).unwrap();
         nodes.iter_mut().all(|node| node.status_of("n4").is_none())
     });
+    // One node of each implementation leaves gracefully.
     let mut leaving_node = nodes.remove(1);
     leaving_node.client.leave().unwrap();
     wait_for_status(&mut nodes, "n1", Some(MemberStatus::Left));
@@ -90,10 +90,10 @@ fn five_nodes_agree_on_tags_failures_and_leaves() {
 fn suspended_node_refutes_suspicion() {
     for kind in AgentKind::BOTH {
         // In the WAN profile, a suspected node is not declared failed for half a minute.
-        let a = Node::start(GoSerf, "a", &[WAN_PROFILE]);
-        let b = Node::start_and_join(Serfling, "b", &a, &[WAN_PROFILE]);
-        let c = Node::start_and_join(kind, "c", &a, &[WAN_PROFILE]);
-        let mut nodes = [a, b, c];
+        let seed = Node::start(GoSerf, "seed", &[WAN_PROFILE]);
+        let observer = Node::start_and_join(Serfling, "observer", &seed, &[WAN_PROFILE]);
+        let suspended = Node::start_and_join(kind, "suspended", &seed, &[WAN_PROFILE]);
+        let mut nodes = [seed, observer, suspended];
         wait_for_convergence(&mut nodes, 3);
         nodes[2].agent.signal(Signal::STOP);
         wait_until(
@@ -102,7 +102,7 @@ fn suspended_node_refutes_suspicion() {
             |nodes| {
                 nodes
                     .iter()
-                    .any(|node| node.agent.log().contains("Suspect c has failed"))
+                    .any(|node| node.agent.log().contains("Suspect suspended has failed"))
             },
         );
         nodes[2].agent.signal(Signal::CONT);
@@ -120,16 +120,16 @@ fn suspended_node_refutes_suspicion() {
 #[ignore = "needs serf"]
 fn rpc_join_counts_and_errors_match_serf() {
     let target = Node::start(GoSerf, "target", &[WAN_PROFILE]);
-    let dead_addr = format!("127.0.0.1:{}", free_port());
-    let mut results = Vec::new();
+    let closed_addr = format!("127.0.0.1:{}", free_port());
+    let mut join_results = Vec::new();
     for kind in AgentKind::BOTH {
-        let mut node = Node::start(kind, "n", &[WAN_PROFILE]);
-        let failed_join = node.join(std::slice::from_ref(&dead_addr));
-        let partial_join = node.join(&[dead_addr.clone(), target.gossip_addr()]);
-        node.client.leave().unwrap();
-        results.push((failed_join, partial_join));
+        let mut joiner = Node::start(kind, "n", &[WAN_PROFILE]);
+        let failed_join = joiner.join(std::slice::from_ref(&closed_addr));
+        let partial_join = joiner.join(&[closed_addr.clone(), target.gossip_addr()]);
+        joiner.client.leave().unwrap();
+        join_results.push((failed_join, partial_join));
     }
-    let (serfling_results, go_serf_results) = (results.pop(), results.pop());
+    let (serfling_results, go_serf_results) = (join_results.pop(), join_results.pop());
     println!("{serfling_results:?}");
     assert_eq!(serfling_results, go_serf_results);
 }
@@ -139,34 +139,38 @@ fn rpc_join_counts_and_errors_match_serf() {
 fn all_protocol_versions_interoperate() {
     for (go_serf_version, serfling_version) in [(2, 2), (3, 3), (4, 4), (5, 2), (2, 5), (4, 5)] {
         let protocol_flag = |version: u8| format!("-protocol={version}");
-        let a = Node::start(
+        let go_serf = Node::start(
             GoSerf,
-            "a",
+            "go-serf",
             &[&protocol_flag(go_serf_version), "-tag", "role=web"],
         );
-        let b = Node::start_and_join(
+        let serfling = Node::start_and_join(
             Serfling,
-            "b",
-            &a,
+            "serfling",
+            &go_serf,
             &[&protocol_flag(serfling_version), "-tag", "role=db"],
         );
-        let mut nodes = [a, b];
+        let mut nodes = [go_serf, serfling];
         wait_for_convergence(&mut nodes, 2);
         let members = nodes[1].members();
+        // Serf's protocol version is memberlist's delegate version.
         assert_eq!(
-            (members["a"].delegate.current, members["b"].delegate.current),
+            (
+                members["go-serf"].delegate.current,
+                members["serfling"].delegate.current
+            ),
             (go_serf_version, serfling_version)
         );
-        for (name, role) in [("a", "web"), ("b", "db")] {
+        for (name, role) in [("go-serf", "web"), ("serfling", "db")] {
             assert_eq!(
                 members[name].tags.get("role"),
                 Some(role),
                 "{go_serf_version} and {serfling_version}"
             );
         }
-        nodes[1].client.user_event("over", b"", false).unwrap();
+        nodes[1].client.user_event("deploy", b"", false).unwrap();
         wait_until("the event is delivered", &mut nodes, |nodes| {
-            nodes[0].agent.log().contains("user-event: over")
+            nodes[0].agent.log().contains("user-event: deploy")
         });
     }
 }

@@ -23,7 +23,7 @@ const NON_UTF8_NAME_ESCAPED: &str = r"caf\351 \342\202";
 const ESCAPE_LOOKALIKE: &[u8] = "\u{10fe80}\u{10feff}".as_bytes();
 
 /// Converts arbitrary bytes to the escaped string form that the client library uses.
-fn lossless_string(bytes: &[u8]) -> String {
+fn escape_bytes(bytes: &[u8]) -> String {
     lossless::from_bytes(bytes).into_owned()
 }
 
@@ -47,34 +47,32 @@ fn start_non_utf8_node(kind: AgentKind, seed: &Node, args: &[&str]) -> Node {
     };
     let (dir, ports) = (tempfile::tempdir().unwrap(), (free_port(), free_port()));
     let agent = Agent::start_with_options(dir, kind, &all_args, options, ports);
-    Node::from_agent(&lossless_string(NON_UTF8_NAME), agent)
+    Node::from_agent(&escape_bytes(NON_UTF8_NAME), agent)
 }
 
-/// The implementations of the three nodes in each test run. The second node has the non-UTF-8 name.
-const KIND_ORDERS: [[AgentKind; 3]; 2] = [[GoSerf, Serfling, GoSerf], [Serfling, GoSerf, Serfling]];
+/// For each test run, the implementations of the seed, the node with the non-UTF-8 name, and a later joiner.
+const KINDS_BY_ROLE: [[AgentKind; 3]; 2] =
+    [[GoSerf, Serfling, GoSerf], [Serfling, GoSerf, Serfling]];
 
 #[test]
 #[ignore = "needs serf"]
 fn non_utf8_name_and_tags_propagate() {
-    for [first_kind, second_kind, third_kind] in KIND_ORDERS {
-        let a = Node::start(first_kind, "a", &[]);
-        let b = start_non_utf8_node(second_kind, &a, &[]);
-        let c = Node::start_and_join(third_kind, "c", &a, &[]);
-        let mut nodes = [a, b, c];
+    for [seed_kind, non_utf8_kind, joiner_kind] in KINDS_BY_ROLE {
+        let seed = Node::start(seed_kind, "seed", &[]);
+        let non_utf8_node = start_non_utf8_node(non_utf8_kind, &seed, &[]);
+        let joiner = Node::start_and_join(joiner_kind, "joiner", &seed, &[]);
+        let mut nodes = [seed, non_utf8_node, joiner];
         wait_for_convergence(&mut nodes, 3);
         for node in &mut nodes {
             let members = node.members();
-            let tags = &members[&lossless_string(NON_UTF8_NAME)].tags;
+            let tags = &members[&escape_bytes(NON_UTF8_NAME)].tags;
             assert_eq!(
-                tags.get(&lossless_string(b"k\xfe")),
-                Some(&*lossless_string(b"v\xff"))
+                tags.get(&escape_bytes(b"k\xfe")),
+                Some(&*escape_bytes(b"v\xff"))
             );
         }
         // Tags that are set over RPC also keep their bytes, on both implementations.
-        let (tag_name, tag_value) = (
-            lossless_string(b"\xc0\x80"),
-            lossless_string(ESCAPE_LOOKALIKE),
-        );
+        let (tag_name, tag_value) = (escape_bytes(b"\xc0\x80"), escape_bytes(ESCAPE_LOOKALIKE));
         nodes[0]
             .client
             .update_tags(&[(&tag_name, &tag_value)], &[])
@@ -82,7 +80,7 @@ fn non_utf8_name_and_tags_propagate() {
         wait_until("the tag has propagated", &mut nodes, |nodes| {
             nodes
                 .iter_mut()
-                .all(|node| node.members()["a"].tags.get(&tag_name) == Some(&*tag_value))
+                .all(|node| node.members()["seed"].tags.get(&tag_name) == Some(&*tag_value))
         });
         wait_for_convergence(&mut nodes, 3);
         // Both CLIs print the same JSON, with each invalid byte replaced by U+FFFD.
@@ -93,12 +91,12 @@ fn non_utf8_name_and_tags_propagate() {
                 let output = command
                     .args(["members", "-format=json", &rpc_flag])
                     .output();
-                let text = String::from_utf8(output.unwrap().stdout).unwrap();
+                let stdout = String::from_utf8(output.unwrap().stdout).unwrap();
                 assert!(
-                    text.contains(r#""name": "caf\ufffd \ufffd\ufffd""#),
-                    "{text}"
+                    stdout.contains(r#""name": "caf\ufffd \ufffd\ufffd""#),
+                    "{stdout}"
                 );
-                let json: serde_json::Value = serde_json::from_str(&text).unwrap();
+                let json: serde_json::Value = serde_json::from_str(&stdout).unwrap();
                 let mut members = json["members"].as_array().unwrap().clone();
                 members.sort_unstable_by_key(|member| member["name"].to_string());
                 members
@@ -111,23 +109,24 @@ fn non_utf8_name_and_tags_propagate() {
 #[test]
 #[ignore = "needs serf"]
 fn non_utf8_event_names_are_delivered_and_replayed() {
-    for [first_kind, second_kind, third_kind] in KIND_ORDERS {
-        let a = Node::start(first_kind, "a", &[]);
-        let b = start_non_utf8_node(second_kind, &a, &[]);
-        let mut nodes = [a, b];
+    for [seed_kind, non_utf8_kind, joiner_kind] in KINDS_BY_ROLE {
+        let seed = Node::start(seed_kind, "seed", &[]);
+        let non_utf8_node = start_non_utf8_node(non_utf8_kind, &seed, &[]);
+        let mut nodes = [seed, non_utf8_node];
         wait_for_convergence(&mut nodes, 2);
-        let names = [
-            lossless_string(b"\xff\xfe"),
-            lossless_string(ESCAPE_LOOKALIKE),
-            lossless_string("größe".as_bytes()),
+        let event_names = [
+            escape_bytes(b"\xff\xfe"),
+            escape_bytes(ESCAPE_LOOKALIKE),
+            escape_bytes("größe".as_bytes()),
         ];
-        for name in &names {
+        for name in &event_names {
             nodes[0].client.user_event(name, b"\0\xff", false).unwrap();
         }
+        // The event clock starts at 1, and each of the three events advances it.
         wait_until("the events have arrived", &mut nodes, |nodes| {
             nodes[1].fetch_stat("serf", "event_time") > 3
         });
-        let mut late_joiner = Node::start(third_kind, "late", &[]);
+        let mut late_joiner = Node::start(joiner_kind, "late", &[]);
         let stream = late_joiner.subscribe("user");
         let addresses = [nodes[0].gossip_addr()];
         // In the local profile, a join attempt times out after one second, so it may need a retry.
@@ -135,22 +134,25 @@ fn non_utf8_event_names_are_delivered_and_replayed() {
             let joined = late_joiner.client.join(&addresses, true);
             joined.is_ok_and(|joined| joined.joined_count == 1)
         });
-        let mut received = Vec::new();
+        let mut received_names = Vec::new();
         let deadline = Instant::now() + DELIVERY_TIMEOUT;
-        while received.len() < names.len() {
-            assert!(Instant::now() < deadline, "received only {received:?}");
+        while received_names.len() < event_names.len() {
+            assert!(
+                Instant::now() < deadline,
+                "received only {received_names:?}"
+            );
             let record = late_joiner
                 .client
                 .next(&stream, Some(Duration::from_secs(1)));
             if let Some(StreamEvent::User(event)) = record.unwrap() {
                 assert_eq!(event.payload, b"\0\xff");
-                received.push(event.name);
+                received_names.push(event.name);
             }
         }
-        received.sort_unstable();
-        let mut expected = names.to_vec();
-        expected.sort_unstable();
-        assert_eq!(received, expected);
+        received_names.sort_unstable();
+        let mut expected_names = event_names.to_vec();
+        expected_names.sort_unstable();
+        assert_eq!(received_names, expected_names);
         // The clocks have been synchronized, so the rest of the state has arrived too.
         assert!(late_joiner.fetch_stat("serf", "event_time") > 3);
     }
@@ -159,21 +161,21 @@ fn non_utf8_event_names_are_delivered_and_replayed() {
 #[test]
 #[ignore = "needs serf"]
 fn non_utf8_query_and_responder_names_round_trip() {
-    for [first_kind, second_kind, _] in KIND_ORDERS {
+    for [seed_kind, non_utf8_kind, _] in KINDS_BY_ROLE {
         // Use the LAN profile, because the local profile transmits a broadcast only twice and may miss a node.
         let lan_profile = ["-profile=lan"];
-        let a = Node::start(first_kind, "a", &lan_profile);
-        let b = start_non_utf8_node(second_kind, &a, &lan_profile);
-        let mut nodes = [a, b];
+        let seed = Node::start(seed_kind, "seed", &lan_profile);
+        let non_utf8_node = start_non_utf8_node(non_utf8_kind, &seed, &lan_profile);
+        let mut nodes = [seed, non_utf8_node];
         wait_for_convergence(&mut nodes, 2);
-        let query_name = lossless_string(b"what\xff");
+        let query_name = escape_bytes(b"what\xff");
         let stream = nodes[1].subscribe("query");
         // The name and tag filters match only the node with the non-UTF-8 name.
         let mut request = QueryRequest::default();
         request.name = query_name.clone();
         request.payload = Some(b"\xfe".to_vec());
-        request.filter_nodes = vec![lossless_string(NON_UTF8_NAME)];
-        request.filter_tags = vec![(lossless_string(b"k\xfe"), "^v.$".to_owned())];
+        request.filter_nodes = vec![escape_bytes(NON_UTF8_NAME)];
+        request.filter_tags = vec![(escape_bytes(b"k\xfe"), "^v.$".to_owned())];
         request.request_ack = true;
         request.timeout = Some(DELIVERY_TIMEOUT);
         let query_subscription = nodes[0].client.query(&request).unwrap();
@@ -195,7 +197,7 @@ fn non_utf8_query_and_responder_names_round_trip() {
                 .unwrap()
             {
                 Some(QueryReply::Ack { from }) => {
-                    assert_eq!(from, lossless_string(NON_UTF8_NAME));
+                    assert_eq!(from, escape_bytes(NON_UTF8_NAME));
                     is_acked = true;
                 }
                 Some(QueryReply::Response { from, payload }) => response = Some((from, payload)),
@@ -204,7 +206,7 @@ fn non_utf8_query_and_responder_names_round_trip() {
         }
         assert_eq!(
             response,
-            Some((lossless_string(NON_UTF8_NAME), b"\0\xfd".to_vec()))
+            Some((escape_bytes(NON_UTF8_NAME), b"\0\xfd".to_vec()))
         );
     }
 }
@@ -215,16 +217,19 @@ fn snapshot_and_handlers_get_raw_bytes() {
     let dir = tempfile::tempdir().unwrap();
     let (snapshot_path, handler_output) = (dir.path().join("snapshot"), dir.path().join("seen"));
     for kind in AgentKind::BOTH {
-        let a = Node::start(kind, "a", &[]);
+        let seed = Node::start(kind, "seed", &[]);
         let snapshot_flag = format!("-snapshot={}", snapshot_path.display());
         let script = format!(
             r#"printf '%s|%s|' "$SERF_SELF_NAME" "$SERF_USER_EVENT" > {0}.new && mv {0}.new {0}"#,
             handler_output.display()
         );
         let handler_flag = format!("-event-handler=user={script}");
-        let mut b = start_non_utf8_node(kind, &a, &[&snapshot_flag, &handler_flag]);
-        let event_name = lossless_string(b"\xff=\xfe");
-        b.client.user_event(&event_name, b"", false).unwrap();
+        let mut non_utf8_node = start_non_utf8_node(kind, &seed, &[&snapshot_flag, &handler_flag]);
+        let event_name = escape_bytes(b"\xff=\xfe");
+        non_utf8_node
+            .client
+            .user_event(&event_name, b"", false)
+            .unwrap();
         wait_for("the handler has run", || handler_output.exists());
         let expected = [NON_UTF8_NAME, b"|\xff=\xfe|"].concat();
         assert_eq!(std::fs::read(&handler_output).unwrap(), expected);
@@ -232,8 +237,8 @@ fn snapshot_and_handlers_get_raw_bytes() {
         // Both implementations write the raw name to the snapshot.
         let expected_line = [b"alive: ", NON_UTF8_NAME, b" 127.0.0.1:"].concat();
         wait_for("the snapshot contains the raw name", || {
-            let bytes = std::fs::read(&snapshot_path).unwrap_or_default();
-            bytes
+            let snapshot = std::fs::read(&snapshot_path).unwrap_or_default();
+            snapshot
                 .windows(expected_line.len())
                 .any(|window| window == expected_line)
         });

@@ -25,32 +25,34 @@ const GOSSIP_TIMEOUT: Duration = Duration::from_secs(25);
 const PRIMARY_KEY: [u8; 16] = [1; 16];
 const SECONDARY_KEY: [u8; 16] = [2; 16];
 
-/// Returns an envelope with the cluster's key. The tests use it to produce the ciphertext that an attacker would
-/// have captured.
-fn cluster_envelope() -> EnvelopeCodec {
+/// Returns a codec with the cluster's encryption key, to produce the ciphertext that an attacker would have captured.
+fn cluster_codec() -> EnvelopeCodec {
     let mut config = EnvelopeConfig::default();
     config.keyring = Some(Keyring::new(EncryptionKey::new(&PRIMARY_KEY).unwrap()));
     EnvelopeCodec::new(config)
 }
 
+/// Encrypts a TCP message, as it would have been captured from a node in the role `sender`.
 fn seal_stream(sender: StreamRole, message: &[u8]) -> Vec<u8> {
-    cluster_envelope().seal_stream(sender, message, &mut system_random())
+    cluster_codec().seal_stream(sender, message, &mut system_random())
 }
 
-/// Replays a captured user message in a packet.
+/// Encrypts a Serf message and sends it to `target` over UDP, as if replaying a captured packet.
 fn replay_packet(message: &[u8], target: &Node) {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let message = GossipMessage::User(message).to_bytes();
     let send = |packet: Vec<u8>| assert!(socket.send_to(&packet, target.gossip_addr()).is_ok());
-    let result = cluster_envelope().seal_packets(&[message], 0, &mut system_random(), send);
-    result.unwrap();
+    // Protocol version 0 omits the checksum.
+    cluster_codec()
+        .seal_packets(&[message], 0, &mut system_random(), send)
+        .unwrap();
 }
 
 /// Encodes a join push/pull with zero Lamport clocks, as a member would have sent it before any event.
 fn encode_stale_push_pull(members: &[(&str, SocketAddr)]) -> Vec<u8> {
-    let (mut state, mut push_pull) = (Vec::new(), Vec::new());
-    PushPullMessage::default().encode(&mut state);
-    let claims = members.iter().map(|(name, addr)| MembershipUpdate {
+    let (mut user_state, mut push_pull) = (Vec::new(), Vec::new());
+    PushPullMessage::default().encode(&mut user_state);
+    let updates = members.iter().map(|(name, addr)| MembershipUpdate {
         node: (*name).into(),
         addr: Some(addr.ip()),
         port: addr.port(),
@@ -58,10 +60,12 @@ fn encode_stale_push_pull(members: &[(&str, SocketAddr)]) -> Vec<u8> {
         versions: Some(ProtocolVersions::CURRENT),
         ..MembershipUpdate::default()
     });
-    encode_push_pull(true, claims, &state, &mut push_pull);
+    encode_push_pull(true, updates, &user_state, &mut push_pull);
     push_pull
 }
 
+/// A new node learns from a push/pull which events predate it. A replayed push/pull with low clocks must not make old
+/// events look new.
 #[test]
 #[ignore = "needs serf"]
 fn replayed_response_of_former_member_does_not_revive_old_events() {
@@ -94,22 +98,23 @@ fn replayed_response_of_former_member_does_not_revive_old_events() {
                 let _ = stream.write_all(&response);
             }
         });
+        // A replayed request makes the newcomer aware of both addresses.
         let request = seal_stream(StreamRole::Initiator, &encode_stale_push_pull(&members));
         let mut stream = TcpStream::connect(newcomer.gossip_addr()).unwrap();
         stream.write_all(&request).unwrap();
         stream.read_to_end(&mut Vec::new()).unwrap();
 
-        let mut event = Vec::new();
+        let mut old_event = Vec::new();
         UserEventMessage {
             ltime: 3,
             name: "before".into(),
             ..UserEventMessage::default()
         }
-        .encode(&mut event);
+        .encode(&mut old_event);
         // Keep replaying the old event and sending new ones. The newcomer starts delivering once it has found the
         // real member.
         let first_delivered = loop {
-            replay_packet(&event, &newcomer);
+            replay_packet(&old_event, &newcomer);
             member.client.user_event("after", &[], false).unwrap();
             let record = newcomer
                 .client
@@ -122,6 +127,7 @@ fn replayed_response_of_former_member_does_not_revive_old_events() {
     }
 }
 
+/// Without snapshots, a full restart resets the query clock, so the Lamport time of a captured query looks new.
 #[test]
 fn replayed_key_operation_is_ignored_after_full_restart() {
     let dir = tempfile::tempdir().unwrap();
@@ -132,9 +138,14 @@ fn replayed_key_operation_is_ignored_after_full_restart() {
         std::fs::write(&path, format!("{keys:?}")).unwrap();
         format!("-keyring-file={}", path.display())
     };
-    let a = Node::start(Serfling, "a", &[&keyring_flag("a")]);
-    let b = Node::start_and_join(Serfling, "b", &a, &[&keyring_flag("b")]);
-    let mut nodes = [a, b];
+    let target = Node::start(Serfling, "target", &[&keyring_flag("target")]);
+    let initiator = Node::start_and_join(
+        Serfling,
+        "initiator",
+        &target,
+        &[&keyring_flag("initiator")],
+    );
+    let mut nodes = [target, initiator];
     wait_for_convergence(&mut nodes, 2);
 
     let (mut payload, mut query) = (Vec::new(), Vec::new());
@@ -142,25 +153,25 @@ fn replayed_key_operation_is_ignored_after_full_restart() {
         key: &SECONDARY_KEY,
     }
     .encode(&mut payload);
-    let requester_addr: SocketAddr = nodes[1].gossip_addr().parse().unwrap();
+    let initiator_addr: SocketAddr = nodes[1].gossip_addr().parse().unwrap();
     QueryMessage {
-        addr: requester_addr.ip(),
+        addr: initiator_addr.ip(),
         filters: Vec::new(),
         flags: 0,
         id: 77,
         ltime: 50,
         name: "_serf_remove-key".into(),
         payload: &payload,
-        port: requester_addr.port(),
+        port: initiator_addr.port(),
         relay_factor: 0,
-        source_node: "b".into(),
+        source_node: "initiator".into(),
         timeout: 60_000_000_000, // One minute, in nanoseconds.
         extensions: Extensions::EMPTY,
     }
     .encode(&mut query);
     replay_packet(&query, &nodes[0]);
     wait_until("both nodes ignore the query", &mut nodes, |nodes| {
-        let expected_log = "Ignoring a remove-key query that b";
+        let expected_log = "Ignoring a remove-key query that initiator";
         nodes
             .iter()
             .all(|node| node.agent.log().contains(expected_log))
@@ -224,14 +235,14 @@ fn replayed_events_are_ignored_after_full_restart_with_snapshots() {
     let event_stream = nodes[0].subscribe("user");
     wait_for_convergence(&mut nodes, 2);
     for ltime in 1..=5 {
-        let mut event = Vec::new();
+        let mut old_event = Vec::new();
         UserEventMessage {
             ltime,
             name: "before".into(),
             ..UserEventMessage::default()
         }
-        .encode(&mut event);
-        replay_packet(&event, &nodes[0]);
+        .encode(&mut old_event);
+        replay_packet(&old_event, &nodes[0]);
     }
     nodes[1].client.user_event("after", &[], false).unwrap();
     match nodes[0]
@@ -240,6 +251,6 @@ fn replayed_events_are_ignored_after_full_restart_with_snapshots() {
         .unwrap()
     {
         Some(StreamEvent::User(event)) => assert_eq!(event.name, "after"),
-        other => panic!("expected a user event, got {other:?}"),
+        record => panic!("expected a user event, got {record:?}"),
     }
 }

@@ -29,7 +29,7 @@ const FSYNC_DELAY: Duration = Duration::from_millis(1500);
 /// takes far longer.
 const UNRELATED_LATENCY_MAX: Duration = Duration::from_millis(500);
 /// Enough events for their log lines to overflow the pipe and the log buffers.
-const EVENT_COUNT: u32 = 2000;
+const FLOOD_EVENT_COUNT: u32 = 2000;
 
 fn start_node(name: &str, args: &[&str], options: LaunchOptions<'_>) -> Node {
     let node_flag = format!("-node={name}");
@@ -57,21 +57,23 @@ impl LatencyProbe {
         Self { stop_flag, thread }
     }
 
-    fn stop_and_get_max_latency(self) -> Duration {
+    /// Stops the client, and returns the highest latency that it measured.
+    fn stop(self) -> Duration {
         self.stop_flag.store(true, Ordering::Relaxed);
         self.thread.join().unwrap()
     }
 }
 
+/// Requests the member list until `stop_flag` is set. Returns the highest latency.
 fn poll_members(client: &mut RawClient, stop_flag: &AtomicBool) -> Duration {
-    let mut latency_max = Duration::ZERO;
+    let mut worst_latency = Duration::ZERO;
     while !stop_flag.load(Ordering::Relaxed) {
         let sent_at = Instant::now();
         client.call_ok("members", None);
-        latency_max = latency_max.max(sent_at.elapsed());
+        worst_latency = worst_latency.max(sent_at.elapsed());
         std::thread::sleep(Duration::from_millis(1));
     }
-    latency_max
+    worst_latency
 }
 
 #[test]
@@ -128,7 +130,7 @@ fn slow_disk_delays_only_requests_that_persist_data() {
     wait_for("the key is persisted", || {
         read_file("keyring").contains(NEW_KEY)
     });
-    let [slow_node_latency, baseline_latency] = probes.map(LatencyProbe::stop_and_get_max_latency);
+    let [slow_node_latency, baseline_latency] = probes.map(LatencyProbe::stop);
     assert!(
         slow_node_latency <= UNRELATED_LATENCY_MAX.max(3 * baseline_latency),
         "an unrelated request took {slow_node_latency:?}; the baseline is {baseline_latency:?}"
@@ -153,20 +155,20 @@ fn slow_disk_delays_only_requests_that_persist_data() {
 
 /// Sends enough events to overflow the log buffer. The names are long because the log rate limiter admits only about
 /// a thousand similar lines in a row.
-fn send_events(node: &mut Node) {
-    for index in 0..EVENT_COUNT {
+fn flood_log(node: &mut Node) {
+    for index in 0..FLOOD_EVENT_COUNT {
         let name = format!("event-{index:0>400}");
         node.client.user_event(&name, b"payload", false).unwrap();
     }
 }
 
-/// Reads a log until it contains `text` and ends with a complete line.
-fn read_until(reader: &mut PipeReader, text: &str) -> String {
-    let (mut log, mut buffer) = (String::new(), vec![0; 1024 * 1024]);
-    while !log.contains(text) || !log.ends_with('\n') {
-        let len = reader.read(&mut buffer).unwrap();
-        assert!(len > 0, "the log has ended: {log}");
-        log += std::str::from_utf8(&buffer[..len]).unwrap();
+/// Reads a log until it contains `needle` and ends with a complete line.
+fn read_until(reader: &mut PipeReader, needle: &str) -> String {
+    let (mut log, mut buf) = (String::new(), vec![0; 1024 * 1024]);
+    while !log.contains(needle) || !log.ends_with('\n') {
+        let len = reader.read(&mut buf).unwrap();
+        assert!(len > 0, "the log was closed: {log}");
+        log += std::str::from_utf8(&buf[..len]).unwrap();
     }
     log
 }
@@ -188,18 +190,26 @@ fn count_dropped_and_kept(log: &str) -> (u64, u64) {
     )
 }
 
+/// Which of the agent's output streams go to the pipe that nobody reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BlockedOutput {
+    Stdout,
+    StdoutAndStderr,
+}
+
 /// Asserts that a node keeps working while nobody reads its standard output, and later reports how many log lines it
 /// dropped.
-fn assert_survives_blocked_log(shares_stderr: bool) {
+fn assert_survives_blocked_log(blocked_output: BlockedOutput) {
     let (mut reader, writer) = io::pipe().unwrap();
-    let stderr = shares_stderr.then(|| Stdio::from(writer.try_clone().unwrap()));
+    let stderr = (blocked_output == BlockedOutput::StdoutAndStderr)
+        .then(|| Stdio::from(writer.try_clone().unwrap()));
     let options = LaunchOptions {
         stdout: Some(writer.into()),
         stderr,
         ..LaunchOptions::default()
     };
     let mut node = start_node("stalled", &["-profile=local"], options);
-    send_events(&mut node);
+    flood_log(&mut node);
     assert_eq!(node.members().len(), 1);
     let mut nodes = vec![node];
     let peer = Node::start_and_join(Serfling, "peer", &nodes[0], &[]);
@@ -213,7 +223,8 @@ fn assert_survives_blocked_log(shares_stderr: bool) {
         dropped_count > 1000,
         "{dropped_count} lines dropped, {kept_count} kept"
     );
-    assert!(kept_count > 100 && kept_count < u64::from(EVENT_COUNT));
+    assert!(kept_count > 100 && kept_count < u64::from(FLOOD_EVENT_COUNT));
+    // Lines are dropped whole: each remaining line starts with an indented date or belongs to the startup banner.
     let is_log_entry = |line: &&str| line.starts_with("    20") && line.contains("] ");
     let is_banner_line =
         |line: &&str| line.starts_with("==>") || line.contains(": ") || line.is_empty();
@@ -223,7 +234,7 @@ fn assert_survives_blocked_log(shares_stderr: bool) {
     assert_eq!(torn_line, None);
 
     // The agent must exit even though its log is blocked again.
-    send_events(&mut nodes[0]);
+    flood_log(&mut nodes[0]);
     nodes[0].agent.signal(Signal::TERM);
     assert!(nodes[0].agent.wait_for_exit().code().is_some());
 }
@@ -231,13 +242,13 @@ fn assert_survives_blocked_log(shares_stderr: bool) {
 #[test]
 #[ignore = "slow"]
 fn blocked_stdout_does_not_stall_agent() {
-    assert_survives_blocked_log(false);
+    assert_survives_blocked_log(BlockedOutput::Stdout);
 }
 
 #[test]
 #[ignore = "slow"]
 fn blocked_stdout_shared_with_stderr_does_not_stall_agent() {
-    assert_survives_blocked_log(true);
+    assert_survives_blocked_log(BlockedOutput::StdoutAndStderr);
 }
 
 /// Runs an agent that must fail to start with `args`, and returns its output.
@@ -276,18 +287,18 @@ fn non_regular_files_are_rejected_at_startup() {
             (path_string(dir.path()), "a directory"),
             ("/dev/zero".to_owned(), "a device"),
         ] {
-            let output = run_failing_agent(&[&format!("-{flag}={path}")]);
-            let expected = format!("it is {file_type}, not a regular file");
+            let stdout = run_failing_agent(&[&format!("-{flag}={path}")]);
+            let expected_error = format!("it is {file_type}, not a regular file");
             assert!(
-                output.contains(&path) && output.contains(&expected),
-                "{output}"
+                stdout.contains(&path) && stdout.contains(&expected_error),
+                "{stdout}"
             );
         }
     }
-    let output = run_failing_agent(&["-config-file=/dev/null"]);
-    assert!(output.contains("/dev/null: it is a device"), "{output}");
-    let output = run_failing_agent(&[&format!("-config-dir={}", path_string(dir.path()))]);
-    assert!(output.contains("pipe.json: it is a pipe"), "{output}");
+    let stdout = run_failing_agent(&["-config-file=/dev/null"]);
+    assert!(stdout.contains("/dev/null: it is a device"), "{stdout}");
+    let stdout = run_failing_agent(&[&format!("-config-dir={}", path_string(dir.path()))]);
+    assert!(stdout.contains("pipe.json: it is a pipe"), "{stdout}");
 }
 
 fn make_fifo(path: &Path) {
@@ -371,8 +382,8 @@ fn state_files_are_owner_writable_only_regardless_of_umask() {
     };
     let _node = start_node("open", &args, options);
     wait_for("the snapshot is replaced", || {
-        let text = fs::read_to_string(path_of("snapshot")).unwrap();
-        text.contains("alive: open ")
+        let snapshot = fs::read_to_string(path_of("snapshot")).unwrap();
+        snapshot.contains("alive: open ")
     });
     assert_eq!(mode_of("snapshot"), 0o600);
     assert_eq!(fs::read(path_of("keyring.new")).unwrap(), b"leftover");

@@ -24,6 +24,8 @@ use crate::disk::{DiskFault, FaultyDisk};
 
 const OLD_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
 const NEW_KEY: &str = "AQEBAQEBAQEBAQEBAQEBAQ==";
+/// The only files that may remain in the data directory after a fault.
+const STATE_FILES: [&str; 3] = ["keyring", "snapshot", "tags"];
 /// The agent's file descriptor limit in the exhaustion test.
 const FD_LIMIT: u32 = 48;
 /// How long the agent is observed during the fault.
@@ -33,7 +35,7 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The observed behavior of an agent during and after a fault.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct FaultOutcome {
+struct FaultReport {
     /// The error returned for a tag change during the fault, or empty if the change succeeded.
     tags_error: String,
     /// Whether the tag change reached other nodes anyway.
@@ -48,8 +50,10 @@ struct FaultOutcome {
     snapshot_repaired: bool,
     /// Whether the log, which is on the same disk, reports the repair.
     repair_logged: bool,
-    /// Whether the tags and the keyring, in that order, are persisted when set again after the fault.
-    persisted_after_fault: [bool; 2],
+    /// Whether a tag change after the fault is persisted.
+    tags_persisted: bool,
+    /// Whether a key that is installed after the fault is persisted.
+    keyring_persisted: bool,
     /// The names of the files in the data directory after the fault.
     file_names: Vec<String>,
     /// Whether the agent restarts from its files and rejoins using its snapshot.
@@ -69,9 +73,9 @@ impl LogMonitor {
         Self { client, lines }
     }
 
-    /// Drains new log lines, and returns whether any contains `text`.
-    fn drain_and_find(&mut self, text: &str) -> bool {
-        self.drain().iter().any(|line| line.contains(text))
+    /// Drains new log lines, and returns whether any contains `needle`.
+    fn drain_and_find(&mut self, needle: &str) -> bool {
+        self.drain().iter().any(|line| line.contains(needle))
     }
 
     fn drain(&mut self) -> Vec<String> {
@@ -80,11 +84,11 @@ impl LogMonitor {
     }
 }
 
-/// Starts node `b` with all its files and its log on `disk`.
-fn start_on_disk(disk: &FaultyDisk, ports: (u16, u16), fault: DiskFault) -> Node {
+/// Starts the node `victim` with all its files and its log on `disk`.
+fn start_victim(disk: &FaultyDisk, ports: (u16, u16), fault: DiskFault) -> Node {
     let file_flag = |flag: &str, name: &str| format!("-{flag}={}", disk.file_path(name).display());
     let args = [
-        "-node=b".to_owned(),
+        "-node=victim".to_owned(),
         // Use the WAN profile's longer timeout, because this node starts key operations whose responses may wait for
         // the disk.
         WAN_PROFILE.to_owned(),
@@ -104,36 +108,38 @@ fn start_on_disk(disk: &FaultyDisk, ports: (u16, u16), fault: DiskFault) -> Node
     };
     let dir = tempfile::tempdir_in(disk.root()).unwrap();
     let agent = Agent::start_with_options(dir, Serfling, &args, options, ports);
-    Node::from_agent("b", agent)
+    Node::from_agent("victim", agent)
 }
 
-/// Starts a cluster of two nodes, the second of which uses `disk`.
-fn two_node_cluster(disk: &FaultyDisk, fault: DiskFault) -> Vec<Node> {
+/// Starts a cluster of two nodes: a healthy `peer` at index 0, and the `victim`, which uses `disk`, at index 1.
+fn start_cluster(disk: &FaultyDisk, fault: DiskFault) -> Vec<Node> {
     std::fs::write(disk.file_path("tags"), r#"{"role":"old"}"#).unwrap();
     std::fs::write(disk.file_path("keyring"), format!("[{OLD_KEY:?}]")).unwrap();
-    let a = Node::start(Serfling, "a", &[&format!("-encrypt={OLD_KEY}")]);
-    let mut b = start_on_disk(disk, (free_port(), free_port()), fault);
+    let peer = Node::start(Serfling, "peer", &[&format!("-encrypt={OLD_KEY}")]);
+    let mut victim = start_victim(disk, (free_port(), free_port()), fault);
     // In the local profile, a join attempt times out after one second, so it may need a retry.
-    wait_for("the join succeeds", || b.join(&[a.gossip_addr()]).0 == 1);
-    let mut nodes = vec![a, b];
+    wait_for("the join succeeds", || {
+        victim.join(&[peer.gossip_addr()]).0 == 1
+    });
+    let mut nodes = vec![peer, victim];
     wait_for_convergence(&mut nodes, 2);
     wait_until("the snapshot lists the peer", &mut nodes, |_| {
-        disk.read("snapshot").contains("alive: a ")
+        disk.read("snapshot").contains("alive: peer ")
     });
     nodes
 }
 
-/// Runs the fault scenario and records the outcome.
-fn run_fault_scenario(fault: DiskFault) -> FaultOutcome {
+/// Runs the fault scenario and reports how the agent behaved.
+fn run_fault_scenario(fault: DiskFault) -> FaultReport {
     let disk = FaultyDisk::new(fault);
-    let mut nodes = two_node_cluster(&disk, fault);
+    let mut nodes = start_cluster(&disk, fault);
     let mut monitor = LogMonitor::attach(&nodes[1]);
     monitor.drain();
     let fd_guard = inject_fault(&disk, &nodes[1], &mut monitor, fault);
-    let mut outcome = FaultOutcome::default();
+    let mut report = FaultReport::default();
 
-    assert_keeps_serving(&mut nodes, &mut monitor, &mut outcome);
-    change_tags_and_keys(&mut nodes, &disk, &mut outcome);
+    assert_keeps_serving(&mut nodes, &mut monitor, &mut report);
+    change_tags_and_keys(&mut nodes, &disk, &mut report);
     // On a full disk, only the snapshot fails, because the tags and keys fit into their existing files. Otherwise,
     // one tags write and two keyring writes fail.
     let (expected_warning, expected_count) = match fault {
@@ -141,49 +147,49 @@ fn run_fault_scenario(fault: DiskFault) -> FaultOutcome {
         _ => ("Failed to write ", 3),
     };
     wait_for("every failed write is logged", || {
-        outcome.warnings.extend(monitor.drain());
-        let lines = outcome.warnings.iter();
+        report.warnings.extend(monitor.drain());
+        let lines = report.warnings.iter();
         lines.filter(|line| line.contains(expected_warning)).count() >= expected_count
     });
 
     disk.clear_fault();
     drop(fd_guard);
-    outcome.snapshot_repaired = wait_for_snapshot_repair(&mut nodes, &disk);
+    report.snapshot_repaired = wait_for_snapshot_repair(&mut nodes, &disk);
     // The event loop logs the repair only after the disk thread has finished.
     let has_recovery_line = |log: &str| log.contains("Snapshot writes have recovered");
-    if outcome.snapshot_repaired {
+    if report.snapshot_repaired {
         wait_for("the repair is logged", || {
             has_recovery_line(&nodes[1].agent.log())
         });
     }
     let log = nodes[1].agent.log();
-    outcome.repair_logged = has_recovery_line(&log);
+    report.repair_logged = has_recovery_line(&log);
     let tags_result = nodes[1].client.update_tags(&[("role", "new")], &[]);
-    outcome.persisted_after_fault[0] = tags_result.is_ok() && disk.read("tags").contains("new");
+    report.tags_persisted = tags_result.is_ok() && disk.read("tags").contains("new");
     let error = nodes[1]
         .client
         .keys(&KeyOperation::Install(NEW_KEY.into()))
         .unwrap()
         .error;
-    outcome.persisted_after_fault[1] = error.is_none() && disk.read("keyring").contains(NEW_KEY);
-    outcome.file_names = disk.file_names();
+    report.keyring_persisted = error.is_none() && disk.read("keyring").contains(NEW_KEY);
+    report.file_names = disk.file_names();
 
     // Kill and prune the node, so that it must rejoin using only its own files.
-    let mut b = nodes.pop().unwrap();
-    let ports = b.ports();
-    b.agent.signal(Signal::KILL);
-    b.agent.wait_for_exit();
-    drop(b);
-    wait_for_status(&mut nodes, "b", Some(MemberStatus::Failed));
-    nodes[0].client.force_leave("b", true).unwrap();
-    wait_for_status(&mut nodes, "b", None);
+    let mut victim = nodes.pop().unwrap();
+    let ports = victim.ports();
+    victim.agent.signal(Signal::KILL);
+    victim.agent.wait_for_exit();
+    drop(victim);
+    wait_for_status(&mut nodes, "victim", Some(MemberStatus::Failed));
+    nodes[0].client.force_leave("victim", true).unwrap();
+    wait_for_status(&mut nodes, "victim", None);
     let restart = || {
-        nodes.push(start_on_disk(&disk, ports, fault));
+        nodes.push(start_victim(&disk, ports, fault));
         wait_for_convergence(&mut nodes, 2);
-        nodes[0].members()["b"].tags.get("role") == Some("new")
+        nodes[0].members()["victim"].tags.get("role") == Some("new")
     };
-    outcome.rejoined = catch_unwind(AssertUnwindSafe(restart)).is_ok_and(|rejoined| rejoined);
-    outcome
+    report.rejoined = catch_unwind(AssertUnwindSafe(restart)).is_ok_and(|rejoined| rejoined);
+    report
 }
 
 /// Starts the fault and waits until it affects the agent. Returns a guard that keeps file descriptors exhausted, if
@@ -246,36 +252,39 @@ impl Drop for FdExhaustionGuard {
 
 /// Sends events for `FAULT_DURATION` to trigger snapshot writes, and asserts that the faulty node keeps receiving
 /// events and serving RPC requests.
-fn assert_keeps_serving(nodes: &mut [Node], monitor: &mut LogMonitor, outcome: &mut FaultOutcome) {
-    let start = Instant::now();
+fn assert_keeps_serving(nodes: &mut [Node], monitor: &mut LogMonitor, report: &mut FaultReport) {
+    let started_at = Instant::now();
     let mut expected_clock = nodes[0].fetch_stat("serf", "event_time");
-    while start.elapsed() < FAULT_DURATION {
+    while started_at.elapsed() < FAULT_DURATION {
         nodes[0].client.user_event("tick", b"", false).unwrap();
         expected_clock += 1;
         wait_until("the event arrives", nodes, |nodes| {
             nodes[1].fetch_stat("serf", "event_time") >= expected_clock
         });
         assert_eq!(nodes[1].members().len(), 2);
-        outcome.warnings.extend(monitor.drain());
+        report.warnings.extend(monitor.drain());
     }
 }
 
-/// Changes the tags and installs a key during the fault, and records the results in `outcome`.
-fn change_tags_and_keys(nodes: &mut [Node], disk: &FaultyDisk, outcome: &mut FaultOutcome) {
+/// Changes the tags and installs a key during the fault, and records the results in `report`.
+fn change_tags_and_keys(nodes: &mut [Node], disk: &FaultyDisk, report: &mut FaultReport) {
     let original_contents = ["tags", "keyring"].map(|name| disk.read(name));
     let tags_result = nodes[1].client.update_tags(&[("role", "during")], &[]);
-    outcome.tags_error = tags_result
+    report.tags_error = tags_result
         .err()
         .map(|error| error.to_string())
         .unwrap_or_default();
-    for error in &mut outcome.key_errors {
-        let report = nodes[1]
+    for error in &mut report.key_errors {
+        let key_report = nodes[1]
             .client
             .keys(&KeyOperation::Install(NEW_KEY.into()))
             .unwrap()
             .report;
-        let message = report.messages.into_iter().find(|(name, _)| name == "b");
-        *error = message.map(|(_, text)| text).unwrap_or_default();
+        let message = key_report
+            .messages
+            .into_iter()
+            .find(|(name, _)| name == "victim");
+        *error = message.map(|(_, error)| error).unwrap_or_default();
     }
     // Use an event as a barrier: once it has arrived, a tag change would have arrived too.
     let clock_before = nodes[1].fetch_stat("serf", "event_time");
@@ -283,13 +292,16 @@ fn change_tags_and_keys(nodes: &mut [Node], disk: &FaultyDisk, outcome: &mut Fau
     wait_until("the last event arrives", nodes, |nodes| {
         nodes[0].fetch_stat("serf", "event_time") > clock_before
     });
-    let role = nodes[0].members()["b"].tags.get("role").map(str::to_owned);
-    outcome.tags_propagated = role.as_deref() != Some("old");
+    let role = nodes[0].members()["victim"]
+        .tags
+        .get("role")
+        .map(str::to_owned);
+    report.tags_propagated = role.as_deref() != Some("old");
     for (name, original_contents) in ["tags", "keyring"].into_iter().zip(original_contents) {
         let current_contents = disk.read(name);
         let is_json = serde_json::from_str::<serde_json::Value>(&current_contents).is_ok();
         if current_contents != original_contents && !is_json {
-            outcome.torn_files.push(name);
+            report.torn_files.push(name);
         }
     }
 }
@@ -301,28 +313,28 @@ fn wait_for_snapshot_repair(nodes: &mut [Node], disk: &FaultyDisk) -> bool {
         "\nevent-clock: {}\n",
         nodes[1].fetch_stat("serf", "event_time") - 1
     );
-    let start = Instant::now();
+    let started_at = Instant::now();
     loop {
         let snapshot = format!("\n{}", disk.read("snapshot"));
-        let has_both_nodes = ["\nalive: a ", "\nalive: b "]
+        let has_both_nodes = ["\nalive: peer ", "\nalive: victim "]
             .iter()
             .all(|line| snapshot.contains(line));
         if has_both_nodes && snapshot.contains(&clock_line) && snapshot.ends_with('\n') {
             return true;
         }
-        if start.elapsed() > REPAIR_TIMEOUT {
+        if started_at.elapsed() > REPAIR_TIMEOUT {
             return false;
         }
         std::thread::sleep(Duration::from_millis(100));
     }
 }
 
-/// Runs the scenario for `fault` and asserts the expected outcome. The agent's error messages must contain
+/// Runs the scenario for `fault` and asserts the expected behavior. The agent's error messages must contain
 /// `os_error`.
-fn assert_survives_fault(fault: DiskFault, os_error: &str, expected_files: &[&str]) {
-    let mut outcome = run_fault_scenario(fault);
-    let warnings = std::mem::take(&mut outcome.warnings);
-    println!("{outcome:#?}, {warnings:#?}");
+fn assert_survives_fault(fault: DiskFault, os_error: &str) {
+    let mut report = run_fault_scenario(fault);
+    let warnings = std::mem::take(&mut report.warnings);
+    println!("{report:#?}, {warnings:#?}");
     let count_warnings = |message: &str| {
         let is_match = |line: &&String| line.contains(message) && line.contains(os_error);
         warnings.iter().filter(is_match).count()
@@ -340,29 +352,28 @@ fn assert_survives_fault(fault: DiskFault, os_error: &str, expected_files: &[&st
         count_warnings("Failed to write keyring file"),
         2 * rejection_count
     );
-    let mut errors = outcome.key_errors.iter().chain([&outcome.tags_error]);
+    let mut errors = report.key_errors.iter().chain([&report.tags_error]);
     assert!(errors.all(|error| error.contains(os_error) == is_rejected));
-    let expected = FaultOutcome {
-        tags_error: outcome.tags_error.clone(),
-        key_errors: outcome.key_errors.clone(),
+    let expected = FaultReport {
+        tags_error: report.tags_error.clone(),
+        key_errors: report.key_errors.clone(),
         tags_propagated: !is_rejected,
         snapshot_repaired: true,
         repair_logged: true,
-        persisted_after_fault: [true, true],
-        file_names: expected_files.iter().copied().map(str::to_owned).collect(),
+        tags_persisted: true,
+        keyring_persisted: true,
+        file_names: STATE_FILES.map(str::to_owned).to_vec(),
         rejoined: true,
-        ..FaultOutcome::default()
+        ..FaultReport::default()
     };
-    assert_eq!(outcome, expected);
+    assert_eq!(report, expected);
 }
-
-const ALL_FILES: [&str; 3] = ["keyring", "snapshot", "tags"];
 
 #[test]
 #[ignore = "needs namespaces"]
 fn agent_survives_full_disk() {
     run_in_mount_namespace("storage::agent_survives_full_disk", || {
-        assert_survives_fault(DiskFault::Full, "No space left on device", &ALL_FILES);
+        assert_survives_fault(DiskFault::Full, "No space left on device");
     });
 }
 
@@ -370,24 +381,20 @@ fn agent_survives_full_disk() {
 #[ignore = "needs namespaces"]
 fn agent_survives_read_only_disk() {
     run_in_mount_namespace("storage::agent_survives_read_only_disk", || {
-        assert_survives_fault(DiskFault::ReadOnly, "Read-only file system", &ALL_FILES);
+        assert_survives_fault(DiskFault::ReadOnly, "Read-only file system");
     });
 }
 
 #[test]
 #[ignore = "slow"]
 fn agent_survives_deleted_data_directory() {
-    assert_survives_fault(
-        DiskFault::DirDeleted,
-        "No such file or directory",
-        &ALL_FILES,
-    );
+    assert_survives_fault(DiskFault::DirDeleted, "No such file or directory");
 }
 
 #[test]
 #[ignore = "slow"]
 fn agent_survives_file_descriptor_exhaustion() {
-    assert_survives_fault(DiskFault::FdExhaustion, "Too many open files", &ALL_FILES);
+    assert_survives_fault(DiskFault::FdExhaustion, "Too many open files");
 }
 
 #[test]
@@ -395,20 +402,20 @@ fn agent_survives_file_descriptor_exhaustion() {
 fn agent_restarted_on_full_disk_rejoins() {
     run_in_mount_namespace("storage::agent_restarted_on_full_disk_rejoins", || {
         let disk = FaultyDisk::new(DiskFault::Full);
-        let mut nodes = two_node_cluster(&disk, DiskFault::Full);
+        let mut nodes = start_cluster(&disk, DiskFault::Full);
         disk.inject_fault();
-        let mut b = nodes.pop().unwrap();
-        let ports = b.ports();
-        b.agent.signal(Signal::KILL);
-        b.agent.wait_for_exit();
+        let mut victim = nodes.pop().unwrap();
+        let ports = victim.ports();
+        victim.agent.signal(Signal::KILL);
+        victim.agent.wait_for_exit();
         // Append a truncated line by hand, because the agent may have completed the line that the fault cut off.
         std::fs::remove_file(disk.root().join("ballast")).unwrap();
         let snapshot = disk.read("snapshot") + "event-cl";
         std::fs::write(disk.file_path("snapshot"), snapshot).unwrap();
         disk.inject_fault();
-        nodes.push(start_on_disk(&disk, ports, DiskFault::Full));
+        nodes.push(start_victim(&disk, ports, DiskFault::Full));
         wait_for_convergence(&mut nodes, 2);
-        assert_eq!(nodes[0].members()["b"].tags.get("role"), Some("old"));
+        assert_eq!(nodes[0].members()["victim"].tags.get("role"), Some("old"));
         let (mut monitor, mut warnings) = (LogMonitor::attach(&nodes[1]), Vec::new());
         wait_for("the fault is logged", || {
             warnings.extend(monitor.drain());
@@ -424,7 +431,7 @@ fn startup_on_full_disk_reports_error_and_leaves_no_files() {
     let test_name = "storage::startup_on_full_disk_reports_error_and_leaves_no_files";
     run_in_mount_namespace(test_name, || {
         let disk = FaultyDisk::new(DiskFault::Full);
-        std::fs::write(disk.file_path("snapshot"), "alive: a 127.0.0.1:1\n").unwrap();
+        std::fs::write(disk.file_path("snapshot"), "alive: peer 127.0.0.1:1\n").unwrap();
         disk.inject_fault();
         let files_before = disk.file_names();
         let addr_file = disk.file_path("address");

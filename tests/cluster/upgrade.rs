@@ -25,7 +25,7 @@ const SEND_INTERVAL: Duration = Duration::from_millis(200);
 const TEST_TIMEOUT: Duration = Duration::from_secs(180);
 /// Maximum number of events that have not yet reached all nodes. A push/pull can repair only the events of the last
 /// 512 Lamport times.
-const IN_FLIGHT_MAX: usize = 200;
+const IN_FLIGHT_EVENTS_MAX: usize = 200;
 
 /// At most one in this many event pairs may be reordered on any node. A reordering at the first hop propagates to
 /// all other nodes.
@@ -34,8 +34,8 @@ const PAIRS_PER_REORDERING_MIN: usize = 10;
 /// A node's identity and files, which persist when its agent is replaced.
 struct Host {
     name: String,
-    /// The RPC port and the gossip port.
-    ports: (u16, u16),
+    rpc_port: u16,
+    gossip_port: u16,
     dir: tempfile::TempDir,
     /// The logs of the node's previous agents.
     previous_logs: Vec<(AgentKind, String)>,
@@ -46,7 +46,8 @@ impl Host {
     fn new(index: usize) -> Self {
         Self {
             name: format!("node-{index}"),
-            ports: (free_port(), free_port()),
+            rpc_port: free_port(),
+            gossip_port: free_port(),
             dir: tempfile::tempdir().unwrap(),
             previous_logs: Vec::new(),
             agent: None,
@@ -69,7 +70,11 @@ impl Host {
         ];
         args.extend(seed_port.map(|port| format!("-join=127.0.0.1:{port}")));
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
-        self.agent = Some(Agent::start_on_ports(kind, &args, self.ports));
+        self.agent = Some(Agent::start_on_ports(
+            kind,
+            &args,
+            (self.rpc_port, self.gossip_port),
+        ));
     }
 
     fn stop(&mut self) {
@@ -142,9 +147,14 @@ struct LoadGenerator {
     thread: std::thread::JoinHandle<()>,
 }
 
-/// An event's name, and the node that was being replaced when it was sent.
-type SentEvent = (String, Option<usize>);
+#[derive(Debug, Clone)]
+struct SentEvent {
+    name: String,
+    /// The index of the host that was being replaced when the event was sent. That host may miss the event.
+    replaced_host: Option<usize>,
+}
 
+/// State that the test shares with the sending thread.
 #[derive(Default)]
 struct LoadState {
     events: Vec<SentEvent>,
@@ -154,7 +164,7 @@ struct LoadState {
 }
 
 impl LoadGenerator {
-    fn start(ports: Vec<u16>) -> Self {
+    fn start(rpc_ports: Vec<u16>) -> Self {
         let state = Arc::new(Mutex::new(LoadState::default()));
         let stop_flag = Arc::new(AtomicBool::new(false));
         let (thread_state, thread_stop_flag) = (Arc::clone(&state), Arc::clone(&stop_flag));
@@ -162,16 +172,19 @@ impl LoadGenerator {
             let mut index = 0;
             while !thread_stop_flag.load(Ordering::Relaxed) {
                 let mut state = thread_state.lock().unwrap();
-                let sender = index % ports.len();
+                let sender = index % rpc_ports.len();
                 let replaced_host = state.replaced_host;
                 if replaced_host != Some(sender)
-                    && state.events.len() < state.delivered_count + IN_FLIGHT_MAX
+                    && state.events.len() < state.delivered_count + IN_FLIGHT_EVENTS_MAX
                 {
-                    let mut client = connect(ports[sender]);
+                    let mut client = connect(rpc_ports[sender]);
                     for suffix in ["a", "b"] {
                         let name = format!("load-{index}{suffix}");
                         client.user_event(&name, b"x", false).unwrap();
-                        state.events.push((name, replaced_host));
+                        state.events.push(SentEvent {
+                            name,
+                            replaced_host,
+                        });
                     }
                 }
                 drop(state);
@@ -191,7 +204,7 @@ impl LoadGenerator {
         self.state.lock().unwrap().replaced_host = index;
     }
 
-    fn events(&self) -> Vec<SentEvent> {
+    fn sent_events(&self) -> Vec<SentEvent> {
         self.state.lock().unwrap().events.clone()
     }
 
@@ -201,16 +214,17 @@ impl LoadGenerator {
         self.state.lock().unwrap().delivered_count = events.len();
     }
 
-    fn finish(self) -> Vec<SentEvent> {
+    /// Stops sending, and returns all sent events.
+    fn stop(self) -> Vec<SentEvent> {
         self.stop_flag.store(true, Ordering::Relaxed);
         self.thread.join().unwrap();
         std::mem::take(&mut self.state.lock().unwrap().events)
     }
 }
 
-fn connect(port: u16) -> Client {
-    let address = format!("127.0.0.1:{port}").parse().unwrap();
-    Client::connect(&ClientOptions::new(address)).expect("failed to connect to the agent")
+fn connect(rpc_port: u16) -> Client {
+    let addr = format!("127.0.0.1:{rpc_port}").parse().unwrap();
+    Client::connect(&ClientOptions::new(addr)).expect("failed to connect to the agent")
 }
 
 fn wait_until(description: &str, hosts: &[Host], mut condition: impl FnMut() -> bool) {
@@ -241,8 +255,8 @@ fn wait_for_deliveries(hosts: &[Host], events: &[SentEvent]) {
     wait_until_resolved(hosts, || {
         hosts.iter().enumerate().find_map(|(index, host)| {
             let delivered = host.deliveries_by_event();
-            let is_missed = |(event, replaced_host): &&SentEvent| {
-                *replaced_host != Some(index) && !delivered.contains_key(event)
+            let is_missed = |event: &&SentEvent| {
+                event.replaced_host != Some(index) && !delivered.contains_key(&event.name)
             };
             let missed_events = Vec::from_iter(events.iter().filter(is_missed));
             let kind = host.agent.as_ref().map(|agent| agent.kind);
@@ -253,21 +267,25 @@ fn wait_for_deliveries(hosts: &[Host], events: &[SentEvent]) {
 }
 
 /// Extracts the shell function `view` from `docs/upgrade.md`, so that the test runs the documented commands.
-fn documented_view_function() -> String {
+fn read_documented_view_function() -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/upgrade.md");
-    let text = std::fs::read_to_string(path).unwrap();
-    let start = text
+    let guide = std::fs::read_to_string(path).unwrap();
+    let start = guide
         .find("view() {")
         .expect("docs/upgrade.md does not define `view`");
-    let end = text[start..]
+    let len = guide[start..]
         .find("view serf > before")
         .expect("docs/upgrade.md does not call `view`");
-    text[start..start + end].to_owned()
+    guide[start..start + len].to_owned()
 }
 
 /// Runs the documented `view` function with the given implementation's CLI, and returns its output.
-fn member_view(kind: AgentKind, rpc_port: u16) -> String {
-    let script = format!("{}\nview {}", documented_view_function(), kind.binary());
+fn fetch_member_view(kind: AgentKind, rpc_port: u16) -> String {
+    let script = format!(
+        "{}\nview {}",
+        read_documented_view_function(),
+        kind.binary()
+    );
     let output = Command::new("sh")
         .args(["-c", &script])
         .env("SERF_RPC_ADDR", format!("127.0.0.1:{rpc_port}"))
@@ -279,7 +297,7 @@ fn member_view(kind: AgentKind, rpc_port: u16) -> String {
 
 #[test]
 #[ignore = "needs serf"]
-fn rolling_replacement_and_rollback_under_load() {
+fn rolling_upgrade_and_rollback_lose_no_events() {
     let upgrade_and_rollback = [
         (AgentKind::GoSerf, AgentKind::Serfling),
         (AgentKind::Serfling, AgentKind::GoSerf),
@@ -305,22 +323,22 @@ fn twelve_nodes_are_replaced_three_times_under_load() {
 /// Starts `node_count` Serf agents, then performs one rolling replacement for each `(old, new)` pair in `steps`.
 fn run_rolling_replacements(node_count: usize, steps: &[(AgentKind, AgentKind)]) {
     let mut hosts: Vec<Host> = (0..node_count).map(Host::new).collect();
-    let seed_port = hosts[0].ports.1;
+    let seed_port = hosts[0].gossip_port;
     for (index, host) in hosts.iter_mut().enumerate() {
         host.start(AgentKind::GoSerf, (index > 0).then_some(seed_port));
     }
     wait_until("every node lists all members", &hosts, || {
         let views = hosts
             .iter()
-            .map(|host| member_view(AgentKind::GoSerf, host.ports.0));
+            .map(|host| fetch_member_view(AgentKind::GoSerf, host.rpc_port));
         let views: Vec<String> = views.collect();
         views[0].lines().count() == node_count && views.iter().all(|view| *view == views[0])
     });
-    let load_generator = LoadGenerator::start(hosts.iter().map(|host| host.ports.0).collect());
+    let load_generator = LoadGenerator::start(hosts.iter().map(|host| host.rpc_port).collect());
     for (old_kind, new_kind) in steps.iter().copied() {
         for index in 0..node_count {
-            let port = hosts[index].ports.0;
-            let view_before = member_view(old_kind, port);
+            let rpc_port = hosts[index].rpc_port;
+            let view_before = fetch_member_view(old_kind, rpc_port);
             assert_eq!(
                 view_before.matches(" alive ").count(),
                 node_count,
@@ -333,17 +351,17 @@ fn run_rolling_replacements(node_count: usize, steps: &[(AgentKind, AgentKind)])
             // Let all events arrive before stopping the node. An event may overtake an earlier one, which the
             // restarted node would then discard as old.
             load_generator.set_replaced_host(Some(index));
-            load_generator.wait_until_delivered(&hosts, &load_generator.events());
+            load_generator.wait_until_delivered(&hosts, &load_generator.sent_events());
             hosts[index].stop();
-            let sent_before_stop = load_generator.events();
+            let sent_before_stop = load_generator.sent_events();
             hosts[index].start(new_kind, None);
             wait_until("the new agent has the old agent's view", &hosts, || {
-                member_view(new_kind, port) == view_before
+                fetch_member_view(new_kind, rpc_port) == view_before
             });
-            let peer_port = hosts[(index + 1) % node_count].ports.0;
+            let peer_port = hosts[(index + 1) % node_count].rpc_port;
             let name_prefix = format!("{} ", hosts[index].name);
             wait_until("a peer lists the new agent as alive", &hosts, || {
-                let view = member_view(AgentKind::Serfling, peer_port);
+                let view = fetch_member_view(AgentKind::Serfling, peer_port);
                 view.lines()
                     .any(|line| line.starts_with(&name_prefix) && line.contains(" alive "))
             });
@@ -355,20 +373,21 @@ fn run_rolling_replacements(node_count: usize, steps: &[(AgentKind, AgentKind)])
         let kinds = hosts.iter().map(|host| host.agent.as_ref().unwrap().kind);
         assert!(kinds.into_iter().all(|kind| kind == new_kind));
         wait_until("all member lists agree", &hosts, || {
-            let first_view = member_view(new_kind, hosts[0].ports.0);
+            let first_view = fetch_member_view(new_kind, hosts[0].rpc_port);
             let mut other_hosts = hosts.iter().skip(1);
-            other_hosts.all(|host| member_view(new_kind, host.ports.0) == first_view)
+            other_hosts.all(|host| fetch_member_view(new_kind, host.rpc_port) == first_view)
         });
     }
-    let events = load_generator.finish();
-    connect(hosts[4].ports.0)
+    let events = load_generator.stop();
+    // Check that the handlers still run, with an event from an arbitrary node.
+    connect(hosts[4].rpc_port)
         .user_event("check", b"it\n", false)
         .unwrap();
     wait_until("every handler has run", &hosts, || {
         let handler_output = |host: &Host| std::fs::read_to_string(host.dir.path().join("handled"));
         hosts
             .iter()
-            .all(|host| handler_output(host).is_ok_and(|text| text.contains("it")))
+            .all(|host| handler_output(host).is_ok_and(|payloads| payloads.contains("it")))
     });
     assert!(events.len() > 2 * node_count);
     wait_for_deliveries(&hosts, &events);

@@ -9,14 +9,14 @@ test_with_and_without_serf!(
     address_change_propagates,
     address_change_while_failed_propagates,
     bound_interface_address_change_propagates,
-    advertised_name_change_propagates
+    advertised_hostname_change_propagates
 );
 
-/// Starts a three-node cluster, changes the address of node `c` to 10.0.0.9, and asserts that all members learn the
-/// new address.
+/// Starts a three-node cluster, changes the address of the node `mover` to 10.0.0.9, and asserts that all members
+/// learn the new address.
 ///
-/// `prepare_host` sets up the host of `c` before any agent starts, `flags` are passed to `c`, and `apply_change`
-/// performs the change.
+/// `prepare_host` sets up the mover's host before any agent starts, `flags` are passed to the mover, and
+/// `apply_change` performs the change.
 fn assert_address_change_propagates(
     kind: AgentKind,
     flags: &str,
@@ -24,14 +24,14 @@ fn assert_address_change_propagates(
     apply_change: impl Fn(&Network, &Host),
 ) {
     let net = Network::new();
-    let [host_a, host_b, host_c] = net.hosts();
-    prepare_host(&net, &host_c);
-    let a = host_a.start(Serfling, "a", "");
-    let b = host_b.start(kind, "b", "-join=10.0.0.1");
-    let c = host_c.start(Serfling, "c", &format!("-join=10.0.0.1 {flags}"));
-    let nodes = [&a, &b, &c];
+    let [seed_host, peer_host, mover_host] = net.hosts();
+    prepare_host(&net, &mover_host);
+    let seed = seed_host.start(Serfling, "seed", "");
+    let peer = peer_host.start(kind, "peer", "-join=10.0.0.1");
+    let mover = mover_host.start(Serfling, "mover", &format!("-join=10.0.0.1 {flags}"));
+    let nodes = [&seed, &peer, &mover];
     wait_for_cluster(TEST_TIMEOUT, &nodes);
-    apply_change(&net, &host_c);
+    apply_change(&net, &mover_host);
     let lists_new_addr =
         |members: String| members.lines().any(|line| line.contains("10.0.0.9:7946"));
     wait_until(
@@ -44,16 +44,17 @@ fn assert_address_change_propagates(
                 .all(|node| lists_new_addr(node.run_cli("members -status=alive")))
         },
     );
-    a.wait_for_log("EventMemberJoin: c 10.0.0.9");
-    let log = a.agent.log();
-    assert!(log.contains("EventMemberFailed: c 10.0.0.3"), "{log}");
+    // Peers report the move as a failure at the old address and a join at the new one.
+    seed.wait_for_log("EventMemberJoin: mover 10.0.0.9");
+    let log = seed.agent.log();
+    assert!(log.contains("EventMemberFailed: mover 10.0.0.3"), "{log}");
     assert!(!log.contains("EventMemberLeave"), "{log}");
-    let change_count = c
+    let change_count = mover
         .agent
         .log()
         .matches("address changed; advertising")
         .count();
-    assert_eq!(change_count, 1, "{}", c.agent.log());
+    assert_eq!(change_count, 1, "{}", mover.agent.log());
 }
 
 /// Changes a host's address from 10.0.0.3 to 10.0.0.9.
@@ -70,18 +71,18 @@ fn address_change_propagates(kind: AgentKind) {
 /// a new address only for a member that has left, and ignores a leave from a failed member.
 fn address_change_while_failed_propagates(kind: AgentKind) {
     let net = Network::new();
-    let [host_a, host_b, host_c] = net.hosts();
-    let a = host_a.start(Serfling, "a", "");
-    let b = host_b.start(kind, "b", "-join=10.0.0.1");
-    let c = host_c.start(Serfling, "c", "-join=10.0.0.1");
-    let nodes = [&a, &b, &c];
+    let [seed_host, peer_host, mover_host] = net.hosts();
+    let seed = seed_host.start(Serfling, "seed", "");
+    let peer = peer_host.start(kind, "peer", "-join=10.0.0.1");
+    let mover = mover_host.start(Serfling, "mover", "-join=10.0.0.1");
+    let nodes = [&seed, &peer, &mover];
     wait_for_cluster(TEST_TIMEOUT, &nodes);
-    host_c.namespace.ip("link set eth0 down");
-    for node in [&a, &b] {
-        node.wait_for_log("EventMemberFailed: c");
+    mover_host.namespace.ip("link set eth0 down");
+    for node in [&seed, &peer] {
+        node.wait_for_log("EventMemberFailed: mover");
     }
-    change_host_address(&host_c);
-    host_c.namespace.ip("link set eth0 up");
+    change_host_address(&mover_host);
+    mover_host.namespace.ip("link set eth0 up");
     // Push/pull would also spread the new address, but not within this limit.
     wait_until(
         "all nodes list the new address",
@@ -122,39 +123,52 @@ fn bound_interface_address_change_propagates(kind: AgentKind) {
     });
 }
 
-fn advertised_name_change_propagates(kind: AgentKind) {
-    let prepare_host = |net: &Network, _: &Host| net.set_dns_record("c.example", "10.0.0.3");
-    assert_address_change_propagates(kind, "-advertise=c.example", prepare_host, |net, host| {
-        net.set_dns_record("c.example", "10.0.0.9");
-        change_host_address(host);
-    });
+fn advertised_hostname_change_propagates(kind: AgentKind) {
+    let prepare_host = |net: &Network, _: &Host| net.set_dns_record("mover.example", "10.0.0.3");
+    assert_address_change_propagates(
+        kind,
+        "-advertise=mover.example",
+        prepare_host,
+        |net, host| {
+            net.set_dns_record("mover.example", "10.0.0.9");
+            change_host_address(host);
+        },
+    );
 }
 
-/// Debian's `/etc/hosts` maps the machine's own name to 127.0.1.1, which peers cannot reach.
+/// Debian's `/etc/hosts` maps the local hostname to 127.0.1.1, which peers cannot reach.
 #[test]
 #[ignore = "needs namespaces"]
-fn loopback_host_name_is_not_advertised() {
-    let prepare_host = |net: &Network, _: &Host| net.set_dns_record("c.example", "127.0.1.1");
-    assert_address_change_propagates(Serfling, "-advertise=c.example", prepare_host, |_, host| {
-        change_host_address(host);
-    });
+fn loopback_hostname_is_not_advertised() {
+    let prepare_host = |net: &Network, _: &Host| net.set_dns_record("mover.example", "127.0.1.1");
+    assert_address_change_propagates(
+        Serfling,
+        "-advertise=mover.example",
+        prepare_host,
+        |_, host| {
+            change_host_address(host);
+        },
+    );
 }
 
 #[test]
 #[ignore = "needs namespaces"]
 fn agent_joins_once_network_is_up() {
     let net = Network::new();
-    let [host_a, host_b] = net.hosts();
-    let a = host_a.start(Serfling, "a", "");
-    host_b.namespace.ip("address del 10.0.0.2/24 dev eth0");
+    let [seed_host, joiner_host] = net.hosts();
+    let seed = seed_host.start(Serfling, "seed", "");
+    joiner_host.namespace.ip("address del 10.0.0.2/24 dev eth0");
     let join_flags = "-retry-join=10.0.0.1 -retry-interval=1s";
-    let b = host_b.start(Serfling, "b", join_flags);
-    b.wait_for_log("Join failed");
-    host_b.namespace.ip("address add 10.0.0.9/24 dev eth0");
-    wait_for_cluster(TEST_TIMEOUT, &[&a, &b]);
-    wait_until("a lists b's new address", TEST_TIMEOUT, &[&a, &b], || {
-        a.run_cli("members").contains("10.0.0.9:7946")
-    });
+    let joiner = joiner_host.start(Serfling, "joiner", join_flags);
+    joiner.wait_for_log("Join failed");
+    joiner_host.namespace.ip("address add 10.0.0.9/24 dev eth0");
+    wait_for_cluster(TEST_TIMEOUT, &[&seed, &joiner]);
+    wait_until(
+        "the seed lists the joiner's new address",
+        TEST_TIMEOUT,
+        &[&seed, &joiner],
+        || seed.run_cli("members").contains("10.0.0.9:7946"),
+    );
 }
 
 /// Docker gives its bridge the same address on every host, so that address must never be advertised.
@@ -168,18 +182,21 @@ fn docker_bridge_is_never_advertised() {
         host.namespace.ip("address add 172.17.0.1/16 dev docker0");
         host.namespace.ip("link set docker0 up");
     }
-    let a = hosts[0].start(Serfling, "a", "");
-    let b = hosts[1].start(Serfling, "b", "-join=10.0.0.1");
-    let c = hosts[2].start(Serfling, "c", "-join=10.0.0.1");
-    let nodes = [&a, &b, &c];
+    let seed = hosts[0].start(Serfling, "seed", "");
+    let peer = hosts[1].start(Serfling, "peer", "-join=10.0.0.1");
+    let offline_node = hosts[2].start(Serfling, "offline", "-join=10.0.0.1");
+    let nodes = [&seed, &peer, &offline_node];
     wait_for_cluster(TEST_TIMEOUT, &nodes);
     hosts[2].namespace.ip("address del 10.0.0.3/24 dev eth0");
-    wait_until("c is reported as failed", TEST_TIMEOUT, &nodes, || {
-        a.alive_members().len() == 2
-    });
+    wait_until(
+        "the offline node is reported as failed",
+        TEST_TIMEOUT,
+        &nodes,
+        || seed.alive_members().len() == 2,
+    );
     hosts[2].namespace.ip("address add 10.0.0.3/24 dev eth0");
     wait_for_cluster(TEST_TIMEOUT, &nodes);
-    let log = c.agent.log();
+    let log = offline_node.agent.log();
     assert!(!log.contains("address changed; advertising"), "{log}");
 }
 
@@ -188,15 +205,17 @@ fn docker_bridge_is_never_advertised() {
 #[ignore = "needs namespaces"]
 fn discovery_resumes_after_interface_is_recreated() {
     let net = Network::new();
-    let [host_a, host_b] = net.hosts();
-    let a = host_a.start(Serfling, "a", "-discover=x");
-    host_a.namespace.ip("link del eth0");
-    a.wait_for_log("Discovery is temporarily unavailable");
-    net.add_interface(&host_a.namespace, "eth0");
-    host_a.namespace.ip("address add 10.0.0.7/24 dev eth0");
-    a.wait_for_log("advertising 10.0.0.7");
-    let b = host_b.start(Serfling, "b", "-discover=x");
-    wait_for_cluster(TEST_TIMEOUT, &[&a, &b]);
+    let [replugged_host, peer_host] = net.hosts();
+    let replugged = replugged_host.start(Serfling, "replugged", "-discover=x");
+    replugged_host.namespace.ip("link del eth0");
+    replugged.wait_for_log("Discovery is temporarily unavailable");
+    net.add_interface(&replugged_host.namespace, "eth0");
+    replugged_host
+        .namespace
+        .ip("address add 10.0.0.7/24 dev eth0");
+    replugged.wait_for_log("advertising 10.0.0.7");
+    let peer = peer_host.start(Serfling, "peer", "-discover=x");
+    wait_for_cluster(TEST_TIMEOUT, &[&replugged, &peer]);
 }
 
 #[test]
@@ -208,10 +227,10 @@ fn nodes_join_over_link_local_addresses() {
         host.namespace
             .ip(&format!("-6 address add {ip}/64 dev eth0 nodad"));
     }
-    let a = hosts[0].start(Serfling, "a", "-bind=[fe80::a%eth0]:7946");
+    let seed = hosts[0].start(Serfling, "seed", "-bind=[fe80::a%eth0]:7946");
     let flags = "-bind=[fe80::b%eth0]:7946 -join=[fe80::a%eth0]:7946";
-    let b = hosts[1].start(Serfling, "b", flags);
-    wait_for_cluster(TEST_TIMEOUT, &[&a, &b]);
-    b.run_cli("event hello");
-    a.wait_for_log("user-event: hello");
+    let joiner = hosts[1].start(Serfling, "joiner", flags);
+    wait_for_cluster(TEST_TIMEOUT, &[&seed, &joiner]);
+    joiner.run_cli("event hello");
+    seed.wait_for_log("user-event: hello");
 }

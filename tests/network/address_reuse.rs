@@ -1,5 +1,5 @@
-//! Two clusters never merge, even if one reuses the other's addresses, as happens with DHCP or in a cloud. Nodes `a`
-//! to `d` form the first cluster, and nodes `x` to `z` form the second.
+//! Two clusters never merge, even if one reuses the other's addresses, as happens with DHCP or in a cloud. The clusters
+//! are called red and blue, and host N has the address 10.0.0.N.
 
 use std::time::Duration;
 
@@ -14,44 +14,50 @@ test_with_and_without_serf!(
 /// How long to watch for a merge: several times the delay before a reconnect to a failed member.
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(20);
 
+/// A blue node takes the address of a failed red member, to which the red cluster keeps trying to reconnect.
 fn reconnect_to_reused_address_does_not_merge(kind: AgentKind) {
     let net = Network::new();
     let [host1, host2, host3, host4, host5] = net.hosts();
     let fast_reconnect_flag = net.config_flag(r#"{"reconnect_interval": "1s"}"#);
-    let a = host1.start(Serfling, "a", &fast_reconnect_flag);
-    let b = host2.start(kind, "b", "-join=10.0.0.1");
-    let c = host3.start(
+    let red1 = host1.start(Serfling, "red1", &fast_reconnect_flag);
+    let red2 = host2.start(kind, "red2", "-join=10.0.0.1");
+    let red3 = host3.start(
         Serfling,
-        "c",
+        "red3",
         &format!("-join=10.0.0.1 {fast_reconnect_flag}"),
     );
-    wait_for_cluster(TEST_TIMEOUT, &[&a, &b, &c]);
-    drop(b);
-    wait_for_cluster(TEST_TIMEOUT, &[&a, &c]);
-    let x = host4.start(Serfling, "x", &fast_reconnect_flag);
-    let y = host2.start(kind, "y", "-join=10.0.0.4");
-    wait_for_cluster(TEST_TIMEOUT, &[&x, &y]);
-    // Cause new gossip by adding a node. Gossip is still sent to recently failed members, so it reaches `y` at the
-    // old address of `b`.
-    let d = host5.start(Serfling, "d", "-join=10.0.0.1");
-    wait_for_cluster(TEST_TIMEOUT, &[&a, &c, &d]);
-    assert_separate(OBSERVATION_PERIOD, &[&a, &c, &d], &[&x, &y]);
+    wait_for_cluster(TEST_TIMEOUT, &[&red1, &red2, &red3]);
+    drop(red2);
+    wait_for_cluster(TEST_TIMEOUT, &[&red1, &red3]);
+    let blue1 = host4.start(Serfling, "blue1", &fast_reconnect_flag);
+    let blue2 = host2.start(kind, "blue2", "-join=10.0.0.4");
+    wait_for_cluster(TEST_TIMEOUT, &[&blue1, &blue2]);
+    // Cause new gossip by adding a node. Gossip is still sent to recently failed members, so it reaches `blue2` at
+    // the old address of `red2`.
+    let red4 = host5.start(Serfling, "red4", "-join=10.0.0.1");
+    wait_for_cluster(TEST_TIMEOUT, &[&red1, &red3, &red4]);
+    assert_separate(
+        OBSERVATION_PERIOD,
+        &[&red1, &red3, &red4],
+        &[&blue1, &blue2],
+    );
 }
 
+/// While the red cluster is down, a blue node takes an address that is listed in a red node's snapshot.
 fn reused_snapshot_address_does_not_merge(kind: AgentKind) {
     let net = Network::new();
     let [host1, host2, host3, host4] = net.hosts();
-    let a = start_with_snapshot(&net, &host1, Serfling, "a", "");
-    let b = host2.start(kind, "b", "-join=10.0.0.1");
-    wait_for_cluster(TEST_TIMEOUT, &[&a, &b]);
-    net.kill_after_snapshot(&[a]);
-    drop(b);
-    let x = host4.start(Serfling, "x", "");
-    let y = host2.start(kind, "y", "-join=10.0.0.4");
-    wait_for_cluster(TEST_TIMEOUT, &[&x, &y]);
-    let a = start_with_snapshot(&net, &host1, Serfling, "a", "");
-    let c = host3.start(kind, "c", "-join=10.0.0.1");
-    assert_separate(OBSERVATION_PERIOD, &[&a, &c], &[&x, &y]);
+    let red1 = start_with_snapshot(&net, &host1, Serfling, "red1", "");
+    let red2 = host2.start(kind, "red2", "-join=10.0.0.1");
+    wait_for_cluster(TEST_TIMEOUT, &[&red1, &red2]);
+    net.kill_after_snapshot(&[red1]);
+    drop(red2);
+    let blue1 = host4.start(Serfling, "blue1", "");
+    let blue2 = host2.start(kind, "blue2", "-join=10.0.0.4");
+    wait_for_cluster(TEST_TIMEOUT, &[&blue1, &blue2]);
+    let red1 = start_with_snapshot(&net, &host1, Serfling, "red1", "");
+    let red3 = host3.start(kind, "red3", "-join=10.0.0.1");
+    assert_separate(OBSERVATION_PERIOD, &[&red1, &red3], &[&blue1, &blue2]);
 }
 
 fn start_with_snapshot<'a>(
@@ -65,30 +71,34 @@ fn start_with_snapshot<'a>(
     host.start(kind, name, &flags)
 }
 
-/// One machine of each cluster takes over an address of the other cluster, and all nodes restart from snapshots.
+/// One node of each cluster takes over an address of the other cluster, and all nodes restart from snapshots.
 /// Serf joins any node that responds at an address in its snapshot.
 #[test]
 #[ignore = "needs namespaces"]
 fn swapped_addresses_do_not_merge() {
     let net = Network::new();
     let [host1, host2, host3, host4, host5, host6] = net.hosts();
-    let a = start_with_snapshot(&net, &host1, Serfling, "a", "");
-    let b = start_with_snapshot(&net, &host2, Serfling, "b", "-join=10.0.0.1");
-    let c = start_with_snapshot(&net, &host3, Serfling, "c", "-join=10.0.0.1");
-    let x = start_with_snapshot(&net, &host4, Serfling, "x", "");
-    let y = start_with_snapshot(&net, &host5, Serfling, "y", "-join=10.0.0.4");
-    let z = start_with_snapshot(&net, &host6, Serfling, "z", "-join=10.0.0.4");
-    wait_for_cluster(TEST_TIMEOUT, &[&a, &b, &c]);
-    wait_for_cluster(TEST_TIMEOUT, &[&x, &y, &z]);
-    net.kill_after_snapshot(&[a, b, c]);
-    net.kill_after_snapshot(&[x, y, z]);
-    let a = start_with_snapshot(&net, &host1, Serfling, "a", "");
-    let b = start_with_snapshot(&net, &host2, Serfling, "b", "");
-    let c = start_with_snapshot(&net, &host4, Serfling, "c", "");
-    let x = start_with_snapshot(&net, &host3, Serfling, "x", "");
-    let y = start_with_snapshot(&net, &host5, Serfling, "y", "");
-    let z = start_with_snapshot(&net, &host6, Serfling, "z", "");
-    wait_for_cluster(TEST_TIMEOUT, &[&a, &b, &c]);
-    wait_for_cluster(TEST_TIMEOUT, &[&x, &y, &z]);
-    assert_separate(OBSERVATION_PERIOD, &[&a, &b, &c], &[&x, &y, &z]);
+    let red1 = start_with_snapshot(&net, &host1, Serfling, "red1", "");
+    let red2 = start_with_snapshot(&net, &host2, Serfling, "red2", "-join=10.0.0.1");
+    let red3 = start_with_snapshot(&net, &host3, Serfling, "red3", "-join=10.0.0.1");
+    let blue1 = start_with_snapshot(&net, &host4, Serfling, "blue1", "");
+    let blue2 = start_with_snapshot(&net, &host5, Serfling, "blue2", "-join=10.0.0.4");
+    let blue3 = start_with_snapshot(&net, &host6, Serfling, "blue3", "-join=10.0.0.4");
+    wait_for_cluster(TEST_TIMEOUT, &[&red1, &red2, &red3]);
+    wait_for_cluster(TEST_TIMEOUT, &[&blue1, &blue2, &blue3]);
+    net.kill_after_snapshot(&[red1, red2, red3]);
+    net.kill_after_snapshot(&[blue1, blue2, blue3]);
+    let red1 = start_with_snapshot(&net, &host1, Serfling, "red1", "");
+    let red2 = start_with_snapshot(&net, &host2, Serfling, "red2", "");
+    let red3 = start_with_snapshot(&net, &host4, Serfling, "red3", "");
+    let blue1 = start_with_snapshot(&net, &host3, Serfling, "blue1", "");
+    let blue2 = start_with_snapshot(&net, &host5, Serfling, "blue2", "");
+    let blue3 = start_with_snapshot(&net, &host6, Serfling, "blue3", "");
+    wait_for_cluster(TEST_TIMEOUT, &[&red1, &red2, &red3]);
+    wait_for_cluster(TEST_TIMEOUT, &[&blue1, &blue2, &blue3]);
+    assert_separate(
+        OBSERVATION_PERIOD,
+        &[&red1, &red2, &red3],
+        &[&blue1, &blue2, &blue3],
+    );
 }

@@ -5,49 +5,55 @@ use crate::common::agent::AgentKind::{self, Serfling};
 use crate::testbed::{Network, TEST_TIMEOUT, wait_for_cluster, wait_until};
 
 test_with_and_without_serf!(
-    clone_of_member_is_evicted,
-    clone_of_new_member_is_evicted,
+    clone_of_member_loses_conflict,
+    clone_of_new_member_loses_conflict,
     duplicate_advertised_address_is_logged_once
 );
 
-/// Text that a node logs after losing a name conflict.
+/// Part of the advice that a node logs after losing a name conflict.
 const CONFLICT_LOST_HINT: &str = "-node=NAME";
 
-fn clone_of_member_is_evicted(kind: AgentKind) {
+fn clone_of_member_loses_conflict(kind: AgentKind) {
     let net = Network::new();
-    let [host1, host2, host3, host4] = net.hosts();
-    let a = host1.start(Serfling, "a", "");
-    let b = host2.start(kind, "b", "-join=10.0.0.1");
-    let original = host3.start(kind, "n", "-join=10.0.0.1");
-    wait_for_cluster(TEST_TIMEOUT, &[&a, &b, &original]);
-    let clone = host4.start(Serfling, "n", "-join=10.0.0.1");
+    let [seed_host, peer_host, original_host, clone_host] = net.hosts();
+    let seed = seed_host.start(Serfling, "seed", "");
+    let peer = peer_host.start(kind, "peer", "-join=10.0.0.1");
+    let original = original_host.start(kind, "web", "-join=10.0.0.1");
+    wait_for_cluster(TEST_TIMEOUT, &[&seed, &peer, &original]);
+    let clone = clone_host.start(Serfling, "web", "-join=10.0.0.1");
     wait_until(
         "the clone exits",
         TEST_TIMEOUT,
-        &[&original, &clone, &a],
+        &[&original, &clone, &seed],
         || !clone.is_running(),
     );
     clone.wait_for_log(CONFLICT_LOST_HINT);
-    wait_for_cluster(TEST_TIMEOUT, &[&a, &b, &original]);
+    wait_for_cluster(TEST_TIMEOUT, &[&seed, &peer, &original]);
 }
 
 /// The clone starts before any member has had time to probe the original.
-fn clone_of_new_member_is_evicted(kind: AgentKind) {
+fn clone_of_new_member_loses_conflict(kind: AgentKind) {
     let net = Network::new();
-    let [host1, host2, host3, host4, host5] = net.hosts();
-    let a = host1.start(Serfling, "a", "");
-    let b = host2.start(Serfling, "b", "-join=10.0.0.1");
-    let c = host3.start(Serfling, "c", "-join=10.0.0.1");
-    wait_for_cluster(TEST_TIMEOUT, &[&a, &b, &c]);
-    let original = host4.start(kind, "n", "-join=10.0.0.1");
-    let clone = host5.start(kind, "n", "-join=10.0.0.1");
+    let [
+        seed_host,
+        voter1_host,
+        voter2_host,
+        original_host,
+        clone_host,
+    ] = net.hosts();
+    let seed = seed_host.start(Serfling, "seed", "");
+    let voter1 = voter1_host.start(Serfling, "voter1", "-join=10.0.0.1");
+    let voter2 = voter2_host.start(Serfling, "voter2", "-join=10.0.0.1");
+    wait_for_cluster(TEST_TIMEOUT, &[&seed, &voter1, &voter2]);
+    let original = original_host.start(kind, "web", "-join=10.0.0.1");
+    let clone = clone_host.start(kind, "web", "-join=10.0.0.1");
     wait_until(
         "the clone exits",
         TEST_TIMEOUT,
-        &[&original, &clone, &a],
+        &[&original, &clone, &seed],
         || !clone.is_running(),
     );
-    wait_for_cluster(TEST_TIMEOUT, &[&a, &b, &c, &original]);
+    wait_for_cluster(TEST_TIMEOUT, &[&seed, &voter1, &voter2, &original]);
 }
 
 /// The clones are the only nodes, so no other member can vote on the conflict.
@@ -60,7 +66,7 @@ fn one_of_three_simultaneous_clones_survives() {
         "-retry-join=10.0.0.1 -retry-join=10.0.0.2 -retry-join=10.0.0.3 -retry-interval=1s";
     let clones = hosts
         .each_ref()
-        .map(|host| host.spawn(Serfling, "n", join_flags));
+        .map(|host| host.spawn(Serfling, "web", join_flags));
     let running_count = || clones.iter().filter(|clone| clone.is_running()).count();
     wait_until(
         "two of the three clones exit",
@@ -68,10 +74,10 @@ fn one_of_three_simultaneous_clones_survives() {
         &clones.each_ref(),
         || running_count() == 1,
     );
-    let evicted_clones = clones
+    let losers = clones
         .iter()
         .filter(|clone| clone.agent.log().contains(CONFLICT_LOST_HINT));
-    assert_eq!(evicted_clones.count(), 2);
+    assert_eq!(losers.count(), 2);
 }
 
 /// Virtual machines behind their hypervisor's NAT often all have the address 10.0.2.15. The agent must warn once and
@@ -84,11 +90,11 @@ fn duplicate_advertised_address_is_logged_once(kind: AgentKind) {
         host.namespace.ip("address add 10.0.2.15/24 dev nat");
         host.namespace.ip("route add default via 10.0.2.2");
     }
-    let a = hosts[0].start(Serfling, "a", "");
-    let b = hosts[1].start(kind, "b", "-retry-join=10.0.0.1 -retry-interval=1s");
+    let seed = hosts[0].start(Serfling, "seed", "");
+    let joiner = hosts[1].start(kind, "joiner", "-retry-join=10.0.0.1 -retry-interval=1s");
     let is_address_warning = |line: &str| line.contains("10.0.2.15") && line.contains("-iface");
     let warning_count = || {
-        a.agent
+        seed.agent
             .log()
             .lines()
             .filter(|line| is_address_warning(line))
@@ -97,7 +103,7 @@ fn duplicate_advertised_address_is_logged_once(kind: AgentKind) {
     wait_until(
         "the log mentions the address and the flag",
         TEST_TIMEOUT,
-        &[&a, &b],
+        &[&seed, &joiner],
         || warning_count() > 0,
     );
     assert_eq!(warning_count(), 1);

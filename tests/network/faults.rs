@@ -9,16 +9,17 @@ use serde_json::Value;
 use crate::common::agent::AgentKind::{self, Serfling};
 use crate::testbed::{Host, Network, Node, TEST_TIMEOUT, wait_for_cluster, wait_until};
 
+/// The index of `n1`, the healthy member on which most tests run `serfling why`.
+pub(crate) const N1: usize = 0;
+pub(crate) const N2: usize = 1;
+pub(crate) const N3: usize = 2;
 /// The index of `db`, the member that most faults affect.
 pub(crate) const DB: usize = 3;
 pub(crate) const JOIN_FLAGS: &str = "-retry-join=10.0.0.1 -retry-interval=1s";
-/// Two different encryption keys.
-pub(crate) const KEY_FLAGS: [&str; 2] = [
-    "-encrypt=AQEBAQEBAQEBAQEBAQEBAQ==",
-    "-encrypt=AgICAgICAgICAgICAgICAg==",
-];
+pub(crate) const CLUSTER_KEY_FLAG: &str = "-encrypt=AQEBAQEBAQEBAQEBAQEBAQ==";
+pub(crate) const WRONG_KEY_FLAG: &str = "-encrypt=AgICAgICAgICAgICAgICAg==";
 
-/// The members n1, n2, n3 and db, on the hosts 10.0.0.1 to 10.0.0.4.
+/// The members n1, n2, n3 and db, on the hosts 10.0.0.1 to 10.0.0.4. `N1` to `DB` index both `hosts` and `nodes`.
 pub(crate) struct Cluster<'a> {
     pub(crate) net: &'a Network,
     pub(crate) hosts: &'a [Host; 4],
@@ -101,14 +102,14 @@ impl Cluster<'_> {
     }
 
     /// Waits until all other members have declared db failed.
-    pub(crate) fn wait_for_failure(&self) {
+    pub(crate) fn wait_for_db_failure(&self) {
         for node in &self.nodes[..DB] {
             node.wait_for_log("EventMemberFailed: db");
         }
     }
 
     /// Waits until all other members list db as alive.
-    pub(crate) fn wait_for_recovery(&self) {
+    pub(crate) fn wait_for_db_recovery(&self) {
         wait_until("db has recovered", TEST_TIMEOUT, &self.all_nodes(), || {
             self.nodes[..DB]
                 .iter()
@@ -149,21 +150,21 @@ fn add_firewall_rule(host: &Host, hook: &str, rule: &str) {
     host.namespace.run(&["nft", &script]);
 }
 
-/// Drops the packets that match an nftables expression at one hook, `input` or `output`.
-pub(crate) fn drop_at(host: &Host, hook: &str, filter: &str) {
+/// Drops the packets that match an nftables `filter` at one hook, `input` or `output`.
+pub(crate) fn drop_at_hook(host: &Host, hook: &str, filter: &str) {
     add_firewall_rule(host, hook, &format!("{filter} drop"));
 }
 
 /// Drops matching packets in both directions.
-pub(crate) fn drop_packets(host: &Host, filter: &str) {
+pub(crate) fn drop_both_ways(host: &Host, filter: &str) {
     for hook in ["input", "output"] {
-        drop_at(host, hook, filter);
+        drop_at_hook(host, hook, filter);
     }
 }
 
 /// Drops `percent` percent of the packets in each direction.
 pub(crate) fn drop_randomly(host: &Host, percent: u32) {
-    drop_packets(host, &format!("numgen random mod 100 lt {percent}"));
+    drop_both_ways(host, &format!("numgen random mod 100 lt {percent}"));
 }
 
 /// Rejects all inbound traffic, so that the host appears to be up without an agent.
@@ -173,22 +174,22 @@ pub(crate) fn reject_inbound(host: &Host) {
 }
 
 /// Runs `serfling why` on a host, and returns its standard output and standard error.
-pub(crate) fn why_text(host: &Host, args: &[&str]) -> String {
+pub(crate) fn run_why(host: &Host, args: &[&str]) -> String {
     let command = [&[Serfling.binary(), "why"], args].concat();
     let output = host.namespace.command(&command).output().unwrap();
     String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
 }
 
 /// The diagnosis of `subject` as JSON, or `null` if the command failed.
-pub(crate) fn why_json(host: &Host, subject: &str) -> Value {
-    serde_json::from_str(&why_text(host, &["-format=json", subject])).unwrap_or_default()
+pub(crate) fn run_why_json(host: &Host, subject: &str) -> Value {
+    serde_json::from_str(&run_why(host, &["-format=json", subject])).unwrap_or_default()
 }
 
-/// The identifiers of the latest finding and of its candidates.
+/// The cause in the latest finding, followed by the alternative causes that the finding lists as candidates.
 pub(crate) fn latest_causes(diagnosis: &Value) -> Vec<&str> {
     let candidates = diagnosis["findings"][0]["candidates"].as_array();
     std::iter::once(diagnosis)
         .chain(candidates.into_iter().flatten())
-        .filter_map(|item| item["cause"].as_str())
+        .filter_map(|finding| finding["cause"].as_str())
         .collect()
 }

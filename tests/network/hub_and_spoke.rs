@@ -3,28 +3,32 @@
 use std::time::{Duration, Instant};
 
 use crate::common::agent::AgentKind::{self, Serfling};
-use crate::faults::drop_at;
+use crate::faults::drop_at_hook;
 use crate::testbed::{Network, TEST_TIMEOUT, wait_for_cluster, wait_until};
 
 test_with_and_without_serf!(events_reach_all_spokes);
 
+const SPOKE_COUNT: usize = 6;
 /// Time limit for one event to reach all nodes. Push/pull also delivers events, but rarely to all nodes this
 /// quickly.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(8);
 /// Number of consecutive events that must reach all nodes, to rule out chance.
 const CONSECUTIVE_DELIVERIES_MIN: usize = 10;
 
-/// Host 0 is the hub, and firewall rules block all traffic between the six spokes. `kind` selects the implementation
-/// of the first spoke.
-fn events_reach_all_spokes(kind: AgentKind) {
+/// Host 0 is the hub, and firewall rules block all traffic between the spokes, which take turns to send events.
+fn events_reach_all_spokes(first_spoke_kind: AgentKind) {
     let net = Network::new();
-    let hosts: [_; 7] = net.hosts();
+    let hosts: [_; 1 + SPOKE_COUNT] = net.hosts();
     for host in &hosts[1..] {
-        drop_at(host, "input", "ip saddr 10.0.0.2-10.0.0.7");
+        drop_at_hook(host, "input", "ip saddr 10.0.0.2-10.0.0.7");
     }
     let mut nodes = vec![hosts[0].start(Serfling, "n0", "")];
     for (index, host) in hosts.iter().enumerate().skip(1) {
-        let kind = if index == 1 { kind } else { Serfling };
+        let kind = if index == 1 {
+            first_spoke_kind
+        } else {
+            Serfling
+        };
         nodes.push(host.start(kind, &format!("n{index}"), "-join=10.0.0.1"));
     }
     let all_nodes: Vec<_> = nodes.iter().collect();
@@ -38,7 +42,7 @@ fn events_reach_all_spokes(kind: AgentKind) {
         || {
             sent_count += 1;
             let event_name = format!("deploy-{sent_count:03}");
-            nodes[1 + sent_count % 6].run_cli(&format!("event {event_name}"));
+            nodes[1 + sent_count % SPOKE_COUNT].run_cli(&format!("event {event_name}"));
             let expected_log = format!("user-event: {event_name}");
             let is_delivered_everywhere = || {
                 nodes
@@ -59,8 +63,9 @@ fn events_reach_all_spokes(kind: AgentKind) {
     );
     // Check only the serfling agents. A Serf agent readmits a member only after a push/pull with the hub, and it
     // picks its push/pull peers at random.
-    let serfling_nodes =
-        || (nodes.iter().enumerate()).filter(|(index, _)| *index != 1 || kind == Serfling);
+    let serfling_nodes = || {
+        (nodes.iter().enumerate()).filter(|(index, _)| *index != 1 || first_spoke_kind == Serfling)
+    };
     wait_until(
         "the serfling agents list all nodes",
         2 * TEST_TIMEOUT,

@@ -15,7 +15,7 @@ use rustix::process::Signal;
 use crate::common::agent::AgentKind;
 use crate::common::namespace::{Namespace, NamespacedAgent};
 
-/// The default timeout for waits that have no limit of their own.
+/// The timeout for waits whose duration is not under test.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// A wrapper script that mounts the test network's hosts file over `/etc/hosts`.
 const MOUNT_HOSTS_SCRIPT: &str = r#"mount --bind "$1" /etc/hosts && shift && exec "$@""#;
@@ -23,7 +23,9 @@ const MOUNT_HOSTS_SCRIPT: &str = r#"mount --bind "$1" /etc/hosts && shift && exe
 /// A virtual switch with two bridges. Moving a host to the second bridge partitions it from the rest.
 pub(crate) struct Network {
     switch: Namespace,
+    /// The number of switch ports, which are named `port1`, `port2` and so on.
     port_count: Cell<usize>,
+    /// Holds the hosts file, configuration files and snapshots, which all hosts share.
     dir: tempfile::TempDir,
 }
 
@@ -76,7 +78,7 @@ impl Network {
         port
     }
 
-    /// Partitions `hosts` from the rest.
+    /// Moves `hosts` to the second bridge, where they can reach only each other.
     pub(crate) fn partition(&self, hosts: &[&Host]) {
         for host in hosts {
             self.switch
@@ -84,27 +86,27 @@ impl Network {
         }
     }
 
-    /// Removes the partition.
+    /// Removes the partition by moving every port back to the main bridge.
     pub(crate) fn heal(&self) {
         for index in 1..=self.port_count.get() {
             self.switch.ip(&format!("link set port{index} master main"));
         }
     }
 
-    /// Points a host name at `ip` in the shared hosts file, replacing any previous record.
-    pub(crate) fn set_dns_record(&self, name: &str, ip: &str) {
-        let contents = format!("127.0.0.1 localhost\n{ip} {name}\n");
+    /// Points a hostname at `ip` in the shared hosts file, replacing any previous record.
+    pub(crate) fn set_dns_record(&self, hostname: &str, ip: &str) {
+        let contents = format!("127.0.0.1 localhost\n{ip} {hostname}\n");
         fs::write(self.dir.path().join("hosts"), contents).unwrap();
     }
 
-    /// Writes `text` to a configuration file, and returns the flag that loads it.
-    pub(crate) fn config_flag(&self, text: &str) -> String {
+    /// Writes `json` to a configuration file, and returns the flag that loads it.
+    pub(crate) fn config_flag(&self, json: &str) -> String {
         let (_, path) = tempfile::Builder::new()
             .suffix(".json")
             .tempfile_in(&self.dir)
             .and_then(|file| Ok(file.keep()?))
             .unwrap();
-        fs::write(&path, text).unwrap();
+        fs::write(&path, json).unwrap();
         format!("-config-file={}", path.display())
     }
 
@@ -134,10 +136,11 @@ impl Network {
     }
 }
 
-/// A simulated machine: a network namespace that is connected to the switch.
+/// A simulated computer: a network namespace that is connected to the switch.
 pub(crate) struct Host {
     pub(crate) namespace: Namespace,
     switch_port: String,
+    /// The network's directory, which holds the shared hosts file.
     dir: PathBuf,
     /// The offset of the boot time clock in the agents' time namespace, in seconds.
     boot_offset_secs: Cell<i64>,
@@ -159,6 +162,7 @@ impl Host {
     pub(crate) fn simulate_reboot(&self) {
         let uptime = fs::read_to_string("/proc/uptime").unwrap();
         let (uptime_secs, _) = uptime.split_once('.').unwrap();
+        // Shift the clock so that the uptime is now one second.
         self.boot_offset_secs
             .set(1 - uptime_secs.parse::<i64>().unwrap());
     }
@@ -200,7 +204,7 @@ pub(crate) struct Node<'a> {
 impl Node<'_> {
     /// The members that this node considers alive, according to its log.
     pub(crate) fn alive_members(&self) -> BTreeSet<String> {
-        let mut alive = BTreeSet::new();
+        let mut alive_names = BTreeSet::new();
         for line in self.agent.log().lines() {
             let Some((_, event)) = line.split_once(" EventMember") else {
                 continue;
@@ -208,12 +212,12 @@ impl Node<'_> {
             let (event_type, details) = event.split_once(": ").unwrap();
             let name = details.split(' ').next().unwrap();
             match event_type {
-                "Join" => drop(alive.insert(name.to_owned())),
+                "Join" => drop(alive_names.insert(name.to_owned())),
                 "Update" => {}
-                _ => drop(alive.remove(name)),
+                _ => drop(alive_names.remove(name)),
             }
         }
-        alive
+        alive_names
     }
 
     /// Runs a CLI command against this node and returns its output.
@@ -225,10 +229,10 @@ impl Node<'_> {
         self.host.namespace.run(&argv)
     }
 
-    /// Waits until the agent's log contains `text`.
-    pub(crate) fn wait_for_log(&self, text: &str) {
-        wait_until(text, TEST_TIMEOUT, &[self], || {
-            self.agent.log().contains(text)
+    /// Waits until the agent's log contains `needle`.
+    pub(crate) fn wait_for_log(&self, needle: &str) {
+        wait_until(needle, TEST_TIMEOUT, &[self], || {
+            self.agent.log().contains(needle)
         });
     }
 
@@ -254,15 +258,15 @@ pub(crate) fn wait_until(
     nodes: &[&Node<'_>],
     mut condition: impl FnMut() -> bool,
 ) {
-    let start = Instant::now();
+    let started_at = Instant::now();
     while !condition() {
-        if start.elapsed() > timeout {
-            let mut dump = String::new();
+        if started_at.elapsed() > timeout {
+            let mut logs = String::new();
             for node in nodes {
                 let (name, log) = (&node.name, node.agent.log());
-                write!(dump, "\n== {name} sees {:?}\n{log}", node.alive_members()).unwrap();
+                write!(logs, "\n== {name} sees {:?}\n{log}", node.alive_members()).unwrap();
             }
-            panic!("timed out after {timeout:?} waiting until: {description}{dump}");
+            panic!("timed out after {timeout:?} waiting until: {description}{logs}");
         }
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -274,7 +278,7 @@ fn node_names(nodes: &[&Node<'_>]) -> BTreeSet<String> {
 
 /// Waits until exactly these nodes form a cluster, according to their logs and then their member lists.
 ///
-/// The time limit applies only to serfling agents. A Serf agent that misses a broadcast has to wait for a push/pull.
+/// `timeout` applies only to serfling agents. A Serf agent that misses a broadcast has to wait for a push/pull.
 pub(crate) fn wait_for_cluster(timeout: Duration, nodes: &[&Node<'_>]) {
     let expected = node_names(nodes);
     let description = format!("{expected:?} form a cluster");

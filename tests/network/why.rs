@@ -8,8 +8,9 @@ use serde_json::Value;
 
 use crate::common::agent::AgentKind::{self, Serfling};
 use crate::faults::{
-    Cluster, DB, JOIN_FLAGS, KEY_FLAGS, drop_at, drop_packets, drop_randomly, latest_causes,
-    reject_inbound, renumber, suspend, why_json, why_text, with_cluster,
+    CLUSTER_KEY_FLAG, Cluster, DB, JOIN_FLAGS, N1, N2, N3, WRONG_KEY_FLAG, drop_at_hook,
+    drop_both_ways, drop_randomly, latest_causes, reject_inbound, renumber, run_why, run_why_json,
+    suspend, with_cluster,
 };
 use crate::testbed::{Host, Network, Node, TEST_TIMEOUT, wait_for_cluster, wait_until};
 
@@ -59,7 +60,7 @@ fn wait_for_cause_with(
     let (mut diagnosis, mut previous_verdict) = (Value::Null, Value::Null);
     wait_until(cause, DIAGNOSIS_TIMEOUT, nodes, || {
         generate_traffic();
-        diagnosis = why_json(host, subject);
+        diagnosis = run_why_json(host, subject);
         if diagnosis["verdict"] != previous_verdict {
             previous_verdict = diagnosis["verdict"].clone();
             println!("{previous_verdict}");
@@ -79,8 +80,8 @@ fn wait_for_cause_with(
 }
 
 /// Injects a fault and waits until n1 reports `cause` for db.
-fn diagnose(cause: &str, inject: impl FnOnce(&mut Cluster<'_>)) -> Value {
-    diagnose_with(Serfling, "", cause, inject)
+fn diagnose(cause: &str, inject_fault: impl FnOnce(&mut Cluster<'_>)) -> Value {
+    diagnose_with(Serfling, "", cause, inject_fault)
 }
 
 /// Like [`diagnose`], with the given implementation for db and flags for all agents.
@@ -88,42 +89,42 @@ fn diagnose_with(
     db_kind: AgentKind,
     flags: &str,
     cause: &str,
-    inject: impl FnOnce(&mut Cluster<'_>),
+    inject_fault: impl FnOnce(&mut Cluster<'_>),
 ) -> Value {
     with_cluster(db_kind, flags, |cluster| {
-        inject(cluster);
-        wait_for_cause(&cluster.hosts[0], "db", cause, &cluster.all_nodes())
+        inject_fault(cluster);
+        wait_for_cause(&cluster.hosts[N1], "db", cause, &cluster.all_nodes())
     })
 }
 
 /// Waits until a member has received several pings from db while db was suspected or down. Until then, a member that receives
-/// nothing cannot be told from one that has stopped.
+/// nothing is indistinguishable from one that has stopped.
 fn wait_for_pings_from_db(cluster: &Cluster<'_>) {
     let nodes = cluster.all_nodes();
     wait_until("pings from db arrive", DIAGNOSIS_TIMEOUT, &nodes, || {
-        let timeline = why_text(&cluster.hosts[0], &["db"]);
+        let timeline = run_why(&cluster.hosts[N1], &["db"]);
         let mut lines = timeline.lines();
         lines.any(|line| line.contains("heard from the node") && line.contains("times until"))
     });
-    cluster.wait_for_failure();
+    cluster.wait_for_db_failure();
 }
 
 #[track_caller]
-fn assert_contains(text: &Value, expected: &str) {
-    assert!(text.as_str().unwrap().contains(expected), "{text}");
+fn assert_contains(field: &Value, expected: &str) {
+    assert!(field.as_str().unwrap().contains(expected), "{field}");
 }
 
 test_with_and_without_serf!(
-    disconnected_host_is_unreachable,
-    killed_agent_is_stopped,
-    suspended_agent_is_unresponsive
+    disconnected_host_is_diagnosed_as_unreachable,
+    killed_agent_is_diagnosed_as_stopped,
+    suspended_agent_is_diagnosed_as_unresponsive
 );
 
-fn disconnected_host_is_unreachable(kind: AgentKind) {
+fn disconnected_host_is_diagnosed_as_unreachable(kind: AgentKind) {
     diagnose_with(kind, "", "unreachable", |cluster| cluster.disconnect_db());
 }
 
-fn killed_agent_is_stopped(kind: AgentKind) {
+fn killed_agent_is_diagnosed_as_stopped(kind: AgentKind) {
     diagnose_with(kind, "", "agent-stopped", |cluster| {
         cluster.stop_db(Signal::KILL);
         let log_line = "db has failed: the host was up but refused";
@@ -140,7 +141,7 @@ fn killed_agent_is_stopped(kind: AgentKind) {
     });
 }
 
-fn suspended_agent_is_unresponsive(kind: AgentKind) {
+fn suspended_agent_is_diagnosed_as_unresponsive(kind: AgentKind) {
     diagnose_with(kind, "", "agent-unresponsive", |cluster| {
         cluster.db().agent.signal(Signal::STOP);
     });
@@ -150,37 +151,46 @@ fn suspended_agent_is_unresponsive(kind: AgentKind) {
 #[ignore = "needs namespaces"]
 fn kill_is_diagnosed_in_cluster_of_two() {
     let net = Network::new();
-    let [host_a, host_b] = net.hosts();
-    let a = host_a.start(Serfling, "a", "");
-    let b = host_b.start(Serfling, "b", JOIN_FLAGS);
-    wait_for_cluster(TEST_TIMEOUT, &[&a, &b]);
-    b.agent.signal(Signal::KILL);
-    wait_for_cause(&host_a, "b", "agent-stopped", &[&a, &b]);
+    let [observer_host, victim_host] = net.hosts();
+    let observer = observer_host.start(Serfling, "observer", "");
+    let victim = victim_host.start(Serfling, "victim", JOIN_FLAGS);
+    wait_for_cluster(TEST_TIMEOUT, &[&observer, &victim]);
+    victim.agent.signal(Signal::KILL);
+    wait_for_cause(
+        &observer_host,
+        "victim",
+        "agent-stopped",
+        &[&observer, &victim],
+    );
 }
 
 #[test]
 #[ignore = "needs namespaces"]
 fn node_that_never_joined_is_identified_by_key_mismatch() {
     let net = Network::new();
-    let [host_a, host_b] = net.hosts();
-    let a = host_a.start(Serfling, "a", KEY_FLAGS[0]);
-    let b = host_b.start(Serfling, "b", &format!("{JOIN_FLAGS} {}", KEY_FLAGS[1]));
-    wait_for_cause(&host_b, "b", "key-mismatch", &[&a, &b]);
+    let [seed_host, joiner_host] = net.hosts();
+    let seed = seed_host.start(Serfling, "seed", CLUSTER_KEY_FLAG);
+    let joiner = joiner_host.start(
+        Serfling,
+        "joiner",
+        &format!("{JOIN_FLAGS} {WRONG_KEY_FLAG}"),
+    );
+    wait_for_cause(&joiner_host, "joiner", "key-mismatch", &[&seed, &joiner]);
     wait_until(
-        "the hint lists b's address",
+        "the hint lists the joiner's address",
         TEST_TIMEOUT,
-        &[&a, &b],
-        || why_text(&host_a, &["b"]).contains("10.0.0.2 (encryption key mismatch)"),
+        &[&seed, &joiner],
+        || run_why(&seed_host, &["joiner"]).contains("10.0.0.2 (encryption key mismatch)"),
     );
 }
 
 /// With the WAN profile, it takes half a minute to declare a member failed.
 #[test]
 #[ignore = "needs namespaces"]
-fn restart_before_failure_is_detected() {
+fn quick_restart_is_diagnosed_without_failure() {
     let diagnosis = diagnose_with(Serfling, "-profile=wan", "agent-stopped", |cluster| {
         cluster.stop_db(Signal::KILL);
-        cluster.nodes[0].wait_for_log("Suspect db has failed");
+        cluster.nodes[N1].wait_for_log("Suspect db has failed");
         cluster.replace_db("db", JOIN_FLAGS);
         cluster.db().wait_for_log("agent: Join completed");
     });
@@ -192,9 +202,9 @@ fn restart_before_failure_is_detected() {
 fn resumed_agent_reports_stall() {
     let diagnosis = diagnose("stalled", |cluster| {
         cluster.db().agent.signal(Signal::STOP);
-        cluster.wait_for_failure();
+        cluster.wait_for_db_failure();
         cluster.db().agent.signal(Signal::CONT);
-        cluster.wait_for_recovery();
+        cluster.wait_for_db_recovery();
     });
     assert_eq!(diagnosis["failures"], 1, "{diagnosis:#}");
 }
@@ -219,13 +229,13 @@ fn healthy_member_is_not_blamed_for_suspended_peers() {
 
 #[test]
 #[ignore = "needs namespaces"]
-fn blocked_udp_is_diagnosed_with_and_without_name() {
+fn blocked_udp_appears_in_diagnosis_and_summary() {
     with_cluster(Serfling, "", |cluster| {
-        drop_packets(cluster.db_host(), "meta l4proto udp");
+        drop_both_ways(cluster.db_host(), "meta l4proto udp");
         let nodes = cluster.all_nodes();
-        wait_for_cause(&cluster.hosts[0], "db", "udp-blocked", &nodes);
+        wait_for_cause(&cluster.hosts[N1], "db", "udp-blocked", &nodes);
         wait_until("the summary lists db", DIAGNOSIS_TIMEOUT, &nodes, || {
-            let summary = why_text(&cluster.hosts[0], &[]);
+            let summary = run_why(&cluster.hosts[N1], &[]);
             summary.contains("\ndb is alive.") && summary.contains("UDP is blocked")
         });
     });
@@ -244,12 +254,12 @@ fn mtu_black_hole_is_diagnosed() {
     std::fs::write(&config, r#"{"push_pull_interval": "2s"}"#).unwrap();
     let flags = format!("-tag=long={tag} -config-file={}", config.path().display());
     with_cluster(Serfling, &flags, |cluster| {
-        drop_packets(cluster.db_host(), "meta length gt 500");
+        drop_both_ways(cluster.db_host(), "meta length gt 500");
         // A ping is large only if it piggybacks pending broadcasts, and those drain quickly.
         let command = format!("event -coalesce=false filler {}", "x".repeat(400));
-        let send_events = || (0..10).for_each(|_| drop(cluster.nodes[0].run_cli(&command)));
+        let send_events = || (0..10).for_each(|_| drop(cluster.nodes[N1].run_cli(&command)));
         let (cause, nodes) = ("large-packets-dropped", cluster.all_nodes());
-        wait_for_cause_with(&cluster.hosts[0], "db", cause, &nodes, send_events);
+        wait_for_cause_with(&cluster.hosts[N1], "db", cause, &nodes, send_events);
     });
 }
 
@@ -257,7 +267,7 @@ fn mtu_black_hole_is_diagnosed() {
 #[ignore = "needs namespaces"]
 fn dropped_inbound_traffic_is_diagnosed() {
     diagnose("inbound-blocked", |cluster| {
-        drop_at(cluster.db_host(), "input", "");
+        drop_at_hook(cluster.db_host(), "input", "");
         wait_for_pings_from_db(cluster);
     });
 }
@@ -275,7 +285,7 @@ fn rejected_inbound_traffic_is_diagnosed() {
 #[ignore = "needs namespaces"]
 fn one_way_path_to_one_member_is_diagnosed() {
     diagnose("broken-path", |cluster| {
-        drop_at(&cluster.hosts[0], "input", "ip saddr 10.0.0.4")
+        drop_at_hook(&cluster.hosts[N1], "input", "ip saddr 10.0.0.4")
     });
 }
 
@@ -291,14 +301,14 @@ fn random_packet_loss_is_diagnosed() {
 #[ignore = "needs namespaces"]
 fn lossy_observer_is_identified() {
     let diagnosis = diagnose("faulty-observer", |cluster| {
-        drop_randomly(&cluster.hosts[2], 40)
+        drop_randomly(&cluster.hosts[N3], 40)
     });
     assert_contains(&diagnosis["verdict"], "n3");
 }
 
 #[test]
 #[ignore = "needs namespaces"]
-fn disconnected_agent_reports_its_own_isolation() {
+fn disconnected_agent_reports_isolation() {
     with_cluster(Serfling, "", |cluster| {
         cluster.disconnect_db();
         // The isolated node cannot know that its peers are healthy.
@@ -318,7 +328,7 @@ fn address_change_is_reported() {
             "n1 lists the new address",
             DIAGNOSIS_TIMEOUT,
             &cluster.all_nodes(),
-            || cluster.nodes[0].run_cli("members").contains("10.0.0.9"),
+            || cluster.nodes[N1].run_cli("members").contains("10.0.0.9"),
         );
     });
 }
@@ -327,13 +337,22 @@ fn address_change_is_reported() {
 #[ignore = "needs namespaces"]
 fn stale_advertise_address_is_diagnosed() {
     let net = Network::new();
-    let [host_a, host_b, host_c] = net.hosts();
-    let a = host_a.start(Serfling, "a", "");
-    let b = host_b.start(Serfling, "b", JOIN_FLAGS);
-    let c = host_c.start(Serfling, "c", &format!("{JOIN_FLAGS} -advertise=10.0.0.3"));
-    wait_for_cluster(TEST_TIMEOUT, &[&a, &b, &c]);
-    renumber(&host_c, "10.0.0.3");
-    wait_for_cause(&host_a, "c", "address-mismatch", &[&a, &b, &c]);
+    let [observer_host, peer_host, mover_host] = net.hosts();
+    let observer = observer_host.start(Serfling, "observer", "");
+    let peer = peer_host.start(Serfling, "peer", JOIN_FLAGS);
+    let mover = mover_host.start(
+        Serfling,
+        "mover",
+        &format!("{JOIN_FLAGS} -advertise=10.0.0.3"),
+    );
+    wait_for_cluster(TEST_TIMEOUT, &[&observer, &peer, &mover]);
+    renumber(&mover_host, "10.0.0.3");
+    wait_for_cause(
+        &observer_host,
+        "mover",
+        "address-mismatch",
+        &[&observer, &peer, &mover],
+    );
 }
 
 #[test]
@@ -345,13 +364,13 @@ fn address_reused_by_new_member_is_diagnosed() {
     });
 }
 
-/// The members no longer probe db when the other agent starts, so only the port check can notice it.
+/// The members no longer probe db when the other agent starts, so only a TCP check of db's port can detect the reuse.
 #[test]
 #[ignore = "needs namespaces"]
 fn address_reused_by_another_cluster_after_failure_is_diagnosed() {
     let diagnosis = diagnose("foreign-service", |cluster| {
         cluster.stop_db(Signal::KILL);
-        cluster.wait_for_failure();
+        cluster.wait_for_db_failure();
         cluster.replace_db("non-member", "");
     });
     assert_contains(&diagnosis["verdict"], "the agent stopped or crashed");
@@ -359,11 +378,11 @@ fn address_reused_by_another_cluster_after_failure_is_diagnosed() {
 
 #[test]
 #[ignore = "needs namespaces"]
-fn return_on_blocked_port_is_diagnosed() {
+fn rejoin_on_blocked_port_is_diagnosed() {
     with_cluster(Serfling, "", |cluster| {
         cluster.stop_db(Signal::KILL);
-        cluster.wait_for_failure();
-        drop_at(
+        cluster.wait_for_db_failure();
+        drop_at_hook(
             cluster.db_host(),
             "input",
             "meta l4proto { tcp, udp } th dport 7999",
@@ -374,7 +393,7 @@ fn return_on_blocked_port_is_diagnosed() {
             DIAGNOSIS_TIMEOUT,
             &cluster.all_nodes(),
             || {
-                let diagnosis = why_json(&cluster.hosts[0], "db");
+                let diagnosis = run_why_json(&cluster.hosts[N1], "db");
                 diagnosis["cause"] == "inbound-blocked"
                     && diagnosis["verdict"].to_string().contains("10.0.0.4:7999")
             },
@@ -385,14 +404,14 @@ fn return_on_blocked_port_is_diagnosed() {
 #[test]
 #[ignore = "needs namespaces"]
 fn wrong_key_is_attributed_to_same_node_on_both_sides() {
-    with_cluster(Serfling, KEY_FLAGS[0], |cluster| {
+    with_cluster(Serfling, CLUSTER_KEY_FLAG, |cluster| {
         cluster.net.kill_after_snapshot(&cluster.nodes[DB..]);
-        cluster.restart_db(KEY_FLAGS[1]);
+        cluster.restart_db(WRONG_KEY_FLAG);
         let nodes = cluster.all_nodes();
-        let diagnosis = wait_for_cause(&cluster.hosts[0], "db", "key-mismatch", &nodes);
+        let diagnosis = wait_for_cause(&cluster.hosts[N1], "db", "key-mismatch", &nodes);
         assert_eq!(latest_causes(&diagnosis), ["key-mismatch", "remote-key"]);
         wait_for_cause(cluster.db_host(), "db", "key-mismatch", &nodes);
-        let summary = why_text(cluster.db_host(), &[]);
+        let summary = run_why(cluster.db_host(), &[]);
         let first_paragraph = summary.split("\n\n").next().unwrap();
         assert!(
             first_paragraph.contains("wrong locally, on db"),
@@ -406,8 +425,8 @@ fn wrong_key_is_attributed_to_same_node_on_both_sides() {
 fn removal_identifies_member_that_ran_force_leave() {
     let diagnosis = diagnose("removed", |cluster| {
         cluster.stop_db(Signal::KILL);
-        cluster.wait_for_failure();
-        cluster.nodes[1].run_cli("force-leave db");
+        cluster.wait_for_db_failure();
+        cluster.nodes[N2].run_cli("force-leave db");
     });
     assert_contains(&diagnosis["verdict"], "n2");
 }
@@ -445,7 +464,7 @@ fn repeated_failures_are_counted() {
                 TEST_TIMEOUT,
                 &cluster.all_nodes(),
                 || {
-                    let log = cluster.nodes[0].agent.log();
+                    let log = cluster.nodes[N1].agent.log();
                     log.matches("EventMemberFailed: db").count() >= round
                 },
             );

@@ -1,9 +1,9 @@
 //! The accuracy of `serfling why` for about fifty faults.
 //!
-//! Each test injects a fault, and asks for a diagnosis after 5 and after 30 seconds: on the healthy member n1 and, if its agent
-//! is running, on the affected member db. The latest finding must be the true cause or list it as a candidate. A diagnosis that
-//! admits to having too little evidence is tolerated, and is marked `UNCLEAR` in the output. `healthy` is accepted for faults
-//! that may not have affected any probe yet.
+//! Each test injects the fault that it is named after, and requests a diagnosis after 5 and after 30 seconds: on the
+//! healthy member n1 and, if its agent is running, on the affected member db. The latest finding must be the true cause
+//! or list it as a candidate. A diagnosis that admits to having too little evidence is tolerated. `healthy` is accepted
+//! for faults that may not have affected any probe yet.
 //!
 //! `cargo test --test network why_matrix -- --ignored --nocapture --test-threads=12` takes about five minutes.
 
@@ -16,15 +16,22 @@ use rustix::process::Signal;
 use crate::common::ChildGuard;
 use crate::common::agent::AgentKind::{GoSerf, Serfling};
 use crate::faults::{
-    Cluster, DB, JOIN_FLAGS, KEY_FLAGS, drop_at, drop_packets, drop_randomly, latest_causes,
-    reject_inbound, renumber, suspend, why_json, why_text, with_cluster,
+    CLUSTER_KEY_FLAG, Cluster, DB, JOIN_FLAGS, N1, N2, N3, WRONG_KEY_FLAG, drop_at_hook,
+    drop_both_ways, drop_randomly, latest_causes, reject_inbound, renumber, run_why, run_why_json,
+    suspend, with_cluster,
 };
 use crate::testbed::{Host, Network, TEST_TIMEOUT, wait_for_cluster, wait_until};
 
-/// The index of the healthy member on which `serfling why` runs.
-const N1: usize = 0;
 /// How long after the fault each diagnosis is requested.
-const CHECK_TIMES: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(30)];
+const DIAGNOSIS_DELAYS: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(30)];
+
+#[derive(Debug, PartialEq, Eq)]
+enum Grade {
+    Correct,
+    /// The diagnosis admits to having too little evidence.
+    Unclear,
+    Wrong,
+}
 
 /// Diagnoses `subject` on each of the given members. Each entry pairs a member's index with the causes that count as correct.
 fn assert_diagnosis(cluster: &Cluster<'_>, subject: &str, expectations: &[(usize, &[&str])]) {
@@ -40,29 +47,29 @@ fn assert_diagnosis_on_n1_and_db(cluster: &Cluster<'_>, subject: &str, causes: &
     assert_diagnosis(cluster, subject, &[(N1, causes), (DB, causes)]);
 }
 
-/// Runs `serfling why` at each of the `CHECK_TIMES`, prints a grade for each diagnosis, and panics if any is wrong.
+/// Runs `serfling why` after each of the `DIAGNOSIS_DELAYS`, prints a grade for each diagnosis, and panics if any is wrong.
 /// Each expectation holds the host to run on, the subject, and the causes that count as correct.
 fn assert_diagnosis_on_hosts(expectations: &[(&Host, &str, &[&str])]) {
     let thread = std::thread::current();
     let test_name = thread.name().unwrap_or_default();
-    let start = Instant::now();
+    let started_at = Instant::now();
     let mut misdiagnoses = Vec::new();
-    for delay in CHECK_TIMES {
-        sleep(delay.saturating_sub(start.elapsed()));
-        for (index, (host, subject, expected)) in expectations.iter().enumerate() {
-            let diagnosis = why_json(host, subject);
+    for delay in DIAGNOSIS_DELAYS {
+        sleep(delay.saturating_sub(started_at.elapsed()));
+        for (index, (host, subject, correct_causes)) in expectations.iter().enumerate() {
+            let diagnosis = run_why_json(host, subject);
             let causes = latest_causes(&diagnosis);
             let grade = match causes[..] {
-                _ if causes.iter().any(|cause| expected.contains(cause)) => "correct",
-                ["inconclusive" | "unconfirmed", ..] => "UNCLEAR",
-                _ => "WRONG",
+                _ if causes.iter().any(|cause| correct_causes.contains(cause)) => Grade::Correct,
+                ["inconclusive" | "unconfirmed", ..] => Grade::Unclear,
+                _ => Grade::Wrong,
             };
             let (state, verdict) = (&diagnosis["state"], &diagnosis["verdict"]);
             println!(
-                "{grade}: {test_name}, expectation {index} after {delay:?}: {state} {verdict}"
+                "{grade:?}: {test_name}, expectation {index} after {delay:?}: {state} {verdict}"
             );
-            if grade == "WRONG" {
-                misdiagnoses.push(format!("expected one of {expected:?}: {diagnosis:#}"));
+            if grade == Grade::Wrong {
+                misdiagnoses.push(format!("expected one of {correct_causes:?}: {diagnosis:#}"));
             }
         }
     }
@@ -70,7 +77,7 @@ fn assert_diagnosis_on_hosts(expectations: &[(&Host, &str, &[&str])]) {
 }
 
 /// Drops `percent` percent of db's packets, and checks the diagnosis on n1 and on db.
-fn check_packet_loss(percent: u32) {
+fn assert_packet_loss_is_diagnosed(percent: u32) {
     with_cluster(Serfling, "", |cluster| {
         drop_randomly(cluster.db_host(), percent);
         // The reports of the other members may be lost on their way to db.
@@ -84,13 +91,13 @@ fn check_packet_loss(percent: u32) {
 }
 
 /// Disconnects db five times, for `outage` each, and leaves it connected.
-fn check_flapping_link(outage: Duration) {
+fn assert_flapping_link_is_diagnosed(outage: Duration) {
     with_cluster(Serfling, "", |cluster| {
         for _ in 0..5 {
             cluster.disconnect_db();
             sleep(outage);
             cluster.net.heal();
-            cluster.wait_for_recovery();
+            cluster.wait_for_db_recovery();
             sleep(Duration::from_secs(5));
         }
         assert_diagnosis_on_n1_and_db(cluster, "db", &["link-flapping"]);
@@ -116,7 +123,7 @@ fn cable_pulled() {
             &[(N1, &["link-down"]), (DB, &["observer-network"])],
         );
         cluster.net.heal();
-        cluster.wait_for_recovery();
+        cluster.wait_for_db_recovery();
         assert_diagnosis_on_n1_and_db(cluster, "db", &["link-down"]);
     });
 }
@@ -124,13 +131,13 @@ fn cable_pulled() {
 #[test]
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn cable_pulled_five_times_briefly() {
-    check_flapping_link(Duration::from_secs(3));
+    assert_flapping_link_is_diagnosed(Duration::from_secs(3));
 }
 
 #[test]
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn cable_pulled_five_times_until_failure() {
-    check_flapping_link(Duration::from_secs(10));
+    assert_flapping_link_is_diagnosed(Duration::from_secs(10));
 }
 
 #[test]
@@ -143,7 +150,7 @@ fn power_cut() {
         cluster.net.heal();
         cluster.db_host().simulate_reboot();
         cluster.restart_db("");
-        cluster.wait_for_recovery();
+        cluster.wait_for_db_recovery();
         assert_diagnosis_on_n1_and_db(cluster, "db", &["host-rebooted"]);
     });
 }
@@ -160,7 +167,7 @@ fn reboot() {
         sleep(Duration::from_secs(5));
         cluster.db_host().simulate_reboot();
         cluster.restart_db("");
-        cluster.wait_for_recovery();
+        cluster.wait_for_db_recovery();
         assert_diagnosis_on_n1_and_db(cluster, "db", &["host-rebooted"]);
     });
 }
@@ -174,18 +181,18 @@ fn power_cut_of_serf_agent() {
         assert_diagnosis(cluster, "db", &[(N1, &["host-down"])]);
         cluster.net.heal();
         cluster.nodes[DB] = cluster.hosts[DB].start(GoSerf, "db", JOIN_FLAGS);
-        cluster.wait_for_recovery();
+        cluster.wait_for_db_recovery();
         assert_diagnosis(cluster, "db", &[(N1, &["host-down"])]);
     });
 }
 
 #[test]
 #[ignore = "manual: takes minutes, and needs namespaces"]
-fn host_back_without_agent() {
+fn host_recovered_without_agent() {
     with_cluster(Serfling, "", |cluster| {
         cluster.disconnect_db();
         cluster.stop_db(Signal::KILL);
-        cluster.wait_for_failure();
+        cluster.wait_for_db_failure();
         cluster.net.heal();
         assert_diagnosis(cluster, "db", &[(N1, &["agent-stopped"])]);
     });
@@ -193,12 +200,12 @@ fn host_back_without_agent() {
 
 #[test]
 #[ignore = "manual: takes minutes, and needs namespaces"]
-fn killed() {
+fn agent_killed() {
     with_cluster(Serfling, "", |cluster| {
         cluster.stop_db(Signal::KILL);
         assert_diagnosis(cluster, "db", &[(N1, &["agent-stopped"])]);
         cluster.restart_db("");
-        cluster.wait_for_recovery();
+        cluster.wait_for_db_recovery();
         assert_diagnosis_on_n1_and_db(cluster, "db", &["agent-stopped"]);
     });
 }
@@ -217,12 +224,12 @@ fn killed_and_restarted_immediately() {
 
 #[test]
 #[ignore = "manual: takes minutes, and needs namespaces"]
-fn suspended() {
+fn agent_suspended() {
     with_cluster(Serfling, "", |cluster| {
         cluster.db().agent.signal(Signal::STOP);
         assert_diagnosis(cluster, "db", &[(N1, &["agent-unresponsive"])]);
         cluster.db().agent.signal(Signal::CONT);
-        cluster.wait_for_recovery();
+        cluster.wait_for_db_recovery();
         assert_diagnosis_on_n1_and_db(cluster, "db", &["stalled"]);
     });
 }
@@ -248,7 +255,7 @@ fn four_of_five_suspended() {
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn other_member_suspended() {
     with_cluster(Serfling, "", |cluster| {
-        suspend(&[&cluster.nodes[1]], Duration::from_secs(15));
+        suspend(&[&cluster.nodes[N2]], Duration::from_secs(15));
         assert_diagnosis_on_n1_and_db(cluster, "n2", &["stalled"]);
     });
 }
@@ -265,26 +272,26 @@ fn cpu_starvation() {
 #[test]
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn packet_loss_25_percent() {
-    check_packet_loss(25);
+    assert_packet_loss_is_diagnosed(25);
 }
 
 #[test]
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn packet_loss_40_percent() {
-    check_packet_loss(40);
+    assert_packet_loss_is_diagnosed(40);
 }
 
 #[test]
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn packet_loss_60_percent() {
-    check_packet_loss(60);
+    assert_packet_loss_is_diagnosed(60);
 }
 
 #[test]
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn packet_loss_at_observer() {
     with_cluster(Serfling, "", |cluster| {
-        drop_randomly(&cluster.hosts[2], 60);
+        drop_randomly(&cluster.hosts[N3], 60);
         assert_diagnosis_on_n1_and_db(cluster, "db", &["faulty-observer", "healthy"]);
     });
 }
@@ -293,7 +300,7 @@ fn packet_loss_at_observer() {
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn large_packets_dropped() {
     with_cluster(Serfling, "", |cluster| {
-        drop_packets(cluster.db_host(), "meta length gt 500");
+        drop_both_ways(cluster.db_host(), "meta length gt 500");
         cluster
             .db()
             .run_cli(&format!("tags -set x={}", "x".repeat(400)));
@@ -305,7 +312,7 @@ fn large_packets_dropped() {
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn udp_dropped() {
     with_cluster(Serfling, "", |cluster| {
-        drop_packets(cluster.db_host(), "meta l4proto udp");
+        drop_both_ways(cluster.db_host(), "meta l4proto udp");
         assert_diagnosis_on_n1_and_db(cluster, "db", &["udp-blocked"]);
     });
 }
@@ -314,7 +321,7 @@ fn udp_dropped() {
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn tcp_dropped() {
     with_cluster(Serfling, "", |cluster| {
-        drop_packets(cluster.db_host(), "meta l4proto tcp");
+        drop_both_ways(cluster.db_host(), "meta l4proto tcp");
         assert_diagnosis_on_n1_and_db(cluster, "db", &["tcp-blocked", "healthy"]);
     });
 }
@@ -323,7 +330,7 @@ fn tcp_dropped() {
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn new_tcp_connections_dropped() {
     with_cluster(Serfling, "", |cluster| {
-        drop_at(cluster.db_host(), "input", "meta l4proto tcp ct state new");
+        drop_at_hook(cluster.db_host(), "input", "meta l4proto tcp ct state new");
         assert_diagnosis_on_n1_and_db(cluster, "db", &["tcp-blocked", "healthy"]);
     });
 }
@@ -332,7 +339,7 @@ fn new_tcp_connections_dropped() {
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn stateful_firewall() {
     with_cluster(Serfling, "", |cluster| {
-        drop_at(cluster.db_host(), "input", "ct state new");
+        drop_at_hook(cluster.db_host(), "input", "ct state new");
         assert_diagnosis_on_n1_and_db(
             cluster,
             "db",
@@ -345,7 +352,7 @@ fn stateful_firewall() {
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn inbound_traffic_dropped() {
     with_cluster(Serfling, "", |cluster| {
-        drop_at(cluster.db_host(), "input", "");
+        drop_at_hook(cluster.db_host(), "input", "");
         assert_diagnosis(
             cluster,
             "db",
@@ -358,7 +365,7 @@ fn inbound_traffic_dropped() {
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn outbound_traffic_dropped() {
     with_cluster(Serfling, "", |cluster| {
-        drop_at(cluster.db_host(), "output", "");
+        drop_at_hook(cluster.db_host(), "output", "");
         assert_diagnosis(cluster, "db", &[(N1, &["link-down"]), (DB, &["isolated"])]);
     });
 }
@@ -394,11 +401,11 @@ fn restarted_on_another_port() {
 
 #[test]
 #[ignore = "manual: takes minutes, and needs namespaces"]
-fn restarted_on_another_port_that_is_blocked() {
+fn restarted_on_blocked_port() {
     with_cluster(Serfling, "", |cluster| {
         cluster.stop_db(Signal::KILL);
-        cluster.wait_for_failure();
-        drop_at(
+        cluster.wait_for_db_failure();
+        drop_at_hook(
             cluster.db_host(),
             "input",
             "meta l4proto { tcp, udp } th dport 7999",
@@ -411,16 +418,16 @@ fn restarted_on_another_port_that_is_blocked() {
 /// No ping leaves the host either, so the members hear from db only through its join.
 #[test]
 #[ignore = "manual: takes minutes, and needs namespaces"]
-fn restarted_on_another_port_that_is_blocked_in_both_directions() {
+fn restarted_on_port_blocked_in_both_directions() {
     with_cluster(Serfling, "", |cluster| {
         cluster.stop_db(Signal::KILL);
-        cluster.wait_for_failure();
-        drop_at(
+        cluster.wait_for_db_failure();
+        drop_at_hook(
             cluster.db_host(),
             "input",
             "meta l4proto { tcp, udp } th dport 7999",
         );
-        drop_at(cluster.db_host(), "output", "udp sport 7999");
+        drop_at_hook(cluster.db_host(), "output", "udp sport 7999");
         cluster.replace_db("db", "-retry-join=10.0.0.1:7946 -bind=0.0.0.0:7999");
         assert_diagnosis(cluster, "db", &[(N1, &["inbound-blocked"])]);
     });
@@ -428,11 +435,11 @@ fn restarted_on_another_port_that_is_blocked_in_both_directions() {
 
 #[test]
 #[ignore = "manual: takes minutes, and needs namespaces"]
-fn restarted_after_its_port_was_blocked() {
+fn restarted_after_port_was_blocked() {
     with_cluster(Serfling, "", |cluster| {
         cluster.stop_db(Signal::KILL);
-        cluster.wait_for_failure();
-        drop_at(
+        cluster.wait_for_db_failure();
+        drop_at_hook(
             cluster.db_host(),
             "input",
             "meta l4proto { tcp, udp } th dport 7946",
@@ -445,10 +452,10 @@ fn restarted_after_its_port_was_blocked() {
 #[test]
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn restarted_with_wrong_key() {
-    with_cluster(Serfling, KEY_FLAGS[0], |cluster| {
+    with_cluster(Serfling, CLUSTER_KEY_FLAG, |cluster| {
         cluster.net.kill_after_snapshot(&cluster.nodes[DB..]);
-        cluster.wait_for_failure();
-        cluster.restart_db(KEY_FLAGS[1]);
+        cluster.wait_for_db_failure();
+        cluster.restart_db(WRONG_KEY_FLAG);
         assert_diagnosis(
             cluster,
             "db",
@@ -534,7 +541,7 @@ fn address_reused_by_other_cluster() {
 fn address_reused_by_other_cluster_after_failure() {
     with_cluster(Serfling, "", |cluster| {
         cluster.stop_db(Signal::KILL);
-        cluster.wait_for_failure();
+        cluster.wait_for_db_failure();
         cluster.replace_db("non-member", "");
         assert_diagnosis(cluster, "db", &[(N1, &["foreign-service"])]);
     });
@@ -577,7 +584,7 @@ fn partition_in_halves() {
     with_cluster(Serfling, "", |cluster| {
         cluster
             .net
-            .partition(&[&cluster.hosts[2], cluster.db_host()]);
+            .partition(&[&cluster.hosts[N3], cluster.db_host()]);
         // Until both members have been probed, a partition looks like a single disconnected host.
         cluster.nodes[N1].wait_for_log("EventMemberFailed: ");
         assert_diagnosis(
@@ -589,14 +596,14 @@ fn partition_in_halves() {
             ],
         );
         cluster.net.heal();
-        cluster.wait_for_recovery();
+        cluster.wait_for_db_recovery();
         assert_diagnosis_on_n1_and_db(cluster, "db", &["partition"]);
     });
 }
 
 #[test]
 #[ignore = "manual: takes minutes, and needs namespaces"]
-fn asked_on_disconnected_member() {
+fn observer_disconnected() {
     with_cluster(Serfling, "", |cluster| {
         cluster.net.partition(&[&cluster.hosts[N1]]);
         assert_diagnosis(cluster, "n3", &[(N1, &["isolated"])]);
@@ -607,14 +614,14 @@ fn asked_on_disconnected_member() {
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn one_of_two_disconnected() {
     let net = Network::new();
-    let [host_a, host_b] = net.hosts();
-    let a = host_a.start(Serfling, "a", "");
-    let b = host_b.start(Serfling, "b", JOIN_FLAGS);
-    wait_for_cluster(TEST_TIMEOUT, &[&a, &b]);
-    net.partition(&[&host_b]);
+    let [connected_host, disconnected_host] = net.hosts();
+    let connected = connected_host.start(Serfling, "connected", "");
+    let disconnected = disconnected_host.start(Serfling, "disconnected", JOIN_FLAGS);
+    wait_for_cluster(TEST_TIMEOUT, &[&connected, &disconnected]);
+    net.partition(&[&disconnected_host]);
     assert_diagnosis_on_hosts(&[
-        (&host_a, "b", &["link-down"]),
-        (&host_b, "a", &["observer-network"]),
+        (&connected_host, "disconnected", &["link-down"]),
+        (&disconnected_host, "connected", &["observer-network"]),
     ]);
 }
 
@@ -622,9 +629,9 @@ fn one_of_two_disconnected() {
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn only_one_member_reaches_subject() {
     with_cluster(Serfling, "", |cluster| {
-        for host in &cluster.hosts[..2] {
-            drop_packets(host, "ip saddr 10.0.0.4");
-            drop_packets(host, "ip daddr 10.0.0.4");
+        for host in &cluster.hosts[..=N2] {
+            drop_both_ways(host, "ip saddr 10.0.0.4");
+            drop_both_ways(host, "ip daddr 10.0.0.4");
         }
         assert_diagnosis_on_n1_and_db(cluster, "db", &["broken-path"]);
     });
@@ -634,8 +641,8 @@ fn only_one_member_reaches_subject() {
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn hub_and_spoke() {
     with_cluster(Serfling, "", |cluster| {
-        for host in &cluster.hosts[1..] {
-            drop_at(host, "input", "ip saddr 10.0.0.2-10.0.0.4");
+        for host in &cluster.hosts[N2..] {
+            drop_at_hook(host, "input", "ip saddr 10.0.0.2-10.0.0.4");
         }
         assert_diagnosis_on_n1_and_db(cluster, "n2", &["broken-path"]);
     });
@@ -643,34 +650,34 @@ fn hub_and_spoke() {
 
 #[test]
 #[ignore = "manual: takes minutes, and needs namespaces"]
-fn left() {
+fn graceful_leave() {
     with_cluster(Serfling, "", |cluster| {
         cluster.stop_db(Signal::INT);
         assert_diagnosis(cluster, "db", &[(N1, &["left"])]);
         cluster.restart_db("");
-        cluster.wait_for_recovery();
+        cluster.wait_for_db_recovery();
         assert_diagnosis_on_n1_and_db(cluster, "db", &["left", "agent-stopped"]);
     });
 }
 
 #[test]
 #[ignore = "manual: takes minutes, and needs namespaces"]
-fn removed() {
+fn force_left_after_failure() {
     with_cluster(Serfling, "", |cluster| {
         cluster.stop_db(Signal::KILL);
-        cluster.wait_for_failure();
-        cluster.nodes[1].run_cli("force-leave db");
+        cluster.wait_for_db_failure();
+        cluster.nodes[N2].run_cli("force-leave db");
         assert_diagnosis(cluster, "db", &[(N1, &["removed"])]);
     });
 }
 
 #[test]
 #[ignore = "manual: takes minutes, and needs namespaces"]
-fn pruned() {
+fn pruned_after_failure() {
     with_cluster(Serfling, "", |cluster| {
         cluster.stop_db(Signal::KILL);
-        cluster.wait_for_failure();
-        cluster.nodes[1].run_cli("force-leave -prune db");
+        cluster.wait_for_db_failure();
+        cluster.nodes[N2].run_cli("force-leave -prune db");
         assert_diagnosis(cluster, "db", &[(N1, &["removed"])]);
     });
 }
@@ -681,12 +688,12 @@ fn summary_groups_members_behind_partition() {
     with_cluster(Serfling, "", |cluster| {
         cluster
             .net
-            .partition(&[&cluster.hosts[2], cluster.db_host()]);
-        for node in &cluster.nodes[..2] {
+            .partition(&[&cluster.hosts[N3], cluster.db_host()]);
+        for node in &cluster.nodes[..=N2] {
             node.wait_for_log("EventMemberFailed: db");
             node.wait_for_log("EventMemberFailed: n3");
         }
-        let summary = why_text(&cluster.hosts[N1], &[]);
+        let summary = run_why(&cluster.hosts[N1], &[]);
         println!("{summary}");
         assert_eq!(summary.matches(" failed at ").count(), 2, "{summary}");
         assert_eq!(
