@@ -21,10 +21,10 @@ const CHART_RATES: [u64; 6] = [1_000, 10_000, 30_000, 100_000, 300_000, 1_000_00
 
 fn default_plan(server: &ServerProcess, workload: Workload) -> BenchPlan {
     BenchPlan {
-        clients: CLIENT_COUNT,
-        depth: PIPELINE_DEPTH,
+        client_count: CLIENT_COUNT,
+        pipeline_depth: PIPELINE_DEPTH,
         duration: RUN_DURATION,
-        timeout: Duration::from_secs(2),
+        drain_timeout: Duration::from_secs(2),
         coordinate_node: "n1".to_owned(),
         ..BenchPlan::new(server.options(), workload)
     }
@@ -38,8 +38,8 @@ fn start_matching_bare_server(agent: &ServerProcess, workload: Workload) -> (Ser
         ..default_plan(agent, workload)
     };
     let report = run_plan(&plan);
-    let body_bytes =
-        (report.totals.received_bytes / report.total.answered - RESPONSE_HEADER_BYTES) as usize;
+    let body_bytes = (report.counters.received_bytes / report.overall.completed
+        - RESPONSE_HEADER_BYTES) as usize;
     let server = ServerProcess::bare(&RequestTemplate::for_workload(&plan, workload), body_bytes);
     (server.pinned(), body_bytes)
 }
@@ -97,8 +97,8 @@ pub(crate) fn measure_requests() {
         let (bare, body_bytes) = start_matching_bare_server(&serfling, workload);
         let rate = |server| {
             run_plan(&default_plan(server, workload))
-                .total
-                .answered_per_second
+                .overall
+                .completed_per_second
         };
         let redis_rate = || {
             baseline::measure_redis_get_rate(
@@ -121,11 +121,11 @@ pub(crate) fn measure_requests() {
     let (bare, _) = start_matching_bare_server(&serfling, Workload::Members);
     let latency = |server| {
         let sequential = BenchPlan {
-            clients: 1,
-            depth: 1,
+            client_count: 1,
+            pipeline_depth: 1,
             ..default_plan(server, Workload::Members)
         };
-        run_plan(&sequential).total.response.p50
+        run_plan(&sequential).overall.response.p50
     };
     let latencies = measure_medians(&[&|| latency(&serfling), &|| latency(&serf), &|| {
         latency(&bare)
@@ -144,7 +144,7 @@ pub(crate) fn measure_requests() {
     let delivery_rate = |binary| {
         let agent = start_agent(binary);
         let report = run_plan(&default_plan(&agent, Workload::FanOut));
-        report.total.delivered_per_second
+        report.overall.delivered_per_second
     };
     let rates = measure_medians(&[&|| delivery_rate(SERFLING), &|| delivery_rate(SERF)]);
     rows.push(format_row(
@@ -168,14 +168,14 @@ fn write_chart(servers: [(&str, &ServerProcess); 3]) {
         let reports = CHART_RATES.into_iter().map(|rate| {
             run_plan(&BenchPlan {
                 rate: Some(rate),
-                depth: 256,
+                pipeline_depth: 256,
                 ..default_plan(server, Workload::Members)
             })
         });
         let totals = reports
             .take_while(BenchReport::has_reached_rate)
-            .map(|report| report.total);
-        let points = totals.map(|total| (total.answered_per_second, total.response.p99));
+            .map(|report| report.overall);
+        let points = totals.map(|total| (total.completed_per_second, total.response.p99));
         Series {
             name: name.to_owned(),
             points: points.collect(),

@@ -94,25 +94,25 @@ impl AgentCluster {
     fn send_events(&self, rate: Option<u64>) -> StepResult {
         let report = run_plan(&BenchPlan {
             listeners: self.0[1..].iter().map(ServerProcess::options).collect(),
-            clients: 1,
-            depth: 256,
-            subscribers: 1,
+            client_count: 1,
+            pipeline_depth: 256,
+            subscribers_per_agent: 1,
             payload_bytes: PAYLOAD_BYTES,
             rate,
             duration: STEP_DURATION,
-            timeout: Duration::from_secs(3),
+            drain_timeout: Duration::from_secs(3),
             ..BenchPlan::new(self.0[0].options(), Workload::Event)
         });
         // Slow deliveries extend the run, but do not lower the rate at which events were accepted.
         let achieved_rate = match rate {
             Some(rate) if report.has_reached_rate() => rate as f64,
-            _ => report.total.answered_per_second,
+            _ => report.overall.completed_per_second,
         };
         StepResult {
             rate: rate.unwrap_or_default(),
             achieved_rate,
-            latencies: report.total.response,
-            lost_count: report.totals.lost,
+            latencies: report.overall.response,
+            lost_count: report.counters.lost,
         }
     }
 }

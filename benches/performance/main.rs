@@ -26,6 +26,8 @@ mod page;
 mod ports;
 mod server;
 
+use std::ops::ControlFlow;
+
 use serfling::bench::{BenchPlan, BenchReport};
 
 fn main() {
@@ -61,6 +63,6 @@ fn main() {
 
 /// Runs the load generator of `serfling bench`, and panics if it fails.
 fn run_plan(plan: &BenchPlan) -> BenchReport {
-    let report = serfling::bench::run(plan, &mut |_| true);
+    let report = serfling::bench::run(plan, &mut |_| ControlFlow::Continue(()));
     report.unwrap_or_else(|error| panic!("{}: {error}", plan.format_mix()))
 }

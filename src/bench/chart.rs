@@ -1,7 +1,7 @@
 //! Draws latency against throughput as an SVG line chart with logarithmic axes.
 //!
-//! This is written by hand because a plotting crate would link the system's math library into the agent, which adds 300 KiB of
-//! resident memory on hosts that never draw a chart.
+//! This is written by hand because a plotting crate would link the system's math library into the agent, which adds 300
+//! KiB of resident memory on hosts that never draw a chart.
 
 use std::fmt;
 
@@ -45,27 +45,34 @@ struct LogAxis {
     /// The axis runs from 10^`min_exponent` to 10^`max_exponent`.
     min_exponent: i32,
     max_exponent: i32,
-    /// The pixel positions of the axis minimum and maximum.
-    pixel_range: (f64, f64),
+    /// The pixel position of the axis minimum. On the vertical axis it exceeds `end_pixel`, because SVG coordinates
+    /// grow downward.
+    start_pixel: f64,
+    end_pixel: f64,
 }
 
 impl LogAxis {
     /// Returns the smallest axis that contains all `values` and spans at least one decade.
-    fn covering(values: impl Iterator<Item = f64> + Clone, pixel_range: (f64, f64)) -> Self {
+    fn covering(
+        values: impl Iterator<Item = f64> + Clone,
+        start_pixel: f64,
+        end_pixel: f64,
+    ) -> Self {
         let exponents = values.map(libm::log10);
         let min_exponent = libm::floor(exponents.clone().reduce(f64::min).unwrap_or(0.0)) as i32;
         let max_exponent = libm::ceil(exponents.reduce(f64::max).unwrap_or(0.0)) as i32;
         Self {
             min_exponent,
             max_exponent: max_exponent.max(min_exponent + 1),
-            pixel_range,
+            start_pixel,
+            end_pixel,
         }
     }
 
     fn to_pixel(&self, value: f64) -> f64 {
-        let decades = f64::from(self.max_exponent - self.min_exponent);
-        let fraction = (libm::log10(value) - f64::from(self.min_exponent)) / decades;
-        self.pixel_range.0 + fraction * (self.pixel_range.1 - self.pixel_range.0)
+        let decade_count = f64::from(self.max_exponent - self.min_exponent);
+        let fraction = (libm::log10(value) - f64::from(self.min_exponent)) / decade_count;
+        self.start_pixel + fraction * (self.end_pixel - self.start_pixel)
     }
 
     /// Returns the tick values, one per power of ten.
@@ -83,28 +90,28 @@ impl Series {
     }
 }
 
-/// Formats `value` in the largest unit in which it is at least 1. Each unit is 1,000 times the previous one.
-fn format_tick_label(value: f64, units: [&str; 3]) -> String {
+/// Formats `tick` in the largest unit in which it is at least 1. Each unit is 1,000 times the previous one.
+fn format_tick_label(tick: f64, units: [&str; 3]) -> String {
     // The bounds are just below a power of 1,000, because computed tick values can be slightly too small.
-    match value {
-        ..999.5 => format!("{}{}", value as f32, units[0]),
-        ..999_500.0 => format!("{:.0}{}", value / 1e3, units[1]),
-        _ => format!("{:.0}{}", value / 1e6, units[2]),
+    match tick {
+        ..999.5 => format!("{}{}", tick as f32, units[0]),
+        ..999_500.0 => format!("{:.0}{}", tick / 1e3, units[1]),
+        _ => format!("{:.0}{}", tick / 1e6, units[2]),
     }
 }
 
-/// Writes an SVG `text` element, escaping its content.
+/// Writes an SVG `content` element, escaping its content.
 fn write_text(
     f: &mut fmt::Formatter<'_>,
     x: f64,
     y: f64,
     attributes: &str,
-    text: &str,
+    content: &str,
 ) -> fmt::Result {
-    let text = text.replace('&', "&amp;").replace('<', "&lt;");
+    let content = content.replace('&', "&amp;").replace('<', "&lt;");
     writeln!(
         f,
-        r#"<text x="{x:.1}" y="{y:.1}" {attributes}>{text}</text>"#
+        r#"<text x="{x:.1}" y="{y:.1}" {attributes}>{content}</text>"#
     )
 }
 
@@ -112,14 +119,16 @@ impl fmt::Display for LatencyChart {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const CENTERED: &str = r#"text-anchor="middle""#;
         let points = self.series.iter().flat_map(Series::drawable_points);
-        let x_axis = LogAxis::covering(points.clone().map(|(x, _)| x), (PLOT_LEFT, PLOT_RIGHT));
-        let y_axis = LogAxis::covering(points.map(|(_, y)| y), (PLOT_BOTTOM, PLOT_TOP));
+        let x_axis = LogAxis::covering(points.clone().map(|(x, _)| x), PLOT_LEFT, PLOT_RIGHT);
+        let y_axis = LogAxis::covering(points.map(|(_, y)| y), PLOT_BOTTOM, PLOT_TOP);
         writeln!(
             f,
             r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {CHART_WIDTH} {CHART_HEIGHT}" width="{CHART_WIDTH}" font-family="sans-serif" font-size="13">"#
         )?;
         writeln!(f, r#"<rect width="100%" height="100%" fill="white"/>"#)?;
         write_text(f, PLOT_LEFT, 28.0, r#"font-size="16""#, &self.title)?;
+
+        // Grid lines and tick labels. The small pixel offsets position each label next to its line.
         for tick in x_axis.ticks() {
             let x = x_axis.to_pixel(tick);
             writeln!(
@@ -138,6 +147,8 @@ impl fmt::Display for LatencyChart {
             let label = format_tick_label(tick, [" µs", " ms", " s"]);
             write_text(f, PLOT_LEFT - 6.0, y + 4.0, r#"text-anchor="end""#, &label)?;
         }
+
+        // Axis titles. The vertical title is positioned in rotated coordinates, hence the negative x.
         let (center_x, center_y) = (
             PLOT_LEFT.midpoint(PLOT_RIGHT),
             PLOT_TOP.midpoint(PLOT_BOTTOM),
@@ -152,6 +163,7 @@ impl fmt::Display for LatencyChart {
         let rotated_attributes = format!(r#"{CENTERED} transform="rotate(-90)""#);
         write_text(f, -center_y, 16.0, &rotated_attributes, &self.latency_label)?;
 
+        // Each series consists of a dot per point, a line through the points, and a row in the legend.
         for ((series, color), legend_row) in self
             .series
             .iter()
@@ -190,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn points_are_placed_on_logarithmic_axes() {
+    fn svg_has_logarithmic_points_tick_labels_and_escaped_title() {
         let chart = LatencyChart {
             title: "p99 < 1 ms".to_owned(),
             throughput_label: String::new(),
@@ -201,6 +213,7 @@ mod tests {
             }],
         };
         let svg = chart.to_string();
+        // The point at zero is omitted. The others fall on the corners and the center of the plot area.
         assert!(svg.contains(r#"points="76.0,384.0 358.0,216.0 640.0,48.0""#));
         for label in [">100<", ">10k<", ">100 µs<", ">10 ms<", "p99 &lt; 1 ms"] {
             assert!(svg.contains(label), "{label}: {svg}");

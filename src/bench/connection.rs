@@ -12,7 +12,7 @@ use crate::client::{AgentSocket, Client, ClientError, Result};
 use crate::reactor::socket::{IoOutcome, StreamSocket};
 
 /// The sequence number (`Seq`) of a client's first request. MessagePack encodes every `u32` from this value on in
-/// five bytes, so all headers have the same length.
+/// five bytes, so all headers have the same length and `Seq` can be patched into a pre-encoded request.
 const FIRST_REQUEST_SEQ: u32 = 65_536;
 
 /// A request that is awaiting its response. Times are in nanoseconds since the start of the run.
@@ -20,9 +20,9 @@ const FIRST_REQUEST_SEQ: u32 = 65_536;
 pub(super) struct InFlightRequest {
     pub(super) seq: u32,
     /// When the schedule called for the request. Response time is measured from here.
-    pub(super) due_at: u64,
+    pub(super) due_at_nanos: u64,
     /// When the request was actually sent. Service time is measured from here.
-    pub(super) sent_at: u64,
+    pub(super) sent_at_nanos: u64,
     /// Index into the workload mix.
     pub(super) workload_index: usize,
 }
@@ -37,7 +37,7 @@ pub(super) struct OpenQuery {
 
 /// The state of a connection that sends requests.
 #[derive(Debug)]
-pub(super) struct RequesterState {
+pub(super) struct ClientState {
     /// The index among all clients of the run.
     pub(super) index: usize,
     pub(super) next_seq: u32,
@@ -45,6 +45,7 @@ pub(super) struct RequesterState {
     pub(super) in_flight: VecDeque<InFlightRequest>,
     /// The queries that are still collecting responses, keyed by their request's sequence number.
     pub(super) open_queries: HashMap<u64, OpenQuery>,
+    /// The events that this client has sent, against which subscribers' losses are counted.
     pub(super) sent_events: SentEvents,
 }
 
@@ -52,7 +53,7 @@ pub(super) struct RequesterState {
 #[derive(Debug)]
 pub(super) enum ConnectionRole {
     /// Sends the requests of the workload mix.
-    Client(Box<RequesterState>),
+    Client(Box<ClientState>),
     /// Receives the run's events. Holds one sequence tracker per sending client, indexed by client.
     Subscriber(Vec<SequenceTracker>),
     /// Responds to the queries of the run.
@@ -64,8 +65,9 @@ pub(super) enum ConnectionRole {
 }
 
 impl ConnectionRole {
+    /// Creates the role of the client with this index, which has not sent anything yet.
     pub(super) fn client(index: usize) -> Self {
-        Self::Client(Box::new(RequesterState {
+        Self::Client(Box::new(ClientState {
             index,
             next_seq: FIRST_REQUEST_SEQ,
             in_flight: VecDeque::new(),
@@ -75,12 +77,13 @@ impl ConnectionRole {
     }
 }
 
-/// One connection to an agent.
+/// A non-blocking RPC connection to an agent, with its buffers and the state of its role.
 #[derive(Debug)]
 pub(super) struct AgentConnection {
     pub(super) role: ConnectionRole,
     /// `None` between two requests of the `connect` workload, and after the agent has closed an idle connection.
     pub(super) socket: Option<StreamSocket>,
+    /// Encoded requests that the socket has not accepted yet.
     pub(super) write_buffer: Vec<u8>,
     /// The buffered prefix of an incomplete message.
     pub(super) read_buffer: Vec<u8>,
@@ -137,7 +140,7 @@ impl AgentConnection {
 /// Converts the outcome of a read or write into a byte count, which is 0 if the call would block.
 fn bytes_transferred(outcome: IoOutcome) -> Result<usize> {
     match outcome {
-        IoOutcome::Transferred(count) => Ok(count),
+        IoOutcome::Transferred(len) => Ok(len),
         IoOutcome::WouldBlock => Ok(0),
         IoOutcome::Eof => Err(ClientError::Closed),
         IoOutcome::Failed(error) => Err(error.into()),

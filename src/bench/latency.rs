@@ -24,6 +24,17 @@ pub struct LatencySummary {
     pub max: f64,
 }
 
+/// A point of the cumulative latency distribution.
+#[derive(Debug, Clone, Copy)]
+pub struct DistributionPoint {
+    /// The upper bound of a bucket.
+    pub latency_micros: f64,
+    /// The number of samples up to that latency.
+    pub cumulative_count: u64,
+    /// `cumulative_count` as a fraction of all samples.
+    pub quantile: f64,
+}
+
 /// A histogram of latencies, which are recorded in nanoseconds and reported in microseconds.
 #[derive(Debug, Clone)]
 pub struct LatencyHistogram {
@@ -77,13 +88,13 @@ impl LatencyHistogram {
         self.count
     }
 
-    /// Summarizes the samples.
+    /// Computes the quantiles. Each is the upper bound of its bucket, so it never understates the latency.
     pub fn summary(&self) -> LatencySummary {
         if self.count == 0 {
             return LatencySummary::default();
         }
-        let quantile_micros = |fraction| {
-            let bucket = self.buckets.quantile_bucket(fraction).ok().flatten();
+        let quantile_micros = |quantile| {
+            let bucket = self.buckets.quantile_bucket(quantile).ok().flatten();
             bucket.map_or(0.0, |bucket| self.upper_bound_micros(&bucket))
         };
         LatencySummary {
@@ -103,14 +114,16 @@ impl LatencyHistogram {
         bucket.end().min(self.max_nanos) as f64 / 1e3
     }
 
-    /// Returns the cumulative distribution as `(latency in microseconds, sample count, sample fraction)` for each
-    /// non-empty bucket. The count and the fraction cover all samples up to that latency.
-    pub fn cumulative_distribution(&self) -> impl Iterator<Item = (f64, u64, f64)> {
-        let non_empty = self.buckets.iter().filter(|bucket| bucket.count() > 0);
-        non_empty.scan(0, |count, bucket| {
-            *count += bucket.count();
-            let fraction = *count as f64 / self.count as f64;
-            Some((self.upper_bound_micros(&bucket), *count, fraction))
+    /// Returns the cumulative distribution, with one point for each non-empty bucket.
+    pub fn cumulative_distribution(&self) -> impl Iterator<Item = DistributionPoint> {
+        let buckets = self.buckets.iter().filter(|bucket| bucket.count() > 0);
+        buckets.scan(0, |cumulative_count, bucket| {
+            *cumulative_count += bucket.count();
+            Some(DistributionPoint {
+                latency_micros: self.upper_bound_micros(&bucket),
+                cumulative_count: *cumulative_count,
+                quantile: *cumulative_count as f64 / self.count as f64,
+            })
         })
     }
 }
@@ -126,6 +139,7 @@ mod tests {
         for micros in 1..=1000 {
             merged.record(micros * 1000, 1);
         }
+        // This sample exceeds the range, so it is capped.
         outliers.record(u64::MAX, 1);
         merged.merge(&outliers);
         let summary = merged.summary();
@@ -137,7 +151,10 @@ mod tests {
         ] {
             assert!((actual / expected - 1.0).abs() < 1e-3, "{summary:?}");
         }
-        let (_, count, fraction) = merged.cumulative_distribution().last().unwrap();
-        assert_eq!((count, fraction), (1001, 1.0));
+        let last_point = merged.cumulative_distribution().last().unwrap();
+        assert_eq!(
+            (last_point.cumulative_count, last_point.quantile),
+            (1001, 1.0)
+        );
     }
 }

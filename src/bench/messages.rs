@@ -6,7 +6,7 @@
 
 use serde::Serialize;
 
-use super::plan::{BenchPlan, EVENT_STAMP_BYTES, Workload};
+use super::plan::{BenchPlan, EVENT_STAMP_BYTES, MemberFilter, Workload};
 use crate::client::{ClientError, Result, decode};
 use crate::util::msgpack::frame::FrameScanner;
 use crate::util::sort;
@@ -60,7 +60,7 @@ impl RequestTemplate {
             Workload::Members => Self::new(Command::Members, None::<&()>),
             Workload::Stats => Self::new(Command::Stats, None::<&()>),
             Workload::MembersFiltered => {
-                let (name, status, tags) = &plan.member_filter;
+                let MemberFilter { name, status, tags } = &plan.member_filter;
                 let tags = tags.iter();
                 let body = MembersFilteredRequest {
                     name: Text::new(name),
@@ -124,7 +124,7 @@ impl RequestTemplate {
     }
 
     /// Appends the request to `out`, with `seq` patched in.
-    pub(super) fn append_to(&self, seq: u32, out: &mut Vec<u8>) {
+    pub(super) fn push_to(&self, seq: u32, out: &mut Vec<u8>) {
         let offset = out.len() + self.seq_offset;
         out.extend_from_slice(&self.bytes);
         out[offset..offset + size_of::<u32>()].copy_from_slice(&seq.to_be_bytes());
@@ -147,14 +147,14 @@ pub(super) struct EventStamp {
 
 impl EventStamp {
     /// Overwrites the start of a payload, which must have at least [`EVENT_STAMP_BYTES`] bytes.
-    pub(super) fn write(self, payload: &mut [u8]) {
+    pub(super) fn encode_into(self, payload: &mut [u8]) {
         payload[..4].copy_from_slice(&self.run_id.to_be_bytes());
         payload[4..8].copy_from_slice(&self.client_index.to_be_bytes());
         payload[8..12].copy_from_slice(&self.seq.to_be_bytes());
         payload[12..EVENT_STAMP_BYTES].copy_from_slice(&self.due_at_nanos.to_be_bytes());
     }
 
-    fn read(payload: &[u8]) -> Option<Self> {
+    fn decode_from(payload: &[u8]) -> Option<Self> {
         let (run_id, rest) = payload.split_first_chunk()?;
         let (client_index, rest) = rest.split_first_chunk()?;
         let (seq, rest) = rest.split_first_chunk()?;
@@ -186,8 +186,9 @@ impl WorkloadCodec {
         }
     }
 
-    /// The length of the response body at the start of `bytes`; `None` if it is incomplete.
-    pub(super) fn body_len(&mut self, bytes: &[u8]) -> Result<Option<usize>> {
+    /// Returns the length of the response body at the start of `bytes`, or `None` if it is incomplete. The body is
+    /// remembered to speed up the next call.
+    pub(super) fn scan_body(&mut self, bytes: &[u8]) -> Result<Option<usize>> {
         let previous_body = &mut self.previous_body;
         if !self.request.response_has_body {
             return Ok(Some(0));
@@ -195,11 +196,11 @@ impl WorkloadCodec {
         // No MessagePack object is a prefix of another, so input that starts with the previous body contains exactly
         // that body and need not be scanned.
         if previous_body.is_empty() || !bytes.starts_with(previous_body) {
-            let Some(length) = object_len(bytes)? else {
+            let Some(body_len) = object_len(bytes)? else {
                 return Ok(None);
             };
             previous_body.clear();
-            previous_body.extend_from_slice(bytes.get(..length).unwrap_or_default());
+            previous_body.extend_from_slice(bytes.get(..body_len).unwrap_or_default());
         }
         Ok(Some(previous_body.len()))
     }
@@ -209,8 +210,9 @@ impl WorkloadCodec {
 #[derive(Debug)]
 pub(super) struct ParsedHeader {
     pub(super) seq: u64,
+    /// The agent's error message, or `None` on success.
     pub(super) error: Option<String>,
-    /// The encoded length, in bytes.
+    /// The length of the header, and thus the offset of the body.
     pub(super) encoded_len: usize,
 }
 
@@ -219,14 +221,13 @@ pub(super) fn parse_header(bytes: &[u8]) -> Result<Option<ParsedHeader>> {
     if let Some(mut rest) = bytes.strip_prefix(SUCCESS_HEADER_PREFIX)
         && let Ok(seq) = rmp::decode::read_int(&mut rest)
     {
-        let (error, length) = (None, bytes.len() - rest.len());
         return Ok(Some(ParsedHeader {
             seq,
-            error,
-            encoded_len: length,
+            error: None,
+            encoded_len: bytes.len() - rest.len(),
         }));
     }
-    let Some(length) = object_len(bytes)? else {
+    let Some(encoded_len) = object_len(bytes)? else {
         return Ok(None);
     };
     let ResponseHeader { error, seq } = decode(bytes)?;
@@ -234,21 +235,25 @@ pub(super) fn parse_header(bytes: &[u8]) -> Result<Option<ParsedHeader>> {
     Ok(Some(ParsedHeader {
         seq,
         error,
-        encoded_len: length,
+        encoded_len,
     }))
 }
 
-/// Parses the stream record at the start of `bytes`. Returns its length and its stamp, if it has one; `None` if it is incomplete.
+/// Parses the stream record at the start of `bytes`. Returns its length and its stamp, if it has one; `None` if it is
+/// incomplete.
 pub(super) fn parse_event(bytes: &[u8]) -> Result<Option<(usize, Option<EventStamp>)>> {
     if let Some((payload, rest)) = split_canonical_event(bytes) {
-        return Ok(Some((bytes.len() - rest.len(), EventStamp::read(payload))));
+        return Ok(Some((
+            bytes.len() - rest.len(),
+            EventStamp::decode_from(payload),
+        )));
     }
-    let Some(length) = object_len(bytes)? else {
+    let Some(record_len) = object_len(bytes)? else {
         return Ok(None);
     };
     let record = decode::<UserEventRecord<'_>>(bytes).ok();
-    let stamp = record.and_then(|record| EventStamp::read(record.payload.0));
-    Ok(Some((length, stamp)))
+    let stamp = record.and_then(|record| EventStamp::decode_from(record.payload.0));
+    Ok(Some((record_len, stamp)))
 }
 
 /// The fast path for an event record that is encoded exactly as Serf encodes it. Returns the payload and the bytes
@@ -257,14 +262,14 @@ fn split_canonical_event(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let mut rest = bytes.strip_prefix(EVENT_RECORD_PREFIX)?;
     rmp::decode::read_int::<u64, _>(&mut rest).ok()?;
     rest = rest.strip_prefix(EVENT_RECORD_NAME_FIELD)?;
-    let length = rmp::decode::read_bin_len(&mut rest).ok()?;
-    rest.split_at_checked(length as usize)
+    let payload_len = rmp::decode::read_bin_len(&mut rest).ok()?;
+    rest.split_at_checked(payload_len as usize)
 }
 
 /// The length of the MessagePack object at the start of `bytes`; `None` if it is incomplete.
 pub(super) fn object_len(bytes: &[u8]) -> Result<Option<usize>> {
-    let length = FrameScanner::new(RESPONSE_BYTES_MAX).scan(bytes);
-    length.map_err(|error| ClientError::Protocol(error.to_string()))
+    let scanned_len = FrameScanner::new(RESPONSE_BYTES_MAX).scan(bytes);
+    scanned_len.map_err(|error| ClientError::Protocol(error.to_string()))
 }
 
 #[cfg(test)]
@@ -282,7 +287,8 @@ mod tests {
             due_at_nanos: 4,
         };
         let mut payload = vec![0; 300];
-        stamp.write(&mut payload);
+        stamp.encode_into(&mut payload);
+        // The fast path expects `Coalesce: false`, so a coalesced event exercises the fallback.
         for coalesce in [false, true] {
             let mut record = Vec::new();
             let event = UserEvent {

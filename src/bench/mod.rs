@@ -6,13 +6,13 @@
 //!
 //! There are two load models:
 //!
-//! - **Closed loop** (no rate): each client keeps `depth` requests in flight and sends the next one when a response
-//!   arrives.
+//! - **Closed loop** (no rate): each client keeps `pipeline_depth` requests in flight and sends the next one when a
+//!   response arrives.
 //! - **Open loop** (with a rate): a [`schedule`] fixes when each request is due. Latency is measured from that time
 //!   even if the request was sent late, so a stalled agent cannot hide the delay that it causes. This avoids
 //!   coordinated omission, as Gil Tene's wrk2 does.
 //!
-//! Every scheduled request is reported as exactly one of `answered`, rejected (`errors`), `unanswered` or, for a
+//! Every scheduled request is reported as exactly one of completed, rejected, timed out or, for a
 //! query, incomplete. Events carry a per-client sequence number, from which each subscriber counts lost, duplicate
 //! and reordered deliveries ([`sequence`]). All connections belong to one process, so measuring latency across
 //! agents needs no clock synchronization.
@@ -32,9 +32,9 @@ mod sweep;
 mod worker;
 
 pub use chart::{LatencyChart, Series};
-pub use latency::{LatencyHistogram, LatencySummary};
+pub use latency::{DistributionPoint, LatencyHistogram, LatencySummary};
 pub use messages::RequestTemplate;
-pub use plan::{BenchPlan, PlanError, Workload};
+pub use plan::{BenchPlan, MemberFilter, PlanError, Workload};
 pub use report::{BenchReport, PeriodStats, RunCounters, RunWarning, WorkloadStats};
 pub use runner::{ProgressObserver, RunProgress, run};
 pub use sweep::RateSearch;

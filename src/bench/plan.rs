@@ -21,7 +21,6 @@ const CLIENT_SUBSCRIBER_PAIRS_MAX: usize = 4_000_000;
 const PIPELINE_DEPTH_MAX: usize = 65_536;
 const PAYLOAD_BYTES_MAX: usize = 65_536;
 const THREADS_MAX: usize = 256;
-/// The shortest reporting interval.
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// Why a plan is invalid.
@@ -109,31 +108,39 @@ pub struct BenchPlan {
     #[serde(serialize_with = "serialize_addresses")]
     pub listeners: Vec<ClientOptions>,
     /// Number of connections that send requests.
-    pub clients: usize,
+    #[serde(rename = "clients")]
+    pub client_count: usize,
     /// Maximum number of requests in flight per client.
-    pub depth: usize,
+    #[serde(rename = "depth")]
+    pub pipeline_depth: usize,
     /// Number of event subscribers per listening agent.
-    pub subscribers: usize,
+    #[serde(rename = "subscribers")]
+    pub subscribers_per_agent: usize,
     /// Number of additional idle connections.
-    pub idle: usize,
+    #[serde(rename = "idle")]
+    pub idle_count: usize,
     /// Number of idle connections that subscribe to an event that never occurs.
-    pub idle_streams: usize,
+    #[serde(rename = "idle_streams")]
+    pub idle_stream_count: usize,
     /// Number of additional connections that monitor the agent's log at level `debug`.
-    pub monitors: usize,
+    #[serde(rename = "monitors")]
+    pub monitor_count: usize,
     /// Number of worker threads.
-    pub threads: usize,
+    #[serde(rename = "threads")]
+    pub thread_count: usize,
     /// Payload size of events, queries and query responses, in bytes. At least 20 if deliveries are measured.
     pub payload_bytes: usize,
     /// Total requests per second; `None` for a closed loop.
     pub rate: Option<u64>,
     /// Whether arrivals follow a Poisson process instead of being evenly spaced.
-    pub poisson: bool,
+    #[serde(rename = "poisson")]
+    pub is_poisson: bool,
     /// How long requests are scheduled.
     #[serde(skip)]
     pub duration: Duration,
     /// How long to wait afterwards for outstanding responses and deliveries.
     #[serde(skip)]
-    pub timeout: Duration,
+    pub drain_timeout: Duration,
     /// The timeout of each query.
     #[serde(skip)]
     pub query_timeout: Duration,
@@ -149,9 +156,20 @@ pub struct BenchPlan {
     /// The node whose coordinate is requested.
     #[serde(skip)]
     pub coordinate_node: String,
-    /// Regular expressions for name, status and tags, for [`Workload::MembersFiltered`].
+    /// The filter for [`Workload::MembersFiltered`].
     #[serde(skip)]
-    pub member_filter: (String, String, Vec<(String, String)>),
+    pub member_filter: MemberFilter,
+}
+
+/// Regular expressions that select members. An empty `name` or `status` matches every member.
+#[derive(Debug, Clone)]
+pub struct MemberFilter {
+    /// The pattern for the node name.
+    pub name: String,
+    /// The pattern for the status, such as `alive`.
+    pub status: String,
+    /// Pairs of a tag name and the pattern for its value.
+    pub tags: Vec<(String, String)>,
 }
 
 fn serialize_address<S: Serializer>(
@@ -177,24 +195,28 @@ impl BenchPlan {
             agent,
             senders: Vec::new(),
             listeners: Vec::new(),
-            clients: 16,
-            depth: 1,
-            subscribers: 100,
-            idle: 0,
-            idle_streams: 0,
-            monitors: 0,
-            threads: 1,
+            client_count: 16,
+            pipeline_depth: 1,
+            subscribers_per_agent: 100,
+            idle_count: 0,
+            idle_stream_count: 0,
+            monitor_count: 0,
+            thread_count: 1,
             payload_bytes: 64,
             rate: None,
-            poisson: false,
+            is_poisson: false,
             duration: Duration::from_secs(10),
-            timeout: Duration::from_secs(10),
+            drain_timeout: Duration::from_secs(10),
             query_timeout: Duration::from_secs(1),
             request_limit: None,
             interval: None,
             join_address: None,
             coordinate_node: String::new(),
-            member_filter: (String::new(), "alive".to_owned(), Vec::new()),
+            member_filter: MemberFilter {
+                name: String::new(),
+                status: "alive".to_owned(),
+                tags: Vec::new(),
+            },
         }
     }
 
@@ -210,7 +232,7 @@ impl BenchPlan {
 
     /// Whether the mix contains this workload.
     pub fn has_workload(&self, workload: Workload) -> bool {
-        self.mix.iter().any(|(entry, _)| *entry == workload)
+        self.mix.iter().any(|(listed, _)| *listed == workload)
     }
 
     /// Returns the index in the mix of the workload whose events are stamped so that their delivery can be measured,
@@ -241,7 +263,7 @@ impl BenchPlan {
     /// The number of subscribers on all listening agents.
     pub(super) fn total_subscriber_count(&self) -> usize {
         let agent_count = self.listening_agents().len();
-        self.subscribers.saturating_mul(agent_count)
+        self.subscribers_per_agent.saturating_mul(agent_count)
     }
 
     /// Validates the plan, and returns a copy with the adjustments that its workloads require: a payload large
@@ -252,13 +274,18 @@ impl BenchPlan {
         if has_subscribers {
             plan.payload_bytes = plan.payload_bytes.max(EVENT_STAMP_BYTES);
         } else {
-            plan.subscribers = 0;
+            plan.subscribers_per_agent = 0;
         }
         if plan.has_workload(Workload::Connect) {
-            plan.depth = 1;
+            plan.pipeline_depth = 1;
         }
         let subscriber_count = plan.total_subscriber_count();
-        let counts_by_role = [plan.clients, subscriber_count, plan.monitors, plan.idle];
+        let counts_by_role = [
+            plan.client_count,
+            subscriber_count,
+            plan.monitor_count,
+            plan.idle_count,
+        ];
         let connection_count = counts_by_role.into_iter().fold(0, usize::saturating_add);
         let has_exclusive_workload =
             plan.has_workload(Workload::Connect) || plan.has_workload(Workload::Idle);
@@ -277,21 +304,24 @@ impl BenchPlan {
                 !plan.listeners.is_empty() && !uses_listeners,
                 PlanError::UnusedListeners,
             ),
-            (plan.clients <= plan.senders.len(), PlanError::TooFewClients),
+            (
+                plan.client_count <= plan.senders.len(),
+                PlanError::TooFewClients,
+            ),
             (
                 connection_count > CONNECTIONS_MAX,
                 PlanError::TooManyConnections,
             ),
             (
-                plan.clients.saturating_mul(subscriber_count) > CLIENT_SUBSCRIBER_PAIRS_MAX,
+                plan.client_count.saturating_mul(subscriber_count) > CLIENT_SUBSCRIBER_PAIRS_MAX,
                 PlanError::TooManyClientSubscriberPairs,
             ),
             (
-                !(1..=PIPELINE_DEPTH_MAX).contains(&plan.depth),
+                !(1..=PIPELINE_DEPTH_MAX).contains(&plan.pipeline_depth),
                 PlanError::InvalidDepth,
             ),
             (
-                !(1..=THREADS_MAX).contains(&plan.threads),
+                !(1..=THREADS_MAX).contains(&plan.thread_count),
                 PlanError::InvalidThreadCount,
             ),
             (
@@ -300,7 +330,7 @@ impl BenchPlan {
             ),
             (plan.rate == Some(0), PlanError::ZeroRate),
             (
-                plan.poisson && plan.rate.is_none(),
+                plan.is_poisson && plan.rate.is_none(),
                 PlanError::PoissonWithoutRate,
             ),
             (
@@ -308,7 +338,10 @@ impl BenchPlan {
                     .is_some_and(|interval| interval < REPORT_INTERVAL_MIN),
                 PlanError::IntervalTooShort,
             ),
-            (plan.idle_streams > plan.idle, PlanError::TooManyIdleStreams),
+            (
+                plan.idle_stream_count > plan.idle_count,
+                PlanError::TooManyIdleStreams,
+            ),
         ];
         match checks.into_iter().find(|(is_violated, _)| *is_violated) {
             Some((_, error)) => Err(error),

@@ -1,7 +1,7 @@
 //! The results of a benchmark run.
 //!
 //! Each worker thread collects measurements in its own `SampleRecorder`. When the run is over, the recorders are merged
-//! and converted into a `BenchReport`, whose field names are those of the JSON output.
+//! and converted into a `BenchReport`, which is serialized as the JSON output.
 //!
 //! Two latencies are distinguished. Response time is measured from when a request was due, and service time from
 //! when it was actually sent. They differ when an open loop falls behind its schedule.
@@ -52,19 +52,19 @@ impl Samples {
     /// Summarizes the samples of the period from `start_nanos` to `end_nanos`, both measured from the start of the
     /// run.
     pub(super) fn summarize(&self, start_nanos: u64, end_nanos: u64) -> PeriodStats {
-        let seconds = end_nanos.saturating_sub(start_nanos).max(1) as f64 / 1e9;
+        let period_secs = end_nanos.saturating_sub(start_nanos).max(1) as f64 / 1e9;
         PeriodStats {
-            until_seconds: end_nanos as f64 / 1e9,
-            answered: self.completed_count,
-            answered_per_second: self.completed_count as f64 / seconds,
+            until_secs: end_nanos as f64 / 1e9,
+            completed: self.completed_count,
+            completed_per_second: self.completed_count as f64 / period_secs,
             delivered: self.delivered_count,
-            delivered_per_second: self.delivered_count as f64 / seconds,
+            delivered_per_second: self.delivered_count as f64 / period_secs,
             response: self.latencies.summary(),
         }
     }
 }
 
-/// The counters of a run.
+/// Counts the requests of a run, and the ways in which requests and deliveries went wrong.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub struct RunCounters {
     /// Requests sent.
@@ -72,8 +72,10 @@ pub struct RunCounters {
     /// Requests that the agent rejected with an error.
     pub errors: u64,
     /// Requests that were due but had no response at the timeout, whether or not they could be sent.
-    pub unanswered: u64,
-    /// Deliveries of accepted events that never arrived, missing query responses, and idle connections that the agent closed.
+    #[serde(rename = "unanswered")]
+    pub timed_out: u64,
+    /// Deliveries of accepted events that never arrived, missing query responses, and idle connections that the agent
+    /// closed.
     pub lost: u64,
     /// Events and query responses that arrived more than once.
     pub duplicates: u64,
@@ -89,7 +91,7 @@ impl RunCounters {
     const fn merge(&mut self, other: &Self) {
         self.sent += other.sent;
         self.errors += other.errors;
-        self.unanswered += other.unanswered;
+        self.timed_out += other.timed_out;
         self.lost += other.lost;
         self.duplicates += other.duplicates;
         self.reordered += other.reordered;
@@ -98,7 +100,31 @@ impl RunCounters {
     }
 }
 
-/// The measurements of one worker, or of all workers after merging. Times are in nanoseconds since the start of the run.
+/// The period between two samples, in nanoseconds since the start of the run.
+#[derive(Debug, Clone, Copy)]
+struct TimeSpan {
+    first_nanos: u64,
+    last_nanos: u64,
+}
+
+impl TimeSpan {
+    const fn at(now: u64) -> Self {
+        Self {
+            first_nanos: now,
+            last_nanos: now,
+        }
+    }
+
+    fn union(self, other: Self) -> Self {
+        Self {
+            first_nanos: self.first_nanos.min(other.first_nanos),
+            last_nanos: self.last_nanos.max(other.last_nanos),
+        }
+    }
+}
+
+/// The measurements of one worker, or of all workers after merging. Times are in nanoseconds since the start of the
+/// run.
 #[derive(Debug)]
 pub(super) struct SampleRecorder {
     pub(super) all_samples: Samples,
@@ -112,7 +138,7 @@ pub(super) struct SampleRecorder {
     /// The first error response.
     pub(super) first_error: Option<String>,
     /// The times of the first and the last completed request.
-    completion_span_nanos: Option<(u64, u64)>,
+    completion_span: Option<TimeSpan>,
     /// The time of the last sample, or the end of the load if that is later.
     pub(super) ended_at_nanos: u64,
     /// The fraction of the time in which the busiest worker was not waiting.
@@ -131,21 +157,21 @@ impl SampleRecorder {
             service_latencies: plan.rate.map(|_| LatencyHistogram::default()),
             counters: RunCounters::default(),
             first_error: None,
-            completion_span_nanos: None,
+            completion_span: None,
             ended_at_nanos: 0,
             utilization: 0.0,
             oversleep_fraction: 0.0,
         }
     }
 
-    /// Records `count` samples for a workload. Latency is measured from `due_at`, and is not recorded if that is
+    /// Records `count` samples for a workload. Latency is measured from `due_at_nanos`, and is not recorded if that is
     /// `None`.
     pub(super) fn record(
         &mut self,
         now: u64,
         workload_index: usize,
         kind: SampleKind,
-        due_at: Option<u64>,
+        due_at_nanos: Option<u64>,
         count: u64,
     ) {
         let sample_sets = std::iter::once(&mut self.all_samples).chain(&mut self.interval_samples);
@@ -155,14 +181,21 @@ impl SampleRecorder {
                 SampleKind::Delivered => samples.delivered_count += count,
                 SampleKind::TimedOut => {}
             }
-            if let Some(due_at) = due_at {
-                samples.latencies.record(now.saturating_sub(due_at), count);
+            if let Some(due_at_nanos) = due_at_nanos {
+                samples
+                    .latencies
+                    .record(now.saturating_sub(due_at_nanos), count);
             }
         }
         match kind {
-            SampleKind::Completed => self.completion_span_nanos.get_or_insert((now, now)).1 = now,
+            SampleKind::Completed => {
+                let span = self
+                    .completion_span
+                    .get_or_insert_with(|| TimeSpan::at(now));
+                span.last_nanos = now;
+            }
             SampleKind::Delivered => {}
-            SampleKind::TimedOut => return self.counters.unanswered += count,
+            SampleKind::TimedOut => return self.counters.timed_out += count,
         }
         self.ended_at_nanos = now;
     }
@@ -191,36 +224,35 @@ impl SampleRecorder {
         self.counters.merge(&other.counters);
         self.first_error = self.first_error.take().or(other.first_error);
         let spans = self
-            .completion_span_nanos
+            .completion_span
             .into_iter()
-            .chain(other.completion_span_nanos);
-        self.completion_span_nanos = spans.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
+            .chain(other.completion_span);
+        self.completion_span = spans.reduce(TimeSpan::union);
         self.ended_at_nanos = self.ended_at_nanos.max(other.ended_at_nanos);
         self.utilization = self.utilization.max(other.utilization);
         self.oversleep_fraction = self.oversleep_fraction.max(other.oversleep_fraction);
     }
 
-    /// Returns the warnings for the run. `load_end` is when the schedule ended.
-    fn warnings(&self, plan: &BenchPlan, load_end: u64) -> Vec<RunWarning> {
+    /// Returns the warnings for the run. `load_end_nanos` is when the schedule ended.
+    fn warnings(&self, plan: &BenchPlan, load_end_nanos: u64) -> Vec<RunWarning> {
         let mut warnings = Vec::new();
         if let Some(requested) = plan.rate {
             // The period starts at the first completion, so that a high but constant latency is not mistaken for a
             // low rate.
-            let (first_completion_at, last_completion_at) =
-                self.completion_span_nanos.unwrap_or_default();
-            let seconds = (last_completion_at - first_completion_at)
-                .max(load_end)
+            let span = self.completion_span.unwrap_or(TimeSpan::at(0));
+            let period_secs = (span.last_nanos - span.first_nanos)
+                .max(load_end_nanos)
                 .max(1) as f64
                 / 1e9;
-            let achieved = self.all_samples.completed_count as f64 / seconds;
+            let achieved = self.all_samples.completed_count as f64 / period_secs;
             let counters = &self.counters;
             let scheduled_count = counters
                 .sent
-                .max(self.all_samples.completed_count + counters.unanswered);
+                .max(self.all_samples.completed_count + counters.timed_out);
             // Poisson arrivals and short runs can offer less than the nominal rate, so compare with the rate that
             // was actually scheduled.
             let offered_rate =
-                (requested as f64).min(scheduled_count as f64 * 1e9 / load_end.max(1) as f64);
+                (requested as f64).min(scheduled_count as f64 * 1e9 / load_end_nanos.max(1) as f64);
             if achieved < ACHIEVED_RATE_RATIO_MIN * offered_rate {
                 warnings.push(RunWarning::RateNotReached {
                     requested,
@@ -237,26 +269,26 @@ impl SampleRecorder {
         warnings
     }
 
-    /// Builds the report. The coordinator fills in `intervals` and `ended` afterwards.
+    /// Builds the report. The coordinator fills in `intervals` and `abort_reason` afterwards.
     pub(super) fn into_report(
         self,
         plan: BenchPlan,
         setup_time: Duration,
-        load_end: u64,
+        load_end_nanos: u64,
     ) -> BenchReport {
         let workload_stats = plan.mix.iter().zip(&self.workload_samples);
         let workload_stats = workload_stats.map(|((workload, _), samples)| WorkloadStats {
             workload: workload.to_string(),
-            figures: samples.summarize(0, self.ended_at_nanos),
+            stats: samples.summarize(0, self.ended_at_nanos),
         });
         BenchReport {
             workload: plan.format_mix(),
-            parts: workload_stats.collect(),
-            warnings: self.warnings(&plan, load_end),
+            workloads: workload_stats.collect(),
+            warnings: self.warnings(&plan, load_end_nanos),
             plan,
-            total: self.all_samples.summarize(0, self.ended_at_nanos),
-            setup_seconds: setup_time.as_secs_f64(),
-            totals: self.counters,
+            overall: self.all_samples.summarize(0, self.ended_at_nanos),
+            setup_secs: setup_time.as_secs_f64(),
+            counters: self.counters,
             generator_utilization: self.utilization,
             service: self
                 .service_latencies
@@ -264,7 +296,7 @@ impl SampleRecorder {
                 .map(LatencyHistogram::summary),
             intervals: Vec::new(),
             first_error: self.first_error,
-            ended: None,
+            abort_reason: None,
             latencies: self.all_samples.latencies,
         }
     }
@@ -322,17 +354,20 @@ impl Serialize for RunWarning {
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct PeriodStats {
     /// The end of the period, in seconds since the start of the run.
-    pub until_seconds: f64,
+    #[serde(rename = "until_seconds")]
+    pub until_secs: f64,
     /// Requests that succeeded. A query succeeds when all responders have responded.
-    pub answered: u64,
-    /// `answered` per second.
-    pub answered_per_second: f64,
+    #[serde(rename = "answered")]
+    pub completed: u64,
+    /// `completed` per second.
+    #[serde(rename = "answered_per_second")]
+    pub completed_per_second: f64,
     /// Events that reached a subscriber, not counting duplicates.
     pub delivered: u64,
     /// `delivered` per second.
     pub delivered_per_second: f64,
     /// Latency from when a request was due until its response or, for events with subscribers, until each delivery.
-    /// Unanswered requests are included with the time that they had waited at the timeout.
+    /// Requests that timed out are included with the time that they had waited at the timeout.
     pub response: LatencySummary,
 }
 
@@ -343,10 +378,12 @@ pub struct WorkloadStats {
     pub workload: String,
     /// The workload's throughput and latency.
     #[serde(flatten)]
-    pub figures: PeriodStats,
+    pub stats: PeriodStats,
 }
 
-/// The results of a run.
+/// The results of a run: throughput, latency and failure counts, overall and per workload and interval.
+///
+/// The JSON keys double as the metric names in tables, CSV columns and thresholds, so they must stay stable.
 #[derive(Debug, Clone, Serialize)]
 pub struct BenchReport {
     /// The workload mix in command-line syntax, such as `members:3,event:1`.
@@ -355,20 +392,22 @@ pub struct BenchReport {
     pub plan: BenchPlan,
     /// The results of all workloads together.
     #[serde(flatten)]
-    pub total: PeriodStats,
+    pub overall: PeriodStats,
     /// The time that it took to open the connections.
-    pub setup_seconds: f64,
+    #[serde(rename = "setup_seconds")]
+    pub setup_secs: f64,
     /// Counters for requests, failures and received data.
     #[serde(flatten)]
-    pub totals: RunCounters,
+    pub counters: RunCounters,
     /// The fraction of the time in which the busiest generator thread was not waiting.
     pub generator_utilization: f64,
-    /// Latency from sending a request until its response, which excludes queueing in the generator. Only in an open loop.
+    /// Latency from sending a request until its response, which excludes queueing in the generator. Only in an open
+    /// loop.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<LatencySummary>,
     /// The results per workload, if the mix has several.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub parts: Vec<WorkloadStats>,
+    #[serde(rename = "parts", skip_serializing_if = "Vec::is_empty")]
+    pub workloads: Vec<WorkloadStats>,
     /// The results per interval. The last interval includes the drain.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub intervals: Vec<PeriodStats>,
@@ -379,9 +418,9 @@ pub struct BenchReport {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub first_error: Option<String>,
     /// Why the run ended early, if it did. The report covers the time until then.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub ended: Option<String>,
-    /// The distribution behind `total.response`.
+    #[serde(rename = "ended", skip_serializing_if = "Option::is_none")]
+    pub abort_reason: Option<String>,
+    /// The distribution behind `overall.response`.
     #[serde(skip)]
     pub latencies: LatencyHistogram,
 }
@@ -393,13 +432,15 @@ impl BenchReport {
         !warnings.any(|warning| matches!(warning, RunWarning::RateNotReached { .. }))
     }
 
-    /// Whether the agents sustained the load: at the planned rate, without errors, losses or duplicates, and with a 99th
-    /// percentile latency within the bound.
+    /// Whether the agents sustained the load: at the planned rate, without errors, losses or duplicates, and with a
+    /// 99th percentile latency within the bound.
     pub fn is_sustained(&self, p99_bound: Duration) -> bool {
-        let counters = &self.totals;
-        let failures = counters.errors + counters.unanswered + counters.lost + counters.duplicates;
-        let is_complete = self.ended.is_none() && failures == 0 && self.has_reached_rate();
-        is_complete && self.total.response.p99 <= p99_bound.as_secs_f64() * 1e6
+        let counters = &self.counters;
+        let failure_count =
+            counters.errors + counters.timed_out + counters.lost + counters.duplicates;
+        let is_complete =
+            self.abort_reason.is_none() && failure_count == 0 && self.has_reached_rate();
+        is_complete && self.overall.response.p99 <= p99_bound.as_secs_f64() * 1e6
     }
 }
 
@@ -409,11 +450,11 @@ mod tests {
     use crate::bench::Workload;
     use crate::client::ClientOptions;
 
-    const SECOND: u64 = 1_000_000_000;
+    const SECOND_NANOS: u64 = 1_000_000_000;
 
     /// Returns the warnings for 1,000 requests that were due within one second, and whose first and last responses
     /// arrived at these times.
-    fn warnings(
+    fn warnings_for_run(
         first_completion_at: u64,
         last_completion_at: u64,
         utilization: f64,
@@ -428,12 +469,12 @@ mod tests {
         recorder.utilization = utilization;
         recorder.record(first_completion_at, 0, SampleKind::Completed, None, 1);
         recorder.record(last_completion_at, 0, SampleKind::Completed, None, 999);
-        recorder.warnings(&plan, SECOND)
+        recorder.warnings(&plan, SECOND_NANOS)
     }
 
     #[test]
     fn constant_latency_causes_no_rate_warning() {
-        assert_eq!(warnings(SECOND, 2 * SECOND, 0.5), []);
+        assert_eq!(warnings_for_run(SECOND_NANOS, 2 * SECOND_NANOS, 0.5), []);
     }
 
     #[test]
@@ -444,7 +485,7 @@ mod tests {
         };
         let saturation_warning = RunWarning::GeneratorSaturated(0.97);
         assert_eq!(
-            warnings(0, 2 * SECOND, 0.97),
+            warnings_for_run(0, 2 * SECOND_NANOS, 0.97),
             [rate_warning, saturation_warning]
         );
     }

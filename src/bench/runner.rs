@@ -2,6 +2,7 @@
 //! the results.
 
 use std::hash::{BuildHasher, RandomState};
+use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -34,8 +35,8 @@ pub struct RunProgress<'a> {
     pub interval: Option<&'a PeriodStats>,
 }
 
-/// A progress callback, called several times per second. Returning `false` interrupts the run.
-pub type ProgressObserver<'a> = dyn FnMut(RunProgress<'_>) -> bool + 'a;
+/// A progress callback, called several times per second. Returning `Break` interrupts the run.
+pub type ProgressObserver<'a> = dyn FnMut(RunProgress<'_>) -> ControlFlow<()> + 'a;
 
 /// Runs a load test. If a connection fails after at least one request has succeeded, the report covers the time
 /// until then.
@@ -55,31 +56,40 @@ pub fn run(
     };
     // Best effort: if the limit cannot be raised, opening too many connections fails with a clear error.
     let _ = raise_descriptor_limit();
-    let setup_start = Instant::now();
+    let setup_started_at = Instant::now();
     let mut coordinator = Coordinator {
         context: &context,
         observer,
-        last_progress_at: setup_start,
+        last_progress_at: setup_started_at,
         connection_count: 0,
-        worker_statuses: vec![None; context.plan.threads],
+        worker_statuses: vec![None; context.plan.thread_count],
         open_intervals: SlabMap::new(),
         closed_intervals: Vec::new(),
     };
-    let workers = (0..context.plan.threads).map(|index| coordinator.create_worker(index));
+    let workers = (0..context.plan.thread_count).map(|index| coordinator.create_worker(index));
     let mut workers = workers.collect::<Result<Vec<_>, _>>()?;
-    let setup_time = setup_start.elapsed();
+    let setup_time = setup_started_at.elapsed();
     let connection_error = coordinator.run_workers(&mut workers);
     let mut report = coordinator.build_report(workers, setup_time);
-    if report.total.answered == 0 {
+    // Without a single success, the most specific error is more useful than an empty report.
+    if report.overall.completed == 0 {
         let rejection = report.first_error.take().map(ClientError::Agent);
-        let timeout = (report.totals.unanswered > 0).then_some(ClientError::Timeout);
+        let timeout = (report.counters.timed_out > 0).then_some(ClientError::Timeout);
         return match connection_error.or(rejection).or(timeout) {
             Some(error) => Err(error.into()),
             None => Ok(report),
         };
     }
-    report.ended = connection_error.map(|error| error.to_string());
+    report.abort_reason = connection_error.map(|error| error.to_string());
     Ok(report)
+}
+
+/// A reporting interval for which some workers have not sent their samples yet.
+#[derive(Default)]
+struct OpenInterval {
+    samples: Samples,
+    /// The number of workers whose samples have been merged.
+    worker_count: usize,
 }
 
 /// Drives a run from the calling thread: sets up the workers, collects their updates and reports progress.
@@ -90,22 +100,22 @@ struct Coordinator<'a, 'o> {
     connection_count: usize,
     /// The latest status of each worker, or `None` until its first update.
     worker_statuses: Vec<Option<WorkerStatus>>,
-    /// The reporting intervals that still await samples, keyed by index. Each holds the merged samples and the
-    /// number of workers that have contributed.
-    open_intervals: SlabMap<u64, (Samples, usize)>,
+    /// The reporting intervals that still await samples, keyed by index.
+    open_intervals: SlabMap<u64, OpenInterval>,
     closed_intervals: Vec<PeriodStats>,
 }
 
 impl<'a> Coordinator<'a, '_> {
-    /// Creates worker `index` and opens its portion of each kind of connection.
-    fn create_worker(&mut self, index: usize) -> Result<Worker<'a>, BenchError> {
+    /// Creates worker `worker_index` and opens its portion of each kind of connection.
+    fn create_worker(&mut self, worker_index: usize) -> Result<Worker<'a>, BenchError> {
         let plan = &self.context.plan;
         // Splits `0..count` evenly across the workers and returns this worker's range.
-        let worker_range =
-            |count: usize| count * index / plan.threads..count * (index + 1) / plan.threads;
+        let worker_range = |count: usize| {
+            count * worker_index / plan.thread_count..count * (worker_index + 1) / plan.thread_count
+        };
         let listeners = plan.listening_agents();
         let mut connections = Vec::new();
-        let client_range = worker_range(plan.clients);
+        let client_range = worker_range(plan.client_count);
         for client_index in client_range.clone() {
             connections.push(if plan.has_workload(Workload::Connect) {
                 AgentConnection::new(ConnectionRole::client(client_index))
@@ -124,7 +134,8 @@ impl<'a> Coordinator<'a, '_> {
             });
         }
         for subscriber_index in worker_range(plan.total_subscriber_count()) {
-            let role = ConnectionRole::Subscriber(vec![SequenceTracker::default(); plan.clients]);
+            let role =
+                ConnectionRole::Subscriber(vec![SequenceTracker::default(); plan.client_count]);
             let agent = &listeners[subscriber_index % listeners.len()];
             connections.push(self.connect(agent, role, Some(&format!("user:{BENCH_NAME}")))?);
         }
@@ -134,15 +145,17 @@ impl<'a> Coordinator<'a, '_> {
                 connections.push(self.connect(agent, ConnectionRole::Responder, Some(&filter))?);
             }
         }
-        for _ in worker_range(plan.monitors) {
+        for _ in worker_range(plan.monitor_count) {
             connections.push(self.connect(&plan.agent, ConnectionRole::Monitor, None)?);
         }
-        for idle_index in worker_range(plan.idle) {
-            let filter = (idle_index < plan.idle_streams).then_some("user:serfling-bench-nothing");
+        for idle_index in worker_range(plan.idle_count) {
+            // No event has this name, so the subscription stays idle.
+            let filter =
+                (idle_index < plan.idle_stream_count).then_some("user:serfling-bench-nothing");
             connections.push(self.connect(&plan.agent, ConnectionRole::Idle, filter)?);
         }
         let schedule = ArrivalSchedule::new(plan, client_range.start, client_range.len());
-        Worker::new(self.context, index, schedule, connections)
+        Worker::new(self.context, worker_index, schedule, connections)
     }
 
     /// Connects to an agent and, if there is a filter, subscribes to the matching events.
@@ -187,92 +200,98 @@ impl<'a> Coordinator<'a, '_> {
                 .sum_statuses(|status| status.completed_count + status.delivered_count),
             interval,
         };
-        if !(self.observer)(progress) {
+        if (self.observer)(progress).is_break() {
             self.context.is_interrupted.store(true, Ordering::Relaxed);
         }
     }
 
+    /// Adds up one counter over the latest status of every worker.
     fn sum_statuses(&self, counter: fn(&WorkerStatus) -> u64) -> u64 {
         self.worker_statuses.iter().flatten().map(counter).sum()
     }
 
     /// Runs each worker on its own thread until the run is finished. Returns the first connection failure.
     fn run_workers(&mut self, workers: &mut [Worker<'_>]) -> Option<ClientError> {
-        let (context, start) = (self.context, Instant::now());
+        let (context, started_at) = (self.context, Instant::now());
         let (sender, updates) = channel();
         std::thread::scope(|scope| {
             let spawn_worker = |worker| {
                 let sender = sender.clone();
                 scope.spawn(move || {
                     // A worker returns early only if a connection fails, which ends the run for all workers.
-                    let result = Worker::run(worker, start, &sender);
+                    let outcome = Worker::run(worker, started_at, &sender);
                     context.is_stopped.store(true, Ordering::Relaxed);
-                    result
+                    outcome
                 })
             };
             let threads: Vec<_> = workers.iter_mut().map(spawn_worker).collect();
             drop(sender);
-            self.supervise(start, &updates);
-            let results = threads.into_iter().map(|thread| {
-                let result = thread.join();
-                result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            self.supervise(started_at, &updates);
+            let outcomes = threads.into_iter().map(|thread| {
+                let join_result = thread.join();
+                join_result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             });
-            results.filter_map(Result::err).next()
+            outcomes.filter_map(Result::err).next()
         })
     }
 
     /// Handles updates until all workers have returned.
-    fn supervise(&mut self, start: Instant, updates: &Receiver<WorkerUpdate>) {
+    fn supervise(&mut self, started_at: Instant, updates: &Receiver<WorkerUpdate>) {
         let plan = &self.context.plan;
         while let Some(update) = updates.recv() {
             match update {
-                WorkerUpdate::Progress(worker_index, status) => {
-                    self.worker_statuses[worker_index] = Some(status)
-                }
-                WorkerUpdate::Interval(index, samples) => {
-                    if self.add_to_interval(index, &samples) == plan.threads {
+                WorkerUpdate::Progress {
+                    worker_index,
+                    status,
+                } => self.worker_statuses[worker_index] = Some(status),
+                WorkerUpdate::IntervalEnded { index, samples } => {
+                    if self.add_to_interval(index, &samples) == plan.thread_count {
                         let interval_nanos = plan.interval.map_or(0, as_nanos_saturating);
                         self.close_interval(interval_nanos * (index as u64 + 1));
                     }
                 }
             }
             self.report_progress(None);
-            if self.is_finished(as_nanos_saturating(start.elapsed())) {
+            if self.should_stop(as_nanos_saturating(started_at.elapsed())) {
                 self.context.is_stopped.store(true, Ordering::Relaxed);
             }
         }
     }
 
     /// Whether all responses and deliveries have arrived, or the timeout after the end of the load has expired.
-    fn is_finished(&self, now: u64) -> bool {
+    fn should_stop(&self, now: u64) -> bool {
         if self.worker_statuses.iter().any(Option::is_none) {
             return false;
         }
         let (plan, mut worker_statuses) =
             (&self.context.plan, self.worker_statuses.iter().flatten());
-        let load_end = worker_statuses.clone().map(|status| status.load_end).max();
+        let load_end_nanos = worker_statuses
+            .clone()
+            .map(|status| status.load_end_nanos)
+            .max();
         let timeout = match self.is_interrupted() {
-            true => plan.timeout.min(INTERRUPT_DRAIN_TIMEOUT),
-            false => plan.timeout,
+            true => plan.drain_timeout.min(INTERRUPT_DRAIN_TIMEOUT),
+            false => plan.drain_timeout,
         };
         let expected_deliveries = self.sum_statuses(|status| status.accepted_event_count)
             * plan.total_subscriber_count() as u64;
         let is_complete = worker_statuses.all(|status| status.is_drained)
             && self.sum_statuses(|status| status.delivered_count) >= expected_deliveries;
-        is_complete || now.saturating_sub(load_end.unwrap_or(0)) >= as_nanos_saturating(timeout)
+        is_complete
+            || now.saturating_sub(load_end_nanos.unwrap_or(0)) >= as_nanos_saturating(timeout)
     }
 
     /// Merges one worker's samples into an interval. Returns the number of workers that have contributed so far.
     fn add_to_interval(&mut self, index: usize, samples: &Samples) -> usize {
-        let (merged, worker_count) = self.open_intervals.get_or_insert_default(index as u64);
-        merged.merge(samples);
-        *worker_count += 1;
-        *worker_count
+        let interval = self.open_intervals.get_or_insert_default(index as u64);
+        interval.samples.merge(samples);
+        interval.worker_count += 1;
+        interval.worker_count
     }
 
     /// Summarizes and reports the oldest open interval, which ended at `end_nanos`.
     fn close_interval(&mut self, end_nanos: u64) {
-        if let Some((index, (samples, _))) = self.open_intervals.pop_first() {
+        if let Some((index, OpenInterval { samples, .. })) = self.open_intervals.pop_first() {
             let interval_nanos = self.context.plan.interval.map_or(0, as_nanos_saturating);
             let stats = samples.summarize(interval_nanos * index, end_nanos);
             self.report_progress(Some(&stats));
@@ -286,7 +305,11 @@ impl<'a> Coordinator<'a, '_> {
         let plan = &self.context.plan;
         let mut recorder = SampleRecorder::new(plan);
         recorder.counters.lost = count_lost_events(plan, &workers);
-        let load_end = workers.iter().map(Worker::load_end).max().unwrap_or(0);
+        let load_end_nanos = workers
+            .iter()
+            .map(Worker::load_end_nanos)
+            .max()
+            .unwrap_or(0);
         for worker in workers {
             if let Some(samples) = &worker.recorder.interval_samples {
                 self.add_to_interval(worker.interval_index, samples);
@@ -296,15 +319,17 @@ impl<'a> Coordinator<'a, '_> {
         let interval_nanos = plan.interval.map_or(0, as_nanos_saturating);
         while let Some(&index) = self.open_intervals.first_key() {
             let is_last = self.open_intervals.len() == 1;
-            let regular_end = interval_nanos * (index + 1);
+            let nominal_end_nanos = interval_nanos * (index + 1);
             self.close_interval(match is_last {
-                true => recorder.ended_at_nanos.max(regular_end - interval_nanos),
-                false => regular_end,
+                true => recorder
+                    .ended_at_nanos
+                    .max(nominal_end_nanos - interval_nanos),
+                false => nominal_end_nanos,
             });
         }
         BenchReport {
             intervals: self.closed_intervals,
-            ..recorder.into_report(plan.clone(), setup_time, load_end)
+            ..recorder.into_report(plan.clone(), setup_time, load_end_nanos)
         }
     }
 }
@@ -314,7 +339,7 @@ fn count_lost_events(plan: &BenchPlan, workers: &[Worker<'_>]) -> u64 {
     let connections = workers.iter().flat_map(|worker| &worker.connections);
     let roles = connections.map(|connection| &connection.role);
     let no_events = SentEvents::default();
-    let mut sent_by_client = vec![&no_events; plan.clients];
+    let mut sent_by_client = vec![&no_events; plan.client_count];
     for role in roles.clone() {
         if let ConnectionRole::Client(client) = role {
             sent_by_client[client.index] = &client.sent_events;
@@ -322,8 +347,10 @@ fn count_lost_events(plan: &BenchPlan, workers: &[Worker<'_>]) -> u64 {
     }
     let lost_counts = roles.map(|role| match role {
         ConnectionRole::Subscriber(trackers) => {
-            let pairs = trackers.iter().zip(&sent_by_client);
-            pairs.map(|(tracker, sent)| tracker.lost_count(sent)).sum()
+            let tracked_clients = trackers.iter().zip(&sent_by_client);
+            tracked_clients
+                .map(|(tracker, sent)| tracker.lost_count(sent))
+                .sum()
         }
         _ => 0,
     });

@@ -6,7 +6,7 @@
 
 use crate::util::slab_map::SlabMap;
 
-/// How an event arrived relative to the earlier events from the same sender.
+/// How an event arrived relative to the earlier events from the same client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ArrivalOrder {
     /// The sequence number is the highest so far.
@@ -17,7 +17,7 @@ pub(super) enum ArrivalOrder {
     Duplicate,
 }
 
-/// The sequence numbers that one subscriber has received from one sender. Memory grows only with the number of gaps.
+/// The sequence numbers that one subscriber has received from one client. Memory grows only with the number of gaps.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SequenceTracker {
     /// The next expected sequence number, which is one more than the highest received.
@@ -37,18 +37,19 @@ impl SequenceTracker {
             self.next_seq = seq + 1;
             return ArrivalOrder::InOrder;
         }
-        let Some((start, end)) = self.gap_containing(seq) else {
+        let Some((start, end)) = self.find_gap(seq) else {
             return ArrivalOrder::Duplicate;
         };
         // Split the gap around `seq`, keeping only the non-empty halves.
         self.gaps.remove(&start);
         let remaining_gaps = [(start, seq), (seq + 1, end)].into_iter();
         self.gaps
-            .extend(remaining_gaps.filter(|(from, to)| from < to));
+            .extend(remaining_gaps.filter(|(start, end)| start < end));
         ArrivalOrder::Reordered
     }
 
-    fn gap_containing(&self, seq: u64) -> Option<(u64, u64)> {
+    /// Returns the start and the exclusive end of the gap that contains `seq`.
+    fn find_gap(&self, seq: u64) -> Option<(u64, u64)> {
         let (start, end) = self.gaps.range(..=seq).next_back()?;
         (seq < *end).then_some((*start, *end))
     }
@@ -57,13 +58,13 @@ impl SequenceTracker {
     pub(super) fn lost_count(&self, sent: &SentEvents) -> u64 {
         let acked_count = u64::from(sent.acked_count);
         let gaps = self.gaps.range(..acked_count);
-        let missing_in_gaps: u64 = gaps.map(|(start, end)| acked_count.min(*end) - start).sum();
+        let gap_seq_count: u64 = gaps.map(|(start, end)| acked_count.min(*end) - start).sum();
         let rejected = sent.rejected_seqs.iter().map(|seq| u64::from(*seq));
         let missing_rejected_seqs =
-            rejected.filter(|seq| *seq >= self.next_seq || self.gap_containing(*seq).is_some());
+            rejected.filter(|seq| *seq >= self.next_seq || self.find_gap(*seq).is_some());
         // Acknowledged events are missing either in a gap or after the highest one received. Rejected events were
         // never broadcast, so they do not count as lost.
-        missing_in_gaps + acked_count.saturating_sub(self.next_seq)
+        gap_seq_count + acked_count.saturating_sub(self.next_seq)
             - missing_rejected_seqs.count() as u64
     }
 }

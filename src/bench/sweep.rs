@@ -39,6 +39,7 @@ impl RateSearch {
             (None, Some(failing_rate)) => Some(failing_rate / 2).filter(|rate| *rate >= RATE_MIN),
             (Some(passing_rate), Some(failing_rate)) => {
                 let has_converged = failing_rate as f64 <= passing_rate as f64 * CONVERGENCE_RATIO;
+                // Adjacent rates have no midpoint between them, which also ends the search.
                 Some(passing_rate.midpoint(failing_rate))
                     .filter(|rate| !has_converged && *rate > passing_rate)
             }
@@ -46,8 +47,8 @@ impl RateSearch {
     }
 
     /// Records the result of the rate that [`next_rate`](Self::next_rate) returned.
-    pub const fn record(&mut self, rate: u64, passed: bool) {
-        if passed {
+    pub const fn record(&mut self, rate: u64, has_passed: bool) {
+        if has_passed {
             self.highest_passing_rate = Some(rate);
         } else {
             self.lowest_failing_rate = Some(rate);
@@ -66,6 +67,7 @@ mod tests {
 
     #[test]
     fn search_converges_from_below_and_above() {
+        // The simulated agent sustains every rate up to `capacity`. In the last case, that is below `RATE_MIN`.
         for (start_rate, capacity, expected) in [
             (100, 1700, Some(1700)),
             (1000, 330, Some(312)),
@@ -79,7 +81,7 @@ mod tests {
             assert_eq!(
                 search.highest_passing_rate(),
                 expected,
-                "{start_rate} {capacity}"
+                "start rate {start_rate}, capacity {capacity}"
             );
         }
     }

@@ -1,7 +1,7 @@
 //! One thread of the load generator: a mio event loop that sends requests when they are due, and records responses
 //! and event deliveries.
 //!
-//! Each client connection has `depth` slots, and a request occupies one slot until it completes. To measure
+//! Each client connection has `pipeline_depth` slots, and a request occupies one slot until it completes. To measure
 //! deliveries, each event's payload starts with a stamp that tells subscribers which client sent the event and when
 //! it was due.
 //!
@@ -22,9 +22,7 @@ use rustix::io::Errno;
 use rustix::net::sockopt::set_socket_linger;
 
 use super::BenchError;
-use super::connection::{
-    AgentConnection, ConnectionRole, InFlightRequest, OpenQuery, RequesterState,
-};
+use super::connection::{AgentConnection, ClientState, ConnectionRole, InFlightRequest, OpenQuery};
 use super::messages::{
     EventStamp, ParsedHeader, RequestTemplate, WorkloadCodec, object_len, parse_event, parse_header,
 };
@@ -71,16 +69,19 @@ pub(super) struct WorkerStatus {
     /// Whether all requests of this worker have been sent and have completed.
     pub(super) is_drained: bool,
     /// When the worker's schedule ends, or 0 for a worker without clients.
-    pub(super) load_end: u64,
+    pub(super) load_end_nanos: u64,
 }
 
 /// A message from a worker to the coordinator.
 #[derive(Debug)]
 pub(super) enum WorkerUpdate {
-    /// The status of the worker with this index.
-    Progress(usize, WorkerStatus),
-    /// The samples of the interval with this index.
-    Interval(usize, Samples),
+    /// Sent every `STATUS_INTERVAL_NANOS`.
+    Progress {
+        worker_index: usize,
+        status: WorkerStatus,
+    },
+    /// A reporting interval has ended with these samples.
+    IntervalEnded { index: usize, samples: Samples },
 }
 
 /// A load generator thread's connections, request schedule and measurements.
@@ -91,6 +92,7 @@ pub(super) struct Worker<'a> {
     poll: Poll,
     /// The worker's connections, indexed by mio token.
     pub(super) connections: Vec<AgentConnection>,
+    /// One codec per workload, in the order of the plan's mix.
     codecs: Vec<WorkloadCodec>,
     /// Index of the workload whose events are stamped, so that subscribers can measure their delivery.
     stamped_workload_index: Option<usize>,
@@ -99,7 +101,7 @@ pub(super) struct Worker<'a> {
     schedule: ArrivalSchedule,
     /// The free request slots. Each entry is the token of a client connection that may send one more request.
     free_slots: VecDeque<usize>,
-    /// The total number of request slots: `depth` for each of this worker's clients.
+    /// The total number of request slots: `pipeline_depth` for each of this worker's clients.
     slot_count: usize,
     /// Connections with new bytes in their write buffer.
     unflushed_tokens: Vec<usize>,
@@ -115,6 +117,7 @@ pub(super) struct Worker<'a> {
     accepted_event_count: u64,
     /// The index of the interval that is being recorded.
     pub(super) interval_index: usize,
+    /// The payload with which responders reply to queries.
     response_payload: Vec<u8>,
     pub(super) recorder: SampleRecorder,
 }
@@ -152,8 +155,8 @@ impl<'a> Worker<'a> {
             workload_weights: workload_weights.map_err(|_| PlanError::InvalidWeights)?,
             rng: StdRng::seed_from_u64(index as u64),
             schedule,
-            free_slots: client_tokens.repeat(plan.depth).into(),
-            slot_count: client_tokens.len() * plan.depth,
+            free_slots: client_tokens.repeat(plan.pipeline_depth).into(),
+            slot_count: client_tokens.len() * plan.pipeline_depth,
             unflushed_tokens: Vec::new(),
             woke_at_nanos: 0,
             idle_nanos: 0,
@@ -178,9 +181,9 @@ impl<'a> Worker<'a> {
         updates: &Sender<WorkerUpdate>,
     ) -> Result<()> {
         self.started_at = started_at;
-        let result = self.run_event_loop(updates);
-        self.record_timeouts();
-        result
+        let outcome = self.run_event_loop(updates);
+        self.finish_recording();
+        outcome
     }
 
     /// Alternates between sending due requests and handling responses until the run is stopped.
@@ -200,13 +203,17 @@ impl<'a> Worker<'a> {
                     self.schedule.end_early(now);
                 }
                 // Send errors are ignored, here and below, because the coordinator outlives its workers.
-                updates.send(WorkerUpdate::Progress(self.index, self.status(now)));
+                updates.send(WorkerUpdate::Progress {
+                    worker_index: self.index,
+                    status: self.status(now),
+                });
             }
             while self.interval_end_nanos().is_some_and(|end| end <= now) {
                 let samples = self.recorder.interval_samples.replace(Samples::default());
-                let update =
-                    WorkerUpdate::Interval(self.interval_index, samples.unwrap_or_default());
-                updates.send(update);
+                updates.send(WorkerUpdate::IntervalEnded {
+                    index: self.interval_index,
+                    samples: samples.unwrap_or_default(),
+                });
                 self.interval_index += 1;
             }
             self.send_due_requests(now)?;
@@ -232,20 +239,20 @@ impl<'a> Worker<'a> {
     }
 
     fn status(&self, now: u64) -> WorkerStatus {
-        let load_end = self.load_end();
-        let is_sending =
-            now < load_end || self.slot_count > 0 && self.schedule.peek_due_time(now).is_some();
+        let load_end_nanos = self.load_end_nanos();
+        let is_sending = now < load_end_nanos
+            || self.slot_count > 0 && self.schedule.peek_due_time(now).is_some();
         WorkerStatus {
             completed_count: self.recorder.all_samples.completed_count,
             delivered_count: self.recorder.all_samples.delivered_count,
             accepted_event_count: self.accepted_event_count,
             is_drained: !is_sending && self.free_slots.len() == self.slot_count,
-            load_end,
+            load_end_nanos,
         }
     }
 
     /// When the schedule ends. No request is due after this time.
-    pub(super) const fn load_end(&self) -> u64 {
+    pub(super) const fn load_end_nanos(&self) -> u64 {
         self.schedule.load_end_nanos()
     }
 
@@ -254,37 +261,39 @@ impl<'a> Worker<'a> {
     /// After the schedule ends, overdue requests are sent only during the first half of the timeout, so that they
     /// still have time to complete.
     fn can_send_request(&self, now: u64) -> bool {
-        let grace_nanos = as_nanos_saturating(self.context.plan.timeout) / 2;
+        let grace_nanos = as_nanos_saturating(self.context.plan.drain_timeout) / 2;
         !self.free_slots.is_empty()
             && now < self.schedule.load_end_nanos().saturating_add(grace_nanos)
     }
 
     /// Sleeps until a socket is ready, the next request is due, or `deadline`.
     fn sleep_until_ready(&mut self, deadline: u64) -> Result<()> {
-        let sleep_start = self.now();
-        let next_due = self
+        let sleep_start_nanos = self.now();
+        let next_due_nanos = self
             .schedule
-            .peek_due_time(sleep_start)
-            .filter(|_| self.can_send_request(sleep_start));
-        let deadlines = [next_due, self.interval_end_nanos()].into_iter().flatten();
+            .peek_due_time(sleep_start_nanos)
+            .filter(|_| self.can_send_request(sleep_start_nanos));
+        let deadlines = [next_due_nanos, self.interval_end_nanos()]
+            .into_iter()
+            .flatten();
         let deadline = deadlines.fold(deadline, u64::min);
-        if deadline <= sleep_start {
+        if deadline <= sleep_start_nanos {
             return Ok(());
         }
-        // mio rounds timeouts up to milliseconds, which would force the loop to spin. `poll(2)` on mio's descriptor takes
-        // nanoseconds where the system supports them.
-        let timeout = Timespec::try_from(Duration::from_nanos(deadline - sleep_start)).ok();
+        // mio rounds timeouts up to milliseconds, which would force the loop to spin. `poll(2)` on mio's descriptor
+        // takes nanoseconds where the system supports them.
+        let timeout = Timespec::try_from(Duration::from_nanos(deadline - sleep_start_nanos)).ok();
         let mut poll_fds = [PollFd::new(self.poll.registry(), PollFlags::IN)];
         match rustix::event::poll(&mut poll_fds, timeout.as_ref()) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => return Err(io::Error::from(error).into()),
         }
-        let sleep_end = self.now();
-        let woke_at_nanos = sleep_end.min(deadline + TIMER_SLACK_NANOS);
-        self.idle_nanos += sleep_end - sleep_start;
-        if next_due.is_some() {
+        let sleep_end_nanos = self.now();
+        let woke_at_nanos = sleep_end_nanos.min(deadline + TIMER_SLACK_NANOS);
+        self.idle_nanos += sleep_end_nanos - sleep_start_nanos;
+        if next_due_nanos.is_some() {
             self.woke_at_nanos = woke_at_nanos;
-            self.overslept_nanos += sleep_end - woke_at_nanos;
+            self.overslept_nanos += sleep_end_nanos - woke_at_nanos;
         }
         Ok(())
     }
@@ -292,10 +301,10 @@ impl<'a> Worker<'a> {
     /// Sends the requests that are due, as long as there are free slots, and flushes the connections.
     fn send_due_requests(&mut self, now: u64) -> Result<()> {
         while self.can_send_request(now)
-            && let Some(due_at) = self.schedule.pop_due(now)
+            && let Some(due_at_nanos) = self.schedule.pop_due(now)
             && let Some(token) = self.free_slots.pop_front()
         {
-            self.queue_request(token, due_at.max(self.woke_at_nanos), now)?;
+            self.queue_request(token, due_at_nanos.max(self.woke_at_nanos), now)?;
         }
         while let Some(token) = self.unflushed_tokens.pop() {
             self.connections[token].flush()?;
@@ -304,7 +313,7 @@ impl<'a> Worker<'a> {
     }
 
     /// Appends one request to a client's write buffer and tracks it as in flight.
-    fn queue_request(&mut self, token: usize, due_at: u64, now: u64) -> Result<()> {
+    fn queue_request(&mut self, token: usize, due_at_nanos: u64, now: u64) -> Result<()> {
         let plan = &self.context.plan;
         // Pick the workload at random, because a fixed rotation could give each client the same workload every time.
         let workload_index = match self.codecs.len() {
@@ -328,11 +337,11 @@ impl<'a> Worker<'a> {
         }
         let seq = client.next_seq;
         client.next_seq = seq.wrapping_add(1);
-        codec.request.append_to(seq, buffer);
+        codec.request.push_to(seq, buffer);
         client.in_flight.push_back(InFlightRequest {
             seq,
-            due_at,
-            sent_at: now,
+            due_at_nanos,
+            sent_at_nanos: now,
             workload_index,
         });
         if self.stamped_workload_index == Some(workload_index) {
@@ -340,12 +349,12 @@ impl<'a> Worker<'a> {
                 run_id: self.context.run_id,
                 client_index: client.index as u32,
                 seq: client.sent_events.sent_count,
-                due_at_nanos: due_at,
+                due_at_nanos,
             };
             client.sent_events.sent_count += 1;
             // The payload is the last field of the request.
             let payload_offset = buffer.len() - plan.payload_bytes;
-            stamp.write(&mut buffer[payload_offset..]);
+            stamp.encode_into(&mut buffer[payload_offset..]);
         }
         self.recorder.counters.sent += 1;
         Ok(())
@@ -355,12 +364,13 @@ impl<'a> Worker<'a> {
     fn handle_socket_ready(&mut self, token: usize, scratch: &mut [u8]) -> Result<()> {
         loop {
             let bytes_read = match self.connections[token].read(scratch) {
+                // The `idle` workload measures whether the agent keeps connections open, so a closed one is a loss.
                 Err(_) if self.context.plan.has_workload(Workload::Idle) => {
                     self.connections[token].socket = None;
                     self.recorder.counters.lost += 1;
                     return Ok(());
                 }
-                result => result?,
+                read_result => read_result?,
             };
             self.recorder.counters.received_bytes += bytes_read as u64;
             let now = self.handle_received_bytes(token, &scratch[..bytes_read])?;
@@ -380,12 +390,12 @@ impl<'a> Worker<'a> {
         let now = self.now();
         let mut buffered = std::mem::take(&mut self.connections[token].read_buffer);
         if buffered.is_empty() {
-            let consumed = self.handle_messages(now, token, bytes)?;
-            buffered.extend_from_slice(&bytes[consumed..]);
+            let consumed_len = self.handle_messages(now, token, bytes)?;
+            buffered.extend_from_slice(&bytes[consumed_len..]);
         } else {
             buffered.extend_from_slice(bytes);
-            let consumed = self.handle_messages(now, token, &buffered)?;
-            buffered.drain(..consumed);
+            let consumed_len = self.handle_messages(now, token, &buffered)?;
+            buffered.drain(..consumed_len);
         }
         self.connections[token].read_buffer = buffered;
         Ok(now)
@@ -447,7 +457,7 @@ impl<'a> Worker<'a> {
             }
             error => error.filter(|_| !is_failure_expected),
         };
-        let Some(length) = codec.body_len(body)? else {
+        let Some(body_len) = codec.scan_body(body)? else {
             return Ok(None);
         };
         client.in_flight.pop_front();
@@ -480,11 +490,11 @@ impl<'a> Worker<'a> {
         } else {
             self.complete_request(now, token, request);
         }
-        Ok(Some(length))
+        Ok(Some(body_len))
     }
 
-    /// Counts a rejected request and frees its slot. Fails the run if the agent has rejected `ERRORS_BEFORE_SUCCESS_MAX`
-    /// requests without accepting any.
+    /// Counts a rejected request and frees its slot. Fails the run if the agent has rejected
+    /// `ERRORS_BEFORE_SUCCESS_MAX` requests without accepting any.
     fn handle_rejection(&mut self, token: usize, error: String) -> Result<()> {
         let recorder = &mut self.recorder;
         recorder.counters.errors += 1;
@@ -501,15 +511,15 @@ impl<'a> Worker<'a> {
     /// Records a successful request and frees its slot.
     fn complete_request(&mut self, now: u64, token: usize, request: InFlightRequest) {
         let recorder = &mut self.recorder;
-        let due_at = Some(request.due_at);
+        let due_at_nanos = Some(request.due_at_nanos);
         recorder.record(
             now,
             request.workload_index,
             SampleKind::Completed,
-            due_at,
+            due_at_nanos,
             1,
         );
-        recorder.record_service_time(now.saturating_sub(request.sent_at));
+        recorder.record_service_time(now.saturating_sub(request.sent_at_nanos));
         self.free_slots.push_back(token);
     }
 
@@ -524,7 +534,7 @@ impl<'a> Worker<'a> {
         seq: u64,
         body: &[u8],
     ) -> Result<Option<usize>> {
-        let expected_responses = self.context.plan.listening_agents().len();
+        let responder_count = self.context.plan.listening_agents().len();
         let ConnectionRole::Client(client) = &mut self.connections[token].role else {
             return Ok(None);
         };
@@ -533,12 +543,12 @@ impl<'a> Worker<'a> {
                 format!("a response with Seq {seq}, which is not the oldest open request");
             return Err(ClientError::Protocol(message));
         }
-        let Some(length) = object_len(body)? else {
+        let Some(body_len) = object_len(body)? else {
             return Ok(None);
         };
         let record: QueryRecord<'_> = decode(body)?;
         let Some(query) = client.open_queries.get_mut(&seq) else {
-            return Ok(Some(length));
+            return Ok(Some(body_len));
         };
         match &*record.r#type {
             "response" if query.responders.iter().any(|name| *name == *record.from) => {
@@ -546,38 +556,38 @@ impl<'a> Worker<'a> {
             }
             "response" => {
                 query.responders.push(record.from.into_owned());
-                if query.responders.len() == expected_responses {
+                if query.responders.len() == responder_count {
                     let request = query.request;
                     self.complete_request(now, token, request);
                 }
             }
             "done" => {
-                let missing_responses = expected_responses.saturating_sub(query.responders.len());
+                let missing_count = responder_count.saturating_sub(query.responders.len());
                 client.open_queries.remove(&seq);
-                if missing_responses > 0 {
-                    self.recorder.counters.lost += missing_responses as u64;
+                if missing_count > 0 {
+                    self.recorder.counters.lost += missing_count as u64;
                     self.free_slots.push_back(token);
                 }
             }
             _ => {}
         }
-        Ok(Some(length))
+        Ok(Some(body_len))
     }
 
     /// Handles a query that has reached a responder connection by queuing a `respond` request.
     fn handle_query(&mut self, token: usize, body: &[u8]) -> Result<Option<usize>> {
-        let length = object_len(body)?;
-        if length.is_some() {
+        let body_len = object_len(body)?;
+        if body_len.is_some() {
             let QueryEventRecord { id, .. } = decode(body)?;
             let buffer = &mut self.connections[token].write_buffer;
-            RequestTemplate::respond(id, &self.response_payload).append_to(RESPOND_SEQ, buffer);
+            RequestTemplate::respond(id, &self.response_payload).push_to(RESPOND_SEQ, buffer);
         }
-        Ok(length)
+        Ok(body_len)
     }
 
     /// Handles a record that has reached a subscriber. Events of other runs are ignored.
     fn handle_event(&mut self, now: u64, token: usize, body: &[u8]) -> Result<Option<usize>> {
-        let Some((length, stamp)) = parse_event(body)? else {
+        let Some((body_len, stamp)) = parse_event(body)? else {
             return Ok(None);
         };
         if let Some(stamp) = stamp.filter(|stamp| stamp.run_id == self.context.run_id)
@@ -599,40 +609,48 @@ impl<'a> Worker<'a> {
                 );
             }
         }
-        Ok(Some(length))
+        Ok(Some(body_len))
     }
 
-    /// Records the requests that are still in flight or were never sent, using their wait so far as the latency.
-    fn record_timeouts(&mut self) {
+    /// Records the requests that are still in flight or were never sent, using their wait so far as the latency. Also
+    /// computes the worker's utilization.
+    fn finish_recording(&mut self) {
         let now = self.now();
         self.schedule.end_early(now);
-        let expected_responses = self.context.plan.listening_agents().len();
-        let load_end = self.load_end();
+        let responder_count = self.context.plan.listening_agents().len();
+        let load_end_nanos = self.load_end_nanos();
         let recorder = &mut self.recorder;
         for connection in &self.connections {
             let ConnectionRole::Client(client) = &connection.role else {
                 continue;
             };
             let queries = client.open_queries.values();
-            let queries = queries.filter(|query| query.responders.len() < expected_responses);
+            let queries = queries.filter(|query| query.responders.len() < responder_count);
             for request in queries.map(|query| &query.request).chain(&client.in_flight) {
-                let due_at = Some(request.due_at);
-                recorder.record(now, request.workload_index, SampleKind::TimedOut, due_at, 1);
+                let due_at_nanos = Some(request.due_at_nanos);
+                recorder.record(
+                    now,
+                    request.workload_index,
+                    SampleKind::TimedOut,
+                    due_at_nanos,
+                    1,
+                );
             }
         }
         if self.slot_count > 0 {
-            for (due_at, count) in self.schedule.take_backlog() {
+            // An unsent request has no workload yet, so draw one for each batch.
+            for batch in self.schedule.take_backlog() {
                 let workload_index = self.rng.sample(&self.workload_weights);
                 recorder.record(
                     now,
                     workload_index,
                     SampleKind::TimedOut,
-                    Some(due_at),
-                    count,
+                    Some(batch.due_at_nanos),
+                    batch.request_count,
                 );
             }
         }
-        recorder.ended_at_nanos = recorder.ended_at_nanos.max(load_end);
+        recorder.ended_at_nanos = recorder.ended_at_nanos.max(load_end_nanos);
         // Utilization is relative to the time of the last sample. Including the idle wait for the timeout would
         // understate it.
         let (busy_nanos, active_nanos) = (
@@ -646,7 +664,7 @@ impl<'a> Worker<'a> {
 
 /// Records the agent's response to a client's oldest unacknowledged event. Responses arrive in order, so
 /// `acked_count` is that event's sequence number.
-fn record_event_ack(client: &mut RequesterState, is_rejected: bool) {
+fn record_event_ack(client: &mut ClientState, is_rejected: bool) {
     let events = &mut client.sent_events;
     if is_rejected {
         events.rejected_seqs.push(events.acked_count);

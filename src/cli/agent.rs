@@ -17,12 +17,15 @@ use crate::agent::log::print_fatal_error;
 /// Runs the agent until it exits or, with `-check`, only validates its configuration.
 pub(super) fn run(arguments: &Arguments) -> Result {
     let mut flag_errors = Vec::new();
-    let sources = config_sources(arguments, &mut flag_errors);
+    let sources = select_config(arguments, &mut flag_errors);
     if arguments.is_enabled("check") {
-        if let Some(result) = service_check::check_as_service(arguments, |service_arguments| {
-            config_sources(service_arguments, &mut Vec::new())
-        }) {
-            return result;
+        // When root checks the systemd service's configuration, the check runs with the service's permissions.
+        if let Some(service_result) =
+            service_check::run_as_service(arguments, |service_arguments| {
+                select_config(service_arguments, &mut Vec::new())
+            })
+        {
+            return service_result;
         }
         // `-check` reports all invalid flags, whereas a normal start fails on the first one.
         return print_check_report(arguments, &flag_errors, &check_config(&sources));
@@ -43,7 +46,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
 }
 
 /// Returns the configuration paths and the settings from flags. Errors for invalid flags are added to `flag_errors`.
-fn config_sources(arguments: &Arguments, flag_errors: &mut Vec<CliError>) -> ConfigSources {
+fn select_config(arguments: &Arguments, flag_errors: &mut Vec<CliError>) -> ConfigSources {
     let config_paths = arguments.all_values(&["config-file", "config-dir"]);
     ConfigSources {
         paths: config_paths.into_iter().map(PathBuf::from).collect(),
@@ -95,9 +98,11 @@ fn settings_from_flags(arguments: &Arguments, flag_errors: &mut Vec<CliError>) -
     let mut settings = RawSettings::default();
     for option in all_options().filter(|option| !option.flag.is_empty()) {
         // A boolean flag inverts its option's default: if the option defaults to true, the flag disables it.
-        let (flag, enabled_value) = (option.flag, option.default != "true");
+        let (flag, value_when_enabled) = (option.flag, option.default != "true");
         let values = match option.kind {
-            ValueKind::Boolean if arguments.is_enabled(flag) => Ok(vec![enabled_value.to_string()]),
+            ValueKind::Boolean if arguments.is_enabled(flag) => {
+                Ok(vec![value_when_enabled.to_string()])
+            }
             ValueKind::Boolean => Ok(Vec::new()),
             // Serf treats a negative number as unset, which is represented as zero here.
             ValueKind::Number => {

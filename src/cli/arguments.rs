@@ -44,6 +44,7 @@ pub(super) fn invalid_flag_value_error<E: Into<Box<dyn Error>>>(
 /// A command's parsed arguments. Parsing has already rejected unknown flags and invalid boolean and integer values.
 #[derive(Debug)]
 pub(super) struct Arguments {
+    /// The definition of the command that was invoked.
     spec: &'static CommandSpec,
     /// The flags that the command accepts.
     flag_specs: Vec<FlagSpec>,
@@ -128,7 +129,7 @@ impl Arguments {
             Some((name, value)) => (name, Some(value.to_owned())),
             None => (undashed, None),
         };
-        let Some(spec) = self.flag_spec(name) else {
+        let Some(flag_spec) = self.find_flag(name) else {
             let names: Vec<String> = self
                 .flag_specs
                 .iter()
@@ -136,6 +137,7 @@ impl Arguments {
                 .collect();
             let names: Vec<&str> = names.iter().map(String::as_str).collect();
             let fallback = format!("see `{{program}} {} -h`", self.spec.name);
+            // Configuration options use underscores where flags use dashes, which is a likely mix-up.
             let suggestion =
                 suggest_similar(&format!("-{}", name.replace('_', "-")), &names, &fallback);
             return usage_error(UsageError::UnknownFlag {
@@ -145,42 +147,47 @@ impl Arguments {
         };
         let value = match value {
             Some(value) => value,
-            None if spec.is_boolean() => {
-                self.check_space_separated_boolean(spec.name, remaining_args.as_slice().first())?;
+            None if flag_spec.is_boolean() => {
+                self.check_space_separated_boolean(
+                    flag_spec.name,
+                    remaining_args.as_slice().first(),
+                )?;
                 "true".to_owned()
             }
             None => match remaining_args.next() {
                 Some(value) => decode_lossless(value).into_owned(),
                 None => {
                     return usage_error(UsageError::MissingValue {
-                        syntax: spec.syntax(),
+                        syntax: flag_spec.syntax(),
                     });
                 }
             },
         };
-        let value = if spec.allows_non_utf8 {
+        let value = if flag_spec.allows_non_utf8 {
             value
         } else {
             // The value may be a file path, which must reach the operating system exactly as typed. Undo the escaping
             // that `decode_lossless` applied.
             let utf8_value = lossless::to_text(&value).map(Cow::into_owned);
-            utf8_value.ok_or(UsageError::NotUtf8 { flag: spec.name })?
+            utf8_value.ok_or(UsageError::NotUtf8 {
+                flag: flag_spec.name,
+            })?
         };
-        match spec.kind {
+        match flag_spec.kind {
             ValueKind::Boolean if parse_bool(&value).is_none() => {
                 usage_error(UsageError::NotBoolean {
-                    flag: spec.name,
+                    flag: flag_spec.name,
                     value,
                 })
             }
             ValueKind::Number if parse_int(&value).is_none() => {
                 usage_error(UsageError::NotInteger {
-                    flag: spec.name,
+                    flag: flag_spec.name,
                     value,
                 })
             }
             _ => {
-                self.flag_values.push((spec.name, value));
+                self.flag_values.push((flag_spec.name, value));
                 Ok(())
             }
         }
@@ -190,8 +197,8 @@ impl Arguments {
     ///
     /// Go would enable the flag and treat `false` as a positional argument, such as a node name. This is an error
     /// for every command except `agent`, which only warns so that existing unit files keep working.
-    fn check_space_separated_boolean(&mut self, name: &str, next: Option<&OsString>) -> Result {
-        let value = next.map(|next| next.to_ascii_lowercase());
+    fn check_space_separated_boolean(&mut self, name: &str, next_arg: Option<&OsString>) -> Result {
+        let value = next_arg.map(|next_arg| next_arg.to_ascii_lowercase());
         let Some(value) = value.filter(|value| value == "true" || value == "false") else {
             return Ok(());
         };
@@ -223,6 +230,7 @@ impl Arguments {
             .skip(1)
             .filter(|arg| self.is_known_flag(arg));
         let misplaced_flags: Vec<OsString> = misplaced_flags.cloned().collect();
+        // The first argument that makes the command fail, with advice for the user.
         let rejection = match self.spec.positionals {
             PositionalSpec::Rejected(advice) => {
                 let mut positionals = positionals.iter();
@@ -274,10 +282,10 @@ impl Arguments {
             .unwrap_or_default();
         let flag = flag.strip_prefix('-').unwrap_or(flag);
         let name = flag.split('=').next().unwrap_or_default();
-        self.flag_spec(name).is_some()
+        self.find_flag(name).is_some()
     }
 
-    fn flag_spec(&self, name: &str) -> Option<FlagSpec> {
+    fn find_flag(&self, name: &str) -> Option<FlagSpec> {
         self.flag_specs
             .iter()
             .find(|flag| flag.name == name)
@@ -291,14 +299,14 @@ impl Arguments {
         match self.value(name) {
             Some(value) => parse_bool(value).unwrap_or_default(),
             None => self
-                .flag_spec(name)
+                .find_flag(name)
                 .is_some_and(|flag| flag.placeholder == "false"),
         }
     }
 
     /// Returns the last value of a flag, which may be empty, or `None` if the flag is absent.
     pub(super) fn value(&self, name: &str) -> Option<&str> {
-        debug_assert!(self.flag_spec(name).is_some(), "{name} is defined");
+        debug_assert!(self.find_flag(name).is_some(), "{name} is defined");
         let mut values = self.flag_values.iter().filter(|(flag, _)| *flag == name);
         values.next_back().map(|(_, value)| value.as_str())
     }
@@ -310,18 +318,18 @@ impl Arguments {
 
     /// Returns all values of the named flags, in command-line order.
     pub(super) fn all_values(&self, names: &[&str]) -> Vec<String> {
-        let matching = self
+        let occurrences = self
             .flag_values
             .iter()
             .filter(|(flag, _)| names.contains(flag));
-        matching.map(|(_, value)| value.clone()).collect()
+        occurrences.map(|(_, value)| value.clone()).collect()
     }
 
     /// Parses all values of a repeatable `KEY=VALUE` flag.
     pub(super) fn key_value_pairs(&self, name: &str) -> Result<Vec<(String, String)>> {
-        let parse_pair = |text: String| match text.split_once('=') {
+        let parse_pair = |pair: String| match pair.split_once('=') {
             Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-            _ => fail(CommandError::InvalidTag(text)),
+            _ => fail(CommandError::InvalidTag(pair)),
         };
         self.all_values(&[name])
             .into_iter()
@@ -360,9 +368,9 @@ fn parse_bool(value: &str) -> Option<bool> {
 }
 
 /// Parses an integer like Go's `strconv.ParseInt` with base 0: `0x1f`, `0b11`, `0o17` or `017`.
-fn parse_int(text: &str) -> Option<i64> {
-    // Split off the optional sign: the boolean converts to a length of 0 or 1.
-    let (sign, digits) = text.split_at_checked(text.starts_with(['+', '-']).into())?;
+fn parse_int(literal: &str) -> Option<i64> {
+    let sign_len = usize::from(literal.starts_with(['+', '-']));
+    let (sign, digits) = literal.split_at_checked(sign_len)?;
     let digits = digits.to_ascii_lowercase().replace('_', "");
     let mut prefixes = [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8), ("", 10)].into_iter();
     let (digits, radix) = prefixes.find_map(|(prefix, radix)| {
@@ -393,12 +401,13 @@ Flags
 -max=N |\x20";
 
     /// Defines a command with `TEST_FLAGS`. `usage` is its name and positionals, in the syntax of `commands.txt`.
-    fn spec(usage: &str) -> &'static CommandSpec {
-        let text = Box::leak(format!("{usage} | {TEST_FLAGS}").into_boxed_str());
-        Box::leak(Box::new(CommandSpec::parse(text).unwrap()))
+    fn define_command(usage: &str) -> &'static CommandSpec {
+        let definition = Box::leak(format!("{usage} | {TEST_FLAGS}").into_boxed_str());
+        Box::leak(Box::new(CommandSpec::parse(definition).unwrap()))
     }
 
-    static SPEC_WITH_POSITIONALS: LazyLock<&CommandSpec> = LazyLock::new(|| spec("x WORD..."));
+    static SPEC_WITH_POSITIONALS: LazyLock<&CommandSpec> =
+        LazyLock::new(|| define_command("x WORD..."));
 
     fn split_args(line: &str) -> Vec<OsString> {
         // An empty argument is written as two quotes.
@@ -475,7 +484,7 @@ Flags
     }
 
     #[test]
-    fn malformed_flags_are_rejected_but_boolean_positionals_are_not() {
+    fn malformed_flags_are_rejected() {
         for (line, expected_message) in [
             (
                 "-coalesce false deploy",
@@ -492,6 +501,10 @@ Flags
             assert!(error.starts_with(expected_message), "{line}: {error}");
         }
         assert!(parse_line(&SPEC_WITH_POSITIONALS, "--coalesce TRUE x").is_err());
+    }
+
+    #[test]
+    fn boolean_word_is_positional_unless_it_directly_follows_flag() {
         assert!(
             parse_line(&SPEC_WITH_POSITIONALS, "-coalesce -- false")
                 .unwrap()
@@ -510,17 +523,17 @@ Flags
     fn extra_positionals_warn_if_harmless_and_fail_otherwise() {
         for (spec, line, warning) in [
             (
-                spec("x"),
+                define_command("x"),
                 "-replay x",
                 "`x` takes no arguments; ignored \"x\"",
             ),
             (
-                spec("agent"),
+                define_command("agent"),
                 "'' -node=a",
                 "`agent` takes no arguments; ignored \"\" \"-node=a\"; flags must come before arguments",
             ),
             (
-                spec("x *"),
+                define_command("x *"),
                 "-bogus",
                 "`x` takes no arguments; ignored \"-bogus\"",
             ),
@@ -535,12 +548,12 @@ Flags
         }
         for (spec, line, expected_message) in [
             (
-                spec("x !write y"),
+                define_command("x !write y"),
                 "-replay x",
                 "`x` does not accept the argument \"x\": write y",
             ),
             (
-                spec("x"),
+                define_command("x"),
                 "x -node=a",
                 "`x` does not accept the argument \"-node=a\": flags must come before arguments",
             ),
@@ -548,8 +561,12 @@ Flags
             let error = parse_line(spec, line).map(|_| ()).unwrap_err();
             assert_eq!(error.to_string(), expected_message);
         }
-        assert!(parse_line(spec("x !write y"), "-replay ''").is_ok());
-        let arguments = parse_line(spec("agent"), "-replay false -node=a").unwrap();
+        assert!(parse_line(define_command("x !write y"), "-replay ''").is_ok());
+    }
+
+    #[test]
+    fn agent_only_warns_about_space_separated_boolean() {
+        let arguments = parse_line(define_command("agent"), "-replay false -node=a").unwrap();
         assert!(arguments.is_enabled("replay") && arguments.non_empty_value("node").is_none());
         assert_eq!(arguments.warnings.len(), 2);
         assert!(
@@ -584,7 +601,7 @@ Flags
 
     #[test]
     fn integers_parse_as_in_go() {
-        for (text, expected) in [
+        for (literal, expected) in [
             ("0", Some(0)),
             ("-1", Some(-1)),
             ("+7", Some(7)),
@@ -602,7 +619,7 @@ Flags
             ("0x", None),
             ("1.5", None),
         ] {
-            assert_eq!(parse_int(text), expected, "{text:?}");
+            assert_eq!(parse_int(literal), expected, "{literal:?}");
         }
     }
 }

@@ -10,6 +10,7 @@ mod threshold;
 
 use std::fs::File;
 use std::io::Write;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -24,15 +25,15 @@ use super::error::{CommandError, UsageError};
 use super::output::{OutputFormat, StatusLine, print_error, print_line, to_json};
 use super::rpc::{client_options, fetch_local_name, register_signal_flag, rpc_error_with_prefix};
 use super::{CliError, Result, fail, usage_error};
-use crate::bench::{self, BenchError, BenchPlan, BenchReport, Workload};
+use crate::bench::{self, BenchError, BenchPlan, BenchReport, MemberFilter, Workload};
 use crate::client::{Client, ClientOptions};
 
 /// The exit code if a threshold is not met. The k6 load testing tool uses the same code.
 const THRESHOLD_EXIT_CODE: u8 = 99;
 /// The default `-depth` (requests in flight per client) with `-sweep` or `-listen`. It is high so that waiting for
 /// responses does not limit the request rate.
-const PIPELINED_DEPTH: usize = 256;
-/// The default `-repeat` with `-compare`.
+const DEFAULT_PIPELINED_DEPTH: usize = 256;
+/// The default `-repeat` with `-compare`: the fewest rounds whose median discards an outlier.
 const DEFAULT_COMPARISON_ROUNDS: usize = 3;
 
 /// The output format. Unlike other commands, `bench` also supports CSV.
@@ -59,22 +60,22 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     };
     check_flag_conflicts(arguments)?;
     let thresholds = arguments.all_values(&["threshold"]);
-    let thresholds = thresholds.iter().map(|text| text.parse());
+    let thresholds = thresholds.iter().map(|threshold| threshold.parse());
     let thresholds = thresholds.collect::<Result<_, _>>();
     let agent = client_options(arguments)?;
     let mut agents = agents_from_flag(arguments, "compare", &agent)?;
     agents.insert(0, agent);
     let plans = agents.iter().map(|agent| build_plan(arguments, agent));
     let plans = plans.collect::<Result<Vec<_>, _>>()?;
-    let session = BenchRunner {
+    let runner = BenchRunner {
         format,
         thresholds: thresholds.map_err(invalid_flag_value_error("threshold"))?,
         // SIGTERM is included so that a run stopped by `timeout(1)` still prints its report.
         interrupted: register_signal_flag(&[SIGINT, SIGTERM, SIGHUP])?,
     };
-    let result = match arguments.duration("sweep")? {
-        Some(p99_bound) => sweep::run(&session, arguments, &plans, p99_bound),
-        None => run_rounds(&session, arguments, &plans),
+    let outcome = match arguments.duration("sweep")? {
+        Some(p99_bound) => sweep::run(&runner, arguments, &plans, p99_bound),
+        None => run_rounds(&runner, arguments, &plans),
     };
     for plan in plans
         .iter()
@@ -85,7 +86,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
             .chain([&plan.agent])
             .for_each(delete_bench_tag);
     }
-    result
+    outcome
 }
 
 /// Rejects flags that cannot be combined, and `-plot` without `-sweep`.
@@ -105,7 +106,10 @@ fn check_flag_conflicts(arguments: &Arguments) -> Result {
             .iter()
             .find(|conflicting_flag| is_set(flag) && is_set(conflicting_flag))
         {
-            return usage_error(BenchUsageError::ConflictingFlags(flag, conflicting_flag));
+            return usage_error(BenchUsageError::ConflictingFlags {
+                flag,
+                conflicting_flag,
+            });
         }
     }
     Ok(())
@@ -114,22 +118,22 @@ fn check_flag_conflicts(arguments: &Arguments) -> Result {
 /// Runs every plan once per round, for `-repeat` rounds, then prints the results and checks the thresholds.
 ///
 /// Without `-repeat`, a comparison runs `DEFAULT_COMPARISON_ROUNDS` rounds and a single plan runs once.
-fn run_rounds(session: &BenchRunner, arguments: &Arguments, plans: &[BenchPlan]) -> Result {
+fn run_rounds(runner: &BenchRunner, arguments: &Arguments, plans: &[BenchPlan]) -> Result {
     let round_count = unsigned_flag(arguments, "repeat")?.unwrap_or(if plans.len() > 1 {
         DEFAULT_COMPARISON_ROUNDS
     } else {
         1
     });
     let histogram_file = OutputFile::open(arguments, "histogram")?;
-    session.warm_up(arguments, plans)?;
+    runner.warm_up(arguments, plans)?;
     let mut runs: Vec<BenchReport> = Vec::new();
     for plan in std::iter::repeat_n(plans, round_count).flatten() {
-        if session.is_interrupted() || runs.last().is_some_and(|run| run.ended.is_some()) {
+        if runner.is_interrupted() || runs.last().is_some_and(|run| run.abort_reason.is_some()) {
             break;
         }
-        runs.push(session.run_plan(plan)?);
+        runs.push(runner.run_plan(plan)?);
     }
-    print_line(&match (session.format, &runs[..]) {
+    print_line(&match (runner.format, &runs[..]) {
         (ReportFormat::Csv, runs) => report::render_csv(runs),
         (ReportFormat::Json, [run]) => to_json(run)?,
         (ReportFormat::Json, runs) => to_json(&runs)?,
@@ -138,7 +142,7 @@ fn run_rounds(session: &BenchRunner, arguments: &Arguments, plans: &[BenchPlan])
     // The histogram and the thresholds cover only the first plan. The agents in `-compare` are just baselines.
     let main_agent_runs = runs.iter().step_by(plans.len());
     if let (Some(file), Some(last_run)) = (histogram_file, main_agent_runs.clone().next_back()) {
-        file.write(&report::render_hgrm(last_run))?;
+        file.overwrite(&report::render_hgrm(last_run))?;
     }
     for (run_number, run) in (1..).zip(&runs) {
         for warning in &run.warnings {
@@ -149,7 +153,7 @@ fn run_rounds(session: &BenchRunner, arguments: &Arguments, plans: &[BenchPlan])
         }
     }
     let violations: Vec<_> = main_agent_runs
-        .flat_map(|run| session.threshold_violations(run))
+        .flat_map(|run| runner.threshold_violations(run))
         .collect();
     for violation in &violations {
         print_error(&format!("Threshold not met: {violation}"));
@@ -161,20 +165,19 @@ fn run_rounds(session: &BenchRunner, arguments: &Arguments, plans: &[BenchPlan])
     }
 }
 
-/// Fails if the run ended early, or if the agent rejected or ignored requests.
+/// Fails if the run ended early, or if the agent rejected requests or let them time out.
 fn check_all_requests_succeeded(run: &BenchReport) -> Result {
     check_not_aborted(run)?;
-    let totals = &run.totals;
+    let counters = &run.counters;
     if let Some(first_error) = &run.first_error {
-        let (errors, sent) = (totals.errors, totals.sent);
         return fail(BenchFailure::Rejected {
-            errors,
-            sent,
-            first: first_error.clone(),
+            rejected_count: counters.errors,
+            sent_count: counters.sent,
+            first_error: first_error.clone(),
         });
     }
-    if totals.unanswered > 0 {
-        let (count, timeout) = (totals.unanswered, run.plan.timeout);
+    if counters.timed_out > 0 {
+        let (count, timeout) = (counters.timed_out, run.plan.drain_timeout);
         return fail(BenchFailure::TimedOut { count, timeout });
     }
     Ok(())
@@ -182,7 +185,7 @@ fn check_all_requests_succeeded(run: &BenchReport) -> Result {
 
 /// Fails if the run ended early because a connection to an agent failed.
 fn check_not_aborted(run: &BenchReport) -> Result {
-    match &run.ended {
+    match &run.abort_reason {
         Some(cause) => fail(BenchFailure::Aborted(cause.clone())),
         None => Ok(()),
     }
@@ -221,7 +224,11 @@ impl BenchRunner {
                 "{} connections, {} responses and deliveries",
                 progress.connection_count, progress.completed_count
             ));
-            !self.is_interrupted()
+            if self.is_interrupted() {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
         });
         report.map_err(|error| match error {
             BenchError::Plan(error) => CliError::Usage(BenchUsageError::Plan(error).into()),
@@ -258,11 +265,11 @@ impl<'a> OutputFile<'a> {
     }
 
     /// Replaces the file's content.
-    fn write(mut self, content: &str) -> Result {
+    fn overwrite(mut self, content: &str) -> Result {
         // Ignore the error: truncation fails for a pipe or a device, where it is not needed.
         let _ = self.file.set_len(0);
-        let result = self.file.write_all(content.as_bytes());
-        result.map_err(|error| write_error(self.path, error))
+        let written = self.file.write_all(content.as_bytes());
+        written.map_err(|error| write_error(self.path, error))
     }
 }
 
@@ -285,8 +292,8 @@ fn agents_from_flag(
     flag: &str,
     main_agent: &ClientOptions,
 ) -> Result<Vec<ClientOptions>> {
-    let values = arguments.all_values(&[flag]);
-    let agent_addresses = values.iter().flat_map(|list| list.split(','));
+    let address_lists = arguments.all_values(&[flag]);
+    let agent_addresses = address_lists.iter().flat_map(|list| list.split(','));
     let options_for_address = |address: &str| {
         Ok(ClientOptions {
             address: address.parse().map_err(invalid_flag_value_error(flag))?,
@@ -305,12 +312,14 @@ fn build_plan(arguments: &Arguments, agent: &ClientOptions) -> Result<BenchPlan>
     if !plan.listeners.is_empty() {
         // Measure event delivery: send only events, with one client for the main agent and one for each sender.
         plan.mix = vec![(Workload::Event, 1)];
-        (plan.clients, plan.subscribers) = (plan.senders.len() + 1, 1);
-        plan.depth = PIPELINED_DEPTH;
+        (plan.client_count, plan.subscribers_per_agent) = (plan.senders.len() + 1, 1);
+        plan.pipeline_depth = DEFAULT_PIPELINED_DEPTH;
     }
     if arguments.value("sweep").is_some() {
-        (plan.duration, plan.timeout) = (sweep::STEP_DURATION, sweep::STEP_DURATION);
-        (plan.rate, plan.depth) = (Some(sweep::START_RATE), PIPELINED_DEPTH);
+        (plan.duration, plan.drain_timeout) =
+            (sweep::DEFAULT_STEP_DURATION, sweep::DEFAULT_STEP_DURATION);
+        (plan.rate, plan.pipeline_depth) =
+            (Some(sweep::DEFAULT_START_RATE), DEFAULT_PIPELINED_DEPTH);
     }
     match &arguments.positional_strings()[..] {
         [] => {}
@@ -325,31 +334,35 @@ fn build_plan(arguments: &Arguments, agent: &ClientOptions) -> Result<BenchPlan>
         }
     }
     for (name, setting) in [
-        ("clients", &mut plan.clients),
-        ("depth", &mut plan.depth),
+        ("clients", &mut plan.client_count),
+        ("depth", &mut plan.pipeline_depth),
         ("payload", &mut plan.payload_bytes),
-        ("idle", &mut plan.idle),
-        ("idle-streams", &mut plan.idle_streams),
-        ("monitors", &mut plan.monitors),
-        ("subscribers", &mut plan.subscribers),
-        ("threads", &mut plan.threads),
+        ("idle", &mut plan.idle_count),
+        ("idle-streams", &mut plan.idle_stream_count),
+        ("monitors", &mut plan.monitor_count),
+        ("subscribers", &mut plan.subscribers_per_agent),
+        ("threads", &mut plan.thread_count),
     ] {
         *setting = unsigned_flag(arguments, name)?.unwrap_or(*setting);
     }
     for (name, setting) in [
         ("duration", &mut plan.duration),
-        ("timeout", &mut plan.timeout),
+        ("timeout", &mut plan.drain_timeout),
         ("query-timeout", &mut plan.query_timeout),
     ] {
         *setting = arguments.duration(name)?.unwrap_or(*setting);
     }
     plan.request_limit = unsigned_flag(arguments, "requests")?;
     plan.rate = unsigned_flag(arguments, "rate")?.or(plan.rate);
-    plan.poisson = arguments.is_enabled("poisson");
+    plan.is_poisson = arguments.is_enabled("poisson");
     plan.interval = arguments.duration("interval")?;
     let value_or = |name, default: &str| arguments.value(name).unwrap_or(default).to_owned();
     let tags = arguments.key_value_pairs("tag")?;
-    plan.member_filter = (value_or("name", ""), value_or("status", "alive"), tags);
+    plan.member_filter = MemberFilter {
+        name: value_or("name", ""),
+        status: value_or("status", "alive"),
+        tags,
+    };
     plan.join_address = arguments.non_empty_value("join").map(str::to_owned);
     plan.coordinate_node = value_or("node", "");
     if plan.coordinate_node.is_empty() && plan.has_workload(Workload::GetCoordinate) {
@@ -359,8 +372,8 @@ fn build_plan(arguments: &Arguments, agent: &ClientOptions) -> Result<BenchPlan>
 }
 
 /// Parses one part of a mix: a workload with an optional weight, as in `members:3`.
-fn parse_mix_entry(entry: &str) -> Result<(Workload, u32)> {
-    let (name, weight) = entry.split_once(':').unwrap_or((entry, "1"));
+fn parse_mix_entry(mix_entry: &str) -> Result<(Workload, u32)> {
+    let (name, weight) = mix_entry.split_once(':').unwrap_or((mix_entry, "1"));
     let workload = Workload::deserialize(name.into_deserializer());
     let workload =
         workload.map_err(|error| UsageError::Bench(BenchUsageError::UnknownWorkload(error)))?;
@@ -371,7 +384,7 @@ fn parse_mix_entry(entry: &str) -> Result<(Workload, u32)> {
 }
 
 /// Returns the value of an integer flag as an unsigned type, or `None` if the flag is absent.
-fn unsigned_flag<T: TryFrom<i64>>(arguments: &Arguments, name: &str) -> Result<Option<T>> {
-    let number = arguments.integer(name).map(T::try_from).transpose();
-    number.or_else(|_| usage_error(BenchUsageError::NegativeNumber(name.to_owned())))
+fn unsigned_flag<T: TryFrom<i64>>(arguments: &Arguments, flag: &str) -> Result<Option<T>> {
+    let number = arguments.integer(flag).map(T::try_from).transpose();
+    number.or_else(|_| usage_error(BenchUsageError::NegativeNumber(flag.to_owned())))
 }

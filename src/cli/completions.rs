@@ -23,23 +23,30 @@ use crate::client::Client;
 use crate::model::{Member, MemberStatus};
 use crate::util::thread;
 
-/// For each supported shell: its name, the script's path relative to the installation prefix, and the script.
-const COMPLETION_SCRIPTS: [(&str, &str, &str); 3] = [
-    (
-        "bash",
-        "share/bash-completion/completions/serfling",
-        include_str!("completions/serfling.bash"),
-    ),
-    (
-        "zsh",
-        "share/zsh/site-functions/_serfling",
-        include_str!("completions/_serfling"),
-    ),
-    (
-        "fish",
-        "share/fish/vendor_completions.d/serfling.fish",
-        include_str!("completions/serfling.fish"),
-    ),
+/// The completion script for one shell.
+struct CompletionScript {
+    shell: &'static str,
+    /// Where the shell looks for the script, relative to the installation prefix.
+    install_path: &'static str,
+    source: &'static str,
+}
+
+const COMPLETION_SCRIPTS: [CompletionScript; 3] = [
+    CompletionScript {
+        shell: "bash",
+        install_path: "share/bash-completion/completions/serfling",
+        source: include_str!("completions/serfling.bash"),
+    },
+    CompletionScript {
+        shell: "zsh",
+        install_path: "share/zsh/site-functions/_serfling",
+        source: include_str!("completions/_serfling"),
+    },
+    CompletionScript {
+        shell: "fish",
+        install_path: "share/fish/vendor_completions.d/serfling.fish",
+        source: include_str!("completions/serfling.fish"),
+    },
 ];
 
 /// How long a completion waits for the agent. The shell is blocked in the meantime.
@@ -55,29 +62,32 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let Some((shell, line)) = words.split_first() else {
         return usage_error(UsageError::MissingShell);
     };
-    let Some((_, _, script)) = COMPLETION_SCRIPTS.iter().find(|(name, ..)| name == shell) else {
+    let Some(script) = COMPLETION_SCRIPTS
+        .iter()
+        .find(|script| script.shell == shell)
+    else {
         return usage_error(UsageError::UnsupportedShell(shell.clone()));
     };
     // The command line starts with the binary name, which is skipped. Without a command line, print the script
     // itself.
     let Some((_, line)) = line.split_first() else {
-        print_line(script.trim_end());
+        print_line(script.source.trim_end());
         return Ok(());
     };
     let (line, prefix_len) = match &**shell {
         "bash" => rejoin_bash_words(line),
         _ => (line.to_vec(), 0),
     };
-    let Some(candidates) = find_completions(&line) else {
+    let Some(candidates) = find_candidates(&line) else {
         // A failure without output tells the shell script to complete a file name instead.
         return Err(CliError::AlreadyReported);
     };
     let current_word = line.last().map_or("", |word| word);
     let candidates = candidates
         .iter()
-        .filter(|(word, _)| word.starts_with(current_word));
+        .filter(|candidate| candidate.word.starts_with(current_word));
     // Each shell expects its own format, and bash cannot display descriptions.
-    let output_lines = candidates.map(|(word, description)| match &**shell {
+    let output_lines = candidates.map(|Candidate { word, description }| match &**shell {
         "bash" => word.get(prefix_len..).unwrap_or_default().to_owned(),
         "zsh" => format!("{}:{description}", word.replace(':', "\\:")),
         _ => format!("{word}\t{description}"),
@@ -91,9 +101,10 @@ pub(super) fn run(arguments: &Arguments) -> Result {
 
 /// Writes the completion scripts and man pages below `prefix`.
 fn install(prefix: &Path) -> Result {
-    let scripts = COMPLETION_SCRIPTS.map(|(_, path, script)| (path.to_owned(), script.to_owned()));
+    let scripts =
+        COMPLETION_SCRIPTS.map(|script| (script.install_path.to_owned(), script.source.to_owned()));
     let pages = man_pages::render_all().into_iter();
-    let pages = pages.map(|(name, page)| (format!("share/man/man1/{name}"), page));
+    let pages = pages.map(|page| (format!("share/man/man1/{}", page.file_name), page.roff));
     for (path, content) in scripts.into_iter().chain(pages) {
         let path = prefix.join(path);
         write_world_readable(&path, content.as_bytes())
@@ -123,41 +134,53 @@ fn write_world_readable(path: &Path, bytes: &[u8]) -> io::Result<()> {
 ///
 /// Also returns the length of the last word up to and including its final separator. Bash replaces only the text
 /// after that point, so this prefix must be stripped from each candidate.
-fn rejoin_bash_words(parts: &[String]) -> (Vec<String>, usize) {
+fn rejoin_bash_words(bash_words: &[String]) -> (Vec<String>, usize) {
     let mut words: Vec<String> = Vec::new();
     let (mut follows_separator, mut prefix_len) = (false, 0);
-    for part in parts {
-        let is_separator = !part.is_empty() && part.chars().all(|char| matches!(char, '=' | ':'));
+    for bash_word in bash_words {
+        let is_separator = !bash_word.is_empty()
+            && bash_word
+                .chars()
+                .all(|character| matches!(character, '=' | ':'));
         prefix_len = 0;
         match words.last_mut() {
-            Some(last) if is_separator || follows_separator => {
-                prefix_len = last.len() + if is_separator { part.len() } else { 0 };
-                last.push_str(part);
+            Some(last_word) if is_separator || follows_separator => {
+                prefix_len = last_word.len() + if is_separator { bash_word.len() } else { 0 };
+                last_word.push_str(bash_word);
             }
-            _ => words.push(part.clone()),
+            _ => words.push(bash_word.clone()),
         }
         follows_separator = is_separator;
     }
     (words, prefix_len)
 }
 
-/// A completion and its description.
-type Completion = (String, String);
+/// A word that the shell may offer at the cursor.
+struct Candidate {
+    word: String,
+    /// Shown next to the word by zsh and fish. May be empty.
+    description: String,
+}
 
-fn new_completion(word: &str, description: impl ToString) -> Completion {
-    (word.to_owned(), description.to_string())
+impl Candidate {
+    fn new(word: &str, description: impl ToString) -> Self {
+        Self {
+            word: word.to_owned(),
+            description: description.to_string(),
+        }
+    }
 }
 
 /// Returns the candidates for the last word of `line`, or `None` to let the shell complete a file name.
-fn find_completions(line: &[String]) -> Option<Vec<Completion>> {
+fn find_candidates(line: &[String]) -> Option<Vec<Candidate>> {
     let (current_word, preceding_words) = line.split_last()?;
     let command_candidates = || {
         COMMANDS
             .iter()
-            .map(|spec| new_completion(spec.name, spec.summary))
+            .map(|spec| Candidate::new(spec.name, spec.summary))
     };
     let Some((command, preceding_words)) = preceding_words.split_first() else {
-        let help = new_completion("help", "Show help for a command");
+        let help = Candidate::new("help", "Show help for a command");
         return Some(command_candidates().chain([help]).collect());
     };
     if command == "help" {
@@ -177,7 +200,7 @@ fn find_completions(line: &[String]) -> Option<Vec<Completion>> {
         let (flag, preceding_words) = preceding_words.split_last()?;
         return match parse(spec, preceding_words) {
             Ok(ParseOutcome::Arguments(arguments)) => {
-                flag_value_completions(spec, flag.to_str()?, &arguments)
+                flag_value_candidates(spec, flag.to_str()?, &arguments)
             }
             _ => Some(Vec::new()),
         };
@@ -187,9 +210,11 @@ fn find_completions(line: &[String]) -> Option<Vec<Completion>> {
         && preceding_words.iter().all(|word| word != "--");
     match (current_word.split_once('='), spec.positionals) {
         (Some((flag, _)), _) if is_flag => {
-            let value_candidates = flag_value_completions(spec, flag, &arguments)?.into_iter();
-            let value_candidates = value_candidates
-                .map(|(value, description)| (format!("{flag}={value}"), description));
+            let value_candidates = flag_value_candidates(spec, flag, &arguments)?.into_iter();
+            let value_candidates = value_candidates.map(|value| Candidate {
+                word: format!("{flag}={}", value.word),
+                ..value
+            });
             Some(value_candidates.collect())
         }
         (None, _) if is_flag => {
@@ -205,12 +230,15 @@ fn find_completions(line: &[String]) -> Option<Vec<Completion>> {
                 } else {
                     format!("-{}=", flag.name)
                 };
-                (format!("{extra_dash}{flag_text}"), short_help(&flag))
+                Candidate {
+                    word: format!("{extra_dash}{flag_text}"),
+                    description: short_help(&flag),
+                }
             });
             Some(flags.collect())
         }
         (_, PositionalSpec::Named(placeholder)) => {
-            placeholder_completions(placeholder, spec, &arguments)
+            placeholder_candidates(placeholder, spec, &arguments)
         }
         _ => Some(Vec::new()),
     }
@@ -218,16 +246,16 @@ fn find_completions(line: &[String]) -> Option<Vec<Completion>> {
 
 /// Returns a flag's help text up to the first period or semicolon.
 fn short_help(flag: &FlagSpec) -> String {
-    let text = flag.help.split(". ").next().unwrap_or_default();
-    expand_binary_name(text.split("; ").next().unwrap_or_default())
+    let first_sentence = flag.help.split(". ").next().unwrap_or_default();
+    expand_binary_name(first_sentence.split("; ").next().unwrap_or_default())
 }
 
 /// Returns the candidate values for `flag`, which includes its leading dashes.
-fn flag_value_completions(
+fn flag_value_candidates(
     spec: &CommandSpec,
     flag: &str,
     arguments: &Arguments,
-) -> Option<Vec<Completion>> {
+) -> Option<Vec<Candidate>> {
     let name = flag.trim_start_matches('-');
     let Some(flag) = spec.all_flags().find(|flag| flag.name == name) else {
         return Some(Vec::new());
@@ -237,15 +265,15 @@ fn flag_value_completions(
         "status" => "alive|leaving|left|failed",
         _ => flag.placeholder.trim_end_matches("..."),
     };
-    placeholder_completions(placeholder, spec, arguments)
+    placeholder_candidates(placeholder, spec, arguments)
 }
 
 /// Returns the candidates for a help placeholder such as `NODE` or `LEVEL`, or `None` for a path.
-fn placeholder_completions(
+fn placeholder_candidates(
     placeholder: &str,
     spec: &CommandSpec,
     arguments: &Arguments,
-) -> Option<Vec<Completion>> {
+) -> Option<Vec<Candidate>> {
     let placeholder = placeholder.trim_matches(['[', ']']);
     let choices = match placeholder {
         "PATH" => return None,
@@ -258,7 +286,7 @@ fn placeholder_completions(
             let members = members.filter(|member| is_shell_safe(&member.name));
             return Some(
                 members
-                    .map(|member| new_completion(&member.name, member.status))
+                    .map(|member| Candidate::new(&member.name, member.status))
                     .collect(),
             );
         }
@@ -266,13 +294,14 @@ fn placeholder_completions(
         _ => "",
     };
     let choices = choices.split('|').filter(|word| !word.is_empty());
-    Some(choices.map(|word| new_completion(word, "")).collect())
+    Some(choices.map(|word| Candidate::new(word, "")).collect())
 }
 
 /// Whether a name can be inserted into a command line without quoting. Member names are untrusted input, so a name
 /// that fails this check is never offered as a completion.
 fn is_shell_safe(name: &str) -> bool {
-    let is_safe_char = |char: char| char.is_alphanumeric() || matches!(char, '-' | '_' | '.' | ':');
+    let is_safe_char =
+        |character: char| character.is_alphanumeric() || matches!(character, '-' | '_' | '.' | ':');
     !name.starts_with('-') && name.chars().all(is_safe_char)
 }
 
@@ -283,8 +312,7 @@ fn fetch_members(arguments: &Arguments) -> Vec<Member> {
     };
     let (sender, receiver) = thread::channel();
     // Connect on a separate thread that can be abandoned, because resolving the agent's hostname may block
-    // indefinitely.
-    // If the thread cannot be created, the sender is dropped and nothing is received.
+    // indefinitely. If the thread cannot be created, the sender is dropped and nothing is received.
     let _ = thread::spawn(Builder::new(), move || {
         let members = Client::connect(&options).and_then(|mut client| client.members());
         sender.send(members.unwrap_or_default());

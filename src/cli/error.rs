@@ -67,6 +67,7 @@ pub(super) enum UsageError {
     /// The event or query has no name. The field is the start of the message: "An event" or "A query".
     #[error("{0} name must be specified.")]
     MissingName(&'static str),
+    /// A filter such as `-node=a` follows the name of an event or query, where it would become the payload.
     #[error(
         "{0:?} follows the name, so it is not read as a flag, and every node would receive it. Flags go before the name, and only queries have filters. To send it as the payload, put -- before it."
     )]
@@ -77,6 +78,7 @@ pub(super) enum UsageError {
     TooManyPayloads,
     #[error("At least one address to join must be specified.")]
     MissingJoinAddress,
+    /// `force-leave` received this many names.
     #[error("A node name must be specified to force leave. Expected one name, got {0}.")]
     ForceLeaveArgumentCount(usize),
     #[error("At least one of -set=KEY=VALUE and -delete=KEY must be given.")]
@@ -104,11 +106,9 @@ pub(super) enum UsageError {
 pub(super) enum CommandError {
     #[error("Error connecting to Serf agent: invalid -rpc-addr or SERF_RPC_ADDR: {0}")]
     InvalidRpcAddress(#[source] AddrError),
-    #[error("{context}: {}", .source.to_string().trim_end())]
-    Rpc {
-        context: String,
-        source: ClientError,
-    },
+    /// An RPC call failed. `prefix` says what the command was doing, as in "Error sending event".
+    #[error("{prefix}: {}", .source.to_string().trim_end())]
+    Rpc { prefix: String, source: ClientError },
     #[error("Error querying agent: the response does not include the node name")]
     MissingNodeName,
     #[error("Interrupted")]
@@ -125,16 +125,18 @@ pub(super) enum CommandError {
     InvalidTag(String),
     #[error("Error checking as the serfling service: {0}")]
     ServiceCheck(#[source] io::Error),
+    /// The agent reported an error for `join`, after reaching `joined_count` nodes through `address_count` addresses.
     #[error("Error joining the cluster: {}", .message.trim_end())]
     Join {
         message: String,
-        responded: usize,
-        addresses: usize,
+        joined_count: usize,
+        address_count: usize,
     },
-    #[error("Only {found} of {expected} members after {}{}", format_duration(*.timeout), expand_binary_name(.advice))]
+    /// `members -wait` timed out. `advice` continues the sentence, and may be empty.
+    #[error("Only {found_count} of {expected_count} members after {}{}", format_duration(*.timeout), expand_binary_name(.advice))]
     TooFewMembers {
-        found: usize,
-        expected: usize,
+        found_count: usize,
+        expected_count: usize,
         timeout: Duration,
         advice: String,
     },
@@ -151,8 +153,10 @@ pub(super) enum CommandError {
     QueryFilter(#[from] OverbroadFilter),
     #[error("Error: no member is named {}", format_names(.0))]
     UnknownNodes(Vec<String>),
-    #[error("Error: the agent sent more than {limit} bytes of responses; query fewer nodes")]
-    RepliesTooLarge { limit: usize },
+    #[error(
+        "Error: the agent sent more than {reply_bytes_max} bytes of responses; query fewer nodes"
+    )]
+    RepliesTooLarge { reply_bytes_max: usize },
     #[error(
         "Error: -outcomes requires a serfling agent, but this is a Serf agent. The query was not sent."
     )]
@@ -164,9 +168,10 @@ pub(super) enum CommandError {
 
     #[error("Only one of -install, -use, -remove, or -list allowed")]
     ConflictingKeyOperations,
-    #[error("\n{context}: {message}")]
+    /// A key operation failed on some members. `node_messages` pairs each of their names with its error.
+    #[error("\n{prefix}: {message}")]
     KeyOperation {
-        context: String,
+        prefix: String,
         message: String,
         node_messages: Vec<(String, String)>,
     },
@@ -175,13 +180,15 @@ pub(super) enum CommandError {
         binary_name()
     )]
     RotationWithFailedMembers { names: String },
-    #[error("\nError rotating keys: {count} of {nodes} members {verb} the new key")]
+    /// Only `confirmed_count` members passed the verification after a step of `keys -rotate`.
+    #[error("\nError rotating keys: {confirmed_count} of {node_count} members {verb} the new key")]
     RotationIncomplete {
-        count: u64,
-        nodes: u64,
+        confirmed_count: u64,
+        node_count: u64,
         /// "have" if the key is not installed everywhere, or "use" if it is not the primary key everywhere.
         verb: &'static str,
     },
+    /// `keys -rotate` failed after generating `key`. The message explains how to resume or roll back.
     #[error("{}\nRotation stopped. All members can still communicate. To resume, run the remaining steps: `{} keys -install={key}`, then -use={key}, then -remove=KEY for each old key.{}", .cause.render(), binary_name(), rollback_advice(.key, *.is_in_use))]
     RotationStopped {
         cause: Box<Self>,
@@ -190,6 +197,7 @@ pub(super) enum CommandError {
         is_in_use: bool,
     },
 
+    /// The agent rejected the diagnostic query of `why`, as a Serf agent does.
     #[error("Error: {0}")]
     WhyUnsupported(#[source] ClientError),
     #[error("Error: no member has any record of {}", quote_like_go(.name))]
@@ -229,10 +237,10 @@ impl CommandError {
             Self::Rpc { source, .. } => hints::client_error_hint(source)?,
             Self::Join {
                 message,
-                responded,
-                addresses,
+                joined_count,
+                address_count,
             } => {
-                let summary = format!("{responded} of {addresses} responded");
+                let summary = format!("{joined_count} of {address_count} responded");
                 return Some(match hints::agent_error_hint(message) {
                     Some(hint) => format!("{summary}; {hint}"),
                     None => summary,

@@ -12,11 +12,11 @@ use super::arguments::Arguments;
 use super::error::{CommandError, OverbroadFilter};
 use super::messages::summarize_names;
 use super::output::{
-    OutputFormat, is_stdout_open, print_error, print_line, print_with_control_prefix, to_json,
+    OutputFormat, is_stdout_open, print_error, print_line, print_streamed_line, to_json,
 };
 use super::printable::{escape_line, quote_like_go};
 use super::rpc::{
-    QueryReplies, WAIT_POLL_INTERVAL, collect_query_replies, connect, parse_name_and_payload,
+    POLL_INTERVAL, QueryReplies, collect_query_replies, connect, parse_name_and_payload,
     register_interrupt_flag, rpc_error_with_prefix,
 };
 use super::{CliError, Result, fail, outcomes, printable};
@@ -55,6 +55,7 @@ pub(super) fn run_query_command(arguments: &Arguments) -> Result {
     let mut is_first_callback = true;
     let replies = collect_query_replies(&mut client, &request, |reply, _| {
         match reply {
+            // The first callback comes right after the query is sent.
             None if std::mem::take(&mut is_first_callback) => {
                 print_if_text(format!("Query '{}' dispatched", escape_line(&request.name)));
             }
@@ -105,7 +106,7 @@ pub(super) fn run_query_command(arguments: &Arguments) -> Result {
     check_query_delivered(&request, &replies, all_targets_unknown)
 }
 
-/// Whether `-node` was specified and none of its names is a known member.
+/// Whether `-node` was specified and none of its names is in the member list, which this fetches from the agent.
 fn are_all_targets_unknown(client: &mut Client, request: &QueryRequest) -> Result<bool> {
     let targets = &request.filter_nodes;
     if targets.is_empty() {
@@ -137,7 +138,7 @@ fn check_query_delivered(
     Ok(())
 }
 
-/// Builds the query from the command line.
+/// Builds the query from the command line. As in Serf, a timeout of zero selects the agent's default.
 fn build_query_request(arguments: &Arguments) -> Result<QueryRequest> {
     let filter_tags = arguments.key_value_pairs("tag")?;
     let timeout = arguments.duration("timeout")?;
@@ -147,13 +148,13 @@ fn build_query_request(arguments: &Arguments) -> Result<QueryRequest> {
         return fail(CommandError::InvalidRelayFactor(relay_factor));
     };
     let request_outcomes = arguments.is_enabled("outcomes");
-    if let Some(problem) = find_overbroad_tag_filter(&filter_tags) {
+    if let Some(overbroad_filter) = find_overbroad_tag_filter(&filter_tags) {
         // Serf accepts such filters and existing scripts must keep working, so this is an error only with
         // `-outcomes`, which Serf lacks.
         if request_outcomes {
-            return fail(problem);
+            return fail(overbroad_filter);
         }
-        print_error(&format!("Warning: {problem}"));
+        print_error(&format!("Warning: {overbroad_filter}"));
     }
     Ok(QueryRequest {
         name,
@@ -171,8 +172,8 @@ fn build_query_request(arguments: &Arguments) -> Result<QueryRequest> {
 /// regular expression, or a second filter for the same tag, which replaces the first.
 fn find_overbroad_tag_filter(filters: &[(String, String)]) -> Option<OverbroadFilter> {
     let mut seen_tags = HashSet::new();
-    filters.iter().find_map(|(tag, regex)| {
-        if regex.is_empty() {
+    filters.iter().find_map(|(tag, pattern)| {
+        if pattern.is_empty() {
             Some(OverbroadFilter::Empty(tag.clone()))
         } else if !seen_tags.insert(tag.as_str()) {
             Some(OverbroadFilter::Repeated(tag.clone()))
@@ -199,7 +200,7 @@ pub(super) fn run_monitor_command(arguments: &Arguments) -> Result {
             );
             Err(CliError::AlreadyReported)
         }
-        result => Ok(result?),
+        outcome => Ok(outcome?),
     }
 }
 
@@ -210,15 +211,15 @@ fn print_streams(
     log_lines: &Subscription<String>,
     interrupted: &AtomicBool,
 ) -> Result<(), ClientError> {
-    let mut writes_succeeded = true;
-    while writes_succeeded && is_stdout_open() && !interrupted.load(Ordering::Relaxed) {
-        client.wait(Some(WAIT_POLL_INTERVAL))?;
+    let mut can_write = true;
+    while can_write && is_stdout_open() && !interrupted.load(Ordering::Relaxed) {
+        client.wait(Some(POLL_INTERVAL))?;
         while let Some(line) = client.next(log_lines, Some(Duration::ZERO))? {
-            writes_succeeded &= print_with_control_prefix("", &line);
+            can_write &= print_streamed_line("", &line).is_continue();
         }
         while let Some(event) = client.next(events, Some(Duration::ZERO))? {
-            let text = format!("Event Info:{}", format_event(&event));
-            writes_succeeded &= print_with_control_prefix("", &text);
+            let event_text = format!("Event Info:{}", format_event(&event));
+            can_write &= print_streamed_line("", &event_text).is_continue();
         }
     }
     Ok(())
@@ -293,8 +294,9 @@ fn format_go_member(member: &Member) -> String {
     let tags = member.tags.iter();
     let tags = tags.map(|(key, value)| format!("{}:{}", quote_like_go(key), quote_like_go(value)));
     let format_versions = |prefix: &str, versions: &VersionRange| {
-        let [cur, max, min] = [versions.current, versions.max, versions.min].map(format_go_number);
-        format!("\"{prefix}Cur\":{cur}, \"{prefix}Max\":{max}, \"{prefix}Min\":{min}")
+        let [current, max, min] =
+            [versions.current, versions.max, versions.min].map(format_go_number);
+        format!("\"{prefix}Cur\":{current}, \"{prefix}Max\":{max}, \"{prefix}Min\":{min}")
     };
     format!(
         "map[interface {{}}]interface {{}}{{\"Addr\":[]uint8{{{addr}}}, {}, \"Name\":{}, \"Port\":{}, {}, \

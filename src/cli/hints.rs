@@ -14,6 +14,7 @@ use crate::util::address::RpcAddr;
 /// act on it.
 pub(super) fn agent_error_hint(message: &str) -> Option<&'static str> {
     Some(match AgentErrorKind::classify(message)? {
+        // The client always performs the handshake, so there is nothing that the user could change.
         AgentErrorKind::HandshakeRequired => return None,
         AgentErrorKind::TooManyClients => {
             "close some connections, or raise the agent's rpc_max_clients"
@@ -63,7 +64,7 @@ pub(super) fn agent_error_hint(message: &str) -> Option<&'static str> {
     })
 }
 
-/// Returns the hint for a failed RPC call.
+/// Returns the hint for a failed RPC call, or `None` if the agent sent an error that has no hint.
 pub(super) fn client_error_hint(error: &ClientError) -> Option<&'static str> {
     Some(match error {
         ClientError::Agent(message) => return agent_error_hint(message),
@@ -73,9 +74,11 @@ pub(super) fn client_error_hint(error: &ClientError) -> Option<&'static str> {
             "raise the file descriptor limit with `ulimit -n`, or use fewer connections (-clients, -idle, -subscribers)"
         }
         ClientError::Connect { address, source } => match source.kind() {
+            // `NotFound` means that the Unix socket does not exist.
             io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => {
                 "no agent listens there. Start one with `{program} agent`, or check -rpc-addr and SERF_RPC_ADDR"
             }
+            // If the Unix socket exists, the likely cause is its file permissions.
             _ if matches!(address, RpcAddr::Unix(_)) => {
                 "run the command as the agent's user; other users cannot connect to this socket"
             }

@@ -54,17 +54,18 @@ pub(super) fn run_rtt_command(arguments: &Arguments) -> Result {
             target,
         ));
     };
-    let (source, target, rtt_ms) = (
+    let (source, target, rtt_millis) = (
         escape_line(source),
         escape_line(&target),
         estimated_rtt.as_secs_f64() * 1000.0,
     );
     print_line(&format!(
-        "Estimated {source} <-> {target} rtt: {rtt_ms:.3} ms"
+        "Estimated {source} <-> {target} rtt: {rtt_millis:.3} ms"
     ));
     Ok(())
 }
 
+/// Fetches a node's network coordinate. Fails if the agent has none for the node.
 fn fetch_coordinate(client: &mut Client, node: &str) -> Result<Coordinate> {
     let coordinate = client.coordinate(node)?;
     coordinate.ok_or_else(|| CommandError::NoCoordinate(node.to_owned()).into())
@@ -87,7 +88,7 @@ pub(super) fn run_resolve_command(arguments: &Arguments) -> Result {
     };
     let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
     let local_name = lookup_stat("agent", "name").map_or("", |local_name| local_name);
-    let Some(query_name) = QuestionName::parse(&name, domain, local_name) else {
+    let Some(question_name) = QuestionName::parse(&name, domain, local_name) else {
         return fail(DnsLookupFailure::OutsideDomain {
             domain: domain.clone(),
         });
@@ -95,25 +96,25 @@ pub(super) fn run_resolve_command(arguments: &Arguments) -> Result {
     let members = client.members()?;
     let matching_members = members
         .iter()
-        .filter(|member| query_name.match_member(member) == Some(NameMatch::Exact));
+        .filter(|member| question_name.match_member(member) == Some(NameMatch::Exact));
     let matching_members: Vec<&Member> = matching_members.collect();
     // DNS names are case-insensitive, so one DNS name can match several members, such as `web` and `WEB`. In that
     // case, print each member's hex-encoded DNS name, which is unique.
     let is_ambiguous =
-        matching_members.len() > 1 && matches!(query_name.target, NameTarget::Node(_));
+        matching_members.len() > 1 && matches!(question_name.target, NameTarget::Node(_));
     let dns_name_of = if is_ambiguous {
         name::hex_member_dns_name
     } else {
         name::member_dns_name
     };
     for member in &matching_members {
-        let (host, addr, status) = (dns_name_of(&member.name), member.addr, member.status);
-        let port_label = query_name
+        let (dns_name, addr, status) = (dns_name_of(&member.name), member.addr, member.status);
+        let port_label = question_name
             .srv_port(member)
             .map(|port| format!("port {}, ", port.number));
         let port_label = port_label.unwrap_or_default();
         print_line(&escape_line(&format!(
-            "{host}{domain}: {addr}, {port_label}{status}"
+            "{dns_name}{domain}: {addr}, {port_label}{status}"
         )));
     }
     if is_ambiguous {
@@ -136,12 +137,13 @@ pub(super) fn run_version_command(_: &Arguments) -> Result {
     Ok(())
 }
 
+/// Prints the version, for both the `version` command and the global `-v` flag.
 pub(super) fn print_version() {
-    print_line(&version_text(binary_name()));
+    print_line(&format_version(binary_name()));
 }
 
 /// Formats the version output. When the binary is invoked as `serf`, the first two lines imitate Serf's.
-fn version_text(binary_name: &str) -> String {
+fn format_version(binary_name: &str) -> String {
     let serfling_version = format!("serfling {}", env!("CARGO_PKG_VERSION"));
     let VersionRange { max, min, .. } = VersionRange::SERF;
     let protocol = format!("Agent Protocol: {max} (Understands back to: {min})");
@@ -157,15 +159,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn version_text_is_serf_compatible_when_invoked_as_serf() {
+    fn version_imitates_serf_only_when_invoked_as_serf() {
         let serfling_version = concat!("serfling ", env!("CARGO_PKG_VERSION"));
         let protocol = "Agent Protocol: 5 (Understands back to: 2)";
         assert_eq!(
-            version_text("serfling"),
+            format_version("serfling"),
             format!("{serfling_version}\n{protocol}")
         );
         assert_eq!(
-            version_text("serf"),
+            format_version("serf"),
             format!("Serf v0.8.2\n{protocol}\n{serfling_version}")
         );
     }

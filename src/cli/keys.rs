@@ -1,4 +1,7 @@
 //! `keys` and `keygen`: manage the cluster's encryption keys and generate new ones.
+//!
+//! Each member has a keyring. It encrypts with its primary key and decrypts with any installed key, so a key can be
+//! replaced without downtime: install the new key everywhere, make it primary, and then remove the old key.
 
 use base64::Engine as _;
 use rand::RngExt;
@@ -13,23 +16,33 @@ use crate::client::Client;
 use crate::model::{KeyOperation, KeyReport, MemberStatus};
 use crate::reactor::system_random;
 
-/// Returns the progress, success and failure messages of an operation.
-fn operation_messages(operation: &KeyOperation) -> [String; 3] {
-    let (action, success) = match operation {
-        KeyOperation::Install(_) => ("Installing key", "installed key"),
-        KeyOperation::Use(_) => ("Changing primary key", "changed primary key"),
-        KeyOperation::Remove(_) => ("Removing key", "removed key"),
-        KeyOperation::List => {
-            let progress = "Asking all members for installed keys...";
-            let success = "Keys gathered, listing cluster keys...";
-            return [progress, success, "Failed to gather member keys"].map(str::to_owned);
+/// What is printed about a key operation. The wording is Serf's.
+struct OperationMessages {
+    progress: String,
+    success: String,
+    error_prefix: String,
+}
+
+impl OperationMessages {
+    fn new(operation: &KeyOperation) -> Self {
+        let (action, completed_action) = match operation {
+            KeyOperation::Install(_) => ("Installing key", "installed key"),
+            KeyOperation::Use(_) => ("Changing primary key", "changed primary key"),
+            KeyOperation::Remove(_) => ("Removing key", "removed key"),
+            KeyOperation::List => {
+                return Self {
+                    progress: "Asking all members for installed keys...".to_owned(),
+                    success: "Keys gathered, listing cluster keys...".to_owned(),
+                    error_prefix: "Failed to gather member keys".to_owned(),
+                };
+            }
+        };
+        Self {
+            progress: format!("{action} on all members..."),
+            success: format!("Successfully {completed_action}!"),
+            error_prefix: format!("Error {}", action.to_ascii_lowercase()),
         }
-    };
-    [
-        format!("{action} on all members..."),
-        format!("Successfully {success}!"),
-        format!("Error {}", action.to_ascii_lowercase()),
-    ]
+    }
 }
 
 /// `keys`: lists, installs, activates, removes or rotates encryption keys on all members.
@@ -54,14 +67,14 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     };
     let mut client = connect(arguments)?;
     let members = client.members()?;
-    let summarize_members = |statuses: &[MemberStatus]| {
+    let count_and_list_members = |statuses: &[MemberStatus]| {
         let members = members
             .iter()
             .filter(|member| statuses.contains(&member.status));
         let names: Vec<&str> = members.map(|member| &*member.name).collect();
         (names.len(), summarize_names(names.into_iter()))
     };
-    let (failed_count, failed_names) = summarize_members(&[MemberStatus::Failed]);
+    let (failed_count, failed_names) = count_and_list_members(&[MemberStatus::Failed]);
     let Some(operation) = operation else {
         if failed_count > 0 {
             return fail(CommandError::RotationWithFailedMembers {
@@ -72,7 +85,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         // Members that have left missed the rotation. Warn about them, because they may return: an agent that runs as
         // a service leaves the cluster whenever its host reboots.
         let (left_count, left_names) =
-            summarize_members(&[MemberStatus::Leaving, MemberStatus::Left]);
+            count_and_list_members(&[MemberStatus::Leaving, MemberStatus::Left]);
         if left_count > 0 {
             print_error(&format!(
                 "Warning: these members have left and need the new key as their encrypt_key to rejoin: {left_names}"
@@ -102,6 +115,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         print_line(&format!("\n{}", format_columns(&rows.collect::<Vec<_>>())));
     }
     warn_if_not_persisted(&report);
+    // Warn only in a mixed cluster. If no member reports its keyring file, all of them are Serf agents.
     let unknown_count = unknown_persistence_count(&report);
     if *operation == KeyOperation::List
         && unknown_count > 0
@@ -124,11 +138,15 @@ fn primary_key_count(report: &KeyReport, key: &str) -> u64 {
 
 /// Runs an operation on all members and prints the outcome.
 fn execute_operation(client: &mut Client, operation: &KeyOperation) -> Result<KeyReport> {
-    let [progress, success, error_prefix] = operation_messages(operation);
+    let OperationMessages {
+        progress,
+        success,
+        error_prefix,
+    } = OperationMessages::new(operation);
     print_line(&format!("==> {progress}"));
     let crate::client::KeyOperationResponse { report, error } = client
         .begin_keys(operation)
-        .and_then(|pending| wait_with_progress(client, &pending, "Waiting for all members"))
+        .and_then(|handle| wait_with_progress(client, &handle, "Waiting for all members"))
         .map_err(rpc_error_with_prefix(&error_prefix))?;
     let Some(error) = error else {
         print_line(&format!("==> {success}"));
@@ -142,7 +160,7 @@ fn execute_operation(client: &mut Client, operation: &KeyOperation) -> Result<Ke
         print_error(&format_columns(&rows));
     }
     fail(CommandError::KeyOperation {
-        context: error_prefix,
+        prefix: error_prefix,
         message: error,
         node_messages: report.messages,
     })
@@ -181,15 +199,15 @@ fn rotate_keys(client: &mut Client) -> Result {
         KeyOperation::Use(new_key.clone()),
     ];
     for operation in activation_steps.into_iter().chain(removals) {
-        let expect_primary = !matches!(operation, KeyOperation::Install(_));
+        let must_be_primary = !matches!(operation, KeyOperation::Install(_));
         let step_result = execute_operation(client, &operation)
-            .and_then(|_| verify_key_on_all_members(client, &new_key, expect_primary));
+            .and_then(|_| verify_key_on_all_members(client, &new_key, must_be_primary));
         report = match step_result {
             Err(CliError::Failed(cause)) => {
                 return fail(CommandError::RotationStopped {
                     cause: Box::new(cause),
                     key: new_key,
-                    is_in_use: expect_primary,
+                    is_in_use: must_be_primary,
                 });
             }
             step_result => step_result?,
@@ -212,25 +230,28 @@ fn rotate_keys(client: &mut Client) -> Result {
 }
 
 /// Verifies that all members, including any that joined in the meantime, have `key` installed or, with
-/// `expect_primary`, use it as their primary key.
+/// `must_be_primary`, use it as their primary key.
 fn verify_key_on_all_members(
     client: &mut Client,
     key: &str,
-    expect_primary: bool,
+    must_be_primary: bool,
 ) -> Result<KeyReport> {
     let report = execute_operation(client, &KeyOperation::List)?;
     // Serf agents do not report primary keys. With such an agent, only the key's installation can be verified.
-    let (count, verb) = if expect_primary && !report.primary_keys.is_empty() {
+    let (confirmed_count, verb) = if must_be_primary && !report.primary_keys.is_empty() {
         (primary_key_count(&report, key), "use")
     } else {
         let mut keys = report.keys.iter().flatten();
-        let entry = keys.find(|(installed_key, _)| installed_key == key);
-        (entry.map_or(0, |(_, count)| *count), "have")
+        let installation = keys.find(|(installed_key, _)| installed_key == key);
+        (
+            installation.map_or(0, |(_, confirmed_count)| *confirmed_count),
+            "have",
+        )
     };
-    if count < report.node_count {
+    if confirmed_count < report.node_count {
         return fail(CommandError::RotationIncomplete {
-            count,
-            nodes: report.node_count,
+            confirmed_count,
+            node_count: report.node_count,
             verb,
         });
     }

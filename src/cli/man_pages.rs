@@ -6,14 +6,24 @@
 use super::spec::{COMMANDS, CommandSpec, DEFINITIONS, EXAMPLES_TITLE, describe_option};
 use crate::agent::config::OPTION_GROUPS;
 
-/// Returns the file name and content of each page.
-pub(super) fn render_all() -> Vec<(String, String)> {
+/// A rendered man page.
+pub(super) struct ManPage {
+    /// The name to install the page under, such as `serfling-join.1`.
+    pub(super) file_name: String,
+    pub(super) roff: String,
+}
+
+/// Renders the main page, followed by the page of each command in this build.
+pub(super) fn render_all() -> Vec<ManPage> {
     let main_page = DEFINITIONS.first().map(|main_spec| {
         let commands = COMMANDS.iter();
         let commands =
             commands.map(|command| (format!("serfling-{}(1)", command.name), command.summary));
         let page = render_page("serfling", main_spec) + &render_section("Commands", commands);
-        ("serfling.1".to_owned(), page)
+        ManPage {
+            file_name: "serfling.1".to_owned(),
+            roff: page,
+        }
     });
     let command_pages = COMMANDS.iter().map(|command| {
         let title = format!("serfling-{}", command.name);
@@ -28,7 +38,10 @@ pub(super) fn render_all() -> Vec<(String, String)> {
             }
         }
         page.push_str(".SH SEE ALSO\n.BR serfling (1)\n");
-        (format!("{title}.1"), page)
+        ManPage {
+            file_name: format!("{title}.1"),
+            roff: page,
+        }
     });
     main_page.into_iter().chain(command_pages).collect()
 }
@@ -51,6 +64,7 @@ fn render_page(title: &str, command: &CommandSpec) -> String {
          .SH SYNOPSIS\n.B serfling\n{usage}\n.SH DESCRIPTION\n"
     );
     for paragraph in command.paragraphs() {
+        // An indented paragraph is preformatted.
         page.push_str(&if paragraph.starts_with(' ') {
             format!(".PP\n.nf\n{}\n.fi\n", escape_roff(paragraph))
         } else {
@@ -103,14 +117,14 @@ fn render_section<T: AsRef<str>, D: AsRef<str>>(
 /// Escapes text for roff, so that no line is interpreted as a roff command, and dashes and quotes are rendered as
 /// ASCII that can be pasted into a shell.
 fn escape_roff(text: &str) -> String {
-    let text = text
+    let escaped = text
         .replace("{program}", "serfling")
         .replace('\\', "\\e")
         .replace('-', "\\-")
         .replace('\'', "\\(aq")
         .replace('`', "\\(ga")
         .replace('"', "\\(dq");
-    let lines = text.lines().map(|line| {
+    let lines = escaped.lines().map(|line| {
         // The zero-width `\&` keeps roff from reading the line as a command.
         if line.starts_with(['.', '\'']) {
             format!("\\&{line}")

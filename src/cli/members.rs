@@ -1,6 +1,6 @@
 //! `members`: prints the member list once, on every change (`-watch`), or when it reaches a given size (`-wait`).
 //!
-//! `-wait` polls the agent every [`WAIT_POLL_INTERVAL`]. It also retries the connection, so a script can run it right
+//! `-wait` polls the agent every [`POLL_INTERVAL`]. It also retries the connection, so a script can run it right
 //! after starting the agent.
 //!
 //! `-watch` subscribes to member events and fetches the list again after each event, which leaves the filtering to
@@ -18,9 +18,9 @@ use super::arguments::Arguments;
 use super::error::CommandError;
 use super::output::{
     OutputFormat, StatusLine, format_columns, is_stdout_open, print_error, print_line,
-    print_with_control_prefix, to_json, to_json_line,
+    print_streamed_line, to_json, to_json_line,
 };
-use super::rpc::{WAIT_POLL_INTERVAL, connect};
+use super::rpc::{POLL_INTERVAL, connect};
 use super::{Result, fail};
 use crate::agent::config::format_duration;
 use crate::agent::handlers::format_tags;
@@ -39,16 +39,19 @@ pub(super) const MEMBER_STATUSES: [&str; 4] = ["alive", "leaving", "left", "fail
 const MEMBER_EVENT_FILTER: &str =
     "member-join,member-leave,member-failed,member-update,member-reap";
 
-/// When and why a member failed, as reported in the agent's stats. The field names appear in the JSON output.
+/// When and why a member failed, as reported in the agent's stats. In JSON output, these fields are added to the
+/// member's own.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct FailureDetails {
     /// The number of seconds since the member failed.
-    pub(super) failed_seconds: u64,
+    #[serde(rename = "failed_seconds")]
+    pub(super) elapsed_secs: u64,
     /// The member that reported the failure; empty if unknown.
-    failed_from: String,
+    #[serde(rename = "failed_from")]
+    reporter: String,
     /// The likely cause of the failure, if the agent has diagnosed it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) failed_why: Option<String>,
+    #[serde(rename = "failed_why", skip_serializing_if = "Option::is_none")]
+    pub(super) cause: Option<String>,
 }
 
 impl FailureDetails {
@@ -58,16 +61,16 @@ impl FailureDetails {
     /// Each entry has the form `seconds=N from=NODE`, optionally followed by `why=CAUSE`.
     pub(super) fn parse_all(stats: &AgentStats) -> HashMap<String, Self> {
         let entries = stats.get("failed").into_iter().flatten();
-        let parse_entry = |(name, text): (&String, &String)| {
-            let (seconds, rest) = text.strip_prefix("seconds=")?.split_once(" from=")?;
+        let parse_entry = |(name, details): (&String, &String)| {
+            let (seconds, rest) = details.strip_prefix("seconds=")?.split_once(" from=")?;
             let (from, cause) = match rest.split_once(" why=") {
                 Some((from, cause)) => (from, Some(cause.to_owned())),
                 None => (rest, None),
             };
             let failure = Self {
-                failed_seconds: seconds.parse().ok()?,
-                failed_from: from.to_owned(),
-                failed_why: cause,
+                elapsed_secs: seconds.parse().ok()?,
+                reporter: from.to_owned(),
+                cause,
             };
             Some((name.clone(), failure))
         };
@@ -77,9 +80,9 @@ impl FailureDetails {
 
 impl fmt::Display for FailureDetails {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let elapsed = format_duration(Duration::from_secs(self.failed_seconds));
+        let elapsed = format_duration(Duration::from_secs(self.elapsed_secs));
         write!(f, "Failed for: {elapsed}")?;
-        match &*self.failed_from {
+        match &*self.reporter {
             "" => Ok(()),
             from => write!(f, ", reported by {from}"),
         }
@@ -130,13 +133,14 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     };
     warn_if_unknown_status(options.status);
     if let Some(min_count) = arguments.integer("wait") {
+        // A negative count is satisfied by any list.
         let min_count = usize::try_from(min_count).unwrap_or_default();
         let members = wait_for_members(arguments, &options, min_count)?;
         print_line(&options.render(&members, &HashMap::new())?);
         return Ok(());
     }
     if options.is_watching {
-        return watch(arguments, &options);
+        return watch_members(arguments, &options);
     }
     let mut client = connect(arguments)?;
     let members = options.fetch_members(&mut client)?;
@@ -154,7 +158,10 @@ pub(super) fn run(arguments: &Arguments) -> Result {
 /// Warns if the `-status` filter is a plain word that is not a valid status, which is probably a typo. Regular
 /// expressions are not checked, because they may intentionally match nothing.
 fn warn_if_unknown_status(status: &str) {
-    let is_literal = !status.is_empty() && status.chars().all(|char| char.is_ascii_alphanumeric());
+    let is_literal = !status.is_empty()
+        && status
+            .chars()
+            .all(|character| character.is_ascii_alphanumeric());
     if is_literal && !MEMBER_STATUSES.contains(&status) {
         let statuses = MEMBER_STATUSES.join(", ");
         print_error(&format!(
@@ -179,7 +186,10 @@ struct MemberListOptions<'a> {
 impl MemberListOptions<'_> {
     /// Fetches the members that match the filters.
     fn fetch_members(&self, client: &mut Client) -> Result<Vec<Member>> {
-        let tags = self.tags.iter().map(|(key, regex)| (&**key, &**regex));
+        let tags = self
+            .tags
+            .iter()
+            .map(|(tag_name, pattern)| (&**tag_name, &**pattern));
         let tags: Vec<_> = tags.collect();
         Ok(client.members_filtered(&tags, self.status, self.name)?)
     }
@@ -195,9 +205,9 @@ impl MemberListOptions<'_> {
             .map(|member| (member, failures.get(&*member.name)));
         if self.format == OutputFormat::Text {
             let rows = members.map(|(member, failure)| {
-                let mut row = member_row(member, self.is_detailed);
+                let mut row = member_cells(member, self.is_detailed);
                 row.extend(failure.map(FailureDetails::to_string));
-                row.extend(failure.and_then(|failure| failure.failed_why.clone()));
+                row.extend(failure.and_then(|failure| failure.cause.clone()));
                 row
             });
             return Ok(format_columns(&rows.collect::<Vec<_>>()));
@@ -243,7 +253,7 @@ fn wait_for_members(
         if connection.is_none() {
             connection = match connect(arguments) {
                 Err(error) if is_expired => return Err(error),
-                result => result.ok(),
+                attempt => attempt.ok(),
             };
         }
         let mut member_count = 0;
@@ -255,23 +265,24 @@ fn wait_for_members(
             member_count = members.len();
         }
         if is_expired {
-            let hint = connection
+            let advice = connection
                 .as_mut()
-                .map(|client| missing_members_hint(client, min_count));
+                .map(|client| fetch_wait_advice(client, min_count));
             return fail(CommandError::TooFewMembers {
-                found: member_count,
-                expected: min_count,
+                found_count: member_count,
+                expected_count: min_count,
                 timeout,
-                advice: hint.unwrap_or_default(),
+                advice: advice.unwrap_or_default(),
             });
         }
         progress.show(&format!("{member_count} of {min_count} members"));
-        std::thread::sleep(WAIT_POLL_INTERVAL.min(timeout.saturating_sub(started_at.elapsed())));
+        std::thread::sleep(POLL_INTERVAL.min(timeout.saturating_sub(started_at.elapsed())));
     }
 }
 
-/// Suggests a command that explains why fewer than `min_count` members were found.
-fn missing_members_hint(client: &mut Client, min_count: usize) -> String {
+/// Fetches the unfiltered list, and suggests a command that explains why fewer than `min_count` members were found. The
+/// text continues the timeout message.
+fn fetch_wait_advice(client: &mut Client, min_count: usize) -> String {
     let members = client.members().unwrap_or_default();
     let (alive, not_alive): (Vec<_>, Vec<_>) = members
         .iter()
@@ -292,7 +303,7 @@ fn missing_members_hint(client: &mut Client, min_count: usize) -> String {
 }
 
 /// Prints the list whenever it changes, until the agent exits or standard output is closed.
-fn watch(arguments: &Arguments, options: &MemberListOptions<'_>) -> Result {
+fn watch_members(arguments: &Arguments, options: &MemberListOptions<'_>) -> Result {
     // Receive events on a separate connection. On a shared connection, the client would have to buffer every event
     // that arrives while it waits for the member list.
     let (mut client, mut event_client) = (connect(arguments)?, connect(arguments)?);
@@ -308,13 +319,13 @@ fn watch(arguments: &Arguments, options: &MemberListOptions<'_>) -> Result {
                 OutputFormat::Text if last_output.is_some() => "\n",
                 _ => "",
             };
-            if !print_with_control_prefix(escape_sequence, &output) {
+            if print_streamed_line(escape_sequence, &output).is_break() {
                 return Ok(());
             }
             last_output = Some(output);
         }
         while event_client
-            .next(&subscription, Some(WAIT_POLL_INTERVAL))?
+            .next(&subscription, Some(POLL_INTERVAL))?
             .is_none()
         {
             if !is_stdout_open() {
@@ -331,7 +342,7 @@ fn watch(arguments: &Arguments, options: &MemberListOptions<'_>) -> Result {
 
 /// Returns the table cells for a member: name, address, status and tags, plus the protocol versions with
 /// `-detailed`.
-pub(super) fn member_row(member: &Member, is_detailed: bool) -> Vec<String> {
+pub(super) fn member_cells(member: &Member, is_detailed: bool) -> Vec<String> {
     let mut row = vec![
         member.name.to_string(),
         member.socket_addr().to_string(),

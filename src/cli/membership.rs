@@ -17,19 +17,19 @@ pub(super) fn run_join_command(arguments: &Arguments) -> Result {
         return usage_error(UsageError::MissingJoinAddress);
     }
     let mut client = connect(arguments)?;
-    let pending = client.begin_join(&addresses, arguments.is_enabled("replay"))?;
+    let handle = client.begin_join(&addresses, arguments.is_enabled("replay"))?;
     let activity = format!("Joining {} addresses", addresses.len());
-    let outcome = wait_with_progress(&mut client, &pending, &activity)?;
+    let outcome = wait_with_progress(&mut client, &handle, &activity)?;
     if let Some(message) = outcome.error {
         return fail(CommandError::Join {
             message,
-            responded: outcome.joined_count,
-            addresses: addresses.len(),
+            joined_count: outcome.joined_count,
+            address_count: addresses.len(),
         });
     }
-    let contacted_count = outcome.joined_count;
+    let joined_count = outcome.joined_count;
     print_line(&format!(
-        "Successfully joined cluster by contacting {contacted_count} nodes."
+        "Successfully joined cluster by contacting {joined_count} nodes."
     ));
     // As in Serf, joining the agent's own address counts as a success, so warn if the agent is still alone.
     let members = client.members().unwrap_or_default();
@@ -66,7 +66,7 @@ pub(super) fn run_force_leave_command(arguments: &Arguments) -> Result {
     let previous_status = fetch_member_status(&mut client, node)?;
     // After a restart, the agent remembers its former peers from the snapshot. A peer that has not rejoined is
     // missing from the member list, but can still be forced to leave.
-    let is_awaiting_rejoin =
+    let is_missing_peer =
         previous_status.is_none() && fetch_missing_peers(&mut client)?.contains(node);
     let prune = arguments.is_enabled("prune");
     client.force_leave(node, prune)?;
@@ -78,7 +78,7 @@ pub(super) fn run_force_leave_command(arguments: &Arguments) -> Result {
         Some(MemberStatus::Alive) if !prune => print_error(&format!(
             "Warning: {quoted_name} was listed as alive and stays a member if it is still running; to stop it, run `{binary} leave` on its host"
         )),
-        None if !is_awaiting_rejoin => print_error(&format!(
+        None if !is_missing_peer => print_error(&format!(
             "Warning: there is no member named {quoted_name}; run `{binary} members` to list all members"
         )),
         _ => {}
@@ -104,7 +104,7 @@ pub(super) fn run_tags_command(arguments: &Arguments) -> Result {
     }
     let tags_to_set: Vec<_> = tags_to_set
         .iter()
-        .map(|(key, value)| (&**key, &**value))
+        .map(|(name, value)| (&**name, &**value))
         .collect();
     let tags_to_delete: Vec<&str> = tags_to_delete.iter().map(String::as_str).collect();
     connect(arguments)?.update_tags(&tags_to_set, &tags_to_delete)?;

@@ -27,8 +27,8 @@ fn binary_name_from_argv0(argv0: &OsStr) -> &'static str {
 }
 
 /// Replaces `{program}` with the binary name.
-pub(super) fn expand_binary_name(text: &str) -> String {
-    text.replace("{program}", binary_name())
+pub(super) fn expand_binary_name(message: &str) -> String {
+    message.replace("{program}", binary_name())
 }
 
 /// Appends the hint, if any, on a new line.
@@ -39,9 +39,9 @@ pub(super) fn with_hint(message: &str, hint: Option<&str>) -> String {
     }
 }
 
-/// Suggests the names that are similar to `unknown`, or returns `fallback` if there are none.
-pub(super) fn suggest_similar(unknown: &str, names: &[&str], fallback: &str) -> String {
-    did_you_mean(&similar_names(unknown, names), fallback)
+/// Suggests the names that are similar to `unknown_name`, or returns `fallback` if there are none.
+pub(super) fn suggest_similar(unknown_name: &str, names: &[&str], fallback: &str) -> String {
+    did_you_mean(&similar_names(unknown_name, names), fallback)
 }
 
 /// Formats `names` as a suggestion, or returns `fallback` if there are none.
@@ -52,16 +52,17 @@ pub(super) fn did_you_mean(names: &[&str], fallback: &str) -> String {
     }
 }
 
-/// Joins up to `LISTED_NAMES_MAX` names with commas, and abbreviates the rest as "and N more".
+/// Joins up to `LISTED_NAMES_MAX` names with commas, and abbreviates the rest as "and N more". Node names are untrusted
+/// input, so control characters are escaped.
 pub(super) fn summarize_names<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
     let omitted_count = names.len().saturating_sub(LISTED_NAMES_MAX);
-    let listed: Vec<_> = names
+    let listed_names: Vec<_> = names
         .take(LISTED_NAMES_MAX)
         .map(printable::escape_line)
         .collect();
     match omitted_count {
-        0 => listed.join(", "),
-        omitted_count => format!("{} and {omitted_count} more", listed.join(", ")),
+        0 => listed_names.join(", "),
+        omitted_count => format!("{} and {omitted_count} more", listed_names.join(", ")),
     }
 }
 
@@ -83,10 +84,10 @@ mod tests {
         }
     }
 
-    const NAMES: &[&str] = &["members", "monitor", "rpc-addr", "rpc-auth", "use", "tags"];
+    const KNOWN_NAMES: &[&str] = &["members", "monitor", "rpc-addr", "rpc-auth", "use", "tags"];
 
     #[test]
-    fn suggestions_match_typos_and_prefixes() {
+    fn suggestions_match_typos_and_prefixes_but_not_unrelated_input() {
         for (input, expected) in [
             ("member", &["members"][..]),
             ("membesr", &["members"]),
@@ -101,8 +102,8 @@ mod tests {
             ("xyz", &[]),
             ("nothing-like-it", &[]),
         ] {
-            assert_eq!(similar_names(input, NAMES), expected, "{input}");
+            assert_eq!(similar_names(input, KNOWN_NAMES), expected, "{input}");
         }
-        assert_eq!(similar_names(&"members".repeat(100), NAMES), [""; 0]);
+        assert_eq!(similar_names(&"members".repeat(100), KNOWN_NAMES), [""; 0]);
     }
 }

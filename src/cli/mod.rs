@@ -62,16 +62,24 @@ fn fail<T>(failure: impl Into<CommandError>) -> Result<T> {
     Err(CliError::Failed(failure.into()))
 }
 
+/// The result of a command, or of one of its steps.
 type Result<T = (), E = CliError> = std::result::Result<T, E>;
 
 /// The function that runs a command with its parsed arguments.
 type CommandFn = fn(&Arguments) -> Result;
 
-/// Returns the function that runs a command and the prefix for the command's RPC errors.
+/// The implementation of a command.
+struct EntryPoint {
+    run: CommandFn,
+    /// Starts the message for an RPC error that the command has not labeled itself.
+    error_prefix: &'static str,
+}
+
+/// Looks up the implementation of a command.
 ///
 /// Returns `None` if the command is unknown or its Cargo feature is disabled.
-fn command_entry_point(name: &str) -> Option<(CommandFn, &'static str)> {
-    let entry_point: (CommandFn, &str) = match name {
+fn command_entry_point(name: &str) -> Option<EntryPoint> {
+    let (run, error_prefix): (CommandFn, &str) = match name {
         "agent" => (agent::run, "Error"),
         #[cfg(feature = "bench")]
         "bench" => (bench::run, "Error"),
@@ -97,7 +105,7 @@ fn command_entry_point(name: &str) -> Option<(CommandFn, &'static str)> {
         "why" => (why::run, "Error sending query"),
         _ => return None,
     };
-    Some(entry_point)
+    Some(EntryPoint { run, error_prefix })
 }
 
 /// Words that users are likely to try as commands, paired with the real commands to suggest instead.
@@ -155,7 +163,7 @@ pub fn root_command() -> Option<&'static CommandSpec> {
 ///
 /// The exit code reports a failure if the output could not be written, even if the command succeeded.
 pub fn main() -> ExitCode {
-    let exit_code = run();
+    let exit_code = dispatch();
     match output::take_write_error() {
         Some(error) => {
             print_error(&format!("Error: failed to write output: {error}"));
@@ -166,18 +174,16 @@ pub fn main() -> ExitCode {
 }
 
 /// Handles the global version and help flags, then dispatches to the command named by the first argument.
-fn run() -> ExitCode {
-    let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
-    // Serf accepts these flags anywhere, even among a command's arguments. `completions` is exempt, because its arguments
-    // are the command line being completed.
-    let is_version_flag = |argument: &OsString| argument == "-v" || argument == "--version";
-    if arguments.iter().any(is_version_flag)
-        && arguments.iter().all(|argument| argument != "completions")
-    {
+fn dispatch() -> ExitCode {
+    let raw_args: Vec<OsString> = std::env::args_os().skip(1).collect();
+    // Serf accepts these flags anywhere, even among a command's arguments. `completions` is exempt, because its
+    // arguments are the command line being completed.
+    let is_version_flag = |arg: &OsString| arg == "-v" || arg == "--version";
+    if raw_args.iter().any(is_version_flag) && raw_args.iter().all(|arg| arg != "completions") {
         info::print_version();
         return ExitCode::SUCCESS;
     }
-    let Some((first_arg, command_args)) = arguments.split_first() else {
+    let Some((first_arg, command_args)) = raw_args.split_first() else {
         print_error(&spec::render_overview());
         return ExitCode::from(UNKNOWN_COMMAND_EXIT_CODE);
     };
@@ -229,10 +235,10 @@ fn run() -> ExitCode {
 
 /// Parses the command's arguments, runs the command, and prints any error.
 fn run_command(command: &'static CommandSpec, raw_args: &[OsString]) -> ExitCode {
-    let Some((entry_point, error_prefix)) = command_entry_point(command.name) else {
+    let Some(entry_point) = command_entry_point(command.name) else {
         return ExitCode::from(UNKNOWN_COMMAND_EXIT_CODE);
     };
-    let result = match arguments::parse(command, raw_args) {
+    let outcome = match arguments::parse(command, raw_args) {
         Ok(ParseOutcome::Help) => {
             print_line(&spec::render_help(command));
             return ExitCode::SUCCESS;
@@ -242,22 +248,22 @@ fn run_command(command: &'static CommandSpec, raw_args: &[OsString]) -> ExitCode
             for warning in arguments.warnings.iter().filter(|_| !command.is_agent()) {
                 print_error(&format!("Warning: {warning}"));
             }
-            entry_point(&arguments)
+            (entry_point.run)(&arguments)
         }
         Err(error) => Err(error),
     };
-    match result {
+    match outcome {
         Ok(()) => return ExitCode::SUCCESS,
         Err(CliError::Usage(error)) => {
             print_error(&format!(
                 "{}\n{}",
-                spec::usage(command),
+                spec::render_usage(command),
                 expand_binary_name(&error.to_string())
             ));
         }
         Err(CliError::Failed(failure)) => print_error(&failure.render()),
         Err(CliError::Client(error)) => {
-            print_error(&rpc::rpc_error_with_prefix(error_prefix)(error).render())
+            print_error(&rpc::rpc_error_with_prefix(entry_point.error_prefix)(error).render())
         }
         Err(CliError::AlreadyReported) => {}
         Err(CliError::ExitCode(code)) => return ExitCode::from(code),

@@ -20,12 +20,14 @@ use crate::model::{OutcomeStatus, QueryOutcome, QueryRequest};
 const PARTIAL_FAILURE_EXIT_CODE: u8 = 2;
 /// The width of the status column, which fits the longest status, `unreachable`.
 const STATUS_WIDTH: usize = 11;
+/// The number of spaces between two columns.
+const COLUMN_GAP_WIDTH: usize = 2;
 /// The maximum width of the name column. A longer name misaligns only its own row.
 const NAME_WIDTH_MAX: usize = 40;
 
 /// Sends the query and prints each node's outcome. With JSON output, nothing is printed until the query completes.
 pub(super) fn run(client: &mut Client, request: &QueryRequest, format: OutputFormat) -> Result {
-    require_serfling_agent(client)?;
+    check_agent_supports_outcomes(client)?;
     let progress = StatusLine::new();
     let mut name_width = 0;
     let replies = collect_query_replies(client, request, |reply, replies| {
@@ -65,7 +67,7 @@ pub(super) fn run(client: &mut Client, request: &QueryRequest, format: OutputFor
 
 /// Fails unless the agent is a serfling agent. A Serf agent would run the query without reporting outcomes, so this
 /// check comes before the query is sent.
-fn require_serfling_agent(client: &mut Client) -> Result {
+fn check_agent_supports_outcomes(client: &mut Client) -> Result {
     let stats = client
         .stats()
         .map_err(rpc_error_with_prefix("Error querying agent"))?;
@@ -106,6 +108,7 @@ pub(super) fn format_details(outcome: &QueryOutcome) -> String {
     } else {
         ": "
     };
+    // Truncation keeps the end of the output, so the ellipsis goes in front.
     let ellipsis = if outcome.truncated { "..." } else { "" };
     format!("{reason}{separator}{ellipsis}{output}")
 }
@@ -113,8 +116,12 @@ pub(super) fn format_details(outcome: &QueryOutcome) -> String {
 /// Formats one node's row: its name padded to `name_width`, its status, and the details.
 fn format_row(node: &str, outcome: &QueryOutcome, name_width: usize) -> String {
     let (node, status) = (printable::escape_line(node), outcome.status);
-    // Align continuation lines with the details column. The 4 accounts for the two 2-space gaps between columns.
-    let indent = format!("\n{:1$}", "", name_width + STATUS_WIDTH + 4);
+    // Align continuation lines with the details column.
+    let indent = format!(
+        "\n{:1$}",
+        "",
+        name_width + STATUS_WIDTH + 2 * COLUMN_GAP_WIDTH
+    );
     let indented_details = format_details(outcome)
         .lines()
         .collect::<Vec<_>>()
@@ -126,7 +133,7 @@ fn format_row(node: &str, outcome: &QueryOutcome, name_width: usize) -> String {
 /// Formats a line such as `Total: 3 nodes, 2 ok, 1 failed`.
 fn format_summary(replies: &QueryReplies) -> String {
     let node_count = replies.outcomes.len();
-    let mut parts = vec![format!(
+    let mut totals = vec![format!(
         "{node_count} node{}",
         if node_count == 1 { "" } else { "s" }
     )];
@@ -134,10 +141,10 @@ fn format_summary(replies: &QueryReplies) -> String {
         let outcomes = replies.outcomes.values();
         let count = outcomes.filter(|outcome| outcome.status == *status).count();
         if count > 0 {
-            parts.push(format!("{count} {status}"));
+            totals.push(format!("{count} {status}"));
         }
     }
-    format!("Total: {}", parts.join(", "))
+    format!("Total: {}", totals.join(", "))
 }
 
 #[cfg(test)]
@@ -145,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn handler_output_cannot_forge_a_row_or_control_the_terminal() {
+    fn handler_output_cannot_forge_row_or_control_terminal() {
         let outcome = QueryOutcome::failed("a\nb").with_output(b"first\r\nn2  ok\x1b[2J\n");
         assert_eq!(
             format_row("n1", &outcome, 3),
@@ -154,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn target_without_an_outcome_is_an_error() {
+    fn success_requires_outcome_from_every_target() {
         let mut replies = QueryReplies::default();
         assert!(matches!(
             check_outcomes(&replies),

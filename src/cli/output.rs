@@ -1,4 +1,4 @@
-//! Terminal output for commands: printing, JSON, tables and the progress line.
+//! Terminal output for commands: printing, JSON, tables and the status line.
 //!
 //! A broken pipe on standard output is not an error, because readers such as `head` close the pipe early. Any other
 //! write error, such as a full disk, is recorded and makes the process exit with a failure; see
@@ -7,6 +7,7 @@
 
 use std::borrow::Cow;
 use std::io::{IsTerminal, Write};
+use std::ops::ControlFlow;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -21,7 +22,8 @@ use crate::util::lossless;
 
 /// Prints `text` and a newline to standard output.
 pub(super) fn print_line(text: &str) {
-    print_with_control_prefix("", text);
+    // A failure is reported at exit, through `take_write_error`.
+    let _ = print_streamed_line("", text);
 }
 
 /// The last write error on standard output, other than a broken pipe.
@@ -29,20 +31,21 @@ static WRITE_ERROR: Mutex<Option<std::io::Error>> = Mutex::new(None);
 
 /// Prints `escape_sequence` verbatim, followed by the escaped `text` and a newline.
 ///
-/// Returns `false` if the write failed, in which case a streaming command must exit.
-pub(super) fn print_with_control_prefix(escape_sequence: &str, text: &str) -> bool {
+/// Returns `Break` if the write failed, in which case a streaming command must exit.
+pub(super) fn print_streamed_line(escape_sequence: &str, text: &str) -> ControlFlow<()> {
     let mut stdout = std::io::stdout().lock();
-    let result = writeln!(
+    let written = writeln!(
         stdout,
         "{escape_sequence}{}",
         printable::escape_multiline(text)
     );
-    let error = result.and_then(|()| stdout.flush()).err();
-    let is_written = error.is_none();
-    if let Some(error) = error.filter(|error| error.kind() != std::io::ErrorKind::BrokenPipe) {
+    let Err(error) = written.and_then(|()| stdout.flush()) else {
+        return ControlFlow::Continue(());
+    };
+    if error.kind() != std::io::ErrorKind::BrokenPipe {
         *WRITE_ERROR.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
     }
-    is_written
+    ControlFlow::Break(())
 }
 
 /// Returns and clears the error that left the output incomplete, if any.
@@ -86,7 +89,9 @@ impl OutputFormat {
         match arguments.value("format") {
             None | Some("text") => Ok(Self::Text),
             Some("json") => Ok(Self::Json),
-            Some(other) => fail(CommandError::InvalidOutputFormat(other.to_owned())),
+            Some(unknown_format) => {
+                fail(CommandError::InvalidOutputFormat(unknown_format.to_owned()))
+            }
         }
     }
 }
@@ -112,18 +117,18 @@ pub(super) fn to_json_line(value: &impl Serialize) -> Result<String> {
 fn escape_json_like_go(json: &str) -> String {
     let mut escaped = String::with_capacity(json.len());
     for chunk in lossless::to_bytes(json).utf8_chunks() {
-        for char in chunk.valid().chars() {
-            let needs_escape = matches!(char, '<' | '>' | '&' | '\u{2028}' | '\u{2029}')
-                || char != '\n' && printable::is_terminal_control(char)
+        for character in chunk.valid().chars() {
+            let needs_escape = matches!(character, '<' | '>' | '&' | '\u{2028}' | '\u{2029}')
+                || character != '\n' && printable::is_terminal_control(character)
                 // The `lossless` encoding reserves these code points for raw bytes, so they cannot be printed
                 // verbatim.
-                || lossless::unescape_char(char).is_some();
+                || lossless::unescape_char(character).is_some();
             if needs_escape {
                 let mut utf16_units = [0; 2];
-                let utf16_units = char.encode_utf16(&mut utf16_units).iter();
+                let utf16_units = character.encode_utf16(&mut utf16_units).iter();
                 escaped.extend(utf16_units.map(|unit| format!("\\u{unit:04x}")));
             } else {
-                escaped.push(char);
+                escaped.push(character);
             }
         }
         escaped.extend(chunk.invalid().iter().map(|_| "\\ufffd"));
@@ -159,7 +164,7 @@ pub(super) fn format_columns(rows: &[Vec<String>]) -> String {
 }
 
 /// How often the status line is redrawn while waiting for a response.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+const STATUS_REDRAW_INTERVAL: Duration = Duration::from_millis(500);
 /// Moves the cursor to the start of the line and clears it.
 const CLEAR_LINE: &str = "\r\x1b[K";
 
@@ -179,18 +184,18 @@ impl StatusLine {
         }
     }
 
-    /// Redraws the status line.
+    /// Replaces the status line with `activity` and the time since the line was created.
     pub(super) fn show(&self, activity: &str) {
         if self.is_visible {
-            let seconds = self.started_at.elapsed().as_secs();
-            write_progress(&format!("{CLEAR_LINE}{activity}… {seconds} s"));
+            let elapsed_secs = self.started_at.elapsed().as_secs();
+            write_status(&format!("{CLEAR_LINE}{activity}… {elapsed_secs} s"));
         }
     }
 
     /// Erases the status line. Call this before printing other output.
     pub(super) fn clear(&self) {
         if self.is_visible {
-            write_progress(CLEAR_LINE);
+            write_status(CLEAR_LINE);
         }
     }
 }
@@ -204,20 +209,20 @@ impl Drop for StatusLine {
 /// Waits for a response while showing a status line. As in Serf, there is no timeout.
 pub(super) fn wait_with_progress<T>(
     client: &mut Client,
-    pending: &RequestHandle<T>,
+    handle: &RequestHandle<T>,
     activity: &str,
 ) -> Result<T, ClientError> {
-    let progress = StatusLine::new();
+    let status_line = StatusLine::new();
     loop {
-        progress.show(activity);
-        if let Some(response) = client.next(pending, Some(PROGRESS_INTERVAL))? {
+        status_line.show(activity);
+        if let Some(response) = client.next(handle, Some(STATUS_REDRAW_INTERVAL))? {
             return Ok(response);
         }
     }
 }
 
 /// Writes to standard error. Errors are ignored because the status line is cosmetic.
-fn write_progress(text: &str) {
+fn write_status(text: &str) {
     let mut stderr = std::io::stderr().lock();
     let _ = stderr
         .write_all(text.as_bytes())
@@ -248,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_are_as_wide_as_their_widest_cell() {
+    fn columns_fit_widest_cell_after_escaping() {
         let rows = [["a", "bb", ""], ["ccc", "d", "e"]].map(|row| row.map(str::to_owned).to_vec());
         assert_eq!(format_columns(&rows), "a    bb\nccc  d   e");
         let rows_with_newline =

@@ -18,6 +18,7 @@ use crate::model::{MemberStatus, QueryRequest};
 use crate::util::sort;
 use crate::why::PING_QUERY;
 
+/// Printed if the acks do not match the live members. The leading newline separates the tips from the diagnosis.
 const TROUBLESHOOTING_TIPS: &str = "
 Check that:
 * every node can reach every other node at its gossip address and port
@@ -81,8 +82,9 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         ));
     }
     let ack_count: usize = replies.acks.values().sum();
-    let has_duplicates = ack_count > replies.acks.len();
-    if has_duplicates {
+    // A node acks a query only once, so a second ack under one name comes from another node.
+    let has_name_conflict = ack_count > replies.acks.len();
+    if has_name_conflict {
         print_line("Several nodes have the same name. Give each node a unique name (-node).");
     }
     let acked_names: HashSet<&str> = replies.acks.keys().map(String::as_str).collect();
@@ -119,7 +121,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         let paths = String::from_utf8_lossy(paths);
         print_line(&format!("\t{}", escape_line(&format!("{from}: {paths}"))));
     }
-    if ack_count == live_count && !has_duplicates && replies.responses.is_empty() {
+    if ack_count == live_count && !has_name_conflict && replies.responses.is_empty() {
         Ok(())
     } else {
         Err(CliError::AlreadyReported)

@@ -44,19 +44,20 @@ pub(super) fn connect(arguments: &Arguments) -> Result<Client> {
     Ok(client.map_err(rpc_error_with_prefix("Error connecting to Serf agent"))?)
 }
 
-/// Returns the nodes that the agent remembers from before its restart, and that have not rejoined the cluster since.
+/// Fetches the *missing peers*: the nodes that the agent remembers from before its restart, and that have not rejoined
+/// the cluster since.
 pub(super) fn fetch_missing_peers(client: &mut Client) -> Result<Vec<String>> {
     let mut stats = client
         .stats()
         .map_err(rpc_error_with_prefix("Error querying agent"))?;
-    let unrejoined_nodes = stats.remove("missing").into_iter().flatten();
+    let entries = stats.remove("missing").into_iter().flatten();
     // The `missing` section has two kinds of entries. A suspected member has the value `from=NODE`, which names the
     // node that suspects it. A node that has not rejoined has the value `from=`.
-    let unrejoined_nodes = unrejoined_nodes.filter(|(_, details)| details == "from=");
-    Ok(unrejoined_nodes.map(|(name, _)| name).collect())
+    let missing_peers = entries.filter(|(_, details)| details == "from=");
+    Ok(missing_peers.map(|(name, _)| name).collect())
 }
 
-/// Returns the agent's node name.
+/// Fetches the agent's node name from its stats.
 pub(super) fn fetch_local_name(client: &mut Client) -> Result<String> {
     let stats = client
         .stats()
@@ -65,17 +66,17 @@ pub(super) fn fetch_local_name(client: &mut Client) -> Result<String> {
     Ok(name.cloned().ok_or(CommandError::MissingNodeName)?)
 }
 
-/// Parses the name and optional payload of an event or query. Both may contain any bytes. `subject` starts the error
-/// message for a missing name, as in "An event".
+/// Parses the name and optional payload of an event or query. Both may contain any bytes. `message_start` starts the
+/// error message for a missing name, as in "An event".
 ///
 /// Flag parsing stops at the name, so a filter such as `-node=a` after the name would silently become the payload,
 /// and every node would receive the message. Such a payload is rejected unless `--` precedes it.
 pub(super) fn parse_name_and_payload(
     arguments: &Arguments,
-    subject: &'static str,
+    message_start: &'static str,
 ) -> Result<(String, Option<Vec<u8>>)> {
     let (name, payload) = match &arguments.positionals[..] {
-        [] => return usage_error(UsageError::MissingName(subject)),
+        [] => return usage_error(UsageError::MissingName(message_start)),
         [name] => (name, None),
         [name, separator, payload] if separator == "--" => (name, Some(payload)),
         [_, flag, ..] | [_, _, flag, ..] if !arguments.has_separator && is_targeting_flag(flag) => {
@@ -104,7 +105,7 @@ const REPLY_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Estimated memory per reply, in addition to its content.
 const REPLY_OVERHEAD_BYTES: usize = 96;
 /// How often a waiting command checks for changes and signals.
-pub(super) const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns a flag that is set on SIGINT.
 pub(super) fn register_interrupt_flag() -> Result<Arc<AtomicBool>> {
@@ -122,7 +123,8 @@ pub(super) fn register_signal_flag(signals: &[i32]) -> Result<Arc<AtomicBool>> {
     Ok(signaled)
 }
 
-/// The replies to a query, bounded by `REPLY_BYTES_MAX` so that an agent cannot exhaust memory.
+/// The replies to a query (its acks, responses and outcomes), bounded by `REPLY_BYTES_MAX` so that an agent cannot
+/// exhaust memory.
 #[derive(Debug, Default)]
 pub(super) struct QueryReplies {
     /// The number of acks from each node.
@@ -176,7 +178,7 @@ impl QueryReplies {
             return Ok(());
         }
         fail(CommandError::RepliesTooLarge {
-            limit: REPLY_BYTES_MAX,
+            reply_bytes_max: REPLY_BYTES_MAX,
         })
     }
 }
@@ -193,17 +195,15 @@ pub(super) fn collect_query_replies(
 ) -> Result<QueryReplies> {
     let interrupted = register_interrupt_flag()?;
     let subscription = client.query(request)?;
-    let (mut collected_replies, mut reply) = (QueryReplies::default(), None);
+    let (mut replies, mut reply) = (QueryReplies::default(), None);
     while !interrupted.load(Ordering::Relaxed) {
         reply
             .as_ref()
-            .map_or(Ok(()), |reply| collected_replies.record(reply))?;
-        if reply == Some(QueryReply::Done)
-            || on_reply(reply.as_ref(), &collected_replies).is_break()
-        {
-            return Ok(collected_replies);
+            .map_or(Ok(()), |reply| replies.record(reply))?;
+        if reply == Some(QueryReply::Done) || on_reply(reply.as_ref(), &replies).is_break() {
+            return Ok(replies);
         }
-        reply = client.next(&subscription, Some(WAIT_POLL_INTERVAL))?;
+        reply = client.next(&subscription, Some(POLL_INTERVAL))?;
     }
     fail(CommandError::Interrupted)
 }
@@ -211,7 +211,7 @@ pub(super) fn collect_query_replies(
 /// Returns a function that converts an RPC error into a command failure with `error_prefix` and a hint.
 pub(super) fn rpc_error_with_prefix(error_prefix: &str) -> impl Fn(ClientError) -> CommandError {
     move |source| CommandError::Rpc {
-        context: error_prefix.to_owned(),
+        prefix: error_prefix.to_owned(),
         source,
     }
 }

@@ -34,7 +34,7 @@ TimeoutStartSec=60s
 
 /// Runs the check with the service's user and permissions.
 ///
-/// `config_sources` maps a command line to the configuration that it selects. It is used to confirm that the user is
+/// `select_config` maps a command line to the configuration that it selects. It is used to confirm that the user is
 /// checking the same configuration that the service runs with.
 ///
 /// Returns `None` if the caller must run the check itself, which happens in these cases:
@@ -43,9 +43,9 @@ TimeoutStartSec=60s
 /// - There is no such service.
 /// - This process already runs in the temporary unit.
 /// - The service uses a different configuration. A note is printed in this case.
-pub(super) fn check_as_service<S: PartialEq>(
+pub(super) fn run_as_service<S: PartialEq>(
     arguments: &Arguments,
-    config_sources: impl Fn(&Arguments) -> S,
+    select_config: impl Fn(&Arguments) -> S,
 ) -> Option<Result> {
     let is_root = rustix::process::geteuid().is_root();
     if !is_root
@@ -58,32 +58,32 @@ pub(super) fn check_as_service<S: PartialEq>(
         .args(["cat", "serfling.service"])
         .output()
         .ok()?;
-    let unit = String::from_utf8(systemctl_output.stdout).ok()?;
+    let unit_text = String::from_utf8(systemctl_output.stdout).ok()?;
     // Drop-ins come after the unit and override it, so the last non-empty `ExecStart` is the effective one.
-    let exec_start = unit.lines().rev().find_map(|line| {
+    let exec_start = unit_text.lines().rev().find_map(|line| {
         let exec_start = line.strip_prefix("ExecStart=")?;
         (!exec_start.is_empty()).then_some(exec_start)
     })?;
-    let (binary, service_args) = exec_start.split_once(" agent")?;
-    let args: Vec<OsString> = service_args
+    let (binary, service_flags) = exec_start.split_once(" agent")?;
+    let args: Vec<OsString> = service_flags
         .split_whitespace()
         .map(OsString::from)
         .collect();
     let Ok(ParseOutcome::Arguments(service_arguments)) = arguments.reparse(&args) else {
         return None;
     };
-    if config_sources(&service_arguments) != config_sources(arguments) {
+    if select_config(&service_arguments) != select_config(arguments) {
         print_line(&format!(
-            "Checked as root. To check with the user and permissions of the serfling service, use its flags:{service_args}"
+            "Checked as root. To check with the user and permissions of the serfling service, use its flags:{service_flags}"
         ));
         return None;
     }
-    let transient_unit = TemporarySystemdUnit::new();
+    let temporary_unit = TemporarySystemdUnit::new();
     let exec_start_override =
-        format!("ExecStart=\nExecStart={binary} agent -check{service_args}\n");
-    Some(transient_unit.run(&format!(
+        format!("ExecStart=\nExecStart={binary} agent -check{service_flags}\n");
+    Some(temporary_unit.run(&format!(
         "{}{UNIT_OVERRIDES}{exec_start_override}",
-        merge_service_sections(&unit)
+        merge_service_sections(&unit_text)
     )))
 }
 
@@ -106,8 +106,9 @@ fn merge_service_sections(unit: &str) -> String {
 struct TemporarySystemdUnit {
     name: String,
     unit_path: PathBuf,
-    /// The files that capture standard output and standard error.
-    output_paths: [PathBuf; 2],
+    /// Captures the check's standard output, which systemd would otherwise send to the journal.
+    stdout_path: PathBuf,
+    stderr_path: PathBuf,
 }
 
 impl TemporarySystemdUnit {
@@ -116,15 +117,15 @@ impl TemporarySystemdUnit {
         let name = format!("serfling-check-{}", std::process::id());
         Self {
             unit_path: Path::new(RUNTIME_UNIT_DIR).join(format!("{name}.service")),
-            output_paths: ["out", "errors"]
-                .map(|extension| format!("/run/{name}.{extension}").into()),
+            stdout_path: format!("/run/{name}.out").into(),
+            stderr_path: format!("/run/{name}.errors").into(),
             name,
         }
     }
 
     /// Writes the unit file with `settings`, runs the unit to completion, and prints its output.
     fn run(&self, settings: &str) -> Result {
-        let [stdout_path, stderr_path] = &self.output_paths;
+        let (stdout_path, stderr_path) = (&self.stdout_path, &self.stderr_path);
         let unit_text = format!(
             "{settings}StandardOutput=file:{}\nStandardError=file:{}\nEnvironment={RECURSION_GUARD_ENV}=1\n",
             stdout_path.display(),
@@ -160,9 +161,10 @@ impl TemporarySystemdUnit {
 
 impl Drop for TemporarySystemdUnit {
     fn drop(&mut self) {
-        for path in self.output_paths.iter().chain([&self.unit_path]) {
+        for path in [&self.stdout_path, &self.stderr_path, &self.unit_path] {
             let _ = fs::remove_file(path);
         }
+        // Make systemd forget the deleted unit.
         let _ = Command::new("systemctl").arg("daemon-reload").output();
     }
 }

@@ -14,6 +14,8 @@ use crate::util::sort;
 const HELP_WIDTH: usize = 80;
 /// The column at which flag descriptions start.
 const DESCRIPTION_COLUMN: usize = 28;
+const PARAGRAPH_INDENT: usize = 2;
+const EXAMPLE_DESCRIPTION_INDENT: usize = 6;
 /// The connection flags, shared by all commands except [`OFFLINE_COMMANDS`].
 const RPC_FLAGS: &str = "Connection flags
 -rpc-addr=ADDRESS | RPC address of the agent: host:port or unix:/path. The default is $SERF_RPC_ADDR or 127.0.0.1:7373
@@ -53,7 +55,7 @@ pub(super) static DEFINITIONS: LazyLock<Vec<CommandSpec>> = LazyLock::new(|| {
 /// The items of a list, as pairs of term and description.
 pub(super) type DefinitionList = Vec<(&'static str, &'static str)>;
 
-/// The definition of a command.
+/// The definition of a command in `commands.txt`, from which its parser, help, man page and completions are derived.
 #[derive(Debug, Clone, Copy)]
 pub struct CommandSpec {
     /// The command name.
@@ -84,7 +86,7 @@ pub enum PositionalSpec {
 /// A help heading and its flags.
 type FlagGroup = (&'static str, Vec<FlagSpec>);
 
-/// The definition of a flag.
+/// The definition of a flag, which comes from `commands.txt` or from one of the agent's configuration options.
 #[derive(Debug, Clone)]
 pub struct FlagSpec {
     /// The flag name, without dashes.
@@ -186,7 +188,7 @@ impl CommandSpec {
         groups
     }
 
-    /// Returns all flags.
+    /// Returns the flags of all groups, including the connection flags.
     pub fn all_flags(&self) -> impl Iterator<Item = FlagSpec> {
         self.flag_groups().into_iter().flat_map(|(_, flags)| flags)
     }
@@ -240,8 +242,8 @@ impl FlagSpec {
     /// the help text is negated.
     fn from_option(option: &OptionSpec) -> Self {
         let help = match describe_option(option).split_at_checked(1) {
-            Some((first, rest)) if option.default == "true" => {
-                format!("Do not {}{rest}", first.to_ascii_lowercase())
+            Some((initial, rest)) if option.default == "true" => {
+                format!("Do not {}{rest}", initial.to_ascii_lowercase())
             }
             _ => describe_option(option),
         };
@@ -313,16 +315,16 @@ pub(super) fn render_overview() -> String {
 }
 
 /// Renders a command's usage line.
-pub(super) fn usage(spec: &CommandSpec) -> String {
+pub(super) fn render_usage(spec: &CommandSpec) -> String {
     expand_binary_name(&format!("Usage: {{program}} {}", spec.synopsis()))
 }
 
 /// Renders a command's full help.
 pub(super) fn render_help(spec: &CommandSpec) -> String {
-    let mut help = usage(spec);
+    let mut help = render_usage(spec);
     for paragraph in spec.paragraphs() {
         help.push_str("\n\n");
-        help.push_str(&render_paragraph(paragraph, 2));
+        help.push_str(&render_paragraph(paragraph, PARAGRAPH_INDENT));
     }
     for (title, flags) in spec.flag_groups() {
         help.push_str(&format!("\n\n{title}:\n"));
@@ -334,19 +336,21 @@ pub(super) fn render_help(spec: &CommandSpec) -> String {
     help.push_str("\n\nExamples:");
     for (example, description) in spec.examples() {
         help.push_str(&format!("\n\n  {{program}} {example}\n"));
-        help.push_str(&render_paragraph(description, 6));
+        help.push_str(&render_paragraph(description, EXAMPLE_DESCRIPTION_INDENT));
     }
     expand_binary_name(&help)
 }
 
 /// Wraps a paragraph, but keeps indented lines as they are.
-fn render_paragraph(text: &str, indent: usize) -> String {
-    if text.starts_with(' ') {
-        let lines = text.lines().map(|line| format!("{:indent$}{line}", ""));
+fn render_paragraph(paragraph: &str, indent: usize) -> String {
+    if paragraph.starts_with(' ') {
+        let lines = paragraph
+            .lines()
+            .map(|line| format!("{:indent$}{line}", ""));
         return lines.collect::<Vec<_>>().join("\n");
     }
     let margin = format!("\n{:indent$}", "");
-    let lines = wrap_text(text, HELP_WIDTH - indent);
+    let lines = wrap_text(paragraph, HELP_WIDTH - indent);
     format!("{:indent$}{}", "", lines.join(&margin))
 }
 
@@ -363,7 +367,7 @@ fn render_flag(flag: &FlagSpec) -> String {
     }
 }
 
-/// Wraps text to `width` characters.
+/// Wraps text greedily to `width` characters. A longer word gets a line of its own.
 fn wrap_text(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {

@@ -1,5 +1,5 @@
-//! `why`: diagnoses why a member failed, left or is unhealthy. Without a name, it diagnoses every member that is down or has had
-//! a recent problem.
+//! `why`: diagnoses why a member failed, left or is unhealthy. That member is called the *subject*. Without a name, the
+//! command diagnoses every member that is down or has had a recent problem.
 //!
 //! The command queries all members for their [`Report`]s, passes the reports to [`why::diagnose`], and checks the
 //! gossip port of members that are down. Reports state how long ago something happened instead of a timestamp, so all
@@ -70,7 +70,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     check_ports(&mut diagnoses, is_agent_local);
     let views = Vec::from_iter(diagnoses.iter().map(|diagnosis| diagnosis.to_view(&now)));
     print_line(&match (format, &names[..], &views[..]) {
-        (OutputFormat::Text, [_], [view]) => view.to_text(),
+        (OutputFormat::Text, [_], [view]) => view.render(),
         (OutputFormat::Json, [_], [view]) => to_json(view)?,
         (OutputFormat::Text, ..) => format_summary(&views, &down_names),
         (OutputFormat::Json, ..) => to_json(&views)?,
@@ -96,7 +96,8 @@ struct Diagnosis<'a> {
 impl<'a> Diagnosis<'a> {
     /// Diagnoses `subject` from the first report of each member.
     ///
-    /// Reports are untrusted input, so those of non-members are dropped, as are the names of non-members in the records.
+    /// Reports are untrusted input, so those of non-members are dropped, as are the names of non-members in the
+    /// records.
     fn new(subject: &str, mut reports: Vec<Report>, members: &'a [Member]) -> Self {
         let is_member = |name: &str| find_member(members, name).is_some();
         reports.retain(|report| is_member(&report.reporter));
@@ -133,15 +134,15 @@ impl<'a> Diagnosis<'a> {
     }
 }
 
-/// Diagnoses the members in `down_names`, and the live members that have a problem of their own. Live members come first, because a
-/// problem of the local node can make all others appear to be down.
+/// Diagnoses the members in `down_names`, and the live members that have a problem of their own. Live members come
+/// first, because a problem of the local node can make all others appear to be down.
 fn diagnose_cluster<'a>(
     mut reports: Vec<Report>,
     members: &'a [Member],
     down_names: &[String],
 ) -> Vec<Diagnosis<'a>> {
-    // A member that did not list a live subject has had no problem with it. That member's report about itself, without the
-    // records, then serves as evidence that the subject is reachable.
+    // A member that did not list a live subject has had no problem with it. A *baseline* stands in for the missing
+    // report: a copy of that member's report about itself, without the records.
     let mut baselines = reports.clone();
     baselines.retain(|report| report.subject == report.reporter);
     for baseline in &mut baselines {
@@ -174,8 +175,8 @@ fn names_with_status(members: &[Member], status: MemberStatus) -> impl Iterator<
     members.map(|member| &*member.name)
 }
 
-/// Queries all members for their report about `subject`. Without a subject, each member instead sends a summary, which has one
-/// report about itself and one for every member with which it has had a problem.
+/// Queries all members for their report about `subject`. Without a subject, each member instead sends a summary, which
+/// has one report about itself and one for every member with which it has had a problem.
 fn collect_reports(
     client: &mut Client,
     subject: Option<&str>,
@@ -191,7 +192,7 @@ fn collect_reports(
     };
     let progress = StatusLine::new();
     let (mut arrivals, mut deadline, mut is_isolated) = (Vec::new(), None, false);
-    let result = collect_query_replies(client, &request, |reply, replies| {
+    let query_result = collect_query_replies(client, &request, |reply, replies| {
         let now = Instant::now();
         if let Some(QueryReply::Response { from, payload }) = reply {
             for report in Report::decode(from, subject, payload) {
@@ -212,13 +213,13 @@ fn collect_reports(
         }
         ControlFlow::Continue(())
     });
-    if let Err(CliError::Client(error @ ClientError::Agent(_))) = result {
+    if let Err(CliError::Client(error @ ClientError::Agent(_))) = query_result {
         return fail(CommandError::WhyUnsupported(error));
     }
-    result?;
-    // With packet loss, responses can arrive seconds apart.
-    let reports = arrivals.into_iter();
-    Ok((reports.map(|(at, report)| report.aged(at.elapsed()))).collect())
+    query_result?;
+    // With packet loss, responses can arrive seconds apart, so make all ages relative to the present.
+    let align = |(arrived_at, report): (Instant, Report)| report.aged_by(arrived_at.elapsed());
+    Ok(arrivals.into_iter().map(align).collect())
 }
 
 /// Fails with the error that no member has a record of `name`. If the agent is rejecting gossip from some addresses,
@@ -242,9 +243,9 @@ fn fail_with_unknown_member(client: &mut Client, name: &str, members: &[Member])
 }
 
 /// Describes a `stats` key of the form `ADDRESS TRANSPORT REASON`, if the reason is a configuration mismatch.
-fn describe_rejection(key: &str) -> Option<String> {
-    let (address, _) = key.split_once(' ')?;
-    let reason = match RejectionReason::from_name(key.rsplit_once(' ')?.1)? {
+fn describe_rejection(stat_key: &str) -> Option<String> {
+    let (address, _) = stat_key.split_once(' ')?;
+    let reason = match RejectionReason::from_name(stat_key.rsplit_once(' ')?.1)? {
         RejectionReason::DecryptionFailed => "encryption key mismatch",
         RejectionReason::LabelMismatch => "gossip_label mismatch",
         RejectionReason::NotAllowed => "not in gossip_allowed_cidrs",

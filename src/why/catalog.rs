@@ -1,7 +1,8 @@
 //! The symptoms and causes that a diagnosis can report.
 //!
-//! Each row has the stable identifier for JSON output (listed in `docs/operating.md`), a lowercase clause, and optional advice that
-//! is printed after the word "Check". "The node" is the subject, and `{members}` stands for the members that the finding names.
+//! Each row has the stable identifier for JSON output (listed in `docs/operating.md`), a lowercase clause, and optional
+//! advice that is printed after the word "Check". "The node" is the member being diagnosed, `{program}` stands for the
+//! name of the binary, and `{members}` stands for the members that the finding names.
 
 /// Defines an enum, and accessors for the columns of its rows.
 macro_rules! catalog {
@@ -13,15 +14,18 @@ macro_rules! catalog {
         pub(crate) enum $name { $($(#[$cfg])? $variant),* }
 
         impl $name {
+            /// The clause that describes this row to the user.
             pub(super) const fn text(self) -> &'static str {
                 match self { $($(#[$cfg])? Self::$variant => $text),* }
             }
 
+            /// The identifier in JSON output. Several rows may share one.
             #[cfg(feature = "cli")]
             pub(crate) const fn id(self) -> &'static str {
                 match self { $(Self::$variant => $id),* }
             }
 
+            /// What the operator should check next.
             #[cfg(feature = "cli")]
             pub(crate) fn advice(self) -> Option<&'static str> {
                 let advice = match self { $(Self::$variant => concat!($($advice)?)),* };

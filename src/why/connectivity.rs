@@ -1,7 +1,8 @@
-//! The detectors for missing responses: an outage, or a subject that responds only some of the time or only on some paths.
+//! The detectors for missing responses: an outage, or a subject (the member being diagnosed) that responds only some of
+//! the time or only on some paths.
 //!
-//! No member can observe the cause of a missing response, and several faults produce similar probe results. A finding therefore
-//! lists every cause that is consistent with the results. The list narrows as more probes complete.
+//! No member can observe the cause of a missing response, and several faults produce similar probe results. A finding
+//! therefore lists every cause that is consistent with the results. The list narrows as more probes complete.
 
 use std::slice;
 
@@ -20,15 +21,17 @@ const DEGRADED_PROBES_MIN: u64 = 3;
 /// A pattern dominates if its samples outnumber the contradicting samples by more than this factor.
 const DOMINANCE_RATIO: u64 = 4;
 /// Number of TCP-only acks, from all members combined, that rules out random packet loss.
-const CONCLUSIVE_TCP_ONLY_ACKS: u64 = 6;
-/// Number of relayed acks per observer that rules out random packet loss. With a third of the packets lost in each direction,
-/// four in a row are not unusual.
-const CONCLUSIVE_RELAYED_ACKS: u64 = 8;
-/// An observation older than this no longer describes the present, in milliseconds.
-const RECENT_AGE_MAX: u32 = INCIDENT_WINDOW_MILLIS / 2;
+const CONCLUSIVE_TCP_ACKS_MIN: u64 = 6;
+/// Number of relayed acks per observer that rules out random packet loss. With a third of the packets lost in each
+/// direction, four in a row are not unusual.
+const CONCLUSIVE_RELAYED_ACKS_MIN: u64 = 8;
+/// An observation older than this no longer describes the present.
+const RECENT_MILLIS_MAX: u32 = INCIDENT_WINDOW_MILLIS / 2;
 
 /// Detects an outage: a period in which the subject did not respond on any path.
 pub(super) fn detect_outage(evidence: &Evidence<'_>) -> Option<Finding> {
+    // A TCP connection that opens but stays silent implicates the agent. A failed connect implicates its host or the
+    // network.
     let connected = evidence.tcp_attempts(NoResponse);
     let unconnected = evidence.tcp_attempts(ConnectFailed);
     let span = Span::covering(&[&connected[..], &unconnected].concat())?;
@@ -43,16 +46,16 @@ pub(super) fn detect_outage(evidence: &Evidence<'_>) -> Option<Finding> {
         Finding::new(Symptom::Unresponsive, span, &causes)
     } else {
         let peers = &evidence.peer_reports;
-        let has_other_victims = peers.iter().any(|peer| peer.degraded_peer_count > 0);
+        let are_peers_degraded = peers.iter().any(|peer| peer.degraded_peer_count > 0);
         // This includes a cluster of two, in which neither node can tell whose network failed.
         let are_peers_cut_off =
             (peers.iter()).all(|peer| peer.peer_count == 0 || peer.has_widespread_trouble());
         // An agent that noticed its own isolation was neither down nor suspended.
-        let was_isolated = evidence.has(&|seen| matches!(seen, Isolated(_)));
+        let was_isolated = evidence.has(&|observed| matches!(observed, Isolated(_)));
         let was_running = evidence.was_running(span);
         let finding = Finding::new(Symptom::Unreachable, span, &[]).with_members(peers);
         finding.with_candidates(&[
-            (Cause::Partition, has_other_victims),
+            (Cause::Partition, are_peers_degraded),
             (Cause::HostDown, !was_running),
             (Cause::Suspended, was_running && !was_isolated),
             (Cause::LinkDown, true),
@@ -75,7 +78,7 @@ pub(super) fn detect_degraded_connectivity(evidence: &Evidence<'_>) -> Option<Fi
     let failed_streams = stats.failed_connects + stats.stalled_streams;
     let degraded_probes = stats.unacked + stats.relayed + stats.tcp_only + stats.late;
     // A host also refuses a push/pull just after its agent has exited, before any probe has failed.
-    let refusals = evidence.span(&|seen| *seen == PushPullFailed(Refused));
+    let refusals = evidence.span(&|observed| *observed == PushPullFailed(Refused));
     let may_have_exited = evidence.self_report.is_none()
         && refusals.is_some_and(|span| span.first_age < SETTLE_TIME_MILLIS);
     let mut finding = Finding::new(Symptom::Degraded, span, &[])
@@ -91,7 +94,7 @@ pub(super) fn detect_degraded_connectivity(evidence: &Evidence<'_>) -> Option<Fi
     (degraded_probes + failed_streams > 0).then_some(finding)
 }
 
-/// The unexplained probe and push/pull results of all members.
+/// Counts the probe and push/pull results of all members that no finding has explained yet.
 #[derive(Default)]
 pub(super) struct ProbeStats {
     /// Probes that were never acked.
@@ -137,7 +140,7 @@ impl ProbeStats {
                     stats.largest_lost_bytes = stats.largest_lost_bytes.max(probe.packet_bytes);
                 }
                 DirectAck(bytes) => {
-                    let is_degraded = |seen: &_| matches!(seen, DegradedProbe(_));
+                    let is_degraded = |observed: &_| matches!(observed, DegradedProbe(_));
                     let degraded_age = latest_age(slice::from_ref(report), &is_degraded);
                     stats.interleaved += count_if(degraded_age < record.first_age);
                     stats.largest_acked_bytes = stats.largest_acked_bytes.max(*bytes);
@@ -153,18 +156,18 @@ impl ProbeStats {
         stats
     }
 
-    /// Whether the unacked probes are part of a partial fault rather than of one outage. That no longer holds once the subject
-    /// has been down for a while.
+    /// Whether the unacked probes are part of a partial fault rather than of one outage. That no longer holds once the
+    /// subject has been down for a while.
     pub(super) fn is_lossy(&self, evidence: &Evidence<'_>) -> bool {
         let is_mostly_acked = self.relayed + self.tcp_only >= self.unacked.max(DEGRADED_PROBES_MIN);
         (is_mostly_acked || is_intermittent(evidence))
-            && (!evidence.is_down || latest_age(evidence.reports, &is_ack) < RECENT_AGE_MAX)
+            && (!evidence.is_down || latest_age(evidence.reports, &is_ack) < RECENT_MILLIS_MAX)
     }
 
     /// Lists the nonzero counters in parentheses.
     fn describe(&self, evidence: &Evidence<'_>) -> String {
         let mut details = Vec::new();
-        for (count, noun, result) in [
+        for (count, noun, outcome) in [
             (self.unacked, "probe", "got no response"),
             (self.tcp_only, "probe", "succeeded only over TCP"),
             (self.relayed, "probe", "succeeded only indirectly"),
@@ -172,8 +175,8 @@ impl ProbeStats {
             (self.failed_connects, "TCP connection", "failed"),
             (self.stalled_streams, "TCP transfer", "stalled"),
         ] {
-            let plural = if count == 1 { "" } else { "s" };
-            details.extend((count > 0).then(|| format!("{count} {noun}{plural} {result}")));
+            let plural_suffix = if count == 1 { "" } else { "s" };
+            details.extend((count > 0).then(|| format!("{count} {noun}{plural_suffix} {outcome}")));
         }
         let reports = evidence.reports.iter();
         let note = match reports.filter_map(|peer| peer.receives_from_subject).min() {
@@ -184,16 +187,20 @@ impl ProbeStats {
         format!(" ({}{note})", details.join(", "))
     }
 
-    /// Lists the causes of degraded connectivity, most likely first, and whether each is consistent with the statistics.
+    /// Lists the causes of degraded connectivity, most likely first, and whether each is consistent with the
+    /// statistics. `LinkFlapping` appears twice, because it outranks `PacketLoss` only if nothing got through during
+    /// the outages.
     fn candidates(&self, evidence: &Evidence<'_>, span: Span) -> [(Cause, bool); 12] {
         let (unacked, tcp_only, relayed) = (self.unacked, self.tcp_only, self.relayed);
+        // A blocked protocol or path makes one fallback dominate, whereas random loss produces a mix of results.
         let is_tcp_only =
             tcp_only > DOMINANCE_RATIO * (relayed + self.interleaved) && tcp_only >= unacked;
         let is_relayed_only =
             relayed > DOMINANCE_RATIO * (unacked + self.interleaved) && relayed >= tcp_only;
-        // Loss on a path affects probes in both directions, whereas a stateful firewall admits the acks of the subject's probes.
-        let is_inbound_only = matches!(evidence.self_report, Some(own) if own.degraded_peer_count == 0)
-            && span.last_age < RECENT_AGE_MAX / 2
+        // Loss on a path affects probes in both directions, whereas a stateful firewall admits the acks of the
+        // subject's probes.
+        let is_inbound_only = matches!(evidence.self_report, Some(report) if report.degraded_peer_count == 0)
+            && span.last_age < RECENT_MILLIS_MAX / 2
             && self.small_losses > 0
             && self.small_losses + self.failed_connects > DEGRADED_PROBES_MIN;
         // An MTU black hole drops large pings and stalls streams, but lets small packets through.
@@ -204,13 +211,13 @@ impl ProbeStats {
             && !(is_tcp_only && self.small_losses > 0);
         // Whether one pattern has enough samples to rule out random packet loss.
         let observer_count = evidence.observers().len() as u64;
-        let is_systematic = is_tcp_only && tcp_only >= CONCLUSIVE_TCP_ONLY_ACKS
-            || is_relayed_only && relayed >= CONCLUSIVE_RELAYED_ACKS * observer_count
+        let is_systematic = is_tcp_only && tcp_only >= CONCLUSIVE_TCP_ACKS_MIN
+            || is_relayed_only && relayed >= CONCLUSIVE_RELAYED_ACKS_MIN * observer_count
             || is_size_dependent && self.stalled_streams > 1;
         // A host that accepts TCP connections has a working link, so unacked probes then implicate the agent.
         let is_mostly_unacked = unacked > relayed + tcp_only;
-        let is_link_suspect = is_mostly_unacked && self.unacked_connected <= unacked / 2;
-        let may_flap = is_link_suspect && is_intermittent(evidence);
+        let is_link_fault = is_mostly_unacked && self.unacked_connected <= unacked / 2;
+        let may_flap = is_link_fault && is_intermittent(evidence);
         // A link that is down passes nothing, whereas random loss lets some fallbacks and handshakes through.
         let is_all_or_nothing = self.unacked_connected == 0 && unacked / 3 >= relayed + tcp_only;
         let is_tcp_failing = self.failed_connects > 0 && self.small_losses < DEGRADED_PROBES_MIN;
@@ -221,12 +228,12 @@ impl ProbeStats {
             (Cause::LargePacketsDropped, is_size_dependent),
             (Cause::TcpBlocked, is_tcp_failing),
             (Cause::HighLatency, self.late > self.small_losses),
-            (Cause::Suspended, is_mostly_unacked && !is_link_suspect),
+            (Cause::Suspended, is_mostly_unacked && !is_link_fault),
             (Cause::LinkFlapping, may_flap && is_all_or_nothing),
             (Cause::PacketLoss, self.small_losses > 0 && !is_systematic),
             (Cause::LinkFlapping, may_flap && !is_all_or_nothing),
-            (Cause::LinkDown, is_link_suspect && !may_flap),
-            (Cause::HostDown, is_link_suspect && evidence.is_unresponsive),
+            (Cause::LinkDown, is_link_fault && !may_flap),
+            (Cause::HostDown, is_link_fault && evidence.is_unresponsive),
         ]
     }
 }
@@ -237,8 +244,8 @@ fn is_intermittent(evidence: &Evidence<'_>) -> bool {
         return false;
     };
     evidence.unexplained.iter().any(|(report, record)| {
-        // One member's probes are sequential, so any later loss at the same member qualifies. A loss at another member must
-        // be `SETTLE_TIME_MILLIS` later, because that probe may have been in flight when a single outage ended.
+        // One member's probes are sequential, so any later loss at the same member qualifies. A loss at another member
+        // must be `SETTLE_TIME_MILLIS` later, because that probe may have been in flight when a single outage ended.
         let is_between_losses = |age| {
             let last_loss_age = latest_age(slice::from_ref(*report), &is_unacked_probe)
                 .min(losses.last_age.saturating_add(SETTLE_TIME_MILLIS));

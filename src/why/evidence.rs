@@ -1,19 +1,20 @@
-//! Selects the records of the subject's latest incident, and tracks which of them no finding has explained yet.
+//! Selects the journal records of the latest incident of the *subject*, the member being diagnosed, and tracks which of
+//! them no finding has explained yet.
 //!
-//! One fault leaves many traces: a restart also causes refused connections, suspicions and a failure. Each finding therefore
-//! *explains away* the side effects that fall within its own time span. Records outside that span stay available, so a second
-//! fault in the same incident gets a finding of its own.
+//! One fault leaves many traces: a restart also causes refused connections, suspicions and a failure. Each finding
+//! therefore *explains away* the side effects that fall within its own time span. Records outside that span stay
+//! available, so a second fault in the same incident gets a finding of its own.
 
 use super::report::{Record, Report};
 use crate::gossip::diagnostics::journal::{AckPath, Observation, TcpOutcome};
 use crate::model::MemberStatus;
 
-/// Records up to this long before the latest problem belong to the same incident, in milliseconds.
+/// Records up to this long before the latest problem belong to the same incident.
 pub(crate) const INCIDENT_WINDOW_MILLIS: u32 = 60_000;
-/// Maximum time between an event and the last record of its side effects, in milliseconds. It covers probes in flight, the
+/// Maximum time between an event and the last record of its side effects. It covers probes in flight, the
 /// suspicion timeout of a small cluster, and gossip.
 pub(crate) const SETTLE_TIME_MILLIS: u32 = 10_000;
-/// The total stall time from which probes start to fail, in milliseconds.
+/// The total stall time from which probes start to fail.
 pub(crate) const LONG_STALL_MILLIS: u32 = 2000;
 
 /// Selects records by their observation. Dynamic dispatch keeps a single copy of each query in the binary.
@@ -68,10 +69,12 @@ pub(super) struct Evidence<'a> {
     pub self_report: Option<&'a Report>,
     /// The reports of all other members.
     pub peer_reports: Vec<&'a Report>,
+    /// See [`is_down`].
     pub is_down: bool,
+    /// See [`is_unresponsive`].
     pub is_unresponsive: bool,
     /// Age of the oldest record that can belong to the incident.
-    pub horizon: u32,
+    pub max_age: u32,
     /// The records of the incident that no finding has explained yet, each with the report that contains it.
     pub unexplained: Vec<(&'a Report, &'a Record)>,
 }
@@ -80,9 +83,9 @@ impl<'a> Evidence<'a> {
     /// Selects the records of the latest incident from `reports`. All of them start out unexplained.
     pub(super) fn new(subject: &str, reports: &'a [Report]) -> Self {
         let is_down = is_down(subject, reports);
-        let horizon = incident_age(reports, is_down).saturating_add(INCIDENT_WINDOW_MILLIS);
+        let max_age = incident_age(reports, is_down).saturating_add(INCIDENT_WINDOW_MILLIS);
         let records = reports.iter().flat_map(Report::paired_records);
-        let unexplained = records.filter(|(_, record)| record.last_age <= horizon);
+        let unexplained = records.filter(|(_, record)| record.last_age <= max_age);
         let is_subject = |report: &&Report| report.reporter == subject;
         Self {
             reports,
@@ -90,7 +93,7 @@ impl<'a> Evidence<'a> {
             peer_reports: reports.iter().filter(|peer| !is_subject(peer)).collect(),
             is_down,
             is_unresponsive: is_unresponsive(subject, reports),
-            horizon,
+            max_age,
             unexplained: unexplained.collect(),
         }
     }
@@ -113,8 +116,8 @@ impl<'a> Evidence<'a> {
 
     /// The unexplained attempts to reach the subject that got no ack at all, and had this TCP outcome.
     ///
-    /// Push/pulls and other members' suspicions count only while the subject is down. Otherwise, a failed push/pull shows a
-    /// partial fault, and a suspicion may come from a member whose own network is at fault.
+    /// Push/pulls and other members' suspicions count only while the subject is down. Otherwise, a failed push/pull
+    /// shows a partial fault, and a suspicion may come from a member whose own network is at fault.
     pub(super) fn tcp_attempts(&self, outcome: TcpOutcome) -> Vec<&'a Record> {
         self.records(&|observation| match observation {
             Observation::DegradedProbe(probe) => probe.ack == AckPath::None && probe.tcp == outcome,
@@ -132,7 +135,7 @@ impl<'a> Evidence<'a> {
             .filter(|(_, record)| is_failed_attempt(&record.observation))
             .map(|(report, _)| *report)
             .collect();
-        // The entries of one report are adjacent.
+        // The records of one report are adjacent, so this removes all duplicates.
         observers.dedup_by_key(|report| std::ptr::from_ref(*report));
         observers
     }
@@ -149,7 +152,8 @@ impl<'a> Evidence<'a> {
     }
 }
 
-/// Whether at least half of the reporters consider the subject failed or left. A subject that sent a report is not down.
+/// Whether at least half of the reporters consider the subject failed or left. A subject that sent a report is not
+/// down.
 pub(crate) fn is_down(subject: &str, reports: &[Report]) -> bool {
     let alive_count = reports
         .iter()
@@ -164,12 +168,13 @@ pub(crate) fn is_unresponsive(subject: &str, reports: &[Report]) -> bool {
     is_down(subject, reports) || is_silent && reports.iter().all(|peer| peer.reporter != subject)
 }
 
-/// The age of the latest incident. Members that are down are not probed, so an outage is dated by its beginning.
+/// The age of the latest incident. Members that are down are not probed, so the age of an outage is that of the failure
+/// or leave with which it began.
 fn incident_age(reports: &[Report], is_down: bool) -> u32 {
     let problem_age = latest_age(reports, &Observation::is_problem);
-    let recovery_age = latest_age(reports, &|seen| *seen == Observation::Recovered);
+    let recovery_age = latest_age(reports, &|observed| *observed == Observation::Recovered);
     let follows_outage = recovery_age <= problem_age.saturating_add(INCIDENT_WINDOW_MILLIS);
-    match latest(reports, &Observation::is_departure) {
+    match find_latest(reports, &Observation::is_departure) {
         Some(departure) if is_down || follows_outage => departure.last_age,
         None if is_down => 0,
         _ => problem_age,
@@ -177,7 +182,7 @@ fn incident_age(reports: &[Report], is_down: bool) -> u32 {
 }
 
 /// The latest matching record in any report, whether explained or not.
-pub(crate) fn latest<'a>(reports: &'a [Report], filter: Filter<'_>) -> Option<&'a Record> {
+pub(crate) fn find_latest<'a>(reports: &'a [Report], filter: Filter<'_>) -> Option<&'a Record> {
     reports
         .iter()
         .flat_map(|report| &report.records)
@@ -185,9 +190,9 @@ pub(crate) fn latest<'a>(reports: &'a [Report], filter: Filter<'_>) -> Option<&'
         .min_by_key(|record| record.last_age)
 }
 
-/// The age of the [`latest`] matching record, or `u32::MAX` if there is none.
+/// The age of the latest matching record, or `u32::MAX` if there is none.
 pub(crate) fn latest_age(reports: &[Report], filter: Filter<'_>) -> u32 {
-    latest(reports, filter).map_or(u32::MAX, |record| record.last_age)
+    find_latest(reports, filter).map_or(u32::MAX, |record| record.last_age)
 }
 
 /// The length of the longest stall in `record`, or 0 if the record is not about stalls.
@@ -202,7 +207,7 @@ pub(super) const fn stall_millis(record: &Record) -> u32 {
 pub(super) fn is_ack(observation: &Observation) -> bool {
     match observation {
         Observation::DegradedProbe(probe) => probe.ack != AckPath::None,
-        other => matches!(other, Observation::DirectAck(_)),
+        _ => matches!(observation, Observation::DirectAck(_)),
     }
 }
 

@@ -8,7 +8,7 @@ use super::evidence::Span;
 use super::report::Report;
 
 /// Maximum number of names listed in a sentence.
-const NAMES_MAX: usize = 8;
+const LISTED_NAMES_MAX: usize = 8;
 /// Names are untrusted input, so they are truncated to this many characters.
 const NAME_CHARS_MAX: usize = 64;
 
@@ -40,7 +40,7 @@ impl Finding {
         }
     }
 
-    /// Appends each cause whose condition holds to the candidates.
+    /// Appends the causes that are paired with `true` to the candidates, in order.
     pub(super) fn with_candidates(mut self, causes: &[(Cause, bool)]) -> Self {
         let fitting = causes.iter().filter(|(_, fits)| *fits);
         self.candidates.extend(fitting.map(|(cause, _)| cause));
@@ -51,17 +51,19 @@ impl Finding {
         Self { detail, ..self }
     }
 
-    /// Sets the members that the text names to the senders of `reports`.
+    /// Uses the senders of `reports` as the names that replace `{members}`.
     pub(super) fn with_members(mut self, reports: &[&Report]) -> Self {
         let names: Vec<&str> = reports.iter().map(|report| &*report.reporter).collect();
         self.members = format_names(&names);
         self
     }
 
+    /// The symptom's clause with the member names filled in, followed by the detail.
     pub(crate) fn symptom_text(&self) -> String {
         self.symptom.text().replace("{members}", &self.members) + &self.detail
     }
 
+    /// The clause of `cause` with the member names filled in.
     pub(crate) fn cause_text(&self, cause: Cause) -> String {
         cause.text().replace("{members}", &self.members)
     }
@@ -80,17 +82,17 @@ impl fmt::Display for Finding {
 
 /// Formats names as "a, b and c", or as "a, b, … and 5 more".
 pub(crate) fn format_names(names: &[&str]) -> String {
-    let mut items = Vec::new();
-    for name in names.iter().take(NAMES_MAX) {
+    let mut listed = Vec::new();
+    for name in names.iter().take(LISTED_NAMES_MAX) {
         let ellipsis = name.chars().nth(NAME_CHARS_MAX).map_or("", |_| "…");
-        items.push(format!("{name:.NAME_CHARS_MAX$}{ellipsis}"));
+        listed.push(format!("{name:.NAME_CHARS_MAX$}{ellipsis}"));
     }
-    if names.len() > NAMES_MAX {
-        items.push(format!("{} more", names.len() - NAMES_MAX));
+    if names.len() > LISTED_NAMES_MAX {
+        listed.push(format!("{} more", names.len() - LISTED_NAMES_MAX));
     }
-    match items.pop() {
+    match listed.pop() {
         None => "some members".to_owned(),
-        Some(only) if items.is_empty() => only,
-        Some(last) => format!("{} and {last}", items.join(", ")),
+        Some(only) if listed.is_empty() => only,
+        Some(last) => format!("{} and {last}", listed.join(", ")),
     }
 }

@@ -1,22 +1,22 @@
 //! Failure diagnosis for `serfling why`: explains why a member failed, left or is hard to reach.
 //!
-//! The command sends all members an internal ping whose payload names the *subject*, the member to diagnose. Serf agents only
-//! ack the ping. Each serfling agent is a *reporter*: it responds with a [`Report`] that holds its
-//! [journal](crate::gossip::diagnostics::journal) records about the subject, and its own condition. Clocks are not synchronized,
-//! so all times are ages in milliseconds.
+//! The command sends all members an internal ping whose payload names the *subject*, the member to diagnose. Serf
+//! agents only ack the ping. Each serfling agent is a *reporter*: it responds with a [`Report`] that holds its
+//! [journal](crate::gossip::diagnostics::journal) records about the subject, and its own condition. Clocks are not
+//! synchronized, so all times are ages in milliseconds.
 //!
 //! [`diagnose`] turns the reports into `Finding`s. A finding separates what was observed from what is inferred:
 //!
 //! - Its `Symptom` states only what a member saw, such as a refused connection or the subject's own restart.
 //! - Its candidates list every `Cause` that fits the symptom. Direct evidence can rule a candidate out, but a guess never
-//!   does. A failed probe implicates both ends, for example, so the observer's network remains a candidate if the observer
-//!   could reach few other members.
+//!   does. A failed probe implicates both ends, for example, so the prober's own network remains a candidate if the
+//!   prober could reach few other members.
 //!
 //! | Module | Responsibility |
 //! |---|---|
 //! | `report` | The wire format of a report. |
 //! | `evidence` | Selects the records of the latest incident, and tracks which ones are still unexplained. |
-//! | `detectors` | Finds the symptoms, in order of directness. |
+//! | `detectors` | Finds the symptoms, starting with the most direct evidence. |
 //! | `connectivity` | The detectors for missing responses, whose causes can only be inferred. |
 //! | `finding`, `catalog` | The result, and the table of all symptoms and causes with their text and advice. |
 //!
@@ -39,7 +39,7 @@ pub(crate) use self::report::{AgentState, FailureHistory, Isolation, LastRun, Re
 #[cfg(feature = "cli")]
 pub(crate) use self::{
     catalog::{Cause, Symptom},
-    evidence::{SETTLE_TIME_MILLIS, Span, is_down, is_unresponsive, latest, latest_age},
+    evidence::{SETTLE_TIME_MILLIS, Span, find_latest, is_down, is_unresponsive, latest_age},
     finding::{Finding, format_names},
 };
 use crate::gossip::codec::extension::{ExtensionType, Extensions};

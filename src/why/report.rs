@@ -1,8 +1,11 @@
 //! The report that a member (the *reporter*) sends about the member being diagnosed (the *subject*), encoded as
 //! MessagePack.
 //!
-//! A report must fit in one query response, so the encoder drops records from the end of the list. Any host with the cluster's
-//! encryption key can respond, so the decoder truncates the list to the length that an honest member sends.
+//! A report must fit in one query response, so the encoder drops records from the end of the list. Any host with the
+//! cluster's encryption key can respond, so the decoder truncates the list to the length that an honest member sends.
+//!
+//! A *summary* packs shortened reports about several subjects into one response, for `why` without a node name. Clocks
+//! are not synchronized, so every time is an age in milliseconds, relative to when the report was built.
 
 use std::net::SocketAddr;
 
@@ -11,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use crate::gossip::diagnostics::journal::Observation;
 use crate::model::MemberStatus;
 
-/// First byte of a payload. The fields are positional to save space, so any change to them needs a new version.
+/// The format version, which is the first byte of a payload. The fields are positional to save space, so any
+/// change to them needs a new version.
 const VERSION: u8 = 2;
 /// Space reserved for the version byte and an array header, in bytes.
 const HEADER_BYTES: usize = 4;
@@ -31,7 +35,8 @@ pub(crate) struct Report {
     pub subject: String,
     /// The subject's status in the reporter's member list.
     pub status: MemberStatus,
-    /// The subject's advertised address. Without a status, it comes from the reporter's snapshot.
+    /// The subject's advertised address. If the subject is not in the member list, the address comes from the
+    /// reporter's snapshot.
     pub addr: Option<SocketAddr>,
     /// Number of members other than the reporter and the subject, excluding those that have left.
     pub peer_count: u32,
@@ -76,7 +81,7 @@ pub(crate) struct AgentState {
 /// An ongoing period in which no member has responded to the reporter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Isolation {
-    /// Time since the first unanswered probe, in milliseconds.
+    /// Time since the first unacked probe, in milliseconds.
     pub age: u32,
     /// Whether pings still arrive, which means that only outgoing packets are lost.
     pub receives_pings: bool,
@@ -115,7 +120,7 @@ impl Report {
         self.degraded_peer_count > self.peer_count.min(PROBED_PEERS_MAX) / 2
     }
 
-    /// The records, each paired with this report.
+    /// Iterates over the records, each paired with this report so that the caller can tell who reported it.
     pub(crate) fn paired_records(&self) -> impl Iterator<Item = (&Self, &Record)> {
         self.records.iter().map(move |record| (self, record))
     }
@@ -152,8 +157,8 @@ impl Report {
         let optional_records = self.records.split_off(min_records.min(self.records.len()));
         let mut remaining_bytes = max_len.saturating_sub(to_msgpack(&self).len() + HEADER_BYTES);
         for record in optional_records {
-            if let Some(len) = remaining_bytes.checked_sub(to_msgpack(&record).len()) {
-                remaining_bytes = len;
+            if let Some(bytes_left) = remaining_bytes.checked_sub(to_msgpack(&record).len()) {
+                remaining_bytes = bytes_left;
                 self.records.push(record);
             }
         }
@@ -177,21 +182,21 @@ impl Report {
     }
 }
 
-/// The receiving side.
+/// Decoding, which only the CLI needs.
 #[cfg(any(test, feature = "cli"))]
 impl Report {
-    /// Decodes a response about `subject`, or a summary if there is no subject. A payload that is invalid or has another
-    /// version yields no reports.
+    /// Decodes a response about `subject`, or a summary if there is no subject. A payload that is invalid or has
+    /// another version yields no reports.
     pub(crate) fn decode(reporter: &str, subject: Option<&str>, payload: &[u8]) -> Vec<Self> {
         use crate::gossip::diagnostics::journal::ENTRIES_PER_MEMBER_MAX;
         use crate::util::msgpack::decode;
 
-        let entries = match (payload, subject) {
+        let decoded = match (payload, subject) {
             ([VERSION, body @ ..], Some(name)) => decode(body).map(|one| vec![(name.into(), one)]),
             ([VERSION, body @ ..], None) => decode::<Vec<(String, Self)>>(body),
             _ => return Vec::new(),
         };
-        let reports = entries.into_iter().flatten().map(|(subject, mut report)| {
+        let reports = decoded.into_iter().flatten().map(|(subject, mut report)| {
             (report.reporter, report.subject) = (reporter.to_owned(), subject);
             report.records.truncate(ENTRIES_PER_MEMBER_MAX);
             report
@@ -200,7 +205,7 @@ impl Report {
     }
 
     /// Adds `elapsed` to every age, so that reports that arrived at different times are comparable.
-    pub(crate) fn aged(mut self, elapsed: std::time::Duration) -> Self {
+    pub(crate) fn aged_by(mut self, elapsed: std::time::Duration) -> Self {
         let elapsed = u32::try_from(elapsed.as_millis()).unwrap_or(u32::MAX);
         let agent = &mut self.agent;
         let records = self.records.iter_mut().chain(&mut agent.stall);
@@ -216,7 +221,8 @@ impl Report {
     }
 }
 
-/// Encodes `value` as MessagePack. `rmp_serde::to_vec` has its own writer type, which would duplicate every serializer in the binary.
+/// Encodes `value` as MessagePack. `rmp_serde::to_vec` has its own writer type, which would duplicate every serializer
+/// in the binary.
 fn to_msgpack(value: &impl Serialize) -> Vec<u8> {
     let mut serializer = rmp_serde::Serializer::new(Vec::new());
     // Serializing plain data into a vector cannot fail.

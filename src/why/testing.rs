@@ -1,4 +1,5 @@
-//! Builders for reports about the subject `db`, in a cluster of five. All ages are in seconds.
+//! Test builders for diagnostic reports. The subject (the member being diagnosed) is `db` at `addr(4)`, in a cluster of
+//! five. All ages are in seconds.
 
 use std::net::SocketAddr;
 
@@ -8,6 +9,7 @@ use crate::model::MemberStatus;
 
 pub(crate) const SUBJECT: &str = "db";
 
+/// The gossip address of host number `octet`.
 pub(crate) fn addr(octet: u8) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, octet], 7946))
 }
@@ -32,6 +34,7 @@ pub(crate) fn repeated(
     }
 }
 
+/// A probe that got no direct ack in time, with `n2` as the relay for the indirect probe.
 pub(crate) fn probe(ack: AckPath, tcp: TcpOutcome, packet_bytes: u32) -> Observation {
     Observation::DegradedProbe(Box::new(DegradedProbe {
         ack,
@@ -41,7 +44,7 @@ pub(crate) fn probe(ack: AckPath, tcp: TcpOutcome, packet_bytes: u32) -> Observa
     }))
 }
 
-/// A probe that was never acked.
+/// A probe that was never acked. Its 80-byte ping is too small to suggest an MTU problem.
 pub(crate) fn unacked(tcp: TcpOutcome) -> Observation {
     probe(AckPath::None, tcp, 80)
 }
@@ -82,7 +85,7 @@ pub(crate) fn down(reporter: &str, records: impl Into<Vec<Record>>) -> Report {
     }
 }
 
-/// Modifiers for test reports.
+/// Builder methods that describe the condition of the reporter.
 impl Report {
     /// The reporter had trouble reaching this many of its three other peers.
     pub(crate) const fn with_degraded_peers(mut self, count: u32) -> Self {
@@ -91,9 +94,9 @@ impl Report {
     }
 
     /// The reporter has no live peers, and has lost this many.
-    pub(crate) const fn with_all_peers_lost(mut self, count: u32) -> Self {
+    pub(crate) const fn with_all_peers_lost(mut self, lost_count: u32) -> Self {
         self.agent.live_count = 0;
-        self.agent.lost_count = count;
+        self.agent.lost_count = lost_count;
         self
     }
 
@@ -104,9 +107,9 @@ impl Report {
         self
     }
 
-    /// The reporter stalled for 15 seconds, until `age` seconds ago.
-    pub(crate) fn with_stall(mut self, age: u32) -> Self {
-        self.agent.stall = Some(once(age, Observation::Stalled(15_000)));
+    /// The reporter stalled for 15 seconds, until `secs_ago` seconds ago.
+    pub(crate) fn with_stall(mut self, secs_ago: u32) -> Self {
+        self.agent.stall = Some(once(secs_ago, Observation::Stalled(15_000)));
         self
     }
 }

@@ -1,5 +1,6 @@
-//! Tests of the analysis. Each case builds the members' reports and compares the findings, written as
-//! `Symptom: Candidate, Candidate`. Semicolons separate findings, and `?` marks a tentative one.
+//! Tests of failure diagnosis. Each case builds the members' reports about the *subject*, the member being diagnosed,
+//! and compares the findings, written as `Symptom: Candidate, Candidate`. Semicolons separate findings, and `?` marks a
+//! tentative one.
 
 use std::time::Duration;
 
@@ -20,19 +21,19 @@ const UNRESPONSIVE: &str = "Unresponsive: Suspended, Overloaded, AddressReused";
 const STALLED: &str = "Stalled: Suspended, Overloaded";
 
 /// Diagnoses the subject, and formats the findings in the notation that the module comment describes.
-fn summarize(reports: &[Report]) -> String {
+fn format_diagnosis(reports: &[Report]) -> String {
     let summaries = diagnose(SUBJECT, reports).into_iter().map(|finding| {
-        let mut text = format!("{:?}", finding.symptom);
-        text.extend(finding.is_tentative.then_some('?'));
+        let mut symptom = format!("{:?}", finding.symptom);
+        symptom.extend(finding.is_tentative.then_some('?'));
         let candidates: Vec<String> = finding
             .candidates
             .iter()
             .map(|cause| format!("{cause:?}"))
             .collect();
         if candidates.is_empty() {
-            return text;
+            return symptom;
         }
-        format!("{text}: {}", candidates.join(", "))
+        format!("{symptom}: {}", candidates.join(", "))
     });
     summaries.collect::<Vec<_>>().join("; ")
 }
@@ -41,7 +42,7 @@ fn summarize(reports: &[Report]) -> String {
 #[track_caller]
 fn assert_findings(reports: impl AsRef<[Report]>, expected: &str) {
     let reports = reports.as_ref();
-    assert_eq!(summarize(reports), expected);
+    assert_eq!(format_diagnosis(reports), expected);
 
     // `why` without a name gets abridged reports, and must reach the same result for a failed member.
     if reports
@@ -49,7 +50,7 @@ fn assert_findings(reports: impl AsRef<[Report]>, expected: &str) {
         .all(|report| report.status == MemberStatus::Failed)
     {
         let abridged: Vec<Report> = reports.iter().map(abridge).collect();
-        assert_eq!(summarize(&abridged), expected, "abridged");
+        assert_eq!(format_diagnosis(&abridged), expected, "abridged");
     }
     // Reports are untrusted, so extreme values must not overflow.
     for (first_age, last_age) in [(u32::MAX, u32::MAX), (0, u32::MAX), (u32::MAX, 0)] {
@@ -221,7 +222,7 @@ fn ages_are_adjusted_for_arrival_time() {
     let peer = alive("n1", [once(10, unacked(Refused)), once(8, Refuted)]);
     let subject = alive(SUBJECT, []).with_uptime(9, 9000);
     assert_findings([peer.clone(), subject.clone()], "Restarted");
-    let reports = [peer, subject.aged(Duration::from_secs(4))];
+    let reports = [peer, subject.aged_by(Duration::from_secs(4))];
     assert_findings(
         reports,
         "ConnectionRefused: DuplicateAddress, FirewallRejects",
@@ -255,13 +256,13 @@ fn short_stall_does_not_hide_lasting_fault() {
 #[test]
 fn stale_conflict_after_move_is_not_a_name_conflict() {
     let addrs = || Box::new((addr(4), addr(9)));
-    let conflict = |age| once(age, NameConflict(addrs()));
+    let conflict_at = |age| once(age, NameConflict(addrs()));
     let moved = || once(30, AddressChanged(addrs()));
-    assert_findings([alive("n1", [conflict(5)])], "NameConflict");
-    let records = [conflict(27), moved(), once(29, unacked(ConnectFailed))];
+    assert_findings([alive("n1", [conflict_at(5)])], "NameConflict");
+    let records = [conflict_at(27), moved(), once(29, unacked(ConnectFailed))];
     assert_findings([alive("n1", records)], "AddressChanged");
     assert_findings(
-        [alive("n1", [conflict(5), moved()])],
+        [alive("n1", [conflict_at(5), moved()])],
         "NameConflict; AddressChanged",
     );
 }
@@ -404,8 +405,8 @@ fn widespread_trouble_threshold_is_capped_in_large_clusters() {
 
 #[test]
 fn healthy_member_is_not_blamed_when_all_others_were_suspended() {
-    let stalled = |name| alive(name, []).with_stall(5);
-    let symptoms = |reports: &[Report]| -> Vec<String> {
+    let stalled_peer = |name| alive(name, []).with_stall(5);
+    let symptom_texts = |reports: &[Report]| -> Vec<String> {
         let findings = diagnose(SUBJECT, reports);
         findings
             .iter()
@@ -417,13 +418,13 @@ fn healthy_member_is_not_blamed_when_all_others_were_suspended() {
     let healthy = alive(SUBJECT, [repeated(3, 17, 6, Isolated(false))]).with_degraded_peers(3);
     let reports = [
         healthy.clone(),
-        stalled("n1"),
-        stalled("n2"),
-        stalled("n3"),
-        stalled("n4"),
+        stalled_peer("n1"),
+        stalled_peer("n2"),
+        stalled_peer("n3"),
+        stalled_peer("n4"),
     ];
     let expected = ["other members (n1, n2, n3 and n4) stalled for up to 15.0 s"];
-    assert_eq!(symptoms(&reports), expected);
+    assert_eq!(symptom_texts(&reports), expected);
     // Members whose clocks stopped with them cannot report a stall, so both explanations remain.
     assert_findings(
         [healthy, alive("n1", [])],
@@ -439,15 +440,15 @@ fn healthy_member_is_not_blamed_when_all_others_were_suspended() {
     let reports = [
         alive("n1", records).with_degraded_peers(3),
         alive(SUBJECT, [once(5, Stalled(15_000))]).with_stall(5),
-        stalled("n2"),
-        stalled("n3"),
-        stalled("n4"),
+        stalled_peer("n2"),
+        stalled_peer("n3"),
+        stalled_peer("n4"),
     ];
     let expected = [
         "the agent stalled for up to 15.0 s",
         "other members (n2, n3 and n4) stalled for up to 15.0 s",
     ];
-    assert_eq!(symptoms(&reports), expected);
+    assert_eq!(symptom_texts(&reports), expected);
 }
 
 #[test]
@@ -491,6 +492,7 @@ fn degraded_connectivity_candidates_narrow_with_more_samples() {
         repeated(5, 20, 2, unacked(ConnectFailed)),
         repeated(5, 19, 1, acked(Late)),
     ];
+    // `large` probes are 900-byte pings that were acked only over TCP.
     for (records, expected) in [
         (vec![tcp_only(1)], "Degraded?: UdpBlocked, PacketLoss"),
         (vec![tcp_only(4)], "Degraded: UdpBlocked, PacketLoss"),

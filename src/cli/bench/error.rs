@@ -1,4 +1,6 @@
-//! The errors of `serfling bench`.
+//! The errors of `serfling bench`: an invalid command line, or a run in which requests failed.
+//!
+//! A missed threshold is not an error in this sense. It is reported through its own exit code.
 
 use std::time::Duration;
 
@@ -9,8 +11,12 @@ use crate::bench::PlanError;
 pub(in crate::cli) enum BenchUsageError {
     #[error("-plot needs -sweep")]
     PlotWithoutSweep,
-    #[error("-{0} cannot be combined with -{1}")]
-    ConflictingFlags(&'static str, &'static str),
+    #[error("-{flag} cannot be combined with -{conflicting_flag}")]
+    ConflictingFlags {
+        flag: &'static str,
+        conflicting_flag: &'static str,
+    },
+    /// The flag with this name has a negative value.
     #[error("invalid value for flag -{0}: the number must not be negative")]
     NegativeNumber(String),
     #[error("Too many command line arguments. Write a mix as one argument: members:3,event:1")]
@@ -27,14 +33,17 @@ pub(in crate::cli) enum BenchUsageError {
 /// Why a run counts as failed even though it produced a report. The report is printed before the error.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::cli) enum BenchFailure {
-    #[error("Error: the agent rejected {errors} of {sent} requests. The first error was: {first}")]
+    #[error(
+        "Error: the agent rejected {rejected_count} of {sent_count} requests. The first error was: {first_error}"
+    )]
     Rejected {
-        errors: u64,
-        sent: u64,
-        first: String,
+        rejected_count: u64,
+        sent_count: u64,
+        first_error: String,
     },
     #[error("Error: {count} requests had no response {timeout:?} after the load ended")]
     TimedOut { count: u64, timeout: Duration },
+    /// A connection to an agent failed with this error.
     #[error("Error: the run ended early: {0}")]
     Aborted(String),
 }

@@ -5,7 +5,7 @@
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::bench::{BenchReport, LatencySummary, PeriodStats};
+use crate::bench::{BenchReport, DistributionPoint, LatencySummary, PeriodStats};
 use crate::cli::output::format_columns;
 use crate::client::ClientOptions;
 use crate::util::slab_map::SlabMap;
@@ -14,11 +14,11 @@ use crate::util::sort;
 /// Metric values, keyed by name.
 type MetricMap = SlabMap<String, f64>;
 
-/// Serializes `result` and collects its numeric fields, using dotted names such as `response.p99` for nested fields.
+/// Serializes `report` and collects its numeric fields, using dotted names such as `response.p99` for nested fields.
 /// The `plan` field is skipped because it holds settings, not measurements.
-pub(super) fn flatten_metrics(result: &impl Serialize) -> MetricMap {
+pub(super) fn flatten_metrics(report: &impl Serialize) -> MetricMap {
     let mut metrics = MetricMap::new();
-    let Ok(Value::Object(fields)) = serde_json::to_value(result) else {
+    let Ok(Value::Object(fields)) = serde_json::to_value(report) else {
         return metrics;
     };
     for (name, value) in fields {
@@ -35,26 +35,33 @@ pub(super) fn flatten_metrics(result: &impl Serialize) -> MetricMap {
     metrics
 }
 
-/// Returns the median, minimum and maximum of each metric across `runs`. For an even number of runs, the median is
-/// the lower middle value.
-fn median_min_max(runs: &[MetricMap]) -> [MetricMap; 3] {
-    let names = || runs.first().into_iter().flat_map(SlabMap::keys);
-    // Each number is a position in the sorted values, in halves of the list: 1 is the middle (median), 0 is the start
-    // (minimum), and 2 is the end (maximum).
-    [1, 0, 2].map(|position_in_halves| {
-        let select_value = |name: &String| {
+/// How each metric varies across several runs.
+#[derive(Default)]
+struct MetricSpread {
+    /// For an even number of runs, this is the lower middle value.
+    median: MetricMap,
+    min: MetricMap,
+    max: MetricMap,
+}
+
+impl MetricSpread {
+    /// Computes the spread of every metric that the first run has.
+    fn across(runs: &[MetricMap]) -> Self {
+        let mut spread = Self::default();
+        for name in runs.first().into_iter().flat_map(SlabMap::keys) {
             let mut values: Vec<f64> = runs
                 .iter()
                 .filter_map(|run| run.get(name).copied())
                 .collect();
             sort::by(&mut values, f64::total_cmp);
-            Some((
-                name.clone(),
-                *values.get((values.len() - 1) * position_in_halves / 2)?,
-            ))
-        };
-        names().filter_map(select_value).collect()
-    })
+            // `values` is not empty, because `name` comes from the first run.
+            let last_index = values.len() - 1;
+            spread.median.insert(name.clone(), values[last_index / 2]);
+            spread.min.insert(name.clone(), values[0]);
+            spread.max.insert(name.clone(), values[last_index]);
+        }
+        spread
+    }
 }
 
 /// Renders the results as a table with one row per metric.
@@ -75,6 +82,7 @@ pub(super) fn render_table(runs: &[BenchReport], agent_count: usize) -> String {
         runs.map(flatten_metrics).collect()
     };
     let (title, headers, metric_columns): (_, Vec<&str>, Vec<MetricMap>) = match runs {
+        // The output calls the main agent A, and the agent that it is compared with B.
         [_, second_run, ..] if agent_count > 1 => {
             let (a_runs, b_runs) = (agent_metrics(0), agent_metrics(1));
             let round_ratios = |(a_metrics, b_metrics): (&MetricMap, &MetricMap)| {
@@ -85,44 +93,53 @@ pub(super) fn render_table(runs: &[BenchReport], agent_count: usize) -> String {
                 ratios.collect()
             };
             let ratios: Vec<MetricMap> = a_runs.iter().zip(&b_runs).map(round_ratios).collect();
-            let medians = [a_runs, b_runs].map(|runs| median_min_max(&runs)[0].clone());
-            let (a_addresses, b_addresses, rounds) = (
+            let ratio_spread = MetricSpread::across(&ratios);
+            let (a_addresses, b_addresses, round_count) = (
                 format_agent_addresses(first_run),
                 format_agent_addresses(second_run),
                 runs.len() / agent_count,
             );
             (
-                format!("A is {a_addresses}, B is {b_addresses}; medians of {rounds} rounds"),
+                format!("A is {a_addresses}, B is {b_addresses}; medians of {round_count} rounds"),
                 vec!["A", "B", "A / B", "lowest", "highest"],
-                medians.into_iter().chain(median_min_max(&ratios)).collect(),
+                vec![
+                    MetricSpread::across(&a_runs).median,
+                    MetricSpread::across(&b_runs).median,
+                    ratio_spread.median,
+                    ratio_spread.min,
+                    ratio_spread.max,
+                ],
             )
         }
         [run] => {
-            let parts = run.parts.iter();
-            let headers = parts.clone().map(|part| &*part.workload);
+            let workloads = run.workloads.iter();
+            let headers = workloads.clone().map(|stats| &*stats.workload);
             (
                 format_agent_addresses(run),
                 std::iter::once("all").chain(headers).collect(),
                 std::iter::once(flatten_metrics(run))
-                    .chain(parts.map(flatten_metrics))
+                    .chain(workloads.map(flatten_metrics))
                     .collect(),
             )
         }
-        _ => (
-            format!(
-                "{} runs at {}",
-                runs.len(),
-                format_agent_addresses(first_run)
-            ),
-            vec!["median", "lowest", "highest"],
-            median_min_max(&agent_metrics(0)).into(),
-        ),
+        _ => {
+            let MetricSpread { median, min, max } = MetricSpread::across(&agent_metrics(0));
+            (
+                format!(
+                    "{} runs at {}",
+                    runs.len(),
+                    format_agent_addresses(first_run)
+                ),
+                vec!["median", "lowest", "highest"],
+                vec![median, min, max],
+            )
+        }
     };
     let load_description = match first_run.plan.rate {
         Some(rate) => format!("{rate}/s; µs from when due (response) and from when sent (service)"),
         None => "closed loop; response in µs".to_owned(),
     };
-    let (clients, depth) = (first_run.plan.clients, first_run.plan.depth);
+    let (client_count, depth) = (first_run.plan.client_count, first_run.plan.pipeline_depth);
     let mut rows = vec![vec![first_run.workload.clone()]];
     rows[0].extend(headers.into_iter().map(str::to_owned));
     for name in metric_columns.first().into_iter().flat_map(SlabMap::keys) {
@@ -133,7 +150,7 @@ pub(super) fn render_table(runs: &[BenchReport], agent_count: usize) -> String {
         // result.
         let is_always_shown = match &**name {
             "lost" => true,
-            "duplicates" | "reordered" => first_run.plan.subscribers > 0,
+            "duplicates" | "reordered" => first_run.plan.subscribers_per_agent > 0,
             _ => false,
         };
         if is_always_shown || values.clone().flatten().any(|value| value != 0.0) {
@@ -142,7 +159,7 @@ pub(super) fn render_table(runs: &[BenchReport], agent_count: usize) -> String {
         }
     }
     format!(
-        "{title}\n{clients} clients with {depth} in flight, {load_description}\n\n{}",
+        "{title}\n{client_count} clients with {depth} in flight, {load_description}\n\n{}",
         format_columns(&rows)
     )
 }
@@ -204,23 +221,28 @@ pub(super) fn render_csv<'a>(runs: impl IntoIterator<Item = &'a BenchReport>) ->
 /// Formats the line that is printed at the end of each interval.
 pub(super) fn format_interval(interval: &PeriodStats) -> String {
     let rate = interval
-        .answered_per_second
+        .completed_per_second
         .max(interval.delivered_per_second);
     let LatencySummary { p50, p99, max, .. } = interval.response;
-    let until = interval.until_seconds;
+    let until_secs = interval.until_secs;
     format!(
-        "{until:>7.1} s  {rate:>9.0}/s  p50 {p50:>8.1} µs  p99 {p99:>8.1} µs  max {max:>8.1} µs"
+        "{until_secs:>7.1} s  {rate:>9.0}/s  p50 {p50:>8.1} µs  p99 {p99:>8.1} µs  max {max:>8.1} µs"
     )
 }
 
 /// Renders the latency distribution in HdrHistogram's `.hgrm` format, in microseconds.
 pub(super) fn render_hgrm(report: &BenchReport) -> String {
-    let mut text = "Value Percentile TotalCount 1/(1-Percentile)\n\n".to_owned();
-    for (micros, count, quantile) in report.latencies.cumulative_distribution() {
+    let mut hgrm = "Value Percentile TotalCount 1/(1-Percentile)\n\n".to_owned();
+    for point in report.latencies.cumulative_distribution() {
+        let DistributionPoint {
+            latency_micros,
+            cumulative_count,
+            quantile,
+        } = point;
         let inverse_tail = 1.0 / (1.0 - quantile);
-        text.push_str(&format!(
-            "{micros:12.3} {quantile:14.12} {count:10} {inverse_tail:14.2}\n"
+        hgrm.push_str(&format!(
+            "{latency_micros:12.3} {quantile:14.12} {cumulative_count:10} {inverse_tail:14.2}\n"
         ));
     }
-    text
+    hgrm
 }

@@ -19,13 +19,14 @@ use crate::cli::output::{format_columns, print_error, print_line, to_json};
 use crate::cli::{CliError, Result};
 
 /// The rate of the first step in requests per second, unless `-rate` is set.
-pub(super) const START_RATE: u64 = 100;
+pub(super) const DEFAULT_START_RATE: u64 = 100;
 /// The default of `-duration` and `-timeout` for each step.
-pub(super) const STEP_DURATION: Duration = Duration::from_secs(3);
+pub(super) const DEFAULT_STEP_DURATION: Duration = Duration::from_secs(3);
 
 /// The latency-throughput curve of one agent.
 #[derive(Serialize)]
 struct LatencyCurve {
+    /// The agent's RPC address.
     agent: String,
     p99_bound_micros: f64,
     /// The highest sustained rate in requests per second, or `None` if every step failed.
@@ -40,27 +41,28 @@ struct LatencyCurve {
 #[derive(Serialize)]
 struct SweepStep {
     rate: u64,
-    sustained: bool,
+    #[serde(rename = "sustained")]
+    is_sustained: bool,
     #[serde(flatten)]
     run: BenchReport,
 }
 
 /// Sweeps each plan and prints the results. The exit code reports a failure if the first plan sustained no rate.
 pub(super) fn run(
-    session: &BenchRunner,
+    runner: &BenchRunner,
     arguments: &Arguments,
     plans: &[BenchPlan],
     p99_bound: Duration,
 ) -> Result {
     let plot_file = OutputFile::open(arguments, "plot")?;
-    session.warm_up(arguments, plans)?;
+    runner.warm_up(arguments, plans)?;
     let curves = plans
         .iter()
-        .map(|plan| sweep_rates(session, plan, p99_bound));
+        .map(|plan| sweep_rates(runner, plan, p99_bound));
     let curves = curves.collect::<Result<Vec<_>>>()?;
     let runs = curves.iter().flat_map(|curve| &curve.steps);
     let mut runs = runs.map(|step| &step.run);
-    print_line(&match (session.format, &curves[..]) {
+    print_line(&match (runner.format, &curves[..]) {
         (ReportFormat::Csv, _) => report::render_csv(runs.clone()),
         (ReportFormat::Json, [curve]) => to_json(curve)?,
         (ReportFormat::Json, curves) => to_json(&curves)?,
@@ -70,12 +72,12 @@ pub(super) fn run(
         }
     });
     if let Some(file) = plot_file {
-        file.write(&build_chart(&curves, &plans[0]).to_string())?;
+        file.overwrite(&build_chart(&curves, &plans[0]).to_string())?;
     }
     for curve in &curves {
         // The lowest failing rate determines the result, so only that step's warnings are printed. They reveal
         // whether the load generator, and not the agent, was the bottleneck.
-        let first_failed_step = curve.steps.iter().filter(|step| !step.sustained).take(1);
+        let first_failed_step = curve.steps.iter().filter(|step| !step.is_sustained).take(1);
         for (rate, run) in first_failed_step.map(|step| (step.rate, &step.run)) {
             let warnings = run.warnings.iter();
             for warning in
@@ -94,14 +96,14 @@ pub(super) fn run(
 
 /// Runs `plan` at varying rates until the search converges, a run is aborted, or the user interrupts.
 fn sweep_rates(
-    session: &BenchRunner,
+    runner: &BenchRunner,
     plan: &BenchPlan,
     p99_bound: Duration,
 ) -> Result<LatencyCurve> {
-    let mut search = RateSearch::new(plan.rate.unwrap_or(START_RATE));
+    let mut search = RateSearch::new(plan.rate.unwrap_or(DEFAULT_START_RATE));
     let mut steps: Vec<SweepStep> = Vec::new();
     while let Some(rate) = search.next_rate() {
-        let run = session.run_plan(&BenchPlan {
+        let run = runner.run_plan(&BenchPlan {
             rate: Some(rate),
             ..plan.clone()
         });
@@ -114,23 +116,23 @@ fn sweep_rates(
             }
             run => run?,
         };
-        if session.is_interrupted() {
+        if runner.is_interrupted() {
             break;
         }
-        let sustained =
-            run.is_sustained(p99_bound) && session.threshold_violations(&run).is_empty();
-        let was_aborted = run.ended.is_some();
+        let is_sustained =
+            run.is_sustained(p99_bound) && runner.threshold_violations(&run).is_empty();
+        let was_aborted = run.abort_reason.is_some();
         let insert_index = steps.partition_point(|step| step.rate < rate);
         let step = SweepStep {
             rate,
-            sustained,
+            is_sustained,
             run,
         };
         steps.insert(insert_index, step);
         if was_aborted {
             break;
         }
-        search.record(rate, sustained);
+        search.record(rate, is_sustained);
     }
     Ok(LatencyCurve {
         agent: plan.agent.address.to_string(),
@@ -157,35 +159,37 @@ impl LatencyCurve {
             "sustained",
         ];
         let rows = self.steps.iter().map(|step| {
-            let (stats, totals) = (&step.run.total, &step.run.totals);
+            let (stats, counters) = (&step.run.overall, &step.run.counters);
             let LatencySummary { p50, p99, max, .. } = stats.response;
             let counts = [
-                totals.errors,
-                totals.unanswered,
-                totals.lost,
-                totals.duplicates,
+                counters.errors,
+                counters.timed_out,
+                counters.lost,
+                counters.duplicates,
             ];
             let mut row = vec![step.rate.to_string()];
-            row.extend([stats.answered_per_second, p50, p99, max].map(format_number));
+            row.extend([stats.completed_per_second, p50, p99, max].map(format_number));
             row.extend(counts.map(|count| count.to_string()));
-            row.push(if step.sustained { "yes" } else { "no" }.to_owned());
+            row.push(if step.is_sustained { "yes" } else { "no" }.to_owned());
             row
         });
         let header = header.map(str::to_owned).to_vec();
         let rows: Vec<_> = std::iter::once(header).chain(rows).collect();
-        let rate = match (self.highest_sustained_rate, self.is_complete) {
+        let highest_rate = match (self.highest_sustained_rate, self.is_complete) {
             (None, _) => "none".to_owned(),
             (Some(rate), true) => format!("{rate}/s"),
             (Some(rate), false) => format!("at least {rate}/s (the sweep is incomplete)"),
         };
         let (agent, table) = (&self.agent, format_columns(&rows));
-        format!("{agent}\n\n{table}\n\nHighest sustained rate with p99 <= {p99_bound:?}: {rate}")
+        format!(
+            "{agent}\n\n{table}\n\nHighest sustained rate with p99 <= {p99_bound:?}: {highest_rate}"
+        )
     }
 
     /// Returns a chart series that plots one latency statistic, such as p99, against each step's achieved throughput.
     fn to_series(&self, name: &str, statistic: fn(&LatencySummary) -> f64) -> Series {
-        let stats = self.steps.iter().map(|step| &step.run.total);
-        let points = stats.map(|stats| (stats.answered_per_second, statistic(&stats.response)));
+        let stats = self.steps.iter().map(|step| &step.run.overall);
+        let points = stats.map(|stats| (stats.completed_per_second, statistic(&stats.response)));
         Series {
             name: format!("{name}, {}", self.agent),
             points: points.collect(),

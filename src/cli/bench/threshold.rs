@@ -11,8 +11,8 @@ use super::report::{flatten_metrics, format_number};
 use crate::agent::config::parse_duration;
 use crate::bench::{BenchReport, LatencySummary, PeriodStats, RunCounters};
 
-/// Each operator, with the orderings of value and limit that satisfy it. `<=` and `>=` must be tried before their
-/// prefixes `<` and `>`.
+/// Each operator, with the orderings of the measured value relative to the limit that satisfy it. `<=` and `>=` must be
+/// tried before their prefixes `<` and `>`.
 const OPERATORS: [(&str, &[Ordering]); 5] = [
     ("<=", &[Ordering::Less, Ordering::Equal]),
     (">=", &[Ordering::Greater, Ordering::Equal]),
@@ -21,6 +21,7 @@ const OPERATORS: [(&str, &[Ordering]); 5] = [
     (">", &[Ordering::Greater]),
 ];
 
+/// Why the value of `-threshold` could not be parsed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ThresholdError {
     #[error("{0:?} has no operator; write NAME<LIMIT with one of <, <=, ==, >= and >, in quotes")]
@@ -37,7 +38,7 @@ pub(super) enum ThresholdError {
 #[derive(Debug)]
 pub(super) struct Threshold {
     /// The threshold as written on the command line.
-    expression: String,
+    source: String,
     /// The metric's name in the report.
     metric: String,
     /// Whether the metric is a latency statistic, whose limit is written as a duration.
@@ -51,16 +52,16 @@ pub(super) struct Threshold {
 impl FromStr for Threshold {
     type Err = ThresholdError;
 
-    fn from_str(expression: &str) -> Result<Self, ThresholdError> {
+    fn from_str(source: &str) -> Result<Self, ThresholdError> {
         let mut splits = OPERATORS
             .iter()
             .filter_map(|(operator, passing_orderings)| {
-                let (name, limit) = expression.split_once(operator)?;
+                let (name, limit) = source.split_once(operator)?;
                 Some((name.trim(), *passing_orderings, limit.trim()))
             });
         let split = splits.next();
         let (name, passing_orderings, limit) =
-            split.ok_or_else(|| ThresholdError::MissingOperator(expression.into()))?;
+            split.ok_or_else(|| ThresholdError::MissingOperator(source.into()))?;
         let (latency_kind, statistic) = name.split_once('.').unwrap_or(("response", name));
         // The valid names are the field names of the report's types, obtained by flattening default values.
         let latency_statistics = flatten_metrics(&LatencySummary::default());
@@ -94,7 +95,7 @@ impl FromStr for Threshold {
             (name.to_owned(), number)
         };
         Ok(Self {
-            expression: expression.to_owned(),
+            source: source.to_owned(),
             metric,
             is_latency,
             passing_orderings,
@@ -107,17 +108,16 @@ impl Threshold {
     /// Returns a message if the run violates this threshold. A metric that was not measured, such as a latency
     /// without samples, counts as a violation.
     pub(super) fn describe_violation(&self, run: &BenchReport) -> Option<String> {
-        let Self {
-            expression, metric, ..
-        } = self;
-        let value = flatten_metrics(run).get(metric).copied();
-        let Some(value) = value.filter(|_| !self.is_latency || run.latencies.count() > 0) else {
-            return Some(format!("{expression} ({metric} was not measured)"));
+        let Self { source, metric, .. } = self;
+        let measured = flatten_metrics(run).get(metric).copied();
+        let Some(measured) = measured.filter(|_| !self.is_latency || run.latencies.count() > 0)
+        else {
+            return Some(format!("{source} ({metric} was not measured)"));
         };
-        let comparison = value.partial_cmp(&self.limit);
+        let comparison = measured.partial_cmp(&self.limit);
         let is_met = comparison.is_some_and(|ordering| self.passing_orderings.contains(&ordering));
         let unit = if self.is_latency { " µs" } else { "" };
-        (!is_met).then(|| format!("{expression} ({metric} was {}{unit})", format_number(value)))
+        (!is_met).then(|| format!("{source} ({metric} was {}{unit})", format_number(measured)))
     }
 }
 
@@ -127,8 +127,9 @@ mod tests {
 
     #[test]
     fn parsing_validates_metric_operator_and_unit() {
-        let parse = |text: &str| {
-            text.parse()
+        let parse = |source: &str| {
+            source
+                .parse()
                 .map(|threshold: Threshold| (threshold.metric, threshold.limit))
         };
         assert_eq!(parse("p99<=1.5ms"), Ok(("response.p99".into(), 1500.0)));

@@ -41,15 +41,15 @@ pub(super) fn fetch_past_events(client: &mut Client) -> Result<Vec<PastEvent>, C
 /// Returns the events that the agent has already delivered to its subscribers.
 ///
 /// A member change is logged when it happens, but its event is coalesced for up to a second before delivery. Changes
-/// that are still pending are left out, because they will arrive on the event stream and would otherwise appear
+/// that are still being coalesced are left out, because they will arrive on the event stream and would otherwise appear
 /// twice.
 fn extract_events(lines: &[String]) -> Vec<PastEvent> {
-    let (mut delivered, mut pending) = (Vec::new(), Vec::new());
+    let (mut delivered, mut coalescing) = (Vec::new(), Vec::new());
     for line in lines {
         match parse_line(line) {
-            Some(ParsedLine::MemberChanged(event)) => pending.push(event),
+            Some(ParsedLine::MemberChanged(event)) => coalescing.push(event),
             Some(ParsedLine::MemberEventsFlushed(kind)) => {
-                delivered.extend(pending.extract_if(.., |event| event.kind == kind));
+                delivered.extend(coalescing.extract_if(.., |event| event.kind == kind));
             }
             Some(ParsedLine::Delivered(event)) => delivered.push(event),
             None => {}
@@ -63,7 +63,7 @@ fn extract_events(lines: &[String]) -> Vec<PastEvent> {
 enum ParsedLine<'a> {
     /// A member changed, but the event may not have been delivered yet.
     MemberChanged(PastEvent),
-    /// All pending member events of this kind were delivered.
+    /// All coalesced member events of this kind were delivered.
     MemberEventsFlushed(&'a str),
     /// A user event or query was delivered. Unlike member events, these are logged only once, at delivery.
     Delivered(PastEvent),
@@ -72,19 +72,19 @@ enum ParsedLine<'a> {
 /// Parses a log line in Serf's format, `DATE TIME [LEVEL] MESSAGE`. Returns `None` if the line is not about an
 /// event.
 fn parse_line(line: &str) -> Option<ParsedLine<'_>> {
-    let (timestamp_text, rest) = line.split_at_checked("2026/12/31 23:59:59".len())?;
+    let (timestamp_text, level_and_message) = line.split_at_checked("2026/12/31 23:59:59".len())?;
     let timestamp = CivilTime::parse_log_timestamp(timestamp_text)?;
     let past_event = |kind, subject: &str| PastEvent {
         timestamp,
         kind,
         subject: subject.to_owned(),
     };
-    let (_, message) = rest.split_once("] ")?;
-    if let Some(description) = message.strip_prefix("agent: Received event: ") {
-        return Some(match description.split_once(": ") {
+    let (_, message) = level_and_message.split_once("] ")?;
+    if let Some(event_description) = message.strip_prefix("agent: Received event: ") {
+        return Some(match event_description.split_once(": ") {
             Some(("user-event", name)) => ParsedLine::Delivered(past_event("user", name)),
             Some(("query", name)) => ParsedLine::Delivered(past_event("query", name)),
-            _ => ParsedLine::MemberEventsFlushed(description),
+            _ => ParsedLine::MemberEventsFlushed(event_description),
         });
     }
     let (kind_text, name_and_address) = message
@@ -102,6 +102,7 @@ fn parse_line(line: &str) -> Option<ParsedLine<'_>> {
         "Reap" => MemberEventKind::Reap,
         _ => return None,
     };
+    // Serf logs update and reap events without an address, unless the reap was forced.
     let omits_address = matches!(kind, MemberEventKind::Update | MemberEventKind::Reap);
     let name = if omits_address && !is_forced {
         name_and_address
@@ -117,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delivered_events_are_extracted_in_order() {
+    fn only_delivered_events_are_extracted_in_delivery_order() {
         let lines = [
             "[INFO] serf: EventMemberJoin: web 1 10.0.0.1",
             "[INFO] agent: Serf agent starting",
@@ -151,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn unrelated_lines_are_ignored() {
+    fn unrelated_and_malformed_lines_are_ignored() {
         for line in [
             "",
             "é",

@@ -31,6 +31,8 @@ use crate::model::NodeName;
 use crate::util::log_ring::lock_ignoring_poison;
 use crate::util::thread::{Receiver, Sender, channel, spawn};
 
+/// The timeout for each attempt to connect to the agent.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The minimum time between two frames, which limits redrawing during a burst of events.
 const FRAME_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// The interval between polling rounds, each of which fetches the agent's stats.
@@ -40,13 +42,16 @@ const FRAME_INTERVAL_MIN: Duration = Duration::from_millis(100);
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of polling rounds between fetches of the member list. Events alone are not enough, because no event
 /// announces the `leaving` status.
-const MEMBER_REFRESH_INTERVAL_ROUNDS: u32 = 5;
+const ROUNDS_PER_MEMBER_REFRESH: u32 = 5;
 /// The maximum number of peer coordinates fetched per polling round. Each one takes an RPC call.
 const COORDINATES_PER_ROUND_MAX: usize = 64;
 
-/// A message that wakes the render loop: a key press, or `None` to just redraw because the state or the terminal
-/// size changed.
-type Wakeup = Option<KeyCode>;
+/// A message that wakes the render loop.
+enum Wakeup {
+    KeyPressed(KeyCode),
+    /// The state or the terminal size has changed.
+    Redraw,
+}
 
 /// Runs the dashboard until the user quits, a termination signal arrives, or the terminal closes.
 pub(super) fn run(arguments: &Arguments) -> Result {
@@ -55,7 +60,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         return fail(CommandError::NoTerminal);
     }
     let options = ClientOptions {
-        connect_timeout: Duration::from_secs(3),
+        connect_timeout: CONNECT_TIMEOUT,
         ..options
     };
     let mut state = DashboardState::new(Instant::now(), &options.address.to_string());
@@ -70,7 +75,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let shared_state = Arc::clone(&state);
     let should_quit = register_signal_flag(&[SIGINT, SIGTERM, SIGHUP, SIGQUIT])?;
     let (key_sender, input_quit_flag) = (wakeup_sender.clone(), Arc::clone(&should_quit));
-    let result = ratatui::try_init().and_then(|mut terminal| {
+    let terminal_result = ratatui::try_init().and_then(|mut terminal| {
         spawn(thread::Builder::new(), move || {
             run_agent_loop(&options, &shared_state, &wakeup_sender)
         })?;
@@ -81,7 +86,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     });
     // Report an error only after the terminal has been restored.
     ratatui::restore();
-    Ok(result.map_err(CommandError::Terminal)?)
+    Ok(terminal_result.map_err(CommandError::Terminal)?)
 }
 
 /// Draws frames and handles keys until the user quits or the terminal closes.
@@ -109,8 +114,8 @@ fn run_render_loop(
             );
         }
         while let Some(wakeup) = next_wakeup {
-            if let Some(key) = wakeup
-                && !lock_ignoring_poison(state).handle_key(key)
+            if let Wakeup::KeyPressed(key) = wakeup
+                && lock_ignoring_poison(state).handle_key(key).is_break()
             {
                 return Ok(());
             }
@@ -123,9 +128,12 @@ fn run_render_loop(
 /// Whether the terminal is still connected, checked with a non-blocking `poll` for a hangup.
 fn is_terminal_open() -> bool {
     let stdin = io::stdin();
-    let mut fds = [PollFd::new(&stdin, PollFlags::IN)];
-    let poll_result = poll(&mut fds, Some(&Timespec::default()));
-    poll_result.is_err() || !fds[0].revents().intersects(PollFlags::HUP | PollFlags::ERR)
+    let mut poll_fds = [PollFd::new(&stdin, PollFlags::IN)];
+    let poll_result = poll(&mut poll_fds, Some(&Timespec::default()));
+    poll_result.is_err()
+        || !poll_fds[0]
+            .revents()
+            .intersects(PollFlags::HUP | PollFlags::ERR)
 }
 
 /// Forwards terminal input to the render loop, and sets `should_quit` on Ctrl-C.
@@ -135,10 +143,10 @@ fn run_input_loop(wakeups: &Sender<Wakeup>, should_quit: &AtomicBool) {
             Event::Key(key) if key.modifiers.contains(KeyModifiers::CONTROL) => {
                 // In raw mode, Ctrl-C arrives as a key instead of SIGINT.
                 should_quit.fetch_or(key.code == KeyCode::Char('c'), Ordering::Relaxed);
-                None
+                Wakeup::Redraw
             }
-            Event::Key(key) => Some(key.code),
-            _ => None,
+            Event::Key(key) => Wakeup::KeyPressed(key.code),
+            _ => Wakeup::Redraw,
         };
         wakeups.send(wakeup);
     }
@@ -175,7 +183,7 @@ fn run_agent_loop(
             // The agent rejected the connection or the subscription.
             Err(error) => {
                 lock_ignoring_poison(state).connection_error = Some(error.to_string());
-                wakeups.send(None);
+                wakeups.send(Wakeup::Redraw);
                 thread::sleep(REFRESH_INTERVAL);
             }
             Ok(_) => {}
@@ -183,15 +191,15 @@ fn run_agent_loop(
         if next_round_at <= Instant::now() {
             next_round_at = Instant::now() + REFRESH_INTERVAL;
             let client = stream.client();
-            let result = client
+            let refresh_result = client
                 .map(|client| refresh_from_agent(client, state, round, &mut coordinate_cursor));
-            if let Some(Err(error)) = result {
+            if let Some(Err(error)) = refresh_result {
                 lock_ignoring_poison(state).connection_error = Some(error.to_string());
                 stream = ReconnectingStream::new(options, "*");
             }
             round += 1;
         }
-        wakeups.send(None);
+        wakeups.send(Wakeup::Redraw);
     }
 }
 
@@ -204,7 +212,7 @@ fn refresh_from_agent(
     round: u32,
     coordinate_cursor: &mut Option<NodeName>,
 ) -> Result<(), ClientError> {
-    if round.is_multiple_of(MEMBER_REFRESH_INTERVAL_ROUNDS) {
+    if round.is_multiple_of(ROUNDS_PER_MEMBER_REFRESH) {
         let members = client.members()?;
         lock_ignoring_poison(state).live_view.apply_members(members);
     }
@@ -213,9 +221,10 @@ fn refresh_from_agent(
         .live_view
         .apply_stats(Instant::now(), stats);
     let (local_name, peers) = {
-        let live = &lock_ignoring_poison(state).live_view;
-        let peers = live.live_peers_after(coordinate_cursor.as_deref(), COORDINATES_PER_ROUND_MAX);
-        (live.local_name().map(Into::into), peers)
+        let live_view = &lock_ignoring_poison(state).live_view;
+        let peers =
+            live_view.live_peers_after(coordinate_cursor.as_deref(), COORDINATES_PER_ROUND_MAX);
+        (live_view.local_name().map(Into::into), peers)
     };
     *coordinate_cursor = peers.last().cloned();
     for node in local_name.into_iter().chain(peers) {

@@ -1,11 +1,12 @@
 //! Dashboard state: the cluster as reported by the agent, the user's display settings, and the connection status.
 //!
-//! The state changes only through data from the agent ([`DashboardState::live_view`]) and key presses ([`DashboardState::handle_key`]).
-//! Callers pass in the current time, which keeps the state deterministic in tests. While the dashboard is paused, it
-//! shows a snapshot, and the live data keeps updating in the background.
+//! The state changes only through data from the agent ([`DashboardState::live_view`]) and key presses
+//! ([`DashboardState::handle_key`]). Callers pass in the current time, which keeps the state deterministic in tests.
+//! While the dashboard is paused, it shows a frozen copy, and the live data keeps updating in the background.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
+use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use crate::agent::calendar::CivilTime;
@@ -60,7 +61,7 @@ pub(super) struct DashboardState {
     pub(super) connection_error: Option<String>,
     /// The latest cluster data.
     pub(super) live_view: ClusterView,
-    /// A snapshot taken when the user paused the dashboard.
+    /// A copy of `live_view` from when the user paused the dashboard.
     paused_view: Option<Box<ClusterView>>,
     /// Index into [`SORT_ORDERS`].
     sort_order_index: usize,
@@ -88,7 +89,7 @@ impl DashboardState {
         }
     }
 
-    /// Returns the snapshot while paused, and the live data otherwise.
+    /// Returns the frozen copy while paused, and the live data otherwise.
     pub(super) fn displayed_view(&self) -> &ClusterView {
         self.paused_view.as_deref().unwrap_or(&self.live_view)
     }
@@ -114,7 +115,7 @@ impl DashboardState {
     pub(super) fn filtered_members(&self) -> (Vec<&MemberRow>, usize) {
         let rows = self.displayed_view().members.values();
         let is_match = |row: &&MemberRow| {
-            self.matches_filter(&members::member_row(&row.member, false).join(" "))
+            self.matches_filter(&members::member_cells(&row.member, false).join(" "))
         };
         let mut rows: Vec<&MemberRow> = rows.filter(is_match).collect();
         if let Some((_, compare)) = SORT_ORDERS.get(self.sort_order_index) {
@@ -148,17 +149,18 @@ impl DashboardState {
         self.filter.is_empty() || text.to_lowercase().contains(&self.filter.to_lowercase())
     }
 
-    /// Handles a key press. Returns `false` if the user quits.
-    pub(super) fn handle_key(&mut self, key: KeyCode) -> bool {
+    /// Handles a key press. Returns `Break` if the user quits.
+    pub(super) fn handle_key(&mut self, key: KeyCode) -> ControlFlow<()> {
         if self.is_editing_filter {
             self.edit_filter(key);
-            return true;
+            return ControlFlow::Continue(());
         }
+        // Any key dismisses the help, and only `q` also has its usual effect.
         if std::mem::take(&mut self.is_help_visible) && key != KeyCode::Char('q') {
-            return true;
+            return ControlFlow::Continue(());
         }
         match key {
-            KeyCode::Char('q') => return false,
+            KeyCode::Char('q') => return ControlFlow::Break(()),
             KeyCode::Char('?' | 'h') => self.is_help_visible = true,
             KeyCode::Char('s') => {
                 self.sort_order_index = (self.sort_order_index + 1) % SORT_ORDERS.len()
@@ -186,7 +188,7 @@ impl DashboardState {
             KeyCode::End | KeyCode::Char('G') => self.scroll(isize::MAX),
             _ => {}
         }
-        true
+        ControlFlow::Continue(())
     }
 
     fn edit_filter(&mut self, key: KeyCode) {
@@ -197,8 +199,8 @@ impl DashboardState {
                 self.filter.clear();
             }
             KeyCode::Backspace => drop(self.filter.pop()),
-            KeyCode::Char(char) if self.filter.chars().count() < FILTER_CHARS_MAX => {
-                self.filter.push(char);
+            KeyCode::Char(character) if self.filter.chars().count() < FILTER_CHARS_MAX => {
+                self.filter.push(character);
             }
             _ => {}
         }
@@ -241,18 +243,37 @@ pub(super) struct EventLogLine {
     pub(super) received_at: Instant,
     /// The event type as the agent's event stream names it, such as `member-join` or `user`.
     pub(super) kind: &'static str,
+    /// The names of the members, or the name and payload of the user event or query.
     pub(super) text: String,
 }
 
-/// The cluster as reported by the agent.
+/// The traffic counters at one point in time. Serf agents do not report packet counts.
+#[derive(Debug, Clone, Copy)]
+struct CounterSample {
+    taken_at: Instant,
+    event_count: u64,
+    query_count: u64,
+    packets_in_count: Option<u64>,
+    packets_out_count: Option<u64>,
+}
+
+/// Traffic per second. A rate is `None` before the first sample, or if the agent does not report its counter.
+#[derive(Default)]
+pub(super) struct TrafficRates {
+    pub(super) events: Option<f64>,
+    pub(super) queries: Option<f64>,
+    pub(super) packets_in: Option<f64>,
+    pub(super) packets_out: Option<f64>,
+}
+
+/// The cluster as reported by the agent: its members, the agent's stats, and a log of recent events.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ClusterView {
     pub(super) members: SlabMap<NodeName, MemberRow>,
     /// The latest `stats` response. Serf agents report fewer values.
     pub(super) stats: AgentStats,
-    /// Timestamped samples of four counters, oldest first: events, queries, packets received and packets sent.
-    /// [`rates`](Self::rates) is computed from them.
-    counter_samples: VecDeque<(Instant, [Option<u64>; 4])>,
+    /// The samples from which [`rates`](Self::rates) are computed, oldest first.
+    counter_samples: VecDeque<CounterSample>,
     /// Number of queries ever logged.
     logged_query_count: u64,
     pub(super) log: VecDeque<EventLogLine>,
@@ -363,34 +384,38 @@ impl ClusterView {
     /// Stores a `stats` response and samples its counters.
     pub(super) fn apply_stats(&mut self, now: Instant, stats: AgentStats) {
         let gossip_counter = |key| stats.get("gossip")?.get(key)?.parse().ok();
-        let event_count = self.logged_line_count - self.logged_query_count;
-        let counters = [
-            Some(event_count),
-            Some(self.logged_query_count),
-            gossip_counter("packets_in"),
-            gossip_counter("packets_out"),
-        ];
-        self.counter_samples.push_back((now, counters));
+        self.counter_samples.push_back(CounterSample {
+            taken_at: now,
+            event_count: self.logged_line_count - self.logged_query_count,
+            query_count: self.logged_query_count,
+            packets_in_count: gossip_counter("packets_in"),
+            packets_out_count: gossip_counter("packets_out"),
+        });
         if self.counter_samples.len() > RATE_WINDOW_SAMPLES {
             self.counter_samples.pop_front();
         }
         (self.stats, self.received_at) = (stats, Some(now));
     }
 
-    /// Returns events, queries, packets received and packets sent per second. A rate is `None` if the agent does not
-    /// report its counter.
-    pub(super) fn rates(&self) -> [Option<f64>; 4] {
-        let (Some((start, oldest)), Some((end, newest))) =
+    /// Returns the average rates between the oldest and the newest sample.
+    pub(super) fn rates(&self) -> TrafficRates {
+        let (Some(oldest), Some(newest)) =
             (self.counter_samples.front(), self.counter_samples.back())
         else {
-            return [None; 4];
+            return TrafficRates::default();
         };
-        let seconds = (*end - *start).as_secs_f64().max(1.0);
-        std::array::from_fn(|index| {
+        let window_secs = (newest.taken_at - oldest.taken_at).as_secs_f64().max(1.0);
+        let rate_of = |counter: fn(&CounterSample) -> Option<u64>| {
             // An agent's counters reset when it restarts, so the newest sample may be lower than the oldest.
-            let delta = newest[index]?.saturating_sub(oldest[index]?);
-            Some(delta as f64 / seconds)
-        })
+            let delta = counter(newest)?.saturating_sub(counter(oldest)?);
+            Some(delta as f64 / window_secs)
+        };
+        TrafficRates {
+            events: rate_of(|sample| Some(sample.event_count)),
+            queries: rate_of(|sample| Some(sample.query_count)),
+            packets_in: rate_of(|sample| sample.packets_in_count),
+            packets_out: rate_of(|sample| sample.packets_out_count),
+        }
     }
 
     pub(super) fn stat(&self, section: &str, key: &str) -> Option<&str> {
@@ -415,7 +440,7 @@ impl ClusterView {
         }
     }
 
-    /// Returns up to `max_count` live members other than the local node, in name order, starting after `node` and
+    /// Returns up to `max_count` alive members other than the local node, in name order, starting after `node` and
     /// wrapping around.
     pub(super) fn live_peers_after(&self, node: Option<&str>, max_count: usize) -> Vec<NodeName> {
         let is_live_peer = |row: &&MemberRow| {
@@ -449,23 +474,31 @@ fn format_name_and_payload(name: &str, payload: &[u8]) -> String {
     format!("{name} {}{ellipsis}", String::from_utf8_lossy(prefix))
 }
 
-/// Returns the address, queued bytes and dropped record count of the RPC client with the longest queue, with ties
+/// An RPC client that reads its streams more slowly than the agent writes them.
+pub(super) struct LaggingClient<'a> {
+    pub(super) address: &'a str,
+    pub(super) queued_bytes: u64,
+    /// The number of stream records that the agent has dropped because the queue was full.
+    pub(super) dropped_count: u64,
+}
+
+/// Returns the RPC client with the longest queue, with ties
 /// broken by dropped records. Returns `None` if no client is lagging.
-pub(super) fn slowest_client(stats: &AgentStats) -> Option<(&str, u64, u64)> {
+pub(super) fn find_slowest_client(stats: &AgentStats) -> Option<LaggingClient<'_>> {
     let clients = stats.get("rpc_clients")?.iter();
-    let clients = clients.map(|(peer, line)| {
+    let clients = clients.map(|(address, line)| {
         let parse_field = |key: &str| {
             let mut fields = line.split(' ');
             let value = fields.find_map(|field| field.strip_prefix(key)?.strip_prefix('='));
             value.and_then(|value| value.parse().ok()).unwrap_or(0)
         };
-        (
-            peer.as_str(),
-            parse_field("queue_bytes"),
-            parse_field("dropped"),
-        )
+        LaggingClient {
+            address,
+            queued_bytes: parse_field("queue_bytes"),
+            dropped_count: parse_field("dropped"),
+        }
     });
     clients
-        .filter(|(_, queued, dropped)| queued + dropped > 0)
-        .max_by_key(|(_, queued, dropped)| (*queued, *dropped))
+        .filter(|client| client.queued_bytes + client.dropped_count > 0)
+        .max_by_key(|client| (client.queued_bytes, client.dropped_count))
 }

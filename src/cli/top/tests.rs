@@ -1,4 +1,7 @@
 //! Tests of the dashboard's rendering and of its response to agent data and key presses.
+//!
+//! On the usual 80x24 screen, rows 0 to 3 are the header, members start at row 6, events start at row 17, and row 23 is
+//! the footer.
 
 use std::time::{Duration, Instant};
 
@@ -49,20 +52,20 @@ fn query_event(name: &str) -> StreamEvent {
 }
 
 /// Returns a network coordinate at the given distance from the origin.
-fn coordinate_at_ms(milliseconds: f64) -> Option<Coordinate> {
+fn coordinate_at_millis(distance_millis: f64) -> Option<Coordinate> {
     let mut coordinate = Coordinate::default();
-    coordinate.vec[0] = milliseconds / 1000.0;
+    coordinate.vec[0] = distance_millis / 1000.0;
     Some(coordinate)
 }
 
 /// Builds a `stats` response from `(section, key, value)` triples.
-pub(super) fn stats(entries: &[(&str, &str, &str)]) -> AgentStats {
-    let mut stats = AgentStats::new();
+pub(super) fn agent_stats(entries: &[(&str, &str, &str)]) -> AgentStats {
+    let mut agent_stats = AgentStats::new();
     for (section, key, value) in entries {
-        let section = stats.entry((*section).to_owned()).or_default();
+        let section = agent_stats.entry((*section).to_owned()).or_default();
         section.insert((*key).to_owned(), (*value).to_owned());
     }
-    stats
+    agent_stats
 }
 
 const SERF_STATS: [(&str, &str, &str); 5] = [
@@ -90,11 +93,13 @@ const SERFLING_STATS: [(&str, &str, &str); 8] = [
 
 /// Returns a dashboard with four members (`n1` is local and `n3` has failed) and three log lines, and the current
 /// time, which is one second after `start`.
-fn sample_state(start: Instant) -> (DashboardState, Instant) {
+fn sample_dashboard(start: Instant) -> (DashboardState, Instant) {
     let now = start + Duration::from_secs(1);
-    let mut state = DashboardState::new(start, "127.0.0.1:7373");
-    state.live_view.apply_stats(start, stats(&SERF_STATS));
-    state.live_view.apply_members(vec![
+    let mut dashboard = DashboardState::new(start, "127.0.0.1:7373");
+    dashboard
+        .live_view
+        .apply_stats(start, agent_stats(&SERF_STATS));
+    dashboard.live_view.apply_members(vec![
         member("n1", MemberStatus::Alive, &[]),
         member(
             "n2",
@@ -103,15 +108,15 @@ fn sample_state(start: Instant) -> (DashboardState, Instant) {
         ),
         member("n3", MemberStatus::Failed, &[("role", "db")]),
     ]);
-    state
+    dashboard
         .live_view
-        .apply_coordinate("n1", coordinate_at_ms(0.0));
-    state
+        .apply_coordinate("n1", coordinate_at_millis(0.0));
+    dashboard
         .live_view
-        .apply_coordinate("n2", coordinate_at_ms(12.3));
-    state
+        .apply_coordinate("n2", coordinate_at_millis(12.3));
+    dashboard
         .live_view
-        .apply_coordinate("n3", coordinate_at_ms(2.0));
+        .apply_coordinate("n3", coordinate_at_millis(2.0));
     let n4 = member("n4", MemberStatus::Alive, &[]);
     let events = [
         member_event(MemberEventKind::Join, &[n4]),
@@ -119,26 +124,26 @@ fn sample_state(start: Instant) -> (DashboardState, Instant) {
         query_event("load"),
     ];
     for event in events {
-        state.live_view.apply_event(now, event_timestamp(), &event);
+        dashboard
+            .live_view
+            .apply_event(now, event_timestamp(), &event);
     }
-    (state, now)
+    (dashboard, now)
 }
 
 /// Renders a frame of the given size and returns its lines.
-fn render(state: &mut DashboardState, now: Instant, width: u16, height: u16) -> Vec<String> {
+fn render(dashboard: &mut DashboardState, now: Instant, width: u16, height: u16) -> Vec<String> {
     let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
     terminal
-        .draw(|frame| view::draw(frame, state, now))
+        .draw(|frame| view::draw(frame, dashboard, now))
         .unwrap();
     let buffer = terminal.backend().buffer();
     let row = |y| -> String { (0..width).map(|x| buffer[(x, y)].symbol()).collect() };
     (0..height).map(|y| row(y).trim_end().to_owned()).collect()
 }
 
-/// Sends each character as a key press; `^` and `v` stand for Page Up and Page Down. Returns `false` if the last key
-/// quits.
-fn press_keys(state: &mut DashboardState, keys: &str) -> bool {
-    let mut is_running = true;
+/// Sends each character as a key press; `^` and `v` stand for Page Up and Page Down.
+fn press_keys(dashboard: &mut DashboardState, keys: &str) {
     for key in keys.chars() {
         let code = match key {
             '\n' => KeyCode::Enter,
@@ -147,15 +152,14 @@ fn press_keys(state: &mut DashboardState, keys: &str) -> bool {
             '\x7f' => KeyCode::Backspace,
             '^' => KeyCode::PageUp,
             'v' => KeyCode::PageDown,
-            char => KeyCode::Char(char),
+            character => KeyCode::Char(character),
         };
-        is_running = state.handle_key(code);
+        let _ = dashboard.handle_key(code);
     }
-    is_running
 }
 
-fn displayed_names(state: &DashboardState) -> Vec<String> {
-    let (members, _) = state.filtered_members();
+fn displayed_member_names(dashboard: &DashboardState) -> Vec<String> {
+    let (members, _) = dashboard.filtered_members();
     members
         .iter()
         .map(|row| row.member.name.to_string())
@@ -164,8 +168,8 @@ fn displayed_names(state: &DashboardState) -> Vec<String> {
 
 #[test]
 fn serf_agent_renders_at_80x24() {
-    let (mut state, now) = sample_state(Instant::now());
-    let screen = render(&mut state, now, 80, 24);
+    let (mut dashboard, now) = sample_dashboard(Instant::now());
+    let screen = render(&mut dashboard, now, 80, 24);
     let expected = "\
 n1 at 127.0.0.1:7373  runtime go1.19.8  local health score 0
 members 4: 1 failed, 3 alive, 0 left  events 0.0/s  queries 0.0/s
@@ -207,24 +211,28 @@ q quit  ? help  enter details  / filter  s sort  r reverse  p pause  tab events"
 #[test]
 fn header_shows_rates_and_serfling_stats() {
     let start = Instant::now();
-    let (mut state, now) = sample_state(start);
+    let (mut dashboard, now) = sample_dashboard(start);
     let later = start + Duration::from_secs(2);
-    state.live_view.apply_stats(later, stats(&SERF_STATS));
-    let screen = render(&mut state, now, 100, 24);
+    dashboard
+        .live_view
+        .apply_stats(later, agent_stats(&SERF_STATS));
+    let screen = render(&mut dashboard, now, 100, 24);
     assert!(
         screen[1].ends_with("events 1.0/s  queries 0.5/s"),
         "{screen:?}"
     );
-    state.live_view = ClusterView::new(start);
+    dashboard.live_view = ClusterView::new(start);
     let mut stat_entries = SERF_STATS.to_vec();
     stat_entries.extend(SERFLING_STATS);
-    state.live_view.apply_stats(start, stats(&stat_entries));
+    dashboard
+        .live_view
+        .apply_stats(start, agent_stats(&stat_entries));
     // 30 more packets in 4 seconds are a rate of 7.5 per second.
     stat_entries.push(("gossip", "packets_in", "130"));
-    state
+    dashboard
         .live_view
-        .apply_stats(start + Duration::from_secs(4), stats(&stat_entries));
-    let screen = render(&mut state, now, 100, 24);
+        .apply_stats(start + Duration::from_secs(4), agent_stats(&stat_entries));
+    let screen = render(&mut dashboard, now, 100, 24);
     assert_eq!(
         screen[0],
         "n1 at 127.0.0.1:7373  serfling 1.2.3  local health score 0"
@@ -241,14 +249,14 @@ fn header_shows_rates_and_serfling_stats() {
 
 #[test]
 fn footer_shows_filter_pause_and_connection_error() {
-    let (mut state, now) = sample_state(Instant::now());
-    press_keys(&mut state, "/WEB");
-    assert_eq!(render(&mut state, now, 80, 24)[23], "/WEB_");
-    press_keys(&mut state, "\np");
-    state
+    let (mut dashboard, now) = sample_dashboard(Instant::now());
+    press_keys(&mut dashboard, "/WEB");
+    assert_eq!(render(&mut dashboard, now, 80, 24)[23], "/WEB_");
+    press_keys(&mut dashboard, "\np");
+    dashboard
         .live_view
         .apply_event(now, event_timestamp(), &query_event("late"));
-    let screen = render(&mut state, now, 80, 24);
+    let screen = render(&mut dashboard, now, 80, 24);
     assert!(
         screen[23].starts_with("paused (1 new)  filter \"WEB\"  q quit"),
         "{screen:?}"
@@ -257,44 +265,49 @@ fn footer_shows_filter_pause_and_connection_error() {
         screen[4].starts_with("Members 1-1 of 1, by status"),
         "{screen:?}"
     );
-    state.connection_error = Some("Connection refused".to_owned());
+    dashboard.connection_error = Some("Connection refused".to_owned());
     let footer = "Connection lost, retrying: Connection refused";
-    assert_eq!(render(&mut state, now, 80, 24)[23], footer);
+    assert_eq!(render(&mut dashboard, now, 80, 24)[23], footer);
 }
 
 #[test]
-fn stale_banner_event_dates_and_failure_cause_are_shown() {
-    let (mut state, now) = sample_state(Instant::now());
-    let fresh_screen = render(&mut state, now, 80, 24);
+fn stale_data_gets_banner_and_old_events_get_dates() {
+    let (mut dashboard, now) = sample_dashboard(Instant::now());
+    let fresh_screen = render(&mut dashboard, now, 80, 24);
     for (width, height) in [(80, 24), (40, 6)] {
-        let stale_screen = render(&mut state, now + Duration::from_secs(11), width, height);
+        let stale_screen = render(&mut dashboard, now + Duration::from_secs(11), width, height);
         let banner = "No response from n1 for 11s; showing the last known state";
         assert_eq!(
             stale_screen[0],
             banner[..banner.len().min(width.into())].trim_end()
         );
     }
-    let stale_screen = render(&mut state, now + Duration::from_secs(11), 80, 24);
+    let stale_screen = render(&mut dashboard, now + Duration::from_secs(11), 80, 24);
     assert_eq!(stale_screen[4..], fresh_screen[4..]);
-    let next_day = render(&mut state, now + Duration::from_secs(86_400), 80, 24);
+    let next_day = render(&mut dashboard, now + Duration::from_secs(86_400), 80, 24);
     assert!(
         next_day[17].starts_with("01 Mar 12:00  member-join"),
         "{next_day:?}"
     );
-    let failure_stats = stats(&[
+}
+
+#[test]
+fn failure_cause_is_shown_in_header_and_details() {
+    let (mut dashboard, now) = sample_dashboard(Instant::now());
+    let failure_stats = agent_stats(&[
         ("agent", "name", "n1"),
         ("failed", "n3", "seconds=75 from=n2 why=it is off"),
     ]);
-    state.live_view.apply_stats(now, failure_stats);
-    let screen = render(&mut state, now, 80, 24);
+    dashboard.live_view.apply_stats(now, failure_stats);
+    let screen = render(&mut dashboard, now, 80, 24);
     assert_eq!(screen[2], "n3: it is off");
     let member_row = screen.iter().find(|line| line.starts_with("n3 "));
     assert!(
         member_row.is_some_and(|line| line.ends_with("role=db")),
         "{screen:?}"
     );
-    press_keys(&mut state, "\n");
-    let details = render(&mut state, now, 80, 24);
+    press_keys(&mut dashboard, "\n");
+    let details = render(&mut dashboard, now, 80, 24);
     let status = details.iter().find(|line| line.starts_with("status"));
     assert_eq!(
         status.unwrap(),
@@ -308,40 +321,43 @@ fn stale_banner_event_dates_and_failure_cause_are_shown() {
 
 #[test]
 fn details_pane_follows_selection_and_replaces_event_log() {
-    let (mut state, now) = sample_state(Instant::now());
-    press_keys(&mut state, "jj\n");
-    let screen = render(&mut state, now, 80, 24).join("\n");
-    for text in [
+    let (mut dashboard, now) = sample_dashboard(Instant::now());
+    press_keys(&mut dashboard, "jj\n");
+    let screen = render(&mut dashboard, now, 80, 24).join("\n");
+    for expected_text in [
         "\nn2───",
         "status    alive",
         "rtt       12.32 ms",
         "tags      dc=east\n          role=web",
     ] {
-        assert!(screen.contains(text), "{text:?} in {screen}");
+        assert!(
+            screen.contains(expected_text),
+            "{expected_text:?} in {screen}"
+        );
     }
     assert!(!screen.contains("Events 1-3"));
-    press_keys(&mut state, "k");
+    press_keys(&mut dashboard, "k");
     assert!(
-        render(&mut state, now, 80, 24)
+        render(&mut dashboard, now, 80, 24)
             .join("\n")
             .contains("\nn1───")
     );
-    press_keys(&mut state, "s");
+    press_keys(&mut dashboard, "s");
     assert!(
-        render(&mut state, now, 80, 24)
+        render(&mut dashboard, now, 80, 24)
             .join("\n")
             .contains("\nn1───"),
         "sorting preserves the selection"
     );
     // On a small terminal, the details also cover the member list.
-    let small_screen = render(&mut state, now, 40, 10);
+    let small_screen = render(&mut dashboard, now, 40, 10);
     assert_eq!(
         (&*small_screen[2], &*small_screen[9]),
         ("status    alive", "q quit  ? help  enter details  / filter")
     );
-    press_keys(&mut state, "\x1b");
+    press_keys(&mut dashboard, "\x1b");
     assert!(
-        render(&mut state, now, 80, 24)
+        render(&mut dashboard, now, 80, 24)
             .join("\n")
             .contains("Events 1-3")
     );
@@ -349,69 +365,73 @@ fn details_pane_follows_selection_and_replaces_event_log() {
 
 #[test]
 fn member_list_scrolls_to_selection() {
-    let (mut state, now) = sample_state(Instant::now());
+    let (mut dashboard, now) = sample_dashboard(Instant::now());
     let members = (0..50).map(|number| member(&format!("m{number:02}"), MemberStatus::Alive, &[]));
-    state.live_view.apply_members(members.collect());
+    dashboard.live_view.apply_members(members.collect());
     // The pane shows 10 of the 50 members, centered on the selection. The keys select the indices 49, 48, 38, 0 and
     // 20.
     let first_visible = ["G", "k", "^", "g", "vv"].map(|keys| {
-        press_keys(&mut state, keys);
-        render(&mut state, now, 80, 24)[6][..3].to_owned()
+        press_keys(&mut dashboard, keys);
+        render(&mut dashboard, now, 80, 24)[6][..3].to_owned()
     });
     assert_eq!(first_visible, ["m40", "m40", "m33", "m00", "m15"]);
 }
 
 #[test]
 fn any_key_dismisses_help_and_q_also_quits() {
-    let (mut state, now) = sample_state(Instant::now());
-    press_keys(&mut state, "?");
-    let screen = render(&mut state, now, 80, 24).join("\n");
+    let (mut dashboard, now) = sample_dashboard(Instant::now());
+    press_keys(&mut dashboard, "?");
+    let screen = render(&mut dashboard, now, 80, 24).join("\n");
     assert!(screen.contains("Help") && screen.contains("reverse the order"));
-    assert!(press_keys(&mut state, "s"));
-    assert!(!render(&mut state, now, 80, 24).join("\n").contains("Help"));
+    assert!(dashboard.handle_key(KeyCode::Char('s')).is_continue());
+    assert!(
+        !render(&mut dashboard, now, 80, 24)
+            .join("\n")
+            .contains("Help")
+    );
     assert_eq!(
-        state.sort_order_name(),
+        dashboard.sort_order_name(),
         "status",
         "the key only dismisses help"
     );
-    press_keys(&mut state, "?");
-    assert!(!press_keys(&mut state, "q"));
+    press_keys(&mut dashboard, "?");
+    assert!(dashboard.handle_key(KeyCode::Char('q')).is_break());
 }
 
 #[test]
 #[ignore = "slow"]
 fn layout_adapts_to_small_terminals() {
-    let (mut state, now) = sample_state(Instant::now());
+    let (mut dashboard, now) = sample_dashboard(Instant::now());
     for keys in ["", "?"] {
-        press_keys(&mut state, keys);
+        press_keys(&mut dashboard, keys);
         for (width, height) in (0..90)
             .step_by(13)
             .flat_map(|width| (0..30).map(move |height| (width, height)))
         {
-            render(&mut state, now, width, height);
+            render(&mut dashboard, now, width, height);
         }
     }
-    state.is_help_visible = false;
-    let small_screen = render(&mut state, now, 20, 6);
+    dashboard.is_help_visible = false;
+    let small_screen = render(&mut dashboard, now, 20, 6);
     assert_eq!(small_screen[0], "1 failed, 3 alive, 0");
     assert_eq!(small_screen[1], "Members 1-2 of 4, by");
     assert_eq!(small_screen[3], "n3    failed");
     assert_eq!(
-        render(&mut state, now, 80, 2)[1].trim_end(),
+        render(&mut dashboard, now, 80, 2)[1].trim_end(),
         "NAME  ADDRESS  STATUS         RTT  TAGS"
     );
 }
 
 #[test]
 fn columns_align_with_long_and_wide_names() {
-    let (mut state, now) = sample_state(Instant::now());
+    let (mut dashboard, now) = sample_dashboard(Instant::now());
     let long_name = "a-name-that-is-much-too-long-for-its-column";
-    state.live_view.apply_members(vec![
+    dashboard.live_view.apply_members(vec![
         member(long_name, MemberStatus::Alive, &[]),
         member("日本", MemberStatus::Alive, &[]),
         member("n1", MemberStatus::Alive, &[]),
     ]);
-    let screen = render(&mut state, now, 80, 24);
+    let screen = render(&mut dashboard, now, 80, 24);
     assert!(
         screen[6].starts_with("a-name-that-is-much-too-long  "),
         "{screen:?}"
@@ -429,51 +449,54 @@ fn columns_align_with_long_and_wide_names() {
 
 #[test]
 fn keys_sort_and_filter_members() {
-    let (mut state, _) = sample_state(Instant::now());
+    let (mut dashboard, _) = sample_dashboard(Instant::now());
     assert_eq!(
-        displayed_names(&state),
+        displayed_member_names(&dashboard),
         ["n3", "n1", "n2", "n4"],
         "failed members come first"
     );
-    press_keys(&mut state, "s");
-    assert_eq!(displayed_names(&state), ["n1", "n2", "n3", "n4"]);
-    press_keys(&mut state, "s");
+    press_keys(&mut dashboard, "s");
+    assert_eq!(displayed_member_names(&dashboard), ["n1", "n2", "n3", "n4"]);
+    press_keys(&mut dashboard, "s");
     assert_eq!(
-        displayed_names(&state),
+        displayed_member_names(&dashboard),
         ["n3", "n2", "n1", "n4"],
         "the nearest come first"
     );
-    press_keys(&mut state, "ssr");
-    assert_eq!(displayed_names(&state), ["n4", "n3", "n2", "n1"]);
-    press_keys(&mut state, "r/ROLE=w");
-    assert_eq!(displayed_names(&state), ["n2"]);
-    press_keys(&mut state, "\x7f\x7f\x7f\x7f\x7fz\x7f\n");
+    press_keys(&mut dashboard, "ssr");
+    assert_eq!(displayed_member_names(&dashboard), ["n4", "n3", "n2", "n1"]);
+    press_keys(&mut dashboard, "r/ROLE=w");
+    assert_eq!(displayed_member_names(&dashboard), ["n2"]);
+    press_keys(&mut dashboard, "\x7f\x7f\x7f\x7f\x7fz\x7f\n");
     assert_eq!(
-        displayed_names(&state),
+        displayed_member_names(&dashboard),
         ["n2", "n3"],
         "rows that contain an r"
     );
-    press_keys(&mut state, "/\x1b");
-    assert_eq!(displayed_names(&state).len(), 4);
-    press_keys(&mut state, "/q");
-    assert_eq!(state.filter, "q", "keys are text while a filter is typed");
+    press_keys(&mut dashboard, "/\x1b");
+    assert_eq!(displayed_member_names(&dashboard).len(), 4);
+    press_keys(&mut dashboard, "/q");
+    assert_eq!(
+        dashboard.filter, "q",
+        "keys are text while a filter is typed"
+    );
 }
 
 #[test]
 fn paused_view_is_frozen_until_resumed() {
-    let (mut state, now) = sample_state(Instant::now());
-    press_keys(&mut state, "p");
-    let before = render(&mut state, now, 80, 24);
+    let (mut dashboard, now) = sample_dashboard(Instant::now());
+    press_keys(&mut dashboard, "p");
+    let before = render(&mut dashboard, now, 80, 24);
     let later = now + Duration::from_secs(30);
     let failed = member("n2", MemberStatus::Failed, &[]);
     let event = member_event(MemberEventKind::Failed, &[failed]);
-    state
+    dashboard
         .live_view
         .apply_event(later, event_timestamp(), &event);
-    let after = render(&mut state, later, 80, 24);
+    let after = render(&mut dashboard, later, 80, 24);
     assert_eq!(before[..23], after[..23], "rates are frozen too");
-    press_keys(&mut state, "p");
-    let after = render(&mut state, later, 80, 24).join("\n");
+    press_keys(&mut dashboard, "p");
+    let after = render(&mut dashboard, later, 80, 24).join("\n");
     assert!(
         after.contains("2 failed, 2 alive") && after.contains("member-failed  n2"),
         "{after}"
@@ -482,59 +505,62 @@ fn paused_view_is_frozen_until_resumed() {
 
 #[test]
 fn new_events_do_not_move_scrolled_log() {
-    let (mut state, now) = sample_state(Instant::now());
+    let (mut dashboard, now) = sample_dashboard(Instant::now());
     for number in 0..40 {
-        state.live_view.apply_event(
+        dashboard.live_view.apply_event(
             now,
             event_timestamp(),
             &user_event(&format!("e{number}"), b""),
         );
     }
     let log_pane = |screen: &[String]| screen[17..23].to_vec();
-    let newest = log_pane(&render(&mut state, now, 80, 24));
+    let newest = log_pane(&render(&mut dashboard, now, 80, 24));
     assert!(newest[5].ends_with("e39"), "{newest:?}");
-    press_keys(&mut state, "\t^");
-    let scrolled = log_pane(&render(&mut state, now, 80, 24));
+    press_keys(&mut dashboard, "\t^");
+    let scrolled = log_pane(&render(&mut dashboard, now, 80, 24));
     assert!(scrolled[3].ends_with("e29"), "{scrolled:?}");
-    state
+    dashboard
         .live_view
         .apply_event(now, event_timestamp(), &user_event("more", b""));
-    assert_eq!(log_pane(&render(&mut state, now, 80, 24)), scrolled);
-    press_keys(&mut state, "gg");
-    assert!(log_pane(&render(&mut state, now, 80, 24))[0].ends_with("member-join    n4"));
-    press_keys(&mut state, "G");
-    assert!(log_pane(&render(&mut state, now, 80, 24))[5].ends_with("more"));
+    assert_eq!(log_pane(&render(&mut dashboard, now, 80, 24)), scrolled);
+    press_keys(&mut dashboard, "gg");
+    assert!(log_pane(&render(&mut dashboard, now, 80, 24))[0].ends_with("member-join    n4"));
+    press_keys(&mut dashboard, "G");
+    assert!(log_pane(&render(&mut dashboard, now, 80, 24))[5].ends_with("more"));
 }
 
 #[test]
 fn control_characters_from_cluster_are_escaped() {
-    let (mut state, now) = sample_state(Instant::now());
+    let (mut dashboard, now) = sample_dashboard(Instant::now());
     let malicious = member("\x1b[2Jn0", MemberStatus::Alive, &[("a\nb", "\x07")]);
-    state.live_view.apply_event(
+    dashboard.live_view.apply_event(
         now,
         event_timestamp(),
         &member_event(MemberEventKind::Join, &[malicious]),
     );
-    state.live_view.apply_event(
+    dashboard.live_view.apply_event(
         now,
         event_timestamp(),
         &user_event("x\x1b]0;t\x07", b"\xff\r\n"),
     );
-    let screen = render(&mut state, now, 100, 24).join("\n");
-    for text in [
+    let screen = render(&mut dashboard, now, 100, 24).join("\n");
+    for expected_text in [
         "\\x1b[2Jn0",
         "a\\nb=\\x07",
         "x\\x1b]0;t\\x07 \u{fffd}\\r\\n",
     ] {
-        assert!(screen.contains(text), "{text:?} in {screen}");
+        assert!(
+            screen.contains(expected_text),
+            "{expected_text:?} in {screen}"
+        );
     }
 }
 
 #[test]
 fn member_list_and_events_update_members() {
     let start = Instant::now();
-    let (mut state, now) = sample_state(start);
-    let cluster = &mut state.live_view;
+    let (mut dashboard, now) = sample_dashboard(start);
+    let cluster = &mut dashboard.live_view;
     let status_counts = |cluster: &ClusterView| {
         use MemberStatus::{Alive, Failed, Leaving, Left};
         [Alive, Failed, Left, Leaving].map(|status| cluster.count_with_status(status))
@@ -563,7 +589,7 @@ fn member_list_and_events_update_members() {
 #[test]
 fn coordinate_requests_rotate_through_live_peers() {
     let mut cluster = ClusterView::new(Instant::now());
-    cluster.apply_stats(Instant::now(), stats(&SERF_STATS));
+    cluster.apply_stats(Instant::now(), agent_stats(&SERF_STATS));
     let names = ["n0", "n1", "n2", "n3", "n4"];
     let alive = |name: &&str| member(name, MemberStatus::Alive, &[]);
     cluster.apply_members(names.iter().map(alive).collect());
@@ -591,7 +617,7 @@ fn log_truncates_names_payloads_and_history() {
     let now = Instant::now();
     let mut cluster = ClusterView::new(now);
     let members: Vec<Member> = (0..20)
-        .map(|n| member(&format!("n{n}"), MemberStatus::Alive, &[]))
+        .map(|number| member(&format!("n{number}"), MemberStatus::Alive, &[]))
         .collect();
     cluster.apply_event(
         now,
@@ -642,34 +668,34 @@ proptest! {
     #[test]
     fn state_matches_model_for_arbitrary_steps(steps in proptest::collection::vec(arbitrary_step(), 0..100)) {
         let start = Instant::now();
-        let mut state = DashboardState::new(start, "127.0.0.1:7373");
+        let mut dashboard = DashboardState::new(start, "127.0.0.1:7373");
         let mut expected_names = std::collections::BTreeSet::new();
         for (tick, step) in steps.into_iter().enumerate() {
             let now = start + Duration::from_millis(100 * tick as u64);
             match step {
-                Step::PressKey(key) => drop(press_keys(&mut state, &key.to_string())),
+                Step::PressKey(key) => press_keys(&mut dashboard, &key.to_string()),
                 Step::Join(number) => {
                     let name = format!("n{number}");
                     let joined = [member(&name, MemberStatus::Alive, &[])];
-                    state.live_view.apply_event(now, event_timestamp(), &member_event(MemberEventKind::Join, &joined));
+                    dashboard.live_view.apply_event(now, event_timestamp(), &member_event(MemberEventKind::Join, &joined));
                     expected_names.insert(name);
                 }
                 Step::Reap(number) => {
                     let name = format!("n{number}");
                     let reaped = [member(&name, MemberStatus::Left, &[])];
-                    state.live_view.apply_event(now, event_timestamp(), &member_event(MemberEventKind::Reap, &reaped));
+                    dashboard.live_view.apply_event(now, event_timestamp(), &member_event(MemberEventKind::Reap, &reaped));
                     expected_names.remove(&name);
                 }
                 Step::UserEvent(payload) => {
-                    state.live_view.apply_event(now, event_timestamp(), &user_event("e", &payload));
+                    dashboard.live_view.apply_event(now, event_timestamp(), &user_event("e", &payload));
                 }
                 Step::Draw(width, height) => {
-                    render(&mut state, now, width, height);
-                    let ((members, member_index), (log, line_index)) = (state.filtered_members(), state.filtered_log());
+                    render(&mut dashboard, now, width, height);
+                    let ((members, member_index), (log, line_index)) = (dashboard.filtered_members(), dashboard.filtered_log());
                     prop_assert!(member_index <= members.len() && line_index <= log.len());
                 }
             }
-            let members = state.live_view.members.keys();
+            let members = dashboard.live_view.members.keys();
             prop_assert!(members.map(|name| &**name).eq(expected_names.iter().map(String::as_str)));
         }
     }

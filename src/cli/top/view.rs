@@ -8,7 +8,9 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span, Text};
 use ratatui::widgets::{Block, Borders, Clear, Paragraph, Wrap};
 
-use super::state::{ClusterView, DashboardState, EventLogLine, MemberRow, slowest_client};
+use super::state::{
+    ClusterView, DashboardState, EventLogLine, LaggingClient, MemberRow, find_slowest_client,
+};
 use crate::agent::config::format_duration;
 use crate::agent::handlers::format_tags;
 use crate::cli::members::FailureDetails;
@@ -18,15 +20,17 @@ use crate::model::MemberStatus;
 /// Placeholder for an unknown value.
 const UNKNOWN_PLACEHOLDER: &str = "-";
 /// A healthy agent responds every second, so data older than this is stale.
-const STALE_DATA_AGE: Duration = Duration::from_secs(3);
+const STALE_DATA_AGE_MIN: Duration = Duration::from_secs(3);
 /// Below this terminal height, the header shrinks to one line.
 const FULL_HEADER_HEIGHT_MIN: u16 = 16;
 /// Number of lines needed for member details. If the log pane is smaller, the details also cover the member list.
 const DETAILS_HEIGHT_MIN: u16 = 6;
 /// The body needs this many lines to be split into the member list and the event log.
 const SPLIT_BODY_HEIGHT_MIN: u16 = 8;
+/// The lines above the first member: the pane's title and the column headers.
+const TABLE_HEADER_HEIGHT: u16 = 2;
 /// The number of blank cells between two columns of the member list.
-const COLUMN_GAP: u16 = 2;
+const COLUMN_GAP_WIDTH: u16 = 2;
 const ONE_DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The shortcut summary in the footer. The most important shortcuts come first, so that they fit a 40-column
@@ -56,7 +60,7 @@ pub(super) fn remove_colors(frame: &mut Frame<'_>) {
     }
 }
 
-/// Renders one frame.
+/// Renders one frame. From top to bottom: the header, the member list, the event log or member details, and the footer.
 pub(super) fn draw(frame: &mut Frame<'_>, state: &DashboardState, now: Instant) {
     let area = frame.area();
     // The full header has four lines, plus one for the latest diagnosed failure.
@@ -94,7 +98,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, state: &DashboardState, now: Instant) 
     }
     let received_at = state.live_view.received_at.unwrap_or(now);
     let data_age = now.saturating_duration_since(received_at);
-    if data_age >= STALE_DATA_AGE || state.connection_error.is_some() {
+    if data_age >= STALE_DATA_AGE_MIN || state.connection_error.is_some() {
         draw_stale_banner(frame, state, data_age);
     }
     frame.render_widget(Paragraph::new(footer_line(state)), footer_area);
@@ -104,13 +108,13 @@ pub(super) fn draw(frame: &mut Frame<'_>, state: &DashboardState, now: Instant) 
 }
 
 /// Returns the offset and the slice of `lines` that fit in `height`, centered on the selection where possible.
-fn visible_window<T>(lines: &[T], selected: usize, height: u16) -> (usize, &[T]) {
+fn visible_window<T>(lines: &[T], selected_index: usize, height: u16) -> (usize, &[T]) {
     let height = usize::from(height);
-    let start = selected
+    let first_index = selected_index
         .saturating_sub(height / 2)
         .min(lines.len().saturating_sub(height));
-    let end = lines.len().min(start + height);
-    (start, lines.get(start..end).unwrap_or_default())
+    let end = lines.len().min(first_index + height);
+    (first_index, lines.get(first_index..end).unwrap_or_default())
 }
 
 /// Grays out the screen and shows the age of the data in the first line, so that stale data is not mistaken for
@@ -123,13 +127,13 @@ fn draw_stale_banner(frame: &mut Frame<'_>, state: &DashboardState, data_age: Du
     frame.buffer_mut().set_style(area, gray);
     let name = state.live_view.local_name().unwrap_or("the agent");
     let age = format_duration(Duration::from_secs(data_age.as_secs()));
-    let text = format!(
+    let banner = format!(
         "No response from {} for {age}; showing the last known state",
         escape_control_chars(name)
     );
     let first_row = area.rows().next().unwrap_or_default();
     frame.render_widget(Clear, first_row);
-    let line = Line::styled(text, Style::from(Color::Red).add_modifier(Modifier::BOLD));
+    let line = Line::styled(banner, Style::from(Color::Red).add_modifier(Modifier::BOLD));
     frame.render_widget(Paragraph::new(line), first_row);
 }
 
@@ -148,9 +152,9 @@ fn member_count_spans(cluster: &ClusterView) -> [Span<'static>; 2] {
 /// Describes the most recent failure whose cause the agent knows.
 fn describe_latest_failure(state: &DashboardState) -> Option<String> {
     let failures = FailureDetails::parse_all(&state.displayed_view().stats);
-    let diagnosed = failures.iter().filter_map(|(name, failure)| {
-        Some((failure.failed_seconds, name, failure.failed_why.as_ref()?))
-    });
+    let diagnosed = failures
+        .iter()
+        .filter_map(|(name, failure)| Some((failure.elapsed_secs, name, failure.cause.as_ref()?)));
     let (_, name, cause) = diagnosed.min()?;
     Some(format!(
         "{}: {}",
@@ -174,7 +178,12 @@ fn header_lines(state: &DashboardState, height: u16) -> Vec<Line<'static>> {
             |per_second| format!("{per_second:.1}"),
         )
     };
-    let [events, queries, packets_in, packets_out] = cluster.rates().map(format_rate);
+    let rates = cluster.rates();
+    let (events, queries) = (format_rate(rates.events), format_rate(rates.queries));
+    let (packets_in, packets_out) = (
+        format_rate(rates.packets_in),
+        format_rate(rates.packets_out),
+    );
     let stat = |section, key| {
         escape_control_chars(cluster.stat(section, key).unwrap_or(UNKNOWN_PLACEHOLDER))
     };
@@ -198,7 +207,7 @@ fn header_lines(state: &DashboardState, height: u16) -> Vec<Line<'static>> {
             style.unwrap_or_default(),
         ),
     ];
-    let not_rejoined_note = match cluster.stat("gossip", "snapshot_missing") {
+    let missing_peers_note = match cluster.stat("gossip", "snapshot_missing") {
         None | Some("0") => String::new(),
         Some(missing_count) => format!(" ({} not rejoined)", escape_control_chars(missing_count)),
     };
@@ -206,7 +215,7 @@ fn header_lines(state: &DashboardState, height: u16) -> Vec<Line<'static>> {
         format!("members {}: ", cluster.members.len()).into(),
         failed,
         other_counts,
-        Span::styled(not_rejoined_note, Color::Yellow),
+        Span::styled(missing_peers_note, Color::Yellow),
         format!("  events {events}/s  queries {queries}/s").into(),
     ];
     let drops_line = format!(
@@ -221,10 +230,15 @@ fn header_lines(state: &DashboardState, height: u16) -> Vec<Line<'static>> {
         stat("serf", "query_queue"),
         stat("rpc", "clients")
     );
-    if let Some((peer, queued, dropped)) = slowest_client(&cluster.stats) {
-        let peer = escape_control_chars(peer);
+    if let Some(LaggingClient {
+        address,
+        queued_bytes,
+        dropped_count,
+    }) = find_slowest_client(&cluster.stats)
+    {
+        let address = escape_control_chars(address);
         queues_line.push_str(&format!(
-            ", slowest {peer}: {queued} bytes queued, {dropped} dropped"
+            ", slowest {address}: {queued_bytes} bytes queued, {dropped_count} dropped"
         ));
     }
     let cause = describe_latest_failure(state);
@@ -235,17 +249,27 @@ fn header_lines(state: &DashboardState, height: u16) -> Vec<Line<'static>> {
     lines
 }
 
-/// Renders one column of a member's row.
-type CellRenderer<'a> = &'a dyn Fn(&MemberRow) -> Span<'static>;
+/// A column of the member table.
+struct Column<'a> {
+    header: &'static str,
+    /// Wider cells are truncated.
+    width_max: u16,
+    /// The column is omitted on a narrower terminal.
+    terminal_width_min: u16,
+    render_cell: &'a dyn Fn(&MemberRow) -> Span<'static>,
+}
 
 /// Renders the member table. Columns are sized to their visible content, and narrow terminals omit some columns.
 fn draw_members(frame: &mut Frame<'_>, state: &DashboardState, area: Rect) {
-    let (rows, selected) = state.filtered_members();
-    // The pane title and the column headers take two lines.
-    let (start, visible_rows) = visible_window(&rows, selected, area.height.saturating_sub(2));
+    let (rows, selected_index) = state.filtered_members();
+    let (first_index, visible_rows) = visible_window(
+        &rows,
+        selected_index,
+        area.height.saturating_sub(TABLE_HEADER_HEIGHT),
+    );
     let reversed_suffix = if state.is_reversed { ", reversed" } else { "" };
     let (range, row_count, sort_order) = (
-        format_range(start, visible_rows.len()),
+        format_range(first_index, visible_rows.len()),
         rows.len(),
         state.sort_order_name(),
     );
@@ -266,49 +290,79 @@ fn draw_members(frame: &mut Frame<'_>, state: &DashboardState, area: Rect) {
     let tags_cell = |row: &MemberRow| escape_control_chars(&format_tags(&row.member)).into();
     let rtt_cell = |row: &MemberRow| match row.rtt {
         _ if local_name == Some(&*row.member.name) => format!("{:>9}", "local").into(),
-        Some(rtt) => format!("{:>9}", format_millis(rtt)).into(),
+        Some(rtt) => format!("{:>9}", format_rtt(rtt)).into(),
         None => format!("{UNKNOWN_PLACEHOLDER:>9}").into(),
     };
-    // Each column has a header, a maximum width, the minimum terminal width at which it is shown, and a cell
-    // renderer.
-    let columns: [(&str, u16, u16, CellRenderer<'_>); 5] = [
-        ("NAME", 28, 0, &name_cell),
-        ("ADDRESS", 47, 64, &|row| {
-            row.member.socket_addr().to_string().into()
-        }),
-        ("STATUS ", 7, 0, &status_cell),
-        ("      RTT", 9, 32, &rtt_cell),
-        ("TAGS", u16::MAX, 32, &tags_cell),
+    let address_cell = |row: &MemberRow| row.member.socket_addr().to_string().into();
+    // The padding in the headers keeps the status column at a constant width and right-aligns the RTT. The longest
+    // address is an IPv6 address in brackets, with a port.
+    let columns = [
+        Column {
+            header: "NAME",
+            width_max: 28,
+            terminal_width_min: 0,
+            render_cell: &name_cell,
+        },
+        Column {
+            header: "ADDRESS",
+            width_max: 47,
+            terminal_width_min: 64,
+            render_cell: &address_cell,
+        },
+        Column {
+            header: "STATUS ",
+            width_max: 7,
+            terminal_width_min: 0,
+            render_cell: &status_cell,
+        },
+        Column {
+            header: "      RTT",
+            width_max: 9,
+            terminal_width_min: 32,
+            render_cell: &rtt_cell,
+        },
+        Column {
+            header: "TAGS",
+            width_max: u16::MAX,
+            terminal_width_min: 32,
+            render_cell: &tags_cell,
+        },
     ];
     let mut remaining_area = area;
     remaining_area.y += 1;
-    for (title, width_max, _, render_cell) in columns
+    for column in columns
         .into_iter()
-        .filter(|(_, _, terminal_width_min, _)| area.width >= *terminal_width_min)
+        .filter(|column| area.width >= column.terminal_width_min)
     {
-        let cells = visible_rows.iter().map(|row| Line::from(render_cell(row)));
-        let lines = std::iter::once(Line::styled(title, Modifier::DIM)).chain(cells);
-        let column = Text::from_iter(lines);
-        let width = u16::try_from(column.width())
+        let cells = visible_rows
+            .iter()
+            .map(|row| Line::from((column.render_cell)(row)));
+        let lines = std::iter::once(Line::styled(column.header, Modifier::DIM)).chain(cells);
+        let column_text = Text::from_iter(lines);
+        let width = u16::try_from(column_text.width())
             .unwrap_or(u16::MAX)
-            .min(width_max);
+            .min(column.width_max);
         let column_area = Rect {
             width,
             ..remaining_area
         }
         .intersection(area);
-        frame.render_widget(column, column_area);
+        frame.render_widget(column_text, column_area);
         remaining_area.x = remaining_area
             .x
             .saturating_add(width)
-            .saturating_add(COLUMN_GAP);
+            .saturating_add(COLUMN_GAP_WIDTH);
     }
     if !state.is_log_focused && !visible_rows.is_empty() {
-        highlight_row(frame, area, 2 + selected - start);
+        highlight_row(
+            frame,
+            area,
+            usize::from(TABLE_HEADER_HEIGHT) + selected_index - first_index,
+        );
     }
 }
 
-/// Highlights the selected row.
+/// Shows a row in reverse video. `row_index` counts from the top of `area`, including the pane's title.
 fn highlight_row(frame: &mut Frame<'_>, area: Rect, row_index: usize) {
     let row_area = area.rows().nth(row_index).unwrap_or_default();
     frame.buffer_mut().set_style(row_area, Modifier::REVERSED);
@@ -323,29 +377,29 @@ fn status_style(status: MemberStatus) -> Style {
     }
 }
 
-fn format_millis(rtt: Duration) -> String {
+fn format_rtt(rtt: Duration) -> String {
     format!("{:.2} ms", rtt.as_secs_f64() * 1000.0)
 }
 
 /// Renders the selected member's details, followed by the member's most recent events.
 fn draw_details(frame: &mut Frame<'_>, state: &DashboardState, area: Rect, now: Instant) {
-    let (rows, selected) = state.filtered_members();
-    let Some(MemberRow { member, rtt }) = rows.get(selected) else {
+    let (rows, selected_index) = state.filtered_members();
+    let Some(MemberRow { member, rtt }) = rows.get(selected_index) else {
         return;
     };
     let failures = FailureDetails::parse_all(&state.displayed_view().stats);
     let failure = failures.get(&*member.name);
-    let cause = failure.and_then(|failure| failure.failed_why.clone());
+    let cause = failure.and_then(|failure| failure.cause.clone());
     let failure_text = failure.map_or_else(String::new, |failure| format!("  {failure}"));
     let versions = member.delegate;
-    let (cur, min, max) = (versions.current, versions.min, versions.max);
+    let (current, min, max) = (versions.current, versions.min, versions.max);
     let details = [
         ("address", member.socket_addr().to_string()),
         (
             "rtt",
-            rtt.map_or_else(|| UNKNOWN_PLACEHOLDER.to_owned(), format_millis),
+            rtt.map_or_else(|| UNKNOWN_PLACEHOLDER.to_owned(), format_rtt),
         ),
-        ("protocol", format!("{cur} (supports {min} to {max})")),
+        ("protocol", format!("{current} (supports {min} to {max})")),
     ];
     let labels = std::iter::once("tags").chain(std::iter::repeat(""));
     let tags = labels.zip(member.tags.iter());
@@ -388,11 +442,12 @@ fn draw_details(frame: &mut Frame<'_>, state: &DashboardState, area: Rect, now: 
 
 /// Renders the part of the event log that surrounds the selected line.
 fn draw_log(frame: &mut Frame<'_>, state: &DashboardState, area: Rect, now: Instant) {
-    let (lines, selected) = state.filtered_log();
-    let (start, visible_lines) = visible_window(&lines, selected, area.height.saturating_sub(1));
+    let (lines, selected_index) = state.filtered_log();
+    let (first_index, visible_lines) =
+        visible_window(&lines, selected_index, area.height.saturating_sub(1));
     let title = format!(
         "Events {} of {}",
-        format_range(start, visible_lines.len()),
+        format_range(first_index, visible_lines.len()),
         lines.len()
     );
     let lines = visible_lines.iter().map(|line| format_log_line(line, now));
@@ -402,7 +457,7 @@ fn draw_log(frame: &mut Frame<'_>, state: &DashboardState, area: Rect, now: Inst
         area,
     );
     if state.is_log_focused && !visible_lines.is_empty() {
-        highlight_row(frame, area, 1 + selected - start);
+        highlight_row(frame, area, 1 + selected_index - first_index);
     }
 }
 
@@ -435,20 +490,23 @@ fn format_log_line(line: &EventLogLine, now: Instant) -> Line<'static> {
 /// Builds the footer: a connection error, the filter that is being typed, or the status flags and shortcuts.
 fn footer_line(state: &DashboardState) -> Line<'static> {
     if let Some(error) = &state.connection_error {
-        let text = format!("Connection lost, retrying: {}", escape_control_chars(error));
-        return Line::styled(text, Style::from(Color::Red).add_modifier(Modifier::BOLD));
+        let message = format!("Connection lost, retrying: {}", escape_control_chars(error));
+        return Line::styled(
+            message,
+            Style::from(Color::Red).add_modifier(Modifier::BOLD),
+        );
     }
     if state.is_editing_filter {
         return format!("/{}_", escape_control_chars(&state.filter)).into();
     }
     let mut spans = Vec::new();
     if let Some(new_event_count) = state.events_since_pause() {
-        let text = format!("paused ({new_event_count} new)  ");
-        spans.push(Span::styled(text, Color::Yellow));
+        let message = format!("paused ({new_event_count} new)  ");
+        spans.push(Span::styled(message, Color::Yellow));
     }
     if !state.filter.is_empty() {
-        let text = format!("filter {:?}  ", state.filter);
-        spans.push(Span::styled(text, Color::Yellow));
+        let message = format!("filter {:?}  ", state.filter);
+        spans.push(Span::styled(message, Color::Yellow));
     }
     spans.push(Span::styled(FOOTER_SHORTCUTS, Modifier::DIM));
     spans.into()
@@ -487,7 +545,7 @@ fn format_range(offset: usize, count: usize) -> String {
     }
 }
 
-/// Escapes terminal control characters.
+/// Escapes terminal control characters, because names, tags and payloads from other nodes are untrusted input.
 fn escape_control_chars(text: &str) -> String {
     printable::escape_table_cell(text).into_owned()
 }

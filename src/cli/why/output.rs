@@ -1,4 +1,5 @@
-//! Formats the output of `why`. A [`DiagnosisView`] is the JSON output, and the text output is rendered from the same view.
+//! Formats the output of `why`. A [`DiagnosisView`] is the JSON output, and the text output is rendered from the same
+//! view.
 
 use std::time::Duration;
 
@@ -21,19 +22,22 @@ const INCONCLUSIVE_ADVICE: &str = "again in ten seconds, because there is too li
 /// The verdict if there are no findings.
 const HEALTHY_VERDICT: &str = "No responding member has recorded a problem with the node.";
 
-/// A diagnosis as it is shown to the user.
+/// The diagnosis of one member (the *subject*) as it is shown to the user. The field names are the JSON keys.
 #[derive(Serialize)]
 pub(super) struct DiagnosisView<'a> {
     node: &'a str,
     /// The subject's status on the local agent.
     status: MemberStatus,
+    /// A sentence that says whether the subject is down, and since when.
     state: String,
-    /// `cause` and `check` repeat the values of the most recent finding, so that simple scripts do not need to read `findings`.
+    /// The most recent finding's `cause`, repeated so that simple scripts do not need to read `findings`.
     cause: &'static str,
     /// All findings and their candidates, as text.
     verdict: String,
+    /// The advice for the most recent finding.
     check: Option<String>,
     findings: Vec<FindingView>,
+    /// The highest number of failures that any member has counted.
     failures: u32,
     evidence: Vec<TimelineEntry>,
     reported_by: Vec<&'a str>,
@@ -64,9 +68,10 @@ impl FindingView {
     fn new(finding: &Finding, now: &ZonedTime) -> Self {
         use Symptom::{AddressInUse, ConnectionRefused, Degraded, OneWay, PeersStalled, Stalled};
         let (id, advice) = match (finding.symptom, &finding.candidates[..]) {
-            // Even a short stall is a fact.
+            // A stall was measured directly, so it is not inconclusive even if it was too short to make probes fail.
             (symptom @ (Stalled | PeersStalled), _) => (symptom.id(), None),
             _ if finding.is_tentative => ("inconclusive", Some(INCONCLUSIVE_ADVICE)),
+            // These symptoms are too general for scripts, so report the leading cause instead.
             (Degraded, [cause]) | (AddressInUse | ConnectionRefused | OneWay, [cause, ..]) => {
                 (cause.id(), None)
             }
@@ -88,6 +93,7 @@ impl FindingView {
 }
 
 impl Diagnosis<'_> {
+    /// Builds the view, with times according to the local clock `now`.
     pub(super) fn to_view(&self, now: &ZonedTime) -> DiagnosisView<'_> {
         let (mut findings, mut sentences) = (Vec::new(), Vec::new());
         for finding in &self.findings {
@@ -101,7 +107,7 @@ impl Diagnosis<'_> {
         });
         let mut state = format!("{} {}.", self.subject, self.describe_state(now));
         let histories = self.reports.iter().map(|report| report.failures);
-        let failures = histories.max_by_key(|seen| seen.count).unwrap_or_default();
+        let failures = histories.max_by_key(|past| past.count).unwrap_or_default();
         if failures.count >= FLAPPING_FAILURES_MIN {
             let period = format_age(failures.first_age);
             state += &format!(" It failed {} times within {period}.", failures.count);
@@ -125,18 +131,19 @@ impl Diagnosis<'_> {
         }
     }
 
-    /// Describes whether the subject is down, unresponsive or alive, and since when. The text follows the subject's name.
+    /// Describes whether the subject is down, unresponsive or alive, and since when. The text follows the subject's
+    /// name.
     fn describe_state(&self, now: &ZonedTime) -> String {
         let time = |age| format_time(now, age);
         let time_and_age = |age| format!("{} ({} ago)", time(age), format_age(age));
         let was_removed = (self.findings.iter()).any(|finding| finding.symptom == Symptom::Removed);
-        let departure = why::latest(&self.reports, &Observation::is_departure);
+        let departure = why::find_latest(&self.reports, &Observation::is_departure);
         let departure = departure.map(|record| match record.observation {
             Observation::Failed(_) => ("failed", record.last_age),
             Observation::Left if !was_removed => ("left", record.last_age),
             _ => ("was removed", record.last_age),
         });
-        let recovery_age = why::latest_age(&self.reports, &|seen| *seen == Observation::Recovered);
+        let recovery_age = why::latest_age(&self.reports, &|kind| *kind == Observation::Recovered);
         let is_down = why::is_down(&self.subject, &self.reports);
         let is_member = find_member(self.members, &self.subject).is_some();
         match (departure, self.findings.first()) {
@@ -155,8 +162,8 @@ impl Diagnosis<'_> {
                 )
             }
             (_, Some(finding)) if finding.span.last_age > SETTLE_TIME_MILLIS => {
-                let at = time_and_age(finding.span.last_age);
-                format!("is alive. The most recent problem was at {at}")
+                let when = time_and_age(finding.span.last_age);
+                format!("is alive. The most recent problem was at {when}")
             }
             _ => "is alive".into(),
         }
@@ -165,43 +172,43 @@ impl Diagnosis<'_> {
 
 impl DiagnosisView<'_> {
     /// Formats the state, the findings and the timeline, and lists the members that sent no report.
-    pub(super) fn to_text(&self) -> String {
-        let mut text = self.format_findings(&self.state);
+    pub(super) fn render(&self) -> String {
+        let mut output = self.format_findings(&self.state);
         for (index, entry) in self.evidence.iter().enumerate() {
-            text += if index == 0 { "\n\n" } else { "\n" };
-            text += &format!("  {}  {}", entry.time, escape_line(&entry.text));
+            output += if index == 0 { "\n\n" } else { "\n" };
+            output += &format!("  {}  {}", entry.time, escape_line(&entry.text));
         }
         if !self.not_reported_by.is_empty() {
             let names = summarize_names(self.not_reported_by.iter().copied());
-            text += &format!("\n\nNo report from {names}. ");
-            text += "Serf agents do not record failure causes, and responses can be lost.";
+            output += &format!("\n\nNo report from {names}. ");
+            output += "Serf agents do not record failure causes, and responses can be lost.";
         }
-        text
+        output
     }
 
-    /// Formats `prefix` and then each symptom, followed by its candidates and advice. Text that can contain a node name is
-    /// escaped, so that the name cannot forge a line.
+    /// Formats `prefix` and then each symptom, followed by its candidates and advice. Text that can contain a node name
+    /// is escaped, so that the name cannot forge a line.
     fn format_findings(&self, prefix: &str) -> String {
-        let mut text = format!("{} ", escape_line(prefix));
-        text.extend(self.findings.is_empty().then_some(HEALTHY_VERDICT));
+        let mut output = format!("{} ", escape_line(prefix));
+        output.extend(self.findings.is_empty().then_some(HEALTHY_VERDICT));
         for (index, finding) in self.findings.iter().enumerate() {
             if index > 0 {
-                text += &format!("\nAlso observed at {}: ", finding.time);
+                output += &format!("\nAlso observed at {}: ", finding.time);
             }
-            text += &escape_line(&finding.text);
-            text += match finding.candidates.len() {
+            output += &escape_line(&finding.text);
+            output += match finding.candidates.len() {
                 0 => "",
                 1 => "\nLikely cause:",
                 _ => "\nPossible causes:",
             };
             for cause in &finding.candidates {
-                text += &format!("\n  - {} Check {}.", escape_line(&cause.text), cause.check);
+                output += &format!("\n  - {} Check {}.", escape_line(&cause.text), cause.check);
             }
             if let Some(check) = &finding.check {
-                text += &format!("\nCheck {check}.");
+                output += &format!("\nCheck {check}.");
             }
         }
-        text
+        output
     }
 }
 
@@ -224,10 +231,10 @@ pub(super) fn format_summary(views: &[DiagnosisView<'_>], down_names: &[String])
         });
     }
     let is_omitted = |name: &&String| views.iter().all(|view| view.node != *name);
-    let count = down_names.iter().filter(is_omitted).count();
-    if count > 0 {
+    let omitted = down_names.iter().filter(is_omitted).count();
+    if omitted > 0 {
         let advice = expand_binary_name("Run `{program} why NAME` to diagnose each one.");
-        paragraphs.push(format!("{count} more members have failed. {advice}"));
+        paragraphs.push(format!("{omitted} more members have failed. {advice}"));
     }
     paragraphs.join("\n\n")
 }

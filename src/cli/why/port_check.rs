@@ -20,7 +20,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Maximum number of members that one command checks.
 const CHECKED_PORTS_MAX: usize = 32;
 
-/// Checks the ports of up to [`CHECKED_PORTS_MAX`] subjects concurrently, and adds the results to their diagnoses.
+/// Checks the ports of up to [`CHECKED_PORTS_MAX`] subjects (the diagnosed members) concurrently, and adds the results
+/// to their diagnoses.
 ///
 /// An unreachable port counts as evidence only if this command runs on the agent's host. Other hosts may have no route
 /// to the gossip network at all.
@@ -30,9 +31,9 @@ pub(super) fn check_ports(diagnoses: &mut [Diagnosis<'_>], is_agent_local: bool)
     let addrs = addrs.filter_map(|(index, addr)| Some((index, addr?)));
     for (index, addr) in addrs.take(CHECKED_PORTS_MAX) {
         let sender = sender.clone();
-        let task = move || sender.send((index, addr, check_port(addr)));
+        let job = move || sender.send((index, addr, check_port(addr)));
         // Without a thread, the diagnosis rests on the reports alone.
-        let _ = thread::spawn(Builder::new(), task);
+        let _ = thread::spawn(Builder::new(), job);
     }
     drop(sender);
     while let Some((index, addr, symptom)) = receiver.recv() {
@@ -42,7 +43,8 @@ pub(super) fn check_ports(diagnoses: &mut [Diagnosis<'_>], is_agent_local: bool)
     }
 }
 
-/// Connects to the port of a member that is down, and returns the symptom that the result amounts to.
+/// Connects to the port of a member that is down, and classifies the result. The member's agent is presumed to be
+/// stopped, so anything that accepts the connection counts as a foreign listener.
 fn check_port(addr: SocketAddr) -> Symptom {
     match TcpStream::connect_timeout(&addr, CONNECT_TIMEOUT) {
         Ok(_) => ForeignListener,
@@ -52,7 +54,7 @@ fn check_port(addr: SocketAddr) -> Symptom {
 }
 
 /// What [`check_port`] would have returned when the members observed `finding`, if the symptom determines that.
-const fn implied_result(finding: &Finding) -> Option<Symptom> {
+const fn implied_port_symptom(finding: &Finding) -> Option<Symptom> {
     match finding.symptom {
         ForeignListener | KeyMismatch | Rejected | Unresponsive => Some(ForeignListener),
         ConnectionRefused | Unreachable => Some(finding.symptom),
@@ -61,11 +63,11 @@ const fn implied_result(finding: &Finding) -> Option<Symptom> {
 }
 
 impl Diagnosis<'_> {
-    /// Returns the subject's gossip address if the subject is down, and its latest symptom is either unconfirmed or implies a
-    /// result to compare with.
+    /// Returns the subject's gossip address if the subject is down, and a check could add information: the latest
+    /// symptom is either unconfirmed, or implies a state of the port that may have changed since.
     fn port_check_addr(&self) -> Option<SocketAddr> {
         let latest = self.findings.first()?;
-        let can_refine = implied_result(latest).is_some() || latest.symptom == Unconfirmed;
+        let can_refine = implied_port_symptom(latest).is_some() || latest.symptom == Unconfirmed;
         match find_member(self.members, &self.subject) {
             _ if !can_refine || !why::is_down(&self.subject, &self.reports) => None,
             Some(member) => (member.status == MemberStatus::Failed).then(|| member.socket_addr()),
@@ -74,20 +76,21 @@ impl Diagnosis<'_> {
         }
     }
 
-    /// Adds the result of a port check to the timeline, and to the findings if it differs from what the members last observed.
+    /// Adds the result of a port check to the timeline, and to the findings if it differs from what the members last
+    /// observed.
     pub(super) fn add_port_check(&mut self, addr: SocketAddr, symptom: Symptom) {
         #[rustfmt::skip]
-        let (result, causes): (_, &[_]) = match symptom {
+        let (outcome, causes): (_, &[_]) = match symptom {
             ForeignListener => ("connection accepted", &[AddressReused, UdpBlocked, WrongRemoteKey, RejoinPending]),
             ConnectionRefused => ("connection refused", &[AgentStopped, FirewallRejects]),
             _ => ("no response", &[HostDown, LinkDown, InboundBlocked]),
         };
         self.port_check = Some(format!(
-            "this command tried a TCP connection to {addr}: {result}"
+            "this command tried a TCP connection to {addr}: {outcome}"
         ));
         let findings = &mut self.findings;
         findings.retain(|finding| finding.symptom != Unconfirmed);
-        if findings.first().and_then(implied_result) != Some(symptom) {
+        if findings.first().and_then(implied_port_symptom) != Some(symptom) {
             findings.insert(0, Finding::new(symptom, Span::NOW, causes));
         }
     }

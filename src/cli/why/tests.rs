@@ -1,4 +1,4 @@
-//! Tests of the output of `why`, from reports to text.
+//! Tests of the output of `why`. Each test builds the members' reports and checks the text or JSON that is printed.
 
 use std::net::Ipv4Addr;
 
@@ -11,7 +11,7 @@ use crate::why::testing::*;
 const SUMMARY_BYTES_MAX: usize = 950;
 
 fn now() -> ZonedTime {
-    // 2026-12-22 at 05:46:23.
+    // 2026-12-22 at 05:46:23 UTC. The times in the expected output are relative to this instant.
     ZonedTime::utc_from_unix_millis(1_797_918_383_000)
 }
 
@@ -22,19 +22,20 @@ fn live_members(names: &[&str]) -> Vec<Member> {
     members
 }
 
-/// The records of a failure `age` seconds ago, and of the unacked probe and the suspicion four seconds earlier.
-fn failure_records(age: u32, tcp: TcpOutcome) -> Vec<Record> {
+/// The records of a failure `secs_ago` seconds ago, and of the unacked probe and the suspicion four seconds earlier.
+fn failure_records(secs_ago: u32, tcp: TcpOutcome) -> Vec<Record> {
     vec![
-        once(age, failed()),
-        once(age + 4, Observation::Suspected("n1".into(), tcp)),
-        once(age + 4, unacked(tcp)),
+        once(secs_ago, failed()),
+        once(secs_ago + 4, Observation::Suspected("n1".into(), tcp)),
+        once(secs_ago + 4, unacked(tcp)),
     ]
 }
 
+/// Renders the output of `why db` in a cluster whose live members are `members`.
 fn diagnosis_text(reports: impl Into<Vec<Report>>, members: &[&str]) -> String {
     let members = live_members(members);
     let diagnosis = Diagnosis::new(SUBJECT, reports.into(), &members);
-    diagnosis.to_view(&now()).to_text()
+    diagnosis.to_view(&now()).render()
 }
 
 /// A member's response to `why` without a node name, as it is received: one report for each listed subject.
@@ -50,12 +51,13 @@ fn summary_response(from: &str, reports: Vec<(&str, Report)>) -> Vec<Report> {
     )
 }
 
-fn summary_text(responses: &[Vec<Report>], alive: &[&str], down: &[&str]) -> String {
-    let members = live_members(alive);
-    let down: Vec<String> = down.iter().map(ToString::to_string).collect();
-    let diagnoses = diagnose_cluster(responses.concat(), &members, &down);
+/// Renders the output of `why` without a node name.
+fn summary_text(responses: &[Vec<Report>], live_names: &[&str], down_names: &[&str]) -> String {
+    let members = live_members(live_names);
+    let down_names: Vec<String> = down_names.iter().map(ToString::to_string).collect();
+    let diagnoses = diagnose_cluster(responses.concat(), &members, &down_names);
     let views = diagnoses.iter().map(|diagnosis| diagnosis.to_view(&now()));
-    format_summary(&Vec::from_iter(views), &down)
+    format_summary(&Vec::from_iter(views), &down_names)
 }
 
 #[test]
@@ -97,7 +99,7 @@ fn json_lists_findings_with_candidates() {
 
 #[test]
 fn port_check_adds_finding_only_if_state_has_changed() {
-    for (state, expected) in [
+    for (port_symptom, expected) in [
         (Symptom::ConnectionRefused, vec![Symptom::ConnectionRefused]),
         (
             Symptom::ForeignListener,
@@ -110,9 +112,9 @@ fn port_check_adds_finding_only_if_state_has_changed() {
     ] {
         let members = live_members(&["n1"]);
         let report = down("n1", failure_records(40, TcpOutcome::Refused));
-        let mut checked = Diagnosis::new(SUBJECT, vec![report], &members);
-        checked.add_port_check(addr(4), state);
-        let symptoms: Vec<Symptom> = checked
+        let mut diagnosis = Diagnosis::new(SUBJECT, vec![report], &members);
+        diagnosis.add_port_check(addr(4), port_symptom);
+        let symptoms: Vec<Symptom> = diagnosis
             .findings
             .into_iter()
             .map(|finding| finding.symptom)
@@ -178,10 +180,10 @@ In each case: The node was unreachable over both UDP and TCP.
 fn summary_lists_live_member_only_if_it_has_a_problem() {
     let tcp_only = || [repeated(8, 25, 1, acked(AckPath::Tcp))];
     let healthy_peer_response = |name| {
-        let local = alive(name, []).with_degraded_peers(1);
+        let self_report = alive(name, []).with_degraded_peers(1);
         summary_response(
             name,
-            vec![(name, local), (SUBJECT, alive(name, tcp_only()))],
+            vec![(name, self_report), (SUBJECT, alive(name, tcp_only()))],
         )
     };
     // The member whose UDP is blocked reaches every peer only over TCP, so it reports all of them as degraded.

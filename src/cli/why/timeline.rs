@@ -12,9 +12,9 @@ use crate::gossip::diagnostics::journal::{AckPath, TcpOutcome};
 use crate::util::sort;
 use crate::why::{Record, Report, SETTLE_TIME_MILLIS, format_names};
 
-/// Maximum number of records in the timeline. If there are more, the oldest are dropped.
+/// Maximum number of lines in the timeline. If there are more, the oldest are dropped.
 const TIMELINE_ENTRIES_MAX: usize = 40;
-/// Resolution of the timeline, in milliseconds. Within this interval, lines are ordered so that causes precede effects.
+/// Resolution of the timeline. Within this interval, lines are ordered so that causes precede effects.
 const RESOLUTION_MILLIS: u32 = 200;
 
 /// A line of the timeline, as in JSON output.
@@ -27,8 +27,11 @@ pub(super) struct TimelineEntry {
 
 /// One line of the timeline, combined from the matching records of all members.
 struct Occurrence<'a> {
+    /// The earliest of the records, extended to cover the others.
     record: Record,
+    /// The grammatical subjects of the line, such as `n1` and `n2`.
     actors: Vec<&'a str>,
+    /// The rest of the sentence, such as "declared the node failed".
     action: String,
     /// For an unacked probe, the members that were asked to probe indirectly.
     relays: Vec<&'a str>,
@@ -38,13 +41,13 @@ struct Occurrence<'a> {
 fn merge_records(reports: &[Report]) -> Vec<Occurrence<'_>> {
     let mut records = Vec::from_iter(reports.iter().flat_map(Report::paired_records));
     sort::by_key(&mut records, |(_, record)| {
-        let stage = match record.observation {
+        let causal_rank = match record.observation {
             Stalled(_) | DegradedProbe(_) | RemovedLocally => 0,
             Suspected(..) => 1,
             Recovered | JoinIntent(_) => 3,
             _ => 2,
         };
-        (Reverse(record.first_age / RESOLUTION_MILLIS), stage)
+        (Reverse(record.first_age / RESOLUTION_MILLIS), causal_rank)
     });
     let mut occurrences: Vec<Occurrence<'_>> = Vec::new();
     for (report, record) in records {
@@ -58,9 +61,10 @@ fn merge_records(reports: &[Report]) -> Vec<Occurrence<'_>> {
             action: describe_action(&record.observation),
             relays: relays.iter().map(Box::as_ref).collect(),
         };
-        let gap = |old: &Record| old.first_age.abs_diff(record.first_age);
+        // Members observe one event at slightly different times, so merge identical actions that are close together.
+        let time_apart = |old: &Record| old.first_age.abs_diff(record.first_age);
         match occurrences.iter_mut().rfind(|old| old.action == new.action) {
-            Some(old) if gap(&old.record) <= SETTLE_TIME_MILLIS => {
+            Some(old) if time_apart(&old.record) <= SETTLE_TIME_MILLIS => {
                 old.record.last_age = old.record.last_age.min(record.last_age);
                 old.record.count = old.record.count.max(record.count);
                 old.actors.extend(new.actors);
@@ -75,7 +79,7 @@ fn merge_records(reports: &[Report]) -> Vec<Occurrence<'_>> {
 /// Returns the timeline, oldest line first.
 pub(super) fn build_timeline(diagnosis: &Diagnosis<'_>, now: &ZonedTime) -> Vec<TimelineEntry> {
     let occurrences = merge_records(&diagnosis.reports);
-    let entry = |age: u32, text| TimelineEntry {
+    let new_entry = |age: u32, text| TimelineEntry {
         time: format_time(now, age),
         seconds_ago: age / 1000,
         text,
@@ -93,16 +97,16 @@ pub(super) fn build_timeline(diagnosis: &Diagnosis<'_>, now: &ZonedTime) -> Vec<
             let until = format_time(now, record.last_age);
             text += &format!(" ({} times until {until})", record.count);
         }
-        entries.push(entry(record.first_age, text));
+        entries.push(new_entry(record.first_age, text));
     }
-    entries.extend(diagnosis.port_check.clone().map(|text| entry(0, text)));
+    entries.extend(diagnosis.port_check.clone().map(|text| new_entry(0, text)));
     entries
 }
 
-/// Formats the time `age_ms` milliseconds ago, including the date if it is not today.
-pub(super) fn format_time(now: &ZonedTime, age_ms: u32) -> String {
+/// Formats the time `age_millis` milliseconds ago, including the date if it is not today.
+pub(super) fn format_time(now: &ZonedTime, age_millis: u32) -> String {
     let time = now
-        .saturating_sub(Duration::from_millis(age_ms.into()))
+        .saturating_sub(Duration::from_millis(age_millis.into()))
         .local();
     if time.date() == now.local().date() {
         time.time_of_day().to_string()
@@ -111,6 +115,7 @@ pub(super) fn format_time(now: &ZonedTime, age_ms: u32) -> String {
     }
 }
 
+/// Formats `names` in alphabetical order, without duplicates.
 fn format_name_set(mut names: Vec<&str>) -> String {
     sort::by(&mut names, Ord::cmp);
     names.dedup();
@@ -166,6 +171,7 @@ fn describe_action(observation: &Observation) -> String {
     action.to_owned()
 }
 
+/// Returns the clause that is appended to a sentence about a failed probe or push/pull.
 const fn describe_tcp(tcp: TcpOutcome) -> &'static str {
     match tcp {
         TcpOutcome::NotAttempted => "",
