@@ -135,8 +135,8 @@ impl HttpServer {
     /// Returns the offending field if the configuration is invalid.
     pub fn new(now: Instant, config: Config) -> Result<Self, InvalidField> {
         for (field, names) in [
-            ("local_host_names", &config.local_hostnames),
-            ("proxy_host_names", &config.proxy_hostnames),
+            ("local_hostnames", &config.local_hostnames),
+            ("proxy_hostnames", &config.proxy_hostnames),
         ] {
             if names.iter().any(String::is_empty) {
                 return Err(InvalidField::new(field, InvalidValue::EmptyHostName));

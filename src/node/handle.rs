@@ -46,7 +46,7 @@ enum CallKind {
 #[non_exhaustive]
 pub enum HandleError {
     /// The call queue is full.
-    #[error("the node's queue is full: {QUEUED_CALLS_MAX} jobs are pending; try again later")]
+    #[error("the node's queue is full: {QUEUED_CALLS_MAX} calls are pending; try again later")]
     QueueFull,
     /// The event loop has stopped.
     #[error("the node has stopped")]
@@ -55,7 +55,7 @@ pub enum HandleError {
     #[error("the node did not respond in time")]
     TimedOut,
     /// The call panicked. The node keeps running, unless the binary was built with `panic = "abort"`.
-    #[error("the job panicked")]
+    #[error("the call panicked")]
     Panicked,
 }
 

@@ -320,7 +320,7 @@ fn invalid_server_config_is_rejected_with_field_name() {
         let cluster = standalone_node(Instant::now(), standalone_config("host"));
         Server::new(config, cluster, Arc::new(LogRing::new())).map(drop)
     });
-    let mutations: &[(&str, ConfigMutation<http::Config>)] = &[("local_host_names", |config| {
+    let mutations: &[(&str, ConfigMutation<http::Config>)] = &[("local_hostnames", |config| {
         config.local_hostnames.push(String::new())
     })];
     assert_each_mutation_is_rejected(mutations, http::Config::default, |config| {
