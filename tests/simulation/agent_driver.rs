@@ -13,30 +13,32 @@ pub(crate) struct AgentDriver {
     /// The agent's logic above the cluster protocol, such as event handlers and join retries.
     pub(crate) agent: AgentCore,
     /// The events recorded since the last call to `take_events`. Child process events are not recorded.
-    events: Vec<NodeEvent>,
+    recorded_events: Vec<NodeEvent>,
 }
 
 impl AgentDriver {
     pub(crate) fn new(now: Instant, config: Config, node: &mut Node<Serf>) -> Self {
         Self {
             agent: AgentCore::new(now, config, node),
-            events: Vec::new(),
+            recorded_events: Vec::new(),
         }
     }
 
     /// Returns the default agent configuration, which has no join addresses and no event handlers.
     pub(crate) fn default_config() -> Config {
-        static CONFIG: OnceLock<Config> = OnceLock::new();
-        let load = || {
+        // Load the configuration only once, because a simulation may start thousands of processes.
+        static DEFAULT_CONFIG: OnceLock<Config> = OnceLock::new();
+        let load_defaults = || {
             let loaded = Config::load(RawSettings::default(), &[], PipePolicy::Reject);
-            loaded.expect("the default configuration is valid").0
+            let (config, _) = loaded.expect("the default configuration is valid");
+            config
         };
-        CONFIG.get_or_init(load).clone()
+        DEFAULT_CONFIG.get_or_init(load_defaults).clone()
     }
 
     /// Takes the events recorded since the last call.
     pub(crate) fn take_events(&mut self) -> Vec<NodeEvent> {
-        std::mem::take(&mut self.events)
+        std::mem::take(&mut self.recorded_events)
     }
 
     /// Passes the node's pending events to the `AgentCore`, then returns its next command.
@@ -47,7 +49,7 @@ impl AgentDriver {
     ) -> Option<AgentCommand> {
         while let Some(event) = node.poll_event() {
             if !matches!(event, NodeEvent::Child(..)) {
-                self.events.push(event.clone());
+                self.recorded_events.push(event.clone());
             }
             self.agent.handle_event(now, event, node);
         }

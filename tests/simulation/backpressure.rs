@@ -13,10 +13,10 @@ use super::{SECOND, converged_cluster, delivery_counts};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 
-/// Starts a cluster and runs it for two probe rounds, so that every node has probed every peer and knows which
-/// implementation the peer runs.
-fn warmed_up_cluster(seed: u64, node_count: usize) -> Simulation {
-    let mut sim = converged_cluster(seed, node_count);
+/// Starts a cluster and runs it for two probe rounds, so that every node has probed every peer and knows whether the
+/// peer runs Serf or serfling. The event rate is lower until then.
+fn warmed_up_cluster(rng_seed: u64, node_count: usize) -> Simulation {
+    let mut sim = converged_cluster(rng_seed, node_count);
     sim.run(2 * node_count as u32 * SECOND);
     sim
 }
@@ -60,9 +60,9 @@ fn pipeline_events(sim: &mut Simulation, node: usize, name: &str, event_count: u
     let requests: Vec<u8> = objects
         .flat_map(|object| rmp_serde::to_vec(&object).unwrap())
         .collect();
-    let (now, peer) = (sim.now, ClientAddr::Unix(0));
-    let core = &mut sim.node(node).core;
-    let session_id = core.accept(now, peer, Service::Rpc);
+    let (now, client_addr) = (sim.now, ClientAddr::Unix(0));
+    let core = &mut sim.process_mut(node).core;
+    let session_id = core.accept(now, client_addr, Service::Rpc);
     core.handle_client_bytes(now, session_id, &requests);
     // An empty call flushes the node's commands and schedules its next wakeup.
     sim.with_serf(node, |_, _| {});
@@ -73,12 +73,12 @@ fn pipeline_events(sim: &mut Simulation, node: usize, name: &str, event_count: u
 fn saturated_sender_reaches_rate_limit_without_event_loss() {
     // `rate_limit` is in events per second. Node 0 sends as fast as it can for one second, while node 1 sends an
     // occasional event.
-    for (seed, node_count, rate_limit) in [(1, 5, 10_000), (2, 20, 2_000)] {
-        let mut sim = warmed_up_cluster(seed, node_count);
+    for (rng_seed, node_count, rate_limit) in [(1, 5, 10_000), (2, 20, 2_000)] {
+        let mut sim = warmed_up_cluster(rng_seed, node_count);
         let mut accepted_count = 0;
-        for elapsed_ms in 0..1000 {
+        for elapsed_millis in 0..1000 {
             accepted_count += send_until_saturated(&mut sim, 0, "busy");
-            if elapsed_ms % 50 == 0 {
+            if elapsed_millis % 50 == 0 {
                 send_event(&mut sim, 1, "quiet").unwrap();
             }
             sim.run(MILLISECOND);
@@ -89,10 +89,10 @@ fn saturated_sender_reaches_rate_limit_without_event_loss() {
         );
         sim.run(200 * MILLISECOND);
         assert_eq!(
-            delivery_counts(&mut sim, "busy"),
+            delivery_counts(&sim, "busy"),
             vec![accepted_count; node_count]
         );
-        assert_eq!(delivery_counts(&mut sim, "quiet"), vec![20; node_count]);
+        assert_eq!(delivery_counts(&sim, "quiet"), vec![20; node_count]);
     }
 }
 
@@ -105,16 +105,16 @@ fn graceful_leave_delivers_all_accepted_events() {
     sim.with_serf(0, |serf, now| serf.start(now, Operation::Leave));
     assert_eq!(send_event(&mut sim, 0, "late"), Err(ClusterError::Leaving));
     let has_left = |sim: &Simulation| {
-        sim.process(0)
+        sim.find_process(0)
             .is_none_or(|process| process.core.has_exited())
     };
     sim.run_until(10 * SECOND, has_left);
     sim.kill(0);
-    assert_eq!(delivery_counts(&mut sim, "last"), [accepted_count; 4]);
+    assert_eq!(delivery_counts(&sim, "last"), [accepted_count; 4]);
 }
 
 #[test]
-fn event_waits_for_a_pending_join_and_is_then_delivered() {
+fn pending_join_rejects_library_event_and_defers_rpc_event() {
     let mut sim = warmed_up_cluster(4, 3);
     for _ in 0..5 {
         send_event(&mut sim, 0, "old").unwrap();
@@ -125,14 +125,14 @@ fn event_waits_for_a_pending_join_and_is_then_delivered() {
     sim.delay_messages(3, sim.now + SECOND);
     sim.join(3, 0);
     assert_eq!(
-        send_event(&mut sim, 3, "no"),
+        send_event(&mut sim, 3, "rejected"),
         Err(ClusterError::JoinInProgress)
     );
     pipeline_events(&mut sim, 3, "early", 1);
     sim.run(SECOND / 2);
-    assert_eq!(delivery_counts(&mut sim, "early"), [0; 4]);
+    assert_eq!(delivery_counts(&sim, "early"), [0; 4]);
     sim.run(2 * SECOND);
-    assert_eq!(delivery_counts(&mut sim, "early"), [1; 4]);
+    assert_eq!(delivery_counts(&sim, "early"), [1; 4]);
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn deferred_event_is_delivered_when_join_fails() {
     sim.join(0, 1);
     pipeline_events(&mut sim, 0, "alone", 1);
     sim.run(15 * SECOND);
-    assert_eq!(delivery_counts(&mut sim, "alone"), [1]);
+    assert_eq!(delivery_counts(&sim, "alone"), [1]);
 }
 
 #[test]
@@ -163,9 +163,9 @@ fn pipelining_clients_do_not_starve_another_client() {
     sim.run(200 * MILLISECOND);
     pipeline_events(&mut sim, 0, "single", 1);
     sim.run(100 * MILLISECOND);
-    assert_eq!(delivery_counts(&mut sim, "single"), [1; 20]);
+    assert_eq!(delivery_counts(&sim, "single"), [1; 20]);
     let [first_count, second_count] =
-        ["first", "second"].map(|name| delivery_counts(&mut sim, name)[0]);
+        ["first", "second"].map(|name| delivery_counts(&sim, name)[0]);
     assert!(
         first_count + second_count < 8000,
         "the node must still be saturated"
@@ -180,13 +180,13 @@ fn pipelining_clients_do_not_starve_another_client() {
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn query_overload_is_rejected_and_every_accepted_query_is_acknowledged() {
     // Five nodes sustain 1,500 queries per second; twenty do not.
-    for (seed, node_count, expected_rate) in [(8, 5, 1500..=1500), (9, 20, 1000..=1200)] {
-        let mut sim = warmed_up_cluster(seed, node_count);
+    for (rng_seed, node_count, expected_rate) in [(8, 5, 1500..=1500), (9, 20, 1000..=1200)] {
+        let mut sim = warmed_up_cluster(rng_seed, node_count);
         let mut request = QueryRequest::default();
         request.name = "load".into();
         request.request_ack = true;
         request.timeout = Some(SECOND / 2);
-        // Offer 1,500 queries per second for four seconds. The last second shows the sustained rate.
+        // Submit 1,500 queries per second for four seconds. The last second shows the sustained rate.
         let mut accepted_per_sec = [0; 4];
         for accepted_count in &mut accepted_per_sec {
             for _ in 0..1500 {
@@ -203,7 +203,7 @@ fn query_overload_is_rejected_and_every_accepted_query_is_acknowledged() {
             "{accepted_per_sec:?}"
         );
         let is_ack = |event: &&_| matches!(event, NodeEvent::Output(Output::QueryAck { .. }));
-        let ack_count = sim.node(0).events.iter().filter(is_ack).count();
+        let ack_count = sim.process(0).events.iter().filter(is_ack).count();
         assert_eq!(
             ack_count,
             accepted_per_sec.iter().sum::<usize>() * node_count
@@ -212,10 +212,10 @@ fn query_overload_is_rejected_and_every_accepted_query_is_acknowledged() {
 }
 
 #[test]
-fn query_is_not_gossiped_after_its_timeout() {
+fn expired_query_is_not_gossiped() {
     let mut sim = warmed_up_cluster(10, 5);
     // Isolate node 1 until the query has expired, so that only late gossip could still reach it.
-    sim.network.set_partition_mask(1, 2);
+    sim.network.split_off(1);
     let mut request = QueryRequest::default();
     request.name = "load".into();
     request.timeout = Some(10 * MILLISECOND);
@@ -225,12 +225,12 @@ fn query_is_not_gossiped_after_its_timeout() {
     sim.network.heal();
     sim.run(5 * SECOND);
     let is_query = |event: &NodeEvent| matches!(event, NodeEvent::Event(Event::Query(_)));
-    let received = [1, 2].map(|node| sim.node(node).events.iter().any(is_query));
-    assert_eq!(received, [false, true]);
+    let has_received = [1, 2].map(|node| sim.process(node).events.iter().any(is_query));
+    assert_eq!(has_received, [false, true]);
 }
 
 #[test]
-fn query_that_expires_while_a_node_is_paused_is_not_delivered_there() {
+fn resumed_node_skips_expired_query() {
     let mut sim = warmed_up_cluster(11, 5);
     sim.pause(1);
     for (name, timeout_secs) in [("expired", 1), ("valid", 30)] {
@@ -243,9 +243,13 @@ fn query_that_expires_while_a_node_is_paused_is_not_delivered_there() {
     sim.run(3 * SECOND);
     sim.resume(1);
     sim.run(SECOND);
-    let received = sim.node(1).events.iter().filter_map(|event| match event {
-        NodeEvent::Event(Event::Query(query)) => Some(query.name.as_str()),
-        _ => None,
-    });
-    assert_eq!(Vec::from_iter(received), ["valid"]);
+    let query_names = sim
+        .process(1)
+        .events
+        .iter()
+        .filter_map(|event| match event {
+            NodeEvent::Event(Event::Query(query)) => Some(query.name.as_str()),
+            _ => None,
+        });
+    assert_eq!(Vec::from_iter(query_names), ["valid"]);
 }

@@ -5,7 +5,7 @@
 //! and the cluster must recover completely.
 //!
 //! An *operator* is the simulated administrator who starts agents, issues joins and leaves, and rotates encryption
-//! keys.
+//! keys. A *foreign* cluster is a second, unrelated cluster on the same network.
 
 mod checks;
 mod churn;
@@ -18,6 +18,7 @@ mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
@@ -28,8 +29,9 @@ use serfling::rpc::SessionId;
 pub(crate) use churn::run as run_churn;
 
 use crate::client::SimClient;
-use crate::history::HistoryChecker;
-use crate::ledger::{DeliveryLedger, ProcessId};
+use crate::history::{HistoryChecker, ProcessId};
+use crate::ledger::DeliveryLedger;
+use crate::network::{LAN_DELAY_MAX, LAN_DELAY_MIN};
 use crate::simulator::Simulation;
 
 use self::key_rotation::KeyOperator;
@@ -40,7 +42,7 @@ const TICK: Duration = Duration::from_millis(100);
 
 /// The longest time that an event can take from one node to another without packet loss: 50 ms in the send queue plus
 /// 200 ms on the network.
-const TRANSIT_MAX: Duration = Duration::from_millis(250);
+const TRANSIT_TIME_MAX: Duration = Duration::from_millis(250);
 
 /// The parameters of a chaos run. The seed also selects the `FaultProfile`.
 #[derive(Debug, Clone, Copy)]
@@ -65,21 +67,21 @@ pub(crate) struct ChaosSummary {
     /// Number of user event deliveries, summed over all nodes.
     pub(crate) delivery_count: u64,
     /// Number of events that nodes have reported as lost.
-    pub(crate) lost_events: u64,
+    pub(crate) lost_event_count: u64,
     /// Number of completed key rotations.
-    pub(crate) key_rotations: u64,
+    pub(crate) key_rotation_count: u64,
     /// Number of nodes that had to be restarted because a rotation left them with outdated keys.
-    pub(crate) keyring_repairs: u64,
+    pub(crate) keyring_repair_count: u64,
     /// Number of nodes that restarted at a different address.
-    pub(crate) address_changes: u64,
+    pub(crate) address_change_count: u64,
     /// Number of addresses that were reassigned to nodes of another cluster.
-    pub(crate) reused_addrs: u64,
-    /// Number of members that were temporarily cloned on a second machine.
-    pub(crate) clones: u64,
+    pub(crate) reused_addr_count: u64,
+    /// Number of members that were temporarily cloned at a second address.
+    pub(crate) clone_count: u64,
     /// Number of nodes that rejoined using only their snapshot.
-    pub(crate) snapshot_rejoins: u64,
+    pub(crate) snapshot_rejoin_count: u64,
     /// Number of queries for which the run verified that an event handler had responded.
-    pub(crate) handled_queries: u64,
+    pub(crate) handled_query_count: u64,
     /// How long the cluster took to recover after the faults stopped.
     pub(crate) recovery_time: Duration,
 }
@@ -104,8 +106,10 @@ enum FaultProfile {
 enum DeferredAction {
     Resume(ProcessId),
     HealPartition,
+    /// Ends packet loss and the other faults of `degrade_network`.
     RestoreNetwork,
     FreeDiskSpace(usize),
+    /// Starts a stopped node, unless it has been retired or the faults have stopped.
     Start(usize),
     /// Stops a process that has left the cluster, and schedules its restart.
     Stop(ProcessId),
@@ -119,14 +123,20 @@ enum DeferredAction {
     ReuseAddress(SocketAddr),
 }
 
+/// Identifies a connected client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ClientId {
+    node: usize,
+    session_id: SessionId,
+}
+
 /// The state of one chaos run: the simulated cluster, its clients, and the checkers that observe both.
 pub(crate) struct ChaosRun {
     sim: Simulation,
     rng: StdRng,
     options: ChaosOptions,
     profile: FaultProfile,
-    /// The connected clients, keyed by node and session.
-    clients: BTreeMap<(usize, SessionId), SimClient>,
+    clients: BTreeMap<ClientId, SimClient>,
     /// The events that each process has delivered, against which its clients' streams are checked.
     ledger: DeliveryLedger,
     /// Checks the cluster-wide delivery guarantees for user events.
@@ -136,8 +146,8 @@ pub(crate) struct ChaosRun {
     pending_joins: BTreeSet<(ProcessId, OperationId)>,
     /// Leaves in progress. The operator stops the process once its leave completes.
     pending_leaves: BTreeSet<(ProcessId, OperationId)>,
-    /// Names of user events whose `event` request awaits a response, keyed by node, session and sequence number.
-    pending_events: BTreeMap<(usize, SessionId, u64), String>,
+    /// Names of user events whose `event` request awaits a response, keyed by client and sequence number.
+    pending_events: BTreeMap<(ClientId, u64), String>,
     /// Key rotation state, if encryption is enabled.
     key_operator: Option<KeyOperator>,
     /// Processes that must rejoin using only their snapshot.
@@ -150,13 +160,13 @@ pub(crate) struct ChaosRun {
     /// Nodes that have left permanently.
     retired_nodes: BTreeSet<usize>,
     /// Number of nodes created so far, including temporary nodes.
-    nodes_created: usize,
+    created_node_count: usize,
     /// How long nodes retain failed and left members. `None` keeps the default timeouts.
     retention: Option<Duration>,
     /// A counter that is appended to the names of events and queries to make them unique.
     next_name_id: u64,
-    /// A counter that gives each client a distinct peer address.
-    next_peer_id: u64,
+    /// A counter that gives each client a distinct address.
+    last_client_number: u64,
     is_partitioned: bool,
     /// Whether fault injection has stopped so that the cluster can recover.
     is_recovering: bool,
@@ -172,13 +182,13 @@ pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
         chaos.partition_network();
     }
     chaos.start_all_nodes();
-    let end = chaos.sim.now + options.duration;
-    while chaos.sim.now < end {
-        chaos.inject_random_faults();
+    let deadline = chaos.sim.now + options.duration;
+    while chaos.sim.now < deadline {
+        chaos.run_chaos_tick();
         chaos.advance(TICK);
     }
     chaos.heal_and_recover();
-    chaos.assert_clone_is_evicted();
+    chaos.assert_clone_loses_name_conflict();
     chaos.assert_state_released();
     chaos.copy_traffic_to_summary();
     chaos.summary
@@ -205,7 +215,7 @@ impl ChaosRun {
             profile,
             clients: BTreeMap::new(),
             ledger: DeliveryLedger::default(),
-            history: HistoryChecker::new(TRANSIT_MAX),
+            history: HistoryChecker::new(TRANSIT_TIME_MAX),
             deferred_actions: Vec::new(),
             pending_joins: BTreeSet::new(),
             pending_leaves: BTreeSet::new(),
@@ -215,10 +225,10 @@ impl ChaosRun {
             disrupted_processes: BTreeSet::new(),
             auth_token,
             retired_nodes: BTreeSet::new(),
-            nodes_created: options.node_count,
+            created_node_count: options.node_count,
             retention: None,
             next_name_id: 0,
-            next_peer_id: 0,
+            last_client_number: 0,
             is_partitioned: false,
             is_recovering: false,
             summary: ChaosSummary::default(),
@@ -249,14 +259,14 @@ impl ChaosRun {
     /// Runs the simulation for `duration`, checking the invariants after every event, and then executes the deferred
     /// actions that are due.
     fn advance(&mut self, duration: Duration) {
-        let end = self.sim.now + duration;
-        while let Some(node) = self.sim.step(end) {
+        let deadline = self.sim.now + duration;
+        while let Some(node) = self.sim.step(deadline) {
             self.pump_and_check(node);
         }
-        self.sim.now = end;
+        self.sim.now = deadline;
         let mut due_actions: Vec<_> = self
             .deferred_actions
-            .extract_if(.., |(at, _)| *at <= end)
+            .extract_if(.., |(at, _)| *at <= deadline)
             .collect();
         due_actions.sort_by_key(|(at, _)| *at);
         for (_, action) in due_actions {
@@ -274,24 +284,26 @@ impl ChaosRun {
 
     /// Identifies the node's current process, or returns `None` if the node is stopped.
     fn process_id(&self, node: usize) -> Option<ProcessId> {
-        self.sim
-            .process(node)
-            .map(|process| (node, process.run_number))
+        self.sim.find_process(node).map(|process| ProcessId {
+            node,
+            run: process.run_number,
+        })
     }
 
-    /// Whether this particular run of a node is still alive.
+    /// Whether this process is still running. A later process of the same node does not count.
     fn is_running(&self, id: ProcessId) -> bool {
-        self.process_id(id.0) == Some(id)
+        self.process_id(id.node) == Some(id)
     }
 
     /// Whether a node is running and not paused.
     fn is_responsive(&self, node: usize) -> bool {
         self.sim
-            .process(node)
+            .find_process(node)
             .is_some_and(|process| !process.is_paused)
     }
 
-    fn random_responsive_node(&mut self) -> Option<usize> {
+    /// Picks a node that is running and not paused, if there is one.
+    fn pick_responsive_node(&mut self) -> Option<usize> {
         let candidates: Vec<_> = self
             .sim
             .running_nodes()
@@ -301,12 +313,16 @@ impl ChaosRun {
     }
 
     /// Returns `true` with the given probability.
-    fn chance(&mut self, probability: f64) -> bool {
+    fn flip_coin(&mut self, probability: f64) -> bool {
         self.rng.random::<f64>() < probability
     }
 
-    fn random_duration(&mut self, min_secs: u64, max_secs: u64) -> Duration {
-        Duration::from_millis(self.rng.random_range(min_secs * 1000..=max_secs * 1000))
+    /// Picks a duration within a range of seconds, with millisecond resolution.
+    fn pick_duration(&mut self, secs: RangeInclusive<u64>) -> Duration {
+        Duration::from_millis(
+            self.rng
+                .random_range(secs.start() * 1000..=secs.end() * 1000),
+        )
     }
 
     /// Executes an action that has become due. An action for a process that has since exited is dropped.
@@ -314,8 +330,8 @@ impl ChaosRun {
         self.trace(format_args!("{action:?}"));
         match action {
             DeferredAction::Resume(id) if self.is_running(id) => {
-                self.sim.resume(id.0);
-                self.pump_and_check(id.0);
+                self.sim.resume(id.node);
+                self.pump_and_check(id.node);
             }
             DeferredAction::HealPartition => {
                 self.sim.network.heal();
@@ -328,7 +344,7 @@ impl ChaosRun {
                 }
             }
             DeferredAction::Start(node) => {
-                if self.sim.process(node).is_none()
+                if self.sim.find_process(node).is_none()
                     && !self.is_recovering
                     && !self.retired_nodes.contains(&node)
                 {
@@ -336,15 +352,15 @@ impl ChaosRun {
                 }
             }
             DeferredAction::Stop(id) if self.is_running(id) => {
-                self.kill_node(id.0);
-                if self.chance(0.2) {
-                    self.change_address(id.0);
+                self.kill_node(id.node);
+                if self.flip_coin(0.2) {
+                    self.change_address(id.node);
                 }
-                let delay = self.random_duration(5, 120);
-                self.schedule(delay, DeferredAction::Start(id.0));
+                let delay = self.pick_duration(5..=120);
+                self.schedule(delay, DeferredAction::Start(id.node));
             }
             DeferredAction::CheckRejoin(id) if self.is_running(id) => self.join_if_not_rejoined(id),
-            DeferredAction::Retire(id) if self.is_running(id) => self.retire(id.0),
+            DeferredAction::Retire(id) if self.is_running(id) => self.retire(id.node),
             DeferredAction::Join(id) if self.is_running(id) => self.join_random_peer(id),
             DeferredAction::ReuseAddress(addr) => self.reuse_address(addr),
             DeferredAction::Resume(_)
@@ -358,7 +374,7 @@ impl ChaosRun {
     /// Resets loss, delay, duplication, corruption and stream faults to their defaults. Partitions stay in place.
     fn restore_network(&mut self) {
         let network = &mut self.sim.network;
-        network.delay_range = (Duration::from_micros(200), Duration::from_millis(3));
+        (network.delay_min, network.delay_max) = (LAN_DELAY_MIN, LAN_DELAY_MAX);
         (
             network.loss_rate,
             network.duplication_rate,

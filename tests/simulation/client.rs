@@ -11,27 +11,38 @@ use rmpv::Value;
 use serfling::util::msgpack::frame::FrameScanner;
 use serfling::wire::rpc::{Command, ResponseHeader};
 
+use crate::history::ProcessId;
+
 /// Maximum size of a single MessagePack object from the server, in bytes.
 const OBJECT_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Builds a MessagePack map with string keys.
-pub(crate) fn map<const N: usize>(pairs: [(&str, Value); N]) -> Value {
+pub(crate) fn msgpack_map<const N: usize>(pairs: [(&str, Value); N]) -> Value {
     let pairs = pairs.into_iter().map(|(key, value)| (key.into(), value));
     Value::Map(pairs.collect())
 }
 
 /// Returns the value of `key` in a MessagePack map. Panics if the key is missing.
-pub(crate) fn field<'a>(value: &'a Value, key: &str) -> &'a Value {
-    let pairs = value
+pub(crate) fn field<'a>(object: &'a Value, key: &str) -> &'a Value {
+    let pairs = object
         .as_map()
-        .unwrap_or_else(|| panic!("not a map: {value}"));
-    let entry = pairs.iter().find(|(name, _)| name.as_str() == Some(key));
-    &entry.unwrap_or_else(|| panic!("no {key} in {value}")).1
+        .unwrap_or_else(|| panic!("not a map: {object}"));
+    let pair = pairs.iter().find(|(name, _)| name.as_str() == Some(key));
+    &pair.unwrap_or_else(|| panic!("no {key} in {object}")).1
 }
 
-fn str_field<'a>(value: &'a Value, key: &str) -> &'a str {
-    let text = field(value, key).as_str();
-    text.unwrap_or_else(|| panic!("{key} is not a string in {value}"))
+fn str_field<'a>(object: &'a Value, key: &str) -> &'a str {
+    field(object, key)
+        .as_str()
+        .unwrap_or_else(|| panic!("{key} is not a string in {object}"))
+}
+
+#[track_caller]
+fn assert_has_str_field(object: &Value, key: &str) {
+    assert!(
+        field(object, key).as_str().is_some(),
+        "{key} is not a string in {object}"
+    );
 }
 
 /// A request that awaits its response.
@@ -57,10 +68,12 @@ pub(crate) enum Subscription {
 /// The position of an event stream within the list of user events that its node has delivered.
 #[derive(Debug, Default)]
 pub(crate) struct EventStream {
-    /// The inclusive range of positions at which the stream may start. The subscription takes effect at some point
-    /// between the request and its response.
-    pub(crate) start_index_range: (usize, usize),
-    /// The position of the next expected user event. `None` until the first record arrives.
+    /// The subscription takes effect at some point between the request and its response. These are the numbers of
+    /// events that the node had delivered at those two times, so the stream starts at an index between them.
+    pub(crate) start_index_min: usize,
+    /// `usize::MAX` until the response arrives.
+    pub(crate) start_index_max: usize,
+    /// The index of the next expected user event. `None` until the first record arrives.
     pub(crate) next_index: Option<usize>,
 }
 
@@ -71,6 +84,7 @@ pub(crate) struct OutboundQuery {
     timeout: Duration,
     /// The query's deadline, set once the server has accepted it.
     deadline: Option<Instant>,
+    /// The names of the nodes that have acked and responded so far.
     acks: BTreeSet<String>,
     responses: BTreeSet<String>,
 }
@@ -89,6 +103,7 @@ pub(crate) enum ServerMessage {
         ltime: u64,
         name: String,
     },
+    /// An incoming query, to which the client may respond.
     Query {
         id: u64,
         name: String,
@@ -102,11 +117,20 @@ pub(crate) enum ServerMessage {
     },
 }
 
-/// A simulated RPC client, connected to one run of one node.
+/// What one attempt to decode a message from the read buffer produced.
+enum DecodeOutcome {
+    /// More bytes are needed.
+    Incomplete,
+    /// A record that the client has fully validated itself.
+    Consumed,
+    Message(ServerMessage),
+}
+
+/// A simulated RPC client, connected to one process. It performs no I/O: the caller moves bytes out of `write_buffer`
+/// and into `receive_bytes`.
 #[derive(Debug)]
 pub(crate) struct SimClient {
-    pub(crate) node: usize,
-    pub(crate) run_number: u32,
+    pub(crate) process_id: ProcessId,
     read_buffer: Vec<u8>,
     /// Encoded requests that the server has not read yet.
     pub(crate) write_buffer: Vec<u8>,
@@ -122,10 +146,9 @@ pub(crate) struct SimClient {
 
 impl SimClient {
     /// Creates a client with its handshake already queued.
-    pub(crate) fn new(node: usize, run_number: u32) -> Self {
+    pub(crate) fn new(process_id: ProcessId) -> Self {
         let mut client = Self {
-            node,
-            run_number,
+            process_id,
             read_buffer: Vec::new(),
             write_buffer: Vec::new(),
             pending_requests: VecDeque::new(),
@@ -134,7 +157,10 @@ impl SimClient {
             is_stalled: false,
             was_stalled: false,
         };
-        client.send_request(Command::Handshake, Some(map([("Version", 1.into())])));
+        client.send_request(
+            Command::Handshake,
+            Some(msgpack_map([("Version", 1.into())])),
+        );
         client
     }
 
@@ -142,28 +168,29 @@ impl SimClient {
     pub(crate) fn send_request(&mut self, command: Command, body: Option<Value>) -> u64 {
         let seq = self.next_seq;
         self.next_seq += 1;
-        let header = map([("Command", command.name().into()), ("Seq", seq.into())]);
-        for value in [Some(header), body].into_iter().flatten() {
-            rmpv::encode::write_value(&mut self.write_buffer, &value)
+        let header = msgpack_map([("Command", command.name().into()), ("Seq", seq.into())]);
+        for object in [Some(header), body].into_iter().flatten() {
+            rmpv::encode::write_value(&mut self.write_buffer, &object)
                 .expect("writing to a Vec cannot fail");
         }
-        let stream_to_stop = None;
+
         self.pending_requests.push_back(PendingRequest {
             seq,
             command,
-            stream_to_stop,
+            stream_to_stop: None,
         });
         seq
     }
 
     /// Subscribes to all events. `delivered_count` is the number of user events that the node has delivered so far,
-    /// which is the earliest position at which the stream may start.
+    /// which is the lowest index at which the stream may start.
     pub(crate) fn subscribe(&mut self, delivered_count: usize) {
-        let body = map([("Type", "*".into())]);
+        let body = msgpack_map([("Type", "*".into())]);
         let seq = self.send_request(Command::Stream, Some(body));
-        let start_index_range = (delivered_count, usize::MAX);
+
         let stream = EventStream {
-            start_index_range,
+            start_index_min: delivered_count,
+            start_index_max: usize::MAX,
             next_index: None,
         };
         self.subscriptions.insert(seq, Subscription::Events(stream));
@@ -175,7 +202,10 @@ impl SimClient {
             matches!(subscription, Subscription::Events(_)).then_some(*seq)
         };
         if let Some(stream_seq) = self.subscriptions.iter().find_map(event_stream_seq) {
-            self.send_request(Command::Stop, Some(map([("Stop", stream_seq.into())])));
+            self.send_request(
+                Command::Stop,
+                Some(msgpack_map([("Stop", stream_seq.into())])),
+            );
             if let Some(request) = self.pending_requests.back_mut() {
                 request.stream_to_stop = Some(stream_seq);
             }
@@ -184,14 +214,14 @@ impl SimClient {
 
     /// Subscribes to the node's log at the debug level.
     pub(crate) fn start_monitor(&mut self) {
-        let body = map([("LogLevel", "DEBUG".into())]);
+        let body = msgpack_map([("LogLevel", "DEBUG".into())]);
         let seq = self.send_request(Command::Monitor, Some(body));
         self.subscriptions.insert(seq, Subscription::Monitor);
     }
 
     /// Queues a query that requests acks, and starts tracking its replies.
     pub(crate) fn send_query(&mut self, timeout: Duration, name: &str, relay_factor: u8) {
-        let body = map([
+        let body = msgpack_map([
             ("Name", name.into()),
             ("RequestAck", true.into()),
             ("RelayFactor", relay_factor.into()),
@@ -210,7 +240,7 @@ impl SimClient {
     }
 
     /// Starts a query's timeout once the server has accepted the query.
-    pub(crate) fn on_query_accepted(&mut self, now: Instant, seq: u64) {
+    pub(crate) fn start_query_timeout(&mut self, now: Instant, seq: u64) {
         if let Some(Subscription::Query(query)) = self.subscriptions.get_mut(&seq) {
             query.deadline = Some(now + query.timeout);
         }
@@ -223,7 +253,7 @@ impl SimClient {
 
     /// Describes any request without a response, or else a query that is past its deadline. Queries are exempt if
     /// the client has stalled and the server has dropped records, because the `done` record may be among them.
-    pub(crate) fn find_overdue(&self, now: Instant, dropped_count: u64) -> Option<String> {
+    pub(crate) fn find_overdue_request(&self, now: Instant, dropped_count: u64) -> Option<String> {
         if let Some(request) = self.pending_requests.front() {
             return Some(format!("no response to {request:?}"));
         }
@@ -242,16 +272,18 @@ impl SimClient {
             })
     }
 
-    /// Buffers bytes from the server for `next_message`.
+    /// Buffers bytes from the server for `poll_message`.
     pub(crate) fn receive_bytes(&mut self, bytes: &[u8]) {
         self.read_buffer.extend_from_slice(bytes);
     }
 
     /// Returns the next complete message that the caller must check. Other records are validated and skipped.
-    pub(crate) fn next_message(&mut self) -> Option<ServerMessage> {
+    pub(crate) fn poll_message(&mut self) -> Option<ServerMessage> {
         loop {
-            if let Some(message) = self.decode_message()? {
-                return Some(message);
+            match self.decode_message() {
+                DecodeOutcome::Incomplete => return None,
+                DecodeOutcome::Consumed => {}
+                DecodeOutcome::Message(message) => return Some(message),
             }
         }
     }
@@ -267,51 +299,56 @@ impl SimClient {
     /// Decodes the object at `offset` and returns it with its end offset, or `None` if the object is incomplete.
     fn decode_object_at(&self, offset: usize) -> Option<(Value, usize)> {
         let end = offset + self.object_len_at(offset)?;
-        let value = rmpv::decode::read_value(&mut &self.read_buffer[offset..end])
+        let object = rmpv::decode::read_value(&mut &self.read_buffer[offset..end])
             .expect("invalid MessagePack");
-        Some((value, end))
+        Some((object, end))
     }
 
-    /// Decodes one response or record. Returns `None` if it is incomplete, and `Some(None)` if the caller need not
-    /// check it.
-    fn decode_message(&mut self) -> Option<Option<ServerMessage>> {
-        let end = self.object_len_at(0)?;
-        let header: ResponseHeader<'_> =
-            rmp_serde::from_slice(&self.read_buffer[..end]).expect("a header");
+    /// Decodes one response or record, and removes it from the read buffer if it is complete.
+    fn decode_message(&mut self) -> DecodeOutcome {
+        let Some(header_len) = self.object_len_at(0) else {
+            return DecodeOutcome::Incomplete;
+        };
+        let header: ResponseHeader<'_> = rmp_serde::from_slice(&self.read_buffer[..header_len])
+            .expect("invalid response header");
         let (seq, error) = (header.seq, header.error.into_owned());
         // Responses arrive in order, so a header that does not match the oldest pending request starts a record.
         let request = self
             .pending_requests
             .front()
-            .filter(|pending| pending.seq == seq);
-        let Some(command) = request.map(|pending| pending.command) else {
+            .filter(|request| request.seq == seq);
+        let Some(command) = request.map(|request| request.command) else {
             assert_eq!(error, "", "a record must not carry an error");
-            let (body, end) = self.decode_object_at(end)?;
-            self.read_buffer.drain(..end);
-            return Some(self.handle_record(seq, &body));
+            let Some((body, message_len)) = self.decode_object_at(header_len) else {
+                return DecodeOutcome::Incomplete;
+            };
+            self.read_buffer.drain(..message_len);
+            return self
+                .handle_record(seq, &body)
+                .map_or(DecodeOutcome::Consumed, DecodeOutcome::Message);
         };
-        let (body, end) = match self.decode_object_at(end) {
-            _ if !command.response_has_body() => (None, end),
-            Some((body, end)) => (Some(body), end),
-            None => return None,
+        let (body, message_len) = match self.decode_object_at(header_len) {
+            _ if !command.response_has_body() => (None, header_len),
+            Some((body, message_len)) => (Some(body), message_len),
+            None => return DecodeOutcome::Incomplete,
         };
-        self.read_buffer.drain(..end);
+        self.read_buffer.drain(..message_len);
         let stopped_stream = self
             .pending_requests
             .pop_front()
-            .and_then(|pending| pending.stream_to_stop);
+            .and_then(|request| request.stream_to_stop);
         if let Some(stopped_stream) = stopped_stream {
             self.subscriptions.remove(&stopped_stream);
         }
         if !error.is_empty() {
             self.subscriptions.remove(&seq);
         }
-        Some(Some(ServerMessage::Response {
+        DecodeOutcome::Message(ServerMessage::Response {
             seq,
             command,
             error,
             body,
-        }))
+        })
     }
 
     /// Validates a record against its subscription. Returns a message if the caller must check it further.
@@ -323,8 +360,7 @@ impl SimClient {
         match subscription {
             Subscription::Events(_) => parse_event(seq, body),
             Subscription::Monitor => {
-                // Called only to check that the field is present.
-                str_field(body, "Log");
+                assert_has_str_field(body, "Log");
                 None
             }
             Subscription::Query(query) => {
@@ -333,7 +369,7 @@ impl SimClient {
                     Value::Nil => &[],
                     Value::Binary(bytes) => &bytes[..],
                     Value::String(text) => text.as_bytes(),
-                    other => panic!("invalid payload: {other}"),
+                    unexpected => panic!("invalid payload: {unexpected}"),
                 };
                 let name = &query.name;
                 match str_field(body, "Type") {
@@ -360,7 +396,7 @@ impl SimClient {
                             responses,
                         });
                     }
-                    other => panic!("unknown query record type: {other}"),
+                    unexpected => panic!("unknown query record type: {unexpected}"),
                 }
                 None
             }
@@ -379,8 +415,7 @@ fn parse_event(seq: u64, body: &Value) -> Option<ServerMessage> {
             name: str_field(body, "Name").to_owned(),
         }),
         "query" => {
-            // Called only to check that the field is present.
-            ltime();
+            assert!(field(body, "LTime").is_u64(), "no Lamport time in {body}");
             let id = field(body, "ID").as_u64().expect("an ID");
             let name = str_field(body, "Name").to_owned();
             Some(ServerMessage::Query { id, name })
@@ -389,11 +424,11 @@ fn parse_event(seq: u64, body: &Value) -> Option<ServerMessage> {
             let members = field(body, "Members").as_array().expect("a list");
             assert!(!members.is_empty(), "a member event without members");
             for member in members {
-                str_field(member, "Name");
-                str_field(member, "Status");
+                assert_has_str_field(member, "Name");
+                assert_has_str_field(member, "Status");
             }
             None
         }
-        other => panic!("unknown event type: {other}"),
+        unexpected => panic!("unknown event type: {unexpected}"),
     }
 }

@@ -1,10 +1,10 @@
 //! Tests the delivery guarantees for user events, one fault at a time. Every test also runs the history checker,
 //! which catches duplicate, reordered and stale deliveries.
 //!
-//! Each node tracks its position in each sender's event sequence with a *cursor*, and fetches missing events from a
-//! peer's event history in a *sync*.
+//! A node's *cursor* is the last sequence number that it has delivered from a sender. A *sync* is a TCP exchange in
+//! which the node fetches missing events from a peer's event history.
 
-mod horizon;
+mod cutoff;
 mod leave;
 
 use std::time::Duration;
@@ -13,17 +13,16 @@ use serfling::cluster::{Cluster, Output};
 use serfling::gossip::internals::{EncryptionKey, Keyring};
 use serfling::model::{Event, Operation, OperationOutcome, QueryRequest, StatValue};
 use serfling::node::NodeEvent;
-use serfling::rpc;
 use serfling::serf::SerfConfig;
 
 use super::SECOND;
-use super::history::HistoryChecker;
-use super::simulator::{AgentDriver, Simulation};
+use super::history::{HistoryChecker, ProcessId};
+use super::simulator::{JournalEntry, Simulation};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 
 /// A simulated cluster with snapshots, whose events are fed to a history checker.
-struct Scenario {
+struct Fixture {
     sim: Simulation,
     history: HistoryChecker,
     /// Adjusts each node's configuration before the node starts.
@@ -38,17 +37,17 @@ fn enable_encryption(config: &mut SerfConfig) {
     config.gossip.envelope.keyring = Some(Keyring::new(EncryptionKey::new(&[7; 16]).unwrap()));
 }
 
-impl Scenario {
-    fn new(seed: u64, node_count: usize) -> Self {
-        Self::with_config(seed, node_count, |_| {})
+impl Fixture {
+    fn new(rng_seed: u64, node_count: usize) -> Self {
+        Self::with_config(rng_seed, node_count, |_| {})
     }
 
     /// Starts `node_count` nodes, and runs the simulation until the cluster has converged.
-    fn with_config(seed: u64, node_count: usize, configure: fn(&mut SerfConfig)) -> Self {
-        let mut sim = Simulation::new(seed);
+    fn with_config(rng_seed: u64, node_count: usize, configure: fn(&mut SerfConfig)) -> Self {
+        let mut sim = Simulation::new(rng_seed);
         sim.journal = Some(Vec::new());
         sim.stream_delays = Some(Vec::new());
-        let mut scenario = Self {
+        let mut fixture = Self {
             sim,
             history: HistoryChecker::new(10 * MILLISECOND),
             configure,
@@ -56,22 +55,20 @@ impl Scenario {
             sent_count: 0,
         };
         for node in 0..node_count {
-            scenario.start_node(node);
+            fixture.start_node(node);
             if node > 0 {
-                scenario.sim.join(node, 0);
+                fixture.sim.join(node, 0);
             }
         }
-        scenario
-            .sim
-            .run_until(60 * SECOND, Simulation::is_converged);
-        scenario.run(3 * SECOND);
-        scenario
+        fixture.sim.run_until(60 * SECOND, Simulation::is_converged);
+        fixture.run(3 * SECOND);
+        fixture
     }
 
     /// Starts or restarts a node, from its snapshot if one exists. The node does not join explicitly.
     fn start_node(&mut self, node: usize) {
         self.drain_and_check_journal();
-        let mut config = self.sim.config(node);
+        let mut config = self.sim.default_config(node);
         (self.configure)(&mut config);
         let now = self.sim.now;
         self.sim
@@ -79,15 +76,16 @@ impl Scenario {
             .entry(node)
             .or_default()
             .load_into_config(now, &mut config);
-        let recovered = config.snapshot.as_ref().unwrap().state().clone();
-        self.sim.spawn_with(
-            node,
-            config,
-            rpc::Config::default(),
-            AgentDriver::default_config(),
+        let snapshot_state = config.snapshot.as_ref().unwrap().state().clone();
+        self.sim.spawn_with_config(node, config);
+        self.history.record_start(
+            ProcessId {
+                node,
+                run: self.sim.process(node).run_number,
+            },
+            now,
+            &snapshot_state,
         );
-        self.history
-            .record_start((node, self.sim.node(node).run_number), now, &recovered);
     }
 
     /// Shuts a node down without leaving the cluster, as SIGTERM does. Its snapshot is flushed.
@@ -114,16 +112,17 @@ impl Scenario {
     fn drain_and_check_journal(&mut self) {
         let delays = self.sim.stream_delays.get_or_insert_default();
         self.history.record_stream_delays(delays);
-        for entry in self.sim.journal.replace(Vec::new()).unwrap() {
-            if matches!(entry.event, NodeEvent::Event(Event::Query(_))) {
-                self.query_receivers.push(entry.node);
+        for JournalEntry { at, node, event } in self.sim.journal.replace(Vec::new()).unwrap() {
+            if matches!(event, NodeEvent::Event(Event::Query(_))) {
+                self.query_receivers.push(node);
             }
-            let run = self.sim.node(entry.node).run_number;
+            let run = self.sim.process(node).run_number;
             self.history
-                .check_delivery_guarantees((entry.node, run), entry.at, &entry.event);
+                .check_delivery_guarantees(ProcessId { node, run }, at, &event);
         }
     }
 
+    /// Runs the simulation for `duration`, and checks the deliveries that occurred.
     fn run(&mut self, duration: Duration) {
         self.sim.run(duration);
         self.drain_and_check_journal();
@@ -163,10 +162,10 @@ impl Scenario {
 
     /// Runs for `duration`, then asserts that no running node has missed an event or reported a loss.
     #[track_caller]
-    fn assert_complete_after(&mut self, duration: Duration) {
+    fn assert_all_delivered_after(&mut self, duration: Duration) {
         self.run(duration);
         assert_eq!(self.history.find_unreported_loss(), None);
-        assert_eq!(self.history.totals.reported_lost, 0);
+        assert_eq!(self.history.totals.reported_lost_count, 0);
     }
 
     /// Makes a node leave, and returns the outcome.
@@ -193,126 +192,128 @@ impl Scenario {
 
     /// Returns the value of one of a node's named counters.
     fn counter_value(&self, node: usize, name: &str) -> u64 {
-        let mut result = None;
+        let mut found_count = None;
         self.sim
             .serf(node)
             .visit_counters(&mut |counter_name, value| {
-                if let (true, StatValue::Count(count)) = (counter_name == name, value) {
-                    result = Some(count);
+                if counter_name == name
+                    && let StatValue::Count(count) = value
+                {
+                    found_count = Some(count);
                 }
             });
-        result.unwrap()
+        found_count.unwrap()
     }
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn long_burst_arrives_in_order_despite_loss_and_reordering() {
-    for loss in [0.0, 0.1] {
-        let mut scenario = Scenario::new(1, 4);
-        scenario.sim.network.loss_rate = loss;
+    for loss_rate in [0.0, 0.1] {
+        let mut fixture = Fixture::new(1, 4);
+        fixture.sim.network.loss_rate = loss_rate;
         for _ in 0..12_000 {
-            scenario.send_event(0);
+            fixture.send_event(0);
         }
-        scenario.assert_complete_after(20 * SECOND);
-        assert_eq!(scenario.history.delivered_count(3), 12_000);
+        fixture.assert_all_delivered_after(20 * SECOND);
+        assert_eq!(fixture.history.delivered_count(3), 12_000);
     }
 }
 
 #[test]
-fn small_event_does_not_overtake_a_large_one() {
-    let mut scenario = Scenario::with_config(2, 3, |config| config.user_event_bytes_max = 9216);
+fn small_event_does_not_overtake_large_event() {
+    let mut fixture = Fixture::with_config(2, 3, |config| config.user_event_bytes_max = 9216);
     for _ in 0..5 {
-        scenario.send_event_of_size(0, 9000);
-        scenario.send_event(0);
+        fixture.send_event_of_size(0, 9000);
+        fixture.send_event(0);
     }
-    scenario.assert_complete_after(SECOND);
+    fixture.assert_all_delivered_after(SECOND);
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn both_sides_of_a_partition_catch_up() {
-    let mut scenario = Scenario::new(3, 8);
-    scenario.send_event(0);
-    (0..4).for_each(|node| scenario.sim.network.set_partition_mask(node, 2));
+fn both_sides_of_partition_catch_up() {
+    let mut fixture = Fixture::new(3, 8);
+    fixture.send_event(0);
+    (0..4).for_each(|node| fixture.sim.network.split_off(node));
     // Node 7 sends its first event during the partition.
-    scenario.send_at_interval(&[0, 7], 1200, 50 * MILLISECOND);
-    scenario.sim.network.heal();
-    scenario
-        .sim
-        .run_until(60 * SECOND, Simulation::is_converged);
-    scenario.assert_complete_after(10 * SECOND);
-    assert_eq!(scenario.history.delivered_count(2), 2401);
+    fixture.send_at_interval(&[0, 7], 1200, 50 * MILLISECOND);
+    fixture.sim.network.heal();
+    fixture.sim.run_until(60 * SECOND, Simulation::is_converged);
+    fixture.assert_all_delivered_after(10 * SECOND);
+    // One event before the partition, and 1,200 from each side during it.
+    assert_eq!(fixture.history.delivered_count(2), 2401);
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn paused_node_catches_up() {
-    let mut scenario = Scenario::new(4, 3);
-    scenario.send_event(0);
-    scenario.sim.pause(2);
-    scenario.send_at_interval(&[0], 1200, 50 * MILLISECOND);
-    scenario.sim.resume(2);
-    scenario.assert_complete_after(10 * SECOND);
-    assert_eq!(scenario.history.delivered_count(2), 1201);
+    let mut fixture = Fixture::new(4, 3);
+    fixture.send_event(0);
+    fixture.sim.pause(2);
+    fixture.send_at_interval(&[0], 1200, 50 * MILLISECOND);
+    fixture.sim.resume(2);
+    fixture.assert_all_delivered_after(10 * SECOND);
+    assert_eq!(fixture.history.delivered_count(2), 1201);
 }
 
 /// The lost event is the sender's last, so no later event reveals the gap.
 #[test]
 fn tail_loss_is_repaired() {
-    let mut scenario = Scenario::new(5, 5);
-    scenario.send_event(0);
-    scenario.run(SECOND);
-    scenario.sim.network.set_partition_mask(4, 2);
-    scenario.send_event(0);
-    scenario.run(3 * SECOND);
-    scenario.sim.network.heal();
-    scenario.assert_complete_after(4 * SECOND);
+    let mut fixture = Fixture::new(5, 5);
+    fixture.send_event(0);
+    fixture.run(SECOND);
+    fixture.sim.network.split_off(4);
+    fixture.send_event(0);
+    fixture.run(3 * SECOND);
+    fixture.sim.network.heal();
+    fixture.assert_all_delivered_after(4 * SECOND);
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn restarted_node_receives_exactly_the_missed_events() {
-    let mut scenario = Scenario::new(6, 3);
-    scenario.send_at_interval(&[0, 2], 10, MILLISECOND);
-    scenario.stop_node(2);
+fn restarted_node_receives_exactly_missed_events() {
+    let mut fixture = Fixture::new(6, 3);
+    fixture.send_at_interval(&[0, 2], 10, MILLISECOND);
+    fixture.stop_node(2);
     // Node 1 has not sent any events yet, so the snapshot has no cursor for it.
-    scenario.send_at_interval(&[0, 1], 350, 340 * MILLISECOND);
-    scenario.start_node(2);
+    fixture.send_at_interval(&[0, 1], 350, 340 * MILLISECOND);
+    fixture.start_node(2);
     // Join explicitly, as `retry_join` would.
-    scenario.sim.join(2, 0);
-    scenario.assert_complete_after(3 * SECOND);
-    assert_eq!(scenario.history.delivered_count(2), 720);
+    fixture.sim.join(2, 0);
+    fixture.assert_all_delivered_after(3 * SECOND);
+    // 20 events before the restart, and 700 during it.
+    assert_eq!(fixture.history.delivered_count(2), 720);
 }
 
 #[test]
-fn node_whose_peers_left_before_it_stopped_catches_up() {
-    let mut scenario = Scenario::new(6, 2);
-    scenario
+fn restarted_node_catches_up_after_all_peers_left() {
+    let mut fixture = Fixture::new(6, 2);
+    fixture
         .sim
         .with_serf(0, |serf, now| serf.start(now, Operation::Leave));
-    scenario.run(10 * SECOND);
-    scenario.destroy_node(0);
-    scenario.stop_node(1);
-    scenario.start_node(0);
-    scenario.send_at_interval(&[0], 5, 3 * SECOND);
-    scenario.start_node(1);
-    scenario.sim.join(1, 0);
-    scenario.assert_complete_after(3 * SECOND);
-    assert_eq!(scenario.history.delivered_count(1), 5);
+    fixture.run(10 * SECOND);
+    fixture.destroy_node(0);
+    fixture.stop_node(1);
+    fixture.start_node(0);
+    fixture.send_at_interval(&[0], 5, 3 * SECOND);
+    fixture.start_node(1);
+    fixture.sim.join(1, 0);
+    fixture.assert_all_delivered_after(3 * SECOND);
+    assert_eq!(fixture.history.delivered_count(1), 5);
 }
 
 #[test]
-fn catch_up_keeps_the_order_between_senders() {
-    let mut scenario = Scenario::new(7, 3);
-    scenario.stop_node(2);
+fn catch_up_keeps_order_between_senders() {
+    let mut fixture = Fixture::new(7, 3);
+    fixture.stop_node(2);
     for _ in 0..10 {
-        scenario.send_at_interval(&[0], 1, SECOND);
-        scenario.send_at_interval(&[1], 1, SECOND);
+        fixture.send_at_interval(&[0], 1, SECOND);
+        fixture.send_at_interval(&[1], 1, SECOND);
     }
-    scenario.start_node(2);
-    scenario.sim.run(3 * SECOND);
-    let journal = scenario.sim.journal.iter().flatten();
+    fixture.start_node(2);
+    fixture.sim.run(3 * SECOND);
+    let journal = fixture.sim.journal.iter().flatten();
     let ltimes = journal.filter_map(|entry| match &entry.event {
         NodeEvent::Event(Event::User(event)) => Some(event.ltime),
         _ => None,
@@ -324,56 +325,55 @@ fn catch_up_keeps_the_order_between_senders() {
 /// room.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn evicted_events_are_reported_and_a_quiet_sender_loses_none() {
-    let mut scenario =
-        Scenario::with_config(8, 4, |config| config.event_history_bytes_max = 20_000);
-    scenario.send_at_interval(&[0, 1], 1, SECOND);
-    scenario.stop_node(3);
-    scenario.send_at_interval(&[1], 10, 100 * MILLISECOND);
-    scenario.send_at_interval(&[0], 1000, 30 * MILLISECOND);
-    assert!(scenario.counter_value(0, "event_history_bytes") <= 20_000);
-    scenario.start_node(3);
-    scenario.run(5 * SECOND);
-    let history = &scenario.history;
+fn history_overflow_is_reported_and_spares_quiet_sender() {
+    let mut fixture = Fixture::with_config(8, 4, |config| config.event_history_bytes_max = 20_000);
+    fixture.send_at_interval(&[0, 1], 1, SECOND);
+    fixture.stop_node(3);
+    fixture.send_at_interval(&[1], 10, 100 * MILLISECOND);
+    fixture.send_at_interval(&[0], 1000, 30 * MILLISECOND);
+    assert!(fixture.counter_value(0, "event_history_bytes") <= 20_000);
+    fixture.start_node(3);
+    fixture.run(5 * SECOND);
+    let history = &fixture.history;
     let lost_count = history.reported_lost_count(3, 0);
     assert!((800..1000).contains(&lost_count), "{lost_count}");
     // Each of the 2 + 10 + 1000 events is either delivered or reported as lost.
     assert_eq!(history.delivered_count(3) as u64 + lost_count, 1012);
-    assert_eq!(scenario.counter_value(3, "events_lost"), lost_count);
+    assert_eq!(fixture.counter_value(3, "events_lost"), lost_count);
 }
 
 #[test]
 fn disabled_history_keeps_order_and_reports_losses() {
-    let mut scenario = Scenario::with_config(9, 3, |config| config.event_history_bytes_max = 0);
-    scenario.send_at_interval(&[0], 50, MILLISECOND);
-    scenario.assert_complete_after(5 * SECOND);
-    scenario.stop_node(2);
-    scenario.send_at_interval(&[0], 7, SECOND);
-    scenario.run(15 * SECOND);
-    scenario.start_node(2);
-    scenario.run(5 * SECOND);
-    assert_eq!(scenario.history.reported_lost_count(2, 0), 7);
-    assert_eq!(scenario.counter_value(0, "event_history_bytes"), 0);
+    let mut fixture = Fixture::with_config(9, 3, |config| config.event_history_bytes_max = 0);
+    fixture.send_at_interval(&[0], 50, MILLISECOND);
+    fixture.assert_all_delivered_after(5 * SECOND);
+    fixture.stop_node(2);
+    fixture.send_at_interval(&[0], 7, SECOND);
+    fixture.run(15 * SECOND);
+    fixture.start_node(2);
+    fixture.run(5 * SECOND);
+    assert_eq!(fixture.history.reported_lost_count(2, 0), 7);
+    assert_eq!(fixture.counter_value(0, "event_history_bytes"), 0);
 }
 
 /// Node 2 misses an event from node 0 and cannot fetch it, because syncs need TCP. It holds back later events from
 /// node 0 until it gives up and reports the loss.
 #[test]
-fn unrepairable_gap_blocks_only_its_sender_for_30_seconds() {
-    let mut scenario = Scenario::new(10, 3);
-    scenario.send_at_interval(&[0, 1], 1, SECOND);
-    (0..3).for_each(|node| scenario.sim.network.block_outbound_tcp(node));
-    scenario.sim.network.set_partition_mask(2, 2);
-    scenario.send_event(0);
-    scenario.run(3 * SECOND);
-    scenario.sim.network.set_partition_mask(2, 1);
-    let (delayed, unaffected) = (scenario.send_event(0), scenario.send_event(1));
-    scenario.run(SECOND);
-    assert!(scenario.history.delivered_at(2, &unaffected).is_some());
-    assert_eq!(scenario.history.delivered_at(2, &delayed), None);
-    scenario.run(29 * SECOND + 10 * MILLISECOND);
-    assert!(scenario.history.delivered_at(2, &delayed).is_some());
-    assert_eq!(scenario.history.reported_lost_count(2, 0), 1);
+fn unrepairable_gap_blocks_one_sender_for_30_seconds() {
+    let mut fixture = Fixture::new(10, 3);
+    fixture.send_at_interval(&[0, 1], 1, SECOND);
+    (0..3).for_each(|node| fixture.sim.network.block_outbound_tcp(node));
+    fixture.sim.network.split_off(2);
+    fixture.send_event(0);
+    fixture.run(3 * SECOND);
+    fixture.sim.network.reattach(2);
+    let (delayed_event, unaffected_event) = (fixture.send_event(0), fixture.send_event(1));
+    fixture.run(SECOND);
+    assert!(fixture.history.delivered_at(2, &unaffected_event).is_some());
+    assert_eq!(fixture.history.delivered_at(2, &delayed_event), None);
+    fixture.run(29 * SECOND + 10 * MILLISECOND);
+    assert!(fixture.history.delivered_at(2, &delayed_event).is_some());
+    assert_eq!(fixture.history.reported_lost_count(2, 0), 1);
 }
 
 /// Node 0 misses 1,000 events while it is partitioned, and a firewall then keeps it from opening a connection for a
@@ -381,65 +381,65 @@ fn unrepairable_gap_blocks_only_its_sender_for_30_seconds() {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn node_that_cannot_open_connections_catches_up() {
-    let mut scenario = Scenario::with_config(11, 4, enable_encryption);
-    scenario.sim.network.block_outbound_tcp(0);
-    scenario.sim.network.set_partition_mask(0, 2);
-    scenario.send_at_interval(&[1], 1000, 2 * MILLISECOND);
-    scenario.run(SECOND);
-    scenario.sim.network.set_partition_mask(0, 1);
-    scenario.assert_complete_after(20 * SECOND);
+    let mut fixture = Fixture::with_config(11, 4, enable_encryption);
+    fixture.sim.network.block_outbound_tcp(0);
+    fixture.sim.network.split_off(0);
+    fixture.send_at_interval(&[1], 1000, 2 * MILLISECOND);
+    fixture.run(SECOND);
+    fixture.sim.network.reattach(0);
+    fixture.assert_all_delivered_after(20 * SECOND);
 }
 
 #[test]
 fn encrypted_seed_that_cannot_open_connections_delivers_events_and_queries() {
-    let mut scenario = Scenario::with_config(12, 1, enable_encryption);
-    scenario.sim.network.block_outbound_tcp(0);
-    scenario.start_node(1);
-    scenario.sim.join(1, 0);
-    scenario.sim.run_until(5 * SECOND, Simulation::is_converged);
-    let event_name = scenario.send_event(1);
-    scenario.send_query(1);
-    scenario.run(SECOND);
-    assert!(scenario.history.delivered_at(0, &event_name).is_some());
-    assert!(scenario.query_receivers.contains(&0));
+    let mut fixture = Fixture::with_config(12, 1, enable_encryption);
+    fixture.sim.network.block_outbound_tcp(0);
+    fixture.start_node(1);
+    fixture.sim.join(1, 0);
+    fixture.sim.run_until(5 * SECOND, Simulation::is_converged);
+    let event_name = fixture.send_event(1);
+    fixture.send_query(1);
+    fixture.run(SECOND);
+    assert!(fixture.history.delivered_at(0, &event_name).is_some());
+    assert!(fixture.query_receivers.contains(&0));
 }
 
 #[test]
 fn restarted_encrypted_node_delivers_only_new_events_and_queries() {
-    for seed in 0..4 {
-        let mut scenario = Scenario::with_config(seed, 3, enable_encryption);
-        scenario.send_at_interval(&[1], 5, 20 * MILLISECOND);
-        scenario.destroy_node(0);
-        scenario.start_node(0);
-        scenario.run(MILLISECOND);
-        let event_name = scenario.send_event(1);
-        scenario.send_query(2);
-        scenario.run(5 * SECOND);
+    for rng_seed in 0..4 {
+        let mut fixture = Fixture::with_config(rng_seed, 3, enable_encryption);
+        fixture.send_at_interval(&[1], 5, 20 * MILLISECOND);
+        fixture.destroy_node(0);
+        fixture.start_node(0);
+        fixture.run(MILLISECOND);
+        let event_name = fixture.send_event(1);
+        fixture.send_query(2);
+        fixture.run(5 * SECOND);
         assert!(
-            scenario.history.delivered_at(0, &event_name).is_some(),
-            "seed {seed}"
+            fixture.history.delivered_at(0, &event_name).is_some(),
+            "seed {rng_seed}"
         );
-        assert!(scenario.query_receivers.contains(&0), "seed {seed}");
+        assert!(fixture.query_receivers.contains(&0), "seed {rng_seed}");
     }
 }
 
 #[test]
 fn encrypted_server_receives_events_from_short_lived_nodes_behind_nat() {
-    let mut scenario = Scenario::with_config(13, 1, enable_encryption);
+    let mut fixture = Fixture::with_config(13, 1, enable_encryption);
     for short_lived_node in 1..4 {
-        scenario.sim.network.put_behind_nat(short_lived_node);
-        scenario.start_node(short_lived_node);
-        scenario.sim.join(short_lived_node, 0);
-        scenario.send_at_interval(&[short_lived_node], 3, Duration::ZERO);
-        scenario.send_query(short_lived_node);
-        scenario.sim.with_serf(short_lived_node, |serf, now| {
+        fixture.sim.network.put_behind_nat(short_lived_node);
+        fixture.start_node(short_lived_node);
+        fixture.sim.join(short_lived_node, 0);
+        fixture.send_at_interval(&[short_lived_node], 3, Duration::ZERO);
+        fixture.send_query(short_lived_node);
+        fixture.sim.with_serf(short_lived_node, |serf, now| {
             serf.start(now, Operation::Leave)
         });
-        scenario.run(4 * SECOND);
-        scenario.destroy_node(short_lived_node);
-        assert_eq!(scenario.history.delivered_count(0), 3 * short_lived_node);
+        fixture.run(4 * SECOND);
+        fixture.destroy_node(short_lived_node);
+        assert_eq!(fixture.history.delivered_count(0), 3 * short_lived_node);
         assert_eq!(
-            scenario
+            fixture
                 .query_receivers
                 .iter()
                 .filter(|node| **node == 0)
@@ -453,13 +453,13 @@ fn encrypted_server_receives_events_from_short_lived_nodes_behind_nat() {
 /// gap.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn loss_in_a_large_cluster_causes_few_syncs() {
-    let mut scenario = Scenario::new(22, 100);
-    scenario.run(10 * SECOND);
-    scenario.sim.network.loss_rate = 0.01;
-    scenario.send_at_interval(&[0], 100, 100 * MILLISECOND);
-    scenario.assert_complete_after(5 * SECOND);
-    let syncs_per_node = (0..100).map(|node| scenario.counter_value(node, "event_syncs"));
+fn loss_in_large_cluster_causes_few_syncs() {
+    let mut fixture = Fixture::new(22, 100);
+    fixture.run(10 * SECOND);
+    fixture.sim.network.loss_rate = 0.01;
+    fixture.send_at_interval(&[0], 100, 100 * MILLISECOND);
+    fixture.assert_all_delivered_after(5 * SECOND);
+    let syncs_per_node = (0..100).map(|node| fixture.counter_value(node, "event_syncs"));
     let sync_count: u64 = syncs_per_node.sum();
     println!("{sync_count} syncs for about 100 lost packets");
     assert!(sync_count < 300, "{sync_count}");
@@ -468,28 +468,28 @@ fn loss_in_a_large_cluster_causes_few_syncs() {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn old_events_cost_no_bytes_in_joins_and_push_pulls() {
-    let bytes_by_history_size = [0, 512].map(|event_count| {
-        let mut scenario = Scenario::new(19, 3);
+    let [bytes_without_events, bytes_with_events] = [0, 512].map(|event_count| {
+        let mut fixture = Fixture::new(19, 3);
         for _ in 0..event_count {
-            scenario.send_event_of_size(0, 400);
+            fixture.send_event_of_size(0, 400);
         }
-        scenario.run(60 * SECOND);
-        let stream_bytes = |scenario: &Scenario| {
-            let nodes = scenario.sim.running_nodes();
+        fixture.run(60 * SECOND);
+        let stream_bytes = |fixture: &Fixture| {
+            let nodes = fixture.sim.running_nodes();
             nodes
-                .map(|node| scenario.counter_value(node, "stream_bytes_out"))
+                .map(|node| fixture.counter_value(node, "stream_bytes_out"))
                 .sum::<u64>()
         };
-        let bytes_before = stream_bytes(&scenario);
-        scenario.start_node(3);
-        scenario.sim.join(3, 0);
-        scenario.sim.join(1, 2);
-        scenario.run(400 * SECOND);
-        stream_bytes(&scenario) - bytes_before
+        let bytes_before = stream_bytes(&fixture);
+        fixture.start_node(3);
+        fixture.sim.join(3, 0);
+        fixture.sim.join(1, 2);
+        fixture.run(400 * SECOND);
+        stream_bytes(&fixture) - bytes_before
     });
     assert!(
-        bytes_by_history_size[1] < 2 * bytes_by_history_size[0] + 2000,
-        "{bytes_by_history_size:?}"
+        bytes_with_events < 2 * bytes_without_events + 2000,
+        "{bytes_without_events} bytes without events, {bytes_with_events} with"
     );
 }
 
@@ -498,23 +498,23 @@ fn old_events_cost_no_bytes_in_joins_and_push_pulls() {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn events_of_evicted_senders_are_not_redelivered() {
-    let mut scenario = Scenario::new(20, 2);
+    let mut fixture = Fixture::new(20, 2);
     for _ in 0..1100 {
-        scenario.start_node(2);
-        scenario.sim.join(2, 0);
-        scenario.run(30 * MILLISECOND);
-        scenario.send_event(2);
-        scenario.run(30 * MILLISECOND);
-        scenario.destroy_node(2);
+        fixture.start_node(2);
+        fixture.sim.join(2, 0);
+        fixture.run(30 * MILLISECOND);
+        fixture.send_event(2);
+        fixture.run(30 * MILLISECOND);
+        fixture.destroy_node(2);
     }
-    scenario.stop_node(1);
-    scenario.start_node(1);
-    scenario.assert_complete_after(120 * SECOND);
+    fixture.stop_node(1);
+    fixture.start_node(1);
+    fixture.assert_all_delivered_after(120 * SECOND);
     assert_eq!(
-        [0, 1].map(|node| scenario.history.delivered_count(node)),
+        [0, 1].map(|node| fixture.history.delivered_count(node)),
         [1100; 2]
     );
-    assert_eq!(scenario.counter_value(0, "event_senders"), 1024);
+    assert_eq!(fixture.counter_value(0, "event_senders"), 1024);
 }
 
 /// Prints the sync rates quoted in `docs/internals.md`. Run it with `--ignored --nocapture`; `NODES` sets the cluster
@@ -523,23 +523,23 @@ fn events_of_evicted_senders_are_not_redelivered() {
 #[ignore = "manual: prints measurements"]
 fn measure_sync_rate() {
     const MEASUREMENT_SECS: u32 = 10;
-    let node_count = std::env::var("NODES").map_or(100, |value| value.parse().unwrap());
-    let mut scenario = Scenario::new(1, node_count);
-    scenario.run(10 * SECOND);
-    scenario.sim.network.loss_rate = 0.01;
-    let total_syncs = |scenario: &Scenario| -> u64 {
+    let node_count = std::env::var("NODES").map_or(100, |count| count.parse().unwrap());
+    let mut fixture = Fixture::new(1, node_count);
+    fixture.run(10 * SECOND);
+    fixture.sim.network.loss_rate = 0.01;
+    let total_syncs = |fixture: &Fixture| -> u64 {
         (0..node_count)
-            .map(|node| scenario.counter_value(node, "event_syncs"))
+            .map(|node| fixture.counter_value(node, "event_syncs"))
             .sum()
     };
     for rate in [1, 10, 100] {
-        let syncs_before = total_syncs(&scenario);
-        scenario.send_at_interval(&[0], (rate * MEASUREMENT_SECS) as usize, SECOND / rate);
+        let syncs_before = total_syncs(&fixture);
+        fixture.send_at_interval(&[0], (rate * MEASUREMENT_SECS) as usize, SECOND / rate);
         let syncs_per_second =
-            (total_syncs(&scenario) - syncs_before) as f64 / f64::from(MEASUREMENT_SECS);
+            (total_syncs(&fixture) - syncs_before) as f64 / f64::from(MEASUREMENT_SECS);
         println!(
             "{node_count} nodes, {rate} events per second: {syncs_per_second} syncs per second in total"
         );
-        scenario.assert_complete_after(15 * SECOND);
+        fixture.assert_all_delivered_after(15 * SECOND);
     }
 }

@@ -13,15 +13,16 @@ use serfling::model::Tags;
 use serfling::serf::internals::{RejoinPolicy, Snapshot, SnapshotCommand};
 use serfling::serf::{FileCommand, SerfConfig};
 
-/// One node's snapshot, keyring and tags files.
+/// One node's snapshot, keyring and tags files. The disk outlives the node's processes, so a restart reads what the
+/// previous process wrote.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Disk {
     /// The contents of the snapshot file, including data that has not been synced.
     snapshot: Vec<u8>,
     /// Number of snapshot bytes that are guaranteed to survive a power failure.
     synced_len: usize,
-    /// The contents of the keyring file, as JSON.
-    pub(crate) keyring: Option<String>,
+    /// The contents of the keyring file, if there is one.
+    pub(crate) keyring_json: Option<String>,
     pub(crate) tags: Option<Tags>,
     /// Whether the disk is full, so that every write fails.
     pub(crate) is_full: bool,
@@ -37,7 +38,7 @@ impl Disk {
         }
         match command {
             FileCommand::Snapshot(command) => self.apply_snapshot_command(command),
-            FileCommand::Keyring(keyring) => self.keyring = Some(keyring.to_json()),
+            FileCommand::Keyring(keyring) => self.keyring_json = Some(keyring.to_json()),
             FileCommand::Tags(tags) => self.tags = Some(tags),
         }
         Ok(())
@@ -76,16 +77,16 @@ impl Disk {
             .collect()
     }
 
-    /// The memory allocated for the snapshot, in bytes.
-    pub(crate) fn snapshot_capacity(&self) -> usize {
+    /// Heap memory held by the snapshot, which the soak test excludes from the nodes' memory use.
+    pub(crate) fn snapshot_memory_bytes(&self) -> usize {
         self.snapshot.capacity()
     }
 
     /// Simulates replacing the disk: all files are lost except the keyring, which an operator would restore.
     pub(crate) fn wipe(&mut self) {
-        let keyring = self.keyring.take();
+        let keyring_json = self.keyring_json.take();
         *self = Self {
-            keyring,
+            keyring_json,
             ..Self::default()
         };
     }
@@ -96,8 +97,9 @@ impl Disk {
         config.snapshot = Some(snapshot);
         config.keyring_file = Some("keyring".into());
         config.tags_file = Some("tags".into());
-        if let Some(json) = &self.keyring {
-            config.gossip.envelope.keyring = Some(Keyring::from_json(json).expect("a keyring"));
+        if let Some(json) = &self.keyring_json {
+            config.gossip.envelope.keyring =
+                Some(Keyring::from_json(json).expect("the keyring file is valid"));
         }
         if let Some(tags) = &self.tags {
             config.tags = tags.clone();

@@ -5,37 +5,39 @@ use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 use std::time::Instant;
 
-struct Entry<T> {
-    at: Instant,
+/// An event and its place in the queue. Comparisons ignore the event itself.
+struct QueueEntry<T> {
+    due_at: Instant,
     /// The insertion order, which breaks ties between simultaneous events.
     seq: u64,
     event: T,
 }
 
-impl<T> PartialEq for Entry<T> {
+impl<T> PartialEq for QueueEntry<T> {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other) == Ordering::Equal
     }
 }
 
-impl<T> Eq for Entry<T> {}
+impl<T> Eq for QueueEntry<T> {}
 
-impl<T> PartialOrd for Entry<T> {
+impl<T> PartialOrd for QueueEntry<T> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl<T> Ord for Entry<T> {
+impl<T> Ord for QueueEntry<T> {
     /// Orders earlier entries as greater, because `BinaryHeap` is a max-heap.
     fn cmp(&self, other: &Self) -> Ordering {
-        (other.at, other.seq).cmp(&(self.at, self.seq))
+        (other.due_at, other.seq).cmp(&(self.due_at, self.seq))
     }
 }
 
-/// A priority queue of future events.
+/// A priority queue of future events, earliest first. Events cannot be canceled, so the caller must ignore those that
+/// have become obsolete.
 pub(crate) struct EventQueue<T> {
-    entries: BinaryHeap<Entry<T>>,
+    entries: BinaryHeap<QueueEntry<T>>,
     next_seq: u64,
 }
 
@@ -47,21 +49,21 @@ impl<T> EventQueue<T> {
         }
     }
 
-    /// Queues `event` for time `at`, after any events that are already queued for the same time.
-    pub(crate) fn schedule(&mut self, at: Instant, event: T) {
+    /// Queues `event` for time `due_at`, after any events that are already queued for the same time.
+    pub(crate) fn schedule(&mut self, due_at: Instant, event: T) {
         let seq = self.next_seq;
         self.next_seq += 1;
-        self.entries.push(Entry { at, seq, event });
+        self.entries.push(QueueEntry { due_at, seq, event });
     }
 
-    /// The time of the next event.
-    pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.entries.peek().map(|entry| entry.at)
+    /// The time of the next event, or `None` if the queue is empty.
+    pub(crate) fn next_due_at(&self) -> Option<Instant> {
+        self.entries.peek().map(|entry| entry.due_at)
     }
 
     /// Removes the next event if it is due by `deadline`.
     pub(crate) fn pop_due(&mut self, deadline: Instant) -> Option<T> {
-        self.next_deadline().filter(|at| *at <= deadline)?;
+        self.next_due_at().filter(|due_at| *due_at <= deadline)?;
         self.entries.pop().map(|entry| entry.event)
     }
 }

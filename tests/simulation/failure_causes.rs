@@ -15,16 +15,14 @@ const FAILED_NODE: usize = 3;
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn failure_cause_is_reported_by_all_members_for_hours() {
     type InjectFault = fn(&mut Simulation);
+    // Each fault is paired with a phrase that the reported cause must contain.
     let cases: [(InjectFault, &str); 2] = [
         (|sim| sim.kill(FAILED_NODE), "refused connections"),
-        (
-            |sim| sim.network.set_partition_mask(FAILED_NODE, 2),
-            "both UDP and TCP",
-        ),
+        (|sim| sim.network.split_off(FAILED_NODE), "both UDP and TCP"),
     ];
-    for (inject_fault, expected_cause) in cases {
+    for (inject_fault, expected_phrase) in cases {
         let mut sim = Simulation::new(7);
-        sim.start_from_disks(NODE_COUNT);
+        sim.start_cluster_from_disks(NODE_COUNT);
         inject_fault(&mut sim);
         // The waits add up, so the checks happen 1 minute, 5 minutes and 3 hours after the fault.
         for extra_minutes in [1, 4, 175] {
@@ -37,7 +35,7 @@ fn failure_cause_is_reported_by_all_members_for_hours() {
                     .and_then(|change| change.reason)
                     .unwrap_or_default();
                 assert!(
-                    cause.contains(expected_cause),
+                    cause.contains(expected_phrase),
                     "n{node} after {extra_minutes} more minutes: {cause:?}"
                 );
             }

@@ -5,8 +5,10 @@
 //! recovered, by `find_unreported_loss`. Events are identified by their names. A sender delivers its own event as
 //! soon as it accepts the event, so the first delivery of a name identifies the sender.
 //!
-//! A node's *horizon* is the time before which events are too old for the node to deliver, normally the time of its
-//! first start. A node is *owed* every event that was accepted after its first contact with the cluster.
+//! A node's *delivery cutoff* is normally the time of its first start. Events that were sent before the cutoff are
+//! stale, and the node must not deliver them.
+//!
+//! A node is *owed* every event that was accepted after its first contact with the cluster.
 
 #![allow(dead_code, reason = "each test binary uses only part of this module")]
 
@@ -19,8 +21,13 @@ use serfling::model::Event;
 use serfling::node::NodeEvent;
 use serfling::serf::SnapshotState;
 
-/// Identifies one process of a node, as `(node index, run number)`.
-pub(crate) type ProcessId = (usize, u32);
+/// Identifies one process of a node, from its start to its exit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ProcessId {
+    pub(crate) node: usize,
+    /// How many times the node has been started, including this process.
+    pub(crate) run: u32,
+}
 
 /// Lifetime of an event in a node's gossip queue, with the LAN profile.
 const GOSSIP_LIFETIME: Duration = Duration::from_secs(10);
@@ -33,7 +40,7 @@ struct AcceptedEvent {
     accepted_at: Instant,
     /// The time of the event's latest delivery within `GOSSIP_LIFETIME`, which bounds the time that it spent in
     /// gossip.
-    last_arrival: Instant,
+    last_arrival_at: Instant,
 }
 
 /// Whether a node has delivered an event.
@@ -53,8 +60,8 @@ enum DeliveryState {
 struct ReceiverState {
     /// The number of the current run, or `None` while the node is down.
     run: Option<u32>,
-    /// A lower bound for the node's horizon. `None` if the node may deliver events of any age.
-    horizon: Option<Instant>,
+    /// A lower bound for the node's cutoff. `None` if the node may deliver events of any age.
+    cutoff: Option<Instant>,
     /// The time of the node's first contact with another node. The node is owed all later events.
     owed_since: Option<Instant>,
     /// The delivery state of each event, by event index.
@@ -62,7 +69,7 @@ struct ReceiverState {
     /// The index of the last event that the current run has delivered, by sender.
     last_index_by_sender: BTreeMap<ProcessId, usize>,
     /// Number of events that the node has reported as lost, by the sender's name.
-    reported_lost: HashMap<String, u64>,
+    lost_count_by_sender: HashMap<String, u64>,
 }
 
 impl ReceiverState {
@@ -79,20 +86,21 @@ impl ReceiverState {
 pub(crate) struct HistoryTotals {
     pub(crate) delivered_count: u64,
     /// Sum of the counts in all loss reports.
-    pub(crate) reported_lost: u64,
+    pub(crate) reported_lost_count: u64,
 }
 
 /// Records every accepted and delivered user event, and panics when a delivery violates a guarantee.
 #[derive(Debug)]
 pub(crate) struct HistoryChecker {
     /// The transit time allowed for every event, in addition to the recorded pauses and stream delays.
-    tolerance: Duration,
+    transit_margin: Duration,
     /// The periods during which a process was paused, ordered by start time. A paused process holds events in its
     /// queues and socket buffer, which extends their transit time.
     pauses: Vec<Range<Instant>>,
     /// The periods during which TCP retransmission delayed stream data. Events that a node fetches from a peer's
     /// history (a *sync*) appear newer by that delay.
     stream_delays: Vec<Range<Instant>>,
+    /// All accepted events, in order of acceptance. An event's *index* is its position here.
     events: Vec<AcceptedEvent>,
     index_by_name: HashMap<String, usize>,
     receivers: BTreeMap<usize, ReceiverState>,
@@ -100,9 +108,9 @@ pub(crate) struct HistoryChecker {
 }
 
 impl HistoryChecker {
-    pub(crate) fn new(tolerance: Duration) -> Self {
+    pub(crate) fn new(transit_margin: Duration) -> Self {
         Self {
-            tolerance,
+            transit_margin,
             pauses: Vec::new(),
             stream_delays: Vec::new(),
             events: Vec::new(),
@@ -115,7 +123,7 @@ impl HistoryChecker {
     /// Records the start of a process, with the content of its snapshot.
     pub(crate) fn record_start(
         &mut self,
-        (node, run): ProcessId,
+        ProcessId { node, run }: ProcessId,
         now: Instant,
         snapshot: &SnapshotState,
     ) {
@@ -124,18 +132,18 @@ impl HistoryChecker {
             .chain(snapshot.failed_nodes())
             .map(|(name, _)| name);
         let snapshot_has_peers = snapshot_members.any(|name| **name != format!("n{node}"));
-        let previous_state = self.receivers.remove(&node);
-        let mut receiver = match previous_state {
-            Some(previous_state) if snapshot.cutoff.is_some() => previous_state,
-            // Without a horizon in its snapshot, the node starts afresh. If the snapshot lists peers or senders, the
+        let previous_receiver = self.receivers.remove(&node);
+        let mut receiver = match previous_receiver {
+            Some(previous_receiver) if snapshot.cutoff.is_some() => previous_receiver,
+            // Without a cutoff in its snapshot, the node starts afresh. If the snapshot lists peers or senders, the
             // node was a member before, so it is allowed, but not required, to deliver older events.
             _ => ReceiverState {
                 run: None,
-                horizon: (!snapshot_has_peers && snapshot.cursors().len() == 0).then_some(now),
+                cutoff: (!snapshot_has_peers && snapshot.cursors().len() == 0).then_some(now),
                 owed_since: None,
                 deliveries: Vec::new(),
                 last_index_by_sender: BTreeMap::new(),
-                reported_lost: HashMap::new(),
+                lost_count_by_sender: HashMap::new(),
             },
         };
         receiver.run = Some(run);
@@ -149,8 +157,8 @@ impl HistoryChecker {
             return;
         };
         (receiver.run, receiver.last_index_by_sender) = (None, BTreeMap::new());
-        for state in &mut receiver.deliveries {
-            *state = match *state {
+        for delivery in &mut receiver.deliveries {
+            *delivery = match *delivery {
                 DeliveryState::Undelivered => DeliveryState::Undelivered,
                 DeliveryState::DeliveredAt(at) if Some(at) <= saved_until => DeliveryState::Saved,
                 DeliveryState::Saved if saved_until.is_some() => DeliveryState::Saved,
@@ -164,7 +172,7 @@ impl HistoryChecker {
         self.pauses.push(period);
     }
 
-    /// Takes over the periods during which the simulated network delayed stream data, leaving `delays` empty.
+    /// Records the periods during which the simulated network delayed stream data, leaving `delays` empty.
     pub(crate) fn record_stream_delays(&mut self, delays: &mut Vec<Range<Instant>>) {
         self.stream_delays.append(delays);
     }
@@ -172,19 +180,19 @@ impl HistoryChecker {
     /// Returns the latest send time that any node could estimate for `event`. A receiver cannot observe transit time,
     /// so its estimate is late by the time that the event spent in gossip queues, at paused nodes, and in a delayed
     /// sync.
-    fn latest_apparent_time(&self, event: &AcceptedEvent) -> Instant {
+    fn latest_estimated_send_time(&self, event: &AcceptedEvent) -> Instant {
         let delays = self
             .stream_delays
             .iter()
             .filter(|delay| delay.end > event.accepted_at);
         let sync_delay = delays.map(|delay| delay.end - delay.start).max();
-        let mut time = event.last_arrival + self.tolerance;
+        let mut latest_at = event.last_arrival_at + self.transit_margin;
         for pause in &self.pauses {
-            if pause.start <= time {
-                time = time.max(pause.end + self.tolerance);
+            if pause.start <= latest_at {
+                latest_at = latest_at.max(pause.end + self.transit_margin);
             }
         }
-        time + sync_delay.unwrap_or_default()
+        latest_at + sync_delay.unwrap_or_default()
     }
 
     /// Records that a node has joined with replay, which allows it to deliver old events.
@@ -192,7 +200,7 @@ impl HistoryChecker {
         self.receivers
             .get_mut(&node)
             .expect("the node was started")
-            .horizon = None;
+            .cutoff = None;
     }
 
     /// Records and checks a node event that `process` emitted. Coalesced user events are exempt from the guarantees.
@@ -204,14 +212,14 @@ impl HistoryChecker {
     ) {
         let receiver = self
             .receivers
-            .get_mut(&process.0)
+            .get_mut(&process.node)
             .expect("the node was started");
         match event {
             NodeEvent::Event(Event::User(event)) if !event.coalesce => {
                 self.record_delivery(process, now, &event.name)
             }
             NodeEvent::Event(Event::Member(event)) => {
-                let local_name = format!("n{}", process.0);
+                let local_name = format!("n{}", process.node);
                 if event
                     .members
                     .iter()
@@ -222,10 +230,10 @@ impl HistoryChecker {
             }
             NodeEvent::Output(Output::EventsLost { sender, count }) => {
                 *receiver
-                    .reported_lost
+                    .lost_count_by_sender
                     .entry(sender.to_string())
                     .or_default() += count;
-                self.totals.reported_lost += count;
+                self.totals.reported_lost_count += count;
             }
             _ => {}
         }
@@ -242,29 +250,32 @@ impl HistoryChecker {
                     name,
                     sender,
                     accepted_at,
-                    last_arrival: accepted_at,
+                    last_arrival_at: accepted_at,
                 });
                 self.events.len() - 1
             });
         let event = &self.events[index];
-        if let Some(horizon) = self.receivers[&process.0]
-            .horizon
-            .filter(|horizon| *horizon > event.accepted_at)
+        if let Some(cutoff) = self.receivers[&process.node]
+            .cutoff
+            .filter(|cutoff| *cutoff > event.accepted_at)
         {
             assert!(
-                horizon <= self.latest_apparent_time(event),
-                "stale: {process:?} delivers {event:?}, which precedes its horizon by {:?}",
-                horizon - event.accepted_at
+                cutoff <= self.latest_estimated_send_time(event),
+                "stale: {process:?} delivers {event:?}, which precedes its cutoff by {:?}",
+                cutoff - event.accepted_at
             );
         }
         let receiver = self
             .receivers
-            .get_mut(&process.0)
+            .get_mut(&process.node)
             .expect("the node was started");
-        let state = receiver.delivery_state(index);
+        let delivery = receiver.delivery_state(index);
         assert!(
-            matches!(state, DeliveryState::Undelivered | DeliveryState::Unsaved),
-            "duplicate: {process:?} delivers {event:?} again ({state:?})"
+            matches!(
+                delivery,
+                DeliveryState::Undelivered | DeliveryState::Unsaved
+            ),
+            "duplicate: {process:?} delivers {event:?} again ({delivery:?})"
         );
         if let Some(last_index) = receiver.last_index_by_sender.insert(event.sender, index) {
             let last_event = &self.events[last_index];
@@ -281,15 +292,15 @@ impl HistoryChecker {
         receiver.deliveries[index] = DeliveryState::DeliveredAt(now);
         self.totals.delivered_count += 1;
         if now <= event.accepted_at + GOSSIP_LIFETIME {
-            self.events[index].last_arrival = now;
+            self.events[index].last_arrival_at = now;
         }
     }
 
     /// Number of events that a node has delivered, across restarts that kept its snapshot.
     pub(crate) fn delivered_count(&self, node: usize) -> usize {
-        let states = self.receivers[&node].deliveries.iter();
-        states
-            .filter(|state| **state != DeliveryState::Undelivered)
+        let deliveries = self.receivers[&node].deliveries.iter();
+        deliveries
+            .filter(|delivery| **delivery != DeliveryState::Undelivered)
             .count()
     }
 
@@ -304,7 +315,7 @@ impl HistoryChecker {
     /// Number of a sender's events that a node has reported as lost.
     pub(crate) fn reported_lost_count(&self, node: usize, sender: usize) -> u64 {
         let count = self.receivers[&node]
-            .reported_lost
+            .lost_count_by_sender
             .get(&format!("n{sender}"));
         count.copied().unwrap_or(0)
     }
@@ -324,24 +335,26 @@ impl HistoryChecker {
         for (sender, last_index) in
             running_receivers().flat_map(|(_, receiver)| &receiver.last_index_by_sender)
         {
-            let highest = highest_index_by_sender
+            let highest_index = highest_index_by_sender
                 .entry(*sender)
                 .or_insert(*last_index);
-            *highest = (*highest).max(*last_index);
+            *highest_index = (*highest_index).max(*last_index);
         }
         running_receivers().find_map(|(node, receiver)| {
             let owed_since = receiver.owed_since?;
             let mut missing_by_sender: BTreeMap<usize, Vec<&AcceptedEvent>> = BTreeMap::new();
             for (index, event) in self.events.iter().enumerate() {
-                let is_owed = event.accepted_at > owed_since && highest_index_by_sender.get(&event.sender) >= Some(&index);
+                let is_owed = event.accepted_at > owed_since
+                    && highest_index_by_sender.get(&event.sender) >= Some(&index);
                 if is_owed && receiver.delivery_state(index) == DeliveryState::Undelivered {
-                    missing_by_sender.entry(event.sender.0).or_default().push(event);
+                    missing_by_sender.entry(event.sender.node).or_default().push(event);
                 }
             }
             // A loss report with an empty sender name may cover events of any sender.
-            let unattributed_count = receiver.reported_lost.get("").copied().unwrap_or(0);
+            let unattributed_count = receiver.lost_count_by_sender.get("").copied().unwrap_or(0);
             missing_by_sender.into_iter().find_map(|(sender, events)| {
-                let (missing_count, reported_count) = (events.len() as u64, self.reported_lost_count(*node, sender) + unattributed_count);
+                let missing_count = events.len() as u64;
+                let reported_count = self.reported_lost_count(*node, sender) + unattributed_count;
                 let first_missing = events[0];
                 (missing_count > reported_count).then(|| {
                     format!("lost: n{node} is missing {missing_count} events from n{sender} but has reported only {reported_count}; the first is {first_missing:?}")

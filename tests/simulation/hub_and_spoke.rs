@@ -5,14 +5,15 @@ use serfling::cluster::{Cluster, Output};
 use serfling::gossip::internals::{GossipMessage, MembershipUpdate};
 use serfling::model::{MemberStatus, Operation, QueryRequest, StatValue};
 use serfling::node::NodeEvent;
-use serfling::rpc;
 
-use super::simulator::{AgentDriver, Simulation};
-use super::{SECOND, delivery_counts, is_evicted, reported_any_failure, reported_failure_count};
+use super::simulator::Simulation;
+use super::{
+    SECOND, delivery_counts, has_lost_name_conflict, has_reported_failure, reported_failure_count,
+};
 
 /// Starts a cluster in which node 0 is the hub and all other nodes are spokes.
-fn hub_and_spoke_cluster(seed: u64, node_count: usize) -> Simulation {
-    let mut sim = Simulation::new(seed);
+fn hub_and_spoke_cluster(rng_seed: u64, node_count: usize) -> Simulation {
+    let mut sim = Simulation::new(rng_seed);
     for spoke in 1..node_count {
         for other_spoke in (1..node_count).filter(|other_spoke| *other_spoke != spoke) {
             sim.network.block_link(spoke, other_spoke);
@@ -30,14 +31,14 @@ fn hub_and_spoke_cluster(seed: u64, node_count: usize) -> Simulation {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn unreachable_spokes_are_not_reported_failed() {
-    for seed in 71..74 {
+    for rng_seed in 71..74 {
         let node_count = 8;
-        let mut sim = hub_and_spoke_cluster(seed, node_count);
+        let mut sim = hub_and_spoke_cluster(rng_seed, node_count);
         sim.run(300 * SECOND);
         assert!(sim.is_converged(), "{:?}", sim.find_disagreement());
         for node in 0..node_count {
             assert!(
-                !reported_any_failure(&mut sim, node, 0),
+                !has_reported_failure(&sim, node, 0),
                 "n{node} reported a false failure"
             );
         }
@@ -49,8 +50,8 @@ fn unreachable_spokes_are_not_reported_failed() {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn flapping_spoke_is_readmitted() {
-    for seed in 81..84 {
-        let mut sim = hub_and_spoke_cluster(seed, 4);
+    for rng_seed in 81..84 {
+        let mut sim = hub_and_spoke_cluster(rng_seed, 4);
         sim.run(60 * SECOND);
         let inject_dead_update = |sim: &mut Simulation, incarnation| {
             let dead_update =
@@ -60,7 +61,7 @@ fn flapping_spoke_is_readmitted() {
             sim.run(SECOND / 2);
         };
         (1..=4).for_each(|incarnation| inject_dead_update(&mut sim, incarnation));
-        assert!(reported_failure_count(&mut sim, 1, 3) >= 2);
+        assert!(reported_failure_count(&sim, 1, 3) >= 2);
         sim.run_until(60 * SECOND, Simulation::is_converged);
     }
 }
@@ -69,8 +70,8 @@ fn flapping_spoke_is_readmitted() {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn events_and_queries_reach_all_spokes() {
-    for (seed, node_count) in [(75, 5), (76, 6), (77, 7), (78, 8), (79, 51)] {
-        let mut sim = hub_and_spoke_cluster(seed, node_count);
+    for (rng_seed, node_count) in [(75, 5), (76, 6), (77, 7), (78, 8), (79, 51)] {
+        let mut sim = hub_and_spoke_cluster(rng_seed, node_count);
         // Wait until direct probes between every pair of spokes have failed a few times.
         sim.run(SECOND * (20 + 10 * node_count as u32));
         for index in 0..10 {
@@ -86,11 +87,11 @@ fn events_and_queries_reach_all_spokes() {
             query_result.unwrap();
             sim.run(2 * SECOND);
             assert_eq!(
-                delivery_counts(&mut sim, &event_name),
+                delivery_counts(&sim, &event_name),
                 vec![1; node_count],
                 "{node_count}: {event_name}"
             );
-            let events = &sim.process(sender).unwrap().events;
+            let events = &sim.process(sender).events;
             let is_ack = |event: &&_| matches!(event, NodeEvent::Output(Output::QueryAck { .. }));
             let ack_count = events.iter().filter(is_ack).count();
             // The sender's event list is never cleared, so it holds one ack per node for each query that this sender
@@ -108,16 +109,16 @@ fn events_and_queries_reach_all_spokes() {
 /// learn from the hub that all members run serfling.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn spoke_is_not_throttled_to_the_event_rate_of_serf_agents() {
+fn spoke_is_not_throttled_to_event_rate_of_serf_agents() {
     let mut sim = hub_and_spoke_cluster(80, 6);
     sim.run(60 * SECOND);
     for _ in 0..2000 {
-        let accepted = sim.with_serf(1, |serf, now| serf.user_event(now, "load", &[0; 64], false));
-        accepted.unwrap();
+        sim.with_serf(1, |serf, now| serf.user_event(now, "load", &[0; 64], false))
+            .unwrap();
         sim.run(SECOND / 1000);
     }
     sim.run(5 * SECOND);
-    assert_eq!(delivery_counts(&mut sim, "load"), [2000; 6]);
+    assert_eq!(delivery_counts(&sim, "load"), [2000; 6]);
 }
 
 /// How many times a node has refuted a suspicion about itself.
@@ -137,23 +138,27 @@ fn refutation_count(sim: &Simulation, node: usize) -> u64 {
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn early_failure_does_not_make_other_spokes_suspect() {
     let node_count = 10;
-    for seed in 91..96 {
-        let mut sim = hub_and_spoke_cluster(seed, node_count);
+    for rng_seed in 91..96 {
+        let mut sim = hub_and_spoke_cluster(rng_seed, node_count);
         sim.kill(node_count - 1);
         sim.run(60 * SECOND);
-        let refutations: Vec<_> = sim
+        let refutation_counts: Vec<_> = sim
             .running_nodes()
             .map(|node| refutation_count(&sim, node))
             .collect();
-        assert_eq!(refutations, vec![0; node_count - 1], "seed {seed}");
+        assert_eq!(
+            refutation_counts,
+            vec![0; node_count - 1],
+            "seed {rng_seed}"
+        );
     }
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn spoke_address_change_is_accepted() {
-    for seed in 101..106 {
-        let mut sim = hub_and_spoke_cluster(seed, 6);
+    for rng_seed in 101..106 {
+        let mut sim = hub_and_spoke_cluster(rng_seed, 6);
         sim.run(60 * SECOND);
         sim.kill(4);
         sim.change_address(4);
@@ -162,15 +167,15 @@ fn spoke_address_change_is_accepted() {
         let elapsed = sim.run_until(10 * SECOND, Simulation::is_converged);
         println!("all nodes learned the new address {elapsed:?} after the restart");
         sim.run(30 * SECOND);
-        assert!(!is_evicted(&sim, 4));
+        assert!(!has_lost_name_conflict(&sim, 4));
     }
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn pruned_spoke_can_rejoin() {
-    for seed in 111..116 {
-        let mut sim = hub_and_spoke_cluster(seed, 6);
+    for rng_seed in 111..116 {
+        let mut sim = hub_and_spoke_cluster(rng_seed, 6);
         sim.run(60 * SECOND);
         sim.kill(4);
         sim.run_until(60 * SECOND, |sim| {
@@ -189,29 +194,28 @@ fn pruned_spoke_can_rejoin() {
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn name_conflict_evicts_the_later_spoke() {
-    for seed in 121..126 {
+fn later_spoke_loses_name_conflict() {
+    for rng_seed in 121..126 {
         let node_count = 6;
-        let mut sim = hub_and_spoke_cluster(seed, node_count);
+        let mut sim = hub_and_spoke_cluster(rng_seed, node_count);
         sim.run(60 * SECOND);
+        // Add a spoke that has the same name as node 4.
+        let conflicting_node = node_count;
         for other_spoke in 1..node_count {
-            sim.network.block_link(node_count, other_spoke);
-            sim.network.block_link(other_spoke, node_count);
+            sim.network.block_link(conflicting_node, other_spoke);
+            sim.network.block_link(other_spoke, conflicting_node);
         }
-        let mut config = sim.config(node_count);
+        let mut config = sim.default_config(conflicting_node);
         config.name = "n4".into();
-        sim.spawn_with(
-            node_count,
-            config,
-            rpc::Config::default(),
-            AgentDriver::default_config(),
-        );
-        sim.join(node_count, 0);
-        let elapsed = sim.run_until(20 * SECOND, |sim| is_evicted(sim, node_count));
-        println!("the duplicate was evicted {elapsed:?} after its start");
-        sim.kill(node_count);
+        sim.spawn_with_config(conflicting_node, config);
+        sim.join(conflicting_node, 0);
+        let elapsed = sim.run_until(20 * SECOND, |sim| {
+            has_lost_name_conflict(sim, conflicting_node)
+        });
+        println!("the conflicting node lost {elapsed:?} after its start");
+        sim.kill(conflicting_node);
         sim.run(60 * SECOND);
-        assert!(!is_evicted(&sim, 4));
+        assert!(!has_lost_name_conflict(&sim, 4));
         assert!(sim.is_converged(), "{:?}", sim.find_disagreement());
     }
 }

@@ -9,21 +9,21 @@ use serfling::model::{
 use serfling::node::NodeEvent;
 
 use super::simulator::Simulation;
-use super::{SECOND, reported_any_failure};
+use super::{SECOND, has_reported_failure};
 
 const NODE_COUNT: usize = 8;
 
 /// Derives a 256-bit encryption key from `id`.
-fn test_key(id: u8) -> EncryptionKey {
+fn key_from_id(id: u8) -> EncryptionKey {
     EncryptionKey::new(&[id; 32]).unwrap()
 }
 
-/// Builds a keyring from test key IDs. The first key is primary.
+/// Builds a keyring from key IDs. The first key is primary.
 fn keyring_from_ids(key_ids: &[u8]) -> Keyring {
-    let mut keyring = Keyring::new(test_key(key_ids[0]));
+    let mut keyring = Keyring::new(key_from_id(key_ids[0]));
     key_ids[1..].iter().for_each(|id| {
         keyring
-            .install(test_key(*id))
+            .install(key_from_id(*id))
             .expect("the keyring has capacity")
     });
     keyring
@@ -31,15 +31,15 @@ fn keyring_from_ids(key_ids: &[u8]) -> Keyring {
 
 /// Writes a node's keyring file.
 fn write_keyring_file(sim: &mut Simulation, node: usize, key_ids: &[u8]) {
-    sim.disks.entry(node).or_default().keyring = Some(keyring_from_ids(key_ids).to_json());
+    sim.disks.entry(node).or_default().keyring_json = Some(keyring_from_ids(key_ids).to_json());
 }
 
 /// Starts a converged cluster that is encrypted with key 1.
-fn encrypted_cluster(seed: u64) -> Simulation {
-    let mut sim = Simulation::new(seed);
+fn encrypted_cluster(rng_seed: u64) -> Simulation {
+    let mut sim = Simulation::new(rng_seed);
     sim.network.is_encrypted = true;
     (0..NODE_COUNT).for_each(|node| write_keyring_file(&mut sim, node, &[1]));
-    sim.start_from_disks(NODE_COUNT);
+    sim.start_cluster_from_disks(NODE_COUNT);
     sim
 }
 
@@ -58,28 +58,28 @@ fn run_key_operation(
         _ => None,
     };
     sim.run_until(60 * SECOND, |sim| {
-        let events = &sim.process(node).unwrap().events;
+        let events = &sim.process(node).events;
         events
             .iter()
             .any(|event| extract_key_result(event).is_some())
     });
-    sim.node(node)
+    sim.process(node)
         .events
         .iter()
         .find_map(extract_key_result)
         .unwrap()
 }
 
-fn install_key_op(id: u8) -> KeyOperation {
-    KeyOperation::Install(test_key(id).to_base64())
+fn install_operation(id: u8) -> KeyOperation {
+    KeyOperation::Install(key_from_id(id).to_base64())
 }
 
-fn use_key_op(id: u8) -> KeyOperation {
-    KeyOperation::Use(test_key(id).to_base64())
+fn use_operation(id: u8) -> KeyOperation {
+    KeyOperation::Use(key_from_id(id).to_base64())
 }
 
-fn remove_key_op(id: u8) -> KeyOperation {
-    KeyOperation::Remove(test_key(id).to_base64())
+fn remove_operation(id: u8) -> KeyOperation {
+    KeyOperation::Remove(key_from_id(id).to_base64())
 }
 
 /// Retries a key operation until `node_count` nodes have applied it, for at most five attempts. Retries are needed
@@ -102,9 +102,9 @@ fn retry_key_operation(
     panic!("the key operation did not reach every node");
 }
 
-fn assert_no_failures_reported(sim: &mut Simulation) {
+fn assert_no_failures_reported(sim: &Simulation) {
     for node in 0..NODE_COUNT {
-        assert!(!reported_any_failure(sim, node, 0), "n{node}");
+        assert!(!has_reported_failure(sim, node, 0), "n{node}");
     }
 }
 
@@ -117,7 +117,7 @@ fn assert_all_keyrings(sim: &Simulation, key_ids: &[u8]) {
             "n{node}"
         );
         assert_eq!(
-            sim.disks[&node].keyring,
+            sim.disks[&node].keyring_json,
             Some(keyring_from_ids(key_ids).to_json()),
             "n{node}"
         );
@@ -126,30 +126,30 @@ fn assert_all_keyrings(sim: &Simulation, key_ids: &[u8]) {
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn key_rotation_protects_the_primary_key_and_causes_no_failures() {
+fn key_rotation_protects_primary_key_and_causes_no_failures() {
     let mut sim = encrypted_cluster(1);
-    retry_key_operation(&mut sim, 0, &install_key_op(2), NODE_COUNT);
+    retry_key_operation(&mut sim, 0, &install_operation(2), NODE_COUNT);
     assert_all_keyrings(&sim, &[1, 2]);
-    retry_key_operation(&mut sim, 1, &use_key_op(2), NODE_COUNT);
+    retry_key_operation(&mut sim, 1, &use_operation(2), NODE_COUNT);
     assert_all_keyrings(&sim, &[2, 1]);
     // The primary key cannot be removed, so every node reports an error.
-    let (report, error) = run_key_operation(&mut sim, 2, remove_key_op(2));
+    let (report, error) = run_key_operation(&mut sim, 2, remove_operation(2));
     assert_eq!(report.error_count, report.response_count);
     assert!(error.is_some());
-    retry_key_operation(&mut sim, 3, &remove_key_op(1), NODE_COUNT);
+    retry_key_operation(&mut sim, 3, &remove_operation(1), NODE_COUNT);
     assert_all_keyrings(&sim, &[2]);
     sim.run(60 * SECOND);
     assert!(sim.is_converged());
-    assert_no_failures_reported(&mut sim);
+    assert_no_failures_reported(&sim);
 }
 
 #[test]
 fn key_rotation_survives_restarts_between_steps() {
     let mut sim = encrypted_cluster(2);
     for (restarted_node, operation) in [
-        (5, install_key_op(2)),
-        (6, use_key_op(2)),
-        (7, remove_key_op(1)),
+        (5, install_operation(2)),
+        (6, use_operation(2)),
+        (7, remove_operation(1)),
     ] {
         retry_key_operation(&mut sim, 0, &operation, NODE_COUNT);
         sim.kill(restarted_node);
@@ -163,22 +163,22 @@ fn key_rotation_survives_restarts_between_steps() {
 /// Asserts that a node with outdated keys and the rest of the cluster see each other as failed, and that the node's
 /// reconnect attempts do not disturb the remaining members.
 fn assert_stays_isolated(sim: &mut Simulation, isolated_node: usize) {
-    let majority: Vec<_> = (0..NODE_COUNT)
+    let remaining_nodes: Vec<_> = (0..NODE_COUNT)
         .filter(|node| *node != isolated_node)
         .collect();
     sim.run_until(120 * SECOND, |sim| {
-        majority.iter().all(|peer| {
+        remaining_nodes.iter().all(|peer| {
             sim.status(*peer, isolated_node) == Some(MemberStatus::Failed)
                 && sim.status(isolated_node, *peer) == Some(MemberStatus::Failed)
         })
     });
     sim.run(120 * SECOND);
-    for observer in &majority {
+    for observer in &remaining_nodes {
         assert_eq!(
             sim.status(*observer, isolated_node),
             Some(MemberStatus::Failed)
         );
-        for peer in &majority {
+        for peer in &remaining_nodes {
             assert_eq!(sim.status(*observer, *peer), Some(MemberStatus::Alive));
         }
     }
@@ -188,26 +188,27 @@ fn assert_stays_isolated(sim: &mut Simulation, isolated_node: usize) {
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn node_partitioned_during_rotation_needs_new_key_to_rejoin() {
     let mut sim = encrypted_cluster(4);
-    sim.network.set_partition_mask(6, 2);
+    let isolated_node = 6;
+    sim.network.split_off(isolated_node);
     sim.run_until(60 * SECOND, |sim| {
-        sim.status(0, 6) == Some(MemberStatus::Failed)
+        sim.status(0, isolated_node) == Some(MemberStatus::Failed)
     });
     sim.run(10 * SECOND);
-    for operation in [install_key_op(2), use_key_op(2), remove_key_op(1)] {
+    for operation in [install_operation(2), use_operation(2), remove_operation(1)] {
         retry_key_operation(&mut sim, 0, &operation, NODE_COUNT - 1);
     }
     sim.network.heal();
-    assert_stays_isolated(&mut sim, 6);
+    assert_stays_isolated(&mut sim, isolated_node);
     // The isolated node's user event reaches no other node.
-    sim.with_serf(6, |serf, now| {
+    sim.with_serf(isolated_node, |serf, now| {
         serf.user_event(now, "secret", b"", false).unwrap()
     });
     sim.run(30 * SECOND);
-    let counts = super::delivery_counts(&mut sim, "secret");
+    let counts = super::delivery_counts(&sim, "secret");
     assert_eq!(counts.iter().sum::<usize>(), 1, "{counts:?}");
-    sim.kill(6);
-    write_keyring_file(&mut sim, 6, &[2]);
-    sim.spawn_from_disk(6);
+    sim.kill(isolated_node);
+    write_keyring_file(&mut sim, isolated_node, &[2]);
+    sim.spawn_from_disk(isolated_node);
     sim.run_until(60 * SECOND, Simulation::is_converged);
     assert_all_keyrings(&sim, &[2]);
 }

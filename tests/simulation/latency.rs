@@ -18,15 +18,15 @@ use serfling::node::NodeEvent;
 use crate::simulator::{JournalEntry, Simulation};
 
 /// How long a measurement continues after the last event is sent, so that gossip can finish.
-const DRAIN_TIME: Duration = Duration::from_secs(5);
+const DRAIN_PERIOD: Duration = Duration::from_secs(5);
 /// The measurement and the model share this random seed, so that both send their events at the same times.
 const SEND_TIMES_SEED: u64 = 7;
 
-/// The results of one measurement.
+/// The latency and packet cost of a series of events, either measured or modeled.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct LatencyReport {
     /// For each event that reached all nodes, the latency to the last node in milliseconds, in ascending order.
-    pub(crate) latencies_ms: Vec<f64>,
+    pub(crate) latencies_millis: Vec<f64>,
     /// Number of events that some node missed.
     pub(crate) incomplete_count: usize,
     /// Cluster-wide packets per second, minus the idle baseline.
@@ -36,9 +36,9 @@ pub(crate) struct LatencyReport {
 impl LatencyReport {
     /// Returns a nearest-rank quantile of the latency to the last node, in milliseconds, or NaN if no event reached
     /// all nodes.
-    pub(crate) fn quantile(&self, fraction: f64) -> f64 {
-        let rank = (self.latencies_ms.len() as f64 * fraction).ceil() as usize;
-        self.latencies_ms
+    pub(crate) fn quantile_millis(&self, fraction: f64) -> f64 {
+        let rank = (self.latencies_millis.len() as f64 * fraction).ceil() as usize;
+        self.latencies_millis
             .get(rank.max(1) - 1)
             .copied()
             .unwrap_or(f64::NAN)
@@ -48,12 +48,12 @@ impl LatencyReport {
     fn new(mut latencies: Vec<Vec<f64>>, node_count: usize, packets_per_sec: f64) -> Self {
         let event_count = latencies.len();
         latencies.retain(|per_node| per_node.len() == node_count);
-        let slowest = |per_node: &Vec<f64>| per_node.iter().copied().fold(0.0, f64::max);
-        let mut latencies_ms: Vec<f64> = latencies.iter().map(slowest).collect();
-        latencies_ms.sort_by(f64::total_cmp);
+        let slowest_latency = |per_node: &Vec<f64>| per_node.iter().copied().fold(0.0, f64::max);
+        let mut latencies_millis: Vec<f64> = latencies.iter().map(slowest_latency).collect();
+        latencies_millis.sort_by(f64::total_cmp);
         Self {
-            incomplete_count: event_count - latencies_ms.len(),
-            latencies_ms,
+            incomplete_count: event_count - latencies_millis.len(),
+            latencies_millis,
             packets_per_sec,
         }
     }
@@ -61,10 +61,10 @@ impl LatencyReport {
 
 /// Returns send times in seconds from the start, at `rate` events per second with ±50% jitter.
 fn sample_send_times(rng: &mut StdRng, rate: f64, event_count: usize) -> Vec<f64> {
-    let mut at = 0.0;
+    let mut elapsed_secs = 0.0;
     let mut next_send_time = || {
-        at += rng.random_range(0.5..1.5) / rate;
-        at
+        elapsed_secs += rng.random_range(0.5..1.5) / rate;
+        elapsed_secs
     };
     (0..event_count).map(|_| next_send_time()).collect()
 }
@@ -84,30 +84,30 @@ pub(crate) fn measure_latency(
         (sim.packets_sent - packets_before) as f64 / BASELINE_PERIOD.as_secs_f64();
     sim.journal = Some(Vec::new());
     let mut rng = StdRng::seed_from_u64(SEND_TIMES_SEED);
-    let (start, packets_before) = (sim.now, sim.packets_sent);
-    let mut sent_at: HashMap<String, (usize, Instant)> = HashMap::new();
-    for (index, at) in sample_send_times(&mut rng, rate, event_count)
+    let (started_at, packets_before) = (sim.now, sim.packets_sent);
+    let mut sent_events: HashMap<String, (usize, Instant)> = HashMap::new();
+    for (index, offset_secs) in sample_send_times(&mut rng, rate, event_count)
         .into_iter()
         .enumerate()
     {
-        let at = start + Duration::from_secs_f64(at);
-        sim.run(at - sim.now);
+        let send_at = started_at + Duration::from_secs_f64(offset_secs);
+        sim.run(send_at - sim.now);
         let name = format!("busy-{rate}-{index}");
         sim.with_serf(sender, |serf, now| {
             serf.user_event(now, &name, b"1.2.3", false)
                 .expect("the event is within the size limit");
         });
-        sent_at.insert(name, (index, at));
+        sent_events.insert(name, (index, send_at));
     }
-    let elapsed_secs = (sim.now - start).as_secs_f64();
+    let elapsed_secs = (sim.now - started_at).as_secs_f64();
     // Keep running, so that packets sent after the last event are counted too.
-    sim.run(DRAIN_TIME);
+    sim.run(DRAIN_PERIOD);
     let event_packet_count = (sim.packets_sent - packets_before) as f64
-        - idle_packets_per_sec * (elapsed_secs + DRAIN_TIME.as_secs_f64());
+        - idle_packets_per_sec * (elapsed_secs + DRAIN_PERIOD.as_secs_f64());
     let mut latencies = vec![Vec::new(); event_count];
     for JournalEntry { at, event, .. } in sim.journal.take().unwrap_or_default() {
         if let NodeEvent::Event(Event::User(event)) = event
-            && let Some((index, sent_at)) = sent_at.get(&event.name)
+            && let Some((index, sent_at)) = sent_events.get(&event.name)
         {
             latencies[*index].push((at - *sent_at).as_secs_f64() * 1e3);
         }
@@ -115,8 +115,9 @@ pub(crate) fn measure_latency(
     LatencyReport::new(latencies, node_count, event_packet_count / elapsed_secs)
 }
 
-/// Computes the same measurement for a model of Serf's fixed-interval gossip, with node 0 as the sender.
-pub(crate) fn model_go_serf_latency(
+/// Computes the same measurement for a model of Serf's fixed-interval gossip, with node 0 as the sender. All
+/// times in the model are seconds from its start.
+pub(crate) fn model_serf_agent_latency(
     node_count: usize,
     rate: f64,
     event_count: usize,
@@ -131,18 +132,18 @@ pub(crate) fn model_go_serf_latency(
     let mut received_at = vec![vec![None; event_count]; node_count];
     let mut transmit_counts = vec![vec![0; event_count]; node_count];
     // Each node's gossip timer fires at a random offset within the interval.
-    let mut phases: Vec<(f64, usize)> = (0..node_count)
+    let mut timer_offsets: Vec<(f64, usize)> = (0..node_count)
         .map(|node| (rng.random_range(0.0..interval_secs), node))
         .collect();
-    phases.sort_by(|a, b| a.0.total_cmp(&b.0));
+    timer_offsets.sort_by(|(left, _), (right, _)| left.total_cmp(right));
     let mut packet_count = 0;
     for round in 0.. {
         let round_start = f64::from(round) * interval_secs;
-        if round_start > elapsed_secs + DRAIN_TIME.as_secs_f64() {
+        if round_start > elapsed_secs + DRAIN_PERIOD.as_secs_f64() {
             break;
         }
-        for (phase, node) in &phases {
-            let now = round_start + phase;
+        for (offset, node) in &timer_offsets {
+            let now = round_start + offset;
             for (index, at) in sent_at.iter().enumerate() {
                 if *at <= now {
                     received_at[0][index].get_or_insert(*at);
@@ -153,14 +154,14 @@ pub(crate) fn model_go_serf_latency(
             for peer in peers.into_iter().take(fanout) {
                 let has_received =
                     |index: &usize| received_at[*node][*index].is_some_and(|at| at <= now);
-                let pending: Vec<usize> = (0..event_count)
+                let queued_events: Vec<usize> = (0..event_count)
                     .filter(has_received)
                     .filter(|index| transmit_counts[*node][*index] < retransmit_limit)
                     .collect();
-                packet_count += usize::from(!pending.is_empty());
+                packet_count += usize::from(!queued_events.is_empty());
                 // A packet takes 0.2 to 3 ms, as in the simulated network.
                 let arrival = now + rng.random_range(0.0002..0.003);
-                for index in pending {
+                for index in queued_events {
                     transmit_counts[*node][index] += 1;
                     let earliest: &mut Option<f64> = &mut received_at[peer][index];
                     *earliest = Some(earliest.map_or(arrival, |previous| previous.min(arrival)));

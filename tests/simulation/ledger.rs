@@ -7,42 +7,58 @@ use serfling::cluster::Cluster;
 use serfling::model::{Event, StatValue, UserEvent};
 use serfling::serf::Serf;
 
-pub(crate) use crate::history::ProcessId;
+use crate::history::ProcessId;
+
+/// A node's three Lamport clocks.
+#[derive(Debug, Default, Clone, Copy)]
+struct LamportClocks {
+    member: u64,
+    event: u64,
+    query: u64,
+}
 
 /// The deliveries and clocks of one process.
 #[derive(Debug, Default)]
-pub(crate) struct ProcessRecord {
+pub(crate) struct LedgerEntry {
     /// The Lamport time and name of each delivered user event, in order, including coalesced events.
     pub(crate) delivered_events: Vec<(u64, String)>,
     /// The names of the delivered events that allow coalescing. The history checker ignores such events, so
     /// duplicates are detected here.
     coalesced_names: BTreeSet<String>,
-    /// The member, event and query Lamport clocks at the previous check.
-    clocks: [u64; 3],
+    /// The clocks at the previous check.
+    clocks: LamportClocks,
 }
 
-/// The records of all running processes.
+/// What each running process has delivered. This is the ground truth for its clients' event streams, whereas the
+/// history checker compares deliveries between nodes.
 #[derive(Debug, Default)]
 pub(crate) struct DeliveryLedger {
-    pub(crate) processes: BTreeMap<ProcessId, ProcessRecord>,
+    pub(crate) processes: BTreeMap<ProcessId, LedgerEntry>,
 }
 
 impl DeliveryLedger {
-    /// Returns the record of a process. Panics if the process is not running.
-    pub(crate) fn process_record_mut(&mut self, id: ProcessId) -> &mut ProcessRecord {
-        self.processes.get_mut(&id).expect("the process is running")
+    /// Returns the entry of a process. Panics if the process is not running.
+    pub(crate) fn entry_mut(&mut self, process_id: ProcessId) -> &mut LedgerEntry {
+        self.processes
+            .get_mut(&process_id)
+            .expect("the process is running")
+    }
+
+    /// Number of user events that a running process has delivered.
+    pub(crate) fn delivered_count(&self, process_id: ProcessId) -> usize {
+        self.processes[&process_id].delivered_events.len()
     }
 
     /// Clears the delivered events to bound memory use. No client may have an open stream, because streams hold
     /// indexes into these lists.
     pub(crate) fn clear_deliveries(&mut self) {
-        for record in self.processes.values_mut() {
-            (record.delivered_events, record.coalesced_names) = Default::default();
+        for process in self.processes.values_mut() {
+            (process.delivered_events, process.coalesced_names) = Default::default();
         }
     }
 
     /// Records a user event that a process has delivered. Other kinds of events are ignored.
-    pub(crate) fn record_user_event(&mut self, id: ProcessId, event: &Event) {
+    pub(crate) fn record_user_event(&mut self, process_id: ProcessId, event: &Event) {
         let Event::User(UserEvent {
             ltime,
             name,
@@ -52,31 +68,29 @@ impl DeliveryLedger {
         else {
             return;
         };
-        let record = self.process_record_mut(id);
+        let process = self.entry_mut(process_id);
         assert!(
-            !coalesce || record.coalesced_names.insert(name.clone()),
-            "duplicate: {id:?} delivers {name} again"
+            !coalesce || process.coalesced_names.insert(name.clone()),
+            "duplicate: {process_id:?} delivers {name} again"
         );
-        record.delivered_events.push((*ltime, name.clone()));
+        process.delivered_events.push((*ltime, name.clone()));
     }
 
     /// Asserts that none of a process's Lamport clocks has decreased since the previous call.
-    pub(crate) fn assert_clocks_monotonic(&mut self, id: ProcessId, serf: &Serf) {
-        const CLOCK_NAMES: [&str; 3] = ["member_time", "event_time", "query_time"];
-        let mut clocks = [0; 3];
-        serf.visit_stats(&mut |name, value| {
-            if let Some(index) = CLOCK_NAMES.iter().position(|clock| *clock == name)
-                && let StatValue::Count(ltime) = value
-            {
-                clocks[index] = ltime;
-            }
+    pub(crate) fn assert_clocks_monotonic(&mut self, process_id: ProcessId, serf: &Serf) {
+        let mut current = LamportClocks::default();
+        serf.visit_stats(&mut |name, stat| match (name, stat) {
+            ("member_time", StatValue::Count(ltime)) => current.member = ltime,
+            ("event_time", StatValue::Count(ltime)) => current.event = ltime,
+            ("query_time", StatValue::Count(ltime)) => current.query = ltime,
+            _ => {}
         });
-        let previous = std::mem::replace(&mut self.process_record_mut(id).clocks, clocks);
-        for ((name, previous), current) in CLOCK_NAMES.iter().zip(previous).zip(clocks) {
-            assert!(
-                current >= previous,
-                "{name} of {id:?} went back from {previous} to {current}"
-            );
-        }
+        let previous = std::mem::replace(&mut self.entry_mut(process_id).clocks, current);
+        assert!(
+            current.member >= previous.member
+                && current.event >= previous.event
+                && current.query >= previous.query,
+            "the clocks of {process_id:?} went back from {previous:?} to {current:?}"
+        );
     }
 }

@@ -41,9 +41,9 @@ use self::simulator::Simulation;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Starts `node_count` nodes that join node 0, and runs until they have converged. `seed` is the random seed.
-fn converged_cluster(seed: u64, node_count: usize) -> Simulation {
-    let mut sim = Simulation::new(seed);
+/// Starts `node_count` nodes that join node 0, and runs until they have converged. `rng_seed` seeds the simulation.
+fn converged_cluster(rng_seed: u64, node_count: usize) -> Simulation {
+    let mut sim = Simulation::new(rng_seed);
     sim.spawn(0);
     for node in 1..node_count {
         sim.spawn(node);
@@ -56,54 +56,61 @@ fn converged_cluster(seed: u64, node_count: usize) -> Simulation {
 }
 
 /// For each running node, how many times it has delivered the user event `name`.
-fn delivery_counts(sim: &mut Simulation, name: &str) -> Vec<usize> {
-    let nodes: Vec<_> = sim.running_nodes().collect();
-    let is_delivery = |event: &&NodeEvent| matches!(event, NodeEvent::Event(Event::User(event)) if event.name == name);
-    nodes
-        .into_iter()
-        .map(|node| sim.node(node).events.iter().filter(is_delivery).count())
+fn delivery_counts(sim: &Simulation, name: &str) -> Vec<usize> {
+    sim.running_nodes()
+        .map(|node| delivery_count(sim, node, name))
         .collect()
 }
 
+/// How many times the current process of `node` has delivered the user event `name`.
+fn delivery_count(sim: &Simulation, node: usize, name: &str) -> usize {
+    let is_delivery = |event: &&NodeEvent| match event {
+        NodeEvent::Event(Event::User(event)) => event.name == name,
+        _ => false,
+    };
+    sim.process(node).events.iter().filter(is_delivery).count()
+}
+
 /// How many times `node` has reported `subject` as failed.
-fn reported_failure_count(sim: &mut Simulation, node: usize, subject: usize) -> usize {
+fn reported_failure_count(sim: &Simulation, node: usize, subject: usize) -> usize {
     let name = format!("n{subject}");
     let is_failure_report = |event: &&NodeEvent| matches!(event, NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed && event.members.iter().any(|member| *member.name == *name));
-    sim.node(node)
+    sim.process(node)
         .events
         .iter()
         .filter(is_failure_report)
         .count()
 }
 
-/// Whether a node was evicted after losing a name conflict.
-fn is_evicted(sim: &Simulation, node: usize) -> bool {
-    let mut events = sim.process(node).unwrap().events.iter();
+/// Whether a node has lost a name conflict, after which a real agent exits.
+fn has_lost_name_conflict(sim: &Simulation, node: usize) -> bool {
+    let mut events = sim.process(node).events.iter();
     events.any(|event| matches!(event, NodeEvent::Output(Output::NameConflictLost { .. })))
 }
 
-/// Whether a node has reported any member as failed, ignoring its first `skip_count` events.
-fn reported_any_failure(sim: &mut Simulation, node: usize, skip_count: usize) -> bool {
-    sim.node(node).events[skip_count..].iter().any(|event| {
+/// Whether a node has reported any member as failed, ignoring its first `events_before` events.
+fn has_reported_failure(sim: &Simulation, node: usize, events_before: usize) -> bool {
+    sim.process(node).events[events_before..].iter().any(|event| {
         matches!(event, NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed)
     })
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn hundred_nodes_deliver_events_detect_crashes_and_readmit_a_node() {
+fn large_cluster_delivers_events_detects_crashes_and_readmits_restarted_node() {
     let mut sim = converged_cluster(1, 100);
     // A user event reaches every node exactly once.
     sim.with_serf(7, |serf, now| {
         serf.user_event(now, "deploy", b"1.2.3", false).unwrap();
     });
     sim.run(5 * SECOND);
-    assert_eq!(delivery_counts(&mut sim, "deploy"), vec![1; 100]);
+    assert_eq!(delivery_counts(&sim, "deploy"), vec![1; 100]);
     // Crashes are detected within the suspicion timeout for 100 nodes, plus one full probe round.
-    for node in [13, 42, 77] {
+    let crashed_nodes = [13, 42, 77];
+    for node in crashed_nodes {
         sim.kill(node);
     }
-    for node in [13, 42, 77] {
+    for node in crashed_nodes {
         sim.run_until(70 * SECOND, |sim| {
             sim.all_report_status(node, MemberStatus::Failed)
         });
@@ -118,8 +125,8 @@ fn hundred_nodes_deliver_events_detect_crashes_and_readmit_a_node() {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn simulation_is_deterministic_per_seed() {
-    let traffic_for_seed = |seed| {
-        let mut sim = converged_cluster(seed, 20);
+    let traffic_for_seed = |rng_seed| {
+        let mut sim = converged_cluster(rng_seed, 20);
         sim.kill(3);
         sim.run(20 * SECOND);
         (sim.packets_sent, sim.bytes_sent)
@@ -137,7 +144,7 @@ fn no_false_failures_at_5_percent_loss() {
     assert!(sim.is_converged());
     for node in 0..30 {
         assert!(
-            !reported_any_failure(&mut sim, node, 0),
+            !has_reported_failure(&sim, node, 0),
             "n{node} reported a false failure"
         );
     }
@@ -174,7 +181,7 @@ fn pruned_running_node_is_never_reported_failed() {
     // Let the join intents finish spreading. A join intent is the broadcast with which a node announces its join. An
     // intent that is still in flight would be concurrent with the prune and override it.
     sim.run(5 * SECOND);
-    let events_before = sim.node(3).events.len();
+    let events_before = sim.process(3).events.len();
     sim.with_serf(0, |serf, now| {
         let (node, prune) = ("n9".into(), true);
         serf.start(now, Operation::ForceLeave { node, prune });
@@ -186,7 +193,7 @@ fn pruned_running_node_is_never_reported_failed() {
     sim.kill(9);
     sim.run(60 * SECOND);
     assert!(is_pruned(&sim));
-    assert!(!reported_any_failure(&mut sim, 3, events_before));
+    assert!(!has_reported_failure(&sim, 3, events_before));
 }
 
 #[test]
@@ -202,25 +209,25 @@ fn resumed_node_reports_no_failures_and_catches_up() {
         serf.user_event(now, "deploy", b"", false).unwrap();
     });
     sim.run(10 * SECOND);
-    let events_before = sim.node(5).events.len();
+    let events_before = sim.process(5).events.len();
     sim.resume(5);
     sim.run_until(120 * SECOND, Simulation::is_converged);
-    assert!(!reported_any_failure(&mut sim, 5, events_before));
+    assert!(!has_reported_failure(&sim, 5, events_before));
     // The missed event arrives before the next periodic push/pull is due.
     sim.run(5 * SECOND);
-    assert_eq!(delivery_counts(&mut sim, "deploy"), [1; 10]);
+    assert_eq!(delivery_counts(&sim, "deploy"), [1; 10]);
 }
 
 /// Covers partitions of one to ten minutes, with both even and uneven splits.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn healed_partition_converges_within_the_reconnect_interval() {
-    for (seed, node_count, isolated_count, minutes) in
+fn healed_partition_converges_within_reconnect_interval() {
+    for (rng_seed, node_count, isolated_count, partition_minutes) in
         [(6, 40, 20, 1), (7, 20, 3, 10), (8, 12, 6, 2)]
     {
-        let mut sim = converged_cluster(seed, node_count);
-        (0..isolated_count).for_each(|node| sim.network.set_partition_mask(node, 2));
-        sim.run(minutes * 60 * SECOND);
+        let mut sim = converged_cluster(rng_seed, node_count);
+        (0..isolated_count).for_each(|node| sim.network.split_off(node));
+        sim.run(partition_minutes * 60 * SECOND);
         assert_eq!(sim.status(0, node_count - 1), Some(MemberStatus::Failed));
         assert_eq!(sim.status(node_count - 1, 0), Some(MemberStatus::Failed));
         sim.network.heal();
@@ -236,7 +243,7 @@ fn healed_partition_converges_within_the_reconnect_interval() {
 fn event_latency_stays_low_under_load() {
     // Rates are in events per second. The largest cluster has looser limits, because most of its nodes have not
     // probed each other yet.
-    for (node_count, rates, p50_ms_max, p90_ms_max) in [
+    for (node_count, rates, p50_millis_max, p90_millis_max) in [
         (2, &[1, 3, 10, 50][..], 5.0, 25.0),
         (5, &[1, 3, 10, 50], 5.0, 25.0),
         (20, &[1, 3, 10, 50], 5.0, 25.0),
@@ -248,22 +255,23 @@ fn event_latency_stays_low_under_load() {
         for rate in rates {
             let rate = f64::from(*rate);
             let measured = latency::measure_latency(&mut sim, 0, rate, 100);
-            let baseline = latency::model_go_serf_latency(node_count, rate, 100);
+            let baseline = latency::model_serf_agent_latency(node_count, rate, 100);
             let report = format!(
                 "{node_count} nodes, {rate} events/s: p50 {:.1} ms, p90 {:.1} ms, max {:.1} ms, {:.0} packets/s; \
                  Serf model: p50 {:.1} ms, p90 {:.1} ms, {:.0} packets/s",
-                measured.quantile(0.5),
-                measured.quantile(0.9),
-                measured.quantile(1.0),
+                measured.quantile_millis(0.5),
+                measured.quantile_millis(0.9),
+                measured.quantile_millis(1.0),
                 measured.packets_per_sec,
-                baseline.quantile(0.5),
-                baseline.quantile(0.9),
+                baseline.quantile_millis(0.5),
+                baseline.quantile_millis(0.9),
                 baseline.packets_per_sec
             );
             println!("{report}");
             assert_eq!(measured.incomplete_count, 0, "{report}");
             assert!(
-                measured.quantile(0.5) <= p50_ms_max && measured.quantile(0.9) <= p90_ms_max,
+                measured.quantile_millis(0.5) <= p50_millis_max
+                    && measured.quantile_millis(0.9) <= p90_millis_max,
                 "{report}"
             );
         }
@@ -275,8 +283,8 @@ fn event_latency_stays_low_under_load() {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn lost_events_are_repaired_within_seconds() {
-    for (seed, node_count) in [(51, 2), (53, 3), (54, 10)] {
-        let mut sim = converged_cluster(seed, node_count);
+    for (rng_seed, node_count) in [(51, 2), (53, 3), (54, 10)] {
+        let mut sim = converged_cluster(rng_seed, node_count);
         sim.network.loss_rate = 0.1;
         for _ in 0..1000 {
             sim.with_serf(0, |serf, now| {
@@ -285,6 +293,6 @@ fn lost_events_are_repaired_within_seconds() {
             sim.run(Duration::from_millis(10));
         }
         sim.run(5 * SECOND);
-        assert_eq!(delivery_counts(&mut sim, "reading"), vec![1000; node_count]);
+        assert_eq!(delivery_counts(&sim, "reading"), vec![1000; node_count]);
     }
 }

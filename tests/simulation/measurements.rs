@@ -22,19 +22,19 @@ fn configured_node_count() -> usize {
 
 /// Runs until every node has `member_count` live members, and returns how long that took.
 fn run_until_member_count(sim: &mut Simulation, member_count: usize) -> Duration {
-    let start = sim.now;
+    let started_at = sim.now;
     let has_count = |sim: &Simulation, node| sim.serf(node).gossip().live_count() == member_count;
     while !sim.running_nodes().all(|node| has_count(sim, node)) {
-        assert!(sim.now - start < 200 * SECOND, "no convergence");
+        assert!(sim.now - started_at < 200 * SECOND, "no convergence");
         sim.run(POLL_INTERVAL);
     }
-    sim.now - start
+    sim.now - started_at
 }
 
 /// Number of member failures reported by the nodes with index `first_node` or higher.
 fn failure_report_count(sim: &Simulation, first_node: usize) -> usize {
     let nodes = sim.running_nodes().filter(|node| *node >= first_node);
-    let events = nodes.flat_map(|node| &sim.process(node).unwrap().events);
+    let events = nodes.flat_map(|node| &sim.process(node).events);
     let failed_counts = events.map(|event| match event {
         NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed => {
             event.members.len()
@@ -44,7 +44,7 @@ fn failure_report_count(sim: &Simulation, first_node: usize) -> usize {
     failed_counts.sum()
 }
 
-/// Number of push/pulls that a node has merged. Each exchange counts on both sides.
+/// Number of push/pulls that a node has merged. Each push/pull counts on both sides.
 fn push_pull_count(sim: &Simulation, node: usize) -> u64 {
     sim.serf(node).gossip().stats().push_pulls
 }
@@ -53,9 +53,9 @@ fn push_pull_count(sim: &Simulation, node: usize) -> u64 {
 #[ignore = "manual: prints measurements"]
 fn measure_mass_start() {
     let node_count = configured_node_count();
-    for loss in [0.0, 0.1] {
+    for loss_rate in [0.0, 0.1] {
         let mut sim = Simulation::new(1);
-        sim.network.loss_rate = loss;
+        sim.network.loss_rate = loss_rate;
         sim.spawn(0);
         for node in 1..node_count {
             sim.run(Duration::from_millis(4));
@@ -63,12 +63,12 @@ fn measure_mass_start() {
             sim.join(node, 0);
         }
         let elapsed = run_until_member_count(&mut sim, node_count);
-        let (packets, bytes) = (
+        let (packets_per_node, bytes_per_node) = (
             sim.packets_sent / node_count as u64,
             sim.bytes_sent / node_count as u64,
         );
         println!(
-            "mass start, loss {loss}: {elapsed:?}; {packets} packets and {bytes} bytes per node"
+            "mass start, loss {loss_rate}: {elapsed:?}; {packets_per_node} packets and {bytes_per_node} bytes per node"
         );
     }
 }
@@ -77,10 +77,10 @@ fn measure_mass_start() {
 #[ignore = "manual: prints measurements"]
 fn measure_partition_recovery() {
     let node_count = configured_node_count();
-    for (seed, isolated_count) in [(1, node_count / 2), (1, 1), (2, 1), (3, 1)] {
-        let mut sim = converged_cluster(seed, node_count);
+    for (rng_seed, isolated_count) in [(1, node_count / 2), (1, 1), (2, 1), (3, 1)] {
+        let mut sim = converged_cluster(rng_seed, node_count);
         sim.run(30 * SECOND);
-        (0..isolated_count).for_each(|node| sim.network.set_partition_mask(node, 2));
+        (0..isolated_count).for_each(|node| sim.network.split_off(node));
         sim.run(60 * SECOND);
         sim.network.heal();
         let reports_before = failure_report_count(&sim, isolated_count);
@@ -106,8 +106,8 @@ fn measure_push_pulls_under_churn() {
             .sum();
         let mut killed_node_push_pulls = 0;
         for node in node_count..node_count + 120 / period_secs {
-            let running: Vec<usize> = sim.running_nodes().collect();
-            let victim = running[sim.rng.random_range(1..running.len())];
+            let running_nodes: Vec<usize> = sim.running_nodes().collect();
+            let victim = running_nodes[sim.rng.random_range(1..running_nodes.len())];
             killed_node_push_pulls += push_pull_count(&sim, victim);
             sim.kill(victim);
             sim.spawn(node);
@@ -118,12 +118,13 @@ fn measure_push_pulls_under_churn() {
             .running_nodes()
             .map(|node| push_pull_count(&sim, node))
             .sum();
-        // Divide by 4 because the run lasts two minutes and each exchange is counted on both sides.
-        let rate = (killed_node_push_pulls + running_node_push_pulls - push_pulls_before) as f64
+        // Divide by 4 because the run lasts two minutes and each push/pull is counted on both sides.
+        let push_pulls_per_minute = (killed_node_push_pulls + running_node_push_pulls
+            - push_pulls_before) as f64
             / 4.0
             / node_count as f64;
         println!(
-            "one node replaced every {period_secs} s: {rate:.2} push/pulls per node and minute"
+            "one node replaced every {period_secs} s: {push_pulls_per_minute:.2} push/pulls per node and minute"
         );
     }
 }
@@ -136,8 +137,8 @@ fn measure_idle_traffic() {
     for event_count in [0, 512] {
         for index in 0..event_count {
             let name = format!("deploy-{index}");
-            let result = sim.with_serf(0, |serf, now| serf.user_event(now, &name, &[7; 16], false));
-            result.unwrap();
+            sim.with_serf(0, |serf, now| serf.user_event(now, &name, &[7; 16], false))
+                .unwrap();
             sim.run(EVENT_INTERVAL);
         }
         sim.run(30 * SECOND);

@@ -1,6 +1,6 @@
 //! Membership convergence through three mechanisms: *join announcements* (a new node pings each member directly),
-//! gossip, and anti-entropy digests. A digest is a hash of the member list. Nodes whose digests match can skip most
-//! push/pulls (full state exchanges).
+//! gossip, and anti-entropy. Acks carry a *state digest*, a hash of the member list. Nodes whose digests match can skip
+//! most push/pulls (full state exchanges).
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use serfling::cluster::Cluster;
 use serfling::model::{MemberStatus, Operation, Tags};
 
 use super::simulator::Simulation;
-use super::{SECOND, converged_cluster, reported_any_failure};
+use super::{SECOND, converged_cluster, has_reported_failure};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 
-/// Number of push/pulls that running nodes have merged. Each exchange counts on both sides.
+/// Number of push/pulls that running nodes have merged. Each push/pull counts on both sides.
 fn push_pull_count(sim: &Simulation) -> u64 {
     let push_pulls_of = |node| sim.serf(node).gossip().stats().push_pulls;
     sim.running_nodes().map(push_pulls_of).sum()
@@ -20,24 +20,25 @@ fn push_pull_count(sim: &Simulation) -> u64 {
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn join_propagates_within_a_few_round_trips() {
+fn join_propagates_within_40_millis() {
     let mut sim = converged_cluster(1, 60);
     sim.run(30 * SECOND);
-    sim.spawn(60);
-    sim.join(60, 7);
+    let joiner = 60;
+    sim.spawn(joiner);
+    sim.join(joiner, 7);
     sim.run(40 * MILLISECOND);
-    assert!(sim.all_report_status(60, MemberStatus::Alive));
+    assert!(sim.all_report_status(joiner, MemberStatus::Alive));
     // Every member has already acked a ping from the new node, which also reveals whether it runs Serf or serfling.
-    assert_eq!(sim.serf(60).gossip().unverified_count(), 0);
-    assert_eq!(sim.serf(60).gossip().unknown_implementation_count(), 0);
+    assert_eq!(sim.serf(joiner).gossip().unverified_count(), 0);
+    assert_eq!(sim.serf(joiner).gossip().unknown_implementation_count(), 0);
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn simultaneous_joins_converge_within_seconds() {
-    for (loss, timeout_secs) in [(0.0, 4), (0.1, 12)] {
+    for (loss_rate, timeout_secs) in [(0.0, 4), (0.1, 12)] {
         let mut sim = Simulation::new(2);
-        sim.network.loss_rate = loss;
+        sim.network.loss_rate = loss_rate;
         sim.spawn(0);
         for node in 1..100 {
             sim.spawn(node);
@@ -56,21 +57,21 @@ fn idle_cluster_skips_nine_of_ten_push_pulls() {
         serf.user_event(now, "deploy", b"", false).unwrap()
     });
     sim.run(30 * SECOND);
-    let count_before = push_pull_count(&sim);
+    let push_pulls_before = push_pull_count(&sim);
     sim.run(600 * SECOND);
     // In ten minutes, each of the 10 nodes starts 2 push/pulls, which count on both sides. memberlist would start 20
     // per node.
-    assert_eq!(push_pull_count(&sim) - count_before, 2 * 10 * 2);
+    assert_eq!(push_pull_count(&sim) - push_pulls_before, 2 * 10 * 2);
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn digest_repairs_an_update_that_gossip_missed() {
-    for seed in 4..8 {
-        let mut sim = converged_cluster(seed, 20);
+fn digest_repairs_update_that_gossip_missed() {
+    for rng_seed in 4..8 {
+        let mut sim = converged_cluster(rng_seed, 20);
         sim.run(60 * SECOND);
         // Isolate the node in both directions, but too briefly for it to be declared failed.
-        sim.network.set_partition_mask(5, 2);
+        sim.network.split_off(5);
         let tags = Tags::from([("version", "2")]);
         sim.with_serf(0, |serf, now| serf.start(now, Operation::SetTags(tags)));
         sim.run(2 * SECOND);
@@ -83,22 +84,22 @@ fn digest_repairs_an_update_that_gossip_missed() {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn healed_isolation_causes_no_false_failures() {
-    for (seed, isolation_secs) in [(9, 30), (10, 45), (11, 60), (12, 75)] {
+    for (rng_seed, isolation_secs) in [(9, 30), (10, 45), (11, 60), (12, 75)] {
         let node_count = 40;
-        let mut sim = converged_cluster(seed, node_count);
+        let mut sim = converged_cluster(rng_seed, node_count);
         sim.run(20 * SECOND);
-        sim.network.set_partition_mask(0, 2);
+        sim.network.split_off(0);
         sim.run(isolation_secs * SECOND);
         assert_eq!(sim.status(1, 0), Some(MemberStatus::Failed));
         let events_before: Vec<_> = (0..node_count)
-            .map(|node| sim.node(node).events.len())
+            .map(|node| sim.process(node).events.len())
             .collect();
         sim.network.heal();
         sim.run(60 * SECOND);
         assert!(sim.is_converged(), "{:?}", sim.find_disagreement());
         for (node, events_before) in events_before.into_iter().enumerate().skip(1) {
             assert!(
-                !reported_any_failure(&mut sim, node, events_before),
+                !has_reported_failure(&sim, node, events_before),
                 "n{node} after {isolation_secs} s"
             );
         }
@@ -108,7 +109,7 @@ fn healed_isolation_causes_no_false_failures() {
 /// Node 4 belongs to another cluster and takes over the address of node 2. The new node 5 sends its join announcement
 /// to that address before node 2 is declared failed.
 #[test]
-fn join_announcement_to_a_reused_address_does_not_merge_clusters() {
+fn join_announcement_to_reused_address_does_not_merge_clusters() {
     let mut sim = Simulation::new(13);
     (0..5).for_each(|node| sim.spawn(node));
     for (node, seed_node) in [(1, 0), (2, 0), (4, 3)] {

@@ -6,24 +6,18 @@ use rand::RngExt;
 use serfling::cluster::Cluster;
 use serfling::gossip::internals::{EncryptionKey, Keyring};
 use serfling::model::{Operation, QueryRequest};
-use serfling::rpc;
 
 use super::SECOND;
-use super::simulator::{AgentDriver, Simulation};
+use super::simulator::Simulation;
 
 /// Starts `nodes` with a shared encryption key and joins them to the first one.
 fn start_encrypted_cluster(sim: &mut Simulation, nodes: std::ops::Range<usize>) {
     let first_node = nodes.start;
     for node in nodes {
-        let mut config = sim.config(node);
+        let mut config = sim.default_config(node);
         let key = EncryptionKey::new(&[7; 16]).unwrap();
         config.gossip.envelope.keyring = Some(Keyring::new(key));
-        sim.spawn_with(
-            node,
-            config,
-            rpc::Config::default(),
-            AgentDriver::default_config(),
-        );
+        sim.spawn_with_config(node, config);
         if node > first_node {
             sim.join(node, first_node);
         }
@@ -35,9 +29,9 @@ fn start_encrypted_cluster(sim: &mut Simulation, nodes: std::ops::Range<usize>) 
 fn send_event_and_query(sim: &mut Simulation, node: usize, name: &str) {
     sim.with_serf(node, |serf, now| {
         serf.user_event(now, name, b"", false).unwrap();
-        let name = name.to_owned();
+
         let mut request = QueryRequest::default();
-        request.name = name;
+        request.name = name.to_owned();
         serf.query(now, request).unwrap();
     });
 }
@@ -45,25 +39,26 @@ fn send_event_and_query(sim: &mut Simulation, node: usize, name: &str) {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn cluster_merge_loses_no_events_or_queries() {
-    for (seed, cluster_sizes) in (0..).zip([[1, 1], [1, 4], [4, 1], [5, 6], [5, 6]]) {
-        let mut sim = Simulation::new(seed);
+    for (rng_seed, (first_size, second_size)) in (0..).zip([(1, 1), (1, 4), (4, 1), (5, 6), (5, 6)])
+    {
+        let mut sim = Simulation::new(rng_seed);
         sim.network.is_encrypted = true;
-        let node_count = cluster_sizes[0] + cluster_sizes[1];
-        start_encrypted_cluster(&mut sim, 0..cluster_sizes[0]);
-        start_encrypted_cluster(&mut sim, cluster_sizes[0]..node_count);
+        let node_count = first_size + second_size;
+        start_encrypted_cluster(&mut sim, 0..first_size);
+        start_encrypted_cluster(&mut sim, first_size..node_count);
         // Make the Lamport clocks of the two clusters diverge.
         (0..5).for_each(|_| send_event_and_query(&mut sim, 0, "early"));
         sim.run(SECOND);
-        let joining_node = sim.rng.random_range(cluster_sizes[0]..node_count);
-        let target = sim.rng.random_range(0..cluster_sizes[0]);
+        let joiner = sim.rng.random_range(first_size..node_count);
+        let target = sim.rng.random_range(0..first_size);
         // Join with replay. Otherwise the joining node would also skip new events of its own cluster, whose Lamport
         // clock is behind.
         let (addresses, replay) = (vec![Simulation::initial_addr(target).to_string()], true);
-        sim.with_serf(joining_node, |serf, now| {
+        sim.with_serf(joiner, |serf, now| {
             serf.start(now, Operation::Join { addresses, replay })
         });
         sim.run_until(10 * SECOND, |sim| {
-            sim.status(joining_node, target).is_some() && sim.status(target, joining_node).is_some()
+            sim.status(joiner, target).is_some() && sim.status(target, joiner).is_some()
         });
         // The trailing period keeps `late1.` from matching `late10.` in the substring search below.
         let names: Vec<_> = (0..30).map(|index| format!("late{index}.")).collect();
@@ -74,12 +69,18 @@ fn cluster_merge_loses_no_events_or_queries() {
         }
         sim.run(40 * SECOND);
         for node in 0..node_count {
-            let events = &sim.process(node).unwrap().events;
-            let events: Vec<_> = events.iter().map(|event| format!("{event:?}")).collect();
+            let events = &sim.process(node).events;
+            let descriptions: Vec<_> = events.iter().map(|event| format!("{event:?}")).collect();
             for name in &names {
                 // Each name must appear twice: once as an event and once as a query.
-                let delivery_count = events.iter().filter(|event| event.contains(name)).count();
-                assert_eq!(delivery_count, 2, "n{node} of {cluster_sizes:?}, {name}");
+                let delivery_count = descriptions
+                    .iter()
+                    .filter(|description| description.contains(name))
+                    .count();
+                assert_eq!(
+                    delivery_count, 2,
+                    "n{node} of {first_size} + {second_size} nodes, {name}"
+                );
             }
         }
     }

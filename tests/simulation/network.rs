@@ -17,7 +17,7 @@ const CHECKSUM_MARKER: u8 = 12;
 /// Length of the checksum header: the marker and a 32-bit checksum.
 const CHECKSUM_HEADER_LEN: usize = 5;
 
-/// Initial retransmission timeout for a SYN (RFC 6298, and Linux).
+/// Initial retransmission timeout (RTO) for a SYN (RFC 6298, and Linux).
 pub(crate) const SYN_RTO: Duration = Duration::from_secs(1);
 /// Retransmission timeout for a segment. This is Linux's minimum, because simulated round trips are short.
 pub(crate) const SEGMENT_RTO: Duration = Duration::from_millis(200);
@@ -26,11 +26,26 @@ const TRANSMISSIONS_MAX: u32 = 8;
 /// Maximum segment size on Ethernet, in bytes.
 const SEGMENT_BYTES_MAX: usize = 1448;
 
-/// The properties of the network. Probabilities range from 0 to 1.
+/// The bounds of the one-way delay on a healthy network.
+pub(crate) const LAN_DELAY_MIN: Duration = Duration::from_micros(200);
+pub(crate) const LAN_DELAY_MAX: Duration = Duration::from_millis(3);
+
+/// A node's side of a two-way partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum PartitionSide {
+    Main,
+    SplitOff,
+    /// The node reaches both sides.
+    Bridge,
+}
+
+/// The faults and topology of the network. The simulator consults it for every packet and stream segment, so a change
+/// takes effect immediately. Probabilities range from 0 to 1.
 #[derive(Debug, Clone)]
 pub(crate) struct Network {
-    /// The minimum and maximum one-way delay of a packet. A wide range reorders packets.
-    pub(crate) delay_range: (Duration, Duration),
+    /// The bounds of the random one-way delay of a packet. A wide range reorders packets.
+    pub(crate) delay_min: Duration,
+    pub(crate) delay_max: Duration,
     /// Probability that a packet or stream segment is lost.
     pub(crate) loss_rate: f64,
     /// Probability that a packet is duplicated.
@@ -41,17 +56,16 @@ pub(crate) struct Network {
     pub(crate) stream_reset_rate: f64,
     /// Maximum size of a delivered stream chunk, in bytes.
     pub(crate) chunk_bytes_max: usize,
-    /// For each node, a bit mask of the partitions it belongs to. Nodes that share a partition can reach each other.
-    /// Nodes without an entry are in the first partition.
-    partition_masks: Vec<u8>,
+    /// Each node's side of the partition, by node index. Nodes without an entry are on the main side.
+    partition_sides: Vec<PartitionSide>,
     /// Blocked directed links, as `(from, to)`.
     blocked_links: HashSet<(usize, usize)>,
     /// Nodes behind NAT, which can send packets and open streams but receive no packets or inbound connections.
-    behind_nat: HashSet<usize>,
+    nodes_behind_nat: HashSet<usize>,
     /// Nodes whose UDP traffic is blocked in both directions.
-    udp_blocked: HashSet<usize>,
+    udp_blocked_nodes: HashSet<usize>,
     /// Nodes that cannot open TCP connections.
-    outbound_tcp_blocked: HashSet<usize>,
+    outbound_tcp_blocked_nodes: HashSet<usize>,
     /// Whether packets are encrypted, which makes all corruption detectable.
     pub(crate) is_encrypted: bool,
 }
@@ -60,28 +74,42 @@ impl Network {
     /// Creates a fully connected, lossless network with LAN latency.
     pub(crate) fn new() -> Self {
         Self {
-            delay_range: (Duration::from_micros(200), Duration::from_millis(3)),
+            delay_min: LAN_DELAY_MIN,
+            delay_max: LAN_DELAY_MAX,
             loss_rate: 0.0,
             duplication_rate: 0.0,
             corruption_rate: 0.0,
             stream_reset_rate: 0.0,
             chunk_bytes_max: usize::MAX,
-            partition_masks: Vec::new(),
+            partition_sides: Vec::new(),
             blocked_links: HashSet::new(),
-            behind_nat: HashSet::new(),
-            udp_blocked: HashSet::new(),
-            outbound_tcp_blocked: HashSet::new(),
+            nodes_behind_nat: HashSet::new(),
+            udp_blocked_nodes: HashSet::new(),
+            outbound_tcp_blocked_nodes: HashSet::new(),
             is_encrypted: false,
         }
     }
 
-    /// Assigns a node to the partitions whose bits are set in `mask`. All nodes start with mask 1, so mask 2 moves a
-    /// node to the other side of a partition and mask 3 makes it a bridge between both sides.
-    pub(crate) fn set_partition_mask(&mut self, node: usize, mask: u8) {
-        if self.partition_masks.len() <= node {
-            self.partition_masks.resize(node + 1, 1);
+    /// Partitions a node from the main side of the network. Nodes that have been split off still reach each other.
+    pub(crate) fn split_off(&mut self, node: usize) {
+        self.set_partition_side(node, PartitionSide::SplitOff);
+    }
+
+    /// Moves a node back to the main side. Unlike `heal`, this leaves all other faults in place.
+    pub(crate) fn reattach(&mut self, node: usize) {
+        self.set_partition_side(node, PartitionSide::Main);
+    }
+
+    /// Connects a node to both sides of the partition.
+    pub(crate) fn make_bridge(&mut self, node: usize) {
+        self.set_partition_side(node, PartitionSide::Bridge);
+    }
+
+    fn set_partition_side(&mut self, node: usize, side: PartitionSide) {
+        if self.partition_sides.len() <= node {
+            self.partition_sides.resize(node + 1, PartitionSide::Main);
         }
-        self.partition_masks[node] = mask;
+        self.partition_sides[node] = side;
     }
 
     /// Blocks one direction between two nodes.
@@ -91,43 +119,50 @@ impl Network {
 
     /// Blocks packets, but not streams, from and to a node.
     pub(crate) fn block_udp(&mut self, node: usize) {
-        self.udp_blocked.insert(node);
+        self.udp_blocked_nodes.insert(node);
     }
 
     /// Blocks the TCP connections that a node opens, but not those that it accepts.
     pub(crate) fn block_outbound_tcp(&mut self, node: usize) {
-        self.outbound_tcp_blocked.insert(node);
+        self.outbound_tcp_blocked_nodes.insert(node);
     }
 
     /// Whether firewalls and NAT allow `from` to open a TCP connection to `to`. Partitions are checked by
     /// `is_reachable`.
     pub(crate) fn can_connect(&self, from: usize, to: usize) -> bool {
-        !self.outbound_tcp_blocked.contains(&from) && !self.is_behind_nat(to)
+        !self.outbound_tcp_blocked_nodes.contains(&from) && !self.is_behind_nat(to)
     }
 
     /// Puts a node behind NAT, so that it receives no packets or inbound connections.
     pub(crate) fn put_behind_nat(&mut self, node: usize) {
-        self.behind_nat.insert(node);
+        self.nodes_behind_nat.insert(node);
     }
 
     pub(crate) fn is_behind_nat(&self, node: usize) -> bool {
-        self.behind_nat.contains(&node)
+        self.nodes_behind_nat.contains(&node)
     }
 
     /// Removes all partitions, firewall rules and NAT. Loss and delay are unchanged.
     pub(crate) fn heal(&mut self) {
-        self.partition_masks.clear();
+        self.partition_sides.clear();
         self.blocked_links.clear();
-        self.behind_nat.clear();
-        self.udp_blocked.clear();
-        self.outbound_tcp_blocked.clear();
+        self.nodes_behind_nat.clear();
+        self.udp_blocked_nodes.clear();
+        self.outbound_tcp_blocked_nodes.clear();
     }
 
     /// Whether partitions and blocked links allow traffic from `from` to `to`. NAT and firewalls are checked
     /// separately.
     pub(crate) fn is_reachable(&self, from: usize, to: usize) -> bool {
-        let mask_of = |node: usize| self.partition_masks.get(node).copied().unwrap_or(1);
-        mask_of(from) & mask_of(to) != 0 && !self.blocked_links.contains(&(from, to))
+        let side_of = |node: usize| {
+            *self
+                .partition_sides
+                .get(node)
+                .unwrap_or(&PartitionSide::Main)
+        };
+        let (from_side, to_side) = (side_of(from), side_of(to));
+        let is_bridged = [from_side, to_side].contains(&PartitionSide::Bridge);
+        (from_side == to_side || is_bridged) && !self.blocked_links.contains(&(from, to))
     }
 
     /// Whether a packet can travel from `from` to `to`, considering partitions, NAT and firewalls.
@@ -136,7 +171,7 @@ impl Network {
             && !self.is_behind_nat(to)
             && ![from, to]
                 .iter()
-                .any(|node| self.udp_blocked.contains(node))
+                .any(|node| self.udp_blocked_nodes.contains(node))
     }
 
     /// Returns the delay of each copy of a packet: none if it is lost, and two if it is duplicated.
@@ -149,9 +184,9 @@ impl Network {
             () if rng.random::<f64>() < self.duplication_rate => 2,
             () => 1,
         };
-        let (delay_min, delay_max) = self.delay_range;
+
         let delays: Vec<_> = (0..copy_count)
-            .map(|_| rng.random_range(delay_min..=delay_max))
+            .map(|_| rng.random_range(self.delay_min..=self.delay_max))
             .collect();
         delays.into_iter()
     }
@@ -204,7 +239,9 @@ impl Network {
             packet.truncate(rng.random_range(0..packet.len()));
             // Cut a plaintext packet inside its checksum header, so that the remainder cannot parse as a different
             // packet.
-            packet.truncate(if self.is_encrypted { packet.len() } else { 3 });
+            if !self.is_encrypted {
+                packet.truncate(CHECKSUM_HEADER_LEN - 2);
+            }
         } else if packet.len() > CHECKSUM_HEADER_LEN {
             // Leave the header intact, so that the receiver still verifies the checksum.
             let offset = rng.random_range(CHECKSUM_HEADER_LEN..packet.len());

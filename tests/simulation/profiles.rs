@@ -1,4 +1,5 @@
-//! Checks the traffic and failure detection bounds of the `metered` and `fast` profiles, in encrypted clusters.
+//! Checks the traffic and failure detection bounds of the `metered` and `fast` timing profiles, in encrypted
+//! clusters. `metered` minimizes traffic, and `fast` minimizes the time to detect a failure.
 //!
 //! `cargo test --profile simulation --test simulation profiles -- --ignored --nocapture` prints the measurements in
 //! `docs/small-hosts.md`.
@@ -9,13 +10,14 @@ use serfling::cluster::Cluster;
 use serfling::gossip::{EncryptionKey, Keyring, Timing};
 use serfling::model::{Event, MemberEventKind, MemberStatus};
 use serfling::node::NodeEvent;
-use serfling::rpc;
 
-use crate::simulator::{AgentDriver, Simulation};
+use crate::simulator::Simulation;
 use crate::{SECOND, delivery_counts};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const MONTH: Duration = Duration::from_secs(30 * 24 * 3600);
+/// Number of events that fill Serf's event buffer, which Serf agents include in every push/pull.
+const EVENT_BUFFER_CAPACITY: usize = 512;
 /// The size of the IPv4 and UDP headers of a packet.
 const PACKET_OVERHEAD_BYTES: u64 = 28;
 /// The header overhead of a short TCP connection: twelve segments with 52 header bytes each, plus the handshake's
@@ -23,20 +25,15 @@ const PACKET_OVERHEAD_BYTES: u64 = 28;
 const STREAM_OVERHEAD_BYTES: u64 = 640;
 
 /// Starts a converged, encrypted cluster with a profile's timing. Network coordinates are disabled for `metered`.
-fn cluster_with_profile(seed: u64, node_count: usize, timing: &Timing) -> Simulation {
-    let mut sim = Simulation::new(seed);
+fn cluster_with_profile(rng_seed: u64, node_count: usize, timing: &Timing) -> Simulation {
+    let mut sim = Simulation::new(rng_seed);
     sim.network.is_encrypted = true;
     for node in 0..node_count {
-        let mut config = sim.config(node);
+        let mut config = sim.default_config(node);
         config.gossip.timing = timing.clone();
         config.gossip.envelope.keyring = Some(Keyring::new(EncryptionKey::new(&[1; 32]).unwrap()));
         config.enable_coordinates = *timing != Timing::METERED;
-        sim.spawn_with(
-            node,
-            config,
-            rpc::Config::default(),
-            AgentDriver::default_config(),
-        );
+        sim.spawn_with_config(node, config);
         if node > 0 {
             sim.join(node, 0);
         }
@@ -76,25 +73,25 @@ fn send_events(sim: &mut Simulation, event_count: usize) {
 }
 
 /// Crashes a node and returns the time until all other nodes have declared it failed.
-fn measure_detection_time(seed: u64, node_count: usize, timing: &Timing) -> Duration {
-    let mut sim = cluster_with_profile(seed, node_count, timing);
+fn measure_detection_time(rng_seed: u64, node_count: usize, timing: &Timing) -> Duration {
+    let mut sim = cluster_with_profile(rng_seed, node_count, timing);
     // Vary the crash time with the seed, so that it falls at different points of the probe cycle.
-    sim.run(timing.probe_interval.mul_f64(seed as f64 * 0.37 % 5.0));
+    sim.run(timing.probe_interval.mul_f64(rng_seed as f64 * 0.37 % 5.0));
     sim.kill(1);
     sim.run_until(HOUR, |sim| sim.all_report_status(1, MemberStatus::Failed))
 }
 
 /// Runs a healthy cluster with packet loss for `duration`, and returns how many member failures node 0 has reported.
-fn count_false_failures(
+fn measure_false_failures(
     node_count: usize,
     timing: &Timing,
-    loss: f64,
+    loss_rate: f64,
     duration: Duration,
 ) -> usize {
     let mut sim = cluster_with_profile(1, node_count, timing);
-    sim.network.loss_rate = loss;
+    sim.network.loss_rate = loss_rate;
     sim.run(duration);
-    let failed_counts = sim.node(0).events.iter().map(|event| match event {
+    let failed_counts = sim.process(0).events.iter().map(|event| match event {
         NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed => {
             event.members.len()
         }
@@ -105,10 +102,10 @@ fn count_false_failures(
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn metered_cluster_stays_below_50_mb_a_month_after_events() {
+fn metered_cluster_stays_below_50_mb_per_month_after_events() {
     for node_count in [5, 20] {
         let mut sim = cluster_with_profile(1, node_count, &Timing::METERED);
-        send_events(&mut sim, 512);
+        send_events(&mut sim, EVENT_BUFFER_CAPACITY);
         let megabytes = measure_monthly_megabytes(&mut sim, 6 * HOUR);
         assert!(megabytes < 50.0, "{node_count} nodes: {megabytes} MB");
     }
@@ -122,15 +119,15 @@ fn metered_cluster_delivers_events_immediately() {
         serf.user_event(now, "deploy", b"", false).unwrap()
     });
     sim.run(SECOND / 20);
-    assert_eq!(delivery_counts(&mut sim, "deploy"), [1; 20]);
+    assert_eq!(delivery_counts(&sim, "deploy"), [1; 20]);
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn crash_is_detected_within_profile_limit() {
     for (timing, detection_time_max) in [(Timing::METERED, 240 * SECOND), (Timing::FAST, SECOND)] {
-        for (seed, node_count) in [(1, 2), (2, 5), (3, 5), (4, 20)] {
-            let elapsed = measure_detection_time(seed, node_count, &timing);
+        for (rng_seed, node_count) in [(1, 2), (2, 5), (3, 5), (4, 20)] {
+            let elapsed = measure_detection_time(rng_seed, node_count, &timing);
             assert!(
                 elapsed < detection_time_max,
                 "{node_count} nodes: {elapsed:?}"
@@ -143,7 +140,7 @@ fn crash_is_detected_within_profile_limit() {
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn fast_cluster_reports_no_failure_at_5_percent_loss() {
     assert_eq!(
-        count_false_failures(5, &Timing::FAST, 0.05, 120 * SECOND),
+        measure_false_failures(5, &Timing::FAST, 0.05, 120 * SECOND),
         0
     );
 }
@@ -161,10 +158,10 @@ fn measure_traffic_and_detection_time() {
             let mut sim = cluster_with_profile(1, node_count, &timing);
             let duration = 20 * timing.push_pull_interval;
             let idle_megabytes = measure_monthly_megabytes(&mut sim, duration);
-            send_events(&mut sim, 512);
+            send_events(&mut sim, EVENT_BUFFER_CAPACITY);
             let megabytes_after_events = measure_monthly_megabytes(&mut sim, duration);
             let mut detection_times: Vec<_> = (0..50)
-                .map(|seed| measure_detection_time(seed, node_count, &timing))
+                .map(|rng_seed| measure_detection_time(rng_seed, node_count, &timing))
                 .collect();
             detection_times.sort();
             println!(
@@ -178,11 +175,11 @@ fn measure_traffic_and_detection_time() {
 #[test]
 #[ignore = "manual: prints measurements"]
 fn measure_false_positives() {
-    for loss in [0.05, 0.1, 0.2, 0.3] {
-        let counts = [Timing::FAST, Timing::LAN, Timing::METERED]
-            .map(|timing| count_false_failures(10, &timing, loss, HOUR / 6));
+    for loss_rate in [0.05, 0.1, 0.2, 0.3] {
+        let failure_counts = [Timing::FAST, Timing::LAN, Timing::METERED]
+            .map(|timing| measure_false_failures(10, &timing, loss_rate, HOUR / 6));
         println!(
-            "10 nodes, loss {loss}: false failures in ten minutes for fast, lan and metered: {counts:?}"
+            "10 nodes, loss {loss_rate}: false failures in ten minutes for fast, lan and metered: {failure_counts:?}"
         );
     }
 }

@@ -1,7 +1,7 @@
 //! Reconnect attempts to seeds and departed members: retrying a seed never merges clusters, unreachable targets cost
 //! little traffic, and partitions heal.
 //!
-//! A *seed* is an address or host name that a node is configured to join. In the simulator, `host-N` resolves to
+//! A *seed* is an address or hostname that a node is configured to join. In the simulator, `host-N` resolves to
 //! node N.
 
 use std::ops::Range;
@@ -12,11 +12,10 @@ use serfling::gossip::Timing;
 use serfling::gossip::internals::{ClusterLabel, EncryptionKey, Keyring};
 use serfling::model::{Event, MemberEventKind, MemberStatus, Operation};
 use serfling::node::NodeEvent;
-use serfling::rpc;
 use serfling::serf::{Coalescer, SerfConfig};
 
 use super::SECOND;
-use super::simulator::{AgentDriver, Simulation};
+use super::simulator::Simulation;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -28,15 +27,10 @@ fn start_nodes(
     configure: impl Fn(&mut SerfConfig),
 ) {
     for node in nodes {
-        let mut config = sim.config(node);
+        let mut config = sim.default_config(node);
         config.gossip.seeds = seeds.iter().map(|seed| (*seed).to_owned()).collect();
         configure(&mut config);
-        sim.spawn_with(
-            node,
-            config,
-            rpc::Config::default(),
-            AgentDriver::default_config(),
-        );
+        sim.spawn_with_config(node, config);
     }
 }
 
@@ -59,10 +53,10 @@ fn assert_clusters_separate(sim: &Simulation) {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn reassigned_seed_address_does_not_merge_clusters() {
-    let seed_addr = Simulation::initial_addr(0).to_string();
+    let seed_address = Simulation::initial_addr(0).to_string();
     for (rng_seed, is_graceful) in [(1, true), (2, false), (3, true), (4, false)] {
         let mut sim = Simulation::new(rng_seed);
-        start_nodes(&mut sim, 0..4, &[&seed_addr], |config| {
+        start_nodes(&mut sim, 0..4, &[&seed_address], |config| {
             (config.reconnect_timeout, config.tombstone_timeout) = (MINUTE, MINUTE);
         });
         start_nodes(&mut sim, 4..7, &["host-4"], |_| {});
@@ -83,7 +77,7 @@ fn reassigned_seed_address_does_not_merge_clusters() {
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn seed_name_switched_to_another_cluster_does_not_merge_them() {
+fn repointed_seed_hostname_does_not_merge_clusters() {
     for has_shared_key in [false, true] {
         let mut sim = Simulation::new(1);
         sim.network.is_encrypted = has_shared_key;
@@ -109,7 +103,7 @@ fn seed_name_switched_to_another_cluster_does_not_merge_them() {
 /// foreign node that inherits its address.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn seed_that_joined_this_node_first_counts_as_reached() {
+fn seed_that_initiated_join_counts_as_reached() {
     let seeds = [0, 3].map(|node| Simulation::initial_addr(node).to_string());
     let mut sim = Simulation::new(1);
     start_nodes(&mut sim, 0..3, &[&seeds[0], &seeds[1]], |_| {});
@@ -128,7 +122,7 @@ fn seed_that_joined_this_node_first_counts_as_reached() {
 /// The seed's name moves to a new node after the old seed has left. Joining that node is safe if no other member
 /// remains, or if a cluster label rules out joining a different cluster.
 #[test]
-fn replacement_seed_is_joined_by_a_lone_node_or_a_labeled_cluster() {
+fn replacement_seed_is_joined_by_lone_node_or_labeled_cluster() {
     for (node_count, label) in [(2, ""), (4, "production")] {
         let mut sim = Simulation::new(1);
         sim.dns_records.insert("seed.example", 0);
@@ -147,7 +141,7 @@ fn replacement_seed_is_joined_by_a_lone_node_or_a_labeled_cluster() {
 
 /// Waits until the reconnect backoff has reached its maximum, then returns the average growth of `counter` per 30
 /// seconds, measured over 100 such intervals.
-fn steady_state_rate(sim: &mut Simulation, counter: impl Fn(&Simulation) -> u64) -> f64 {
+fn measure_steady_state_rate(sim: &mut Simulation, counter: impl Fn(&Simulation) -> u64) -> f64 {
     sim.run(10 * MINUTE);
     let count_before = counter(sim);
     sim.run(50 * MINUTE);
@@ -158,19 +152,21 @@ fn steady_state_rate(sim: &mut Simulation, counter: impl Fn(&Simulation) -> u64)
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn nonexistent_seed_names_cost_one_lookup_per_interval() {
     let mut sim = Simulation::new(1);
+    // Only the first name resolves.
     let seeds = ["host-0", "a", "b", "c", "d", "e", "f", "g"];
     start_nodes(&mut sim, 0..3, &seeds, |_| {});
-    let rate = steady_state_rate(&mut sim, |sim| sim.dns_lookup_count);
+    let rate = measure_steady_state_rate(&mut sim, |sim| sim.dns_lookup_count);
     assert!((6.0..9.0).contains(&rate), "{rate} lookups per 30 s");
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn departed_members_cost_about_one_ping_per_interval() {
+    const DEPARTED_COUNT: usize = 20;
     for (survivor_count, rate_max) in [(1, 7.0), (3, 21.0), (20, 30.0)] {
-        let mut sim = super::converged_cluster(1, survivor_count + 20);
-        (survivor_count..survivor_count + 20).for_each(|node| sim.kill(node));
-        let rate = steady_state_rate(&mut sim, |sim| sim.sends_to_vacant_addrs);
+        let mut sim = super::converged_cluster(1, survivor_count + DEPARTED_COUNT);
+        (survivor_count..survivor_count + DEPARTED_COUNT).for_each(|node| sim.kill(node));
+        let rate = measure_steady_state_rate(&mut sim, |sim| sim.vacant_send_count);
         assert!(
             (3.0..rate_max).contains(&rate),
             "{survivor_count} nodes: {rate} attempts per 30 s"
@@ -180,27 +176,28 @@ fn departed_members_cost_about_one_ping_per_interval() {
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn dead_seed_costs_one_attempt_per_interval_of_the_profile() {
+fn unreachable_seed_costs_one_attempt_per_reconnect_interval() {
+    // Node 99 is never started.
     let seeds = [0, 99].map(|node| Simulation::initial_addr(node).to_string());
     for (timing, expected_rate) in [(Timing::LAN, 0.9..1.3), (Timing::WAN, 0.45..0.65)] {
         let mut sim = Simulation::new(1);
         start_nodes(&mut sim, 0..5, &[&seeds[0], &seeds[1]], |config| {
             config.gossip.timing = timing.clone();
         });
-        let rate = steady_state_rate(&mut sim, |sim| sim.sends_to_vacant_addrs);
+        let rate = measure_steady_state_rate(&mut sim, |sim| sim.vacant_send_count);
         assert!(expected_rate.contains(&rate), "{rate} attempts per 30 s");
     }
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn partition_heals_in_a_fraction_of_its_duration() {
+fn healing_takes_fraction_of_partition_duration() {
     for (node_count, isolated_count) in [(2, 1), (3, 1), (6, 3), (16, 1), (16, 8)] {
         for (partition_secs, heal_secs_max) in [(20, 8), (60, 15), (600, 40)] {
             let mut slowest_heal = Duration::ZERO;
             for rng_seed in 0..3 {
                 let mut sim = super::converged_cluster(rng_seed, node_count);
-                (0..isolated_count).for_each(|node| sim.network.set_partition_mask(node, 2));
+                (0..isolated_count).for_each(|node| sim.network.split_off(node));
                 sim.run(partition_secs * SECOND);
                 sim.network.heal();
                 slowest_heal =
@@ -216,9 +213,9 @@ fn partition_heals_in_a_fraction_of_its_duration() {
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn restarted_node_reconnects_immediately_after_a_long_absence() {
+fn restarted_node_reconnects_immediately_after_long_absence() {
     let mut sim = Simulation::new(1);
-    sim.start_from_disks(5);
+    sim.start_cluster_from_disks(5);
     sim.kill(4);
     sim.run(30 * MINUTE);
     sim.spawn_from_disk(4);
@@ -230,28 +227,23 @@ fn restarted_node_reconnects_immediately_after_a_long_absence() {
 #[test]
 fn expired_snapshot_members_are_not_retried_after_restart() {
     let mut sim = Simulation::new(1);
-    sim.start_from_disks(3);
+    sim.start_cluster_from_disks(3);
     (0..3).for_each(|node| sim.kill(node));
-    for should_retry in [true, false] {
-        let mut config = sim.config(0);
+    for expects_retries in [true, false] {
+        let mut config = sim.default_config(0);
         sim.disks[&0].load_into_config(sim.now, &mut config);
         config.reconnect_timeout = MINUTE;
-        let attempts_before = sim.sends_to_vacant_addrs;
-        sim.spawn_with(
-            0,
-            config,
-            rpc::Config::default(),
-            AgentDriver::default_config(),
-        );
+        let attempts_before = sim.vacant_send_count;
+        sim.spawn_with_config(0, config);
         sim.run(2 * MINUTE);
-        assert_eq!(sim.sends_to_vacant_addrs > attempts_before, should_retry);
+        assert_eq!(sim.vacant_send_count > attempts_before, expects_retries);
         sim.kill(0);
     }
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn address_change_is_reported_as_a_departure_and_a_join() {
+fn address_change_is_reported_as_departure_and_join() {
     use MemberEventKind::{Failed, Join, Leave};
     for (is_graceful, departure_kind) in [(false, Failed), (true, Leave)] {
         let mut sim = Simulation::new(1);
@@ -259,7 +251,7 @@ fn address_change_is_reported_as_a_departure_and_a_join() {
             |config: &mut SerfConfig| config.coalescer = Some(Coalescer::default());
         start_nodes(&mut sim, 0..4, &["host-0"], enable_coalescing);
         sim.run(MINUTE);
-        sim.node(0).events.clear();
+        sim.process_mut(0).events.clear();
         if is_graceful {
             sim.with_serf(3, |serf, now| serf.start(now, Operation::Leave));
             sim.run_until(MINUTE, |sim| sim.status(0, 3) == Some(MemberStatus::Left));
@@ -271,7 +263,7 @@ fn address_change_is_reported_as_a_departure_and_a_join() {
         sim.run_until(5 * SECOND, Simulation::is_converged);
         sim.run(MINUTE);
         let mut reported_events = Vec::new();
-        for node_event in &sim.node(0).events {
+        for node_event in &sim.process(0).events {
             if let NodeEvent::Event(Event::Member(event)) = node_event {
                 let members = event.members.iter();
                 reported_events.extend(members.map(|member| (event.kind, member.socket_addr())));

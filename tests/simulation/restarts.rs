@@ -9,28 +9,31 @@ use serfling::model::{MemberStatus, Operation, QueryRequest, StatValue};
 use serfling::serf::internals::{QueryMessage, UserEventMessage};
 
 use super::simulator::Simulation;
-use super::{SECOND, delivery_counts, is_evicted};
+use super::{SECOND, delivery_counts, has_lost_name_conflict};
 
 const NODE_COUNT: usize = 12;
 
 /// Starts a converged cluster in which every node has written a snapshot.
-fn cluster_with_snapshots(seed: u64) -> Simulation {
-    let mut sim = Simulation::new(seed);
-    sim.start_from_disks(NODE_COUNT);
+fn cluster_with_snapshots(rng_seed: u64) -> Simulation {
+    let mut sim = Simulation::new(rng_seed);
+    sim.start_cluster_from_disks(NODE_COUNT);
     sim
 }
 
-/// Returns a node's event and query Lamport clocks.
-fn lamport_clocks(sim: &Simulation, node: usize) -> [u64; 2] {
-    let mut clocks = [0; 2];
-    sim.serf(node).visit_stats(&mut |name, value| {
-        let index = ["event_time", "query_time"]
-            .iter()
-            .position(|clock_name| *clock_name == name);
-        if let (Some(index), StatValue::Count(ltime)) = (index, value) {
-            clocks[index] = ltime;
-        }
-    });
+#[derive(Debug, Default, Clone, Copy)]
+struct LamportClocks {
+    event: u64,
+    query: u64,
+}
+
+fn lamport_clocks(sim: &Simulation, node: usize) -> LamportClocks {
+    let mut clocks = LamportClocks::default();
+    sim.serf(node)
+        .visit_stats(&mut |name, stat| match (name, stat) {
+            ("event_time", StatValue::Count(ltime)) => clocks.event = ltime,
+            ("query_time", StatValue::Count(ltime)) => clocks.query = ltime,
+            _ => {}
+        });
     clocks
 }
 
@@ -39,10 +42,10 @@ fn lamport_clocks(sim: &Simulation, node: usize) -> [u64; 2] {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn full_restart_converges_in_ten_seconds_with_monotonic_clocks() {
-    for seed in 20..24 {
-        let mut sim = Simulation::new(seed);
+    for rng_seed in 20..24 {
+        let mut sim = Simulation::new(rng_seed);
         let node_count = 40;
-        sim.start_from_disks(node_count);
+        sim.start_cluster_from_disks(node_count);
         for node in [3, 7] {
             sim.with_serf(node, |serf, now| {
                 serf.user_event(now, "deploy", b"", false).unwrap();
@@ -67,7 +70,8 @@ fn full_restart_converges_in_ten_seconds_with_monotonic_clocks() {
             sim.spawn_from_disk(node);
             let clocks_after = lamport_clocks(&sim, node);
             assert!(
-                std::iter::zip(clocks_after, clocks_before).all(|(after, before)| after >= before),
+                clocks_after.event >= clocks_before.event
+                    && clocks_after.query >= clocks_before.query,
                 "n{node}: {clocks_before:?}, then {clocks_after:?}"
             );
             sim.run(Duration::from_millis(50));
@@ -82,12 +86,12 @@ fn full_restart_converges_in_ten_seconds_with_monotonic_clocks() {
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn partitioned_halves_reconnect_after_full_outage() {
     let mut sim = cluster_with_snapshots(8);
-    let half = NODE_COUNT / 2;
-    (0..half).for_each(|node| sim.network.set_partition_mask(node, 2));
+    let half_count = NODE_COUNT / 2;
+    (0..half_count).for_each(|node| sim.network.split_off(node));
     sim.run_until(90 * SECOND, |sim| {
         let sees_failed = |node, peer| sim.status(node, peer) == Some(MemberStatus::Failed);
-        (0..half).all(|node| {
-            (half..NODE_COUNT).all(|peer| sees_failed(node, peer) && sees_failed(peer, node))
+        (0..half_count).all(|node| {
+            (half_count..NODE_COUNT).all(|peer| sees_failed(node, peer) && sees_failed(peer, node))
         })
     });
     sim.run(SECOND);
@@ -125,27 +129,27 @@ fn left_node_rejoins_at_new_address() {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn address_change_is_accepted_within_three_seconds() {
-    for seed in 5..8 {
-        let mut sim = Simulation::new(seed);
+    for rng_seed in 5..8 {
+        let mut sim = Simulation::new(rng_seed);
         let node_count = 30;
-        sim.start_from_disks(node_count);
+        sim.start_cluster_from_disks(node_count);
         sim.kill(4);
         sim.change_address(4);
         sim.spawn_from_disk(4);
         let elapsed = sim.run_until(3 * SECOND, Simulation::is_converged);
         println!("all nodes learned the new address {elapsed:?} after the restart");
         sim.run(30 * SECOND);
-        assert!(!is_evicted(&sim, 4));
+        assert!(!has_lost_name_conflict(&sim, 4));
     }
 }
 
-/// The restart looks like a name conflict. The only voter is the peer that still has the old address, so a vote would
-/// evict the restarted node.
+/// The restart looks like a name conflict. The only voter is the peer that still has the old address, so the restarted
+/// node would lose a vote.
 #[test]
-fn address_change_in_two_node_cluster_keeps_the_name() {
-    for (seed, has_snapshot) in [(8, true), (9, false)] {
-        let mut sim = Simulation::new(seed);
-        sim.start_from_disks(2);
+fn address_change_in_two_node_cluster_keeps_name() {
+    for (rng_seed, has_snapshot) in [(8, true), (9, false)] {
+        let mut sim = Simulation::new(rng_seed);
+        sim.start_cluster_from_disks(2);
         sim.kill(1);
         sim.change_address(1);
         if has_snapshot {
@@ -155,14 +159,14 @@ fn address_change_in_two_node_cluster_keeps_the_name() {
             sim.join(1, 0);
         }
         sim.run(30 * SECOND);
-        assert!(!is_evicted(&sim, 1));
+        assert!(!has_lost_name_conflict(&sim, 1));
         assert!(sim.is_converged(), "{:?}", sim.find_disagreement());
     }
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn restarted_nodes_deliver_new_events_but_not_old_ones() {
+fn restarted_nodes_deliver_only_new_events() {
     let mut sim = cluster_with_snapshots(6);
     let send_event = |sim: &mut Simulation, node, name| {
         sim.with_serf(node, |serf, now| {
@@ -171,7 +175,7 @@ fn restarted_nodes_deliver_new_events_but_not_old_ones() {
     };
     send_event(&mut sim, 2, "early");
     sim.run(3 * SECOND);
-    assert_eq!(delivery_counts(&mut sim, "early"), vec![1; NODE_COUNT]);
+    assert_eq!(delivery_counts(&sim, "early"), vec![1; NODE_COUNT]);
     // Restart three nodes, including the sender. Their peers still hold the event, but must not cause it to be
     // delivered again.
     for node in [2, 5, 8] {
@@ -181,14 +185,16 @@ fn restarted_nodes_deliver_new_events_but_not_old_ones() {
     }
     sim.run_until(60 * SECOND, Simulation::is_converged);
     sim.run(60 * SECOND);
-    let mut expected = vec![1; NODE_COUNT];
+    let mut expected_counts = vec![1; NODE_COUNT];
     // Counts cover only the current process, so the restarted nodes must show no delivery.
-    [2, 5, 8].into_iter().for_each(|node| expected[node] = 0);
-    assert_eq!(delivery_counts(&mut sim, "early"), expected);
+    [2, 5, 8]
+        .into_iter()
+        .for_each(|node| expected_counts[node] = 0);
+    assert_eq!(delivery_counts(&sim, "early"), expected_counts);
     // Events sent after the restart are delivered.
     send_event(&mut sim, 5, "late");
     sim.run(3 * SECOND);
-    assert_eq!(delivery_counts(&mut sim, "late"), vec![1; NODE_COUNT]);
+    assert_eq!(delivery_counts(&sim, "late"), vec![1; NODE_COUNT]);
 }
 
 /// A crash loses up to the last half second of snapshot writes. Events delivered in that window are delivered again
@@ -199,26 +205,18 @@ fn event_missing_from_snapshot_is_redelivered() {
     sim.with_serf(2, |serf, now| {
         serf.user_event(now, "unsaved", b"", false).unwrap()
     });
-    sim.run_until(3 * SECOND, |sim| {
-        let events = &sim.process(5).unwrap().events;
-        events
-            .iter()
-            .any(|event| format!("{event:?}").contains("unsaved"))
-    });
+    // Only the current process of node 5 counts.
+    let is_delivered = |sim: &Simulation| super::delivery_count(sim, 5, "unsaved") > 0;
+    sim.run_until(3 * SECOND, is_delivered);
     sim.run(Duration::from_millis(100));
     sim.kill(5);
     sim.run(SECOND);
     sim.spawn_from_disk(5);
-    sim.run_until(60 * SECOND, |sim| {
-        let events = &sim.process(5).unwrap().events;
-        events
-            .iter()
-            .any(|event| format!("{event:?}").contains("unsaved"))
-    });
+    sim.run_until(60 * SECOND, is_delivered);
 }
 
 /// Encodes an event and a query with the given Lamport time, as an attacker would have captured them.
-fn captured_messages(name: &str, ltime: u64) -> [Vec<u8>; 2] {
+fn encode_captured_messages(name: &str, ltime: u64) -> [Vec<u8>; 2] {
     let [mut event, mut query] = [Vec::new(), Vec::new()];
     UserEventMessage {
         ltime,
@@ -257,8 +255,8 @@ fn node_without_snapshot_ignores_old_events_and_queries() {
         });
         sim.run(3 * SECOND);
     };
-    let delivery_count = |sim: &Simulation, node: usize, name: &str| {
-        let events = &sim.process(node).unwrap().events;
+    let event_and_query_count = |sim: &Simulation, node: usize, name: &str| {
+        let events = &sim.process(node).events;
         events
             .iter()
             .filter(|event| format!("{event:?}").contains(name))
@@ -266,11 +264,11 @@ fn node_without_snapshot_ignores_old_events_and_queries() {
     };
     (0..3).for_each(|_| send_event_and_query(&mut sim, "early"));
     // The count covers three events and three queries.
-    assert_eq!(delivery_count(&sim, 2, "early"), 6);
+    assert_eq!(event_and_query_count(&sim, 2, "early"), 6);
     sim.kill(2);
     sim.spawn(2);
     for _ in 0..2 {
-        for message in captured_messages("early", 2) {
+        for message in encode_captured_messages("early", 2) {
             let message = GossipMessage::User(&message).to_bytes();
             sim.inject_packet(2, Simulation::initial_addr(0), message);
         }
@@ -280,8 +278,8 @@ fn node_without_snapshot_ignores_old_events_and_queries() {
         sim.join(2, 1);
         sim.run_until(30 * SECOND, Simulation::is_converged);
         sim.run(40 * SECOND);
-        assert_eq!(delivery_count(&sim, 2, "early"), 0);
+        assert_eq!(event_and_query_count(&sim, 2, "early"), 0);
     }
     send_event_and_query(&mut sim, "late");
-    assert_eq!(delivery_count(&sim, 2, "late"), 2);
+    assert_eq!(event_and_query_count(&sim, 2, "late"), 2);
 }

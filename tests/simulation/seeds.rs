@@ -1,6 +1,6 @@
 //! Seeds and rejoining: the nodes of a cluster always find each other, and separate clusters never merge.
 //!
-//! A *seed* is an address or host name that a node is configured to join. In the simulator, `host-N` resolves to
+//! A *seed* is an address or hostname that a node is configured to join. In the simulator, `host-N` resolves to
 //! node N. A *passive* seed has no seeds of its own and relies on its peers to reconnect.
 
 use std::collections::BTreeSet;
@@ -11,11 +11,10 @@ use serfling::gossip::internals::{
     ClusterLabel, EncryptionKey, GossipMessage, Keyring, MembershipUpdate, Ping, ProtocolVersions,
 };
 use serfling::model::{MemberStatus, Operation, Tags};
-use serfling::rpc;
 use serfling::serf::SerfConfig;
 
-use super::simulator::{AgentDriver, Simulation};
-use super::{SECOND, is_evicted};
+use super::simulator::{LoadBalancer, Simulation};
+use super::{SECOND, has_lost_name_conflict};
 
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -26,18 +25,14 @@ fn start_with_seeds(
     seeds: &[&str],
     configure: impl FnOnce(&mut SerfConfig),
 ) {
-    let mut config = sim.config(node);
+    let mut config = sim.default_config(node);
     config.gossip.seeds = seeds.iter().map(|seed| (*seed).to_owned()).collect();
     configure(&mut config);
-    sim.spawn_with(
-        node,
-        config,
-        rpc::Config::default(),
-        AgentDriver::default_config(),
-    );
+    sim.spawn_with_config(node, config);
 }
 
-fn initial_addr_string(node: usize) -> String {
+/// The initial address of a node, in the form that a seed list expects.
+fn seed_address(node: usize) -> String {
     Simulation::initial_addr(node).to_string()
 }
 
@@ -78,11 +73,11 @@ fn passive_seed_is_rejoined_after_restart() {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn cluster_started_partitioned_converges_after_healing() {
-    let seeds = [initial_addr_string(0), initial_addr_string(2)];
+    let seeds = [seed_address(0), seed_address(2)];
     let seeds: Vec<&str> = seeds.iter().map(String::as_str).collect();
     for rng_seed in 1..5 {
         let mut sim = Simulation::new(rng_seed);
-        (0..2).for_each(|node| sim.network.set_partition_mask(node, 2));
+        (0..2).for_each(|node| sim.network.split_off(node));
         for node in 0..4 {
             start_with_seeds(&mut sim, node, &seeds, |_| {});
         }
@@ -102,14 +97,14 @@ fn partition_longer_than_every_timeout_heals() {
         start_with_seeds(
             &mut sim,
             node,
-            &[&initial_addr_string(0), &initial_addr_string(11)],
+            &[&seed_address(0), &seed_address(11)],
             |config| {
                 (config.reconnect_timeout, config.tombstone_timeout) = (60 * SECOND, 60 * SECOND);
             },
         );
     }
     sim.run_until(CONVERGENCE_TIMEOUT, Simulation::is_converged);
-    (0..6).for_each(|node| sim.network.set_partition_mask(node, 2));
+    (0..6).for_each(|node| sim.network.split_off(node));
     sim.run(300 * SECOND);
     assert_eq!((sim.status(0, 11), sim.status(11, 0)), (None, None));
     sim.network.heal();
@@ -127,7 +122,7 @@ fn cluster_recovers_from_asymmetric_partition() {
             start_with_seeds(
                 &mut sim,
                 node,
-                &[&initial_addr_string(0), &initial_addr_string(1)],
+                &[&seed_address(0), &seed_address(1)],
                 |_| {},
             );
         }
@@ -147,14 +142,18 @@ fn cluster_recovers_from_asymmetric_partition() {
 /// The seed is either a name that resolves to several nodes or the address of a load balancer in front of them.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn seed_with_several_targets_heals_a_partition_with_few_streams() {
-    let balancer_addr = initial_addr_string(99);
-    for (seed, is_load_balanced) in [("host-0-1-2-3", false), (&*balancer_addr, true)] {
+fn seed_with_several_targets_heals_partition_with_few_streams() {
+    // No process runs at this index. It only supplies an address.
+    const BALANCER_NODE: usize = 99;
+    let balancer_address = seed_address(BALANCER_NODE);
+    for (seed, is_load_balanced) in [("host-0-1-2-3", false), (&*balancer_address, true)] {
         let mut sim = Simulation::new(8);
-        sim.load_balancer =
-            Some((Simulation::initial_addr(99), (0..4).collect())).filter(|_| is_load_balanced);
+        sim.load_balancer = is_load_balanced.then(|| LoadBalancer {
+            addr: Simulation::initial_addr(BALANCER_NODE),
+            backends: (0..4).collect(),
+        });
         // Start as two partitioned pairs.
-        (0..2).for_each(|node| sim.network.set_partition_mask(node, 2));
+        (0..2).for_each(|node| sim.network.split_off(node));
         for node in 0..4 {
             // Once a seed address has led to a member, it is retried only if a label or an encryption key prevents
             // joining the wrong cluster.
@@ -190,7 +189,7 @@ fn idle_cluster_sends_only_probes_and_push_pulls() {
             start_with_seeds(
                 &mut sim,
                 node,
-                &[&initial_addr_string(0), "host-1", "host-2"],
+                &[&seed_address(0), "host-1", "host-2"],
                 |_| {},
             );
         }
@@ -198,39 +197,39 @@ fn idle_cluster_sends_only_probes_and_push_pulls() {
         assert!(sim.is_converged());
         let (packets_before, streams_before) = (sim.packets_sent, sim.accepted_stream_count);
         sim.run(300 * SECOND);
-        let (packets, streams) = (
+        let (packet_count, stream_count) = (
             sim.packets_sent - packets_before,
             sim.accepted_stream_count - streams_before,
         );
         println!(
-            "{node_count} nodes sent {packets} packets and opened {streams} streams in five minutes"
+            "{node_count} nodes sent {packet_count} packets and opened {stream_count} streams in five minutes"
         );
         // One ping and one ack per node and second, with a margin of 1%.
-        assert!(packets <= 2 * 300 * node_count as u64 * 101 / 100);
-        assert!(streams <= (300 / push_pull_interval_secs + 1) * node_count as u64);
+        assert!(packet_count <= 2 * 300 * node_count as u64 * 101 / 100);
+        assert!(stream_count <= (300 / push_pull_interval_secs + 1) * node_count as u64);
     }
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn hundred_nodes_started_together_converge() {
-    for stagger_ms in [0, 30] {
+    for stagger_millis in [0, 30] {
         let mut sim = Simulation::new(6);
         for node in 0..100 {
             start_with_seeds(
                 &mut sim,
                 node,
-                &[&initial_addr_string(0), &initial_addr_string(1)],
+                &[&seed_address(0), &seed_address(1)],
                 |_| {},
             );
-            sim.run(Duration::from_millis(stagger_ms));
+            sim.run(Duration::from_millis(stagger_millis));
         }
         let elapsed = sim.run_until(10 * SECOND, Simulation::is_converged);
         sim.run(20 * SECOND);
         let packets_sent_by = |node| sim.serf(node).gossip().stats().packets_out;
         let packets_per_node = (0..100).map(packets_sent_by).sum::<u64>() / 100;
         println!(
-            "100 nodes started {stagger_ms} ms apart converged in {elapsed:?}; {packets_per_node} packets per node"
+            "100 nodes started {stagger_millis} ms apart converged in {elapsed:?}; {packets_per_node} packets per node"
         );
         // Per node: up to 45 probes and acks, 100 join announcements (pings to new members) and their acks, and
         // gossip about 99 members.
@@ -248,7 +247,7 @@ fn two_clusters_with_key(rng_seed: u64, key: Option<EncryptionKey>) -> Simulatio
     let mut sim = Simulation::new(rng_seed);
     let keyring = key.map(|key| Keyring::new(key).to_json());
     for node in 0..8 {
-        sim.disks.entry(node).or_default().keyring = keyring.clone();
+        sim.disks.entry(node).or_default().keyring_json = keyring.clone();
         sim.spawn_from_disk(node);
     }
     for first_node in [0, 4] {
@@ -256,6 +255,14 @@ fn two_clusters_with_key(rng_seed: u64, key: Option<EncryptionKey>) -> Simulatio
     }
     sim.run(60 * SECOND);
     sim
+}
+
+/// Kills `departed_node`, and restarts `foreign_node` at its address.
+fn take_over_address(sim: &mut Simulation, foreign_node: usize, departed_node: usize) {
+    sim.kill(departed_node);
+    sim.kill(foreign_node);
+    sim.assign_address(foreign_node, Simulation::initial_addr(departed_node));
+    sim.spawn_from_disk(foreign_node);
 }
 
 /// Asserts that no node lists members of both clusters.
@@ -274,17 +281,14 @@ fn assert_clusters_separate(sim: &Simulation) {
 fn gossip_to_reused_address_does_not_merge_clusters() {
     for rng_seed in 1..9 {
         let mut sim = two_clusters(rng_seed);
-        for (departed, foreign_node) in [(3, 7), (2, 6)] {
-            sim.kill(departed);
-            sim.kill(foreign_node);
-            sim.assign_address(foreign_node, Simulation::initial_addr(departed));
-            sim.spawn_from_disk(foreign_node);
+        for (departed_node, foreign_node) in [(3, 7), (2, 6)] {
+            take_over_address(&mut sim, foreign_node, departed_node);
             // The member restarts at a new address, and a tag change causes more gossip.
-            sim.change_address(departed);
-            sim.spawn_from_disk(departed);
+            sim.change_address(departed_node);
+            sim.spawn_from_disk(departed_node);
             sim.with_serf(0, |serf, now| {
                 let mut tags = Tags::new();
-                tags.insert("move", &departed.to_string());
+                tags.insert("move", &departed_node.to_string());
                 serf.start(now, Operation::SetTags(tags))
             });
             sim.run(60 * SECOND);
@@ -296,15 +300,12 @@ fn gossip_to_reused_address_does_not_merge_clusters() {
 }
 
 /// Node 6 receives a stray alive message about a member of the other cluster and pings the address to verify it. The
-/// ack comes from node 7, which has taken over that address, and must not count as confirmation.
+/// ack comes from node 7, which has taken over that address, and must not verify that member.
 #[test]
 fn two_reused_addresses_do_not_merge_clusters() {
     let mut sim = two_clusters(1);
-    for (departed, foreign_node) in [(2, 6), (3, 7)] {
-        sim.kill(departed);
-        sim.kill(foreign_node);
-        sim.assign_address(foreign_node, Simulation::initial_addr(departed));
-        sim.spawn_from_disk(foreign_node);
+    for (departed_node, foreign_node) in [(2, 6), (3, 7)] {
+        take_over_address(&mut sim, foreign_node, departed_node);
     }
     sim.run(SECOND);
     let stray_alive_update = MembershipUpdate {
@@ -348,12 +349,12 @@ fn misdirected_indirect_ping_does_not_recruit_lone_node() {
 }
 
 #[test]
-fn node_without_snapshot_rejoins_members_that_ping_it() {
-    for (rng_seed, delay_ms) in [(1, 1), (2, 200), (3, 400)] {
+fn node_without_snapshot_rejoins_when_pinged() {
+    for (rng_seed, delay_millis) in [(1, 1), (2, 200), (3, 400)] {
         let mut sim = Simulation::new(rng_seed);
-        sim.start_from_disks(3);
-        let delay = Duration::from_millis(delay_ms);
-        sim.network.delay_range = (delay, delay);
+        sim.start_cluster_from_disks(3);
+        let delay = Duration::from_millis(delay_millis);
+        (sim.network.delay_min, sim.network.delay_max) = (delay, delay);
         // Keep the restart away from the members' next push/pull, which would also find the node.
         sim.run(10 * SECOND);
         sim.kill(0);
@@ -370,27 +371,24 @@ fn node_without_snapshot_rejoins_members_that_ping_it() {
 fn stale_responses_after_suspension_do_not_merge_clusters() {
     let mut merged_cases = Vec::new();
     for is_encrypted in [false, true] {
-        for pause_after_ms in 0..16 {
+        for pause_after_millis in 0..16 {
             let key = is_encrypted.then(|| EncryptionKey::new(&[7; 16]).unwrap());
-            let mut sim = two_clusters_with_key(pause_after_ms, key);
+            let mut sim = two_clusters_with_key(pause_after_millis, key);
             sim.kill(0);
             sim.run(20 * SECOND);
             sim.spawn_from_disk(0);
-            sim.run(Duration::from_millis(pause_after_ms));
+            sim.run(Duration::from_millis(pause_after_millis));
             sim.pause(0);
             sim.run(SECOND);
-            for (departed, foreign_node) in [(1, 5), (2, 6), (3, 7)] {
-                sim.kill(departed);
-                sim.kill(foreign_node);
-                sim.assign_address(foreign_node, Simulation::initial_addr(departed));
-                sim.spawn_from_disk(foreign_node);
+            for (departed_node, foreign_node) in [(1, 5), (2, 6), (3, 7)] {
+                take_over_address(&mut sim, foreign_node, departed_node);
             }
             sim.run(4 * SECOND);
             sim.resume(0);
             sim.run(30 * SECOND);
             let lists_member = |node, peer| sim.status(node, peer).is_some();
             if (4..8).any(|peer| lists_member(0, peer) || lists_member(peer, 0)) {
-                merged_cases.push((is_encrypted, pause_after_ms));
+                merged_cases.push((is_encrypted, pause_after_millis));
             }
         }
     }
@@ -399,14 +397,14 @@ fn stale_responses_after_suspension_do_not_merge_clusters() {
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn node_suspended_during_rejoin_finds_its_cluster() {
-    for pause_after_ms in 0..16 {
-        let mut sim = Simulation::new(pause_after_ms);
-        sim.start_from_disks(4);
+fn rejoin_completes_after_suspension() {
+    for pause_after_millis in 0..16 {
+        let mut sim = Simulation::new(pause_after_millis);
+        sim.start_cluster_from_disks(4);
         sim.kill(0);
         sim.run(20 * SECOND);
         sim.spawn_from_disk(0);
-        sim.run(Duration::from_millis(pause_after_ms));
+        sim.run(Duration::from_millis(pause_after_millis));
         sim.pause(0);
         sim.run(5 * SECOND);
         sim.resume(0);
@@ -452,7 +450,7 @@ fn clusters_that_swap_addresses_stay_separate() {
 #[test]
 fn cluster_with_permuted_addresses_converges() {
     let mut sim = Simulation::new(7);
-    sim.start_from_disks(8);
+    sim.start_cluster_from_disks(8);
     (0..8).for_each(|node| sim.kill(node));
     (0..8).for_each(|node| sim.assign_address(node, Simulation::initial_addr((node + 3) % 8)));
     (0..8).for_each(|node| sim.spawn_from_disk(node));
@@ -461,12 +459,12 @@ fn cluster_with_permuted_addresses_converges() {
 }
 
 /// Runs for `duration`, killing every node that loses a name conflict. Returns the nodes that are still running.
-fn run_and_stop_evicted(sim: &mut Simulation, duration: Duration) -> Vec<usize> {
-    let end = sim.now + duration;
-    while sim.now < end {
+fn run_and_kill_conflict_losers(sim: &mut Simulation, duration: Duration) -> Vec<usize> {
+    let deadline = sim.now + duration;
+    while sim.now < deadline {
         sim.run(SECOND / 10);
         for node in sim.running_nodes().collect::<Vec<_>>() {
-            if is_evicted(sim, node) {
+            if has_lost_name_conflict(sim, node) {
                 sim.kill(node);
             }
         }
@@ -475,12 +473,8 @@ fn run_and_stop_evicted(sim: &mut Simulation, duration: Duration) -> Vec<usize> 
 }
 
 #[test]
-fn name_conflict_keeps_the_first_node() {
-    let seeds = [
-        initial_addr_string(0),
-        initial_addr_string(1),
-        initial_addr_string(2),
-    ];
+fn name_conflict_keeps_first_node() {
+    let seeds = [seed_address(0), seed_address(1), seed_address(2)];
     let seeds: Vec<&str> = seeds.iter().map(String::as_str).collect();
     for (rng_seed, stagger_secs) in [(1, 0), (2, 0), (3, 5), (4, 60)] {
         for start_order in [[0, 1, 2], [2, 1, 0]] {
@@ -489,9 +483,9 @@ fn name_conflict_keeps_the_first_node() {
                 start_with_seeds(&mut sim, node, &seeds, |config| {
                     config.name = "n9".to_owned();
                 });
-                run_and_stop_evicted(&mut sim, stagger_secs * SECOND);
+                run_and_kill_conflict_losers(&mut sim, stagger_secs * SECOND);
             }
-            let survivors = run_and_stop_evicted(&mut sim, 60 * SECOND);
+            let survivors = run_and_kill_conflict_losers(&mut sim, 60 * SECOND);
             assert_eq!(
                 survivors.len(),
                 1,

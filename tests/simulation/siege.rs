@@ -35,7 +35,7 @@ const TICKS_PER_LEGITIMATE_REQUEST: u32 = 30;
 /// Number of attacked nodes. A majority must ack each query despite packet loss.
 const NODE_COUNT: usize = 5;
 /// Limits on members that have not yet acked a ping. They are set low so that the attacks reach them.
-const UNVERIFIED_MAX: usize = 64;
+const UNVERIFIED_NODES_MAX: usize = 64;
 const UNVERIFIED_BYTES_MAX: usize = 256 * 1024;
 /// Limits on the open queries that a node has received and sent, also set low.
 const INBOUND_QUERIES_MAX: usize = 64;
@@ -45,12 +45,12 @@ const INTERNAL_QUERIES_MAX: usize = 1024;
 /// Upper bound on the indirect pings that a node may be relaying at once.
 const RELAYS_MAX: usize = 1024;
 /// The number of pending items that a node may hold in addition to its queries.
-const PENDING_ITEMS_SLACK: usize = 1024 + 8;
+const OTHER_PENDING_ITEMS_MAX: usize = 1024 + 8;
 /// Exclusive upper bound on the number of attack messages per tick. The nodes rebroadcast many of them, as gossip
 /// capacity allows.
 const ATTACKS_PER_TICK_MAX: usize = 10;
 /// Time limit for recovery after the attack, long enough for suspicions to expire and for several push/pulls.
-const RECOVERY_TIME_MAX: Duration = Duration::from_secs(300);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The attacker's level of access.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,25 +65,34 @@ enum AttackerKind {
     RpcClient,
 }
 
+/// A legitimate query that has not completed yet.
+#[derive(Debug, PartialEq, Eq)]
+struct PendingQuery {
+    initiator: usize,
+    id: QueryId,
+    /// The names of the nodes that have acked the query.
+    acks: BTreeSet<String>,
+}
+
 /// The state of one attack simulation: the cluster, the attacker, and the legitimate requests that measure
 /// availability.
 struct AttackRun {
     sim: Simulation,
     rng: StdRng,
     options: ChaosOptions,
-    kind: AttackerKind,
+    attacker_kind: AttackerKind,
     attacker: Attacker,
     /// The node and session of the attacking RPC client, if there is one.
-    client: Option<(usize, SessionId)>,
-    /// The current legitimate query: its sender, its ID, and the nodes that have acked it.
-    pending_query: Option<(usize, QueryId, BTreeSet<String>)>,
+    attacker_session: Option<(usize, SessionId)>,
+    pending_query: Option<PendingQuery>,
     /// The `list-keys` operation in progress, and the node that started it.
     pending_key_listing: Option<(usize, OperationId)>,
-    queries_sent: u64,
+    sent_query_count: u64,
     /// Number of queries that a majority of nodes acked.
-    queries_acked: u64,
-    key_listings_sent: u64,
-    key_listings_completed: u64,
+    acked_query_count: u64,
+    sent_listing_count: u64,
+    /// Number of key listings to which a majority of nodes responded.
+    completed_listing_count: u64,
     /// Whether the attack has ended and the cluster has recovered.
     has_recovered: bool,
 }
@@ -93,9 +102,9 @@ pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
     let mut attack_run = AttackRun::new(options);
     attack_run.start_cluster();
     // Attack for only half the time, because setup and recovery take longer than the attack.
-    let end = attack_run.sim.now + options.duration / 2;
+    let attack_until = attack_run.sim.now + options.duration / 2;
     let mut tick_count = 0_u32;
-    while attack_run.sim.now < end {
+    while attack_run.sim.now < attack_until {
         attack_run.attack_for_one_tick();
         if tick_count.is_multiple_of(TICKS_PER_LEGITIMATE_REQUEST) {
             attack_run.send_legitimate_requests();
@@ -107,8 +116,8 @@ pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
     ChaosSummary {
         packets_sent: attack_run.sim.packets_sent,
         bytes_sent: attack_run.sim.bytes_sent,
-        request_count: attack_run.queries_acked,
-        record_count: attack_run.key_listings_completed,
+        request_count: attack_run.acked_query_count,
+        record_count: attack_run.completed_listing_count,
         ..ChaosSummary::default()
     }
 }
@@ -126,32 +135,34 @@ impl AttackRun {
         let kind = kinds[(options.seed % 4) as usize];
         let is_encrypted = kind == AttackerKind::Keyless || rng.random();
         let mut envelope = EnvelopeConfig::default();
-        envelope.keyring =
-            is_encrypted.then(|| Keyring::new(EncryptionKey::new(&[7; 16]).expect("a key")));
+        envelope.keyring = is_encrypted.then(|| {
+            Keyring::new(EncryptionKey::new(&[7; 16]).expect("the length is valid for AES"))
+        });
         let mut sim = Simulation::new(options.seed);
         sim.network.is_encrypted = is_encrypted;
         Self {
-            attacker: Attacker::new(envelope.clone(), kind == AttackerKind::Keyless, NODE_COUNT),
+            attacker: Attacker::new(envelope.clone(), kind, NODE_COUNT),
             sim,
             options,
-            kind,
-            client: None,
+            attacker_kind: kind,
+            attacker_session: None,
             pending_query: None,
             pending_key_listing: None,
-            queries_sent: 0,
-            queries_acked: 0,
-            key_listings_sent: 0,
-            key_listings_completed: 0,
+            sent_query_count: 0,
+            acked_query_count: 0,
+            sent_listing_count: 0,
+            completed_listing_count: 0,
             has_recovered: false,
             rng,
         }
     }
 
+    /// Starts a converged cluster with low limits, then gives the attacker its access.
     fn start_cluster(&mut self) {
         for node in 0..NODE_COUNT {
-            let mut config = self.sim.config(node);
+            let mut config = self.sim.default_config(node);
             config.gossip.envelope = self.attacker.envelope_config();
-            config.gossip.unverified_limits.count_max = UNVERIFIED_MAX;
+            config.gossip.unverified_limits.count_max = UNVERIFIED_NODES_MAX;
             config.gossip.unverified_limits.bytes_max = UNVERIFIED_BYTES_MAX;
             config.received_queries_max = INBOUND_QUERIES_MAX;
             let mut rpc_config = rpc::Config::default();
@@ -167,17 +178,17 @@ impl AttackRun {
         self.sim.run_until(90 * SECOND, Simulation::is_converged);
         // Let any queries from startup complete.
         self.advance(10 * SECOND);
-        if self.kind == AttackerKind::MaliciousMember {
+        if self.attacker_kind == AttackerKind::MaliciousMember {
             self.sim.attacker_node = Some(NODE_COUNT);
             // The attacker joins by announcing itself as alive.
             let alive = self.attacker.alive_message(1, b"");
             self.inject_forged(0, &alive);
         }
-        if self.kind == AttackerKind::RpcClient {
+        if self.attacker_kind == AttackerKind::RpcClient {
             let now = self.sim.now;
-            let core = &mut self.sim.node(0).core;
+            let core = &mut self.sim.process_mut(0).core;
             let session_id = core.accept(now, ClientAddr::Unix(1), Service::Rpc);
-            self.client = Some((0, session_id));
+            self.attacker_session = Some((0, session_id));
             self.send_client_bytes(&attacks::encode_handshake());
         }
     }
@@ -189,12 +200,13 @@ impl AttackRun {
         self.sim.inject_packet(node, from, packet);
     }
 
+    /// Sends one batch of RPC requests or forged messages. A malicious member also replies to captured packets.
     fn attack_for_one_tick(&mut self) {
-        if self.kind == AttackerKind::RpcClient {
+        if self.attacker_kind == AttackerKind::RpcClient {
             let requests = attacks::encode_expensive_requests(&mut self.rng);
             return self.send_client_bytes(&requests);
         }
-        if self.kind == AttackerKind::MaliciousMember {
+        if self.attacker_kind == AttackerKind::MaliciousMember {
             for (node, packet) in std::mem::take(&mut self.sim.captured_packets) {
                 for response in self.attacker.respond_to(&mut self.rng, &packet) {
                     self.inject_forged(node, &response);
@@ -203,19 +215,19 @@ impl AttackRun {
         }
         for _ in 0..self.rng.random_range(1..ATTACKS_PER_TICK_MAX) {
             let node = self.rng.random_range(0..NODE_COUNT);
-            let message = self.attacker.random_message(&mut self.rng);
+            let message = self.attacker.forge_random_message(&mut self.rng);
             self.inject_forged(node, &message);
         }
     }
 
     /// Sends bytes from the attacking RPC client if the node accepts input, and discards all responses.
     fn send_client_bytes(&mut self, bytes: &[u8]) {
-        let Some((node, session_id)) = self.client else {
+        let Some((node, session_id)) = self.attacker_session else {
             return;
         };
         let now = self.sim.now;
         let mut gather_buffer = rpc::GatherBuffer::default();
-        let core = &mut self.sim.node(node).core;
+        let core = &mut self.sim.process_mut(node).core;
         if core.connections().wants_read(session_id) {
             core.handle_client_bytes(now, session_id, bytes);
         }
@@ -231,7 +243,7 @@ impl AttackRun {
                 break;
             }
         }
-        self.sim.process_pending(node);
+        self.sim.execute_pending_commands(node);
     }
 
     /// Sends a query and a key listing from a random node, to check that the cluster stays available.
@@ -244,12 +256,12 @@ impl AttackRun {
         let query_result = self
             .sim
             .with_serf(node, |serf, now| serf.query(now, request));
-        self.pending_query = Some((
-            node,
-            query_result.expect("the query is within the size limit"),
-            BTreeSet::new(),
-        ));
-        self.queries_sent += 1;
+        self.pending_query = Some(PendingQuery {
+            initiator: node,
+            id: query_result.expect("the query is within the size limit"),
+            acks: BTreeSet::new(),
+        });
+        self.sent_query_count += 1;
         // Run only one key operation at a time, because it can wait a long time for responses from spoofed members.
         if self.pending_key_listing.is_none() {
             let list_keys = Operation::Key(KeyOperation::List);
@@ -257,17 +269,17 @@ impl AttackRun {
                 .sim
                 .with_serf(node, |serf, now| serf.start(now, list_keys));
             self.pending_key_listing = Some((node, operation_id));
-            self.key_listings_sent += 1;
+            self.sent_listing_count += 1;
         }
     }
 
     /// Runs the simulation for `duration`, checking every event, and then asserts that each node's state is bounded.
     fn advance(&mut self, duration: Duration) {
-        let end = self.sim.now + duration;
-        while let Some(node) = self.sim.step(end) {
+        let attack_until = self.sim.now + duration;
+        while let Some(node) = self.sim.step(attack_until) {
             self.drain_node_events(node);
         }
-        self.sim.now = end;
+        self.sim.now = attack_until;
         for node in 0..self.sim.running_count() {
             self.drain_node_events(node);
             self.assert_state_bounded(node);
@@ -275,7 +287,7 @@ impl AttackRun {
     }
 
     fn drain_node_events(&mut self, node: usize) {
-        let Some(process) = self.sim.process_mut(node) else {
+        let Some(process) = self.sim.find_process_mut(node) else {
             return;
         };
         let mut events = std::mem::take(&mut process.events);
@@ -283,22 +295,24 @@ impl AttackRun {
         for event in events {
             self.handle_node_event(node, event);
         }
-        if let Some((client_node, session_id)) =
-            self.client.filter(|(client_node, _)| *client_node == node)
+        if let Some((client_node, session_id)) = self
+            .attacker_session
+            .filter(|(client_node, _)| *client_node == node)
         {
             let is_closed = self
                 .sim
-                .node(client_node)
+                .process_mut(client_node)
                 .closed_sessions
                 .contains(&session_id);
             assert!(!is_closed, "a client that followed the protocol was closed");
         }
     }
 
+    /// Tracks the replies to legitimate requests, and panics on effects that this attacker must not be able to cause.
     fn handle_node_event(&mut self, node: usize, event: NodeEvent) {
         match event {
             NodeEvent::Output(Output::NameConflictLost { reason }) => {
-                panic!("n{node} is evicted: {reason}")
+                panic!("n{node} has lost a name conflict: {reason}")
             }
             NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed => {
                 let is_real_node =
@@ -310,7 +324,7 @@ impl AttackRun {
                 // If the nodes accept the attacker's messages, forged membership updates take effect until they are
                 // refuted.
                 let accepts_forgeries = matches!(
-                    self.kind,
+                    self.attacker_kind,
                     AttackerKind::KeyHolder | AttackerKind::MaliciousMember
                 );
                 assert!(
@@ -319,22 +333,20 @@ impl AttackRun {
                 );
             }
             NodeEvent::Output(Output::QueryAck { query, from }) => {
-                if let Some((requester, query_id, acks)) = &mut self.pending_query
-                    && (*requester, *query_id) == (node, query)
+                if let Some(pending) = &mut self.pending_query
+                    && (pending.initiator, pending.id) == (node, query)
                 {
-                    acks.insert(from);
+                    pending.acks.insert(from);
                 }
             }
             NodeEvent::Output(Output::QueryDone { query }) => {
                 let is_pending =
-                    |(requester, query_id, _): &mut (usize, QueryId, BTreeSet<String>)| {
-                        (*requester, *query_id) == (node, query)
-                    };
-                if let Some((_, _, acks)) = self.pending_query.take_if(is_pending) {
+                    |pending: &mut PendingQuery| (pending.initiator, pending.id) == (node, query);
+                if let Some(PendingQuery { acks, .. }) = self.pending_query.take_if(is_pending) {
                     let acking_nodes =
                         (0..NODE_COUNT).filter(|node| acks.contains(&format!("n{node}")));
                     let ack_count = acking_nodes.count();
-                    self.queries_acked += u64::from(ack_count > NODE_COUNT / 2);
+                    self.acked_query_count += u64::from(ack_count > NODE_COUNT / 2);
                     assert!(
                         !self.has_recovered || ack_count == NODE_COUNT,
                         "n{node} received only {ack_count} acks after recovery"
@@ -353,7 +365,7 @@ impl AttackRun {
                     && self.sim.network.is_encrypted
                 {
                     let response_count = report.response_count;
-                    self.key_listings_completed +=
+                    self.completed_listing_count +=
                         u64::from(response_count > NODE_COUNT as u64 / 2);
                     assert!(
                         !self.has_recovered || response_count == NODE_COUNT as u64,
@@ -367,22 +379,23 @@ impl AttackRun {
 
     /// Asserts that the attack has not grown a node's member, query and relay tables beyond their limits.
     fn assert_state_bounded(&mut self, node: usize) {
-        let process = self.sim.node(node);
+        let process = self.sim.process_mut(node);
         let (serf, sessions) = (process.core.cluster(), process.core.sessions());
         let (gauges, rpc_gauges) = (serf.gauges(), sessions.gauges());
         let unverified_count = serf.gossip().unverified_count();
         assert!(
-            unverified_count <= UNVERIFIED_MAX,
+            unverified_count <= UNVERIFIED_NODES_MAX,
             "n{node} knows {unverified_count} unverified nodes"
         );
+        // The one additional node is the attacker, which may be a verified member.
         assert!(
-            gauges.gossip.nodes <= UNVERIFIED_MAX + NODE_COUNT + 1,
+            gauges.gossip.nodes <= UNVERIFIED_NODES_MAX + NODE_COUNT + 1,
             "n{node}: {gauges:?}"
         );
         // `pending_items` counts other pending work as well as queries.
         let queries_max = INBOUND_QUERIES_MAX + INTERNAL_QUERIES_MAX + OUTBOUND_QUERIES_MAX;
         assert!(
-            gauges.pending_items <= queries_max + PENDING_ITEMS_SLACK,
+            gauges.pending_items <= queries_max + OTHER_PENDING_ITEMS_MAX,
             "n{node}: {gauges:?}"
         );
         assert!(
@@ -394,17 +407,16 @@ impl AttackRun {
 
     /// Stops the attack, and checks that the cluster recovers and that it stayed available throughout.
     fn stop_attack_and_recover(&mut self) {
-        self.client = None;
-        if let Some(leave_message) = self.attacker.leave_message() {
-            for node in 0..NODE_COUNT {
-                self.inject_forged(node, &leave_message);
-            }
+        self.attacker_session = None;
+        let leave_message = self.attacker.leave_message();
+        for node in 0..NODE_COUNT {
+            self.inject_forged(node, &leave_message);
         }
-        let start = self.sim.now;
+        let stopped_at = self.sim.now;
         while let Some(problem) = self.find_unrecovered_member() {
-            let elapsed = self.sim.now - start;
+            let elapsed = self.sim.now - stopped_at;
             assert!(
-                elapsed < RECOVERY_TIME_MAX,
+                elapsed < RECOVERY_TIMEOUT,
                 "the cluster did not recover: {problem}"
             );
             self.advance(SECOND);
@@ -412,17 +424,17 @@ impl AttackRun {
         if self.options.trace {
             println!(
                 "{:?}: recovered after {:?}",
-                self.kind,
-                self.sim.now - start
+                self.attacker_kind,
+                self.sim.now - stopped_at
             );
         }
         // Exclude the last query and the last key operation, which may still be in progress.
-        let (sent, acked) = (self.queries_sent - 1, self.queries_acked);
+        let (sent, acked) = (self.sent_query_count - 1, self.acked_query_count);
         assert!(
             acked >= sent,
             "{acked} of {sent} queries were acked by a majority"
         );
-        let (sent, completed) = (self.key_listings_sent - 1, self.key_listings_completed);
+        let (sent, completed) = (self.sent_listing_count - 1, self.completed_listing_count);
         assert!(
             completed >= sent || !self.sim.network.is_encrypted,
             "{completed} of {sent} key listings completed"

@@ -39,26 +39,40 @@ cargo test --profile simulation --test simulate -- [options]
   --trace           Print every fault and membership event.
 The seed modulo 4 selects the faults: none, packet loss, partitions and pauses, or all of these plus crashes.";
 
-/// The parsed command line. `HELP` describes each option.
+/// The simulation to run.
+#[derive(Clone, Copy)]
+enum Mode {
+    Chaos,
+    Churn,
+    Siege,
+}
+
+/// What the command line asks for.
+enum RunnerCommand {
+    PrintHelp,
+    /// No options were given, as in a plain `cargo test`.
+    RunDefaults,
+    Run(Args),
+}
+
+/// The options of a run. `HELP` describes each option.
 struct Args {
     seeds: Range<u64>,
     node_count: usize,
     minutes: u64,
-    is_churn: bool,
-    is_siege: bool,
+    mode: Mode,
     fail_fast: bool,
     trace: bool,
 }
 
 /// Parses an option's value. Panics with the help text if the value is missing or is not a number.
-fn parse_number(value: Option<String>) -> u64 {
-    let number = value.and_then(|value| value.parse().ok());
+fn parse_number(token: Option<String>) -> u64 {
+    let number = token.and_then(|token| token.parse().ok());
     number.unwrap_or_else(|| panic!("expected a number\n{HELP}"))
 }
 
-/// Parses the command line. Returns `None` after printing the help, and `Some(None)` if no options were given, which
-/// selects the default runs.
-fn parse_args() -> Option<Option<Args>> {
+/// Parses the command line. Unknown arguments are ignored, because `cargo test` passes its own.
+fn parse_args() -> RunnerCommand {
     let mut args = DEFAULT_ARGS;
     let mut has_options = false;
     let mut tokens = std::env::args().skip(1);
@@ -77,19 +91,19 @@ fn parse_args() -> Option<Option<Args>> {
             }
             "--nodes" => args.node_count = parse_number(tokens.next()) as usize,
             "--minutes" => args.minutes = parse_number(tokens.next()),
-            "--churn" => args.is_churn = true,
-            "--siege" => args.is_siege = true,
+            "--churn" => args.mode = Mode::Churn,
+            "--siege" => args.mode = Mode::Siege,
             "--first" => args.fail_fast = true,
             "--trace" => args.trace = true,
-            "--help" => {
-                println!("{HELP}");
-                return None;
-            }
-            // Ignore the test runner's own flags.
+            "--help" => return RunnerCommand::PrintHelp,
             _ => {}
         }
     }
-    Some(has_options.then_some(args))
+    if has_options {
+        RunnerCommand::Run(args)
+    } else {
+        RunnerCommand::RunDefaults
+    }
 }
 
 /// The defaults for all options. Without options, the runner executes these chaos seeds and then the churn and siege
@@ -98,35 +112,35 @@ const DEFAULT_ARGS: Args = Args {
     seeds: 0..4,
     node_count: 8,
     minutes: 1,
-    is_churn: false,
-    is_siege: false,
+    mode: Mode::Chaos,
     fail_fast: false,
     trace: false,
 };
 const DEFAULT_CHURN_ARGS: Args = Args {
     seeds: 0..1,
     minutes: 20,
-    is_churn: true,
+    mode: Mode::Churn,
     ..DEFAULT_ARGS
 };
 const DEFAULT_SIEGE_ARGS: Args = Args {
-    is_siege: true,
+    mode: Mode::Siege,
     ..DEFAULT_ARGS
 };
 
 fn main() -> ExitCode {
-    let Some(args) = parse_args() else {
-        return ExitCode::SUCCESS;
-    };
-    // The non-short-circuiting `&` runs all three modes even if one fails.
-    let all_passed = match args {
-        Some(args) => run_seeds(&args),
+    let all_passed = match parse_args() {
+        RunnerCommand::PrintHelp => {
+            println!("{HELP}");
+            return ExitCode::SUCCESS;
+        }
+        RunnerCommand::Run(args) => run_seeds(&args),
         // Without optimization, the default run would take a minute.
-        None if !cfg!(optimized) => run_seeds(&Args {
+        RunnerCommand::RunDefaults if !cfg!(optimized) => run_seeds(&Args {
             seeds: 0..1,
             ..DEFAULT_ARGS
         }),
-        None => {
+        // The non-short-circuiting `&` runs all three modes even if one fails.
+        RunnerCommand::RunDefaults => {
             run_seeds(&DEFAULT_ARGS)
                 & run_seeds(&DEFAULT_CHURN_ARGS)
                 & run_seeds(&DEFAULT_SIEGE_ARGS)
@@ -141,16 +155,16 @@ fn main() -> ExitCode {
 
 /// Runs every selected seed and prints a summary. Returns whether all seeds passed.
 fn run_seeds(args: &Args) -> bool {
-    let start = Instant::now();
+    let started_at = Instant::now();
     let Args {
         node_count,
         minutes,
         ..
     } = *args;
-    let mode_flag = match args {
-        Args { is_churn: true, .. } => " --churn",
-        Args { is_siege: true, .. } => " --siege",
-        _ => "",
+    let mode_flag = match args.mode {
+        Mode::Chaos => "",
+        Mode::Churn => " --churn",
+        Mode::Siege => " --siege",
     };
     let mut total = ChaosSummary::default();
     let (mut seed_count, mut failed_count) = (0, 0);
@@ -161,14 +175,10 @@ fn run_seeds(args: &Args) -> bool {
             duration: Duration::from_secs(60 * minutes),
             trace: args.trace,
         };
-        let run_seed = || {
-            if args.is_siege {
-                siege::run(options)
-            } else if args.is_churn {
-                chaos::run_churn(options)
-            } else {
-                chaos::run(options)
-            }
+        let run_seed = || match args.mode {
+            Mode::Chaos => chaos::run(options),
+            Mode::Churn => chaos::run_churn(options),
+            Mode::Siege => siege::run(options),
         };
         seed_count += 1;
         match catch_unwind(AssertUnwindSafe(run_seed)) {
@@ -190,21 +200,21 @@ fn run_seeds(args: &Args) -> bool {
          {} packets, {} MiB, {} requests, {} records, {} faults, {} events delivered ({} reported as lost), \
          {} key rotations ({} keyring repairs), {} address changes ({} addresses reused by foreign nodes), \
          {} clones, {} rejoins from snapshots, {} queries handled, longest recovery {} s",
-        start.elapsed().as_secs_f64(),
+        started_at.elapsed().as_secs_f64(),
         total.packets_sent,
         total.bytes_sent >> 20,
         total.request_count,
         total.record_count,
         total.fault_count,
         total.delivery_count,
-        total.lost_events,
-        total.key_rotations,
-        total.keyring_repairs,
-        total.address_changes,
-        total.reused_addrs,
-        total.clones,
-        total.snapshot_rejoins,
-        total.handled_queries,
+        total.lost_event_count,
+        total.key_rotation_count,
+        total.keyring_repair_count,
+        total.address_change_count,
+        total.reused_addr_count,
+        total.clone_count,
+        total.snapshot_rejoin_count,
+        total.handled_query_count,
         total.recovery_time.as_secs(),
     );
     failed_count == 0
@@ -218,13 +228,13 @@ fn add_to_total(total: &mut ChaosSummary, summary: ChaosSummary) {
     total.record_count += summary.record_count;
     total.fault_count += summary.fault_count;
     total.delivery_count += summary.delivery_count;
-    total.lost_events += summary.lost_events;
-    total.key_rotations += summary.key_rotations;
-    total.keyring_repairs += summary.keyring_repairs;
-    total.address_changes += summary.address_changes;
-    total.reused_addrs += summary.reused_addrs;
-    total.clones += summary.clones;
-    total.snapshot_rejoins += summary.snapshot_rejoins;
-    total.handled_queries += summary.handled_queries;
+    total.lost_event_count += summary.lost_event_count;
+    total.key_rotation_count += summary.key_rotation_count;
+    total.keyring_repair_count += summary.keyring_repair_count;
+    total.address_change_count += summary.address_change_count;
+    total.reused_addr_count += summary.reused_addr_count;
+    total.clone_count += summary.clone_count;
+    total.snapshot_rejoin_count += summary.snapshot_rejoin_count;
+    total.handled_query_count += summary.handled_query_count;
     total.recovery_time = total.recovery_time.max(summary.recovery_time);
 }

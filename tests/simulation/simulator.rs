@@ -59,9 +59,11 @@ const ITERATIONS_PER_INSTANT_MAX: usize = 100_000;
 const CHILD_RUN_TIME_RANGE: std::ops::Range<Duration> =
     Duration::from_millis(1)..Duration::from_millis(300);
 /// Simulated event handlers produce a response only for queries whose name has this prefix.
-const HANDLED_QUERY_PREFIX: &str = "h";
+pub(crate) const HANDLED_QUERY_PREFIX: &str = "h";
 /// Probability that a packet to a stopped node triggers a "connection refused" error at the sender, as ICMP would.
 const UNREACHABLE_ERROR_RATE: f64 = 0.3;
+/// How often `run_until` checks its condition.
+const CONDITION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Something that the simulated operating system delivers to a node: network traffic, or the result of an earlier
 /// command.
@@ -80,7 +82,7 @@ enum Input {
     },
     Connected(StreamId),
     Received(StreamId, Vec<u8>),
-    /// A stream has closed, with an error message if it did not close cleanly.
+    /// A stream has closed, with an error if it did not close cleanly.
     Closed(StreamId, Option<SocketError>),
     /// A connection attempt was refused because no process listens at the address.
     Refused(StreamId),
@@ -102,13 +104,26 @@ impl Input {
     }
 }
 
+/// An entry in the simulator's event queue.
 enum ScheduledEvent {
-    /// An input for a node, as `(node, run, input)`. The run is the one that was current when the input was sent.
-    Input(usize, u32, Input),
+    /// An input arrives at a node. `run` is the run that was current when the input was sent.
+    Input { node: usize, run: u32, input: Input },
     /// A node's timers may be due.
-    Wakeup(usize),
-    /// A network command that `delay_messages` has postponed, as `(node, run, command)`.
-    DelayedCommand(usize, u32, NetworkCommand),
+    Wakeup { node: usize },
+    /// A network command that `delay_messages` has postponed is executed, unless `run` has exited.
+    DelayedCommand {
+        node: usize,
+        run: u32,
+        command: NetworkCommand,
+    },
+}
+
+/// How often a node has moved to a new address, and when it last did.
+#[derive(Clone, Copy)]
+struct AddressChanges {
+    count: u8,
+    /// The node's last run at its previous address.
+    last_run_before_move: u32,
 }
 
 /// One run of a node: the agent's state, plus what the simulator tracks about its scheduling.
@@ -127,7 +142,7 @@ pub(crate) struct Process {
     /// All inbound and outbound messages are delayed until this time. Timers keep firing.
     delayed_until: Option<Instant>,
     /// The time of the next scheduled event loop iteration.
-    next_wakeup: Option<Instant>,
+    wakeup_at: Option<Instant>,
     /// The earliest deadline that was pending when the process went to sleep, and the name of the component that set
     /// it.
     sleep_deadline: Option<(Instant, &'static str)>,
@@ -174,37 +189,39 @@ impl Process {
 }
 
 /// A simulated cluster: its nodes and their disks, the network, and the clock.
+///
+/// A test starts nodes with `spawn`, acts on them through `with_serf`, and injects faults through `network`, `kill`
+/// and `pause`. Time passes only in `run`, `run_until` and `step`.
 pub(crate) struct Simulation {
     pub(crate) now: Instant,
     started_at: Instant,
     pub(crate) network: Network,
     pub(crate) rng: StdRng,
     /// The process of each node, by index. `None` while the node is stopped.
-    nodes: Vec<Option<Box<Process>>>,
+    processes: Vec<Option<Box<Process>>>,
     /// Nodes with this index or higher belong to a separate, *foreign* cluster and are excluded from `running_nodes`.
-    /// `usize::MAX` means that there is no foreign cluster.
-    pub(crate) first_foreign_node: usize,
+    /// `None` if there is no foreign cluster.
+    pub(crate) first_foreign_node: Option<usize>,
     /// Each node's disk, which outlives its processes.
     pub(crate) disks: HashMap<usize, Disk>,
     /// How many times each node has been started.
     run_counts: HashMap<usize, u32>,
-    /// For each node that has moved, the number of address changes and the last run at the previous address.
-    address_changes: HashMap<usize, (u8, u32)>,
+    /// The nodes that have moved to a new address.
+    address_changes: HashMap<usize, AddressChanges>,
     /// Nodes that have taken over another node's address.
     assigned_addrs: HashMap<usize, SocketAddr>,
-    /// A load balancer, as its virtual address and the nodes behind it.
-    pub(crate) load_balancer: Option<(SocketAddr, Vec<usize>)>,
+    pub(crate) load_balancer: Option<LoadBalancer>,
     queue: EventQueue<ScheduledEvent>,
-    /// The open stream ends, keyed by the owning node and that node's ID for the stream.
-    streams: HashMap<(usize, StreamId), StreamEndpoint>,
+    /// The open stream endpoints, keyed by the owning node and that node's ID for the stream.
+    endpoints: HashMap<(usize, StreamId), StreamEndpoint>,
     /// Number of streams accepted so far. Also serves as the ID of the next inbound stream.
     pub(crate) accepted_stream_count: u64,
-    /// Maps host names to the nodes that they resolve to.
+    /// Maps hostnames to the nodes that they resolve to.
     pub(crate) dns_records: HashMap<&'static str, usize>,
     /// Number of DNS lookups so far.
     pub(crate) dns_lookup_count: u64,
     /// Number of packets and connection attempts to addresses at which no node runs.
-    pub(crate) sends_to_vacant_addrs: u64,
+    pub(crate) vacant_send_count: u64,
     pub(crate) packets_sent: u64,
     pub(crate) bytes_sent: u64,
     /// A node that the test itself impersonates. Packets sent to it are appended to `captured_packets` as `(sender,
@@ -217,7 +234,13 @@ pub(crate) struct Simulation {
     pub(crate) stream_delays: Option<Vec<std::ops::Range<Instant>>>,
 }
 
-/// A node event with its time and origin.
+/// A virtual address whose traffic is spread over several nodes.
+pub(crate) struct LoadBalancer {
+    pub(crate) addr: SocketAddr,
+    pub(crate) backends: Vec<usize>,
+}
+
+/// A node event with the time at which it was emitted and the node that emitted it.
 pub(crate) struct JournalEntry {
     pub(crate) at: Instant,
     pub(crate) node: usize,
@@ -232,19 +255,19 @@ impl Simulation {
             started_at: now,
             network: Network::new(),
             rng: StdRng::seed_from_u64(seed),
-            nodes: Vec::new(),
-            first_foreign_node: usize::MAX,
+            processes: Vec::new(),
+            first_foreign_node: None,
             disks: HashMap::new(),
             run_counts: HashMap::new(),
             address_changes: HashMap::new(),
             assigned_addrs: HashMap::new(),
             load_balancer: None,
             queue: EventQueue::new(),
-            streams: HashMap::new(),
+            endpoints: HashMap::new(),
             accepted_stream_count: 0,
             dns_records: HashMap::new(),
             dns_lookup_count: 0,
-            sends_to_vacant_addrs: 0,
+            vacant_send_count: 0,
             packets_sent: 0,
             bytes_sent: 0,
             attacker_node: None,
@@ -252,6 +275,11 @@ impl Simulation {
             journal: None,
             stream_delays: None,
         }
+    }
+
+    /// Parses a node's name: `n3` is node 3.
+    pub(crate) fn node_index(name: &str) -> usize {
+        name[1..].parse().expect("node names are `n` and an index")
     }
 
     /// The address of a node that has never moved.
@@ -272,7 +300,7 @@ impl Simulation {
     fn address_change_count(&self, node: usize) -> u8 {
         self.address_changes
             .get(&node)
-            .map_or(0, |(count, _)| *count)
+            .map_or(0, |changes| changes.count)
     }
 
     /// The current address of a node.
@@ -292,38 +320,52 @@ impl Simulation {
 
     /// Gives a stopped node an address that another node has released or is about to release.
     pub(crate) fn assign_address(&mut self, node: usize, addr: SocketAddr) {
-        assert!(self.process(node).is_none(), "n{node} is still running");
+        assert!(
+            self.find_process(node).is_none(),
+            "n{node} is still running"
+        );
         self.assigned_addrs.insert(node, addr);
     }
 
     /// Moves a stopped node to a fresh address. Addresses repeat only after 256 moves.
     pub(crate) fn change_address(&mut self, node: usize) {
-        assert!(self.process(node).is_none(), "n{node} is still running");
-        let change_count = self.address_change_count(node).wrapping_add(1);
-        self.address_changes
-            .insert(node, (change_count, self.current_run(node)));
+        assert!(
+            self.find_process(node).is_none(),
+            "n{node} is still running"
+        );
+        let changes = AddressChanges {
+            count: self.address_change_count(node).wrapping_add(1),
+            last_run_before_move: self.current_run(node),
+        };
+        self.address_changes.insert(node, changes);
     }
 
     /// Whether a process is currently running at `addr`.
     pub(crate) fn is_running_at(&self, addr: SocketAddr) -> bool {
         self.node_at(addr)
-            .is_some_and(|node| self.process(node).is_some())
+            .is_some_and(|node| self.find_process(node).is_some())
     }
 
-    /// Returns the node that currently owns the address `to`, whether or not that node is running.
-    fn node_at(&self, to: SocketAddr) -> Option<usize> {
-        if let Some((_, nodes)) = self.load_balancer.as_ref().filter(|(addr, _)| *addr == to) {
+    /// Returns the node that currently owns `addr`, whether or not that node is running.
+    fn node_at(&self, addr: SocketAddr) -> Option<usize> {
+        if let Some(balancer) = &self.load_balancer
+            && balancer.addr == addr
+        {
             // Pick the backend by a multiplicative (Fibonacci) hash. Round-robin could synchronize with periodic
             // streams and always route a node to itself.
             let hash = (self.accepted_stream_count + self.packets_sent)
                 .wrapping_mul(0x9e37_79b9_7f4a_7c15)
                 >> 32;
-            return Some(nodes[hash as usize % nodes.len()]);
+            return Some(balancer.backends[hash as usize % balancer.backends.len()]);
         }
-        if let Some((node, _)) = self.assigned_addrs.iter().find(|(_, addr)| **addr == to) {
+        if let Some((node, _)) = self
+            .assigned_addrs
+            .iter()
+            .find(|(_, assigned)| **assigned == addr)
+        {
             return Some(*node);
         }
-        let IpAddr::V4(ip) = to.ip() else {
+        let IpAddr::V4(ip) = addr.ip() else {
             return None;
         };
         // Invert `addr_after_changes`. An address from before the node's latest move belongs to no node.
@@ -335,7 +377,7 @@ impl Simulation {
     }
 
     /// Returns the default configuration for a node, with its current address and the simulated wall clock.
-    pub(crate) fn config(&mut self, node: usize) -> SerfConfig {
+    pub(crate) fn default_config(&self, node: usize) -> SerfConfig {
         let mut config = SerfConfig::new(format!("n{node}"), self.current_addr(node));
         config.wall_clock = Some(WALL_CLOCK_START + (self.now - self.started_at));
         config
@@ -343,31 +385,27 @@ impl Simulation {
 
     /// Starts a node with the default settings.
     pub(crate) fn spawn(&mut self, node: usize) {
-        let config = self.config(node);
-        self.spawn_with(
-            node,
-            config,
-            rpc::Config::default(),
-            AgentDriver::default_config(),
-        );
+        let config = self.default_config(node);
+        self.spawn_with_config(node, config);
+    }
+
+    /// Starts a node with this Serf configuration, and the default RPC and agent settings.
+    pub(crate) fn spawn_with_config(&mut self, node: usize, config: SerfConfig) {
+        let agent_config = AgentDriver::default_config();
+        self.spawn_with(node, config, rpc::Config::default(), agent_config);
     }
 
     /// Starts a node from the snapshot, keyring and tags on its disk.
     pub(crate) fn spawn_from_disk(&mut self, node: usize) {
-        let mut config = self.config(node);
+        let mut config = self.default_config(node);
         let disk = self.disks.entry(node).or_default();
         disk.load_into_config(self.now, &mut config);
-        self.spawn_with(
-            node,
-            config,
-            rpc::Config::default(),
-            AgentDriver::default_config(),
-        );
+        self.spawn_with_config(node, config);
     }
 
-    /// Starts `count` nodes from their disks, joins them to node 0, and runs until they have converged.
-    pub(crate) fn start_from_disks(&mut self, count: usize) {
-        for node in 0..count {
+    /// Starts `node_count` nodes from their disks, joins them to node 0, and runs until they have converged.
+    pub(crate) fn start_cluster_from_disks(&mut self, node_count: usize) {
+        for node in 0..node_count {
             self.spawn_from_disk(node);
             if node > 0 {
                 self.join(node, 0);
@@ -394,42 +432,42 @@ impl Simulation {
         let mut core = Node::new(now, serf, sessions);
         core.enable_events();
         let driver = AgentDriver::new(now, agent_config, &mut core);
-        let run = self.run_counts.entry(node).or_default();
-        *run += 1;
+        let run_count = self.run_counts.entry(node).or_default();
+        *run_count += 1;
         let process = Process {
             core,
             driver,
-            run_number: *run,
+            run_number: *run_count,
             events: Vec::new(),
             is_paused: false,
             buffered_inputs: Vec::new(),
             delayed_until: None,
-            next_wakeup: None,
+            wakeup_at: None,
             sleep_deadline: None,
             closed_sessions: Vec::new(),
             was_paused: false,
         };
-        if self.nodes.len() <= node {
-            self.nodes.resize_with(node + 1, || None);
+        if self.processes.len() <= node {
+            self.processes.resize_with(node + 1, || None);
         }
-        self.nodes[node] = Some(Box::new(process));
-        self.process_pending(node);
+        self.processes[node] = Some(Box::new(process));
+        self.execute_pending_commands(node);
     }
 
     /// Kills a node's process and resets its streams.
     pub(crate) fn kill(&mut self, node: usize) {
-        self.nodes[node] = None;
+        self.processes[node] = None;
         self.reset_all_streams(node);
     }
 
     /// Suspends a node's process until it is resumed.
     pub(crate) fn pause(&mut self, node: usize) {
-        self.node(node).is_paused = true;
+        self.process_mut(node).is_paused = true;
     }
 
     /// Resumes a paused process and delivers the inputs that were buffered in the meantime.
     pub(crate) fn resume(&mut self, node: usize) {
-        let process = self.node(node);
+        let process = self.process_mut(node);
         process.is_paused = false;
         process.was_paused = true;
         let buffered_inputs = std::mem::take(&mut process.buffered_inputs);
@@ -441,46 +479,52 @@ impl Simulation {
 
     /// Delays all messages from and to a node until `until`.
     pub(crate) fn delay_messages(&mut self, node: usize, until: Instant) {
-        self.node(node).delayed_until = Some(until);
+        self.process_mut(node).delayed_until = Some(until);
     }
 
     /// The end of the node's message delay, if one is in effect.
     fn delayed_until(&self, node: usize) -> Option<Instant> {
-        let until = self.process(node)?.delayed_until?;
+        let until = self.find_process(node)?.delayed_until?;
         (until > self.now).then_some(until)
     }
 
-    /// Returns the process of a node. Panics if the node is not running.
-    pub(crate) fn node(&mut self, node: usize) -> &mut Process {
-        self.process_mut(node).expect("the node is not running")
+    /// Returns the process of a node. Panics if the node is stopped.
+    pub(crate) fn process(&self, node: usize) -> &Process {
+        self.find_process(node).expect("the node is not running")
     }
 
-    pub(crate) fn process_mut(&mut self, node: usize) -> Option<&mut Process> {
-        self.nodes.get_mut(node)?.as_deref_mut()
+    pub(crate) fn process_mut(&mut self, node: usize) -> &mut Process {
+        self.find_process_mut(node)
+            .expect("the node is not running")
     }
 
-    pub(crate) fn process(&self, node: usize) -> Option<&Process> {
-        self.nodes.get(node)?.as_deref()
+    /// Returns the process of a node, or `None` if the node is stopped.
+    pub(crate) fn find_process(&self, node: usize) -> Option<&Process> {
+        self.processes.get(node)?.as_deref()
+    }
+
+    pub(crate) fn find_process_mut(&mut self, node: usize) -> Option<&mut Process> {
+        self.processes.get_mut(node)?.as_deref_mut()
     }
 
     pub(crate) fn serf(&self, node: usize) -> &Serf {
-        self.process(node)
-            .expect("the node is not running")
-            .core
-            .cluster()
+        self.process(node).core.cluster()
     }
 
     /// Returns the indexes of all running nodes, including paused nodes but not the foreign cluster.
     pub(crate) fn running_nodes(&self) -> impl Iterator<Item = usize> + '_ {
         let index_if_running =
             |(node, process): (usize, &Option<_>)| process.as_ref().map(|_| node);
-        let nodes = self.nodes.iter().take(self.first_foreign_node);
-        nodes.enumerate().filter_map(index_if_running)
+        let processes = self
+            .processes
+            .iter()
+            .take(self.first_foreign_node.unwrap_or(usize::MAX));
+        processes.enumerate().filter_map(index_if_running)
     }
 
-    /// Number of open stream ends. An established connection has two.
+    /// Number of open stream endpoints. An established connection has two.
     pub(crate) fn stream_endpoint_count(&self) -> usize {
-        self.streams.len()
+        self.endpoints.len()
     }
 
     /// Number of running nodes, counted as in `running_nodes`.
@@ -495,12 +539,12 @@ impl Simulation {
         action: impl FnOnce(&mut Serf, Instant) -> R,
     ) -> R {
         let now = self.now;
-        let result = self
-            .node(node)
+        let returned = self
+            .process_mut(node)
             .core
             .with_cluster(now, |serf| action(serf, now));
-        self.process_pending(node);
-        result
+        self.execute_pending_commands(node);
+        returned
     }
 
     /// Starts joining `node` to `seed_node`, without waiting for the result.
@@ -510,34 +554,6 @@ impl Simulation {
         self.with_serf(node, |serf, now| {
             serf.start(now, Operation::Join { addresses, replay })
         })
-    }
-
-    /// Impersonates a peer at `from` that opens a stream to `node` and sends `request`. Every connection that the
-    /// node opens as a result receives `response` and is then closed. The node's other network commands are
-    /// discarded.
-    pub(crate) fn inject_push_pull(
-        &mut self,
-        node: usize,
-        from: SocketAddr,
-        request: &[u8],
-        response: &[u8],
-    ) {
-        let stream = StreamId::inbound(self.accepted_stream_count);
-        self.accepted_stream_count += 1;
-        self.with_serf(node, |serf, now| {
-            serf.handle_network(now, NetworkEvent::Accepted { stream, from });
-            let bytes = request;
-            serf.handle_network(now, NetworkEvent::Received { stream, bytes });
-            while let Some(command) = serf.poll_network() {
-                if let NetworkCommand::Connect { stream, .. } = command {
-                    let (bytes, error) = (response, None);
-                    serf.handle_network(now, NetworkEvent::Connected { stream });
-                    serf.handle_network(now, NetworkEvent::Received { stream, bytes });
-                    serf.handle_network(now, NetworkEvent::Closed { stream, error });
-                }
-            }
-        });
-        self.run_event_loop(node);
     }
 
     /// The status of `subject` in the member list of `node`.
@@ -570,8 +586,8 @@ impl Simulation {
             let mut alive_count = 0;
             let mut mismatch = None;
             self.serf(node).visit_members(&mut |member| {
-                let index = member.name[1..].parse().expect("a number");
-                let is_correct = match (self.process(index), member.status) {
+                let peer = Self::node_index(&member.name);
+                let is_correct = match (self.find_process(peer), member.status) {
                     (Some(process), MemberStatus::Alive) => {
                         alive_count += 1;
                         process.core.cluster().local_member() == member
@@ -596,53 +612,53 @@ impl Simulation {
 
     /// Runs the simulation for `duration`.
     pub(crate) fn run(&mut self, duration: Duration) {
-        let end = self.now + duration;
-        while self.step(end).is_some() {}
-        self.now = end;
+        let deadline = self.now + duration;
+        while self.step(deadline).is_some() {}
+        self.now = deadline;
     }
 
-    /// Runs the simulation until `condition` holds, checking every 50 ms, and returns the elapsed time. Panics after
+    /// Runs the simulation until `condition` holds, and returns the elapsed time. Panics after
     /// `timeout`.
     pub(crate) fn run_until(
         &mut self,
         timeout: Duration,
         condition: impl Fn(&Self) -> bool,
     ) -> Duration {
-        let start = self.now;
+        let started_at = self.now;
         while !condition(self) {
             assert!(
-                self.now - start < timeout,
+                self.now - started_at < timeout,
                 "the condition was not met in time; membership: {:?}",
                 self.find_disagreement()
             );
-            self.run(Duration::from_millis(50));
+            self.run(CONDITION_POLL_INTERVAL);
         }
-        self.now - start
+        self.now - started_at
     }
 
     /// Advances the clock to the next event and handles it. Returns the affected node, or `None` if no event is due
     /// by `deadline`.
     pub(crate) fn step(&mut self, deadline: Instant) -> Option<usize> {
-        let at = self.queue.next_deadline().filter(|at| *at <= deadline)?;
+        let at = self.queue.next_due_at().filter(|at| *at <= deadline)?;
         self.now = self.now.max(at);
         match self.queue.pop_due(deadline)? {
-            ScheduledEvent::Input(node, run, input) => {
+            ScheduledEvent::Input { node, run, input } => {
                 // Packets to a node's old address do not reach its new one.
                 let has_moved = self
                     .address_changes
                     .get(&node)
-                    .is_some_and(|(_, last_run_before_move)| run <= *last_run_before_move);
+                    .is_some_and(|changes| run <= changes.last_run_before_move);
                 let is_stale = self.current_run(node) != run && !input.survives_restart();
                 if !has_moved && !is_stale {
                     self.receive(node, input);
                 }
                 Some(node)
             }
-            ScheduledEvent::Wakeup(node) => {
+            ScheduledEvent::Wakeup { node } => {
                 self.run_event_loop(node);
                 Some(node)
             }
-            ScheduledEvent::DelayedCommand(node, run, command) => {
+            ScheduledEvent::DelayedCommand { node, run, command } => {
                 if self.current_run(node) == run {
                     self.execute_network_command(node, command);
                 }
@@ -654,26 +670,26 @@ impl Simulation {
     /// Runs the event loop of a node that has due timers or pending work.
     fn run_event_loop(&mut self, node: usize) {
         let now = self.now;
-        let Some(process) = self.process_mut(node) else {
+        let Some(process) = self.find_process_mut(node) else {
             return;
         };
         // Wakeups are never removed from the queue, so ignore those that have been superseded.
-        if process.next_wakeup.is_none_or(|wakeup| wakeup > now) {
+        if process.wakeup_at.is_none_or(|wakeup_at| wakeup_at > now) {
             return;
         }
-        process.next_wakeup = None;
+        process.wakeup_at = None;
         if process.is_paused {
             return;
         }
         self.assert_no_missed_deadline(node);
         let mut iteration_count = 0;
-        while let Some(process) = self.process_mut(node)
+        while let Some(process) = self.find_process_mut(node)
             && process.is_due(now)
         {
             process.core.handle_timeout(now);
             process.driver.agent.handle_timeout(now, &mut process.core);
             process.core.handle_deferred_requests(now);
-            self.process_pending(node);
+            self.execute_pending_commands(node);
             iteration_count += 1;
             assert!(
                 iteration_count < ITERATIONS_PER_INSTANT_MAX,
@@ -686,7 +702,7 @@ impl Simulation {
     /// Checks that a waking process did not go to sleep with work pending, and did not oversleep a deadline.
     fn assert_no_missed_deadline(&mut self, node: usize) {
         let now = self.now;
-        let Some(process) = self.process_mut(node) else {
+        let Some(process) = self.find_process_mut(node) else {
             return;
         };
         let was_paused = std::mem::take(&mut process.was_paused);
@@ -713,7 +729,10 @@ impl Simulation {
     /// Schedules a node's next wakeup, unless an earlier one is already scheduled.
     fn schedule_wakeup(&mut self, node: usize) {
         let now = self.now;
-        let Some(process) = self.process_mut(node).filter(|process| !process.is_paused) else {
+        let Some(process) = self
+            .find_process_mut(node)
+            .filter(|process| !process.is_paused)
+        else {
             return;
         };
         process.sleep_deadline = process.earliest_deadline(now);
@@ -724,11 +743,12 @@ impl Simulation {
         };
         if let Some(wakeup_at) = wakeup_at
             && process
-                .next_wakeup
+                .wakeup_at
                 .is_none_or(|scheduled| scheduled > wakeup_at || scheduled < now)
         {
-            process.next_wakeup = Some(wakeup_at);
-            self.queue.schedule(wakeup_at, ScheduledEvent::Wakeup(node));
+            process.wakeup_at = Some(wakeup_at);
+            self.queue
+                .schedule(wakeup_at, ScheduledEvent::Wakeup { node });
         }
     }
 
@@ -740,7 +760,7 @@ impl Simulation {
             return;
         }
         let now = self.now;
-        let Some(process) = self.nodes.get_mut(node).and_then(Option::as_deref_mut) else {
+        let Some(process) = self.processes.get_mut(node).and_then(Option::as_deref_mut) else {
             if let Input::IncomingConnection { from, stream } = input {
                 self.refuse_connection(from, stream);
             }
@@ -755,7 +775,7 @@ impl Simulation {
             return;
         }
         self.assert_no_missed_deadline(node);
-        let process = self.node(node);
+        let process = self.process_mut(node);
         let mut notify = |event: NetworkEvent<'_>| process.core.handle_network(now, event);
         match input {
             Input::Packet { from, payload } => {
@@ -774,16 +794,15 @@ impl Simulation {
             }
             Input::Closed(stream, error) => {
                 notify(NetworkEvent::Closed { stream, error });
-                self.streams.remove(&(node, stream));
+                self.endpoints.remove(&(node, stream));
             }
             Input::Refused(stream) => {
                 notify(NetworkEvent::Refused { stream });
-                self.streams.remove(&(node, stream));
+                self.endpoints.remove(&(node, stream));
             }
-            Input::Resolved(request, result) => notify(NetworkEvent::Resolved {
-                request_id: request,
-                result,
-            }),
+            Input::Resolved(request_id, result) => {
+                notify(NetworkEvent::Resolved { request_id, result })
+            }
             Input::Computed(output) => notify(NetworkEvent::Computed(output)),
             Input::FileWritten(result) => process
                 .core
@@ -792,17 +811,17 @@ impl Simulation {
                 process.core.push_event(NodeEvent::Child(child_id, event));
             }
         }
-        self.process_pending(node);
+        self.execute_pending_commands(node);
     }
 
     /// Executes a node's pending commands until none are left, then schedules its next wakeup.
-    pub(crate) fn process_pending(&mut self, node: usize) {
+    pub(crate) fn execute_pending_commands(&mut self, node: usize) {
         let now = self.now;
-        while let Some(process) = self.nodes.get_mut(node).and_then(Option::as_deref_mut) {
+        while let Some(process) = self.processes.get_mut(node).and_then(Option::as_deref_mut) {
             // Discard the flush notifications, because simulated clients poll for their own output.
             while process.core.connections_mut().poll_flush().is_some() {}
-            while let Some(id) = process.core.connections_mut().poll_close() {
-                process.closed_sessions.push(id);
+            while let Some(session_id) = process.core.connections_mut().poll_close() {
+                process.closed_sessions.push(session_id);
             }
             // Poll file and agent commands first, because they may queue network commands.
             let file_command = process.core.with_cluster(now, Serf::poll_file_command);
@@ -817,8 +836,8 @@ impl Simulation {
             if let Some(command) = network_command {
                 match self.delayed_until(node) {
                     Some(until) => {
-                        let delayed =
-                            ScheduledEvent::DelayedCommand(node, self.current_run(node), command);
+                        let run = self.current_run(node);
+                        let delayed = ScheduledEvent::DelayedCommand { node, run, command };
                         self.queue.schedule(until, delayed);
                     }
                     None => self.execute_network_command(node, command),
@@ -837,7 +856,7 @@ impl Simulation {
     /// Moves a node's events to the journal if there is one, or else to the node's own list.
     fn collect_node_events(&mut self, node: usize) {
         let now = self.now;
-        let Some(process) = self.nodes.get_mut(node).and_then(Option::as_deref_mut) else {
+        let Some(process) = self.processes.get_mut(node).and_then(Option::as_deref_mut) else {
             return;
         };
         let events = process.take_events();
@@ -854,14 +873,14 @@ impl Simulation {
     /// Executes a file command. The result is reported immediately, or after a delay if the disk is slow.
     fn write_file(&mut self, node: usize, command: FileCommand) {
         let disk = self.disks.entry(node).or_default();
-        let result = disk.execute(command);
+        let write_result = disk.execute(command);
         if disk.latency_max.is_zero() {
             let now = self.now;
-            let report_result = |serf: &mut Serf| serf.handle_file_written(now, result);
-            self.node(node).core.with_cluster(now, report_result);
+            let report_result = |serf: &mut Serf| serf.handle_file_written(now, write_result);
+            self.process_mut(node).core.with_cluster(now, report_result);
         } else {
             let delay = self.rng.random_range(Duration::ZERO..=disk.latency_max);
-            self.deliver_after(node, delay, Input::FileWritten(result));
+            self.deliver_after(node, delay, Input::FileWritten(write_result));
         }
     }
 
@@ -892,51 +911,45 @@ impl Simulation {
     fn execute_network_command(&mut self, node: usize, command: NetworkCommand) {
         if let NetworkCommand::SendPacket { to, .. } | NetworkCommand::Connect { to, .. } = &command
         {
-            self.sends_to_vacant_addrs += u64::from(!self.is_running_at(*to));
+            self.vacant_send_count += u64::from(!self.is_running_at(*to));
         }
         match command {
             NetworkCommand::SendPacket { to, payload } => self.send_packet(node, to, payload),
-            NetworkCommand::Resolve {
-                request_id: request,
-                host,
-            } => {
-                self.dns_lookup_count += 1;
-                let mapped_node = self.dns_records.get(&*host);
-                let host = mapped_node.map_or(host, |node| format!("host-{node}"));
-                // Node N has the host name `host-N`. A name such as `host-0-1` resolves to several addresses.
-                let node_numbers = host.strip_prefix("host-").unwrap_or_default().split('-');
-                let resolve_node = |text: &str| Ok(self.current_addr(text.parse()?).ip());
-                let result: Result<_, std::num::ParseIntError> =
-                    node_numbers.map(resolve_node).collect();
-                let result = result.map_err(|_| ResolveError::NoSuchHost(host));
-                self.deliver_after(
-                    node,
-                    self.network.delay_range.1,
-                    Input::Resolved(request, result),
-                );
-            }
+            NetworkCommand::Resolve { request_id, host } => self.resolve(node, request_id, host),
             NetworkCommand::Compute(task) => {
-                self.deliver_after(
-                    node,
-                    self.network.delay_range.1,
-                    Input::Computed(task.run()),
-                );
+                self.deliver_after(node, self.network.delay_max, Input::Computed(task.run()));
             }
             NetworkCommand::Connect { stream, to } => self.connect(node, stream, to),
             NetworkCommand::Write { stream, bytes } => self.write_stream(node, stream, &bytes),
             NetworkCommand::Close { stream } => {
                 self.close_stream(node, stream, None);
-                self.deliver_after(
-                    node,
-                    self.network.delay_range.1,
-                    Input::Closed(stream, None),
-                );
+                self.deliver_after(node, self.network.delay_max, Input::Closed(stream, None));
             }
             NetworkCommand::Reset { stream } => {
                 let reset_error = Some(ErrorKind::ConnectionReset.into());
                 self.close_stream(node, stream, reset_error);
             }
         }
+    }
+
+    /// Performs a DNS lookup for a node. Besides the entries of `dns_records`, `host-N` resolves to node N, and a name
+    /// such as `host-0-1` resolves to several nodes.
+    fn resolve(&mut self, node: usize, request_id: u64, hostname: String) {
+        self.dns_lookup_count += 1;
+        let mapped_node = self.dns_records.get(&*hostname);
+        let hostname = mapped_node.map_or(hostname, |target| format!("host-{target}"));
+        let indexes = hostname
+            .strip_prefix("host-")
+            .unwrap_or_default()
+            .split('-');
+        let ip_of = |index: &str| Ok(self.current_addr(index.parse()?).ip());
+        let ips: Result<_, std::num::ParseIntError> = indexes.map(ip_of).collect();
+        let ips = ips.map_err(|_| ResolveError::NoSuchHost(hostname));
+        self.deliver_after(
+            node,
+            self.network.delay_max,
+            Input::Resolved(request_id, ips),
+        );
     }
 
     /// Sends a packet through the simulated network, which may drop, duplicate, delay or corrupt it.
@@ -954,9 +967,9 @@ impl Simulation {
             self.captured_packets.push((node, payload));
             return;
         }
-        if self.process(peer).is_none() {
+        if self.find_process(peer).is_none() {
             if self.rng.random::<f64>() < UNREACHABLE_ERROR_RATE {
-                self.deliver_after(node, self.network.delay_range.1, Input::Unreachable(to));
+                self.deliver_after(node, self.network.delay_max, Input::Unreachable(to));
             }
             return;
         }
@@ -971,7 +984,7 @@ impl Simulation {
     pub(crate) fn inject_packet(&mut self, node: usize, from: SocketAddr, payload: Vec<u8>) {
         self.deliver_after(
             node,
-            self.network.delay_range.0,
+            self.network.delay_min,
             Input::Packet { from, payload },
         );
     }
@@ -988,7 +1001,8 @@ impl Simulation {
     }
 
     fn deliver_at(&mut self, node: usize, at: Instant, input: Input) {
-        let event = ScheduledEvent::Input(node, self.current_run(node), input);
+        let run = self.current_run(node);
+        let event = ScheduledEvent::Input { node, run, input };
         self.queue.schedule(at, event);
     }
 

@@ -19,7 +19,8 @@ fn inject_message(sim: &mut Simulation, node: usize, message: &GossipMessage<'_>
     );
 }
 
-/// The member learns of each false update about itself and refutes it with a higher incarnation or a new join intent.
+/// The member learns of each false update about itself and refutes it with a higher incarnation or a new join intent
+/// (the broadcast with which a node announces its join).
 /// Pruning is not covered: it is a command rather than a statement about liveness, and Serf operators apply it to
 /// running members.
 #[test]
@@ -54,8 +55,8 @@ fn live_member_refutes_forged_updates() {
         ("leave intent", GossipMessage::User(&leave_intent)),
         ("tag change", GossipMessage::Update(forged_tags_update)),
     ] {
-        for (seed, node_count) in [(31, 3), (32, 20)] {
-            let mut sim = converged_cluster(seed, node_count);
+        for (rng_seed, node_count) in [(31, 3), (32, 20)] {
+            let mut sim = converged_cluster(rng_seed, node_count);
             // Wait out the initial period of more frequent push/pulls.
             sim.run(40 * SECOND);
             inject_message(&mut sim, 0, &message);
@@ -78,6 +79,7 @@ fn live_member_refutes_forged_updates() {
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn misdirected_pings_do_not_suppress_events() {
     const EVENT_COUNT: u64 = 20;
+    // The source is a member, an unknown name at a member's address, an unknown node, or anonymous.
     for (source_name, source_node) in [("n2", 2), ("n7", 2), ("n7", 7), ("", ATTACKER_NODE)] {
         let mut sim = converged_cluster(33, 5);
         let ping = Ping {
@@ -101,10 +103,10 @@ fn misdirected_pings_do_not_suppress_events() {
             inject_message(&mut sim, 0, &GossipMessage::User(&event));
         }
         sim.run(5 * SECOND);
-        let expected = [EVENT_COUNT as usize; 5];
+        let expected_counts = [EVENT_COUNT as usize; 5];
         assert_eq!(
-            delivery_counts(&mut sim, "deploy"),
-            expected,
+            delivery_counts(&sim, "deploy"),
+            expected_counts,
             "{source_name} {source_node}"
         );
     }

@@ -11,13 +11,16 @@ use serfling::model::{NetworkEvent, SocketError, StreamId};
 use super::{Input, Simulation};
 use crate::network::{SEGMENT_RTO, SYN_RTO};
 
+/// Identifies an endpoint by its node and by that node's ID for the stream.
+type EndpointId = (usize, StreamId);
+
 /// One endpoint of a simulated TCP connection, with the state of the data that it sends.
 pub(super) struct StreamEndpoint {
-    /// The node and stream ID of the other end. `None` while the connection is being established.
-    peer: Option<(usize, StreamId)>,
+    /// The other endpoint. `None` while the connection is being established.
+    peer: Option<EndpointId>,
     /// The arrival time of the last chunk that was sent. Later chunks must not arrive earlier.
-    last_arrival: Instant,
-    /// Whether the stream is broken and delivers no more data.
+    last_arrival_at: Instant,
+    /// Whether a segment could not be delivered, so that all later data is silently dropped.
     is_broken: bool,
 }
 
@@ -27,24 +30,18 @@ fn reset_error() -> Option<SocketError> {
 }
 
 impl Simulation {
-    /// Creates the endpoint that `key` identifies by its node and stream ID. `last_arrival` is the earliest time at
-    /// which the other end can receive data.
-    fn insert_endpoint(
-        &mut self,
-        key: (usize, StreamId),
-        peer: Option<(usize, StreamId)>,
-        last_arrival: Instant,
-    ) {
-        let is_broken = false;
-        let end = StreamEndpoint {
+    /// Creates an endpoint. None of the data that it sends arrives before `opened_at`.
+    fn insert_endpoint(&mut self, id: EndpointId, peer: Option<EndpointId>, opened_at: Instant) {
+        let endpoint = StreamEndpoint {
             peer,
-            last_arrival,
-            is_broken,
+            last_arrival_at: opened_at,
+            is_broken: false,
         };
-        self.streams.insert(key, end);
+        self.endpoints.insert(id, endpoint);
     }
 
-    /// Opens a stream for a node. A connection attempt to an unused address gets no response.
+    /// Sends a SYN for a node. The attempt gets no response if the address belongs to no node, or if a partition,
+    /// firewall or NAT blocks it.
     pub(super) fn connect(&mut self, node: usize, stream: StreamId, to: SocketAddr) {
         self.insert_endpoint((node, stream), None, self.now);
         let peer_node = self.route(node, to);
@@ -60,7 +57,7 @@ impl Simulation {
             let connection = Input::IncomingConnection { from: node, stream };
             self.deliver_after(
                 peer_node,
-                self.network.delay_range.1 + retransmission_delay,
+                self.network.delay_max + retransmission_delay,
                 connection,
             );
         }
@@ -72,15 +69,15 @@ impl Simulation {
             .network
             .sample_retransmission_delay(&mut self.rng, SYN_RTO)
         {
-            let delay = self.network.delay_range.1 + retransmission_delay;
+            let delay = self.network.delay_max + retransmission_delay;
             self.deliver_after(initiator, delay, Input::Refused(stream));
         }
     }
 
     /// Accepts a connection, provided that its initiator is still connecting and is reachable.
     pub(super) fn accept(&mut self, node: usize, initiator: usize, stream: StreamId) {
-        let initiator_end = self.streams.get(&(initiator, stream));
-        if initiator_end.is_none_or(|end| end.peer.is_some())
+        let initiator_endpoint = self.endpoints.get(&(initiator, stream));
+        if initiator_endpoint.is_none_or(|endpoint| endpoint.peer.is_some())
             || !self.network.is_reachable(node, initiator)
         {
             return;
@@ -93,7 +90,7 @@ impl Simulation {
         };
         let local_stream = StreamId::inbound(self.accepted_stream_count);
         self.accepted_stream_count += 1;
-        let opened_at = self.now + self.network.delay_range.1 + retransmission_delay;
+        let opened_at = self.now + self.network.delay_max + retransmission_delay;
         self.insert_endpoint((node, local_stream), Some((initiator, stream)), opened_at);
         self.insert_endpoint((initiator, stream), Some((node, local_stream)), self.now);
         let (now, from) = (self.now, self.source_addr(initiator));
@@ -101,7 +98,7 @@ impl Simulation {
             stream: local_stream,
             from,
         };
-        self.node(node).core.handle_network(now, accepted);
+        self.process_mut(node).core.handle_network(now, accepted);
         self.deliver_at(initiator, opened_at, Input::Connected(stream));
     }
 
@@ -109,32 +106,32 @@ impl Simulation {
     pub(super) fn write_stream(&mut self, node: usize, stream: StreamId, bytes: &[u8]) {
         self.bytes_sent += bytes.len() as u64;
         for chunk in bytes.chunks(self.network.effective_chunk_bytes()) {
-            let (delay_min, delay_max) = self.network.delay_range;
+            let (delay_min, delay_max) = (self.network.delay_min, self.network.delay_max);
             let delay = self.rng.random_range(delay_min..=delay_max);
             let should_reset = self.network.stream_reset_rate > 0.0
                 && self.rng.random::<f64>() < self.network.stream_reset_rate;
-            let Some(end) = self.streams.get_mut(&(node, stream)) else {
+            let Some(endpoint) = self.endpoints.get_mut(&(node, stream)) else {
                 return;
             };
-            let Some((peer_node, peer_stream)) = end.peer else {
+            let Some((peer_node, peer_stream)) = endpoint.peer else {
                 return;
             };
             let retransmission_delay = self
                 .network
                 .sample_retransmission_delay(&mut self.rng, SEGMENT_RTO);
-            end.is_broken |=
+            endpoint.is_broken |=
                 retransmission_delay.is_none() || !self.network.is_reachable(node, peer_node);
-            if end.is_broken {
+            if endpoint.is_broken {
                 return;
             }
-            end.last_arrival = end
-                .last_arrival
+            endpoint.last_arrival_at = endpoint
+                .last_arrival_at
                 .max(self.now + delay + retransmission_delay.unwrap_or_default());
-            let last_arrival = end.last_arrival;
+            let last_arrival_at = endpoint.last_arrival_at;
             if let Some(delays) = &mut self.stream_delays
                 && retransmission_delay > Some(Duration::ZERO)
             {
-                delays.push(self.now..last_arrival);
+                delays.push(self.now..last_arrival_at);
             }
             if should_reset {
                 self.close_stream(node, stream, reset_error());
@@ -143,13 +140,13 @@ impl Simulation {
             }
             self.deliver_at(
                 peer_node,
-                last_arrival,
+                last_arrival_at,
                 Input::Received(peer_stream, chunk.to_vec()),
             );
         }
     }
 
-    /// Closes one end of a stream, with a reset if `error` is set. The peer is notified after all data has arrived.
+    /// Closes an endpoint, with a reset if `error` is set. The peer is notified after all data has arrived.
     /// A lost FIN is retransmitted, but a lost reset is not.
     pub(super) fn close_stream(
         &mut self,
@@ -157,13 +154,13 @@ impl Simulation {
         stream: StreamId,
         error: Option<SocketError>,
     ) {
-        let Some(end) = self.streams.remove(&(node, stream)) else {
+        let Some(endpoint) = self.endpoints.remove(&(node, stream)) else {
             return;
         };
-        let Some((peer_node, peer_stream)) = end.peer else {
+        let Some((peer_node, peer_stream)) = endpoint.peer else {
             return;
         };
-        if end.is_broken || !self.network.is_reachable(node, peer_node) {
+        if endpoint.is_broken || !self.network.is_reachable(node, peer_node) {
             return;
         }
         let retransmission_delay = match error {
@@ -174,20 +171,20 @@ impl Simulation {
                 .sample_retransmission_delay(&mut self.rng, SEGMENT_RTO),
         };
         if let Some(retransmission_delay) = retransmission_delay {
-            let closed_at = end
-                .last_arrival
-                .max(self.now + self.network.delay_range.1 + retransmission_delay);
+            let closed_at = endpoint
+                .last_arrival_at
+                .max(self.now + self.network.delay_max + retransmission_delay);
             self.deliver_at(peer_node, closed_at, Input::Closed(peer_stream, error));
         }
     }
 
     /// Resets all streams of a killed node.
     pub(super) fn reset_all_streams(&mut self, node: usize) {
-        let mut stream_keys: Vec<_> = self.streams.keys().copied().collect();
-        stream_keys.retain(|(owner, _)| *owner == node);
+        let mut endpoint_ids: Vec<_> = self.endpoints.keys().copied().collect();
+        endpoint_ids.retain(|(endpoint_node, _)| *endpoint_node == node);
         // Sort, because `HashMap` iteration order would make the simulation nondeterministic.
-        stream_keys.sort_by_key(|(_, stream)| format!("{stream:?}"));
-        for (_, stream) in stream_keys {
+        endpoint_ids.sort_by_key(|(_, stream)| format!("{stream:?}"));
+        for (_, stream) in endpoint_ids {
             self.close_stream(node, stream, reset_error());
         }
     }

@@ -10,16 +10,19 @@ use serfling::node::NodeEvent;
 
 use super::{ChaosRun, DeferredAction, FaultProfile, SECOND};
 use crate::client::{SimClient, Subscription};
-use crate::ledger::ProcessId;
+use crate::history::ProcessId;
+use crate::simulator::Simulation;
 
 /// Time limit for the cluster to recover.
-const RECOVERY_TIME_MAX: Duration = Duration::from_secs(900);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(900);
 /// Long enough for every query, suspicion and stream to time out.
-const DRAIN_TIME: Duration = Duration::from_secs(90);
+const DRAIN_PERIOD: Duration = Duration::from_secs(90);
+/// Time limit, after `DRAIN_PERIOD`, for finding an instant at which all nodes are idle.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of timers that an idle node may hold. Seven are expected (the probe interval, two probe deadlines,
 /// push/pull, gossip, reap and reconnect), and one more is tolerated.
 const IDLE_TIMERS_MAX: usize = 8;
-/// Maximum number of streams that a node uses to reconnect to absent members.
+/// Maximum number of streams that a node uses to reconnect to departed members.
 const RECONNECT_STREAMS_MAX: usize = 16;
 
 /// A node that emits more events than this at one simulated instant is handling a burst or catching up. Either may
@@ -31,20 +34,23 @@ impl ChaosRun {
     /// Exchanges data between a node and its clients and handles the node's events until nothing more happens,
     /// checking the invariants along the way.
     pub(super) fn pump_and_check(&mut self, node: usize) {
-        if node >= self.sim.first_foreign_node {
+        if self.is_foreign(node) {
             return self.assert_foreign_cluster_isolated();
         }
         loop {
             let did_send_requests = self.pump_client_requests(node);
-            self.sim.process_pending(node);
-            let is_idle = !self.drain_node_events(node) && !did_send_requests;
-            let Some(process) = self.sim.process_mut(node) else {
+            self.sim.execute_pending_commands(node);
+            let had_events = self.drain_node_events(node);
+            let Some(process) = self.sim.find_process_mut(node) else {
                 return;
             };
-            let id = (node, process.run_number);
+            let id = ProcessId {
+                node,
+                run: process.run_number,
+            };
             self.ledger.assert_clocks_monotonic(id, self.sim.serf(node));
             let did_read_responses = self.pump_client_responses(node);
-            if is_idle && !did_read_responses {
+            if !did_send_requests && !had_events && !did_read_responses {
                 return;
             }
         }
@@ -52,7 +58,7 @@ impl ChaosRun {
 
     /// Handles a node's pending events. Returns whether there were any.
     pub(super) fn drain_node_events(&mut self, node: usize) -> bool {
-        let Some(process) = self.sim.process_mut(node) else {
+        let Some(process) = self.sim.find_process_mut(node) else {
             return false;
         };
         assert_eq!(
@@ -60,7 +66,10 @@ impl ChaosRun {
             None,
             "n{node} is about to sleep on pending work"
         );
-        let id = (node, process.run_number);
+        let id = ProcessId {
+            node,
+            run: process.run_number,
+        };
         let mut events = std::mem::take(&mut process.events);
         events.extend(process.take_events());
         let had_events = !events.is_empty();
@@ -68,7 +77,7 @@ impl ChaosRun {
             // Simulated clients cannot read between the event loop iterations of one instant, so a long catch-up
             // overflows their queues.
             let clients = self.clients.values_mut();
-            for client in clients.filter(|client| client.node == node) {
+            for client in clients.filter(|client| client.process_id.node == node) {
                 client.was_stalled = true;
             }
         }
@@ -89,7 +98,7 @@ impl ChaosRun {
             NodeEvent::Output(Output::EventsLost { sender, count }) => {
                 self.trace(format_args!(
                     "n{} has lost {count} events from {sender}",
-                    id.0
+                    id.node
                 ));
                 // Packet loss alone must never lose events. Encrypted runs are exempt, because a failed key rotation
                 // isolates nodes and its repair restarts them.
@@ -98,16 +107,16 @@ impl ChaosRun {
                 assert!(
                     self.profile != FaultProfile::NoFaults && !is_loss_the_only_fault,
                     "n{} has lost {count} events from {sender}, which a sync should have repaired",
-                    id.0
+                    id.node
                 );
             }
             NodeEvent::Event(event) => {
                 if let Event::Member(event) = &event {
-                    self.assert_no_foreign_member(id.0, &event.members);
+                    self.assert_no_foreign_member(id.node, &event.members);
                     let names: Vec<_> = event.members.iter().map(|member| &*member.name).collect();
                     self.trace(format_args!(
                         "n{} emits {} {names:?}",
-                        id.0,
+                        id.node,
                         event.kind.as_str()
                     ));
                 }
@@ -116,30 +125,28 @@ impl ChaosRun {
                     && event.kind == MemberEventKind::Failed
                 {
                     let names: Vec<_> = event.members.iter().map(|member| &*member.name).collect();
-                    self.trace(format_args!("n{} reports {names:?} as failed", id.0));
+                    self.trace(format_args!("n{} reports {names:?} as failed", id.node));
                     // Only reports about live members count as false failures. A node that has left may be reported
                     // as failed by peers that missed the leave, and so may the old address of a node that has moved.
                     let is_live = |member: &Member| {
                         let addr = SocketAddr::new(member.addr, member.port);
-                        let index = member.name[1..].parse();
-                        index.is_ok_and(|node| {
-                            self.is_responsive(node) && self.sim.current_addr(node) == addr
-                        })
+                        let peer = Simulation::node_index(&member.name);
+                        self.is_responsive(peer) && self.sim.current_addr(peer) == addr
                     };
                     assert!(
                         self.profile != FaultProfile::NoFaults
                             || !event.members.iter().any(is_live),
                         "n{} reported {names:?} as failed although no faults were injected",
-                        id.0
+                        id.node
                     );
                 }
             }
             NodeEvent::Left => {
-                self.trace(format_args!("n{} has left", id.0));
+                self.trace(format_args!("n{} has left", id.node));
                 self.schedule(SECOND, DeferredAction::Stop(id));
             }
             NodeEvent::Output(Output::NameConflictLost { reason }) => {
-                panic!("n{} is evicted: {reason}", id.0)
+                panic!("n{} has lost a name conflict: {reason}", id.node)
             }
             NodeEvent::Output(Output::Completed {
                 operation_id,
@@ -149,7 +156,7 @@ impl ChaosRun {
                     self.handle_key_report(id, operation_id, report, error.as_ref());
                 }
                 if self.pending_leaves.remove(&(id, operation_id)) {
-                    self.trace(format_args!("n{} has left", id.0));
+                    self.trace(format_args!("n{} has left", id.node));
                     self.schedule(SECOND, DeferredAction::Stop(id));
                 }
                 if self.pending_joins.remove(&(id, operation_id))
@@ -186,7 +193,7 @@ impl ChaosRun {
         let nodes: Vec<_> = self.sim.running_nodes().collect();
         for node in nodes {
             self.sim.disks.entry(node).or_default().is_full = false;
-            if self.sim.node(node).is_paused {
+            if self.sim.process_mut(node).is_paused {
                 self.sim.resume(node);
             }
             self.pump_and_check(node);
@@ -197,28 +204,28 @@ impl ChaosRun {
         // After a mass crash, too few nodes may be left for a meaningful check, so ensure that at least half are
         // running.
         for node in 0..self.options.node_count / 2 {
-            if self.sim.process(node).is_none() {
+            if self.sim.find_process(node).is_none() {
                 self.start_node(node);
             }
         }
         self.finish_key_rotation();
         self.summary.recovery_time = self.wait_for_recovery();
         let totals = self.history.totals;
-        (self.summary.delivery_count, self.summary.lost_events) =
-            (totals.delivered_count, totals.reported_lost);
+        (self.summary.delivery_count, self.summary.lost_event_count) =
+            (totals.delivered_count, totals.reported_lost_count);
     }
 
     /// Waits until the cluster has recovered. Returns how long that took.
     pub(super) fn wait_for_recovery(&mut self) -> Duration {
-        let start = self.sim.now;
+        let started_at = self.sim.now;
         while let Some(problem) = self.find_recovery_blocker() {
             assert!(
-                self.sim.now - start < RECOVERY_TIME_MAX,
+                self.sim.now - started_at < RECOVERY_TIMEOUT,
                 "the cluster did not recover: {problem}"
             );
             self.advance(5 * SECOND);
         }
-        self.sim.now - start
+        self.sim.now - started_at
     }
 
     /// Describes a reason why the cluster does not yet count as recovered, if any.
@@ -229,13 +236,15 @@ impl ChaosRun {
             return Some("a node has left but is still running".to_owned());
         }
         let find_client_problem = |client: &SimClient| {
-            let process = self.sim.process(client.node);
+            let process = self.sim.find_process(client.process_id.node);
             let dropped_count =
                 process.map_or(0, |process| process.core.sessions().rpc_stats().dropped);
             client
-                .find_overdue(now - SECOND, dropped_count)
+                .find_overdue_request(now - SECOND, dropped_count)
                 .or_else(|| self.find_lagging_stream(client))
-                .map(|description| format!("a client of n{}: {description}", client.node))
+                .map(|description| {
+                    format!("a client of n{}: {description}", client.process_id.node)
+                })
         };
         let problem = self.clients.values().find_map(find_client_problem);
         let problem = problem.or_else(|| self.sim.find_disagreement());
@@ -247,14 +256,12 @@ impl ChaosRun {
         if client.was_stalled {
             return None;
         }
-        let delivered_count = self.ledger.processes[&(client.node, client.run_number)]
-            .delivered_events
-            .len();
+        let delivered_count = self.ledger.delivered_count(client.process_id);
         client.subscriptions.values().find_map(|subscription| {
             let Subscription::Events(stream) = subscription else {
                 return None;
             };
-            let streamed_count = stream.next_index.unwrap_or(stream.start_index_range.1);
+            let streamed_count = stream.next_index.unwrap_or(stream.start_index_max);
             (streamed_count < delivered_count).then(|| {
                 format!("a stream has received {streamed_count} of {delivered_count} events")
             })
@@ -263,17 +270,17 @@ impl ChaosRun {
 
     /// Disconnects all clients, then checks that the nodes free all state held for clients and peers.
     pub(super) fn assert_state_released(&mut self) {
-        let client_keys: Vec<_> = self.clients.keys().copied().collect();
-        client_keys
+        let client_ids: Vec<_> = self.clients.keys().copied().collect();
+        client_ids
             .into_iter()
-            .for_each(|client_key| self.disconnect_client(client_key));
-        self.advance(DRAIN_TIME);
+            .for_each(|client_id| self.disconnect_client(client_id));
+        self.advance(DRAIN_PERIOD);
         // Wait for an instant at which no probe or push/pull is in flight. The polling step does not divide the
         // probe interval, so the samples fall at different points of the probe cycle.
-        let start = self.sim.now;
+        let started_at = self.sim.now;
         while let Some(problem) = self.find_leaked_state() {
             assert!(
-                self.sim.now - start < 60 * SECOND,
+                self.sim.now - started_at < RELEASE_TIMEOUT,
                 "state was not released: {problem}"
             );
             self.advance(Duration::from_millis(130));
@@ -283,13 +290,14 @@ impl ChaosRun {
     /// Describes a node that holds more state than an idle node should, if any.
     fn find_leaked_state(&self) -> Option<String> {
         self.sim.running_nodes().find_map(|node| {
-            let process = self.sim.process(node)?;
+            let process = self.sim.find_process(node)?;
             let rpc_gauges = process.core.sessions().gauges();
             if rpc_gauges != RpcStats::default() {
                 return Some(format!("n{node} holds {rpc_gauges:?}"));
             }
             let gauges = process.core.cluster().gauges();
-            // Nodes keep trying to reconnect to absent members, so allow for those streams and their timers.
+            // Nodes keep trying to reconnect to departed members, so allow for those streams and their timers. Each
+            // attempt may count both as a stream and as a join.
             let stream_count = gauges.gossip.streams + gauges.gossip.joins;
             let leaked_count = stream_count.saturating_sub(2 * RECONNECT_STREAMS_MAX)
                 + gauges.gossip.relays

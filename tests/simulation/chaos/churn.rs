@@ -14,12 +14,13 @@ use super::{ChaosOptions, ChaosRun, ChaosSummary, DeferredAction, FaultProfile, 
 /// Longest period of churn between two pauses. Short runs use a quarter of their duration instead.
 const CHURN_PERIOD_MAX: Duration = Duration::from_secs(45 * 60);
 /// How long nodes retain failed and left members. It is short so that the simulation covers reaping.
-const RETENTION: Duration = Duration::from_secs(5 * 60);
-/// Extra time after `RETENTION`, long enough for nodes to reap members and expire buffered intents.
+const RETENTION_PERIOD: Duration = Duration::from_secs(5 * 60);
+/// Extra time after `RETENTION_PERIOD`, long enough for nodes to reap members and expire buffered intents
+/// (join and leave broadcasts about nodes that are not yet known).
 const REAP_GRACE_PERIOD: Duration = Duration::from_secs(6 * 60);
 /// Allowed growth of resident memory, in bytes. Some growth is normal, because event buffers fill up and the heap
 /// fragments.
-const RSS_GROWTH_BYTES_MAX: usize = 16 * 1024 * 1024;
+const RESIDENT_GROWTH_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The assumed size of a memory page, which is the unit of `/proc/self/statm`.
 const PAGE_BYTES: usize = 4096;
 
@@ -27,32 +28,32 @@ const PAGE_BYTES: usize = 4096;
 pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
     let mut chaos = ChaosRun::new(options);
     chaos.profile = FaultProfile::Churn;
-    chaos.retention = Some(RETENTION);
+    chaos.retention = Some(RETENTION_PERIOD);
     chaos.start_all_nodes();
-    let start = chaos.sim.now;
+    let started_at = chaos.sim.now;
     let churn_period = CHURN_PERIOD_MAX.min(options.duration / 4);
-    let mut first_pause_rss = None;
-    while chaos.sim.now < start + options.duration {
-        let end = chaos.sim.now + churn_period;
-        while chaos.sim.now < end {
-            chaos.apply_churn();
+    let mut first_pause_bytes = None;
+    while chaos.sim.now < started_at + options.duration {
+        let pause_at = chaos.sim.now + churn_period;
+        while chaos.sim.now < pause_at {
+            chaos.run_churn_tick();
             chaos.advance(TICK);
         }
         chaos.quiesce();
-        let resident_bytes = chaos.resident_bytes();
+        let resident_bytes = chaos.measure_resident_bytes();
         println!(
             "{:4} min, seed {}: {} packets, {} faults, {} nodes created, recovered after {} s, {} KiB resident",
-            (chaos.sim.now - start).as_secs() / 60,
+            (chaos.sim.now - started_at).as_secs() / 60,
             options.seed,
             chaos.sim.packets_sent,
             chaos.summary.fault_count,
-            chaos.nodes_created,
+            chaos.created_node_count,
             chaos.summary.recovery_time.as_secs(),
-            resident_bytes >> 10,
+            resident_bytes / 1024,
         );
-        let baseline_bytes = *first_pause_rss.get_or_insert(resident_bytes);
+        let baseline_bytes = *first_pause_bytes.get_or_insert(resident_bytes);
         assert!(
-            resident_bytes <= baseline_bytes + RSS_GROWTH_BYTES_MAX,
+            resident_bytes <= baseline_bytes + RESIDENT_GROWTH_BYTES_MAX,
             "{resident_bytes} bytes are resident, up from {baseline_bytes} at the first pause"
         );
     }
@@ -63,11 +64,11 @@ pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
 impl ChaosRun {
     /// Runs one tick of the client workload and injects at most one fault. With 600 ticks per minute, the faults
     /// below add up to about two per minute.
-    fn apply_churn(&mut self) {
-        if self.chance(0.01) {
+    fn run_churn_tick(&mut self) {
+        if self.flip_coin(0.01) {
             self.connect_client();
         }
-        if self.chance(0.05) {
+        if self.flip_coin(0.05) {
             self.step_random_client();
         }
         self.drive_key_rotation();
@@ -90,7 +91,7 @@ impl ChaosRun {
         if self.sim.running_count() < self.options.node_count * 2 / 3 {
             return;
         }
-        let Some(node) = self.random_responsive_node() else {
+        let Some(node) = self.pick_responsive_node() else {
             return;
         };
         self.summary.fault_count += 1;
@@ -99,12 +100,12 @@ impl ChaosRun {
 
     /// Adds a node that departs permanently after 30 seconds to 20 minutes.
     fn add_temporary_node(&mut self) {
-        let node = self.nodes_created;
-        self.nodes_created += 1;
+        let node = self.created_node_count;
+        self.created_node_count += 1;
         self.start_node(node);
         self.summary.fault_count += 1;
         let id = self.process_id(node).expect("the node is running");
-        let lifetime = self.random_duration(30, 1200);
+        let lifetime = self.pick_duration(30..=1200);
         self.schedule(lifetime, DeferredAction::Retire(id));
     }
 
@@ -118,23 +119,24 @@ impl ChaosRun {
         }
     }
 
-    /// Pauses the churn: starts all permanent nodes, then waits until the cluster has recovered and reaped departed
-    /// members.
+    /// Pauses the churn: removes the temporary nodes and starts all permanent nodes, then asserts that the cluster
+    /// recovers and reaps departed members.
     fn quiesce(&mut self) {
-        for node in self.options.node_count..self.nodes_created {
+        for node in self.options.node_count..self.created_node_count {
             self.retired_nodes.insert(node);
             self.kill_node(node);
             self.sim.disks.remove(&node);
         }
         self.heal_and_recover();
+        // Recovery stops the nodes that were still leaving, so they can be restarted only now.
         for node in 0..self.options.node_count {
-            if self.sim.process(node).is_none() {
+            if self.sim.find_process(node).is_none() {
                 self.start_node(node);
             }
         }
         self.heal_and_recover();
         self.assert_state_released();
-        self.advance(RETENTION + REAP_GRACE_PERIOD);
+        self.advance(RETENTION_PERIOD + REAP_GRACE_PERIOD);
         self.assert_state_released();
         if let Some(problem) = self
             .sim
@@ -150,9 +152,9 @@ impl ChaosRun {
     /// Describes a node that still holds state for departed members, if any.
     fn find_unreaped_state(&self) -> Option<String> {
         let running_count = self.sim.running_count();
-        let open_stream_ends = self.sim.stream_endpoint_count();
-        let leaked_streams = (open_stream_ends > 0)
-            .then(|| format!("{open_stream_ends} stream ends are still open"));
+        let endpoint_count = self.sim.stream_endpoint_count();
+        let leaked_streams = (endpoint_count > 0)
+            .then(|| format!("{endpoint_count} stream endpoints are still open"));
         let describe_unreaped = |node| {
             let serf = self.sim.serf(node);
             let gauges = serf.gauges();
@@ -167,11 +169,15 @@ impl ChaosRun {
     }
 
     /// Returns the resident set size of the test process, excluding the nodes' simulated disks.
-    fn resident_bytes(&self) -> usize {
+    fn measure_resident_bytes(&self) -> usize {
         let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
         let resident_pages = statm.split(' ').nth(1).and_then(|field| field.parse().ok());
         let resident_pages: usize = resident_pages.expect("failed to read /proc/self/statm");
-        let disk_sizes = self.sim.disks.values().map(|disk| disk.snapshot_capacity());
+        let disk_sizes = self
+            .sim
+            .disks
+            .values()
+            .map(|disk| disk.snapshot_memory_bytes());
         (resident_pages * PAGE_BYTES).saturating_sub(disk_sizes.sum())
     }
 }

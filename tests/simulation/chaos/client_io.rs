@@ -3,44 +3,48 @@
 use rand::RngExt;
 use rmpv::Value;
 use serfling::model::ClusterError;
-use serfling::rpc::{FlushAction, GatherBuffer, SessionId};
+use serfling::rpc::{FlushAction, GatherBuffer};
 use serfling::wire::rpc::Command;
 
-use super::ChaosRun;
-use super::workload::{COALESCED_EVENT_PREFIX, HANDLED_QUERY_PREFIX, HANDLER_TIME_MAX};
-use crate::client::{EventStream, ServerMessage, SimClient, Subscription, map};
+use super::workload::{COALESCED_EVENT_PREFIX, HANDLER_TIME_MAX};
+use super::{ChaosRun, ClientId};
+use crate::client::{EventStream, ServerMessage, SimClient, Subscription, msgpack_map};
+use crate::simulator::HANDLED_QUERY_PREFIX;
 
 impl ChaosRun {
-    /// Returns the keys of the clients that are connected to `node`.
-    fn client_keys_of(&self, node: usize) -> Vec<(usize, SessionId)> {
-        let is_on_node = |(client_node, _): &&(usize, SessionId)| *client_node == node;
-        self.clients.keys().filter(is_on_node).copied().collect()
+    fn client_ids_on(&self, node: usize) -> Vec<ClientId> {
+        let client_ids = self.clients.keys().copied();
+        client_ids
+            .filter(|client_id| client_id.node == node)
+            .collect()
     }
 
     /// Feeds the clients' pending requests to a node for as long as the node accepts input. Returns whether any
     /// bytes were transferred.
     pub(super) fn pump_client_requests(&mut self, node: usize) -> bool {
         let now = self.sim.now;
-        let client_keys = self.client_keys_of(node);
+        let client_ids = self.client_ids_on(node);
         let Some(process) = self
             .sim
-            .process_mut(node)
+            .find_process_mut(node)
             .filter(|process| !process.is_paused)
         else {
             return false;
         };
         let mut made_progress = false;
-        for client_key in client_keys {
-            let Some(client) = self.clients.get_mut(&client_key) else {
+        for client_id in client_ids {
+            let Some(client) = self.clients.get_mut(&client_id) else {
                 continue;
             };
             while !client.write_buffer.is_empty()
-                && process.core.connections().wants_read(client_key.1)
+                && process.core.connections().wants_read(client_id.session_id)
             {
                 // TCP may split the data at any point.
                 let len = self.rng.random_range(1..=client.write_buffer.len());
                 let bytes: Vec<u8> = client.write_buffer.drain(..len).collect();
-                process.core.handle_client_bytes(now, client_key.1, &bytes);
+                process
+                    .core
+                    .handle_client_bytes(now, client_id.session_id, &bytes);
                 made_progress = true;
             }
         }
@@ -53,7 +57,7 @@ impl ChaosRun {
         let now = self.sim.now;
         let Some(process) = self
             .sim
-            .process_mut(node)
+            .find_process_mut(node)
             .filter(|process| !process.is_paused)
         else {
             return false;
@@ -61,25 +65,25 @@ impl ChaosRun {
         let mut made_progress = false;
         for session_id in std::mem::take(&mut process.closed_sessions) {
             process.core.handle_disconnect(now, session_id);
-            self.clients.remove(&(node, session_id));
-            self.pending_events.retain(|(client_node, session, _), _| {
-                (*client_node, *session) != (node, session_id)
-            });
+            let closed_id = ClientId { node, session_id };
+            self.clients.remove(&closed_id);
+            self.pending_events
+                .retain(|(client_id, _), _| *client_id != closed_id);
             made_progress = true;
         }
-        for client_key in self.client_keys_of(node) {
-            made_progress |= self.pump_responses_to(client_key);
+        for client_id in self.client_ids_on(node) {
+            made_progress |= self.pump_responses_to(client_id);
         }
         made_progress
     }
 
     /// Delivers a random prefix of the node's pending output to one client, unless the client is stalled. Returns
     /// whether there was any progress.
-    fn pump_responses_to(&mut self, client_key: (usize, SessionId)) -> bool {
-        let (now, session_id) = (self.sim.now, client_key.1);
+    fn pump_responses_to(&mut self, client_id: ClientId) -> bool {
+        let (now, session_id) = (self.sim.now, client_id.session_id);
         let (Some(process), Some(client)) = (
-            self.sim.process_mut(client_key.0),
-            self.clients.get_mut(&client_key),
+            self.sim.find_process_mut(client_id.node),
+            self.clients.get_mut(&client_id),
         ) else {
             return false;
         };
@@ -101,7 +105,7 @@ impl ChaosRun {
                 "closed with requests pending"
             );
             process.core.handle_eof(now, session_id);
-            self.disconnect_client(client_key);
+            self.disconnect_client(client_id);
             return true;
         }
         let len = self.rng.random_range(1..=pending_output.len());
@@ -111,30 +115,26 @@ impl ChaosRun {
         // stream.
         while let Some(message) = self
             .clients
-            .get_mut(&client_key)
-            .and_then(SimClient::next_message)
+            .get_mut(&client_id)
+            .and_then(SimClient::poll_message)
         {
-            self.handle_client_message(client_key, message);
+            self.handle_client_message(client_id, message);
         }
         true
     }
 
     /// Checks a message that a client has received against the events that its node actually delivered, and responds
     /// to incoming queries.
-    pub(super) fn handle_client_message(
-        &mut self,
-        client_key: (usize, SessionId),
-        message: ServerMessage,
-    ) {
+    pub(super) fn handle_client_message(&mut self, client_id: ClientId, message: ServerMessage) {
         let now = self.sim.now;
         if matches!(message, ServerMessage::UserEvent { .. }) {
             // Closing another client may have caused the node to emit new events.
-            self.drain_node_events(client_key.0);
+            self.drain_node_events(client_id.node);
         }
-        let Some(client) = self.clients.get_mut(&client_key) else {
+        let Some(client) = self.clients.get_mut(&client_id) else {
             return;
         };
-        let process_id = (client_key.0, client.run_number);
+        let process_id = client.process_id;
         match message {
             ServerMessage::Response {
                 seq,
@@ -143,57 +143,51 @@ impl ChaosRun {
                 body,
             } => {
                 self.summary.request_count += 1;
-                let delivered_count = self
-                    .ledger
-                    .process_record_mut(process_id)
-                    .delivered_events
-                    .len();
+                let delivered_count = self.ledger.delivered_count(process_id);
                 // The response marks the latest point at which a stream can have started, and starts the timeout of a
                 // query.
                 match (command, client.subscriptions.get_mut(&seq)) {
                     (Command::Stream, Some(Subscription::Events(stream))) => {
-                        stream.start_index_range.1 = delivered_count
+                        stream.start_index_max = delivered_count
                     }
-                    (Command::Query, Some(_)) => client.on_query_accepted(now, seq),
+                    (Command::Query, Some(_)) => client.start_query_timeout(now, seq),
                     _ => {}
                 }
-                if let Some(name) = self
-                    .pending_events
-                    .remove(&(client_key.0, client_key.1, seq))
+                if let Some(name) = self.pending_events.remove(&(client_id, seq))
                     && error != ClusterError::Leaving.to_string()
                 {
                     assert_eq!(error, "", "{name}");
-                    self.drain_node_events(client_key.0);
-                    let is_delivered = self.history.delivered_at(client_key.0, &name).is_some();
+                    self.drain_node_events(client_id.node);
+                    let is_delivered = self.history.delivered_at(client_id.node, &name).is_some();
                     assert!(
                         is_delivered || name.starts_with(COALESCED_EVENT_PREFIX),
                         "{name} was accepted but not delivered"
                     );
                 }
                 if command == Command::Members {
-                    let body = body.expect("a body");
+                    let body = body.expect("`members` responses have a body");
                     let members = crate::client::field(&body, "Members").as_array();
                     assert!(members.is_some_and(|members| !members.is_empty()));
                 }
             }
             ServerMessage::UserEvent { seq, ltime, name } => {
                 self.summary.record_count += 1;
-                let delivered = &self.ledger.process_record_mut(process_id).delivered_events;
+                let delivered = &self.ledger.entry_mut(process_id).delivered_events;
                 let subscription = client.subscriptions.get_mut(&seq);
                 let Some(Subscription::Events(stream)) = subscription else {
                     panic!("an event for a subscription that is not a stream");
                 };
-                assert_stream_order(stream, delivered, (ltime, name), client.was_stalled);
+                advance_stream_in_order(stream, delivered, (ltime, name), client.was_stalled);
             }
             ServerMessage::Query { id, name } => {
                 self.summary.record_count += 1;
                 let is_for_clients = !name.starts_with(HANDLED_QUERY_PREFIX);
-                // Respond to some queries always and to the others at random, so that both complete and partial
-                // results occur.
+                // Always respond to names of even length, and to the others at random, so that some queries get
+                // every response and some do not.
                 if is_for_clients && (name.len().is_multiple_of(2) || self.rng.random()) {
-                    let response = format!("{name} n{}", client_key.0);
+                    let response = format!("{name} n{}", client_id.node);
                     let payload = Value::Binary(response.into_bytes());
-                    let body = map([("ID", id.into()), ("Payload", payload)]);
+                    let body = msgpack_map([("ID", id.into()), ("Payload", payload)]);
                     client.send_request(Command::Respond, Some(body));
                 }
             }
@@ -214,9 +208,9 @@ impl ChaosRun {
                     assert!(
                         !responses.is_empty(),
                         "n{}'s local handler did not respond to {name}",
-                        client_key.0
+                        client_id.node
                     );
-                    self.summary.handled_queries += 1;
+                    self.summary.handled_query_count += 1;
                 }
                 for node in acks.union(&responses) {
                     assert!(
@@ -229,9 +223,9 @@ impl ChaosRun {
     }
 }
 
-/// Asserts that a streamed event is the next event that its node delivered. With `allows_gaps`, skips are allowed, but
-/// duplicates and reordering are not.
-fn assert_stream_order(
+/// Asserts that a streamed event is the next event that its node delivered, and advances the stream past it. With
+/// `allows_gaps`, events may be skipped, but not duplicated or reordered.
+fn advance_stream_in_order(
     stream: &mut EventStream,
     delivered: &[(u64, String)],
     event: (u64, String),
@@ -240,13 +234,15 @@ fn assert_stream_order(
     let index = delivered.iter().rposition(|candidate| *candidate == event);
     let index = index.unwrap_or_else(|| panic!("{event:?} was streamed but never delivered"));
     match stream.next_index {
-        Some(next) if allows_gaps => assert!(index >= next, "{event:?} is reordered or duplicated"),
-        Some(next) => assert_eq!(index, next, "{event:?} is not the next event"),
+        Some(next_index) if allows_gaps => {
+            assert!(index >= next_index, "{event:?} is reordered or duplicated")
+        }
+        Some(next_index) => assert_eq!(index, next_index, "{event:?} is not the next event"),
         None => assert!(
-            index >= stream.start_index_range.0
-                && (allows_gaps || index <= stream.start_index_range.1),
-            "{event:?} has index {index}, expected within {:?}",
-            stream.start_index_range
+            index >= stream.start_index_min && (allows_gaps || index <= stream.start_index_max),
+            "{event:?} has index {index}, expected within {}..={}",
+            stream.start_index_min,
+            stream.start_index_max
         ),
     }
     stream.next_index = Some(index + 1);

@@ -1,26 +1,26 @@
 //! Nodes that must never become members of the cluster under test.
 //!
 //! A small *foreign* cluster takes over addresses that members have released, and the two clusters must not merge. A
-//! *clone* starts with a copy of a member's name and files, and must be evicted.
+//! *clone* starts with a copy of a member's name and files, and must lose the name conflict.
 
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::time::Duration;
 
 use rand::RngExt;
 use serfling::cluster::{Cluster, Output};
 use serfling::model::Member;
 use serfling::node::NodeEvent;
-use serfling::rpc;
 
 use super::{ChaosRun, DeferredAction, SECOND};
-use crate::simulator::AgentDriver;
+use crate::simulator::Simulation;
 
 const FOREIGN_NODE_COUNT: usize = 3;
 /// The addresses of nodes below this index are never reused. Seed lists and `retry_join` refer to these nodes, and
 /// would legitimately join whichever node took over their addresses.
 const FIRST_NON_SEED_NODE: usize = 4;
 /// The time within which a clone must lose the name conflict with its original.
-const CLONE_EVICTION_TIMEOUT: Duration = Duration::from_secs(60);
+const NAME_CONFLICT_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl ChaosRun {
     /// Starts the foreign cluster, unless encryption would keep the two clusters apart anyway.
@@ -29,7 +29,7 @@ impl ChaosRun {
             return;
         }
         let first_foreign = self.options.node_count;
-        self.sim.first_foreign_node = first_foreign;
+        self.sim.first_foreign_node = Some(first_foreign);
         for node in first_foreign..first_foreign + FOREIGN_NODE_COUNT {
             self.sim.spawn_from_disk(node);
             if node > first_foreign {
@@ -38,59 +38,73 @@ impl ChaosRun {
         }
     }
 
+    /// The indexes of the foreign cluster's nodes. Empty if the run has no foreign cluster.
+    fn foreign_nodes(&self) -> Range<usize> {
+        self.sim
+            .first_foreign_node
+            .map_or(0..0, |first| first..first + FOREIGN_NODE_COUNT)
+    }
+
+    /// Whether a node is outside the cluster under test: a foreign node or a clone.
+    pub(super) fn is_foreign(&self, node: usize) -> bool {
+        self.sim
+            .first_foreign_node
+            .is_some_and(|first| node >= first)
+    }
+
     /// Schedules an address that `node` has released for reuse by a foreign node.
     pub(super) fn schedule_address_reuse(&mut self, node: usize, addr: SocketAddr) {
-        // `first_foreign_node` is `usize::MAX` in runs without a foreign cluster.
-        if self.sim.first_foreign_node != usize::MAX && node >= FIRST_NON_SEED_NODE {
-            let delay = self.random_duration(1, 30);
+        if self.sim.first_foreign_node.is_some() && node >= FIRST_NON_SEED_NODE {
+            let delay = self.pick_duration(1..=30);
             self.schedule(delay, DeferredAction::ReuseAddress(addr));
         }
     }
 
     /// Restarts a random foreign node at `addr`.
     pub(super) fn reuse_address(&mut self, addr: SocketAddr) {
-        let node = self.sim.first_foreign_node + self.rng.random_range(0..FOREIGN_NODE_COUNT);
+        let node = self.foreign_nodes().start + self.rng.random_range(0..FOREIGN_NODE_COUNT);
         self.trace(format_args!("foreign node n{node} moves to {addr}"));
         self.sim.kill(node);
         self.sim.assign_address(node, addr);
         self.sim.spawn_from_disk(node);
-        self.summary.reused_addrs += 1;
+        self.summary.reused_addr_count += 1;
     }
 
-    /// Starts a clone with a member's name and files at a different address. The clone must be evicted, and the
-    /// original must stay.
-    pub(super) fn assert_clone_is_evicted(&mut self) {
+    /// Starts a clone with a member's name and files at a different address. The clone must lose the name
+    /// conflict, and the original must keep running.
+    pub(super) fn assert_clone_loses_name_conflict(&mut self) {
         // The clone uses an index after the foreign cluster, so that cluster must exist. A second member is needed
         // to tell the clone about the original.
-        if self.sim.first_foreign_node == usize::MAX || self.sim.running_count() < 2 {
+        if self.sim.first_foreign_node.is_none() || self.sim.running_count() < 2 {
             return;
         }
-        let Some(node) = self.random_responsive_node() else {
+        let Some(node) = self.pick_responsive_node() else {
             return;
         };
-        let (original_id, start) = (self.process_id(node), self.sim.now);
-        let clone_node = self.sim.first_foreign_node + FOREIGN_NODE_COUNT;
-        let mut config = self.sim.config(clone_node);
+        let (original_id, started_at) = (self.process_id(node), self.sim.now);
+        let clone_node = self.foreign_nodes().end;
+        let mut config = self.sim.default_config(clone_node);
         config.name = format!("n{node}");
         self.configure_node(clone_node, &mut config);
         let disk = self.sim.disks[&node].clone();
-        disk.load_into_config(start, &mut config);
+        disk.load_into_config(started_at, &mut config);
         self.sim.disks.insert(clone_node, disk);
         self.trace(format_args!("n{node} is cloned"));
-        self.sim.spawn_with(
-            clone_node,
-            config,
-            rpc::Config::default(),
-            AgentDriver::default_config(),
-        );
-        self.summary.clones += 1;
-        let is_eviction =
+        self.sim.spawn_with_config(clone_node, config);
+        self.summary.clone_count += 1;
+        let is_conflict_lost =
             |event: &NodeEvent| matches!(event, NodeEvent::Output(Output::NameConflictLost { .. }));
-        while !self.sim.node(clone_node).events.iter().any(is_eviction) {
-            let elapsed = self.sim.now - start;
+        while !self
+            .sim
+            .process(clone_node)
+            .events
+            .iter()
+            .any(is_conflict_lost)
+        {
+            let elapsed = self.sim.now - started_at;
             assert!(
-                elapsed < CLONE_EVICTION_TIMEOUT,
-                "the clone of n{node} was not evicted"
+                elapsed < NAME_CONFLICT_TIMEOUT,
+                "the clone of n{node} did not lose the name conflict"
             );
             self.advance(SECOND / 10);
         }
@@ -107,22 +121,16 @@ impl ChaosRun {
     /// Whether the named node may have received one of the cluster's queries. A foreign node can receive a query only
     /// after taking over an address that the cluster still attributes to a member.
     pub(super) fn may_receive_queries(&self, name: &str) -> bool {
-        let index = name[1..].parse().expect("a number");
-        let first_foreign = self.sim.first_foreign_node;
-        let is_foreign =
-            (first_foreign..first_foreign.saturating_add(FOREIGN_NODE_COUNT)).contains(&index);
-        index < self.nodes_created || is_foreign && self.summary.reused_addrs > 0
+        let node = Simulation::node_index(name);
+        let is_foreign = self.foreign_nodes().contains(&node);
+        node < self.created_node_count || is_foreign && self.summary.reused_addr_count > 0
     }
 
     /// Asserts that `members` includes no foreign node.
     pub(super) fn assert_no_foreign_member(&self, node: usize, members: &[Member]) {
-        let first_foreign = self.sim.first_foreign_node;
-        let is_foreign = |member: &Member| {
-            member.name[1..]
-                .parse()
-                .is_ok_and(|index: usize| index >= first_foreign)
-        };
-        let foreign_member = members.iter().find(|member| is_foreign(member));
+        let foreign_member = members
+            .iter()
+            .find(|member| self.is_foreign(Simulation::node_index(&member.name)));
         assert_eq!(
             foreign_member, None,
             "n{node} lists a member of the foreign cluster"
@@ -131,14 +139,10 @@ impl ChaosRun {
 
     /// Asserts that the foreign nodes list only each other as members.
     pub(super) fn assert_foreign_cluster_isolated(&self) {
-        let first_foreign = self.sim.first_foreign_node;
-        for node in first_foreign..first_foreign.saturating_add(FOREIGN_NODE_COUNT) {
+        for node in self.foreign_nodes() {
             self.sim.serf(node).visit_members(&mut |member| {
-                let index: usize = member.name[1..].parse().expect("a number");
-                assert!(
-                    index >= first_foreign,
-                    "foreign node n{node} lists n{index}"
-                );
+                let peer = Simulation::node_index(&member.name);
+                assert!(self.is_foreign(peer), "foreign node n{node} lists n{peer}");
             });
         }
     }

@@ -5,6 +5,7 @@
 //! current keyring. A careless operator does neither, which leaves some nodes with outdated keys. Those nodes are
 //! isolated and reported as failed until the operator repairs their keyring files.
 
+use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use rand::RngExt;
@@ -14,7 +15,7 @@ use serfling::gossip::internals::{EncryptionKey, Keyring};
 use serfling::model::{ClusterError, KeyOperation, KeyReport, Operation, OperationId};
 
 use super::{ChaosRun, FaultProfile, SECOND};
-use crate::ledger::ProcessId;
+use crate::history::ProcessId;
 
 /// How long the operator waits for a step to complete before retrying it.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,8 +39,8 @@ struct Rotation {
     new_key: EncryptionKey,
     step: RotationStep,
     /// The process and operation that are executing the current step.
-    in_flight: Option<(ProcessId, OperationId)>,
-    /// When the current attempt started or, if none is in flight, when the next attempt is due.
+    pending_attempt: Option<(ProcessId, OperationId)>,
+    /// When the current attempt started or, if none is pending, when the next attempt is due.
     attempt_at: Instant,
 }
 
@@ -55,15 +56,15 @@ pub(super) struct KeyOperator {
 }
 
 /// Derives an encryption key from `id`, cycling through the three AES key lengths.
-fn test_key(id: u8) -> EncryptionKey {
+fn key_from_id(id: u8) -> EncryptionKey {
     let len = [16, 24, 32][usize::from(id % 3)];
-    EncryptionKey::new(&vec![id; len]).expect("a key")
+    EncryptionKey::new(&vec![id; len]).expect("the length is valid for AES")
 }
 
 impl KeyOperator {
     pub(super) fn new(rng: &mut StdRng, profile: FaultProfile) -> Self {
         Self {
-            keyring: Keyring::new(test_key(INITIAL_KEY_ID)),
+            keyring: Keyring::new(key_from_id(INITIAL_KEY_ID)),
             is_careful: profile == FaultProfile::NoFaults || rng.random(),
             rotation: None,
             last_key_id: INITIAL_KEY_ID,
@@ -77,7 +78,7 @@ impl KeyOperator {
 
     fn begin_rotation(&mut self, now: Instant) {
         self.last_key_id = self.last_key_id.wrapping_add(1);
-        let new_key = test_key(self.last_key_id);
+        let new_key = key_from_id(self.last_key_id);
         self.keyring
             .install(new_key.clone())
             .expect("the keyring has capacity");
@@ -85,16 +86,16 @@ impl KeyOperator {
             old_key: self.keyring.keys()[0].clone(),
             new_key,
             step: RotationStep::Install,
-            in_flight: None,
+            pending_attempt: None,
             attempt_at: now,
         });
     }
 
-    /// Advances to the next step and applies that step to the operator's own keyring. Returns whether the rotation
+    /// Advances to the next step and applies that step to the operator's own keyring. Breaks once the rotation
     /// is complete.
-    fn advance_step(&mut self) -> bool {
+    fn advance_step(&mut self) -> ControlFlow<()> {
         let Some(rotation) = &mut self.rotation else {
-            return false;
+            return ControlFlow::Continue(());
         };
         let (keyring, old_key, new_key) = (&mut self.keyring, &rotation.old_key, &rotation.new_key);
         match rotation.step {
@@ -112,10 +113,10 @@ impl KeyOperator {
             }
             RotationStep::Remove => {
                 self.rotation = None;
-                return true;
+                return ControlFlow::Break(());
             }
         }
-        false
+        ControlFlow::Continue(())
     }
 }
 
@@ -123,8 +124,8 @@ impl ChaosRun {
     /// Occasionally begins a key rotation, or issues the current step on a random node when an attempt is due.
     pub(super) fn drive_key_rotation(&mut self) {
         let now = self.sim.now;
-        let should_begin = self.chance(0.001);
-        let Some(node) = self.random_responsive_node() else {
+        let should_begin = self.flip_coin(0.001);
+        let Some(node) = self.pick_responsive_node() else {
             return;
         };
         let Some(operator) = &mut self.key_operator else {
@@ -136,9 +137,9 @@ impl ChaosRun {
             }
             return;
         };
-        if rotation.in_flight.is_some() && now < rotation.attempt_at + STEP_TIMEOUT
-            || now < rotation.attempt_at
-        {
+        let is_awaiting_report =
+            rotation.pending_attempt.is_some() && now < rotation.attempt_at + STEP_TIMEOUT;
+        if is_awaiting_report || now < rotation.attempt_at {
             return;
         }
         let operation = match rotation.step {
@@ -151,13 +152,13 @@ impl ChaosRun {
         let operation_id = self
             .sim
             .with_serf(node, |serf, now| serf.start(now, Operation::Key(operation)));
-        let in_flight = self.process_id(node).map(|id| (id, operation_id));
+        let pending_attempt = self.process_id(node).map(|id| (id, operation_id));
         if let Some(rotation) = self
             .key_operator
             .as_mut()
             .and_then(|operator| operator.rotation.as_mut())
         {
-            (rotation.in_flight, rotation.attempt_at) = (in_flight, now);
+            (rotation.pending_attempt, rotation.attempt_at) = (pending_attempt, now);
         }
         self.pump_and_check(node);
     }
@@ -178,16 +179,16 @@ impl ChaosRun {
         let Some(rotation) = &mut operator.rotation else {
             return;
         };
-        if rotation.in_flight != Some((id, operation_id)) {
+        if rotation.pending_attempt != Some((id, operation_id)) {
             return;
         }
-        (rotation.in_flight, rotation.attempt_at) = (None, now + NEXT_ATTEMPT_DELAY);
-        let succeeded = error.is_none() && report.node_count >= running_count;
-        if (succeeded || !operator.is_careful) && operator.advance_step() {
-            self.summary.key_rotations += 1;
+        (rotation.pending_attempt, rotation.attempt_at) = (None, now + NEXT_ATTEMPT_DELAY);
+        let is_applied_everywhere = error.is_none() && report.node_count >= running_count;
+        if (is_applied_everywhere || !operator.is_careful) && operator.advance_step().is_break() {
+            self.summary.key_rotation_count += 1;
         }
         self.trace(format_args!(
-            "key rotation step finished, success: {succeeded}, {report:?}"
+            "key rotation step finished, applied everywhere: {is_applied_everywhere}, {report:?}"
         ));
     }
 
@@ -198,8 +199,8 @@ impl ChaosRun {
             return;
         };
         let disk = self.sim.disks.entry(node).or_default();
-        if operator.is_careful || self.is_recovering || disk.keyring.is_none() {
-            disk.keyring = Some(operator.keyring.to_json());
+        if operator.is_careful || self.is_recovering || disk.keyring_json.is_none() {
+            disk.keyring_json = Some(operator.keyring.to_json());
         }
     }
 
@@ -222,9 +223,9 @@ impl ChaosRun {
         let outdated_nodes: Vec<_> = self.sim.running_nodes().filter(is_outdated).collect();
         for node in outdated_nodes {
             self.trace(format_args!("n{node} restarts with a repaired keyring"));
-            self.summary.keyring_repairs += 1;
+            self.summary.keyring_repair_count += 1;
             self.kill_node(node);
-            self.sim.disks.entry(node).or_default().keyring = Some(keyring.to_json());
+            self.sim.disks.entry(node).or_default().keyring_json = Some(keyring.to_json());
             self.start_node(node);
         }
     }
@@ -238,7 +239,8 @@ impl ChaosRun {
         }
     }
 
-    /// Checks that each node's keyring file matches its keyring, unless its files may be incomplete.
+    /// Checks that each node's keyring file matches its keyring, unless a fault may have kept the node from
+    /// writing the file.
     fn assert_keyring_files_current(&self) {
         for node in self.sim.running_nodes() {
             if self
@@ -251,7 +253,7 @@ impl ChaosRun {
                 .sim
                 .disks
                 .get(&node)
-                .and_then(|disk| disk.keyring.clone());
+                .and_then(|disk| disk.keyring_json.clone());
             let in_memory = self.sim.serf(node).gossip().keyring();
             assert_eq!(
                 on_disk,

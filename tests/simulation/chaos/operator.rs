@@ -13,7 +13,7 @@ use serfling::serf::internals::{Coalescer, DEFAULT_FLUSH_INTERVAL};
 
 use super::workload::CLIENTS_PER_NODE_MAX;
 use super::{ChaosRun, DeferredAction, FaultProfile, SECOND};
-use crate::ledger::ProcessId;
+use crate::history::ProcessId;
 use crate::simulator::AgentDriver;
 
 impl ChaosRun {
@@ -21,7 +21,7 @@ impl ChaosRun {
     /// peers, from its snapshot, by `retry_join`, or by an operator's join.
     pub(super) fn start_node(&mut self, node: usize) {
         let now = self.sim.now;
-        let mut config = self.sim.config(node);
+        let mut config = self.sim.default_config(node);
         self.configure_node(node, &mut config);
         self.provision_keyring(node);
         let disk = self.sim.disks.entry(node).or_default();
@@ -29,35 +29,36 @@ impl ChaosRun {
         disk.load_into_config(now, &mut config);
         // Node 1 is in every seed list, so it may start without joining anyone and wait to be found. Node 0 always
         // keeps its seed list.
-        let is_passive_seed = node == 1 && self.chance(0.5);
+        let is_passive_seed = node == 1 && self.flip_coin(0.5);
         let rejoins_from_snapshot = !is_passive_seed
             && node != 0
             && self.can_rejoin_from_snapshot(node)
-            && self.chance(0.5);
+            && self.flip_coin(0.5);
         if rejoins_from_snapshot || is_passive_seed {
             config.gossip.seeds.clear();
         }
         let mut rpc_config = rpc::Config::default();
         rpc_config.auth_token = self.auth_token.as_deref().map(Into::into);
+        // Keep the outbox small, so that stalled clients overflow it.
         rpc_config.outbox_bytes_max = 128 * 1024;
         rpc_config.clients_max = CLIENTS_PER_NODE_MAX;
-        let uses_retry_join = !rejoins_from_snapshot && !is_passive_seed && self.chance(0.4);
-        let agent_config = self.agent_config(node, uses_retry_join);
+        let uses_retry_join = !rejoins_from_snapshot && !is_passive_seed && self.flip_coin(0.4);
+        let agent_config = self.build_agent_config(node, uses_retry_join);
         let snapshot = config.snapshot.as_ref().expect("every node has a snapshot");
-        let recovered = snapshot.state().clone();
+        let snapshot_state = snapshot.state().clone();
         self.sim.spawn_with(node, config, rpc_config, agent_config);
         let id = self.process_id(node).expect("the node is running");
         self.randomize_disk_latency(id);
-        self.trace(format_args!("n{node} starts, run {}", id.1));
+        self.trace(format_args!("n{node} starts, run {}", id.run));
         self.ledger.processes.insert(id, Default::default());
-        self.history.record_start(id, now, &recovered);
+        self.history.record_start(id, now, &snapshot_state);
         self.pump_and_check(node);
         if is_passive_seed {
             self.trace(format_args!("n{node} waits for its peers to reconnect"));
         } else if rejoins_from_snapshot {
             self.trace(format_args!("n{node} rejoins from its snapshot"));
             self.rejoining_from_snapshot.insert(id);
-            self.summary.snapshot_rejoins += 1;
+            self.summary.snapshot_rejoin_count += 1;
             self.schedule(120 * SECOND, DeferredAction::CheckRejoin(id));
         } else if uses_retry_join {
             self.trace(format_args!("n{node} joins with retry_join"));
@@ -67,7 +68,7 @@ impl ChaosRun {
     }
 
     /// Builds the agent's configuration: a query handler and, optionally, `retry_join`.
-    fn agent_config(&mut self, node: usize, uses_retry_join: bool) -> Config {
+    fn build_agent_config(&mut self, node: usize, uses_retry_join: bool) -> Config {
         let mut config = AgentDriver::default_config();
         config.event_handlers = vec![EventHandler {
             filters: vec![EventFilter::Query(None)],
@@ -77,19 +78,19 @@ impl ChaosRun {
             // At least one of nodes 0 to 3 will eventually be running, possibly at a new address.
             let peers = (0..4).filter(|peer| *peer != node);
             config.retry_join = peers.map(|peer| format!("host-{peer}")).collect();
-            config.retry_interval = self.random_duration(1, 10);
+            config.retry_interval = self.pick_duration(1..=10);
         }
         config
     }
 
     /// Randomly slows down a node's disk, so that changes made shortly before a crash may be lost.
     fn randomize_disk_latency(&mut self, id: ProcessId) {
-        let latency_max = if self.chance(0.25) {
+        let latency_max = if self.flip_coin(0.25) {
             Duration::from_millis(self.rng.random_range(1..500))
         } else {
             Duration::ZERO
         };
-        self.sim.disks.entry(id.0).or_default().latency_max = latency_max;
+        self.sim.disks.entry(id.node).or_default().latency_max = latency_max;
         if !latency_max.is_zero() {
             self.disrupted_processes.insert(id);
         }
@@ -104,8 +105,8 @@ impl ChaosRun {
         config.coalescer = node.is_multiple_of(2).then(Coalescer::default);
         config.complete_queries_early = node.is_multiple_of(5);
         if self.profile == FaultProfile::AllFaults && self.options.seed % 8 == 7 {
-            // Keep the event history so small that events are evicted before every node has them. Such losses must
-            // be reported.
+            // In one of eight runs, keep the event history so small that events are evicted before every node has
+            // them. Such losses must be reported.
             config.event_history_bytes_max = 32 * 1024 * (1 + node % 3);
         }
         if let Some(retention) = self.retention {
@@ -127,7 +128,7 @@ impl ChaosRun {
     /// departed or moved.
     pub(super) fn join_if_not_rejoined(&mut self, id: ProcessId) {
         let mut alive_count = 0;
-        self.sim.serf(id.0).visit_members(&mut |member| {
+        self.sim.serf(id.node).visit_members(&mut |member| {
             alive_count += usize::from(member.status == MemberStatus::Alive);
         });
         if alive_count < self.sim.running_count() {
@@ -137,7 +138,7 @@ impl ChaosRun {
 
     /// Starts a join from process `id` to a random running node. A failed join is retried later as a deferred action.
     pub(super) fn join_random_peer(&mut self, id: ProcessId) {
-        let (node, now) = (id.0, self.sim.now);
+        let (node, now) = (id.node, self.sim.now);
         let peers: Vec<_> = self
             .sim
             .running_nodes()
@@ -149,7 +150,7 @@ impl ChaosRun {
         }
         let peer = peers[self.rng.random_range(0..peers.len())];
         let addr = self.sim.current_addr(peer);
-        // Exercise all three address forms: `IP:port`, a host name, and `name/IP:port`.
+        // Exercise all three address forms: `IP:port`, a hostname, and `name/IP:port`.
         let addresses = vec![match self.rng.random_range(0..3) {
             0 => addr.to_string(),
             1 => format!("host-{peer}"),
@@ -193,17 +194,19 @@ impl ChaosRun {
         self.history
             .record_exit(node, is_disk_reliable.then_some(persisted_until));
         self.rejoining_from_snapshot.remove(&id);
-        self.pending_joins.retain(|(owner, _)| *owner != id);
-        self.pending_leaves.retain(|(owner, _)| *owner != id);
-        self.clients.retain(|(owner, _), _| *owner != node);
-        self.pending_events.retain(|(owner, ..), _| *owner != node);
+        self.pending_joins.retain(|(initiator, _)| *initiator != id);
+        self.pending_leaves
+            .retain(|(initiator, _)| *initiator != id);
+        self.clients.retain(|client_id, _| client_id.node != node);
+        self.pending_events
+            .retain(|(client_id, _), _| client_id.node != node);
     }
 
     /// Moves a stopped node to a new address, and schedules the old address for reuse by the foreign cluster.
     pub(super) fn change_address(&mut self, node: usize) {
         let old_addr = self.sim.current_addr(node);
         self.sim.change_address(node);
-        self.summary.address_changes += 1;
+        self.summary.address_change_count += 1;
         self.schedule_address_reuse(node, old_addr);
         let addr = self.sim.current_addr(node);
         self.trace(format_args!("n{node} moves to {addr}"));

@@ -6,16 +6,16 @@ use rand::RngExt;
 use rmpv::Value;
 use serfling::cluster::Cluster;
 use serfling::model::ClusterError;
-use serfling::rpc::{ClientAddr, Service, SessionId};
+use serfling::rpc::{ClientAddr, Service};
 use serfling::wire::rpc::Command;
 
-use super::ChaosRun;
-use crate::client::{SimClient, map};
+use super::{ChaosRun, ClientId};
+use crate::client::{SimClient, msgpack_map};
+use crate::history::ProcessId;
+use crate::simulator::HANDLED_QUERY_PREFIX;
 
 /// User events whose name has this prefix may be coalesced.
 pub(super) const COALESCED_EVENT_PREFIX: &str = "c";
-/// Event handlers respond to queries whose name has this prefix. Clients respond to all other queries.
-pub(super) const HANDLED_QUERY_PREFIX: &str = "h";
 /// A node's own handler must respond within this time, regardless of network faults.
 pub(super) const HANDLER_TIME_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of RPC clients that each node is configured to accept.
@@ -25,52 +25,53 @@ impl ChaosRun {
     /// Connects a new client to a random node. Half of the clients subscribe to events, and one in eight monitors
     /// the log.
     pub(super) fn connect_client(&mut self) {
-        let Some(node) = self.random_responsive_node() else {
+        let Some(node) = self.pick_responsive_node() else {
             return;
         };
         let now = self.sim.now;
-        self.next_peer_id += 1;
-        let peer = ClientAddr::Unix(self.next_peer_id);
-        let process = self.sim.node(node);
-        let run = process.run_number;
-        let session_id = process.core.accept(now, peer, Service::Rpc);
-        if self
+        self.last_client_number += 1;
+        let client_addr = ClientAddr::Unix(self.last_client_number);
+        let process = self.sim.process_mut(node);
+        let process_id = ProcessId {
+            node,
+            run: process.run_number,
+        };
+        let session_id = process.core.accept(now, client_addr, Service::Rpc);
+        let client_count = self
             .clients
             .keys()
-            .filter(|(client_node, _)| *client_node == node)
-            .count()
-            >= CLIENTS_PER_NODE_MAX
-        {
+            .filter(|client_id| client_id.node == node)
+            .count();
+        if client_count >= CLIENTS_PER_NODE_MAX {
             // The node is at its client limit, so the new client is rejected.
-            self.sim.node(node).core.handle_disconnect(now, session_id);
+            self.sim
+                .process_mut(node)
+                .core
+                .handle_disconnect(now, session_id);
             return;
         }
-        let mut client = SimClient::new(node, run);
+        let mut client = SimClient::new(process_id);
         if let Some(token) = &self.auth_token {
             client.send_request(
                 Command::Auth,
-                Some(map([("AuthKey", token.as_str().into())])),
+                Some(msgpack_map([("AuthKey", token.as_str().into())])),
             );
         }
-        let delivered_count = self
-            .ledger
-            .process_record_mut((node, run))
-            .delivered_events
-            .len();
+        let delivered_count = self.ledger.delivered_count(process_id);
         if self.rng.random() {
             client.subscribe(delivered_count);
         }
         if self.rng.random_range(0..8) == 0 {
             client.start_monitor();
         }
-        self.clients.insert((node, session_id), client);
+        self.clients.insert(ClientId { node, session_id }, client);
         self.pump_and_check(node);
     }
 
     /// Sends a burst of user events from a random node, stopping early if the node applies backpressure. A burst can
     /// exceed the 512 Lamport times for which Serf buffers events, so delivery must not depend on that buffer.
     pub(super) fn send_burst(&mut self) {
-        let Some(node) = self.random_responsive_node() else {
+        let Some(node) = self.pick_responsive_node() else {
             return;
         };
         let burst_len = self.rng.random_range(1..700);
@@ -81,10 +82,10 @@ impl ChaosRun {
             }
             let name = format!("b{}", self.next_name_id);
             self.next_name_id += 1;
-            let result = self
+            let send_result = self
                 .sim
                 .with_serf(node, |serf, now| serf.user_event(now, &name, b"", false));
-            assert!(matches!(result, Ok(()) | Err(ClusterError::Leaving)));
+            assert!(matches!(send_result, Ok(()) | Err(ClusterError::Leaving)));
         }
         self.pump_and_check(node);
     }
@@ -94,28 +95,29 @@ impl ChaosRun {
         let client_count = self.clients.len();
         if client_count > 0 {
             let index = self.rng.random_range(0..client_count);
-            let client_key = *self
+            let client_id = *self
                 .clients
                 .keys()
                 .nth(index)
                 .expect("the index is in range");
-            self.step_client(client_key);
+            self.step_client(client_id);
         }
     }
 
     /// Makes a client perform one random action. The width of each match arm is the action's probability in percent.
-    fn step_client(&mut self, client_key: (usize, SessionId)) {
+    fn step_client(&mut self, client_id: ClientId) {
         let now = self.sim.now;
-        let (node, session_id) = client_key;
+        let ClientId { node, session_id } = client_id;
         let action_roll = self.rng.random_range(0..100);
+        // Besides making names unique, this counter varies the sizes and flags of requests.
         let name_id = self.next_name_id;
         self.next_name_id += 1;
         let target = self.rng.random_range(0..self.options.node_count);
         let is_responsive = self.is_responsive(node);
-        let Some(client) = self.clients.get_mut(&client_key) else {
+        let Some(client) = self.clients.get_mut(&client_id) else {
             return;
         };
-        let process_id = (node, client.run_number);
+        let process_id = client.process_id;
         match action_roll {
             0..=24 => {
                 let coalesce = action_roll < 5;
@@ -127,7 +129,7 @@ impl ChaosRun {
                         "e"
                     }
                 );
-                let body = map([
+                let body = msgpack_map([
                     ("Name", name.as_str().into()),
                     (
                         "Payload",
@@ -136,16 +138,18 @@ impl ChaosRun {
                     ("Coalesce", coalesce.into()),
                 ]);
                 let seq = client.send_request(Command::Event, Some(body));
-                self.pending_events.insert((node, session_id, seq), name);
+                self.pending_events.insert((client_id, seq), name);
             }
             25..=36 => {
                 let timeout = Duration::from_millis(self.rng.random_range(50..15_000));
+                // Event handlers respond to half of the queries, and clients to the other half.
                 let prefix = if name_id.is_multiple_of(2) {
                     "q"
                 } else {
                     HANDLED_QUERY_PREFIX
                 };
-                client.send_query(timeout, &format!("{prefix}{name_id}"), (name_id % 3) as u8);
+                let relay_factor = (name_id % 3) as u8;
+                client.send_query(timeout, &format!("{prefix}{name_id}"), relay_factor);
             }
             37..=42 => drop(client.send_request(Command::Members, None)),
             43..=46 => drop(client.send_request(Command::Stats, None)),
@@ -155,16 +159,16 @@ impl ChaosRun {
                 let no_deletions = Value::Array(Vec::new());
                 client.send_request(
                     Command::Tags,
-                    Some(map([("Tags", tags), ("DeleteTags", no_deletions)])),
+                    Some(msgpack_map([("Tags", tags), ("DeleteTags", no_deletions)])),
                 );
             }
             53..=56 => {
-                let body = map([("Node", format!("n{target}").into())]);
+                let body = msgpack_map([("Node", format!("n{target}").into())]);
                 client.send_request(Command::GetCoordinate, Some(body));
             }
             57..=60 => drop(client.send_request(Command::ListKeys, None)),
             61..=64 => {
-                let body = map([
+                let body = msgpack_map([
                     ("Name", "n1.*".into()),
                     ("Status", "alive".into()),
                     ("Tags", Value::Map(Vec::new())),
@@ -173,7 +177,7 @@ impl ChaosRun {
             }
             65..=66 => {
                 let address = Value::from(self.sim.current_addr(target).to_string());
-                let body = map([
+                let body = msgpack_map([
                     ("Existing", Value::Array(vec![address])),
                     ("Replay", name_id.is_multiple_of(2).into()),
                 ]);
@@ -187,10 +191,10 @@ impl ChaosRun {
             69..=70
                 if is_responsive
                     && client.pending_request_count() == 0
-                    && self.sim.process(target).is_none() =>
+                    && self.sim.find_process(target).is_none() =>
             {
                 let prune = name_id.is_multiple_of(2);
-                let body = map([
+                let body = msgpack_map([
                     ("Node", format!("n{target}").into()),
                     ("Prune", prune.into()),
                 ]);
@@ -199,11 +203,7 @@ impl ChaosRun {
                 self.trace(format_args!("n{node} force-leaves n{target}{prune_suffix}"));
             }
             71..=75 => {
-                let delivered_count = self
-                    .ledger
-                    .process_record_mut(process_id)
-                    .delivered_events
-                    .len();
+                let delivered_count = self.ledger.delivered_count(process_id);
                 client.subscribe(delivered_count);
             }
             76..=79 => client.stop_stream(),
@@ -212,32 +212,36 @@ impl ChaosRun {
                 client.is_stalled = !client.is_stalled;
                 client.was_stalled = true;
             }
-            87..=90 => self.disconnect_client(client_key),
+            87..=90 => self.disconnect_client(client_id),
             91..=92 => {
                 client.is_stalled = false;
-                self.sim.node(node).core.handle_eof(now, session_id);
+                self.sim.process_mut(node).core.handle_eof(now, session_id);
                 // Remove the client right after its half-close, without reading the outstanding responses.
-                self.clients.remove(&client_key);
-                self.sim.node(node).core.handle_disconnect(now, session_id);
+                self.clients.remove(&client_id);
+                self.sim
+                    .process_mut(node)
+                    .core
+                    .handle_disconnect(now, session_id);
             }
+            // Leave only while more than two thirds of the cluster is running.
             93 if self.sim.running_count() > self.options.node_count * 2 / 3 => {
                 client.send_request(Command::Leave, None);
                 self.disrupted_processes.insert(process_id);
             }
             _ => {}
         }
-        self.sim.process_pending(node);
+        self.sim.execute_pending_commands(node);
         self.pump_and_check(node);
     }
 
     /// Closes a client's connection abruptly, and stops waiting for the responses to its event requests.
-    pub(super) fn disconnect_client(&mut self, client_key: (usize, SessionId)) {
+    pub(super) fn disconnect_client(&mut self, client_id: ClientId) {
         let now = self.sim.now;
-        self.clients.remove(&client_key);
-        if let Some(process) = self.sim.process_mut(client_key.0) {
-            process.core.handle_disconnect(now, client_key.1);
+        self.clients.remove(&client_id);
+        if let Some(process) = self.sim.find_process_mut(client_id.node) {
+            process.core.handle_disconnect(now, client_id.session_id);
         }
         self.pending_events
-            .retain(|(node, session_id, _), _| (*node, *session_id) != client_key);
+            .retain(|(sender_id, _), _| *sender_id != client_id);
     }
 }

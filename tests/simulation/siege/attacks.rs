@@ -13,11 +13,14 @@ use serfling::serf::internals::{
 };
 use serfling::wire::rpc::Command;
 
-use crate::client::map;
+use super::AttackerKind;
+use crate::client::msgpack_map;
 use crate::simulator::Simulation;
 
 /// The name under which the attacker acts as a member.
 const ATTACKER_NAME: &str = "liar";
+/// The accuser or query source in forged messages. No node has this name.
+const UNKNOWN_SENDER_NAME: &str = "x";
 /// The highest incarnation in the attacker's alive messages about itself.
 const ALIVE_INCARNATION_MAX: u32 = 800;
 /// The incarnation with which the attacker leaves. It must supersede all of the attacker's alive messages.
@@ -28,23 +31,28 @@ const QUERY_FLAG_ACK: u32 = 1;
 /// Forges gossip messages. The attacker knows the name and address of every node.
 pub(super) struct Attacker {
     config: EnvelopeConfig,
-    /// The envelope for outgoing packets, which is unencrypted if the attacker lacks the key.
-    outgoing_envelope: EnvelopeCodec,
-    incoming_envelope: EnvelopeCodec,
+    /// Seals outgoing packets. They are unencrypted if the attacker lacks the key.
+    outgoing_codec: EnvelopeCodec,
+    /// Opens the packets that nodes send to the attacker.
+    incoming_codec: EnvelopeCodec,
     rng: StdRng,
+    /// Number of attacked nodes. The attacker's address is that of the next node index.
     node_count: usize,
     /// A counter that makes forged names and query IDs unique.
     last_id: u32,
 }
 
 impl Attacker {
-    pub(super) fn new(config: EnvelopeConfig, is_keyless: bool, node_count: usize) -> Self {
+    pub(super) fn new(config: EnvelopeConfig, kind: AttackerKind, node_count: usize) -> Self {
         let mut outgoing_config = config.clone();
-        outgoing_config.keyring = config.keyring.clone().filter(|_| !is_keyless);
+        outgoing_config.keyring = config
+            .keyring
+            .clone()
+            .filter(|_| kind != AttackerKind::Keyless);
         outgoing_config.compress = false;
         Self {
-            outgoing_envelope: EnvelopeCodec::new(outgoing_config),
-            incoming_envelope: EnvelopeCodec::new(config.clone()),
+            outgoing_codec: EnvelopeCodec::new(outgoing_config),
+            incoming_codec: EnvelopeCodec::new(config.clone()),
             config,
             rng: StdRng::seed_from_u64(3),
             node_count,
@@ -61,14 +69,14 @@ impl Attacker {
     pub(super) fn seal(&mut self, message: &[u8]) -> Vec<u8> {
         let mut sealed = Vec::new();
         let store_packet = |packet| sealed = packet;
-        let result =
-            self.outgoing_envelope
+        let seal_result =
+            self.outgoing_codec
                 .seal_packets(&[message], 0, &mut self.rng, store_packet);
-        result.expect("the message fits in a packet");
+        seal_result.expect("the message fits in a packet");
         sealed
     }
 
-    fn next_id(&mut self) -> u32 {
+    fn allocate_id(&mut self) -> u32 {
         self.last_id += 1;
         self.last_id
     }
@@ -94,15 +102,15 @@ impl Attacker {
     }
 
     /// Returns the message with which the attacker leaves. In memberlist, a node leaves by declaring itself dead.
-    pub(super) fn leave_message(&self) -> Option<Vec<u8>> {
+    pub(super) fn leave_message(&self) -> Vec<u8> {
         let dead = MembershipUpdate::dead(ATTACKER_NAME, LEAVE_INCARNATION, ATTACKER_NAME);
-        Some(GossipMessage::Update(dead).to_bytes())
+        GossipMessage::Update(dead).to_bytes()
     }
 
     /// Forges a random message: a false membership update, a spoofed member, an intent, an event, a query, or
     /// garbage.
-    pub(super) fn random_message(&mut self, rng: &mut StdRng) -> Vec<u8> {
-        let id = self.next_id();
+    pub(super) fn forge_random_message(&mut self, rng: &mut StdRng) -> Vec<u8> {
+        let id = self.allocate_id();
         let node = format!("n{}", rng.random_range(0..self.node_count));
         // Usually forge a slowly increasing incarnation, and sometimes one near the maximum, which is hard to refute.
         let incarnation = match rng.random_range(0..10) {
@@ -110,10 +118,18 @@ impl Attacker {
             _ => id / 100,
         };
         match rng.random_range(0..12) {
-            0 => GossipMessage::Update(MembershipUpdate::dead(node.as_str(), incarnation, "x"))
-                .to_bytes(),
-            1 => GossipMessage::Update(MembershipUpdate::suspect(node.as_str(), incarnation, "x"))
-                .to_bytes(),
+            0 => GossipMessage::Update(MembershipUpdate::dead(
+                node.as_str(),
+                incarnation,
+                UNKNOWN_SENDER_NAME,
+            ))
+            .to_bytes(),
+            1 => GossipMessage::Update(MembershipUpdate::suspect(
+                node.as_str(),
+                incarnation,
+                UNKNOWN_SENDER_NAME,
+            ))
+            .to_bytes(),
             2 | 3 => self.spoofed_alive_message(&format!("spoofed-{id}"), 1, b""),
             // Advertise a real member's name at the attacker's address, which causes a name conflict.
             4 => self.spoofed_alive_message(&node, incarnation, b""),
@@ -144,7 +160,7 @@ impl Attacker {
                 };
                 event.encode(out);
             }),
-            9 => self.random_query(rng, id),
+            9 => self.forge_query(rng, id),
             // A large memberlist user message (type 8) with an unknown Serf message type (99), which the nodes must
             // ignore.
             10 => [&[8, 99][..], &vec![1; rng.random_range(1..20_000)]].concat(),
@@ -156,7 +172,7 @@ impl Attacker {
 
     /// Forges a query with a huge timeout. It may be one of Serf's internal queries, and may carry a tag filter that
     /// is expensive to compile.
-    fn random_query(&self, rng: &mut StdRng, id: u32) -> Vec<u8> {
+    fn forge_query(&self, rng: &mut StdRng, id: u32) -> Vec<u8> {
         let attacker_addr = Simulation::initial_addr(self.node_count);
         let filter = encode_tag_filter("role", &format!("\\w{{200}}{id}"));
         let names = [
@@ -179,7 +195,7 @@ impl Attacker {
             payload: b"",
             port: attacker_addr.port(),
             relay_factor: rng.random_range(0..4),
-            source_node: "x".into(),
+            source_node: UNKNOWN_SENDER_NAME.into(),
             timeout: u64::MAX / 4,
             extensions: Default::default(),
         };
@@ -190,7 +206,7 @@ impl Attacker {
     /// query.
     pub(super) fn respond_to(&mut self, rng: &mut StdRng, packet: &[u8]) -> Vec<Vec<u8>> {
         let mut scratch = PacketScratch::default();
-        let Ok(messages) = self.incoming_envelope.open_packet(packet, &mut scratch) else {
+        let Ok(messages) = self.incoming_codec.open_packet(packet, &mut scratch) else {
             return Vec::new();
         };
         let mut replies = Vec::new();
@@ -215,7 +231,7 @@ impl Attacker {
     /// A query response, usually under a spoofed name. In a name conflict, it votes against the querying node.
     fn forge_response(&mut self, rng: &mut StdRng, query: &QueryMessage<'_>) -> Vec<u8> {
         let name = match rng.random_range(0..3) {
-            0 => format!("voter{}", self.next_id()),
+            0 => format!("voter{}", self.allocate_id()),
             1 => ATTACKER_NAME.to_owned(),
             _ => format!("spoofed-{}", rng.random_range(1..=self.last_id)),
         };
@@ -245,7 +261,7 @@ fn encode_user_message(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
 }
 
 fn encode_request(command: Command, seq: u32, body: Value, out: &mut Vec<u8>) {
-    let header = map([("Command", command.name().into()), ("Seq", seq.into())]);
+    let header = msgpack_map([("Command", command.name().into()), ("Seq", seq.into())]);
     rmpv::encode::write_value(out, &header).expect("writing to a Vec cannot fail");
     if command.request_has_body() {
         rmpv::encode::write_value(out, &body).expect("writing to a Vec cannot fail");
@@ -258,7 +274,7 @@ pub(super) fn encode_handshake() -> Vec<u8> {
     encode_request(
         Command::Handshake,
         0,
-        map([("Version", 1.into())]),
+        msgpack_map([("Version", 1.into())]),
         &mut out,
     );
     out
@@ -269,40 +285,43 @@ pub(super) fn encode_expensive_requests(rng: &mut StdRng) -> Vec<u8> {
     let mut out = Vec::new();
     for _ in 0..rng.random_range(1..40) {
         let seq = rng.random_range(1..1_000_000);
-        // Each regular expression is expensive to compile, and contains `seq` so that it cannot be served from a
+        // Each regex is expensive to compile, and contains `seq` so that it cannot be served from a
         // cache.
-        let filters = || {
-            let filters = (0..20).map(|index| {
+        let tag_filters = || {
+            let patterns = (0..20).map(|index| {
                 (
                     format!("k{index}").into(),
                     format!("\\w{{300}}{seq}").into(),
                 )
             });
-            Value::Map(filters.collect())
+            Value::Map(patterns.collect())
         };
         let (command, body) = match rng.random_range(0..7) {
             0 => (
                 Command::Query,
-                map([
+                msgpack_map([
                     ("Name", "attack".into()),
                     ("Timeout", i64::MAX.into()),
-                    ("FilterTags", filters()),
+                    ("FilterTags", tag_filters()),
                 ]),
             ),
             1 => (
                 Command::Query,
-                map([("Name", "attack".into()), ("Timeout", i64::MAX.into())]),
+                msgpack_map([("Name", "attack".into()), ("Timeout", i64::MAX.into())]),
             ),
-            2 => (Command::Stream, map([("Type", "user:x".into())])),
-            3 => (Command::MembersFiltered, map([("Tags", filters())])),
+            2 => (Command::Stream, msgpack_map([("Type", "user:x".into())])),
+            3 => (
+                Command::MembersFiltered,
+                msgpack_map([("Tags", tag_filters())]),
+            ),
             4 => (Command::Stats, Value::Nil),
             5 => (
                 Command::ForceLeave,
-                map([("Node", format!("nobody{seq}").into())]),
+                msgpack_map([("Node", format!("nobody{seq}").into())]),
             ),
             _ => (
                 Command::Event,
-                map([("Name", format!("attack{seq}").into())]),
+                msgpack_map([("Name", format!("attack{seq}").into())]),
             ),
         };
         encode_request(command, seq, body, &mut out);

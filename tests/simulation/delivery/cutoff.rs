@@ -1,0 +1,197 @@
+//! Tests guarantee 6 of `docs/guarantees.md`: a node delivers no events from before its *delivery cutoff*, which is
+//! the time of its start or its first join.
+
+use super::*;
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn new_node_skips_old_events_regardless_of_first_join_target() {
+    // The new node 3 first joins a cluster member (0), itself (3), or another new node (4).
+    for first_target in [0, 3, 4] {
+        let mut fixture = Fixture::new(15, 3);
+        fixture.send_at_interval(&[0, 1], 5, 20 * MILLISECOND);
+        fixture.run(5 * SECOND);
+        fixture.start_node(3);
+        fixture.start_node(4);
+        fixture.sim.join(3, first_target);
+        fixture.run(SECOND);
+        // Connect node 3 to the cluster. If it has only met node 4, the cluster joins it instead.
+        let (joiner, target) = if first_target == 4 { (0, 3) } else { (3, 0) };
+        fixture.sim.join(joiner, target);
+        fixture.run(SECOND);
+        fixture.send_event(0);
+        fixture.assert_all_delivered_after(60 * SECOND);
+        assert_eq!(
+            fixture.history.delivered_count(3),
+            1,
+            "first joined node {first_target}"
+        );
+    }
+}
+
+#[test]
+fn joiner_skips_old_events_buffered_by_paused_member() {
+    let mut fixture = Fixture::new(21, 3);
+    fixture.send_at_interval(&[0], 1, SECOND);
+    fixture.sim.pause(1);
+    fixture.send_at_interval(&[0], 3, 100 * MILLISECOND);
+    fixture.run(15 * SECOND);
+    fixture.start_node(3);
+    fixture.sim.join(3, 1);
+    fixture.run(SECOND);
+    fixture.sim.resume(1);
+    fixture.run(10 * SECOND);
+    fixture.send_event(0);
+    fixture.assert_all_delivered_after(5 * SECOND);
+    assert_eq!(fixture.history.delivered_count(3), 1);
+}
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn join_during_burst_leaves_no_gaps() {
+    let mut fixture = Fixture::new(16, 3);
+    fixture.send_at_interval(&[0], 500, MILLISECOND);
+    fixture.start_node(3);
+    fixture.sim.join(3, 1);
+    fixture.send_at_interval(&[0], 500, MILLISECOND);
+    fixture.assert_all_delivered_after(5 * SECOND);
+}
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn restart_soon_after_join_delivers_no_old_events() {
+    for delay_millis in [10, 100, 700] {
+        let mut fixture = Fixture::new(17, 2);
+        fixture.send_at_interval(&[0], 5, 4 * SECOND);
+        fixture.start_node(2);
+        fixture.sim.join(2, 0);
+        fixture.run(delay_millis * MILLISECOND);
+        fixture.stop_node(2);
+        fixture.start_node(2);
+        fixture.sim.join(2, 0);
+        fixture.assert_all_delivered_after(60 * SECOND);
+        assert_eq!(
+            fixture.history.delivered_count(2),
+            0,
+            "after {delay_millis} ms"
+        );
+    }
+}
+
+/// Node 2 joins through node 1, which has missed events, so its cursor (the last sequence number that counts as
+/// delivered) starts too low. The events after the cursor still precede its cutoff.
+#[test]
+fn cursor_from_lagging_member_brings_no_stale_events_after_restart() {
+    let mut fixture = Fixture::new(23, 2);
+    fixture.send_at_interval(&[0], 1, SECOND);
+    fixture.sim.network.split_off(1);
+    fixture.send_at_interval(&[0], 3, 5 * SECOND);
+    fixture.sim.network.split_off(2);
+    fixture.start_node(2);
+    fixture.sim.join(2, 1);
+    fixture.run(2 * SECOND);
+    fixture.stop_node(2);
+    fixture.sim.network.heal();
+    fixture.start_node(2);
+    fixture.sim.run_until(60 * SECOND, Simulation::is_converged);
+    fixture.assert_all_delivered_after(10 * SECOND);
+    assert_eq!(fixture.history.delivered_count(2), 0);
+}
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn replay_fetches_old_events_missing_at_join_target() {
+    let mut fixture = Fixture::new(18, 2);
+    fixture.send_at_interval(&[0], 600, 10 * MILLISECOND);
+    fixture.run(15 * SECOND);
+    fixture.start_node(2);
+    fixture.sim.join(2, 0);
+    fixture.run(5 * SECOND);
+    fixture.start_node(3);
+    fixture.history.allow_replay(3);
+    let (addresses, replay) = (vec![Simulation::initial_addr(2).to_string()], true);
+    fixture.sim.with_serf(3, |serf, now| {
+        serf.start(now, Operation::Join { addresses, replay })
+    });
+    fixture.assert_all_delivered_after(5 * SECOND);
+    assert_eq!(
+        [2, 3].map(|node| fixture.history.delivered_count(node)),
+        [0, 600]
+    );
+}
+
+/// The restart is quick enough that gossip still carries the event and the query that the previous run has handled.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn quick_restart_without_snapshot_repeats_no_event_and_no_query() {
+    for rng_seed in 0..12 {
+        let configure: fn(&mut SerfConfig) = if rng_seed % 2 == 0 {
+            enable_encryption
+        } else {
+            |_| {}
+        };
+        let mut fixture = Fixture::with_config(rng_seed, 5, configure);
+        // A sender's first event creates a cursor at each receiver, and later events only advance it. Runs with a
+        // random seed of 6 or more send an earlier event first, so that both cases are covered.
+        let earlier_event_count = usize::from(rng_seed >= 6);
+        fixture.send_at_interval(&[1], earlier_event_count, 5 * SECOND);
+        fixture.send_event(1);
+        fixture.send_query(1);
+        fixture.run(30 * MILLISECOND);
+        fixture.destroy_node(4);
+        fixture.start_node(4);
+        // In every third run, the node waits for its peers to find it.
+        if rng_seed % 3 > 0 {
+            fixture.sim.join(4, 0);
+        }
+        fixture.run(10 * SECOND);
+        assert_eq!(fixture.history.delivered_count(4), 0, "seed {rng_seed}");
+        let queries = fixture.query_receivers.iter().filter(|node| **node == 4);
+        assert_eq!(queries.count(), 1, "seed {rng_seed}");
+    }
+}
+
+/// A new node estimates when an event was sent from the age that a peer reports when it supplies missed events
+/// (a *sync*). A delayed response therefore makes old events look newer than they are.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn slow_first_sync_delivers_no_old_events() {
+    for delay_start_millis in 0..30 {
+        let mut fixture = Fixture::new(24, 1);
+        fixture.send_at_interval(&[0], 5, 100 * MILLISECOND);
+        fixture.start_node(1);
+        fixture.sim.join(1, 0);
+        fixture.run(delay_start_millis * MILLISECOND);
+        fixture.sim.delay_messages(1, fixture.sim.now + SECOND);
+        fixture.run(5 * SECOND);
+        fixture.send_event(0);
+        fixture.assert_all_delivered_after(5 * SECOND);
+        assert_eq!(
+            fixture.history.delivered_count(1),
+            1,
+            "after {delay_start_millis} ms"
+        );
+    }
+}
+
+/// Each new node replaces an earlier one and joins through the previous new node. Estimates of when events were sent
+/// thus pass through many nodes, and their errors could add up.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn new_nodes_on_lossy_network_deliver_no_stale_events() {
+    for (rng_seed, loss_rate) in [(29, 0.0), (30, 0.01), (31, 0.01), (32, 0.1)] {
+        let mut fixture = Fixture::new(rng_seed, 6);
+        fixture.sim.network.loss_rate = loss_rate;
+        for round in 0..40 {
+            // Replace nodes 2 to 5 in turn.
+            let node = 2 + round % 4;
+            fixture.send_at_interval(&[0], 20, 50 * MILLISECOND);
+            fixture.destroy_node(node);
+            fixture.start_node(node);
+            let previous_node = 2 + (round + 3) % 4;
+            fixture.sim.join(node, previous_node);
+        }
+        fixture.sim.network.loss_rate = 0.0;
+        fixture.assert_all_delivered_after(40 * SECOND);
+    }
+}
