@@ -112,29 +112,76 @@ const CLIENT_COMMANDS: &[(&[&str], i32)] = &[
     (&["member"], 127),
 ];
 
-/// Command lines whose exit codes differ on purpose. Each entry has the command line, Serf's code, serfling's code,
-/// and an excerpt of the documentation that explains the difference.
-const DIVERGENT_COMMANDS: &[(&[&str], i32, i32, &str)] = &[
-    (
-        &["members", "x", "-format=xml"],
-        0,
-        1,
-        "`members x -status=failed`",
-    ),
-    (
-        &["info", "x", "-format=xml"],
-        0,
-        1,
-        "`members x -status=failed`",
-    ),
-    (&["tags", "-set", "a=1", "b=2"], 0, 1, "`tags -set a=1 b=2`"),
-    (&["tags", "-delete", "a", "b"], 0, 1, "`tags -set a=1 b=2`"),
-    (&["event", "-coalesce", "false"], 0, 1, "-coalesce false"),
-    (&["members", "-detailed", "false"], 0, 1, "-coalesce false"),
-    (&["force-leave", "-prune", "True"], 0, 1, "-coalesce false"),
-    (&["query", "-timeout=-1s", "x"], 0, 1, "`query -timeout=-1s"),
-    (&["help"], 127, 0, "`help`"),
-    (&["help", "members"], 127, 0, "`help`"),
+/// A command line whose exit code differs from Serf's on purpose.
+struct DivergentCommand {
+    command_line: &'static [&'static str],
+    serf_code: i32,
+    serfling_code: i32,
+    /// Text from `docs/compatibility.md` that explains the difference.
+    doc_excerpt: &'static str,
+}
+
+const DIVERGENT_COMMANDS: &[DivergentCommand] = &[
+    DivergentCommand {
+        command_line: &["members", "x", "-format=xml"],
+        serf_code: 0,
+        serfling_code: 1,
+        doc_excerpt: "`members x -status=failed`",
+    },
+    DivergentCommand {
+        command_line: &["info", "x", "-format=xml"],
+        serf_code: 0,
+        serfling_code: 1,
+        doc_excerpt: "`members x -status=failed`",
+    },
+    DivergentCommand {
+        command_line: &["tags", "-set", "a=1", "b=2"],
+        serf_code: 0,
+        serfling_code: 1,
+        doc_excerpt: "`tags -set a=1 b=2`",
+    },
+    DivergentCommand {
+        command_line: &["tags", "-delete", "a", "b"],
+        serf_code: 0,
+        serfling_code: 1,
+        doc_excerpt: "`tags -set a=1 b=2`",
+    },
+    DivergentCommand {
+        command_line: &["event", "-coalesce", "false"],
+        serf_code: 0,
+        serfling_code: 1,
+        doc_excerpt: "-coalesce false",
+    },
+    DivergentCommand {
+        command_line: &["members", "-detailed", "false"],
+        serf_code: 0,
+        serfling_code: 1,
+        doc_excerpt: "-coalesce false",
+    },
+    DivergentCommand {
+        command_line: &["force-leave", "-prune", "True"],
+        serf_code: 0,
+        serfling_code: 1,
+        doc_excerpt: "-coalesce false",
+    },
+    DivergentCommand {
+        command_line: &["query", "-timeout=-1s", "x"],
+        serf_code: 0,
+        serfling_code: 1,
+        doc_excerpt: "`query -timeout=-1s",
+    },
+    DivergentCommand {
+        command_line: &["help"],
+        serf_code: 127,
+        serfling_code: 0,
+        doc_excerpt: "`help`",
+    },
+    DivergentCommand {
+        command_line: &["help", "members"],
+        serf_code: 127,
+        serfling_code: 0,
+        doc_excerpt: "`help`",
+    },
 ];
 
 /// The result of starting an agent with some arguments.
@@ -235,7 +282,7 @@ const AGENT_ARGUMENTS: &[(&[&str], StartupOutcome)] = &[
 ];
 
 /// Reads `docs/compatibility.md`, which must mention each intended difference.
-fn compatibility_doc() -> String {
+fn read_compatibility_doc() -> String {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/compatibility.md");
     std::fs::read_to_string(path).expect("failed to read docs/compatibility.md")
 }
@@ -246,6 +293,7 @@ fn run_for_exit_code(kind: AgentKind, agent: &Agent, command_line: &[&str]) -> i
     let output = run(kind, agent.rpc_port, command_line);
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     if kind == AgentKind::Serfling {
+        // These are the stray arguments that the tables use.
         let has_stray_argument = ["x", "b=2", "-bogus"]
             .iter()
             .any(|argument| command_line.last() == Some(argument));
@@ -276,11 +324,11 @@ fn run_for_exit_code(kind: AgentKind, agent: &Agent, command_line: &[&str]) -> i
 #[test]
 #[ignore = "needs serf"]
 fn accepted_command_lines_match_serf() {
-    let documentation = compatibility_doc();
+    let compatibility_doc = read_compatibility_doc();
     for agent_kind in AgentKind::BOTH {
         let agent = Agent::start(agent_kind, &["-tag=role=web"]);
-        // Run both CLIs in parallel, because some commands wait for a timeout.
-        let exit_codes = |command_line| {
+        // Run both CLIs in parallel, because some commands wait for a timeout. Returns the exit codes, Serf's first.
+        let run_both_clis = |command_line| {
             std::thread::scope(|scope| {
                 let agent = &agent;
                 let spawn_cli =
@@ -290,36 +338,43 @@ fn accepted_command_lines_match_serf() {
                     .map(|thread| thread.join().unwrap())
             })
         };
-        let results = CLIENT_COMMANDS.iter().map(|(command_line, expected)| {
-            (command_line, exit_codes(command_line), [*expected; 2])
+        let comparisons = CLIENT_COMMANDS.iter().map(|(command_line, expected)| {
+            (command_line, run_both_clis(command_line), [*expected; 2])
         });
-        let mismatches: Vec<_> = results
+        let mismatches: Vec<_> = comparisons
             .filter(|(_, actual, expected)| actual != expected)
             .collect();
         assert!(mismatches.is_empty(), "with {agent_kind:?}: {mismatches:?}");
         // Skip the Serf agent, which sometimes reports an extra ack with an empty sender and so fails
         // `reachability`.
         if agent_kind == AgentKind::Serfling {
-            assert_eq!(exit_codes(&["reachability", "x", "-bogus"]), [0; 2]);
+            assert_eq!(run_both_clis(&["reachability", "x", "-bogus"]), [0; 2]);
         }
-        for (command_line, serf_code, serfling_code, doc_excerpt) in DIVERGENT_COMMANDS {
+        for DivergentCommand {
+            command_line,
+            serf_code,
+            serfling_code,
+            doc_excerpt,
+        } in DIVERGENT_COMMANDS
+        {
             assert_eq!(
-                exit_codes(command_line),
+                run_both_clis(command_line),
                 [*serf_code, *serfling_code],
                 "{command_line:?} with {agent_kind:?}"
             );
-            assert!(documentation.contains(doc_excerpt), "{doc_excerpt}");
+            assert!(compatibility_doc.contains(doc_excerpt), "{doc_excerpt}");
         }
     }
+    // Guards against the table being cut down by accident.
     assert!(CLIENT_COMMANDS.len() >= 60);
 }
 
 /// Starts an agent with these arguments. Returns an error with the agent's log if the outcome is not `expected`.
-fn try_start_agent(
+fn check_startup_outcome(
     kind: AgentKind,
     arguments: &[&str],
     expected: StartupOutcome,
-) -> Result<StartupOutcome, String> {
+) -> Result<(), String> {
     let ports = (free_port(), free_port());
     let mut agent = Agent::spawn_on_ports(kind, arguments, ports);
     let mut outcome = None;
@@ -341,7 +396,7 @@ fn try_start_agent(
     let log = agent.log();
     let outcome = outcome.expect("an outcome");
     if outcome == expected {
-        Ok(outcome)
+        Ok(())
     } else {
         Err(format!("{kind:?} with {arguments:?}: {outcome:?}\n{log}"))
     }
@@ -352,16 +407,16 @@ fn try_start_agent(
 fn accepted_agent_arguments_match_serf() {
     for (arguments, expected) in AGENT_ARGUMENTS {
         for kind in AgentKind::BOTH {
-            let outcome = try_start_agent(kind, arguments, *expected);
+            let first_attempt = check_startup_outcome(kind, arguments, *expected);
             // Another process may have taken the free port before the agent bound it.
             let retry_on_port_conflict = |error: String| {
                 assert!(
                     error.to_lowercase().contains("address already in use"),
                     "{error}"
                 );
-                try_start_agent(kind, arguments, *expected)
+                check_startup_outcome(kind, arguments, *expected)
             };
-            outcome.or_else(retry_on_port_conflict).unwrap();
+            first_attempt.or_else(retry_on_port_conflict).unwrap();
         }
     }
     assert!(AGENT_ARGUMENTS.len() >= 60);

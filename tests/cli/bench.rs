@@ -50,10 +50,11 @@ fn run_expecting_failure(address: &str, arguments: &[&str]) -> String {
     String::from_utf8(output.stderr).expect("output is UTF-8")
 }
 
-fn report_count(report: &Value, field: &str) -> u64 {
-    report[field]
+/// Reads a counter, such as `sent` or `lost`, from a JSON report.
+fn report_count(report: &Value, counter_name: &str) -> u64 {
+    report[counter_name]
         .as_u64()
-        .unwrap_or_else(|| panic!("{field} in {report}"))
+        .unwrap_or_else(|| panic!("{counter_name} in {report}"))
 }
 
 const WORKLOADS: [Workload; 11] = [
@@ -144,14 +145,16 @@ fn mixed_workload_reports_each_part_and_counts_log_lines() {
             &[&load_flags[..], &[workload_mix]].concat(),
         );
         assert_eq!(report["workload"], workload_mix);
-        let parts = report["parts"].as_array().expect("one part per workload");
-        let response_counts: Vec<u64> = parts
+        let workload_reports = report["parts"].as_array().expect("one part per workload");
+        let response_counts: Vec<u64> = workload_reports
             .iter()
-            .map(|part| report_count(part, "answered"))
+            .map(|workload_report| report_count(workload_report, "answered"))
             .collect();
         assert_eq!(response_counts.len(), 5);
         assert!(response_counts.iter().all(|count| *count > 0), "{report}");
-        assert!(response_counts[0] > 2 * response_counts[1], "{report}");
+        let (members_count, fan_out_count) = (response_counts[0], response_counts[1]);
+        // The weights are 6 to 2; the lower ratio leaves room for chance.
+        assert!(members_count > 2 * fan_out_count, "{report}");
         assert_eq!(
             response_counts.iter().sum::<u64>(),
             report_count(&report, "answered")
@@ -160,11 +163,11 @@ fn mixed_workload_reports_each_part_and_counts_log_lines() {
         match kind {
             AgentKind::Serfling => {
                 assert_eq!(report_count(&report, "answered"), 300, "{report}");
-                assert_eq!(delivered_count, response_counts[1] * 2, "{report}");
+                assert_eq!(delivered_count, fan_out_count * 2, "{report}");
             }
             // Serf loses some query responses and some events.
             AgentKind::GoSerf => assert!(
-                (1..=response_counts[1] * 2).contains(&delivered_count),
+                (1..=fan_out_count * 2).contains(&delivered_count),
                 "{report}"
             ),
         }
@@ -177,28 +180,29 @@ fn mixed_workload_reports_each_part_and_counts_log_lines() {
 fn events_and_queries_are_measured_across_agents() {
     for kind in AgentKind::BOTH {
         let agents = ["a", "b"].map(|name| Agent::start(kind, &[&format!("-node={name}")]));
-        let [first, second] = &agents;
-        let seed = format!("127.0.0.1:{}", first.gossip_port);
-        second
+        let [receiver, sender] = &agents;
+        let seed_address = format!("127.0.0.1:{}", receiver.gossip_port);
+        sender
             .connect()
-            .join(&[seed], false)
+            .join(&[seed_address], false)
             .expect("failed to join");
         wait_for("both agents know each other", || {
-            first.connect().members().expect("members").len() == 2
+            receiver.connect().members().expect("members").len() == 2
         });
-        let (first_address, second_address) = (rpc_address(first), rpc_address(second));
+        let (receiver_address, sender_address) = (rpc_address(receiver), rpc_address(sender));
         let load_flags = [
-            &format!("-send={second_address}"),
-            &format!("-listen={first_address},{second_address}"),
+            &format!("-send={sender_address}"),
+            &format!("-listen={receiver_address},{sender_address}"),
             "-threads=2",
             "-rate=20",
             "-requests=20",
         ];
-        let event_report = run_for_json_report(&first_address, &load_flags);
+        let event_report = run_for_json_report(&receiver_address, &load_flags);
         let (delivered_count, lost_count) = (
             report_count(&event_report, "delivered"),
             report_count(&event_report, "lost"),
         );
+        // Each of the 20 events is due at both listeners.
         assert_eq!(delivered_count + lost_count, 40, "{kind:?}: {event_report}");
         // The sending agent delivers all 20 events to its own listener, so any further delivery has crossed the
         // network.
@@ -210,7 +214,7 @@ fn events_and_queries_are_measured_across_agents() {
 
         let query_arguments = ["-query-timeout=5s", "query"];
         let query_report = run_for_json_report(
-            &first_address,
+            &receiver_address,
             &[&load_flags[..], &query_arguments].concat(),
         );
         let (response_count, lost_count) = (
@@ -226,7 +230,7 @@ fn events_and_queries_are_measured_across_agents() {
 
 #[test]
 #[ignore = "needs serf"]
-fn joins_reach_the_given_agent_or_fail() {
+fn join_workload_reaches_target_or_fails() {
     let (agent, peer) = (
         Agent::start(AgentKind::Serfling, &[]),
         Agent::start(AgentKind::GoSerf, &[]),
@@ -244,7 +248,7 @@ fn joins_reach_the_given_agent_or_fail() {
 /// Under a load at which Serf drops events, deliveries and losses must add up to the number of expected deliveries.
 #[test]
 #[ignore = "needs serf"]
-fn lost_and_delivered_events_add_up() {
+fn overload_loses_events_on_serf_but_not_on_serfling() {
     let agent = Agent::start(AgentKind::GoSerf, &[]);
     let arguments = [
         "-clients=16",
@@ -322,6 +326,7 @@ fn bench_supports_unix_sockets_and_auth_tokens() {
          Hint: set SERF_RPC_AUTH or -rpc-auth to the agent's rpc_auth\n"
     );
 
+    // The rest of the test runs against an in-process server on a Unix socket.
     let mut server = serfling::node::Server::new(
         serfling::rpc::Config::default(),
         standalone_node(std::time::Instant::now(), standalone_config("n1")),
@@ -346,7 +351,7 @@ fn bench_supports_unix_sockets_and_auth_tokens() {
 }
 
 #[test]
-fn bench_failures_report_a_reason() {
+fn failed_run_reports_reason() {
     let closed_address = format!("127.0.0.1:{}", free_port());
     let stderr = run_expecting_failure(&closed_address, &["members"]);
     assert!(
@@ -424,12 +429,13 @@ fn start_fake_server(response: &'static [u8]) -> String {
 }
 
 #[test]
-fn invalid_responses_fail_the_run() {
+fn invalid_response_fails_run() {
     for (response, expected_prefix) in [
         (
             &b"HTTP/1.1 400 Bad Request\r\n\r\n"[..],
             "Error: invalid RPC response: ",
         ),
+        // A handshake response with the error `no`.
         (b"\x82\xa5Error\xa2no\xa3Seq\x00", "Error: no"),
         (b"", "Error: client closed: "),
         // The handshake response, followed by an unsolicited response.
@@ -501,6 +507,7 @@ fn runs_can_be_repeated_compared_and_split_into_intervals() {
         report.contains("A / B  lowest  highest\nanswered "),
         "{report}"
     );
+    // Both agents served all 50 requests, so the `A / B` column is 1.
     let answered_row = report.lines().find(|line| line.starts_with("answered "));
     let ratio = answered_row.and_then(|row| row.split_whitespace().nth(3)?.parse::<f64>().ok());
     assert_eq!(ratio, Some(1.0), "{report}");
@@ -535,11 +542,11 @@ fn runs_can_be_repeated_compared_and_split_into_intervals() {
 }
 
 #[test]
-fn histogram_of_a_comparison_covers_the_main_agent() {
-    let agents = [(); 2].map(|()| Agent::start(AgentKind::Serfling, &[]));
+fn comparison_histogram_covers_main_agent() {
+    let [main_agent, compared_agent] = [(); 2].map(|()| Agent::start(AgentKind::Serfling, &[]));
     let dir = tempfile::tempdir().expect("a temporary directory");
     let histogram_path = dir.path().join("times.hgrm");
-    let compare_flag = format!("-compare={}", rpc_address(&agents[1]));
+    let compare_flag = format!("-compare={}", rpc_address(&compared_agent));
     let histogram_flag = format!("-histogram={}", histogram_path.display());
     let flags = [
         &compare_flag,
@@ -548,7 +555,7 @@ fn histogram_of_a_comparison_covers_the_main_agent() {
         "-duration=200ms",
         "stats",
     ];
-    let runs = run_for_json_report(&rpc_address(&agents[0]), &flags);
+    let run_reports = run_for_json_report(&rpc_address(&main_agent), &flags);
     // The runs are limited by time, so their request counts tell them apart.
     let histogram = std::fs::read_to_string(histogram_path).expect("failed to read the histogram");
     let last_row = histogram
@@ -559,7 +566,7 @@ fn histogram_of_a_comparison_covers_the_main_agent() {
         .split_whitespace()
         .nth(2)
         .and_then(|count| count.parse().ok());
-    assert_eq!(total_count, Some(report_count(&runs[0], "answered")));
+    assert_eq!(total_count, Some(report_count(&run_reports[0], "answered")));
 }
 
 /// Starts a one-minute benchmark, and returns once it has printed its first interval.
@@ -579,7 +586,7 @@ fn start_long_run(agent: &Agent, workload: &str) -> std::process::Child {
 }
 
 #[test]
-fn interrupted_run_reports_and_deletes_its_tag() {
+fn interrupted_run_prints_report_and_deletes_tag() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     let fetch_tags = || agent.connect().members().unwrap()[0].tags.clone();
     let bench = start_long_run(&agent, "tags");

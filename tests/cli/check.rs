@@ -6,22 +6,25 @@
 use crate::common::agent::AgentKind;
 use crate::common::namespace::{Namespace, NamespacedAgent};
 
+/// No wrapper command: the agent runs as root of its namespace.
+const UNRESTRICTED: &[&str] = &[];
+
 /// A wrapper command that drops the capability to bind ports below 1024.
-const NO_LOW_PORTS: &[&str] = &[
+const WITHOUT_LOW_PORTS: &[&str] = &[
     "setpriv",
     "--bounding-set=-net_bind_service",
     "--inh-caps=-net_bind_service",
 ];
 
 /// A wrapper command that drops root's capability to bypass file permissions.
-const NO_DAC_OVERRIDE: &[&str] = &[
+const WITHOUT_DAC_OVERRIDE: &[&str] = &[
     "setpriv",
     "--bounding-set=-dac_override,-dac_read_search",
     "--inh-caps=-dac_override,-dac_read_search",
 ];
 
 /// A wrapper command that sets the file descriptor limit below the agent's minimum.
-const LOW_FD_LIMIT: &[&str] = &["prlimit", "--nofile=24"];
+const WITH_LOW_DESCRIPTOR_LIMIT: &[&str] = &["prlimit", "--nofile=24"];
 
 /// Runs `agent -check` under `wrapper`. Returns whether the configuration is valid, and the combined standard output
 /// and standard error.
@@ -108,315 +111,361 @@ fn create_fixture_files() -> tempfile::TempDir {
     dir
 }
 
-/// Each case has a wrapper command, the agent's flags, and part of the expected error, which is empty if the agent
-/// must start.
+/// A wrapper command, the agent's flags, and part of the expected error or `STARTS`.
+type StartupCase = (&'static [&'static str], &'static str, &'static str);
+
+/// The expected error of a case in which the agent must start.
+const STARTS: &str = "";
+
+/// Configurations on which `-check` and a real start must agree.
 ///
 /// The flags may contain these placeholders:
 ///
 /// - `DIR`: the directory from `create_fixture_files`.
 /// - `TAKEN`: a snapshot that another running agent has locked.
 /// - `LONG`: a name that is too long for a Unix socket.
-const STARTUP_CASES: &[(&[&str], &str, &str)] = &[
-    (&[], "-bind=127.0.0.1", ""),
+const STARTUP_CASES: &[StartupCase] = &[
+    (UNRESTRICTED, "-bind=127.0.0.1", STARTS),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=10.5.5.5 -rpc-addr=:7373 -metrics-addr=:9946",
-        "",
+        STARTS,
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -snapshot=DIR/snapshot -keyring-file=DIR/keys -tags-file=DIR/tags",
-        "",
+        STARTS,
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -snapshot=DIR/new -rpc-addr-file=DIR/new_addr -tags-file=DIR/none",
-        "",
+        STARTS,
     ),
-    (&[], "-bind=127.0.0.1 -config-file=DIR/collectors.json", ""),
-    (&[], "-bind=127.0.0.1 -rpc-addr=unix:DIR/rpc", ""),
     (
-        &[],
-        "-bind=127.0.0.1 -rpc-addr=off -rpc-addr-file=/nonexistent/file",
-        "",
+        UNRESTRICTED,
+        "-bind=127.0.0.1 -config-file=DIR/collectors.json",
+        STARTS,
     ),
-    (&[], "-iface=v0", ""),
+    (
+        UNRESTRICTED,
+        "-bind=127.0.0.1 -rpc-addr=unix:DIR/rpc",
+        STARTS,
+    ),
+    (
+        UNRESTRICTED,
+        "-bind=127.0.0.1 -rpc-addr=off -rpc-addr-file=/nonexistent/file",
+        STARTS,
+    ),
+    (UNRESTRICTED, "-iface=v0", STARTS),
     // Files.
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -config-file=DIR/misspelled.json",
         "did you mean \"log_level\"",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -config-file=DIR/missing.json",
         "cannot read",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -config-file=DIR/no_handler.json",
         "invalid event filter 'bar:x'",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -snapshot=/nonexistent/snapshot",
         "snapshot_path /nonexistent/snapshot",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -snapshot=/proc/snapshot",
         "snapshot_path /proc/snapshot",
     ),
-    (&[], "-bind=127.0.0.1 -snapshot=DIR/subdir", "a directory"),
     (
-        &[],
+        UNRESTRICTED,
+        "-bind=127.0.0.1 -snapshot=DIR/subdir",
+        "a directory",
+    ),
+    (
+        UNRESTRICTED,
         "-bind=127.0.0.1 -keyring-file=DIR/missing",
         "cannot read keyring_file",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -keyring-file=DIR/bad_keys",
         "key size must be 16, 24 or 32 bytes",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -tags-file=DIR/bad_tags",
         "is not a JSON object of strings",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -tags-file=DIR/large_tags",
         "limit of 512 bytes",
     ),
-    (&[], "-bind=127.0.0.1 -tags-file=DIR/subdir", "tags_file"),
     (
-        &[],
+        UNRESTRICTED,
+        "-bind=127.0.0.1 -tags-file=DIR/subdir",
+        "tags_file",
+    ),
+    (
+        UNRESTRICTED,
         "-bind=127.0.0.1 -rpc-addr-file=/nonexistent/file",
         "cannot write the RPC address",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -encrypt=AAAA",
         "the key must be 16, 24 or 32 bytes, got 3; generate one with `serfling keygen`",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -encrypt=AAECAwQFBgcICQoLDA0ODw== -keyring-file=DIR/keys",
-        "",
+        STARTS,
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -encrypt=AAAAAAAFBgcICQoLDA0ODw== -keyring-file=DIR/keys",
         "encrypt_key does not match any key in keyring_file",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -snapshot=TAKEN",
         "in use by another agent",
     ),
-    (&[], "-bind=127.0.0.1 -config-dir=DIR/conf", ""),
-    (&[], "-bind=127.0.0.1 -config-dir=DIR/own", ""),
+    (UNRESTRICTED, "-bind=127.0.0.1 -config-dir=DIR/conf", STARTS),
+    (UNRESTRICTED, "-bind=127.0.0.1 -config-dir=DIR/own", STARTS),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -config-file=DIR/no_name.json",
         "http_allowed_names: names must not be empty",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -snapshot=DIR/new -tags-file=DIR/new",
         "tags_file: snapshot_path refers to the same file",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -snapshot=DIR/new -tags-file=DIR/here/new",
         "tags_file: snapshot_path refers to the same file",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -snapshot=DIR/new -rpc-addr=unix:DIR/new",
         "rpc_addr: snapshot_path refers to the same file",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -encrypt=AAECAwQFBgcICQoLDA0ODw== -snapshot=DIR/new -http-addr=unix:DIR/new.keyring",
         "http_addr: the keyring next to snapshot_path refers to the same file",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -config-file=DIR/own/agent.json -rpc-addr-file=DIR/here/own/agent.json",
         "agent.json is a configuration file",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -rpc-addr-file=DIR/new/",
         "new/ is a directory; specify a file",
     ),
     (
-        LOW_FD_LIMIT,
+        WITH_LOW_DESCRIPTOR_LIMIT,
         "-bind=127.0.0.1",
         "the file descriptor limit is 24, but the agent needs at least 32",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -config-file=DIR/locked.json -snapshot=DIR/locked.json",
         "locked.json is a configuration file",
     ),
     // Permissions.
     (
-        NO_DAC_OVERRIDE,
+        WITHOUT_DAC_OVERRIDE,
         "-bind=127.0.0.1 -config-file=DIR/locked.json",
         "the agent's user needs read permission",
     ),
     (
-        NO_DAC_OVERRIDE,
+        WITHOUT_DAC_OVERRIDE,
         "-bind=127.0.0.1 -keyring-file=DIR/locked_keys",
         "the agent's user needs read and write permission",
     ),
     (
-        NO_DAC_OVERRIDE,
+        WITHOUT_DAC_OVERRIDE,
         "-bind=127.0.0.1 -tags-file=DIR/locked_keys",
         "cannot be read: Permission denied",
     ),
     (
-        NO_DAC_OVERRIDE,
+        WITHOUT_DAC_OVERRIDE,
         "-bind=127.0.0.1 -rpc-addr-file=DIR/locked_dir/address",
         "cannot write the RPC address",
     ),
     (
-        NO_DAC_OVERRIDE,
+        WITHOUT_DAC_OVERRIDE,
         "-bind=127.0.0.1 -rpc-addr-file=DIR/locked_hard_link",
         "cannot write the RPC address",
     ),
     (
-        NO_DAC_OVERRIDE,
+        WITHOUT_DAC_OVERRIDE,
         "-bind=127.0.0.1 -rpc-addr=unix:DIR/locked_dir/rpc",
         "cannot listen on unix:",
     ),
     (
-        NO_DAC_OVERRIDE,
+        WITHOUT_DAC_OVERRIDE,
         "-bind=127.0.0.1 -snapshot=DIR/locked_snapshot",
-        "",
+        STARTS,
     ),
     (
-        NO_DAC_OVERRIDE,
+        WITHOUT_DAC_OVERRIDE,
         "-bind=127.0.0.1 -snapshot=DIR/locked_dir/snapshot",
-        "",
+        STARTS,
     ),
     // Joins.
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -join=127.0.0.1:1",
+        // Without the first letter, whose case varies.
         "onnection refused",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -join=127.0.0.1:1 -join=127.0.0.1:8000",
-        "",
+        STARTS,
     ),
-    (&[], "-bind=127.0.0.1 -join=other/127.0.0.1:8000", ""),
-    // `localhost` resolves to both loopback addresses.
-    (&[], "-bind=[::1]:7946 -join=localhost", ""),
     (
-        &[],
+        UNRESTRICTED,
+        "-bind=127.0.0.1 -join=other/127.0.0.1:8000",
+        STARTS,
+    ),
+    // `localhost` resolves to both loopback addresses.
+    (UNRESTRICTED, "-bind=[::1]:7946 -join=localhost", STARTS),
+    (
+        UNRESTRICTED,
         "-bind=127.0.0.1 -join=nosuch.invalid",
         "nosuch.invalid",
     ),
-    (&[], "-bind=127.0.0.1 -retry-join=127.0.0.1:1", ""),
+    (
+        UNRESTRICTED,
+        "-bind=127.0.0.1 -retry-join=127.0.0.1:1",
+        STARTS,
+    ),
     // Addresses.
     (
-        &[],
+        UNRESTRICTED,
         "-bind=10.9.9.9",
         "cannot assign requested address: this host has 127.0.0.1 on lo, ",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=nosuch.invalid",
         "cannot resolve the bind address",
     ),
-    (&[], "-bind=lo", "lo is a network interface; use -iface=lo"),
     (
-        &[],
+        UNRESTRICTED,
+        "-bind=lo",
+        "lo is a network interface; use -iface=lo",
+    ),
+    (
+        UNRESTRICTED,
         "-advertise=nosuch.invalid",
         "cannot resolve the advertise address",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-advertise=:5",
         "the host is missing; specify an address that other nodes can reach",
     ),
-    (&[], "-iface=nosuch", "interface nosuch: no such interface"),
     (
-        &[],
+        UNRESTRICTED,
+        "-iface=nosuch",
+        "interface nosuch: no such interface",
+    ),
+    (
+        UNRESTRICTED,
         "-iface=v0 -bind=10.9.9.9",
         "interface v0: does not have the address 10.9.9.9",
     ),
-    (&[], "-bind=127.0.0.1 -rpc-addr=10.9.9.9", "10.5.5.5 on v0"),
     (
-        &[],
+        UNRESTRICTED,
+        "-bind=127.0.0.1 -rpc-addr=10.9.9.9",
+        "10.5.5.5 on v0",
+    ),
+    (
+        UNRESTRICTED,
         "-bind=127.0.0.1 -rpc-addr=nosuch.invalid",
         "cannot listen on nosuch.invalid:7373",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -metrics-addr=10.9.9.9",
         "-metrics-addr: cannot listen on 10.9.9.9:9946: cannot assign",
     ),
     // Ports. Another agent, which has no RPC port, already uses port 8000 for gossip.
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1:8000",
         "cannot listen for gossip on 127.0.0.1:8000: address already in use",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -rpc-addr=127.0.0.1:8000",
         "cannot listen on 127.0.0.1:8000: address already in use",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -metrics-addr=127.0.0.1:8000",
         "-metrics-addr: cannot listen on 127.0.0.1:8000: address already in use",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -rpc-addr=127.0.0.1:7946",
         "cannot listen on 127.0.0.1:7946: address already in use",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -metrics-addr=127.0.0.1:7373",
         "-metrics-addr: cannot listen on 127.0.0.1:7373: address already in use",
     ),
     (
-        NO_LOW_PORTS,
+        WITHOUT_LOW_PORTS,
         "-bind=127.0.0.1:80",
         "cannot listen for gossip on 127.0.0.1:80: permission denied: ports below 1024",
     ),
     (
-        NO_LOW_PORTS,
+        WITHOUT_LOW_PORTS,
         "-bind=127.0.0.1 -rpc-addr=127.0.0.1:80",
         "permission denied: ports below 1024",
     ),
     (
-        NO_LOW_PORTS,
+        WITHOUT_LOW_PORTS,
         "-bind=127.0.0.1 -metrics-addr=127.0.0.1:80",
         "permission denied: ports below 1024",
     ),
-    (NO_LOW_PORTS, "-bind=127.0.0.1:1024", ""),
+    (WITHOUT_LOW_PORTS, "-bind=127.0.0.1:1024", STARTS),
     // Unix sockets.
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -rpc-addr=unix:/nonexistent/rpc",
         "no such file or directory",
     ),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -rpc-addr=unix:DIR/keys",
         "address already in use",
     ),
-    (&[], "-bind=127.0.0.1 -rpc-addr=unix:/tmp/LONG", "SUN_LEN"),
     (
-        &[],
+        UNRESTRICTED,
+        "-bind=127.0.0.1 -rpc-addr=unix:/tmp/LONG",
+        "SUN_LEN",
+    ),
+    (
+        UNRESTRICTED,
         "-bind=127.0.0.1 -rpc-addr=unix:/proc/rpc",
         "cannot listen on unix:/proc/rpc",
     ),
@@ -424,23 +473,23 @@ const STARTUP_CASES: &[(&[&str], &str, &str)] = &[
 
 /// Like `STARTUP_CASES`, for mDNS discovery.
 #[cfg(feature = "mdns")]
-const DISCOVERY_CASES: &[(&[&str], &str, &str)] = &[
-    (&[], "-bind=127.0.0.1 -discover=x", ""),
+const DISCOVERY_CASES: &[StartupCase] = &[
+    (UNRESTRICTED, "-bind=127.0.0.1 -discover=x", STARTS),
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -discover=x -mdns-iface=nosuch",
         "interface nosuch: no such interface",
     ),
     #[cfg(feature = "dns")]
     (
-        &[],
+        UNRESTRICTED,
         "-bind=127.0.0.1 -discover=x -dns-addr=0.0.0.0:5353",
         "cannot use multicast DNS on interface lo: Address already in use",
     ),
 ];
 #[cfg(not(feature = "mdns"))]
-const DISCOVERY_CASES: &[(&[&str], &str, &str)] = &[(
-    &[],
+const DISCOVERY_CASES: &[StartupCase] = &[(
+    UNRESTRICTED,
     "-bind=127.0.0.1 -discover=x",
     "not supported by this build",
 )];
@@ -482,7 +531,7 @@ fn check_agrees_with_startup() {
             "{flags:?}: the check left files behind"
         );
         assert!(
-            is_valid == expected_error.is_empty() && output.contains(expected_error),
+            is_valid == (*expected_error == STARTS) && output.contains(expected_error),
             "{flags:?}: {output}"
         );
         let mut agent =
@@ -502,7 +551,8 @@ fn check_agrees_with_startup() {
 fn ignored_file_in_config_dir_is_reported() {
     let (namespace, dir) = (Namespace::new(), create_fixture_files());
     let config_dir = dir.path().join("conf");
-    let write_file = |name: &str, text: &str| std::fs::write(config_dir.join(name), text).unwrap();
+    let write_file =
+        |name: &str, content: &str| std::fs::write(config_dir.join(name), content).unwrap();
     write_file("notes", "");
     write_file(".agent.json.swp", "");
     write_file("notify", "#!/bin/sh");
@@ -519,18 +569,18 @@ fn ignored_file_in_config_dir_is_reported() {
         "-bind=127.0.0.1",
         &format!("-config-dir={}", config_dir.display()),
     ];
-    let (is_valid, output) = run_check(&namespace, &[], &flags);
+    let (is_valid, output) = run_check(&namespace, UNRESTRICTED, &flags);
     assert!(is_valid, "{output}");
     let mut agent = NamespacedAgent::start(&namespace, AgentKind::Serfling, &flags);
     assert!(agent.wait_until_serving());
     // Warnings are logged only after the banner, so wait for the last one.
     agent.wait_for_log("conf/secrets is ignored");
-    for text in [output, agent.log()] {
-        let warnings: Vec<_> = text
+    for printed in [output, agent.log()] {
+        let warnings: Vec<_> = printed
             .lines()
             .filter(|line| line.contains("is ignored"))
             .collect();
-        assert_eq!(warnings.len(), 2, "{text}");
+        assert_eq!(warnings.len(), 2, "{printed}");
         assert!(warnings[0].contains("conf/notes") && warnings[1].contains("conf/secrets "));
     }
     assert!(agent.log().contains("Encrypted: true"));
@@ -606,14 +656,18 @@ ring() { echo "{\"begun_with\": \"\", \"keys\": [\"$1AwQFBgcICQoLDA0ODw==\"]}" >
 
 #[test]
 #[ignore = "needs namespaces"]
-fn ignored_encryption_key_always_causes_a_warning() {
+fn ignored_encryption_key_always_causes_warning() {
     let namespace = Namespace::new();
     for (script, expected_warning) in CONFIG_DIR_CASES {
         let dir = tempfile::tempdir().unwrap();
         let mut shell = namespace.command(&["sh", "-ec", &format!("{SHELL_HELPERS}{script}")]);
         assert!(shell.current_dir(&dir).status().unwrap().success());
         let config_dir_flag = format!("-config-dir={}", dir.path().display());
-        let (is_valid, output) = run_check(&namespace, &[], &["-bind=127.0.0.1", &config_dir_flag]);
+        let (is_valid, output) = run_check(
+            &namespace,
+            UNRESTRICTED,
+            &["-bind=127.0.0.1", &config_dir_flag],
+        );
         let warning_count = usize::from(!expected_warning.is_empty());
         assert!(
             is_valid && output.contains(expected_warning),
@@ -632,13 +686,13 @@ fn ignored_encryption_key_always_causes_a_warning() {
 fn check_reports_missing_private_address() {
     let namespace = Namespace::new();
     // Having no address at all is valid, because the network may come up later. Having only a public address is not.
-    let (is_valid, output) = run_check(&namespace, &[], &[]);
+    let (is_valid, output) = run_check(&namespace, UNRESTRICTED, &[]);
     assert!(is_valid, "{output}");
     namespace.add_interface("v0");
     namespace.ip("address add 8.8.4.4/24 dev v0");
-    let (is_valid, output) = run_check(&namespace, &[], &[]);
+    let (is_valid, output) = run_check(&namespace, UNRESTRICTED, &[]);
     assert!(!is_valid && output.contains("8.8.4.4 on v0"), "{output}");
-    let (is_valid, output) = run_check(&namespace, &[], &["-advertise=8.8.4.4"]);
+    let (is_valid, output) = run_check(&namespace, UNRESTRICTED, &["-advertise=8.8.4.4"]);
     assert!(is_valid, "{output}");
 }
 
@@ -650,7 +704,7 @@ fn check_lists_all_errors_and_marks_host_dependent_ones() {
     let path = |name: &str| dir.path().join(name).display().to_string();
     let (is_valid, output) = run_check(
         &namespace,
-        &[],
+        UNRESTRICTED,
         &[
             "-bind=10.9.9.9",
             "-retry-interval=5",
@@ -691,7 +745,7 @@ fn check_lists_all_errors_and_marks_host_dependent_ones() {
     // An unwritable tags file is only a warning, because the agent can start without it.
     let (is_valid, output) = run_check(
         &namespace,
-        &[],
+        UNRESTRICTED,
         &["-bind=127.0.0.1", "-tags-file=/nonexistent/tags"],
     );
     assert!(
@@ -705,7 +759,7 @@ fn check_lists_all_errors_and_marks_host_dependent_ones() {
 fn check_prints_startup_warnings() {
     let namespace = Namespace::new();
     let flags = ["-bind=127.0.0.1", "-rpc-addr=0.0.0.0"];
-    let (is_valid, output) = run_check(&namespace, &[], &flags);
+    let (is_valid, output) = run_check(&namespace, UNRESTRICTED, &flags);
     let mut agent = NamespacedAgent::start(&namespace, AgentKind::Serfling, &flags);
     assert!(is_valid && agent.wait_until_serving(), "{output}");
     let warning = "RPC is listening on 0.0.0.0:7373 without an auth token";
@@ -718,7 +772,7 @@ fn check_prints_startup_warnings() {
         "-retry-join=127.0.0.1:1",
         "-retry-max=3",
     ];
-    let (is_valid, output) = run_check(&namespace, &[], &flags);
+    let (is_valid, output) = run_check(&namespace, UNRESTRICTED, &flags);
     assert!(is_valid && output.contains("retry_join: no address is reachable"));
 }
 
@@ -748,7 +802,7 @@ fn check_rejects_unusable_options_that_startup_tolerates() {
         ),
     ] {
         let flags = ["-bind=127.0.0.1", &flag.replace("DIR", dir_path)];
-        let (is_valid, output) = run_check(&namespace, &[], &flags);
+        let (is_valid, output) = run_check(&namespace, UNRESTRICTED, &flags);
         assert!(
             !is_valid && output.contains(expected_error),
             "{flag}: {output}"
@@ -780,7 +834,7 @@ fn check_accepts_handlers_that_use_shell_syntax() {
     let flags = flags.each_ref().map(String::as_str);
     let (is_valid, output) = run_check(
         &namespace,
-        &[],
+        UNRESTRICTED,
         &[&["-bind=127.0.0.1"], &flags[..]].concat(),
     );
     assert!(is_valid, "{output}");
@@ -794,7 +848,7 @@ fn invalid_value_causes_exactly_one_error() {
     for invalid_flag in ["-protocol=9", "-encrypt=KEY"] {
         let (is_valid, output) = run_check(
             &namespace,
-            &[],
+            UNRESTRICTED,
             &["-bind=127.0.0.1", &snapshot_flag, invalid_flag],
         );
         assert!(!is_valid && output.matches("==>").count() == 1, "{output}");
@@ -809,22 +863,25 @@ fn check_succeeds_while_agent_is_running() {
         let flags = ["-bind=127.0.0.1:7946", "-rpc-addr=127.0.0.1:7373"];
         let mut agent = NamespacedAgent::start(&namespace, kind, &flags);
         assert!(agent.wait_until_serving(), "{}", agent.log());
-        let (is_valid, output) = run_check(&namespace, &[], &flags);
+        let (is_valid, output) = run_check(&namespace, UNRESTRICTED, &flags);
         assert!(is_valid, "{output}");
         assert_eq!(
             output.matches("the agent at 127.0.0.1:7373").count(),
             2,
             "{output}"
         );
-        // The running agent's ports are excused only for its own configuration. For another agent, they are a
-        // conflict.
-        let (is_valid, output) =
-            run_check(&namespace, &[], &["-node=second", "-bind=127.0.0.1:7947"]);
+        // Ports in use are tolerated only when checking the running agent's own configuration. For another agent,
+        // they are a conflict.
+        let (is_valid, output) = run_check(
+            &namespace,
+            UNRESTRICTED,
+            &["-node=second", "-bind=127.0.0.1:7947"],
+        );
         assert!(!is_valid && output.contains("127.0.0.1:7373: address already in use"));
         // Other errors are still reported.
         let (is_valid, _) = run_check(
             &namespace,
-            &[],
+            UNRESTRICTED,
             &[flags[0], flags[1], "-snapshot=/nonexistent/x"],
         );
         assert!(!is_valid);

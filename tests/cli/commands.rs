@@ -11,6 +11,9 @@ use crate::common::cli::{run, stdout_and_code};
 use crate::common::terminal::Terminal;
 use crate::common::{tempdir_in_memory, wait_for};
 
+/// An RPC port on which nothing listens, for commands that must not reach an agent.
+const CLOSED_PORT: u16 = 1;
+
 /// Sorts the lines, and the tokens within each line, because Serf prints members and tags in random order.
 fn normalize_order(text: &str) -> String {
     let mut lines: Vec<String> = text
@@ -103,14 +106,15 @@ const ATTEMPTS_MAX: usize = 5;
 /// Whether the output shows a race in the Serf agent: at a query's deadline, it may report acks and responses with
 /// an empty sender.
 fn has_reply_without_sender(output: &Output) -> bool {
-    let text = String::from_utf8_lossy(&output.stdout);
+    let stdout = String::from_utf8_lossy(&output.stdout);
     let markers = [
         "Ack from ''",
         "Response from ''",
+        // An empty name in a JSON list.
         "    \"\"",
         "Acks from non-live nodes",
     ];
-    markers.iter().any(|marker| text.contains(marker))
+    markers.iter().any(|marker| stdout.contains(marker))
 }
 
 /// Runs a command line with both CLIs concurrently, and returns the outputs, Serf's first. The Serf agent loses some
@@ -162,12 +166,12 @@ fn valid_command_output_matches_serf() {
     for agent_kind in AgentKind::BOTH {
         let agent = Agent::start(agent_kind, &["-tag", "role=web", "-tag", "dc=east"]);
         std::thread::scope(|scope| {
-            for line in VALID_COMMANDS {
+            for command_line in VALID_COMMANDS {
                 // Run queries concurrently, because each stays open until its timeout.
-                if line[0] == "query" {
-                    scope.spawn(|| assert_same_output(&agent, line));
+                if command_line[0] == "query" {
+                    scope.spawn(|| assert_same_output(&agent, command_line));
                 } else {
-                    assert_same_output(&agent, line);
+                    assert_same_output(&agent, command_line);
                 }
             }
         });
@@ -248,39 +252,44 @@ fn harmless_text_is_printed_verbatim() {
 #[ignore = "needs serf"]
 fn invalid_command_exit_code_and_error_match_serf() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
-    for line in INVALID_COMMANDS {
-        let serf_output = run(AgentKind::GoSerf, agent.rpc_port, line);
-        let serfling_output = run(AgentKind::Serfling, agent.rpc_port, line);
+    for command_line in INVALID_COMMANDS {
+        let serf_output = run(AgentKind::GoSerf, agent.rpc_port, command_line);
+        let serfling_output = run(AgentKind::Serfling, agent.rpc_port, command_line);
         assert_eq!(
             serfling_output.status.code(),
             serf_output.status.code(),
-            "{line:?}"
+            "{command_line:?}"
         );
         let stderr = String::from_utf8_lossy(&serfling_output.stderr).into_owned();
         assert!(
             !stderr.is_empty(),
-            "{line:?} must print an error on standard error"
+            "{command_line:?} must print an error on standard error"
         );
         // serfling's error must contain the first line of Serf's, unless that line is a usage message or comes from
         // Go's flag parser or network stack.
         let serf_text = [serf_output.stdout, serf_output.stderr].concat();
         let serf_text = String::from_utf8_lossy(&serf_text).into_owned();
-        let first_line = serf_text
+        let serf_error = serf_text
             .lines()
             .find(|line| !line.starts_with("==>"))
             .unwrap_or_default();
-        if !first_line.starts_with("Usage:")
-            && !first_line.contains("dial tcp")
-            && !first_line.contains("flag")
-            && !first_line.contains("invalid")
+        if !serf_error.starts_with("Usage:")
+            && !serf_error.contains("dial tcp")
+            && !serf_error.contains("flag")
+            && !serf_error.contains("invalid")
         {
             assert!(
-                stderr.contains(first_line),
-                "{line:?}: {stderr:?} must contain {first_line:?}"
+                stderr.contains(serf_error),
+                "{command_line:?}: {stderr:?} must contain {serf_error:?}"
             );
         }
     }
-    for (line, hint) in [
+}
+
+#[test]
+fn failed_command_ends_with_hint() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    for (command_line, expected_hint) in [
         (
             &["members", "-rpc-addr=127.0.0.1:1"][..],
             "`serfling agent`",
@@ -293,12 +302,12 @@ fn invalid_command_exit_code_and_error_match_serf() {
         ),
         (&["rtt", "zz"], "`serfling members`"),
     ] {
-        let stderr = run(AgentKind::Serfling, agent.rpc_port, line).stderr;
+        let stderr = run(AgentKind::Serfling, agent.rpc_port, command_line).stderr;
         let stderr = String::from_utf8_lossy(&stderr).into_owned();
         let last_line = stderr.lines().last().unwrap_or_default();
         assert!(
-            last_line.starts_with("Hint: ") && last_line.contains(hint),
-            "{line:?}: {stderr}"
+            last_line.starts_with("Hint: ") && last_line.contains(expected_hint),
+            "{command_line:?}: {stderr}"
         );
     }
 }
@@ -308,7 +317,8 @@ fn invalid_command_exit_code_and_error_match_serf() {
 fn keys_output_matches_serf() {
     let old_key = "AAAAAAAAAAAAAAAAAAAAAA==";
     let new_key = "AQEBAQEBAQEBAQEBAQEBAQ==";
-    let agents = AgentKind::BOTH.map(|kind| Agent::start(kind, &["-encrypt", old_key]));
+    let [serf_agent, serfling_agent] =
+        AgentKind::BOTH.map(|kind| Agent::start(kind, &["-encrypt", old_key]));
     for (flag, key) in [
         ("-list", ""),
         ("-install", new_key),
@@ -323,26 +333,28 @@ fn keys_output_matches_serf() {
         } else {
             format!("{flag}={key}")
         };
-        let [serf_result, serfling_result] = [
-            (AgentKind::GoSerf, &agents[0]),
-            (AgentKind::Serfling, &agents[1]),
+        let [serf_output, serfling_output] = [
+            (AgentKind::GoSerf, &serf_agent),
+            (AgentKind::Serfling, &serfling_agent),
         ]
         .map(|(kind, agent)| {
             let output = run(kind, agent.rpc_port, &["keys", &flag]);
             let combined = [output.stdout, output.stderr].concat();
             let combined = String::from_utf8_lossy(&combined).into_owned();
-            let text = combined.split("\nHint: ").next().unwrap_or_default();
+            let comparable = combined.split("\nHint: ").next().unwrap_or_default();
             // Remove serfling's additions: the marker on the primary key, and warnings.
-            let text = text.replace("  in use", "");
-            let text = text.lines().filter(|line| !line.starts_with("Warning: "));
-            let text = text.collect::<Vec<_>>().join("\n");
-            (normalize_order(&text), output.status.code())
+            let comparable = comparable.replace("  in use", "");
+            let comparable = comparable
+                .lines()
+                .filter(|line| !line.starts_with("Warning: "));
+            let comparable = comparable.collect::<Vec<_>>().join("\n");
+            (normalize_order(&comparable), output.status.code())
         });
-        assert_eq!(serfling_result, serf_result, "{flag}");
+        assert_eq!(serfling_output, serf_output, "{flag}");
     }
 }
 
-fn wait_for_three_members(agent: &Agent) {
+fn wait_for_three_alive_members(agent: &Agent) {
     let command_line = ["members", "-status=alive", "-wait=3", "-timeout=60s"];
     assert!(
         run(AgentKind::Serfling, agent.rpc_port, &command_line)
@@ -366,18 +378,18 @@ fn missing_query_response_is_explained() {
         &[oversized_handler, failing_handler],
     );
     let serf_peer = Agent::join_with(AgentKind::GoSerf, &seed, "n3", &[oversized_handler]);
-    for (origin, reports_reasons) in [(&seed, true), (&peer, true), (&serf_peer, false)] {
-        wait_for_three_members(origin);
+    for (initiator, reports_reasons) in [(&seed, true), (&peer, true), (&serf_peer, false)] {
+        wait_for_three_alive_members(initiator);
         // Run the queries concurrently, because each stays open until its timeout. The Serf agent gets them one at a time,
         // because it has been seen to drop all responses to one of several concurrent queries.
         let query_lock = Mutex::new(());
-        let serialize_queries = || (!reports_reasons).then(|| query_lock.lock().unwrap());
+        let lock_if_serf_agent = || (!reports_reasons).then(|| query_lock.lock().unwrap());
         let (outputs, terminal_text) = std::thread::scope(|scope| {
             let query_command = |name| ["query", "-timeout=6s", name];
             let spawn_query = |(kind, name)| {
                 scope.spawn(move || {
-                    let _guard = serialize_queries();
-                    run(kind, origin.rpc_port, &query_command(name))
+                    let _guard = lock_if_serf_agent();
+                    run(kind, initiator.rpc_port, &query_command(name))
                 })
             };
             let query_threads = [
@@ -386,8 +398,8 @@ fn missing_query_response_is_explained() {
                 (AgentKind::GoSerf, "big"),
             ]
             .map(spawn_query);
-            let guard = serialize_queries();
-            let mut terminal = Terminal::spawn(&query_command("big"), origin.rpc_port);
+            let guard = lock_if_serf_agent();
+            let mut terminal = Terminal::spawn(&query_command("big"), initiator.rpc_port);
             terminal.wait_for_exit();
             drop(guard);
             let outputs = query_threads.map(|thread| thread.join().unwrap());
@@ -453,7 +465,7 @@ fn keys_rotate_works_in_mixed_cluster() {
     let encrypt_flags = ["-encrypt", old_key];
     let _without_keyring = Agent::join_with(AgentKind::Serfling, &seed, "n2", &encrypt_flags);
     let mut serf_agent = Agent::join_with(AgentKind::GoSerf, &seed, "n3", &encrypt_flags);
-    wait_for_three_members(&seed);
+    wait_for_three_alive_members(&seed);
     let run_keys = |flag: &str| {
         let output = run(AgentKind::Serfling, seed.rpc_port, &["keys", flag]);
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -516,15 +528,15 @@ fn node_restarted_after_rotation_rejoins() {
         AgentKind::Serfling,
         &[original_key_flag, &snapshot_flag("n1")],
     );
-    let flags = [original_key_flag, &snapshot_flag("n2")];
-    let peer = Agent::join_with(AgentKind::Serfling, &seed, "n2", &flags);
-    let wait_for_alive = |count: &str| {
-        let line = ["members", "-status=alive", "-wait", count, "-timeout=60s"];
-        run(AgentKind::Serfling, seed.rpc_port, &line)
+    let peer_flags = [original_key_flag, &snapshot_flag("n2")];
+    let peer = Agent::join_with(AgentKind::Serfling, &seed, "n2", &peer_flags);
+    let wait_until_both_alive = || {
+        let command_line = ["members", "-status=alive", "-wait", "2", "-timeout=60s"];
+        run(AgentKind::Serfling, seed.rpc_port, &command_line)
             .status
             .success()
     };
-    assert!(wait_for_alive("2"));
+    assert!(wait_until_both_alive());
     let rotate_output = run(AgentKind::Serfling, seed.rpc_port, &["keys", "-rotate"]);
     let printed = String::from_utf8_lossy(&rotate_output.stdout);
     assert!(
@@ -533,8 +545,8 @@ fn node_restarted_after_rotation_rejoins() {
     );
     drop(peer);
     wait_for_status(&seed, "-status=failed");
-    let restarted = Agent::join_with(AgentKind::Serfling, &seed, "n2", &flags);
-    assert!(wait_for_alive("2"), "{}", restarted.log());
+    let restarted = Agent::join_with(AgentKind::Serfling, &seed, "n2", &peer_flags);
+    assert!(wait_until_both_alive(), "{}", restarted.log());
 
     // The node must also rejoin if its configuration was updated to the new key, but another rotation has since
     // replaced that key.
@@ -542,21 +554,21 @@ fn node_restarted_after_rotation_rejoins() {
         .lines()
         .find_map(|line| line.strip_prefix("==> The new key is "));
     let updated_key_flag = format!("-encrypt={}", new_key.unwrap());
-    let rotate = || run(AgentKind::Serfling, seed.rpc_port, &["keys", "-rotate"]);
-    let rotate_output = rotate();
+    let rotate_keys = || run(AgentKind::Serfling, seed.rpc_port, &["keys", "-rotate"]);
+    let rotate_output = rotate_keys();
     assert!(rotate_output.status.success(), "{rotate_output:?}");
-    stop_agent(restarted, &seed);
+    leave_and_wait(restarted, &seed);
     let restarted_again = Agent::join_with(
         AgentKind::Serfling,
         &seed,
         "n2",
-        &[&updated_key_flag, flags[1]],
+        &[&updated_key_flag, peer_flags[1]],
     );
-    assert!(wait_for_alive("2"), "{}", restarted_again.log());
+    assert!(wait_until_both_alive(), "{}", restarted_again.log());
 
     // A rotation while the node is away must tell the operator to update that node's key.
-    stop_agent(restarted_again, &seed);
-    let rotate_output = rotate();
+    leave_and_wait(restarted_again, &seed);
+    let rotate_output = rotate_keys();
     let printed = String::from_utf8_lossy(&rotate_output.stderr);
     assert!(
         printed.contains("as their encrypt_key to rejoin: n2\n"),
@@ -565,7 +577,7 @@ fn node_restarted_after_rotation_rejoins() {
 }
 
 /// Makes an agent leave and exit, and waits until `observer` has noticed.
-fn stop_agent(mut agent: Agent, observer: &Agent) {
+fn leave_and_wait(mut agent: Agent, observer: &Agent) {
     agent.signal(rustix::process::Signal::INT);
     agent.child.wait().unwrap();
     wait_for_status(observer, "-status=left");
@@ -596,25 +608,29 @@ fn members_wait_timeout_mentions_filters_if_relevant() {
 }
 
 #[test]
-#[ignore = "needs serf"]
-fn keygen_is_random_and_version_matches_serf() {
-    let keygen = run(AgentKind::Serfling, 1, &["keygen"]);
+fn keygen_prints_random_32_byte_key() {
+    let keygen_output = run(AgentKind::Serfling, CLOSED_PORT, &["keygen"]);
     // A 32-byte key is 44 characters of Base64, followed by a newline.
-    assert_eq!(keygen.stdout.len(), 45);
+    assert_eq!(keygen_output.stdout.len(), 45);
     assert_ne!(
-        keygen.stdout,
-        run(AgentKind::Serfling, 1, &["keygen"]).stdout
+        keygen_output.stdout,
+        run(AgentKind::Serfling, CLOSED_PORT, &["keygen"]).stdout
     );
-    let version = stdout_and_code(&run(AgentKind::Serfling, 1, &["version"]));
+}
+
+#[test]
+#[ignore = "needs serf"]
+fn version_flags_agree_and_protocol_line_matches_serf() {
+    let version = stdout_and_code(&run(AgentKind::Serfling, CLOSED_PORT, &["version"]));
     assert_eq!(
         version,
-        stdout_and_code(&run(AgentKind::Serfling, 1, &["-v"]))
+        stdout_and_code(&run(AgentKind::Serfling, CLOSED_PORT, &["-v"]))
     );
     assert_eq!(
         version,
-        stdout_and_code(&run(AgentKind::Serfling, 1, &["--version"]))
+        stdout_and_code(&run(AgentKind::Serfling, CLOSED_PORT, &["--version"]))
     );
-    let (serf_text, _) = stdout_and_code(&run(AgentKind::GoSerf, 1, &["version"]));
+    let (serf_text, _) = stdout_and_code(&run(AgentKind::GoSerf, CLOSED_PORT, &["version"]));
     assert_eq!(version.0.lines().nth(1), serf_text.lines().nth(1));
 }
 
@@ -625,22 +641,25 @@ fn auth_token_comes_from_flag_or_environment() {
         Agent::start_with_config(AgentKind::Serfling, &[], Some(r#"{"rpc_auth": "secret"}"#));
     let rpc_flag = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port);
     for kind in AgentKind::BOTH {
-        let exit_code = |env_token: Option<&str>, flag: Option<&str>| {
+        let members_exit_code = |env_token: Option<&str>, auth_flag: Option<&str>| {
             let mut command = Command::new(kind.binary());
             command
                 .args(["members", &rpc_flag])
-                .args(flag)
+                .args(auth_flag)
                 .env_remove("SERF_RPC_AUTH");
             if let Some(env_token) = env_token {
                 command.env("SERF_RPC_AUTH", env_token);
             }
             command.output().unwrap().status.code()
         };
-        assert_eq!(exit_code(None, None), Some(1), "{kind:?}");
-        assert_eq!(exit_code(Some("wrong"), None), Some(1));
-        assert_eq!(exit_code(Some("secret"), None), Some(0));
-        assert_eq!(exit_code(None, Some("-rpc-auth=secret")), Some(0));
-        assert_eq!(exit_code(Some("wrong"), Some("-rpc-auth=secret")), Some(0));
+        assert_eq!(members_exit_code(None, None), Some(1), "{kind:?}");
+        assert_eq!(members_exit_code(Some("wrong"), None), Some(1));
+        assert_eq!(members_exit_code(Some("secret"), None), Some(0));
+        assert_eq!(members_exit_code(None, Some("-rpc-auth=secret")), Some(0));
+        assert_eq!(
+            members_exit_code(Some("wrong"), Some("-rpc-auth=secret")),
+            Some(0)
+        );
     }
 }
 
@@ -649,20 +668,20 @@ fn auth_token_comes_from_flag_or_environment() {
 fn leave_works_with_every_cli_and_agent() {
     for cli in AgentKind::BOTH {
         for agent_kind in AgentKind::BOTH {
-            let mut result = run_leave(cli, agent_kind);
+            let mut leave_output = run_leave(cli, agent_kind);
             for _ in 0..ATTEMPTS_MAX {
                 if (cli, agent_kind) == (AgentKind::Serfling, AgentKind::Serfling)
-                    || !result.0.contains("client closed")
+                    || !leave_output.0.contains("client closed")
                 {
                     break;
                 }
                 // The Serf agent may close the connection before sending its response (hashicorp/serf issue 400), and Serf's CLI
                 // may notice the close first if it receives both late.
                 println!("the response from {agent_kind:?} to {cli:?} was lost; retrying");
-                result = run_leave(cli, agent_kind);
+                leave_output = run_leave(cli, agent_kind);
             }
             let expected = ("Graceful leave complete\n".to_owned(), Some(0));
-            assert_eq!(result, expected, "{cli:?} with {agent_kind:?}");
+            assert_eq!(leave_output, expected, "{cli:?} with {agent_kind:?}");
         }
     }
 }
@@ -756,7 +775,7 @@ fn monitor_reports_agent_exit() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn output_to_full_disk_fails_the_command() {
+fn output_to_full_disk_fails_command() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     for command_line in [
         "keygen",

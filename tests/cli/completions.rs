@@ -9,6 +9,9 @@ use crate::common::agent::{Agent, AgentKind};
 use crate::common::cli::run;
 use crate::common::{prerequisites, wait_for};
 
+/// An RPC port on which nothing listens, for commands that must not reach an agent.
+const CLOSED_PORT: u16 = 1;
+
 /// Asserts that `complete` eventually returns `expected`. It is retried because completion omits member names if the
 /// agent does not respond within half a second.
 fn assert_completion<T: PartialEq + Debug>(
@@ -16,13 +19,16 @@ fn assert_completion<T: PartialEq + Debug>(
     expected: &T,
     complete: impl Fn() -> T,
 ) {
-    let mut last_result = None;
-    let result = std::panic::catch_unwind(AssertUnwindSafe(|| {
-        wait_for(command_line, || last_result.insert(complete()) == expected);
+    let mut last_candidates = None;
+    // Catch the timeout's panic, so that the failure can show the last candidates.
+    let wait_outcome = std::panic::catch_unwind(AssertUnwindSafe(|| {
+        wait_for(command_line, || {
+            last_candidates.insert(complete()) == expected
+        });
     }));
     assert!(
-        result.is_ok(),
-        "{command_line}: {last_result:?} instead of {expected:?}"
+        wait_outcome.is_ok(),
+        "{command_line}: {last_candidates:?} instead of {expected:?}"
     );
 }
 
@@ -30,7 +36,11 @@ fn assert_completion<T: PartialEq + Debug>(
 fn install_completions() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     let install_flag = format!("-install={}", dir.path().display());
-    let output = run(AgentKind::Serfling, 1, &["completions", &install_flag]);
+    let output = run(
+        AgentKind::Serfling,
+        CLOSED_PORT,
+        &["completions", &install_flag],
+    );
     assert!(output.status.success(), "{output:?}");
     dir
 }
@@ -108,7 +118,7 @@ fn fish_completes_commands_flags_values_and_members() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     let dir = install_completions();
     std::fs::write(dir.path().join("a-file"), "").unwrap();
-    for (line, expected) in [
+    for (command_line, expected) in [
         ("serfling mem", &["members"][..]),
         ("serfling help ev", &["event"]),
         ("serfling members -d", &["-detailed"]),
@@ -123,10 +133,11 @@ fn fish_completes_commands_flags_values_and_members() {
         ("serfling agent -config-file a-", &["a-file"]),
         ("serf rtt ", &["n1"]),
     ] {
-        let script =
-            format!("source share/fish/vendor_completions.d/serfling.fish; complete -C '{line}'");
+        let script = format!(
+            "source share/fish/vendor_completions.d/serfling.fish; complete -C '{command_line}'"
+        );
         let expected: Vec<_> = expected.iter().copied().map(str::to_owned).collect();
-        assert_completion(line, &expected, || {
+        assert_completion(command_line, &expected, || {
             let stdout = run_shell(agent.rpc_port, dir.path(), &["fish", "-c", &script]);
             let candidates = stdout.lines().filter_map(|line| line.split('\t').next());
             candidates.map(str::to_owned).collect()
@@ -139,8 +150,8 @@ fn fish_completes_commands_flags_values_and_members() {
 fn zsh_completes_commands_flags_values_and_members() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     let dir = install_completions();
-    // zsh's completion functions run only on a terminal, so replace them with stubs that print the candidates. Those
-    // before the `/` complete a whole word, and those after it only begin one.
+    // zsh's completion functions run only on a terminal, so replace them with stubs that print the candidates. Candidates
+    // before the `/` are complete words. Candidates after it are prefixes, such as a flag that still needs its value.
     let stubs = "compdef() { :; }; compset() { :; }; _files() { echo files; }; _describe() { print -r -- $whole / $begun; }";
     for (words, expected) in [
         ("serfling mem", "members:List the members of the cluster /"),
@@ -161,10 +172,10 @@ fn zsh_completes_commands_flags_values_and_members() {
 
 #[test]
 #[ignore = "needs groff"]
-fn man_pages_cover_all_flags_and_options() {
+fn man_pages_cover_flags_and_options_and_render_cleanly() {
     let dir = install_completions();
-    let path = |name: &str| dir.path().join("share/man/man1").join(name);
-    let read_page = |name: &str| std::fs::read_to_string(path(name)).unwrap();
+    let page_path = |name: &str| dir.path().join("share/man/man1").join(name);
+    let read_page = |name: &str| std::fs::read_to_string(page_path(name)).unwrap();
     for command in serfling::cli::commands() {
         let name = format!("serfling-{}.1", command.name);
         let page = read_page(&name);
@@ -180,17 +191,17 @@ fn man_pages_cover_all_flags_and_options() {
         let heading = format!("\n.SH {section}\n.TP\n.B ");
         assert!(agent_page.contains(&heading), "{section}");
     }
-    let groups = serfling::agent::config::OPTION_GROUPS.iter();
-    for option in groups.flat_map(|group| group.options) {
+    let option_groups = serfling::agent::config::OPTION_GROUPS.iter();
+    for option in option_groups.flat_map(|group| group.options) {
         let heading = format!("\n.TP\n.B {}\n", option.path);
         assert!(agent_page.contains(&heading), "{}", option.path);
     }
     let groff_path = prerequisites::find_binary("groff");
-    for entry in std::fs::read_dir(path("")).unwrap() {
+    for page_entry in std::fs::read_dir(page_path("")).unwrap() {
         let mut groff = Command::new(&groff_path);
         // Enable all warnings and discard the formatted page.
         groff.args(["-man", "-ww", "-Tutf8", "-z"]);
-        let output = groff.arg(entry.unwrap().path()).output().unwrap();
+        let output = groff.arg(page_entry.unwrap().path()).output().unwrap();
         assert_eq!(String::from_utf8_lossy(&output.stderr), "");
     }
 }

@@ -21,20 +21,23 @@ const INJECTION: &str = "\x1b]52;c;aGk=\x07\x1b]0;t\x1b\\\x1b[2J\u{9b}2J\rx\u{20
 const ESCAPED_INJECTION: &str = "\\x1b]52;c;aGk=\\x07\\x1b]0;t\\x1b\\\\x1b[2J\\u009b2J\\rx\\u202ey";
 
 /// Address space limit for a command, in KiB. A legitimate 8 MB response needs only a fraction of it.
-const MEMORY_KIB_MAX: u32 = 256 * 1024;
+const ADDRESS_SPACE_KIB_MAX: u32 = 256 * 1024;
 
 /// Encodes the body of a `members` response whose list has `count` copies of one MessagePack value.
-fn members_response(encoded_member: &[u8], count: u32) -> Vec<u8> {
+fn encode_members_body(encoded_member: &[u8], count: u32) -> Vec<u8> {
+    // A map with one key, `Members`, and the marker of an array with a 32-bit length.
     let mut body = b"\x81\xa7Members\xdd".to_vec();
     body.extend(count.to_be_bytes());
     body.extend(encoded_member.repeat(count as usize));
     body
 }
 
+/// Runs a client command whose address space is limited to `ADDRESS_SPACE_KIB_MAX`.
 fn run_with_memory_limit(port: u16, arguments: &str) -> Output {
     let binary = AgentKind::Serfling.binary();
-    let script =
-        format!("ulimit -v {MEMORY_KIB_MAX}; exec {binary} {arguments} -rpc-addr=127.0.0.1:{port}");
+    let script = format!(
+        "ulimit -v {ADDRESS_SPACE_KIB_MAX}; exec {binary} {arguments} -rpc-addr=127.0.0.1:{port}"
+    );
     Command::new("sh")
         .args(["-c", &script])
         .env_remove("SERF_RPC_AUTH")
@@ -49,7 +52,7 @@ fn run_with_memory_limit(port: u16, arguments: &str) -> Output {
 fn memory_amplifying_response_is_rejected() {
     let port = spawn_server(|_, seq, stream| {
         send_response(stream, seq, "", None);
-        let _ = stream.write_all(&members_response(b"\x80", 8_000_000));
+        let _ = stream.write_all(&encode_members_body(b"\x80", 8_000_000));
     });
     let output = run_with_memory_limit(port, "members");
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -64,6 +67,7 @@ fn memory_amplifying_response_is_rejected() {
 fn response_with_huge_length_prefix_is_rejected() {
     let port = spawn_server(|_, seq, stream| {
         send_response(stream, seq, "", None);
+        // The array claims 2^32 - 1 members.
         let _ = stream.write_all(b"\x81\xa7Members\xdd\xff\xff\xff\xff");
     });
     let output = run_with_memory_limit(port, "members");
@@ -86,9 +90,9 @@ fn event_record(payload: Vec<u8>) -> Value {
 }
 
 /// Sends event records of 1 MiB each on the stream `seq`.
-fn flood_records(stream: &mut TcpStream, seq: u64, mib_count: usize) {
+fn send_mib_records(stream: &mut TcpStream, seq: u64, record_count: usize) {
     let record = event_record(vec![7; 1 << 20]);
-    for _ in 0..mib_count {
+    for _ in 0..record_count {
         send_response(stream, seq, "", Some(&record));
     }
 }
@@ -99,7 +103,8 @@ fn members_watch_does_not_buffer_records() {
     let port = spawn_server(|command, seq, stream| match command {
         "stream" => {
             send_response(stream, seq, "", None);
-            flood_records(stream, seq, 400);
+            // More than fits into the command's address space.
+            send_mib_records(stream, seq, 400);
             // Close the connection, which makes the command exit.
             let _ = stream.shutdown(std::net::Shutdown::Both);
         }
@@ -116,41 +121,43 @@ fn members_watch_does_not_buffer_records() {
     );
 }
 
-/// The server sends 66 MiB of stream records ahead of a response. The client must report the backlog instead of
-/// buffering it without bound.
+/// The server sends more stream records than the client buffers, ahead of a response. The client must report
+/// the backlog instead of letting it grow without bound.
 #[test]
 fn record_backlog_is_bounded_while_awaiting_response() {
+    const RECORD_COUNT: usize = 66;
     let port = spawn_server(|command, seq, stream| match command {
         "stream" => send_response(stream, seq, "", None),
         _ => {
-            flood_records(stream, seq - 1, 66);
+            // The previous request opened the event stream.
+            send_mib_records(stream, seq - 1, RECORD_COUNT);
             let members = Value::Array(vec![encode_member("n1", &[])]);
             send_response(stream, seq, "", Some(&map([("Members", members)])));
         }
     });
     let options = ClientOptions::new(format!("127.0.0.1:{port}").parse().unwrap());
     let mut client = Client::connect(&options).unwrap();
-    let events = client.stream("*").unwrap();
-    let pending_members = client.begin_members().unwrap();
-    let error = client.next(&pending_members, None).unwrap_err();
+    let event_stream = client.stream("*").unwrap();
+    let members_request = client.begin_members().unwrap();
+    let error = client.next(&members_request, None).unwrap_err();
     assert!(matches!(error, ClientError::BacklogFull(_)), "{error}");
     // Nothing is lost: reading resumes as the records are consumed.
-    for _ in 0..66 {
-        assert!(client.next(&events, None).unwrap().is_some());
+    for _ in 0..RECORD_COUNT {
+        assert!(client.next(&event_stream, None).unwrap().is_some());
     }
     assert_eq!(
-        client.next(&pending_members, None).unwrap().unwrap().len(),
+        client.next(&members_request, None).unwrap().unwrap().len(),
         1
     );
 }
 
 /// Responds to every request with terminal escape sequences.
 fn respond_with_injection(command: &str, seq: u64, stream: &mut TcpStream) {
-    let send_record = |stream: &mut TcpStream, record_type: &str, payload: &str| {
+    let send_query_reply = |stream: &mut TcpStream, reply_type: &str, payload: &str| {
         let body = map([
             ("From", INJECTION.into()),
             ("Payload", Value::Binary(payload.into())),
-            ("Type", record_type.into()),
+            ("Type", reply_type.into()),
         ]);
         send_response(stream, seq, "", Some(&body));
     };
@@ -173,13 +180,13 @@ fn respond_with_injection(command: &str, seq: u64, stream: &mut TcpStream) {
         }
         "query" => {
             send_response(stream, seq, "", None);
-            send_record(stream, "ack", "");
-            send_record(
+            send_query_reply(stream, "ack", "");
+            send_query_reply(
                 stream,
                 "response",
                 &format!("{INJECTION}\nthe next line\ttab"),
             );
-            send_record(stream, "done", "");
+            send_query_reply(stream, "done", "");
         }
         "list-keys" => {
             let body = map([
@@ -235,13 +242,13 @@ fn respond_with_injection(command: &str, seq: u64, stream: &mut TcpStream) {
     }
 }
 
-/// Checks that output contains no characters that a terminal would interpret.
-fn assert_no_control_chars(command_line: &[&str], text: &[u8]) {
-    let text = std::str::from_utf8(text).expect("UTF-8");
-    let control_char = text
-        .chars()
-        .find(|c| c.is_control() && !matches!(c, '\n' | '\t') || *c == '\u{202e}');
-    assert_eq!(control_char, None, "{command_line:?}: {text:?}");
+/// Asserts that `printed` has no right-to-left override, and no control characters other than newline and tab.
+fn assert_no_control_chars(command_line: &[&str], printed: &[u8]) {
+    let printed = std::str::from_utf8(printed).expect("UTF-8");
+    let control_char = printed.chars().find(|character| {
+        character.is_control() && !matches!(character, '\n' | '\t') || *character == '\u{202e}'
+    });
+    assert_eq!(control_char, None, "{command_line:?}: {printed:?}");
 }
 
 #[test]

@@ -28,13 +28,15 @@ fn run_query_with_outcomes(agent: &Agent, arguments: &[&str]) -> (String, Option
     stdout_and_code(&run(AgentKind::Serfling, agent.rpc_port, &arguments))
 }
 
-fn sorted_lines(text: &str) -> Vec<&str> {
-    let mut lines: Vec<_> = text.lines().filter(|line| !line.is_empty()).collect();
+/// The non-empty lines of `stdout`. They are sorted, because outcomes arrive in any order.
+fn sorted_lines(stdout: &str) -> Vec<&str> {
+    let mut lines: Vec<_> = stdout.lines().filter(|line| !line.is_empty()).collect();
     lines.sort_unstable();
     lines
 }
 
-fn deploy_handler(script: &str) -> String {
+/// The agent flag that runs `script` for each `deploy` query.
+fn deploy_handler_flag(script: &str) -> String {
     format!("-event-handler=query:deploy={script}")
 }
 
@@ -45,6 +47,7 @@ struct ProbeOnlyMember {
 }
 
 impl ProbeOnlyMember {
+    /// Announces the member to `agent`, and waits until the agent lists it.
     fn join(agent: &Agent, name: &str) -> Self {
         let socket = Arc::new(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
         socket
@@ -52,7 +55,7 @@ impl ProbeOnlyMember {
             .unwrap();
         let weak_socket = Arc::downgrade(&socket);
         std::thread::spawn(move || Self::ack_probes(&weak_socket));
-        let alive = GossipMessage::Update(MembershipUpdate {
+        let alive_update = GossipMessage::Update(MembershipUpdate {
             incarnation: 1,
             node: name.into(),
             addr: Some(Ipv4Addr::LOCALHOST.into()),
@@ -65,7 +68,9 @@ impl ProbeOnlyMember {
         let mut client = agent.connect();
         wait_for("the member is listed", || {
             let gossip_addr = (Ipv4Addr::LOCALHOST, agent.gossip_port);
-            socket.send_to(&alive.to_bytes(), gossip_addr).unwrap();
+            socket
+                .send_to(&alive_update.to_bytes(), gossip_addr)
+                .unwrap();
             client
                 .members()
                 .unwrap()
@@ -75,17 +80,18 @@ impl ProbeOnlyMember {
         Self { _socket: socket }
     }
 
+    /// Acks every ping until the member is dropped. The socket's read timeout lets the loop notice the drop.
     fn ack_probes(socket: &Weak<UdpSocket>) {
-        let envelope = EnvelopeCodec::new(EnvelopeConfig::default());
+        let codec = EnvelopeCodec::new(EnvelopeConfig::default());
         let (mut buffer, mut scratch) = (vec![0; 65536], PacketScratch::default());
         while let Some(socket) = socket.upgrade() {
-            let Ok((len, from)) = socket.recv_from(&mut buffer) else {
+            let Ok((len, prober_addr)) = socket.recv_from(&mut buffer) else {
                 continue;
             };
-            for message in envelope.open_packet(&buffer[..len], &mut scratch).unwrap() {
+            for message in codec.open_packet(&buffer[..len], &mut scratch).unwrap() {
                 if let Ok(GossipMessage::Ping(ping)) = GossipMessage::decode(message) {
                     let ack = GossipMessage::Ack(Ack::new(ping.seq, b""));
-                    socket.send_to(&ack.to_bytes(), from).unwrap();
+                    socket.send_to(&ack.to_bytes(), prober_addr).unwrap();
                 }
             }
         }
@@ -94,34 +100,40 @@ impl ProbeOnlyMember {
 
 #[test]
 #[ignore = "slow"]
-fn six_nodes_show_one_outcome_each() {
-    let sender = Agent::start(
+fn each_outcome_is_reported_in_text_json_and_terminal() {
+    let initiator = Agent::start(
         AgentKind::Serfling,
-        &[&deploy_handler("echo deployed $(cat)")],
+        &[&deploy_handler_flag("echo deployed $(cat)")],
     );
-    let join_peer =
-        |name, arguments: &[&str]| Agent::join_with(AgentKind::Serfling, &sender, name, arguments);
+    let join_peer = |name, arguments: &[&str]| {
+        Agent::join_with(AgentKind::Serfling, &initiator, name, arguments)
+    };
     let down_peer = join_peer("n6", &[]);
     down_peer.signal(Signal::KILL);
-    let mut client = sender.connect();
+    let mut client = initiator.connect();
     wait_for("n6 is declared failed", || {
         let members = client.members().unwrap();
         members
             .iter()
             .any(|member| member.status == MemberStatus::Failed)
     });
-    let _failing_peer = join_peer("n2", &[&deploy_handler("echo No space left >&2; exit 2")]);
-    let _without_handler = join_peer("n3", &[]);
+    let _failing_peer = join_peer(
+        "n2",
+        &[&deploy_handler_flag("echo No space left >&2; exit 2")],
+    );
+    let _handlerless_peer = join_peer("n3", &[]);
     // This handler outlasts every query, but exits with its agent so that the test leaves no process behind.
     let _slow_peer = join_peer(
         "n4",
-        &[&deploy_handler("while kill -0 $PPID; do sleep 1; done")],
+        &[&deploy_handler_flag(
+            "while kill -0 $PPID; do sleep 1; done",
+        )],
     );
-    let _unreachable_peer = ProbeOnlyMember::join(&sender, "n5");
+    let _unreachable_peer = ProbeOnlyMember::join(&initiator, "n5");
 
     let arguments = ["-timeout=8s", "deploy", "v2"];
     let json_arguments = [&["-format=json"][..], &arguments].concat();
-    let (stdout, exit_code) = run_query_with_outcomes(&sender, &arguments);
+    let (stdout, exit_code) = run_query_with_outcomes(&initiator, &arguments);
     let expected_lines = [
         "Total: 6 nodes, 1 ok, 1 failed, 1 no-handler, 1 timed-out, 1 unreachable, 1 down",
         "n1  ok           deployed v2",
@@ -136,25 +148,26 @@ fn six_nodes_show_one_outcome_each() {
         (expected_lines.to_vec(), Some(2))
     );
 
-    let (stdout, exit_code) = run_query_with_outcomes(&sender, &json_arguments);
-    let row = |node, status, code: Option<u8>, reason, output| json!({"Node": node, "Status": status, "ExitCode": code, "Reason": reason, "Output": output, "Truncated": false});
+    let (stdout, exit_code) = run_query_with_outcomes(&initiator, &json_arguments);
+    let json_row = |node, status, code: Option<u8>, reason, output| json!({"Node": node, "Status": status, "ExitCode": code, "Reason": reason, "Output": output, "Truncated": false});
     let timed_out_reason = "acknowledged, but no result before the timeout";
     let expected_rows = json!([
-        row("n1", "ok", Some(0), "", "deployed v2\n"),
-        row("n2", "failed", Some(2), "exit status 2", "No space left\n"),
-        row("n3", "no-handler", None, "", ""),
-        row("n4", "timed-out", None, timed_out_reason, ""),
-        row("n5", "unreachable", None, "no reply before the timeout", ""),
-        row("n6", "down", None, "the member failed", ""),
+        json_row("n1", "ok", Some(0), "", "deployed v2\n"),
+        json_row("n2", "failed", Some(2), "exit status 2", "No space left\n"),
+        json_row("n3", "no-handler", None, "", ""),
+        json_row("n4", "timed-out", None, timed_out_reason, ""),
+        json_row("n5", "unreachable", None, "no reply before the timeout", ""),
+        json_row("n6", "down", None, "the member failed", ""),
     ]);
     let json: Value = serde_json::from_str(&stdout).unwrap();
     assert_eq!((&json["Outcomes"], exit_code), (&expected_rows, Some(2)));
     assert_eq!(json["Responses"], json!({"n1": "deployed v2\n"}));
 
     // On a terminal, rows and progress appear while the query is still running.
-    let long_query = ["query", "-outcomes", "-timeout=1h", "deploy", "v2"];
-    let mut terminal = Terminal::spawn(&long_query, sender.rpc_port);
+    let long_query_command = ["query", "-outcomes", "-timeout=1h", "deploy", "v2"];
+    let mut terminal = Terminal::spawn(&long_query_command, initiator.rpc_port);
     terminal.wait_for_text(&[
+        // The rows of n1, n2 and n6, whose outcomes are known before the timeout.
         expected_lines[1],
         expected_lines[2],
         expected_lines[6],
@@ -164,14 +177,14 @@ fn six_nodes_show_one_outcome_each() {
 
 #[test]
 fn success_exits_early_with_zero_regardless_of_output_size() {
-    let sender = Agent::start(AgentKind::Serfling, &[&deploy_handler("true")]);
+    let initiator = Agent::start(AgentKind::Serfling, &[&deploy_handler_flag("true")]);
     let _verbose_peer = Agent::join_with(
         AgentKind::Serfling,
-        &sender,
+        &initiator,
         "n2",
-        &[&deploy_handler("seq 5000")],
+        &[&deploy_handler_flag("seq 5000")],
     );
-    let (stdout, exit_code) = run_query_with_outcomes(&sender, &["-timeout=1h", "deploy"]);
+    let (stdout, exit_code) = run_query_with_outcomes(&initiator, &["-timeout=1h", "deploy"]);
     assert_eq!(exit_code, Some(0), "{stdout}");
     for expected in [
         "n1  ok\n",
@@ -181,14 +194,15 @@ fn success_exits_early_with_zero_regardless_of_output_size() {
     ] {
         assert!(stdout.contains(expected), "{expected}: {stdout}");
     }
+    // A filter that matches no node is an error, not a vacuous success.
     assert_eq!(
-        run_query_with_outcomes(&sender, &["-tag=role=wbe", "deploy"]),
+        run_query_with_outcomes(&initiator, &["-tag=role=wbe", "deploy"]),
         (String::new(), Some(1))
     );
 }
 
 #[test]
-fn subscribed_client_counts_as_a_handler() {
+fn subscribed_client_counts_as_handler() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     let mut client = agent.connect();
     let stream = client.stream("query:deploy").unwrap();
@@ -207,30 +221,30 @@ fn subscribed_client_counts_as_a_handler() {
 
 #[test]
 #[ignore = "needs serf"]
-fn serf_agents_run_the_handler_once_and_show_ok_or_unknown() {
+fn serf_agents_run_handler_once_and_show_ok_or_unknown() {
     let dir = tempfile::tempdir().unwrap();
-    let run_log = dir.path().join("runs");
-    let logging_handler = |script| {
-        deploy_handler(&format!(
+    let invocation_log = dir.path().join("runs");
+    let logging_handler_flag = |script| {
+        deploy_handler_flag(&format!(
             "echo $SERF_SELF_NAME >> {}; {script}",
-            run_log.display()
+            invocation_log.display()
         ))
     };
-    let sender = Agent::start(AgentKind::Serfling, &[]);
+    let initiator = Agent::start(AgentKind::Serfling, &[]);
     let succeeding_peer = Agent::join_with(
         AgentKind::GoSerf,
-        &sender,
+        &initiator,
         "n2",
-        &[&logging_handler("echo deployed")],
+        &[&logging_handler_flag("echo deployed")],
     );
     let failing_peer = Agent::join_with(
         AgentKind::GoSerf,
-        &sender,
+        &initiator,
         "n3",
-        &[&logging_handler("exit 2")],
+        &[&logging_handler_flag("exit 2")],
     );
 
-    // `-outcomes` needs a serfling agent as the sender.
+    // `-outcomes` needs a serfling agent as the initiator.
     let rejected_output = run(
         AgentKind::Serfling,
         succeeding_peer.rpc_port,
@@ -244,9 +258,9 @@ fn serf_agents_run_the_handler_once_and_show_ok_or_unknown() {
     succeeding_peer.signal(Signal::STOP);
     let (stdout, exit_code) = std::thread::scope(|scope| {
         let arguments = ["-timeout=10s", "-node=n2", "-node=n3", "deploy"];
-        let sender = &sender;
-        let query_thread = scope.spawn(move || run_query_with_outcomes(sender, &arguments));
-        wait_for("n3 runs the handler", || run_log.exists());
+        let initiator = &initiator;
+        let query_thread = scope.spawn(move || run_query_with_outcomes(initiator, &arguments));
+        wait_for("n3 runs the handler", || invocation_log.exists());
         std::thread::sleep(Duration::from_millis(500));
         succeeding_peer.signal(Signal::CONT);
         query_thread.join().unwrap()
@@ -260,14 +274,14 @@ fn serf_agents_run_the_handler_once_and_show_ok_or_unknown() {
         (sorted_lines(&stdout), exit_code),
         (expected.to_vec(), Some(2))
     );
-    assert_eq!(std::fs::read_to_string(run_log).unwrap(), "n3\nn2\n");
+    assert_eq!(std::fs::read_to_string(invocation_log).unwrap(), "n3\nn2\n");
     for log in [succeeding_peer.log(), failing_peer.log()] {
         assert!(!log.contains("Error decoding"), "{log}");
     }
 }
 
 #[test]
-fn filter_that_would_widen_a_query_is_rejected() {
+fn misplaced_empty_or_repeated_filter_is_rejected() {
     let agent = Agent::start(AgentKind::Serfling, &["-tag=role=web"]);
     let mut client = agent.connect();
     let stream = client.stream("user,query").unwrap();

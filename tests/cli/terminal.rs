@@ -8,7 +8,7 @@ use crate::common::terminal::Terminal;
 
 #[test]
 #[ignore = "needs serf"]
-fn members_watch_replaces_the_table_on_the_screen() {
+fn members_watch_redraws_table_in_place() {
     for kind in AgentKind::BOTH {
         let agent = Agent::start(kind, &[]);
         let mut terminal = Terminal::spawn(&["members", "-watch"], agent.rpc_port);
@@ -24,7 +24,7 @@ fn members_watch_replaces_the_table_on_the_screen() {
 
 /// Standard output is redirected to a file, and must not contain the progress line that the terminal shows.
 #[test]
-fn progress_goes_only_to_the_terminal() {
+fn progress_line_goes_only_to_terminal_and_is_erased() {
     let dir = tempfile::tempdir().unwrap();
     let stdout_path = dir.path().join("out");
     let agent = Agent::start(AgentKind::Serfling, &["-encrypt=AAAAAAAAAAAAAAAAAAAAAA=="]);
@@ -53,9 +53,9 @@ fn progress_goes_only_to_the_terminal() {
     ] {
         let stdout = File::create(&stdout_path).unwrap();
         let mut terminal = Terminal::spawn_with(arguments, agent.rpc_port, Some(stdout), &[]);
-        let status = terminal.wait_for_exit();
+        let exit_status = terminal.wait_for_exit();
         let terminal_output = terminal.raw_output_text();
-        assert!(status.success(), "{arguments:?}: {terminal_output}");
+        assert!(exit_status.success(), "{arguments:?}: {terminal_output}");
         assert!(
             terminal_output.contains(expected_progress),
             "{arguments:?}: {terminal_output:?}"

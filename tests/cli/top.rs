@@ -21,7 +21,7 @@ fn run_command(agent: &Agent, arguments: &[&str]) {
 
 #[test]
 #[ignore = "needs serf"]
-fn top_shows_members_and_events_live() {
+fn top_shows_and_filters_members_and_events_live() {
     for kind in AgentKind::BOTH {
         let agent = Agent::start(kind, &[]);
         let mut top = Terminal::spawn(&["top"], agent.rpc_port);
@@ -80,7 +80,7 @@ fn top_reconnects_after_agent_restart() {
 }
 
 #[test]
-fn hung_agent_is_not_shown_as_alive() {
+fn stalled_agent_is_shown_as_unresponsive() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     let mut top = Terminal::spawn(&["top"], agent.rpc_port);
     top.wait_for_text(&["Members 1-1 of 1", "    local"]);
@@ -95,8 +95,8 @@ fn hung_agent_is_not_shown_as_alive() {
 #[test]
 #[ignore = "slow"]
 fn terminal_is_restored_on_every_exit_path() {
-    type Quit = fn(&mut Terminal);
-    let exit_paths: [(&str, Quit); 6] = [
+    type QuitAction = fn(&mut Terminal);
+    let exit_paths: [(&str, QuitAction); 6] = [
         ("q", |top| top.send_keys(b"q")),
         ("Ctrl-C", |top| top.send_keys(b"\x03")),
         ("SIGTERM", |top| top.signal(Signal::TERM)),
@@ -125,9 +125,9 @@ fn terminal_is_restored_on_every_exit_path() {
 /// Whether any cell of the screen is colored.
 fn has_colors(top: &Terminal) -> bool {
     let screen = top.emulator.screen();
-    let (rows, columns) = screen.size();
-    let (rows, columns) = (rows.get(), columns.get());
-    let mut cells = (0..rows).flat_map(|row| (0..columns).map(move |column| (row, column)));
+    let (height, width) = screen.size();
+    let (height, width) = (height.get(), width.get());
+    let mut cells = (0..height).flat_map(|row| (0..width).map(move |column| (row, column)));
     cells.any(|(row, column)| {
         let cell = screen.cell(row, column).unwrap();
         (cell.fgcolor(), cell.bgcolor()) != (vt100::Color::Default, vt100::Color::Default)
@@ -137,18 +137,24 @@ fn has_colors(top: &Terminal) -> bool {
 #[test]
 fn no_color_disables_colors() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
-    for (value, expects_colors) in [("", true), ("1", false)] {
-        let env_vars = [("NO_COLOR", value)];
+    for (no_color, expects_colors) in [("", true), ("1", false)] {
+        let env_vars = [("NO_COLOR", no_color)];
         let mut top = Terminal::spawn_with(&["top"], agent.rpc_port, None, &env_vars);
         top.wait_for_text(&["health score 0", "Members 1-1 of 1", "alive", "    local"]);
-        assert_eq!(has_colors(&top), expects_colors, "NO_COLOR={value}");
+        assert_eq!(has_colors(&top), expects_colors, "NO_COLOR={no_color}");
         // The selected member is shown in reverse video, with or without colors.
-        let row = top
+        let selected_row = top
             .screen()
             .lines()
             .position(|line| line.starts_with("n1  "));
-        let row = u16::try_from(row.unwrap()).unwrap();
-        assert!(top.emulator.screen().cell(row, 0).unwrap().inverse());
+        let selected_row = u16::try_from(selected_row.unwrap()).unwrap();
+        assert!(
+            top.emulator
+                .screen()
+                .cell(selected_row, 0)
+                .unwrap()
+                .inverse()
+        );
     }
 }
 
@@ -185,25 +191,28 @@ fn top_shows_earlier_events_at_startup() {
 
 #[test]
 fn top_handles_resize_and_long_paste() {
+    const HEIGHT: u16 = 6;
+    const WIDTH: u16 = 40;
     let agent = Agent::start(AgentKind::Serfling, &[]);
     let mut top = Terminal::spawn(&["top"], agent.rpc_port);
     top.wait_for_text(&["Members 1-1 of 1", "Events "]);
     top.emulator
         .screen_mut()
-        .set_size(nonzero_dimension(6), nonzero_dimension(40));
-    resize(&top.keyboard, 6, 40);
+        .set_size(nonzero_dimension(HEIGHT), nonzero_dimension(WIDTH));
+    resize(&top.keyboard, HEIGHT, WIDTH);
     top.signal(Signal::WINCH);
     wait_for("the view fits the smaller terminal", || {
         let screen = top.screen();
         !screen.contains("Events")
             && screen
                 .lines()
-                .nth(5)
+                .nth(usize::from(HEIGHT) - 1)
                 .is_some_and(|line| line.starts_with("q quit"))
     });
+    // `/` opens the filter prompt, which shows as much of the pasted text as fits. Escape closes it.
     let paste = [b"/".as_slice(), &[b'x'; 3000]].concat();
     top.send_keys(&paste);
-    let visible_filter = format!("/{}", "x".repeat(39));
+    let visible_filter = format!("/{}", "x".repeat(usize::from(WIDTH) - 1));
     top.wait_for_text(&[&visible_filter]);
     wait_for("the filter prompt closes", || {
         top.send_keys(b"\x1b");
@@ -214,7 +223,7 @@ fn top_handles_resize_and_long_paste() {
 }
 
 #[test]
-fn top_without_terminal_or_agent_prints_a_hint() {
+fn top_without_terminal_or_agent_prints_hint() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     let output = Command::new(AgentKind::Serfling.binary())
         .args(["top", &format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port)])
@@ -228,7 +237,8 @@ fn top_without_terminal_or_agent_prints_a_hint() {
         "{error_text}"
     );
 
-    let mut top = Terminal::spawn(&["top"], 1);
+    let closed_port = 1;
+    let mut top = Terminal::spawn(&["top"], closed_port);
     assert_eq!(top.wait_for_exit().code(), Some(1));
     let error_text = top.raw_output_text();
     assert!(

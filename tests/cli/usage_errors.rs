@@ -12,8 +12,11 @@ use crate::common::cli::{run, stdout_and_code};
 use crate::common::wait_for;
 use rustix::process::Signal;
 
+/// An RPC port on which nothing listens, for commands that must not reach an agent.
+const CLOSED_PORT: u16 = 1;
+
 /// Runs a command that must fail without writing to standard output. Returns the lines of its standard error.
-fn error_lines(port: u16, arguments: &[&str]) -> Vec<String> {
+fn run_expecting_failure(port: u16, arguments: &[&str]) -> Vec<String> {
     let output = run(AgentKind::Serfling, port, arguments);
     assert!(
         !output.status.success() && output.stdout.is_empty(),
@@ -25,7 +28,7 @@ fn error_lines(port: u16, arguments: &[&str]) -> Vec<String> {
 
 #[test]
 fn invalid_argument_is_reported_before_connecting() {
-    // Nothing listens on port 1, so a command that tried to connect would report a different error.
+    // A command that tried to connect to the closed port would report a different error.
     for (command_line, expected) in [
         (
             &["members", "-nam=x"][..],
@@ -115,15 +118,15 @@ fn invalid_argument_is_reported_before_connecting() {
             "flag provided but not defined: -bind-addr; did you mean -bind?",
         ),
     ] {
-        let errors = error_lines(1, command_line);
+        let error_lines = run_expecting_failure(CLOSED_PORT, command_line);
         assert_eq!(
-            errors.last().map(String::as_str),
+            error_lines.last().map(String::as_str),
             Some(expected),
-            "{command_line:?}: {errors:?}"
+            "{command_line:?}: {error_lines:?}"
         );
         assert!(
-            errors.len() <= 2,
-            "{command_line:?}: must not print the full help: {errors:?}"
+            error_lines.len() <= 2,
+            "{command_line:?}: must not print the full help: {error_lines:?}"
         );
     }
 }
@@ -141,12 +144,12 @@ fn separate_value_after_boolean_flag_is_rejected() {
         &["members", "-detailed", "false"],
         &["keys", "-list", "false"],
     ] {
-        let errors = error_lines(agent.rpc_port, command_line);
+        let error_lines = run_expecting_failure(agent.rpc_port, command_line);
         let flag = command_line[1].trim_start_matches('-');
         let suggestion = format!("use -{flag}={}", command_line[2].to_lowercase());
         assert!(
-            errors.last().unwrap().contains(&suggestion),
-            "{command_line:?}: {errors:?}"
+            error_lines.last().unwrap().contains(&suggestion),
+            "{command_line:?}: {error_lines:?}"
         );
     }
     let output = run(
@@ -169,20 +172,21 @@ fn separate_value_after_boolean_flag_is_rejected() {
 }
 
 #[test]
-fn help_lists_all_flags_and_an_example() {
-    let help_text = |arguments: &[&str]| {
-        let (text, exit_code) = stdout_and_code(&run(AgentKind::Serfling, 1, arguments));
+fn help_lists_flags_and_examples_under_every_alias() {
+    let run_help = |arguments: &[&str]| {
+        let (stdout, exit_code) =
+            stdout_and_code(&run(AgentKind::Serfling, CLOSED_PORT, arguments));
         assert_eq!(exit_code, Some(0), "{arguments:?}");
-        text
+        stdout
     };
-    let overview = help_text(&["help"]);
+    let overview = run_help(&["help"]);
     for alias in [&["-h"][..], &["--help"], &["-help"]] {
-        assert_eq!(help_text(alias), overview);
+        assert_eq!(run_help(alias), overview);
     }
     for command in serfling::cli::commands() {
         let name = command.name;
         assert!(overview.contains(&format!("\n    {name} ")), "{name}");
-        let help = help_text(&["help", name]);
+        let help = run_help(&["help", name]);
         assert!(
             help.starts_with(&format!("Usage: serfling {name}")),
             "{help}"
@@ -210,10 +214,10 @@ fn help_lists_all_flags_and_an_example() {
             &[name, "x", "-h"],
             &["-h", name],
         ] {
-            assert_eq!(help_text(alias), help, "{alias:?}");
+            assert_eq!(run_help(alias), help, "{alias:?}");
         }
     }
-    assert!(help_text(&["help", "event"]).contains("\n  -coalesce=false "));
+    assert!(run_help(&["help", "event"]).contains("\n  -coalesce=false "));
 }
 
 /// A command's standard output followed by its standard error.
@@ -228,8 +232,8 @@ fn combined_output(output: &Output) -> String {
 fn agent_warns_about_ignored_arguments() {
     let warning = "`agent` takes no arguments; ignored \"\" \"-node=other\" \"/dev/null\"; flags must come before arguments";
     let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name);
-    let create_file = |name: &str| std::fs::File::create(path(name)).unwrap();
+    let path_in_dir = |name: &str| dir.path().join(name);
+    let create_file = |name: &str| std::fs::File::create(path_in_dir(name)).unwrap();
     let mut agent = Command::new(AgentKind::Serfling.binary())
         .args([
             "agent",
@@ -244,17 +248,17 @@ fn agent_warns_about_ignored_arguments() {
         .spawn()
         .unwrap();
     wait_for("the warning is logged", || {
-        let log = std::fs::read_to_string(path("log")).unwrap();
+        let log = std::fs::read_to_string(path_in_dir("log")).unwrap();
         log.contains(&format!(" [WARN] agent: {warning}\n"))
     });
-    assert_eq!(std::fs::read_to_string(path("errors")).unwrap(), "");
+    assert_eq!(std::fs::read_to_string(path_in_dir("errors")).unwrap(), "");
     let pid = rustix::process::Pid::from_raw(i32::try_from(agent.id()).unwrap()).unwrap();
     rustix::process::kill_process(pid, Signal::TERM).unwrap();
     agent.wait().unwrap();
 }
 
 #[test]
-fn flag_after_argument_causes_a_warning() {
+fn flag_after_argument_causes_warning() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     let output = run(
         AgentKind::Serfling,
@@ -289,7 +293,7 @@ fn likely_usage_errors_are_rejected_or_warned_about() {
             "`members` does not accept the argument \"-wait=3\": flags must come before arguments",
         ),
     ] {
-        let stderr = error_lines(agent.rpc_port, command_line);
+        let stderr = run_expecting_failure(agent.rpc_port, command_line);
         assert_eq!(
             stderr.last().map(String::as_str),
             Some(expected),
@@ -350,6 +354,7 @@ fn likely_usage_errors_are_rejected_or_warned_about() {
         );
     }
     assert_eq!(peer.connect().members().unwrap().len(), 2);
+    // A status filter with regex syntax is not checked against the valid statuses, so it causes no warning.
     assert!(
         run(
             AgentKind::Serfling,
@@ -365,10 +370,10 @@ fn likely_usage_errors_are_rejected_or_warned_about() {
 #[ignore = "needs serf"]
 fn binary_invoked_as_serf_uses_that_name() {
     let dir = tempfile::tempdir().unwrap();
-    let link = dir.path().join("serf");
-    symlink(AgentKind::Serfling.binary(), &link).unwrap();
+    let serf_symlink = dir.path().join("serf");
+    symlink(AgentKind::Serfling.binary(), &serf_symlink).unwrap();
     let run_as_serf = |arguments: &[&str]| {
-        let output = Command::new(&link)
+        let output = Command::new(&serf_symlink)
             .args(arguments)
             .env("SERF_RPC_ADDR", "127.0.0.1:1")
             .stdin(Stdio::null())
@@ -386,12 +391,13 @@ fn binary_invoked_as_serf_uses_that_name() {
     }
     // When invoked as `serf`, the output above starts with the text that scripts look for. Under either name, the
     // protocol line matches Serf's.
-    let (serf_output, _) = stdout_and_code(&run(AgentKind::GoSerf, 1, &["version"]));
+    let (serf_output, _) = stdout_and_code(&run(AgentKind::GoSerf, CLOSED_PORT, &["version"]));
     assert_eq!(
         serf_output.lines().skip(1).collect::<Vec<_>>(),
         [protocol_line]
     );
-    let (serfling_version, _) = stdout_and_code(&run(AgentKind::Serfling, 1, &["version"]));
+    let (serfling_version, _) =
+        stdout_and_code(&run(AgentKind::Serfling, CLOSED_PORT, &["version"]));
     assert_eq!(
         serfling_version,
         format!("serfling {}\n{protocol_line}\n", env!("CARGO_PKG_VERSION"))
@@ -419,24 +425,24 @@ fn binary_invoked_as_serf_uses_that_name() {
 fn gossip_port_conflict_reports_udp_or_tcp() {
     let port = free_port();
     let address = format!("127.0.0.1:{port}");
-    let start_agent = || {
+    let run_agent_until_exit = || {
         let bind_flag = format!("-bind={address}");
         let output = run(
             AgentKind::Serfling,
-            1,
+            CLOSED_PORT,
             &["agent", "-node=n2", &bind_flag, "-rpc-addr=127.0.0.1:0"],
         );
         combined_output(&output)
     };
     let udp_socket = std::net::UdpSocket::bind(&address).unwrap();
-    let error_text = start_agent();
+    let error_text = run_agent_until_exit();
     assert!(
         error_text.contains("is using that UDP port"),
         "{error_text}"
     );
     drop(udp_socket);
     let _tcp_listener = std::net::TcpListener::bind(&address).unwrap();
-    let error_text = start_agent();
+    let error_text = run_agent_until_exit();
     assert!(
         error_text.contains("is using that TCP port"),
         "{error_text}"
@@ -444,7 +450,7 @@ fn gossip_port_conflict_reports_udp_or_tcp() {
 }
 
 #[test]
-fn http_request_to_wrong_port_gets_a_hint() {
+fn http_request_to_wrong_port_gets_hint() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     for port in [agent.rpc_port, agent.gossip_port] {
         let mut stream = std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
@@ -465,7 +471,7 @@ fn http_request_to_wrong_port_gets_a_hint() {
 }
 
 #[test]
-fn other_protocols_on_the_rpc_port_are_identified() {
+fn other_protocols_on_rpc_port_are_identified() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     for (request, protocol_description, expected_prefix) in [
         (
@@ -497,9 +503,10 @@ fn other_protocols_on_the_rpc_port_are_identified() {
         let log_line = format!("received {protocol_description} on the RPC port");
         wait_for(&log_line, || agent.log().contains(&log_line));
     }
+    // A join that targets the RPC port by mistake sends gossip there.
     let peer = Agent::start(AgentKind::Serfling, &["-node=n2"]);
-    let address = format!("127.0.0.1:{}", agent.rpc_port);
-    run(AgentKind::Serfling, peer.rpc_port, &["join", &address]);
+    let rpc_address = format!("127.0.0.1:{}", agent.rpc_port);
+    run(AgentKind::Serfling, peer.rpc_port, &["join", &rpc_address]);
     let log_line = "received gossip on the RPC port";
     wait_for(log_line, || agent.log().contains(log_line));
 }
@@ -519,9 +526,8 @@ fn banner_shows_version_after_serf_lines() {
 
 #[test]
 #[ignore = "needs serf"]
-fn rpc_client_on_wrong_port_gets_a_hint() {
-    let ports = [free_port(), free_port(), free_port()];
-    let [http_port, dns_port, metrics_port] = ports;
+fn rpc_client_on_wrong_port_gets_hint() {
+    let (http_port, dns_port, metrics_port) = (free_port(), free_port(), free_port());
     let address_flags = [
         format!("-http-addr=127.0.0.1:{http_port}"),
         format!("-dns-addr=127.0.0.1:{dns_port}"),
@@ -561,7 +567,7 @@ fn rpc_port_conflict_is_explained() {
     let bind_flag = format!("-bind=127.0.0.1:{}", free_port());
     let output = run(
         AgentKind::Serfling,
-        1,
+        CLOSED_PORT,
         &["agent", "-node=n2", &bind_flag, &rpc_flag],
     );
     assert_eq!(output.status.code(), Some(1));

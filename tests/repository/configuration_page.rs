@@ -4,7 +4,7 @@
 
 use serfling::agent::config::{OPTION_GROUPS, OptionSpec, ValueKind};
 
-use crate::reference_pages::{assert_current, markdown};
+use crate::reference_pages::{assert_page_is_current, render_markdown};
 
 const INTRODUCTION: &str = "\
 # Configuration
@@ -58,23 +58,24 @@ In the tables below, options with a version in the last column were added by ser
 
 #[test]
 fn configuration_page_is_current() {
-    assert_current("configuration.md", &render_page());
+    assert_page_is_current("configuration.md", &render_page());
 }
 
 fn render_page() -> String {
-    let mut text = INTRODUCTION.to_owned();
+    let mut page = INTRODUCTION.to_owned();
     for group in OPTION_GROUPS {
-        text.push_str(&format!(
+        page.push_str(&format!(
             "\n## {}\n\n| Option | Flag | Type | Default | Description | Since |\n|---|---|---|---|---|---|\n",
             group.title
         ));
         for option in group.options {
-            text.push_str(&render_row(option));
+            page.push_str(&render_row(option));
         }
     }
-    text
+    page
 }
 
+/// Renders an option as a table row. Without a default value, the "Default" cell describes what happens if it is unset.
 fn render_row(option: &OptionSpec) -> String {
     let flag = match option.flag {
         "" => String::new(),
@@ -82,12 +83,12 @@ fn render_row(option: &OptionSpec) -> String {
     };
     let default = match (option.default, option.unset_behavior) {
         ("", "") if option.kind == ValueKind::Boolean => "`false`".to_owned(),
-        ("", unset) => unset.to_owned(),
+        ("", unset_behavior) => unset_behavior.to_owned(),
         (default, _) => format!("`{default}`"),
     };
-    let (path, description_text) = (option.path, markdown(option.description));
+    let (path, description) = (option.path, render_markdown(option.description));
     format!(
-        "| `{path}` | {flag} | {} | {default} | {description_text}. | {} |\n",
+        "| `{path}` | {flag} | {} | {default} | {description}. | {} |\n",
         describe_type(option),
         option.since
     )
@@ -95,10 +96,11 @@ fn render_row(option: &OptionSpec) -> String {
 
 /// The type of the value in a configuration file.
 fn describe_type(option: &OptionSpec) -> String {
+    // A placeholder such as `lan|wan` lists the allowed values.
     if option.placeholder.contains('|') {
         return format!("`{}`", option.placeholder.replace('|', "`, `"));
     }
-    let text = match (option.kind, option.placeholder) {
+    let type_name = match (option.kind, option.placeholder) {
         (ValueKind::Text, "LEVEL") => "`trace`, `debug`, `info`, `warn`, `err`",
         (ValueKind::Text, "ADDRESS") => "address",
         (ValueKind::Text, "PATH") => "path",
@@ -111,5 +113,5 @@ fn describe_type(option: &OptionSpec) -> String {
         (ValueKind::List, _) => "list of strings",
         (ValueKind::Map, _) => "object of strings",
     };
-    text.to_owned()
+    type_name.to_owned()
 }

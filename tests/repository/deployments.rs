@@ -7,24 +7,25 @@ use crate::common::agent::search_path;
 use crate::common::namespace::Namespace;
 use crate::common::{ProcessGroupGuard, wait_for};
 
-const GUIDE: &str = include_str!("../../docs/deployments.md");
+const DEPLOYMENT_GUIDE: &str = include_str!("../../docs/deployments.md");
 
 /// The concatenated code blocks of one language.
 fn code_blocks(language: &str) -> String {
     let fence = format!("```{language}\n");
-    let blocks = GUIDE.split(&fence).skip(1);
+    let blocks = DEPLOYMENT_GUIDE.split(&fence).skip(1);
     blocks
         .filter_map(|block| block.split("```").next())
         .collect()
 }
 
 /// The rows, summaries and exit statuses in `text`. They are sorted, because outcomes arrive in any order.
-fn result_lines(text: &str) -> Vec<&str> {
-    let is_result = |line: &&str| {
+fn outcome_lines(text: &str) -> Vec<&str> {
+    let is_outcome_line = |line: &&str| {
+        // A line with a gossip address comes from the member list instead.
         let is_row = line.starts_with("web-") && !line.contains(":7946");
         is_row || line.starts_with("Total:") || line.starts_with("exit status")
     };
-    let mut lines: Vec<_> = text.lines().filter(is_result).collect();
+    let mut lines: Vec<_> = text.lines().filter(is_outcome_line).collect();
     lines.sort_unstable();
     lines
 }
@@ -32,28 +33,29 @@ fn result_lines(text: &str) -> Vec<&str> {
 #[test]
 #[ignore = "needs namespaces"]
 fn guide_deploys_exactly_once_to_every_node() {
-    let (namespace, directory) = (Namespace::new(), tempfile::tempdir().unwrap());
-    let read = |name: &str| std::fs::read_to_string(directory.path().join(name)).unwrap();
-    let log = std::fs::File::create(directory.path().join("output")).unwrap();
+    let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
+    let read_file = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
+    let output_file = std::fs::File::create(dir.path().join("output")).unwrap();
     let mut command = namespace.command(&["dash", "-ec", &code_blocks("sh")]);
     command
-        .current_dir(directory.path())
+        .current_dir(dir.path())
         .env("PATH", search_path())
         .env_remove("SERF_RPC_ADDR")
         .env_remove("SERF_RPC_AUTH")
         .stdin(Stdio::null())
-        .stderr(log.try_clone().unwrap())
-        .stdout(log);
+        .stderr(output_file.try_clone().unwrap())
+        .stdout(output_file);
     let mut shell = ProcessGroupGuard(command.process_group(0).spawn().unwrap());
-    let mut status = None;
+    let mut exit_status = None;
     wait_for("the guide finishes", || {
-        status = shell.0.try_wait().unwrap();
-        status.is_some()
+        exit_status = shell.0.try_wait().unwrap();
+        exit_status.is_some()
     });
-    let output = read("output");
-    assert!(status.unwrap().success(), "{output}");
-    assert_eq!(result_lines(&output), result_lines(&code_blocks("text")));
-    for node in 1..=4 {
-        assert_eq!(read(&format!("versions.web-{node}")), "v2\n");
+    let output = read_file("output");
+    assert!(exit_status.unwrap().success(), "{output}");
+    assert_eq!(outcome_lines(&output), outcome_lines(&code_blocks("text")));
+    // Each deployment appends a line to the node's file.
+    for node_number in 1..=4 {
+        assert_eq!(read_file(&format!("versions.web-{node_number}")), "v2\n");
     }
 }

@@ -23,31 +23,31 @@ const SHELLS: [(&str, &str); 6] = [
 const README: &str = include_str!("../../README.md");
 const DNS_GUIDE: &str = include_str!("../../docs/dns.md");
 
-/// The shell blocks of a text.
-fn shell_blocks(text: &str) -> impl Iterator<Item = &str> {
-    let blocks = text.split("```sh\n").skip(1);
+/// The contents of the `sh` code blocks in `markdown`.
+fn shell_blocks(markdown: &str) -> impl Iterator<Item = &str> {
+    let blocks = markdown.split("```sh\n").skip(1);
     blocks.filter_map(|block| block.split("```").next())
 }
 
-/// The shell blocks of a page under a heading.
+/// The `sh` code blocks in the section of `page` that has this second-level heading.
 fn section_blocks(page: &'static str, heading: &str) -> Vec<&'static str> {
     let (_, section) = page.split_once(&format!("\n## {heading}\n")).unwrap();
     let section = section.split("\n## ").next().unwrap_or_default();
     shell_blocks(section).collect()
 }
 
-/// Runs a script in a shell inside the namespace.
+/// Runs `script` in `dir` inside the namespace, with `path_env` as its `PATH`.
 fn run_in_shell(
     namespace: &Namespace,
-    shell: (&str, &str),
-    text: &str,
+    (shell, shell_flags): (&str, &str),
+    script: &str,
     dir: &Path,
-    path: &str,
+    path_env: &str,
 ) -> Output {
-    let mut command = namespace.command(&[shell.0, shell.1, text]);
+    let mut command = namespace.command(&[shell, shell_flags, script]);
     command
         .current_dir(dir)
-        .env("PATH", path)
+        .env("PATH", path_env)
         .stdin(Stdio::null());
     command
         .env_remove("SERF_RPC_ADDR")
@@ -56,7 +56,7 @@ fn run_in_shell(
 }
 
 /// The paths and contents of all Markdown pages.
-fn markdown_pages() -> Vec<(PathBuf, String)> {
+fn read_markdown_pages() -> Vec<(PathBuf, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let dirs =
         ["", "docs", "benches", "tests"].map(|dir| std::fs::read_dir(root.join(dir)).unwrap());
@@ -71,12 +71,12 @@ fn markdown_pages() -> Vec<(PathBuf, String)> {
 
 /// Interactive zsh treats comments as arguments, so blocks must not contain any. Blocks also must not use the HTTP port for RPC.
 #[test]
-fn every_block_can_be_pasted_into_a_terminal() {
+fn shell_blocks_are_safe_to_paste() {
     let mut line_count = 0;
-    for (file, text) in markdown_pages() {
-        for line in shell_blocks(&text).flat_map(str::lines) {
-            let is_plain = !line.starts_with('#') && !line.contains(" # ");
-            assert!(is_plain, "{}: {line}", file.display());
+    for (file, markdown) in read_markdown_pages() {
+        for line in shell_blocks(&markdown).flat_map(str::lines) {
+            let is_comment_free = !line.starts_with('#') && !line.contains(" # ");
+            assert!(is_comment_free, "{}: {line}", file.display());
             assert!(!line.contains("-rpc-addr=127.0.0.1:7374"), "{line}");
             line_count += 1;
         }
@@ -85,18 +85,19 @@ fn every_block_can_be_pasted_into_a_terminal() {
 }
 
 /// The anchor that Markdown renderers generate for a heading.
-fn anchor(heading: &str) -> String {
-    let is_kept = |char: &char| char.is_alphanumeric() || matches!(char, ' ' | '-' | '_');
-    let text: String = heading.trim().chars().filter(is_kept).collect();
-    text.to_lowercase().replace(' ', "-")
+fn heading_anchor(heading: &str) -> String {
+    let is_kept =
+        |character: &char| character.is_alphanumeric() || matches!(character, ' ' | '-' | '_');
+    let stripped: String = heading.trim().chars().filter(is_kept).collect();
+    stripped.to_lowercase().replace(' ', "-")
 }
 
 #[test]
 fn all_documentation_links_resolve() {
     let mut link_count = 0;
-    for (file, text) in markdown_pages() {
+    for (file, markdown) in read_markdown_pages() {
         // Skip code blocks, which may contain link-like brackets.
-        let prose = text.split("```").step_by(2).collect::<String>();
+        let prose = markdown.split("```").step_by(2).collect::<String>();
         for link in prose.split("](").skip(1) {
             let (link, _) = link.split_once(')').unwrap();
             let (path, fragment) = link.split_once('#').unwrap_or((link, ""));
@@ -111,8 +112,9 @@ fn all_documentation_links_resolve() {
             if !fragment.is_empty() {
                 let page = std::fs::read_to_string(target).unwrap();
                 let mut headings = page.lines().filter(|line| line.starts_with('#'));
-                let exists = headings.any(|line| anchor(line.trim_start_matches('#')) == fragment);
-                assert!(exists, "{}: {link}", file.display());
+                let has_anchor =
+                    headings.any(|line| heading_anchor(line.trim_start_matches('#')) == fragment);
+                assert!(has_anchor, "{}: {link}", file.display());
             }
             link_count += 1;
         }
@@ -144,29 +146,29 @@ fn files_mentioned_in_contributing_exist() {
 #[test]
 fn tests_cited_by_security_claims_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let (mut code, mut dirs) = (String::new(), vec![root.join("src"), root.join("tests")]);
+    let (mut all_source, mut dirs) = (String::new(), vec![root.join("src"), root.join("tests")]);
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
                 dirs.push(path);
             } else if path.extension().is_some_and(|extension| extension == "rs") {
-                code += &std::fs::read_to_string(path).unwrap();
+                all_source += &std::fs::read_to_string(path).unwrap();
             }
         }
     }
     // Test names have at least five words, which distinguishes them from configuration options.
-    let pattern = regex::Regex::new(r"`([a-z0-9]+(?:_[a-z0-9]+){4,})`").unwrap();
+    let test_name_regex = regex::Regex::new(r"`([a-z0-9]+(?:_[a-z0-9]+){4,})`").unwrap();
     let claims = include_str!("../security-claims.md");
-    let names: Vec<_> = pattern
+    let test_names: Vec<_> = test_name_regex
         .captures_iter(claims)
         .map(|captures| captures[1].to_owned())
         .collect();
-    assert!(!names.is_empty());
-    for name in names {
+    assert!(!test_names.is_empty());
+    for test_name in test_names {
         assert!(
-            code.contains(&format!("fn {name}(")),
-            "security-claims.md cites {name}, which does not exist"
+            all_source.contains(&format!("fn {test_name}(")),
+            "security-claims.md cites {test_name}, which does not exist"
         );
     }
 }
@@ -188,31 +190,28 @@ fn three_node_tutorial_works_in_every_shell() {
     });
 }
 
-fn run_three_node_tutorial((program, flags): (&str, &str), block: &str) {
+fn run_three_node_tutorial((shell, flags): (&str, &str), block: &str) {
     let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
     let output = run_in_shell(
         &namespace,
-        (program, flags),
+        (shell, flags),
         block,
         dir.path(),
         &search_path(),
     );
     let stdout = String::from_utf8_lossy(&output.stdout);
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        output.status.success(),
-        "{program} {flags}: {stdout}{stderr}"
-    );
+    assert!(output.status.success(), "{shell} {flags}: {stdout}{stderr}");
     // Some shells report the agent that the tutorial kills.
-    let is_expected = |line: &str| line.contains("Killed");
+    let is_kill_notice = |line: &str| line.contains("Killed");
     assert!(
-        stderr.lines().all(is_expected),
-        "{program} {flags}: {stderr}"
+        stderr.lines().all(is_kill_notice),
+        "{shell} {flags}: {stderr}"
     );
     for node in ["one ", "two ", "three "] {
-        let member = stdout.lines().find(|line| line.starts_with(node));
+        let member_row = stdout.lines().find(|line| line.starts_with(node));
         assert!(
-            member.is_some_and(|line| line.contains("alive")),
+            member_row.is_some_and(|line| line.contains("alive")),
             "{stdout}"
         );
     }
@@ -230,7 +229,7 @@ fn run_three_node_tutorial((program, flags): (&str, &str), block: &str) {
 
 #[test]
 #[ignore = "needs namespaces"]
-fn three_node_tutorial_fails_fast_without_the_binary() {
+fn three_node_tutorial_fails_fast_without_binary() {
     let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
     let block = section_blocks(README, "Try a three-node cluster")[0];
     let output = run_in_shell(
@@ -326,14 +325,14 @@ fn readme_two_machine_setup_forms_a_cluster() {
             }"#;
             let key = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
             let block = section_blocks(README, "Connect two machines")[0].replace("KEY", key);
-            let text = format!("{setup}\n{block}\ntouch joined; wait");
-            let mut command = namespace.command(&["dash", "-ec", &text]);
+            let script = format!("{setup}\n{block}\ntouch joined; wait");
+            let mut command = namespace.command(&["dash", "-ec", &script]);
             command
                 .current_dir(dir.path())
                 .env("PATH", search_path())
                 .env("DIST", concat!(env!("CARGO_MANIFEST_DIR"), "/dist"))
                 .stdin(Stdio::null());
-            let _running = ProcessGroupGuard(command.process_group(0).spawn().unwrap());
+            let _process_group = ProcessGroupGuard(command.process_group(0).spawn().unwrap());
             wait_for("both machines join", || dir.path().join("joined").exists());
         },
     );
@@ -343,8 +342,8 @@ fn readme_two_machine_setup_forms_a_cluster() {
 #[test]
 #[ignore = "needs dig"]
 fn dns_guide_resolves_member_name() {
-    for program in ["dig", "dnsmasq", "ping"] {
-        prerequisites::find_binary(program);
+    for binary in ["dig", "dnsmasq", "ping"] {
+        prerequisites::find_binary(binary);
     }
     run_in_mount_namespace("documentation::dns_guide_resolves_member_name", || {
         let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
@@ -362,20 +361,20 @@ fn dns_guide_resolves_member_name() {
                 until dig +tries=1 +time=1 @127.0.0.1 web1.node.serf >dig; do sleep 0.1; done; }}"
         );
         let commands: Vec<_> = shell_blocks(DNS_GUIDE).take(2).collect();
-        let text = format!("{setup}\n{}\ntouch resolved; wait", commands.concat());
-        let mut command = namespace.command(&["dash", "-ec", &text]);
+        let script = format!("{setup}\n{}\ntouch resolved; wait", commands.concat());
+        let mut command = namespace.command(&["dash", "-ec", &script]);
         command
             .current_dir(dir.path())
             .env("PATH", search_path())
             .stdin(Stdio::null());
-        let _running = ProcessGroupGuard(command.process_group(0).spawn().unwrap());
+        let _process_group = ProcessGroupGuard(command.process_group(0).spawn().unwrap());
         wait_for("the name resolves", || dir.path().join("resolved").exists());
     });
 }
 
 /// A script prelude that starts a mixed cluster at the addresses used in the documentation. Streaming requests time out after a
 /// few seconds.
-const MIXED_CLUSTER: &str = "
+const MIXED_CLUSTER_SCRIPT: &str = "
 for address in 10.0.0.1 10.0.0.2; do ip address add $address/32 dev lo; done
 serfling agent -node=web1 -bind=10.0.0.1 -rpc-addr=0.0.0.0:7373 -http-addr=127.0.0.1 >/dev/null &
 agents=$!
@@ -392,45 +391,46 @@ sudo() { \"$@\"; }
 #[ignore = "needs curl"]
 fn http_bench_and_upgrade_examples_work() {
     prerequisites::find_binary("curl");
-    let requests = section_blocks(include_str!("../../docs/http.md"), "Examples")[0];
-    let bench: Vec<_> = shell_blocks(include_str!("../../docs/bench.md")).collect();
-    let verification = section_blocks(include_str!("../../docs/upgrade.md"), "Verify a node")[0];
+    let http_block = section_blocks(include_str!("../../docs/http.md"), "Examples")[0];
+    let bench_blocks: Vec<_> = shell_blocks(include_str!("../../docs/bench.md")).collect();
+    let upgrade_block = section_blocks(include_str!("../../docs/upgrade.md"), "Verify a node")[0];
     for (block, expected) in [
-        (requests, "event: done"),
-        (bench[0], "answered_per_second"),
-        (bench[1], "delivered_per_second"),
-        (bench[2], "Highest sustained rate"),
-        (bench[3], "delivered_per_second"),
-        (bench[4], "answered_per_second"),
-        (verification, ""),
+        (http_block, "event: done"),
+        (bench_blocks[0], "answered_per_second"),
+        (bench_blocks[1], "delivered_per_second"),
+        (bench_blocks[2], "Highest sustained rate"),
+        (bench_blocks[3], "delivered_per_second"),
+        (bench_blocks[4], "answered_per_second"),
+        (upgrade_block, ""),
     ] {
         let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
         // Shorten the runs, because the measurements do not matter here.
-        let shortened = block
+        let shortened_block = block
             .replace("-duration=5s", "-duration=1s")
             .replace("-listen=10.0.0.2:7373", "-listen=10.0.0.2:7573")
             .replace("-sweep=10ms -rate=1000", "-sweep=10s -duration=100ms")
-            // An overloaded machine may sustain no rate, for which `bench` exits with code 99.
+            // An overloaded machine may sustain no rate, for which `bench_blocks` exits with code 99.
             .replace("sweep.svg members", "sweep.svg members || [ $? = 99 ]")
             .replace("-repeat=5", "-repeat=1 -duration=1s");
-        let text = format!("{MIXED_CLUSTER}\n{shortened}");
+        let script = format!("{MIXED_CLUSTER_SCRIPT}\n{shortened_block}");
         let output = run_in_shell(
             &namespace,
             ("dash", "-ec"),
-            &text,
+            &script,
             dir.path(),
             &search_path(),
         );
         let stdout = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success(), "{block}: {output:?}");
         assert!(stdout.contains(expected), "{block}: {stdout}");
-        let differences = stdout.lines().filter(|line| line.starts_with(['<', '>']));
-        assert_eq!(differences.count(), 0, "{block}: {stdout}");
+        // The upgrade guide compares outputs with `diff`, which must find no differences.
+        let diff_lines = stdout.lines().filter(|line| line.starts_with(['<', '>']));
+        assert_eq!(diff_lines.count(), 0, "{block}: {stdout}");
     }
 }
 
 /// How an example is expected to finish.
-enum ExpectedResult {
+enum ExampleOutcome {
     /// The example exits with this code.
     ExitCode(i32),
     /// The example runs until it is stopped, and prints this text once it is working.
@@ -438,24 +438,26 @@ enum ExpectedResult {
 }
 
 /// The success condition for an example from the help.
-fn expected_result(line: &str) -> ExpectedResult {
-    match line.split(' ').next().unwrap_or_default() {
-        "agent" if !line.contains("-check") => ExpectedResult::Output("Serf agent running!"),
-        "monitor" => ExpectedResult::Output("[DEBUG]"),
-        "members" if line.contains("-watch") => ExpectedResult::Output("{\"members\":["),
-        "top" => ExpectedResult::ExitCode(1),
-        _ => ExpectedResult::ExitCode(0),
+fn expected_outcome(example: &str) -> ExampleOutcome {
+    match example.split(' ').next().unwrap_or_default() {
+        "agent" if !example.contains("-check") => ExampleOutcome::Output("Serf agent running!"),
+        "monitor" => ExampleOutcome::Output("[DEBUG]"),
+        "members" if example.contains("-watch") => ExampleOutcome::Output("{\"members\":["),
+        // The test provides no terminal.
+        "top" => ExampleOutcome::ExitCode(1),
+        _ => ExampleOutcome::ExitCode(0),
     }
 }
 
-const ADD_ADDRESSES: &str = "
+/// Creates the addresses and the configuration file that the examples mention.
+const ADD_ADDRESSES_SCRIPT: &str = "
 for address in 10.0.0.1 10.0.0.2 10.0.0.3 10.0.0.4 10.0.0.5; do ip address add $address/24 dev lo; done
 mkdir -p etc
 echo '{\"bind\": \"127.0.0.1:7999\", \"rpc_addr\": \"127.0.0.1:7998\"}' >etc/agent.json
 ";
 
 /// A cluster with the names and addresses of the examples. Commands go to web-1.
-const START_AGENTS: &str = "
+const START_AGENTS_SCRIPT: &str = "
 start() {
   name=$1 address=$2 rpc=$3
   shift 3
@@ -469,8 +471,8 @@ start node-2 10.0.0.4:7000 10.0.0.4:7373
 serfling members -wait=3 -timeout=60s
 ";
 
-/// Only a failed node can be forced to leave.
-const FAIL_ONE_MEMBER: &str = "
+/// Kills `db-3` and waits until it is declared failed, because only a failed node can be forced to leave.
+const FAIL_MEMBER_SCRIPT: &str = "
 kill -KILL $(cat db-3.pid)
 serfling members -status=failed -wait=1 -timeout=60s
 ";
@@ -479,28 +481,28 @@ serfling members -status=failed -wait=1 -timeout=60s
 #[ignore = "needs namespaces"]
 fn every_help_example_works() {
     for command in serfling::cli::commands() {
-        for (line, _) in command.examples() {
+        for (example, _) in command.examples() {
             let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
             let _cluster = start_cluster(&namespace, dir.path(), command.name);
-            let line = line
+            let example = example
                 .replace("/etc/serf", "etc")
                 .replace("/usr/local", "local");
-            let line = line.replace("node-2.example.com", "10.0.0.4:7000");
-            run_example(&namespace, dir.path(), &line);
+            let example = example.replace("node-2.example.com", "10.0.0.4:7000");
+            run_example(&namespace, dir.path(), &example);
         }
     }
 }
 
 /// Starts the agents that a command's examples need, and waits until they are ready.
-fn start_cluster(namespace: &Namespace, dir: &Path, command: &str) -> ProcessGroupGuard {
+fn start_cluster(namespace: &Namespace, dir: &Path, command_name: &str) -> ProcessGroupGuard {
     let needs_agents = !matches!(
-        command,
+        command_name,
         "agent" | "completions" | "keygen" | "version" | "top"
     );
-    let script = match command {
-        "force-leave" => format!("{ADD_ADDRESSES}{START_AGENTS}{FAIL_ONE_MEMBER}"),
-        _ if needs_agents => format!("{ADD_ADDRESSES}{START_AGENTS}"),
-        _ => ADD_ADDRESSES.to_owned(),
+    let script = match command_name {
+        "force-leave" => format!("{ADD_ADDRESSES_SCRIPT}{START_AGENTS_SCRIPT}{FAIL_MEMBER_SCRIPT}"),
+        _ if needs_agents => format!("{ADD_ADDRESSES_SCRIPT}{START_AGENTS_SCRIPT}"),
+        _ => ADD_ADDRESSES_SCRIPT.to_owned(),
     };
     let mut setup = namespace.command(&["dash", "-ec", &format!("{script}\ntouch ready; wait")]);
     setup
@@ -511,49 +513,50 @@ fn start_cluster(namespace: &Namespace, dir: &Path, command: &str) -> ProcessGro
         .env_remove("SERF_RPC_ADDR")
         .env_remove("SERF_RPC_AUTH");
     setup.stdout(Stdio::null()).process_group(0);
-    let mut group = ProcessGroupGuard(setup.spawn().unwrap());
+    let mut process_group = ProcessGroupGuard(setup.spawn().unwrap());
     wait_for("the example cluster is ready", || {
-        let failed = group
+        let has_failed = process_group
             .0
             .try_wait()
             .unwrap()
             .is_some_and(|status| !status.success());
-        assert!(!failed, "{command}");
+        assert!(!has_failed, "{command_name}");
         dir.join("ready").exists()
     });
-    group
+    process_group
 }
 
-fn run_example(namespace: &Namespace, dir: &Path, line: &str) {
-    let text = format!("exec serfling {line}");
-    match expected_result(line) {
+/// Runs one example from the help, and asserts that it has the expected outcome.
+fn run_example(namespace: &Namespace, dir: &Path, example: &str) {
+    let script = format!("exec serfling {example}");
+    match expected_outcome(example) {
         // Retry, because nodes need a few seconds to learn coordinates and membership, and a response may be late.
-        ExpectedResult::ExitCode(0)
+        ExampleOutcome::ExitCode(0)
             if ["rtt ", "reachability", "keys "]
                 .iter()
-                .any(|command| line.starts_with(command)) =>
+                .any(|command| example.starts_with(command)) =>
         {
-            wait_for(line, || {
-                run_in_shell(namespace, ("dash", "-c"), &text, dir, &search_path())
+            wait_for(example, || {
+                run_in_shell(namespace, ("dash", "-c"), &script, dir, &search_path())
                     .status
                     .success()
             })
         }
-        ExpectedResult::ExitCode(code) => {
-            let output = run_in_shell(namespace, ("dash", "-c"), &text, dir, &search_path());
-            assert_eq!(output.status.code(), Some(code), "{line}: {output:?}");
+        ExampleOutcome::ExitCode(code) => {
+            let output = run_in_shell(namespace, ("dash", "-c"), &script, dir, &search_path());
+            assert_eq!(output.status.code(), Some(code), "{example}: {output:?}");
         }
-        ExpectedResult::Output(needle) => {
-            let out = std::fs::File::create(dir.join("out")).unwrap();
-            let mut command = namespace.command(&["dash", "-c", &text]);
+        ExampleOutcome::Output(expected_text) => {
+            let output_file = std::fs::File::create(dir.join("out")).unwrap();
+            let mut command = namespace.command(&["dash", "-c", &script]);
             command
                 .current_dir(dir)
                 .env("PATH", search_path())
                 .stdin(Stdio::null())
-                .stdout(out);
-            let _running = ChildGuard(command.spawn().unwrap());
-            let stdout = || std::fs::read_to_string(dir.join("out")).unwrap();
-            wait_for(line, || stdout().contains(needle));
+                .stdout(output_file);
+            let _child = ChildGuard(command.spawn().unwrap());
+            let read_stdout = || std::fs::read_to_string(dir.join("out")).unwrap();
+            wait_for(example, || read_stdout().contains(expected_text));
         }
     }
 }

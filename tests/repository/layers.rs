@@ -43,8 +43,8 @@ fn source_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("src")
 }
 
-/// The source files of a module and their code, excluding tests.
-fn module_sources(module: &str) -> Vec<(PathBuf, String)> {
+/// Returns the path and code of each source file of a module, without tests and comments.
+fn read_module_sources(module: &str) -> Vec<(PathBuf, String)> {
     let file = source_dir().join(module).with_extension("rs");
     let mut files: Vec<_> = file.exists().then_some(file).into_iter().collect();
     let mut dirs: Vec<_> = vec![source_dir().join(module)];
@@ -61,9 +61,9 @@ fn module_sources(module: &str) -> Vec<(PathBuf, String)> {
     }
     assert!(!files.is_empty(), "module {module} does not exist");
     let read_code = |path: PathBuf| {
-        let text = std::fs::read_to_string(&path).unwrap();
-        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
-        // Names in the documentation are not imports.
+        let source = std::fs::read_to_string(&path).unwrap();
+        let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap();
+        // Paths in comments are not imports.
         let lines = code.lines().filter(|line| !line.trim().starts_with("//"));
         (path, lines.collect::<Vec<_>>().join("\n"))
     };
@@ -75,8 +75,9 @@ fn imported_modules(code: &str) -> BTreeSet<&str> {
     let paths = code.split("crate::").skip(1);
     paths
         .filter_map(|path| {
-            let end = path.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-            path.get(..end.unwrap_or(path.len()))
+            let name_len =
+                path.find(|character: char| !character.is_ascii_alphanumeric() && character != '_');
+            path.get(..name_len.unwrap_or(path.len()))
         })
         .filter(|module| !module.is_empty())
         .collect()
@@ -84,13 +85,16 @@ fn imported_modules(code: &str) -> BTreeSet<&str> {
 
 #[test]
 fn modules_import_only_lower_layers() {
-    for (index, (module, allowed)) in LAYERS.iter().enumerate() {
+    for (index, (module, allowed_imports)) in LAYERS.iter().enumerate() {
         let lower_layers: BTreeSet<_> = LAYERS[..index].iter().map(|(module, _)| *module).collect();
         assert!(
-            allowed.iter().all(|import| lower_layers.contains(import)),
+            allowed_imports
+                .iter()
+                .all(|import| lower_layers.contains(import)),
             "{module} lists a higher layer"
         );
-        for (file, code) in module_sources(module) {
+        for (file, code) in read_module_sources(module) {
+            // `imported_modules` cannot see inside a grouped import.
             assert!(
                 !code.contains("crate::{"),
                 "{}: use one `crate::` import per module",
@@ -98,7 +102,7 @@ fn modules_import_only_lower_layers() {
             );
             for import in imported_modules(&code) {
                 assert!(
-                    import == *module || allowed.contains(&import),
+                    import == *module || allowed_imports.contains(&import),
                     "{} imports {import}, which is not allowed for {module}",
                     file.display()
                 );
@@ -108,18 +112,18 @@ fn modules_import_only_lower_layers() {
 }
 
 #[test]
-fn every_module_is_assigned_a_layer() {
+fn every_module_has_layer() {
     let layers: BTreeSet<_> = LAYERS
         .iter()
         .map(|(module, _)| (*module).to_owned())
         .collect();
     // The CLI and the crate roots may import everything.
-    let top_level = ["cli", "lib", "main"].map(str::to_owned);
+    let unrestricted_modules = ["cli", "lib", "main"].map(str::to_owned);
     for entry in std::fs::read_dir(source_dir()).unwrap() {
         let path = entry.unwrap().path();
         let module = path.file_stem().unwrap().to_str().unwrap().to_owned();
         assert!(
-            layers.contains(&module) || top_level.contains(&module),
+            layers.contains(&module) || unrestricted_modules.contains(&module),
             "{module} is missing from LAYERS"
         );
     }
@@ -128,7 +132,7 @@ fn every_module_is_assigned_a_layer() {
 /// The sans-I/O cores take the time as an argument, so neither clock jumps nor a slow machine affect them.
 #[test]
 fn protocol_cores_are_sans_io() {
-    const FORBIDDEN: [&str; 9] = [
+    const FORBIDDEN_APIS: [&str; 9] = [
         "Instant::now",
         "SystemTime",
         "Timestamp::now",
@@ -139,7 +143,7 @@ fn protocol_cores_are_sans_io() {
         "UdpSocket",
         "rand::rng(",
     ];
-    const CORES: [&str; 17] = [
+    const SANS_IO_MODULES: [&str; 17] = [
         "util/address",
         "util/log_ring",
         "util/msgpack",
@@ -159,9 +163,9 @@ fn protocol_cores_are_sans_io() {
         "node/mod",
         "node/requests",
     ];
-    for (file, code) in CORES.into_iter().flat_map(module_sources) {
-        for pattern in FORBIDDEN {
-            assert!(!code.contains(pattern), "{pattern} in {}", file.display());
+    for (file, code) in SANS_IO_MODULES.into_iter().flat_map(read_module_sources) {
+        for api in FORBIDDEN_APIS {
+            assert!(!code.contains(api), "{api} in {}", file.display());
         }
     }
 }

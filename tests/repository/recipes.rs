@@ -32,54 +32,62 @@ fn start_member(balancer: &Agent, name: &str, role: &str, port: u16) -> Agent {
     )
 }
 
-/// Starts the load balancer's agent. The recipe reads `head` in `directory`, writes `list`, and logs to `reloads`.
+/// Starts the load balancer's agent, with the recipe as its handler.
+///
+/// The recipe writes the file `list` in `dir`: the contents of `head`, followed by the servers. Each reload appends
+/// the list to `history` and an empty line to `reloads`.
 fn start_balancer(
     kind: AgentKind,
-    format: &str,
-    directory: &Path,
-    ports: (u16, u16),
+    config_format: &str,
+    dir: &Path,
+    (rpc_port, gossip_port): (u16, u16),
     extra_arguments: &[&str],
 ) -> Agent {
-    let handler = format!(
+    let handler_flag = format!(
         "-event-handler=member-join,member-update,member-leave,member-failed,member-reap=\
-         SERF_RPC_ADDR=127.0.0.1:{rpc} BALANCE_CLI={cli} BALANCE_FORMAT={format} BALANCE_HEAD={directory}/head \
-         BALANCE_FILE={directory}/list BALANCE_RELOAD='cat {directory}/list >> {directory}/history; echo >> {directory}/reloads' {script}",
-        rpc = ports.0,
+         SERF_RPC_ADDR=127.0.0.1:{rpc} BALANCE_CLI={cli} BALANCE_FORMAT={config_format} BALANCE_HEAD={dir}/head \
+         BALANCE_FILE={dir}/list BALANCE_RELOAD='cat {dir}/list >> {dir}/history; echo >> {dir}/reloads' {script}",
+        rpc = rpc_port,
         cli = kind.binary(),
-        directory = directory.display(),
+        dir = dir.display(),
         script = recipe_path("load-balancer/balance.sh")
     );
-    // The profile `local` transmits a change twice, which may miss one of three peers until the next push/pull.
-    let arguments = [&[&handler, "-tag=role=lb", "-profile=lan"], extra_arguments].concat();
-    Agent::start_on_ports(kind, &arguments, ports)
+    // Use the `lan` profile: `local` transmits an update only twice, so one of three peers may miss it until the next
+    // push/pull.
+    let arguments = [
+        &[&handler_flag, "-tag=role=lb", "-profile=lan"],
+        extra_arguments,
+    ]
+    .concat();
+    Agent::start_on_ports(kind, &arguments, (rpc_port, gossip_port))
 }
 
 #[test]
 #[ignore = "needs awk"]
-fn load_balancer_drops_a_server_that_left_while_its_agent_was_stopped() {
-    let directory = tempfile::tempdir().unwrap();
-    let path = |name: &str| directory.path().join(name);
+fn restarted_load_balancer_drops_server_that_left_meanwhile() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name);
     std::fs::write(path("head"), "").unwrap();
     let ports = (free_port(), free_port());
-    let mut balancer = start_balancer(AgentKind::Serfling, "haproxy", directory.path(), ports, &[]);
-    let staying = start_member(&balancer, "web-1", "web", 8080);
-    let mut leaving = start_member(&balancer, "web-2", "web", 8081);
+    let mut balancer = start_balancer(AgentKind::Serfling, "haproxy", dir.path(), ports, &[]);
+    let remaining_server = start_member(&balancer, "web-1", "web", 8080);
+    let mut leaving_server = start_member(&balancer, "web-2", "web", 8081);
     wait_for("both servers", || {
         read_or_empty(&path("history")).contains("web-2")
     });
     balancer.connect().leave().unwrap();
     balancer.wait_for_exit();
-    leaving.connect().leave().unwrap();
-    leaving.wait_for_exit();
+    leaving_server.connect().leave().unwrap();
+    leaving_server.wait_for_exit();
 
     std::fs::remove_file(path("history")).unwrap();
-    let join = format!("-join=127.0.0.1:{}", staying.gossip_port);
+    let join_flag = format!("-join=127.0.0.1:{}", remaining_server.gossip_port);
     let _restarted_balancer = start_balancer(
         AgentKind::Serfling,
         "haproxy",
-        directory.path(),
+        dir.path(),
         ports,
-        &[&join],
+        &[&join_flag],
     );
     wait_for("only the remaining server", || {
         read_or_empty(&path("history")) == "    server web-1 127.0.0.1:8080 check\n"
@@ -88,7 +96,7 @@ fn load_balancer_drops_a_server_that_left_while_its_agent_was_stopped() {
 
 #[test]
 #[ignore = "needs awk, serf"]
-fn load_balancer_lists_exactly_the_live_servers() {
+fn load_balancer_lists_only_live_servers() {
     for (kind, format) in [
         (AgentKind::Serfling, "haproxy"),
         (AgentKind::Serfling, "nginx"),
@@ -103,17 +111,17 @@ fn load_balancer_lists_exactly_the_live_servers() {
         let ports = (free_port(), free_port());
         let balancer = start_balancer(kind, format, dir.path(), ports, &[]);
         let wait_for_servers = |servers: &[(&str, u16)]| {
-            let server = |(name, port): &(&str, u16)| match format {
+            let format_server_line = |(name, port): &(&str, u16)| match format {
                 "haproxy" => format!("    server {name} 127.0.0.1:{port} check\n"),
                 _ => format!("    server 127.0.0.1:{port};  # {name}\n"),
             };
-            let list: String = servers.iter().map(server).collect();
-            let list = match (format, servers) {
-                ("haproxy", _) => list,
+            let server_list: String = servers.iter().map(format_server_line).collect();
+            let server_list = match (format, servers) {
+                ("haproxy", _) => server_list,
                 (_, []) => "upstream web {\n    server 127.0.0.1:9 down;\n}\n".to_owned(),
-                _ => format!("upstream web {{\n{list}}}\n"),
+                _ => format!("upstream web {{\n{server_list}}}\n"),
             };
-            let expected = format!("# header\n{list}");
+            let expected = format!("# header\n{server_list}");
             wait_for(&format!("{kind:?}: {expected}"), || {
                 read_or_empty(&path("list")) == expected
             });
@@ -154,30 +162,31 @@ fn load_balancer_lists_exactly_the_live_servers() {
 fn router_dispatches_to_handler_named_after_event() {
     for kind in AgentKind::BOTH {
         let dir = tempfile::tempdir().unwrap();
-        let handlers = dir.path().join("handlers");
-        std::fs::create_dir(&handlers).unwrap();
+        let handler_dir = dir.path().join("handlers");
+        std::fs::create_dir(&handler_dir).unwrap();
         let event_log = dir.path().join("event_log");
-        let install = |path: &Path, text: &str| {
-            std::fs::write(path, format!("#!/bin/sh\n{text}\n")).unwrap();
+        let install_script = |path: &Path, script: &str| {
+            std::fs::write(path, format!("#!/bin/sh\n{script}\n")).unwrap();
             std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
         };
-        let log_event = format!("echo $SERF_EVENT $(cat) >> {}", event_log.display());
-        install(
-            &handlers.join("member-join"),
+        let log_event_script = format!("echo $SERF_EVENT $(cat) >> {}", event_log.display());
+        install_script(
+            &handler_dir.join("member-join"),
             &format!("cut -f1 | sed 's/^/join /' >> {}", event_log.display()),
         );
-        install(&dir.path().join("outside"), &log_event);
-        let handler = format!(
+        install_script(&dir.path().join("outside"), &log_event_script);
+        let handler_flag = format!(
             "-event-handler=*=HANDLERS={} {}",
-            handlers.display(),
+            handler_dir.display(),
             recipe_path("handler-router/router.sh")
         );
-        let agent = Agent::start(kind, &[&handler]);
+        let agent = Agent::start(kind, &[&handler_flag]);
         wait_for("the join", || read_or_empty(&event_log) == "join n1\n");
         // A handler that is added later does not get earlier events.
-        install(&handlers.join("user-deploy"), &log_event);
-        install(&handlers.join("query-uptime"), "echo up since today");
+        install_script(&handler_dir.join("user-deploy"), &log_event_script);
+        install_script(&handler_dir.join("query-uptime"), "echo up since today");
         let mut client = agent.connect();
+        // Only `deploy` has a handler. The names with `..` must not reach the script outside the handler directory.
         for name in ["unhandled", "../outside", "x/../../outside", "deploy"] {
             client.user_event(name, b"v1", false).unwrap();
         }

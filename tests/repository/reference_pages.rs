@@ -13,32 +13,34 @@ use crate::common::TEST_TIMEOUT;
 use crate::common::agent::{Agent, AgentKind, free_port};
 
 /// Asserts that a file in `docs` has the expected content. With `UPDATE` set, writes the file first.
-pub(crate) fn assert_current(name: &str, expected: &str) {
-    let path = format!("{}/docs/{name}", env!("CARGO_MANIFEST_DIR"));
+pub(crate) fn assert_page_is_current(file_name: &str, expected: &str) {
+    let path = format!("{}/docs/{file_name}", env!("CARGO_MANIFEST_DIR"));
     if std::env::var_os("UPDATE").is_some() {
         std::fs::write(&path, expected).unwrap();
     }
     assert!(
         std::fs::read_to_string(path).unwrap() == expected,
-        "docs/{name} is out of date: run `UPDATE=1 cargo test --test repository _page`"
+        "docs/{file_name} is out of date: run `UPDATE=1 cargo test --test repository _page`"
     );
 }
 
 /// Converts plain help text to Markdown by formatting flags, option names and environment variables as code.
-pub(crate) fn markdown(text: &str) -> String {
-    let text = text.replace("{program}", "serfling").replace('\n', " ");
+pub(crate) fn render_markdown(help_text: &str) -> String {
+    let help_text = help_text
+        .replace("{program}", "serfling")
+        .replace('\n', " ");
     let format_word = |word: &str| {
-        let name = word.trim_start_matches('(');
-        let name = name.trim_end_matches([',', '.', ';', ':', ')']);
-        let is_flag = name.len() > 1 && name.starts_with('-');
-        if is_flag || name.contains(['_', '$', '*']) {
-            word.replacen(name, &format!("`{name}`"), 1)
+        let bare_word = word.trim_start_matches('(');
+        let bare_word = bare_word.trim_end_matches([',', '.', ';', ':', ')']);
+        let is_flag = bare_word.len() > 1 && bare_word.starts_with('-');
+        if is_flag || bare_word.contains(['_', '$', '*']) {
+            word.replacen(bare_word, &format!("`{bare_word}`"), 1)
         } else {
             word.to_owned()
         }
     };
     // Every second part is already a code span.
-    let parts = text.split('`').enumerate().map(|(index, part)| {
+    let parts = help_text.split('`').enumerate().map(|(index, part)| {
         if index % 2 == 1 {
             return part.to_owned();
         }
@@ -48,42 +50,46 @@ pub(crate) fn markdown(text: &str) -> String {
     parts.collect::<Vec<_>>().join("`")
 }
 
+/// Renders pairs of a term and its description as a two-column table, whose first column is titled `heading`.
 fn render_table(heading: &str, rows: impl IntoIterator<Item = (String, String)>) -> String {
-    let mut text = format!("\n| {heading} | Description |\n|---|---|\n");
+    let mut table = format!("\n| {heading} | Description |\n|---|---|\n");
     for (term, description) in rows {
-        let cells = [format!("`{term}`"), markdown(&description)];
+        let cells = [format!("`{term}`"), render_markdown(&description)];
         let [term, description] = cells.map(|cell| cell.replace('|', "\\|"));
-        text.push_str(&format!("| {term} | {description} |\n"));
+        table.push_str(&format!("| {term} | {description} |\n"));
     }
-    text
+    table
 }
 
 /// Renders a command's usage, description, flags and examples as Markdown.
-fn command_section(command: &CommandSpec, usage: &str) -> String {
-    let mut text = format!("\n```text\n{usage}\n```\n");
+fn render_command_section(command: &CommandSpec, usage: &str) -> String {
+    let mut section = format!("\n```text\n{usage}\n```\n");
     for paragraph in command.paragraphs() {
-        text.push_str(&if paragraph.starts_with(' ') {
+        section.push_str(&if paragraph.starts_with(' ') {
             format!("\n```text\n{paragraph}\n```\n")
         } else {
-            format!("\n{}\n", markdown(paragraph))
+            format!("\n{}\n", render_markdown(paragraph))
         });
     }
     for (title, flags) in command.flag_groups() {
         let rows = flags.iter().map(|flag| (flag.syntax(), flag.description()));
         // The connection flags are documented once, at the top of the page.
-        if title != CONNECTION_FLAGS {
-            text.push_str(&render_table(title, rows));
+        if title != CONNECTION_FLAGS_TITLE {
+            section.push_str(&render_table(title, rows));
         }
     }
     for (title, items) in command.titled_lists() {
-        let program = if title == "Examples" { "serfling " } else { "" };
-        let row = |(term, text): (&str, &str)| (format!("{program}{term}"), text.to_owned());
-        text.push_str(&render_table(title, items.into_iter().map(row)));
+        let term_prefix = if title == "Examples" { "serfling " } else { "" };
+        let to_row = |(term, description): (&str, &str)| {
+            (format!("{term_prefix}{term}"), description.to_owned())
+        };
+        section.push_str(&render_table(title, items.into_iter().map(to_row)));
     }
-    text
+    section
 }
 
-const CONNECTION_FLAGS: &str = "Connection flags";
+/// The title of the flag group that all client commands share.
+const CONNECTION_FLAGS_TITLE: &str = "Connection flags";
 
 #[test]
 fn cli_page_is_current() {
@@ -96,22 +102,25 @@ fn cli_page_is_current() {
     for CommandSpec { name, summary, .. } in cli::commands() {
         page.push_str(&format!("| [`{name}`](#{name}) | {summary}. |\n"));
     }
-    let program = cli::root_command().unwrap();
+    let root_command = cli::root_command().unwrap();
     page.push_str("\n## General usage\n");
-    page.push_str(&command_section(program, &program.synopsis()));
+    page.push_str(&render_command_section(
+        root_command,
+        &root_command.synopsis(),
+    ));
     page.push_str("\nAll commands that connect to an agent also accept these flags:\n");
     let mut groups = cli::commands().flat_map(CommandSpec::flag_groups);
     let (title, flags) = groups
-        .find(|(title, _)| *title == CONNECTION_FLAGS)
+        .find(|(title, _)| *title == CONNECTION_FLAGS_TITLE)
         .unwrap();
     let rows = flags.iter().map(|flag| (flag.syntax(), flag.description()));
     page.push_str(&render_table(title, rows));
     for command in cli::commands() {
         page.push_str(&format!("\n## {}\n", command.name));
         let usage = format!("serfling {}", command.synopsis());
-        page.push_str(&command_section(command, &usage));
+        page.push_str(&render_command_section(command, &usage));
     }
-    assert_current("cli.md", &page);
+    assert_page_is_current("cli.md", &page);
 }
 
 const METRICS_INTRODUCTION: &str = "\
@@ -175,26 +184,33 @@ fn scrape_metrics() -> String {
 
 #[test]
 fn metrics_page_is_current() {
-    let output = scrape_metrics();
+    let scrape = scrape_metrics();
     let parse_comments = |prefix: &str| -> BTreeMap<&str, &str> {
-        let lines = output.lines().filter_map(|line| line.strip_prefix(prefix));
+        let lines = scrape.lines().filter_map(|line| line.strip_prefix(prefix));
         lines.filter_map(|line| line.split_once(' ')).collect()
     };
-    let (mut types, help) = (parse_comments("# TYPE "), parse_comments("# HELP "));
+    let (mut unlisted_types, help_texts) = (parse_comments("# TYPE "), parse_comments("# HELP "));
     let mut page = METRICS_INTRODUCTION.to_owned();
     for (title, prefixes) in METRIC_SECTIONS {
         page.push_str(&format!(
             "\n## {title}\n\n| Metric | Type | Description |\n|---|---|---|\n"
         ));
-        types.retain(|name, kind| {
+        // Move this section's metrics from the map to the page.
+        unlisted_types.retain(|name, metric_type| {
             let is_in_section = prefixes.iter().any(|prefix| name.starts_with(prefix));
             if is_in_section {
-                let (labels, help) = (metric_labels(name), markdown(help[name]));
-                page.push_str(&format!("| `{name}{labels}` | {kind} | {help} |\n"));
+                let (labels, description) =
+                    (metric_labels(name), render_markdown(help_texts[name]));
+                page.push_str(&format!(
+                    "| `{name}{labels}` | {metric_type} | {description} |\n"
+                ));
             }
             !is_in_section
         });
     }
-    assert!(types.is_empty(), "no section for {types:?}");
-    assert_current("metrics.md", &page);
+    assert!(
+        unlisted_types.is_empty(),
+        "no section for {unlisted_types:?}"
+    );
+    assert_page_is_current("metrics.md", &page);
 }

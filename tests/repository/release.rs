@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
-const SCRIPT: &str = include_str!("../../dist/release");
+const RELEASE_SCRIPT: &str = include_str!("../../dist/release");
 
 /// The columns of each row in the script's table of targets.
-fn target_table() -> Vec<Vec<&'static str>> {
-    let (_, table) = SCRIPT.split_once("\narchitectures=\"\n").unwrap();
+fn parse_target_table() -> Vec<Vec<&'static str>> {
+    let (_, table) = RELEASE_SCRIPT.split_once("\narchitectures=\"\n").unwrap();
     let lines = table.split("\n\"").next().unwrap().lines();
     lines
         .map(|line| line.split(' ').filter(|word| !word.is_empty()).collect())
@@ -20,40 +20,43 @@ fn documentation_lists_every_release_artifact() {
     let page = include_str!("../../docs/install.md");
     let (_, section) = page.split_once("\n## Install from a release\n").unwrap();
     let section = section.split("\n## ").next().unwrap();
-    let documented: BTreeSet<_> = section
+    let documented_artifacts: BTreeSet<_> = section
         .split('`')
-        .filter_map(|code| {
-            code.strip_prefix("serfling-*-")
-                .or_else(|| code.strip_prefix("serfling_*_"))
+        .filter_map(|code_span| {
+            code_span
+                .strip_prefix("serfling-*-")
+                .or_else(|| code_span.strip_prefix("serfling_*_"))
         })
         .filter(|name| !name.ends_with(".ipk"))
         .map(str::to_owned)
         .collect();
-    let mut built = BTreeSet::new();
-    for row in target_table() {
-        let [name, _, _, _, _, architecture] = *row else {
+    let mut built_artifacts = BTreeSet::new();
+    for row in parse_target_table() {
+        let [target_name, _, _, _, _, architecture] = *row else {
             panic!("{row:?}")
         };
-        built.insert(name.to_owned());
+        built_artifacts.insert(target_name.to_owned());
+        // A dash marks a target that gets no Debian package and no container image.
         if architecture != "-" {
-            built.insert(format!("{architecture}.deb"));
-            built.insert(format!("container-{architecture}.tar"));
+            built_artifacts.insert(format!("{architecture}.deb"));
+            built_artifacts.insert(format!("container-{architecture}.tar"));
         }
     }
-    assert_eq!(documented, built);
+    assert_eq!(documented_artifacts, built_artifacts);
 }
 
 #[test]
 fn every_packaged_file_exists() {
     // The script installs each file with a line of the form `put MODE SOURCE... DESTINATION`.
     let mut file_count = 0;
-    for line in SCRIPT
+    for line in RELEASE_SCRIPT
         .lines()
         .filter_map(|line| line.trim().strip_prefix("put "))
     {
         let args: Vec<_> = line.split(' ').collect();
-        let (_, sources) = args.split_last().unwrap();
-        for source in sources
+        let (_destination, mode_and_sources) = args.split_last().unwrap();
+        // A quoted source contains a shell variable, so it cannot be checked here.
+        for source in mode_and_sources
             .iter()
             .skip(1)
             .filter(|source| !source.starts_with('"'))
@@ -73,8 +76,8 @@ fn every_packaged_file_exists() {
 #[test]
 #[ignore = "needs awk, bash"]
 fn release_notes_have_one_line_per_paragraph() {
-    let (_, rest) = SCRIPT.split_once("\nnotes() {\n").unwrap();
-    let (function_body, _) = rest.split_once("\n}\n").unwrap();
+    let (_, from_function_start) = RELEASE_SCRIPT.split_once("\nnotes() {\n").unwrap();
+    let (function_body, _) = from_function_start.split_once("\n}\n").unwrap();
     let dir = tempfile::tempdir().unwrap();
     let changelog = "# Changelog\n\n## [Unreleased]\n\n## [1.2.3] - 2026-12-23\n\nThe\nfirst.\n\n### Added\n\n- One\n  - and\n    a half.\n\
         - `two`\n  three.\n\n```sh\na\nb\n```\nLast\nline.\n\n## [1.2.2]\n\nOld.\n";
@@ -95,7 +98,7 @@ fn release_notes_have_one_line_per_paragraph() {
 
 /// Without a snapshot, a cluster that restarts entirely would accept replayed events as new.
 #[test]
-fn every_package_has_a_snapshot() {
+fn every_package_enables_snapshot_and_rejoin() {
     for config in [
         include_str!("../../dist/agent.json"),
         include_str!("../../dist/container/agent.json"),

@@ -74,22 +74,24 @@ impl AwaitedOutput {
     }
 }
 
-/// A step at which the agents differ on purpose. Each agent's predicate gets the received objects and whether the
-/// connection was closed.
+/// The output that each agent must produce at a step where they differ on purpose.
 struct IntendedDifference {
-    serf: fn(&[Value], bool) -> bool,
-    serfling: fn(&[Value], bool) -> bool,
+    serf: OutputPredicate,
+    serfling: OutputPredicate,
 }
+
+type OutputPredicate = fn(&StepOutput) -> bool;
 
 /// The steps to run on one connection, with builder methods that add a step or modify the last one.
 #[derive(Default)]
 struct Conversation {
     steps: Vec<Step>,
     /// The sequence number of the last request added.
-    seq: u64,
+    last_seq: u64,
 }
 
 impl Conversation {
+    /// Starts a conversation whose first step is a successful handshake.
     fn after_handshake() -> Self {
         let mut conversation = Self::default();
         conversation.call("handshake", Some(map([("Version", 1.into())])));
@@ -108,23 +110,24 @@ impl Conversation {
         self
     }
 
+    /// Adds a request with the next `Seq`. The step is named after the request, truncated for failure messages.
     fn call(&mut self, command: &str, body: Option<Value>) -> &mut Self {
-        self.seq += 1;
+        self.last_seq += 1;
         let name = format!(
             "{command} {}",
             body.as_ref().map_or(String::new(), ToString::to_string)
         );
-        let bytes = encode_request(command, self.seq, body.as_ref());
+        let bytes = encode_request(command, self.last_seq, body.as_ref());
         self.send_raw(name.get(..name.len().min(160)).unwrap_or(command), bytes)
     }
 
     /// Expects a stream record in addition to the previous step's response: three objects, counting both headers.
     fn expect_record(&mut self) -> &mut Self {
-        self.wait_for_output(AwaitedOutput::Objects(3))
+        self.expect_output(AwaitedOutput::Objects(3))
     }
 
     /// After the previous step, waits for `awaited` or for the connection to close.
-    fn wait_for_output(&mut self, awaited: AwaitedOutput) -> &mut Self {
+    fn expect_output(&mut self, awaited: AwaitedOutput) -> &mut Self {
         if let Some(step) = self.steps.last_mut() {
             step.awaited = awaited;
         }
@@ -132,8 +135,8 @@ impl Conversation {
     }
 
     /// After the previous step, waits until the query completes.
-    fn wait_for_query_done(&mut self) -> &mut Self {
-        self.wait_for_output(AwaitedOutput::QueryDone)
+    fn expect_query_done(&mut self) -> &mut Self {
+        self.expect_output(AwaitedOutput::QueryDone)
     }
 
     /// Sets the silence period of the previous step, for requests on which Serf is slow.
@@ -145,11 +148,7 @@ impl Conversation {
     }
 
     /// Marks the responses to the previous step as intentionally different.
-    fn expect_difference(
-        &mut self,
-        serf: fn(&[Value], bool) -> bool,
-        serfling: fn(&[Value], bool) -> bool,
-    ) -> &mut Self {
+    fn expect_difference(&mut self, serf: OutputPredicate, serfling: OutputPredicate) -> &mut Self {
         if let Some(step) = self.steps.last_mut() {
             step.difference = Some(IntendedDifference { serf, serfling });
         }
@@ -161,7 +160,7 @@ impl Conversation {
 #[derive(Debug, Clone, PartialEq)]
 struct StepOutput {
     objects: Vec<Value>,
-    closed: bool,
+    is_closed: bool,
 }
 
 /// Sorts data that Serf sends in random order, and removes values that differ each time.
@@ -200,21 +199,21 @@ fn normalize(value: &Value, parent_key: &str) -> Value {
             }
             value.clone()
         }
-        other => other.clone(),
+        scalar => scalar.clone(),
     }
 }
 
 /// Reduces a `stats` response to a sorted list of its fields, without the sections that only serfling has. Values
 /// are kept only where they are the same in every run.
-fn stats_shape(pairs: &[(Value, Value)]) -> Value {
+fn stats_shape(sections: &[(Value, Value)]) -> Value {
     let mut shape = Vec::new();
-    for (section, values) in pairs {
+    for (section, fields) in sections {
         let section_name = section.as_str().unwrap_or_default();
         let serfling_sections = ["gossip", "handlers", "process", "refused"];
         if section_name.starts_with("rpc") || serfling_sections.contains(&section_name) {
             continue;
         }
-        for (key, value) in values.as_map().into_iter().flatten() {
+        for (key, value) in fields.as_map().into_iter().flatten() {
             let key = key.as_str().unwrap_or_default();
             let is_stable = matches!(
                 key,
@@ -235,11 +234,11 @@ fn stats_shape(pairs: &[(Value, Value)]) -> Value {
 
 /// Checks that a log line has the form `2026/11/23 15:18:48 [INFO] agent: …`, and returns a placeholder for it.
 fn log_line_shape(line: &Value) -> Value {
-    let pattern =
+    let log_line_regex =
         regex::Regex::new(r"^\d{4}/\d\d/\d\d \d\d:\d\d:\d\d \[(TRACE|DEBUG|INFO|WARN|ERR)\] \S")
             .expect("the pattern is valid");
     let line = line.as_str().unwrap_or_default();
-    assert!(pattern.is_match(line), "{line}");
+    assert!(log_line_regex.is_match(line), "{line}");
     "<log line>".into()
 }
 
@@ -263,12 +262,12 @@ fn run_conversation(
             // For serfling, wait for as many objects as Serf sent, and then briefly for any extra ones.
             Some(expected) => {
                 while objects.len() < expected.objects.len()
-                    && let Some((value, _)) = client.try_read(TEST_TIMEOUT)
+                    && let Some((object, _)) = client.try_read(TEST_TIMEOUT)
                 {
-                    objects.push(value);
+                    objects.push(object);
                 }
-                while let Some((value, _)) = client.try_read(EXTRA_DATA_TIMEOUT) {
-                    objects.push(value);
+                while let Some((object, _)) = client.try_read(EXTRA_DATA_TIMEOUT) {
+                    objects.push(object);
                 }
             }
             None => {
@@ -280,14 +279,14 @@ fn run_conversation(
                         TEST_TIMEOUT
                     }
                 };
-                while let Some((value, _)) = client.try_read(timeout(&objects)) {
-                    objects.push(value);
+                while let Some((object, _)) = client.try_read(timeout(&objects)) {
+                    objects.push(object);
                     drop_reply_without_sender(&mut objects);
                 }
             }
         }
-        let expects_close = expected.is_some_and(|expected| expected.closed);
-        let closed = is_closed_within(
+        let expects_close = expected.is_some_and(|expected| expected.is_closed);
+        let is_closed = is_closed_within(
             &mut client,
             if expects_close {
                 TEST_TIMEOUT
@@ -295,7 +294,7 @@ fn run_conversation(
                 EXTRA_DATA_TIMEOUT
             },
         );
-        outputs.push(StepOutput { objects, closed });
+        outputs.push(StepOutput { objects, is_closed });
     }
     outputs
 }
@@ -333,11 +332,14 @@ fn assert_matches_serf(setup: AgentSetup, conversations: &[(&str, Conversation)]
         .iter()
         .map(|(_, conversation)| conversation.steps.len())
         .sum();
-    let (pending, failures) = (Mutex::new(conversations.iter()), Mutex::new(Vec::new()));
+    let (remaining_conversations, failures) =
+        (Mutex::new(conversations.iter()), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
         for _ in 0..CONCURRENCY {
             scope.spawn(|| {
-                while let Some((title, conversation)) = { pending.lock().unwrap().next() } {
+                while let Some((title, conversation)) =
+                    { remaining_conversations.lock().unwrap().next() }
+                {
                     let differences = find_differences(setup, title, conversation);
                     failures.lock().unwrap().extend(differences);
                 }
@@ -345,7 +347,7 @@ fn assert_matches_serf(setup: AgentSetup, conversations: &[(&str, Conversation)]
         }
     });
     let failures = failures.into_inner().unwrap();
-    println!("{step_count} exchanges compared");
+    println!("{step_count} steps compared");
     assert!(
         failures.is_empty(),
         "{} of {step_count} differ:\n{}",
@@ -362,7 +364,7 @@ fn find_differences(setup: AgentSetup, title: &str, conversation: &Conversation)
     let ports = (agent.rpc_port, agent.gossip_port);
     agent.child.kill().expect("failed to kill the agent");
     agent.wait_for_exit();
-    let agent = start_serfling_on(ports, setup);
+    let agent = start_serfling_on_ports(ports, setup);
     wait_for_local_join(&agent);
     let serfling_outputs = run_conversation(&agent, conversation, Some(&serf_outputs));
     let mut failures = Vec::new();
@@ -375,18 +377,18 @@ fn find_differences(setup: AgentSetup, title: &str, conversation: &Conversation)
         let name = format!("{title}: {}", step.name);
         match &step.difference {
             Some(difference) => {
-                if !(difference.serf)(&serf_output.objects, serf_output.closed) {
+                if !(difference.serf)(serf_output) {
                     failures.push(format!(
                         "{name}\n  Serf does not show the intended difference: {serf_output:?}"
                     ));
                 }
-                if !(difference.serfling)(&serfling_output.objects, serfling_output.closed) {
+                if !(difference.serfling)(serfling_output) {
                     failures.push(format!("{name}\n  serfling does not show the intended difference: {serfling_output:?}"));
                 }
             }
             None => {
                 if messages_by_seq(serf_output) != messages_by_seq(serfling_output)
-                    || serf_output.closed != serfling_output.closed
+                    || serf_output.is_closed != serfling_output.is_closed
                 {
                     failures.push(format!(
                         "{name}\n  Serf:     {serf_output:?}\n  serfling: {serfling_output:?}"
@@ -410,6 +412,7 @@ fn wait_for_local_join(agent: &Agent) {
 fn messages_by_seq(output: &StepOutput) -> Vec<(Option<u64>, Vec<Vec<u8>>)> {
     let mut messages: Vec<(Option<u64>, Vec<Vec<u8>>)> = Vec::new();
     for object in &output.objects {
+        // Only a header has both `Seq` and `Error`, and it starts a new message.
         let seq = field(object, "Seq").filter(|_| field(object, "Error").is_some());
         if seq.is_some() || messages.is_empty() {
             messages.push((seq.and_then(Value::as_u64), Vec::new()));
@@ -423,7 +426,7 @@ fn messages_by_seq(output: &StepOutput) -> Vec<(Option<u64>, Vec<Vec<u8>>)> {
 }
 
 /// Starts serfling on the ports that Serf used.
-fn start_serfling_on((rpc_port, gossip_port): (u16, u16), setup: AgentSetup) -> Agent {
+fn start_serfling_on_ports((rpc_port, gossip_port): (u16, u16), setup: AgentSetup) -> Agent {
     let rpc_flag = format!("-rpc-addr=127.0.0.1:{rpc_port}");
     let bind_flag = format!("-bind=127.0.0.1:{gossip_port}");
     let mut arguments = setup.arguments.to_vec();
@@ -473,6 +476,7 @@ fn event_body(name: &str, payload_len: usize, coalesce: bool) -> Option<Value> {
     ]))
 }
 
+/// The body of a `query` request. The timeout is 1.5 s, in nanoseconds, unless `extra_fields` sets it.
 fn query_body(name: &str, extra_fields: &[(&str, Value)]) -> Option<Value> {
     let mut pairs = vec![("Name".into(), name.into())];
     if !extra_fields.iter().any(|(key, _)| *key == "Timeout") {
@@ -489,8 +493,8 @@ fn query_body(name: &str, extra_fields: &[(&str, Value)]) -> Option<Value> {
 #[test]
 #[ignore = "needs serf"]
 fn command_responses_match_serf() {
-    let mut members = Conversation::after_handshake();
-    members.call("members", None);
+    let mut basic_commands = Conversation::after_handshake();
+    basic_commands.call("members", None);
     for (name, status, tag_filters) in [
         ("", "", &[][..]),
         ("n1", "alive", &[("role", "web")]),
@@ -502,9 +506,9 @@ fn command_responses_match_serf() {
         ("", "", &[("missing", "")]),
         ("", "", &[("role", "db")]),
     ] {
-        members.call("members-filtered", filter_body(name, status, tag_filters));
+        basic_commands.call("members-filtered", filter_body(name, status, tag_filters));
     }
-    members.call(
+    basic_commands.call(
         "members-filtered",
         Some(map([
             ("Tags", Value::Nil),
@@ -512,11 +516,12 @@ fn command_responses_match_serf() {
             ("Status", Value::Nil),
         ])),
     );
-    members.call("members-filtered", Some(map([])));
-    members.call("stats", None);
+    basic_commands.call("members-filtered", Some(map([])));
+    basic_commands.call("stats", None);
     for node in ["n1", "zz", ""] {
-        members.call("get-coordinate", Some(map([("Node", node.into())])));
+        basic_commands.call("get-coordinate", Some(map([("Node", node.into())])));
     }
+    // Payload sizes on both sides of the 512-byte limit for events.
     for (name, payload_len) in [
         ("e", 0),
         ("e", 10),
@@ -527,12 +532,12 @@ fn command_responses_match_serf() {
         ("e", 512),
         ("e", 5000),
     ] {
-        members.call("event", event_body(name, payload_len, false));
+        basic_commands.call("event", event_body(name, payload_len, false));
     }
     for node in ["nobody", "", "n1"] {
         for prune in [false, true] {
             if node != "n1" || !prune {
-                members.call(
+                basic_commands.call(
                     "force-leave",
                     Some(map([("Node", node.into()), ("Prune", prune.into())])),
                 );
@@ -616,7 +621,7 @@ fn command_responses_match_serf() {
     assert_matches_serf(
         DEFAULT_SETUP,
         &[
-            ("members", members),
+            ("basic commands", basic_commands),
             ("join", join),
             ("tags", tags),
             ("keys", keys),
@@ -674,8 +679,8 @@ fn handshake_and_auth_ordering_matches_serf() {
     conversation
         .call("event", event_body("e", 1, false))
         .expect_difference(
-            |objects, _| objects.len() == 2 && objects[0] == objects[1],
-            |objects, _| objects.len() == 1,
+            |serf| serf.objects.len() == 2 && serf.objects[0] == serf.objects[1],
+            |serfling| serfling.objects.len() == 1,
         );
     conversation
         .call("auth", auth_body("secret"))
@@ -741,13 +746,13 @@ fn alternative_request_encodings_match_serf() {
     let mut fragmented = Conversation::after_handshake();
     fragmented
         .send_raw("half a request", b"\x82\xa7Command\xa7mem")
-        .wait_for_output(AwaitedOutput::Objects(0))
+        .expect_output(AwaitedOutput::Objects(0))
         .send_raw("the second half", b"bers\xa3Seq\x03")
         .send_raw(
             "two pipelined requests",
             b"\x82\xa7Command\xa7members\xa3Seq\x01\x82\xa7Command\xa7members\xa3Seq\x02",
         )
-        .wait_for_output(AwaitedOutput::Objects(4));
+        .expect_output(AwaitedOutput::Objects(4));
     assert_matches_serf(DEFAULT_SETUP, &[("split", fragmented)]);
 }
 
@@ -760,7 +765,7 @@ fn streams_monitors_and_queries_match_serf() {
         events.call("stream", stream_body(filters));
     }
     events.call("stream", stream_body("user:a,user:b,member-update"));
-    let stream_seq = events.seq;
+    let stream_seq = events.last_seq;
     events.send_raw(
         "the same Seq again",
         encode_request("stream", stream_seq, stream_body("user").as_ref()),
@@ -819,7 +824,7 @@ fn streams_monitors_and_queries_match_serf() {
     ] {
         queries
             .call("query", query_body(name, &extra_fields))
-            .wait_for_query_done();
+            .expect_query_done();
     }
 
     let mut responses = Conversation::after_handshake();
@@ -842,23 +847,23 @@ fn streams_monitors_and_queries_match_serf() {
                 ],
             ),
         )
-        .wait_for_output(AwaitedOutput::Objects(3));
+        .expect_output(AwaitedOutput::Objects(3));
     responses
         .call("respond", respond_body(1, 1100))
         .call("respond", respond_body(1, 3))
-        .wait_for_output(AwaitedOutput::Objects(3));
+        .expect_output(AwaitedOutput::Objects(3));
     responses
         .call("respond", respond_body(1, 3))
-        .wait_for_query_done();
+        .expect_query_done();
     responses
         .call("respond", respond_body(1, 3))
         .call("respond", respond_body(2, 3));
     responses
         .call("query", query_body("other", &[]))
-        .wait_for_query_done();
+        .expect_query_done();
     responses
         .call("query", query_body("q", &[]))
-        .wait_for_query_done();
+        .expect_query_done();
 
     let mut monitor = Conversation::after_handshake();
     let monitor_body = |level: &str| Some(map([("LogLevel", level.into())]));
@@ -868,7 +873,7 @@ fn streams_monitors_and_queries_match_serf() {
     monitor
         .call("monitor", monitor_body("err"))
         .call("monitor", monitor_body("debug"));
-    let monitor_seq = monitor.seq - 1;
+    let monitor_seq = monitor.last_seq - 1;
     monitor
         .call("stop", Some(map([("Stop", monitor_seq.into())])))
         .call("monitor", monitor_body("Warn"));
@@ -926,19 +931,21 @@ fn intended_differences_from_serf_hold() {
     alternation
         .call("members-filtered", filter_body("n|zz", "", &[]))
         .expect_difference(
-            |objects, _| objects[1].to_string().contains("n1"),
-            |objects, closed| !closed && !objects[1].to_string().contains("n1"),
+            |serf| serf.objects[1].to_string().contains("n1"),
+            |serfling| !serfling.is_closed && !serfling.objects[1].to_string().contains("n1"),
         );
     // Serf closes the connection on an invalid pattern. serfling responds with an error.
     let mut invalid_regex = Conversation::after_handshake();
     invalid_regex
         .call("members-filtered", filter_body("[", "", &[]))
         .expect_difference(
-            |objects, closed| objects.is_empty() && closed,
-            |objects, closed| {
-                objects.len() == 2
-                    && objects[0].to_string().contains("Failed to compile regex")
-                    && !closed
+            |serf| serf.objects.is_empty() && serf.is_closed,
+            |serfling| {
+                serfling.objects.len() == 2
+                    && serfling.objects[0]
+                        .to_string()
+                        .contains("Failed to compile regex")
+                    && !serfling.is_closed
             },
         );
     assert_matches_serf(

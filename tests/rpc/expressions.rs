@@ -20,7 +20,7 @@ use crate::common::raw::{RawClient, field, map, str_field};
 
 /// Default number of random patterns. The environment variables `PATTERN_COUNT` and `SEED` override the count and the
 /// seed.
-const RANDOM_REGEX_COUNT: usize = 320;
+const DEFAULT_PATTERN_COUNT: usize = 320;
 
 /// Loads the sample strings and the table's rows. A row holds a pattern, followed by either its full-match and
 /// substring-match masks or its compile error.
@@ -41,14 +41,14 @@ fn anchor_fully(pattern: &str) -> String {
 /// Whether the pattern ends inside a `\Q` literal that has no closing `\E`.
 fn ends_in_literal_quote(mut pattern: &str) -> bool {
     while let Some((_, escaped)) = pattern.split_once('\\') {
-        let mut rest = escaped.chars();
-        let starts_quote = rest.next() == Some('Q');
-        pattern = rest.as_str();
+        let mut chars = escaped.chars();
+        let starts_quote = chars.next() == Some('Q');
+        pattern = chars.as_str();
         if starts_quote {
-            let Some((_, rest)) = pattern.split_once(r"\E") else {
+            let Some((_, after_quote)) = pattern.split_once(r"\E") else {
                 return true;
             };
-            pattern = rest;
+            pattern = after_quote;
         }
     }
     false
@@ -59,19 +59,19 @@ struct SerfEvaluator {
     agent: Agent,
     requester: RawClient,
     subscriber: RawClient,
-    /// Number of sample strings.
     sample_count: usize,
+    /// Number of patterns evaluated so far, which makes each sentinel query's name unique.
     evaluation_count: usize,
 }
 
 impl SerfEvaluator {
     fn start(samples: &[String]) -> Self {
-        let tags = samples.iter().enumerate();
-        let tags: Vec<String> = tags
+        let tag_flags = samples.iter().enumerate();
+        let tag_flags: Vec<String> = tag_flags
             .map(|(index, sample)| format!("-tag={index}={sample}"))
             .collect();
-        let tags: Vec<&str> = tags.iter().map(String::as_str).collect();
-        let agent = Agent::start(AgentKind::GoSerf, &tags);
+        let tag_flags: Vec<&str> = tag_flags.iter().map(String::as_str).collect();
+        let agent = Agent::start(AgentKind::GoSerf, &tag_flags);
         let requester = agent.raw_client();
         let mut subscriber = agent.raw_client();
         subscriber.call_ok("stream", Some(map([("Type", "query".into())])));
@@ -149,22 +149,31 @@ impl SerfEvaluator {
 /// Returns serfling's match mask for a pattern, in the format of `SerfEvaluator::match_mask`, or the compile error.
 fn evaluate_with_serfling(
     pattern: &str,
-    anchors: Anchoring,
+    anchoring: Anchoring,
     samples: &[String],
 ) -> Result<String, String> {
     let mut budget = RegexBudget::for_request();
-    let compiled = GoRegex::compile(pattern, anchors, &mut budget);
-    let compiled = compiled.map_err(|error| error.to_string())?;
+    let regex = GoRegex::compile(pattern, anchoring, &mut budget);
+    let regex = regex.map_err(|error| error.to_string())?;
     let mut matcher = RegexMatcher::default();
     let mask = samples.iter().map(|sample| {
-        let matched = matcher.matches(&compiled, sample, &mut budget);
-        if matched.unwrap() { 'x' } else { '.' }
+        let is_match = matcher.matches(&regex, sample, &mut budget);
+        if is_match.unwrap() { 'x' } else { '.' }
     });
     Ok(mask.collect())
 }
 
-/// A pattern's full-match mask and substring-match mask, or its compile error.
-type Evaluation = Result<(String, String), String>;
+/// The samples that a pattern matches, in the format of `SerfEvaluator::match_mask`.
+#[derive(PartialEq, Eq)]
+struct MatchMasks {
+    /// The samples that match as a whole.
+    full: String,
+    /// The samples that contain a match.
+    substring: String,
+}
+
+/// A pattern's matches, or its compile error.
+type Evaluation = Result<MatchMasks, String>;
 
 /// Evaluates patterns with Serf, starting a new agent for each batch.
 fn evaluate_with_serf(samples: &[String], patterns: &[String]) -> Vec<Evaluation> {
@@ -173,39 +182,40 @@ fn evaluate_with_serf(samples: &[String], patterns: &[String]) -> Vec<Evaluation
     let mut evaluations = Vec::new();
     for patterns in patterns.chunks(BATCH_SIZE) {
         let mut evaluator = SerfEvaluator::start(samples);
-        let substring_matches: Vec<String> = patterns
+        let substring_masks: Vec<String> = patterns
             .iter()
             .map(|pattern| evaluator.match_mask(pattern))
             .collect();
-        let full_matches: Vec<String> = patterns
+        let full_masks: Vec<String> = patterns
             .iter()
             .map(|pattern| evaluator.match_mask(&anchor_fully(pattern)))
             .collect();
-        let results = substring_matches
+        let masks_and_errors = substring_masks
             .into_iter()
-            .zip(full_matches)
+            .zip(full_masks)
             .zip(evaluator.compile_errors(patterns));
-        evaluations.extend(
-            results.map(|((substring, full), error)| error.map_or(Ok((full, substring)), Err)),
-        );
+        evaluations.extend(masks_and_errors.map(|((substring, full), error)| {
+            error.map_or(Ok(MatchMasks { full, substring }), Err)
+        }));
     }
     evaluations
 }
 
-/// Whether either side rejects the pattern for a reason documented in `serfling::util::expression`.
-fn is_intended_difference(serfling_result: &Evaluation, serf_result: &Evaluation) -> bool {
-    let has_error =
-        |evaluation: &Evaluation, text| matches!(evaluation, Err(error) if error.contains(text));
-    has_error(serfling_result, "expression too large")
-        || has_error(serfling_result, "repetition operator missing")
-        || has_error(serf_result, "invalid repeat count")
+/// Whether either side rejects the pattern for a reason documented in `serfling::util::go_regex`.
+fn is_intended_difference(serfling_evaluation: &Evaluation, serf_evaluation: &Evaluation) -> bool {
+    let has_error = |evaluation: &Evaluation, fragment| matches!(evaluation, Err(error) if error.contains(fragment));
+    has_error(serfling_evaluation, "expression too large")
+        || has_error(serfling_evaluation, "repetition operator missing")
+        || has_error(serf_evaluation, "invalid repeat count")
 }
 
 /// Formats a row of `table.json`.
 fn format_row(pattern: &str, evaluation: &Evaluation) -> String {
     let quoted = |text: &str| serde_json::to_string(text).unwrap();
     match evaluation {
-        Ok((full, substring)) => format!("[{}, \"{full}\", \"{substring}\"]", quoted(pattern)),
+        Ok(MatchMasks { full, substring }) => {
+            format!("[{}, \"{full}\", \"{substring}\"]", quoted(pattern))
+        }
         Err(error) => format!("[{}, {}]", quoted(pattern), quoted(error)),
     }
 }
@@ -218,7 +228,13 @@ fn regex_table_matches_serf() {
     let (patterns, recorded): (Vec<String>, Vec<_>) = rows
         .iter()
         .map(|row| match &row[..] {
-            [pattern, full, substring] => (pattern.clone(), Ok((full.clone(), substring.clone()))),
+            [pattern, full, substring] => (
+                pattern.clone(),
+                Ok(MatchMasks {
+                    full: full.clone(),
+                    substring: substring.clone(),
+                }),
+            ),
             [pattern, error] => (pattern.clone(), Err(error.clone())),
             _ => panic!("{row:?}"),
         })
@@ -229,6 +245,7 @@ fn regex_table_matches_serf() {
         rows.map(|(pattern, evaluation)| format_row(pattern, evaluation) + ",\n")
             .collect()
     };
+    // Prints Serf's rows, for updating `table.json`.
     if std::env::var_os("RECORD_EXPRESSIONS").is_some() {
         print!("{}", format_table(&evaluations));
     }
@@ -249,48 +266,47 @@ fn regex_table_matches_serf() {
 #[ignore = "needs serf"]
 fn random_regexes_match_serf() {
     let samples = load_table().0;
-    let count = std::env::var("PATTERN_COUNT")
+    let pattern_count = std::env::var("PATTERN_COUNT")
         .ok()
-        .and_then(|count| count.parse().ok())
-        .unwrap_or(RANDOM_REGEX_COUNT);
+        .and_then(|pattern_count| pattern_count.parse().ok())
+        .unwrap_or(DEFAULT_PATTERN_COUNT);
     let seed = std::env::var("SEED")
         .ok()
         .and_then(|seed| seed.parse().ok())
         .unwrap_or(1);
     let mut rng = StdRng::seed_from_u64(seed);
-    let patterns: Vec<String> = (0..count)
-        .map(|_| generate::random_regex(&mut rng))
+    let patterns: Vec<String> = (0..pattern_count)
+        .map(|_| generate::random_pattern(&mut rng))
         .collect();
     let evaluations = evaluate_with_serf(&samples, &patterns);
     let mut valid_count = 0;
     let mut mismatches = Vec::new();
-    for (pattern, serf_result) in patterns.iter().zip(&evaluations) {
-        let serfling_result =
-            evaluate_with_serfling(pattern, Anchoring::Both, &samples).and_then(|full| {
-                Ok((
-                    full,
-                    evaluate_with_serfling(pattern, Anchoring::None, &samples)?,
-                ))
+    for (pattern, serf_evaluation) in patterns.iter().zip(&evaluations) {
+        let serfling_evaluation = evaluate_with_serfling(pattern, Anchoring::Both, &samples)
+            .and_then(|full| {
+                let substring = evaluate_with_serfling(pattern, Anchoring::None, &samples)?;
+                Ok(MatchMasks { full, substring })
             });
-        valid_count += usize::from(serf_result.is_ok());
-        let both_reject = serfling_result.is_err() && serf_result.is_err();
-        if serfling_result != *serf_result
+        valid_count += usize::from(serf_evaluation.is_ok());
+        let both_reject = serfling_evaluation.is_err() && serf_evaluation.is_err();
+        if serfling_evaluation != *serf_evaluation
             && !both_reject
-            && !is_intended_difference(&serfling_result, serf_result)
+            && !is_intended_difference(&serfling_evaluation, serf_evaluation)
         {
             mismatches.push(format!(
                 "Serf:     {}\nserfling: {}",
-                format_row(pattern, serf_result),
-                format_row(pattern, &serfling_result)
+                format_row(pattern, serf_evaluation),
+                format_row(pattern, &serfling_evaluation)
             ));
         }
     }
-    println!("{valid_count} of {count} are valid");
+    println!("{valid_count} of {pattern_count} are valid");
     assert!(
         mismatches.is_empty(),
         "{} differ:\n{}",
         mismatches.len(),
         mismatches.join("\n")
     );
-    assert!(valid_count > count / 3 && valid_count < count);
+    // The generator must produce both valid and invalid patterns.
+    assert!(valid_count > pattern_count / 3 && valid_count < pattern_count);
 }

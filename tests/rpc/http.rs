@@ -45,9 +45,9 @@ impl HttpAgent {
         .unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();
-        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        let (header_block, body) = response.split_once("\r\n\r\n").unwrap();
         // The status code follows `HTTP/1.1 `.
-        (head[9..12].parse().unwrap(), body.to_owned())
+        (header_block[9..12].parse().unwrap(), body.to_owned())
     }
 
     fn get_json(&self, path: &str) -> Value {
@@ -59,13 +59,14 @@ impl HttpAgent {
 
 #[test]
 #[ignore = "slow"]
-fn members_join_and_leave_over_http() {
-    let (first, mut second) = (HttpAgent::start(&[]), HttpAgent::start(&["-node=n2"]));
-    let seed_address = format!("127.0.0.1:{}", first.agent.gossip_port);
-    let (status, body) = second.request(&format!("PUT /v1/agent/join/{seed_address}"), "", "");
+fn join_query_and_leave_work_over_http() {
+    const STATUS_LEFT: u8 = 3;
+    let (seed, mut joiner) = (HttpAgent::start(&[]), HttpAgent::start(&["-node=n2"]));
+    let seed_address = format!("127.0.0.1:{}", seed.agent.gossip_port);
+    let (status, body) = joiner.request(&format!("PUT /v1/agent/join/{seed_address}"), "", "");
     assert_eq!((status, &*body), (200, "{\"Joined\":1}\n"));
     wait_for("both see two members", || {
-        [&first, &second].iter().all(|http_agent| {
+        [&seed, &joiner].iter().all(|http_agent| {
             http_agent
                 .get_json("/v1/agent/members")
                 .as_array()
@@ -74,27 +75,27 @@ fn members_join_and_leave_over_http() {
                 == 2
         })
     });
-    let coordinates = first.get_json("/v1/coordinate/nodes");
+    let coordinates = seed.get_json("/v1/coordinate/nodes");
     assert!(coordinates[0]["Coord"]["Vec"].is_array());
-    let (status, replies) = first.request("PUT /v1/query/hello?timeout=5s", "", "");
+    let (status, replies) = seed.request("PUT /v1/query/hello?timeout=5s", "", "");
     let replies: Value = serde_json::from_str(&replies).unwrap();
     assert_eq!(status, 200);
     assert_eq!(replies["Acks"].as_array().unwrap().len(), 2, "{replies}");
-    let (status, _) = second.request("PUT /v1/agent/leave", "", "");
+    let (status, _) = joiner.request("PUT /v1/agent/leave", "", "");
     assert_eq!(status, 200, "the agent must respond before it exits");
-    assert_eq!(second.agent.wait_for_exit().code(), Some(0));
+    assert_eq!(joiner.agent.wait_for_exit().code(), Some(0));
     wait_for("n1 sees that n2 has left", || {
-        let members = first.get_json("/v1/agent/members");
+        let members = seed.get_json("/v1/agent/members");
         let mut members = members.as_array().unwrap().iter();
-        // Status 3 means that the member has left.
-        members.any(|member| member["Name"] == "n2" && member["Status"] == 3)
+        members.any(|member| member["Name"] == "n2" && member["Status"] == STATUS_LEFT)
     });
 }
 
-/// An event sent over RPC must appear on an HTTP stream of server-sent events.
+/// An event sent over RPC must appear on an HTTP stream of server-sent events, and an HTTP query must return the
+/// handler's output.
 #[test]
 #[ignore = "slow"]
-fn event_stream_receives_events_sent_over_rpc() {
+fn event_stream_and_query_deliver_payloads() {
     let http_agent = HttpAgent::start(&["-event-handler=query:who=echo me"]);
     let mut stream = http_agent.connect();
     write!(
@@ -103,6 +104,7 @@ fn event_stream_receives_events_sent_over_rpc() {
     )
     .unwrap();
     let mut lines = BufReader::new(stream).lines().map(Result::unwrap);
+    // The stream opens with a `hello` event once the subscription is active.
     assert!(lines.any(|line| line == "event: hello"));
     let mut client = http_agent.agent.raw_client();
     let event_body = crate::common::raw::map([
@@ -120,7 +122,7 @@ fn event_stream_receives_events_sent_over_rpc() {
 }
 
 #[test]
-fn http_requires_rpc_token_and_rejects_cross_site_requests() {
+fn api_requires_auth_token_and_rejects_cross_site_requests() {
     let http_agent = HttpAgent::start_with_config(&[], Some(r#"{"rpc_auth": "secret"}"#));
     let status_with = |headers: &str| http_agent.request("GET /v1/agent/members", headers, "").0;
     assert_eq!(status_with(""), 403);
@@ -132,13 +134,14 @@ fn http_requires_rpc_token_and_rejects_cross_site_requests() {
             .0,
         403
     );
+    // The status page itself needs no auth token.
     let (status, page) = http_agent.request("GET /ui/", "", "");
     assert!(status == 200 && page.contains("<title>serfling</title>"));
 }
 
 /// A client that half-closes its connection still gets a response, which `printf | nc` relies on.
 #[test]
-fn half_closed_connection_gets_a_response() {
+fn half_closed_connection_gets_response() {
     let http_agent = HttpAgent::start(&[]);
     let mut stream = http_agent.connect();
     stream

@@ -1,7 +1,7 @@
 //! Runs unmodified Serf client libraries from PyPI, `serfclient` and `asyncserf`, against both agents and compares
 //! the results.
 //!
-//! Each script in `tests/rpc/python` makes a series of calls and prints the results as JSON.
+//! Each script in `tests/rpc/python` makes a series of calls and prints a JSON report of their results.
 
 use std::process::Command;
 
@@ -19,7 +19,7 @@ pub(crate) fn python_command(script: &str, arguments: &[&str]) -> Command {
 }
 
 /// Runs a script to completion and parses its output as JSON.
-fn run_python(script: &str, arguments: &[&str]) -> serde_json::Value {
+fn run_python_script(script: &str, arguments: &[&str]) -> serde_json::Value {
     let output = python_command(script, arguments).output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{script}: {stderr}");
@@ -27,52 +27,52 @@ fn run_python(script: &str, arguments: &[&str]) -> serde_json::Value {
 }
 
 /// Recursively removes `Port` fields, whose values differ between agents.
-fn remove_ports(value: &mut serde_json::Value) {
-    match value {
+fn remove_ports(json: &mut serde_json::Value) {
+    match json {
         serde_json::Value::Object(fields) => {
             fields.remove("Port");
             fields.values_mut().for_each(remove_ports);
         }
-        serde_json::Value::Array(items) => items.iter_mut().for_each(remove_ports),
+        serde_json::Value::Array(elements) => elements.iter_mut().for_each(remove_ports),
         _ => {}
     }
 }
 
-/// Runs a script against a Serf agent and a serfling agent, asserts that the results are equal, and returns the
-/// result.
+/// Runs a script against a Serf agent and a serfling agent, asserts that both reports are equal, and returns that
+/// report.
 fn run_against_both_agents(
     script: &str,
-    flags: &[&str],
+    agent_flags: &[&str],
     config: Option<&str>,
     script_args: &[&str],
 ) -> serde_json::Value {
-    let [serf_result, serfling_result] = AgentKind::BOTH.map(|kind| {
+    let [serf_report, serfling_report] = AgentKind::BOTH.map(|kind| {
         let agent = Agent::start_with_config(
             kind,
-            &[&["-tag", "role=web", "-tag", "dc=east"], flags].concat(),
+            &[&["-tag", "role=web", "-tag", "dc=east"], agent_flags].concat(),
             config,
         );
         let port = agent.rpc_port.to_string();
-        let mut result = run_python(script, &[&[port.as_str()], script_args].concat());
-        remove_ports(&mut result);
-        result
+        let mut report = run_python_script(script, &[&[port.as_str()], script_args].concat());
+        remove_ports(&mut report);
+        report
     });
-    assert_eq!(serfling_result, serf_result);
-    serfling_result
+    assert_eq!(serfling_report, serf_report);
+    serfling_report
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn serfclient_results_match_serf() {
-    let result = run_against_both_agents("serfclient_calls.py", &[], None, &[]);
-    assert_eq!(result["records"].as_array().unwrap().len(), 3, "{result}");
+    let report = run_against_both_agents("serfclient_calls.py", &[], None, &[]);
+    assert_eq!(report["records"].as_array().unwrap().len(), 3, "{report}");
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn asyncserf_results_match_serf() {
-    let result = run_against_both_agents("asyncserf_calls.py", &[], None, &[]);
-    assert_eq!(result["records"].as_array().unwrap().len(), 3, "{result}");
+    let report = run_against_both_agents("asyncserf_calls.py", &[], None, &[]);
+    assert_eq!(report["records"].as_array().unwrap().len(), 3, "{report}");
 }
 
 #[test]
@@ -89,11 +89,11 @@ fn asyncserf_authenticates() {
 #[test]
 #[ignore = "needs serf"]
 fn asyncserf_lists_keys() {
-    let result = run_against_both_agents(
+    let report = run_against_both_agents(
         "asyncserf_calls.py",
         &["-encrypt=AAAAAAAAAAAAAAAAAAAAAA=="],
         None,
         &["encrypted"],
     );
-    assert_eq!(result["list keys"]["NumResp"], "1", "{result}");
+    assert_eq!(report["list keys"]["NumResp"], "1", "{report}");
 }

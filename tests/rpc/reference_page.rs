@@ -34,21 +34,22 @@ fn start_agent(kind: AgentKind, name: &str) -> Agent {
     Agent::start_with_config(kind, &[&format!("-node={name}")], Some(&config.to_string()))
 }
 
-fn code_blocks<'a>(text: &'a str, language: &str) -> Vec<&'a str> {
+fn code_blocks<'a>(markdown: &'a str, language: &str) -> Vec<&'a str> {
     let fence = format!("```{language}\n");
-    let block_starts = text.split(&fence).skip(1);
+    let block_starts = markdown.split(&fence).skip(1);
     block_starts
-        .filter_map(|rest| rest.split("```").next())
+        .filter_map(|block_start| block_start.split("```").next())
         .collect()
 }
 
 /// Parses one object in the page's notation by rewriting it as JSON. A `b"…"` literal becomes an object with
 /// `BINARY_KEY`, and a bare `...` becomes a `WILDCARD` value or key.
-fn parse_notation(text: &str) -> Json {
-    let token_pattern = Regex::new(r#"(b?)("(?:[^"\\]|\\.)*")|\.\.\.\}|\.\.\."#).unwrap();
-    let json = token_pattern.replace_all(text, |token: &Captures<'_>| {
+fn parse_notation(notation: &str) -> Json {
+    // Matches a string literal with an optional `b` prefix, or a `...` outside of strings.
+    let token_regex = Regex::new(r#"(b?)("(?:[^"\\]|\\.)*")|\.\.\.\}|\.\.\."#).unwrap();
+    let json = token_regex.replace_all(notation, |token: &Captures<'_>| {
         let start = token.get(0).unwrap().start();
-        let is_value = text[..start].trim_end().ends_with(':');
+        let is_value = notation[..start].trim_end().ends_with(':');
         match (token.get(1), token.get(2)) {
             (Some(prefix), Some(string)) if !prefix.is_empty() => {
                 let string = string.as_str().replace("\\x", "\\u00");
@@ -59,9 +60,10 @@ fn parse_notation(text: &str) -> Json {
             _ => token[0].replace(WILDCARD, r#""...": null"#),
         }
     });
-    serde_json::from_str(&json).unwrap_or_else(|error| panic!("{error}: {text}"))
+    serde_json::from_str(&json).unwrap_or_else(|error| panic!("{error}: {notation}"))
 }
 
+/// Converts a parsed object to MessagePack. An object with `BINARY_KEY` becomes binary data, one byte per character.
 fn to_msgpack(json: &Json) -> Value {
     match json {
         Json::Null => Value::Nil,
@@ -70,7 +72,11 @@ fn to_msgpack(json: &Json) -> Value {
         Json::String(text) => text.as_str().into(),
         Json::Array(items) => Value::Array(items.iter().map(to_msgpack).collect()),
         Json::Object(fields) => match fields.get(BINARY_KEY).and_then(Json::as_str) {
-            Some(text) => Value::Binary(text.chars().map(|c| u8::try_from(c).unwrap()).collect()),
+            Some(text) => Value::Binary(
+                text.chars()
+                    .map(|byte_char| u8::try_from(byte_char).unwrap())
+                    .collect(),
+            ),
             None => {
                 let to_entry =
                     |(key, value): (&String, &Json)| (key.as_str().into(), to_msgpack(value));
@@ -81,7 +87,7 @@ fn to_msgpack(json: &Json) -> Value {
 }
 
 /// Whether a received value matches an object from the page, which may contain wildcards.
-fn matches_pattern(expected: &Json, actual: &Value) -> bool {
+fn matches_example(expected: &Json, actual: &Value) -> bool {
     match (expected, actual) {
         (Json::String(pattern), _) if pattern == WILDCARD => true,
         (Json::String(pattern), Value::String(text)) => {
@@ -92,15 +98,15 @@ fn matches_pattern(expected: &Json, actual: &Value) -> bool {
         (Json::Array(expected), Value::Array(actual)) => {
             let mut pairs = expected.iter().zip(actual);
             expected.len() == actual.len()
-                && pairs.all(|(expected, actual)| matches_pattern(expected, actual))
+                && pairs.all(|(expected, actual)| matches_example(expected, actual))
         }
         (Json::Object(fields), Value::Map(entries)) if !fields.contains_key(BINARY_KEY) => {
-            let has_no_extra_fields =
+            let is_field_count_allowed =
                 fields.contains_key(WILDCARD) || fields.len() == entries.len();
             let mut explicit_fields = fields.iter().filter(|(key, _)| *key != WILDCARD);
-            has_no_extra_fields
+            is_field_count_allowed
                 && explicit_fields.all(|(key, expected)| {
-                    field(actual, key).is_some_and(|actual| matches_pattern(expected, actual))
+                    field(actual, key).is_some_and(|actual| matches_example(expected, actual))
                 })
         }
         _ => to_msgpack(expected) == *actual,
@@ -113,21 +119,21 @@ struct SeqDemultiplexer {
     client: RawClient,
     /// The `Seq` of the most recently received header, to which the next body belongs.
     current_seq: u64,
-    received: HashMap<u64, VecDeque<Value>>,
+    objects_by_seq: HashMap<u64, VecDeque<Value>>,
 }
 
 impl SeqDemultiplexer {
     /// Returns the next header or body for `seq`, and queues any objects for other requests that arrive first.
     fn next_object(&mut self, seq: u64) -> Value {
         loop {
-            if let Some(object) = self.received.entry(seq).or_default().pop_front() {
+            if let Some(object) = self.objects_by_seq.entry(seq).or_default().pop_front() {
                 return object;
             }
             let (object, _) = self.client.read();
             if let Some(seq) = field(&object, "Seq").and_then(Value::as_u64) {
                 self.current_seq = seq;
             }
-            let queue = self.received.entry(self.current_seq).or_default();
+            let queue = self.objects_by_seq.entry(self.current_seq).or_default();
             queue.push_back(object);
         }
     }
@@ -151,7 +157,7 @@ fn replay_example(kind: AgentKind, example: &str) {
     let mut connection = SeqDemultiplexer {
         client,
         current_seq: 0,
-        received: HashMap::new(),
+        objects_by_seq: HashMap::new(),
     };
     let mut seq = 0;
     // An indented line continues the previous object.
@@ -165,7 +171,7 @@ fn replay_example(kind: AgentKind, example: &str) {
                 seq = expected["Seq"].as_u64().unwrap_or(seq);
                 let actual = connection.next_object(seq);
                 assert!(
-                    matches_pattern(&expected, &actual),
+                    matches_example(&expected, &actual),
                     "{kind:?} sent {actual}\ninstead of {object}\nin this example:\n{example}"
                 );
             }
@@ -195,14 +201,14 @@ fn standard_examples_match_serf() {
 }
 
 #[test]
-fn hex_dump_matches_the_wire() {
+fn hex_dump_matches_wire_bytes() {
     let dump = code_blocks(RPC_DOC, "hex")[0];
     let bytes_in_direction = |direction: &str| -> Vec<u8> {
         let lines = dump.lines().filter_map(|line| line.strip_prefix(direction));
         // Two spaces separate the bytes from the annotation.
-        let digits = lines.flat_map(|line| line.split("  ").next().unwrap().split(' '));
+        let hex_pairs = lines.flat_map(|line| line.split("  ").next().unwrap().split(' '));
         let parse_byte = |digits| u8::from_str_radix(digits, 16).unwrap();
-        digits.map(parse_byte).collect()
+        hex_pairs.map(parse_byte).collect()
     };
     let agent = start_agent(AgentKind::Serfling, "web-1");
     let mut client = RawClient::connect(agent.rpc_port);
@@ -211,7 +217,7 @@ fn hex_dump_matches_the_wire() {
 }
 
 #[test]
-fn every_command_has_a_table_row_and_an_example() {
+fn every_command_has_table_row_and_example() {
     let yes_or_no = |has_body| if has_body { "Yes" } else { "No" };
     for command in serfling::wire::rpc::Command::ALL {
         let name = command.name();

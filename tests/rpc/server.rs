@@ -80,16 +80,16 @@ fn idle_connections_use_tcp_keepalive_on_both_ends() {
 #[ignore = "needs serf"]
 fn shutdown_signal_exit_codes_match_serf() {
     let assert_exit_code = |kind, config, signal, expected| {
-        let exit_code = || {
+        let signal_new_agent = || {
             let mut agent = Agent::start_with_config(kind, &[], config);
             agent.signal(signal);
             agent.wait_for_exit().code()
         };
         // Serf serves clients before it installs its signal handlers, so an early signal may kill it. On a busy machine, its
         // leave may also time out.
-        let attempts = if kind == AgentKind::GoSerf { 10 } else { 1 };
-        let passed = (0..attempts).any(|_| exit_code() == Some(expected));
-        assert!(passed, "{kind:?} {signal:?} {config:?}");
+        let attempts_max = if kind == AgentKind::GoSerf { 10 } else { 1 };
+        let has_expected_code = (0..attempts_max).any(|_| signal_new_agent() == Some(expected));
+        assert!(has_expected_code, "{kind:?} {signal:?} {config:?}");
     };
     let config = r#"{"leave_on_terminate": true, "skip_leave_on_interrupt": true}"#;
     for kind in AgentKind::BOTH {
@@ -102,23 +102,23 @@ fn shutdown_signal_exit_codes_match_serf() {
 #[test]
 fn ephemeral_rpc_port_is_printed_and_written_to_file() {
     let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("address");
-    let mut child = std::process::Command::new(env!("CARGO_BIN_EXE_serfling"))
+    let address_path = dir.path().join("address");
+    let mut agent = std::process::Command::new(env!("CARGO_BIN_EXE_serfling"))
         .args(["agent", "-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0"])
-        .arg(format!("-rpc-addr-file={}", path.display()))
+        .arg(format!("-rpc-addr-file={}", address_path.display()))
         .stdout(std::process::Stdio::piped())
         .stderr(std::process::Stdio::null())
         .spawn()
         .unwrap();
-    wait_for("the address file", || path.exists());
-    let address = std::fs::read_to_string(&path).unwrap();
+    wait_for("the address file", || address_path.exists());
+    let address = std::fs::read_to_string(&address_path).unwrap();
     let port: u16 = address.trim().rsplit(':').next().unwrap().parse().unwrap();
     let mut client = RawClient::connect(port);
     assert!(client.try_handshake());
     client.call_ok("leave", None);
-    assert!(child.wait().unwrap().success());
+    assert!(agent.wait().unwrap().success());
     let mut stdout = String::new();
-    child
+    agent
         .stdout
         .take()
         .unwrap()
@@ -133,29 +133,38 @@ fn ephemeral_rpc_port_is_printed_and_written_to_file() {
 #[test]
 fn unix_socket_is_owner_only_and_removed_on_exit() {
     let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("rpc.sock");
+    let socket_path = dir.path().join("rpc.sock");
     let start_agent = || {
         std::process::Command::new(env!("CARGO_BIN_EXE_serfling"))
             .args(["agent", "-bind=127.0.0.1:0"])
-            .arg(format!("-rpc-addr=unix:{}", path.display()))
+            .arg(format!("-rpc-addr=unix:{}", socket_path.display()))
             .stdout(std::process::Stdio::null())
             .stderr(std::process::Stdio::null())
             .spawn()
             .unwrap()
     };
     let mut killed_agent = start_agent();
-    wait_for("the agent listens", || UnixStream::connect(&path).is_ok());
+    wait_for("the agent listens", || {
+        UnixStream::connect(&socket_path).is_ok()
+    });
     assert_eq!(
-        std::fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+        std::fs::metadata(&socket_path)
+            .unwrap()
+            .permissions()
+            .mode()
+            & 0o777,
         0o600
     );
     killed_agent.kill().unwrap();
     killed_agent.wait().unwrap();
-    assert!(path.exists(), "a killed agent leaves its socket behind");
+    assert!(
+        socket_path.exists(),
+        "a killed agent leaves its socket behind"
+    );
     let mut restarted_agent = start_agent();
     let mut stream = None;
     wait_for("the restarted agent listens", || {
-        stream = UnixStream::connect(&path).ok();
+        stream = UnixStream::connect(&socket_path).ok();
         stream.is_some()
     });
     let mut stream = stream.unwrap();
@@ -166,24 +175,28 @@ fn unix_socket_is_owner_only_and_removed_on_exit() {
             Some(&map([("Version", 1.into())])),
         ))
         .unwrap();
-    let mut response = [0; 13];
+    let handshake_response = b"\x82\xa5Error\xa0\xa3Seq\x00";
+    let mut response = vec![0; handshake_response.len()];
     stream.read_exact(&mut response).unwrap();
-    assert_eq!(&response[..], b"\x82\xa5Error\xa0\xa3Seq\x00");
+    assert_eq!(response, handshake_response);
     let members_output = std::process::Command::new(env!("CARGO_BIN_EXE_serfling"))
-        .args(["members", &format!("-rpc-addr=unix:{}", path.display())])
+        .args([
+            "members",
+            &format!("-rpc-addr=unix:{}", socket_path.display()),
+        ])
         .output()
         .unwrap();
     assert!(members_output.status.success());
     stream.write_all(&encode_request("leave", 1, None)).unwrap();
     assert!(restarted_agent.wait().unwrap().success());
-    assert!(!path.exists());
+    assert!(!socket_path.exists());
 }
 
 #[test]
-fn public_port_without_auth_token_causes_a_warning() {
+fn public_port_without_auth_token_causes_warning() {
     let dir = tempfile::tempdir().unwrap();
     let log_path = dir.path().join("log");
-    let mut child = std::process::Command::new(env!("CARGO_BIN_EXE_serfling"))
+    let mut agent = std::process::Command::new(env!("CARGO_BIN_EXE_serfling"))
         .args([
             "agent",
             "-bind=127.0.0.1:0",
@@ -199,8 +212,8 @@ fn public_port_without_auth_token_causes_a_warning() {
         let warning = "without an auth token and is reachable";
         log.matches(warning).count() == 2 && log.contains("HTTP is listening on")
     });
-    child.kill().unwrap();
-    child.wait().unwrap();
+    agent.kill().unwrap();
+    agent.wait().unwrap();
 }
 
 #[test]
@@ -244,13 +257,13 @@ fn declared_lengths_cost_no_memory() {
     let agent = start_serfling(&[]);
     let baseline_rss_kib = agent.proc_status_kib("VmRSS:");
     let mut attackers = Vec::new();
-    for number in 0..64u32 {
+    for index in 0..64u32 {
         let mut client = agent.raw_client();
         client.send("event", None);
         // A binary payload that declares almost 256 MiB, of which only a part arrives.
-        let mut prefix = b"\x81\xa7Payload\xc6".to_vec();
-        prefix.extend((0x0fff_0000 + number).to_be_bytes());
-        client.send_raw(&prefix);
+        let mut payload_header = b"\x81\xa7Payload\xc6".to_vec();
+        payload_header.extend((0x0fff_0000 + index).to_be_bytes());
+        client.send_raw(&payload_header);
         let _ = client.stream.write_all(&[0; 60_000]);
         attackers.push(client);
     }
@@ -308,7 +321,7 @@ fn connect_many(agent: &Agent, count: usize) -> Vec<RawClient> {
 }
 
 #[test]
-fn fd_exhaustion_defers_new_clients_without_spinning() {
+fn descriptor_exhaustion_defers_new_clients_without_spinning() {
     let agent = Agent::start_with_fd_limit(&[], None, 48);
     let mut existing_client = agent.raw_client();
     let flood_clients = connect_many(&agent, 100);
@@ -328,8 +341,8 @@ fn fd_exhaustion_defers_new_clients_without_spinning() {
         "pending connections wake the agent: {wakeup_count} times"
     );
     let ticks_before = agent.cpu_ticks();
-    let start = Instant::now();
-    while start.elapsed() < Duration::from_millis(1500) {
+    let started_at = Instant::now();
+    while started_at.elapsed() < Duration::from_millis(1500) {
         existing_client.call_ok("members", None);
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -353,7 +366,7 @@ fn fd_exhaustion_defers_new_clients_without_spinning() {
 
 /// The agent reserves file descriptors for gossip, files and handlers, however many clients connect.
 #[test]
-fn client_flood_leaves_fds_for_gossip_files_and_handlers() {
+fn client_flood_leaves_descriptors_for_gossip_files_and_handlers() {
     let dir = tempfile::tempdir().unwrap();
     let (tags_path, handler_output) = (dir.path().join("tags"), dir.path().join("handler_output"));
     let peer = start_serfling(&["-node=other"]);
@@ -397,6 +410,8 @@ fn client_flood_leaves_fds_for_gossip_files_and_handlers() {
 fn stalled_subscriber_does_not_affect_other_clients() {
     /// Maximum number of events by which the reading subscriber may lag, well within the agent's per-client buffer.
     const LAG_MAX: u32 = 5000;
+    const BATCH_COUNT: u32 = 1000;
+    const BATCH_LEN: u32 = 100;
     let agent = start_serfling(&["-log-level=err"]);
     let mut stalled_client = agent.raw_client();
     stalled_client.call_ok("stream", Some(map([("Type", "user".into())])));
@@ -409,26 +424,31 @@ fn stalled_subscriber_does_not_affect_other_clients() {
     let publisher = std::thread::spawn(move || {
         let mut client = RawClient::connect(port);
         assert!(client.try_handshake());
-        for batch in 0..1000u32 {
+        for batch_index in 0..BATCH_COUNT {
             // Pace the publisher, so that the reader does not overflow its buffer if its thread is descheduled.
             wait_for("the reader catches up", || {
-                100 * batch < reader_progress.load(Ordering::Relaxed) + LAG_MAX
+                batch_index * BATCH_LEN < reader_progress.load(Ordering::Relaxed) + LAG_MAX
             });
-            let mut bytes = Vec::new();
-            for number in 0..100 {
-                bytes.extend(encode_request(
+            let mut requests = Vec::new();
+            for index in 0..BATCH_LEN {
+                requests.extend(encode_request(
                     "event",
                     1,
-                    event_body("e", (batch * 100 + number).to_be_bytes().repeat(40)).as_ref(),
+                    event_body(
+                        "e",
+                        (batch_index * BATCH_LEN + index).to_be_bytes().repeat(40),
+                    )
+                    .as_ref(),
                 ));
             }
-            client.send_raw(&bytes);
-            for _ in 0..100 {
+            client.send_raw(&requests);
+            for _ in 0..BATCH_LEN {
                 assert_eq!(str_field(&client.read().0, "Error"), "");
             }
         }
     });
-    for expected_ltime in 1..=100_000 {
+    for expected_ltime in 1..=u64::from(BATCH_COUNT * BATCH_LEN) {
+        // Skip the record's header.
         reader.read();
         let (record, _) = reader.read();
         assert_eq!(
@@ -503,36 +523,43 @@ fn client_that_never_reads_uses_bounded_memory() {
 
 #[test]
 fn records_and_responses_never_interleave() {
+    const PUBLISHER_COUNT: u8 = 4;
+    const EVENTS_PER_PUBLISHER: u32 = 500;
+    const EVENT_COUNT: u32 = PUBLISHER_COUNT as u32 * EVENTS_PER_PUBLISHER;
+    const REQUEST_COUNT: u32 = 300;
     let agent = start_serfling(&[]);
     let mut subscriber = agent.raw_client();
     let stream_seq = subscriber.send("stream", Some(map([("Type", "user".into())])));
     subscriber.read();
     let port = agent.rpc_port;
-    let publishers: Vec<_> = (0..4)
-        .map(|number| {
+    let publishers: Vec<_> = (0..PUBLISHER_COUNT)
+        .map(|publisher_index| {
             std::thread::spawn(move || {
                 let mut client = RawClient::connect(port);
                 assert!(client.try_handshake());
-                for _ in 0..500 {
+                for _ in 0..EVENTS_PER_PUBLISHER {
                     client.call_ok(
                         "event",
-                        event_body(&format!("p{number}"), vec![number; 100]),
+                        event_body(&format!("p{publisher_index}"), vec![publisher_index; 100]),
                     );
                 }
             })
         })
         .collect();
     let (mut record_counts, mut response_count) = (BTreeMap::new(), 0);
-    while record_counts.values().sum::<u32>() < 2000 || response_count < 300 {
-        if response_count < 300 {
+    while record_counts.values().sum::<u32>() < EVENT_COUNT || response_count < REQUEST_COUNT {
+        if response_count < REQUEST_COUNT {
             subscriber.send("members", None);
         }
+        // Count records until the response arrives, or until the last record if no request is outstanding.
         loop {
             let (header, _) = subscriber.read();
             let (body, _) = subscriber.read();
             if u64_field(&header, "Seq") == stream_seq {
                 *record_counts.entry(str_field(&body, "Name")).or_insert(0) += 1;
-                if response_count >= 300 && record_counts.values().sum::<u32>() == 2000 {
+                if response_count >= REQUEST_COUNT
+                    && record_counts.values().sum::<u32>() == EVENT_COUNT
+                {
                     break;
                 }
             } else {
@@ -543,7 +570,9 @@ fn records_and_responses_never_interleave() {
         }
     }
     assert!(
-        record_counts.values().all(|count| *count == 500),
+        record_counts
+            .values()
+            .all(|count| *count == EVENTS_PER_PUBLISHER),
         "{record_counts:?}"
     );
     publishers

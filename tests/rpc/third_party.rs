@@ -31,9 +31,9 @@ fn code_block_after(page: &'static str, marker: &str) -> &'static str {
 
 /// Reads the responses that `consul_watches.py` has logged for one of the lists that it watches.
 fn read_watch_responses(log_path: &Path, list_name: &str) -> Vec<Value> {
-    let content = std::fs::read_to_string(log_path).unwrap();
+    let log = std::fs::read_to_string(log_path).unwrap();
     // The last line may be incomplete.
-    let complete_lines = content
+    let complete_lines = log
         .split_inclusive('\n')
         .filter(|line| line.ends_with('\n'));
     let responses = complete_lines.map(|line| serde_json::from_str::<Value>(line).unwrap());
@@ -46,8 +46,8 @@ fn read_watch_responses(log_path: &Path, list_name: &str) -> Vec<Value> {
 /// and must block otherwise.
 #[test]
 #[ignore = "needs Python client libraries"]
-fn py_consul_watches_lists() {
-    const LISTS: [&str; 3] = ["members", "coordinates", "targets"];
+fn consul_client_watch_returns_only_on_change() {
+    const WATCHED_LISTS: [&str; 3] = ["members", "coordinates", "targets"];
     const CHANGE_COUNT: usize = 30;
     let port = free_port();
     let http_flag = format!("-http-addr=127.0.0.1:{port}");
@@ -56,41 +56,41 @@ fn py_consul_watches_lists() {
     let mut command = python_command("consul_watches.py", &[&port.to_string()]);
     command.stdout(File::create(&output_path).unwrap());
     let _watch_process = ChildGuard(command.spawn().unwrap());
-    let latest_contains = |list_name: &str, expected: &str| {
+    let latest_response_contains = |list_name: &str, expected: &str| {
         let responses = read_watch_responses(&output_path, list_name);
-        let last = responses
+        let latest_items = responses
             .last()
             .map(|response| response["items"].to_string());
-        last.is_some_and(|items| items.contains(expected))
+        latest_items.is_some_and(|items| items.contains(expected))
     };
-    for list_name in LISTS {
-        wait_for(list_name, || latest_contains(list_name, "n1"));
+    for list_name in WATCHED_LISTS {
+        wait_for(list_name, || latest_response_contains(list_name, "n1"));
     }
     // A lone node does not broadcast its tags, so these updates complete immediately.
     let mut client = agent.connect();
-    for number in 1..=CHANGE_COUNT {
+    for build_number in 1..=CHANGE_COUNT {
         client
-            .update_tags(&[("build", &format!("b{number}."))], &[])
+            .update_tags(&[("build", &format!("b{build_number}."))], &[])
             .unwrap();
     }
     for list_name in ["members", "targets"] {
         let last_build = format!("b{CHANGE_COUNT}.");
         wait_for(&format!("{last_build} is in {list_name}"), || {
-            latest_contains(list_name, &last_build)
+            latest_response_contains(list_name, &last_build)
         });
     }
     let _peer = Agent::join(AgentKind::Serfling, &agent, "n2");
-    for list_name in LISTS {
+    for list_name in WATCHED_LISTS {
         wait_for(&format!("n2 is in {list_name}"), || {
-            latest_contains(list_name, "n2")
+            latest_response_contains(list_name, "n2")
         });
     }
-    for list_name in LISTS {
+    for list_name in WATCHED_LISTS {
         let responses = read_watch_responses(&output_path, list_name);
-        let mut pairs = responses.windows(2);
+        let mut consecutive_responses = responses.windows(2);
         let has_new_index = |pair: &[Value]| pair[0]["index"] != pair[1]["index"];
         assert!(
-            pairs.all(has_new_index),
+            consecutive_responses.all(has_new_index),
             "{list_name}: a response without a change"
         );
         // The bound is loose, because on a busy machine members may fail and recover in the meantime.
@@ -141,6 +141,7 @@ fn status_page_works_behind_nginx() {
     }
 }
 
+/// Starts an agent and nginx as `docs/http.md` describes, and makes the status page's requests through the proxy.
 fn assert_page_works_behind_nginx(auth_token: Option<&str>) {
     let (agent_port, proxy_port) = (free_port(), free_port());
     let mut config: Value = serde_json::from_str(code_block_after(HTTP_DOC, "```json\n")).unwrap();
@@ -165,7 +166,8 @@ fn assert_page_works_behind_nginx(auth_token: Option<&str>) {
         TcpStream::connect(("127.0.0.1", proxy_port)).is_ok()
     });
 
-    let request = |path: &str, extra_args: &[&str]| {
+    // Returns the status code and the body.
+    let request_via_proxy = |path: &str, extra_args: &[&str]| {
         let mut curl =
             prerequisites::command(&["curl", "--silent", "--write-out", "\n%{http_code}"]);
         curl.args(BROWSER_HEADERS).args(extra_args);
@@ -175,12 +177,12 @@ fn assert_page_works_behind_nginx(auth_token: Option<&str>) {
         (status.to_owned(), body.to_owned())
     };
     assert_eq!(
-        request("ui/", &[]).0,
+        request_via_proxy("ui/", &[]).0,
         "401",
         "the proxy asks for a password"
     );
     let user_flag = "-uann:proxy's";
-    let (status, page) = request("", &[user_flag, "-L"]);
+    let (status, page) = request_via_proxy("", &[user_flag, "-L"]);
     assert!(status == "200" && page.contains("<title>serfling</title>"));
     let token_header = auth_token.map(|auth_token| format!("-HX-Consul-Token: {auth_token}"));
     let credentials: Vec<&str> = [user_flag]
@@ -188,7 +190,7 @@ fn assert_page_works_behind_nginx(auth_token: Option<&str>) {
         .chain(token_header.as_deref())
         .collect();
     let event_args = [&*credentials, &["-XPUT", "-d1.4.2"]].concat();
-    let (status, body) = request("v1/event/fire/deploy", &event_args);
+    let (status, body) = request_via_proxy("v1/event/fire/deploy", &event_args);
     assert_eq!(status, "200", "{body}");
     wait_for("the event is logged", || {
         agent.log().contains("user-event: deploy")
@@ -198,12 +200,12 @@ fn assert_page_works_behind_nginx(auth_token: Option<&str>) {
         ("v1/agent/members", "\"n1\""),
         ("v1/event/stream?replay&once", "\"1.4.2\""),
     ] {
-        let (status, body) = request(path, &credentials);
+        let (status, body) = request_via_proxy(path, &credentials);
         assert!(status == "200" && body.contains(expected), "{path}: {body}");
         if auth_token.is_some() {
             // A missing auth token must give 403. Browsers would attribute a 401 to the proxy and discard its
             // password.
-            assert_eq!(request(path, &[user_flag]).0, "403", "{path}");
+            assert_eq!(request_via_proxy(path, &[user_flag]).0, "403", "{path}");
         }
     }
 }
@@ -255,28 +257,32 @@ fn run_on_simulated_hosts(test_name: &str, binaries: &[&str], script: &str) {
 
 #[test]
 #[ignore = "needs etcd"]
-fn etcd_finds_its_members() {
+fn etcd_discovers_peers_through_dns() {
     let (_, section) = DNS_DOC.split_once("\n## Use with etcd\n").unwrap();
     let snippet = code_block_after(section, "```sh\n");
-    let start_command = |number: u32| {
-        let snippet = snippet.replace("db1", &format!("db{number}"));
-        let snippet = snippet.replace("10.0.0.1:", &format!("10.0.0.{number}:"));
+    let start_command = |host_number: u32| {
+        let snippet = snippet.replace("db1", &format!("db{host_number}"));
+        let snippet = snippet.replace("10.0.0.1:", &format!("10.0.0.{host_number}:"));
         format!("(\n{snippet}) &\n")
     };
     let start_commands: String = (1..=3).map(start_command).collect();
-    let checks = "
+    let health_check_script = "
         for number in 1 2 3; do
             until curl --silent http://10.0.0.$number:2379/health | grep true; do sleep 0.1; done
         done
         curl --silent --data {} http://10.0.0.1:2379/v3/cluster/member/list >members
         for number in 1 2 3; do grep https://db$number.node members; done";
-    let script = format!("{start_commands}{checks}");
-    run_on_simulated_hosts("etcd_finds_its_members", &["etcd", "curl"], &script);
+    let script = format!("{start_commands}{health_check_script}");
+    run_on_simulated_hosts(
+        "etcd_discovers_peers_through_dns",
+        &["etcd", "curl"],
+        &script,
+    );
 }
 
 #[test]
 #[ignore = "needs busybox"]
-fn busybox_finds_a_member_and_sends_an_event() {
+fn busybox_resolves_member_and_sends_event() {
     let (_, wget_args) = HTTP_DOC.split_once("`wget -").unwrap();
     let (wget_args, _) = wget_args.split_once('`').unwrap();
     let script = format!(
@@ -287,6 +293,6 @@ fn busybox_finds_a_member_and_sends_an_event() {
         busybox wget -qO- \"$agent/v1/event/stream?replay&once\" >events
         grep 1.4.2 events"
     );
-    let test_name = "busybox_finds_a_member_and_sends_an_event";
+    let test_name = "busybox_resolves_member_and_sends_event";
     run_on_simulated_hosts(test_name, &["busybox"], &script);
 }

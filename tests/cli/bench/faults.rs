@@ -33,15 +33,17 @@ enum EventBehavior {
 const THRESHOLD_EXIT_CODE: i32 = 99;
 
 /// The behavior of a correct agent.
-const NORMAL: EventBehavior = EventBehavior::Deliver(1);
+const DELIVER_ONCE: EventBehavior = EventBehavior::Deliver(1);
 
+/// The state that all connections of a fake agent share.
 #[derive(Default)]
 struct FakeAgentState {
+    /// Number of `event` requests received, which is also the index of the next one.
     event_count: u64,
     /// Each subscribed socket, with the `Seq` of its stream.
     subscribers: Vec<(TcpStream, Msgpack)>,
     /// Payloads to deliver after the next event.
-    held_back: Vec<Msgpack>,
+    withheld_payloads: Vec<Msgpack>,
 }
 
 /// Starts a fake agent and returns its RPC address. The callback chooses how to treat each event, given its
@@ -49,11 +51,11 @@ struct FakeAgentState {
 fn start_fake_agent(choose_behavior: fn(u64) -> EventBehavior) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let state = Arc::new(Mutex::new(FakeAgentState::default()));
+    let agent_state = Arc::new(Mutex::new(FakeAgentState::default()));
     std::thread::spawn(move || {
         for socket in listener.incoming().flatten() {
-            let state = Arc::clone(&state);
-            std::thread::spawn(move || serve_connection(&socket, &state, choose_behavior));
+            let agent_state = Arc::clone(&agent_state);
+            std::thread::spawn(move || serve_connection(&socket, &agent_state, choose_behavior));
         }
     });
     address
@@ -62,27 +64,29 @@ fn start_fake_agent(choose_behavior: fn(u64) -> EventBehavior) -> String {
 /// Serves one connection until it closes. Every command that the tests send has a body.
 fn serve_connection(
     socket: &TcpStream,
-    state: &Mutex<FakeAgentState>,
+    agent_state: &Mutex<FakeAgentState>,
     choose_behavior: fn(u64) -> EventBehavior,
 ) {
     socket.set_nodelay(true).unwrap();
     let mut reader = BufReader::new(socket);
-    let mut read_value = || rmpv::decode::read_value(&mut reader).ok();
-    while let (Some(header), Some(body)) = (read_value(), read_value()) {
-        let (seq, mut state) = (&header["Seq"], state.lock().unwrap());
+    let mut read_object = || rmpv::decode::read_value(&mut reader).ok();
+    while let (Some(header), Some(body)) = (read_object(), read_object()) {
+        let (seq, mut agent_state) = (&header["Seq"], agent_state.lock().unwrap());
         let mut error = "";
         match header["Command"].as_str().unwrap() {
-            "stream" => (state.subscribers).push((socket.try_clone().unwrap(), seq.clone())),
+            "stream" => agent_state
+                .subscribers
+                .push((socket.try_clone().unwrap(), seq.clone())),
             "event" => {
-                let behavior = choose_behavior(state.event_count);
-                state.event_count += 1;
+                let behavior = choose_behavior(agent_state.event_count);
+                agent_state.event_count += 1;
                 let payload = body["Payload"].clone();
                 match behavior {
-                    EventBehavior::Deliver(copies) => state.deliver(vec![payload; copies]),
-                    EventBehavior::Reorder => state.held_back.push(payload),
+                    EventBehavior::Deliver(copies) => agent_state.deliver(vec![payload; copies]),
+                    EventBehavior::Reorder => agent_state.withheld_payloads.push(payload),
                     EventBehavior::Delay(delay) => {
                         std::thread::sleep(delay);
-                        state.deliver(vec![payload]);
+                        agent_state.deliver(vec![payload]);
                     }
                     EventBehavior::Reject => error = "injected failure",
                     EventBehavior::Ignore => continue,
@@ -97,7 +101,7 @@ fn serve_connection(
 impl FakeAgentState {
     /// Sends `payloads` to every subscriber, followed by any payloads that were held back.
     fn deliver(&mut self, payloads: Vec<Msgpack>) {
-        for payload in payloads.into_iter().chain(self.held_back.drain(..)) {
+        for payload in payloads.into_iter().chain(self.withheld_payloads.drain(..)) {
             let fields = [("Event", "user".into()), ("Payload", payload)];
             let record = Msgpack::Map(fields.map(|(key, value)| (key.into(), value)).to_vec());
             for (socket, seq) in &self.subscribers {
@@ -110,8 +114,8 @@ impl FakeAgentState {
 fn send_response(mut socket: &TcpStream, seq: &Msgpack, error: &str, body: Option<&Msgpack>) {
     let header = vec![("Error".into(), error.into()), ("Seq".into(), seq.clone())];
     let mut bytes = Vec::new();
-    for value in [&Msgpack::Map(header)].into_iter().chain(body) {
-        rmpv::encode::write_value(&mut bytes, value).unwrap();
+    for object in [&Msgpack::Map(header)].into_iter().chain(body) {
+        rmpv::encode::write_value(&mut bytes, object).unwrap();
     }
     // The benchmark may already have disconnected.
     let _ = socket.write_all(&bytes);
@@ -119,7 +123,7 @@ fn send_response(mut socket: &TcpStream, seq: &Msgpack, error: &str, body: Optio
 
 /// Runs the benchmark with one client against a fake agent. Returns the exit code, the JSON report and standard
 /// error.
-fn run_against_fake(
+fn run_against_fake_agent(
     choose_behavior: fn(u64) -> EventBehavior,
     arguments: &str,
 ) -> (i32, Value, String) {
@@ -144,10 +148,10 @@ fn response_millis(report: &Value, statistic: &str) -> f64 {
 fn requests_scheduled_during_final_stall_are_measured() {
     let stall_once = |event_index| match event_index {
         200 => EventBehavior::Delay(Duration::from_secs(2)),
-        _ => NORMAL,
+        _ => DELIVER_ONCE,
     };
     let (exit_code, report, _) =
-        run_against_fake(stall_once, "-rate=300 -duration=1s -timeout=60s event");
+        run_against_fake_agent(stall_once, "-rate=300 -duration=1s -timeout=60s event");
     assert_eq!(
         (exit_code, report_count(&report, "answered")),
         (0, 300),
@@ -161,17 +165,18 @@ fn requests_scheduled_during_final_stall_are_measured() {
 #[test]
 fn requests_to_silent_agent_count_as_unanswered() {
     let fall_silent = |event_index| match event_index {
-        ..20 => NORMAL,
+        ..20 => DELIVER_ONCE,
         _ => EventBehavior::Ignore,
     };
     let (exit_code, report, stderr) =
-        run_against_fake(fall_silent, "-rate=250 -duration=1s -timeout=3s event");
+        run_against_fake_agent(fall_silent, "-rate=250 -duration=1s -timeout=3s event");
     let unanswered_count = report_count(&report, "unanswered");
     assert_eq!(
         report_count(&report, "answered") + unanswered_count,
         250,
         "{report}"
     );
+    // Only the first 20 of the 250 requests can get a response.
     assert!(unanswered_count >= 230, "{report}");
     assert!(response_millis(&report, "p50") > 3000.0, "{report}");
     assert_eq!(exit_code, 1);
@@ -179,10 +184,10 @@ fn requests_to_silent_agent_count_as_unanswered() {
 }
 
 #[test]
-fn missed_rate_causes_a_warning() {
+fn missed_rate_causes_warning() {
     let delay_all = |_| EventBehavior::Delay(Duration::from_millis(5));
     let (exit_code, report, stderr) =
-        run_against_fake(delay_all, "-rate=1000 -duration=100ms -timeout=60s event");
+        run_against_fake_agent(delay_all, "-rate=1000 -duration=100ms -timeout=60s event");
     assert_eq!(exit_code, 0, "{stderr}");
     let warning = "the requested rate was not reached";
     assert!(stderr.contains(warning), "{stderr}");
@@ -196,10 +201,10 @@ fn lost_duplicate_and_reordered_events_are_counted_separately() {
         1 | 9 => EventBehavior::Deliver(0),
         2 | 3 => EventBehavior::Deliver(2),
         5 => EventBehavior::Reorder,
-        _ => NORMAL,
+        _ => DELIVER_ONCE,
     };
     let load_flags = "-requests=100 -duration=60s -timeout=5s -subscribers=3 -threads=2";
-    let (exit_code, report, stderr) = run_against_fake(
+    let (exit_code, report, stderr) = run_against_fake_agent(
         inject_faults,
         &format!("{load_flags} -threshold=lost==0 fan-out"),
     );
@@ -213,26 +218,29 @@ fn lost_duplicate_and_reordered_events_are_counted_separately() {
 }
 
 #[test]
-fn rejected_request_is_reported_and_is_not_a_loss() {
+fn rejected_request_counts_as_error_not_loss() {
     let reject_first = |event_index| match event_index {
         0 => EventBehavior::Reject,
-        _ => NORMAL,
+        _ => DELIVER_ONCE,
     };
     let arguments = "-requests=50 -duration=60s -subscribers=2 fan-out";
-    let (exit_code, report, stderr) = run_against_fake(reject_first, arguments);
+    let (exit_code, report, stderr) = run_against_fake_agent(reject_first, arguments);
     let counts =
         ["answered", "errors", "delivered", "lost"].map(|name| report_count(&report, name));
+    // Each of the 49 accepted events reaches both subscribers.
     assert_eq!((exit_code, counts), (1, [49, 1, 98, 0]), "{report}");
-    let message = "rejected 1 of 50 requests. The first error was: injected failure";
-    assert!(stderr.contains(message), "{stderr}");
+    let expected_error = "rejected 1 of 50 requests. The first error was: injected failure";
+    assert!(stderr.contains(expected_error), "{stderr}");
 }
 
 #[test]
-fn intervals_cover_the_whole_run() {
+fn intervals_cover_whole_run() {
     let load_flags = "-rate=200 -duration=1s -interval=250ms -timeout=60s -clients=4 -threads=2";
     let thresholds = "-threshold=answered>=200 -threshold=max<1m";
-    let (exit_code, report, stderr) =
-        run_against_fake(|_| NORMAL, &format!("{load_flags} {thresholds} event"));
+    let (exit_code, report, stderr) = run_against_fake_agent(
+        |_| DELIVER_ONCE,
+        &format!("{load_flags} {thresholds} event"),
+    );
     assert_eq!(exit_code, 0, "{stderr}");
     let intervals = report["intervals"].as_array().unwrap();
     assert_eq!(intervals.len(), 4, "{report}");
@@ -244,12 +252,12 @@ fn intervals_cover_the_whole_run() {
 
 #[test]
 #[ignore = "slow"]
-fn sweep_stays_below_the_capacity_of_the_agent() {
+fn sweep_stays_below_agent_capacity_and_plots_each_step() {
     let delay_all = |_| EventBehavior::Delay(Duration::from_millis(10));
     let dir = tempfile::tempdir().unwrap();
     let plot_path = dir.path().join("sweep.svg");
     let load_flags = "-sweep=10s -rate=40 -duration=500ms -timeout=60s";
-    let (exit_code, report, stderr) = run_against_fake(
+    let (exit_code, report, stderr) = run_against_fake_agent(
         delay_all,
         &format!("{load_flags} -plot={} event", plot_path.display()),
     );

@@ -180,7 +180,7 @@ const QUANTIFIERS: &[&str] = &[
 ];
 
 /// Generates a pattern: one time in three from random fragments, and otherwise from the grammar.
-pub(crate) fn random_regex(rng: &mut StdRng) -> String {
+pub(crate) fn random_pattern(rng: &mut StdRng) -> String {
     let mut pattern = String::new();
     if rng.random_ratio(1, 3) {
         for _ in 0..rng.random_range(1..9) {
@@ -196,24 +196,25 @@ fn pick<'a>(rng: &mut StdRng, choices: &[&'a str]) -> &'a str {
     choices[rng.random_range(0..choices.len())]
 }
 
-/// Appends one to three branches separated by `|`. Groups nest at most `depth` levels deep.
-fn push_alternation(rng: &mut StdRng, depth: u32, pattern: &mut String) {
-    for index in 0..rng.random_range(1..4) {
-        if index > 0 {
+/// Appends one to three branches separated by `|`. Groups nest at most `remaining_depth` levels deep.
+fn push_alternation(rng: &mut StdRng, remaining_depth: u32, pattern: &mut String) {
+    for branch_index in 0..rng.random_range(1..4) {
+        if branch_index > 0 {
             pattern.push('|');
         }
         for _ in 0..rng.random_range(0..5) {
-            push_term(rng, depth, pattern);
+            push_term(rng, remaining_depth, pattern);
         }
     }
 }
 
 /// Appends a group, a character class or an atom, sometimes followed by a quantifier.
-fn push_term(rng: &mut StdRng, depth: u32, pattern: &mut String) {
+fn push_term(rng: &mut StdRng, remaining_depth: u32, pattern: &mut String) {
+    // Groups and classes each make up a fifth of the terms.
     match rng.random_range(0..10) {
-        0 | 1 if depth > 0 => {
+        0 | 1 if remaining_depth > 0 => {
             *pattern += pick(rng, &["(", "(?:", "(?i:", "(?P<n>", "(?s-i:"]);
-            push_alternation(rng, depth - 1, pattern);
+            push_alternation(rng, remaining_depth - 1, pattern);
             pattern.push(')');
         }
         2 | 3 => {
