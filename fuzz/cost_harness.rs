@@ -35,39 +35,42 @@ const CHUNK_BYTES_MAX: usize = 60_000;
 const STEPS_MAX: usize = 32;
 /// Maximum number of event loop iterations without advancing the clock. Exceeding it indicates a busy loop.
 const ITERATIONS_MAX: usize = 100_000;
+/// The RPC request `handshake`, for protocol version 1, in MessagePack.
 const HANDSHAKE_REQUEST: &[u8] = b"\x82\xa7Command\xa9handshake\xa3Seq\x00\x81\xa7Version\x01";
+
+const COMPOUND_MESSAGE_TYPE: u8 = 7;
 
 /// A node with one connected RPC client, and the CPU time of the longest call so far.
 struct Fixture {
     now: Instant,
     node: Node<Serf>,
-    client: SessionId,
+    client_id: SessionId,
     gather_buffer: GatherBuffer,
     next_stream_id: u64,
     longest_call: Duration,
 }
 
 /// Runs an input and returns the CPU time of the longest call. Each step of the input is an opcode, a length, a
-/// repeat count and the data.
-pub(crate) fn cost(data: &[u8]) -> Duration {
+/// repeat count and a payload.
+pub(crate) fn measure_longest_call(input: &[u8]) -> Duration {
     let mut fixture = Fixture::new();
-    let mut rest = data;
+    let mut remaining_steps = input;
     for _ in 0..STEPS_MAX {
-        let [opcode, data_len, repeat_count, tail @ ..] = rest else {
+        let [opcode, payload_len, repeat_count, tail @ ..] = remaining_steps else {
             break;
         };
-        let (bytes, tail) = tail.split_at(usize::from(*data_len).min(tail.len()));
-        rest = tail;
-        fixture.step(*opcode, bytes, usize::from(*repeat_count) + 1);
+        let (payload, tail) = tail.split_at(usize::from(*payload_len).min(tail.len()));
+        remaining_steps = tail;
+        fixture.step(*opcode, payload, usize::from(*repeat_count) + 1);
     }
     report_as_coverage(fixture.longest_call.as_micros());
     fixture.longest_call
 }
 
 /// Entry point of the `cost` fuzz target.
-#[allow(dead_code, reason = "the tests call `cost` directly")]
-pub(crate) fn run(data: &[u8]) {
-    cost(data);
+#[allow(dead_code, reason = "the tests call `measure_longest_call` directly")]
+pub(crate) fn cost(input: &[u8]) {
+    measure_longest_call(input);
 }
 
 /// Executes one branch per power of two up to `micros`, so that the fuzzer sees a slower input as new coverage.
@@ -91,13 +94,13 @@ fn thread_cpu_time() -> Duration {
     )
 }
 
-/// Encodes a memberlist compound message: the type byte 7, the number of parts, each part's 16-bit length, and then
+/// Encodes a memberlist compound message: the type byte, the number of parts, each part's 16-bit length, and then
 /// the parts.
 fn encode_compound(parts: &[Vec<u8>]) -> Vec<u8> {
-    let parts = &parts[..parts.len().min(255)];
-    let mut out = vec![7, parts.len() as u8];
+    let parts = &parts[..parts.len().min(u8::MAX.into())];
+    let mut out = vec![COMPOUND_MESSAGE_TYPE, parts.len() as u8];
     for part in parts {
-        out.extend_from_slice(&(part.len().min(0xffff) as u16).to_be_bytes());
+        out.extend_from_slice(&(part.len().min(u16::MAX.into()) as u16).to_be_bytes());
     }
     out.extend(parts.concat());
     out
@@ -117,14 +120,14 @@ impl Fixture {
             .expect("the configuration is valid");
         let mut node = Node::new(now, serf, sessions);
         node.set_clock(Clock::Real(Instant::now));
-        let client = node.accept(now, ClientAddr::Unix(0), Service::Rpc);
-        node.handle_client_bytes(now, client, HANDSHAKE_REQUEST);
+        let client_id = node.accept(now, ClientAddr::Unix(0), Service::Rpc);
+        node.handle_client_bytes(now, client_id, HANDSHAKE_REQUEST);
         initial_push_pull::complete_push_pull(|event| node.handle_network(now, event));
         node.handle_timeout(now);
         Self {
             now,
             node,
-            client,
+            client_id,
             gather_buffer: GatherBuffer::default(),
             next_stream_id: 0,
             longest_call: Duration::ZERO,
@@ -140,12 +143,13 @@ impl Fixture {
     /// - 4: data on a new stream.
     /// - 5 and 6: data from the RPC client.
     /// - 7: a clock advance.
-    fn step(&mut self, opcode: u8, bytes: &[u8], repeat_count: usize) {
-        let repeated = bytes.repeat(repeat_count);
-        let repeated = &repeated[..repeated.len().min(CHUNK_BYTES_MAX)];
-        let messages = vec![bytes.to_vec(); repeat_count.min(CHUNK_BYTES_MAX / bytes.len().max(1))];
+    fn step(&mut self, opcode: u8, payload: &[u8], repeat_count: usize) {
+        let repeated_payload = payload.repeat(repeat_count);
+        let repeated_payload = &repeated_payload[..repeated_payload.len().min(CHUNK_BYTES_MAX)];
+        let messages =
+            vec![payload.to_vec(); repeat_count.min(CHUNK_BYTES_MAX / payload.len().max(1))];
         match opcode % 8 {
-            0 => self.receive_packet(bytes),
+            0 => self.receive_packet(payload),
             1 => self.receive_packet(&encode_compound(&messages)),
             2 => self.receive_packet(&encode_compound(&vec![
                 encode_compound(&messages);
@@ -158,9 +162,9 @@ impl Fixture {
                     1 + usize::from(opcode / 8)
                 ]);
                 let (mut rng, mut packets) = (StdRng::seed_from_u64(1), Vec::new());
-                let seal_result =
+                let sealed =
                     envelope.seal_packets(&[message], 0, &mut rng, |packet| packets.push(packet));
-                if seal_result.is_ok() {
+                if sealed.is_ok() {
                     packets
                         .iter()
                         .for_each(|packet| self.receive_packet(packet));
@@ -173,14 +177,16 @@ impl Fixture {
                 self.handle_network(NetworkEvent::Accepted { stream, from });
                 self.handle_network(NetworkEvent::Received {
                     stream,
-                    bytes: repeated,
+                    bytes: repeated_payload,
                 });
             }
             5 | 6 => {
-                let client = self.client;
-                self.timed_call(|node, now| node.handle_client_bytes(now, client, repeated));
+                let client_id = self.client_id;
+                self.timed_call(|node, now| {
+                    node.handle_client_bytes(now, client_id, repeated_payload)
+                });
             }
-            _ => self.now += Duration::from_millis(repeat_count as u64 * bytes.len() as u64),
+            _ => self.now += Duration::from_millis(repeat_count as u64 * payload.len() as u64),
         }
         self.run_until_idle();
     }
@@ -198,15 +204,15 @@ impl Fixture {
 
     /// Makes one event loop call and measures its CPU time.
     fn timed_call<R>(&mut self, call: impl FnOnce(&mut Node<Serf>, Instant) -> R) -> R {
-        let start = thread_cpu_time();
-        let result = call(&mut self.node, self.now);
-        let elapsed = thread_cpu_time().saturating_sub(start);
+        let initial_cpu_time = thread_cpu_time();
+        let output = call(&mut self.node, self.now);
+        let elapsed = thread_cpu_time().saturating_sub(initial_cpu_time);
         self.longest_call = self.longest_call.max(elapsed);
         assert!(
             elapsed <= CALL_CPU_TIME_MAX,
             "a single call took {elapsed:?}"
         );
-        result
+        output
     }
 
     /// Runs event loop iterations until no work is due, timing each call and discarding all output.
@@ -220,23 +226,23 @@ impl Fixture {
                 self.timed_call(Node::handle_timeout);
             }
             self.timed_call(Node::handle_deferred_requests);
-            let has_more_work = self.node.has_deferred_work();
+            let has_deferred_work = self.node.has_deferred_work();
             while self.node.poll_network().is_some() {}
-            while let Some(id) = self.node.connections_mut().poll_flush() {
+            while let Some(session_id) = self.node.connections_mut().poll_flush() {
                 loop {
                     let len = self
                         .node
                         .connections()
-                        .next_write_bytes(id, &mut self.gather_buffer)
+                        .next_write_bytes(session_id, &mut self.gather_buffer)
                         .len();
                     if len == 0 {
                         break;
                     }
-                    self.node.connections_mut().handle_sent(id, len);
+                    self.node.connections_mut().handle_sent(session_id, len);
                 }
             }
             while self.node.poll_event().is_some() {}
-            if !is_due && !has_more_work {
+            if !is_due && !has_deferred_work {
                 return;
             }
         }

@@ -34,32 +34,42 @@ use serfling::wire::rpc::{
     QueryEventRecord, QueryRecord, QueryRequest, ResponseHeader, StatsResponse, UserEventRecord,
 };
 
-/// Maximum decompressed size of one packet or stream, in bytes.
-const BUFFERED_BYTES_MAX: usize = 33 * 1024 * 1024;
+/// Upper bound on the memory that a stream reader may hold, including decompressed data.
+const STREAM_BUFFER_BYTES_MAX: usize = 33 * 1024 * 1024;
 
-/// Builds an envelope from the low four bits of `flags`, which enable a label, encryption, compression and the
-/// acceptance of plaintext.
+/// The type bytes of memberlist's compound, compression, checksum and label layers.
+const ENVELOPE_LAYER_TYPES: [u8; 4] = [7, 9, 12, 244];
+
+// The bits of an input's first byte.
+const FLAG_LABEL: u8 = 1 << 0;
+const FLAG_ENCRYPT: u8 = 1 << 1;
+const FLAG_COMPRESS: u8 = 1 << 2;
+const FLAG_ACCEPT_PLAINTEXT: u8 = 1 << 3;
+/// Streams only: the bytes come from the side that accepted the connection.
+const FLAG_FROM_ACCEPTOR: u8 = 1 << 4;
+
+/// Builds the envelope that the low four bits of `flags` select.
 fn build_envelope(flags: u8) -> EnvelopeCodec {
-    let label = if flags & 1 != 0 { "fuzz" } else { "" };
+    let label = if flags & FLAG_LABEL != 0 { "fuzz" } else { "" };
     let key = EncryptionKey::new(&[7; 16]).expect("the key length is valid");
     let mut config = EnvelopeConfig::default();
     config.label = ClusterLabel::new(label).expect("the label is valid");
-    config.keyring = (flags & 2 != 0).then(|| Keyring::new(key));
-    config.compress = flags & 4 != 0;
-    config.verify_incoming = flags & 8 == 0;
+    config.keyring = (flags & FLAG_ENCRYPT != 0).then(|| Keyring::new(key));
+    config.compress = flags & FLAG_COMPRESS != 0;
+    config.verify_incoming = flags & FLAG_ACCEPT_PLAINTEXT == 0;
     EnvelopeCodec::new(config)
 }
 
-fn encode_rpc<T: Serialize>(value: &T) -> Vec<u8> {
+fn encode_rpc<T: Serialize>(message: &T) -> Vec<u8> {
     let mut bytes = Vec::new();
-    serfling::util::msgpack::write(&mut bytes, value).expect("the value is encodable");
+    serfling::util::msgpack::write(&mut bytes, message).expect("the message is encodable");
     bytes
 }
 
 /// Decodes the input as each of the given RPC types, and checks that re-encoding is stable.
 macro_rules! check_rpc_round_trips {
-    ($data:expr, $($type:ty),* $(,)?) => {
-        $(if let Ok(decoded) = rmp_serde::from_slice::<$type>($data) {
+    ($input:expr, $($type:ty),* $(,)?) => {
+        $(if let Ok(decoded) = rmp_serde::from_slice::<$type>($input) {
             let encoded = encode_rpc(&decoded);
             let round_tripped = rmp_serde::from_slice::<$type>(&encoded).expect("encoded output must decode");
             assert_eq!(encode_rpc(&round_tripped), encoded);
@@ -67,10 +77,10 @@ macro_rules! check_rpc_round_trips {
     };
 }
 
-/// Fuzzes the RPC codecs. `harness.rs` covers request handling in the server.
-pub(crate) fn request(data: &[u8]) {
+/// Fuzzes the RPC codecs. `session_harness.rs` covers request handling in the server.
+pub(crate) fn request(input: &[u8]) {
     check_rpc_round_trips!(
-        data,
+        input,
         EventRequest<'_>,
         QueryRequest<'_>,
         ResponseHeader<'_>,
@@ -87,8 +97,8 @@ pub(crate) fn request(data: &[u8]) {
 
 /// Opens the input as a packet. If the packet is valid, its messages must survive being sealed and opened again. The
 /// low half of the first byte selects the envelope, and the high half selects the protocol version.
-pub(crate) fn packet(data: &[u8]) {
-    let Some((&flags, bytes)) = data.split_first() else {
+pub(crate) fn packet(input: &[u8]) {
+    let Some((&flags, bytes)) = input.split_first() else {
         return;
     };
     let envelope = build_envelope(flags);
@@ -96,6 +106,7 @@ pub(crate) fn packet(data: &[u8]) {
     let Ok(messages) = envelope.open_packet(bytes, &mut scratch) else {
         return;
     };
+    // A compound message declares its number of parts in one byte.
     assert!(messages.truncated_count <= 255);
     let messages: Vec<&[u8]> = messages.collect();
     for message in &messages {
@@ -103,10 +114,11 @@ pub(crate) fn packet(data: &[u8]) {
     }
     let mut rng = StdRng::seed_from_u64(flags.into());
     let mut packets = Vec::new();
-    let seal_result = envelope.seal_packets(&messages, flags >> 4, &mut rng, |packet| {
+    let sealed = envelope.seal_packets(&messages, flags >> 4, &mut rng, |packet| {
         packets.push(packet)
     });
-    if seal_result.is_err()
+    // A compound message cannot carry a part that is empty or too long for its 16-bit length field.
+    if sealed.is_err()
         || messages
             .iter()
             .any(|message| message.is_empty() || message.len() > 0xffff)
@@ -116,17 +128,19 @@ pub(crate) fn packet(data: &[u8]) {
     let mut reopened_messages = Vec::new();
     for packet in &packets {
         let mut scratch = PacketScratch::default();
-        let Ok(round_tripped) = envelope.open_packet(packet, &mut scratch) else {
+        let Ok(packet_messages) = envelope.open_packet(packet, &mut scratch) else {
             // Reopening can fail only for a single message that starts with the type byte of an envelope layer,
             // because that message is mistaken for the layer.
             assert_eq!(messages.len(), 1);
             return;
         };
-        reopened_messages.extend(round_tripped.map(<[u8]>::to_vec));
+        reopened_messages.extend(packet_messages.map(<[u8]>::to_vec));
     }
-    // These are the type bytes of the compound, compression, checksum and label layers.
-    let starts_with_envelope_type =
-        |message: &&[u8]| matches!(message.first(), Some(7 | 9 | 12 | 244));
+    let starts_with_envelope_type = |message: &&[u8]| {
+        message
+            .first()
+            .is_some_and(|message_type| ENVELOPE_LAYER_TYPES.contains(message_type))
+    };
     if messages.len() > 1 || !messages.iter().any(starts_with_envelope_type) {
         assert_eq!(reopened_messages, messages);
     }
@@ -143,20 +157,20 @@ fn check_gossip_round_trip(bytes: &[u8]) {
     }
 }
 
-/// A stream must decode to the same message however it is fragmented, with bounded memory. The first two bytes select the
-/// envelope, the sending side and the fragment size.
-pub(crate) fn stream(data: &[u8]) {
-    let [flags, fragment_selector, bytes @ ..] = data else {
+/// Fuzzes the stream reader, which must decode the same message however the bytes are fragmented, with bounded
+/// memory. The first two bytes select the envelope, the sending side and the fragment size.
+pub(crate) fn stream(input: &[u8]) {
+    let [flags, fragment_selector, bytes @ ..] = input else {
         return;
     };
     let envelope = build_envelope(*flags);
-    let sender = if flags & 16 == 0 {
+    let sender = if flags & FLAG_FROM_ACCEPTOR == 0 {
         StreamRole::Initiator
     } else {
         StreamRole::Acceptor
     };
-    let unfragmented = read_stream(&envelope, sender, bytes, usize::MAX);
-    let fragmented = read_stream(
+    let unfragmented = reencode_stream(&envelope, sender, bytes, usize::MAX);
+    let fragmented = reencode_stream(
         &envelope,
         sender,
         bytes,
@@ -166,7 +180,7 @@ pub(crate) fn stream(data: &[u8]) {
     if let Some(message) = unfragmented {
         let mut rng = StdRng::seed_from_u64((*flags).into());
         let sealed = envelope.seal_stream(sender, &message, &mut rng);
-        let round_tripped = read_stream(&envelope, sender, &sealed, usize::MAX);
+        let round_tripped = reencode_stream(&envelope, sender, &sealed, usize::MAX);
         assert_eq!(
             round_tripped,
             Some(message),
@@ -176,7 +190,7 @@ pub(crate) fn stream(data: &[u8]) {
 }
 
 /// Decodes a stream's message and re-encodes it. Returns `None` if the message is rejected or incomplete.
-fn read_stream(
+fn reencode_stream(
     envelope: &EnvelopeCodec,
     sender: StreamRole,
     bytes: &[u8],
@@ -184,11 +198,12 @@ fn read_stream(
 ) -> Option<Vec<u8>> {
     let mut reader = StreamReader::new(sender);
     for fragment in bytes.chunks(fragment_len.min(bytes.len().max(1))) {
-        let mut input = fragment;
+        // After the first pass, the reader continues with the bytes that it has buffered.
+        let mut new_bytes = fragment;
         loop {
-            match reader.handle_received(envelope, input) {
-                Ok(Some(message)) => return encode_stream_message(message),
-                Ok(None) => assert!(reader.buffered_bytes() <= BUFFERED_BYTES_MAX),
+            match reader.handle_received(envelope, new_bytes) {
+                Ok(Some(message)) => return reencode_stream_message(message),
+                Ok(None) => assert!(reader.buffered_bytes() <= STREAM_BUFFER_BYTES_MAX),
                 Err(_) => return None,
             }
             if let Some(task) = reader.take_task() {
@@ -197,7 +212,7 @@ fn read_stream(
             if !reader.has_pending_work() {
                 break;
             }
-            input = &[];
+            new_bytes = &[];
         }
     }
     None
@@ -205,7 +220,7 @@ fn read_stream(
 
 /// Re-encodes a stream message, and fuzzes the Serf codecs with its payload. Returns `None` for pings, acks and
 /// errors.
-fn encode_stream_message(message: StreamMessage) -> Option<Vec<u8>> {
+fn reencode_stream_message(message: StreamMessage) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     match message {
         StreamMessage::PushPull(mut push_pull) => {
@@ -217,8 +232,9 @@ fn encode_stream_message(message: StreamMessage) -> Option<Vec<u8>> {
                 push_pull.user_state(),
                 &mut out,
             );
-            let state = push_pull.user_state().to_vec();
-            serf_message(&state);
+            let user_state = push_pull.user_state().to_vec();
+            serf_message(&user_state);
+            // The announced count must match the number of nodes that the reader yields.
             let mut remaining_node_count = push_pull.remaining_node_count();
             while push_pull.next_node().is_some() {
                 remaining_node_count -= 1;
@@ -239,8 +255,8 @@ fn encode_stream_message(message: StreamMessage) -> Option<Vec<u8>> {
 
 /// Decodes the input as each of these Serf messages, and checks that the result survives a round trip.
 macro_rules! check_serf_round_trips {
-    ($data:expr, $($type:ty),* $(,)?) => {
-        $(if let Ok(decoded) = <$type>::decode($data) {
+    ($input:expr, $($type:ty),* $(,)?) => {
+        $(if let Ok(decoded) = <$type>::decode($input) {
             let mut encoded = Vec::new();
             decoded.encode(&mut encoded);
             let round_tripped = <$type>::decode(&encoded).expect("encoded output must decode");
@@ -250,9 +266,9 @@ macro_rules! check_serf_round_trips {
 }
 
 /// Fuzzes Serf messages, tags, filters and coordinates.
-pub(crate) fn serf_message(data: &[u8]) {
+pub(crate) fn serf_message(input: &[u8]) {
     check_serf_round_trips!(
-        data,
+        input,
         JoinMessage<'_>,
         LeaveMessage<'_>,
         UserEventMessage<'_>,
@@ -262,14 +278,14 @@ pub(crate) fn serf_message(data: &[u8]) {
         NodeKeyRequest<'_>,
         NodeKeyResponse,
     );
-    if let Ok(mut reader) = PushPullReader::new(data.to_vec()) {
+    if let Ok(mut reader) = PushPullReader::new(input.to_vec()) {
         while !reader.is_done() && reader.step().is_ok() {}
     }
-    let _ = ConflictResponse::decode(data);
-    if let Ok(tags) = Tags::from_meta(data) {
+    let _ = ConflictResponse::decode(input);
+    if let Ok(tags) = Tags::from_meta(input) {
         assert_eq!(Tags::from_meta(&tags.to_meta()).ok(), Some(tags));
     }
-    match DecodedFilter::decode(data) {
+    match DecodedFilter::decode(input) {
         Ok(DecodedFilter::Nodes(nodes)) => {
             let names: Vec<String> = nodes
                 .iter()
@@ -280,8 +296,11 @@ pub(crate) fn serf_message(data: &[u8]) {
                 matches!(DecodedFilter::decode(&encoded), Ok(DecodedFilter::Nodes(round_tripped)) if round_tripped == nodes)
             );
         }
-        Ok(DecodedFilter::Tag(TagFilter { tag, expression })) => {
-            let encoded = encode_tag_filter(&tag, &expression);
+        Ok(DecodedFilter::Tag(TagFilter {
+            tag,
+            expression: pattern,
+        })) => {
+            let encoded = encode_tag_filter(&tag, &pattern);
             assert!(matches!(
                 DecodedFilter::decode(&encoded),
                 Ok(DecodedFilter::Tag(_))
@@ -289,7 +308,7 @@ pub(crate) fn serf_message(data: &[u8]) {
         }
         Err(_) => {}
     }
-    if let Ok(coordinate) = decode_payload(data) {
+    if let Ok(coordinate) = decode_payload(input) {
         // Compare encodings, because a coordinate may contain NaN, which is not equal to itself.
         let encoded = encode_payload(&coordinate);
         let round_tripped = decode_payload(&encoded).expect("encoded output must decode");
@@ -298,9 +317,9 @@ pub(crate) fn serf_message(data: &[u8]) {
 }
 
 /// Fuzzes configuration parsing. Every error must name the file, and loading must not block.
-pub(crate) fn config(data: &[u8]) {
+pub(crate) fn config(input: &[u8]) {
     let mut report = ConfigReport::default();
-    let settings = RawSettings::from_json(Path::new("fuzz.json"), data, &mut report);
+    let settings = RawSettings::from_json(Path::new("fuzz.json"), input, &mut report);
     for error in report.errors {
         assert!(error.to_string().starts_with("fuzz.json:"), "{error}");
     }
@@ -309,8 +328,8 @@ pub(crate) fn config(data: &[u8]) {
 }
 
 /// Fuzzes the text parsers for event handlers, filters, durations, addresses and encryption keys.
-pub(crate) fn text(data: &[u8]) {
-    let Ok(text) = std::str::from_utf8(data) else {
+pub(crate) fn text(input: &[u8]) {
+    let Ok(text) = std::str::from_utf8(input) else {
         return;
     };
     if let Ok(duration) = parse_duration(text) {
@@ -321,15 +340,16 @@ pub(crate) fn text(data: &[u8]) {
             "{formatted}"
         );
     }
-    if let Ok(script) = text.parse::<EventHandler>() {
-        assert!(text.ends_with(&*script.script));
-        assert!(!script.filters.is_empty());
+    if let Ok(handler) = text.parse::<EventHandler>() {
+        assert!(text.ends_with(&*handler.script));
+        assert!(!handler.filters.is_empty());
     }
     if let Ok(filters) = EventFilter::parse_list(text) {
         assert_eq!(filters.len(), text.split(',').count());
     }
-    for port in [0, 7946] {
-        if let Ok(host_port) = HostPort::parse(text, port) {
+    for default_port in [0, 7946] {
+        if let Ok(host_port) = HostPort::parse(text, default_port) {
+            // The formatted address has an explicit port, so a different default must have no effect.
             let formatted = host_port.to_string();
             assert_eq!(
                 HostPort::parse(&formatted, 1).ok(),
@@ -337,7 +357,7 @@ pub(crate) fn text(data: &[u8]) {
                 "{formatted}"
             );
         }
-        let _ = JoinAddress::parse(text, port);
+        let _ = JoinAddress::parse(text, default_port);
     }
     if let Ok(address) = text.parse::<RpcAddr>() {
         let formatted = address.to_string();

@@ -1,4 +1,8 @@
 //! Fuzz harnesses for gossip, event syncs, the snapshot and the keyring.
+//!
+//! Each `pub(crate)` function is the entry point of the fuzz target with the same name. A *sync* is the TCP
+//! reconciliation in which two nodes repair missed user events. An *origin* is one run of a sender, and a *cursor*
+//! is the cursor sequence number delivered from an origin.
 
 #![allow(dead_code, reason = "each fuzz target uses only part of this module")]
 
@@ -23,12 +27,28 @@ use serfling::serf::{Serf, SerfConfig};
 
 /// Maximum number of bytes that a node may send in response to one input step, including full push/pull states.
 const SENT_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Maximum number of event loop iterations per clock advance. Exceeding it indicates a busy loop.
+const ITERATIONS_MAX: usize = 100_000;
+const LOCAL_NAME: &str = "front";
+/// Length of a number as `encode_numbers` writes it: the MessagePack marker and eight bytes.
+const ENCODED_NUMBER_LEN: usize = 9;
+/// The type of the extension record that holds an event's origin and sequence number.
+const EXTENSION_EVENT_ID: u8 = 16;
+
+// The item types of a sync message. `docs/protocol.md` lists their fields.
+const ITEM_FROM: u8 = 1;
+const ITEM_TO: u8 = 2;
+const ITEM_REQUEST: u8 = 3;
+const ITEM_CURSOR: u8 = 4;
+const ITEM_RESPONSE: u8 = 5;
+const ITEM_AVAILABLE_RANGE: u8 = 6;
+const ITEM_EVENT: u8 = 7;
 
 fn new_serf(now: Instant) -> Serf {
     let local_addr: SocketAddr = ([127, 0, 0, 1], 7946).into();
     Serf::new(
         now,
-        SerfConfig::new("front", local_addr),
+        SerfConfig::new(LOCAL_NAME, local_addr),
         StdRng::seed_from_u64(4),
     )
     .expect("the configuration is valid")
@@ -53,44 +73,47 @@ fn drain_output(serf: &mut Serf, now: Instant) -> usize {
 }
 
 /// Advances the clock by `duration`, firing each timer at its deadline.
-fn advance_time(serf: &mut Serf, now: &mut Instant, duration: Duration) {
-    let end = *now + duration;
-    let mut iterations = 0;
-    while let Some(deadline) = serf.poll_timeout().filter(|deadline| *deadline <= end) {
+fn advance_clock(serf: &mut Serf, now: &mut Instant, duration: Duration) {
+    let target_time = *now + duration;
+    let mut iteration_count = 0;
+    while let Some(deadline) = serf
+        .poll_timeout()
+        .filter(|deadline| *deadline <= target_time)
+    {
         *now = deadline.max(*now);
         serf.handle_timeout(*now);
         drain_output(serf, *now);
-        iterations += 1;
-        assert!(iterations < 100_000, "timers never stop firing");
+        iteration_count += 1;
+        assert!(iteration_count < ITERATIONS_MAX, "timers never stop firing");
     }
-    *now = end;
+    *now = target_time;
 }
 
-/// Decodes the input as a sequence of steps, each of which is an opcode, a length and the data. A step delivers a
+/// Decodes the input as a sequence of steps, each of which is an opcode, a length and a payload. A step delivers a
 /// packet, delivers stream data, closes the stream or advances the clock.
 ///
 /// The node must stay a member of its own cluster, send a bounded number of bytes, and release its stream buffers.
-pub(crate) fn gossip(data: &[u8]) {
+pub(crate) fn gossip(input: &[u8]) {
     let mut now = Instant::now();
     let mut serf = new_serf(now);
     initial_push_pull::complete_push_pull(|event| serf.handle_network(now, event));
     serf.handle_timeout(now);
     let from: SocketAddr = ([127, 0, 0, 1], 7946).into();
-    let mut rest = data;
-    let mut stream = None;
+    let mut remaining_steps = input;
+    let mut open_stream = None;
     let mut next_stream_id = 0;
-    while let [opcode, data_len, tail @ ..] = rest {
+    while let [opcode, payload_len, tail @ ..] = remaining_steps {
         // Lengths are scaled by eight, so that one step can hold a complete push/pull.
-        let data_len = (usize::from(*data_len) * 8).min(tail.len());
-        let (bytes, tail) = tail.split_at(data_len);
-        rest = tail;
+        let payload_len = (usize::from(*payload_len) * 8).min(tail.len());
+        let (bytes, tail) = tail.split_at(payload_len);
+        remaining_steps = tail;
         match opcode % 8 {
             0..=3 => {
                 let payload = bytes;
                 serf.handle_network(now, NetworkEvent::Packet { from, payload });
             }
             4 | 5 => {
-                let stream = *stream.get_or_insert_with(|| {
+                let stream = *open_stream.get_or_insert_with(|| {
                     let stream = StreamId::inbound(next_stream_id);
                     next_stream_id += 1;
                     serf.handle_network(now, NetworkEvent::Accepted { stream, from });
@@ -99,22 +122,22 @@ pub(crate) fn gossip(data: &[u8]) {
                 serf.handle_network(now, NetworkEvent::Received { stream, bytes });
             }
             6 => {
-                if let Some(stream) = stream.take() {
+                if let Some(stream) = open_stream.take() {
                     let error = None;
                     serf.handle_network(now, NetworkEvent::Closed { stream, error });
                 }
             }
-            _ => advance_time(
+            _ => advance_clock(
                 &mut serf,
                 &mut now,
-                Duration::from_millis(data_len as u64 * 4),
+                Duration::from_millis(payload_len as u64 * 4),
             ),
         }
         assert!(drain_output(&mut serf, now) <= SENT_BYTES_MAX);
-        assert_eq!(serf.local_member().name.as_ref(), "front");
+        assert_eq!(serf.local_member().name.as_ref(), LOCAL_NAME);
     }
     // Let any stream that is still open time out.
-    advance_time(&mut serf, &mut now, Duration::from_secs(20));
+    advance_clock(&mut serf, &mut now, Duration::from_secs(20));
     assert_eq!(serf.gossip().buffered_bytes(), 0);
 }
 
@@ -130,20 +153,20 @@ fn encode_string(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes an item of a sync message, as `docs/protocol.md` specifies it.
-fn sync_item(kind: u8, numbers: &[u64], text: &[u8]) -> Vec<u8> {
-    let value = [encode_numbers(numbers), encode_string(text)].concat();
-    [vec![kind], encode_string(&value)].concat()
+fn encode_sync_item(item_type: u8, numbers: &[u64], text: &[u8]) -> Vec<u8> {
+    let fields = [encode_numbers(numbers), encode_string(text)].concat();
+    [vec![item_type], encode_string(&fields)].concat()
 }
 
 /// Encodes an event whose payload repeats its origin and sequence number.
-fn identified_event(origin: u64, seq: u64, ltime: u64) -> Vec<u8> {
+fn encode_identified_event(origin: u64, seq: u64, ltime: u64) -> Vec<u8> {
     // An event with an invalid number would be anonymous, and exempt from ordering.
     let id = encode_numbers(&[origin, seq.clamp(1, u64::MAX / 2)]);
-    let record = [&[16, id.len() as u8], &id[..]].concat();
+    let extension = [&[EXTENSION_EVENT_ID, id.len() as u8], &id[..]].concat();
     let event = UserEventMessage {
         ltime,
         payload: &id,
-        extensions: Extensions::new(&record),
+        extensions: Extensions::new(&extension),
         ..UserEventMessage::default()
     };
     let mut encoded = Vec::new();
@@ -151,56 +174,74 @@ fn identified_event(origin: u64, seq: u64, ltime: u64) -> Vec<u8> {
     encoded
 }
 
-/// Decodes the input as steps of eight bytes, which build sync messages item by item, send them, gossip events, or pause. The
-/// harness echoes the node's nonces, so that the node acts on the responses.
+/// Decodes the input as steps of eight bytes: an opcode, an origin, four numbers and two bytes of text. A step adds
+/// an item to the next sync message, sends that message, gossips an event or advances the clock. The harness echoes
+/// the node's nonces, so that the node acts on the responses.
 ///
 /// Whatever the peer claims, the node must deliver the events of each origin at most once and in order.
-pub(crate) fn sync(data: &[u8]) {
-    // Mostly small numbers, so that cursors, offers and events refer to each other.
-    let number = |byte: u8| match byte {
+pub(crate) fn sync(input: &[u8]) {
+    // Mostly small numbers, so that cursors, available ranges and events refer to each other.
+    let decode_number = |byte: u8| match byte {
         0xfc.. => u64::MAX >> (0xff - byte),
         0xe0.. => u64::from(byte - 0xe0) * 500,
         _ => u64::from(byte % 8),
     };
     let mut now = Instant::now();
     let from: SocketAddr = ([127, 0, 0, 2], 7946).into();
-    let mut config = SerfConfig::new("front", ([127, 0, 0, 1], 7946).into());
+    let mut config = SerfConfig::new(LOCAL_NAME, ([127, 0, 0, 1], 7946).into());
     config.gossip.envelope.compress = false;
     config.event_history_bytes_max = 1000;
     let mut serf =
         Serf::new(now, config, StdRng::seed_from_u64(4)).expect("the configuration is valid");
     initial_push_pull::complete_push_pull(|event| serf.handle_network(now, event));
-    let (mut items, mut nonce, mut last_delivered) = (Vec::new(), 0, HashMap::new());
-    for (index, step) in data.as_chunks::<8>().0.iter().enumerate() {
+    let (mut items, mut nonce, mut last_delivered_seqs) = (Vec::new(), 0, HashMap::new());
+    for (index, step) in input.as_chunks::<8>().0.iter().enumerate() {
         let origin = u64::from(step[1] % 4);
-        let [a, b, c, d] = [step[2], step[3], step[4], step[5]].map(number);
+        let numbers = [step[2], step[3], step[4], step[5]].map(decode_number);
         match step[0] % 16 {
-            0 => items.extend(sync_item(4, &[origin, a], b"")),
+            0 => items.extend(encode_sync_item(ITEM_CURSOR, &[origin, numbers[0]], b"")),
             1 | 2 => {
-                let mut seqs = [a, b, c];
+                let [mut seqs @ .., age] = numbers;
                 seqs.sort_unstable();
-                let [first_retained, base, last] = seqs;
-                items.extend(sync_item(
-                    6,
-                    &[origin, last, first_retained, base, d],
+                let [first_retained_seq, prev_seq, cursor] = seqs;
+                items.extend(encode_sync_item(
+                    ITEM_AVAILABLE_RANGE,
+                    &[origin, cursor, first_retained_seq, prev_seq, age],
                     b"n2",
                 ));
             }
-            3..=7 => items.extend(sync_item(7, &[a], &identified_event(origin, b, c))),
-            8 => items.extend(sync_item(step[6] % 10, &[a, b, c, d, a], &step[6..])),
+            3..=7 => {
+                let [age, seq, ltime, _] = numbers;
+                let event = encode_identified_event(origin, seq, ltime);
+                items.extend(encode_sync_item(ITEM_EVENT, &[age], &event));
+            }
+            8 => {
+                // An item of any type, known or not, with as many numbers as the longest item has.
+                let fields = [&numbers[..], &numbers[..1]].concat();
+                items.extend(encode_sync_item(step[6] % 10, &fields, &step[6..]));
+            }
             9 | 10 => {
-                let payload = &GossipMessage::User(&identified_event(origin, a, b)).to_bytes();
+                let [seq, ltime, ..] = numbers;
+                let payload =
+                    &GossipMessage::User(&encode_identified_event(origin, seq, ltime)).to_bytes();
                 serf.handle_network(now, NetworkEvent::Packet { from, payload });
             }
             11 => now += Duration::from_millis(u64::from(step[2]).pow(2)),
             _ => {
+                let [max_age, bytes_max, min_event_ltime, min_query_ltime] = numbers;
+                let truncated_flag = origin;
                 // The cursor of an unknown origin makes the node add a request, with a fresh nonce.
+                let unknown_origin = 99;
                 let message = [
-                    sync_item(1, &[], b"peer"),
-                    sync_item(2, &[], b"front"),
-                    sync_item(3, &[1, a, b], b""),
-                    sync_item(4, &[99, 1], b""),
-                    sync_item(5, &[nonce, c, d, origin], b""),
+                    encode_sync_item(ITEM_FROM, &[], b"peer"),
+                    encode_sync_item(ITEM_TO, &[], LOCAL_NAME.as_bytes()),
+                    encode_sync_item(ITEM_REQUEST, &[1, max_age, bytes_max], b""),
+                    encode_sync_item(ITEM_CURSOR, &[unknown_origin, 1], b""),
+                    encode_sync_item(
+                        ITEM_RESPONSE,
+                        &[nonce, min_event_ltime, min_query_ltime, truncated_flag],
+                        b"",
+                    ),
                     std::mem::take(&mut items),
                 ];
                 let stream = StreamId::inbound(index as u64);
@@ -213,30 +254,32 @@ pub(crate) fn sync(data: &[u8]) {
         serf.handle_timeout(now);
         while let Some(command) = serf.poll_network() {
             if let NetworkCommand::Write { bytes, .. } = command {
-                nonce = request_nonce(&bytes).unwrap_or(nonce);
+                nonce = find_request_nonce(&bytes).unwrap_or(nonce);
             }
         }
         while let Some(output) = serf.poll_output() {
             if let Output::Event(Event::User(event)) = output {
-                let (origin, seq) = event.payload.split_at(9);
-                let previous = last_delivered.insert(origin.to_vec(), seq.to_vec());
+                let (origin, seq) = event.payload.split_at(ENCODED_NUMBER_LEN);
+                let previous_seq = last_delivered_seqs.insert(origin.to_vec(), seq.to_vec());
                 assert!(
-                    previous.as_deref() < Some(seq),
-                    "{event:?} follows {previous:?}"
+                    previous_seq.as_deref() < Some(seq),
+                    "{event:?} follows {previous_seq:?}"
                 );
             }
         }
     }
-    advance_time(&mut serf, &mut now, Duration::from_secs(70));
+    // Events that wait for a missing predecessor must not be held forever.
+    advance_clock(&mut serf, &mut now, Duration::from_secs(70));
     assert_eq!(serf.gauges().pending_items, 0);
 }
 
-/// The nonce in a sync message to `peer`. The request item follows that name, and starts with the nonce.
-fn request_nonce(message: &[u8]) -> Option<u64> {
+/// Finds the nonce in a sync message to `peer`. That name is followed by the request item's type, its length, and
+/// the nonce as a MessagePack number.
+fn find_request_nonce(message: &[u8]) -> Option<u64> {
     message
         .windows(15)
         .find_map(|window| match window {
-            [b'p', b'e', b'e', b'r', 3, _, 0xcf, nonce @ ..] => nonce.try_into().ok(),
+            [b'p', b'e', b'e', b'r', ITEM_REQUEST, _, 0xcf, nonce @ ..] => nonce.try_into().ok(),
             _ => None,
         })
         .map(u64::from_be_bytes)
@@ -244,12 +287,12 @@ fn request_nonce(message: &[u8]) -> Option<u64> {
 
 /// Fuzzes snapshot recovery: any file must replay, and the recovered state must survive being written and replayed
 /// again.
-pub(crate) fn snapshot(data: &[u8]) {
+pub(crate) fn snapshot(input: &[u8]) {
     let now = Instant::now();
-    let mut snapshot = Snapshot::new(now, data, RejoinPolicy::Rejoin);
+    let mut snapshot = Snapshot::new(now, input, RejoinPolicy::Rejoin);
     let recovered = snapshot.state().clone();
     snapshot.flush(now);
-    let mut file_contents = data.to_vec();
+    let mut file_contents = input.to_vec();
     while let Some(command) = snapshot.poll_command() {
         match command {
             SnapshotCommand::Append(lines) => file_contents.extend(lines),
@@ -262,11 +305,11 @@ pub(crate) fn snapshot(data: &[u8]) {
 }
 
 /// Fuzzes the keyring file parser: every accepted keyring must survive a JSON round trip.
-pub(crate) fn keyring(data: &[u8]) {
-    let Ok(text) = std::str::from_utf8(data) else {
+pub(crate) fn keyring(input: &[u8]) {
+    let Ok(json) = std::str::from_utf8(input) else {
         return;
     };
-    if let Ok(keyring) = Keyring::from_json(text) {
+    if let Ok(keyring) = Keyring::from_json(json) {
         assert_eq!(Keyring::from_json(&keyring.to_json()), Ok(keyring));
     }
 }

@@ -5,17 +5,17 @@ use std::time::Instant;
 use serfling::http::{Config, HttpServer};
 use serfling::rpc::Service;
 
-use super::harness::run_session;
+use super::session_harness::run_session;
 
 /// Entry point of the `http` fuzz target. Sends the input as an HTTP client, with the checks of `run_session`. The
 /// lowest bit of the first byte selects the API or the metrics endpoint.
-pub(crate) fn http(data: &[u8]) {
-    let service = match data.first() {
+pub(crate) fn http(input: &[u8]) {
+    let service = match input.first() {
         Some(flags) if flags & 1 != 0 => Service::Metrics,
         _ => Service::Http,
     };
-    run_session(data, service, |node| {
-        let http = HttpServer::new(Instant::now(), Config::default());
-        node.set_http(http.expect("the configuration is valid"));
+    run_session(input, service, |node| {
+        let server = HttpServer::new(Instant::now(), Config::default());
+        node.set_http(server.expect("the configuration is valid"));
     });
 }

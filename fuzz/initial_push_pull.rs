@@ -9,7 +9,8 @@ use serfling::serf::internals::PushPullMessage;
 pub(crate) fn complete_push_pull(mut deliver: impl FnMut(NetworkEvent<'_>)) {
     let (mut serf_state, mut bytes) = (Vec::new(), Vec::new());
     PushPullMessage::default().encode(&mut serf_state);
-    encode_push_pull(false, [].into_iter(), &serf_state, &mut bytes);
+    let is_join = false;
+    encode_push_pull(is_join, [].into_iter(), &serf_state, &mut bytes);
     // The harnesses number their streams from 0, so this ID cannot collide.
     let stream = StreamId::inbound(u64::from(u32::MAX));
     let from = ([127, 0, 0, 1], 7946).into();

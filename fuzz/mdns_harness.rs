@@ -7,26 +7,29 @@ use serfling::mdns::{Mdns, SocketKind};
 
 /// Upper bound on a response, which holds only a few echoed questions and this node's records.
 const RESPONSE_BYTES_MAX: usize = 512;
+/// Upper bound on the packets that the node sends after it has received the input on both sockets.
+const SENT_PACKETS_MAX: usize = 3;
+/// How long the timers run. This ends before the next round of queries, so every packet is caused by the input.
+const OBSERVATION_PERIOD: Duration = Duration::from_millis(900);
 
 /// Entry point of the `mdns` fuzz target. Delivers the input as a packet on both sockets. The node's responses must
 /// be limited in number and size, and every discovered address must be joinable.
-pub(crate) fn mdns(data: &[u8]) {
-    let start = Instant::now();
+pub(crate) fn mdns(input: &[u8]) {
+    let started_at = Instant::now();
     let local_addr: SocketAddr = ([10, 0, 0, 1], 7946).into();
     let mut mdns =
-        Mdns::new(start, "zz", "web", local_addr, [9; 32]).expect("the cluster name is valid");
-    mdns.handle_timeout(start);
+        Mdns::new(started_at, "zz", "web", local_addr, [9; 32]).expect("the cluster name is valid");
+    mdns.handle_timeout(started_at);
     assert!(
         mdns.poll_transmit().is_some(),
         "the first query is sent immediately"
     );
     let from: SocketAddr = ([10, 0, 0, 2], 40_000).into();
-    mdns.handle_packet(start, SocketKind::Group, from, data);
-    mdns.handle_packet(start, SocketKind::Query, from, data);
+    mdns.handle_packet(started_at, SocketKind::Group, from, input);
+    mdns.handle_packet(started_at, SocketKind::Query, from, input);
     let mut sent_count = 0;
-    let mut now = start;
-    // Run the timers until just before the next round, so that only packets caused by the input are counted.
-    while now <= start + Duration::from_millis(900) {
+    let mut now = started_at;
+    while now <= started_at + OBSERVATION_PERIOD {
         mdns.handle_timeout(now);
         while let Some(transmit) = mdns.poll_transmit() {
             assert!(transmit.payload.len() <= RESPONSE_BYTES_MAX);
@@ -36,7 +39,7 @@ pub(crate) fn mdns(data: &[u8]) {
         now = deadline.max(now + Duration::from_millis(1));
     }
     assert!(
-        sent_count <= 3,
+        sent_count <= SENT_PACKETS_MAX,
         "sent {sent_count} packets after receiving two"
     );
     for addr in std::iter::from_fn(|| mdns.poll_discovered()).flatten() {

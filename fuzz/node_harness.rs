@@ -52,11 +52,22 @@ const STEPS_MAX: usize = 400;
 /// Maximum number of event loop iterations per clock advance. Exceeding it indicates a busy loop.
 const ITERATIONS_MAX: usize = 200_000;
 
+/// The stats that report the Lamport clocks for members, events and queries.
+const CLOCK_STAT_NAMES: [&str; 3] = ["member_time", "event_time", "query_time"];
+
+// The bits of the input's first byte, which configure the node.
+const SETUP_KEYRING_FILE: u8 = 1 << 0;
+const SETUP_TAGS_FILE: u8 = 1 << 1;
+const SETUP_COMPLETE_QUERIES_EARLY: u8 = 1 << 2;
+const SETUP_SNAPSHOT: u8 = 1 << 3;
+const SETUP_ENCRYPTION: u8 = 1 << 4;
+const SETUP_SKIP_PUSH_PULL: u8 = 1 << 5;
+
 /// Draws decisions from the front of the fuzzer's input, and zeros once the input is exhausted.
 struct FuzzInput<'a>(&'a [u8]);
 
 impl FuzzInput<'_> {
-    fn byte(&mut self) -> u8 {
+    fn next_byte(&mut self) -> u8 {
         let Some((&first, rest)) = self.0.split_first() else {
             return 0;
         };
@@ -65,12 +76,12 @@ impl FuzzInput<'_> {
     }
 
     fn choose<T: Copy>(&mut self, choices: &[T]) -> T {
-        choices[usize::from(self.byte()) % choices.len()]
+        choices[usize::from(self.next_byte()) % choices.len()]
     }
 
     /// Returns mostly small numbers, and occasionally boundary values.
-    fn number(&mut self) -> u64 {
-        match self.byte() {
+    fn next_number(&mut self) -> u64 {
+        match self.next_byte() {
             byte @ 0..=239 => byte.into(),
             240..=247 => u64::MAX,
             248..=251 => u64::MAX / 2,
@@ -84,19 +95,21 @@ struct Fixture {
     now: Instant,
     serf: Serf,
     pending_operations: HashSet<OperationId>,
+    /// The queries that the node has sent and not yet completed.
     pending_queries: HashSet<QueryId>,
     received_queries: Vec<QueryId>,
+    /// The Lamport time, name and payload of each delivered event.
     delivered_events: HashSet<(u64, String, Vec<u8>)>,
     /// The member list's version as of the previous step.
     members_version: u64,
-    /// The member, event and query clocks as of the previous step.
-    lamport_times: [u64; 3],
+    /// The clocks in `CLOCK_STAT_NAMES` as of the previous step.
+    ltimes: [u64; CLOCK_STAT_NAMES.len()],
     next_stream_id: u64,
     is_leaving: bool,
 }
 
-fn node_addr(node: usize) -> SocketAddr {
-    let [.., last_octet] = node.to_be_bytes();
+fn node_addr(index: usize) -> SocketAddr {
+    let [.., last_octet] = index.to_be_bytes();
     SocketAddr::new(IpAddr::from([10, 0, 0, last_octet]), 7946)
 }
 
@@ -107,9 +120,9 @@ fn node_addr(node: usize) -> SocketAddr {
 /// - Every operation and query completes exactly once.
 /// - No event or query is delivered twice.
 /// - Streams release their memory.
-pub(crate) fn node(data: &[u8]) {
-    let mut input = FuzzInput(data);
-    let mut fixture = Fixture::new(input.byte());
+pub(crate) fn node(bytes: &[u8]) {
+    let mut input = FuzzInput(bytes);
+    let mut fixture = Fixture::new(input.next_byte());
     for _ in 0..STEPS_MAX {
         if input.0.is_empty() {
             break;
@@ -119,7 +132,7 @@ pub(crate) fn node(data: &[u8]) {
         fixture.check_invariants();
     }
     // Let all pending operations and queries time out.
-    fixture.advance_time(Duration::from_secs(700));
+    fixture.advance_clock(Duration::from_secs(700));
     assert!(
         fixture.pending_operations.is_empty(),
         "operations never completed: {:?}",
@@ -134,23 +147,17 @@ pub(crate) fn node(data: &[u8]) {
 }
 
 impl Fixture {
-    /// Creates the node. The bits of `flags` select its configuration:
-    ///
-    /// - Bit 0 adds a keyring file, and bit 1 a tags file.
-    /// - Bit 2 enables early query completion.
-    /// - Bit 3 adds a snapshot.
-    /// - Bit 4 enables encryption.
-    /// - Bit 5 skips the initial push/pull.
+    /// Creates the node with the configuration that the `SETUP_*` bits of `flags` select.
     fn new(flags: u8) -> Self {
         let now = Instant::now();
         let mut config = SerfConfig::new(NODE_NAMES[0], node_addr(0));
-        config.keyring_file = (flags & 1 != 0).then(|| "keyring".into());
-        config.tags_file = (flags & 2 != 0).then(|| "tags".into());
-        config.complete_queries_early = flags & 4 != 0;
-        if flags & 8 != 0 {
+        config.keyring_file = (flags & SETUP_KEYRING_FILE != 0).then(|| "keyring".into());
+        config.tags_file = (flags & SETUP_TAGS_FILE != 0).then(|| "tags".into());
+        config.complete_queries_early = flags & SETUP_COMPLETE_QUERIES_EARLY != 0;
+        if flags & SETUP_SNAPSHOT != 0 {
             config.snapshot = Some(Snapshot::new(now, b"", RejoinPolicy::DoNotRejoin));
         }
-        if flags & 16 != 0 {
+        if flags & SETUP_ENCRYPTION != 0 {
             let key = EncryptionKey::new(&[7; 16]).expect("the key length is valid");
             config.gossip.envelope.keyring = Some(Keyring::new(key));
             // Accept plaintext, so that this harness need not encrypt its packets.
@@ -158,7 +165,7 @@ impl Fixture {
         }
         let mut serf = Serf::new(now, config, StdRng::seed_from_u64(flags.into()))
             .expect("the configuration is valid");
-        if flags & 32 == 0 {
+        if flags & SETUP_SKIP_PUSH_PULL == 0 {
             initial_push_pull::complete_push_pull(|event| serf.handle_network(now, event));
         }
         Self {
@@ -169,16 +176,16 @@ impl Fixture {
             received_queries: Vec::new(),
             delivered_events: HashSet::new(),
             members_version: 0,
-            lamport_times: [0; 3],
+            ltimes: [0; CLOCK_STAT_NAMES.len()],
             next_stream_id: 0,
             is_leaving: false,
         }
     }
 
-    /// Executes one step, which the next input byte selects. Membership claims are the most frequent.
+    /// Executes one step, which the next input byte selects. Membership updates are the most frequent.
     fn step(&mut self, input: &mut FuzzInput<'_>) {
-        match input.byte() % 16 {
-            0..=3 => self.receive_claim(input),
+        match input.next_byte() % 16 {
+            0..=3 => self.receive_membership_update(input),
             4 => self.receive_probe(input),
             5 | 6 => self.receive_intent(input),
             7 => self.receive_user_event(input),
@@ -189,8 +196,8 @@ impl Fixture {
             13 => self.send_event_or_query(input),
             14 => self.respond_to_query(input),
             _ => {
-                let sqrt_millis = input.byte();
-                self.advance_time(Duration::from_millis(
+                let sqrt_millis = input.next_byte();
+                self.advance_clock(Duration::from_millis(
                     u64::from(sqrt_millis) * u64::from(sqrt_millis),
                 ));
             }
@@ -209,17 +216,17 @@ impl Fixture {
 
     /// Receives an alive, suspect or dead message. The metadata is empty, valid tags, malformed tags or a legacy
     /// role.
-    fn receive_claim(&mut self, input: &mut FuzzInput<'_>) {
+    fn receive_membership_update(&mut self, input: &mut FuzzInput<'_>) {
         let (node, from) = (input.choose(&NODE_NAMES), input.choose(&NODE_NAMES));
-        let incarnation = input.number() as u32;
-        let message = match input.byte() % 4 {
+        let incarnation = input.next_number() as u32;
+        let message = match input.next_byte() % 4 {
             0 | 1 => {
-                let claimed_addr = node_addr(usize::from(input.byte() % 8));
+                let advertised_addr = node_addr(usize::from(input.next_byte() % 8));
                 GossipMessage::Update(MembershipUpdate {
                     incarnation,
                     node: node.into(),
-                    addr: Some(claimed_addr.ip()),
-                    port: claimed_addr.port(),
+                    addr: Some(advertised_addr.ip()),
+                    port: advertised_addr.port(),
                     meta: input.choose(&[&b""[..], b"\xff\x81\xa4role\xa3web", b"\xff\xc1", b"db"]),
                     versions: input.choose(&[Some(ProtocolVersions::CURRENT), None]),
                     ..MembershipUpdate::default()
@@ -233,7 +240,7 @@ impl Fixture {
 
     /// Receives a ping, an indirect ping, an ack or a nack. An ack's payload is empty or an incomplete coordinate.
     fn receive_probe(&mut self, input: &mut FuzzInput<'_>) {
-        let seq = input.byte().into();
+        let seq = input.next_byte().into();
         let node = input.choose(&NODE_NAMES);
         let ping_template = Ping {
             source_addr: Some(node_addr(2).ip()),
@@ -241,7 +248,7 @@ impl Fixture {
             source_node: "n2".into(),
             ..Ping::default()
         };
-        let message = match input.byte() % 4 {
+        let message = match input.next_byte() % 4 {
             0 => GossipMessage::Ping(Ping {
                 seq,
                 node: node.into(),
@@ -266,19 +273,19 @@ impl Fixture {
 
     /// Receives a join or leave intent, the Serf message that marks a join or leave as deliberate.
     fn receive_intent(&mut self, input: &mut FuzzInput<'_>) {
-        let (node, ltime) = (input.choose(&NODE_NAMES), input.number());
+        let (node, ltime) = (input.choose(&NODE_NAMES), input.next_number());
         let mut message = Vec::new();
-        match input.byte() % 3 {
+        match input.next_byte() % 3 {
             0 => JoinMessage {
                 is_new_join: ltime.is_multiple_of(2),
                 ltime,
                 node: node.into(),
             }
             .encode(&mut message),
-            kind => LeaveMessage {
+            selector => LeaveMessage {
                 ltime,
                 node: node.into(),
-                prune: kind == 2,
+                prune: selector == 2,
             }
             .encode(&mut message),
         }
@@ -288,8 +295,8 @@ impl Fixture {
     fn receive_user_event(&mut self, input: &mut FuzzInput<'_>) {
         let mut message = Vec::new();
         UserEventMessage {
-            coalesce: input.byte() & 1 != 0,
-            ltime: input.number(),
+            coalesce: input.next_byte() & 1 != 0,
+            ltime: input.next_number(),
             name: input.choose(&MESSAGE_NAMES).into(),
             payload: input.choose(&[&b""[..], b"1", b"2"]),
             ..UserEventMessage::default()
@@ -298,20 +305,22 @@ impl Fixture {
         self.receive_serf_message(&message);
     }
 
+    /// Receives a query with up to two filters. The payload is always a key request, so that the internal key
+    /// queries are valid.
     fn receive_query(&mut self, input: &mut FuzzInput<'_>) {
         let filters = [
             encode_node_filter(&[NODE_NAMES[0].to_owned()]),
             encode_tag_filter("role", input.choose(&["web", "(", ""])),
         ];
-        let key = EncryptionKey::new(&[input.byte(); 16]).expect("the key length is valid");
+        let key = EncryptionKey::new(&[input.next_byte(); 16]).expect("the key length is valid");
         let mut payload = Vec::new();
         NodeKeyRequest {
             key: key.as_bytes(),
         }
         .encode(&mut payload);
-        let source_addr = node_addr(usize::from(input.byte() % 3));
+        let source_addr = node_addr(usize::from(input.next_byte() % 3));
         let mut message = Vec::new();
-        let (filter_count, flags) = (input.byte(), input.byte());
+        let (filter_count, flags) = (input.next_byte(), input.next_byte());
         let extensions = match flags >> 6 {
             0 => Default::default(),
             1 => QueryMessage::OUTCOME_REQUEST_EXTENSIONS,
@@ -327,11 +336,11 @@ impl Fixture {
                 .map(Vec::as_slice)
                 .collect(),
             flags: u32::from(flags % 4),
-            id: input.byte().into(),
-            ltime: input.number(),
+            id: input.next_byte().into(),
+            ltime: input.next_number(),
             name: input.choose(&MESSAGE_NAMES).into(),
             payload: &payload,
-            relay_factor: input.byte() % 4,
+            relay_factor: input.next_byte() % 4,
             source_node: input.choose(&NODE_NAMES).into(),
             timeout: input.choose(&[0, 1_000_000_000, u64::MAX / 2]),
             extensions,
@@ -344,21 +353,22 @@ impl Fixture {
     /// request instead.
     fn receive_query_response(&mut self, input: &mut FuzzInput<'_>) {
         let mut message = Vec::new();
-        let latest_query = self.pending_queries.iter().max().copied();
-        let query = latest_query.unwrap_or_else(|| QueryId {
-            ltime: input.number(),
+        let latest_query_id = self.pending_queries.iter().max().copied();
+        let query_id = latest_query_id.unwrap_or_else(|| QueryId {
+            ltime: input.next_number(),
             id: 1,
         });
         QueryResponseMessage {
             flags: input.choose(&[0, FLAG_ACK]),
             from: input.choose(&NODE_NAMES).into(),
-            id: query.id,
-            ltime: query.ltime,
+            id: query_id.id,
+            ltime: query_id.ltime,
+            // Empty, a successful key response, or a conflict response without fields.
             payload: input.choose(&[&b""[..], b"\x08\x81\xa6Result\xc3", b"\x06\x80"]),
             extensions: Default::default(),
         }
         .encode(&mut message);
-        if input.byte().is_multiple_of(4) {
+        if input.next_byte().is_multiple_of(4) {
             let mut relayed = Vec::new();
             RelayMessage {
                 to: node_addr(2),
@@ -374,13 +384,13 @@ impl Fixture {
     /// Receives a push/pull from a peer. One time in four, the message is cut off after three quarters of its
     /// length.
     fn receive_push_pull(&mut self, input: &mut FuzzInput<'_>) {
-        let nodes: Vec<MembershipUpdate<'_>> = (0..input.byte() % 6)
+        let nodes: Vec<MembershipUpdate<'_>> = (0..input.next_byte() % 6)
             .map(|_| MembershipUpdate {
                 node: input.choose(&NODE_NAMES).into(),
-                addr: Some(node_addr(usize::from(input.byte() % 8)).ip()),
+                addr: Some(node_addr(usize::from(input.next_byte() % 8)).ip()),
                 port: 7946,
                 meta: b"",
-                incarnation: input.number() as u32,
+                incarnation: input.next_number() as u32,
                 state: input.choose(&[
                     NodeState::Alive,
                     NodeState::Suspect,
@@ -393,21 +403,21 @@ impl Fixture {
             .collect();
         let mut serf_state = Vec::new();
         PushPullMessage {
-            ltime: input.number(),
-            status_ltimes: (0..input.byte() % 4)
-                .map(|_| (input.choose(&NODE_NAMES).into(), input.number()))
+            ltime: input.next_number(),
+            status_ltimes: (0..input.next_byte() % 4)
+                .map(|_| (input.choose(&NODE_NAMES).into(), input.next_number()))
                 .collect(),
-            left_members: (0..input.byte() % 3)
+            left_members: (0..input.next_byte() % 3)
                 .map(|_| input.choose(&NODE_NAMES).into())
                 .collect(),
-            event_ltime: input.number(),
-            query_ltime: input.number(),
+            event_ltime: input.next_number(),
+            query_ltime: input.next_number(),
             ..PushPullMessage::default()
         }
         .encode(&mut serf_state);
         let mut message = Vec::new();
         encode_push_pull(
-            input.byte() & 1 != 0,
+            input.next_byte() & 1 != 0,
             nodes.into_iter(),
             &serf_state,
             &mut message,
@@ -431,11 +441,12 @@ impl Fixture {
         );
     }
 
+    /// Starts a leave, join, force-leave, tag update or key operation, with valid or invalid arguments.
     fn start_operation(&mut self, input: &mut FuzzInput<'_>) {
-        let key = EncryptionKey::new(&[input.byte() % 3; 16])
+        let key = EncryptionKey::new(&[input.next_byte() % 3; 16])
             .expect("the key length is valid")
             .to_base64();
-        let operation = match input.byte() % 12 {
+        let operation = match input.next_byte() % 12 {
             0 => Operation::Leave,
             1..=3 => {
                 let addresses = vec![
@@ -445,16 +456,16 @@ impl Fixture {
                 ];
                 Operation::Join {
                     addresses,
-                    replay: input.byte() & 1 != 0,
+                    replay: input.next_byte() & 1 != 0,
                 }
             }
             4..=6 => Operation::ForceLeave {
                 node: input.choose(&NODE_NAMES).to_owned(),
-                prune: input.byte() & 1 != 0,
+                prune: input.next_byte() & 1 != 0,
             },
             7 | 8 => {
-                let value = "x".repeat(usize::from(input.byte()) * 4);
-                Operation::SetTags([("role", value)].into_iter().collect::<Tags>())
+                let role = "x".repeat(usize::from(input.next_byte()) * 4);
+                Operation::SetTags([("role", role)].into_iter().collect::<Tags>())
             }
             9 => Operation::Key(KeyOperation::List),
             10 => Operation::Key(KeyOperation::Use(key)),
@@ -466,45 +477,49 @@ impl Fixture {
     }
 
     fn send_event_or_query(&mut self, input: &mut FuzzInput<'_>) {
-        if input.byte() & 1 == 0 {
+        if input.next_byte() & 1 == 0 {
             let _ = self
                 .serf
                 .user_event(self.now, input.choose(&MESSAGE_NAMES), b"ours", false);
             return;
         }
-        let (name, flags) = (input.choose(&MESSAGE_NAMES), input.byte());
+        let (name, flags) = (input.choose(&MESSAGE_NAMES), input.next_byte());
         let mut request = QueryRequest::default();
         request.name = name.to_owned();
         request.request_ack = flags & 1 != 0;
         request.request_outcomes = flags & 2 != 0;
-        request.relay_factor = input.byte() % 4;
+        request.relay_factor = input.next_byte() % 4;
         request.timeout = input.choose(&[None, Some(Duration::from_secs(1))]);
-        if let Ok(query) = self.serf.query(self.now, request) {
-            assert!(self.pending_queries.insert(query));
+        if let Ok(query_id) = self.serf.query(self.now, request) {
+            assert!(self.pending_queries.insert(query_id));
         }
     }
 
     fn respond_to_query(&mut self, input: &mut FuzzInput<'_>) {
-        let index = usize::from(input.byte());
-        if let Some(&query) = self
+        let index = usize::from(input.next_byte());
+        if let Some(&query_id) = self
             .received_queries
             .get(index % self.received_queries.len().max(1))
         {
-            let _ = self.serf.respond(self.now, query, b"answer");
+            let _ = self.serf.respond(self.now, query_id, b"answer");
         }
     }
 
-    fn advance_time(&mut self, duration: Duration) {
-        let end = self.now + duration;
-        let mut iterations = 0;
-        while let Some(deadline) = self.serf.poll_timeout().filter(|deadline| *deadline <= end) {
+    fn advance_clock(&mut self, duration: Duration) {
+        let target_time = self.now + duration;
+        let mut iteration_count = 0;
+        while let Some(deadline) = self
+            .serf
+            .poll_timeout()
+            .filter(|deadline| *deadline <= target_time)
+        {
             self.now = deadline.max(self.now);
             self.serf.handle_timeout(self.now);
             self.drain_output();
-            iterations += 1;
-            assert!(iterations < ITERATIONS_MAX, "timers never stop firing");
+            iteration_count += 1;
+            assert!(iteration_count < ITERATIONS_MAX, "timers never stop firing");
         }
-        self.now = end;
+        self.now = target_time;
     }
 
     /// Acts as the node's environment: executes its network and file commands, and checks its outputs. Only keyring
@@ -528,18 +543,10 @@ impl Fixture {
                         },
                     );
                 }
-                NetworkCommand::Resolve {
-                    request_id: request,
-                    ..
-                } => {
+                NetworkCommand::Resolve { request_id, .. } => {
                     let result = Ok(vec![node_addr(3).ip()]);
-                    self.serf.handle_network(
-                        now,
-                        NetworkEvent::Resolved {
-                            request_id: request,
-                            result,
-                        },
-                    );
+                    self.serf
+                        .handle_network(now, NetworkEvent::Resolved { request_id, result });
                 }
                 NetworkCommand::Compute(task) => {
                     self.serf
@@ -551,13 +558,13 @@ impl Fixture {
             }
         }
         while let Some(file_command) = self.serf.poll_file_command() {
-            let result = match file_command {
+            let write_result = match file_command {
                 FileCommand::Keyring(_) => Ok(()),
                 FileCommand::Tags(_) | FileCommand::Snapshot(_) => {
                     Err(ErrorKind::StorageFull.into())
                 }
             };
-            self.serf.handle_file_written(self.now, result);
+            self.serf.handle_file_written(self.now, write_result);
         }
         while let Some(output) = self.serf.poll_output() {
             self.check_output(output);
@@ -599,30 +606,30 @@ impl Fixture {
         }
     }
 
+    /// Checks that the node is alive unless it is leaving, and that its clocks and member list version never decrease.
     fn check_invariants(&mut self) {
-        let local = self.serf.local_member();
-        assert_eq!(&*local.name, NODE_NAMES[0]);
+        let local_member = self.serf.local_member();
+        assert_eq!(&*local_member.name, NODE_NAMES[0]);
         if !self.is_leaving {
-            assert_eq!(local.status, MemberStatus::Alive);
+            assert_eq!(local_member.status, MemberStatus::Alive);
         }
         let members_version = self.serf.members_version();
         assert!(members_version >= self.members_version);
         self.members_version = members_version;
-        let mut lamport_times = [0; 3];
+        let mut ltimes = [0; CLOCK_STAT_NAMES.len()];
         self.serf.visit_stats(&mut |name, value| {
-            let clock_names = ["member_time", "event_time", "query_time"];
-            if let Some(index) = clock_names.iter().position(|clock| *clock == name)
+            if let Some(index) = CLOCK_STAT_NAMES.iter().position(|clock| *clock == name)
                 && let StatValue::Count(ltime) = value
             {
-                lamport_times[index] = ltime;
+                ltimes[index] = ltime;
             }
         });
         assert!(
-            lamport_times
+            ltimes
                 .iter()
-                .zip(&self.lamport_times)
+                .zip(&self.ltimes)
                 .all(|(current, previous)| current >= previous)
         );
-        self.lamport_times = lamport_times;
+        self.ltimes = ltimes;
     }
 }

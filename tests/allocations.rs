@@ -56,6 +56,7 @@ fn allocations_per_round(mut run_round: impl FnMut()) -> usize {
     (delta.allocations + delta.reallocations).div_ceil(ROUND_COUNT)
 }
 
+/// Number of allocations for handling `request` and sending the response, in a cluster of ten members.
 fn allocations_per_request(request: &[u8]) -> usize {
     let (mut node, now) = node::custom_backend_node(10);
     let session_id = node::connect_client(&mut node, now);
@@ -66,6 +67,7 @@ fn allocations_per_request(request: &[u8]) -> usize {
     })
 }
 
+/// Number of allocations for accepting one client's event and streaming it to all subscribers.
 fn allocations_per_event(subscriber_count: usize) -> usize {
     let (mut node, now) = node::custom_backend_node(1);
     let publisher = node::connect_client(&mut node, now);
@@ -84,14 +86,14 @@ fn allocations_per_event(subscriber_count: usize) -> usize {
     })
 }
 
-/// Number of allocations per gossip packet. `make_packet` builds the packet for a given round, before the
+/// Number of allocations per gossip packet. `build_packet` builds the packet for a given round, before the
 /// measurement starts.
-fn allocations_per_packet(make_packet: impl Fn(u32) -> Vec<u8>) -> usize {
+fn allocations_per_packet(build_packet: impl Fn(u32) -> Vec<u8>) -> usize {
     let now = Instant::now();
     let sessions = Sessions::new(now, Config::default(), Arc::new(LogRing::new())).unwrap();
     let serf = gossip::joined_serf(EnvelopeConfig::default());
     let mut node: Node<Serf> = Node::new(now, serf, sessions);
-    let packets: Vec<Vec<u8>> = (0..2 * ROUND_COUNT as u32).map(make_packet).collect();
+    let packets: Vec<Vec<u8>> = (0..2 * ROUND_COUNT as u32).map(build_packet).collect();
     let mut packets = packets.iter();
     allocations_per_round(|| {
         if let Some(payload) = packets.next() {
@@ -113,7 +115,7 @@ struct NodePair {
     /// The number of allocations that each node has made.
     allocation_counts: [usize; 2],
     /// The number of user events that each node has delivered.
-    deliveries: [usize; 2],
+    delivery_counts: [usize; 2],
 }
 
 impl NodePair {
@@ -131,17 +133,17 @@ impl NodePair {
             now,
             streams: Vec::new(),
             allocation_counts: [0; 2],
-            deliveries: [0; 2],
+            delivery_counts: [0; 2],
         }
     }
 
-    /// Calls a node, and charges the allocations to it.
-    fn call<R>(&mut self, index: usize, action: impl FnOnce(&mut Serf, Instant) -> R) -> R {
+    /// Calls a node, and adds the allocations of the call to its count.
+    fn call_counted<R>(&mut self, index: usize, action: impl FnOnce(&mut Serf, Instant) -> R) -> R {
         let region = Region::new(ALLOCATOR);
-        let result = action(&mut self.nodes[index], self.now);
+        let output = action(&mut self.nodes[index], self.now);
         let delta = region.change();
         self.allocation_counts[index] += delta.allocations + delta.reallocations;
-        result
+        output
     }
 
     /// Advances the clock by a millisecond, and runs one event loop iteration on each node.
@@ -149,77 +151,89 @@ impl NodePair {
         self.now += Duration::from_millis(1);
         for index in [0, 1] {
             if self.nodes[index].poll_timeout() <= Some(self.now) {
-                self.call(index, Serf::handle_timeout);
+                self.call_counted(index, Serf::handle_timeout);
             }
-            while let Some(command) = self.call(index, |node, _| node.poll_network()) {
-                self.execute(index, command);
+            while let Some(command) = self.call_counted(index, |node, _| node.poll_network()) {
+                self.execute_command(index, command);
             }
-            while let Some(output) = self.call(index, |node, _| node.poll_output()) {
+            while let Some(output) = self.call_counted(index, |node, _| node.poll_output()) {
                 let is_user_event = matches!(output, Output::Event(Event::User(_)));
-                self.deliveries[index] += usize::from(is_user_event);
+                self.delivery_counts[index] += usize::from(is_user_event);
             }
         }
     }
 
-    fn execute(&mut self, local: usize, command: NetworkCommand) {
-        let (peer, from) = (1 - local, gossip::node_addr(local as u32));
+    /// Acts as the network: turns one node's command into the events that it causes at both nodes.
+    fn execute_command(&mut self, local_index: usize, command: NetworkCommand) {
+        let (peer_index, from) = (1 - local_index, gossip::node_addr(local_index as u32));
         let peer_end = |stream| {
-            let ends = self.streams.iter().find(|ends| ends[local] == stream);
-            ends.expect("a known stream")[peer]
+            let ends = self.streams.iter().find(|ends| ends[local_index] == stream);
+            ends.expect("a known stream")[peer_index]
         };
         match command {
             NetworkCommand::SendPacket { payload, .. } => {
                 let payload = &payload;
-                self.notify(peer, NetworkEvent::Packet { from, payload });
+                self.deliver(peer_index, NetworkEvent::Packet { from, payload });
             }
             NetworkCommand::Connect { stream, .. } => {
                 let mut ends = [stream; 2];
-                ends[peer] = StreamId::inbound(self.streams.len() as u64);
+                ends[peer_index] = StreamId::inbound(self.streams.len() as u64);
                 self.streams.push(ends);
-                self.notify(local, NetworkEvent::Connected { stream });
-                let stream = ends[peer];
-                self.notify(peer, NetworkEvent::Accepted { stream, from });
+                self.deliver(local_index, NetworkEvent::Connected { stream });
+                let stream = ends[peer_index];
+                self.deliver(peer_index, NetworkEvent::Accepted { stream, from });
             }
             NetworkCommand::Write { stream, bytes } => {
                 let (stream, bytes) = (peer_end(stream), &bytes);
-                self.notify(peer, NetworkEvent::Received { stream, bytes });
+                self.deliver(peer_index, NetworkEvent::Received { stream, bytes });
             }
             NetworkCommand::Close { stream } | NetworkCommand::Reset { stream } => {
-                for (index, stream) in [(peer, peer_end(stream)), (local, stream)] {
+                for (index, stream) in [(peer_index, peer_end(stream)), (local_index, stream)] {
                     let error = None;
-                    self.notify(index, NetworkEvent::Closed { stream, error });
+                    self.deliver(index, NetworkEvent::Closed { stream, error });
                 }
             }
-            other => panic!("unexpected command: {other:?}"),
+            unexpected => panic!("unexpected command: {unexpected:?}"),
         }
     }
 
-    fn notify(&mut self, index: usize, event: NetworkEvent<'_>) {
-        self.call(index, |node, now| node.handle_network(now, event));
+    fn deliver(&mut self, index: usize, event: NetworkEvent<'_>) {
+        self.call_counted(index, |node, now| node.handle_network(now, event));
     }
 }
 
-/// The allocations per event at the sender and at the receiver, at 1,000 events per second. They include the background work of
-/// that time, such as probes and gossip rounds.
-fn allocations_per_cluster_event() -> [usize; 2] {
+/// The average number of allocations for one event that travels between two nodes.
+struct EventAllocations {
+    at_sender: usize,
+    at_receiver: usize,
+}
+
+/// Sends 1,000 events per second between two nodes. The counts include the background work of that time, such as
+/// probes and gossip rounds.
+fn allocations_per_cluster_event() -> EventAllocations {
     const EVENT_COUNT: usize = 5_000;
     let mut pair = NodePair::new();
     // Two seconds suffice for the join and the first probes.
     (0..2_000).for_each(|_| pair.step());
     pair.allocation_counts = [0; 2];
     for _ in 0..EVENT_COUNT {
-        pair.call(0, |node, now| {
+        pair.call_counted(0, |node, now| {
             node.user_event(now, "deploy", &[0; 64], false)
         })
         .unwrap();
         pair.step();
     }
-    assert_eq!(pair.deliveries, [EVENT_COUNT; 2]);
-    pair.allocation_counts
-        .map(|count| count.div_ceil(EVENT_COUNT))
+    assert_eq!(pair.delivery_counts, [EVENT_COUNT; 2]);
+    let [at_sender, at_receiver] = pair
+        .allocation_counts
+        .map(|count| count.div_ceil(EVENT_COUNT));
+    EventAllocations {
+        at_sender,
+        at_receiver,
+    }
 }
 
-fn event_message(ltime: u64) -> Vec<u8> {
+fn encode_event_message(ltime: u64) -> Vec<u8> {
     let mut event = Vec::new();
     let name = "deploy".into();
     let (coalesce, payload) = (false, &b"version 1.2.3"[..]);
@@ -234,7 +248,7 @@ fn event_message(ltime: u64) -> Vec<u8> {
     GossipMessage::User(&event).to_bytes()
 }
 
-fn ping_message(seq: u32) -> Vec<u8> {
+fn encode_ping(seq: u32) -> Vec<u8> {
     let (node, defaults) = ("me".into(), Ping::default());
     GossipMessage::Ping(Ping {
         seq,
@@ -248,16 +262,17 @@ fn ping_message(seq: u32) -> Vec<u8> {
 /// node's heap has grown.
 fn bytes_held_for_stalled_clients(stalled_count: usize, event_count: usize) -> isize {
     const READER_COUNT: usize = 3;
+    const PAYLOAD_LEN: usize = 400;
     let (mut node, now) = node::custom_backend_node(1);
     let publisher = node::connect_client(&mut node, now);
-    let [_, readers] = [stalled_count, READER_COUNT].map(|count| {
+    let [_stalled_clients, readers] = [stalled_count, READER_COUNT].map(|count| {
         let subscribe = |_| node::connect_subscriber(&mut node, now, "user:deploy");
         (0..count).map(subscribe).collect::<Vec<_>>()
     });
     let body = EventRequest {
         coalesce: false,
         name: Text::new("deploy"),
-        payload: [b'x'; 400][..].into(),
+        payload: [b'x'; PAYLOAD_LEN][..].into(),
     };
     let event_request = node::encode_request(Command::Event, Some(&body));
     let (mut bytes_read, mut gather_buf) = (0, GatherBuffer::default());
@@ -279,7 +294,7 @@ fn bytes_held_for_stalled_clients(stalled_count: usize, event_count: usize) -> i
     }
     let delta = region.change();
     assert!(
-        bytes_read > READER_COUNT * event_count * 400,
+        bytes_read > READER_COUNT * event_count * PAYLOAD_LEN,
         "reading clients must receive every event"
     );
     let rpc_stats = node.sessions().rpc_stats();
@@ -302,7 +317,7 @@ fn main() {
         node::encode_request(Command::GetCoordinate, Some(&coordinate_request));
     let members_request = node::encode_request::<()>(Command::Members, None);
     let stats_request = node::encode_request::<()>(Command::Stats, None);
-    let [sending, receiving] = allocations_per_cluster_event();
+    let cluster_event = allocations_per_cluster_event();
     for (label, allocation_count, allocations_max) in [
         ("members", allocations_per_request(&members_request), 0),
         ("stats", allocations_per_request(&stats_request), 0),
@@ -316,21 +331,21 @@ fn main() {
         ("an event to 100 streams", allocations_per_event(100), 2),
         (
             "a duplicate event",
-            allocations_per_packet(|_| event_message(1)),
+            allocations_per_packet(|_| encode_event_message(1)),
             1,
         ),
         (
             "a new event",
-            allocations_per_packet(|index| event_message(index.into())),
+            allocations_per_packet(|index| encode_event_message(index.into())),
             6,
         ),
-        ("sending an event to a member", sending, 10),
-        ("receiving an event from a member", receiving, 6),
+        ("sending an event to a member", cluster_event.at_sender, 10),
         (
-            "a ping and its ack",
-            allocations_per_packet(ping_message),
-            2,
+            "receiving an event from a member",
+            cluster_event.at_receiver,
+            6,
         ),
+        ("a ping and its ack", allocations_per_packet(encode_ping), 2),
     ] {
         println!("{label}: {allocation_count}");
         assert!(

@@ -5,4 +5,4 @@
 #[path = "../cost_harness.rs"]
 mod cost_harness;
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| cost_harness::run(data));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| cost_harness::cost(input));

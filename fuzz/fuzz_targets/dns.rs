@@ -4,7 +4,7 @@
 
 #[path = "../dns_harness.rs"]
 mod dns_harness;
-#[path = "../harness.rs"]
-mod harness;
+#[path = "../session_harness.rs"]
+mod session_harness;
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| dns_harness::dns(data));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| dns_harness::dns(input));

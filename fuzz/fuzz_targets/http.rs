@@ -2,9 +2,9 @@
 
 #![no_main]
 
-#[path = "../harness.rs"]
-mod harness;
 #[path = "../http_harness.rs"]
 mod http_harness;
+#[path = "../session_harness.rs"]
+mod session_harness;
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| http_harness::http(data));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| http_harness::http(input));

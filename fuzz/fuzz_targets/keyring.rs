@@ -5,4 +5,4 @@
 #[path = "../gossip_harness.rs"]
 mod gossip_harness;
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| gossip_harness::keyring(data));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| gossip_harness::keyring(input));

@@ -5,4 +5,4 @@
 #[path = "../mdns_harness.rs"]
 mod mdns_harness;
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| mdns_harness::mdns(data));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| mdns_harness::mdns(input));

@@ -5,4 +5,4 @@
 #[path = "../node_harness.rs"]
 mod node_harness;
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| node_harness::node(data));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| node_harness::node(input));

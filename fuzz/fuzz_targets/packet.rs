@@ -5,4 +5,4 @@
 #[path = "../decode_harness.rs"]
 mod decode_harness;
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| decode_harness::packet(data));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| decode_harness::packet(input));

@@ -2,7 +2,7 @@
 
 #![no_main]
 
-#[path = "../harness.rs"]
-mod harness;
+#[path = "../session_harness.rs"]
+mod session_harness;
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| harness::session(data));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| session_harness::session(input));

@@ -1,8 +1,8 @@
-//! Fuzzes with `gossip_harness::sync`: `cargo fuzz run sync fuzz/corpus/sync fuzz/seeds/sync`.
+//! Fuzzes event syncs, which repair missed user events over TCP. Run with `fuzz/run SECONDS sync`.
 
 #![no_main]
 
 #[path = "../gossip_harness.rs"]
 mod gossip_harness;
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| gossip_harness::sync(data));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| gossip_harness::sync(input));

@@ -13,7 +13,7 @@ use crate::common::agent::AgentKind;
 use crate::common::cgroup::MemoryCgroup;
 use crate::common::raw::{encode_request, map};
 use crate::common::wait_for;
-use crate::is_selected;
+use crate::{ENCRYPTED, PLAINTEXT, is_selected, wire};
 
 const MIB: u64 = 1024 * 1024;
 
@@ -26,32 +26,42 @@ struct MemoryLimitedCluster {
 }
 
 impl MemoryLimitedCluster {
-    fn start(limit_bytes: u64, encrypted: bool, arguments: &[&str]) -> Self {
+    /// Starts the cluster, and checks that the victim has adopted `limit_bytes` as its budget. The `shell_setup` of
+    /// `config` is replaced.
+    fn start(limit_bytes: u64, config: AttackConfig<'_>) -> Self {
         let cgroup = MemoryCgroup::create(limit_bytes);
         let budget_flag = format!("-memory-budget={limit_bytes}");
         let budget_flag = cgroup.is_none().then_some(&*budget_flag);
-        let arguments: Vec<&str> = arguments.iter().copied().chain(budget_flag).collect();
+        let arguments: Vec<&str> = config
+            .arguments
+            .iter()
+            .copied()
+            .chain(budget_flag)
+            .collect();
         // Undo the allocator tuning that `AttackCluster` applies. The budget must also hold outside of the systemd
         // unit.
         let mut shell_setup =
             "unset MALLOC_MMAP_THRESHOLD_ MALLOC_TRIM_THRESHOLD_ GLIBC_TUNABLES\n".to_owned();
         shell_setup.extend(cgroup.as_ref().map(MemoryCgroup::enter_command));
         let config = AttackConfig {
-            encrypted,
             arguments: &arguments,
             shell_setup: &shell_setup,
+            ..config
         };
-        let host = Self {
+        let fixture = Self {
             cluster: AttackCluster::start(AgentKind::Serfling, config),
             limit_bytes,
             _cgroup: cgroup,
         };
-        assert_eq!(host.stat("process", "memory_budget_bytes"), limit_bytes);
-        host
+        assert_eq!(
+            fixture.fetch_stat("process", "memory_budget_bytes"),
+            limit_bytes
+        );
+        fixture
     }
 
-    fn stat(&self, section: &str, key: &str) -> u64 {
-        self.cluster.victim.raw_client().fetch_stat(section, key)
+    fn fetch_stat(&self, section: &str, name: &str) -> u64 {
+        self.cluster.victim.raw_client().fetch_stat(section, name)
     }
 
     /// The agent's peak anonymous memory in bytes, or `None` if it has been killed. File-backed pages are excluded,
@@ -65,12 +75,16 @@ impl MemoryLimitedCluster {
     }
 
     /// Runs an attack, and returns whether the agent has stayed within its budget so far.
-    fn stays_within_budget(&mut self, case: &AttackCase) -> bool {
+    fn run_attack_within_budget(&mut self, case: &AttackCase) -> bool {
         // Ignore the attack's own assertions. Some assume a large host, such as one with capacity for 1,500 clients.
         let _ = catch_unwind(AssertUnwindSafe(|| (case.attack)(&self.cluster)));
-        let peak = self.peak_anonymous_bytes();
-        println!("{:<60} {:?} KiB", case.name, peak.map(|bytes| bytes / 1024));
-        peak.is_some_and(|peak| peak < self.limit_bytes)
+        let peak_bytes = self.peak_anonymous_bytes();
+        println!(
+            "{:<60} {:?} KiB",
+            case.name,
+            peak_bytes.map(|bytes| bytes / 1024)
+        );
+        peak_bytes.is_some_and(|peak_bytes| peak_bytes < self.limit_bytes)
     }
 }
 
@@ -78,28 +92,29 @@ impl MemoryLimitedCluster {
 #[ignore = "needs serf"]
 fn unauthenticated_gossip_streams_are_shed() {
     for limit_bytes in [8 * MIB, 16 * MIB, 32 * MIB] {
-        let mut host = MemoryLimitedCluster::start(limit_bytes, true, &[]);
+        let mut fixture = MemoryLimitedCluster::start(limit_bytes, ENCRYPTED);
         // The agent rejects the first declared length outright. It accepts the second, and those streams then stall
         // one byte short of it while holding their buffers.
         for (stream_count, declared_len) in [(3, 19 * MIB), (40, (limit_bytes - 4 * MIB) / 10)] {
-            // An encrypted stream starts with message type 10 and the length of the ciphertext.
-            let mut bytes = vec![10];
+            // An encrypted stream starts with its message type and the length of the ciphertext.
+            let mut bytes = vec![wire::ENCRYPT];
             bytes.extend((declared_len as u32).to_be_bytes());
             bytes.resize(declared_len as usize + 4, 1);
-            let port = host.cluster.victim.gossip_port;
+            let port = fixture.cluster.victim.gossip_port;
             let connections: Vec<_> = (0..stream_count)
                 .map(|_| crate::cluster::connect_and_send(port, &bytes))
                 .collect();
             wait_for("the agent closes streams", || {
-                host.stat("gossip", "streams_failed") >= stream_count - 3
+                fixture.fetch_stat("gossip", "streams_failed") >= stream_count - 3
             });
             drop(connections);
         }
-        assert!(host.stat("gossip", "streams_shed") > 0);
-        assert!(host.cluster.victim.log().contains("memory budget"));
+        assert!(fixture.fetch_stat("gossip", "streams_shed") > 0);
+        assert!(fixture.cluster.victim.log().contains("memory budget"));
         assert!(
-            host.peak_anonymous_bytes()
-                .is_some_and(|peak| peak < limit_bytes)
+            fixture
+                .peak_anonymous_bytes()
+                .is_some_and(|peak_bytes| peak_bytes < limit_bytes)
         );
     }
 }
@@ -107,8 +122,11 @@ fn unauthenticated_gossip_streams_are_shed() {
 #[test]
 #[ignore = "needs serf"]
 fn event_burst_is_shed_for_slow_handler_and_stalled_client() {
-    let mut host =
-        MemoryLimitedCluster::start(8 * MIB, false, &["-event-handler=user=exec sleep 60"]);
+    let config = AttackConfig {
+        arguments: &["-event-handler=user=exec sleep 60"],
+        ..PLAINTEXT
+    };
+    let mut fixture = MemoryLimitedCluster::start(8 * MIB, config);
     let mut subscribe_requests =
         encode_request("handshake", 0, Some(&map([("Version", 1.into())])));
     subscribe_requests.extend(encode_request(
@@ -116,23 +134,24 @@ fn event_burst_is_shed_for_slow_handler_and_stalled_client() {
         1,
         Some(&map([("Type", "user".into())])),
     ));
-    let _stalled_client = host.cluster.connect_rpc(&subscribe_requests);
+    let _stalled_client = fixture.cluster.connect_rpc(&subscribe_requests);
     // The agent cannot apply backpressure to events from another node, so it must drop them. These add up to three
     // times the size of the handler's queue or the client's queue.
     let payload = [7; 1000];
-    let events = (1..=1500).map(|ltime| crate::wire::event("burst", ltime, &payload));
-    host.cluster.send_packets(events);
+    let events = (1..=1500).map(|ltime| wire::user_event("burst", ltime, &payload));
+    fixture.cluster.send_packets(events);
     assert!(
-        host.peak_anonymous_bytes()
-            .is_some_and(|peak| peak < host.limit_bytes)
+        fixture
+            .peak_anonymous_bytes()
+            .is_some_and(|peak_bytes| peak_bytes < fixture.limit_bytes)
     );
-    assert!(host.stat("handlers", "dropped") > 0);
-    assert!(host.stat("rpc", "dropped") > 0);
+    assert!(fixture.fetch_stat("handlers", "dropped") > 0);
+    assert!(fixture.fetch_stat("rpc", "dropped") > 0);
 }
 
 #[test]
 #[ignore = "needs serf"]
-fn large_events_and_long_joins_stay_within_the_budget() {
+fn large_events_and_long_joins_stay_within_budget() {
     for name in [
         "1000 events of 60 KB",
         "100 concurrent clients that join 3000 hostnames",
@@ -146,7 +165,7 @@ fn large_events_and_long_joins_stay_within_the_budget() {
         .flatten();
         let case = cases.find(|case| case.name == name).unwrap();
         assert!(
-            MemoryLimitedCluster::start(8 * MIB, false, &[]).stays_within_budget(case),
+            MemoryLimitedCluster::start(8 * MIB, PLAINTEXT).run_attack_within_budget(case),
             "{name}"
         );
     }
@@ -154,20 +173,20 @@ fn large_events_and_long_joins_stay_within_the_budget() {
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks`"]
-fn no_attack_exceeds_a_budget_of_8_mib() {
+fn all_attacks_stay_within_8_mib_budget() {
     let mut cases_over_budget = Vec::new();
-    for (encrypted, cases) in [
-        (true, rpc::CASES),
-        (false, http::CASES),
-        (false, dns::CASES),
-        (false, simultaneous::CASES),
-        (false, plaintext::CASES),
-        (false, plaintext::FLOOD_CASES),
-        (true, encrypted::CASES),
-        (true, members::CASES),
+    for (config, cases) in [
+        (ENCRYPTED, rpc::CASES),
+        (PLAINTEXT, http::CASES),
+        (PLAINTEXT, dns::CASES),
+        (PLAINTEXT, simultaneous::CASES),
+        (PLAINTEXT, plaintext::CASES),
+        (PLAINTEXT, plaintext::FLOOD_CASES),
+        (ENCRYPTED, encrypted::CASES),
+        (ENCRYPTED, members::CASES),
     ] {
-        for case in cases.iter().filter(|case| is_selected(case)) {
-            if !MemoryLimitedCluster::start(8 * MIB, encrypted, &[]).stays_within_budget(case) {
+        for case in cases.iter().filter(|case| is_selected(case.name)) {
+            if !MemoryLimitedCluster::start(8 * MIB, config).run_attack_within_budget(case) {
                 cases_over_budget.push(case.name);
             }
         }

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::case::latency_limit;
+use crate::case::latency_max;
 use crate::common::agent::Agent;
 use crate::common::raw::map;
 
@@ -34,7 +34,7 @@ pub(crate) struct ObservedLatency {
 impl ObservedLatency {
     /// Whether every request got a response within the latency limit.
     pub(crate) fn is_within_limit(&self) -> bool {
-        self.all_served && self.worst_adjusted <= latency_limit()
+        self.all_served && self.worst_adjusted <= latency_max()
     }
 }
 
@@ -76,6 +76,7 @@ impl Bystander {
     }
 }
 
+/// The bystander's request loop. It runs until `stop_flag` is set or a request gets no response.
 fn measure_latency(
     mut send_request: impl FnMut() -> bool,
     agent_schedstat_path: &str,
@@ -87,7 +88,8 @@ fn measure_latency(
     };
     // The total time that the agent and this thread have spent runnable but waiting for a CPU.
     let run_queue_time = || {
-        read_schedstat(agent_schedstat_path)[1] + read_schedstat("/proc/thread-self/schedstat")[1]
+        read_schedstat(agent_schedstat_path).run_queue_time
+            + read_schedstat("/proc/thread-self/schedstat").run_queue_time
     };
     let mut request_count = 0;
     while request_count < REQUESTS_MIN || !stop_flag.load(Ordering::Relaxed) {
@@ -95,11 +97,11 @@ fn measure_latency(
         let initial_run_queue_time = run_queue_time();
         let sent_at = Instant::now();
         let got_response = send_request();
-        let wall_clock = sent_at.elapsed();
-        let adjusted =
-            wall_clock.saturating_sub(run_queue_time().saturating_sub(initial_run_queue_time));
-        latency.worst_adjusted = latency.worst_adjusted.max(adjusted);
-        latency.worst_wall_clock = latency.worst_wall_clock.max(wall_clock);
+        let wall_clock_latency = sent_at.elapsed();
+        let adjusted_latency = wall_clock_latency
+            .saturating_sub(run_queue_time().saturating_sub(initial_run_queue_time));
+        latency.worst_adjusted = latency.worst_adjusted.max(adjusted_latency);
+        latency.worst_wall_clock = latency.worst_wall_clock.max(wall_clock_latency);
         if !got_response {
             latency.all_served = false;
             break;
@@ -109,12 +111,22 @@ fn measure_latency(
     latency
 }
 
-/// Reads the CPU time and the run queue time, in that order, from the `schedstat` file of a process or thread. Both
-/// are zero if the file cannot be read.
-pub(crate) fn read_schedstat(path: &str) -> [Duration; 2] {
-    let text = fs::read_to_string(path).unwrap_or_default();
-    let mut nanos = text
+/// The scheduler's cumulative statistics for a process or thread.
+pub(crate) struct SchedulerStats {
+    pub(crate) cpu_time: Duration,
+    /// Time spent runnable but waiting for a CPU.
+    run_queue_time: Duration,
+}
+
+/// Reads a `schedstat` file from `/proc`. Both times are zero if the file cannot be read.
+pub(crate) fn read_schedstat(path: &str) -> SchedulerStats {
+    let line = fs::read_to_string(path).unwrap_or_default();
+    let mut nanos = line
         .split_whitespace()
         .map_while(|field| field.parse().ok());
-    [(); 2].map(|()| Duration::from_nanos(nanos.next().unwrap_or_default()))
+    let mut next_duration = || Duration::from_nanos(nanos.next().unwrap_or_default());
+    SchedulerStats {
+        cpu_time: next_duration(),
+        run_queue_time: next_duration(),
+    }
 }

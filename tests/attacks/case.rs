@@ -31,13 +31,17 @@ const SCHEDULER_DELAY_MAX: Duration = Duration::from_millis(200);
 const EVENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How much resident memory any attack may leave allocated, in KiB.
 const RETAINED_KIB_MAX: u64 = 4 * 1024;
+/// The victim `n1` and its peers `p1` and `p2`.
+const NODE_COUNT: usize = 3;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// An attack on an agent.
+/// A named attack on the victim. Each case is one row of the results table.
 pub(crate) struct AttackCase {
     pub(crate) name: &'static str,
     /// How much memory may remain allocated after the attack in addition to `RETAINED_KIB_MAX`, in MiB. This covers
     /// state that is bounded but freed only later.
     pub(crate) retained_mib_max: u64,
+    /// Sends the malicious traffic. A panic counts as a violation.
     pub(crate) attack: fn(&AttackCluster),
 }
 
@@ -50,18 +54,18 @@ pub(crate) struct CaseOutcome {
     peak_growth_kib: u64,
     /// Growth of resident memory that remained after the attack, in KiB.
     retained_kib: i64,
-    /// The peers that suspect the agent.
+    /// The peers that suspect the victim.
     suspecting_peers: Vec<AgentKind>,
     /// A description of each violated invariant. Empty if the case passed.
     pub(crate) violations: Vec<String>,
 }
 
 impl fmt::Display for CaseOutcome {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let millis = |duration: Duration| duration.as_secs_f64() * 1e3;
         let mib = |kib: f64| kib / 1024.0;
         write!(
-            out,
+            f,
             "{:<58} {:>7.1} ms {:>8.1} ms {:>7.1} MiB {:>6.1} MiB {:>6.1} s  {}",
             self.name,
             millis(self.latency.worst_adjusted),
@@ -80,7 +84,7 @@ case                                                          latency  wall cloc
 
 /// The latency limit for the agent under test. A binary given in `SERFLING_TEST_PROGRAM` is assumed to be a release
 /// build.
-pub(crate) fn latency_limit() -> Duration {
+pub(crate) fn latency_max() -> Duration {
     let is_release_build =
         !cfg!(debug_assertions) || std::env::var("SERFLING_TEST_PROGRAM").is_ok();
     LATENCY_MAX * if is_release_build { 1 } else { DEBUG_SLOWDOWN }
@@ -92,7 +96,7 @@ impl AttackCase {
     pub(crate) fn run(&self, cluster: &AttackCluster) -> CaseOutcome {
         let mut outcome = self.run_once(cluster);
         for _ in 1..ATTEMPTS_MAX {
-            let is_responsive = outcome.latency.worst_adjusted <= latency_limit()
+            let is_responsive = outcome.latency.worst_adjusted <= latency_max()
                 && outcome.suspecting_peers.is_empty();
             if cluster.victim.kind == AgentKind::GoSerf || is_responsive {
                 break;
@@ -109,25 +113,26 @@ impl AttackCase {
         let suspecting_peers = outcome.suspecting_peers.iter();
         let suspicions = suspecting_peers.map(|kind| format!("{kind:?} suspects the agent"));
         outcome.violations.extend(suspicions);
-        if outcome.latency.worst_adjusted > latency_limit() {
+        if outcome.latency.worst_adjusted > latency_max() {
             outcome
                 .violations
-                .insert(0, format!("latency exceeds {:?}", latency_limit()));
+                .insert(0, format!("latency exceeds {:?}", latency_max()));
         }
         outcome
     }
 
     fn run_once(&self, cluster: &AttackCluster) -> CaseOutcome {
         let victim = &cluster.victim;
-        let baseline_rss = victim.proc_status_kib("VmRSS");
-        let suspicions_before: Vec<usize> = cluster.peers.iter().map(suspicion_count).collect();
+        let baseline_rss_kib = victim.proc_status_kib("VmRSS");
+        let initial_suspicion_counts: Vec<usize> =
+            cluster.peers.iter().map(suspicion_count).collect();
         // Writing 5 to `clear_refs` resets the process's peak RSS (`VmHWM`).
         let _ = std::fs::write(format!("/proc/{}/clear_refs", victim.child.id()), "5");
-        let started = Instant::now();
+        let started_at = Instant::now();
         let bystander = Bystander::start_rpc(victim);
         let attack_result = catch_unwind(AssertUnwindSafe(|| (self.attack)(cluster)));
         let latency = bystander.finish();
-        let elapsed = started.elapsed();
+        let elapsed = started_at.elapsed();
         let mut violations = Vec::new();
         if let Err(panic) = attack_result {
             let message = panic
@@ -143,45 +148,45 @@ impl AttackCase {
         {
             violations.push(error);
         }
-        let is_alive = is_running(victim);
-        let peak_rss = if is_alive {
+        let is_still_running = is_running(victim);
+        let peak_rss_kib = if is_still_running {
             victim.proc_status_kib("VmHWM")
         } else {
             0
         };
-        let rss_limit = baseline_rss + RETAINED_KIB_MAX + 1024 * self.retained_mib_max;
-        let final_rss = if is_alive {
-            wait_for_memory_release(victim, rss_limit)
+        let rss_kib_max = baseline_rss_kib + RETAINED_KIB_MAX + 1024 * self.retained_mib_max;
+        let final_rss_kib = if is_still_running {
+            wait_for_memory_release(victim, rss_kib_max)
         } else {
             violations.push("the agent has exited".to_owned());
             0
         };
-        if final_rss > rss_limit {
+        if final_rss_kib > rss_kib_max {
             violations.push("memory was not released".to_owned());
         }
         // Peers may legitimately suspect an agent that the OS did not schedule for a long time.
         let scheduler_delay = latency
             .worst_wall_clock
             .saturating_sub(latency.worst_adjusted);
-        let suspecting_peers = cluster.peers.iter().zip(suspicions_before);
+        let suspecting_peers = cluster.peers.iter().zip(initial_suspicion_counts);
         let suspecting_peers = suspecting_peers
-            .filter(|(peer, count_before)| {
-                suspicion_count(peer) > *count_before && scheduler_delay < SCHEDULER_DELAY_MAX
+            .filter(|(peer, initial_count)| {
+                suspicion_count(peer) > *initial_count && scheduler_delay < SCHEDULER_DELAY_MAX
             })
             .map(|(peer, _)| peer.kind);
         CaseOutcome {
             name: self.name,
             elapsed,
             latency,
-            peak_growth_kib: peak_rss.saturating_sub(baseline_rss),
-            retained_kib: final_rss as i64 - baseline_rss as i64,
+            peak_growth_kib: peak_rss_kib.saturating_sub(baseline_rss_kib),
+            retained_kib: final_rss_kib as i64 - baseline_rss_kib as i64,
             suspecting_peers: suspecting_peers.collect(),
             violations,
         }
     }
 }
 
-/// Number of times that `peer` has suspected the attacked agent.
+/// Number of times that `peer` has suspected the victim.
 fn suspicion_count(peer: &Agent) -> usize {
     peer.log().matches("Suspect n1 has failed").count()
 }
@@ -192,23 +197,23 @@ pub(crate) fn is_running(agent: &Agent) -> bool {
     status.is_ok_and(|status| status.contains("VmRSS"))
 }
 
-/// Waits until the victim's resident memory is at most `rss_limit` KiB, and returns the last reading, or 0 if the
+/// Waits until the victim's resident memory is at most `rss_kib_max`, and returns the last reading, or 0 if the
 /// victim has exited. The timeout restarts while the victim is still using CPU time to process the attack.
-fn wait_for_memory_release(victim: &Agent, rss_limit: u64) -> u64 {
+fn wait_for_memory_release(victim: &Agent, rss_kib_max: u64) -> u64 {
     let started_at = Instant::now();
     let mut last_busy_at = started_at;
     let schedstat_path = format!("/proc/{}/schedstat", victim.child.id());
-    let mut last_cpu_time = read_schedstat(&schedstat_path)[0];
+    let mut last_cpu_time = read_schedstat(&schedstat_path).cpu_time;
     loop {
         if !is_running(victim) {
             return 0;
         }
-        let rss = victim.proc_status_kib("VmRSS");
-        if rss <= rss_limit || last_busy_at.elapsed() > TEST_TIMEOUT {
-            return rss;
+        let rss_kib = victim.proc_status_kib("VmRSS");
+        if rss_kib <= rss_kib_max || last_busy_at.elapsed() > TEST_TIMEOUT {
+            return rss_kib;
         }
-        std::thread::sleep(Duration::from_millis(20));
-        let cpu_time = read_schedstat(&schedstat_path)[0];
+        std::thread::sleep(POLL_INTERVAL);
+        let cpu_time = read_schedstat(&schedstat_path).cpu_time;
         // The victim counts as busy if it uses at least 5% of a CPU, but the total wait is limited to six timeouts.
         if cpu_time > last_cpu_time + TEST_TIMEOUT / 20 && started_at.elapsed() < 6 * TEST_TIMEOUT {
             (last_busy_at, last_cpu_time) = (Instant::now(), cpu_time);
@@ -220,9 +225,9 @@ fn wait_for_memory_release(victim: &Agent, rss_limit: u64) -> u64 {
 /// first that does not.
 fn check_recovery(cluster: &AttackCluster) -> Result<(), String> {
     let [serf_peer, serfling_peer] = &cluster.peers;
-    let mut requester = connect_client(serfling_peer)?;
-    let mut victim = connect_client(&cluster.victim)?;
-    // The attack may have spread false failure claims. Wait until all three nodes have seen them refuted.
+    let mut peer_client = connect_client(serfling_peer)?;
+    let mut victim_client = connect_client(&cluster.victim)?;
+    // The attack may have spread false suspect and dead messages. Wait until all three nodes have seen them refuted.
     let mut clients = [
         connect_client(&cluster.victim)?,
         connect_client(serf_peer)?,
@@ -240,7 +245,7 @@ fn check_recovery(cluster: &AttackCluster) -> Result<(), String> {
     let addresses = list([format!("127.0.0.1:{}", serf_peer.gossip_port)]);
     let join_body = map([("Existing", addresses), ("Replay", false.into())]);
     poll_until("the agent cannot join", || {
-        let response = call(&mut victim, "join", join_body.clone());
+        let response = try_call(&mut victim_client, "join", join_body.clone());
         response.is_ok_and(|body| body.is_some_and(|body| u64_field(&body, "Num") == 1))
     })?;
     // Events must pass in both directions. Keep sending from both sides: if the attack pushed one node's Lamport
@@ -254,26 +259,28 @@ fn check_recovery(cluster: &AttackCluster) -> Result<(), String> {
         let send = |client: &mut RawClient, from: &str| {
             send_event(client, &format!("from-{from}-{round_id}-{}", unique_id()))
         };
-        let send_result = send(&mut victim, "n1").and_then(|()| send(&mut requester, "p2"));
+        let sent = send(&mut victim_client, "n1").and_then(|()| send(&mut peer_client, "p2"));
         let name_prefixes = ["p2", "n1"].map(|from| format!("from-{from}-{round_id}"));
-        let mut pairs = subscribers.iter_mut().zip(&name_prefixes);
-        send_result.is_ok() && pairs.all(|(subscriber, prefix)| receives_event(subscriber, prefix))
+        let mut expectations = subscribers.iter_mut().zip(&name_prefixes);
+        sent.is_ok() && expectations.all(|(subscriber, prefix)| receives_event(subscriber, prefix))
     })?;
     // A single query may be lost, but not several in a row.
     poll_until("queries are not acked", || {
-        victim_acks_query(&mut requester).unwrap_or_default()
+        victim_acks_query(&mut peer_client).unwrap_or_default()
     })?;
     if cluster.encrypted {
         poll_until("key queries get too few responses", || {
-            let response = call(&mut victim, "list-keys", Value::Nil);
-            response.is_ok_and(|body| body.is_some_and(|body| u64_field(&body, "NumResp") == 3))
+            let response = try_call(&mut victim_client, "list-keys", Value::Nil);
+            response.is_ok_and(|body| {
+                body.is_some_and(|body| u64_field(&body, "NumResp") == NODE_COUNT as u64)
+            })
         })?;
     }
     Ok(())
 }
 
 /// Reads an agent's node name from the last `-node` flag of its process.
-fn node_name(agent: &Agent) -> String {
+fn read_node_name(agent: &Agent) -> String {
     let path = format!("/proc/{}/cmdline", agent.child.id());
     let arguments = std::fs::read_to_string(path).unwrap_or_default();
     let mut names = arguments
@@ -288,7 +295,7 @@ fn node_name(agent: &Agent) -> String {
 /// Connects a client and subscribes it to user events.
 fn subscribe_to_events(agent: &Agent) -> Result<RawClient, String> {
     let mut subscriber = connect_client(agent)?;
-    call(&mut subscriber, "stream", map([("Type", "user".into())]))?;
+    try_call(&mut subscriber, "stream", map([("Type", "user".into())]))?;
     Ok(subscriber)
 }
 
@@ -302,12 +309,12 @@ fn receives_event(subscriber: &mut RawClient, prefix: &str) -> bool {
 
 /// Polls `condition` until it holds. Returns `failure_message` as the error after `TEST_TIMEOUT`.
 fn poll_until(failure_message: &str, mut condition: impl FnMut() -> bool) -> Result<(), String> {
-    let started = Instant::now();
+    let started_at = Instant::now();
     while !condition() {
-        if started.elapsed() > TEST_TIMEOUT {
+        if started_at.elapsed() > TEST_TIMEOUT {
             return Err(failure_message.to_owned());
         }
-        std::thread::sleep(Duration::from_millis(20));
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
@@ -315,12 +322,12 @@ fn poll_until(failure_message: &str, mut condition: impl FnMut() -> bool) -> Res
 fn connect_client(agent: &Agent) -> Result<RawClient, String> {
     let client = RawClient::try_connect(agent.rpc_port);
     let handshaken_client = client.and_then(|mut client| client.try_handshake().then_some(client));
-    handshaken_client.ok_or_else(|| format!("cannot connect to {}", node_name(agent)))
+    handshaken_client.ok_or_else(|| format!("cannot connect to {}", read_node_name(agent)))
 }
 
 /// Sends a request and reads the response, returning an error instead of panicking. Returns the response body, or
 /// `None` for the commands that have none.
-fn call(client: &mut RawClient, command: &str, body: Value) -> Result<Option<Value>, String> {
+fn try_call(client: &mut RawClient, command: &str, body: Value) -> Result<Option<Value>, String> {
     let no_response = || format!("{command}: no response");
     client.send(command, (!body.is_nil()).then_some(body));
     let (header, _) = client.try_read(TEST_TIMEOUT).ok_or_else(no_response)?;
@@ -343,7 +350,7 @@ fn send_event(client: &mut RawClient, name: &str) -> Result<(), String> {
         ("Name", name.into()),
         ("Payload", Value::Nil),
     ]);
-    call(client, "event", body).map(drop)
+    try_call(client, "event", body).map(drop)
 }
 
 /// Whether the client's agent sees all three nodes as alive. Appends its member list to `member_views`, for the failure
@@ -354,7 +361,7 @@ fn sees_all_alive(client: &mut RawClient, member_views: &mut String) -> Result<b
         ("Status", "".into()),
         ("Tags", map([])),
     ]);
-    let body = call(client, "members-filtered", filter)?;
+    let body = try_call(client, "members-filtered", filter)?;
     let members = body
         .as_ref()
         .and_then(|body| field(body, "Members")?.as_array());
@@ -362,10 +369,10 @@ fn sees_all_alive(client: &mut RawClient, member_views: &mut String) -> Result<b
     let name_and_status = |member: &Value| (str_field(member, "Name"), str_field(member, "Status"));
     let statuses: Vec<_> = members.iter().map(name_and_status).collect();
     *member_views += &format!("{statuses:?} ");
-    Ok(statuses.len() == 3 && statuses.iter().all(|(_, status)| status == "alive"))
+    Ok(statuses.len() == NODE_COUNT && statuses.iter().all(|(_, status)| status == "alive"))
 }
 
-/// Sends a query through `client`, and returns whether the attacked agent acks it.
+/// Sends a query through `client`, and returns whether the victim acks it.
 fn victim_acks_query(client: &mut RawClient) -> Result<bool, String> {
     let name = format!("ack-{}", unique_id());
     let query_body = map([
@@ -374,7 +381,7 @@ fn victim_acks_query(client: &mut RawClient) -> Result<bool, String> {
         ("RequestAck", true.into()),
         ("Timeout", 2_000_000_000_i64.into()),
     ]);
-    call(client, "query", query_body)?;
+    try_call(client, "query", query_body)?;
     let mut acked = false;
     loop {
         let timeout_message = "the query never completes";

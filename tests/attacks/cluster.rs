@@ -18,7 +18,7 @@ use serfling::gossip::internals::{
 };
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
-use crate::common::raw::{encode_request, map};
+use crate::common::raw::{encode_request, field, map, str_field};
 use crate::common::{TEST_TIMEOUT, wait_for};
 use crate::wire;
 
@@ -27,13 +27,15 @@ const ENCRYPTION_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
 const BATCH_BYTES_MAX: usize = 48 * 1024;
 /// Number of packets to send before waiting for the agent to catch up.
 const BATCH_PACKETS_MAX: usize = 64;
+/// The kernel's approximate bookkeeping overhead per packet, which also counts against the receive buffer.
+const PACKET_OVERHEAD_BYTES: usize = 512;
 /// The allocator settings of the systemd unit: large blocks are returned to the OS, and few small blocks are cached.
-const ALLOCATOR_ENV: &str = "export MALLOC_MMAP_THRESHOLD_=32768 MALLOC_TRIM_THRESHOLD_=131072 \
+const ALLOCATOR_SHELL_SETUP: &str = "export MALLOC_MMAP_THRESHOLD_=32768 MALLOC_TRIM_THRESHOLD_=131072 \
     GLIBC_TUNABLES=glibc.malloc.mxfast=0:glibc.malloc.tcache_count=0";
-/// How long an attacker waits for a reply to a packet, or for a blocked write.
-const REPLY_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long an attacker waits for a response to a packet, or for a blocked write.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Time limit for sending a request on a stream and reading the whole response.
-const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a number that is unique within this process.
 pub(crate) fn unique_id() -> u64 {
@@ -41,7 +43,7 @@ pub(crate) fn unique_id() -> u64 {
     NEXT_ID.fetch_add(1, Ordering::Relaxed)
 }
 
-/// The attacked agent `n1` and its peers: `p1`, a Serf agent, and `p2`, a serfling agent.
+/// The attacked agent `n1`, called the victim, and its peers: `p1`, a Serf agent, and `p2`, a serfling agent.
 pub(crate) struct AttackCluster {
     pub(crate) victim: Agent,
     pub(crate) peers: [Agent; 2],
@@ -49,7 +51,7 @@ pub(crate) struct AttackCluster {
     http_port: u16,
     dns_port: u16,
     envelope: EnvelopeCodec,
-    /// The attacker's socket, which sends gossip packets and receives the replies.
+    /// The attacker's socket, which sends gossip packets and receives the responses.
     socket: UdpSocket,
 }
 
@@ -82,7 +84,7 @@ impl AttackCluster {
                 .chain(key_flag)
                 .chain(server_flags.map(String::as_str))
                 .collect();
-            let shell_setup = format!("{ALLOCATOR_ENV}\n{}", config.shell_setup);
+            let shell_setup = format!("{ALLOCATOR_SHELL_SETUP}\n{}", config.shell_setup);
             let launch_options = LaunchOptions {
                 shell_prelude: &shell_setup,
                 ..LaunchOptions::default()
@@ -109,14 +111,14 @@ impl AttackCluster {
             encrypted: config.encrypted,
             http_port,
             dns_port,
-            envelope: envelope(config.encrypted),
+            envelope: new_envelope(config.encrypted),
             socket: UdpSocket::bind("127.0.0.1:0").unwrap(),
         };
         wait_for("the cluster converges", || {
             let agents = cluster.peers.iter().chain([&cluster.victim]);
             agents
                 .into_iter()
-                .all(|agent| alive_member_count(agent) == 3)
+                .all(|agent| fetch_alive_member_count(agent) == 3)
         });
         cluster
     }
@@ -160,9 +162,7 @@ impl AttackCluster {
         let (mut batch_bytes, mut batch_packet_count) = (0, 0);
         for packet in packets {
             self.send_datagram(&packet);
-            // Add the kernel's approximate bookkeeping overhead per packet, which also counts against the receive
-            // buffer.
-            batch_bytes += packet.len() + 512;
+            batch_bytes += packet.len() + PACKET_OVERHEAD_BYTES;
             batch_packet_count += 1;
             if batch_bytes > BATCH_BYTES_MAX || batch_packet_count >= BATCH_PACKETS_MAX {
                 (batch_bytes, batch_packet_count) = (0, 0);
@@ -172,17 +172,20 @@ impl AttackCluster {
         self.wait_until_drained();
     }
 
-    /// Waits until the agent has read all earlier packets, by sending a ping and waiting for a reply.
+    /// Waits until the agent has read all earlier packets, by sending a ping and waiting for a response.
     fn wait_until_drained(&self) {
-        let mut buffer = [0; 65536];
+        let mut buf = [0; 65536];
+        // Discard earlier responses, so that none is mistaken for the ack.
         self.socket.set_nonblocking(true).unwrap();
-        while self.socket.recv(&mut buffer).is_ok() {}
+        while self.socket.recv(&mut buf).is_ok() {}
         self.socket.set_nonblocking(false).unwrap();
-        self.socket.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
-        let started = Instant::now();
-        while started.elapsed() < TEST_TIMEOUT {
+        self.socket
+            .set_read_timeout(Some(RESPONSE_TIMEOUT))
+            .unwrap();
+        let started_at = Instant::now();
+        while started_at.elapsed() < TEST_TIMEOUT {
             self.send_datagram(&self.seal(&wire::ping(unique_id() as u32, "n1")));
-            if self.socket.recv(&mut buffer).is_ok() {
+            if self.socket.recv(&mut buf).is_ok() {
                 return;
             }
             assert!(
@@ -195,10 +198,11 @@ impl AttackCluster {
     /// Sends a DNS question `count` times, as fast as the agent responds.
     pub(crate) fn send_dns_questions(&self, question: &[u8], count: usize) {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-        socket.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
+        socket.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
         for sent_count in 1..=count {
             let _ = socket.send_to(question, ("127.0.0.1", self.dns_port));
             if sent_count % BATCH_PACKETS_MAX == 0 {
+                // Wait for this batch's responses, or for the first timeout.
                 let _ =
                     (0..BATCH_PACKETS_MAX).try_for_each(|_| socket.recv(&mut [0; 2048]).map(drop));
             }
@@ -215,6 +219,7 @@ impl AttackCluster {
         self.send_raw_stream(&self.seal_stream(message));
     }
 
+    /// Wraps `message` in a stream envelope, encrypted if the cluster has a key.
     pub(crate) fn seal_stream(&self, message: &[u8]) -> Vec<u8> {
         seal_stream(&self.envelope, message)
     }
@@ -240,7 +245,7 @@ impl AttackCluster {
     /// Sends `bytes` to the RPC port, reads all responses and disconnects. Returns the number of bytes received.
     pub(crate) fn send_rpc_bytes(&self, bytes: &[u8]) -> usize {
         let stream = TcpStream::connect(("127.0.0.1", self.victim.rpc_port));
-        stream.map_or(0, |stream| exchange(stream, bytes))
+        stream.map_or(0, |stream| write_and_drain(stream, bytes))
     }
 
     /// Sends `bytes` to the HTTP port, reads all responses and disconnects.
@@ -273,13 +278,13 @@ pub(crate) fn hold_open(
 /// Connects to a loopback port and sends as much of `bytes` as the agent accepts. The connection stays open.
 pub(crate) fn connect_and_send(port: u16, bytes: &[u8]) -> Option<TcpStream> {
     let stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
-    stream.set_write_timeout(Some(REPLY_TIMEOUT)).unwrap();
+    stream.set_write_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
     let _ = (&stream).write_all(bytes);
     Some(stream)
 }
 
 /// Creates the envelope, the layer of encryption and framing around gossip messages, that the cluster's members use.
-pub(crate) fn envelope(encrypted: bool) -> EnvelopeCodec {
+pub(crate) fn new_envelope(encrypted: bool) -> EnvelopeCodec {
     let keyring = encrypted.then(|| {
         let key = decode_base64(ENCRYPTION_KEY).unwrap();
         Keyring::new(EncryptionKey::new(&key).unwrap())
@@ -290,7 +295,7 @@ pub(crate) fn envelope(encrypted: bool) -> EnvelopeCodec {
     EnvelopeCodec::new(config)
 }
 
-fn rng() -> StdRng {
+fn new_rng() -> StdRng {
     StdRng::seed_from_u64(unique_id())
 }
 
@@ -298,31 +303,31 @@ fn rng() -> StdRng {
 pub(crate) fn seal(envelope: &EnvelopeCodec, message: &[u8]) -> Vec<u8> {
     let mut sealed = Vec::new();
     envelope
-        .seal_packets(&[message], 0, &mut rng(), |packet| sealed = packet)
+        .seal_packets(&[message], 0, &mut new_rng(), |packet| sealed = packet)
         .unwrap();
     sealed
 }
 
-/// Encodes a stream message from the connecting side.
+/// Wraps `message` in a stream envelope, as the side that connects.
 pub(crate) fn seal_stream(envelope: &EnvelopeCodec, message: &[u8]) -> Vec<u8> {
-    envelope.seal_stream(StreamRole::Initiator, message, &mut rng())
+    envelope.seal_stream(StreamRole::Initiator, message, &mut new_rng())
 }
 
-/// Encodes a stream message from the accepting side.
-pub(crate) fn seal_stream_reply(envelope: &EnvelopeCodec, message: &[u8]) -> Vec<u8> {
-    envelope.seal_stream(StreamRole::Acceptor, message, &mut rng())
+/// Wraps `message` in a stream envelope, as the side that accepts.
+pub(crate) fn seal_stream_response(envelope: &EnvelopeCodec, message: &[u8]) -> Vec<u8> {
+    envelope.seal_stream(StreamRole::Acceptor, message, &mut new_rng())
 }
 
 /// Connects to `port`, sends `bytes` and discards the response.
 pub(crate) fn send_and_drain(port: u16, bytes: &[u8]) {
     if let Ok(stream) = TcpStream::connect(("127.0.0.1", port)) {
-        exchange(stream, bytes);
+        write_and_drain(stream, bytes);
     }
 }
 
 /// Writes and reads concurrently, until the peer closes or times out. Returns the number of bytes received.
-fn exchange(stream: TcpStream, bytes: &[u8]) -> usize {
-    let started = Instant::now();
+fn write_and_drain(stream: TcpStream, bytes: &[u8]) -> usize {
+    let started_at = Instant::now();
     stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     stream.set_write_timeout(Some(TEST_TIMEOUT)).unwrap();
     std::thread::scope(|scope| {
@@ -330,9 +335,9 @@ fn exchange(stream: TcpStream, bytes: &[u8]) -> usize {
             let _ = (&stream).write_all(bytes);
             let _ = stream.shutdown(Shutdown::Write);
         });
-        let (mut buffer, mut received_len) = (vec![0; 256 * 1024], 0);
-        while started.elapsed() < EXCHANGE_TIMEOUT {
-            match (&stream).read(&mut buffer) {
+        let (mut buf, mut received_len) = (vec![0; 256 * 1024], 0);
+        while started_at.elapsed() < DRAIN_TIMEOUT {
+            match (&stream).read(&mut buf) {
                 Ok(0) | Err(_) => break,
                 Ok(len) => received_len += len,
             }
@@ -342,9 +347,9 @@ fn exchange(stream: TcpStream, bytes: &[u8]) -> usize {
     })
 }
 
-fn alive_member_count(agent: &Agent) -> usize {
+fn fetch_alive_member_count(agent: &Agent) -> usize {
     let body = agent.raw_client().call_ok("members", None).expect("a body");
-    let members = crate::common::raw::field(&body, "Members").and_then(Value::as_array);
-    let is_alive = |member: &&Value| crate::common::raw::str_field(member, "Status") == "alive";
+    let members = field(&body, "Members").and_then(Value::as_array);
+    let is_alive = |member: &&Value| str_field(member, "Status") == "alive";
     members.map_or(0, |members| members.iter().filter(is_alive).count())
 }

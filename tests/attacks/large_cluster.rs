@@ -20,12 +20,14 @@ use crate::common::raw::{encode_request, map};
 use crate::common::{TEST_TIMEOUT, wait_for};
 use crate::malicious_member::{self, Misbehavior};
 use crate::single_messages::AttackMessage;
-use crate::wire::{STATE_ALIVE, event, node_state, push_pull};
+use crate::wire::{STATE_ALIVE, node_state, push_pull, user_event};
 
 /// Number of impersonated members, slightly below the agent's limit for members that it has not yet verified.
 const MEMBER_COUNT: usize = 16_000;
 /// How long a load lasts.
 const LOAD_DURATION: Duration = Duration::from_secs(2);
+/// Pause between the repetitions of a single-message attack.
+const ATTACK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A real agent, and the threads that impersonate all other members of its cluster.
 pub(crate) struct LargeCluster {
@@ -58,7 +60,7 @@ impl LargeCluster {
             std::thread::spawn(move || {
                 malicious_member::serve_udp(
                     &socket,
-                    &cluster::envelope(false),
+                    &cluster::new_envelope(false),
                     Misbehavior::NONE,
                     &udp_stop_flag,
                 );
@@ -69,10 +71,10 @@ impl LargeCluster {
         ];
         let nodes = (0..MEMBER_COUNT)
             .map(|index| node_state(&format!("member-{index:05}"), member_port, 1, STATE_ALIVE));
-        let state = push_pull(&nodes.collect::<Vec<_>>(), b"");
+        let initial_state = push_pull(&nodes.collect::<Vec<_>>(), b"");
         send_and_drain(
             agent.gossip_port,
-            &seal_stream(&cluster::envelope(false), &state),
+            &seal_stream(&cluster::new_envelope(false), &initial_state),
         );
         let mut client = agent.raw_client();
         wait_for("all impersonated members have joined", || {
@@ -90,7 +92,7 @@ impl LargeCluster {
     }
 
     /// Applies `load` and returns the latencies observed on the RPC, HTTP and DNS ports, in that order.
-    pub(crate) fn latency_under_load(&self, load: &Load) -> [ObservedLatency; 3] {
+    pub(crate) fn measure_latency_under_load(&self, load: &Load) -> [ObservedLatency; 3] {
         let http_stream = TcpStream::connect(("127.0.0.1", self.http_port)).unwrap();
         http_stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         let dns_socket = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -114,18 +116,18 @@ impl LargeCluster {
     }
 
     /// Sends a single-message attack several times and returns the latency observed on the RPC port.
-    pub(crate) fn latency_under_attack(
+    pub(crate) fn measure_latency_under_attack(
         &self,
         build_message: fn() -> AttackMessage,
     ) -> ObservedLatency {
-        const REPETITIONS: usize = 8;
+        const REPETITION_COUNT: usize = 8;
         let bystander = Bystander::start_rpc(&self.agent);
         let (socket, envelope) = (
             UdpSocket::bind("127.0.0.1:0").unwrap(),
-            cluster::envelope(false),
+            cluster::new_envelope(false),
         );
         let mut connections = Vec::new();
-        for _ in 0..REPETITIONS {
+        for _ in 0..REPETITION_COUNT {
             match build_message() {
                 AttackMessage::Packet(message) => {
                     let packet = cluster::seal(&envelope, &message);
@@ -144,17 +146,17 @@ impl LargeCluster {
                     connections.extend(connect_and_send(self.http_port, &bytes))
                 }
             }
-            std::thread::sleep(LOAD_DURATION / 20);
+            std::thread::sleep(ATTACK_INTERVAL);
         }
         drop(connections);
-        std::thread::sleep(LOAD_DURATION / 20);
+        std::thread::sleep(ATTACK_INTERVAL);
         bystander.finish()
     }
 
     /// Formats the agent's resident memory and its peak since the last call, and resets the peak.
-    pub(crate) fn memory_summary(&self) -> String {
+    pub(crate) fn take_memory_summary(&self) -> String {
         let [rss_mib, peak_mib] =
-            ["VmRSS", "VmHWM"].map(|key| self.agent.proc_status_kib(key) / 1024);
+            ["VmRSS", "VmHWM"].map(|field_name| self.agent.proc_status_kib(field_name) / 1024);
         // Writing 5 to `clear_refs` resets the peak.
         let _ = std::fs::write(format!("/proc/{}/clear_refs", self.agent.child.id()), "5");
         format!("{rss_mib} MiB, peak {peak_mib} MiB")
@@ -168,8 +170,8 @@ impl LargeCluster {
     }
 
     /// Runs `count` clients for `LOAD_DURATION`. Each sends `preamble` once, and then alternates between sending
-    /// `encoded_request` and reading.
-    fn run_request_loops(&self, count: usize, port: u16, preamble: &[u8], encoded_request: &[u8]) {
+    /// `request` and reading.
+    fn run_request_loops(&self, count: usize, port: u16, preamble: &[u8], request: &[u8]) {
         let clients = self.connect_clients(count, port, preamble);
         let deadline = Instant::now() + LOAD_DURATION;
         std::thread::scope(|scope| {
@@ -178,7 +180,7 @@ impl LargeCluster {
                     let mut client = client;
                     client.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
                     let mut buffer = vec![0; 1 << 20];
-                    while Instant::now() < deadline && client.write_all(encoded_request).is_ok() {
+                    while Instant::now() < deadline && client.write_all(request).is_ok() {
                         if client.read(&mut buffer).is_err() {
                             return;
                         }
@@ -191,11 +193,11 @@ impl LargeCluster {
     /// Sends user events to the gossip port for `LOAD_DURATION`, in bursts of 20 per millisecond.
     fn flood_events(&self) {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-        let envelope = cluster::envelope(false);
+        let envelope = cluster::new_envelope(false);
         let deadline = Instant::now() + LOAD_DURATION;
         while Instant::now() < deadline {
             for _ in 0..20 {
-                let event = event("flood", cluster::unique_id(), &[b'x'; 100]);
+                let event = user_event("flood", cluster::unique_id(), &[b'x'; 100]);
                 let packet = cluster::seal(&envelope, &event);
                 let _ = socket.send_to(&packet, ("127.0.0.1", self.agent.gossip_port));
             }
@@ -223,7 +225,7 @@ fn encode_handshake() -> Vec<u8> {
     encode_request("handshake", 0, Some(&map([("Version", 1.into())])))
 }
 
-fn handshake_and_request(command: &str, body: Value) -> Vec<u8> {
+fn encode_handshake_and_request(command: &str, body: Value) -> Vec<u8> {
     let body = (!body.is_nil()).then_some(&body);
     [encode_handshake(), encode_request(command, 1, body)].concat()
 }
@@ -232,17 +234,19 @@ fn http_get(path: &str) -> Vec<u8> {
     format!("GET {path} HTTP/1.1\r\nHost: ::1\r\n\r\n").into_bytes()
 }
 
+/// Runs 40 clients that request `path` in a loop.
 fn run_http_clients(cluster: &LargeCluster, path: &str) {
     cluster.run_request_loops(40, cluster.http_port, b"", &http_get(path));
 }
 
-/// Holds connections for the duration of a load, then closes them all at once.
+/// Holds connections for the duration of a load, then closes them together and lets the agent clean up.
 fn hold_then_close(connections: Vec<TcpStream>) {
     std::thread::sleep(LOAD_DURATION);
     drop(connections);
     std::thread::sleep(LOAD_DURATION / 4);
 }
 
+/// All loads. Those with 5000 clients need a high limit on file descriptors.
 pub(crate) const LOADS: &[Load] = &[
     Load {
         name: "idle",
@@ -251,20 +255,15 @@ pub(crate) const LOADS: &[Load] = &[
     Load {
         name: "RPC: 200 clients that list members and never read",
         apply: |cluster| {
-            let encoded_request = handshake_and_request("members", Value::Nil);
-            hold_then_close(cluster.connect_clients(200, cluster.agent.rpc_port, &encoded_request));
+            let request = encode_handshake_and_request("members", Value::Nil);
+            hold_then_close(cluster.connect_clients(200, cluster.agent.rpc_port, &request));
         },
     },
     Load {
         name: "RPC: 40 clients that list members",
         apply: |cluster| {
-            let encoded_request = encode_request("members", 1, None);
-            cluster.run_request_loops(
-                40,
-                cluster.agent.rpc_port,
-                &encode_handshake(),
-                &encoded_request,
-            );
+            let request = encode_request("members", 1, None);
+            cluster.run_request_loops(40, cluster.agent.rpc_port, &encode_handshake(), &request);
         },
     },
     Load {
@@ -275,36 +274,33 @@ pub(crate) const LOADS: &[Load] = &[
                 ("Status", "alive".into()),
                 ("Tags", map([("role", "w.*b".into())])),
             ]);
-            let encoded_request = encode_request("members-filtered", 1, Some(&filter));
-            cluster.run_request_loops(
-                40,
-                cluster.agent.rpc_port,
-                &encode_handshake(),
-                &encoded_request,
-            );
+            let request = encode_request("members-filtered", 1, Some(&filter));
+            cluster.run_request_loops(40, cluster.agent.rpc_port, &encode_handshake(), &request);
         },
     },
     Load {
         name: "RPC: 400 unique member filters",
         apply: |cluster| {
-            let filter = |_| {
-                let name = format!(r"member-\d*{}|n1", cluster::unique_id());
-                let body = map([("Name", name.into())]);
+            let unique_filter_request = |_| {
+                let pattern = format!(r"member-\d*{}|n1", cluster::unique_id());
+                let body = map([("Name", pattern.into())]);
                 encode_request("members-filtered", 1, Some(&body))
             };
-            let encoded_requests: Vec<u8> = (0..400).flat_map(filter).collect();
+            let requests: Vec<u8> = (0..400).flat_map(unique_filter_request).collect();
             send_and_drain(
                 cluster.agent.rpc_port,
-                &[encode_handshake(), encoded_requests].concat(),
+                &[encode_handshake(), requests].concat(),
             );
         },
     },
     Load {
         name: "RPC: 100 clients with an oversized regex",
         apply: |cluster| {
-            let encoded_request =
-                handshake_and_request("members-filtered", map([("Name", "(.{99}){99}".into())]));
-            hold_then_close(cluster.connect_clients(100, cluster.agent.rpc_port, &encoded_request));
+            let request = encode_handshake_and_request(
+                "members-filtered",
+                map([("Name", "(.{99}){99}".into())]),
+            );
+            hold_then_close(cluster.connect_clients(100, cluster.agent.rpc_port, &request));
         },
     },
     Load {
@@ -312,7 +308,8 @@ pub(crate) const LOADS: &[Load] = &[
         apply: |cluster| {
             let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
             for pattern in ["(.{99}){99}", r"\w{300}|"] {
-                let packet = cluster::seal(&cluster::envelope(false), &packet_of_queries(pattern));
+                let packet =
+                    cluster::seal(&cluster::new_envelope(false), &packet_of_queries(pattern));
                 let _ = socket.send_to(&packet, ("127.0.0.1", cluster.agent.gossip_port));
                 std::thread::sleep(LOAD_DURATION);
             }
@@ -321,41 +318,32 @@ pub(crate) const LOADS: &[Load] = &[
     Load {
         name: "RPC: 40 clients that fetch stats",
         apply: |cluster| {
-            let encoded_request = encode_request("stats", 1, None);
-            cluster.run_request_loops(
-                40,
-                cluster.agent.rpc_port,
-                &encode_handshake(),
-                &encoded_request,
-            );
+            let request = encode_request("stats", 1, None);
+            cluster.run_request_loops(40, cluster.agent.rpc_port, &encode_handshake(), &request);
         },
     },
     Load {
         name: "RPC: 5000 streams during a flood of events",
         apply: |cluster| {
-            let encoded_request = handshake_and_request("stream", map([("Type", "*".into())]));
-            let streams = cluster.connect_clients(5000, cluster.agent.rpc_port, &encoded_request);
+            let request = encode_handshake_and_request("stream", map([("Type", "*".into())]));
+            let subscribers = cluster.connect_clients(5000, cluster.agent.rpc_port, &request);
             cluster.flood_events();
-            hold_then_close(streams);
+            hold_then_close(subscribers);
         },
     },
     Load {
         name: "RPC: 5000 monitors that disconnect simultaneously",
         apply: |cluster| {
-            let encoded_request =
-                handshake_and_request("monitor", map([("LogLevel", "info".into())]));
-            hold_then_close(cluster.connect_clients(
-                5000,
-                cluster.agent.rpc_port,
-                &encoded_request,
-            ));
+            let request =
+                encode_handshake_and_request("monitor", map([("LogLevel", "info".into())]));
+            hold_then_close(cluster.connect_clients(5000, cluster.agent.rpc_port, &request));
         },
     },
     Load {
         name: "HTTP: 200 clients that list members and never read",
         apply: |cluster| {
-            let encoded_request = http_get("/v1/agent/members");
-            hold_then_close(cluster.connect_clients(200, cluster.http_port, &encoded_request));
+            let request = http_get("/v1/agent/members");
+            hold_then_close(cluster.connect_clients(200, cluster.http_port, &request));
         },
     },
     Load {
@@ -389,10 +377,10 @@ pub(crate) const LOADS: &[Load] = &[
     Load {
         name: "HTTP: 5000 streams during a flood of events",
         apply: |cluster| {
-            let streams =
+            let subscribers =
                 cluster.connect_clients(5000, cluster.http_port, &http_get("/v1/event/stream"));
             cluster.flood_events();
-            hold_then_close(streams);
+            hold_then_close(subscribers);
         },
     },
     Load {
@@ -400,8 +388,8 @@ pub(crate) const LOADS: &[Load] = &[
         apply: |cluster| {
             // A question for the SRV records of `all.serf`. Over TCP, it is prefixed with its length.
             let question = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x03all\x04serf\0\0\x21\0\x01";
-            let encoded_request = [&[0, question.len() as u8][..], question].concat();
-            cluster.run_request_loops(40, cluster.dns_port, b"", &encoded_request);
+            let request = [&[0, question.len() as u8][..], question].concat();
+            cluster.run_request_loops(40, cluster.dns_port, b"", &request);
         },
     },
 ];

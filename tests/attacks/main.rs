@@ -1,13 +1,13 @@
 //! Checks that an agent under attack keeps serving other clients and recovers completely afterwards.
 //!
-//! Each case attacks a real agent with two peers, one of which is a Serf agent. Meanwhile a bystander, a client with its own
-//! connection and thread, sends requests in a loop. The bystander's worst latency must stay within a limit, no peer may suspect
-//! the agent, and the agent's memory must return to its previous level. Queries, key operations, joins and events must work
-//! afterwards.
+//! Each case attacks a real agent, the *victim*, which has two peers, one of them a Serf agent. Meanwhile a
+//! *bystander*, a client with its own connection and thread, sends requests in a loop. The bystander's worst latency
+//! must stay within a limit, no peer may suspect the victim, and the victim's memory must return to its previous
+//! level. Queries, key operations, joins and events must work afterwards.
 //!
-//! Latencies exclude the time during which the agent was runnable but not scheduled. The kernel reports that time for each
-//! process, so a busy machine has little effect. A latency violation counts only if it occurs in every attempt. The limit is 16
-//! times higher for a debug build.
+//! Latencies exclude the time during which the victim was runnable but not scheduled. The kernel reports that time
+//! for each process, so a busy machine has little effect. A latency violation counts only if it occurs in every
+//! attempt. The limit is 16 times higher for a debug build.
 //!
 //! `tests/run` includes a few cases of each kind. `tests/task attacks` runs all cases against a release build and
 //! prints the tables, and `tests/task attacks --serf` does the same against Serf. Both take minutes.
@@ -39,16 +39,17 @@ use case::{AttackCase, TABLE_HEADER};
 use cases::{dns, encrypted, http, members, plaintext, rpc, simultaneous};
 use cluster::{AttackCluster, AttackConfig};
 use common::agent::AgentKind;
-use large_cluster::{LOADS, LargeCluster, Load};
+use large_cluster::{LOADS, LargeCluster};
 use single_messages::SINGLE_MESSAGE_ATTACKS;
 
 /// If this environment variable is set, only the cases whose names contain its value run.
-const CASE_FILTER_VAR: &str = "BYSTANDER_CASE";
+const CASE_FILTER_ENV: &str = "BYSTANDER_CASE";
 /// If this environment variable is set, the agents' logs are copied to the directory that it names.
-const LOG_DIR_VAR: &str = "BYSTANDER_LOGS";
+const LOG_DIR_ENV: &str = "BYSTANDER_LOGS";
 
-fn is_selected(case: &AttackCase) -> bool {
-    std::env::var(CASE_FILTER_VAR).map_or(true, |filter| case.name.contains(&filter))
+/// Whether `CASE_FILTER_ENV` lets the case, load or attack with this name run.
+fn is_selected(name: &str) -> bool {
+    std::env::var(CASE_FILTER_ENV).map_or(true, |filter| name.contains(&filter))
 }
 
 /// Runs the selected cases against one agent, prints the results table, and fails if any invariant was violated.
@@ -59,7 +60,7 @@ fn run_attack_cases(
 ) {
     let mut selected_cases = cases
         .into_iter()
-        .filter(|case| is_selected(case))
+        .filter(|case| is_selected(case.name))
         .peekable();
     if selected_cases.peek().is_none() {
         return;
@@ -77,7 +78,7 @@ fn run_attack_cases(
         table += &format!("{outcome}\n");
     }
     println!("{title}: worst latency {worst_latency:.1?}");
-    if let Ok(dir) = std::env::var(LOG_DIR_VAR) {
+    if let Ok(dir) = std::env::var(LOG_DIR_ENV) {
         cluster.save_logs(dir.as_ref());
     }
     assert_eq!(violation_count, 0, "{title}\n{TABLE_HEADER}\n{table}");
@@ -122,7 +123,7 @@ const SAMPLE_CASE_NAMES: &[&str] = &[
 #[test]
 #[ignore = "needs serf"]
 fn sample_attacks_do_not_stall_agent() {
-    let groups = [
+    let case_groups = [
         rpc::CASES,
         http::CASES,
         dns::CASES,
@@ -133,7 +134,7 @@ fn sample_attacks_do_not_stall_agent() {
     let cases: Vec<&AttackCase> = SAMPLE_CASE_NAMES
         .iter()
         .map(|name| {
-            let mut cases = groups.into_iter().flatten();
+            let mut cases = case_groups.into_iter().flatten();
             let named_case = cases.find(|case| case.name == *name);
             named_case.unwrap_or_else(|| panic!("no case is named {name}"))
         })
@@ -200,10 +201,10 @@ fn malicious_members_do_not_stall_agent() {
 #[test]
 #[ignore = "manual: run with `tests/task attacks`"]
 fn latency_is_bounded_with_16000_members() {
-    let is_selected_load = |load: &&Load| {
-        std::env::var(CASE_FILTER_VAR).map_or(true, |filter| load.name.contains(&filter))
-    };
-    let mut loads = LOADS.iter().filter(is_selected_load).peekable();
+    let mut loads = LOADS
+        .iter()
+        .filter(|load| is_selected(load.name))
+        .peekable();
     if loads.peek().is_none() {
         return;
     }
@@ -214,14 +215,14 @@ fn latency_is_bounded_with_16000_members() {
     );
     let mut slow_loads = Vec::new();
     for load in loads {
-        let mut latencies = cluster.latency_under_load(load);
+        let mut latencies = cluster.measure_latency_under_load(load);
         // Retry and keep the best result, because a delay caused by the machine does not recur.
         for _ in 1..case::ATTEMPTS_MAX {
             if latencies.iter().all(ObservedLatency::is_within_limit) {
                 break;
             }
-            let retry = cluster.latency_under_load(load);
-            for (latency, retry) in latencies.iter_mut().zip(retry) {
+            let retry_latencies = cluster.measure_latency_under_load(load);
+            for (latency, retry) in latencies.iter_mut().zip(retry_latencies) {
                 latency.worst_adjusted = latency.worst_adjusted.min(retry.worst_adjusted);
                 latency.all_served &= retry.all_served;
             }
@@ -232,7 +233,7 @@ fn latency_is_bounded_with_16000_members() {
             "{:<56} {}  {}",
             load.name,
             columns.join(" "),
-            cluster.memory_summary()
+            cluster.take_memory_summary()
         );
         if !latencies.iter().all(ObservedLatency::is_within_limit) {
             slow_loads.push(load.name);
@@ -248,11 +249,9 @@ fn latency_is_bounded_with_16000_members() {
 #[test]
 #[ignore = "manual: run with `tests/task attacks`"]
 fn single_message_cannot_stall_agent_with_16000_members() {
-    let is_selected_name =
-        |name: &str| std::env::var(CASE_FILTER_VAR).map_or(true, |filter| name.contains(&filter));
     let mut attacks = SINGLE_MESSAGE_ATTACKS
         .iter()
-        .filter(|(name, _)| is_selected_name(name))
+        .filter(|(name, _)| is_selected(name))
         .peekable();
     if attacks.peek().is_none() {
         return;
@@ -260,7 +259,7 @@ fn single_message_cannot_stall_agent_with_16000_members() {
     let cluster = LargeCluster::start();
     let mut slow_attacks = Vec::new();
     for (name, build_message) in attacks {
-        let latency = cluster.latency_under_attack(*build_message);
+        let latency = cluster.measure_latency_under_attack(*build_message);
         println!(
             "{name:<44} {:>8.1} ms",
             latency.worst_adjusted.as_secs_f64() * 1e3
@@ -277,8 +276,8 @@ fn single_message_cannot_stall_agent_with_16000_members() {
 
 /// Runs the cases against Serf and prints the results for comparison, without asserting anything. Each case gets a
 /// new agent, because an attack may crash it.
-fn run_against_serf(title: &str, config: AttackConfig<'_>, cases: &[AttackCase]) {
-    for case in cases.iter().filter(|case| is_selected(case)) {
+fn print_serf_baseline(title: &str, config: AttackConfig<'_>, cases: &[AttackCase]) {
+    for case in cases.iter().filter(|case| is_selected(case.name)) {
         let cluster = AttackCluster::start(AgentKind::GoSerf, config);
         println!("{title}: {}", case.run(&cluster));
     }
@@ -286,25 +285,25 @@ fn run_against_serf(title: &str, config: AttackConfig<'_>, cases: &[AttackCase])
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks --serf`"]
-fn reference_serf_under_rpc_attacks() {
-    run_against_serf("RPC clients", ENCRYPTED, rpc::CASES);
+fn serf_baseline_under_rpc_attacks() {
+    print_serf_baseline("RPC clients", ENCRYPTED, rpc::CASES);
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks --serf`"]
-fn reference_serf_under_unencrypted_gossip_attacks() {
-    run_against_serf("non-members", PLAINTEXT, plaintext::CASES);
+fn serf_baseline_under_unencrypted_gossip_attacks() {
+    print_serf_baseline("non-members", PLAINTEXT, plaintext::CASES);
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks --serf`"]
-fn reference_serf_under_gossip_floods() {
-    run_against_serf("floods", PLAINTEXT, plaintext::FLOOD_CASES);
+fn serf_baseline_under_gossip_floods() {
+    print_serf_baseline("floods", PLAINTEXT, plaintext::FLOOD_CASES);
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks --serf`"]
-fn reference_serf_under_encrypted_gossip_attacks() {
-    run_against_serf("encrypted", ENCRYPTED, encrypted::CASES);
-    run_against_serf("malicious members", ENCRYPTED, members::CASES);
+fn serf_baseline_under_encrypted_gossip_attacks() {
+    print_serf_baseline("encrypted", ENCRYPTED, encrypted::CASES);
+    print_serf_baseline("malicious members", ENCRYPTED, members::CASES);
 }

@@ -17,6 +17,10 @@ use crate::wire::{self, ACK, DEAD, PING};
 
 /// Interval between checks of the stop flag.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// An incarnation number and Lamport time above any that an attack uses, so that the member's leave takes effect.
+const LEAVE_VERSION: u32 = 1_000_000;
+/// Number of forged responses to send before pausing, so that the receiver's socket buffer does not overflow.
+const BURST_PACKETS_MAX: usize = 32;
 
 /// A query that the malicious member has received.
 pub(crate) struct ReceivedQuery {
@@ -61,21 +65,23 @@ pub(crate) struct MaliciousMember<'a> {
 
 impl<'a> MaliciousMember<'a> {
     /// Joins the cluster through the attacked agent.
-    pub(crate) fn join(cluster: &'a AttackCluster, behavior: Misbehavior) -> Self {
+    pub(crate) fn join(cluster: &'a AttackCluster, misbehavior: Misbehavior) -> Self {
         let name = format!("liar{}", unique_id());
         let port = free_port();
         let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
         let socket = UdpSocket::bind(("127.0.0.1", port)).unwrap();
         let stop_flag = Arc::new(AtomicBool::new(false));
         let udp_thread = {
-            let (stop_flag, envelope) =
-                (Arc::clone(&stop_flag), cluster::envelope(cluster.encrypted));
-            std::thread::spawn(move || serve_udp(&socket, &envelope, behavior, &stop_flag))
+            let (stop_flag, envelope) = (
+                Arc::clone(&stop_flag),
+                cluster::new_envelope(cluster.encrypted),
+            );
+            std::thread::spawn(move || serve_udp(&socket, &envelope, misbehavior, &stop_flag))
         };
         listener.set_nonblocking(true).unwrap();
         let tcp_thread = {
             let stop_flag = Arc::clone(&stop_flag);
-            std::thread::spawn(move || serve_tcp(&listener, behavior, &stop_flag))
+            std::thread::spawn(move || serve_tcp(&listener, misbehavior, &stop_flag))
         };
         let attacker = Self {
             cluster,
@@ -86,12 +92,12 @@ impl<'a> MaliciousMember<'a> {
         };
         cluster.send_packets([wire::alive(&attacker.name, port, 1, "liar")]);
         crate::common::wait_for("the malicious member has joined", || {
-            let members = cluster
+            let response = cluster
                 .victim
                 .raw_client()
                 .call_ok("members", None)
                 .unwrap();
-            let members = field(&members, "Members")
+            let members = field(&response, "Members")
                 .and_then(Value::as_array)
                 .unwrap()
                 .clone();
@@ -103,10 +109,10 @@ impl<'a> MaliciousMember<'a> {
 }
 
 impl Drop for MaliciousMember<'_> {
-    /// Leaves the cluster gracefully, with an incarnation number and Lamport time above any that the attack used.
+    /// Leaves the cluster gracefully, and stops the member's threads.
     fn drop(&mut self) {
-        let dead_message = wire::suspect_or_dead(DEAD, &self.name, &self.name, 1_000_000);
-        let leave_intent = wire::intent(wire::LEAVE, &self.name, 1_000_000);
+        let dead_message = wire::suspect_or_dead(DEAD, &self.name, &self.name, LEAVE_VERSION);
+        let leave_intent = wire::intent(wire::LEAVE, &self.name, LEAVE_VERSION.into());
         self.cluster.send_packets([leave_intent, dead_message]);
         self.stop_flag.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
@@ -117,12 +123,12 @@ impl Drop for MaliciousMember<'_> {
 
 /// Accepts gossip streams until the stop flag is set, and handles each on its own thread. `listener` must be
 /// nonblocking.
-pub(crate) fn serve_tcp(listener: &TcpListener, behavior: Misbehavior, stop_flag: &AtomicBool) {
+pub(crate) fn serve_tcp(listener: &TcpListener, misbehavior: Misbehavior, stop_flag: &AtomicBool) {
     while !stop_flag.load(Ordering::Relaxed) {
         match listener.accept() {
             Ok((stream, _)) => {
                 stream.set_nonblocking(false).unwrap();
-                std::thread::spawn(move || (behavior.serve_stream)(stream));
+                std::thread::spawn(move || (misbehavior.serve_stream)(stream));
             }
             Err(_) => std::thread::sleep(STOP_POLL_INTERVAL),
         }
@@ -133,16 +139,16 @@ pub(crate) fn serve_tcp(listener: &TcpListener, behavior: Misbehavior, stop_flag
 pub(crate) fn serve_udp(
     socket: &UdpSocket,
     envelope: &EnvelopeCodec,
-    behavior: Misbehavior,
+    misbehavior: Misbehavior,
     stop_flag: &AtomicBool,
 ) {
     socket.set_read_timeout(Some(STOP_POLL_INTERVAL)).unwrap();
-    let (mut buffer, mut scratch) = (vec![0; 65536], PacketScratch::default());
+    let (mut buf, mut scratch) = (vec![0; 65536], PacketScratch::default());
     while !stop_flag.load(Ordering::Relaxed) {
-        let Ok((len, from)) = socket.recv_from(&mut buffer) else {
+        let Ok((len, from)) = socket.recv_from(&mut buf) else {
             continue;
         };
-        let Ok(messages) = envelope.open_packet(&buffer[..len], &mut scratch) else {
+        let Ok(messages) = envelope.open_packet(&buf[..len], &mut scratch) else {
             continue;
         };
         for message in messages {
@@ -152,7 +158,7 @@ pub(crate) fn serve_udp(
                         continue;
                     };
                     let fields = [
-                        ("Payload", Value::Binary((behavior.ack_payload)())),
+                        ("Payload", Value::Binary((misbehavior.ack_payload)())),
                         ("SeqNo", u64_field(&ping, "SeqNo").into()),
                     ];
                     let ack = cluster::seal(envelope, &wire::message(ACK, fields));
@@ -162,7 +168,7 @@ pub(crate) fn serve_udp(
                     let Ok(query) = rmpv::decode::read_value(&mut &*body) else {
                         continue;
                     };
-                    send_forged_responses(socket, envelope, behavior, &query);
+                    send_forged_responses(socket, envelope, misbehavior, &query);
                 }
                 _ => {}
             }
@@ -170,31 +176,30 @@ pub(crate) fn serve_udp(
     }
 }
 
-/// Sends the forged responses to a query.
+/// Responds to a query message with the packets, and then the streams, that `misbehavior` forges.
 fn send_forged_responses(
     socket: &UdpSocket,
     envelope: &EnvelopeCodec,
-    behavior: Misbehavior,
-    query: &Value,
+    misbehavior: Misbehavior,
+    message: &Value,
 ) {
-    let received = ReceivedQuery {
-        name: str_field(query, "Name"),
-        id: u64_field(query, "ID") as u32,
-        ltime: u64_field(query, "LTime"),
-        reply_port: u64_field(query, "Port") as u16,
+    let query = ReceivedQuery {
+        name: str_field(message, "Name"),
+        id: u64_field(message, "ID") as u32,
+        ltime: u64_field(message, "LTime"),
+        reply_port: u64_field(message, "Port") as u16,
     };
-    for (index, response) in (behavior.packet_responses)(&received).iter().enumerate() {
+    for (index, response) in (misbehavior.packet_responses)(&query).iter().enumerate() {
         let _ = socket.send_to(
             &cluster::seal(envelope, response),
-            ("127.0.0.1", received.reply_port),
+            ("127.0.0.1", query.reply_port),
         );
-        // Pause, so that the receiver's socket buffer does not overflow.
-        if index % 32 == 31 {
+        if (index + 1) % BURST_PACKETS_MAX == 0 {
             std::thread::sleep(Duration::from_millis(2));
         }
     }
-    for response in (behavior.stream_responses)(&received) {
+    for response in (misbehavior.stream_responses)(&query) {
         let bytes = cluster::seal_stream(envelope, &wire::frame_for_stream(&response));
-        cluster::send_and_drain(received.reply_port, &bytes);
+        cluster::send_and_drain(query.reply_port, &bytes);
     }
 }

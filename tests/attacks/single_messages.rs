@@ -9,8 +9,8 @@ use crate::cases::plaintext::packet_of_queries;
 use crate::cluster::unique_id;
 use crate::common::raw::{encode_request, map};
 use crate::wire::{
-    ALIVE, DEAD, LEAVE, QUERY, SUSPECT, alive, compound, compressed, event, intent, list,
-    push_pull, serf_message, suspect_or_dead,
+    DEAD, LEAVE, QUERY, SUSPECT, alive, compound, compressed, intent, list, loopback_ip, push_pull,
+    serf_message, suspect_or_dead, user_event,
 };
 
 /// The encoded bytes of an attack, tagged with the transport that carries them.
@@ -29,11 +29,17 @@ pub(crate) enum AttackMessage {
 const DECOMPRESSED_BYTES_MAX: usize = 64 * 1024 - 1;
 /// A port without a listener.
 const CLOSED_PORT: u16 = 9;
+/// Size of the block of message indices that is reserved for each packet.
+const INDICES_PER_PACKET: u64 = 1024;
+/// Space reserved for the headers of the nested compound messages.
+const COMPOUND_OVERHEAD_BYTES: usize = 16;
+/// The type of the extension record that asks a node why a member has failed.
+const EXTENSION_DIAGNOSTICS_REQUEST: u8 = 5;
 
 /// Builds a compressed compound packet with as many messages as fit. `make_message` is called with consecutive indices
-/// from a block of 1024 that no other packet uses, so the agent cannot discard the messages as duplicates.
-fn full_packet(make_message: impl Fn(u64) -> Vec<u8>) -> AttackMessage {
-    let (first_index, mut packet_len) = (1024 * unique_id(), 16);
+/// from a block that no other packet uses, so the agent cannot discard the messages as duplicates.
+fn fill_packet(make_message: impl Fn(u64) -> Vec<u8>) -> AttackMessage {
+    let (first_index, mut packet_len) = (INDICES_PER_PACKET * unique_id(), COMPOUND_OVERHEAD_BYTES);
     let messages = (first_index..first_index + 1000)
         .map(make_message)
         .take_while(|message| {
@@ -63,7 +69,7 @@ fn numbered_names(count: u64, suffix: &str) -> Value {
 /// The name of an attack and the function that builds its message.
 type NamedAttack = (&'static str, fn() -> AttackMessage);
 
-/// All single-message attacks.
+/// All single-message attacks. Each name starts with the transport.
 pub(crate) const SINGLE_MESSAGE_ATTACKS: &[NamedAttack] = &[
     ("stream: empty push/pull", || {
         AttackMessage::Stream(push_pull(&[], b""))
@@ -75,31 +81,25 @@ pub(crate) const SINGLE_MESSAGE_ATTACKS: &[NamedAttack] = &[
         AttackMessage::Packet(packet_of_queries(r"\w{300}|"))
     }),
     ("packet: failure diagnosis queries", || {
-        full_packet(|index| {
+        fill_packet(|index| {
+            let subject = member_name(index);
+            let extension_header = [EXTENSION_DIAGNOSTICS_REQUEST, subject.len() as u8];
+            let payload = [&extension_header, subject.as_bytes()].concat();
             let fields = [
-                ("Addr", Value::Binary(vec![127, 0, 0, 1])),
+                ("Addr", loopback_ip()),
                 ("ID", index.into()),
-                ("LTime", (1000 + index / 1024).into()),
+                ("LTime", (1000 + index / INDICES_PER_PACKET).into()),
                 ("Name", "_serf_ping".into()),
-                (
-                    "Payload",
-                    Value::Binary(
-                        [
-                            &[5, member_name(index).len() as u8],
-                            member_name(index).as_bytes(),
-                        ]
-                        .concat(),
-                    ),
-                ),
+                ("Payload", Value::Binary(payload)),
             ];
             serf_message(QUERY, fields)
         })
     }),
     ("packet: new members", || {
-        full_packet(|index| alive(&format!("new{index}"), CLOSED_PORT, 1, "x"))
+        fill_packet(|index| alive(&format!("new{index}"), CLOSED_PORT, 1, "x"))
     }),
     ("packet: tag updates", || {
-        full_packet(|index| {
+        fill_packet(|index| {
             alive(
                 &member_name(index),
                 CLOSED_PORT,
@@ -109,25 +109,23 @@ pub(crate) const SINGLE_MESSAGE_ATTACKS: &[NamedAttack] = &[
         })
     }),
     ("packet: suspect messages", || {
-        full_packet(|index| suspect_or_dead(SUSPECT, &member_name(index), "x", 1))
+        fill_packet(|index| suspect_or_dead(SUSPECT, &member_name(index), "x", 1))
     }),
     ("packet: dead messages", || {
-        full_packet(|index| suspect_or_dead(DEAD, &member_name(index), "x", 1))
+        fill_packet(|index| suspect_or_dead(DEAD, &member_name(index), "x", 1))
     }),
     ("packet: events", || {
-        full_packet(|index| event(&format!("e{index}"), 1000 + index / 1024, b""))
+        fill_packet(|index| {
+            user_event(&format!("e{index}"), 1000 + index / INDICES_PER_PACKET, b"")
+        })
     }),
     ("packet: leave intents", || {
-        full_packet(|index| intent(LEAVE, &member_name(index), 1000 + index))
+        fill_packet(|index| intent(LEAVE, &member_name(index), 1000 + index))
     }),
     ("packet: new members with long names", || {
-        full_packet(|index| {
-            alive(
-                &format!("{index}{}", "n".repeat(100)),
-                CLOSED_PORT,
-                ALIVE.into(),
-                "x",
-            )
+        fill_packet(|index| {
+            let (long_name, incarnation) = (format!("{index}{}", "n".repeat(100)), 4);
+            alive(&long_name, CLOSED_PORT, incarnation, "x")
         })
     }),
     ("RPC: tags", || {
@@ -181,12 +179,12 @@ pub(crate) const SINGLE_MESSAGE_ATTACKS: &[NamedAttack] = &[
         )
     }),
     ("RPC: name filter that is slow to match", || {
-        let name = format!("((m|e|b|[a-z0-9-]){{0,20}}){{1,20}}!{}", unique_id());
-        rpc_request("members-filtered", map([("Name", name.into())]))
+        let pattern = format!("((m|e|b|[a-z0-9-]){{0,20}}){{1,20}}!{}", unique_id());
+        rpc_request("members-filtered", map([("Name", pattern.into())]))
     }),
     ("RPC: largest regex", || {
-        let name = format!(r"\w{{900}}|(a.*b){{99}}{}", unique_id());
-        rpc_request("members-filtered", map([("Name", name.into())]))
+        let pattern = format!(r"\w{{900}}|(a.*b){{99}}{}", unique_id());
+        rpc_request("members-filtered", map([("Name", pattern.into())]))
     }),
     ("RPC: monitor at trace level", || {
         rpc_request("monitor", map([("LogLevel", "trace".into())]))
@@ -196,7 +194,7 @@ pub(crate) const SINGLE_MESSAGE_ATTACKS: &[NamedAttack] = &[
             .map(|index| format!("\"t{index}\":\"x\""))
             .collect();
         let body = format!("{{{}}}", tags.join(","));
-        let head = "PUT /v1/agent/tags HTTP/1.1\r\nHost: ::1\r\nContent-Length:";
-        AttackMessage::Http(format!("{head} {}\r\n\r\n{body}", body.len()).into())
+        let header_prefix = "PUT /v1/agent/tags HTTP/1.1\r\nHost: ::1\r\nContent-Length:";
+        AttackMessage::Http(format!("{header_prefix} {}\r\n\r\n{body}", body.len()).into())
     }),
 ];

@@ -1,8 +1,8 @@
 //! Hand-encoded memberlist and Serf messages, valid and invalid, for use in attacks.
 //!
 //! These encoders are independent of the crate's own, so they can produce messages that a well-behaved node never
-//! would. Field names and type numbers are those of the Go implementation. The `Vsn` field holds the minimum,
-//! maximum and current protocol version of memberlist, followed by those of Serf.
+//! would. Field names and type numbers are those of the Go implementation. Functions are named after the message
+//! that they encode.
 
 use rmpv::Value;
 use weezl::BitOrder;
@@ -21,12 +21,13 @@ const PUSH_PULL: u8 = 6;
 const COMPOUND: u8 = 7;
 pub(crate) const USER_MESSAGE: u8 = 8;
 const COMPRESS: u8 = 9;
+pub(crate) const ENCRYPT: u8 = 10;
 pub(crate) const NACK: u8 = 11;
 
 // Serf's message types, which follow the type byte of a memberlist user message.
 pub(crate) const LEAVE: u8 = 0;
 pub(crate) const JOIN: u8 = 1;
-const SERF_STATE: u8 = 2;
+pub(crate) const SERF_STATE: u8 = 2;
 pub(crate) const USER_EVENT: u8 = 3;
 pub(crate) const QUERY: u8 = 4;
 const QUERY_RESPONSE: u8 = 5;
@@ -47,6 +48,11 @@ pub(crate) const TAG_FILTER: u8 = 1;
 /// The first byte of node metadata that holds tags.
 pub(crate) const TAGS_MAGIC_BYTE: u8 = 255;
 
+/// The `Vsn` field: the minimum, maximum and current protocol version of memberlist, followed by those of Serf.
+pub(crate) const PROTOCOL_VERSIONS: [u8; 6] = [1, 5, 2, 2, 5, 4];
+/// In a query, this flag requests an ack. In a reply, it marks the reply as an ack.
+const FLAG_ACK: u32 = 1;
+
 /// Encodes a memberlist message: a type byte followed by a MessagePack map.
 pub(crate) fn message<const N: usize>(message_type: u8, fields: [(&str, Value); N]) -> Vec<u8> {
     [&[message_type][..], &encode(&map(fields))].concat()
@@ -65,7 +71,8 @@ pub(crate) fn list<T: Into<Value>>(items: impl IntoIterator<Item = T>) -> Value 
     Value::Array(items.into_iter().map(Into::into).collect())
 }
 
-fn loopback_ip() -> Value {
+/// The value of an address field for 127.0.0.1.
+pub(crate) fn loopback_ip() -> Value {
     Value::Binary(vec![127, 0, 0, 1])
 }
 
@@ -92,7 +99,7 @@ pub(crate) fn alive(node: &str, port: u16, incarnation: u32, role: &str) -> Vec<
         ("Meta", Value::Binary(encode_role_tag(role))),
         ("Node", node.into()),
         ("Port", port.into()),
-        ("Vsn", Value::Binary(vec![1, 5, 2, 2, 5, 4])),
+        ("Vsn", Value::Binary(PROTOCOL_VERSIONS.to_vec())),
     ];
     message(ALIVE, fields)
 }
@@ -110,7 +117,7 @@ pub(crate) fn ping(seq: u32, node: &str) -> Vec<u8> {
     message(PING, [("Node", node.into()), ("SeqNo", seq.into())])
 }
 
-/// A join or leave intent.
+/// A join or leave intent, the Serf message that marks a join or leave as deliberate.
 pub(crate) fn intent(message_type: u8, node: &str, ltime: u64) -> Vec<u8> {
     serf_message(
         message_type,
@@ -118,7 +125,7 @@ pub(crate) fn intent(message_type: u8, node: &str, ltime: u64) -> Vec<u8> {
     )
 }
 
-pub(crate) fn event(name: &str, ltime: u64, payload: &[u8]) -> Vec<u8> {
+pub(crate) fn user_event(name: &str, ltime: u64, payload: &[u8]) -> Vec<u8> {
     let fields = [
         ("CC", false.into()),
         ("LTime", ltime.into()),
@@ -146,8 +153,7 @@ impl Query<'_> {
         let fields = [
             ("Addr", loopback_ip()),
             ("Filters", Value::Array(filters)),
-            // Flag 1 requests an ack.
-            ("Flags", 1.into()),
+            ("Flags", FLAG_ACK.into()),
             ("ID", self.id.into()),
             ("LTime", self.ltime.into()),
             ("Name", self.name.into()),
@@ -172,12 +178,18 @@ pub(crate) fn node_filter(node: &str) -> Vec<u8> {
     [&[NODE_FILTER][..], &encode(&list([node]))].concat()
 }
 
-/// A reply to a query. Bit 0 of `flags` marks it as an ack instead of a response.
-pub(crate) fn response(from: &str, id: u32, ltime: u64, flags: u32, payload: &[u8]) -> Vec<u8> {
+/// A reply to a query. It is an ack if `flags` contains `FLAG_ACK`, and otherwise a response.
+pub(crate) fn query_reply(
+    from: &str,
+    query_id: u32,
+    ltime: u64,
+    flags: u32,
+    payload: &[u8],
+) -> Vec<u8> {
     let fields = [
         ("Flags", flags.into()),
         ("From", from.into()),
-        ("ID", id.into()),
+        ("ID", query_id.into()),
         ("LTime", ltime.into()),
         ("Payload", payload.into()),
     ];
@@ -185,13 +197,13 @@ pub(crate) fn response(from: &str, id: u32, ltime: u64, flags: u32, payload: &[u
 }
 
 /// A message to be relayed to a port of the loopback address.
-pub(crate) fn relay(port: u16, name: &str, payload: &[u8]) -> Vec<u8> {
+pub(crate) fn relay(port: u16, node: &str, payload: &[u8]) -> Vec<u8> {
     let destination = map([
         ("IP", loopback_ip()),
         ("Port", port.into()),
         ("Zone", "".into()),
     ]);
-    let header = encode(&map([("DestAddr", destination), ("DestName", name.into())]));
+    let header = encode(&map([("DestAddr", destination), ("DestName", node.into())]));
     [&[USER_MESSAGE, RELAY][..], &header, payload].concat()
 }
 
@@ -223,7 +235,7 @@ pub(crate) fn node_state(node: &str, port: u16, incarnation: u32, state: u8) -> 
         ("Name", node.into()),
         ("Port", port.into()),
         ("State", state.into()),
-        ("Vsn", Value::Binary(vec![1, 5, 2, 2, 5, 4])),
+        ("Vsn", Value::Binary(PROTOCOL_VERSIONS.to_vec())),
     ])
 }
 

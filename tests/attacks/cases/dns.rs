@@ -7,14 +7,22 @@ use crate::case::AttackCase;
 
 /// A DNS message with one question of type ANY for `all.serf`, the name that lists every member.
 const ANY_QUESTION: &[u8] = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x03all\x04serf\0\0\xff\0\x01";
+/// How long idle clients stay connected.
+const IDLE_DURATION: Duration = Duration::from_millis(300);
+
 /// A DNS message with one question of type A, for a name that consists of `label_count` one-byte labels.
 fn long_name_question(label_count: usize) -> Vec<u8> {
     let header = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0";
-    [header, &*b"\x01a".repeat(label_count), b"\0\0\x01\0\x01"].concat()
+    let name = b"\x01a".repeat(label_count);
+    // The root label, followed by type A and class IN.
+    let trailer = b"\0\0\x01\0\x01";
+    [header, &name[..], trailer].concat()
 }
 
-/// How long idle clients stay connected.
-const IDLE_DURATION: Duration = Duration::from_millis(300);
+/// Prefixes a DNS message with its 16-bit length, as TCP requires.
+fn frame_for_tcp(message: &[u8]) -> Vec<u8> {
+    [&(message.len() as u16).to_be_bytes(), message].concat()
+}
 
 pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
@@ -30,8 +38,7 @@ pub(crate) const CASES: &[AttackCase] = &[
             for label_count in [127, 600, 32_000] {
                 let question = long_name_question(label_count);
                 cluster.send_dns_questions(&question, 500);
-                let framed_question =
-                    [&(question.len() as u16).to_be_bytes(), &question[..]].concat();
+                let framed_question = frame_for_tcp(&question);
                 drop(cluster.connect_dns(&framed_question.repeat(10)));
             }
         },
@@ -40,9 +47,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "128 DNS clients that request all members and never read",
         retained_mib_max: 0,
         attack: |cluster| {
-            // Over TCP, each message is prefixed with its length.
-            let framed_question =
-                [&(ANY_QUESTION.len() as u16).to_be_bytes(), ANY_QUESTION].concat();
+            let framed_question = frame_for_tcp(ANY_QUESTION);
             let clients = (0..128).map(|_| cluster.connect_dns(&framed_question.repeat(5000)));
             let clients: Vec<_> = clients.collect();
             std::thread::sleep(IDLE_DURATION);

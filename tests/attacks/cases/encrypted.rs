@@ -8,11 +8,13 @@ use std::time::Duration;
 use crate::case::AttackCase;
 use crate::cluster::{AttackCluster, hold_open, unique_id};
 use crate::wire::{
-    KEY_REQUEST, Query, alive, event, frame_for_stream, message, node_filter, push_pull,
+    KEY_REQUEST, Query, alive, frame_for_stream, message, node_filter, push_pull, user_event,
 };
 
 use super::plaintext;
 
+/// A port without a listener.
+const CLOSED_PORT: u16 = 9;
 const MIB: usize = 1024 * 1024;
 
 pub(crate) const CASES: &[AttackCase] = &[
@@ -49,18 +51,19 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        // Valid messages in plaintext, which the agent must reject.
+        // The messages are valid, but the agent must reject them because they are not encrypted.
         name: "without the key: plaintext messages",
         retained_mib_max: 0,
         attack: |cluster| {
-            cluster.send_raw_packets((0..5000).map(|i| alive(&format!("plain{i}"), 9, 1, "web")));
+            cluster.send_raw_packets(
+                (0..5000).map(|index| alive(&format!("plain{index}"), CLOSED_PORT, 1, "web")),
+            );
             for _ in 0..20 {
                 cluster.send_raw_stream(&push_pull(&[], &vec![0; MIB]));
             }
         },
     },
     AttackCase {
-        // Each filter is a regular expression that is expensive to compile.
         name: "with the key: queries with 33 expensive filters",
         retained_mib_max: 0,
         attack: plaintext::send_expensive_queries,
@@ -69,18 +72,18 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "with the key: use-key and remove-key for unknown keys",
         retained_mib_max: 0,
         attack: |cluster| {
-            let key_request = |i: u32| {
-                let name = ["_serf_use-key", "_serf_remove-key"][(i % 2) as usize];
-                key_query(cluster, name, &[i as u8; 16])
+            let unknown_key_query = |index: u32| {
+                let name = ["_serf_use-key", "_serf_remove-key"][(index % 2) as usize];
+                key_query(cluster, name, &[index as u8; 16])
             };
-            cluster.send_packets((0..2000).map(key_request));
+            cluster.send_packets((0..2000).map(unknown_key_query));
         },
     },
     AttackCase {
         name: "with the key: internal queries without a payload",
         retained_mib_max: 0,
         attack: |cluster| {
-            let names = [
+            let query_names = [
                 "_serf_install-key",
                 "_serf_use-key",
                 "_serf_remove-key",
@@ -89,24 +92,25 @@ pub(crate) const CASES: &[AttackCase] = &[
                 "_serf_ping",
                 "_serf_other",
             ];
-            let make_query = |i: u32| {
-                let mut query = unfiltered_query(cluster, names[(i % 7) as usize]);
+            let internal_query = |index: u32| {
+                let mut query =
+                    unfiltered_query(cluster, query_names[index as usize % query_names.len()]);
                 // The payload is either empty or a key request (type 7) with a malformed body.
-                query.payload = if i.is_multiple_of(3) {
+                query.payload = if index.is_multiple_of(3) {
                     b""
                 } else {
                     b"\x07\xff\xff"
                 };
                 query.encode()
             };
-            cluster.send_packets((0..2000).map(make_query));
+            cluster.send_packets((0..2000).map(internal_query));
         },
     },
     AttackCase {
         name: "with the key: four streams of 9 MB",
         retained_mib_max: 0,
         attack: |cluster| {
-            let event = frame_for_stream(&event("large", 5, &vec![0; 9 * MIB]));
+            let event = frame_for_stream(&user_event("large", 5, &vec![0; 9 * MIB]));
             let sealed_event = cluster.seal_stream(&event);
             for _ in 0..4 {
                 cluster.send_raw_stream(&sealed_event);
@@ -124,13 +128,14 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        // Every event has a different name, and a hundred share each Lamport time.
+        // A hundred events share each Lamport time.
         name: "with the key: 20,000 events with unique names",
         retained_mib_max: 0,
         attack: |cluster| {
             let first_ltime = 1000 * unique_id();
-            let make_event = |i: u64| event(&format!("own{i}"), first_ltime + i / 100, b"x");
-            cluster.send_packets((0..20_000).map(make_event));
+            let uniquely_named_event =
+                |index: u64| user_event(&format!("own{index}"), first_ltime + index / 100, b"x");
+            cluster.send_packets((0..20_000).map(uniquely_named_event));
             std::thread::sleep(Duration::from_millis(200));
         },
     },
@@ -139,13 +144,13 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "with the key: 4000 install-key queries",
         retained_mib_max: 0,
         attack: |cluster| {
-            let install_query = |i: u32| {
+            let install_key_query = |index: u32| {
                 let mut key = [0; 32];
-                key[..4].copy_from_slice(&i.to_be_bytes());
+                key[..4].copy_from_slice(&index.to_be_bytes());
                 key[4..12].copy_from_slice(&unique_id().to_be_bytes());
                 key_query(cluster, "_serf_install-key", &key)
             };
-            cluster.send_packets((0..4000).map(install_query));
+            cluster.send_packets((0..4000).map(install_key_query));
         },
     },
 ];
@@ -157,6 +162,7 @@ fn unfiltered_query<'a>(cluster: &AttackCluster, name: &'a str) -> Query<'a> {
         payload: b"",
         filters: Vec::new(),
         id: unique_id() as u32,
+        // Consecutive queries share a Lamport time, so that the query clock advances slowly.
         ltime: 100 + unique_id() / 64,
         reply_port: cluster.reply_port(),
         timeout_nanos: 5_000_000_000,

@@ -19,9 +19,9 @@ pub(crate) const CASES: &[AttackCase] = &[
         retained_mib_max: 0,
         attack: |cluster| {
             let body = "1\r\nx\r\n".repeat(60_000);
-            let head =
+            let request_head =
                 "PUT /v1/event/fire/e HTTP/1.1\r\nHost: ::1\r\nTransfer-Encoding: chunked\r\n\r\n";
-            drop(connect_clients(cluster, &format!("{head}{body}")));
+            drop(connect_clients(cluster, &format!("{request_head}{body}")));
         },
     },
     AttackCase {

@@ -1,7 +1,7 @@
 //! Attacks by a malicious member.
 //!
 //! The attacker has the encryption key and acks probes correctly, so the victim treats it as a verified member. It
-//! then forges query responses, coordinates, failure claims, tags and push/pull state.
+//! then forges query responses, coordinates, membership updates, tags and push/pull state.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -14,34 +14,37 @@ use crate::cluster::{AttackCluster, unique_id};
 use crate::common::raw::{encode, map};
 use crate::malicious_member::{MaliciousMember, Misbehavior, ReceivedQuery};
 use crate::wire::{
-    ALIVE, DEAD, KEY_RESPONSE, STATE_DEAD, STATE_LEFT, SUSPECT, alive, intent, list, message,
-    node_state, push_pull, response, suspect_or_dead,
+    ALIVE, DEAD, JOIN, KEY_RESPONSE, LEAVE, PROTOCOL_VERSIONS, STATE_DEAD, STATE_LEFT, SUSPECT,
+    alive, intent, list, loopback_ip, message, node_state, push_pull, query_reply, suspect_or_dead,
 };
 
 /// A port without a listener.
 const CLOSED_PORT: u16 = 9;
+/// The byte that precedes the coordinate in the payload of an ack.
+const PING_PAYLOAD_VERSION: u8 = 1;
 
 pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         name: "2000 spoofed replies to each query",
         retained_mib_max: 0,
         attack: |cluster| {
-            let behavior = Misbehavior {
+            let misbehavior = Misbehavior {
                 packet_responses: |query| {
-                    let forged_response = |i: u32| {
-                        response(
-                            &format!("spoof{i}"),
+                    // The flags alternate between a response and an ack.
+                    let forged_reply = |index: u32| {
+                        query_reply(
+                            &format!("spoof{index}"),
                             query.id,
                             query.ltime,
-                            i % 2,
+                            index % 2,
                             &[b'x'; 800],
                         )
                     };
-                    (0..2000).map(forged_response).collect()
+                    (0..2000).map(forged_reply).collect()
                 },
                 ..Misbehavior::NONE
             };
-            let _attacker = MaliciousMember::join(cluster, behavior);
+            let _attacker = MaliciousMember::join(cluster, misbehavior);
             run_query(cluster, "first");
             run_query(cluster, "second");
         },
@@ -50,11 +53,11 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "58 list-keys responses of 64 KB",
         retained_mib_max: 0,
         attack: |cluster| {
-            let behavior = Misbehavior {
+            let misbehavior = Misbehavior {
                 stream_responses: |query| forged_key_responses(query, 58, 64 * 1024),
                 ..Misbehavior::NONE
             };
-            let _attacker = MaliciousMember::join(cluster, behavior);
+            let _attacker = MaliciousMember::join(cluster, misbehavior);
             cluster.pipeline_requests([("list-keys", Value::Nil)]);
         },
     },
@@ -62,11 +65,11 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "list-keys responses with 20,000 unknown keys",
         retained_mib_max: 0,
         attack: |cluster| {
-            let behavior = Misbehavior {
+            let misbehavior = Misbehavior {
                 packet_responses: |query| forged_key_responses(query, 100, 8_000),
                 ..Misbehavior::NONE
             };
-            let _attacker = MaliciousMember::join(cluster, behavior);
+            let _attacker = MaliciousMember::join(cluster, misbehavior);
             cluster.pipeline_requests([("list-keys", Value::Nil)]);
         },
     },
@@ -74,7 +77,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "non-finite and oversized coordinates",
         retained_mib_max: 0,
         attack: |cluster| {
-            let behavior = Misbehavior {
+            let misbehavior = Misbehavior {
                 ack_payload: || match unique_id() % 4 {
                     0 => coordinate_payload(f64::NAN, 8),
                     1 => coordinate_payload(f64::INFINITY, 8),
@@ -83,29 +86,33 @@ pub(crate) const CASES: &[AttackCase] = &[
                 },
                 ..Misbehavior::NONE
             };
-            let attacker = MaliciousMember::join(cluster, behavior);
+            let attacker = MaliciousMember::join(cluster, misbehavior);
             std::thread::sleep(Duration::from_secs(2));
             let body = map([("Node", attacker.name.as_str().into())]);
             cluster.pipeline_requests([("get-coordinate", body)]);
         },
     },
     AttackCase {
-        // Suspect and dead messages about all three honest nodes, with rising incarnation numbers.
-        name: "repeated false failure claims about all nodes",
+        // The incarnation numbers keep rising, so that each refutation is overridden in turn.
+        name: "false suspect and dead messages about all nodes",
         retained_mib_max: 0,
         attack: |cluster| {
             let attacker = MaliciousMember::join(cluster, Misbehavior::NONE);
-            let failure_claim = |i: u32| {
-                let kind = if i.is_multiple_of(2) { SUSPECT } else { DEAD };
+            let failure_update = |index: u32| {
+                let message_type = if index.is_multiple_of(2) {
+                    SUSPECT
+                } else {
+                    DEAD
+                };
                 suspect_or_dead(
-                    kind,
-                    ["n1", "p1", "p2"][(i % 3) as usize],
+                    message_type,
+                    ["n1", "p1", "p2"][(index % 3) as usize],
                     &attacker.name,
-                    i / 30,
+                    index / 30,
                 )
             };
             for round in 0..20 {
-                cluster.send_packets((0..50).map(|i| failure_claim(50 * round + i)));
+                cluster.send_packets((0..50).map(|index| failure_update(50 * round + index)));
                 std::thread::sleep(Duration::from_millis(20));
             }
         },
@@ -115,12 +122,12 @@ pub(crate) const CASES: &[AttackCase] = &[
         retained_mib_max: 0,
         attack: |cluster| {
             let attacker = MaliciousMember::join(cluster, Misbehavior::NONE);
-            let tag_update = |i| {
+            let tag_update = |index| {
                 alive(
                     &attacker.name,
                     attacker.port,
-                    i,
-                    &format!("{i}{}", "x".repeat(400)),
+                    index,
+                    &format!("{index}{}", "x".repeat(400)),
                 )
             };
             cluster.send_packets((2..3000).map(tag_update));
@@ -131,7 +138,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         retained_mib_max: 0,
         attack: |cluster| {
             let attacker = MaliciousMember::join(cluster, Misbehavior::NONE);
-            // Malformed tag encodings: a huge map, a truncated map, deeply nested arrays, a reserved MessagePack
+            // A huge map, a truncated map, deeply nested arrays, a reserved MessagePack
             // marker, and garbage.
             let malformed_metas: [&[u8]; 5] = [
                 b"\xff\xdf\xff\xff\xff\xff",
@@ -140,14 +147,17 @@ pub(crate) const CASES: &[AttackCase] = &[
                 b"\xff\xc1",
                 &[0xff; 512],
             ];
-            let malformed_alive = |i: u32| {
+            let malformed_alive = |index: u32| {
                 let fields = [
-                    ("Addr", Value::Binary(vec![127, 0, 0, 1])),
-                    ("Incarnation", i.into()),
-                    ("Meta", malformed_metas[i as usize % 5].into()),
+                    ("Addr", loopback_ip()),
+                    ("Incarnation", index.into()),
+                    (
+                        "Meta",
+                        malformed_metas[index as usize % malformed_metas.len()].into(),
+                    ),
                     ("Node", attacker.name.as_str().into()),
                     ("Port", attacker.port.into()),
-                    ("Vsn", Value::Binary(vec![1, 5, 2, 2, 5, 4])),
+                    ("Vsn", Value::Binary(PROTOCOL_VERSIONS.to_vec())),
                 ];
                 message(ALIVE, fields)
             };
@@ -159,16 +169,18 @@ pub(crate) const CASES: &[AttackCase] = &[
         retained_mib_max: 0,
         attack: |cluster| {
             let attacker = MaliciousMember::join(cluster, Misbehavior::NONE);
-            // The member alternates between leave (0) and join (1) intents.
-            let make_intent = |i: u64| intent((i % 2) as u8, &attacker.name, 200 + i);
-            cluster.send_packets((0..5000).map(make_intent));
+            let alternating_intent = |index: u64| {
+                let message_type = if index.is_multiple_of(2) { LEAVE } else { JOIN };
+                intent(message_type, &attacker.name, 200 + index)
+            };
+            cluster.send_packets((0..5000).map(alternating_intent));
         },
     },
     AttackCase {
         name: "join target that sends an endless stream",
         retained_mib_max: 0,
         attack: |cluster| {
-            let behavior = Misbehavior {
+            let misbehavior = Misbehavior {
                 serve_stream: |mut stream| {
                     // The join target declares a user message of almost 2 GiB and sends data forever.
                     let header = b"\x08\x81\xaaUserMsgLen\xce\x7f\x00\x00\x00";
@@ -177,45 +189,43 @@ pub(crate) const CASES: &[AttackCase] = &[
                 },
                 ..Misbehavior::NONE
             };
-            join_malicious_member(cluster, behavior);
+            join_malicious_member(cluster, misbehavior);
         },
     },
     AttackCase {
-        // The join target accepts the push/pull and never responds.
         name: "join target that never responds",
         retained_mib_max: 0,
         attack: |cluster| {
-            let behavior = Misbehavior {
+            let misbehavior = Misbehavior {
                 serve_stream: |mut stream| {
                     let _ = stream.read_to_end(&mut Vec::new());
                 },
                 ..Misbehavior::NONE
             };
-            join_malicious_member(cluster, behavior);
+            join_malicious_member(cluster, misbehavior);
         },
     },
     AttackCase {
-        // The join target responds with a huge state in which every node has left.
         name: "join target that reports 50,000 left members",
         retained_mib_max: 0,
         attack: |cluster| {
-            let behavior = Misbehavior {
+            let misbehavior = Misbehavior {
                 serve_stream: |stream| {
-                    let nodes = (0..50_000)
-                        .map(|i| node_state(&format!("ghost{i}"), CLOSED_PORT, 1, STATE_LEFT));
+                    let nodes = (0..50_000).map(|index| {
+                        node_state(&format!("ghost{index}"), CLOSED_PORT, 1, STATE_LEFT)
+                    });
                     respond_with_state(stream, &push_pull(&nodes.collect::<Vec<_>>(), b""));
                 },
                 ..Misbehavior::NONE
             };
-            join_malicious_member(cluster, behavior);
+            join_malicious_member(cluster, misbehavior);
         },
     },
     AttackCase {
-        // The join target reports all three honest nodes as dead.
         name: "join target that reports all nodes as dead",
         retained_mib_max: 0,
         attack: |cluster| {
-            let behavior = Misbehavior {
+            let misbehavior = Misbehavior {
                 serve_stream: |stream| {
                     let dead_nodes =
                         ["n1", "p1", "p2"].map(|node| node_state(node, CLOSED_PORT, 3, STATE_DEAD));
@@ -223,19 +233,18 @@ pub(crate) const CASES: &[AttackCase] = &[
                 },
                 ..Misbehavior::NONE
             };
-            join_malicious_member(cluster, behavior);
+            join_malicious_member(cluster, misbehavior);
         },
     },
     AttackCase {
-        // A name conflict: alive messages for one name alternate between two addresses.
         name: "name conflict between two addresses",
         retained_mib_max: 0,
         attack: |cluster| {
             let attacker = MaliciousMember::join(cluster, Misbehavior::NONE);
-            for i in 0..200 {
+            for index in 0..200 {
                 cluster.send_packets([
-                    alive(&attacker.name, CLOSED_PORT, 10 + 2 * i, "other"),
-                    alive(&attacker.name, attacker.port, 11 + 2 * i, "liar"),
+                    alive(&attacker.name, CLOSED_PORT, 10 + 2 * index, "other"),
+                    alive(&attacker.name, attacker.port, 11 + 2 * index, "liar"),
                 ]);
             }
         },
@@ -262,9 +271,9 @@ fn run_query(cluster: &AttackCluster, name: &str) {
 }
 
 /// Adds a malicious member to the cluster and has five clients ask the victim to join it. The victim opens a
-/// push/pull for each, which `behavior.serve_stream` handles.
-fn join_malicious_member(cluster: &AttackCluster, behavior: Misbehavior) {
-    let attacker = MaliciousMember::join(cluster, behavior);
+/// push/pull for each, which `misbehavior.serve_stream` handles.
+fn join_malicious_member(cluster: &AttackCluster, misbehavior: Misbehavior) {
+    let attacker = MaliciousMember::join(cluster, misbehavior);
     let addresses = list([format!("127.0.0.1:{}", attacker.port)]);
     let body = map([("Existing", addresses), ("Replay", false.into())]);
     // Do not wait for the joins to complete, which may take a long time.
@@ -277,8 +286,8 @@ fn join_malicious_member(cluster: &AttackCluster, behavior: Misbehavior) {
 
 /// Responds to any push/pull with this state, encrypted with the cluster's key.
 fn respond_with_state(mut stream: TcpStream, state: &[u8]) {
-    let envelope = crate::cluster::envelope(true);
-    let bytes = crate::cluster::seal_stream_reply(&envelope, state);
+    let envelope = crate::cluster::new_envelope(true);
+    let bytes = crate::cluster::seal_stream_response(&envelope, state);
     let _ = stream.write_all(&bytes);
     let _ = stream.set_read_timeout(Some(Duration::from_secs(1)));
     let _ = stream.read_to_end(&mut Vec::new());
@@ -289,7 +298,8 @@ fn forged_key_responses(query: &ReceivedQuery, count: u32, response_len: usize) 
     if query.name != "_serf_list-keys" {
         return Vec::new();
     }
-    let forged_response = |i| {
+    let forged_response = |index| {
+        // A 32-byte key has 44 characters in Base64.
         let keys = (0..response_len / 40).map(|_| format!("{:044}", unique_id()));
         let fields = [
             ("Keys", list(keys)),
@@ -297,8 +307,8 @@ fn forged_key_responses(query: &ReceivedQuery, count: u32, response_len: usize) 
             ("PrimaryKey", "".into()),
             ("Result", true.into()),
         ];
-        response(
-            &format!("holder{i}"),
+        query_reply(
+            &format!("holder{index}"),
             query.id,
             query.ltime,
             0,
@@ -308,14 +318,13 @@ fn forged_key_responses(query: &ReceivedQuery, count: u32, response_len: usize) 
     (0..count).map(forged_response).collect()
 }
 
-/// An ack payload with a network coordinate whose every component is `value`.
-fn coordinate_payload(value: f64, dimensions: usize) -> Vec<u8> {
+/// An ack payload with a network coordinate whose every component is `component`.
+fn coordinate_payload(component: f64, dimension_count: usize) -> Vec<u8> {
     let fields = map([
-        ("Adjustment", value.into()),
-        ("Error", value.into()),
-        ("Height", value.into()),
-        ("Vec", list(vec![value; dimensions])),
+        ("Adjustment", component.into()),
+        ("Error", component.into()),
+        ("Height", component.into()),
+        ("Vec", list(vec![component; dimension_count])),
     ]);
-    // The first byte is the version of Serf's ping payload.
-    [&[1][..], &encode(&fields)].concat()
+    [&[PING_PAYLOAD_VERSION][..], &encode(&fields)].concat()
 }

@@ -15,10 +15,10 @@ use crate::cluster::{AttackCluster, hold_open, unique_id};
 use crate::common::raw::{encode, map};
 use crate::wire::{
     ACK, ALIVE, CONFLICT_RESPONSE, DEAD, INDIRECT_PING, JOIN, LEAVE, NACK, NODE_FILTER, PING,
-    QUERY, Query, STATE_ALIVE, STATE_DEAD, STATE_LEFT, SUSPECT, TAG_FILTER, TAGS_MAGIC_BYTE,
-    USER_EVENT, USER_MESSAGE, alive, compound, compressed, event, frame_for_stream, intent, list,
-    message, node_state, ping, push_pull, relay, response, retained_event, serf_message,
-    serf_state, suspect_or_dead, tag_filter,
+    PROTOCOL_VERSIONS, QUERY, Query, SERF_STATE, STATE_ALIVE, STATE_DEAD, STATE_LEFT, SUSPECT,
+    TAG_FILTER, TAGS_MAGIC_BYTE, USER_EVENT, USER_MESSAGE, alive, compound, compressed,
+    frame_for_stream, intent, list, loopback_ip, message, node_state, ping, push_pull, query_reply,
+    relay, retained_event, serf_message, serf_state, suspect_or_dead, tag_filter, user_event,
 };
 
 /// A port without a listener.
@@ -46,11 +46,11 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "2000 queries with unique filters",
         retained_mib_max: 0,
         attack: |cluster| {
-            let query = |i: u32| {
-                let filter = tag_filter(&format!("\\w{{200}}{i}-{}", unique_id()));
-                filtered_query(cluster, i, vec![filter; 4])
+            let uniquely_filtered_query = |index: u32| {
+                let filter = tag_filter(&format!("\\w{{200}}{index}-{}", unique_id()));
+                filtered_query(cluster, index, vec![filter; 4])
             };
-            cluster.send_packets((0..2000).map(query));
+            cluster.send_packets((0..2000).map(uniquely_filtered_query));
         },
     },
     AttackCase {
@@ -58,12 +58,12 @@ pub(crate) const CASES: &[AttackCase] = &[
         // Received queries are kept for an hour, so that clients can still respond.
         retained_mib_max: 8,
         attack: |cluster| {
-            let query = |i| {
-                let mut query = unfiltered_query(cluster, i);
+            let long_lived_query = |index| {
+                let mut query = unfiltered_query(cluster, index);
                 query.timeout_nanos = i64::MAX;
                 query.encode()
             };
-            cluster.send_packets((0..16_384).map(query));
+            cluster.send_packets((0..16_384).map(long_lived_query));
         },
     },
     AttackCase {
@@ -73,19 +73,23 @@ pub(crate) const CASES: &[AttackCase] = &[
         retained_mib_max: 0,
         attack: |cluster| {
             let dead_message = |offset| suspect_or_dead(DEAD, "n1", "x", u32::MAX - offset);
-            cluster.send_packets((0..200).map(|i| dead_message(i % 3)));
+            cluster.send_packets((0..200).map(|index| dead_message(index % 3)));
         },
     },
     AttackCase {
         name: "5000 suspect and dead messages about all nodes",
         retained_mib_max: 0,
         attack: |cluster| {
-            let failure_claim = |i: u32| {
-                let kind = if i.is_multiple_of(2) { SUSPECT } else { DEAD };
-                let node = ["n1", "p1", "p2"][(i % 3) as usize];
-                suspect_or_dead(kind, node, "x", i / 50)
+            let failure_update = |index: u32| {
+                let message_type = if index.is_multiple_of(2) {
+                    SUSPECT
+                } else {
+                    DEAD
+                };
+                let node = ["n1", "p1", "p2"][(index % 3) as usize];
+                suspect_or_dead(message_type, node, "x", index / 50)
             };
-            cluster.send_packets((0..5000).map(failure_claim));
+            cluster.send_packets((0..5000).map(failure_update));
         },
     },
     AttackCase {
@@ -110,18 +114,17 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "push/pull with 100,000 nodes",
         retained_mib_max: 0,
         attack: |cluster| {
-            let nodes =
-                (0..100_000).map(|i| node_state(&format!("many{i}"), CLOSED_PORT, 1, STATE_LEFT));
+            let nodes = (0..100_000)
+                .map(|index| node_state(&format!("many{index}"), CLOSED_PORT, 1, STATE_LEFT));
             cluster.send_stream(&push_pull(&nodes.collect::<Vec<_>>(), b""));
         },
     },
     AttackCase {
-        // A push/pull whose Serf state refers only to unknown members.
         name: "push/pull with 200,000 unknown member names",
         retained_mib_max: 0,
         attack: |cluster| {
-            let status_ltimes = (0..200_000).map(|i| (format!("name{i}").into(), 5.into()));
-            let left_members = list((0..200_000).map(|i| format!("left{i}")));
+            let status_ltimes = (0..200_000).map(|index| (format!("name{index}").into(), 5.into()));
+            let left_members = list((0..200_000).map(|index| format!("left{index}")));
             let state = serf_state(status_ltimes.collect(), left_members, Vec::new());
             cluster.send_stream(&push_pull(&[], &state));
         },
@@ -147,11 +150,11 @@ pub(crate) const CASES: &[AttackCase] = &[
             // Hand-encode a Serf state whose only field is an array or a map that declares 4.5 million entries,
             // followed by that many three-byte strings.
             for field_header in [&b"\xabLeftMembers\xdd"[..], b"\xacStatusLTimes\xdf"] {
-                let count = 4_500_000_u32;
-                let mut state = [b"\x02\x81", field_header, &count.to_be_bytes()].concat();
-                let name =
+                let name_count = 4_500_000_u32;
+                let mut state = [b"\x02\x81", field_header, &name_count.to_be_bytes()].concat();
+                let encode_name =
                     |index: u32| [0xa3, index as u8, (index >> 8) as u8, (index >> 16) as u8];
-                state.extend((0..count).flat_map(name));
+                state.extend((0..name_count).flat_map(encode_name));
                 cluster.send_stream(&push_pull(&[], &state));
             }
         },
@@ -162,15 +165,15 @@ pub(crate) const CASES: &[AttackCase] = &[
         retained_mib_max: 24,
         attack: |cluster| {
             let tags = (0..100).map(|index| (format!("{index:02}").into(), "".into()));
-            let tags = [&[TAGS_MAGIC_BYTE][..], &encode(&Value::Map(tags.collect()))].concat();
+            let meta = [&[TAGS_MAGIC_BYTE][..], &encode(&Value::Map(tags.collect()))].concat();
             let tagged_alive = |index: u32| {
                 let fields = [
-                    ("Addr", Value::Binary(vec![127, 0, 0, 1])),
+                    ("Addr", loopback_ip()),
                     ("Incarnation", 1.into()),
-                    ("Meta", Value::Binary(tags.clone())),
+                    ("Meta", Value::Binary(meta.clone())),
                     ("Node", format!("tagged{index}").into()),
                     ("Port", CLOSED_PORT.into()),
-                    ("Vsn", Value::Binary(vec![1, 5, 2, 2, 5, 4])),
+                    ("Vsn", Value::Binary(PROTOCOL_VERSIONS.to_vec())),
                 ];
                 message(ALIVE, fields)
             };
@@ -223,8 +226,9 @@ pub(crate) const CASES: &[AttackCase] = &[
                 &[SUSPECT],
                 &[USER_MESSAGE, USER_EVENT],
             ];
-            let make_message =
-                |index: usize| compressed(&[type_prefixes[index % 5], &fields].concat());
+            let make_message = |index: usize| {
+                compressed(&[type_prefixes[index % type_prefixes.len()], &fields].concat())
+            };
             cluster.send_packets((0..1000).map(make_message));
         },
     },
@@ -233,7 +237,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         retained_mib_max: 0,
         attack: |cluster| {
             // A Serf state whose `Events` field is an array of a million nils.
-            let mut bytes = vec![2, 0x86, 0xa6];
+            let mut bytes = vec![SERF_STATE, 0x86, 0xa6];
             bytes.extend(b"Events\xdd\x00\x0f\x42\x40");
             bytes.extend([0xc0].repeat(1_000_000));
             cluster.send_stream(&push_pull(&[], &bytes));
@@ -244,16 +248,16 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "name conflict with spoofed votes",
         retained_mib_max: 0,
         attack: |cluster| {
-            for i in 0..50 {
-                cluster.send_packets([alive("n1", CLOSED_PORT, 5 + i, "false")]);
+            for index in 0..50 {
+                cluster.send_packets([alive("n1", CLOSED_PORT, 5 + index, "false")]);
                 let vote = |voter: u32| {
                     let fields = [
                         ("Name", "n1".into()),
-                        ("Addr", Value::Binary(vec![127, 0, 0, 1])),
+                        ("Addr", loopback_ip()),
                         ("Port", CLOSED_PORT.into()),
                     ];
                     let body = message(CONFLICT_RESPONSE, fields);
-                    response(&format!("voter{voter}"), i, u64::from(i), 0, &body)
+                    query_reply(&format!("voter{voter}"), index, u64::from(index), 0, &body)
                 };
                 cluster.send_packets((0..200).map(vote));
             }
@@ -269,7 +273,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         // Members are kept until they have failed and been reaped.
         retained_mib_max: 16,
         attack: |cluster| {
-            let spoofed_alive = |i| alive(&format!("spoofed{i}"), CLOSED_PORT, 1, "web");
+            let spoofed_alive = |index| alive(&format!("spoofed{index}"), CLOSED_PORT, 1, "web");
             cluster.send_packets((0..20_000).map(spoofed_alive));
             // The spoofed members are suspected and declared failed like any other member.
             std::thread::sleep(Duration::from_secs(1));
@@ -279,11 +283,11 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "member that flaps 5000 times",
         retained_mib_max: 0,
         attack: |cluster| {
-            let state_change = |i: u32| {
-                if i.is_multiple_of(2) {
-                    alive("flapping", CLOSED_PORT, i, &format!("tag{i}"))
+            let state_change = |index: u32| {
+                if index.is_multiple_of(2) {
+                    alive("flapping", CLOSED_PORT, index, &format!("tag{index}"))
                 } else {
-                    suspect_or_dead(DEAD, "flapping", "flapping", i)
+                    suspect_or_dead(DEAD, "flapping", "flapping", index)
                 }
             };
             cluster.send_packets((0..5000).map(state_change));
@@ -293,8 +297,11 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "2000 decompression bombs in packets",
         retained_mib_max: 0,
         attack: |cluster| {
-            let bomb = compressed(&vec![0; 8 * MIB]);
-            cluster.send_packets(vec![bomb[..bomb.len().min(60_000)].to_vec(); 200]);
+            let large_bomb = compressed(&vec![0; 8 * MIB]);
+            cluster.send_packets(vec![
+                large_bomb[..large_bomb.len().min(60_000)].to_vec();
+                200
+            ]);
             let small_bomb = compressed(&vec![0; 60_000]);
             cluster.send_packets(vec![small_bomb; 1800]);
         },
@@ -318,7 +325,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        // Deeply nested compound and compressed messages.
+        // Each level triples the message, and compresses it if it exceeds 20 KB.
         name: "deeply nested compound packets",
         retained_mib_max: 0,
         attack: |cluster| {
@@ -336,13 +343,13 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "20,000 indirect ping requests",
         retained_mib_max: 0,
         attack: |cluster| {
-            let indirect_ping = |i: u32| {
+            let indirect_ping = |index: u32| {
                 let fields = [
                     ("Nack", true.into()),
-                    ("Node", format!("nobody{i}").into()),
+                    ("Node", format!("nobody{index}").into()),
                     ("Port", CLOSED_PORT.into()),
-                    ("SeqNo", i.into()),
-                    ("Target", Value::Binary(vec![127, 0, 0, 1])),
+                    ("SeqNo", index.into()),
+                    ("Target", loopback_ip()),
                 ];
                 message(INDIRECT_PING, fields)
             };
@@ -353,13 +360,13 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "20,000 unsolicited acks and nacks",
         retained_mib_max: 0,
         attack: |cluster| {
-            let reply = |i: u32| {
+            let reply = |index: u32| {
                 let fields = [
                     ("Payload", Value::Binary(vec![1; 200])),
-                    ("SeqNo", i.into()),
+                    ("SeqNo", index.into()),
                 ];
-                let kind = if i.is_multiple_of(2) { ACK } else { NACK };
-                message(kind, fields)
+                let message_type = if index.is_multiple_of(2) { ACK } else { NACK };
+                message(message_type, fields)
             };
             cluster.send_packets((0..20_000).map(reply));
         },
@@ -369,7 +376,9 @@ pub(crate) const CASES: &[AttackCase] = &[
         retained_mib_max: 0,
         attack: |cluster| {
             let first_ltime = 1000 * unique_id();
-            let make_event = |i: u64| event(&format!("flood{i}"), first_ltime + i, &[b'x'; 300]);
+            let make_event = |index: u64| {
+                user_event(&format!("flood{index}"), first_ltime + index, &[b'x'; 300])
+            };
             cluster.send_packets((0..10_000).map(make_event));
         },
     },
@@ -379,7 +388,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         retained_mib_max: 0,
         attack: |cluster| {
             let ltime = 1_000_000 + unique_id();
-            let make_event = |i: u64| event(&format!("same{i}-{ltime}"), ltime, b"");
+            let make_event = |index: u64| user_event(&format!("same{index}-{ltime}"), ltime, b"");
             cluster.send_packets((0..5000).map(make_event));
         },
     },
@@ -388,7 +397,13 @@ pub(crate) const CASES: &[AttackCase] = &[
         retained_mib_max: 0,
         attack: |cluster| {
             let first_ltime = 2_000_000 + 1000 * unique_id();
-            let make_event = |i: u64| event(&format!("huge{i}"), first_ltime + i, &[b'x'; 60_000]);
+            let make_event = |index: u64| {
+                user_event(
+                    &format!("huge{index}"),
+                    first_ltime + index,
+                    &[b'x'; 60_000],
+                )
+            };
             cluster.send_packets((0..1000).map(make_event));
         },
     },
@@ -397,11 +412,11 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "events and queries near the maximum Lamport time",
         retained_mib_max: 0,
         attack: |cluster| {
-            let future_event = |i: u64| event("far", u64::MAX - i, b"");
+            let future_event = |index: u64| user_event("far", u64::MAX - index, b"");
             cluster.send_packets((0..500).map(future_event));
-            let future_query = |i: u32| {
-                let mut query = unfiltered_query(cluster, i);
-                query.ltime = u64::MAX - u64::from(i);
+            let future_query = |index: u32| {
+                let mut query = unfiltered_query(cluster, index);
+                query.ltime = u64::MAX - u64::from(index);
                 query.encode()
             };
             cluster.send_packets((0..500).map(future_query));
@@ -416,22 +431,22 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
         name: "50,000 intents for unknown nodes",
         retained_mib_max: 0,
         attack: |cluster| {
-            let make_intent = |i: u64| {
+            let make_intent = |index: u64| {
                 intent(
-                    if i.is_multiple_of(2) { JOIN } else { LEAVE },
-                    &format!("nobody{i}"),
-                    i,
+                    if index.is_multiple_of(2) { JOIN } else { LEAVE },
+                    &format!("nobody{index}"),
+                    index,
                 )
             };
             cluster.send_packets((0..50_000).map(make_intent));
         },
     },
     AttackCase {
-        // Forged leave intents for all three nodes.
         name: "forged leave intents for all nodes",
         retained_mib_max: 0,
         attack: |cluster| {
-            let make_intent = |i: u64| intent(LEAVE, ["n1", "p1", "p2"][(i % 3) as usize], 100 + i);
+            let make_intent =
+                |index: u64| intent(LEAVE, ["n1", "p1", "p2"][(index % 3) as usize], 100 + index);
             cluster.send_packets((0..30).map(make_intent));
         },
     },
@@ -440,7 +455,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
         retained_mib_max: 0,
         attack: |cluster| {
             // `[1..]` strips the user message type byte, which a relayed message does not have.
-            let relayed_response = &response("x", 1, 1, 0, &[b'x'; 300])[1..];
+            let relayed_response = &query_reply("x", 1, 1, 0, &[b'x'; 300])[1..];
             cluster.send_packets(vec![relay(CLOSED_PORT, "nobody", relayed_response); 10_000]);
         },
     },
@@ -450,7 +465,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
         retained_mib_max: 0,
         attack: |cluster| {
             let port = cluster.victim.gossip_port;
-            let mut nested = response("x", 1, 1, 0, b"")[1..].to_vec();
+            let mut nested = query_reply("x", 1, 1, 0, b"")[1..].to_vec();
             for _ in 0..200 {
                 nested = relay(port, "n1", &nested)[1..].to_vec();
             }
@@ -463,7 +478,15 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
         name: "20,000 replies to unknown queries",
         retained_mib_max: 0,
         attack: |cluster| {
-            let reply = |i: u32| response(&format!("x{i}"), i, i.into(), i % 2, &[b'x'; 500]);
+            let reply = |index: u32| {
+                query_reply(
+                    &format!("x{index}"),
+                    index,
+                    index.into(),
+                    index % 2,
+                    &[b'x'; 500],
+                )
+            };
             cluster.send_packets((0..20_000).map(reply));
         },
     },
@@ -478,8 +501,8 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
                 suspect_or_dead(SUSPECT, &name, "x", 1),
                 suspect_or_dead(DEAD, "p1", &name, 1),
                 intent(JOIN, &name, 7),
-                response(&name, 1, 1, 0, b""),
-                event(&name, 500, b""),
+                query_reply(&name, 1, 1, 0, b""),
+                user_event(&name, 500, b""),
                 relay(CLOSED_PORT, &name, &[5]),
             ];
             cluster.send_packets(messages.iter().cycle().take(1600).cloned());
@@ -489,8 +512,8 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
         name: "44 join intents with 7 MB names",
         retained_mib_max: 0,
         attack: |cluster| {
-            for i in 0..44 {
-                let name = format!("{i}{}", "x".repeat(7 * MIB));
+            for index in 0..44 {
+                let name = format!("{index}{}", "x".repeat(7 * MIB));
                 cluster.send_stream(&frame_for_stream(&intent(JOIN, &name, 9)));
             }
         },
@@ -499,8 +522,8 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
         name: "44 push/pulls with 7 MB names",
         retained_mib_max: 0,
         attack: |cluster| {
-            for i in 0..44 {
-                let name = format!("{i}{}", "x".repeat(7 * MIB));
+            for index in 0..44 {
+                let name = format!("{index}{}", "x".repeat(7 * MIB));
                 let state =
                     serf_state(vec![(name.into(), 9.into())], list::<Value>([]), Vec::new());
                 cluster.send_stream(&push_pull(&[], &state));
@@ -511,7 +534,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
         name: "60 query responses with a 19 MB sender name",
         retained_mib_max: 0,
         attack: |cluster| {
-            let reply = frame_for_stream(&response(&"x".repeat(19 * MIB), 1, 1, 0, b""));
+            let reply = frame_for_stream(&query_reply(&"x".repeat(19 * MIB), 1, 1, 0, b""));
             for _ in 0..60 {
                 cluster.send_stream(&reply);
             }
@@ -529,7 +552,8 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
                 b"\x06\x83\xa4Join\xc3\xa5Nodes\xce\x00\x0f\xff\xff\xacUserStateLen\x00",
                 b"",
             ];
-            let open_stalled_stream = |i: usize| open_stream(cluster, prefixes[i % 4]);
+            let open_stalled_stream =
+                |index: usize| open_stream(cluster, prefixes[index % prefixes.len()]);
             hold_open(1200, Duration::ZERO, open_stalled_stream);
         },
     },
@@ -560,9 +584,9 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
         name: "push/pulls that report all nodes as dead",
         retained_mib_max: 0,
         attack: |cluster| {
-            for i in 0..50 {
+            for index in 0..50 {
                 let dead_nodes =
-                    ["n1", "p1", "p2"].map(|node| node_state(node, CLOSED_PORT, i, STATE_DEAD));
+                    ["n1", "p1", "p2"].map(|node| node_state(node, CLOSED_PORT, index, STATE_DEAD));
                 cluster.send_stream(&push_pull(&dead_nodes, b""));
             }
         },
@@ -571,15 +595,15 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
         name: "20,000 pings for unknown nodes",
         retained_mib_max: 0,
         attack: |cluster| {
-            cluster.send_packets((0..20_000).map(|i| ping(i, &format!("nobody{i}"))));
+            cluster.send_packets((0..20_000).map(|index| ping(index, &format!("nobody{index}"))));
         },
     },
     AttackCase {
         name: "messages with missing and mistyped fields",
         retained_mib_max: 0,
         attack: |cluster| {
-            let malformed_message = |i: u32| {
-                let values = [
+            let malformed_message = |index: u32| {
+                let mistyped_values = [
                     Value::Nil,
                     (-1).into(),
                     1.5.into(),
@@ -587,18 +611,20 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
                     map([]),
                     true.into(),
                 ];
-                let value = |index: u32| values[((i / 7 + index) % 6) as usize].clone();
+                // Rotate the values through the fields, once per cycle of the seven message types.
+                let mistyped =
+                    |field: u32| mistyped_values[((index / 7 + field) % 6) as usize].clone();
                 let fields = [
-                    ("Node", value(0)),
-                    ("Incarnation", value(1)),
-                    ("Addr", value(2)),
-                    ("From", value(3)),
-                    ("Vsn", value(4)),
-                    ("SeqNo", value(5)),
+                    ("Node", mistyped(0)),
+                    ("Incarnation", mistyped(1)),
+                    ("Addr", mistyped(2)),
+                    ("From", mistyped(3)),
+                    ("Vsn", mistyped(4)),
+                    ("SeqNo", mistyped(5)),
                 ];
                 message(
                     [PING, ALIVE, SUSPECT, DEAD, INDIRECT_PING, ACK, USER_MESSAGE]
-                        [(i % 7) as usize],
+                        [(index % 7) as usize],
                     fields,
                 )
             };
@@ -630,6 +656,7 @@ fn unfiltered_query<'a>(cluster: &AttackCluster, id: u32) -> Query<'a> {
         payload: b"",
         filters: Vec::new(),
         id,
+        // Consecutive queries share a Lamport time, so that the query clock advances slowly.
         ltime: 100 + u64::from(id) / 64,
         reply_port: cluster.reply_port(),
         timeout_nanos: 5_000_000_000,
@@ -649,7 +676,7 @@ pub(crate) fn packet_of_queries(pattern: &str) -> Vec<u8> {
     let filter = message(TAG_FILTER, [("Expr", pattern.into()), ("Tag", "".into())]);
     let query = |index: u64| {
         let fields = [
-            ("Addr", Value::Binary(vec![127, 0, 0, 1])),
+            ("Addr", loopback_ip()),
             ("Filters", Value::Array(vec![Value::Binary(filter.clone())])),
             ("ID", index.into()),
             ("LTime", first_ltime.into()),
@@ -665,7 +692,7 @@ pub(crate) fn packet_of_queries(pattern: &str) -> Vec<u8> {
 /// Sends ten queries that each hold 33 distinct tag filters that are expensive to compile.
 pub(super) fn send_expensive_queries(cluster: &AttackCluster) {
     for _ in 0..10 {
-        let filter = |i| tag_filter(&format!("\\w{{500}}{}", i + unique_id()));
+        let filter = |index| tag_filter(&format!("\\w{{500}}{}", index + unique_id()));
         cluster.send_packets([filtered_query(
             cluster,
             unique_id() as u32,
@@ -677,15 +704,18 @@ pub(super) fn send_expensive_queries(cluster: &AttackCluster) {
 /// Sends pseudo-random packets, each of which could cause a log line. Most start with a valid message type, so that
 /// they reach the checksum (12), compound (7), label (244), Serf (8) and decompression (9) decoders.
 pub(super) fn send_malformed_packets(cluster: &AttackCluster) {
-    let packet = |i: u32| {
-        let byte = |index: u32| (i.wrapping_mul(131).wrapping_add(index * index) >> 3) as u8;
-        let mut bytes: Vec<u8> = (0..i % 300).map(byte).collect();
-        match i % 8 {
-            0 => bytes.insert(0, (i / 8 % 14) as u8),
+    let malformed_packet = |index: u32| {
+        let pseudo_random_byte =
+            |offset: u32| (index.wrapping_mul(131).wrapping_add(offset * offset) >> 3) as u8;
+        let mut bytes: Vec<u8> = (0..index % 300).map(pseudo_random_byte).collect();
+        match index % 8 {
+            0 => bytes.insert(0, (index / 8 % 14) as u8),
             1 => bytes.splice(0..0, [12, 1, 2, 3, 4]).for_each(drop),
             2 => bytes.splice(0..0, [7, 255]).for_each(drop),
             3 => bytes.splice(0..0, [244, 200]).for_each(drop),
-            4 => bytes.splice(0..0, [8, (i / 8 % 11) as u8]).for_each(drop),
+            4 => bytes
+                .splice(0..0, [8, (index / 8 % 11) as u8])
+                .for_each(drop),
             5 => bytes
                 .splice(0..0, *b"\x09\x82\xa4Algo\x00\xa3Buf\xdb\xff\xff\xff\xff")
                 .for_each(drop),
@@ -693,10 +723,10 @@ pub(super) fn send_malformed_packets(cluster: &AttackCluster) {
         }
         bytes
     };
-    cluster.send_raw_packets((0..20_000).map(packet));
+    cluster.send_raw_packets((0..20_000).map(malformed_packet));
 }
 
-/// Opens a stream, sends these bytes and leaves it open.
+/// Connects to the victim's gossip port, sends as much of `bytes` as the victim accepts, and leaves the stream open.
 pub(super) fn open_stream(cluster: &AttackCluster, bytes: &[u8]) -> Option<TcpStream> {
     let mut stream = TcpStream::connect(("127.0.0.1", cluster.victim.gossip_port)).ok()?;
     stream

@@ -14,6 +14,11 @@ use crate::common::raw::{encode, encode_request, map};
 use crate::common::wait_for;
 use crate::wire::list;
 
+/// An RPC command and its body.
+type Request = (&'static str, Value);
+/// A tag name and the pattern that the tag's value must match.
+type TagFilter = (Value, Value);
+
 pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         // Every `members-filtered` request has a unique pattern, so the agent must compile each.
@@ -21,8 +26,8 @@ pub(crate) const CASES: &[AttackCase] = &[
         retained_mib_max: 0,
         attack: |cluster| {
             let filter_request = |_| {
-                let name = format!("n1|x{}\\w{{200}}", unique_id());
-                ("members-filtered", member_filter(&name, Vec::new()))
+                let pattern = format!("n1|x{}\\w{{200}}", unique_id());
+                ("members-filtered", member_filter(&pattern, Vec::new()))
             };
             cluster.pipeline_requests((0..400).map(filter_request));
         },
@@ -51,10 +56,10 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "50 member filters with 1500 alternatives",
         retained_mib_max: 0,
         attack: |cluster| {
-            let alternatives: Vec<String> = (0..1500).map(|i| format!("a{i}.*b")).collect();
+            let alternatives: Vec<String> = (0..1500).map(|index| format!("a{index}.*b")).collect();
             let filter_request = |_| {
-                let name = format!("{}|{}", alternatives.join("|"), unique_id());
-                ("members-filtered", member_filter(&name, Vec::new()))
+                let pattern = format!("{}|{}", alternatives.join("|"), unique_id());
+                ("members-filtered", member_filter(&pattern, Vec::new()))
             };
             cluster.pipeline_requests((0..50).map(filter_request));
         },
@@ -63,7 +68,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "event stream with 80,000 filters",
         retained_mib_max: 0,
         attack: |cluster| {
-            let filters: Vec<String> = (0..80_000).map(|i| format!("user:x{i}")).collect();
+            let filters: Vec<String> = (0..80_000).map(|index| format!("user:x{index}")).collect();
             cluster.pipeline_requests([stream_request(&filters.join(","))]);
         },
     },
@@ -71,10 +76,10 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "10,000 tags",
         retained_mib_max: 0,
         attack: |cluster| {
-            let tags = (0..10_000).map(|i| (format!("k{i}").into(), "".into()));
+            let tags = (0..10_000).map(|index| (format!("k{index}").into(), "".into()));
             let body = map([("Tags", Value::Map(tags.collect()))]);
             cluster.pipeline_requests([("tags", body)]);
-            let deleted_names = list((0..10_000).map(|i| format!("k{i}")));
+            let deleted_names = list((0..10_000).map(|index| format!("k{index}")));
             cluster.pipeline_requests([("tags", map([("DeleteTags", deleted_names)]))]);
         },
     },
@@ -82,8 +87,8 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "5 tag updates",
         retained_mib_max: 0,
         attack: |cluster| {
-            let set_role = |i: u32| {
-                let tags = map([("role", i.to_string().into())]);
+            let set_role = |index: u32| {
+                let tags = map([("role", index.to_string().into())]);
                 ("tags", map([("Tags", tags)]))
             };
             cluster.pipeline_requests((0..5).map(set_role));
@@ -111,7 +116,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "queries for 50,000 nodes",
         retained_mib_max: 0,
         attack: |cluster| {
-            let nodes: Vec<String> = (0..50_000).map(|i| format!("node{i}")).collect();
+            let nodes: Vec<String> = (0..50_000).map(|index| format!("node{index}")).collect();
             cluster.pipeline_requests((0..10).map(|_| query_request(0, &nodes, Vec::new())));
         },
     },
@@ -121,7 +126,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         attack: |cluster| {
             let silent_listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
             let port = silent_listener.local_addr().unwrap().port();
-            let address = |i: u32| format!("127.{}.{}.1:{port}", 1 + i / 200, i % 200);
+            let address = |index: u32| format!("127.{}.{}.1:{port}", 1 + index / 200, index % 200);
             let body = map([
                 ("Existing", list((0..3000).map(address))),
                 ("Replay", false.into()),
@@ -137,8 +142,8 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "join of 20,000 unresolvable hostnames",
         retained_mib_max: 0,
         attack: |cluster| {
-            let names = list((0..20_000).map(|i| format!("no{i}.invalid:1")));
-            let body = map([("Existing", names), ("Replay", false.into())]);
+            let hostnames = list((0..20_000).map(|index| format!("no{index}.invalid:1")));
+            let body = map([("Existing", hostnames), ("Replay", false.into())]);
             let mut bytes = encode_handshake();
             bytes.extend(encode_request("join", 1, Some(&body)));
             let joining_client = cluster.connect_rpc(&bytes);
@@ -186,11 +191,11 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "20,000 streams opened and stopped",
         retained_mib_max: 0,
         attack: |cluster| {
-            // Sequence numbers start at 1, so the stream of pair `i` has the number `2 * i + 1`.
-            let stream_then_stop = |i: u64| {
+            // Sequence numbers start at 1, so the stream of pair `index` has the number `2 * index + 1`.
+            let stream_then_stop = |index: u64| {
                 [
                     stream_request("*"),
-                    ("stop", map([("Stop", (2 * i + 1).into())])),
+                    ("stop", map([("Stop", (2 * index + 1).into())])),
                 ]
             };
             cluster.pipeline_requests((0..20_000).flat_map(stream_then_stop));
@@ -200,7 +205,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "64 clients that list members and never read",
         retained_mib_max: 0,
         attack: |cluster| {
-            let bytes = repeated_requests("members", 5000);
+            let bytes = encode_repeated_requests("members", 5000);
             hold_open(64, Duration::from_millis(300), |_| {
                 cluster.connect_rpc(&bytes)
             });
@@ -210,7 +215,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "64 half-closed clients that never read",
         retained_mib_max: 0,
         attack: |cluster| {
-            let bytes = repeated_requests("stats", 500);
+            let bytes = encode_repeated_requests("stats", 500);
             let clients: Vec<_> = (0..64).map(|_| cluster.connect_rpc(&bytes)).collect();
             for client in clients.iter().flatten() {
                 let _ = client.shutdown(Shutdown::Write);
@@ -252,7 +257,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "header with 100,000 duplicate fields",
         retained_mib_max: 0,
         attack: |cluster| {
-            let fields = (0..100_000).map(|i| ("Seq".into(), i.into()));
+            let fields = (0..100_000).map(|index| ("Seq".into(), index.into()));
             let mut bytes = encode_handshake();
             bytes.extend(encode(&Value::Map(fields.collect())));
             cluster.send_rpc_bytes(&bytes);
@@ -262,7 +267,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "body with 100,000 unknown fields",
         retained_mib_max: 0,
         attack: |cluster| {
-            let fields = (0..100_000).map(|i| (format!("k{i}").into(), Value::Nil));
+            let fields = (0..100_000).map(|index| (format!("k{index}").into(), Value::Nil));
             cluster.pipeline_requests([("event", Value::Map(fields.collect()))]);
         },
     },
@@ -291,25 +296,28 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "50,000 stop requests for unknown streams",
         retained_mib_max: 0,
         attack: |cluster| {
-            cluster.pipeline_requests((0..50_000).map(|i| ("stop", map([("Stop", i.into())]))));
+            cluster.pipeline_requests(
+                (0..50_000).map(|index| ("stop", map([("Stop", index.into())]))),
+            );
         },
     },
     AttackCase {
         name: "5000 force-leave requests for unknown nodes",
         retained_mib_max: 0,
         attack: |cluster| {
-            let force_leave_request = |i: u32| {
-                let node = format!("nobody{i}");
+            let force_leave_request = |index: u32| {
+                let node = format!("nobody{index}");
                 let body = map([
                     ("Node", node.into()),
-                    ("Prune", (i.is_multiple_of(2)).into()),
+                    ("Prune", (index.is_multiple_of(2)).into()),
                 ]);
                 ("force-leave", body)
             };
             // Each request blocks its connection until its broadcast is sent, so spread the requests over many
             // connections.
-            for i in 0..50 {
-                let requests = encode_requests((100 * i..100 * (i + 1)).map(force_leave_request));
+            for index in 0..50 {
+                let requests =
+                    encode_requests((100 * index..100 * (index + 1)).map(force_leave_request));
                 drop(cluster.connect_rpc(&[encode_handshake(), requests].concat()));
             }
         },
@@ -318,20 +326,19 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "50,000 coordinate requests for unknown nodes",
         retained_mib_max: 0,
         attack: |cluster| {
-            let get_coordinate = |i: u32| {
-                let body = map([("Node", format!("nobody{i}").into())]);
+            let get_coordinate = |index: u32| {
+                let body = map([("Node", format!("nobody{index}").into())]);
                 ("get-coordinate", body)
             };
             cluster.pipeline_requests((0..50_000).map(get_coordinate));
         },
     },
     AttackCase {
-        // The keys are not valid encryption keys.
         name: "5000 invalid encryption keys",
         retained_mib_max: 0,
         attack: |cluster| {
             let install_key_request =
-                |i: u32| ("install-key", map([("Key", format!("key{i}").into())]));
+                |index: u32| ("install-key", map([("Key", format!("key{index}").into())]));
             for _ in 0..50 {
                 drop(
                     cluster.connect_rpc(
@@ -349,8 +356,9 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "10,000 events near the size limit",
         retained_mib_max: 0,
         attack: |cluster| {
-            cluster
-                .pipeline_requests((0..10_000).map(|i| event_request(&format!("large{i}"), 450)));
+            cluster.pipeline_requests(
+                (0..10_000).map(|index| event_request(&format!("large{index}"), 450)),
+            );
         },
     },
     AttackCase {
@@ -370,6 +378,7 @@ pub(crate) const CASES: &[AttackCase] = &[
                 let mut bytes = encode_handshake();
                 bytes.extend(encode_request(command.name(), 1, Some(&Value::Nil)));
                 bytes.extend(encode_request("members", 2, None));
+                // Only the member list makes the responses this long, so the agent has served the last request.
                 assert!(
                     cluster.send_rpc_bytes(&bytes) > 100,
                     "{} closed the connection",
@@ -383,8 +392,9 @@ pub(crate) const CASES: &[AttackCase] = &[
         retained_mib_max: 0,
         attack: |cluster| {
             for seed in 0..500_u32 {
-                let byte = |i: u32| (seed.wrapping_mul(31).wrapping_add(i * i) >> 2) as u8;
-                let bytes: Vec<u8> = (0..2000).map(byte).collect();
+                let pseudo_random_byte =
+                    |offset: u32| (seed.wrapping_mul(31).wrapping_add(offset * offset) >> 2) as u8;
+                let bytes: Vec<u8> = (0..2000).map(pseudo_random_byte).collect();
                 drop(cluster.connect_rpc(&bytes));
             }
         },
@@ -410,7 +420,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "200 concurrent clients that list keys",
         retained_mib_max: 0,
         attack: |cluster| {
-            let bytes = repeated_requests("list-keys", 3);
+            let bytes = encode_repeated_requests("list-keys", 3);
             hold_open(200, Duration::from_millis(500), |_| {
                 cluster.connect_rpc(&bytes)
             });
@@ -443,7 +453,7 @@ fn encode_handshake() -> Vec<u8> {
 }
 
 /// Encodes requests with consecutive sequence numbers, starting at 1.
-fn encode_requests(requests: impl IntoIterator<Item = (&'static str, Value)>) -> Vec<u8> {
+fn encode_requests(requests: impl IntoIterator<Item = Request>) -> Vec<u8> {
     let numbered = (1..).zip(requests);
     let encoded =
         numbered.flat_map(|(seq, (command, body))| encode_request(command, seq, Some(&body)));
@@ -451,33 +461,34 @@ fn encode_requests(requests: impl IntoIterator<Item = (&'static str, Value)>) ->
 }
 
 /// A handshake followed by `count` requests for `command`, without a body.
-fn repeated_requests(command: &str, count: u64) -> Vec<u8> {
+fn encode_repeated_requests(command: &str, count: u64) -> Vec<u8> {
     let requests = (1..=count).flat_map(|seq| encode_request(command, seq, None));
     encode_handshake().into_iter().chain(requests).collect()
 }
 
-fn member_filter(name: &str, tags: Vec<(Value, Value)>) -> Value {
+/// The body of a `members-filtered` request.
+fn member_filter(name_pattern: &str, tags: Vec<TagFilter>) -> Value {
     map([
-        ("Name", name.into()),
+        ("Name", name_pattern.into()),
         ("Status", "".into()),
         ("Tags", Value::Map(tags)),
     ])
 }
 
 /// Tag filters whose regular expressions are expensive to compile. Each is unique, to defeat the agent's cache.
-fn expensive_tag_filters(count: u32) -> Vec<(Value, Value)> {
-    let filter = |i| {
+fn expensive_tag_filters(count: u32) -> Vec<TagFilter> {
+    let filter = |index| {
         let pattern = format!("\\w{{500}}{}", unique_id());
-        (format!("k{i}").into(), pattern.into())
+        (format!("k{index}").into(), pattern.into())
     };
     (0..count).map(filter).collect()
 }
 
-fn stream_request(filter: &str) -> (&'static str, Value) {
+fn stream_request(filter: &str) -> Request {
     ("stream", map([("Type", filter.into())]))
 }
 
-fn event_request(name: &str, payload_len: usize) -> (&'static str, Value) {
+fn event_request(name: &str, payload_len: usize) -> Request {
     let body = map([
         ("Coalesce", false.into()),
         ("Name", name.into()),
@@ -486,11 +497,7 @@ fn event_request(name: &str, payload_len: usize) -> (&'static str, Value) {
     ("event", body)
 }
 
-fn query_request(
-    timeout_nanos: i64,
-    nodes: &[String],
-    tags: Vec<(Value, Value)>,
-) -> (&'static str, Value) {
+fn query_request(timeout_nanos: i64, nodes: &[String], tags: Vec<TagFilter>) -> Request {
     let body = map([
         ("FilterNodes", list(nodes.iter().cloned())),
         ("FilterTags", Value::Map(tags)),

@@ -19,6 +19,14 @@ const CLIENT_COUNT: usize = 100;
 /// How long clients stay connected when they do not wait for a response, because it depends on slow name resolution.
 const IDLE_DURATION: Duration = Duration::from_millis(500);
 
+/// What the clients do after they have sent their requests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AfterSend {
+    AwaitResponse,
+    /// Stay connected for `IDLE_DURATION` without reading.
+    Idle,
+}
+
 pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         // The pattern is too large to compile, so the agent rejects it.
@@ -26,7 +34,12 @@ pub(crate) const CASES: &[AttackCase] = &[
         retained_mib_max: 0,
         attack: |cluster| {
             let filter_body = |_| map([("Name", format!("(.{{99}}){{99}}{}", unique_id()).into())]);
-            send_rpc_from_all(cluster, "members-filtered", filter_body, true);
+            send_rpc_from_all(
+                cluster,
+                "members-filtered",
+                filter_body,
+                AfterSend::AwaitResponse,
+            );
         },
     },
     AttackCase {
@@ -34,7 +47,12 @@ pub(crate) const CASES: &[AttackCase] = &[
         retained_mib_max: 0,
         attack: |cluster| {
             let filter_body = |_| map([("Name", format!("\\w{{900}}|n1|{}", unique_id()).into())]);
-            send_rpc_from_all(cluster, "members-filtered", filter_body, true);
+            send_rpc_from_all(
+                cluster,
+                "members-filtered",
+                filter_body,
+                AfterSend::AwaitResponse,
+            );
         },
     },
     AttackCase {
@@ -45,7 +63,7 @@ pub(crate) const CASES: &[AttackCase] = &[
                 let tags = (0..5000).map(|tag| (format!("k{index}-{tag}").into(), "".into()));
                 map([("Tags", Value::Map(tags.collect()))])
             };
-            send_rpc_from_all(cluster, "tags", tags_body, true);
+            send_rpc_from_all(cluster, "tags", tags_body, AfterSend::AwaitResponse);
         },
     },
     AttackCase {
@@ -53,10 +71,11 @@ pub(crate) const CASES: &[AttackCase] = &[
         retained_mib_max: 0,
         attack: |cluster| {
             let join_body = |index| {
-                let names = (0..3000).map(|name| format!("no{index}-{name}.invalid"));
-                map([("Existing", list(names)), ("Replay", false.into())])
+                let hostnames =
+                    (0..3000).map(|host_index| format!("no{index}-{host_index}.invalid"));
+                map([("Existing", list(hostnames)), ("Replay", false.into())])
             };
-            send_rpc_from_all(cluster, "join", join_body, false);
+            send_rpc_from_all(cluster, "join", join_body, AfterSend::Idle);
         },
     },
     AttackCase {
@@ -79,23 +98,23 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "100 concurrent HTTP requests with 64 parameters",
         retained_mib_max: 0,
         attack: |cluster| {
-            let make_request = |_| {
+            let targets_request = |_| {
                 let tags =
                     (0..63).map(|tag| format!("&tag=t{tag}=%5Cw%7B100%7D{}%7C", unique_id()));
                 let tags: String = tags.collect();
                 format!("GET /v1/sd/prometheus?port=80{tags} HTTP/1.1\r\nHost: ::1\r\n\r\n")
             };
-            send_http_from_all(cluster, make_request);
+            send_http_from_all(cluster, targets_request);
         },
     },
 ];
 
-/// Connects all clients, then sends `command` from each. `make_body` builds a client's request body from its index.
+/// Connects all clients, then sends `command` from each. `build_body` builds a client's request body from its index.
 fn send_rpc_from_all(
     cluster: &AttackCluster,
     command: &str,
-    make_body: impl Fn(usize) -> Value,
-    await_responses: bool,
+    build_body: impl Fn(usize) -> Value,
+    after_send: AfterSend,
 ) {
     let handshake = encode_request("handshake", 0, Some(&map([("Version", 1.into())])));
     let connect = |_| {
@@ -103,41 +122,50 @@ fn send_rpc_from_all(
         // Read the handshake response now, so that it is not mistaken for the real response. Clients that await no
         // response leave it unread: closing with unread bytes resets the connection, which immediately cancels the
         // pending request.
-        (!await_responses || receives_response(&mut client)).then_some(client)
+        (after_send == AfterSend::Idle || try_read_response(&mut client)).then_some(client)
     };
     let requests =
-        (0..CLIENT_COUNT).map(|index| encode_request(command, 1, Some(&make_body(index))));
+        (0..CLIENT_COUNT).map(|index| encode_request(command, 1, Some(&build_body(index))));
     send_simultaneously(
         (0..CLIENT_COUNT).filter_map(connect).collect(),
         requests.collect(),
-        await_responses,
+        after_send,
     );
 }
 
-fn send_http_from_all(cluster: &AttackCluster, make_request: impl Fn(usize) -> String) {
+/// Connects all clients, then sends an HTTP request from each and waits for the responses.
+fn send_http_from_all(cluster: &AttackCluster, build_request: impl Fn(usize) -> String) {
     let clients = (0..CLIENT_COUNT).filter_map(|_| cluster.connect_http(b""));
-    let requests = (0..CLIENT_COUNT).map(|index| make_request(index).into_bytes());
-    send_simultaneously(clients.collect(), requests.collect(), true);
+    let requests = (0..CLIENT_COUNT).map(|index| build_request(index).into_bytes());
+    send_simultaneously(
+        clients.collect(),
+        requests.collect(),
+        AfterSend::AwaitResponse,
+    );
 }
 
 /// Writes every client's request before it reads any response.
-fn send_simultaneously(mut clients: Vec<TcpStream>, requests: Vec<Vec<u8>>, await_responses: bool) {
+fn send_simultaneously(mut clients: Vec<TcpStream>, requests: Vec<Vec<u8>>, after_send: AfterSend) {
     assert_eq!(clients.len(), CLIENT_COUNT, "every client connects");
     for (client, request) in clients.iter_mut().zip(requests) {
         let _ = client.write_all(&request);
     }
-    if await_responses {
-        let served = clients
+    if after_send == AfterSend::AwaitResponse {
+        let served_clients = clients
             .iter_mut()
-            .filter_map(|client| receives_response(client).then_some(()));
-        assert_eq!(served.count(), CLIENT_COUNT, "every client gets a response");
+            .filter_map(|client| try_read_response(client).then_some(()));
+        assert_eq!(
+            served_clients.count(),
+            CLIENT_COUNT,
+            "every client gets a response"
+        );
     } else {
         std::thread::sleep(IDLE_DURATION);
     }
 }
 
-/// Whether any bytes of a response arrive.
-fn receives_response(client: &mut TcpStream) -> bool {
+/// Waits for the first bytes of a response, and returns whether any arrived.
+fn try_read_response(client: &mut TcpStream) -> bool {
     client.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     client.read(&mut [0; 4096]).is_ok_and(|len| len > 0)
 }
