@@ -2,7 +2,7 @@
 //!
 //! `cargo bench --profile instructions --bench instructions` runs each workload under valgrind's callgrind, which counts
 //! everything inside [`counting::measured`]. It fails if a count exceeds the value in `benches/instructions.txt` by more than
-//! [`TOLERANCE`]. After an intended change, run it with `-- --update` and include the file in the same commit.
+//! [`REGRESSION_TOLERANCE`]. After an intended change, run it with `-- --update` and include the file in the same commit.
 //!
 //! The counts are for x86-64 and the compiler that CI uses. They include allocation and copying, which depend on the host's C
 //! library, hence the tolerance.
@@ -44,7 +44,7 @@ use serfling::util::timer_wheel::TimerWheel;
 use serfling::wire::rpc::{Command, CoordinateRequest, MembersFilteredRequest, Text};
 
 /// Largest relative increase over the baseline that still passes.
-const TOLERANCE: f64 = 0.05;
+const REGRESSION_TOLERANCE: f64 = 0.05;
 const BASELINE_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/instructions.txt");
 /// Number of requests per pipelined batch.
 const PIPELINE_DEPTH: usize = 16;
@@ -55,9 +55,11 @@ const BATCH_COUNT: usize = 64;
 /// only the RPC layer. `serf-*` workloads use a real gossiping node.
 const WORKLOADS: [(&str, fn()); 14] = [
     ("frame-scanner", measure_frame_scanner),
-    ("session-members", || measure_command(1, Command::Members)),
+    ("session-members", || {
+        measure_bodyless_command(1, Command::Members)
+    }),
     ("session-members-of-1000", || {
-        measure_command(1000, Command::Members)
+        measure_bodyless_command(1000, Command::Members)
     }),
     ("serf-stats", measure_stats),
     ("session-get-coordinate", measure_get_coordinate),
@@ -82,11 +84,11 @@ const WORKLOADS: [(&str, fn()); 14] = [
 fn main() -> ExitCode {
     // Ignore the `--bench` flag that `cargo bench` passes.
     let mut args = std::env::args().skip(1).filter(|arg| arg != "--bench");
-    let arg = args.next();
+    let first_arg = args.next();
     // Given a workload's name, this is the child process that runs under callgrind.
     if let Some((_, workload)) = WORKLOADS
         .iter()
-        .find(|(name, _)| arg.as_deref() == Some(*name))
+        .find(|(name, _)| first_arg.as_deref() == Some(*name))
     {
         workload();
         return ExitCode::SUCCESS;
@@ -97,9 +99,9 @@ fn main() -> ExitCode {
     }
     let counts: BTreeMap<&str, u64> = WORKLOADS
         .iter()
-        .map(|(name, _)| (*name, count_instructions(&[name]).0.iter().sum()))
+        .map(|(name, _)| (*name, count_instructions(&[name]).iter().sum()))
         .collect();
-    if arg.as_deref() == Some("--update") {
+    if first_arg.as_deref() == Some("--update") {
         let lines = counts
             .iter()
             .map(|(name, count)| format!("{name} {count}\n"));
@@ -111,26 +113,29 @@ fn main() -> ExitCode {
 
 /// Prints each workload's change from the baseline. Fails if a workload has regressed or has no baseline.
 fn compare_with_baseline(counts: &BTreeMap<&str, u64>) -> ExitCode {
-    let baseline = std::fs::read_to_string(BASELINE_PATH).unwrap_or_default();
-    let baseline: BTreeMap<&str, u64> = baseline
+    let baseline_text = std::fs::read_to_string(BASELINE_PATH).unwrap_or_default();
+    let baseline_counts: BTreeMap<&str, u64> = baseline_text
         .lines()
         .filter_map(|line| line.split_once(' '))
         .filter_map(|(name, count)| Some((name, count.parse().ok()?)))
         .collect();
     let mut all_within_tolerance = true;
     for (name, count) in counts {
-        let change = match baseline.get(name) {
+        let relative_change = match baseline_counts.get(name) {
             Some(baseline_count) => *count as f64 / *baseline_count as f64 - 1.0,
             None => f64::INFINITY,
         };
-        all_within_tolerance &= change <= TOLERANCE;
+        all_within_tolerance &= relative_change <= REGRESSION_TOLERANCE;
         // A decrease is not a failure, because the compiler may optimize unchanged code differently.
-        let verdict = match change {
-            increase if increase > TOLERANCE => "  regressed",
-            decrease if decrease < -TOLERANCE => "  improved",
+        let verdict = match relative_change {
+            increase if increase > REGRESSION_TOLERANCE => "  regressed",
+            decrease if decrease < -REGRESSION_TOLERANCE => "  improved",
             _ => "",
         };
-        println!("{name:<26} {count:>12} {:>+7.1} %{verdict}", change * 100.0);
+        println!(
+            "{name:<26} {count:>12} {:>+7.1} %{verdict}",
+            relative_change * 100.0
+        );
     }
     if all_within_tolerance {
         return ExitCode::SUCCESS;
@@ -164,21 +169,21 @@ fn measure_pipelined(member_count: usize, request: &[u8]) {
     );
 }
 
-/// Measures a client that sends each entry of `batches` as one pipelined batch and drains the responses.
+/// Measures a client that sends each of `batches` in a single write, and drains the responses.
 fn measure_batches(member_count: usize, batches: &[Vec<u8>]) {
     let (mut node, now) = node::custom_backend_node(member_count);
-    let id = node::connect_client(&mut node, now);
+    let session_id = node::connect_client(&mut node, now);
     let (mut sent_bytes, mut gather_buffer) = (0, GatherBuffer::default());
     measured(&mut || {
         for requests in batches {
-            node.handle_client_bytes(now, id, requests);
-            sent_bytes += node::drain_output(&mut node, id, &mut gather_buffer);
+            node.handle_client_bytes(now, session_id, requests);
+            sent_bytes += node::drain_output(&mut node, session_id, &mut gather_buffer);
             loop {
                 node.handle_deferred_requests(now);
                 if !node.has_deferred_work() {
                     break;
                 }
-                sent_bytes += node::drain_output(&mut node, id, &mut gather_buffer);
+                sent_bytes += node::drain_output(&mut node, session_id, &mut gather_buffer);
             }
         }
     });
@@ -188,23 +193,23 @@ fn measure_batches(member_count: usize, batches: &[Vec<u8>]) {
     );
 }
 
-fn measure_command(member_count: usize, command: Command) {
+fn measure_bodyless_command(member_count: usize, command: Command) {
     measure_pipelined(member_count, &node::encode_request::<()>(command, None));
 }
 
 /// Measures `stats` on a gossiping node. The clock advances between requests, because requests at the same instant
 /// share one response.
 fn measure_stats() {
-    let (mut node, start) = serf_node();
-    let id = node::connect_client(&mut node, start);
+    let (mut node, started_at) = serf_node();
+    let session_id = node::connect_client(&mut node, started_at);
     let request = node::encode_request::<()>(Command::Stats, None);
     let (mut sent_bytes, mut gather_buffer) = (0, GatherBuffer::default());
     measured(&mut || {
         for round in 0..BATCH_COUNT {
-            let now = start + Duration::from_micros(round as u64);
-            node.handle_client_bytes(now, id, &request);
+            let now = started_at + Duration::from_micros(round as u64);
+            node.handle_client_bytes(now, session_id, &request);
             node.handle_deferred_requests(now);
-            sent_bytes += node::drain_output(&mut node, id, &mut gather_buffer);
+            sent_bytes += node::drain_output(&mut node, session_id, &mut gather_buffer);
         }
     });
     assert!(
@@ -237,10 +242,10 @@ fn measure_members_filtered() {
 
 /// Measures `members-filtered` with a distinct pattern per request, so that every request misses the cache.
 fn measure_members_filtered_cold() {
-    let encode_request = |number: usize| {
-        let name = format!(r"\w+-\d+|{number:06}");
+    let encode_request = |index: usize| {
+        let name_pattern = format!(r"\w+-\d+|{index:06}");
         let body = MembersFilteredRequest {
-            name: Text::new(&name),
+            name: Text::new(&name_pattern),
             ..MembersFilteredRequest::default()
         };
         node::encode_request(Command::MembersFiltered, Some(&body))
@@ -263,8 +268,7 @@ fn serf_node() -> (Node<Serf>, Instant) {
     (node, now)
 }
 
-/// Measures a client publishing pipelined user events, each of which is delivered to the given number of
-/// subscribers.
+/// Measures a client publishing pipelined user events, each of which is delivered to `subscriber_count` subscribers.
 fn measure_events<C: Cluster>((mut node, now): (Node<C>, Instant), subscriber_count: usize) {
     let publisher = node::connect_client(&mut node, now);
     let subscribers: Vec<_> = (0..subscriber_count)
@@ -277,8 +281,8 @@ fn measure_events<C: Cluster>((mut node, now): (Node<C>, Instant), subscriber_co
             node.handle_client_bytes(now, publisher, &batch);
             node.handle_deferred_requests(now);
             sent_bytes += node::drain_output(&mut node, publisher, &mut gather_buffer);
-            for id in &subscribers {
-                sent_bytes += node::drain_output(&mut node, *id, &mut gather_buffer);
+            for session_id in &subscribers {
+                sent_bytes += node::drain_output(&mut node, *session_id, &mut gather_buffer);
             }
         }
     });
@@ -291,20 +295,20 @@ fn measure_events<C: Cluster>((mut node, now): (Node<C>, Instant), subscriber_co
 /// Measures inserting and canceling 10,000 timers in a wheel that holds 10,000 others, and then firing those. The
 /// deadlines are scattered over one minute.
 fn measure_timer_wheel() {
-    let start = Instant::now();
-    let mut wheel = TimerWheel::new(start);
+    let started_at = Instant::now();
+    let mut wheel = TimerWheel::new(started_at);
     // 37 is coprime to 60,000, so all deadlines are distinct.
-    let deadline = |number: u64| start + Duration::from_millis(number * 37 % 60_000);
-    for number in 0..10_000 {
-        wheel.insert(deadline(number), number);
+    let deadline_of = |index: u64| started_at + Duration::from_millis(index * 37 % 60_000);
+    for index in 0..10_000 {
+        wheel.insert(deadline_of(index), index);
     }
     measured(&mut || {
-        for number in 0..10_000 {
-            let key = wheel.insert(deadline(number + 7), number);
-            wheel.cancel(key);
+        for index in 0..10_000 {
+            let timer_key = wheel.insert(deadline_of(index + 7), index);
+            wheel.cancel(timer_key);
         }
-        let end = start + Duration::from_secs(60);
-        let fired_count = std::iter::from_fn(|| wheel.pop_expired(end)).count();
+        let last_deadline = started_at + Duration::from_secs(60);
+        let fired_count = std::iter::from_fn(|| wheel.pop_expired(last_deadline)).count();
         assert_eq!(fired_count, 10_000);
     });
 }
@@ -318,16 +322,20 @@ fn measure_packets() {
 
 /// Measures 1,000 probes by a node with 100 peers. Each peer acks the probe and then pings the node in return.
 fn measure_probes() {
-    let mut uncompressed = EnvelopeConfig::default();
-    uncompressed.compress = false;
-    let mut serf = gossip::new_serf(uncompressed.clone());
+    let mut uncompressed_config = EnvelopeConfig::default();
+    uncompressed_config.compress = false;
+    let mut serf = gossip::new_serf(uncompressed_config.clone());
     gossip::merge_push_pull(
         &mut serf,
         0,
-        &gossip::sealed_push_pull(uncompressed.clone(), 100),
+        &gossip::sealed_push_pull(uncompressed_config.clone(), 100),
     );
-    let (envelope, mut scratch) = (EnvelopeCodec::new(uncompressed), PacketScratch::default());
+    let (codec, mut scratch) = (
+        EnvelopeCodec::new(uncompressed_config),
+        PacketScratch::default(),
+    );
     let mut now = gossip::frozen_now();
+    // Advances to the next timer, responds to the pings that the node sends, and returns the number of acks.
     let mut run_iteration = |serf: &mut Serf| {
         now = serf
             .poll_timeout()
@@ -338,7 +346,7 @@ fn measure_probes() {
             let NetworkCommand::SendPacket { to, payload } = command else {
                 continue;
             };
-            let mut messages = envelope
+            let mut messages = codec
                 .open_packet(&payload, &mut scratch)
                 .expect("the packet is valid");
             // Piggybacked broadcasts may follow the ping.
@@ -382,12 +390,12 @@ fn measure_probes() {
 
 /// Measures merging a push/pull of 2,000 new members, and then merging the same push/pull again.
 fn measure_push_pull_merge() {
-    let mut uncompressed = EnvelopeConfig::default();
-    uncompressed.compress = false;
-    let bytes = gossip::sealed_push_pull(uncompressed, 2000);
+    let mut uncompressed_config = EnvelopeConfig::default();
+    uncompressed_config.compress = false;
+    let push_pull = gossip::sealed_push_pull(uncompressed_config, 2000);
     let mut serf = gossip::new_serf(EnvelopeConfig::default());
     measured(&mut || {
-        gossip::merge_push_pull(&mut serf, 0, &bytes);
-        gossip::merge_push_pull(&mut serf, 1, &bytes);
+        gossip::merge_push_pull(&mut serf, 0, &push_pull);
+        gossip::merge_push_pull(&mut serf, 1, &push_pull);
     });
 }

@@ -15,13 +15,13 @@ use serfling::serf::SerfConfig;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let [name, address, rpc_address, seeds @ ..] = &*args else {
+    let [node_name, gossip_address, rpc_address, seeds @ ..] = &*args else {
         return Err("usage: embed_agent NAME ADDRESS RPC-ADDRESS [MEMBER]...".into());
     };
-    let mut config = SerfConfig::new(name, address.parse()?);
+    let mut config = SerfConfig::new(node_name, gossip_address.parse()?);
     config.gossip.seeds = seeds.to_vec();
-    if let Ok(encoded_key) = std::env::var("ENCRYPT_KEY") {
-        config.gossip.envelope.keyring = Some(Keyring::new(encoded_key.parse()?));
+    if let Ok(base64_key) = std::env::var("ENCRYPT_KEY") {
+        config.gossip.envelope.keyring = Some(Keyring::new(base64_key.parse()?));
     }
     let mut server = Server::serf(config, Default::default())?;
     // Send log records to the server's log ring, from which `serf monitor` streams them.
@@ -44,8 +44,9 @@ fn main() -> Result<(), Box<dyn Error>> {
                 NodeEvent::Event(Event::User(event)) => writeln!(stdout, "event {}", event.name)?,
                 NodeEvent::Event(Event::Query(query)) => {
                     // Ignore the error, which means that the query's deadline has passed.
-                    let _ = server
-                        .with_cluster(|serf, now| serf.respond(now, query.id, name.as_bytes()));
+                    let _ = server.with_cluster(|serf, now| {
+                        serf.respond(now, query.id, node_name.as_bytes())
+                    });
                 }
                 NodeEvent::Signal(_) => server.leave(),
                 _ => {}

@@ -15,24 +15,30 @@ use serfling::serf::SerfConfig;
 fn main() -> Result<(), Box<dyn Error>> {
     let mut args = std::env::args().skip(1);
     let name = args.next().unwrap_or_else(|| "first".into());
-    let address = args.next().unwrap_or_else(|| "127.0.0.1:7946".into());
-    run(&name, &address, args.collect(), &mut std::io::stdout())
+    let gossip_address = args.next().unwrap_or_else(|| "127.0.0.1:7946".into());
+    run(
+        &name,
+        &gossip_address,
+        args.collect(),
+        &mut std::io::stdout(),
+    )
 }
 
 /// Runs the node until it is stopped by a signal, and prints the leader's name to `out` whenever the leader changes.
 pub(crate) fn run(
     name: &str,
-    address: &str,
+    gossip_address: &str,
     seeds: Vec<String>,
     out: &mut dyn Write,
 ) -> Result<(), Box<dyn Error>> {
-    let mut config = SerfConfig::new(name, address.parse()?);
+    let mut config = SerfConfig::new(name, gossip_address.parse()?);
     config.gossip.seeds = seeds;
     let mut server = Server::serf(config, Default::default())?;
     server.enable_events();
     server.watch_signals(&TERMINATION_SIGNALS)?;
-    let mut leader = None;
+    let mut current_leader = None;
     while !server.is_stopped() {
+        // Run one event loop iteration, which blocks until there is work to do.
         server.turn(None)?;
         while let Some(event) = server.poll_event() {
             match event {
@@ -54,10 +60,10 @@ pub(crate) fn run(
             .filter(|member| member.status == MemberStatus::Alive);
         let lowest_name = alive_members.map(|member| &member.name).min();
         if let Some(candidate) = lowest_name
-            && leader.as_ref() != Some(candidate)
+            && current_leader.as_ref() != Some(candidate)
         {
             writeln!(out, "{candidate} leads")?;
-            leader = Some(candidate.clone());
+            current_leader = Some(candidate.clone());
         }
     }
     Ok(())

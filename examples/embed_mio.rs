@@ -20,19 +20,23 @@ use serfling::rpc::Config;
 
 use custom_backend::CustomBackend;
 
+/// The response to every query. A real application would check the query's name, and report its actual load.
+const LOAD_RESPONSE: &[u8] = b"0.5";
+const SERVER_TOKEN: Token = Token(0);
+
 fn main() -> Result<(), Box<dyn Error>> {
-    let address = std::env::args().nth(1);
-    serve(&address.as_deref().unwrap_or("127.0.0.1:7373").parse()?)
+    let rpc_address = std::env::args().nth(1);
+    serve(&rpc_address.as_deref().unwrap_or("127.0.0.1:7373").parse()?)
 }
 
-/// Serves RPC on `address` until a signal or a client's `leave` request stops the server.
-pub(crate) fn serve(address: &RpcAddr) -> Result<(), Box<dyn Error>> {
+/// Serves RPC on `rpc_addr` until a signal or a client's `leave` request stops the server.
+pub(crate) fn serve(rpc_addr: &RpcAddr) -> Result<(), Box<dyn Error>> {
     let mut server = Server::new(
         Config::default(),
         CustomBackend::new("host"),
         Default::default(),
     )?;
-    server.listen(address)?;
+    server.listen(rpc_addr)?;
     server.enable_events();
     server.watch_signals(&TERMINATION_SIGNALS)?;
 
@@ -41,7 +45,7 @@ pub(crate) fn serve(address: &RpcAddr) -> Result<(), Box<dyn Error>> {
     let handle = server.handle();
     std::thread::spawn(move || {
         let truck = Member::alive("truck-1", [10, 0, 0, 1].into(), 7946);
-        let _ = handle.call(move |backend, _| backend.put(truck));
+        let _ = handle.call(move |backend, _| backend.upsert_member(truck));
         while handle.user_event("tick", "", false).is_ok() {
             std::thread::sleep(Duration::from_secs(1));
         }
@@ -50,15 +54,15 @@ pub(crate) fn serve(address: &RpcAddr) -> Result<(), Box<dyn Error>> {
     // Register the server as one event source of the application's loop.
     let mut poll = Poll::new()?;
     let server_fd = server.as_raw_fd();
-    let mut source = SourceFd(&server_fd);
+    let mut server_source = SourceFd(&server_fd);
     poll.registry()
-        .register(&mut source, Token(0), Interest::READABLE)?;
-    let mut events = Events::with_capacity(64);
+        .register(&mut server_source, SERVER_TOKEN, Interest::READABLE)?;
+    let mut readiness_events = Events::with_capacity(64);
     while !server.is_stopped() {
-        match poll.poll(&mut events, server.poll_timeout()) {
+        match poll.poll(&mut readiness_events, server.poll_timeout()) {
             // A signal interrupted the wait. The call to `turn` below reports it as an event.
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            result => result?,
+            poll_result => poll_result?,
         }
         // The application's loop has already waited, so run one server iteration without blocking.
         server.turn(Some(Duration::ZERO))?;
@@ -66,8 +70,8 @@ pub(crate) fn serve(address: &RpcAddr) -> Result<(), Box<dyn Error>> {
             match event {
                 NodeEvent::Event(Event::Query(query)) => {
                     // Ignore the error, which means that the query's deadline has passed.
-                    let _ =
-                        server.with_cluster(|backend, now| backend.respond(now, query.id, b"0.5"));
+                    let _ = server
+                        .with_cluster(|backend, now| backend.respond(now, query.id, LOAD_RESPONSE));
                 }
                 NodeEvent::Signal(_) => server.leave(),
                 _ => {}

@@ -14,25 +14,26 @@ use serfling::serf::SerfConfig;
 fn main() -> Result<(), Box<dyn Error>> {
     let mut args = std::env::args().skip(1);
     let name = args.next().unwrap_or_else(|| "embedded".into());
-    let address = args.next().unwrap_or_else(|| "127.0.0.1:7946".into());
-    run(&name, &address, args.next(), &mut std::io::stdout())
+    let gossip_address = args.next().unwrap_or_else(|| "127.0.0.1:7946".into());
+    run(&name, &gossip_address, args.next(), &mut std::io::stdout())
 }
 
 /// Runs the node until it is stopped by a signal, and prints its events to `out`.
 pub(crate) fn run(
     name: &str,
-    address: &str,
+    gossip_address: &str,
     seed: Option<String>,
     out: &mut dyn Write,
 ) -> Result<(), Box<dyn Error>> {
-    let mut config = SerfConfig::new(name, address.parse()?);
+    let mut config = SerfConfig::new(name, gossip_address.parse()?);
     config.tags = [("role", "example")].into();
-    // A seed is the address of an existing member. The node retries joining it until it responds.
+    // A seed is the address of an existing member. The node keeps trying to join until the seed responds.
     config.gossip.seeds.extend(seed);
     let mut server = Server::serf(config, Default::default())?;
     server.enable_events();
     server.watch_signals(&TERMINATION_SIGNALS)?;
     while !server.is_stopped() {
+        // Run one event loop iteration, which blocks until there is work to do.
         server.turn(None)?;
         while let Some(event) = server.poll_event() {
             match event {

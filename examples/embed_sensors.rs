@@ -16,28 +16,33 @@ use serfling::model::{
 use serfling::node::{Server, TERMINATION_SIGNALS};
 
 const SENSOR_COUNT: u16 = 999;
+/// Every member must have a port, although nothing connects to the sensors.
 const MEMBER_PORT: u16 = 4000;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let address = std::env::args().nth(1);
-    serve(&address.as_deref().unwrap_or("127.0.0.1:7373").parse()?)
+    let rpc_address = std::env::args().nth(1);
+    serve(&rpc_address.as_deref().unwrap_or("127.0.0.1:7373").parse()?)
 }
 
-/// Serves RPC on `address` until a signal or a client's `leave` request stops the server.
-pub(crate) fn serve(address: &RpcAddr) -> Result<(), Box<dyn Error>> {
+/// Serves RPC on `rpc_addr` until a signal or a client's `leave` request stops the server.
+pub(crate) fn serve(rpc_addr: &RpcAddr) -> Result<(), Box<dyn Error>> {
     let mut server = Server::new(
         Default::default(),
-        SensorGateway(initial_members()),
+        SensorGateway {
+            members: initial_members(),
+        },
         Default::default(),
     )?;
-    server.listen(address)?;
+    server.listen(rpc_addr)?;
     server.watch_signals(&TERMINATION_SIGNALS)?;
     server.run()?;
     Ok(())
 }
 
 /// A custom backend whose member table holds the gateway, as the local member, and its sensors.
-struct SensorGateway(MemberTable);
+struct SensorGateway {
+    members: MemberTable,
+}
 
 /// Creates the gateway and the sensors, which alternate between two sites.
 fn initial_members() -> MemberTable {
@@ -46,10 +51,10 @@ fn initial_members() -> MemberTable {
         [10, 0, 255, 1].into(),
         MEMBER_PORT,
     ));
-    for number in 1..=SENSOR_COUNT {
-        let [high_octet, low_octet] = number.to_be_bytes();
-        let site = ["north", "south"][usize::from(number % 2)];
-        let name = format!("sensor-{number:03}");
+    for sensor_number in 1..=SENSOR_COUNT {
+        let [high_octet, low_octet] = sensor_number.to_be_bytes();
+        let site = ["north", "south"][usize::from(sensor_number % 2)];
+        let name = format!("sensor-{sensor_number:03}");
         let sensor = Member::alive(name, [10, 0, high_octet, low_octet].into(), MEMBER_PORT);
         members.upsert(sensor.with_tags([("site", site)].into()));
     }
@@ -59,33 +64,33 @@ fn initial_members() -> MemberTable {
 impl SensorGateway {
     /// Adds a sensor for each valid IP address, and reports the other addresses as failures.
     fn join(&mut self, addresses: &[String]) -> OperationOutcome {
-        let (mut count, mut failures) = (0, Vec::new());
+        let (mut joined_count, mut failures) = (0, Vec::new());
         for address in addresses {
             match address.parse::<IpAddr>() {
                 Ok(ip) => {
-                    self.0
+                    self.members
                         .upsert(Member::alive(format!("sensor-{ip}"), ip, MEMBER_PORT));
-                    count += 1;
+                    joined_count += 1;
                 }
                 Err(error) => failures.push(format!("Failed to join {address}: {error}")),
             }
         }
         let failures = (!failures.is_empty()).then_some(JoinFailures(failures));
         OperationOutcome::Joined {
-            joined_count: count,
+            joined_count,
             failures,
         }
     }
 
     /// Marks a sensor as having left or, with `prune`, removes it from the member list.
     fn force_leave(&mut self, name: &str, prune: bool) -> Result<(), ClusterError> {
-        let Some(sensor) = self.0.get(name).cloned() else {
+        let Some(sensor) = self.members.get(name).cloned() else {
             return Err(ClusterError::Other(format!("there is no {name}")));
         };
         if prune {
-            self.0.remove(name);
+            self.members.remove(name);
         } else {
-            self.0.upsert(sensor.with_status(MemberStatus::Left));
+            self.members.upsert(sensor.with_status(MemberStatus::Left));
         }
         Ok(())
     }
@@ -93,19 +98,19 @@ impl SensorGateway {
 
 impl Cluster for SensorGateway {
     fn local_member(&self) -> &Member {
-        self.0.local()
+        self.members.local()
     }
 
     fn members_version(&self) -> u64 {
-        self.0.version()
+        self.members.version()
     }
 
     fn visit_members(&self, visit: &mut dyn FnMut(&Member)) {
-        self.0.iter().for_each(visit);
+        self.members.iter().for_each(visit);
     }
 
     fn member_count(&self) -> usize {
-        self.0.len()
+        self.members.len()
     }
 
     fn user_event(
@@ -115,19 +120,20 @@ impl Cluster for SensorGateway {
         payload: &[u8],
         coalesce: bool,
     ) -> Result<(), ClusterError> {
-        self.0.emit_user_event(name, payload, coalesce);
+        self.members.emit_user_event(name, payload, coalesce);
         Ok(())
     }
 
     /// The gateway already has every sensor's reading, so all responses are available immediately.
     fn query(&mut self, _: Instant, request: QueryRequest) -> Result<QueryId, ClusterError> {
-        let (query_id, targets) = self.0.begin_query(&request)?;
+        let (query_id, targets) = self.members.begin_query(&request)?;
         if request.name == "temperature" {
             for sensor in targets {
-                self.0.respond(query_id, &sensor.name, b"21.5".to_vec());
+                self.members
+                    .respond(query_id, &sensor.name, b"21.5".to_vec());
             }
         }
-        self.0.end_query(query_id);
+        self.members.end_query(query_id);
         Ok(query_id)
     }
 
@@ -136,9 +142,9 @@ impl Cluster for SensorGateway {
         Err(ClusterError::UnknownQuery)
     }
 
-    /// Every operation completes immediately, and `poll_output` reports its result.
+    /// Every operation completes immediately, and `poll_output` reports its outcome.
     fn start(&mut self, _: Instant, operation: Operation) -> OperationId {
-        let operation_id = self.0.begin_operation();
+        let operation_id = self.members.begin_operation();
         let outcome = match operation {
             Operation::Join { addresses, .. } => self.join(&addresses),
             Operation::Leave => OperationOutcome::Left,
@@ -146,16 +152,17 @@ impl Cluster for SensorGateway {
                 OperationOutcome::Done(self.force_leave(&node, prune))
             }
             Operation::SetTags(tags) => {
-                self.0.upsert(self.0.local().clone().with_tags(tags));
+                self.members
+                    .upsert(self.members.local().clone().with_tags(tags));
                 OperationOutcome::Done(Ok(()))
             }
             _ => OperationOutcome::Done(Err(ClusterError::Other("sensors have no keys".into()))),
         };
-        self.0.end_operation(operation_id, outcome);
+        self.members.end_operation(operation_id, outcome);
         operation_id
     }
 
     fn poll_output(&mut self) -> Option<Output> {
-        self.0.poll_output()
+        self.members.poll_output()
     }
 }

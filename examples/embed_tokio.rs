@@ -20,19 +20,23 @@ use tokio::io::unix::AsyncFd;
 
 use custom_backend::CustomBackend;
 
+/// The response to every query. A real application would check the query's name, and report its actual load.
+const LOAD_RESPONSE: &[u8] = b"0.5";
+
 fn main() -> Result<(), Box<dyn Error>> {
-    let address = std::env::args().nth(1);
-    serve(&address.as_deref().unwrap_or("127.0.0.1:7373").parse()?)
+    let rpc_address = std::env::args().nth(1);
+    serve(&rpc_address.as_deref().unwrap_or("127.0.0.1:7373").parse()?)
 }
 
+/// Serves RPC on `rpc_addr` until a signal or a client's `leave` request stops the server.
 #[tokio::main(flavor = "current_thread")]
-pub(crate) async fn serve(address: &RpcAddr) -> Result<(), Box<dyn Error>> {
+pub(crate) async fn serve(rpc_addr: &RpcAddr) -> Result<(), Box<dyn Error>> {
     let mut server = Server::new(
         Config::default(),
         CustomBackend::new("host"),
         Default::default(),
     )?;
-    server.listen(address)?;
+    server.listen(rpc_addr)?;
     server.enable_events();
     server.watch_signals(&TERMINATION_SIGNALS)?;
 
@@ -41,7 +45,7 @@ pub(crate) async fn serve(address: &RpcAddr) -> Result<(), Box<dyn Error>> {
     let handle = server.handle();
     tokio::spawn(async move {
         let truck = Member::alive("truck-1", [10, 0, 0, 1].into(), 7946);
-        let _ = handle.call(move |backend, _| backend.put(truck));
+        let _ = handle.call(move |backend, _| backend.upsert_member(truck));
         while handle.user_event("tick", "", false).is_ok() {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
@@ -65,8 +69,8 @@ pub(crate) async fn serve(address: &RpcAddr) -> Result<(), Box<dyn Error>> {
             match event {
                 NodeEvent::Event(Event::Query(query)) => {
                     // Ignore the error, which means that the query's deadline has passed.
-                    let _ =
-                        server.with_cluster(|backend, now| backend.respond(now, query.id, b"0.5"));
+                    let _ = server
+                        .with_cluster(|backend, now| backend.respond(now, query.id, LOAD_RESPONSE));
                 }
                 NodeEvent::Signal(_) => server.leave(),
                 _ => {}

@@ -5,14 +5,15 @@ use std::io::Write;
 
 use serfling::client::{Client, ClientOptions, ReconnectingStream, StreamEvent, StreamUpdate};
 
+/// Selects every kind of membership change, but no user events or queries.
 const MEMBER_EVENT_FILTER: &str =
     "member-join,member-leave,member-failed,member-update,member-reap";
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let address = std::env::args().nth(1);
-    let address = address.as_deref().unwrap_or("127.0.0.1:7373");
+    let rpc_address = std::env::args().nth(1);
+    let rpc_address = rpc_address.as_deref().unwrap_or("127.0.0.1:7373");
     watch(
-        &ClientOptions::new(address.parse()?),
+        &ClientOptions::new(rpc_address.parse()?),
         &mut std::io::stdout(),
     )
 }
@@ -25,8 +26,8 @@ pub(crate) fn watch(options: &ClientOptions, out: &mut dyn Write) -> Result<(), 
             StreamUpdate::Connected => {
                 // Changes made while disconnected are not replayed, so list the members. An error can be ignored
                 // here, because the next update reports a broken connection.
-                let members = stream.client().map(Client::members);
-                for member in members.into_iter().flatten().flatten() {
+                let members = stream.client().map(Client::members).and_then(Result::ok);
+                for member in members.into_iter().flatten() {
                     writeln!(out, "{} is {}", member.name, member.status)?;
                 }
             }

@@ -6,7 +6,7 @@
 use std::hint::black_box;
 use std::process::Command;
 
-/// The symbol name of [`measured`], for callgrind's triggers.
+/// The symbol whose entry resets callgrind's counters, and whose exit dumps them.
 const MEASURED_SYMBOL: &str = concat!(module_path!(), "::measured");
 
 /// glibc tunables that disable `rep` instructions for copying and filling. Callgrind counts one instruction per byte for those,
@@ -14,10 +14,10 @@ const MEASURED_SYMBOL: &str = concat!(module_path!(), "::measured");
 const NO_REP_TUNABLES: &str =
     "glibc.cpu.x86_rep_movsb_threshold=0x10000000:glibc.cpu.x86_rep_stosb_threshold=0x10000000";
 
-/// Runs this binary with `args` under callgrind. Returns the instruction count of each call to [`measured`], and the
-/// binary's standard output. One run can contain many measurements, because starting callgrind takes longer than
-/// most of them.
-pub(crate) fn count_instructions(args: &[&str]) -> (Vec<u64>, String) {
+/// Runs this binary with `args` under callgrind, and returns the instruction count of each call to [`measured`].
+///
+/// Starting callgrind takes longer than most measurements, so one run can contain many.
+pub(crate) fn count_instructions(args: &[&str]) -> Vec<u64> {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let dump_path = dir.path().join("counts");
     let output = Command::new("valgrind")
@@ -32,6 +32,7 @@ pub(crate) fn count_instructions(args: &[&str]) -> (Vec<u64>, String) {
         .expect("valgrind is missing; `tests/task instructions` downloads it");
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{args:?}: {stderr}");
+    // Callgrind writes one file per measurement: `counts.1`, `counts.2` and so on.
     let dumps = (1..).map(|dump_number| {
         std::fs::read_to_string(dump_path.with_extension(dump_number.to_string()))
     });
@@ -43,7 +44,7 @@ pub(crate) fn count_instructions(args: &[&str]) -> (Vec<u64>, String) {
     };
     let counts: Vec<u64> = dumps.map_while(Result::ok).map(parse_total).collect();
     assert!(!counts.is_empty(), "callgrind recorded no measurements");
-    (counts, String::from_utf8_lossy(&output.stdout).into_owned())
+    counts
 }
 
 /// Runs `work` as one measurement. Callgrind finds this function by its symbol name, so it must not be inlined.

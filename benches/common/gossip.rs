@@ -20,6 +20,13 @@ use serfling::model::{NetworkCommand, NetworkEvent, StreamId};
 use serfling::serf::internals::{PushPullMessage, QueryMessage, UserEventMessage};
 use serfling::serf::{Serf, SerfConfig};
 
+/// Tags `role=web` as node metadata: Serf's magic byte 0xff, followed by a MessagePack map.
+pub(crate) const ROLE_TAG_META: &[u8] = b"\xff\x81\xa4role\xa3web";
+/// Tags `dc=east` and `role=web`, in the same encoding.
+const DC_AND_ROLE_TAGS_META: &[u8] = b"\xff\x82\xa2dc\xa4east\xa4role\xa3web";
+/// The largest chunk of a stream that the event loop delivers at a time.
+pub(crate) const SOCKET_READ_BYTES: usize = 64 * 1024;
+
 /// Returns the address of the simulated node with this index. It is a loopback address, so that nothing can leave
 /// the machine.
 pub(crate) fn node_addr(index: u32) -> SocketAddr {
@@ -33,22 +40,22 @@ pub(crate) fn frozen_now() -> Instant {
     *NOW.get_or_init(Instant::now)
 }
 
-/// Creates a node without sockets.
-pub(crate) fn new_serf(envelope: EnvelopeConfig) -> Serf {
+/// Creates a node named `me` that has no sockets and no peers. Its random numbers are deterministic.
+pub(crate) fn new_serf(envelope_config: EnvelopeConfig) -> Serf {
     let mut config = SerfConfig::new("me", node_addr(0));
-    config.gossip.envelope = envelope;
+    config.gossip.envelope = envelope_config;
     Serf::new(frozen_now(), config, StdRng::seed_from_u64(3)).expect("the configuration is valid")
 }
 
 /// Creates a node without sockets that has completed a push/pull. Until then, a node ignores its peers' queries and
 /// events.
-pub(crate) fn joined_serf(envelope: EnvelopeConfig) -> Serf {
-    let mut serf = new_serf(envelope.clone());
+pub(crate) fn joined_serf(envelope_config: EnvelopeConfig) -> Serf {
+    let mut serf = new_serf(envelope_config.clone());
     merge_push_pull(
         &mut serf,
         // A stream ID that the callers' own streams do not use.
         u64::from(u32::MAX),
-        &sealed_push_pull(envelope, 0),
+        &sealed_push_pull(envelope_config, 0),
     );
     serf
 }
@@ -76,16 +83,14 @@ const PROTOCOL_VERSION: u8 = 5;
 
 /// Builds typical gossip packets, each with a ping, eight alive messages, a user event and a suspect message.
 pub(crate) fn typical_packets(envelope_kind: EnvelopeKind, packet_count: u32) -> Vec<Vec<u8>> {
-    let envelope = EnvelopeCodec::new(envelope_kind.config());
+    let codec = EnvelopeCodec::new(envelope_kind.config());
     let mut rng = StdRng::seed_from_u64(1);
     let mut packets = Vec::new();
     for index in 0..packet_count {
-        let seq = index;
-        let node = "me";
         let mut messages = vec![
             GossipMessage::Ping(Ping {
-                seq,
-                node: node.into(),
+                seq: index,
+                node: "me".into(),
                 ..Ping::default()
             })
             .to_bytes(),
@@ -94,13 +99,13 @@ pub(crate) fn typical_packets(envelope_kind: EnvelopeKind, packet_count: u32) ->
             let name = format!("node-{:04}", (index * 8 + offset) % 1000);
             messages.push(
                 GossipMessage::Update(MembershipUpdate {
-                    // 125 packets cover all 1,000 names. The incarnation then increases, so that the messages remain
-                    // updates.
+                    // 125 packets cover all 1,000 names. The incarnation then increases, so that the receiver does
+                    // not discard later messages as duplicates.
                     incarnation: 1 + index / 125,
                     node: (&*name).into(),
                     addr: Some(node_addr(1 + offset).ip()),
                     port: 7946,
-                    meta: b"\xff\x81\xa4role\xa3web",
+                    meta: ROLE_TAG_META,
                     versions: Some(ProtocolVersions::CURRENT),
                     ..MembershipUpdate::default()
                 })
@@ -119,7 +124,7 @@ pub(crate) fn typical_packets(envelope_kind: EnvelopeKind, packet_count: u32) ->
         messages.push(GossipMessage::User(&event).to_bytes());
         let suspect = MembershipUpdate::suspect("node-0000", 0, "node-0001");
         messages.push(GossipMessage::Update(suspect).to_bytes());
-        envelope
+        codec
             .seal_packets(&messages, PROTOCOL_VERSION, &mut rng, |packet| {
                 packets.push(packet);
             })
@@ -135,14 +140,14 @@ pub(crate) fn encode_push_pull_message(member_count: u32) -> Vec<u8> {
         .map(|index| format!("node-{index:05}"))
         .collect();
     names.shuffle(&mut StdRng::seed_from_u64(2));
-    let nodes = names
+    let alive_updates = names
         .iter()
         .enumerate()
         .map(|(index, name)| MembershipUpdate {
             node: name.into(),
             addr: Some(node_addr(index as u32 + 1).ip()),
             port: 7946,
-            meta: b"\xff\x82\xa2dc\xa4east\xa4role\xa3web",
+            meta: DC_AND_ROLE_TAGS_META,
             incarnation: 1,
             state: NodeState::Alive,
             versions: Some(ProtocolVersions::CURRENT),
@@ -156,7 +161,8 @@ pub(crate) fn encode_push_pull_message(member_count: u32) -> Vec<u8> {
     let mut user_state = Vec::new();
     serf_state.encode(&mut user_state);
     let mut message = Vec::new();
-    encode_push_pull(true, nodes, &user_state, &mut message);
+    let is_join = true;
+    encode_push_pull(is_join, alive_updates, &user_state, &mut message);
     message
 }
 
@@ -180,7 +186,7 @@ pub(crate) fn drain_network(serf: &mut Serf, now: Instant) {
 
 /// Delivers a sealed push/pull on a new stream, and runs as many event loop iterations as the node needs to merge
 /// it.
-pub(crate) fn merge_push_pull(serf: &mut Serf, stream_id: u64, bytes: &[u8]) {
+pub(crate) fn merge_push_pull(serf: &mut Serf, stream_id: u64, push_pull: &[u8]) {
     let now = frozen_now();
     let stream = StreamId::inbound(stream_id);
     let from = node_addr(9);
@@ -193,21 +199,21 @@ pub(crate) fn merge_push_pull(serf: &mut Serf, stream_id: u64, bytes: &[u8]) {
         serf.poll_timeout() == Some(now)
     };
     serf.handle_network(now, NetworkEvent::Accepted { stream, from });
-    let mut has_more_work = run_iteration(serf);
-    for bytes in bytes.chunks(64 * 1024) {
+    let mut has_pending_work = run_iteration(serf);
+    for bytes in push_pull.chunks(SOCKET_READ_BYTES) {
         serf.handle_network(now, NetworkEvent::Received { stream, bytes });
-        has_more_work = run_iteration(serf);
+        has_pending_work = run_iteration(serf);
     }
-    while has_more_work {
+    while has_pending_work {
         serf.handle_timeout(now);
-        has_more_work = run_iteration(serf);
+        has_pending_work = run_iteration(serf);
     }
 }
 
 /// Returns a push/pull with `member_count` members, sealed for a stream.
-pub(crate) fn sealed_push_pull(envelope: EnvelopeConfig, member_count: u32) -> Vec<u8> {
+pub(crate) fn sealed_push_pull(envelope_config: EnvelopeConfig, member_count: u32) -> Vec<u8> {
     let mut rng = StdRng::seed_from_u64(1);
-    EnvelopeCodec::new(envelope).seal_stream(
+    EnvelopeCodec::new(envelope_config).seal_stream(
         StreamRole::Initiator,
         encode_push_pull_message(member_count),
         &mut rng,
@@ -238,23 +244,30 @@ pub(crate) fn encode_unknown_fields(field_count: usize) -> Vec<u8> {
     map
 }
 
-/// Sends the node's pending gossip and returns the ID and Lamport time of the query in it.
-pub(crate) fn poll_sent_query(serf: &mut Serf) -> (u32, u64) {
+/// The fields of a query that a response must repeat.
+pub(crate) struct SentQuery {
+    pub(crate) id: u32,
+    pub(crate) ltime: u64,
+}
+
+/// Makes the node send its queued gossip, and returns the first query in it. Panics if there is none.
+pub(crate) fn take_sent_query(serf: &mut Serf) -> SentQuery {
     serf.handle_timeout(frozen_now());
-    let (envelope, mut scratch) = (
-        EnvelopeCodec::new(EnvelopeConfig::default()),
-        PacketScratch::default(),
-    );
+    let codec = EnvelopeCodec::new(EnvelopeConfig::default());
+    let mut scratch = PacketScratch::default();
     while let Some(command) = serf.poll_network() {
         if let NetworkCommand::SendPacket { payload, .. } = command {
-            for message in envelope
+            for message in codec
                 .open_packet(&payload, &mut scratch)
                 .expect("the packet is valid")
             {
-                if let Ok(GossipMessage::User(message)) = GossipMessage::decode(message)
-                    && let Ok(query) = QueryMessage::decode(message)
+                if let Ok(GossipMessage::User(serf_message)) = GossipMessage::decode(message)
+                    && let Ok(query) = QueryMessage::decode(serf_message)
                 {
-                    return (query.id, query.ltime);
+                    return SentQuery {
+                        id: query.id,
+                        ltime: query.ltime,
+                    };
                 }
             }
         }

@@ -1,14 +1,14 @@
-//! Describes the environment in which a benchmark ran.
+//! Describes the machine and software versions of a benchmark run, so that published results state their conditions.
 
 use std::process::{Command, Stdio};
 
-/// Runs a shell command and returns its first line of output, or "unknown".
+/// Runs a shell command and returns its first line of output, or "unknown" if the command prints nothing or cannot run.
 fn first_output_line(command: &str) -> String {
     let mut shell = Command::new("sh");
     let output = shell.args(["-c", command]).stderr(Stdio::null()).output();
     let stdout = output.map(|output| output.stdout).unwrap_or_default();
-    let text = String::from_utf8_lossy(&stdout);
-    text.lines().next().unwrap_or("unknown").trim().to_owned()
+    let stdout = String::from_utf8_lossy(&stdout);
+    stdout.lines().next().unwrap_or("unknown").trim().to_owned()
 }
 
 /// Returns a sentence with the date, the CPUs, and the kernel, serfling and Serf versions.

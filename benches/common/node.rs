@@ -15,30 +15,33 @@ use serfling::wire::rpc::{Command, EventRequest, StreamRequest, Text, push_reque
 
 use custom_backend::CustomBackend;
 
+/// The sequence number of every request. The fixtures discard responses, so it need not be unique.
+const REQUEST_SEQ: u64 = 1000;
+
 /// Creates an RPC server with `member_count` members, and returns it with its start time. The backend is `CustomBackend`, the
 /// embedding example's cluster without a network, so measurements exclude the cost of gossip.
 pub(crate) fn custom_backend_node(member_count: usize) -> (Node<CustomBackend>, Instant) {
     let now = Instant::now();
-    let mut cluster = CustomBackend::new("n1");
-    for number in 1..member_count {
-        cluster.put(Member::alive(
-            format!("node-{number}"),
+    let mut backend = CustomBackend::new("n1");
+    for index in 1..member_count {
+        backend.upsert_member(Member::alive(
+            format!("node-{index}"),
             [10, 0, 0, 1].into(),
             7946,
         ));
     }
     let sessions = Sessions::new(now, Config::default(), Arc::new(LogRing::new()))
         .expect("the configuration is valid");
-    let mut node = Node::new(now, cluster, sessions);
+    let mut node = Node::new(now, backend, sessions);
     node.handle_timeout(now);
     (node, now)
 }
 
-/// Encodes a request with the fixed sequence number 1000.
+/// Encodes a request's header and optional body.
 pub(crate) fn encode_request<B: serde::Serialize>(command: Command, body: Option<&B>) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    push_request(&mut bytes, command, 1000, body);
-    bytes
+    let mut request = Vec::new();
+    push_request(&mut request, command, REQUEST_SEQ, body);
+    request
 }
 
 /// Connects a client and performs the handshake of a plain Serf client, without serfling's extensions.
@@ -48,29 +51,32 @@ pub(crate) fn connect_client<C: Cluster>(node: &mut Node<C>, now: Instant) -> Se
     struct Handshake {
         version: i32,
     }
-    let id = node.accept(now, ClientAddr::Unix(1), Service::Rpc);
+    let session_id = node.accept(now, ClientAddr::Unix(1), Service::Rpc);
     node.handle_client_bytes(
         now,
-        id,
+        session_id,
         &encode_request(Command::Handshake, Some(&Handshake { version: 1 })),
     );
-    drain_output(node, id, &mut GatherBuffer::default());
-    id
+    drain_output(node, session_id, &mut GatherBuffer::default());
+    session_id
 }
 
 /// Drains a client's pending output, as a socket would, and returns the number of bytes.
 pub(crate) fn drain_output<C: Cluster>(
     node: &mut Node<C>,
-    id: SessionId,
+    session_id: SessionId,
     gather_buffer: &mut GatherBuffer,
 ) -> usize {
     let mut sent_bytes = 0;
     loop {
-        let len = node.connections().next_write_bytes(id, gather_buffer).len();
+        let len = node
+            .connections()
+            .next_write_bytes(session_id, gather_buffer)
+            .len();
         if len == 0 {
             return sent_bytes;
         }
-        node.connections_mut().handle_sent(id, len);
+        node.connections_mut().handle_sent(session_id, len);
         sent_bytes += len;
     }
 }
@@ -81,13 +87,17 @@ pub(crate) fn connect_subscriber<C: Cluster>(
     now: Instant,
     filter: &str,
 ) -> SessionId {
-    let id = connect_client(node, now);
+    let session_id = connect_client(node, now);
     let body = StreamRequest {
         r#type: Text::new(filter),
     };
-    node.handle_client_bytes(now, id, &encode_request(Command::Stream, Some(&body)));
-    drain_output(node, id, &mut GatherBuffer::default());
-    id
+    node.handle_client_bytes(
+        now,
+        session_id,
+        &encode_request(Command::Stream, Some(&body)),
+    );
+    drain_output(node, session_id, &mut GatherBuffer::default());
+    session_id
 }
 
 /// Encodes an `event` request with a 64-byte payload.

@@ -1,6 +1,6 @@
 //! Prints benchmark results as Markdown tables.
 
-/// A pass or fail threshold for a measured value.
+/// An inclusive bound that a measurement must meet to pass.
 pub(crate) enum Threshold {
     #[allow(dead_code, reason = "each benchmark uses only some variants")]
     AtLeast(f64),
@@ -8,11 +8,11 @@ pub(crate) enum Threshold {
 }
 
 impl Threshold {
-    /// Formats the threshold and whether `value` meets it.
-    pub(crate) fn format_verdict(&self, value: f64) -> String {
+    /// Formats the threshold and whether `measurement` meets it, as in `<= 5: met`.
+    pub(crate) fn format_verdict(&self, measurement: f64) -> String {
         let (operator, threshold, is_met) = match *self {
-            Self::AtLeast(threshold) => (">=", threshold, value >= threshold),
-            Self::AtMost(threshold) => ("<=", threshold, value <= threshold),
+            Self::AtLeast(threshold) => (">=", threshold, measurement >= threshold),
+            Self::AtMost(threshold) => ("<=", threshold, measurement <= threshold),
         };
         format!(
             "{operator} {threshold}: {}",
@@ -21,9 +21,10 @@ impl Threshold {
     }
 }
 
-pub(crate) fn print_header(cells: &[&str]) {
-    println!("| {} |", cells.join(" | "));
-    println!("|{}", "---|".repeat(cells.len()));
+/// Starts a table by printing its headings and the delimiter row.
+pub(crate) fn print_header(headings: &[&str]) {
+    println!("| {} |", headings.join(" | "));
+    println!("|{}", "---|".repeat(headings.len()));
 }
 
 pub(crate) fn print_row(cells: &[String]) {
@@ -31,20 +32,20 @@ pub(crate) fn print_row(cells: &[String]) {
 }
 
 /// Formats a number with two decimals below 10, one decimal below 1,000, and thousands separators from there on.
-pub(crate) fn format_number(value: f64) -> String {
-    if value.abs() < 10.0 {
-        return format!("{value:.2}");
+pub(crate) fn format_number(number: f64) -> String {
+    if number.abs() < 10.0 {
+        return format!("{number:.2}");
     }
-    if value.abs() < 1000.0 {
-        return format!("{value:.1}");
+    if number.abs() < 1000.0 {
+        return format!("{number:.1}");
     }
-    let digits = format!("{value:.0}");
-    let mut grouped = String::new();
+    let digits = format!("{number:.0}");
+    let mut grouped_digits = String::new();
     for (index, digit) in digits.chars().enumerate() {
         if index > 0 && (digits.len() - index) % 3 == 0 {
-            grouped.push(',');
+            grouped_digits.push(',');
         }
-        grouped.push(digit);
+        grouped_digits.push(digit);
     }
-    grouped
+    grouped_digits
 }

@@ -1,7 +1,7 @@
 //! Doubling cases for DNS and mDNS messages, scaled by the number of labels, questions, records or members.
 //!
-//! Each case consists of a name, a base size and a workload. The workload runs with `n` set to the base size and
-//! to twice that size, and its cost must grow at most linearly.
+//! A *doubling case* runs its workload with `n` set to a base size and then to twice that size. The instruction count
+//! must grow at most linearly.
 
 use std::time::{Duration, Instant};
 
@@ -15,12 +15,16 @@ use crate::Case;
 use crate::counting::measured;
 use crate::node::custom_backend::CustomBackend;
 
-/// The DNS type code of A records.
+// The low bytes of record type and class codes (RFC 1035 and RFC 2782). The high bytes are zero.
 const TYPE_A: u8 = 1;
-/// The DNS type code of PTR records.
 const TYPE_PTR: u8 = 12;
-/// The DNS type code of SRV records.
 const TYPE_SRV: u8 = 33;
+const CLASS_IN: u8 = 1;
+
+/// The label `a` with its length prefix, which cases repeat to build long names.
+const SHORT_LABEL: &[u8] = b"\x01a";
+/// `web.role.tag.serf` in wire format, which selects every member with the tag `role=web`.
+const WEB_ROLE_NAME: &[u8] = b"\x03web\x04role\x03tag\x04serf";
 /// The high byte of the header's flags in a query.
 const QUERY_FLAGS: u8 = 0;
 /// The high byte of the header's flags in a response, with the QR bit set.
@@ -29,95 +33,72 @@ const RESPONSE_FLAGS: u8 = 0x80;
 const FIRST_NAME_POINTER: &[u8] = &[0xc0, 12];
 
 pub(crate) const CASES: &[Case] = &[
-    ("dns-labels", 60, |n| {
-        measure_lookup(
-            1,
-            &encode_message(
-                QUERY_FLAGS,
-                &[encode_question(&b"\x01a".repeat(n), TYPE_PTR)],
-                &[],
-            ),
-        );
+    Case::new("dns-labels", 60, |n| {
+        measure_lookup(1, &encode_query(&SHORT_LABEL.repeat(n), TYPE_PTR));
     }),
     // Overlong names are invalid and must cost no more than their first 255 bytes.
-    ("dns-overlong-name", 16_000, |n| {
-        measure_lookup(
-            1,
-            &encode_message(
-                QUERY_FLAGS,
-                &[encode_question(&b"\x01a".repeat(n), TYPE_PTR)],
-                &[],
-            ),
-        );
+    Case::new("dns-overlong-name", 16_000, |n| {
+        measure_lookup(1, &encode_query(&SHORT_LABEL.repeat(n), TYPE_PTR));
     }),
-    ("dns-members", 800, |n| {
-        let name = b"\x03web\x04role\x03tag\x04serf";
-        measure_lookup(
-            n,
-            &encode_message(QUERY_FLAGS, &[encode_question(name, TYPE_SRV)], &[]),
-        );
+    Case::new("dns-members", 800, |n| {
+        measure_lookup(n, &encode_query(WEB_ROLE_NAME, TYPE_SRV));
     }),
     // More members than fit in one response.
-    ("dns-members-truncated", 8000, |n| {
-        let name = b"\x03web\x04role\x03tag\x04serf";
-        measure_lookup(
-            n,
-            &encode_message(QUERY_FLAGS, &[encode_question(name, TYPE_SRV)], &[]),
-        );
+    Case::new("dns-members-truncated", 8000, |n| {
+        measure_lookup(n, &encode_query(WEB_ROLE_NAME, TYPE_SRV));
     }),
-    ("dns-single-member", 8000, |n| {
-        measure_lookup(
-            n,
-            &encode_message(
-                QUERY_FLAGS,
-                &[encode_question(b"\x02n7\x04node\x04serf", TYPE_A)],
-                &[],
-            ),
-        );
+    Case::new("dns-single-member", 8000, |n| {
+        measure_lookup(n, &encode_query(b"\x02n7\x04node\x04serf", TYPE_A));
     }),
-    ("mdns-labels", 60, |n| {
-        measure_mdns(&[encode_question(&b"\x01a".repeat(n), TYPE_PTR)], &[])
+    Case::new("mdns-labels", 60, |n| {
+        measure_mdns(&[encode_question(&SHORT_LABEL.repeat(n), TYPE_PTR)], &[])
     }),
-    ("mdns-questions", 16, |n| {
-        let name = b"\x01a".repeat(120);
+    Case::new("mdns-questions", 16, |n| {
+        let name = SHORT_LABEL.repeat(120);
         measure_mdns(&vec![encode_question(&name, TYPE_PTR); n], &[]);
     }),
-    ("mdns-questions-pointers", 16, |n| {
-        let compressed_question = [FIRST_NAME_POINTER, &[0, TYPE_PTR, 0, 1]].concat();
-        let first_question = encode_question(&b"\x01a".repeat(120), TYPE_PTR);
+    Case::new("mdns-questions-pointers", 16, |n| {
+        let compressed_question = [FIRST_NAME_POINTER, &[0, TYPE_PTR, 0, CLASS_IN]].concat();
+        let first_question = encode_question(&SHORT_LABEL.repeat(120), TYPE_PTR);
         measure_mdns(
             &[vec![first_question], vec![compressed_question; n]].concat(),
             &[],
         );
     }),
-    ("mdns-records", 32, |n| {
-        let service = b"\x08_serf_zz\x04_tcp\x05local";
+    Case::new("mdns-records", 32, |n| {
+        let service_name = b"\x08_serf_zz\x04_tcp\x05local";
         // The SRV data is priority 0, weight 0, port 7946 and a target name. The record adds class IN, a TTL of 9
         // and the data length of 8.
         let srv_data = [&[0, 0, 0, 0, 31, 10], FIRST_NAME_POINTER].concat();
         let record = [
             FIRST_NAME_POINTER,
-            &[0, TYPE_SRV, 0, 1, 0, 0, 0, 9, 0, 8],
+            &[0, TYPE_SRV, 0, CLASS_IN, 0, 0, 0, 9, 0, 8],
             &srv_data,
         ]
         .concat();
-        measure_mdns(&[encode_question(service, TYPE_PTR)], &vec![record; n]);
+        measure_mdns(&[encode_question(service_name, TYPE_PTR)], &vec![record; n]);
     }),
 ];
 
 /// Encodes a question of class IN. `labels` is a wire-format name without its terminating zero.
 fn encode_question(labels: &[u8], record_type: u8) -> Vec<u8> {
-    [labels, &[0, 0, record_type, 0, 1]].concat()
+    [labels, &[0, 0, record_type, 0, CLASS_IN]].concat()
+}
+
+/// Encodes a query with a single question.
+fn encode_query(labels: &[u8], record_type: u8) -> Vec<u8> {
+    encode_message(QUERY_FLAGS, &[encode_question(labels, record_type)], &[])
 }
 
 /// Encodes a message with ID 7 whose `records` form the answer section. `flags` is the high byte of the header's
 /// flags.
 fn encode_message(flags: u8, questions: &[Vec<u8>], records: &[Vec<u8>]) -> Vec<u8> {
-    // The four 16-bit section counts, except for the leading zero byte, which is written with the ID and flags.
-    let counts = [questions.len() as u8, 0, records.len() as u8, 0, 0, 0, 0];
+    let id_and_flags = [0, 7, flags, 0];
+    // The 16-bit counts of questions, answers, authority records and additional records.
+    let section_counts = [0, questions.len() as u8, 0, records.len() as u8, 0, 0, 0, 0];
     [
-        &[0, 7, flags, 0, 0],
-        &counts[..],
+        &id_and_flags[..],
+        &section_counts,
         &questions.concat(),
         &records.concat(),
     ]
@@ -125,19 +106,20 @@ fn encode_message(flags: u8, questions: &[Vec<u8>], records: &[Vec<u8>]) -> Vec<
 }
 
 /// Measures a DNS lookup over TCP in a cluster of `member_count` members.
-fn measure_lookup(member_count: usize, message: &[u8]) {
-    let mut cluster = CustomBackend::new("me");
+fn measure_lookup(member_count: usize, query: &[u8]) {
+    let mut backend = CustomBackend::new("me");
     let mut tags = Tags::new();
     tags.insert("role", "web");
     tags.insert("port", "80");
     for index in 0..member_count {
         let ip = [10, 0, (index >> 8) as u8, index as u8].into();
-        cluster.put(Member::alive(format!("n{index}"), ip, 7946).with_tags(tags.clone()));
+        backend.upsert_member(Member::alive(format!("n{index}"), ip, 7946).with_tags(tags.clone()));
     }
-    let mut dns = DnsServer::new("serf", 1, StdRng::seed_from_u64(1)).expect("the domain is valid");
+    let mut server =
+        DnsServer::new("serf", 1, StdRng::seed_from_u64(1)).expect("the domain is valid");
     // The first lookup builds the member index, so it is not measured.
-    dns.respond(message, DnsQuerySource::Tcp, &cluster);
-    measured(&mut || drop(dns.respond(message, DnsQuerySource::Tcp, &cluster)));
+    server.respond(query, DnsQuerySource::Tcp, &backend);
+    measured(&mut || drop(server.respond(query, DnsQuerySource::Tcp, &backend)));
 }
 
 /// Measures receiving the same mDNS message as a query and as a response.

@@ -41,12 +41,27 @@ fn measure_serf(serf: &mut Serf, work: &mut dyn FnMut(&mut Serf)) {
     counting::measured(&mut || work(serf));
 }
 
-/// A case's name, its base size, and its workload. The workload takes the size `n`, and must call `measured` exactly
-/// once.
-type Case = (&'static str, usize, fn(usize));
+/// A workload that is measured at two input sizes.
+struct Case {
+    name: &'static str,
+    /// The smaller input size, in a unit that the workload chooses, such as bytes, members or clients.
+    base_size: usize,
+    /// Builds an input of the given size and processes it, with exactly one call to [`counting::measured`].
+    workload: fn(usize),
+}
+
+impl Case {
+    const fn new(name: &'static str, base_size: usize, workload: fn(usize)) -> Self {
+        Self {
+            name,
+            base_size,
+            workload,
+        }
+    }
+}
 
 fn all_cases() -> impl Iterator<Item = &'static Case> {
-    let groups = [
+    let cases_by_module = [
         requests::CASES,
         records::CASES,
         messages::CASES,
@@ -54,7 +69,7 @@ fn all_cases() -> impl Iterator<Item = &'static Case> {
         dns::CASES,
         files::CASES,
     ];
-    groups.into_iter().flatten()
+    cases_by_module.into_iter().flatten()
 }
 
 fn main() -> ExitCode {
@@ -63,25 +78,27 @@ fn main() -> ExitCode {
         .skip(1)
         .filter(|arg| arg != "--bench")
         .collect();
-    // This is the child process that `check_linear_growth` runs under callgrind. It executes each named case at both
+    // This is the child process that `report_growth` runs under callgrind. It executes each named case at both
     // sizes.
-    if let Some(("--work", names)) = args.split_first().map(|(first, rest)| (&**first, rest)) {
+    if let Some(("--work", names)) = args.split_first().map(|(flag, names)| (&**flag, names)) {
         for name in names {
-            let (_, base_size, workload) = all_cases()
-                .find(|case| case.0 == name)
+            let case = all_cases()
+                .find(|case| case.name == name)
                 .expect("the case exists");
-            for size in [*base_size, 2 * base_size] {
-                workload(size);
+            for size in [case.base_size, 2 * case.base_size] {
+                (case.workload)(size);
             }
         }
         return ExitCode::SUCCESS;
     }
-    let filter = args.first();
+    let name_filter = args.first();
     let selected_cases: Vec<&Case> = all_cases()
-        .filter(|case| filter.is_none_or(|filter| case.0.contains(filter.as_str())))
+        .filter(|case| {
+            name_filter.is_none_or(|name_filter| case.name.contains(name_filter.as_str()))
+        })
         .collect();
-    let thread_count = std::thread::available_parallelism().map_or(1, usize::from);
-    let thread_count = thread_count.min(selected_cases.len());
+    let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
+    let thread_count = cpu_count.min(selected_cases.len());
     let all_linear = std::thread::scope(|scope| {
         // Interleave the cases, so that each CPU gets a similar mix.
         let batches = (0..thread_count).map(|thread_index| {
@@ -91,38 +108,40 @@ fn main() -> ExitCode {
                 .step_by(thread_count)
         });
         let workers =
-            batches.map(|batch| scope.spawn(move || check_linear_growth(batch.copied().collect())));
+            batches.map(|batch| scope.spawn(move || report_growth(batch.copied().collect())));
         let workers: Vec<_> = workers.collect();
         workers.into_iter().all(|worker| worker.join().unwrap())
     });
     ExitCode::from(u8::from(!all_linear))
 }
 
-/// Measures and prints `cases`. Returns whether all of them stay within [`GROWTH_FACTOR_MAX`].
-fn check_linear_growth(cases: Vec<&Case>) -> bool {
+/// Measures `cases` and prints a line for each. Returns whether all of them stay within [`GROWTH_FACTOR_MAX`].
+fn report_growth(cases: Vec<&Case>) -> bool {
     let args: Vec<&str> = ["--work"]
         .into_iter()
-        .chain(cases.iter().map(|case| case.0))
+        .chain(cases.iter().map(|case| case.name))
         .collect();
-    let (counts, _) = counting::count_instructions(&args);
+    let counts = counting::count_instructions(&args);
     assert_eq!(
         counts.len(),
         2 * cases.len(),
         "expected two measurements per case"
     );
     let mut all_linear = true;
-    for ((name, base_size, _), counts) in cases.into_iter().zip(counts.chunks(2)) {
-        let growth_factor = counts[1] as f64 / counts[0] as f64;
-        let verdict = if growth_factor > GROWTH_FACTOR_MAX {
-            "  worse than linear"
-        } else {
-            ""
-        };
+    for (
+        Case {
+            name, base_size, ..
+        },
+        &[base_count, doubled_count],
+    ) in cases.into_iter().zip(counts.as_chunks::<2>().0)
+    {
+        let growth_factor = doubled_count as f64 / base_count as f64;
+        let is_linear = growth_factor <= GROWTH_FACTOR_MAX;
+        let verdict = if is_linear { "" } else { "  worse than linear" };
         println!(
-            "{name:<32} {base_size:>8} {:>12} {:>12} {growth_factor:>6.2}{verdict}",
-            counts[0], counts[1]
+            "{name:<32} {base_size:>8} {base_count:>12} {doubled_count:>12} {growth_factor:>6.2}{verdict}"
         );
-        all_linear &= verdict.is_empty();
+        all_linear &= is_linear;
     }
     all_linear
 }

@@ -1,7 +1,7 @@
 //! Doubling cases for gossip packets, scaled by the number or size of their messages.
 //!
-//! Each case consists of a name, a base size and a workload. The workload runs with `n` set to the base size and
-//! to twice that size, and its cost must grow at most linearly.
+//! A *doubling case* runs its workload with `n` set to a base size and then to twice that size. The instruction count
+//! must grow at most linearly.
 
 use std::time::Duration;
 
@@ -29,22 +29,23 @@ const ALIVE_TYPE: u8 = 4;
 const USER_TYPE: u8 = 8;
 /// A type byte that no message uses.
 const INVALID_TYPE: u8 = 99;
+/// The incarnation number with which peers join. Only a higher one overrides a known alive message.
+const FIRST_INCARNATION: u32 = 1;
+/// The peer that reports other peers as suspect or dead.
+const ACCUSER: &str = "node-00000";
 
 pub(crate) const CASES: &[Case] = &[
-    ("pings", 400, |n| {
-        let (seq, node) = (1, "me");
+    Case::new("pings", 400, |n| {
         measure_messages(n, |_| {
-            let ping_template = Ping::default();
             GossipMessage::Ping(Ping {
-                seq,
-                node: node.into(),
-                ..ping_template
+                seq: 1,
+                node: "me".into(),
+                ..Ping::default()
             })
             .to_bytes()
-            .to_vec()
         });
     }),
-    ("indirect-pings", 400, |n| {
+    Case::new("indirect-pings", 400, |n| {
         measure_messages(n, |i| {
             GossipMessage::IndirectPing(Ping {
                 seq: i as u32,
@@ -55,60 +56,65 @@ pub(crate) const CASES: &[Case] = &[
                 ..Ping::default()
             })
             .to_bytes()
-            .to_vec()
         });
     }),
-    ("acks", 1000, |n| {
-        let payload = b"";
+    Case::new("acks", 1000, |n| {
         measure_messages(n, |i| {
-            GossipMessage::Ack(Ack::new(i as u32, payload))
-                .to_bytes()
-                .to_vec()
+            GossipMessage::Ack(Ack::new(i as u32, b"")).to_bytes()
         });
     }),
-    ("nacks", 1000, |n| {
-        measure_messages(n, |i| GossipMessage::Nack(i as u32).to_bytes().to_vec());
+    Case::new("nacks", 1000, |n| {
+        measure_messages(n, |i| GossipMessage::Nack(i as u32).to_bytes());
     }),
-    ("alive-new-members", 1000, |n| {
-        measure_messages(n, |i| encode_alive(&format!("node-{i:05}"), i, 1));
+    Case::new("alive-new-members", 1000, |n| {
+        measure_messages(n, |i| encode_alive(i, FIRST_INCARNATION));
     }),
     // Alive messages with a higher incarnation, which update known members.
-    ("alive-updates", 1000, |n| {
-        measure_messages_per_member(n, |i| encode_alive(&format!("node-{i:05}"), i, 2));
+    Case::new("alive-updates", 1000, |n| {
+        measure_messages_per_peer(n, |i| encode_alive(i, FIRST_INCARNATION + 1));
     }),
-    ("alive-duplicates", 1000, |n| {
-        measure_messages_per_member(n, |i| encode_alive(&format!("node-{i:05}"), i, 1));
+    Case::new("alive-duplicates", 1000, |n| {
+        measure_messages_per_peer(n, |i| encode_alive(i, FIRST_INCARNATION));
     }),
-    ("suspects", 500, |n| {
-        measure_messages_per_member(n, |i| {
-            let (node, from, incarnation) = (&*format!("node-{i:05}"), "node-00000", 1);
-            GossipMessage::Update(MembershipUpdate::suspect(node, incarnation, from))
-                .to_bytes()
-                .to_vec()
+    Case::new("suspects", 500, |n| {
+        measure_messages_per_peer(n, |i| {
+            GossipMessage::Update(MembershipUpdate::suspect(
+                &peer_name(i),
+                FIRST_INCARNATION,
+                ACCUSER,
+            ))
+            .to_bytes()
         });
     }),
-    ("deads", 1000, |n| {
-        measure_messages_per_member(n, |i| {
-            let (node, from, incarnation) = (&*format!("node-{i:05}"), "node-00000", 1);
-            GossipMessage::Update(MembershipUpdate::dead(node, incarnation, from))
-                .to_bytes()
-                .to_vec()
+    Case::new("deads", 1000, |n| {
+        measure_messages_per_peer(n, |i| {
+            GossipMessage::Update(MembershipUpdate::dead(
+                &peer_name(i),
+                FIRST_INCARNATION,
+                ACCUSER,
+            ))
+            .to_bytes()
         });
     }),
     // Runs the timers until every suspected member has been declared dead.
-    ("suspicion-timeouts", 300, |n| {
-        let mut serf = serf_with_members(n);
-        let suspects = (0..n).map(|i| {
-            let (node, from, incarnation) = (&*format!("node-{i:05}"), "node-00000", 1);
-            GossipMessage::Update(MembershipUpdate::suspect(node, incarnation, from))
-                .to_bytes()
-                .to_vec()
+    Case::new("suspicion-timeouts", 300, |n| {
+        let mut serf = serf_with_peers(n);
+        let suspect_messages = (0..n).map(|i| {
+            GossipMessage::Update(MembershipUpdate::suspect(
+                &peer_name(i),
+                FIRST_INCARNATION,
+                ACCUSER,
+            ))
+            .to_bytes()
         });
-        gossip::receive_packets(&mut serf, &batch_into_packets(suspects));
+        gossip::receive_packets(&mut serf, &batch_into_packets(suspect_messages));
         let mut now = gossip::frozen_now();
-        let end = now + Duration::from_secs(600);
+        let give_up_at = now + Duration::from_secs(600);
         let mut run_timers = |serf: &mut Serf| {
-            while let Some(deadline) = serf.poll_timeout().filter(|deadline| *deadline <= end) {
+            while let Some(deadline) = serf
+                .poll_timeout()
+                .filter(|deadline| *deadline <= give_up_at)
+            {
                 now = deadline.max(now);
                 serf.handle_timeout(now);
                 while serf.poll_network().is_some() {}
@@ -120,9 +126,10 @@ pub(crate) const CASES: &[Case] = &[
         };
         measure_serf(&mut serf, &mut run_timers);
     }),
-    ("join-intents", 500, |n| {
-        measure_messages_per_member(n, |i| {
-            let node = &*format!("node-{i:05}");
+    // An intent is Serf's announcement that a node is joining or leaving.
+    Case::new("join-intents", 500, |n| {
+        measure_messages_per_peer(n, |i| {
+            let node = &*peer_name(i);
             encode_serf_message(|out| {
                 JoinMessage {
                     ltime: 5,
@@ -134,9 +141,9 @@ pub(crate) const CASES: &[Case] = &[
         });
     }),
     // Join intents for nodes that are not members.
-    ("join-intents-non-members", 500, |n| {
+    Case::new("join-intents-non-members", 500, |n| {
         measure_messages(n, |i| {
-            let node = &*format!("node-{i:05}");
+            let node = &*peer_name(i);
             encode_serf_message(|out| {
                 JoinMessage {
                     ltime: 5,
@@ -147,73 +154,71 @@ pub(crate) const CASES: &[Case] = &[
             })
         });
     }),
-    ("leaves", 500, |n| {
-        measure_messages_per_member(n, |i| {
-            let (node, ltime, prune) = (&*format!("node-{i:05}"), 5, i % 2 == 0);
+    Case::new("leaves", 500, |n| {
+        measure_messages_per_peer(n, |i| {
+            let node = &*peer_name(i);
             encode_serf_message(|out| {
                 LeaveMessage {
-                    ltime,
+                    ltime: 5,
                     node: node.into(),
-                    prune,
+                    prune: i % 2 == 0,
                 }
                 .encode(out)
             })
         });
     }),
-    ("user-events", 1000, |n| {
+    Case::new("user-events", 1000, |n| {
         measure_messages(n, |i| {
-            let (ltime, name, payload, coalesce) =
-                (1 + i as u64 / 20, &*format!("e{i}"), b"p", true);
+            let name = &*format!("e{i}");
             encode_serf_message(|out| {
                 UserEventMessage {
-                    ltime,
+                    ltime: 1 + i as u64 / 20,
                     name: name.into(),
-                    payload,
-                    coalesce,
+                    payload: b"p",
+                    coalesce: true,
                     ..UserEventMessage::default()
                 }
                 .encode(out)
             })
         });
     }),
-    ("user-event-payload", 15_000, |n| {
+    Case::new("user-event-payload", 15_000, |n| {
         let payload = vec![7; n];
         measure_messages(1, |_| {
-            let (ltime, name, coalesce) = (1, "e", true);
             encode_serf_message(|out| {
                 UserEventMessage {
-                    ltime,
-                    name: name.into(),
+                    ltime: 1,
+                    name: "e".into(),
                     payload: &payload,
-                    coalesce,
+                    coalesce: true,
                     ..UserEventMessage::default()
                 }
                 .encode(out)
             })
         });
     }),
-    ("queries-received", 500, |n| {
+    Case::new("queries-received", 500, |n| {
         measure_messages(n, |i| encode_query(i, &[]))
     }),
-    ("queries-with-filters", 500, |n| {
+    Case::new("queries-with-filters", 500, |n| {
         let filter = encode_tag_filter("role", "^web-[0-9]+$");
         measure_messages(n, |i| encode_query(i, &[&filter]));
     }),
-    ("query-filter-count", 200, |n| {
+    Case::new("query-filter-count", 200, |n| {
         let filter = encode_node_filter(&["me".to_owned()]);
         measure_messages(1, |i| encode_query(i, &vec![&filter[..]; n]));
     }),
-    ("query-node-filter-length", 1000, |n| {
+    Case::new("query-node-filter-length", 1000, |n| {
         let names: Vec<String> = (0..n).map(|i| format!("n{i}")).collect();
         let filter = encode_node_filter(&names);
         measure_messages(1, |i| encode_query(i, &[&filter]));
     }),
-    ("query-tag-filter-length", 2000, |n| {
+    Case::new("query-tag-filter-length", 2000, |n| {
         let filter = encode_tag_filter("role", &"x".repeat(n));
         measure_messages(1, |i| encode_query(i, &[&filter]));
     }),
     // Responses to a query that this node never sent.
-    ("unsolicited-responses", 1000, |n| {
+    Case::new("unsolicited-responses", 1000, |n| {
         measure_messages(n, |i| {
             let from = &*format!("n{i}");
             encode_serf_message(|out| {
@@ -230,10 +235,10 @@ pub(crate) const CASES: &[Case] = &[
         });
     }),
     // Query responses that this node is asked to forward to another node.
-    ("relays", 500, |n| {
+    Case::new("relays", 500, |n| {
         measure_messages(n, |i| {
             let from = &*format!("n{i}");
-            let mut message = Vec::new();
+            let mut response = Vec::new();
             QueryResponseMessage {
                 flags: 0,
                 from: from.into(),
@@ -242,64 +247,62 @@ pub(crate) const CASES: &[Case] = &[
                 payload: b"x",
                 extensions: Default::default(),
             }
-            .encode(&mut message);
-            let (to, name, message) = (gossip::node_addr(7), "n7", &message[..]);
+            .encode(&mut response);
             encode_serf_message(|out| {
                 RelayMessage {
-                    to,
-                    to_name: name.into(),
-                    message,
+                    to: gossip::node_addr(7),
+                    to_name: "n7".into(),
+                    message: &response,
                 }
                 .encode(out)
             })
         });
     }),
-    ("invalid-message-types", 2000, |n| {
+    Case::new("invalid-message-types", 2000, |n| {
         measure_messages(n, |_| vec![INVALID_TYPE])
     }),
     // Alive messages that consist only of unknown fields.
-    ("alive-unknown-fields", 5000, |n| {
+    Case::new("alive-unknown-fields", 5000, |n| {
         measure_messages(5, |_| {
             [&[ALIVE_TYPE][..], &gossip::encode_unknown_fields(n)].concat()
         });
     }),
-    ("alive-tag-count", 50, |n| {
-        // Serf's magic byte for tags, followed by a map 16 of `n` tags with two-letter names and empty values.
+    Case::new("alive-tag-count", 50, |n| {
+        // Serf's magic byte for tags, followed by a MessagePack map (0xde) of `n` tags with two-letter names and empty values.
         let mut meta = vec![0xff, 0xde];
         meta.extend((n as u16).to_be_bytes());
         (0..n)
             .for_each(|i| meta.extend([0xa2, b'a' + (i / 26) as u8, b'a' + (i % 26) as u8, 0xa0]));
         measure_messages(200, |i| {
-            let node = &*format!("node-{i:05}");
+            let node = &*peer_name(i);
             let tagged_update = MembershipUpdate {
                 meta: &meta,
-                ..alive_update(node, i, 1)
+                ..alive_update(node, i, FIRST_INCARNATION)
             };
             GossipMessage::Update(tagged_update).to_bytes()
         });
     }),
     // A response to `list-keys` that contains `n` encryption keys.
-    ("list-keys-response", 600, |n| {
-        let mut serf = serf_with_members(1);
+    Case::new("list-keys-response", 600, |n| {
+        let mut serf = serf_with_peers(1);
         let list_keys = Operation::Key(KeyOperation::List);
         serf.start(gossip::frozen_now(), list_keys);
-        let (id, ltime) = gossip::poll_sent_query(&mut serf);
+        let gossip::SentQuery { id, ltime } = gossip::take_sent_query(&mut serf);
         let mut payload = Vec::new();
+        // 44 characters is the length of a 32-byte key in base64.
         let keys = (0..n).map(|i| format!("{i:044}")).collect();
-        let (message, primary_key, result) = (String::new(), String::new(), true);
         NodeKeyResponse {
             persisted: None,
             keys,
-            message,
-            primary_key,
-            result,
+            message: String::new(),
+            primary_key: String::new(),
+            result: true,
         }
         .encode(&mut payload);
         let response = encode_serf_message(|out| {
-            let (flags, from) = (0, "node-00000".into());
             QueryResponseMessage {
-                flags,
-                from,
+                flags: 0,
+                from: "node-00000".into(),
                 id,
                 ltime,
                 payload: &payload,
@@ -312,21 +315,22 @@ pub(crate) const CASES: &[Case] = &[
             gossip::receive_packets(serf, &packets)
         });
     }),
-    // Varied bytes that compress poorly, followed by zeros, which expand the most when decompressed.
-    ("compressed-bytes", 15_000, |n| {
+    // Varied bytes, which compress poorly.
+    Case::new("compressed-bytes", 15_000, |n| {
         measure_decompression(n, |i| (i * i % 251) as u8)
     }),
-    ("compressed-zeros", 15_000, |n| {
+    // Zeros, which expand the most when decompressed.
+    Case::new("compressed-zeros", 15_000, |n| {
         measure_decompression(n, |_| 0)
     }),
     // Packets that none of the keyring's `n` keys can decrypt, so that every key is tried.
-    ("undecryptable-packets", 50, |n| {
-        let build_keyring = |first: u32, count: u32| {
-            let key =
-                |number: u32| EncryptionKey::new(&[number.to_be_bytes(); 4].concat()).unwrap();
-            let mut keyring = Keyring::new(key(first));
-            for number in first..first + count {
-                let _ = keyring.install(key(number));
+    Case::new("undecryptable-packets", 50, |n| {
+        let build_keyring = |first_index: u32, key_count: u32| {
+            let build_key =
+                |index: u32| EncryptionKey::new(&[index.to_be_bytes(); 4].concat()).unwrap();
+            let mut keyring = Keyring::new(build_key(first_index));
+            for index in first_index..first_index + key_count {
+                let _ = keyring.install(build_key(index));
             }
             keyring
         };
@@ -337,8 +341,8 @@ pub(crate) const CASES: &[Case] = &[
             config
         };
         let mut serf = gossip::new_serf(envelope_config(build_keyring(1, n as u32)));
-        let foreign_envelope = EnvelopeCodec::new(envelope_config(build_keyring(1 << 20, 1)));
-        let packets = seal_packets(&foreign_envelope, &[vec![USER_TYPE; 1000]]);
+        let foreign_codec = EnvelopeCodec::new(envelope_config(build_keyring(1 << 20, 1)));
+        let packets = seal_packets(&foreign_codec, &[vec![USER_TYPE; 1000]]);
         measure_serf(&mut serf, &mut |serf| {
             for _ in 0..20 {
                 gossip::receive_packets(serf, &packets);
@@ -354,21 +358,26 @@ fn alive_update(node: &str, index: usize, incarnation: u32) -> MembershipUpdate<
         node: node.into(),
         addr: Some(gossip::node_addr(1 + index as u32).ip()),
         port: 7946,
-        meta: b"\xff\x81\xa4role\xa3web",
+        meta: gossip::ROLE_TAG_META,
         versions: Some(ProtocolVersions::CURRENT),
         ..MembershipUpdate::default()
     }
 }
 
-fn encode_alive(node: &str, index: usize, incarnation: u32) -> Vec<u8> {
-    GossipMessage::Update(alive_update(node, index, incarnation)).to_bytes()
+fn peer_name(index: usize) -> String {
+    format!("node-{index:05}")
+}
+
+/// Encodes an alive message about the peer with this index.
+fn encode_alive(index: usize, incarnation: u32) -> Vec<u8> {
+    GossipMessage::Update(alive_update(&peer_name(index), index, incarnation)).to_bytes()
 }
 
 /// Wraps the Serf message that `encode` writes in a memberlist user message.
 fn encode_serf_message(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut message = Vec::new();
     encode(&mut message);
-    GossipMessage::User(&message).to_bytes().to_vec()
+    GossipMessage::User(&message).to_bytes()
 }
 
 /// Encodes a query that requests an ack. Every 20 queries share a Lamport time.
@@ -393,11 +402,12 @@ fn encode_query(index: usize, filters: &[&[u8]]) -> Vec<u8> {
 }
 
 /// Combines `messages` into packets, applying the envelope's compression and encryption.
-fn seal_packets(envelope: &EnvelopeCodec, messages: &[Vec<u8>]) -> Vec<Vec<u8>> {
+fn seal_packets(codec: &EnvelopeCodec, messages: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut rng = StdRng::seed_from_u64(1);
     let mut packets = Vec::new();
-    let result = envelope.seal_packets(messages, 0, &mut rng, |packet| packets.push(packet));
-    result.unwrap();
+    codec
+        .seal_packets(messages, 0, &mut rng, |packet| packets.push(packet))
+        .unwrap();
     packets
 }
 
@@ -405,35 +415,35 @@ fn seal_packets(envelope: &EnvelopeCodec, messages: &[Vec<u8>]) -> Vec<Vec<u8>> 
 fn batch_into_packets(messages: impl Iterator<Item = Vec<u8>>) -> Vec<Vec<u8>> {
     let mut config = EnvelopeConfig::default();
     config.compress = false;
-    let envelope = EnvelopeCodec::new(config);
+    let codec = EnvelopeCodec::new(config);
     let messages: Vec<_> = messages.collect();
     let batches = messages.chunks(MESSAGES_PER_PACKET);
     batches
-        .flat_map(|batch| seal_packets(&envelope, batch))
+        .flat_map(|batch| seal_packets(&codec, batch))
         .collect()
 }
 
 /// Creates a node that knows `peer_count` other members.
-fn serf_with_members(peer_count: usize) -> Serf {
+fn serf_with_peers(peer_count: usize) -> Serf {
     let mut serf = gossip::joined_serf(EnvelopeConfig::default());
-    let alive_messages = (0..peer_count).map(|i| encode_alive(&format!("node-{i:05}"), i, 1));
+    let alive_messages = (0..peer_count).map(|i| encode_alive(i, FIRST_INCARNATION));
     gossip::receive_packets(&mut serf, &batch_into_packets(alive_messages));
     serf
 }
 
 /// Measures a node without peers receiving `message_count` messages.
-fn measure_messages(message_count: usize, make_message: impl Fn(usize) -> Vec<u8>) {
+fn measure_messages(message_count: usize, encode_message: impl Fn(usize) -> Vec<u8>) {
     let mut serf = gossip::joined_serf(EnvelopeConfig::default());
-    let packets = batch_into_packets((0..message_count).map(make_message));
+    let packets = batch_into_packets((0..message_count).map(encode_message));
     measure_serf(&mut serf, &mut |serf| {
         gossip::receive_packets(serf, &packets)
     });
 }
 
 /// Measures a node with `peer_count` peers receiving one message about each peer.
-fn measure_messages_per_member(peer_count: usize, make_message: impl Fn(usize) -> Vec<u8>) {
-    let mut serf = serf_with_members(peer_count);
-    let packets = batch_into_packets((0..peer_count).map(make_message));
+fn measure_messages_per_peer(peer_count: usize, encode_message: impl Fn(usize) -> Vec<u8>) {
+    let mut serf = serf_with_peers(peer_count);
+    let packets = batch_into_packets((0..peer_count).map(encode_message));
     measure_serf(&mut serf, &mut |serf| {
         gossip::receive_packets(serf, &packets)
     });

@@ -1,8 +1,8 @@
 //! Doubling cases for the records that are sent to subscribers (events, queries and log lines), scaled by the number
 //! of records or clients.
 //!
-//! Each case consists of a name, a base size and a workload. The workload runs with `n` set to the base size and
-//! to twice that size, and its cost must grow at most linearly.
+//! A *doubling case* runs its workload with `n` set to a base size and then to twice that size. The instruction count
+//! must grow at most linearly.
 
 use std::time::Instant;
 
@@ -31,16 +31,16 @@ fn http_node(member_count: usize) -> (Node<Serf>, Instant) {
 
 /// Connects an HTTP client, requests `path` and drains the initial output.
 fn connect_http_client(node: &mut Node<Serf>, now: Instant, path: &str) -> SessionId {
-    let id = node.accept(now, ClientAddr::Unix(1), Service::Http);
+    let session_id = node.accept(now, ClientAddr::Unix(1), Service::Http);
     let request = format!("GET {path} HTTP/1.1\r\nHost: ::1\r\n\r\n");
-    receive_from_client(node, now, id, request.as_bytes());
-    node::drain_output(node, id, &mut GatherBuffer::default());
-    id
+    receive_from_client(node, now, session_id, request.as_bytes());
+    node::drain_output(node, session_id, &mut GatherBuffer::default());
+    session_id
 }
 
 pub(crate) const CASES: &[Case] = &[
     // All `n` subscribers receive every event.
-    ("event-records-fan-out", 100, |n| {
+    Case::new("event-records-fan-out", 100, |n| {
         let (mut node, now) = serf_node(1);
         for _ in 0..n {
             node::connect_subscriber(&mut node, now, "user:deploy");
@@ -53,7 +53,7 @@ pub(crate) const CASES: &[Case] = &[
         });
     }),
     // None of the `n` subscribers matches the published event.
-    ("event-records-unmatched", 500, |n| {
+    Case::new("event-records-unmatched", 500, |n| {
         let (mut node, now) = serf_node(1);
         for i in 0..n {
             node::connect_subscriber(&mut node, now, &format!("user:other-{i}"));
@@ -65,13 +65,13 @@ pub(crate) const CASES: &[Case] = &[
         });
     }),
     // A single client has `n` streams that all match the event.
-    ("event-records-single-client", 500, |n| {
+    Case::new("event-records-single-client", 500, |n| {
         let (mut node, now) = serf_node(1);
-        let id = node::connect_client(&mut node, now);
+        let session_id = node::connect_client(&mut node, now);
         let body = map_value(&[("Type", "user".into())]);
         for seq in 0..n {
             let request = encode_request_with_seq("stream", seq, Some(body.clone()));
-            receive_from_client(&mut node, now, id, &request);
+            receive_from_client(&mut node, now, session_id, &request);
         }
         measured(&mut || {
             for _ in 0..20 {
@@ -79,10 +79,10 @@ pub(crate) const CASES: &[Case] = &[
             }
         });
     }),
-    ("event-records-backlog", 1000, |n| {
-        // The records queue up and are then drained in small chunks.
+    // `n` records queue up for a slow subscriber, which then reads them 100 bytes at a time.
+    Case::new("event-records-backlog", 1000, |n| {
         let (mut node, now) = serf_node(1);
-        let id = node::connect_subscriber(&mut node, now, "user");
+        let session_id = node::connect_subscriber(&mut node, now, "user");
         measured(&mut || {
             for i in 0..n {
                 let name = format!("e{i}");
@@ -91,18 +91,18 @@ pub(crate) const CASES: &[Case] = &[
                 });
             }
             let mut gather_buffer = GatherBuffer::default();
-            while node.connections().sendable_bytes(id) > 0 {
+            while node.connections().sendable_bytes(session_id) > 0 {
                 let chunk_len = node
                     .connections()
-                    .next_write_bytes(id, &mut gather_buffer)
+                    .next_write_bytes(session_id, &mut gather_buffer)
                     .len()
                     .min(100);
-                node.connections_mut().handle_sent(id, chunk_len);
+                node.connections_mut().handle_sent(session_id, chunk_len);
             }
         });
     }),
     // One subscriber receives the member events that `n` gossip packets cause.
-    ("member-records", 500, |n| {
+    Case::new("member-records", 500, |n| {
         let (mut node, now) = serf_node(1);
         node::connect_subscriber(&mut node, now, "*");
         let packets = gossip::typical_packets(gossip::EnvelopeKind::Plain, n as u32);
@@ -112,11 +112,12 @@ pub(crate) const CASES: &[Case] = &[
             }
         });
     }),
-    ("log-records", 1000, |n| {
+    // One `monitor` subscriber receives `n` log lines.
+    Case::new("log-records", 1000, |n| {
         let (mut node, now, log) = serf_node_with_log(1);
-        let id = node::connect_client(&mut node, now);
+        let session_id = node::connect_client(&mut node, now);
         let monitor_request = encode_request("monitor", map_value(&[("LogLevel", "trace".into())]));
-        receive_from_client(&mut node, now, id, &monitor_request);
+        receive_from_client(&mut node, now, session_id, &monitor_request);
         measured(&mut || {
             for _ in 0..n {
                 log.push(
@@ -129,26 +130,36 @@ pub(crate) const CASES: &[Case] = &[
             }
         });
     }),
-    // This case and the next measure `n` subscribers disconnecting.
-    ("monitor-disconnects", 500, |n| {
+    // `n` log subscribers disconnect.
+    Case::new("monitor-disconnects", 500, |n| {
         let (mut node, now) = serf_node(1);
         let monitor_request = encode_request("monitor", map_value(&[("LogLevel", "err".into())]));
         let open_monitor = |node: &mut Node<Serf>| {
-            let id = node::connect_client(node, now);
-            receive_from_client(node, now, id, &monitor_request);
-            id
+            let session_id = node::connect_client(node, now);
+            receive_from_client(node, now, session_id, &monitor_request);
+            session_id
         };
-        let ids: Vec<_> = (0..n).map(|_| open_monitor(&mut node)).collect();
-        measured(&mut || ids.iter().for_each(|id| node.handle_disconnect(now, *id)));
+        let session_ids: Vec<_> = (0..n).map(|_| open_monitor(&mut node)).collect();
+        measured(&mut || {
+            session_ids
+                .iter()
+                .for_each(|session_id| node.handle_disconnect(now, *session_id))
+        });
     }),
-    ("http-stream-disconnects", 500, |n| {
+    // `n` HTTP subscribers disconnect.
+    Case::new("http-stream-disconnects", 500, |n| {
         let (mut node, now) = http_node(1);
-        let ids: Vec<_> = (0..n)
+        let session_ids: Vec<_> = (0..n)
             .map(|_| connect_http_client(&mut node, now, "/v1/event/stream"))
             .collect();
-        measured(&mut || ids.iter().for_each(|id| node.handle_disconnect(now, *id)));
+        measured(&mut || {
+            session_ids
+                .iter()
+                .for_each(|session_id| node.handle_disconnect(now, *session_id))
+        });
     }),
-    ("http-streams-unmatched", 500, |n| {
+    // None of the `n` HTTP subscribers matches the published event.
+    Case::new("http-streams-unmatched", 500, |n| {
         let (mut node, now) = http_node(1);
         for i in 0..n {
             let path = format!("/v1/event/stream?event=user:other-{i}");
@@ -161,19 +172,19 @@ pub(crate) const CASES: &[Case] = &[
             }
         });
     }),
-    ("http-members-large-cluster", 1000, |n| {
+    Case::new("http-members-large-cluster", 1000, |n| {
         let (mut node, now) = http_node(n);
         measured(&mut || {
-            let id = connect_http_client(&mut node, now, "/v1/agent/members");
-            node::drain_output(&mut node, id, &mut GatherBuffer::default());
+            let session_id = connect_http_client(&mut node, now, "/v1/agent/members");
+            node::drain_output(&mut node, session_id, &mut GatherBuffer::default());
         });
     }),
     // One subscriber receives `n` queries from another client.
-    ("query-records", 300, |n| {
+    Case::new("query-records", 300, |n| {
         let (mut node, now) = serf_node(1);
         node::connect_subscriber(&mut node, now, "query");
-        let id = node::connect_client(&mut node, now);
+        let session_id = node::connect_client(&mut node, now);
         let query_requests = encode_request("query", map_value(&[("Name", "q".into())])).repeat(n);
-        measured(&mut || receive_from_client(&mut node, now, id, &query_requests));
+        measured(&mut || receive_from_client(&mut node, now, session_id, &query_requests));
     }),
 ];

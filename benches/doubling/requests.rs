@@ -1,8 +1,8 @@
 //! Doubling cases for RPC requests, scaled by the size of each field that can be large, or by the number of requests
 //! or clients.
 //!
-//! Each case consists of a name, a base size and a workload. The workload runs with `n` set to the base size and
-//! to twice that size, and its cost must grow at most linearly.
+//! A *doubling case* runs its workload with `n` set to a base size and then to twice that size. The instruction count
+//! must grow at most linearly.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -19,138 +19,107 @@ use serfling::serf::Serf;
 use crate::counting::measured;
 use crate::{Case, gossip, node};
 
-/// The size of the server's read buffer, and thus of the largest chunk that a node receives.
-const SOCKET_READ_BYTES: usize = 64 * 1024;
+/// The sequence number of requests that do not need a unique one.
+const DEFAULT_SEQ: usize = 7;
 
 pub(crate) const CASES: &[Case] = &[
-    ("handshake-unknown-fields", 2000, |n| {
+    Case::new("handshake-unknown-fields", 2000, |n| {
         let fields = (0..n).map(|i| (Value::from(format!("x{i}")), 1.into()));
-        measure_requests(
-            1,
-            &[encode_request("handshake", Value::Map(fields.collect()))],
+        measure_request("handshake", Value::Map(fields.collect()));
+    }),
+    Case::new("auth-token", 8000, |n| {
+        measure_request("auth", map_value(&[("AuthKey", string_value(n))]));
+    }),
+    Case::new("event-payload", 100_000, |n| {
+        measure_request(
+            "event",
+            map_value(&[("Name", "e".into()), ("Payload", binary_value(n))]),
         );
     }),
-    ("auth-key", 8000, |n| {
-        measure_requests(
-            1,
-            &[encode_request(
-                "auth",
-                map_value(&[("AuthKey", string_value(n))]),
-            )],
-        );
+    Case::new("event-name", 100_000, |n| {
+        measure_request("event", map_value(&[("Name", string_value(n))]));
     }),
-    ("event-payload", 100_000, |n| {
-        measure_requests(
-            1,
-            &[encode_request(
-                "event",
-                map_value(&[("Name", "e".into()), ("Payload", binary_value(n))]),
-            )],
-        );
-    }),
-    ("event-name", 100_000, |n| {
-        measure_requests(
-            1,
-            &[encode_request(
-                "event",
-                map_value(&[("Name", string_value(n))]),
-            )],
-        );
-    }),
-    ("query-payload", 500_000, |n| {
+    Case::new("query-payload", 500_000, |n| {
         measure_query_request("Payload", binary_value(n))
     }),
-    ("query-filter-nodes", 5000, |n| {
+    Case::new("query-filter-nodes", 5000, |n| {
         measure_query_request("FilterNodes", string_array(n))
     }),
-    ("query-filter-tags", 2000, |n| {
+    Case::new("query-filter-tags", 2000, |n| {
         measure_query_request("FilterTags", string_map(n, "v"))
     }),
     // A tag filter whose regular expression is `n` bytes long.
-    ("query-expression", 2000, |n| {
+    Case::new("query-regex", 2000, |n| {
         let tag = (Value::from("role"), string_value(n));
         measure_query_request("FilterTags", Value::Map(vec![tag]));
     }),
-    ("queries", 500, |n| {
+    Case::new("queries", 500, |n| {
         let body = map_value(&[("Name", "q".into())]);
         measure_requests(1, &vec![encode_request("query", body); n]);
     }),
-    ("respond-payload", 30_000, |n| {
-        measure_requests(
-            1,
-            &[encode_request(
-                "respond",
-                map_value(&[("ID", 1.into()), ("Payload", binary_value(n))]),
-            )],
+    Case::new("respond-payload", 30_000, |n| {
+        measure_request(
+            "respond",
+            map_value(&[("ID", 1.into()), ("Payload", binary_value(n))]),
         );
     }),
-    ("force-leave-name", 100_000, |n| {
-        measure_requests(
-            1,
-            &[encode_request(
-                "force-leave",
-                map_value(&[("Node", string_value(n))]),
-            )],
-        );
+    Case::new("force-leave-name", 100_000, |n| {
+        measure_request("force-leave", map_value(&[("Node", string_value(n))]));
     }),
-    ("join-addresses", 2000, |n| {
+    Case::new("join-addresses", 2000, |n| {
         let addresses =
             (0..n).map(|i| Value::from(format!("127.0.{}.{}:7946", i / 250, i % 250 + 1)));
-        let existing = Value::Array(addresses.collect());
-        measure_requests(
-            1,
-            &[encode_request("join", map_value(&[("Existing", existing)]))],
-        );
+        let join_targets = Value::Array(addresses.collect());
+        measure_request("join", map_value(&[("Existing", join_targets)]));
     }),
-    ("join-names", 1000, |n| {
+    Case::new("join-names", 1000, |n| {
         let addresses = (0..n).map(|i| Value::from(format!("host-{i}.invalid")));
-        let existing = Value::Array(addresses.collect());
-        measure_requests(
-            1,
-            &[encode_request("join", map_value(&[("Existing", existing)]))],
-        );
+        let join_targets = Value::Array(addresses.collect());
+        measure_request("join", map_value(&[("Existing", join_targets)]));
     }),
-    ("join-invalid-addresses", 2000, |n| {
-        let existing = Value::Array(vec![":x:y".into(); n]);
-        measure_requests(
-            1,
-            &[encode_request("join", map_value(&[("Existing", existing)]))],
-        );
+    Case::new("join-invalid-addresses", 2000, |n| {
+        let join_targets = Value::Array(vec![":x:y".into(); n]);
+        measure_request("join", map_value(&[("Existing", join_targets)]));
     }),
-    ("members-large-cluster", 1000, |n| {
+    Case::new("members-large-cluster", 1000, |n| {
         measure_requests(n, &[encode_bodyless_request("members")])
     }),
-    ("members-changing", 200, |n| {
+    Case::new("members-changing", 200, |n| {
         // Each response is re-encoded, because members change between requests. The number of requests is constant,
         // because one request per member would be quadratic.
         let (mut node, now) = serf_node(n);
-        let id = node::connect_client(&mut node, now);
+        let session_id = node::connect_client(&mut node, now);
         measured(&mut || {
             for round in 0..10 {
                 let packets = gossip::typical_packets(gossip::EnvelopeKind::Plain, 10 + round);
                 let Some(packet) = packets.last() else { return };
                 receive_packet(&mut node, now, packet);
-                receive_from_client(&mut node, now, id, &encode_bodyless_request("members"));
+                receive_from_client(
+                    &mut node,
+                    now,
+                    session_id,
+                    &encode_bodyless_request("members"),
+                );
             }
         });
     }),
-    ("members-filtered-large-cluster", 1000, |n| {
+    Case::new("members-filtered-large-cluster", 1000, |n| {
         measure_members_filtered(n, map_value(&[("Name", r"node-\d+".into())]));
     }),
-    ("members-filtered-tags", 500, |n| {
+    Case::new("members-filtered-tags", 500, |n| {
         measure_members_filtered(10, map_value(&[("Tags", string_map(n, "web"))]));
     }),
-    ("members-filtered-expression", 4000, |n| {
+    Case::new("members-filtered-regex", 4000, |n| {
         measure_members_filtered(1, map_value(&[("Name", string_value(n))]));
     }),
-    ("members-filtered-groups", 500, |n| {
+    Case::new("members-filtered-groups", 500, |n| {
         measure_members_filtered(1, map_value(&[("Name", "(a|b)?".repeat(n).into())]));
     }),
-    ("members-filtered-status", 8000, |n| {
+    Case::new("members-filtered-status", 8000, |n| {
         measure_members_filtered(1, map_value(&[("Status", string_value(n))]));
     }),
     // Every request has a different pattern, so none can be served from the cache.
-    ("members-filtered-uncached", 50, |n| {
+    Case::new("members-filtered-uncached", 50, |n| {
         let requests: Vec<_> = (0..n)
             .map(|i| {
                 encode_request(
@@ -161,210 +130,170 @@ pub(crate) const CASES: &[Case] = &[
             .collect();
         measure_requests(10, &requests);
     }),
-    ("tags-set", 2000, |n| {
-        measure_requests(
-            1,
-            &[encode_request(
-                "tags",
-                map_value(&[("Tags", string_map(n, "v"))]),
-            )],
-        )
+    Case::new("tags-set", 2000, |n| {
+        measure_request("tags", map_value(&[("Tags", string_map(n, "v"))]))
     }),
-    ("tags-deleted", 2000, |n| {
-        measure_requests(
-            1,
-            &[encode_request(
-                "tags",
-                map_value(&[("DeleteTags", string_array(n))]),
-            )],
-        );
+    Case::new("tags-deleted", 2000, |n| {
+        measure_request("tags", map_value(&[("DeleteTags", string_array(n))]));
     }),
-    ("stream-filters", 4000, |n| {
+    Case::new("stream-filters", 4000, |n| {
         let filters: Vec<String> = (0..n).map(|i| format!("user:e{i}")).collect();
         let body = map_value(&[("Type", filters.join(",").into())]);
-        measure_requests(1, &[encode_request("stream", body)]);
+        measure_request("stream", body);
     }),
-    ("stream-invalid-filters", 4000, |n| {
+    Case::new("stream-invalid-filters", 4000, |n| {
         let body = map_value(&[("Type", "x,".repeat(n).into())]);
-        measure_requests(1, &[encode_request("stream", body)]);
+        measure_request("stream", body);
     }),
-    ("streams-and-stops", 500, |n| {
+    // A client opens `n` event streams, and then stops each by its sequence number.
+    Case::new("streams-and-stops", 500, |n| {
         let (mut node, now) = serf_node(1);
-        let id = node::connect_client(&mut node, now);
+        let session_id = node::connect_client(&mut node, now);
         measured(&mut || {
             for i in 0..n {
                 let filter = format!("user:e{i}").into();
                 receive_from_client(
                     &mut node,
                     now,
-                    id,
+                    session_id,
                     &encode_request_with_seq("stream", i, Some(map_value(&[("Type", filter)]))),
                 );
             }
             for i in 0..n {
-                let stop = map_value(&[("Stop", (i as u64).into())]);
+                let stop_body = map_value(&[("Stop", (i as u64).into())]);
                 receive_from_client(
                     &mut node,
                     now,
-                    id,
-                    &encode_request_with_seq("stop", n + i, Some(stop)),
+                    session_id,
+                    &encode_request_with_seq("stop", n + i, Some(stop_body)),
                 );
             }
         });
     }),
     // A client with `n` streams disconnects.
-    ("streams-disconnect", 500, |n| {
+    Case::new("streams-disconnect", 500, |n| {
         let (mut node, now) = serf_node(1);
-        let id = node::connect_client(&mut node, now);
+        let session_id = node::connect_client(&mut node, now);
         for i in 0..n {
             let filter = "user".into();
             receive_from_client(
                 &mut node,
                 now,
-                id,
+                session_id,
                 &encode_request_with_seq("stream", i, Some(map_value(&[("Type", filter)]))),
             );
         }
-        measured(&mut || node.handle_disconnect(now, id));
+        measured(&mut || node.handle_disconnect(now, session_id));
     }),
-    ("monitor-level", 200_000, |n| {
-        measure_requests(
-            1,
-            &[encode_request(
-                "monitor",
-                map_value(&[("LogLevel", string_value(n))]),
-            )],
-        );
+    Case::new("monitor-level", 200_000, |n| {
+        measure_request("monitor", map_value(&[("LogLevel", string_value(n))]));
     }),
-    ("install-key", 8000, |n| {
-        measure_requests(
-            1,
-            &[encode_request(
-                "install-key",
-                map_value(&[("Key", string_value(n))]),
-            )],
-        )
+    Case::new("install-key", 8000, |n| {
+        measure_request("install-key", map_value(&[("Key", string_value(n))]))
     }),
-    ("use-key", 8000, |n| {
-        measure_requests(
-            1,
-            &[encode_request(
-                "use-key",
-                map_value(&[("Key", string_value(n))]),
-            )],
-        )
+    Case::new("use-key", 8000, |n| {
+        measure_request("use-key", map_value(&[("Key", string_value(n))]))
     }),
-    ("remove-key", 8000, |n| {
-        measure_requests(
-            1,
-            &[encode_request(
-                "remove-key",
-                map_value(&[("Key", string_value(n))]),
-            )],
-        )
+    Case::new("remove-key", 8000, |n| {
+        measure_request("remove-key", map_value(&[("Key", string_value(n))]))
     }),
-    ("list-keys", 200, |n| {
+    Case::new("list-keys", 200, |n| {
         measure_requests(1, &vec![encode_bodyless_request("list-keys"); n])
     }),
-    ("stats", 200, |n| {
+    Case::new("stats", 200, |n| {
         measure_requests(1, &vec![encode_bodyless_request("stats"); n])
     }),
-    ("get-coordinate", 100_000, |n| {
-        measure_requests(
-            1,
-            &[encode_request(
-                "get-coordinate",
-                map_value(&[("Node", string_value(n))]),
-            )],
-        );
+    Case::new("get-coordinate", 100_000, |n| {
+        measure_request("get-coordinate", map_value(&[("Node", string_value(n))]));
     }),
-    ("unknown-command", 8000, |n| {
-        measure_requests(1, &[encode_request("nope", string_array(n))]);
+    Case::new("unknown-command", 8000, |n| {
+        measure_request("nope", string_array(n));
     }),
-    ("event-unknown-fields", 16_000, |n| {
+    Case::new("event-unknown-fields", 16_000, |n| {
         let fields = (0..n).map(|i| (Value::from(format!("x{i}")), string_array(1)));
-        measure_requests(1, &[encode_request("event", Value::Map(fields.collect()))]);
+        measure_request("event", Value::Map(fields.collect()));
     }),
-    ("nested-values", 4000, |n| {
-        let value = Value::Array(vec![Value::Array(vec![Value::Array(vec![])]); n]);
-        measure_requests(1, &[encode_request("event", map_value(&[("x", value)]))]);
+    Case::new("nested-values", 4000, |n| {
+        let nested_arrays = Value::Array(vec![Value::Array(vec![Value::Array(vec![])]); n]);
+        measure_request("event", map_value(&[("x", nested_arrays)]));
     }),
     // This case and the next deliver one request a few bytes at a time, which is quadratic if each fragment restarts
     // the parser.
-    ("fragmented-payload", 20_000, |n| {
+    Case::new("fragmented-payload", 20_000, |n| {
         let (mut node, now) = serf_node(1);
-        let id = node::connect_client(&mut node, now);
+        let session_id = node::connect_client(&mut node, now);
         let request = encode_request(
             "event",
             map_value(&[("Name", "e".into()), ("Payload", binary_value(n))]),
         );
         measured(&mut || {
             for fragment in request.chunks(7) {
-                receive_from_client(&mut node, now, id, fragment);
+                receive_from_client(&mut node, now, session_id, fragment);
             }
         });
     }),
-    ("fragmented-array", 5000, |n| {
+    Case::new("fragmented-array", 5000, |n| {
         let (mut node, now) = serf_node(1);
-        let id = node::connect_client(&mut node, now);
+        let session_id = node::connect_client(&mut node, now);
         let request = encode_request("event", map_value(&[("x", string_array(n))]));
         measured(&mut || {
             for fragment in request.chunks(5) {
-                receive_from_client(&mut node, now, id, fragment);
+                receive_from_client(&mut node, now, session_id, fragment);
             }
         });
     }),
-    ("pipelined-requests", 2000, |n| {
-        // Pipelined requests, fragmented so that the boundaries fall inside requests.
+    // Pipelined requests, fragmented so that the boundaries fall inside requests.
+    Case::new("pipelined-requests", 2000, |n| {
         let (mut node, now) = serf_node(1);
-        let id = node::connect_client(&mut node, now);
+        let session_id = node::connect_client(&mut node, now);
         let requests = encode_bodyless_request("members").repeat(n);
         measured(&mut || {
             for fragment in requests.chunks(1001) {
-                receive_from_client(&mut node, now, id, fragment);
+                receive_from_client(&mut node, now, session_id, fragment);
             }
         });
     }),
-    ("clients", 500, |n| {
+    // `n` clients connect, and then all disconnect.
+    Case::new("clients", 500, |n| {
         let (mut node, now) = serf_node(1);
         measured(&mut || {
-            let ids: Vec<_> = (0..n)
+            let session_ids: Vec<_> = (0..n)
                 .map(|_| node::connect_client(&mut node, now))
                 .collect();
-            for id in ids {
-                node.handle_disconnect(now, id);
+            for session_id in session_ids {
+                node.handle_disconnect(now, session_id);
                 while node.connections_mut().poll_close().is_some() {}
             }
         });
     }),
     // `n` clients send small requests while 100 other clients leave large responses unread.
-    ("clients-under-backpressure", 500, |n| {
+    Case::new("clients-under-backpressure", 500, |n| {
         let (mut node, now) = serf_node(1000);
         for _ in 0..100 {
-            let id = node::connect_client(&mut node, now);
-            node.handle_client_bytes(now, id, &encode_bodyless_request("members"));
+            let session_id = node::connect_client(&mut node, now);
+            node.handle_client_bytes(now, session_id, &encode_bodyless_request("members"));
         }
         // Discard the flush notifications without draining any output, as if these clients never read.
         while node.connections_mut().poll_flush().is_some() {}
         node.handle_deferred_requests(now);
-        let ids: Vec<_> = (0..n)
+        let session_ids: Vec<_> = (0..n)
             .map(|_| node::connect_client(&mut node, now))
             .collect();
         let request = encode_request("get-coordinate", map_value(&[("Node", "n1".into())]));
         measured(&mut || {
-            for id in &ids {
-                receive_from_client(&mut node, now, *id, &request);
+            for session_id in &session_ids {
+                receive_from_client(&mut node, now, *session_id, &request);
             }
         });
     }),
     // `n` clients connect and never send a handshake.
-    ("connections-before-handshake", 8000, |n| {
+    Case::new("connections-before-handshake", 8000, |n| {
         let (mut node, now) = serf_node(1);
         measured(&mut || {
             for _ in 0..n {
                 let _ = node.accept(now, ClientAddr::Unix(1), Service::Rpc);
-                while let Some(id) = node.connections_mut().poll_close() {
-                    node.handle_disconnect(now, id);
+                while let Some(session_id) = node.connections_mut().poll_close() {
+                    node.handle_disconnect(now, session_id);
                 }
             }
         });
@@ -397,26 +326,26 @@ pub(crate) fn string_array(len: usize) -> Value {
 
 /// Returns a map of `len` distinct keys, each of which maps to `value`.
 fn string_map(len: usize, value: &str) -> Value {
-    let entry = |i| (format!("k{i}").into(), value.into());
-    Value::Map((0..len).map(entry).collect())
+    let build_entry = |i| (format!("k{i}").into(), value.into());
+    Value::Map((0..len).map(build_entry).collect())
 }
 
+/// Encodes a request as two MessagePack values: the header, and the body if there is one.
 pub(crate) fn encode_request_with_seq(command: &str, seq: usize, body: Option<Value>) -> Vec<u8> {
     let header = map_value(&[("Command", command.into()), ("Seq", (seq as u64).into())]);
-    let mut out = Vec::new();
-    for value in [Some(header), body].into_iter().flatten() {
-        rmpv::encode::write_value(&mut out, &value).unwrap();
+    let mut request = Vec::new();
+    for part in [Some(header), body].into_iter().flatten() {
+        rmpv::encode::write_value(&mut request, &part).unwrap();
     }
-    out
+    request
 }
 
-/// Encodes a request with a body and an arbitrary sequence number.
 pub(crate) fn encode_request(command: &str, body: Value) -> Vec<u8> {
-    encode_request_with_seq(command, 7, Some(body))
+    encode_request_with_seq(command, DEFAULT_SEQ, Some(body))
 }
 
 pub(crate) fn encode_bodyless_request(command: &str) -> Vec<u8> {
-    encode_request_with_seq(command, 7, None)
+    encode_request_with_seq(command, DEFAULT_SEQ, None)
 }
 
 /// Creates an RPC server backed by a gossiping node with `member_count` members.
@@ -429,12 +358,12 @@ pub(crate) fn serf_node(member_count: usize) -> (Node<Serf>, Instant) {
 pub(crate) fn serf_node_with_log(member_count: usize) -> (Node<Serf>, Instant, Arc<LogRing>) {
     let mut serf = gossip::new_serf(EnvelopeConfig::default());
     if member_count > 1 {
-        let mut uncompressed = EnvelopeConfig::default();
-        uncompressed.compress = false;
+        let mut uncompressed_config = EnvelopeConfig::default();
+        uncompressed_config.compress = false;
         gossip::merge_push_pull(
             &mut serf,
             0,
-            &gossip::sealed_push_pull(uncompressed, member_count as u32),
+            &gossip::sealed_push_pull(uncompressed_config, member_count as u32),
         );
     }
     let now = gossip::frozen_now();
@@ -454,8 +383,8 @@ pub(crate) fn serf_node_with_log(member_count: usize) -> (Node<Serf>, Instant, A
 pub(crate) fn run_until_idle(node: &mut Node<Serf>, now: Instant) {
     let mut gather_buffer = GatherBuffer::default();
     loop {
-        while let Some(id) = node.connections_mut().poll_flush() {
-            node::drain_output(node, id, &mut gather_buffer);
+        while let Some(session_id) = node.connections_mut().poll_flush() {
+            node::drain_output(node, session_id, &mut gather_buffer);
         }
         while let Some(command) = node.poll_network() {
             if let NetworkCommand::Write { bytes, .. } = command {
@@ -479,11 +408,11 @@ pub(crate) fn run_until_idle(node: &mut Node<Serf>, now: Instant) {
 pub(crate) fn receive_from_client(
     node: &mut Node<Serf>,
     now: Instant,
-    id: SessionId,
+    session_id: SessionId,
     bytes: &[u8],
 ) {
-    for chunk in bytes.chunks(SOCKET_READ_BYTES) {
-        node.handle_client_bytes(now, id, chunk);
+    for chunk in bytes.chunks(gossip::SOCKET_READ_BYTES) {
+        node.handle_client_bytes(now, session_id, chunk);
         run_until_idle(node, now);
     }
 }
@@ -498,9 +427,14 @@ pub(crate) fn receive_packet(node: &mut Node<Serf>, now: Instant, payload: &[u8]
 /// Measures one client sending `requests` back to back to a node with `member_count` members.
 fn measure_requests(member_count: usize, requests: &[Vec<u8>]) {
     let (mut node, now) = serf_node(member_count);
-    let id = node::connect_client(&mut node, now);
+    let session_id = node::connect_client(&mut node, now);
     let requests = requests.concat();
-    measured(&mut || receive_from_client(&mut node, now, id, &requests));
+    measured(&mut || receive_from_client(&mut node, now, session_id, &requests));
+}
+
+/// Measures a single request to a node without peers.
+fn measure_request(command: &str, body: Value) {
+    measure_requests(1, &[encode_request(command, body)]);
 }
 
 fn measure_members_filtered(member_count: usize, body: Value) {
@@ -510,7 +444,7 @@ fn measure_members_filtered(member_count: usize, body: Value) {
 /// Measures a query request whose `field` is set to `value`.
 fn measure_query_request(field: &str, value: Value) {
     let body = map_value(&[("Name", "q".into()), (field, value)]);
-    measure_requests(1, &[encode_request("query", body)]);
+    measure_request("query", body);
 }
 
 /// Publishes a user event from this node.

@@ -1,7 +1,7 @@
 //! Doubling cases for messages on gossip's TCP streams, scaled by their size.
 //!
-//! Each case consists of a name, a base size and a workload. The workload runs with `n` set to the base size and to
-//! twice that size, and its cost must grow at most linearly.
+//! A *doubling case* runs its workload with `n` set to a base size and then to twice that size. The instruction count
+//! must grow at most linearly.
 //!
 //! A push/pull is the full state exchange between two nodes. It consists of memberlist's node list and a user state,
 //! which holds Serf's events and member statuses.
@@ -25,30 +25,35 @@ use crate::{Case, gossip, measure_serf};
 const PUSH_PULL_TYPE: u8 = 6;
 /// Serf's type byte for the user state inside a push/pull.
 const SERF_PUSH_PULL_TYPE: u8 = 2;
+const FRAGMENT_LEN: usize = 7;
 
 pub(crate) const CASES: &[Case] = &[
-    ("push-pull-members", 1000, |n| {
+    Case::new("push-pull-members", 1000, |n| {
         measure_merge(EnvelopeKind::Plain, n)
     }),
-    ("push-pull-members-compressed", 1000, |n| {
+    Case::new("push-pull-members-compressed", 1000, |n| {
         measure_merge(EnvelopeKind::Compressed, n)
     }),
-    ("push-pull-members-encrypted", 1000, |n| {
+    Case::new("push-pull-members-encrypted", 1000, |n| {
         measure_merge(EnvelopeKind::Encrypted, n)
     }),
-    // The push/pull arrives in fragments of 7 bytes.
-    ("push-pull-fragmented", 500, |n| {
-        let bytes = gossip::sealed_push_pull(EnvelopeKind::Plain.config(), n as u32);
+    // The push/pull arrives in tiny fragments, which is quadratic if each fragment restarts the parser.
+    Case::new("push-pull-fragmented", 500, |n| {
+        let push_pull = gossip::sealed_push_pull(EnvelopeKind::Plain.config(), n as u32);
         let mut serf = gossip::new_serf(EnvelopeKind::Plain.config());
-        measure_serf(&mut serf, &mut |serf| receive_fragmented(serf, &bytes, 7));
+        measure_serf(&mut serf, &mut |serf| {
+            receive_fragmented(serf, &push_pull, FRAGMENT_LEN)
+        });
     }),
-    ("push-pull-fragmented-compressed", 500, |n| {
-        let bytes = gossip::sealed_push_pull(EnvelopeKind::Compressed.config(), n as u32);
+    Case::new("push-pull-fragmented-compressed", 500, |n| {
+        let push_pull = gossip::sealed_push_pull(EnvelopeKind::Compressed.config(), n as u32);
         let mut serf = gossip::new_serf(EnvelopeKind::Compressed.config());
-        measure_serf(&mut serf, &mut |serf| receive_fragmented(serf, &bytes, 7));
+        measure_serf(&mut serf, &mut |serf| {
+            receive_fragmented(serf, &push_pull, FRAGMENT_LEN)
+        });
     }),
     // A node with `n` members sends its own state in response to small push/pulls.
-    ("push-pull-response", 1000, |n| {
+    Case::new("push-pull-response", 1000, |n| {
         let plain_config = EnvelopeKind::Plain.config();
         let mut serf = gossip::new_serf(plain_config.clone());
         gossip::merge_push_pull(
@@ -63,23 +68,24 @@ pub(crate) const CASES: &[Case] = &[
             }
         });
     }),
-    ("push-pull-events", 100, |n| {
+    // `n` Lamport times with ten user events each.
+    Case::new("push-pull-events", 100, |n| {
         let payload = vec![7; 100];
-        let event = |number| UserEventMessage {
-            ltime: number / 10,
+        let build_event = |index| UserEventMessage {
+            ltime: index / 10,
             name: "e".into(),
             payload: &payload,
             coalesce: false,
             ..UserEventMessage::default()
         };
-        let events = (0..10 * n as u64).map(event).collect();
+        let events = (0..10 * n as u64).map(build_event).collect();
         measure_serf_state(&PushPullMessage {
             events,
             event_ltime: 1 + n as u64,
             ..PushPullMessage::default()
         });
     }),
-    ("push-pull-statuses", 1000, |n| {
+    Case::new("push-pull-statuses", 1000, |n| {
         let names: Vec<String> = (0..n).map(|i| format!("node-{i:05}")).collect();
         let status_ltimes = names.iter().map(|name| ((&**name).into(), 5)).collect();
         measure_serf_state(&PushPullMessage {
@@ -87,7 +93,7 @@ pub(crate) const CASES: &[Case] = &[
             ..PushPullMessage::default()
         });
     }),
-    ("push-pull-left-members", 1000, |n| {
+    Case::new("push-pull-left-members", 1000, |n| {
         let names: Vec<String> = (0..n).map(|i| format!("node-{i:05}")).collect();
         let status_ltimes = names.iter().map(|name| ((&**name).into(), 5)).collect();
         let left_members = names.iter().map(|name| (&**name).into()).collect();
@@ -97,21 +103,21 @@ pub(crate) const CASES: &[Case] = &[
             ..PushPullMessage::default()
         });
     }),
-    ("push-pull-unknown-serf-field", 5000, |n| {
-        // A Serf push/pull whose only field is unknown and holds an array of `n` nils.
+    Case::new("push-pull-unknown-serf-field", 5000, |n| {
+        // A Serf push/pull whose only field is unknown and holds a MessagePack array (0xdc) of `n` nils (0xc0).
         let mut user_state = vec![SERF_PUSH_PULL_TYPE, 0x81, 0xa1, b'x', 0xdc];
         user_state.extend_from_slice(&(n as u16).to_be_bytes());
         user_state.extend(std::iter::repeat_n(0xc0, n));
         measure_user_state(&user_state);
     }),
-    ("push-pull-unknown-node-fields", 5000, |n| {
+    Case::new("push-pull-unknown-node-fields", 5000, |n| {
         // A memberlist push/pull of 100 (0x64) nodes, each with `n` unknown fields.
         let mut message = vec![PUSH_PULL_TYPE, 0x83];
         message.extend(b"\xa4Join\xc2\xa5Nodes\x64\xacUserStateLen\x00");
         message.extend(gossip::encode_unknown_fields(n).repeat(100));
         measure_stream(&message);
     }),
-    ("stream-query-filters", 10_000, |n| {
+    Case::new("stream-query-filters", 10_000, |n| {
         let filter = encode_node_filter(&[]);
         let mut query = Vec::new();
         QueryMessage {
@@ -133,15 +139,14 @@ pub(crate) const CASES: &[Case] = &[
         encode_user_message(&query, &mut message);
         measure_stream(&message);
     }),
-    ("stream-event-payload", 20_000, |n| {
+    Case::new("stream-event-payload", 20_000, |n| {
         let payload = vec![7; n];
-        let (ltime, name, coalesce) = (1, "e", true);
         let mut event = Vec::new();
         UserEventMessage {
-            ltime,
-            name: name.into(),
+            ltime: 1,
+            name: "e".into(),
             payload: &payload,
-            coalesce,
+            coalesce: true,
             ..UserEventMessage::default()
         }
         .encode(&mut event);
@@ -150,7 +155,7 @@ pub(crate) const CASES: &[Case] = &[
         measure_stream(&message);
     }),
     // `n` inbound streams are open at the same time.
-    ("streams", 200, |n| {
+    Case::new("streams", 200, |n| {
         let mut serf = gossip::new_serf(EnvelopeKind::Plain.config());
         let now = gossip::frozen_now();
         let from = gossip::node_addr(9);
@@ -169,20 +174,20 @@ pub(crate) const CASES: &[Case] = &[
 
 /// Measures merging a push/pull twice: first when all members are new, and then when all are known.
 fn measure_merge(envelope_kind: EnvelopeKind, member_count: usize) {
-    let bytes = gossip::sealed_push_pull(envelope_kind.config(), member_count as u32);
+    let push_pull = gossip::sealed_push_pull(envelope_kind.config(), member_count as u32);
     let mut serf = gossip::new_serf(envelope_kind.config());
     measure_serf(&mut serf, &mut |serf| {
-        gossip::merge_push_pull(serf, 0, &bytes);
-        gossip::merge_push_pull(serf, 1, &bytes);
+        gossip::merge_push_pull(serf, 0, &push_pull);
+        gossip::merge_push_pull(serf, 1, &push_pull);
     });
 }
 
-/// Delivers `bytes` on a new stream in fragments of `fragment_len`, and runs the node until it is idle.
-fn receive_fragmented(serf: &mut Serf, bytes: &[u8], fragment_len: usize) {
+/// Delivers `message` on a new stream in fragments of `fragment_len` bytes, and runs the node until it is idle.
+fn receive_fragmented(serf: &mut Serf, message: &[u8], fragment_len: usize) {
     let now = gossip::frozen_now();
     let (stream, from) = (StreamId::inbound(0), gossip::node_addr(9));
     serf.handle_network(now, NetworkEvent::Accepted { stream, from });
-    for bytes in bytes.chunks(fragment_len) {
+    for bytes in message.chunks(fragment_len) {
         serf.handle_network(now, NetworkEvent::Received { stream, bytes });
         gossip::drain_network(serf, now);
     }
@@ -195,26 +200,30 @@ fn receive_fragmented(serf: &mut Serf, bytes: &[u8], fragment_len: usize) {
 
 /// Measures a new node receiving `message` on a stream.
 fn measure_stream(message: &[u8]) {
-    let envelope = EnvelopeConfig::default();
+    let envelope_config = EnvelopeConfig::default();
     let mut rng = StdRng::seed_from_u64(1);
-    let bytes =
-        EnvelopeCodec::new(envelope.clone()).seal_stream(StreamRole::Initiator, message, &mut rng);
-    let mut serf = gossip::new_serf(envelope);
+    let sealed_message = EnvelopeCodec::new(envelope_config.clone()).seal_stream(
+        StreamRole::Initiator,
+        message,
+        &mut rng,
+    );
+    let mut serf = gossip::new_serf(envelope_config);
     measure_serf(&mut serf, &mut |serf| {
-        gossip::merge_push_pull(serf, 0, &bytes);
+        gossip::merge_push_pull(serf, 0, &sealed_message);
     });
 }
 
 /// Measures a push/pull that has no nodes and carries `user_state`.
 fn measure_user_state(user_state: &[u8]) {
     let mut message = Vec::new();
-    encode_push_pull(true, [].into_iter(), user_state, &mut message);
+    let is_join = true;
+    encode_push_pull(is_join, [].into_iter(), user_state, &mut message);
     measure_stream(&message);
 }
 
-/// Measures a push/pull that has no nodes and carries Serf's `state` as its user state.
-fn measure_serf_state(state: &PushPullMessage<'_>) {
+/// Measures a push/pull that has no nodes and carries `serf_state` as its user state.
+fn measure_serf_state(serf_state: &PushPullMessage<'_>) {
     let mut user_state = Vec::new();
-    state.encode(&mut user_state);
+    serf_state.encode(&mut user_state);
     measure_user_state(&user_state);
 }

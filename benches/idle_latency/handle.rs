@@ -20,18 +20,18 @@ const EVENT_INTERVAL: Duration = Duration::from_millis(1);
 pub(crate) fn measure_publish_latency() {
     let cluster = standalone_node(Instant::now(), standalone_config("host"));
     let mut server = Server::new(Config::default(), cluster, Arc::new(LogRing::new())).unwrap();
-    let address = server.listen(&"127.0.0.1:0".parse().unwrap()).unwrap();
+    let rpc_addr = server.listen(&"127.0.0.1:0".parse().unwrap()).unwrap();
     let handle = server.handle();
     let server_thread = std::thread::spawn(move || server.run().unwrap());
-    let mut client = Client::connect(&ClientOptions::new(address)).unwrap();
-    let stream = client.stream("user").unwrap();
+    let mut client = Client::connect(&ClientOptions::new(rpc_addr)).unwrap();
+    let subscription = client.stream("user").unwrap();
     let mut latencies_micros: Vec<f64> = (0..EVENT_COUNT)
         .map(|_| {
             std::thread::sleep(EVENT_INTERVAL);
-            let start = Instant::now();
+            let published_at = Instant::now();
             handle.user_event("tick", b"".as_slice(), false).unwrap();
-            client.next(&stream, None).unwrap();
-            start.elapsed().as_secs_f64() * 1e6
+            client.next(&subscription, None).unwrap();
+            published_at.elapsed().as_secs_f64() * 1e6
         })
         .collect();
     handle.stop();

@@ -37,20 +37,20 @@ use serfling::reactor::system_random;
 use table::{Threshold, format_number, print_header, print_row};
 
 /// Range of the idle time before a measurement, in milliseconds.
-const IDLE_MILLIS: std::ops::Range<u64> = 1200..2500;
+const IDLE_MILLIS_RANGE: std::ops::Range<u64> = 1200..2500;
 /// How much slower than Serf a node may react, in milliseconds.
 const SLOWDOWN_MILLIS_MAX: f64 = 5.0;
 
 fn main() {
     // Ignore the `--bench` flag that `cargo bench` passes.
-    let prefixes: Vec<String> = std::env::args()
+    let name_prefixes: Vec<String> = std::env::args()
         .skip(1)
         .filter(|arg| arg != "--bench")
         .collect();
     println!("{}", machine::describe_environment());
     println!(
         "Times in ms. Nodes were idle for {} to {} ms before each measurement.\n",
-        IDLE_MILLIS.start, IDLE_MILLIS.end
+        IDLE_MILLIS_RANGE.start, IDLE_MILLIS_RANGE.end
     );
     print_header(&[
         "measurement",
@@ -62,37 +62,43 @@ fn main() {
         "difference of medians",
     ]);
     for benchmark in BENCHMARKS {
-        if prefixes.is_empty()
-            || prefixes
+        if name_prefixes.is_empty()
+            || name_prefixes
                 .iter()
                 .any(|prefix| benchmark.name.starts_with(&**prefix))
         {
             run_benchmark(benchmark);
         }
     }
-    if prefixes.is_empty() || prefixes.iter().any(|prefix| prefix == "handle") {
+    if name_prefixes.is_empty() || name_prefixes.iter().any(|prefix| prefix == "handle") {
         handle::measure_publish_latency();
     }
 }
 
-/// One implementation's samples in milliseconds, for each metric of a benchmark.
-type Samples = Vec<Vec<f64>>;
+/// The samples of one metric, in milliseconds.
+#[derive(Clone, Default)]
+struct MetricSamples {
+    serfling: Vec<f64>,
+    go_serf: Vec<f64>,
+}
+
+impl MetricSamples {
+    fn record(&mut self, kind: AgentKind, latency: Duration) {
+        let samples = match kind {
+            AgentKind::Serfling => &mut self.serfling,
+            AgentKind::GoSerf => &mut self.go_serf,
+        };
+        samples.push(latency.as_secs_f64() * 1e3);
+    }
+}
 
 /// Runs all rounds of a benchmark for both implementations, and prints one table row per metric.
 fn run_benchmark(benchmark: &Benchmark) {
-    // Each scenario is paired with the index of its implementation: 0 for serfling and 1 for Serf.
-    let mut scenarios: Vec<(usize, Box<dyn Scenario>)> = (0..benchmark.instance_count)
-        .flat_map(|_| {
-            [AgentKind::Serfling, AgentKind::GoSerf]
-                .into_iter()
-                .enumerate()
-        })
-        .map(|(implementation_index, kind)| {
-            (implementation_index, (benchmark.create_scenario)(kind))
-        })
+    let mut scenarios: Vec<(AgentKind, Box<dyn Scenario>)> = (0..benchmark.instance_count)
+        .flat_map(|_| [AgentKind::Serfling, AgentKind::GoSerf])
+        .map(|kind| (kind, (benchmark.create_scenario)(kind)))
         .collect();
-    let mut samples_by_implementation: [Samples; 2] =
-        std::array::from_fn(|_| vec![Vec::new(); benchmark.metric_labels.len()]);
+    let mut samples_by_metric = vec![MetricSamples::default(); benchmark.metric_labels.len()];
     for _ in 0..benchmark.round_count {
         for (_, scenario) in &mut scenarios {
             scenario.prepare();
@@ -100,53 +106,45 @@ fn run_benchmark(benchmark: &Benchmark) {
         // Reverse the order in each round, so that neither implementation always runs first.
         scenarios.reverse();
         sleep_random_idle_time();
-        for (implementation_index, scenario) in &mut scenarios {
-            let timings = scenario.measure();
+        for (kind, scenario) in &mut scenarios {
+            let latencies = scenario.measure();
             assert_eq!(
-                timings.len(),
+                latencies.len(),
                 benchmark.metric_labels.len(),
                 "{}",
                 benchmark.name
             );
-            for (samples, timing) in samples_by_implementation[*implementation_index]
-                .iter_mut()
-                .zip(timings)
-            {
-                samples.push(timing.as_secs_f64() * 1e3);
+            for (samples, latency) in samples_by_metric.iter_mut().zip(latencies) {
+                samples.record(*kind, latency);
             }
         }
         for (_, scenario) in &mut scenarios {
             scenario.clean_up();
         }
     }
-    let [serfling_samples, go_serf_samples] = samples_by_implementation;
-    for ((label, serfling_samples), go_serf_samples) in benchmark
-        .metric_labels
-        .iter()
-        .zip(serfling_samples)
-        .zip(go_serf_samples)
-    {
-        let difference = median(&serfling_samples) - median(&go_serf_samples);
+    for (label, samples) in benchmark.metric_labels.iter().zip(samples_by_metric) {
+        let slowdown_millis = median(&samples.serfling) - median(&samples.go_serf);
         print_row(&[
             (*label).to_owned(),
-            serfling_samples.len().to_string(),
-            format_number(median(&serfling_samples)),
-            format_number(max_sample(&serfling_samples)),
-            format_number(median(&go_serf_samples)),
-            format_number(max_sample(&go_serf_samples)),
+            samples.serfling.len().to_string(),
+            format_number(median(&samples.serfling)),
+            format_number(max_sample(&samples.serfling)),
+            format_number(median(&samples.go_serf)),
+            format_number(max_sample(&samples.go_serf)),
             format!(
                 "{} ({})",
-                format_number(difference),
-                Threshold::AtMost(SLOWDOWN_MILLIS_MAX).format_verdict(difference)
+                format_number(slowdown_millis),
+                Threshold::AtMost(SLOWDOWN_MILLIS_MAX).format_verdict(slowdown_millis)
             ),
         ]);
     }
 }
 
 fn sleep_random_idle_time() {
-    let random = system_random().next_u64();
-    let millis = IDLE_MILLIS.start + random % (IDLE_MILLIS.end - IDLE_MILLIS.start);
-    std::thread::sleep(Duration::from_millis(millis));
+    let random_bits = system_random().next_u64();
+    let idle_millis =
+        IDLE_MILLIS_RANGE.start + random_bits % (IDLE_MILLIS_RANGE.end - IDLE_MILLIS_RANGE.start);
+    std::thread::sleep(Duration::from_millis(idle_millis));
 }
 
 fn median(samples: &[f64]) -> f64 {

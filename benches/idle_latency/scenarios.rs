@@ -19,8 +19,12 @@ use crate::common::wait_for;
 
 /// Timeout for any wait, after which the benchmark fails.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often to check whether a process has exited. This bounds the error in the measured time.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_micros(100);
 
-/// A scenario whose nodes all run the same implementation.
+/// An action and its effect, timed on nodes that all run the same implementation.
+///
+/// Each round of a benchmark calls `prepare`, `measure` and `clean_up`, in that order.
 pub(crate) trait Scenario {
     /// Prepares a single measurement. The nodes are left idle between this call and `measure`.
     fn prepare(&mut self) {}
@@ -38,8 +42,9 @@ pub(crate) struct Benchmark {
     pub(crate) name: &'static str,
     /// The labels of the measured durations. Each is a row of the table.
     pub(crate) metric_labels: &'static [&'static str],
+    /// Number of times that each scenario instance is measured.
     pub(crate) round_count: usize,
-    /// Number of scenario instances per implementation, each measured once per round. Noisier scenarios have more instances.
+    /// Number of scenario instances per implementation. Noisier scenarios have more, to collect more samples.
     pub(crate) instance_count: usize,
     pub(crate) create_scenario: fn(AgentKind) -> Box<dyn Scenario>,
 }
@@ -50,7 +55,7 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         metric_labels: &["query to handler response, one node"],
         round_count: 15,
         instance_count: 1,
-        create_scenario: |kind| Box::new(dissemination::QueryFanOut::new(kind, 1)),
+        create_scenario: |kind| Box::new(dissemination::QueryFanOutScenario::new(kind, 1)),
     },
     Benchmark {
         name: "query-three",
@@ -61,7 +66,7 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         ],
         round_count: 15,
         instance_count: 2,
-        create_scenario: |kind| Box::new(dissemination::QueryFanOut::new(kind, 3)),
+        create_scenario: |kind| Box::new(dissemination::QueryFanOutScenario::new(kind, 3)),
     },
     Benchmark {
         name: "event-handler",
@@ -75,7 +80,7 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         metric_labels: &["event to another node's stream"],
         round_count: 15,
         instance_count: 3,
-        create_scenario: |kind| Box::new(dissemination::UserEventDelivery::new(kind)),
+        create_scenario: |kind| Box::new(dissemination::UserEventScenario::new(kind)),
     },
     Benchmark {
         name: "tags",
@@ -96,7 +101,7 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         metric_labels: &["SIGHUP with new tags to another node's stream"],
         round_count: 9,
         instance_count: 3,
-        create_scenario: |kind| Box::new(dissemination::TagReload::new(kind)),
+        create_scenario: |kind| Box::new(dissemination::TagReloadScenario::new(kind)),
     },
     Benchmark {
         name: "retry-join",
@@ -110,7 +115,7 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         metric_labels: &["`-retry-join -retry-interval=1s -retry-max=2`, start to exit"],
         round_count: 9,
         instance_count: 1,
-        create_scenario: |kind| Box::new(shutdown::RetryExhaustion::new(kind)),
+        create_scenario: |kind| Box::new(shutdown::RetryExhaustionScenario::new(kind)),
     },
     #[cfg(feature = "mdns")]
     Benchmark {
@@ -118,7 +123,7 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         metric_labels: &["`-discover`, start to the other node's handler"],
         round_count: 9,
         instance_count: 1,
-        create_scenario: |kind| Box::new(discovery::MdnsDiscovery::new(kind)),
+        create_scenario: |kind| Box::new(discovery::MdnsDiscoveryScenario::new(kind)),
     },
     Benchmark {
         name: "join",
@@ -145,14 +150,14 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         metric_labels: &["SIGINT to process exit"],
         round_count: 9,
         instance_count: 2,
-        create_scenario: |kind| Box::new(shutdown::SignalShutdown::new(kind, Signal::INT)),
+        create_scenario: |kind| Box::new(shutdown::SignalScenario::new(kind, Signal::INT)),
     },
     Benchmark {
         name: "sigterm",
         metric_labels: &["SIGTERM to process exit"],
         round_count: 9,
         instance_count: 1,
-        create_scenario: |kind| Box::new(shutdown::SignalShutdown::new(kind, Signal::TERM)),
+        create_scenario: |kind| Box::new(shutdown::SignalScenario::new(kind, Signal::TERM)),
     },
 ];
 
@@ -167,7 +172,7 @@ fn try_connect(rpc_port: u16) -> Option<Client> {
     Client::connect(&options).ok()
 }
 
-/// Waits for the agent's process to exit. Polls every 100 µs, which limits the error in the measured time.
+/// Waits for the agent's process to exit.
 fn wait_for_exit(agent: &mut Agent) -> ExitStatus {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
@@ -175,7 +180,7 @@ fn wait_for_exit(agent: &mut Agent) -> ExitStatus {
             return status;
         }
         assert!(Instant::now() < deadline, "the agent did not exit");
-        std::thread::sleep(Duration::from_micros(100));
+        std::thread::sleep(EXIT_POLL_INTERVAL);
     }
 }
 
@@ -184,11 +189,11 @@ fn start_cluster(kind: AgentKind, node_count: usize, extra_args: &[&str]) -> Vec
     let seed_port = free_port();
     let join_flag = format!("-join=127.0.0.1:{seed_port}");
     let agents: Vec<Agent> = (1..=node_count)
-        .map(|number| {
-            let node_flag = format!("-node=n{number}");
+        .map(|node_number| {
+            let node_flag = format!("-node=n{node_number}");
             let mut args = vec![&*node_flag];
             args.extend(extra_args);
-            let gossip_port = if number == 1 {
+            let gossip_port = if node_number == 1 {
                 seed_port
             } else {
                 args.push(&join_flag);
@@ -209,20 +214,26 @@ fn start_cluster(kind: AgentKind, node_count: usize, extra_args: &[&str]) -> Vec
 /// A client that has subscribed to events and sends nothing further, so that it never wakes the agent.
 struct Subscriber {
     client: Client,
-    stream: Subscription<StreamEvent>,
+    subscription: Subscription<StreamEvent>,
 }
 
 impl Subscriber {
     fn new(mut client: Client, filter: &str) -> Self {
-        let stream = client.stream(filter).unwrap();
-        Self { client, stream }
+        let subscription = client.stream(filter).unwrap();
+        Self {
+            client,
+            subscription,
+        }
     }
 
     /// Waits for an event that satisfies `predicate`, skipping other events, and returns its arrival time.
-    fn wait_until(&mut self, mut predicate: impl FnMut(&StreamEvent) -> bool) -> Instant {
+    fn wait_for_event(&mut self, mut predicate: impl FnMut(&StreamEvent) -> bool) -> Instant {
         loop {
-            let record = self.client.next(&self.stream, Some(WAIT_TIMEOUT)).unwrap();
-            if predicate(&record.expect("timed out waiting for a record")) {
+            let event = self
+                .client
+                .next(&self.subscription, Some(WAIT_TIMEOUT))
+                .unwrap();
+            if predicate(&event.expect("timed out waiting for an event")) {
                 return Instant::now();
             }
         }
@@ -230,7 +241,7 @@ impl Subscriber {
 
     /// Waits for the `member-join` event of the node `name`, and returns its arrival time.
     fn wait_for_join(&mut self, name: &str) -> Instant {
-        self.wait_until(|event| match event {
+        self.wait_for_event(|event| match event {
             StreamEvent::Member(event) => {
                 event.kind == MemberEventKind::Join
                     && event.members.iter().any(|member| &*member.name == name)

@@ -1,11 +1,14 @@
-//! RPC throughput and latency of a single agent. The server runs on the first CPU and the load generator on the second.
+//! Measures the RPC throughput and latency of a single agent.
+//!
+//! serfling is compared with Serf, with Redis, and with a *bare* mio server that does nothing but send constant
+//! responses. The server runs on the first CPU and the load generator on the second.
 
 use std::time::Duration;
 
 use serfling::bench::{BenchPlan, BenchReport, LatencyChart, RequestTemplate, Series, Workload};
 
 use crate::page::{self, format_number};
-use crate::server::{SERF, SERFLING, ServerProcess, pin_to_cpus};
+use crate::server::{SERF_BINARY, SERFLING_BINARY, ServerProcess, pin_to_cpus};
 use crate::{baseline, run_plan};
 
 /// Number of measurements per server, of which the median is reported. The servers alternate within each round, so
@@ -14,8 +17,10 @@ const ROUND_COUNT: usize = 3;
 const RUN_DURATION: Duration = Duration::from_millis(600);
 const CLIENT_COUNT: usize = 16;
 const PIPELINE_DEPTH: usize = 16;
-/// The size of a response header whose `Seq` has five bytes.
+/// The size of a response header whose `Seq` is encoded as a 32-bit integer.
 const RESPONSE_HEADER_BYTES: u64 = 17;
+/// Number of table columns with a server's result: serfling, Serf, the bare server and Redis.
+const SERVER_COLUMN_COUNT: usize = 4;
 /// The request rates at which the chart plots latency, per second.
 const CHART_RATES: [u64; 6] = [1_000, 10_000, 30_000, 100_000, 300_000, 1_000_000];
 
@@ -26,7 +31,7 @@ fn default_plan(server: &ServerProcess, workload: Workload) -> BenchPlan {
         duration: RUN_DURATION,
         drain_timeout: Duration::from_secs(2),
         coordinate_node: "n1".to_owned(),
-        ..BenchPlan::new(server.options(), workload)
+        ..BenchPlan::new(server.client_options(), workload)
     }
 }
 
@@ -40,15 +45,16 @@ fn start_matching_bare_server(agent: &ServerProcess, workload: Workload) -> (Ser
     let report = run_plan(&plan);
     let body_bytes = (report.counters.received_bytes / report.overall.completed
         - RESPONSE_HEADER_BYTES) as usize;
-    let server = ServerProcess::bare(&RequestTemplate::for_workload(&plan, workload), body_bytes);
-    (server.pinned(), body_bytes)
+    let server =
+        ServerProcess::start_bare(&RequestTemplate::for_workload(&plan, workload), body_bytes);
+    (server.pin_to_first_cpu(), body_bytes)
 }
 
 /// Runs the measurements alternately, and returns the median of each.
 fn measure_medians(measurements: &[&dyn Fn() -> f64]) -> Vec<f64> {
-    let mut results = vec![Vec::new(); measurements.len()];
+    let mut samples_by_server = vec![Vec::new(); measurements.len()];
     for _ in 0..ROUND_COUNT {
-        for (measure, samples) in measurements.iter().zip(&mut results) {
+        for (measure, samples) in measurements.iter().zip(&mut samples_by_server) {
             samples.push(measure());
         }
     }
@@ -56,21 +62,21 @@ fn measure_medians(measurements: &[&dyn Fn() -> f64]) -> Vec<f64> {
         samples.sort_by(f64::total_cmp);
         samples[ROUND_COUNT / 2]
     };
-    results.into_iter().map(median).collect()
+    samples_by_server.into_iter().map(median).collect()
 }
 
-/// Formats a table row. `values` holds the results of serfling and Serf, optionally followed by those of the bare
+/// Formats a table row. `medians` holds the results of serfling and Serf, optionally followed by those of the bare
 /// server and Redis. The last cell is the ratio of serfling to Serf.
-fn format_row(name: &str, values: &[f64]) -> Vec<String> {
-    let cell = |column: usize| {
-        values
+fn format_row(label: &str, medians: &[f64]) -> Vec<String> {
+    let format_cell = |column: usize| {
+        medians
             .get(column)
             .copied()
             .map_or(String::new(), format_number)
     };
-    let mut row = vec![name.to_owned()];
-    row.extend((0..4).map(cell));
-    row.push(format_number(values[0] / values[1]));
+    let mut row = vec![label.to_owned()];
+    row.extend((0..SERVER_COLUMN_COUNT).map(format_cell));
+    row.push(format_number(medians[0] / medians[1]));
     row
 }
 
@@ -79,12 +85,12 @@ pub(crate) fn measure_requests() {
     let start_agent = |binary| {
         ServerProcess::spawn_agent(binary, "n1", &[])
             .wait_until_ready()
-            .pinned()
+            .pin_to_first_cpu()
     };
     let (serfling, serf, redis) = (
-        start_agent(SERFLING),
-        start_agent(SERF),
-        ServerProcess::redis().pinned(),
+        start_agent(SERFLING_BINARY),
+        start_agent(SERF_BINARY),
+        ServerProcess::start_redis().pin_to_first_cpu(),
     );
     pin_to_cpus(std::process::id(), "1");
     let mut rows = Vec::new();
@@ -95,12 +101,12 @@ pub(crate) fn measure_requests() {
         Workload::GetCoordinate,
     ] {
         let (bare, body_bytes) = start_matching_bare_server(&serfling, workload);
-        let rate = |server| {
+        let measure_rate = |server| {
             run_plan(&default_plan(server, workload))
                 .overall
                 .completed_per_second
         };
-        let redis_rate = || {
+        let measure_redis_rate = || {
             baseline::measure_redis_get_rate(
                 &redis,
                 body_bytes,
@@ -110,26 +116,28 @@ pub(crate) fn measure_requests() {
             )
         };
         let rates = measure_medians(&[
-            &|| rate(&serfling),
-            &|| rate(&serf),
-            &|| rate(&bare),
-            &redis_rate,
+            &|| measure_rate(&serfling),
+            &|| measure_rate(&serf),
+            &|| measure_rate(&bare),
+            &measure_redis_rate,
         ]);
         rows.push(format_row(&format!("`{workload}`, requests/s"), &rates));
     }
 
     let (bare, _) = start_matching_bare_server(&serfling, Workload::Members);
-    let latency = |server| {
-        let sequential = BenchPlan {
+    let measure_latency = |server| {
+        let sequential_plan = BenchPlan {
             client_count: 1,
             pipeline_depth: 1,
             ..default_plan(server, Workload::Members)
         };
-        run_plan(&sequential).overall.response.p50
+        run_plan(&sequential_plan).overall.response.p50
     };
-    let latencies = measure_medians(&[&|| latency(&serfling), &|| latency(&serf), &|| {
-        latency(&bare)
-    }]);
+    let latencies = measure_medians(&[
+        &|| measure_latency(&serfling),
+        &|| measure_latency(&serf),
+        &|| measure_latency(&bare),
+    ]);
     rows.push(format_row(
         "`members`, one at a time, p50 in µs",
         &latencies,
@@ -141,12 +149,14 @@ pub(crate) fn measure_requests() {
     ]);
 
     // Each round gets a new agent, because Serf can panic when subscribers disconnect while events are queued.
-    let delivery_rate = |binary| {
+    let measure_delivery_rate = |binary| {
         let agent = start_agent(binary);
         let report = run_plan(&default_plan(&agent, Workload::FanOut));
         report.overall.delivered_per_second
     };
-    let rates = measure_medians(&[&|| delivery_rate(SERFLING), &|| delivery_rate(SERF)]);
+    let rates = measure_medians(&[&|| measure_delivery_rate(SERFLING_BINARY), &|| {
+        measure_delivery_rate(SERF_BINARY)
+    }]);
     rows.push(format_row(
         "local events to 100 subscribers, deliveries/s",
         &rates,
@@ -172,10 +182,10 @@ fn write_chart(servers: [(&str, &ServerProcess); 3]) {
                 ..default_plan(server, Workload::Members)
             })
         });
-        let totals = reports
+        let summaries = reports
             .take_while(BenchReport::has_reached_rate)
             .map(|report| report.overall);
-        let points = totals.map(|total| (total.completed_per_second, total.response.p99));
+        let points = summaries.map(|summary| (summary.completed_per_second, summary.response.p99));
         Series {
             name: name.to_owned(),
             points: points.collect(),

@@ -7,6 +7,7 @@
 
 use std::collections::HashMap;
 use std::io::{ErrorKind, Read, Write};
+use std::ops::ControlFlow;
 
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token};
@@ -16,14 +17,15 @@ use serfling::bench::RequestTemplate;
 const RESPONSE_HEADER_PREFIX: &[u8] = b"\x82\xa5Error\xa0\xa3Seq";
 const BIN32_MARKER: u8 = 0xc6;
 const UINT32_MARKER: u8 = 0xce;
-/// Length of the marker and the length field of a bin 32 item, which is how the body is encoded.
+/// Length of the marker and the length field of a MessagePack bin 32 value, which is how the body is encoded.
 const BIN32_HEADER_BYTES: usize = 5;
 const LISTENER_TOKEN: Token = Token(0);
 const READ_BUFFER_BYTES: usize = 64 * 1024;
 
-struct Client {
+struct Connection {
     stream: TcpStream,
     is_handshake_done: bool,
+    /// Received bytes that do not yet form a complete request.
     inbox: Vec<u8>,
     outbox: Vec<u8>,
     /// Number of bytes at the start of `outbox` that have already been written.
@@ -48,18 +50,19 @@ pub(crate) fn server_args(request: &RequestTemplate, body_bytes: usize) -> Vec<S
 
 /// Runs the server until the process is killed. The arguments are `PORT REQUEST-BYTES SEQ-OFFSET BODY-BYTES`.
 pub(crate) fn serve(args: &[String]) {
-    let numbers: Vec<usize> = args.iter().map(|text| text.parse().unwrap()).collect();
-    let [port, request_bytes, seq_offset, body_bytes] = numbers[..] else {
+    let parsed_args: Vec<usize> = args.iter().map(|arg| arg.parse().unwrap()).collect();
+    let [port, request_len, seq_offset, body_bytes] = parsed_args[..] else {
         panic!("usage: --serve-bare PORT REQUEST-BYTES SEQ-OFFSET BODY-BYTES");
     };
     let mut body = vec![0; body_bytes];
+    // Make the body a valid MessagePack binary value, so that the client can skip it.
     if let Some(header) = body.first_chunk_mut::<BIN32_HEADER_BYTES>() {
-        let length = (body_bytes - BIN32_HEADER_BYTES) as u32;
+        let content_len = (body_bytes - BIN32_HEADER_BYTES) as u32;
         header[0] = BIN32_MARKER;
-        header[1..].copy_from_slice(&length.to_be_bytes());
+        header[1..].copy_from_slice(&content_len.to_be_bytes());
     }
     let layout = MessageLayout {
-        request_len: request_bytes,
+        request_len,
         seq_offset,
         body,
     };
@@ -69,18 +72,19 @@ pub(crate) fn serve(args: &[String]) {
     poll.registry()
         .register(&mut listener, LISTENER_TOKEN, Interest::READABLE)
         .unwrap();
-    let mut clients: HashMap<Token, Client> = HashMap::new();
+    let mut connections: HashMap<Token, Connection> = HashMap::new();
     let mut next_token = 1;
-    let mut buffer = vec![0; READ_BUFFER_BYTES];
+    let mut read_buffer = vec![0; READ_BUFFER_BYTES];
     loop {
         poll.poll(&mut events, None).unwrap();
         for event in &events {
             if event.token() != LISTENER_TOKEN {
-                let is_closed = clients
-                    .get_mut(&event.token())
-                    .is_some_and(|client| !client.handle_ready(&layout, &mut buffer));
-                if is_closed {
-                    clients.remove(&event.token());
+                if let Some(connection) = connections.get_mut(&event.token())
+                    && connection
+                        .handle_ready(&layout, &mut read_buffer)
+                        .is_break()
+                {
+                    connections.remove(&event.token());
                 }
                 continue;
             }
@@ -90,52 +94,54 @@ pub(crate) fn serve(args: &[String]) {
                 poll.registry()
                     .register(&mut stream, Token(next_token), interest)
                     .unwrap();
-                let client = Client {
+                let connection = Connection {
                     stream,
                     is_handshake_done: false,
                     inbox: Vec::new(),
                     outbox: Vec::new(),
                     sent_len: 0,
                 };
-                clients.insert(Token(next_token), client);
+                connections.insert(Token(next_token), connection);
                 next_token += 1;
             }
         }
     }
 }
 
-impl Client {
-    /// Reads and writes as much as possible. Returns `false` if the connection is closed.
-    fn handle_ready(&mut self, layout: &MessageLayout, buffer: &mut [u8]) -> bool {
+impl Connection {
+    /// Reads and writes as much as possible. Returns `Break` if the connection is closed.
+    fn handle_ready(&mut self, layout: &MessageLayout, read_buffer: &mut [u8]) -> ControlFlow<()> {
         loop {
-            match self.stream.read(buffer) {
-                Ok(0) => return false,
+            match self.stream.read(read_buffer) {
+                Ok(0) => return ControlFlow::Break(()),
                 Ok(len) => {
-                    self.inbox.extend_from_slice(&buffer[..len]);
-                    self.respond(layout);
+                    self.inbox.extend_from_slice(&read_buffer[..len]);
+                    self.queue_responses(layout);
                     // A read that does not fill the buffer has emptied the socket.
-                    if len < buffer.len() {
+                    if len < read_buffer.len() {
                         break;
                     }
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
-                Err(_) => return false,
+                Err(_) => return ControlFlow::Break(()),
             }
         }
         while self.sent_len < self.outbox.len() {
             match self.stream.write(&self.outbox[self.sent_len..]) {
                 Ok(len) => self.sent_len += len,
-                Err(error) if error.kind() == ErrorKind::WouldBlock => return true,
-                Err(_) => return false,
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    return ControlFlow::Continue(());
+                }
+                Err(_) => return ControlFlow::Break(()),
             }
         }
         self.outbox.clear();
         self.sent_len = 0;
-        true
+        ControlFlow::Continue(())
     }
 
     /// Queues a response for each complete request in the inbox.
-    fn respond(&mut self, layout: &MessageLayout) {
+    fn queue_responses(&mut self, layout: &MessageLayout) {
         if !self.is_handshake_done {
             // The first request is the handshake. Its sequence number is 0, and the client sends nothing else until
             // it has the response.
@@ -151,7 +157,7 @@ impl Client {
             self.outbox.extend_from_slice(RESPONSE_HEADER_PREFIX);
             self.outbox.push(UINT32_MARKER);
             self.outbox
-                .extend_from_slice(&request[seq_offset..seq_offset + 4]);
+                .extend_from_slice(&request[seq_offset..seq_offset + size_of::<u32>()]);
             self.outbox.extend_from_slice(&layout.body);
             consumed_len += request_len;
         }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use serfling::bench::LatencyHistogram;
 
-use crate::cluster::{PAYLOAD_BYTES, STEP_DURATION, StepResult};
+use crate::cluster::{PAYLOAD_BYTES, STEP_DURATION, StepReport};
 use crate::server::ServerProcess;
 
 /// A subscriber gives up after this time without a message.
@@ -19,9 +19,16 @@ pub(crate) const READ_TIMEOUT: Duration = Duration::from_millis(500);
 /// How late the publisher may wake from a sleep without the delay counting as latency, as in `serfling bench`.
 const TIMER_SLACK: Duration = Duration::from_millis(1);
 /// Maximum number of overdue messages that are published in one call.
-const BATCH_LEN_MAX: usize = 256;
+const MESSAGES_PER_BATCH_MAX: usize = 256;
 /// Number of payloads that fit into a UDP packet of 1,400 bytes.
 const PAYLOADS_PER_PACKET: usize = 1400 / PAYLOAD_BYTES;
+
+/// The number of protocol bytes before and after each received payload.
+#[derive(Default)]
+pub(crate) struct FrameOverhead {
+    prefix_len: usize,
+    suffix_len: usize,
+}
 
 /// A system under test that delivers messages from one publisher to several subscribers.
 pub(crate) trait Transport: Sync {
@@ -30,10 +37,9 @@ pub(crate) trait Transport: Sync {
     fn publish(&self, payloads: &[[u8; PAYLOAD_BYTES]]);
     /// Blocks until data arrives for the subscriber with this index, and returns the number of bytes read. Fails
     /// after `READ_TIMEOUT`.
-    fn receive(&self, subscriber: usize, buffer: &mut [u8]) -> std::io::Result<usize>;
-    /// The number of bytes before and after each received payload.
-    fn frame_overhead(&self) -> (usize, usize) {
-        (0, 0)
+    fn receive(&self, subscriber_index: usize, buffer: &mut [u8]) -> std::io::Result<usize>;
+    fn frame_overhead(&self) -> FrameOverhead {
+        FrameOverhead::default()
     }
     /// Waits briefly. The publisher's thread calls this repeatedly after the last message, until all subscribers have
     /// finished, so a transport can use it to keep the publishing node running.
@@ -46,7 +52,7 @@ pub(crate) trait Transport: Sync {
 pub(crate) struct UdpTransport {
     publisher: UdpSocket,
     subscribers: Vec<UdpSocket>,
-    addresses: Vec<SocketAddr>,
+    subscriber_addrs: Vec<SocketAddr>,
 }
 
 impl UdpTransport {
@@ -58,17 +64,17 @@ impl UdpTransport {
             socket
         };
         let subscribers: Vec<_> = (0..subscriber_count).map(bind).collect();
-        let addresses = subscribers.iter().map(UdpSocket::local_addr);
+        let subscriber_addrs = subscribers.iter().map(UdpSocket::local_addr);
         Self {
             publisher: bind(0),
-            addresses: addresses.map(Result::unwrap).collect(),
+            subscriber_addrs: subscriber_addrs.map(Result::unwrap).collect(),
             subscribers,
         }
     }
 
     fn send_to_all(&self, packet: &[u8]) {
-        for address in &self.addresses {
-            self.publisher.send_to(packet, address).unwrap();
+        for addr in &self.subscriber_addrs {
+            self.publisher.send_to(packet, addr).unwrap();
         }
     }
 }
@@ -84,8 +90,8 @@ impl Transport for UdpTransport {
         }
     }
 
-    fn receive(&self, subscriber: usize, buffer: &mut [u8]) -> std::io::Result<usize> {
-        self.subscribers[subscriber].recv(buffer)
+    fn receive(&self, subscriber_index: usize, buffer: &mut [u8]) -> std::io::Result<usize> {
+        self.subscribers[subscriber_index].recv(buffer)
     }
 }
 
@@ -100,7 +106,7 @@ impl RelayTransport {
     pub(crate) fn new(subscriber_count: usize) -> Self {
         let udp = Arc::new(UdpTransport::new(subscriber_count));
         let relay_to_subscriber = |index| {
-            let (subscriber, mut output) = tcp_pair();
+            let (subscriber, mut to_subscriber) = tcp_pair();
             let udp = Arc::clone(&udp);
             std::thread::spawn(move || {
                 let mut packet = [0; PAYLOADS_PER_PACKET * PAYLOAD_BYTES];
@@ -108,7 +114,11 @@ impl RelayTransport {
                 loop {
                     match udp.receive(index, &mut packet) {
                         Ok(0) => return,
-                        Ok(length) if output.write_all(&packet[..length]).is_err() => return,
+                        Ok(packet_len)
+                            if to_subscriber.write_all(&packet[..packet_len]).is_err() =>
+                        {
+                            return;
+                        }
                         Ok(_) | Err(_) => {}
                     }
                 }
@@ -117,12 +127,13 @@ impl RelayTransport {
             subscriber
         };
         let subscribers = (0..subscriber_count).map(relay_to_subscriber).collect();
-        let (publisher, mut input) = tcp_pair();
+        let (publisher, mut from_publisher) = tcp_pair();
         std::thread::spawn(move || {
             let (mut buffer, mut buffered_len) = (vec![0; 64 * 1024], 0);
-            while let Ok(read_len @ 1..) = input.read(&mut buffer[buffered_len..]) {
+            while let Ok(read_len @ 1..) = from_publisher.read(&mut buffer[buffered_len..]) {
                 buffered_len += read_len;
                 udp.publish(buffer[..buffered_len].as_chunks().0);
+                // Keep the incomplete payload at the end for the next read.
                 buffer.copy_within(buffered_len - buffered_len % PAYLOAD_BYTES..buffered_len, 0);
                 buffered_len %= PAYLOAD_BYTES;
             }
@@ -145,8 +156,8 @@ impl Transport for RelayTransport {
         (&self.publisher).write_all(bytes).unwrap();
     }
 
-    fn receive(&self, subscriber: usize, buffer: &mut [u8]) -> std::io::Result<usize> {
-        (&self.subscribers[subscriber]).read(buffer)
+    fn receive(&self, subscriber_index: usize, buffer: &mut [u8]) -> std::io::Result<usize> {
+        (&self.subscribers[subscriber_index]).read(buffer)
     }
 }
 
@@ -173,7 +184,7 @@ pub(crate) struct BrokerTransport {
 
 impl BrokerTransport {
     pub(crate) fn redis(subscriber_count: usize) -> Self {
-        let server = ServerProcess::redis();
+        let server = ServerProcess::start_redis();
         let subscribe = |_| connect(&server, b"SUBSCRIBE bench\r\n", b":1\r\n");
         let channel_and_len = format!("$5\r\nbench\r\n${PAYLOAD_BYTES}\r\n");
         Self {
@@ -186,7 +197,7 @@ impl BrokerTransport {
     }
 
     pub(crate) fn nats(subscriber_count: usize) -> Self {
-        let server = ServerProcess::nats();
+        let server = ServerProcess::start_nats();
         let connect_with = |commands: &str| {
             let request = format!("CONNECT {{\"verbose\":false}}\r\n{commands}PING\r\n");
             connect(&server, request.as_bytes(), b"PONG\r\n")
@@ -198,7 +209,7 @@ impl BrokerTransport {
         // Shortly after a client connects, the server pings it once to measure the round-trip time. Consume that ping
         // now, because it would break the fixed-size framing during the measurement.
         for subscriber in &mut subscribers {
-            read_until(subscriber, b"PING\r\n");
+            skip_past(subscriber, b"PING\r\n");
             subscriber.write_all(b"PONG\r\n").unwrap();
         }
         Self {
@@ -226,26 +237,29 @@ impl Transport for BrokerTransport {
         (&self.publisher).write_all(&bytes).unwrap();
     }
 
-    fn receive(&self, subscriber: usize, buffer: &mut [u8]) -> std::io::Result<usize> {
-        (&self.subscribers[subscriber]).read(buffer)
+    fn receive(&self, subscriber_index: usize, buffer: &mut [u8]) -> std::io::Result<usize> {
+        (&self.subscribers[subscriber_index]).read(buffer)
     }
 
-    fn frame_overhead(&self) -> (usize, usize) {
-        (self.delivery_prefix.len(), 2)
+    fn frame_overhead(&self) -> FrameOverhead {
+        FrameOverhead {
+            prefix_len: self.delivery_prefix.len(),
+            suffix_len: b"\r\n".len(),
+        }
     }
 }
 
 /// Connects, sends a request, and waits for the end of its response.
 fn connect(server: &ServerProcess, request: &[u8], response_end: &[u8]) -> TcpStream {
-    let mut stream = TcpStream::connect(server.address).unwrap();
+    let mut stream = TcpStream::connect(server.addr).unwrap();
     stream.set_nodelay(true).unwrap();
     stream.write_all(request).unwrap();
-    read_until(&mut stream, response_end);
+    skip_past(&mut stream, response_end);
     stream
 }
 
 /// Discards input up to and including `terminator`. Reads single bytes, so that no later data is consumed.
-fn read_until(stream: &mut TcpStream, terminator: &[u8]) {
+fn skip_past(stream: &mut TcpStream, terminator: &[u8]) {
     stream.set_read_timeout(Some(20 * READ_TIMEOUT)).unwrap();
     let (mut received, mut byte) = (Vec::new(), [0]);
     while !received.ends_with(terminator) {
@@ -255,30 +269,33 @@ fn read_until(stream: &mut TcpStream, terminator: &[u8]) {
     stream.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
 }
 
-/// Publishes at a constant rate, with one thread per subscriber.
-pub(crate) fn measure(transport: &impl Transport, rate: u64) -> StepResult {
+/// Publishes `rate` messages per second for [`STEP_DURATION`], and measures their delivery with one thread per
+/// subscriber.
+pub(crate) fn measure_step(transport: &impl Transport, rate: u64) -> StepReport {
     let message_count = (rate as f64 * STEP_DURATION.as_secs_f64()) as u64;
     // The subscribers' threads must be waiting when the first message is due.
-    let start = Instant::now() + Duration::from_millis(50);
+    let started_at = Instant::now() + Duration::from_millis(50);
     let mut latencies = LatencyHistogram::default();
-    let seconds = std::thread::scope(|scope| {
-        let subscribers = 0..transport.subscriber_count();
-        let threads: Vec<_> = subscribers
-            .map(|index| scope.spawn(move || subscribe(transport, index, start, message_count)))
+    let publish_secs = std::thread::scope(|scope| {
+        let subscriber_indices = 0..transport.subscriber_count();
+        let threads: Vec<_> = subscriber_indices
+            .map(|index| {
+                scope.spawn(move || collect_latencies(transport, index, started_at, message_count))
+            })
             .collect();
-        publish(transport, start, rate, message_count);
-        let seconds = start.elapsed().max(STEP_DURATION).as_secs_f64();
+        publish_on_schedule(transport, started_at, rate, message_count);
+        let publish_secs = started_at.elapsed().max(STEP_DURATION).as_secs_f64();
         while threads.iter().any(|thread| !thread.is_finished()) {
             transport.idle();
         }
         for thread in threads {
             latencies.merge(&thread.join().unwrap());
         }
-        seconds
+        publish_secs
     });
-    StepResult {
-        rate,
-        achieved_rate: message_count as f64 / seconds,
+    StepReport {
+        requested_rate: rate,
+        achieved_rate: message_count as f64 / publish_secs,
         latencies: latencies.summary(),
         lost_count: (message_count * transport.subscriber_count() as u64)
             .saturating_sub(latencies.count()),
@@ -286,22 +303,28 @@ pub(crate) fn measure(transport: &impl Transport, rate: u64) -> StepResult {
 }
 
 /// Publishes `message_count` messages at `rate` per second, batching those that are overdue. Each payload starts
-/// with its scheduled send time, in nanoseconds since `start`.
-fn publish(transport: &impl Transport, start: Instant, rate: u64, message_count: u64) {
-    let scheduled_at = |number: u64| start + Duration::from_nanos(number * 1_000_000_000 / rate);
-    let (mut sent_count, mut woke_at, mut batch) = (0, start, Vec::new());
+/// with its scheduled send time, in nanoseconds since `started_at`.
+fn publish_on_schedule(
+    transport: &impl Transport,
+    started_at: Instant,
+    rate: u64,
+    message_count: u64,
+) {
+    let scheduled_at = |index: u64| started_at + Duration::from_nanos(index * 1_000_000_000 / rate);
+    let (mut sent_count, mut woke_at, mut batch) = (0, started_at, Vec::new());
     while sent_count < message_count {
-        if let Some(wait) = scheduled_at(sent_count).checked_duration_since(Instant::now()) {
-            std::thread::sleep(wait);
+        if let Some(delay) = scheduled_at(sent_count).checked_duration_since(Instant::now()) {
+            std::thread::sleep(delay);
             woke_at = Instant::now().min(scheduled_at(sent_count) + TIMER_SLACK);
         }
         let now = Instant::now();
         batch.clear();
         while sent_count < message_count
             && scheduled_at(sent_count) <= now
-            && batch.len() < BATCH_LEN_MAX
+            && batch.len() < MESSAGES_PER_BATCH_MAX
         {
-            let sent_at_nanos = (scheduled_at(sent_count).max(woke_at) - start).as_nanos() as u64;
+            let sent_at_nanos =
+                (scheduled_at(sent_count).max(woke_at) - started_at).as_nanos() as u64;
             let mut payload = [b'x'; PAYLOAD_BYTES];
             payload[..8].copy_from_slice(&sent_at_nanos.to_be_bytes());
             batch.push(payload);
@@ -312,22 +335,25 @@ fn publish(transport: &impl Transport, start: Instant, rate: u64, message_count:
 }
 
 /// Receives until `message_count` messages have arrived or a read times out, and returns their latencies.
-fn subscribe(
+fn collect_latencies(
     transport: &impl Transport,
-    subscriber: usize,
-    start: Instant,
+    subscriber_index: usize,
+    started_at: Instant,
     message_count: u64,
 ) -> LatencyHistogram {
-    let (prefix_len, suffix_len) = transport.frame_overhead();
-    let frame_bytes = prefix_len + PAYLOAD_BYTES + suffix_len;
+    let FrameOverhead {
+        prefix_len,
+        suffix_len,
+    } = transport.frame_overhead();
+    let frame_len = prefix_len + PAYLOAD_BYTES + suffix_len;
     let (mut buffer, mut buffered_len) = (vec![0; 256 * 1024], 0);
     let mut latencies = LatencyHistogram::default();
     while latencies.count() < message_count
-        && let Ok(read_len @ 1..) = transport.receive(subscriber, &mut buffer[buffered_len..])
+        && let Ok(read_len @ 1..) = transport.receive(subscriber_index, &mut buffer[buffered_len..])
     {
-        let now_nanos = start.elapsed().as_nanos() as u64;
+        let now_nanos = started_at.elapsed().as_nanos() as u64;
         buffered_len += read_len;
-        for frame in buffer[..buffered_len].chunks_exact(frame_bytes) {
+        for frame in buffer[..buffered_len].chunks_exact(frame_len) {
             let sent_at_nanos = u64::from_be_bytes(*frame[prefix_len..].first_chunk().unwrap());
             latencies.record(
                 now_nanos
@@ -336,8 +362,9 @@ fn subscribe(
                 1,
             );
         }
-        buffer.copy_within(buffered_len - buffered_len % frame_bytes..buffered_len, 0);
-        buffered_len %= frame_bytes;
+        // Keep the incomplete frame at the end for the next read.
+        buffer.copy_within(buffered_len - buffered_len % frame_len..buffered_len, 0);
+        buffered_len %= frame_len;
     }
     latencies
 }
@@ -356,16 +383,16 @@ pub(crate) fn measure_redis_get_rate(
     let mut clients: Vec<_> = (0..client_count).map(connect_client).collect();
     let requests = b"*2\r\n$3\r\nGET\r\n$5\r\nbench\r\n".repeat(pipeline_depth);
     let mut responses = vec![0; format!("${value_bytes}\r\n{value}\r\n").len() * pipeline_depth];
-    let (start, mut response_count) = (Instant::now(), 0);
+    let (started_at, mut response_count) = (Instant::now(), 0);
     for client in &mut clients {
         client.write_all(&requests).unwrap();
     }
-    while start.elapsed() < duration {
+    while started_at.elapsed() < duration {
         for client in &mut clients {
             client.read_exact(&mut responses).unwrap();
             client.write_all(&requests).unwrap();
             response_count += pipeline_depth;
         }
     }
-    response_count as f64 / start.elapsed().as_secs_f64()
+    response_count as f64 / started_at.elapsed().as_secs_f64()
 }

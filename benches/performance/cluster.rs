@@ -12,7 +12,7 @@ use crate::baseline::{self, BrokerTransport, RelayTransport, Transport, UdpTrans
 use crate::embedded::EmbeddedCluster;
 use crate::page::{self, format_number};
 use crate::run_plan;
-use crate::server::{SERF, SERFLING, ServerProcess};
+use crate::server::{SERF_BINARY, SERFLING_BINARY, ServerProcess};
 
 pub(crate) const PAYLOAD_BYTES: usize = 64;
 /// How long events are sent at each rate.
@@ -29,21 +29,21 @@ const P99_MICROS_MAX: f64 = 200_000.0;
 const RAISED_RATE_LIMIT_CONFIG: &str = r#"{"broadcast_rate": 67108864}"#;
 pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The result of sending events at one rate.
-pub(crate) struct StepResult {
-    /// Requested events per second, or 0 if the rate was unlimited.
-    pub(crate) rate: u64,
-    /// Accepted events per second.
+/// The measurements of one *step*, in which events are sent at a single rate for [`STEP_DURATION`].
+pub(crate) struct StepReport {
+    /// Events per second, or 0 if the rate was unlimited.
+    pub(crate) requested_rate: u64,
+    /// Events per second that the system accepted from the publisher.
     pub(crate) achieved_rate: f64,
     pub(crate) latencies: LatencySummary,
     /// Number of deliveries that never arrived, summed over all subscribers.
     pub(crate) lost_count: u64,
 }
 
-impl StepResult {
+impl StepReport {
     /// Whether the system reached 95% of the requested rate without losses and within the latency limit.
     fn is_sustained(&self) -> bool {
-        let is_on_schedule = self.achieved_rate >= 0.95 * self.rate as f64;
+        let is_on_schedule = self.achieved_rate >= 0.95 * self.requested_rate as f64;
         is_on_schedule && self.lost_count == 0 && self.latencies.p99 <= P99_MICROS_MAX
     }
 
@@ -53,22 +53,24 @@ impl StepResult {
             [self.latencies.p50, self.latencies.p99].map(|micros| format_number(micros / 1e3));
         match self.lost_count {
             0 => format!("{p50} / {p99}"),
-            lost => format!("{p50} / {p99} ({lost} lost)"),
+            lost_count => format!("{p50} / {p99} ({lost_count} lost)"),
         }
     }
 }
 
 /// A converged cluster of agent processes. Events are published on the first agent, and received on all the others.
-struct AgentCluster(Vec<ServerProcess>);
+struct AgentCluster {
+    agents: Vec<ServerProcess>,
+}
 
 impl AgentCluster {
     /// Starts all agents at the same time, and waits until each lists all others as alive.
-    fn start(binary: &str, size: usize, flags: &[&str]) -> Self {
+    fn start(binary: &str, node_count: usize, flags: &[&str]) -> Self {
         let seed = ServerProcess::spawn_agent(binary, "n0", flags).wait_until_ready();
         let join_flag = format!("-retry-join=127.0.0.1:{}", seed.gossip_port);
         let flags = [flags, &[&join_flag]].concat();
-        let spawn = |index| ServerProcess::spawn_agent(binary, &format!("n{index}"), &flags);
-        let joiners: Vec<_> = (1..size).map(spawn).collect();
+        let spawn_joiner = |index| ServerProcess::spawn_agent(binary, &format!("n{index}"), &flags);
+        let joiners: Vec<_> = (1..node_count).map(spawn_joiner).collect();
         let agents = std::iter::once(seed)
             .chain(joiners)
             .map(ServerProcess::wait_until_ready);
@@ -82,18 +84,21 @@ impl AgentCluster {
                     .filter(|member| member.status == MemberStatus::Alive)
                     .count()
             };
-            while count_alive() < size {
+            while count_alive() < node_count {
                 assert!(Instant::now() < deadline, "the cluster did not converge");
                 std::thread::sleep(Duration::from_millis(50));
             }
         }
-        Self(agents)
+        Self { agents }
     }
 
     /// Sends `rate` events per second or, if `rate` is `None`, as many as the agent accepts.
-    fn send_events(&self, rate: Option<u64>) -> StepResult {
+    fn send_events(&self, rate: Option<u64>) -> StepReport {
         let report = run_plan(&BenchPlan {
-            listeners: self.0[1..].iter().map(ServerProcess::options).collect(),
+            listeners: self.agents[1..]
+                .iter()
+                .map(ServerProcess::client_options)
+                .collect(),
             client_count: 1,
             pipeline_depth: 256,
             subscribers_per_agent: 1,
@@ -101,15 +106,15 @@ impl AgentCluster {
             rate,
             duration: STEP_DURATION,
             drain_timeout: Duration::from_secs(3),
-            ..BenchPlan::new(self.0[0].options(), Workload::Event)
+            ..BenchPlan::new(self.agents[0].client_options(), Workload::Event)
         });
         // Slow deliveries extend the run, but do not lower the rate at which events were accepted.
         let achieved_rate = match rate {
             Some(rate) if report.has_reached_rate() => rate as f64,
             _ => report.overall.completed_per_second,
         };
-        StepResult {
-            rate: rate.unwrap_or_default(),
+        StepReport {
+            requested_rate: rate.unwrap_or_default(),
             achieved_rate,
             latencies: report.overall.response,
             lost_count: report.counters.lost,
@@ -118,67 +123,77 @@ impl AgentCluster {
 }
 
 /// Measures increasing rates, and stops once a rate is not sustained.
-fn ramp_up(measure: impl Fn(u64) -> StepResult) -> Vec<StepResult> {
-    let mut steps: Vec<StepResult> = Vec::new();
+fn ramp_up(measure_step: impl Fn(u64) -> StepReport) -> Vec<StepReport> {
+    let mut steps: Vec<StepReport> = Vec::new();
     for rate in EVENT_RATES {
-        if steps.len() >= 2 && !steps.iter().all(StepResult::is_sustained) {
+        if steps.len() >= 2 && !steps.iter().all(StepReport::is_sustained) {
             break;
         }
-        steps.push(measure(rate));
+        steps.push(measure_step(rate));
     }
     steps
 }
 
-fn ramp_up_baseline(transport: &impl Transport) -> Vec<StepResult> {
-    ramp_up(|rate| baseline::measure(transport, rate))
+/// Like [`ramp_up`], for a system that does not speak Serf's RPC.
+fn ramp_up_baseline(transport: &impl Transport) -> Vec<StepReport> {
+    ramp_up(|rate| baseline::measure_step(transport, rate))
 }
 
 /// Measures event delivery for every system and cluster size, and writes the tables and charts.
 pub(crate) fn measure_events() {
-    let config = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&config, RAISED_RATE_LIMIT_CONFIG).unwrap();
-    let raised_limit_flag = format!("-config-file={}", config.path().display());
+    let config_file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&config_file, RAISED_RATE_LIMIT_CONFIG).unwrap();
+    let raised_limit_flag = format!("-config-file={}", config_file.path().display());
     let mut overload_rows = Vec::new();
-    for size in CLUSTER_SIZES {
+    for node_count in CLUSTER_SIZES {
         let mut systems = vec![(
             "serfling, embedded",
-            ramp_up_baseline(&EmbeddedCluster::new(size)),
+            ramp_up_baseline(&EmbeddedCluster::new(node_count)),
         )];
         for (name, flags) in [
             ("serfling", &[][..]),
             ("serfling, limit raised", &[&*raised_limit_flag]),
         ] {
-            let cluster = AgentCluster::start(SERFLING, size, flags);
+            let cluster = AgentCluster::start(SERFLING_BINARY, node_count, flags);
             systems.push((name, ramp_up(|rate| cluster.send_events(Some(rate)))));
             let step = cluster.send_events(None);
-            let label = format!("{name}, {size} nodes");
+            let label = format!("{name}, {node_count} nodes");
             overload_rows.push(vec![
                 label,
                 format_number(step.achieved_rate),
                 step.format_latencies(),
             ]);
         }
-        let serf = AgentCluster::start(SERF, size, &[]);
+        let serf = AgentCluster::start(SERF_BINARY, node_count, &[]);
         systems.push(("Serf", ramp_up(|rate| serf.send_events(Some(rate)))));
         drop(serf);
-        systems.push(("bare UDP", ramp_up_baseline(&UdpTransport::new(size - 1))));
+        systems.push((
+            "bare UDP",
+            ramp_up_baseline(&UdpTransport::new(node_count - 1)),
+        ));
         systems.push((
             "bare relay",
-            ramp_up_baseline(&RelayTransport::new(size - 1)),
+            ramp_up_baseline(&RelayTransport::new(node_count - 1)),
         ));
-        systems.push(("Redis", ramp_up_baseline(&BrokerTransport::redis(size - 1))));
-        systems.push(("NATS", ramp_up_baseline(&BrokerTransport::nats(size - 1))));
-        write_results(size, &systems);
+        systems.push((
+            "Redis",
+            ramp_up_baseline(&BrokerTransport::redis(node_count - 1)),
+        ));
+        systems.push((
+            "NATS",
+            ramp_up_baseline(&BrokerTransport::nats(node_count - 1)),
+        ));
+        write_results(node_count, &systems);
     }
     let headings = ["Cluster", "Accepted events/s", "p50 / p99 in ms"];
     page::replace_table("overload", &headings, &overload_rows);
 }
 
 /// Writes the table and the chart that compare all systems at one cluster size.
-fn write_results(size: usize, systems: &[(&str, Vec<StepResult>)]) {
+fn write_results(node_count: usize, systems: &[(&str, Vec<StepReport>)]) {
     let rows = systems.iter().map(|(name, steps)| {
-        let sustained = steps.iter().take_while(|step| step.is_sustained()).last();
-        let highest_rate = match sustained.map(|step| step.rate) {
+        let last_sustained_step = steps.iter().take_while(|step| step.is_sustained()).last();
+        let highest_rate_cell = match last_sustained_step.map(|step| step.requested_rate) {
             None => format!("below {}", EVENT_RATES[0]),
             Some(rate) if EVENT_RATES.ends_with(&[rate]) => {
                 format!("{} or more", format_number(rate as f64))
@@ -186,22 +201,22 @@ fn write_results(size: usize, systems: &[(&str, Vec<StepResult>)]) {
             Some(rate) => format_number(rate as f64),
         };
         let [low_rate_cell, high_rate_cell] =
-            [&steps[0], &steps[1]].map(StepResult::format_latencies);
+            [&steps[0], &steps[1]].map(StepReport::format_latencies);
         vec![
             (*name).to_owned(),
             low_rate_cell,
             high_rate_cell,
-            highest_rate,
+            highest_rate_cell,
         ]
     });
     let headings = [
-        &format!("{size} nodes"),
+        &format!("{node_count} nodes"),
         "100/s: p50 / p99 in ms",
         "1,000/s: p50 / p99 in ms",
         "Highest sustained events/s",
     ];
-    let name = format!("cluster-{size}");
-    page::replace_table(&name, &headings, &rows.collect::<Vec<_>>());
+    let block_name = format!("cluster-{node_count}");
+    page::replace_table(&block_name, &headings, &rows.collect::<Vec<_>>());
     let series = systems.iter().map(|(name, steps)| {
         let points = steps
             .iter()
@@ -212,24 +227,24 @@ fn write_results(size: usize, systems: &[(&str, Vec<StepResult>)]) {
         }
     });
     let chart = LatencyChart {
-        title: format!("Events of {PAYLOAD_BYTES} bytes in a cluster of {size}"),
+        title: format!("Events of {PAYLOAD_BYTES} bytes in a cluster of {node_count}"),
         throughput_label: "accepted events per second".to_owned(),
         latency_label: "p99 end-to-end latency".to_owned(),
         series: series.collect(),
     };
-    page::write_chart(&format!("performance-{name}.svg"), &chart);
+    page::write_chart(&format!("performance-{block_name}.svg"), &chart);
 }
 
 /// Measures how long a cluster takes to converge when all agents start at the same time, as after a power failure,
 /// and the event latency directly afterward.
 pub(crate) fn measure_startup() {
-    let rows = [100, 300].map(|size| {
-        let start = Instant::now();
-        let cluster = AgentCluster::start(SERFLING, size, &[]);
-        let seconds = format_number(start.elapsed().as_secs_f64());
+    let rows = [100, 300].map(|node_count| {
+        let started_at = Instant::now();
+        let cluster = AgentCluster::start(SERFLING_BINARY, node_count, &[]);
+        let convergence_secs = format_number(started_at.elapsed().as_secs_f64());
         vec![
-            size.to_string(),
-            seconds,
+            node_count.to_string(),
+            convergence_secs,
             cluster.send_events(Some(2)).format_latencies(),
         ]
     });

@@ -17,49 +17,59 @@ use crate::cluster::{CONVERGENCE_TIMEOUT, PAYLOAD_BYTES};
 
 /// Timeout of an event loop iteration when the calling thread must also check another condition, such as convergence.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
+const PUBLISHER_INDEX: usize = 0;
 
-/// The nodes, publisher first. Only one thread uses each node at a time, so the locks are uncontended.
-pub(crate) struct EmbeddedCluster(Vec<Mutex<Server<Serf>>>);
+/// A converged cluster whose nodes all run in this process.
+pub(crate) struct EmbeddedCluster {
+    /// The publisher, followed by the subscribers. Only one thread uses each node at a time, so the locks are
+    /// uncontended.
+    nodes: Vec<Mutex<Server<Serf>>>,
+}
 
 impl EmbeddedCluster {
     /// Starts a cluster with default settings, and waits until each node knows all others.
-    pub(crate) fn new(size: usize) -> Self {
+    pub(crate) fn new(node_count: usize) -> Self {
         let mut nodes: Vec<Server<Serf>> = Vec::new();
-        for index in 0..size {
+        for index in 0..node_count {
             let mut config = SerfConfig::new(format!("n{index}"), ([127, 0, 0, 1], 0).into());
-            let first_cluster = nodes.first().map(|node| node.node().cluster());
-            let seed = first_cluster.map(|serf| serf.gossip().advertise_addr().to_string());
-            config.gossip.seeds.extend(seed);
+            let seed_serf = nodes.first().map(|node| node.node().cluster());
+            let seed_address = seed_serf.map(|serf| serf.gossip().advertise_addr().to_string());
+            config.gossip.seeds.extend(seed_address);
             let mut node = Server::serf(config, Default::default()).unwrap();
-            if index > 0 {
+            // The publisher never polls for events, so they would only accumulate there.
+            if index != PUBLISHER_INDEX {
                 node.enable_events();
             }
             nodes.push(node);
         }
         let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
-        let knows_all_members = |node: &Server<Serf>| node.node().cluster().member_count() == size;
+        let knows_all_members =
+            |node: &Server<Serf>| node.node().cluster().member_count() == node_count;
         while !nodes.iter().all(knows_all_members) {
             assert!(Instant::now() < deadline, "the cluster did not converge");
             for node in &mut nodes {
                 node.turn(Some(POLL_INTERVAL)).unwrap();
             }
         }
-        Self(nodes.into_iter().map(Mutex::new).collect())
+        Self {
+            nodes: nodes.into_iter().map(Mutex::new).collect(),
+        }
     }
 
     fn lock_node(&self, index: usize) -> MutexGuard<'_, Server<Serf>> {
-        self.0[index].lock().unwrap()
+        self.nodes[index].lock().unwrap()
     }
 }
 
 impl Transport for EmbeddedCluster {
     fn subscriber_count(&self) -> usize {
-        self.0.len() - 1
+        self.nodes.len() - 1
     }
 
     fn publish(&self, payloads: &[[u8; PAYLOAD_BYTES]]) {
-        let mut node = self.lock_node(0);
+        let mut node = self.lock_node(PUBLISHER_INDEX);
         for payload in payloads {
+            // Respect backpressure: run the node until it can accept another event.
             while !node.node().cluster().has_event_capacity() {
                 node.turn(None).unwrap();
             }
@@ -69,30 +79,32 @@ impl Transport for EmbeddedCluster {
         node.turn(Some(Duration::ZERO)).unwrap();
     }
 
-    fn receive(&self, subscriber: usize, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut node = self.lock_node(subscriber + 1);
-        let (slots, _) = buffer.as_chunks_mut::<PAYLOAD_BYTES>();
+    fn receive(&self, subscriber_index: usize, buffer: &mut [u8]) -> io::Result<usize> {
+        let mut node = self.lock_node(subscriber_index + 1);
+        let (payload_slots, _) = buffer.as_chunks_mut::<PAYLOAD_BYTES>();
         let deadline = Instant::now() + READ_TIMEOUT;
         let mut event_count = 0;
         loop {
-            while event_count < slots.len()
+            while event_count < payload_slots.len()
                 && let Some(event) = node.poll_event()
             {
                 if let NodeEvent::Event(Event::User(event)) = event {
-                    slots[event_count].copy_from_slice(&event.payload);
+                    payload_slots[event_count].copy_from_slice(&event.payload);
                     event_count += 1;
                 }
             }
             if event_count > 0 {
                 return Ok(event_count * PAYLOAD_BYTES);
             }
-            let remaining = deadline.checked_duration_since(Instant::now());
-            node.turn(Some(remaining.ok_or(io::ErrorKind::TimedOut)?))
+            let remaining_time = deadline.checked_duration_since(Instant::now());
+            node.turn(Some(remaining_time.ok_or(io::ErrorKind::TimedOut)?))
                 .unwrap();
         }
     }
 
     fn idle(&self) {
-        self.lock_node(0).turn(Some(POLL_INTERVAL)).unwrap();
+        self.lock_node(PUBLISHER_INDEX)
+            .turn(Some(POLL_INTERVAL))
+            .unwrap();
     }
 }

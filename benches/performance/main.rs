@@ -1,4 +1,4 @@
-//! Measures serfling beside Serf, Redis, NATS and bare sockets, and rewrites the tables and charts of `docs/performance.md`.
+//! Compares serfling with Serf, Redis, NATS and bare sockets, and rewrites the tables and charts of `docs/performance.md`.
 //!
 //! ```text
 //! cargo bench --profile release --bench performance [-- agent|cluster|startup]
@@ -35,10 +35,10 @@ fn main() {
     let args = std::env::args().skip(1);
     let args: Vec<String> = args.filter(|arg| arg != "--bench").collect();
     // With `--serve-bare`, this is the child process that acts as the bare mio server.
-    if let Some((first_arg, args)) = args.split_first()
+    if let Some((first_arg, server_args)) = args.split_first()
         && first_arg == "--serve-bare"
     {
-        return bare::serve(args);
+        return bare::serve(server_args);
     }
     let benchmarks: [(&str, fn()); 3] = [
         ("cluster", cluster::measure_events),
@@ -52,7 +52,7 @@ fn main() {
             "unknown benchmark {arg:?}; expected agent, cluster or startup"
         );
     }
-    server::check_installed();
+    server::assert_installed();
     page::replace_block("conditions", &machine::describe_environment());
     for (name, measure) in benchmarks {
         if args.is_empty() || args.iter().any(|arg| arg == name) {

@@ -1,4 +1,4 @@
-//! The servers under test, as child processes on the loopback interface.
+//! Starts and stops the servers under test, which run as child processes on the loopback interface.
 
 use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
@@ -10,15 +10,15 @@ use serfling::client::{Client, ClientOptions};
 use crate::bare;
 use crate::ports::free_port;
 
-pub(crate) const SERFLING: &str = env!("CARGO_BIN_EXE_serfling");
-pub(crate) const SERF: &str = "serf";
-const REDIS: &str = "redis-server";
-const NATS: &str = "nats-server";
+pub(crate) const SERFLING_BINARY: &str = env!("CARGO_BIN_EXE_serfling");
+pub(crate) const SERF_BINARY: &str = "serf";
+const REDIS_BINARY: &str = "redis-server";
+const NATS_BINARY: &str = "nats-server";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Panics if Serf, Redis or NATS is not installed, so that the benchmark fails before it measures anything.
-pub(crate) fn check_installed() {
-    for binary in [SERF, REDIS, NATS] {
+pub(crate) fn assert_installed() {
+    for binary in [SERF_BINARY, REDIS_BINARY, NATS_BINARY] {
         let status = silent_command(binary).arg("--version").status();
         assert!(
             status.is_ok(),
@@ -31,17 +31,17 @@ pub(crate) fn check_installed() {
 fn silent_command(binary: &str) -> Command {
     let mut command = Command::new(binary);
     // Debian installs nats-server outside of a user's PATH.
-    let path = std::env::var("PATH").unwrap_or_default();
-    command.env("PATH", format!("{path}:/usr/sbin"));
+    let search_path = std::env::var("PATH").unwrap_or_default();
+    command.env("PATH", format!("{search_path}:/usr/sbin"));
     command.stdin(Stdio::null());
     command.stdout(Stdio::null()).stderr(Stdio::null());
     command
 }
 
-/// Restricts all threads of a process to `cpus`, a list in the format of `taskset`. The exit status is ignored, so
+/// Restricts all threads of a process to `cpu_list`, a list in the format of `taskset`. The exit status is ignored, so
 /// that the benchmark also runs on a machine with a single CPU.
-pub(crate) fn pin_to_cpus(pid: u32, cpus: &str) {
-    let args = ["--all-tasks", "--cpu-list", "--pid", cpus];
+pub(crate) fn pin_to_cpus(pid: u32, cpu_list: &str) {
+    let args = ["--all-tasks", "--cpu-list", "--pid", cpu_list];
     let mut taskset = silent_command("taskset");
     let status = taskset.args(args).arg(pid.to_string()).status();
     status.expect("failed to run taskset; install util-linux");
@@ -50,7 +50,8 @@ pub(crate) fn pin_to_cpus(pid: u32, cpus: &str) {
 /// A running server, which is killed when dropped.
 pub(crate) struct ServerProcess {
     child: Child,
-    pub(crate) address: SocketAddr,
+    /// The address at which the server accepts clients. For an agent, this is the RPC address.
+    pub(crate) addr: SocketAddr,
     /// The agent's gossip port, or 0 for other servers.
     pub(crate) gossip_port: u16,
 }
@@ -65,19 +66,19 @@ impl Drop for ServerProcess {
 impl ServerProcess {
     /// Starts an agent without waiting for it to accept connections.
     pub(crate) fn spawn_agent(binary: &str, name: &str, flags: &[&str]) -> Self {
-        let (port, gossip_port) = (free_port(), free_port());
+        let (rpc_port, gossip_port) = (free_port(), free_port());
         let mut command = silent_command(binary);
         command.args(["agent", "-log-level=warn"]).args(flags);
         command.arg(format!("-node={name}"));
-        command.arg(format!("-rpc-addr=127.0.0.1:{port}"));
+        command.arg(format!("-rpc-addr=127.0.0.1:{rpc_port}"));
         command.arg(format!("-bind=127.0.0.1:{gossip_port}"));
-        let mut agent = Self::spawn(&mut command, port);
+        let mut agent = Self::spawn(&mut command, rpc_port);
         agent.gossip_port = gossip_port;
         agent
     }
 
     /// Starts this binary as a bare mio server that expects `request` and responds with `body_bytes` bytes of body.
-    pub(crate) fn bare(request: &RequestTemplate, body_bytes: usize) -> Self {
+    pub(crate) fn start_bare(request: &RequestTemplate, body_bytes: usize) -> Self {
         let port = free_port();
         let mut command = silent_command(std::env::current_exe().unwrap().to_str().unwrap());
         command.args(["--serve-bare", &port.to_string()]);
@@ -85,22 +86,28 @@ impl ServerProcess {
     }
 
     /// Starts Redis with persistence disabled.
-    pub(crate) fn redis() -> Self {
+    pub(crate) fn start_redis() -> Self {
         let port = free_port();
         let args = ["--bind", "127.0.0.1", "--save", "", "--port"];
-        Self::spawn(silent_command(REDIS).args(args).arg(port.to_string()), port).wait_until_ready()
+        Self::spawn(
+            silent_command(REDIS_BINARY)
+                .args(args)
+                .arg(port.to_string()),
+            port,
+        )
+        .wait_until_ready()
     }
 
-    pub(crate) fn nats() -> Self {
+    pub(crate) fn start_nats() -> Self {
         let port = free_port();
         let args = ["-a", "127.0.0.1", "-p", &port.to_string()];
-        Self::spawn(silent_command(NATS).args(args), port).wait_until_ready()
+        Self::spawn(silent_command(NATS_BINARY).args(args), port).wait_until_ready()
     }
 
     fn spawn(command: &mut Command, port: u16) -> Self {
         Self {
             child: command.spawn().unwrap(),
-            address: ([127, 0, 0, 1], port).into(),
+            addr: ([127, 0, 0, 1], port).into(),
             gossip_port: 0,
         }
     }
@@ -108,24 +115,25 @@ impl ServerProcess {
     /// Waits until the server accepts connections.
     pub(crate) fn wait_until_ready(self) -> Self {
         let deadline = Instant::now() + START_TIMEOUT;
-        while TcpStream::connect(self.address).is_err() {
+        while TcpStream::connect(self.addr).is_err() {
             assert!(Instant::now() < deadline, "a server did not start");
             std::thread::sleep(Duration::from_millis(5));
         }
         self
     }
 
-    /// Restricts the server to the first CPU.
-    pub(crate) fn pinned(self) -> Self {
+    /// Keeps the server off the load generator's CPU, so that the two do not compete.
+    pub(crate) fn pin_to_first_cpu(self) -> Self {
         pin_to_cpus(self.child.id(), "0");
         self
     }
 
-    pub(crate) fn options(&self) -> ClientOptions {
-        ClientOptions::new(self.address.into())
+    pub(crate) fn client_options(&self) -> ClientOptions {
+        ClientOptions::new(self.addr.into())
     }
 
+    /// Connects an RPC client. The server must be an agent.
     pub(crate) fn connect(&self) -> Client {
-        Client::connect(&self.options()).unwrap()
+        Client::connect(&self.client_options()).unwrap()
     }
 }

@@ -12,23 +12,31 @@ use serfling::model::{
 /// The default and maximum time that the application has to respond to a query.
 const QUERY_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
-/// A backend with an application-managed member list.
+/// A [`Cluster`] without gossip, whose member list the application maintains.
+///
+/// [`MemberTable`] does the bookkeeping and queues the output for the server. This type adds only query deadlines.
 pub(crate) struct CustomBackend {
     members: MemberTable,
-    /// Queries that await a response, with their deadlines.
-    pending_queries: Vec<(QueryId, Instant)>,
+    pending_queries: Vec<PendingQuery>,
+}
+
+/// A query that awaits the application's response.
+struct PendingQuery {
+    id: QueryId,
+    deadline: Instant,
 }
 
 impl CustomBackend {
-    pub(crate) fn new(name: &str) -> Self {
+    /// Creates a backend whose only member is the local node.
+    pub(crate) fn new(local_name: &str) -> Self {
         Self {
-            members: MemberTable::new(Member::alive(name, [127, 0, 0, 1].into(), 0)),
+            members: MemberTable::new(Member::alive(local_name, [127, 0, 0, 1].into(), 0)),
             pending_queries: Vec::new(),
         }
     }
 
     /// Adds or updates a member and notifies subscribers.
-    pub(crate) fn put(&mut self, member: Member) {
+    pub(crate) fn upsert_member(&mut self, member: Member) {
         self.members.upsert(member);
     }
 }
@@ -80,7 +88,10 @@ impl Cluster for CustomBackend {
                 .timeout
                 .unwrap_or(QUERY_TIMEOUT_MAX)
                 .min(QUERY_TIMEOUT_MAX);
-        self.pending_queries.push((query_id, deadline));
+        self.pending_queries.push(PendingQuery {
+            id: query_id,
+            deadline,
+        });
         self.members.emit(Event::Query(QueryEvent {
             id: query_id,
             name: request.name,
@@ -90,20 +101,22 @@ impl Cluster for CustomBackend {
         Ok(query_id)
     }
 
+    /// Completes the query with the application's response, because no other member can respond.
     fn respond(
         &mut self,
         _: Instant,
         query_id: QueryId,
         payload: &[u8],
     ) -> Result<(), ClusterError> {
-        let index = self
+        let pending_index = self
             .pending_queries
             .iter()
-            .position(|(id, _)| *id == query_id);
+            .position(|query| query.id == query_id);
         self.pending_queries
-            .remove(index.ok_or(ClusterError::UnknownQuery)?);
-        let from = self.members.local().name.to_string();
-        self.members.respond(query_id, &from, payload.to_vec());
+            .remove(pending_index.ok_or(ClusterError::UnknownQuery)?);
+        let responder_name = self.members.local().name.to_string();
+        self.members
+            .respond(query_id, &responder_name, payload.to_vec());
         self.members.end_query(query_id);
         Ok(())
     }
@@ -119,17 +132,18 @@ impl Cluster for CustomBackend {
         operation_id
     }
 
+    /// Completes the queries whose deadline has passed.
     fn handle_timeout(&mut self, now: Instant) {
-        let expired = self
+        let expired_queries = self
             .pending_queries
-            .extract_if(.., |(_, deadline)| *deadline <= now);
-        expired.for_each(|(query_id, _)| self.members.end_query(query_id));
+            .extract_if(.., |query| query.deadline <= now);
+        expired_queries.for_each(|query| self.members.end_query(query.id));
     }
 
     fn poll_timeout(&self) -> Option<Instant> {
         self.pending_queries
             .iter()
-            .map(|(_, deadline)| *deadline)
+            .map(|query| query.deadline)
             .min()
     }
 

@@ -363,7 +363,7 @@ fn run_custom_backend_server(address_sender: &Sender<RpcAddr>) -> Result {
     for truck_number in 0..TRUCK_COUNT {
         let [_, _, high_octet, low_octet] = truck_number.to_be_bytes();
         let name = format!("truck-{truck_number}");
-        backend.put(Member::alive(
+        backend.upsert_member(Member::alive(
             name,
             [10, 0, high_octet, low_octet].into(),
             7946,

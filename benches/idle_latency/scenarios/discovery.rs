@@ -9,19 +9,19 @@ use crate::common::fifo::Fifo;
 use crate::common::veth::VethPair;
 
 /// Measures the time from starting a node until its only peer runs the `member-join` handler for it.
-pub(super) struct MdnsDiscovery {
+pub(super) struct MdnsDiscoveryScenario {
     kind: AgentKind,
 }
 
-impl MdnsDiscovery {
+impl MdnsDiscoveryScenario {
     pub(super) fn new(kind: AgentKind) -> Self {
         Self { kind }
     }
 }
 
-impl Scenario for MdnsDiscovery {
+impl Scenario for MdnsDiscoveryScenario {
     fn measure(&mut self) -> Vec<Duration> {
-        let network = VethPair::new();
+        let link = VethPair::new();
         let fifo = Fifo::new();
         // The handler writes each joining node's name to the pipe. The nodes at the two ends of the link are named
         // `end0` and `end1`.
@@ -29,13 +29,14 @@ impl Scenario for MdnsDiscovery {
             "-event-handler=member-join=cut -f1 > {}",
             fifo.path().display()
         );
-        let _existing_node = network.start_agent(0, self.kind, &[&handler_flag]);
+        let _existing_node = link.start_agent(0, self.kind, &[&handler_flag]);
         fifo.wait_for_line("end0", WAIT_TIMEOUT)
             .expect("the first node did not start");
+        // Let the first node go idle. It started in this call, so the benchmark's own idle period did not cover it.
         crate::sleep_random_idle_time();
-        let start = Instant::now();
-        let _new_node = network.start_agent(1, self.kind, &[]);
+        let started_at = Instant::now();
+        let _new_node = link.start_agent(1, self.kind, &[]);
         let discovered_at = fifo.wait_for_line("end1", WAIT_TIMEOUT);
-        vec![discovered_at.expect("the new node was not discovered") - start]
+        vec![discovered_at.expect("the new node was not discovered") - started_at]
     }
 }

@@ -45,10 +45,9 @@ impl Scenario for LateSeedScenario {
         let join_attempt = placeholder_listener.accept().unwrap();
         drop((join_attempt, placeholder_listener));
         std::thread::sleep(SEED_START_DELAY);
-        let start = Instant::now();
-        // The RPC port and the gossip port.
-        let ports = (free_port(), self.seed_port);
-        let seed = Agent::spawn_on_ports(self.kind, &["-node=seed"], ports);
+        let started_at = Instant::now();
+        let rpc_and_gossip_ports = (free_port(), self.seed_port);
+        let seed = Agent::spawn_on_ports(self.kind, &["-node=seed"], rpc_and_gossip_ports);
         let client = loop {
             match try_connect(seed.rpc_port) {
                 Some(client) => break client,
@@ -59,7 +58,7 @@ impl Scenario for LateSeedScenario {
         // join.
         let joined_at = Subscriber::new(client, "member-join").wait_for_join("late");
         self.joiner = None;
-        vec![joined_at - start]
+        vec![joined_at - started_at]
     }
 }
 
@@ -67,43 +66,54 @@ impl Scenario for LateSeedScenario {
 /// other node reports the join.
 pub(super) struct JoinScenario {
     kind: AgentKind,
-    agents: Option<[Agent; 2]>,
-    clients: Option<(Client, Subscriber)>,
+    /// The current round's nodes, from `prepare` until `clean_up`.
+    fixture: Option<JoinFixture>,
+}
+
+/// Two standalone nodes and their clients. The clients come first, so that they are dropped before the agents.
+struct JoinFixture {
+    joiner_client: Client,
+    target_subscriber: Subscriber,
+    _joiner: Agent,
+    target: Agent,
 }
 
 impl JoinScenario {
     pub(super) fn new(kind: AgentKind) -> Self {
         Self {
             kind,
-            agents: None,
-            clients: None,
+            fixture: None,
         }
     }
 }
 
 impl Scenario for JoinScenario {
     fn prepare(&mut self) {
-        let agents = ["-node=n1", "-node=n2"].map(|name| Agent::start(self.kind, &[name]));
-        let subscriber = Subscriber::new(connect(&agents[1]), "member-join");
-        self.clients = Some((connect(&agents[0]), subscriber));
-        self.agents = Some(agents);
+        let joiner = Agent::start(self.kind, &["-node=n1"]);
+        let target = Agent::start(self.kind, &["-node=n2"]);
+        self.fixture = Some(JoinFixture {
+            target_subscriber: Subscriber::new(connect(&target), "member-join"),
+            joiner_client: connect(&joiner),
+            _joiner: joiner,
+            target,
+        });
     }
 
     fn measure(&mut self) -> Vec<Duration> {
-        let (Some([_, target_agent]), Some((client, subscriber))) =
-            (&self.agents, &mut self.clients)
-        else {
-            panic!("`prepare` was not called");
-        };
-        let address = format!("127.0.0.1:{}", target_agent.gossip_port);
-        let start = Instant::now();
-        let outcome = client.join(&[address], false).unwrap();
-        let response_time = start.elapsed();
+        let fixture = self.fixture.as_mut().expect("`prepare` was called");
+        let target_address = format!("127.0.0.1:{}", fixture.target.gossip_port);
+        let started_at = Instant::now();
+        let outcome = fixture
+            .joiner_client
+            .join(&[target_address], false)
+            .unwrap();
+        let response_time = started_at.elapsed();
         assert_eq!(outcome.joined_count, 1, "{outcome:?}");
-        vec![response_time, subscriber.wait_for_join("n1") - start]
+        let joined_at = fixture.target_subscriber.wait_for_join("n1");
+        vec![response_time, joined_at - started_at]
     }
 
     fn clean_up(&mut self) {
-        (self.clients, self.agents) = (None, None);
+        self.fixture = None;
     }
 }

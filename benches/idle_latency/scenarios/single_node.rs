@@ -1,4 +1,5 @@
-//! Scenarios with a single node.
+//! Scenarios in which a single node waits for a child process or the disk: event handlers, tags files and keyring
+//! files.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,7 @@ use super::{Scenario, WAIT_TIMEOUT, connect};
 use crate::common::agent::{Agent, AgentKind};
 use crate::common::fifo::Fifo;
 
-/// Returns a 16-byte encryption key that repeats `byte`.
+/// Returns a 16-byte encryption key that repeats `byte`, in base64.
 fn base64_key(byte: u8) -> String {
     STANDARD.encode([byte; 16])
 }
@@ -37,16 +38,17 @@ impl EventHandlerScenario {
 
 impl Scenario for EventHandlerScenario {
     fn measure(&mut self) -> Vec<Duration> {
-        let start = Instant::now();
+        let started_at = Instant::now();
         self.client.user_event("x", b"", false).unwrap();
         let completed_at = self.fifo.wait_for_line("done", WAIT_TIMEOUT);
-        vec![completed_at.expect("the handler runs") - start]
+        vec![completed_at.expect("the handler runs") - started_at]
     }
 }
 
 /// Measures the response time of a tag update that the agent persists to its tags file.
 pub(super) struct TagsFileScenario {
     client: Client,
+    /// Number of updates so far. It is also the tag's value, so that every update changes the file.
     change_count: u32,
     _dir: tempfile::TempDir,
     _agent: Agent,
@@ -69,16 +71,19 @@ impl TagsFileScenario {
 impl Scenario for TagsFileScenario {
     fn measure(&mut self) -> Vec<Duration> {
         self.change_count += 1;
-        let value = self.change_count.to_string();
-        let start = Instant::now();
-        self.client.update_tags(&[("change", &value)], &[]).unwrap();
-        vec![start.elapsed()]
+        let tag_value = self.change_count.to_string();
+        let started_at = Instant::now();
+        self.client
+            .update_tags(&[("change", &tag_value)], &[])
+            .unwrap();
+        vec![started_at.elapsed()]
     }
 }
 
 /// Measures the response time of an `install-key` request, which the agent persists to its keyring file.
 pub(super) struct InstallKeyScenario {
     client: Client,
+    /// Number of keys installed so far, from which the next key is derived so that it is new.
     installed_count: u8,
     _dir: tempfile::TempDir,
     _agent: Agent,
@@ -87,9 +92,9 @@ pub(super) struct InstallKeyScenario {
 impl InstallKeyScenario {
     pub(super) fn new(kind: AgentKind) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("keys");
-        std::fs::write(&path, format!(r#"["{}"]"#, base64_key(0))).unwrap();
-        let file_flag = format!("-keyring-file={}", path.display());
+        let keyring_path = dir.path().join("keys");
+        std::fs::write(&keyring_path, format!(r#"["{}"]"#, base64_key(0))).unwrap();
+        let file_flag = format!("-keyring-file={}", keyring_path.display());
         let agent = Agent::start(kind, &[&file_flag]);
         Self {
             client: connect(&agent),
@@ -104,13 +109,13 @@ impl Scenario for InstallKeyScenario {
     fn measure(&mut self) -> Vec<Duration> {
         self.installed_count += 1;
         let key = base64_key(self.installed_count);
-        let start = Instant::now();
+        let started_at = Instant::now();
         let response = self
             .client
             .keys(&KeyOperation::Install(key.clone()))
             .unwrap();
-        let elapsed = start.elapsed();
+        let response_time = started_at.elapsed();
         assert!(response.error.is_none(), "{response:?}");
-        vec![elapsed]
+        vec![response_time]
     }
 }
