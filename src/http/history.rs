@@ -74,10 +74,10 @@ impl SseEventLog {
     pub(super) fn add(&mut self, uptime_secs: f64, event: &Event) {
         #[derive(Serialize)]
         #[serde(rename_all = "PascalCase")]
-        struct MemberEventView<'left> {
+        struct MemberEventView<'a> {
             event: &'static str,
             at: f64,
-            members: Vec<MemberView<'left>>,
+            members: Vec<MemberView<'a>>,
         }
         match event {
             Event::Member(MemberEvent { kind, members }) => {

@@ -164,10 +164,11 @@ fn height_models_non_euclidean_latency() {
 #[test]
 #[ignore = "slow"]
 fn gravity_pulls_nodes_toward_origin() {
+    // Serf's drift scenario, for which its limit was chosen: a rough square in which only nodes 0 and 2 measure the
+    // diagonal, and two nodes start at the same corner.
     const SIDE_SECS: f64 = 0.5;
-    // The nodes are the corners of a square, in order, so those with the same parity are diagonally opposite.
     let network = SimulatedNetwork::new(4, |from, to| {
-        if from % 2 == to % 2 {
+        if from % 2 == 0 && to % 2 == 0 {
             SIDE_SECS * std::f64::consts::SQRT_2
         } else {
             SIDE_SECS
@@ -177,7 +178,7 @@ fn gravity_pulls_nodes_toward_origin() {
         [0.0, 0.0],
         [0.0, SIDE_SECS],
         [SIDE_SECS, SIDE_SECS],
-        [SIDE_SECS, 0.0],
+        [SIDE_SECS, SIDE_SECS],
     ];
     let runs = (0..SEED_COUNT).map(|seed| {
         let mut trackers = new_trackers(4, 2);
