@@ -8,10 +8,6 @@
 //! cutoff*, the time before which events are stale. The requester then discards the stale events itself. Send times
 //! are encoded as ages relative to the responder's clock, so a delay in transit can make a stale event look new, but
 //! can never hide a new event.
-//!
-//! The responder's own events are an exception: those that no member has confirmed are included even if they are
-//! stale. The requester retains stale events without delivering them. A sender can therefore take any member's cursor
-//! as proof that its events up to that cursor have reached another node.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashSet};
@@ -38,15 +34,6 @@ pub(super) enum SyncProgress {
     Advanced,
     /// The response was rejected or empty, or its events were duplicates or follow a gap.
     NoProgress,
-}
-
-/// What a node remembers about a request until the response arrives.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct OutstandingRequest {
-    pub(super) nonce: u64,
-    pub(super) sent_at: Instant,
-    /// The oldest events that were requested from origins without a cursor.
-    pub(super) max_age_millis: u64,
 }
 
 /// Builds a request with all cursors. For origins without a cursor, the request asks for the events since `margin`
@@ -88,14 +75,12 @@ pub(super) fn is_behind_requester(inbox: &EventInbox, request: &SyncRequest) -> 
 /// limit.
 ///
 /// `stall` is the last period during which this node was stalled or suspended.
-/// `unconfirmed_count` is the number of this node's last events that no other member is known to have.
 pub(super) fn build_sync_response<'a>(
     cx: &SerfContext,
     inbox: &'a EventInbox,
     history: &LamportHistory,
     request: &SyncRequest,
     stall: Option<&RangeInclusive<Millis>>,
-    unconfirmed_count: u64,
 ) -> SyncResponse<'a> {
     let now = now_millis(cx);
     let requester_cutoff = time_from_age(now, request.max_age_millis);
@@ -116,12 +101,9 @@ pub(super) fn build_sync_response<'a>(
         let first_retained_seq = origin.first_retained_seq();
         let first_seq = match requester_cursor {
             Some(cursor) => first_retained_seq.max(cursor + 1),
-            None if inbox.local_origin == Some(id) => {
-                let first_unconfirmed_seq =
-                    first_retained_seq.max(local_cursor + 1 - unconfirmed_count);
-                first_unconfirmed_seq.min(origin.first_seq_since(requester_cutoff))
+            None if are_send_times_reliable || inbox.local_origin == Some(id) => {
+                origin.first_seq_since(requester_cutoff)
             }
-            None if are_send_times_reliable => origin.first_seq_since(requester_cutoff),
             None => continue,
         };
         let (prev_seq, prev_sent_at) =
@@ -173,14 +155,14 @@ pub(super) fn build_sync_response<'a>(
     response
 }
 
-/// Applies `peer`'s response to `request`: initializes missing cursors, stores the events as pending, and records
-/// which gaps the peer cannot repair.
+/// Applies `peer`'s response to a request that was sent at `requested_at`: initializes missing cursors, stores the
+/// events as pending, and records which gaps the peer cannot repair.
 pub(super) fn apply_sync_response(
     cx: &mut SerfContext,
     inbox: &mut EventInbox,
     history: &mut LamportHistory,
     peer: &str,
-    request: OutstandingRequest,
+    requested_at: Instant,
     response: &SyncResponse<'_>,
 ) -> SyncProgress {
     let now = now_millis(cx);
@@ -228,17 +210,12 @@ pub(super) fn apply_sync_response(
             continue;
         };
         let is_contiguous = contiguous_origins.contains(&id.origin);
-        let Some(origin) = inbox.log.get(id.origin) else {
-            continue;
-        };
-        let sent_at = time_from_age(now, *age_millis);
-        // Like a range, an event is inconclusive if it is stale according to the peer, but does not look stale here.
-        let is_inconclusive = !origin.has_sent_since_cutoff
-            && *age_millis > request.max_age_millis
-            && sent_at >= inbox.cutoff.time();
-        let is_in_range = id.seq <= origin.high_watermark;
-        if is_in_range && !is_inconclusive && (is_contiguous || evictions.contains_key(&id.origin))
-        {
+        let is_in_range = inbox
+            .log
+            .get(id.origin)
+            .is_some_and(|origin| id.seq <= origin.high_watermark);
+        if is_in_range && (is_contiguous || evictions.contains_key(&id.origin)) {
+            let sent_at = time_from_age(now, *age_millis);
             let message = (*message).into();
             let stored_event = StoredEvent {
                 sent_at,
@@ -261,7 +238,7 @@ pub(super) fn apply_sync_response(
     // when the request was sent. Otherwise the peer may have responded before the missing event existed.
     let nacked_gaps = inbox.gaps.iter().filter(|(id, gap)| {
         let may_have_event = contiguous_origins.contains(id) || inconclusive_origins.contains(id);
-        evictions.contains_key(id) || !may_have_event && gap.opened_at <= request.sent_at
+        evictions.contains_key(id) || !may_have_event && gap.opened_at <= requested_at
     });
     for id in nacked_gaps.map(|(id, _)| *id).collect::<Vec<_>>() {
         record_nack(cx, inbox, id, peer, evictions.get(&id).copied());

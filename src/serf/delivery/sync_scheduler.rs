@@ -26,7 +26,7 @@ use super::cutoff::now_millis;
 use super::gap::{GAP_TIMEOUT, GapRepair, NACK_QUORUM};
 use super::inbox::{EventInbox, reorder_delay};
 use super::log::Millis;
-use super::reconcile::{self, OutstandingRequest, SYNC_RESPONSE_BYTES_MAX, SyncProgress};
+use super::reconcile::{self, SYNC_RESPONSE_BYTES_MAX, SyncProgress};
 use super::wire::{CursorSummary, EventId, SyncMessage, SyncRequest};
 use crate::model::{NodeName, StreamId};
 use crate::serf::context::SerfContext;
@@ -72,6 +72,13 @@ struct OutboundSync {
     /// The last event that this node had sent when it wrote the request. The peer's message shows whether the peer
     /// has that event.
     last_local_event: Option<EventId>,
+}
+
+/// A sync request that awaits its response.
+#[derive(Debug)]
+struct OutstandingRequest {
+    nonce: u64,
+    sent_at: Instant,
 }
 
 /// The sync connections of this node, and the state that triggers new ones.
@@ -354,7 +361,6 @@ impl SyncScheduler {
         self.outstanding_requests.push_back(OutstandingRequest {
             nonce: request.nonce,
             sent_at: cx.now,
-            max_age_millis: request.max_age_millis,
         });
         request
     }
@@ -369,7 +375,6 @@ impl SyncScheduler {
         stream: StreamId,
     ) {
         let request = self.register_request(cx, inbox);
-        let unconfirmed_count = self.unconfirmed_event_count(inbox);
         let Some(sync) = self
             .outbound_syncs
             .iter_mut()
@@ -380,14 +385,7 @@ impl SyncScheduler {
         let peer_request = sync.peer_request.take();
         let response = peer_request.map(|request| {
             let last_stall = self.last_stall.as_ref();
-            reconcile::build_sync_response(
-                cx,
-                inbox,
-                history,
-                &request,
-                last_stall,
-                unconfirmed_count,
-            )
+            reconcile::build_sync_response(cx, inbox, history, &request, last_stall)
         });
         sync.allows_follow_up = response
             .as_ref()
@@ -436,23 +434,13 @@ impl SyncScheduler {
         let request =
             (is_behind || self.wants_sync(cx, history)).then(|| self.register_request(cx, inbox));
         let peer_request = message.request.as_ref();
-        let (last_stall, unconfirmed_count) = (
-            self.last_stall.as_ref(),
-            self.unconfirmed_event_count(inbox),
-        );
+        let last_stall = self.last_stall.as_ref();
         let local_message = SyncMessage {
             from: cx.config.name.as_str().into(),
             to: message.from,
             request,
             response: peer_request.map(|request| {
-                reconcile::build_sync_response(
-                    cx,
-                    inbox,
-                    history,
-                    request,
-                    last_stall,
-                    unconfirmed_count,
-                )
+                reconcile::build_sync_response(cx, inbox, history, request, last_stall)
             }),
         };
         let local_message = local_message.encode();
@@ -552,6 +540,6 @@ impl SyncScheduler {
             response_bytes_max.clamp(SYNC_RESPONSE_BYTES_MIN, SYNC_RESPONSE_BYTES_MAX);
         history.adopt_min_ltimes(cx.now, &response.min_ltimes, MinLtimeTrust::Verified);
         inbox.handle_peer_contact(cx);
-        reconcile::apply_sync_response(cx, inbox, history, &message.from, request, response)
+        reconcile::apply_sync_response(cx, inbox, history, &message.from, request.sent_at, response)
     }
 }

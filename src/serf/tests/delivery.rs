@@ -162,29 +162,6 @@ fn equal_digest_confirms_local_events() {
 }
 
 #[test]
-fn new_member_is_sent_stale_events_only_if_unconfirmed() {
-    let (mut sender, mut peer) = (Fixture::new(), Fixture::new());
-    let [confirmed_id, _, _] = [(); 3].map(|()| send_event(&mut sender));
-    receive_event(&mut peer, confirmed_id, 1);
-    receive_summary(&mut sender, &peer);
-    sender.advance(Duration::from_secs(5));
-    // A sync request from `n3` to `me` without cursors, for up to 65,535 bytes of events from the last 127 ms.
-    let bytes =
-        &encode_delegate_request(b"\x01\xa3\xa2n3\x02\xa3\xa2me\x03\xa5\x01\x7f\xcd\xff\xff");
-    let (now, stream, from) = (sender.now, StreamId::inbound(0), addr(3));
-    let serf = &mut sender.serf;
-    serf.handle_network(now, NetworkEvent::Accepted { stream, from });
-    serf.handle_network(now, NetworkEvent::Received { stream, bytes });
-    let response = std::iter::from_fn(|| serf.poll_network()).find_map(|command| match command {
-        NetworkCommand::Write { stream: id, bytes } if id == stream => Some(bytes),
-        _ => None,
-    });
-    let response = String::from_utf8_lossy(&response.unwrap()).into_owned();
-    // All three events are stale, so only the two that are unconfirmed are sent.
-    assert_eq!(response.matches("local").count(), 2);
-}
-
-#[test]
 fn sender_picks_new_origin_after_event_from_clone() {
     let mut fixture = Fixture::new();
     let [origin, _] = send_event(&mut fixture);

@@ -78,29 +78,6 @@ fn leave_waits_for_short_partition_to_heal() {
 }
 
 #[test]
-fn late_joiner_accepts_handover_and_forwards_events() {
-    let mut fixture = Fixture::new(30, 3);
-    fixture.sim.network.split_off(2);
-    fixture.send_at_interval(&[2], 3, MILLISECOND);
-    // Wait until the events are no longer gossiped.
-    fixture.run(15 * SECOND);
-    fixture.start_node(3);
-    fixture.sim.network.split_off(3);
-    fixture.sim.join(3, 2);
-    fixture.run(3 * SECOND);
-    assert_eq!(fixture.leave(2), OperationOutcome::Left);
-    fixture.destroy_node(2);
-    fixture.sim.network.heal();
-    fixture.sim.join(3, 0);
-    fixture.run(10 * SECOND);
-    // The events precede node 3's start, so it forwards them without delivering them.
-    assert_eq!(
-        [0, 1, 3].map(|node| fixture.history.delivered_count(node)),
-        [3, 3, 0]
-    );
-}
-
-#[test]
 fn leave_reports_nothing_if_no_member_lacks_events() {
     let mut fixture = Fixture::new(27, 3);
     fixture.send_at_interval(&[0, 1], 5, SECOND);
