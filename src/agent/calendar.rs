@@ -132,7 +132,17 @@ impl ZonedTime {
 
     /// The date and time in this value's time zone.
     pub(crate) fn local(self) -> CivilTime {
-        let time_type = self.zone.find_local_time_type(self.unix_secs());
+        // A zone file without a rule for later dates, as in version 1 of the format, keeps its last offset.
+        let time_type = self
+            .zone
+            .find_local_time_type(self.unix_secs())
+            .ok()
+            .or_else(|| {
+                let last_transition = self.zone.transitions().last()?;
+                self.zone
+                    .local_time_types()
+                    .get(last_transition.local_time_type_index())
+            });
         self.at_utc_offset(time_type.map_or(0, LocalTimeType::ut_offset))
     }
 
@@ -168,6 +178,8 @@ fn load_time_zone(tz_variable: Option<&str>) -> TimeZone {
 
 #[cfg(test)]
 mod tests {
+    use tz::timezone::Transition;
+
     use super::*;
 
     /// 2026-07-01 at noon UTC.
@@ -196,6 +208,19 @@ mod tests {
             let local = in_zone(SUMMER_NOON, tz_variable).local();
             assert_eq!(local.to_string(), expected, "{tz_variable}");
         }
+    }
+
+    #[test]
+    fn zone_without_rule_keeps_offset_of_last_transition() {
+        const TRANSITIONS: [Transition; 1] = [Transition::new(0, 1)];
+        let time_types =
+            [0, 3600].map(|offset_secs| LocalTimeType::with_ut_offset(offset_secs).unwrap());
+        let zone = TimeZoneRef::new(&TRANSITIONS, time_types.to_vec().leak(), &[], &None).unwrap();
+        let time = ZonedTime {
+            zone,
+            ..SUMMER_NOON
+        };
+        assert_eq!(time.local().to_string(), "2026-07-01 13:00:00");
     }
 
     #[test]
