@@ -300,7 +300,7 @@ pub trait Cluster {
     fn visit_stats(&self, visit: &mut StatVisitor<'_>) {}
 
     /// Visits the values of the `gossip` section of `stats`, in name order. Serf has no such section.
-    fn visit_counters(&self, visit: &mut StatVisitor<'_>) {}
+    fn visit_gossip_stats(&self, visit: &mut StatVisitor<'_>) {}
 
     /// Visits the histograms to export as metrics.
     fn visit_histograms(&self, visit: &mut HistogramVisitor<'_>) {}

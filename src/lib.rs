@@ -38,7 +38,7 @@
 //! cli  bench                command-line interface; load generator
 //! agent                     the daemon: configuration, event handlers, joins, files, logging, signals
 //! node                      the event loop, which connects a cluster to its clients and the application
-//! reactor                   the only code that touches sockets, processes, signals and the clock
+//! reactor                   non-blocking sockets, child processes and signals for the event loop
 //! rpc  http  dns            sans-I/O client protocols
 //! client                    blocking RPC client
 //! sessions                  protocol-independent client handling

@@ -12,7 +12,7 @@ use super::messages::{binary_name, expand_binary_name, summarize_names, with_hin
 use crate::agent::config::format_duration;
 use crate::client::ClientError;
 use crate::util::address::AddrError;
-use crate::util::printable::{escape_line, quote_like_go};
+use crate::util::printable::{escape_line, format_go_string};
 
 /// A command failure. The exit code is 1 unless the variant specifies another.
 #[derive(Debug, thiserror::Error)]
@@ -119,7 +119,7 @@ pub(super) enum CommandError {
     WriteFile { path: PathBuf, source: io::Error },
     #[error("Encoding error: {0}")]
     Json(#[source] serde_json::Error),
-    #[error("Encoding error: Invalid output format {}: use -format=text or -format=json", quote_like_go(.0))]
+    #[error("Encoding error: Invalid output format {}: use -format=text or -format=json", format_go_string(.0))]
     InvalidOutputFormat(String),
     #[error("Error: Invalid tag: '{0}': expected KEY=VALUE")]
     InvalidTag(String),
@@ -140,9 +140,9 @@ pub(super) enum CommandError {
         timeout: Duration,
         advice: String,
     },
-    #[error("Could not find a coordinate for node {}", quote_like_go(.0))]
+    #[error("Could not find a coordinate for node {}", format_go_string(.0))]
     NoCoordinate(String),
-    #[error("The coordinates of {} and {} have different dimensions", quote_like_go(.0), quote_like_go(.1))]
+    #[error("The coordinates of {} and {} have different dimensions", format_go_string(.0), format_go_string(.1))]
     CoordinateDimensionMismatch(String, String),
 
     #[error("Invalid format: {0}: use -format=text or -format=json")]
@@ -200,7 +200,7 @@ pub(super) enum CommandError {
     /// The agent rejected the diagnostic query of `why`, as a Serf agent does.
     #[error("Error: {0}")]
     WhyUnsupported(#[source] ClientError),
-    #[error("Error: no member has any record of {}", quote_like_go(.name))]
+    #[error("Error: no member has any record of {}", format_go_string(.name))]
     NoRecordOfNode { name: String, hint: String },
     #[cfg(feature = "dns")]
     #[error(transparent)]

@@ -14,7 +14,7 @@ use super::messages::summarize_names;
 use super::output::{
     OutputFormat, is_stdout_open, print_error, print_line, print_streamed_line, to_json,
 };
-use super::printable::{escape_line, quote_like_go};
+use super::printable::{escape_line, format_go_string};
 use super::rpc::{
     POLL_INTERVAL, QueryReplies, collect_query_replies, connect, parse_name_and_payload,
     register_interrupt_flag, rpc_error_with_prefix,
@@ -200,7 +200,7 @@ pub(super) fn run_monitor_command(arguments: &Arguments) -> Result {
             );
             Err(CliError::AlreadyReported)
         }
-        outcome => Ok(outcome?),
+        print_result => Ok(print_result?),
     }
 }
 
@@ -241,7 +241,7 @@ fn format_event(event: &StreamEvent) -> String {
             "\n\tCoalesce: {}\n\tEvent: \"user\"\n\tLTime: {}\n\tName: {}\n\tPayload: {}",
             event.coalesce,
             format_go_number(event.ltime),
-            quote_like_go(&event.name),
+            format_go_string(&event.name),
             format_payload(&event.payload)
         ),
         StreamEvent::Query {
@@ -253,13 +253,13 @@ fn format_event(event: &StreamEvent) -> String {
             "\n\tEvent: \"query\"\n\tID: {}\n\tLTime: {}\n\tName: {}\n\tPayload: {}",
             format_go_number(*id),
             format_go_number(*ltime),
-            quote_like_go(name),
+            format_go_string(name),
             format_payload(payload)
         ),
         StreamEvent::Lost { sender, count } => {
             format!(
                 "\n\tCount: {count}\n\tEvent: \"events-lost\"\n\tSender: {}",
-                quote_like_go(sender)
+                format_go_string(sender)
             )
         }
         StreamEvent::Dropped { count } => {
@@ -292,7 +292,8 @@ fn format_go_member(member: &Member) -> String {
         IpAddr::V6(addr) => format_go_bytes(&addr.octets()),
     };
     let tags = member.tags.iter();
-    let tags = tags.map(|(key, value)| format!("{}:{}", quote_like_go(key), quote_like_go(value)));
+    let tags =
+        tags.map(|(key, value)| format!("{}:{}", format_go_string(key), format_go_string(value)));
     let format_versions = |prefix: &str, versions: &VersionRange| {
         let [current, max, min] =
             [versions.current, versions.max, versions.min].map(format_go_number);
@@ -302,10 +303,10 @@ fn format_go_member(member: &Member) -> String {
         "map[interface {{}}]interface {{}}{{\"Addr\":[]uint8{{{addr}}}, {}, \"Name\":{}, \"Port\":{}, {}, \
          \"Status\":{}, \"Tags\":map[interface {{}}]interface {{}}{{{}}}}}",
         format_versions("Delegate", &member.delegate),
-        quote_like_go(&member.name),
+        format_go_string(&member.name),
         format_go_number(member.port),
         format_versions("Protocol", &member.protocol),
-        quote_like_go(member.status.as_str()),
+        format_go_string(member.status.as_str()),
         tags.collect::<Vec<_>>().join(", ")
     )
 }

@@ -8,7 +8,7 @@ use super::rpc::{connect, fetch_missing_peers};
 use super::{Result, fail, usage_error};
 use crate::client::Client;
 use crate::model::MemberStatus;
-use crate::util::printable::quote_like_go;
+use crate::util::printable::format_go_string;
 
 /// `join`: makes the agent join a cluster through the given addresses.
 pub(super) fn run_join_command(arguments: &Arguments) -> Result {
@@ -62,7 +62,7 @@ pub(super) fn run_force_leave_command(arguments: &Arguments) -> Result {
     let [node] = &nodes[..] else {
         return usage_error(UsageError::ForceLeaveArgumentCount(nodes.len()));
     };
-    let (mut client, quoted_name) = (connect(arguments)?, quote_like_go(node));
+    let (mut client, quoted_name) = (connect(arguments)?, format_go_string(node));
     let previous_status = fetch_member_status(&mut client, node)?;
     // After a restart, the agent remembers its former peers from the snapshot. A peer that has not rejoined is
     // missing from the member list, but can still be forced to leave.

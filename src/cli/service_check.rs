@@ -40,7 +40,8 @@ TimeoutStartSec=60s
 /// Returns `None` if the caller must run the check itself, which happens in these cases:
 ///
 /// - The user is not root.
-/// - There is no such service.
+/// - systemd is not running, or has no such service.
+/// - The service's `ExecStart` is not an `agent` command line that this binary can parse.
 /// - This process already runs in the temporary unit.
 /// - The service uses a different configuration. A note is printed in this case.
 pub(super) fn run_as_service<S: PartialEq>(
@@ -117,8 +118,8 @@ impl TemporarySystemdUnit {
         let name = format!("serfling-check-{}", std::process::id());
         Self {
             unit_path: Path::new(RUNTIME_UNIT_DIR).join(format!("{name}.service")),
-            stdout_path: format!("/run/{name}.out").into(),
-            stderr_path: format!("/run/{name}.errors").into(),
+            stdout_path: format!("/run/{name}.stdout").into(),
+            stderr_path: format!("/run/{name}.stderr").into(),
             name,
         }
     }

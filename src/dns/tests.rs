@@ -294,7 +294,8 @@ fn srv_records_take_ports_from_tags() {
     );
 }
 
-/// `etcd -discovery-srv` queries for the TLS service first.
+/// A member with a port for one named service is not listed for another. `etcd -discovery-srv` depends on this: it
+/// looks up the TLS service first, and would otherwise try TLS on the wrong port.
 #[test]
 fn srv_lookup_returns_only_service_providers() {
     let etcd_tags = [("port", "80"), ("port_etcd-server", "2380"), ("role", "db")];
@@ -538,7 +539,7 @@ fn rare_record_types_are_found_in_large_cluster() {
 }
 
 #[test]
-fn malformed_or_unsupported_query_gets_no_records() {
+fn malformed_or_unsupported_query_is_ignored_rejected_or_gets_empty_response() {
     let cluster = sample_cluster();
     let rcode_for = |mutate: &dyn Fn(&mut Vec<u8>)| {
         let mut message = new_query_packet("all.serf", TYPE::A.into())

@@ -81,12 +81,12 @@ impl Gossip {
     /// The queue never drops a message, so callers must apply backpressure or fail while this is false.
     pub fn has_broadcast_capacity(&self, kind: BroadcastKind) -> bool {
         self.dissemination
-            .has_capacity(&self.cx, &self.members, kind)
+            .has_direct_send_capacity(&self.cx, &self.members, kind)
     }
 
     /// Whether every direct broadcast of this kind has been sent to all of its receivers.
     pub fn are_direct_sends_flushed(&self, kind: BroadcastKind) -> bool {
-        self.dissemination.is_flushed(kind)
+        self.dissemination.are_direct_sends_flushed(kind)
     }
 
     /// Sends a user message to the node with this name and address.
@@ -402,7 +402,7 @@ impl Gossip {
 
     /// Number of broadcasts of this kind that wait for a direct send or for gossip.
     pub fn queued_broadcast_count(&self, kind: BroadcastKind) -> usize {
-        self.dissemination.queue_len(kind)
+        self.dissemination.queued_count(kind)
     }
 
     /// The budget from which the limits of streams, queues and tables are derived.
@@ -430,7 +430,7 @@ impl Gossip {
             merges: self.push_pull_server.merges.len(),
             joins: self.joins.len(),
             join_attempts: self.joins.running_count(),
-            broadcasts: self.dissemination.len(),
+            broadcasts: self.dissemination.total_queued_count(),
             buffered_bytes: self.buffered_bytes(),
         }
     }

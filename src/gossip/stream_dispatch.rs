@@ -229,7 +229,7 @@ impl Gossip {
         }
         if reconnect_reason.is_none() || is_new_contact {
             cx.emit(GossipEvent::JoinCompleted {
-                join: join_id,
+                join_id,
                 joined_count,
                 failures,
             });

@@ -20,6 +20,8 @@ use crate::cluster::Cluster;
 use crate::model::{Event, EventFilter, MemberEvent, StatValue};
 use crate::sessions::Sessions;
 
+/// The topic of a report of lost user events. It has no event name, because the names of those events are unknown.
+pub(super) const LOST_EVENTS_TOPIC: EventFilter = EventFilter::User(None);
 /// Maximum total size of the stored events, in bytes.
 const EVENT_LOG_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum number of members per logged event. A larger member event, as when a whole cluster joins, is split.
@@ -115,7 +117,7 @@ impl SseEventLog {
     /// events.
     pub(super) fn add_events_lost(&mut self, uptime_secs: f64, sender: &str, count: u64) {
         let event_json = json!({"Event": "events-lost", "At": uptime_secs, "Sender": LossyStr(sender), "Count": count});
-        self.push(EventFilter::User(None), "events-lost", &event_json);
+        self.push(LOST_EVENTS_TOPIC, "events-lost", &event_json);
     }
 
     /// Appends an event with the next ID, then evicts the oldest events until the log fits its size limit.
@@ -200,8 +202,7 @@ pub(super) fn push_sse_event(out: &mut Vec<u8>, event_type: &str, payload: &impl
     out.extend_from_slice(b"\n\n");
 }
 
-/// Whether a filter matches the events of a topic. The topic `User(None)` marks a report of lost user events, which
-/// matches every user event filter.
+/// Whether a filter matches the events of a topic. [`LOST_EVENTS_TOPIC`] matches every user event filter.
 fn filter_matches_topic(filter: &EventFilter, topic: &EventFilter) -> bool {
     match (filter, topic) {
         (EventFilter::All, _)

@@ -227,7 +227,7 @@ impl HttpServer {
 
     /// Whether new events or membership changes are waiting to be passed on to streams or blocking queries.
     pub(crate) fn has_updates<C: Cluster>(&self, cluster: &C) -> bool {
-        self.streams.has_updates(&self.event_log)
+        self.streams.has_new_events(&self.event_log)
             || self.parked_requests.has_updates(cluster.members_version())
     }
 
@@ -244,14 +244,14 @@ impl HttpServer {
             self.parked_requests
                 .wake(now, &mut sessions.connections, members_version);
         }
-        if !self.streams.has_updates(&self.event_log) {
+        if !self.streams.has_new_events(&self.event_log) {
             return;
         }
-        let (first_new_seq, matching_clients) = self.streams.take_updates(&self.event_log);
+        let (resume_seq, matching_clients) = self.streams.match_new_events(&self.event_log);
         for id in matching_clients {
             if let Some(http_session) = self.http_sessions.get_mut(&id)
                 && let ActiveResponse::Stream(stream) = &mut http_session.active_response
-                && stream.wake_if_idle(first_new_seq)
+                && stream.wake_if_idle(resume_seq)
             {
                 sessions.connections.set_has_more_output(id, true);
             }

@@ -1,14 +1,17 @@
 //! Scheduling and delivery for server-sent event streams.
 //!
-//! A stream is a cursor into the [`SseEventLog`]. Once per event loop iteration, the streams that match any new event
-//! are looked up by topic, as in RPC, and scheduled. Streams with the same filters and position share one batch of
-//! bytes, which is assembled and stored once. A stalled stream holds only a single batch. When it resumes, it reads
-//! the missed events from the log or receives a count of those that were evicted.
+//! A stream is a cursor into the [`SseEventLog`]. Each event has a *topic*, the narrowest filter that matches it, such
+//! as `user:deploy`. Once per event loop iteration, the streams that match the topic of any new event are looked up
+//! and scheduled.
+//!
+//! Streams with the same filters and position share one batch of bytes, which is assembled and stored once. A stalled
+//! stream holds only a single batch. When it resumes, it reads the missed events from the log or receives a count of
+//! those that were evicted.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::history::SseEventLog;
+use super::history::{LOST_EVENTS_TOPIC, SseEventLog};
 use crate::model::EventFilter;
 use crate::sessions::{RequestId, SessionId, Sessions, SharedResponsePart, Subscriptions};
 
@@ -45,12 +48,12 @@ impl EventStream {
         }
     }
 
-    /// Wakes the stream because an event at or after `first_new_seq` matches its filters. Returns whether the
-    /// stream was idle. An idle stream skips ahead to `first_new_seq`: none of the events in between can match,
+    /// Wakes the stream because an event at or after `resume_seq` matches its filters. Returns whether the
+    /// stream was idle. An idle stream skips ahead to `resume_seq`: none of the events in between can match,
     /// or the stream would already have been woken.
-    pub(super) fn wake_if_idle(&mut self, first_new_seq: u64) -> bool {
+    pub(super) fn wake_if_idle(&mut self, resume_seq: u64) -> bool {
         if self.is_idle {
-            self.next_event_seq = self.next_event_seq.max(first_new_seq);
+            self.next_event_seq = self.next_event_seq.max(resume_seq);
         }
         std::mem::take(&mut self.is_idle)
     }
@@ -66,13 +69,13 @@ struct CachedBatch {
     next_event_seq: u64,
 }
 
-/// The open event streams, indexed by topic. An event's topic is the narrowest filter that matches it.
+/// The open event streams, indexed by topic.
 #[derive(Default)]
 pub(super) struct EventStreams {
     subscriptions: Subscriptions,
     /// Sequence number of the first event that has not yet been matched against the streams' filters.
-    first_new_seq: u64,
-    /// Batches encoded since the last call to `take_updates`.
+    first_unexamined_seq: u64,
+    /// Batches encoded since the last call to `match_new_events`.
     batch_cache: HashMap<BatchKey, CachedBatch>,
 }
 
@@ -81,7 +84,7 @@ impl EventStreams {
     pub(super) fn open(&mut self, event_log: &SseEventLog, id: SessionId, stream: &EventStream) {
         if self.subscriptions.is_empty() {
             // Events are not matched while there are no streams, so skip the backlog.
-            self.first_new_seq = event_log.next_seq();
+            self.first_unexamined_seq = event_log.next_seq();
         }
         // HTTP has no request sequence numbers, so every stream uses 0.
         let subscriber = RequestId {
@@ -100,30 +103,30 @@ impl EventStreams {
     }
 
     /// Whether there are new events that have not yet been matched against the streams' filters.
-    pub(super) fn has_updates(&self, event_log: &SseEventLog) -> bool {
-        self.first_new_seq < event_log.next_seq() && !self.subscriptions.is_empty()
+    pub(super) fn has_new_events(&self, event_log: &SseEventLog) -> bool {
+        self.first_unexamined_seq < event_log.next_seq() && !self.subscriptions.is_empty()
     }
 
     /// Matches the events logged since the last call against all streams. Returns the sequence number of the first of
     /// those events, and the clients whose streams must be woken.
-    pub(super) fn take_updates(&mut self, event_log: &SseEventLog) -> (u64, Vec<SessionId>) {
-        let first_new_seq = std::mem::replace(&mut self.first_new_seq, event_log.next_seq());
+    pub(super) fn match_new_events(&mut self, event_log: &SseEventLog) -> (u64, Vec<SessionId>) {
+        let first_unexamined_seq =
+            std::mem::replace(&mut self.first_unexamined_seq, event_log.next_seq());
         self.batch_cache.clear();
-        // The topic `User(None)` marks a report of lost user events.
         let has_lost_events = event_log
-            .topics_from(first_new_seq)
-            .any(|topic| *topic == EventFilter::User(None));
-        let clients = if first_new_seq < event_log.oldest_seq() || has_lost_events {
+            .topics_from(first_unexamined_seq)
+            .any(|topic| *topic == LOST_EVENTS_TOPIC);
+        let clients = if first_unexamined_seq < event_log.oldest_seq() || has_lost_events {
             // The topics of evicted or lost events are unknown, so wake every stream.
             self.subscriptions.clients().collect()
         } else {
             let streams = self
                 .subscriptions
-                .find_by_topics(event_log.topics_from(first_new_seq));
+                .find_by_topics(event_log.topics_from(first_unexamined_seq));
             let streams = streams.into_iter();
             streams.map(|stream| stream.session).collect()
         };
-        (first_new_seq, clients)
+        (first_unexamined_seq, clients)
     }
 
     /// Sends the next batch to a stream, provided that it has read the previous batch.

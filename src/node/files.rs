@@ -141,7 +141,7 @@ impl Persistence<Serf> for NodeFiles {
     /// Blocks until all writes have completed, or gives up after [`SHUTDOWN_FLUSH_TIMEOUT`] if the disk hangs.
     fn flush_blocking(&mut self, now: Instant, serf: &mut Serf) {
         let deadline = now + SHUTDOWN_FLUSH_TIMEOUT;
-        serf.flush_snapshot(now);
+        serf.queue_final_snapshot(now);
         self.drive_writes(now, serf);
         while self.writer_pool.has_outstanding_jobs() {
             let Some(completed) = self.writer_pool.wait(Some(deadline)) else {

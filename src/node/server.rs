@@ -8,9 +8,9 @@
 //! flood of one class cannot starve the others. The iteration then fires timers, resumes deferred requests, and
 //! finally dispatches outputs until none remain.
 //!
-//! As a result, the responses to a burst of requests go out in a single write, and an iteration takes no longer than
-//! the sum of its time slices. The event loop never sleeps on pending work: if a time slice expired, the next poll
-//! uses a zero timeout.
+//! As a result, the responses to a burst of requests go out in a single write, and the time slices bound the length
+//! of an iteration, although each may overrun by its last items. The event loop never sleeps on pending work: if a time
+//! slice expired, the next poll uses a zero timeout.
 
 mod turn;
 
@@ -503,7 +503,7 @@ impl<C: Cluster> Server<C> {
     /// Starts a child process. Its events arrive as [`NodeEvent::Child`], including a failure to start.
     #[cfg(unix)]
     pub fn start_child(&mut self, spec: ChildSpec) {
-        self.children.start(self.poll.registry(), spec);
+        self.children.spawn(self.poll.registry(), spec);
     }
 
     /// Sends a signal to the process group of the child with the given ID.

@@ -3,7 +3,7 @@
 //! A child's output is read in bounded chunks from one pipe, or two if standard error is separate. Input is written as
 //! fast as the child consumes it. The child's descendants inherit the output pipe, so the pipe is drained until the
 //! last writer closes it and no background process is killed by `SIGPIPE`. If exited children leave more than
-//! [`process::orphan_pipes_max`] pipes open, the oldest child's pipes are handed off to a separate process.
+//! [`process::background_pipes_max`] pipes open, the oldest child's pipes are handed off to a separate process.
 //!
 //! Children are spawned on a helper thread, because spawning blocks while the shell is loaded from disk.
 //!
@@ -67,7 +67,7 @@ pub enum ChildError {
     /// The process was killed by this signal.
     #[error("signal {0}")]
     Signal(i32),
-    /// The process could not be started, for this reason.
+    /// The process could not be spawned, for this reason.
     #[error("failed to start: {0}")]
     Spawn(String),
     /// The exit status could not be obtained, for this reason.
@@ -75,7 +75,7 @@ pub enum ChildError {
     Wait(String),
 }
 
-/// A shell command to start.
+/// A shell command to spawn.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChildSpec {
     /// Identifies the child in later calls. Must be unique among running children.
@@ -96,7 +96,7 @@ pub struct ChildSpec {
 #[derive(Debug)]
 enum ProcessState {
     /// The helper thread has not spawned the process yet.
-    Starting {
+    Spawning {
         /// A signal to deliver once the process exists.
         deferred_signal: Option<i32>,
     },
@@ -138,7 +138,7 @@ impl ChildEntry {
     /// Signals the child's process group. If the child is still being spawned, the signal is deferred.
     fn signal(&mut self, signal: i32) {
         match &mut self.process {
-            ProcessState::Starting { deferred_signal } => *deferred_signal = Some(signal),
+            ProcessState::Spawning { deferred_signal } => *deferred_signal = Some(signal),
             ProcessState::Running(process) => {
                 if let Some(signal) = Signal::from_named_raw(signal) {
                     // This fails harmlessly if the process has already exited.
@@ -186,7 +186,7 @@ impl ChildProcesses {
         Self {
             first_token,
             children: Slab::new(),
-            spawner: HelperPool::new("starter", 1, Some(waker)),
+            spawner: HelperPool::new("spawner", 1, Some(waker)),
             readable_pipes: VecDeque::new(),
             events: VecDeque::new(),
             pipe_drainers: Vec::new(),
@@ -203,10 +203,10 @@ impl ChildProcesses {
         self.events.pop_front()
     }
 
-    /// Starts a child. A failure to start is reported through its events.
-    pub(crate) fn start(&mut self, registry: &Registry, spec: ChildSpec) {
+    /// Spawns a child. A failure to spawn is reported through its events.
+    pub(crate) fn spawn(&mut self, registry: &Registry, spec: ChildSpec) {
         let child_id = spec.id;
-        if let Err(error) = self.try_start(registry, spec) {
+        if let Err(error) = self.try_queue_spawn(registry, spec) {
             self.report_spawn_failure(child_id, &error);
         }
     }
@@ -229,7 +229,7 @@ impl ChildProcesses {
                 Ok(process) => {
                     let previous_state =
                         std::mem::replace(&mut child.process, ProcessState::Running(process));
-                    if let ProcessState::Starting {
+                    if let ProcessState::Spawning {
                         deferred_signal: Some(signal),
                     } = previous_state
                     {
@@ -250,7 +250,7 @@ impl ChildProcesses {
     }
 
     /// Creates and registers the child's pipes, and queues the spawn on the helper thread.
-    fn try_start(&mut self, registry: &Registry, spec: ChildSpec) -> io::Result<()> {
+    fn try_queue_spawn(&mut self, registry: &Registry, spec: ChildSpec) -> io::Result<()> {
         let mut command = Command::new("/bin/sh");
         command.arg("-c").arg(&*spec.script);
         for name in spec.removed_env {
@@ -293,7 +293,7 @@ impl ChildProcesses {
         }
         entry.insert(ChildEntry {
             id: spec.id,
-            process: ProcessState::Starting {
+            process: ProcessState::Spawning {
                 deferred_signal: None,
             },
             stdin: Some(stdin_writer),
@@ -344,7 +344,7 @@ impl ChildProcesses {
     /// limits are not set before then.
     fn write_stdin(&mut self, slot: usize) {
         let is_spawned =
-            |child: &&mut ChildEntry| !matches!(child.process, ProcessState::Starting { .. });
+            |child: &&mut ChildEntry| !matches!(child.process, ProcessState::Spawning { .. });
         if let Some(child) = self.children.get_mut(slot).filter(is_spawned) {
             child.write_stdin();
         }
@@ -464,7 +464,7 @@ impl ChildProcesses {
         };
         let open_pipes =
             exited_children().flat_map(|(_, child)| child.output_pipes.iter().flatten());
-        if open_pipes.count() <= process::orphan_pipes_max() {
+        if open_pipes.count() <= process::background_pipes_max() {
             return;
         }
         let Some((slot, _)) = exited_children().min_by_key(|(_, child)| child.id) else {

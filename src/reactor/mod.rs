@@ -1,4 +1,4 @@
-//! The I/O layer: the only code that touches sockets, processes, signals and the clock.
+//! The I/O layer: the event loop's non-blocking access to sockets, child processes and signals.
 //!
 //! Its components share one mio `Poll`, owned by [`node::Server`](crate::node::Server). They cover client sockets and
 //! listeners, the gossip port and peer streams, name resolution, child processes and multicast DNS. No component

@@ -140,7 +140,7 @@ impl NetworkDriver {
         if !self.has_packets() {
             return;
         }
-        let mut slice = clock.new_slice(PHASE_SLICE_DURATION).started();
+        let mut slice = clock.new_slice(PHASE_SLICE_DURATION).start_now();
         while let Some(port) = &mut self.port
             && let Some((len, from)) = port.udp.receive(read_buffer)
         {
@@ -310,7 +310,7 @@ impl NetworkDriver {
         if self.ready_queue.is_empty() {
             return;
         }
-        let mut slice = clock.new_slice(PHASE_SLICE_DURATION).started();
+        let mut slice = clock.new_slice(PHASE_SLICE_DURATION).start_now();
         for _ in 0..self.ready_queue.len() {
             if let Some(id) = self.ready_queue.pop_front() {
                 self.serve_stream(sink, read_buffer, id);

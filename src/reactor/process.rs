@@ -33,17 +33,17 @@ fn reserved_descriptor_count(limit: u64) -> u64 {
     (limit / 4).min(128)
 }
 
-/// Number of file descriptors allowed for *orphan pipes*: an eighth of `limit`, capped at 1024. An orphan pipe is
+/// Number of file descriptors allowed for *background pipes*: an eighth of `limit`, capped at 1024. Such a pipe is
 /// the output pipe of an exited child that one of its background processes still holds open.
-fn orphan_pipes_max_for_limit(limit: u64) -> u64 {
+fn background_pipes_max_for_limit(limit: u64) -> u64 {
     (limit / 8).min(1024)
 }
 
-/// Maximum number of orphan pipes that this process drains itself. Further pipes are handed off to `cat` processes.
+/// Maximum number of background pipes that this process drains itself. Further pipes are handed off to `cat` processes.
 #[cfg(unix)]
-pub(super) fn orphan_pipes_max() -> usize {
+pub(super) fn background_pipes_max() -> usize {
     let limit = descriptor_limit().unwrap_or(u64::MAX);
-    usize::try_from(orphan_pipes_max_for_limit(limit)).unwrap_or(usize::MAX)
+    usize::try_from(background_pipes_max_for_limit(limit)).unwrap_or(usize::MAX)
 }
 
 /// Number of file descriptors that are always in use: the poller, listeners, log output and metrics sockets.
@@ -57,7 +57,7 @@ pub(crate) fn clients_max() -> usize {
     let client_capacity = descriptor_limit().map_or(u64::MAX, |limit| {
         let reserved_count = BASELINE_DESCRIPTOR_COUNT
             + reserved_descriptor_count(limit)
-            + orphan_pipes_max_for_limit(limit);
+            + background_pipes_max_for_limit(limit);
         limit
             .saturating_sub(reserved_count)
             .max(CLIENT_CAPACITY_MIN)

@@ -1,6 +1,6 @@
 //! Admission control for the events and queries that clients submit at this node.
 //!
-//! An accepted message is always sent, so overload must be handled before acceptance. A message is admitted if the
+//! An accepted message is not dropped under load, so overload must be handled earlier. A message is admitted if the
 //! queue for direct sends has capacity and none of the following token buckets is overdrawn. Its cost is deducted
 //! ("charged") afterwards, so one large message can overdraw a bucket and delay the next.
 //!

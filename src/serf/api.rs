@@ -1,9 +1,9 @@
 //! The public interface of a [`Serf`] node, which the RPC and HTTP servers, the event loop and embedding applications
 //! call.
 //!
-//! Most of the interface is the [`Cluster`] trait, where the methods are documented. A method that changes state
-//! stores the caller's time, delegates to a component, and ends with `process_pending`, which handles the resulting
-//! gossip events and actions.
+//! Most of the interface is the [`Cluster`] trait, where the methods are documented. A typical method stores the
+//! caller's time and delegates to a component. If that can produce gossip events or actions, the method then handles
+//! them with `process_pending`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -38,7 +38,7 @@ impl Serf {
 
     /// Queues a final snapshot write, with all pending changes and a marker for a clean exit. Call this before the
     /// process exits, and perform the write that `poll_file_command` then returns.
-    pub fn flush_snapshot(&mut self, now: Instant) {
+    pub fn queue_final_snapshot(&mut self, now: Instant) {
         if let Some(snapshot) = &mut self.file_writes.snapshot {
             snapshot.record_shutdown(now);
         }
@@ -143,9 +143,9 @@ impl Serf {
         }
     }
 
-    /// Sets the current time and accounts for any stall or suspend. Call this before an input that depends on the
-    /// ages of events.
-    fn begin_input(&mut self, now: Instant) -> &mut Self {
+    /// Sets the current time and, unlike `set_now`, accounts for any stall or suspend. Call this before an input that
+    /// depends on the ages of events.
+    fn advance_time(&mut self, now: Instant) -> &mut Self {
         self.cx.now = now;
         self.delivery.begin_input(&mut self.cx, &self.history);
         self
@@ -248,7 +248,7 @@ impl Cluster for Serf {
         payload: &[u8],
         coalesce: bool,
     ) -> Result<(), ClusterError> {
-        self.begin_input(now).check_event_admission()?;
+        self.advance_time(now).check_event_admission()?;
         let event = UserEventMessage {
             coalesce,
             ltime: self.history.next_ltimes(&self.members.list.clock).event,
@@ -329,12 +329,12 @@ impl Cluster for Serf {
     }
 
     fn start(&mut self, now: Instant, operation: Operation) -> OperationId {
-        self.begin_input(now)
+        self.advance_time(now)
             .start_operation(JoinInitiator::Client, operation)
     }
 
     fn start_internal(&mut self, now: Instant, operation: Operation) -> OperationId {
-        self.begin_input(now)
+        self.advance_time(now)
             .start_operation(JoinInitiator::Node, operation)
     }
 
@@ -433,7 +433,7 @@ impl Cluster for Serf {
         visit("query_time", ltimes.query.into());
     }
 
-    fn visit_counters(&self, visit: &mut StatVisitor<'_>) {
+    fn visit_gossip_stats(&self, visit: &mut StatVisitor<'_>) {
         // Both lists are sorted by key, so merging them keeps the section sorted.
         let mut serf_stats = self.collect_serf_stats().values().peekable();
         for (key, value) in self.cx.gossip.stats().values() {
@@ -470,7 +470,7 @@ impl Cluster for Serf {
     }
 
     fn handle_timeout(&mut self, now: Instant) {
-        self.begin_input(now).cx.gossip.handle_timeout(now);
+        self.advance_time(now).cx.gossip.handle_timeout(now);
         self.queries
             .deferred
             .begin_slice(self.cx.new_time_slice(), true);
@@ -511,7 +511,7 @@ impl Cluster for Serf {
     }
 
     fn handle_network(&mut self, now: Instant, event: NetworkEvent<'_>) {
-        self.begin_input(now).cx.gossip.handle_network(now, event);
+        self.advance_time(now).cx.gossip.handle_network(now, event);
         self.queries
             .deferred
             .begin_slice(self.cx.new_time_slice(), false);

@@ -38,9 +38,11 @@ impl Serf {
             GossipEvent::Departed {
                 name,
                 has_left,
-                from,
+                reported_by,
             } => {
-                members.list.handle_departure(cx.now, &name, has_left, from);
+                members
+                    .list
+                    .handle_departure(cx.now, &name, has_left, reported_by);
             }
             GossipEvent::UnverifiedEvicted(name) => members.list.evict(&name),
             GossipEvent::NameConflict {
@@ -63,16 +65,15 @@ impl Serf {
             }
             GossipEvent::RemoteState {
                 state,
-                join,
-                is_unsolicited,
+                is_join,
+                may_be_replay,
             } => {
-                // A state that this node did not request may be a replayed message.
-                let trust = if is_unsolicited {
+                let trust = if may_be_replay {
                     MinLtimeTrust::Unverified
                 } else {
                     MinLtimeTrust::Verified
                 };
-                self.start_state_merge(state, join, trust);
+                self.start_state_merge(state, is_join, trust);
             }
             GossipEvent::DelegateRequest(stream, event) => {
                 self.delivery
@@ -103,7 +104,7 @@ impl Serf {
                     .resume(cx, members, token, StepOutcome::Completed);
             }
             GossipEvent::JoinCompleted {
-                join: join_id,
+                join_id,
                 joined_count,
                 failures,
             } => {

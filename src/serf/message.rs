@@ -140,7 +140,7 @@ macro_rules! messages {
             /// Appends the message, type byte included.
             pub fn encode(&self, out: &mut Vec<u8>) {
                 out.push(Self::TYPE);
-                msgpack::write_raw(out, self);
+                msgpack::write_legacy(out, self);
             }
 
             /// Decodes the message, including its type byte.
@@ -644,7 +644,7 @@ fn decode_name_list(bytes: &[u8]) -> Option<Vec<&[u8]>> {
 /// Encodes a node name filter.
 pub fn encode_node_filter(node_names: &[String]) -> Vec<u8> {
     let mut out = vec![NODE_FILTER_TYPE];
-    msgpack::write_raw(&mut out, node_names);
+    msgpack::write_legacy(&mut out, node_names);
     out
 }
 
@@ -653,7 +653,7 @@ pub fn encode_tag_filter(tag: &str, expression: &str) -> Vec<u8> {
     let mut out = vec![TAG_FILTER_TYPE];
     let expression = expression.into();
     let tag = tag.into();
-    msgpack::write_raw(&mut out, &TagFilter { expression, tag });
+    msgpack::write_legacy(&mut out, &TagFilter { expression, tag });
     out
 }
 
@@ -707,7 +707,7 @@ impl<'a> RelayMessage<'a> {
             zone: "",
         };
         let to_name = Cow::Borrowed(&*self.to_name);
-        msgpack::write_raw(
+        msgpack::write_legacy(
             out,
             &RelayHeader {
                 addr,

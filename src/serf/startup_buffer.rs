@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use zeroize::Zeroizing;
 
-/// Maximum time that a message is held. This is less than the shortest default query timeout, so that a held query
-/// can still be responded to.
+/// Maximum time that a message is held. This is below the default query timeout of the `lan` and `wan` profiles, so a
+/// held query can still get a response. In a small cluster with the `local` or `fast` profile, it may expire first.
 pub(super) const HOLD_DURATION_MAX: Duration = Duration::from_secs(2);
 /// The buffer is released early once it holds this many bytes.
 const HELD_BYTES_MAX: usize = 256 * 1024;

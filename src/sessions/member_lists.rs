@@ -173,7 +173,7 @@ impl Sessions {
         }
         let time_slice = reader
             .time_slice
-            .get_or_insert_with(|| self.clock.new_slice(CLIENT_SLICE_DURATION).started());
+            .get_or_insert_with(|| self.clock.new_slice(CLIENT_SLICE_DURATION).start_now());
         let cache = &mut self.member_lists.cache;
         let mut cursor = match reader.progress {
             ListProgress::Sending(cursor) => cursor,

@@ -23,7 +23,7 @@ pub(crate) const CHEAP_REQUEST_BYTES_MAX: usize = 1024;
 
 /// Number of requests executed between checks of a client's time slice, which amortizes the cost of reading the
 /// clock.
-const REQUESTS_PER_CLOCK_CHECK: u32 = 8;
+const REQUESTS_PER_CLOCK_READ: u32 = 8;
 
 /// The result of checking an auth token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,7 +85,7 @@ impl Sessions {
         // Check only every few requests, so that pipelined events reach subscribers in batches.
         self.clock
             .new_slice(CLIENT_SLICE_DURATION)
-            .with_items_per_clock_read(REQUESTS_PER_CLOCK_CHECK)
+            .with_items_per_clock_read(REQUESTS_PER_CLOCK_READ)
     }
 
     /// Returns the time slice for one phase of an event loop iteration, such as firing timers. All clients served in
@@ -113,7 +113,7 @@ impl Sessions {
     /// each client returned by [`poll_slow_client`](Self::poll_slow_client).
     pub(crate) fn slow_queue_slice(&self) -> Option<TimeSlice> {
         let has_slow_requests = self.connections.has_slow_requests();
-        has_slow_requests.then(|| self.clock.new_slice(PHASE_SLICE_DURATION).started())
+        has_slow_requests.then(|| self.clock.new_slice(PHASE_SLICE_DURATION).start_now())
     }
 
     /// Returns the next client with an expensive request. When the client is resumed, it may execute that request and

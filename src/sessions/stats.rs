@@ -106,7 +106,7 @@ impl Sessions {
                 let handlers = self.app_stats.event_handlers.iter();
                 handlers.for_each(|(filter, script)| emit(filter, Text(script)));
             }
-            "gossip" => cluster.visit_counters(&mut emit_stat),
+            "gossip" => cluster.visit_gossip_stats(&mut emit_stat),
             "handlers" => {
                 let handlers = self.app_stats.handlers.iter();
                 let values = handlers.flat_map(HandlerStats::values);

@@ -1,7 +1,7 @@
 //! Aggregates a frequent occurrence, such as a dropped message, into one periodic log line with a count.
 //!
 //! The [logger](super::log_ring) suppresses the lines of a call site that logs too often, which would hide the counts
-//! in them. A batch is logged rarely enough to pass that limit, so the counts in the log add up to the true total.
+//! in them. A [`LogBatch`] is logged rarely enough to pass that limit, so the counts in the log add up to the true total.
 
 use std::time::{Duration, Instant};
 
@@ -12,45 +12,45 @@ const LOG_INTERVAL_MIN: Duration = Duration::from_secs(2);
 /// The occurrences since the last log line, accumulated in a `T`.
 #[derive(Debug, Default)]
 pub(crate) struct LogBatch<T> {
-    pending: Option<PendingBatch<T>>,
+    pending: Option<Tally<T>>,
     last_logged_at: Option<Instant>,
 }
 
 /// Occurrences that have not been logged yet.
 #[derive(Debug)]
-struct PendingBatch<T> {
+struct Tally<T> {
     occurrences: T,
     due_at: Instant,
 }
 
 impl<T: Default> LogBatch<T> {
-    /// Returns the batch to add an occurrence to. The first batch after a quiet period is due immediately.
+    /// Returns the pending occurrences, for the caller to add one. The first after a quiet period is due immediately.
     pub(crate) fn pending_mut(&mut self, now: Instant) -> &mut T {
         let due_at = self
             .last_logged_at
             .map_or(now, |logged_at| now.max(logged_at + LOG_INTERVAL_MIN));
-        let batch = self.pending.get_or_insert_with(|| PendingBatch {
+        let tally = self.pending.get_or_insert_with(|| Tally {
             occurrences: T::default(),
             due_at,
         });
-        &mut batch.occurrences
+        &mut tally.occurrences
     }
 
     /// When to call [`take_due`](Self::take_due) next.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        self.pending.as_ref().map(|batch| batch.due_at)
+        self.pending.as_ref().map(|tally| tally.due_at)
     }
 
-    /// Returns the batch if it is time to log it.
+    /// Returns the pending occurrences if it is time to log them.
     pub(crate) fn take_due(&mut self, now: Instant) -> Option<T> {
-        let batch = self.pending.take_if(|batch| batch.due_at <= now)?;
+        let tally = self.pending.take_if(|tally| tally.due_at <= now)?;
         self.last_logged_at = Some(now);
-        Some(batch.occurrences)
+        Some(tally.occurrences)
     }
 
-    /// Returns the batch even if it is not due, for a last line at shutdown.
+    /// Returns the pending occurrences even if they are not due, for a last line at shutdown.
     pub(crate) fn take(&mut self) -> Option<T> {
-        self.pending.take().map(|batch| batch.occurrences)
+        self.pending.take().map(|tally| tally.occurrences)
     }
 }
 

@@ -64,7 +64,7 @@ impl fmt::Debug for LossyBytes<'_> {
 }
 
 /// Quotes a string like Go's `%q` and `%#v`.
-pub fn quote_like_go(text: &str) -> String {
+pub fn format_go_string(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
     for character in text.chars() {
@@ -195,7 +195,7 @@ mod tests {
             for escaped in [
                 escape_multiline(&raw),
                 escape_line(&raw),
-                quote_like_go(&raw).into(),
+                format_go_string(&raw).into(),
             ] {
                 let unescaped = escaped.chars().find(|character| needs_escaping(*character));
                 assert!(
@@ -220,7 +220,7 @@ mod tests {
             ("é日\u{1f980}e\u{301}", "\"é日\u{1f980}e\u{301}\""),
             ("\u{e0001}", "\"\\U000e0001\""),
         ] {
-            assert_eq!(quote_like_go(raw), expected);
+            assert_eq!(format_go_string(raw), expected);
         }
     }
 }

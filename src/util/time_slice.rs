@@ -15,14 +15,15 @@ pub const PHASE_SLICE_DURATION: Duration = Duration::from_millis(1);
 /// Time slice for a single client. Even if 100 clients send at full speed, a request from another client waits only
 /// a few milliseconds.
 pub const CLIENT_SLICE_DURATION: Duration = Duration::from_micros(50);
-/// Simulated time that elapses per processed item.
+/// Simulated time that elapses per processed item. The exact value is arbitrary: it only sets how many items fit into
+/// a simulated slice.
 const SIMULATED_ITEM_DURATION: Duration = Duration::from_micros(2);
 
 /// The time source for [time slices](TimeSlice). The driver injects the clock once, because the protocol cores never
 /// read the system clock directly.
 #[derive(Debug, Clone, Copy, Default)]
 pub enum Clock {
-    /// Advances by 2 µs per tick, which keeps simulations deterministic.
+    /// Advances by a fixed step per tick, which keeps simulations deterministic.
     #[default]
     Simulated,
     /// A real clock, normally `Instant::now`.
@@ -56,7 +57,8 @@ pub struct TimeSlice {
 }
 
 impl TimeSlice {
-    /// Reads the clock only once per `item_count` items. Use this for items that take less than 2 µs.
+    /// Reads the clock only once per `item_count` items. Use this for items so cheap that reading the clock would be
+    /// a noticeable part of their cost.
     #[must_use]
     pub const fn with_items_per_clock_read(self, item_count: u32) -> Self {
         Self {
@@ -68,7 +70,7 @@ impl TimeSlice {
     /// Starts the time slice now instead of at the first tick, unless it has already started. Use this when a single
     /// item may be expensive.
     #[must_use]
-    pub fn started(self) -> Self {
+    pub fn start_now(self) -> Self {
         let started_at = match self.clock {
             Clock::Simulated => None,
             Clock::Real(read_clock) => Some(self.started_at.unwrap_or_else(read_clock)),
@@ -136,10 +138,10 @@ mod tests {
     }
 
     #[test]
-    fn started_time_slice_includes_first_item() {
+    fn start_now_includes_first_item_in_slice() {
         let mut slice = Clock::Real(slow_clock)
             .new_slice(Duration::from_millis(1))
-            .started();
+            .start_now();
         assert!(slice.tick().is_expired());
     }
 
@@ -158,7 +160,7 @@ mod tests {
     fn simulated_time_slice_counts_items() {
         let mut slice = Clock::Simulated
             .new_slice(Duration::from_micros(10))
-            .started();
+            .start_now();
         assert_eq!((1..).find(|_| slice.tick().is_expired()), Some(5));
     }
 }

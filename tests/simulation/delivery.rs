@@ -92,7 +92,7 @@ impl Fixture {
     fn stop_node(&mut self, node: usize) {
         self.sim.with_serf(node, |serf, now| {
             serf.shutdown(now);
-            serf.flush_snapshot(now);
+            serf.queue_final_snapshot(now);
         });
         self.drain_and_check_journal();
         self.history.record_exit(node, Some(self.sim.now));
@@ -195,7 +195,7 @@ impl Fixture {
         let mut found_count = None;
         self.sim
             .serf(node)
-            .visit_counters(&mut |counter_name, value| {
+            .visit_gossip_stats(&mut |counter_name, value| {
                 if counter_name == name
                     && let StatValue::Count(count) = value
                 {

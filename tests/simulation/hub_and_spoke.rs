@@ -124,7 +124,7 @@ fn spoke_is_not_throttled_to_event_rate_of_serf_agents() {
 /// How many times a node has refuted a suspicion about itself.
 fn refutation_count(sim: &Simulation, node: usize) -> u64 {
     let mut refuted_count = None;
-    sim.serf(node).visit_counters(&mut |name, value| {
+    sim.serf(node).visit_gossip_stats(&mut |name, value| {
         if let ("refuted", StatValue::Count(count)) = (name, value) {
             refuted_count = Some(count);
         }

@@ -62,7 +62,7 @@ fn full_restart_converges_in_ten_seconds_with_monotonic_clocks() {
             .map(|node| lamport_clocks(&sim, node))
             .collect();
         for node in 0..=node_count {
-            sim.with_serf(node, |serf, now| serf.flush_snapshot(now));
+            sim.with_serf(node, |serf, now| serf.queue_final_snapshot(now));
             sim.kill(node);
         }
         sim.run(2 * SECOND);

@@ -90,18 +90,18 @@ impl DirectSender {
     }
 
     /// Number of queued broadcasts of one kind.
-    pub(super) const fn queue_len(&self, kind: BroadcastKind) -> usize {
+    pub(super) const fn queued_count(&self, kind: BroadcastKind) -> usize {
         self.backlogs[kind as usize].message_count
     }
 
     /// Number of queued broadcasts.
-    pub(super) fn len(&self) -> usize {
+    pub(super) fn total_queued_count(&self) -> usize {
         self.queue.len()
     }
 
     /// Whether every broadcast of this kind has been sent to all of its receivers.
     pub(super) fn is_flushed(&self, kind: BroadcastKind) -> bool {
-        self.queue_len(kind) == 0 && self.batch.iter().all(|broadcast| broadcast.kind != kind)
+        self.queued_count(kind) == 0 && self.batch.iter().all(|broadcast| broadcast.kind != kind)
     }
 
     /// Whether the backlog of this kind is below its limit: as much as can be sent to every receiver in

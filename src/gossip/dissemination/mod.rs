@@ -4,7 +4,7 @@
 //!
 //! | mechanism | used for | properties |
 //! |---|---|---|
-//! | [`direct`] send | broadcasts that originate here | one hop, FIFO, rate limited, never dropped |
+//! | [`direct`] send | broadcasts that originate here | one hop, FIFO, rate limited, not dropped under load |
 //! | [`rumors`] | all other broadcasts | memberlist's gossip; may be dropped under load |
 //!
 //! Each verified receiver of a direct send (one that has acked a ping, and so is not spoofed) counts as one
@@ -89,13 +89,13 @@ impl Disseminator {
         let replaced = replaced.inspect(|replaced| emit_broadcast_done(cx, replaced));
         let is_direct = options.direct
             || replaced.is_some()
-            || self.hub_detector.is_hub(cx.now) && self.has_capacity(cx, members, kind);
+            || self.hub_detector.is_hub(cx.now) && self.has_direct_send_capacity(cx, members, kind);
         if is_direct && !is_alone {
             return self.direct_sender.push(cx.now, broadcast);
         }
         if broadcast.encoded_len() > cx.envelope.payload_bytes_max() {
             // An oversized message cannot be piggybacked, so send it once, on its own, to `gossip_nodes` random
-            // members.
+            // members. `push` below then discards it instead of queuing it, which reports the broadcast as done.
             let ids = members.pick_live(&mut cx.rng, cx.timing.gossip_nodes);
             let messages = vec![broadcast.message.clone()];
             cx.queue_action(GossipAction::SendToMany { ids, messages });
@@ -105,17 +105,17 @@ impl Disseminator {
 
     /// Sends a message to a member, and piggybacks as many rumors as fit.
     ///
-    /// `is_direct_path` is false if UDP packets to the member are known to get lost.
+    /// `is_udp_reachable` is false if UDP packets to the member are known to get lost, in which case no rumors are added.
     pub(crate) fn send_with_rumors(
         &mut self,
         cx: &mut GossipContext,
         members: &Membership,
         to: (SocketAddr, NodeId),
         message: &[u8],
-        is_direct_path: bool,
+        is_udp_reachable: bool,
     ) {
         self.rumors
-            .piggyback(cx, members, to, message, is_direct_path);
+            .piggyback(cx, members, to, message, is_udp_reachable);
     }
 
     /// Restarts the gossip timer. Call it when a member joins or rejoins.
@@ -159,7 +159,7 @@ impl Disseminator {
     }
 
     /// Whether the direct send queue has capacity for another broadcast of this kind.
-    pub(crate) fn has_capacity(
+    pub(crate) fn has_direct_send_capacity(
         &self,
         cx: &GossipContext,
         members: &Membership,
@@ -169,18 +169,18 @@ impl Disseminator {
     }
 
     /// Whether all direct sends of this kind are complete.
-    pub(crate) fn is_flushed(&self, kind: BroadcastKind) -> bool {
+    pub(crate) fn are_direct_sends_flushed(&self, kind: BroadcastKind) -> bool {
         self.direct_sender.is_flushed(kind)
     }
 
-    /// Number of queued broadcasts.
-    pub(crate) fn len(&self) -> usize {
-        self.direct_sender.len() + self.rumors.len()
+    /// Number of queued broadcasts of all kinds.
+    pub(crate) fn total_queued_count(&self) -> usize {
+        self.direct_sender.total_queued_count() + self.rumors.total_queued_count()
     }
 
     /// Number of queued broadcasts of one kind.
-    pub(crate) fn queue_len(&self, kind: BroadcastKind) -> usize {
-        self.direct_sender.queue_len(kind) + self.rumors.queue_len(kind)
+    pub(crate) fn queued_count(&self, kind: BroadcastKind) -> usize {
+        self.direct_sender.queued_count(kind) + self.rumors.queued_count(kind)
     }
 
     /// Whether a membership update about the node `name` is queued.

@@ -79,12 +79,12 @@ impl RumorMonger {
     }
 
     /// Number of queued rumors.
-    pub(super) fn len(&self) -> usize {
+    pub(super) fn total_queued_count(&self) -> usize {
         self.queues.iter().map(RumorQueue::len).sum()
     }
 
     /// Number of queued rumors of one kind.
-    pub(super) fn queue_len(&self, kind: BroadcastKind) -> usize {
+    pub(super) fn queued_count(&self, kind: BroadcastKind) -> usize {
         self.queues[kind as usize].len()
     }
 
@@ -137,7 +137,8 @@ impl RumorMonger {
 
     /// Starts the gossip timer if there are rumors and other nodes.
     pub(super) fn schedule_round(&mut self, cx: &mut GossipContext, members: &Membership) {
-        if self.next_round_at.is_none() && self.len() > 0 && members.nodes.len() > 1 {
+        if self.next_round_at.is_none() && self.total_queued_count() > 0 && members.nodes.len() > 1
+        {
             // Start at a random point of the interval, as if memberlist's free-running ticker had never stopped.
             self.next_round_at = Some(cx.now + cx.random_fraction_of(cx.timing.gossip_interval));
         }
@@ -161,7 +162,7 @@ impl RumorMonger {
             self.queues[kind as usize].expire(cx.now);
         }
         self.emit_finished_broadcasts(cx);
-        if self.len() == 0 {
+        if self.total_queued_count() == 0 {
             return;
         }
         // Prefer verified members, but always include at least one unverified member, so that members that have just
@@ -193,7 +194,7 @@ impl RumorMonger {
 
     /// Sends a message to a member, and piggybacks as many rumors as fit.
     ///
-    /// `is_direct_path` is false if UDP packets to the member are known to get lost. The packet then carries no
+    /// `is_udp_reachable` is false if UDP packets to the member are known to get lost. The packet then carries no
     /// rumors, so that probes stay small enough to survive a path MTU black hole.
     pub(super) fn piggyback(
         &mut self,
@@ -201,10 +202,10 @@ impl RumorMonger {
         members: &Membership,
         (to, id): (SocketAddr, NodeId),
         message: &[u8],
-        is_direct_path: bool,
+        is_udp_reachable: bool,
     ) {
         let mut messages = vec![message.into()];
-        if is_direct_path {
+        if is_udp_reachable {
             // A packet to a recent target does not count toward the retransmit limit. Otherwise one member could use
             // up all transmissions of a rumor by sending a flood of pings.
             let counts_toward_limit = !self.recent_targets.contains(&id);
@@ -260,7 +261,7 @@ impl RumorMonger {
             return;
         };
         messages.extend(encode_accusation(members, id));
-        if node.is_departed() || self.len() == 0 {
+        if node.is_departed() || self.total_queued_count() == 0 {
             return;
         }
         let limit = retransmit_limit(cx, members);
@@ -276,7 +277,8 @@ impl RumorMonger {
             .envelope
             .payload_bytes_max()
             .saturating_sub(encoded_lens.sum());
-        let has_user_rumors = self.len() > self.queue_len(BroadcastKind::Membership);
+        let has_user_rumors =
+            self.total_queued_count() > self.queued_count(BroadcastKind::Membership);
         let reserved_bytes = if has_user_rumors {
             remaining_bytes / USER_MESSAGE_RESERVE_DIVISOR
         } else {

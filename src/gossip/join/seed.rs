@@ -3,18 +3,18 @@
 //!
 //! Joining a seed merges this cluster with whichever node responds. That is intended at first, but later the address
 //! may be reassigned, or the name may be pointed at another cluster. A retry therefore depends on the seed's
-//! history:
+//! history. Rows 1 and 2 take precedence, and rows 3 and 4 can apply together:
 //!
-//! | state of the seed | a retry |
-//! |---|---|
-//! | has never led to a member, or this node is alone | joins all of the seed's addresses |
-//! | some addresses have not responded since the seed first led to a member | joins only those addresses, while the name still resolves to them |
-//! | a member that was found at the seed has departed | pings that member by name at the seed's current addresses |
-//! | an encryption key or a label identifies the cluster, and either such a member has departed or no member's address is known (a load balancer) | joins all of the seed's addresses |
-//! | otherwise | does nothing, not even a DNS lookup |
+//! | | state of the seed | a retry |
+//! |---|---|---|
+//! | 1 | has never led to a member, or this node is alone | joins all of the seed's addresses |
+//! | 2 | an encryption key or a label keeps other clusters out, and either a member found at the seed has departed or the seed responded without being a member itself (a load balancer) | joins all of the seed's addresses |
+//! | 3 | some addresses have not responded since the seed first led to a member | joins only those addresses, while the name still resolves to them |
+//! | 4 | a member found at the seed has departed | pings that member by name at the seed's current addresses |
+//! | 5 | otherwise | does nothing, not even a DNS lookup |
 //!
-//! The first two rows let partitions that have never met find each other. The third finds a seed that restarts
-//! without joining anyone, even after it was reaped. An address at which a member is alive is never dialed.
+//! Rows 1 and 3 let partitions that have never met find each other. Row 4 finds a seed that restarts without joining
+//! anyone, even after it was reaped. An address at which a member is alive is never dialed.
 
 use std::net::SocketAddr;
 
@@ -53,7 +53,7 @@ struct SeedMember {
 #[derive(Debug)]
 pub(super) struct Seed {
     /// The address or hostname as configured.
-    address: NodeName,
+    join_target: NodeName,
     pub(super) retry: RetrySchedule,
     /// Whether a member has been found at one of the seed's addresses. The local node counts too: all nodes usually
     /// share one seed list, so the seed node finds only itself. If that did not count, the seed node would keep
@@ -68,11 +68,11 @@ pub(super) struct Seed {
 }
 
 impl Seed {
-    pub(super) fn new(cx: &mut GossipContext, address: &str) -> Self {
+    pub(super) fn new(cx: &mut GossipContext, join_target: &str) -> Self {
         // Nodes that start together should not all join at the same moment.
         let delay = cx.random_fraction_of(cx.timing.probe_timeout);
         Self {
-            address: address.into(),
+            join_target: join_target.into(),
             retry: RetrySchedule::with_initial_attempt(cx, delay),
             is_reached: false,
             known_members: Vec::new(),
@@ -81,9 +81,9 @@ impl Seed {
         }
     }
 
-    /// Whether this seed was configured as `address`.
-    pub(super) fn is_configured_as(&self, address: &str) -> bool {
-        *self.address == *address
+    /// Whether this seed was configured as `join_target`.
+    pub(super) fn is_configured_as(&self, join_target: &str) -> bool {
+        *self.join_target == *join_target
     }
 
     /// Whether a member of this name was found at one of the seed's addresses.
@@ -115,10 +115,10 @@ impl Seed {
         } else {
             return;
         };
-        debug!("memberlist: Retrying seed {}", self.address);
+        debug!("memberlist: Retrying seed {}", self.join_target);
         cx.queue_action(GossipAction::Join(
             ReconnectReason::Seed { allowed_addrs },
-            self.address.to_string(),
+            self.join_target.to_string(),
         ));
     }
 
@@ -170,25 +170,26 @@ impl Seed {
         for (name, addr) in &found_members {
             self.add_member(name, *addr);
         }
-        let has_joined_peer = !report.joined_addrs.is_empty() && members.live_peer_count > 0;
-        if has_joined_peer || !found_members.is_empty() {
-            let has_found_peer = found_members.iter().any(|(name, _)| **name != members.name);
+        // A join can succeed without finding a member at the seed's addresses, as it does through a load balancer.
+        let is_join_successful = !report.joined_addrs.is_empty() && members.live_peer_count > 0;
+        if is_join_successful || !found_members.is_empty() {
+            let is_peer_at_seed = found_members.iter().any(|(name, _)| **name != members.name);
             self.mark_reached();
             // Finding only the local node is not worth reporting.
-            if has_joined_peer || has_found_peer {
+            if is_join_successful || is_peer_at_seed {
                 self.emit_reached(cx);
             }
         } else if !report.failures.is_empty() && !self.is_failure_reported {
             self.is_failure_reported = true;
             cx.emit(GossipEvent::SeedFailed {
-                seed: self.address.clone(),
+                seed: self.join_target.clone(),
                 reason: report.failures.join("; "),
             });
         }
-        let has_joined_found_member = found_members
+        let has_dialed_member = found_members
             .iter()
             .any(|(_, addr)| report.joined_addrs.contains(addr));
-        if has_joined_found_member || has_joined_peer && !was_reached {
+        if has_dialed_member || is_join_successful && !was_reached {
             SeedJoinOutcome::NewContact
         } else {
             SeedJoinOutcome::NoNewContact
@@ -229,6 +230,6 @@ impl Seed {
     }
 
     fn emit_reached(&self, cx: &mut GossipContext) {
-        cx.emit(GossipEvent::SeedReached(self.address.clone()));
+        cx.emit(GossipEvent::SeedReached(self.join_target.clone()));
     }
 }

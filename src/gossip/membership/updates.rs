@@ -365,13 +365,13 @@ impl Gossip {
         self.push_pull_server.record_merge(&kind);
         let is_join = state.is_join() || matches!(kind, PushPullKind::Join(_));
         let user_state = state.into_user_state();
-        let is_unsolicited = matches!(kind, PushPullKind::Inbound(_))
+        let may_be_replay = matches!(kind, PushPullKind::Inbound(_))
             && self.push_pull_server.needs_nonce_challenge(&self.cx);
         if !user_state.is_empty() {
             self.cx.emit(GossipEvent::RemoteState {
                 state: user_state,
-                join: is_join,
-                is_unsolicited,
+                is_join,
+                may_be_replay,
             });
         }
         if let PushPullKind::Join(attempt_id) = kind {
@@ -569,7 +569,7 @@ impl Gossip {
             self.cx.emit(GossipEvent::Departed {
                 name: node.info.name.clone(),
                 has_left,
-                from: reporter,
+                reported_by: reporter,
             });
         }
     }

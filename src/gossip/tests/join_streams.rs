@@ -60,9 +60,9 @@ fn join_runs_push_pull_and_reports_result() {
     assert_eq!(
         events[2..],
         [
-            GossipEvent::RemoteState { state: b"state".to_vec(), join: true, is_unsolicited: false },
+            GossipEvent::RemoteState { state: b"state".to_vec(), is_join: true, may_be_replay: false },
             GossipEvent::JoinCompleted {
-                join: join_id,
+                join_id,
                 joined_count: 1,
                 failures: vec![
                     "Failed to resolve bad:port: invalid port \"port\" in address \"bad:port\"; the port must be a number from 0 to 65535".into()
@@ -179,7 +179,7 @@ fn resolved_addresses_are_dialed_concurrently() {
     fixture.handle_network(NetworkEvent::Closed { stream, error });
     let events = fixture.drain_events();
     let Some(GossipEvent::JoinCompleted {
-        join: 0,
+        join_id: 0,
         joined_count: 0,
         failures,
     }) = events.last()
@@ -255,7 +255,7 @@ fn encrypted_join_requires_nonce_challenge() {
         } else {
             assert!(matches!(
                 fixture.drain_events()[..],
-                [GossipEvent::JoinCompleted { join: completed_id, joined_count: 0, .. }] if completed_id == join_id
+                [GossipEvent::JoinCompleted { join_id: completed_id, joined_count: 0, .. }] if completed_id == join_id
             ));
         }
     }
@@ -268,7 +268,7 @@ fn unsolicited_state_is_trusted_after_failed_pulls() {
         keyring: Some(Keyring::new(EncryptionKey::new(&[5; 16]).unwrap())),
         ..EnvelopeConfig::default()
     });
-    // Delivers an inbound push/pull, and then refuses every connection for 20 seconds. Returns the `is_unsolicited`
+    // Delivers an inbound push/pull, and then refuses every connection for 20 seconds. Returns the `may_be_replay`
     // flag of the resulting event, if there is one.
     let mut receive_unsolicited_state = |index| {
         let inbound_stream = accept_stream(&mut fixture, index);
@@ -279,7 +279,7 @@ fn unsolicited_state_is_trusted_after_failed_pulls() {
             &[alive_node("n50", 50)],
         );
         receive_bytes(&mut fixture, inbound_stream, &request);
-        let mut is_reported_unsolicited = None;
+        let mut reported_may_be_replay = None;
         for _ in 0..20 {
             for command in fixture.drain_commands() {
                 match command {
@@ -296,14 +296,14 @@ fn unsolicited_state_is_trusted_after_failed_pulls() {
                     GossipEvent::LocalStateRequested(id) => {
                         fixture.gossip.send_state(fixture.now, id, b"mine");
                     }
-                    GossipEvent::RemoteState { is_unsolicited, .. } => {
-                        is_reported_unsolicited = Some(is_unsolicited)
+                    GossipEvent::RemoteState { may_be_replay, .. } => {
+                        reported_may_be_replay = Some(may_be_replay)
                     }
                     _ => {}
                 }
             }
         }
-        is_reported_unsolicited
+        reported_may_be_replay
     };
     assert_eq!(
         [receive_unsolicited_state(0), receive_unsolicited_state(1)],
@@ -350,8 +350,8 @@ fn new_node_pulls_state_before_first_response() {
             let state = b"state".to_vec();
             let expected_event = GossipEvent::RemoteState {
                 state,
-                join: false,
-                is_unsolicited: false,
+                is_join: false,
+                may_be_replay: false,
             };
             while run_until_event(&mut fixture) != expected_event {}
             // The other members already know these nodes.

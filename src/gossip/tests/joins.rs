@@ -35,7 +35,9 @@ fn drain_lookups(fixture: &mut Fixture) -> Vec<(u64, String)> {
 /// Drains the events, and returns the ID and error count of each completed join.
 fn drain_completed_joins(fixture: &mut Fixture) -> Vec<(u64, usize)> {
     let as_completed_join = |event| match event {
-        GossipEvent::JoinCompleted { join, failures, .. } => Some((join, failures.len())),
+        GossipEvent::JoinCompleted {
+            join_id, failures, ..
+        } => Some((join_id, failures.len())),
         _ => None,
     };
     fixture

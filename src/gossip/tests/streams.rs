@@ -28,7 +28,7 @@ fn join_request(user_state_len: usize) -> Vec<u8> {
 }
 
 /// Runs pending work, and returns whether the node has accepted the push/pull on `stream` and is ready to respond.
-fn advance_and_check_state_requested(fixture: &mut Fixture, stream: StreamId) -> bool {
+fn try_accept_push_pull(fixture: &mut Fixture, stream: StreamId) -> bool {
     fixture.advance(Duration::ZERO);
     let events = fixture.drain_events();
     events.contains(&GossipEvent::LocalStateRequested(stream))
@@ -75,10 +75,7 @@ fn slow_stream_outlives_timeout_only_above_minimum_rate() {
             fixture.advance(Duration::from_secs(1));
             receive_bytes(&mut fixture, stream, chunk);
         }
-        assert_eq!(
-            advance_and_check_state_requested(&mut fixture, stream),
-            should_complete
-        );
+        assert_eq!(try_accept_push_pull(&mut fixture, stream), should_complete);
     }
 }
 
@@ -100,7 +97,7 @@ fn incomplete_streams_are_shed_for_smaller_stream() {
     for chunk in join_request(40 * KIB).chunks(8 * KIB) {
         receive_bytes(&mut fixture, stream, chunk);
     }
-    assert!(advance_and_check_state_requested(&mut fixture, stream));
+    assert!(try_accept_push_pull(&mut fixture, stream));
 }
 
 #[test]
@@ -151,7 +148,7 @@ fn unsent_responses_are_bounded() {
     assert_eq!(fixture.gossip.unsent_bytes(), 0);
     let stream = accept_stream(&mut fixture, 99);
     receive_bytes(&mut fixture, stream, &request);
-    assert!(advance_and_check_state_requested(&mut fixture, stream));
+    assert!(try_accept_push_pull(&mut fixture, stream));
 }
 
 /// Creates a node with a small memory budget and two keys, of which `key(1)` is the primary key. The tests
@@ -208,12 +205,12 @@ fn large_messages_are_decrypted_and_encrypted_by_driver() {
     );
     // The primary key fails, so the decryption takes two tasks.
     for _ in 0..2 {
-        assert!(!advance_and_check_state_requested(&mut fixture, stream));
+        assert!(!try_accept_push_pull(&mut fixture, stream));
         assert!(fixture.gossip.poll_timeout() > Some(fixture.now));
         let task = drain_compute_task(&mut fixture).unwrap();
         fixture.handle_network(NetworkEvent::Computed(task.run()));
     }
-    assert!(advance_and_check_state_requested(&mut fixture, stream));
+    assert!(try_accept_push_pull(&mut fixture, stream));
 
     let user_state = vec![7; 100 * KIB];
     fixture.gossip.send_state(fixture.now, stream, &user_state);
@@ -242,7 +239,7 @@ fn message_is_delivered_if_stream_closes_during_decryption() {
         error: None,
     });
     fixture.handle_network(NetworkEvent::Computed(task.run()));
-    assert!(advance_and_check_state_requested(&mut fixture, stream));
+    assert!(try_accept_push_pull(&mut fixture, stream));
 }
 
 #[test]
@@ -296,10 +293,7 @@ fn largest_stream_is_shed_even_during_decryption() {
     fixture.handle_network(NetworkEvent::Computed(forged_task.run()));
     let task = drain_compute_task(&mut fixture).unwrap();
     fixture.handle_network(NetworkEvent::Computed(task.run()));
-    assert!(advance_and_check_state_requested(
-        &mut fixture,
-        valid_streams[0]
-    ));
+    assert!(try_accept_push_pull(&mut fixture, valid_streams[0]));
 }
 
 #[test]
@@ -320,10 +314,7 @@ fn undecryptable_stream_yields_after_each_key() {
         let task = drain_compute_task(&mut fixture).unwrap();
         fixture.handle_network(NetworkEvent::Computed(task.run()));
     }
-    assert!(advance_and_check_state_requested(
-        &mut fixture,
-        valid_stream
-    ));
+    assert!(try_accept_push_pull(&mut fixture, valid_stream));
     assert_eq!(fixture.gossip.stats().stream_decrypt_errors, 0);
     let task = drain_compute_task(&mut fixture).unwrap();
     fixture.handle_network(NetworkEvent::Computed(task.run()));

@@ -14,7 +14,7 @@ use crate::gossip::event::{DelegateRequestEvent, GossipEvent};
 use crate::model::StreamId;
 
 impl Gossip {
-    /// Opens a stream for a request. Exactly one [`DelegateRequestEvent::Responded`] follows, after a
+    /// Opens a stream for a request. Exactly one [`DelegateRequestEvent::ResponseReceived`] follows, after a
     /// [`DelegateRequestEvent::Connected`] if the stream opens.
     pub fn open_delegate_request(&mut self, now: Instant, to: SocketAddr) -> StreamId {
         self.cx.now = now;

@@ -1,5 +1,5 @@
 //! The phases of an event loop iteration, as run by [`Server::turn`]: waiting for readiness, handling input,
-//! dispatching output and advancing shutdown.
+//! draining output and advancing shutdown.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -32,12 +32,12 @@ pub(super) const SYSTEM_CLOCK: Clock = Clock::Real(Instant::now);
 /// How long due timers may be deferred while packets are waiting to be read. Without this limit, a packet flood would
 /// keep timers from ever firing.
 const TIMER_DEFERRAL_MAX: Duration = Duration::from_millis(50);
-/// Maximum rounds of output dispatch per event loop iteration. A few rounds normally suffice. Needing more means that
+/// Maximum rounds of draining outputs per event loop iteration. A few rounds normally suffice. Needing more means that
 /// two components keep triggering each other.
-const DISPATCH_ROUNDS_MAX: usize = 64;
+const DRAIN_ROUNDS_MAX: usize = 64;
 
-/// Number of client reads between checks of the time slice, which amortizes the cost of reading the clock.
-const READS_PER_CLOCK_CHECK: u32 = 4;
+/// Number of clients served between two reads of the clock, which amortizes the cost of checking the time slice.
+const CLIENTS_PER_CLOCK_READ: u32 = 4;
 
 impl<C: Cluster> Server<C> {
     /// Whether work is left over from the last iteration or has been requested since.
@@ -78,8 +78,8 @@ impl<C: Cluster> Server<C> {
         self.node.connections().has_queued_output() || self.node.cluster().has_unsent_events()
     }
 
-    /// Whether a client connection may be pending and can be accepted. At the file descriptor limit, the event loop
-    /// sleeps until a client disconnects.
+    /// Whether a client connection may be pending and can be accepted. At the file descriptor limit, that requires
+    /// an unauthenticated client to evict. Without one, the connection waits until a client disconnects.
     fn can_accept_client(&self, now: Instant) -> bool {
         self.listeners.iter().any(|(listener, service)| {
             let connections = self.node.connections();
@@ -140,7 +140,8 @@ impl<C: Cluster> Server<C> {
             self.node.handle_timeout(now);
         }
         // When the cluster can accept user events again, both queued calls and paused clients want to send theirs.
-        // Calls that run here go before the clients, which resume below. Alternate, so that neither starves.
+        // Calls that run here go before the clients, which resume below. `calls_have_priority` alternates which of the
+        // two goes first, so that neither starves.
         if self.node.connections().awaits_cluster_capacity()
             && self.handle.has_runnable_call(self.node.cluster())
         {
@@ -169,7 +170,7 @@ impl<C: Cluster> Server<C> {
     /// Performs the node's pending output: file writes, network commands and writes to clients. Each kind can produce
     /// more of the others, so this repeats until a round makes no progress.
     pub(super) fn drain_outputs(&mut self, now: Instant) {
-        for _ in 0..DISPATCH_ROUNDS_MAX {
+        for _ in 0..DRAIN_ROUNDS_MAX {
             // Handle files first, because a completed write may cause the cluster to send messages.
             let persistence = self.persistence.as_mut();
             let mut made_progress = persistence
@@ -377,7 +378,7 @@ impl<C: Cluster> Server<C> {
             .node
             .sessions()
             .new_phase_slice()
-            .with_items_per_clock_read(READS_PER_CLOCK_CHECK);
+            .with_items_per_clock_read(CLIENTS_PER_CLOCK_READ);
         for _ in 0..self.client_sockets.begin_or_continue_read_pass() {
             match self
                 .client_sockets

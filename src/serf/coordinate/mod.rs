@@ -280,7 +280,7 @@ fn normalize(mut vector: Vec<f64>) -> Option<(Vec<f64>, f64)> {
 /// (`serf/ping_delegate.go`).
 pub fn encode_payload(coordinate: &Coordinate) -> Vec<u8> {
     let mut bytes = vec![PAYLOAD_VERSION];
-    msgpack::write_raw(&mut bytes, coordinate);
+    msgpack::write_legacy(&mut bytes, coordinate);
     bytes
 }
 

@@ -146,7 +146,7 @@ impl ConflictResponse {
             status: member.status as u8,
             tags: &member.tags,
         });
-        msgpack::write_raw(out, &wire_member);
+        msgpack::write_legacy(out, &wire_member);
     }
 
     /// Decodes the message, including its type byte.

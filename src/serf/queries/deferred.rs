@@ -50,7 +50,7 @@ impl DeferredQueries {
 
     /// Whether a query may be processed now. The first call after `begin_slice` starts the slice's clock.
     pub(in crate::serf) fn try_start_processing(&mut self) -> bool {
-        self.slice = self.slice.map(TimeSlice::started);
+        self.slice = self.slice.map(TimeSlice::start_now);
         self.slice.is_some()
     }
 

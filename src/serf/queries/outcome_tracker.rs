@@ -32,8 +32,8 @@ use crate::util::timer_wheel::TimerKey;
 pub(super) const TRACKED_QUERIES_MAX: usize = 256;
 /// The maximum number of nodes contacted per round. Larger sets are served round-robin.
 const TARGETS_PER_ROUND_MAX: usize = 64;
-/// Exponential backoff: the interval between rounds is the query's age divided by this, and at least one gossip
-/// interval.
+/// The interval between rounds is the query's age divided by this, and at least one gossip interval. Each round thus
+/// multiplies the age, and with it the next interval, by 9/8, which is exponential backoff without a round counter.
 const BACKOFF_DIVISOR: u32 = 8;
 /// The maximum interval between rounds, in gossip intervals.
 const BACKOFF_GOSSIP_INTERVALS_MAX: u32 = 10;
@@ -174,8 +174,8 @@ impl OutcomeTracker {
         let Some((retransmission, poll)) = self.encode_retransmission_and_poll(age) else {
             return;
         };
-        let mut remaining_target_count = self.pending_target_count.min(TARGETS_PER_ROUND_MAX);
-        while remaining_target_count > 0
+        let mut round_quota = self.pending_target_count.min(TARGETS_PER_ROUND_MAX);
+        while round_quota > 0
             && let Some(name) = self.round_robin_queue.pop_front()
         {
             let message = match self.targets.get(&name) {
@@ -184,7 +184,7 @@ impl OutcomeTracker {
                 Some(TargetState::AckedBySerfAgent) => None,
                 Some(TargetState::Completed) | None => continue,
             };
-            remaining_target_count -= 1;
+            round_quota -= 1;
             let member = members.get(&name);
             if let Some(reason) = member.and_then(|member| down_reason(member.status)) {
                 let reason = format!("{reason} during the query; the handler may have run");
@@ -281,7 +281,7 @@ fn schedule_round(cx: &mut SerfContext, query_id: QueryId, age: Duration) -> Tim
     let interval_max = interval_min.saturating_mul(BACKOFF_GOSSIP_INTERVALS_MAX);
     let interval = (age / BACKOFF_DIVISOR).clamp(interval_min, interval_max);
     cx.timers
-        .insert(cx.now + interval, SerfTimer::QueryRetransmission(query_id))
+        .insert(cx.now + interval, SerfTimer::OutcomeRound(query_id))
 }
 
 /// Why a member with this status cannot reply, or `None` if it can.

@@ -131,7 +131,7 @@ fn stats_report_open_and_evicted_queries() {
         }
     };
     fixture.serf.visit_stats(&mut record_stat);
-    fixture.serf.visit_counters(&mut record_stat);
+    fixture.serf.visit_gossip_stats(&mut record_stat);
     // One source node may use a quarter of the capacity of 4, so each query evicts the previous one.
     let expected = [("queries_evicted", "4"), ("queries_received", "1")];
     let expected = expected.map(|(name, value)| (name, value.to_owned()));

@@ -37,7 +37,7 @@ fn evicted_members_are_reported_and_can_rejoin() {
             stats.push((name, value.to_string()));
         }
     };
-    fixture.serf.visit_counters(&mut record_stat);
+    fixture.serf.visit_gossip_stats(&mut record_stat);
     let expected = [("unverified_evicted", "3"), ("unverified_nodes", "2")];
     assert_eq!(
         stats,

@@ -25,7 +25,7 @@ const CACHED_LIST_TTL: Duration = Duration::from_secs(10);
 const CACHED_LISTS_MAX: usize = 256;
 
 /// Number of members filtered between checks of the time slice, which amortizes the cost of reading the clock.
-const MEMBERS_PER_CLOCK_CHECK: u32 = 4;
+const MEMBERS_PER_CLOCK_READ: u32 = 4;
 
 /// An in-progress filter pass over a member snapshot.
 pub(super) struct FilterPass {
@@ -49,7 +49,7 @@ impl FilterPass {
         cluster: &dyn Cluster,
         time_slice: &TimeSlice,
     ) -> Result<Poll<()>, MemberFilterError> {
-        let mut time_slice = time_slice.with_items_per_clock_read(MEMBERS_PER_CLOCK_CHECK);
+        let mut time_slice = time_slice.with_items_per_clock_read(MEMBERS_PER_CLOCK_READ);
         for member in self.snapshot.iter().skip(self.examined_count) {
             self.examined_count += 1;
             if self.filter.matches(cluster, member)? {

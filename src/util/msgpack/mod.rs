@@ -1,7 +1,7 @@
 //! MessagePack as used by Serf's protocols, built on the `rmp` crates.
 //!
-//! [`frame`] finds the end of an object without decoding it. [`value`] provides lenient types that accept every
-//! representation clients send. [`write`] produces the RPC protocol's encoding, and [`RawWriter`] produces the legacy
+//! [`frame`] finds the end of an object without decoding it. [`value`] provides lenient types that accept the
+//! representations clients send. [`write`] produces the RPC protocol's encoding, and [`LegacyWriter`] produces the legacy
 //! encoding used by gossip.
 
 mod decoder;
@@ -50,7 +50,7 @@ pub fn write<T: Serialize + ?Sized>(
 }
 
 /// Converts the strings from offset `start` onward back to their original bytes, because `rmp_serde` only writes UTF-8.
-#[inline(never)]
+#[inline(never)] // Keeps one copy in the binary, rather than one per instantiation of `write`.
 fn restore_escaped_bytes(out: &mut Vec<u8>, start: usize) {
     if lossless::is_escape_free(out.get(start..).unwrap_or_default()) {
         return;
@@ -65,8 +65,8 @@ fn restore_escaped_bytes(out: &mut Vec<u8>, start: usize) {
     );
 }
 
-/// Appends a value in the legacy gossip encoding ([`RawWriter`]). Structs become maps keyed by field name.
-pub fn write_raw<T: Serialize + ?Sized>(out: &mut Vec<u8>, value: &T) {
+/// Appends a value in the legacy gossip encoding ([`LegacyWriter`]). Structs become maps keyed by field name.
+pub fn write_legacy<T: Serialize + ?Sized>(out: &mut Vec<u8>, value: &T) {
     let start = out.len();
     // All gossip messages are representable, and writing to a `Vec` cannot fail.
     let encode_result = rmp_serde::encode::write_named(out, value);
@@ -75,7 +75,7 @@ pub fn write_raw<T: Serialize + ?Sized>(out: &mut Vec<u8>, value: &T) {
 }
 
 /// Converts the strings and byte strings from offset `start` onward to the legacy encoding.
-#[inline(never)]
+#[inline(never)] // Keeps one copy in the binary, rather than one per instantiation of `write_legacy`.
 fn convert_to_legacy_encoding(out: &mut Vec<u8>, start: usize) {
     // `rmp_serde` writes the current format, so convert its str and bin items to the legacy raw type.
     rewrite_items(out, start, |out, item| {
@@ -134,9 +134,9 @@ impl RawWriter<'_> {
         self
     }
 
-    /// Writes an array header, which must be followed by `item_count` elements.
-    pub fn array(&mut self, item_count: usize) -> &mut Self {
-        let _ = rmp::encode::write_array_len(self.0, saturating_u32(item_count));
+    /// Writes an array header, which must be followed by `element_count` elements.
+    pub fn array(&mut self, element_count: usize) -> &mut Self {
+        let _ = rmp::encode::write_array_len(self.0, saturating_u32(element_count));
         self
     }
 
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn raw_writer_uses_fixraw_raw16_and_raw32_headers() {
+    fn legacy_writer_uses_fixraw_raw16_and_raw32_headers() {
         let header_for_len = |len: usize| {
             let mut out = Vec::new();
             RawWriter(&mut out).bytes(&vec![0; len]);

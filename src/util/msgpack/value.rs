@@ -1,6 +1,6 @@
 //! Lenient MessagePack value types for Serf's protocols.
 //!
-//! Deserialization accepts every representation that clients use: strings and bytes may be str or bin, and nil stands
+//! Deserialization accepts the representations that clients use: strings and bytes may be str or bin, and nil stands
 //! for a field's zero value. A [`Payload`] may also be an array of integers, as sent by languages without a byte
 //! string type. Serialization matches Serf byte for byte. For example, empty `Bytes` are written as nil, as Go writes
 //! a nil slice.

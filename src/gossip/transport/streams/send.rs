@@ -56,7 +56,7 @@ impl StreamTable {
             return;
         };
         ids.retain(|id| self.streams.contains_key(id));
-        let mut time_slice = cx.new_time_slice().started();
+        let mut time_slice = cx.new_time_slice().start_now();
         while !ids.is_empty() {
             if let Some(message) = compressor.step(COMPRESS_BYTES_PER_CALL) {
                 return self.write_or_queue_encryption(cx, &ids, &message);

@@ -1,7 +1,11 @@
 //! Model-based tests that compare outboxes, which reference shared records, with a simple model that copies every
 //! record for each client.
 //!
-//! In a `recipients` array, each entry is the `Seq` of that client's subscription, or `None` if the client is not
+//! A *run* is an outbox's reference to consecutive shared records. A *placeholder* keeps the position of an incomplete
+//! response in the queue. A *gathered buffer* is a copy of queued data for one write, which clients with the same run
+//! can share.
+//!
+//! In a `subscription_seqs` array, each entry is the `Seq` of that client's subscription, or `None` if the client is not
 //! subscribed.
 
 use std::collections::VecDeque;
@@ -24,7 +28,7 @@ enum Step {
     Respond { client: usize, len: usize },
     /// Sends a shared response part to the selected clients.
     SharePart {
-        recipients: [bool; CLIENT_COUNT],
+        is_recipient: [bool; CLIENT_COUNT],
         len: usize,
     },
     /// Marks the client's latest response as complete or incomplete.
@@ -33,12 +37,12 @@ enum Step {
     Publish {
         body_len: usize,
         is_query: bool,
-        recipients: [Option<u64>; CLIENT_COUNT],
+        subscription_seqs: [Option<u64>; CLIENT_COUNT],
     },
     /// Publishes a batch of records, of which each client can accept a limited number.
     Burst {
         body_lens: Vec<usize>,
-        recipients: [Option<u64>; CLIENT_COUNT],
+        subscription_seqs: [Option<u64>; CLIENT_COUNT],
         record_limits: [usize; CLIENT_COUNT],
     },
     /// The socket accepts some of the sendable bytes.
@@ -57,23 +61,32 @@ fn arb_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         2 => (0..CLIENT_COUNT, prop_oneof![9 => 0..400usize, 1 => 0..200_000usize])
             .prop_map(|(client, len)| Step::Respond { client, len }),
-        2 => (any::<[bool; CLIENT_COUNT]>(), arb_size()).prop_map(|(recipients, len)| Step::SharePart { recipients, len }),
+        2 => (any::<[bool; CLIENT_COUNT]>(), arb_size()).prop_map(|(is_recipient, len)| Step::SharePart { is_recipient, len }),
         2 => (0..CLIENT_COUNT, any::<bool>()).prop_map(|(client, is_complete)| Step::SetComplete { client, is_complete }),
         6 => (arb_size(), any::<bool>(), [arb_seq(), arb_seq(), arb_seq(), arb_seq()])
-            .prop_map(|(body_len, is_query, recipients)| Step::Publish { body_len, is_query, recipients }),
+            .prop_map(|(body_len, is_query, subscription_seqs)| Step::Publish { body_len, is_query, subscription_seqs }),
         3 => (proptest::collection::vec(arb_size(), 1..6), [arb_seq(), arb_seq(), arb_seq(), arb_seq()], [0..9usize, 0..9, 0..9, 0..9])
-            .prop_map(|(body_lens, recipients, record_limits)| Step::Burst { body_lens, recipients, record_limits }),
+            .prop_map(|(body_lens, subscription_seqs, record_limits)| Step::Burst { body_lens, subscription_seqs, record_limits }),
         3 => (0..CLIENT_COUNT, any::<Index>()).prop_map(|(client, fraction)| Step::Write { client, fraction }),
         1 => any::<Index>().prop_map(Step::Evict),
         1 => (0..CLIENT_COUNT).prop_map(|client| Step::Reconnect { client }),
     ]
 }
 
+/// Identifies a client's copy of a record.
+#[derive(Debug, Clone, Copy)]
+struct ModelRecord {
+    /// The record's position in the shared log.
+    position: u64,
+    /// The `Seq` of the client's subscription.
+    seq: u64,
+}
+
 /// A response or a copy of a record in the model.
 #[derive(Debug)]
 struct ModelEntry {
-    /// The record's log position and `Seq`, or `None` for a response.
-    record: Option<(u64, u64)>,
+    /// `None` for a response.
+    record: Option<ModelRecord>,
     bytes: VecDeque<u8>,
     is_partially_sent: bool,
 }
@@ -89,14 +102,15 @@ struct ModeledClient {
 }
 
 impl ModeledClient {
-    fn model_bytes(&self, entry_count: usize) -> usize {
+    /// Total length of the first `entry_count` entries of the model, in bytes.
+    fn model_len(&self, entry_count: usize) -> usize {
         let model = self.model.iter().take(entry_count);
         model.map(|entry| entry.bytes.len()).sum()
     }
 
     /// Adds an entry to the model. A response goes before the placeholder, if there is one, and a record goes at the
     /// end.
-    fn enqueue(&mut self, record: Option<(u64, u64)>, bytes: Vec<u8>) {
+    fn enqueue(&mut self, record: Option<ModelRecord>, bytes: Vec<u8>) {
         if bytes.is_empty() {
             return;
         }
@@ -164,10 +178,10 @@ impl Simulation {
                     .append(&mut self.shared, |out| out.extend_from_slice(&bytes));
                 client.enqueue(None, bytes);
             }
-            Step::SharePart { recipients, len } => {
+            Step::SharePart { is_recipient, len } => {
                 let bytes = self.generate_bytes(len);
                 let part = AccountedSlice::new(bytes.clone(), 0, &self.shared.part_bytes);
-                let clients = self.clients.iter_mut().zip(recipients);
+                let clients = self.clients.iter_mut().zip(is_recipient);
                 for (client, _) in clients.filter(|(_, is_recipient)| *is_recipient) {
                     client.outbox.append_part(&mut self.shared, &part);
                     client.enqueue(None, bytes.clone());
@@ -188,15 +202,15 @@ impl Simulation {
             Step::Publish {
                 body_len,
                 is_query,
-                recipients,
+                subscription_seqs,
             } => {
-                self.publish(&[body_len], is_query, recipients, [1; CLIENT_COUNT]);
+                self.publish(&[body_len], is_query, subscription_seqs, [1; CLIENT_COUNT]);
             }
             Step::Burst {
                 body_lens,
-                recipients,
+                subscription_seqs,
                 record_limits,
-            } => self.publish(&body_lens, false, recipients, record_limits),
+            } => self.publish(&body_lens, false, subscription_seqs, record_limits),
             Step::Write { client, fraction } => {
                 self.write(client, |chunk_len| 1 + fraction.index(chunk_len))
             }
@@ -205,12 +219,12 @@ impl Simulation {
                 for client in &mut self.clients {
                     let mut evicted_seqs = Vec::new();
                     let evicted_record = |entry: &ModelEntry| {
-                        entry.record.filter(|(position, _)| {
-                            *position < cutoff_position && !entry.is_partially_sent
+                        entry.record.filter(|record| {
+                            record.position < cutoff_position && !entry.is_partially_sent
                         })
                     };
                     let expected = client.model.iter().filter_map(evicted_record);
-                    let expected: Vec<u64> = expected.map(|(_, seq)| seq).collect();
+                    let expected: Vec<u64> = expected.map(|record| record.seq).collect();
                     if let Some(placeholder_index) = &mut client.placeholder_index {
                         let entries_before_placeholder =
                             client.model.iter().take(*placeholder_index);
@@ -242,7 +256,7 @@ impl Simulation {
         let chunk = client
             .outbox
             .next_write_bytes(&self.shared.log, &mut self.gather_buffer);
-        let sendable_bytes = client.model_bytes(client.placeholder_index.unwrap_or(usize::MAX));
+        let sendable_bytes = client.model_len(client.placeholder_index.unwrap_or(usize::MAX));
         assert_eq!(client.outbox.sendable_bytes(), sendable_bytes);
         assert_eq!(chunk.is_empty(), sendable_bytes == 0);
         if !chunk.is_empty() {
@@ -258,7 +272,7 @@ impl Simulation {
         &mut self,
         body_lens: &[usize],
         is_query: bool,
-        recipients: [Option<u64>; CLIENT_COUNT],
+        subscription_seqs: [Option<u64>; CLIENT_COUNT],
         record_limits: [usize; CLIENT_COUNT],
     ) {
         let query_id_offset = body_lens[0] / 2;
@@ -274,8 +288,11 @@ impl Simulation {
             bodies.push(body);
         }
         let mut first_position = None;
-        for ((client, seq), record_limit) in
-            self.clients.iter_mut().zip(recipients).zip(record_limits)
+        for ((client, seq), record_limit) in self
+            .clients
+            .iter_mut()
+            .zip(subscription_seqs)
+            .zip(record_limits)
         {
             let Some(seq) = seq else { continue };
             let query_id = is_query.then(|| {
@@ -298,18 +315,18 @@ impl Simulation {
                 copy
             });
             let encoded: Vec<_> = encoded.collect();
-            let bytes = encoded.iter().map(Vec::len).sum();
+            let encoded_len = encoded.iter().map(Vec::len).sum();
             let run = self
                 .shared
                 .log
-                .acquire_pending(SubscriberFields { seq, query_id }, bytes);
+                .acquire_pending(SubscriberFields { seq, query_id }, encoded_len);
             assert_eq!(
                 (run.count as usize, run.encoded_len),
-                (encoded.len(), bytes)
+                (encoded.len(), encoded_len)
             );
             first_position = Some(run.first_position);
             for (position, copy) in (run.first_position..).zip(encoded) {
-                client.enqueue(Some((position, seq)), copy);
+                client.enqueue(Some(ModelRecord { position, seq }), copy);
             }
             if run.count > 0 {
                 client.outbox.push_run(&mut self.shared, run);
@@ -332,7 +349,7 @@ proptest! {
         for step in steps {
             simulation.apply(step);
             for client in &simulation.clients {
-                prop_assert_eq!(client.outbox.len(), client.model_bytes(usize::MAX));
+                prop_assert_eq!(client.outbox.len(), client.model_len(usize::MAX));
             }
         }
         for client in 0..CLIENT_COUNT {
@@ -349,11 +366,11 @@ proptest! {
 #[test]
 fn slow_reader_does_not_shrink_batches_of_other_clients() {
     let mut simulation = Simulation::default();
-    let publish = |simulation: &mut Simulation, is_query, recipients| {
+    let publish = |simulation: &mut Simulation, is_query, subscription_seqs| {
         simulation.apply(Step::Publish {
             body_len: 400,
             is_query,
-            recipients,
+            subscription_seqs,
         });
     };
     publish(&mut simulation, false, [Some(1), None, None, None]);
