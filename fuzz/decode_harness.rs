@@ -296,10 +296,7 @@ pub(crate) fn serf_message(input: &[u8]) {
                 matches!(DecodedFilter::decode(&encoded), Ok(DecodedFilter::Nodes(round_tripped)) if round_tripped == nodes)
             );
         }
-        Ok(DecodedFilter::Tag(TagFilter {
-            tag,
-            expression: pattern,
-        })) => {
+        Ok(DecodedFilter::Tag(TagFilter { tag, pattern })) => {
             let encoded = encode_tag_filter(&tag, &pattern);
             assert!(matches!(
                 DecodedFilter::decode(&encoded),

@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use serfling::client::{Client, ClientOptions, StreamEvent, Subscription};
 use serfling::model::MemberEventKind;
 
-use crate::common::agent::{Agent, AgentKind, free_port};
+use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::wait_for;
 
 /// Timeout for any wait, after which the benchmark fails.
@@ -186,7 +186,7 @@ fn wait_for_exit(agent: &mut Agent) -> ExitStatus {
 
 /// Starts `node_count` agents named `n1`, `n2` and so on, and waits until their membership has converged.
 fn start_cluster(kind: AgentKind, node_count: usize, extra_args: &[&str]) -> Vec<Agent> {
-    let seed_port = free_port();
+    let seed_port = reserve_port();
     let join_flag = format!("-join=127.0.0.1:{seed_port}");
     let agents: Vec<Agent> = (1..=node_count)
         .map(|node_number| {
@@ -197,9 +197,9 @@ fn start_cluster(kind: AgentKind, node_count: usize, extra_args: &[&str]) -> Vec
                 seed_port
             } else {
                 args.push(&join_flag);
-                free_port()
+                reserve_port()
             };
-            Agent::start_on_ports(kind, &args, (free_port(), gossip_port))
+            Agent::start_on_ports(kind, &args, (reserve_port(), gossip_port))
         })
         .collect();
     for agent in &agents {

@@ -8,7 +8,7 @@ use serfling::bench::RequestTemplate;
 use serfling::client::{Client, ClientOptions};
 
 use crate::bare;
-use crate::ports::free_port;
+use crate::ports::reserve_port;
 
 pub(crate) const SERFLING_BINARY: &str = env!("CARGO_BIN_EXE_serfling");
 pub(crate) const SERF_BINARY: &str = "serf";
@@ -66,7 +66,7 @@ impl Drop for ServerProcess {
 impl ServerProcess {
     /// Starts an agent without waiting for it to accept connections.
     pub(crate) fn spawn_agent(binary: &str, name: &str, flags: &[&str]) -> Self {
-        let (rpc_port, gossip_port) = (free_port(), free_port());
+        let (rpc_port, gossip_port) = (reserve_port(), reserve_port());
         let mut command = silent_command(binary);
         command.args(["agent", "-log-level=warn"]).args(flags);
         command.arg(format!("-node={name}"));
@@ -79,7 +79,7 @@ impl ServerProcess {
 
     /// Starts this binary as a bare mio server that expects `request` and responds with `body_bytes` bytes of body.
     pub(crate) fn start_bare(request: &RequestTemplate, body_bytes: usize) -> Self {
-        let port = free_port();
+        let port = reserve_port();
         let mut command = silent_command(std::env::current_exe().unwrap().to_str().unwrap());
         command.args(["--serve-bare", &port.to_string()]);
         Self::spawn(command.args(bare::server_args(request, body_bytes)), port).wait_until_ready()
@@ -87,7 +87,7 @@ impl ServerProcess {
 
     /// Starts Redis with persistence disabled.
     pub(crate) fn start_redis() -> Self {
-        let port = free_port();
+        let port = reserve_port();
         let args = ["--bind", "127.0.0.1", "--save", "", "--port"];
         Self::spawn(
             silent_command(REDIS_BINARY)
@@ -99,7 +99,7 @@ impl ServerProcess {
     }
 
     pub(crate) fn start_nats() -> Self {
-        let port = free_port();
+        let port = reserve_port();
         let args = ["-a", "127.0.0.1", "-p", &port.to_string()];
         Self::spawn(silent_command(NATS_BINARY).args(args), port).wait_until_ready()
     }

@@ -64,7 +64,8 @@ impl Gossip {
         options: BroadcastOptions,
     ) {
         self.cx.now = now;
-        if options.direct && kind.is_event_or_query() && self.unknown_implementation_count() > 0 {
+        if options.is_direct && kind.is_event_or_query() && self.unknown_implementation_count() > 0
+        {
             // Direct sends are slowed down while any member may be a Serf agent. Ping the members whose
             // implementation is unknown, because their acks show whether they run Serf or serfling.
             self.announcer

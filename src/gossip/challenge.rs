@@ -110,7 +110,7 @@ pub(crate) enum ChallengeEvent {
         nonce: u32,
         name: NodeName,
         addr: SocketAddr,
-        indirect: bool,
+        is_indirect: bool,
     },
     /// Handle a challenge that timed out without an ack.
     Expired(Challenge),
@@ -208,7 +208,7 @@ impl ChallengeTable {
 
     /// Cancels the challenges that match `predicate`. The predicate receives the purpose and, if the first ping has not
     /// been sent yet, the scheduled start time.
-    pub(crate) fn cancel(
+    pub(crate) fn cancel_matching(
         &mut self,
         predicate: impl Fn(&ChallengePurpose, Option<Instant>) -> bool,
     ) {
@@ -301,7 +301,7 @@ impl ChallengeTable {
             nonce,
             name: entry.challenge.name.clone(),
             addr: entry.challenge.addr,
-            indirect: attempt == INDIRECT_PING_ATTEMPT && !needs_stream,
+            is_indirect: attempt == INDIRECT_PING_ATTEMPT && !needs_stream,
         };
         self.deadlines.pop_front();
         self.insert_deadline(deadline, nonce);
@@ -332,7 +332,9 @@ mod tests {
         let mut events = Vec::new();
         while let Some(now) = table.poll_timeout() {
             let event_name = match table.poll_event(now, PROBE_TIMEOUT).unwrap() {
-                ChallengeEvent::Ping { indirect: true, .. } => "indirect",
+                ChallengeEvent::Ping {
+                    is_indirect: true, ..
+                } => "indirect",
                 ChallengeEvent::Ping { .. } => "ping",
                 ChallengeEvent::Expired(_) => "expired",
             };

@@ -182,7 +182,7 @@ impl Gossip {
             // Drop the update, but let anti-entropy repair the loss: the sender may be a member behind NAT, whose
             // packets do not come from its advertised address.
             Ok(GossipMessage::Update(_)) => self.push_pull_scheduler.record_dropped_update(),
-            Ok(GossipMessage::User(body)) => cx.emit_message(from, body),
+            Ok(GossipMessage::User(body)) => cx.emit_user_message(from, body),
             Err(error) => self.reject_packet(from, &error.into()),
         }
         ControlFlow::Continue(())
@@ -279,7 +279,7 @@ impl Gossip {
                     nonce,
                     name,
                     addr,
-                    indirect,
+                    is_indirect: indirect,
                 } => {
                     // The target may be dead or spoofed, so no rumors are piggybacked.
                     cx.send_without_rumors(addr, &members.encode_ping(nonce, &name));

@@ -50,7 +50,7 @@ impl Gossip {
             (Some(StreamPurpose::DelegateRequest), StreamMessage::DelegateRequest(response)) => {
                 cx.emit(GossipEvent::DelegateRequest(
                     stream,
-                    DelegateRequestEvent::Responded(response),
+                    DelegateRequestEvent::ResponseReceived(response),
                 ));
             }
             (None, StreamMessage::DelegateRequest(request)) => {
@@ -225,7 +225,7 @@ impl Gossip {
             is_new_contact |= outcome == SeedJoinOutcome::NewContact;
         }
         if joined_count > 0 {
-            self.announcer.handle_joined(cx, members);
+            self.announcer.announce_first_join(cx, members);
         }
         if reconnect_reason.is_none() || is_new_contact {
             cx.emit(GossipEvent::JoinCompleted {

@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::util::lossless;
 use crate::util::msgpack;
-use crate::util::msgpack::RawWriter;
+use crate::util::msgpack::LegacyWriter;
 use crate::util::msgpack::value::Text;
 use crate::util::sort;
 
@@ -145,7 +145,7 @@ impl Tags {
 /// Encodes name-value pairs as the magic byte followed by a MessagePack map.
 fn encode_pairs<T: AsRef<[u8]>>(pairs: impl ExactSizeIterator<Item = (T, T)>) -> Box<[u8]> {
     let mut out = vec![TAGS_MAGIC_BYTE];
-    let mut writer = RawWriter(&mut out);
+    let mut writer = LegacyWriter(&mut out);
     writer.map(pairs.len());
     for (name, value) in pairs {
         writer.bytes(name.as_ref()).bytes(value.as_ref());

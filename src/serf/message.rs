@@ -28,7 +28,7 @@ use crate::model::{QueryId, UserEvent};
 use crate::util::lossless;
 use crate::util::msgpack::frame::{FrameScanner, parse_item_header, split_text};
 use crate::util::msgpack::value::{Bytes, Payload, Text, nil_as_default};
-use crate::util::msgpack::{self, RawWriter};
+use crate::util::msgpack::{self, LegacyWriter};
 
 pub use internal::{ConflictResponse, NodeKeyRequest, NodeKeyResponse};
 pub use outcome::OutcomeReporting;
@@ -353,7 +353,7 @@ impl<'a> UserEventMessage<'a> {
     /// events per second.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(Self::TYPE);
-        let mut writer = RawWriter(out);
+        let mut writer = LegacyWriter(out);
         writer
             .map(4 + self.extensions.map_entry_count())
             .static_str("CC")
@@ -371,7 +371,7 @@ impl<'a> UserEventMessage<'a> {
             // The byte after the type is a fixmap header, whose low bits hold the number of entries.
             *map_header += extensions.map_entry_count() as u8;
         }
-        extensions.write(&mut RawWriter(encoded));
+        extensions.write(&mut LegacyWriter(encoded));
     }
 
     /// Decodes the message, including its type byte.
@@ -599,7 +599,7 @@ pub enum DecodedFilter<'a> {
 pub struct TagFilter<'a> {
     /// The regex pattern, which may match anywhere in the tag's value.
     #[serde(rename = "Expr", borrow, deserialize_with = "deserialize_text")]
-    pub expression: Cow<'a, str>,
+    pub pattern: Cow<'a, str>,
     /// The tag name.
     #[serde(rename = "Tag", borrow, deserialize_with = "deserialize_text")]
     pub tag: Cow<'a, str>,
@@ -649,11 +649,11 @@ pub fn encode_node_filter(node_names: &[String]) -> Vec<u8> {
 }
 
 /// Encodes a filter for the value of a tag.
-pub fn encode_tag_filter(tag: &str, expression: &str) -> Vec<u8> {
+pub fn encode_tag_filter(tag: &str, pattern: &str) -> Vec<u8> {
     let mut out = vec![TAG_FILTER_TYPE];
-    let expression = expression.into();
+    let pattern = pattern.into();
     let tag = tag.into();
-    msgpack::write_legacy(&mut out, &TagFilter { expression, tag });
+    msgpack::write_legacy(&mut out, &TagFilter { pattern, tag });
     out
 }
 

@@ -119,7 +119,7 @@ impl Serf {
             .queries
             .start(cx, members, history, request, initiator)?;
         let mut options = BroadcastOptions {
-            direct: true,
+            is_direct: true,
             ..BroadcastOptions::default()
         };
         if let Ok(SerfMessage::Query(query)) = SerfMessage::decode(&encoded) {

@@ -435,7 +435,7 @@ impl OperationTracker {
                 let options = BroadcastOptions {
                     subject: Some(node.into()),
                     token: Some(token),
-                    direct: true,
+                    is_direct: true,
                     ..BroadcastOptions::default()
                 };
                 cx.broadcast(BroadcastKind::Intents, &encoded, options);

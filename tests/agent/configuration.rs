@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
 use crate::common::namespace::Namespace;
 use crate::common::raw::{RawClient, field, map, str_field};
 use crate::common::sockets::listening_addresses;
@@ -313,7 +313,7 @@ fn all_flags_and_options_are_documented() {
 #[ignore = "slow"]
 fn rpc_off_opens_no_client_port() {
     let seed = Agent::start(AgentKind::Serfling, &["-node=seed"]);
-    let gossip_port = free_port();
+    let gossip_port = reserve_port();
     let dir = tempfile::tempdir().unwrap();
     let config_path = dir.path().join("agent.json");
     std::fs::write(&config_path, r#"{"rpc_addr": "off"}"#).unwrap();
@@ -370,7 +370,7 @@ fn rpc_off_opens_no_client_port() {
 #[test]
 #[ignore = "slow"]
 fn late_statsd_collector_receives_metrics() {
-    let port = free_port();
+    let port = reserve_port();
     let config = format!("{{\"statsd_addr\": \"localhost:{port}\"}}");
     let agent = Agent::start_with_config(AgentKind::Serfling, &[], Some(&config));
     // Wait until the agent has noticed that no collector is listening.

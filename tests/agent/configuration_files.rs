@@ -230,7 +230,7 @@ fn observe_agent_with_file(
     let path = dir.path().join("file.json");
     std::fs::write(&path, content).unwrap();
     let file_flag = format!("{flag}={}", path.display());
-    let mut agent = NamespacedAgent::start(namespace, kind, &["-bind=127.0.0.1", &file_flag]);
+    let mut agent = NamespacedAgent::spawn(namespace, kind, &["-bind=127.0.0.1", &file_flag]);
     if !agent.wait_until_serving() {
         return None;
     }

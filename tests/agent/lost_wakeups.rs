@@ -17,7 +17,7 @@ use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
-use crate::common::agent::{Agent, AgentKind, free_port};
+use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::fifo::Fifo;
 use crate::common::raw::{encode, map};
 use crate::common::{TEST_TIMEOUT, tempdir_in_memory, wait_for};
@@ -315,7 +315,7 @@ fn key_response_follows_file_write_promptly() {
 #[ignore = "slow"]
 fn join_is_retried_on_time() {
     // A plain listener holds the seed's port until the real seed starts below.
-    let seed = TcpListener::bind(("127.0.0.1", free_port())).unwrap();
+    let seed = TcpListener::bind(("127.0.0.1", reserve_port())).unwrap();
     let address = seed.local_addr().unwrap();
     let join_flag = format!("-retry-join={address}");
     let (sender, attempt_times) = channel();
@@ -352,7 +352,7 @@ fn join_is_retried_on_time() {
         "-event-handler=member-join=cut -f1 > {}",
         fifo.path().display()
     );
-    let ports = (free_port(), address.port());
+    let ports = (reserve_port(), address.port());
     let _seed = Agent::start_on_ports(AgentKind::Serfling, &[&handler_flag], ports);
     fifo.wait_for_line("late", TEST_TIMEOUT)
         .expect("the agent has joined");
@@ -366,9 +366,9 @@ fn exhausted_join_retries_exit_promptly() {
         2 * RETRY_INTERVAL + REACTION_TIME_MAX,
         "exiting after the last join attempt",
         || {
-            let join_flag = format!("-retry-join=127.0.0.1:{}", free_port());
+            let join_flag = format!("-retry-join=127.0.0.1:{}", reserve_port());
             let args = [&*join_flag, "-retry-interval=1s", "-retry-max=2"];
-            let ports = (free_port(), free_port());
+            let ports = (reserve_port(), reserve_port());
             let started_at = Instant::now();
             let mut agent = Agent::spawn_on_ports(AgentKind::Serfling, &args, ports);
             let status = agent.wait_for_exit();
@@ -407,7 +407,7 @@ fn startup_join_runs_promptly() {
             let seed = start_idle_agent("-node=n1");
             let join_flag = format!("-join=127.0.0.1:{}", seed.agent.gossip_port);
             let args = ["-node=n2", &*join_flag];
-            let ports = (free_port(), free_port());
+            let ports = (reserve_port(), reserve_port());
             let started_at = Instant::now();
             let _joiner = Agent::spawn_on_ports(AgentKind::Serfling, &args, ports);
             let handled_at = seed.fifo.wait_for_line(JOIN_MARKER, 2 * TEST_TIMEOUT);
@@ -434,7 +434,7 @@ fn discovered_node_is_joined_promptly() {
     });
     let discover_flag = format!("-discover={cluster}");
     let args = [&*discover_flag, "-mdns-iface=lo"];
-    let ports = (free_port(), free_port());
+    let ports = (reserve_port(), reserve_port());
     let _agent = Agent::spawn_on_ports(AgentKind::Serfling, &args, ports);
     // Discovery rounds back off to 1, 2, 4 and 8 s. Skip the first questions, so that the next round is too far away
     // to hide a lost wakeup.

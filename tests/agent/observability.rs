@@ -7,7 +7,7 @@ use std::net::{TcpStream, UdpSocket};
 use std::os::unix::net::UnixDatagram;
 use std::process::{Command, Stdio};
 
-use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
 use crate::common::{TEST_TIMEOUT, prerequisites, wait_for};
 
 #[test]
@@ -87,7 +87,7 @@ fn alert_rules_fire_on_lost_events() {
 #[test]
 #[ignore = "needs promtool"]
 fn metrics_endpoint_reports_values_and_follows_prometheus_conventions() {
-    let port = free_port();
+    let port = reserve_port();
     let metrics_flag = format!("-metrics-addr=127.0.0.1:{port}");
     let agent = Agent::start(
         AgentKind::Serfling,
@@ -226,7 +226,7 @@ fn statsd_metric_names_match_serf() {
 fn self_join_is_reported_only_without_peers() {
     const SELF_JOIN_NOTICE: &str = "The join reached only this node itself";
     for flag in ["-join", "-retry-join"] {
-        let (rpc_port, gossip_port) = (free_port(), free_port());
+        let (rpc_port, gossip_port) = (reserve_port(), reserve_port());
         let address = format!("127.0.0.1:{gossip_port}");
         let agent = Agent::start_on_ports(
             AgentKind::Serfling,

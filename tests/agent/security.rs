@@ -10,7 +10,7 @@ use serfling::gossip::internals::{
     GossipMessage, MembershipUpdate, ProtocolVersions, decode_base64,
 };
 
-use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
 use crate::common::raw::{RawClient, encode_request, map, str_field, u64_field};
 use crate::common::wait_for;
 
@@ -162,8 +162,8 @@ fn assert_removed_key_is_erased(shell_prelude: &str, key_source: KeySource) {
             shell_prelude,
             ..LaunchOptions::default()
         };
-        let ports = (free_port(), free_port());
-        Agent::start_with_options(dir, AgentKind::Serfling, &args, launch_options, ports)
+        let ports = (reserve_port(), reserve_port());
+        Agent::start_in_dir(dir, AgentKind::Serfling, &args, launch_options, ports)
     };
     let agent = start_agent("-node=n1", "-profile=local");
     // Broadcasts leave the queue only if there is a peer to send them to.

@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
 
-use crate::common::agent::{Agent, AgentKind, free_port};
+use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::namespace::{Namespace, NamespacedAgent};
 use crate::common::{ChildGuard, prerequisites, wait_for};
 
@@ -25,7 +25,7 @@ fn dig(port: u16, args: &str) -> Vec<String> {
 #[test]
 #[ignore = "needs serf"]
 fn dns_resolves_members_until_failure() {
-    let port = free_port();
+    let port = reserve_port();
     let dns_flag = format!("-dns-addr=127.0.0.1:{port}");
     let shared_flags = ["-tag=role=web", "-tag=port=80", "-profile=local"];
     let agent = Agent::start(
@@ -81,7 +81,7 @@ fn dns_resolves_members_until_failure() {
 #[test]
 #[ignore = "needs dig"]
 fn dns_wildcard_bind_is_dual_stack_and_warns() {
-    let port = free_port();
+    let port = reserve_port();
     let dns_flag = format!("-dns-addr=0.0.0.0:{port}");
     let agent = Agent::start(AgentKind::Serfling, &[&*dns_flag, "-dns-domain=home.arpa"]);
     assert!(
@@ -121,7 +121,7 @@ fn haproxy_and_prometheus_find_members() {
              -profile=local {extra_flags}"
         );
         let flags: Vec<&str> = flags.split_whitespace().collect();
-        let mut agent = NamespacedAgent::start(&namespace, AgentKind::Serfling, &flags);
+        let mut agent = NamespacedAgent::spawn(&namespace, AgentKind::Serfling, &flags);
         assert!(agent.wait_until_serving(), "{}", agent.log());
         agent
     };

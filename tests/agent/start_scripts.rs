@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use crate::common::agent::{AgentKind, free_port};
+use crate::common::agent::{AgentKind, reserve_port};
 use crate::common::mounts::run_in_mount_namespace;
 
 /// Shell definitions that precede every script:
@@ -36,8 +36,8 @@ fn run_script(kind: AgentKind, dir: &Path, script: &str) -> Output {
         .args(["-c", &format!("{SCRIPT_PRELUDE}{script}")])
         .current_dir(dir)
         .env("BINARY", kind.binary())
-        .env("GOSSIP_PORT", free_port().to_string())
-        .env("RPC_PORT", free_port().to_string())
+        .env("GOSSIP_PORT", reserve_port().to_string())
+        .env("RPC_PORT", reserve_port().to_string())
         .stdin(Stdio::null())
         .output()
         .unwrap()
@@ -256,12 +256,12 @@ start_service
 fn openwrt_configuration_is_valid() {
     let files_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("dist/openwrt/files");
     let packaged_config = std::fs::read_to_string(files_dir.join("agent.json")).unwrap();
-    let (rpc_port, gossip_port) = (free_port(), free_port());
+    let (rpc_port, gossip_port) = (reserve_port(), reserve_port());
     // Replace the default ports, so that the check does not conflict with other agents on this host.
     let rpc_addr_and_bind_option =
         format!("127.0.0.1:{rpc_port}\", \"bind\": \"127.0.0.1:{gossip_port}");
     let config = packaged_config.replace("127.0.0.1:7373", &rpc_addr_and_bind_option);
-    let config = config.replace(":7353", &format!(":{}", free_port()));
+    let config = config.replace(":7353", &format!(":{}", reserve_port()));
     let config = config.replace("/etc/serfling/", "");
     assert!(!config.contains(":73"), "{config}");
     let dir = tempfile::tempdir().unwrap();

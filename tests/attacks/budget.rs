@@ -42,7 +42,7 @@ impl MemoryLimitedCluster {
         // unit.
         let mut shell_setup =
             "unset MALLOC_MMAP_THRESHOLD_ MALLOC_TRIM_THRESHOLD_ GLIBC_TUNABLES\n".to_owned();
-        shell_setup.extend(cgroup.as_ref().map(MemoryCgroup::enter_command));
+        shell_setup.extend(cgroup.as_ref().map(MemoryCgroup::shell_command_to_enter));
         let config = AttackConfig {
             arguments: &arguments,
             shell_setup: &shell_setup,

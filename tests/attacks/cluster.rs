@@ -17,7 +17,7 @@ use serfling::gossip::internals::{
     EncryptionKey, EnvelopeCodec, EnvelopeConfig, Keyring, StreamRole, decode_base64,
 };
 
-use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
 use crate::common::raw::{encode_request, field, map, str_field};
 use crate::common::{TEST_TIMEOUT, wait_for};
 use crate::wire;
@@ -71,7 +71,7 @@ impl AttackCluster {
     pub(crate) fn start(kind: AgentKind, config: AttackConfig<'_>) -> Self {
         let key_flag = format!("-encrypt={ENCRYPTION_KEY}");
         let key_flag = config.encrypted.then_some(&*key_flag);
-        let (http_port, dns_port) = (free_port(), free_port());
+        let (http_port, dns_port) = (reserve_port(), reserve_port());
         let server_flags = [
             format!("-http-addr=127.0.0.1:{http_port}"),
             format!("-dns-addr=127.0.0.1:{dns_port}"),
@@ -90,8 +90,8 @@ impl AttackCluster {
                 ..LaunchOptions::default()
             };
             let dir = tempfile::tempdir().unwrap();
-            let ports = (free_port(), free_port());
-            Agent::start_with_options(dir, kind, &arguments, launch_options, ports)
+            let ports = (reserve_port(), reserve_port());
+            Agent::start_in_dir(dir, kind, &arguments, launch_options, ports)
         };
         let join_flag = format!("-join=127.0.0.1:{}", victim.gossip_port);
         let start_peer = |kind, node_flag: &'static str| {

@@ -15,7 +15,7 @@ use rmpv::Value;
 use crate::bystander::{Bystander, ObservedLatency};
 use crate::cases::plaintext::packet_of_queries;
 use crate::cluster::{self, connect_and_send, seal_stream, send_and_drain};
-use crate::common::agent::{Agent, AgentKind, free_port};
+use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::raw::{encode_request, map};
 use crate::common::{TEST_TIMEOUT, wait_for};
 use crate::malicious_member::{self, Misbehavior};
@@ -41,7 +41,7 @@ pub(crate) struct LargeCluster {
 impl LargeCluster {
     /// Starts the agent and introduces all members to it in a single push/pull.
     pub(crate) fn start() -> Self {
-        let (http_port, dns_port) = (free_port(), free_port());
+        let (http_port, dns_port) = (reserve_port(), reserve_port());
         let server_flags = [
             format!("-http-addr=127.0.0.1:{http_port}"),
             format!("-dns-addr=127.0.0.1:{dns_port}"),
@@ -50,7 +50,7 @@ impl LargeCluster {
             AgentKind::Serfling,
             &server_flags.each_ref().map(|flag| &**flag),
         );
-        let member_port = free_port();
+        let member_port = reserve_port();
         let listener = TcpListener::bind(("127.0.0.1", member_port)).unwrap();
         let socket = UdpSocket::bind(("127.0.0.1", member_port)).unwrap();
         let stop_flag = Arc::new(AtomicBool::new(false));

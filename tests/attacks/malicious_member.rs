@@ -11,7 +11,7 @@ use rmpv::Value;
 use serfling::gossip::internals::{EnvelopeCodec, PacketScratch};
 
 use crate::cluster::{self, AttackCluster, unique_id};
-use crate::common::ports::free_port;
+use crate::common::ports::reserve_port;
 use crate::common::raw::{field, str_field, u64_field};
 use crate::wire::{self, ACK, DEAD, PING};
 
@@ -67,7 +67,7 @@ impl<'a> MaliciousMember<'a> {
     /// Joins the cluster through the attacked agent.
     pub(crate) fn join(cluster: &'a AttackCluster, misbehavior: Misbehavior) -> Self {
         let name = format!("liar{}", unique_id());
-        let port = free_port();
+        let port = reserve_port();
         let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
         let socket = UdpSocket::bind(("127.0.0.1", port)).unwrap();
         let stop_flag = Arc::new(AtomicBool::new(false));

@@ -4,7 +4,7 @@
 //! Serf inherits its edge cases from Go's `flag` package, and scripts depend on them. Intended differences have
 //! their own table and must be listed in `docs/compatibility.md`.
 
-use crate::common::agent::{Agent, AgentKind, free_port};
+use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::cli::run;
 use crate::common::wait_for;
 
@@ -375,7 +375,7 @@ fn check_startup_outcome(
     arguments: &[&str],
     expected: StartupOutcome,
 ) -> Result<(), String> {
-    let ports = (free_port(), free_port());
+    let ports = (reserve_port(), reserve_port());
     let mut agent = Agent::spawn_on_ports(kind, arguments, ports);
     let mut outcome = None;
     wait_for(

@@ -9,7 +9,7 @@ use std::io::Write;
 use std::net::TcpListener;
 use std::process::{Command, Output, Stdio};
 
-use crate::common::agent::{Agent, AgentKind, free_port, signal};
+use crate::common::agent::{Agent, AgentKind, reserve_port, signal};
 use crate::common::standalone::{standalone_config, standalone_node};
 use crate::common::wait_for;
 use rustix::process::Signal;
@@ -352,7 +352,7 @@ fn bench_supports_unix_sockets_and_auth_tokens() {
 
 #[test]
 fn failed_run_reports_reason() {
-    let closed_address = format!("127.0.0.1:{}", free_port());
+    let closed_address = format!("127.0.0.1:{}", reserve_port());
     let stderr = run_expecting_failure(&closed_address, &["members"]);
     assert!(
         stderr.starts_with(&format!(

@@ -508,7 +508,7 @@ fn check_agrees_with_startup() {
         "-rpc-addr=off",
         &format!("-snapshot={snapshot_in_use}"),
     ];
-    let mut running_agent = NamespacedAgent::start(&namespace, AgentKind::Serfling, &flags);
+    let mut running_agent = NamespacedAgent::spawn(&namespace, AgentKind::Serfling, &flags);
     assert!(
         running_agent.wait_until_serving(),
         "{}",
@@ -535,7 +535,7 @@ fn check_agrees_with_startup() {
             "{flags:?}: {output}"
         );
         let mut agent =
-            NamespacedAgent::start_wrapped(&namespace, wrapper, AgentKind::Serfling, &flags);
+            NamespacedAgent::spawn_wrapped(&namespace, wrapper, AgentKind::Serfling, &flags);
         let is_serving = agent.wait_until_serving();
         let log = agent.log();
         assert!(
@@ -571,7 +571,7 @@ fn ignored_file_in_config_dir_is_reported() {
     ];
     let (is_valid, output) = run_check(&namespace, UNRESTRICTED, &flags);
     assert!(is_valid, "{output}");
-    let mut agent = NamespacedAgent::start(&namespace, AgentKind::Serfling, &flags);
+    let mut agent = NamespacedAgent::spawn(&namespace, AgentKind::Serfling, &flags);
     assert!(agent.wait_until_serving());
     // Warnings are logged only after the banner, so wait for the last one.
     agent.wait_for_log("conf/secrets is ignored");
@@ -760,7 +760,7 @@ fn check_prints_startup_warnings() {
     let namespace = Namespace::new();
     let flags = ["-bind=127.0.0.1", "-rpc-addr=0.0.0.0"];
     let (is_valid, output) = run_check(&namespace, UNRESTRICTED, &flags);
-    let mut agent = NamespacedAgent::start(&namespace, AgentKind::Serfling, &flags);
+    let mut agent = NamespacedAgent::spawn(&namespace, AgentKind::Serfling, &flags);
     assert!(is_valid && agent.wait_until_serving(), "{output}");
     let warning = "RPC is listening on 0.0.0.0:7373 without an auth token";
     assert!(output.contains(&format!("warning: {warning}")), "{output}");
@@ -807,7 +807,7 @@ fn check_rejects_unusable_options_that_startup_tolerates() {
             !is_valid && output.contains(expected_error),
             "{flag}: {output}"
         );
-        let mut agent = NamespacedAgent::start(&namespace, AgentKind::Serfling, &flags);
+        let mut agent = NamespacedAgent::spawn(&namespace, AgentKind::Serfling, &flags);
         assert!(agent.wait_until_serving(), "{flag}: {}", agent.log());
         if flag.starts_with("-retry-join") {
             agent.wait_for_log(expected_error);
@@ -861,7 +861,7 @@ fn check_succeeds_while_agent_is_running() {
     let namespace = Namespace::new();
     for kind in AgentKind::BOTH {
         let flags = ["-bind=127.0.0.1:7946", "-rpc-addr=127.0.0.1:7373"];
-        let mut agent = NamespacedAgent::start(&namespace, kind, &flags);
+        let mut agent = NamespacedAgent::spawn(&namespace, kind, &flags);
         assert!(agent.wait_until_serving(), "{}", agent.log());
         let (is_valid, output) = run_check(&namespace, UNRESTRICTED, &flags);
         assert!(is_valid, "{output}");

@@ -16,7 +16,7 @@ fn members_watch_redraws_table_in_place() {
         let _peer = Agent::join(AgentKind::Serfling, &agent, "n0");
         // The new table arrives line by line, so wait for all of its rows.
         terminal.wait_for_text(&["n0  ", "role=web", "n1  "]);
-        let screen = terminal.screen();
+        let screen = terminal.read_screen();
         assert_eq!(screen.trim_end().lines().count(), 2, "{kind:?}: {screen}");
         assert!(screen.starts_with("n0"), "{screen}");
     }
@@ -61,7 +61,7 @@ fn progress_line_goes_only_to_terminal_and_is_erased() {
             "{arguments:?}: {terminal_output:?}"
         );
         assert!(
-            !terminal.screen().contains('…'),
+            !terminal.read_screen().contains('…'),
             "{arguments:?}: the progress line must be erased"
         );
         assert_eq!(

@@ -73,7 +73,7 @@ fn top_reconnects_after_agent_restart() {
         let ports = (agent.rpc_port, agent.gossip_port);
         let _restarted = Agent::start_on_ports(kind, &["-tag=round=two"], ports);
         top.wait_for_text(&["round=two", "q quit"]);
-        assert!(!top.screen().contains("Connection lost"));
+        assert!(!top.read_screen().contains("Connection lost"));
         top.send_keys(b"q");
         assert!(top.wait_for_exit().success());
     }
@@ -144,7 +144,7 @@ fn no_color_disables_colors() {
         assert_eq!(has_colors(&top), expects_colors, "NO_COLOR={no_color}");
         // The selected member is shown in reverse video, with or without colors.
         let selected_row = top
-            .screen()
+            .read_screen()
             .lines()
             .position(|line| line.starts_with("n1  "));
         let selected_row = u16::try_from(selected_row.unwrap()).unwrap();
@@ -199,10 +199,10 @@ fn top_handles_resize_and_long_paste() {
     top.emulator
         .screen_mut()
         .set_size(nonzero_dimension(HEIGHT), nonzero_dimension(WIDTH));
-    resize(&top.keyboard, HEIGHT, WIDTH);
+    resize(&top.master, HEIGHT, WIDTH);
     top.signal(Signal::WINCH);
     wait_for("the view fits the smaller terminal", || {
-        let screen = top.screen();
+        let screen = top.read_screen();
         !screen.contains("Events")
             && screen
                 .lines()
@@ -216,7 +216,7 @@ fn top_handles_resize_and_long_paste() {
     top.wait_for_text(&[&visible_filter]);
     wait_for("the filter prompt closes", || {
         top.send_keys(b"\x1b");
-        top.screen().contains("q quit")
+        top.read_screen().contains("q quit")
     });
     top.send_keys(b"q");
     assert!(top.wait_for_exit().success());

@@ -7,7 +7,7 @@ use std::io::{Read, Write};
 use std::os::unix::fs::symlink;
 use std::process::{Command, Output, Stdio};
 
-use crate::common::agent::{Agent, AgentKind, free_port};
+use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::cli::{run, stdout_and_code};
 use crate::common::wait_for;
 use rustix::process::Signal;
@@ -423,7 +423,7 @@ fn binary_invoked_as_serf_uses_that_name() {
 
 #[test]
 fn gossip_port_conflict_reports_udp_or_tcp() {
-    let port = free_port();
+    let port = reserve_port();
     let address = format!("127.0.0.1:{port}");
     let run_agent_until_exit = || {
         let bind_flag = format!("-bind={address}");
@@ -527,7 +527,7 @@ fn banner_shows_version_after_serf_lines() {
 #[test]
 #[ignore = "needs serf"]
 fn rpc_client_on_wrong_port_gets_hint() {
-    let (http_port, dns_port, metrics_port) = (free_port(), free_port(), free_port());
+    let (http_port, dns_port, metrics_port) = (reserve_port(), reserve_port(), reserve_port());
     let address_flags = [
         format!("-http-addr=127.0.0.1:{http_port}"),
         format!("-dns-addr=127.0.0.1:{dns_port}"),
@@ -564,7 +564,7 @@ fn rpc_client_on_wrong_port_gets_hint() {
 fn rpc_port_conflict_is_explained() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     let rpc_flag = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port);
-    let bind_flag = format!("-bind=127.0.0.1:{}", free_port());
+    let bind_flag = format!("-bind=127.0.0.1:{}", reserve_port());
     let output = run(
         AgentKind::Serfling,
         CLOSED_PORT,

@@ -32,7 +32,7 @@ fn wildcard_binds_match_serf() {
             &format!("-rpc-addr={rpc_addr}"),
         ];
         let [go_serf_listeners, serfling_listeners] = AgentKind::BOTH.map(|kind| {
-            let mut agent = NamespacedAgent::start(&namespace, kind, &flags);
+            let mut agent = NamespacedAgent::spawn(&namespace, kind, &flags);
             assert!(
                 agent.wait_until_serving(),
                 "{kind:?} {flags:?}: {}",
@@ -56,7 +56,7 @@ fn wildcard_binds_match_serf() {
         "echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6",
     ]);
     let [go_serf_listeners, serfling_listeners] = AgentKind::BOTH.map(|kind| {
-        let mut agent = NamespacedAgent::start(&namespace, kind, &["-rpc-addr=:7373"]);
+        let mut agent = NamespacedAgent::spawn(&namespace, kind, &["-rpc-addr=:7373"]);
         assert!(agent.wait_until_serving(), "{kind:?}: {}", agent.log());
         // An IPv4 client of an IPv6 socket is shown with its IPv4 address.
         namespace.run(&[AgentKind::Serfling.binary(), "info"]);
@@ -70,7 +70,7 @@ fn wildcard_binds_match_serf() {
 /// address.
 fn observe_advertised_ip(kind: AgentKind, namespace: &Namespace, flags: &[&str]) -> String {
     let flags = [&["-node=x"][..], flags].concat();
-    let mut agent = NamespacedAgent::start(namespace, kind, &flags);
+    let mut agent = NamespacedAgent::spawn(namespace, kind, &flags);
     if agent.wait_until_serving() {
         agent.wait_for_log("EventMemberJoin: x ");
         let log = agent.log();
@@ -306,14 +306,14 @@ fn assert_agents_communicate(
         ["seed", "joiner"].map(|name| dir.path().join(name));
     let handler_flag =
         |events_file: &PathBuf| format!("-event-handler=user=cat >> {}", events_file.display());
-    let mut seed = NamespacedAgent::start(
+    let mut seed = NamespacedAgent::spawn(
         &namespaces[0],
         kinds[0],
         &["-node=seed", &handler_flag(&seed_events_file)],
     );
     assert!(seed.wait_until_serving(), "{}", seed.log());
     let join_flag = format!("-join={seed_addr}");
-    let mut joiner = NamespacedAgent::start(
+    let mut joiner = NamespacedAgent::spawn(
         &namespaces[1],
         kinds[1],
         &[

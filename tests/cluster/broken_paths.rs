@@ -56,7 +56,7 @@ impl TestNetwork {
             args.push(&join_flag);
         }
         args.extend(flags);
-        let mut agent = NamespacedAgent::start(&self.namespace, kind, &args);
+        let mut agent = NamespacedAgent::spawn(&self.namespace, kind, &args);
         assert!(agent.wait_until_serving(), "{}", agent.log());
         self.agents.push(agent);
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use serfling::client::{Client, StreamEvent, Subscription};
 use serfling::model::{MemberStatus, Tags, VersionRange};
 
-use crate::common::agent::{Agent, AgentKind, free_port};
+use crate::common::agent::{Agent, AgentKind, reserve_port};
 
 /// Time limit for any wait. The slowest change is the detection of a failed node.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -37,7 +37,7 @@ pub(crate) struct Node {
 impl Node {
     /// Starts an agent in the local profile, which detects failures fastest.
     pub(crate) fn start(kind: AgentKind, name: &str, args: &[&str]) -> Self {
-        Self::start_on_ports(kind, name, (free_port(), free_port()), args)
+        Self::start_on_ports(kind, name, (reserve_port(), reserve_port()), args)
     }
 
     /// Like `start`, but on the given RPC and gossip ports, so that a node can be restarted at the same address.

@@ -18,7 +18,7 @@ use serfling::serf::SerfConfig;
 
 use crate::cluster::{Node, wait_for_convergence, wait_until};
 use crate::common::agent::AgentKind::{GoSerf, Serfling};
-use crate::common::agent::free_port;
+use crate::common::agent::reserve_port;
 use crate::common::wait_for;
 
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(40);
@@ -114,7 +114,7 @@ fn restarted_agent_catches_up_and_reports_evicted_events() {
         );
         let snapshot_flag = format!("-snapshot={}", dir.path().join("snapshot").display());
         let retry_join_flag = format!("-retry-join={}", sender.gossip_addr());
-        let ports = (free_port(), free_port());
+        let ports = (reserve_port(), reserve_port());
         let start_receiver = || {
             Node::start_on_ports(
                 Serfling,
@@ -223,7 +223,7 @@ fn restart_with_snapshot_runs_each_queued_handler_once() {
             &handler_flags[0],
             &handler_flags[1],
         ];
-        let ports = (free_port(), free_port());
+        let ports = (reserve_port(), reserve_port());
         let start_receiver = || Node::start_on_ports(Serfling, "receiver", ports, &args);
         let mut nodes = vec![start_receiver()];
         for (kind, name) in [(Serfling, "serfling"), (GoSerf, "serf")] {
@@ -351,7 +351,7 @@ fn leave_command_warns_of_unconfirmed_events_and_succeeds() {
 #[test]
 #[ignore = "slow"]
 fn http_leave_returns_unconfirmed_event_count() {
-    let address = format!("127.0.0.1:{}", free_port());
+    let address = format!("127.0.0.1:{}", reserve_port());
     let leaver = Node::start(Serfling, "leaver", &[&format!("-http-addr={address}")]);
     let peer = Node::start_and_join(Serfling, "peer", &leaver, &[]);
     let mut nodes = vec![leaver, peer];

@@ -137,7 +137,7 @@ fn query_mdns(cluster_name: &str, name: &str, qtype: QTYPE) -> BTreeSet<String> 
 #[test]
 #[ignore = "needs serf"]
 fn loopback_mdns_records_match_serf_and_nodes_join() {
-    let port = crate::common::agent::free_port();
+    let port = crate::common::agent::reserve_port();
     let bind_flag = format!("-bind=127.0.0.1:{port}");
     // Use a cluster name that is unique to this test.
     let cluster_name = format!("test{}", std::process::id());

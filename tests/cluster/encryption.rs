@@ -8,7 +8,7 @@ use serfling::client::KeyOperationResponse;
 use serfling::model::{KeyOperation, MemberStatus};
 
 use crate::cluster::{Node, WAN_PROFILE, wait_for_convergence, wait_until};
-use crate::common::agent::{AgentKind, free_port};
+use crate::common::agent::{AgentKind, reserve_port};
 use crate::common::cli::run;
 use crate::common::tempdir_in_memory;
 
@@ -63,8 +63,8 @@ fn wrong_or_missing_key_is_rejected_in_both_directions() {
         }
         // An agent whose initial join fails reports the cause exactly once, and suggests a fix.
         let join_flag = format!("-join={}", encrypted_node.gossip_addr());
-        let bind_flag = format!("-bind=127.0.0.1:{}", free_port());
-        let rpc_flag = format!("-rpc-addr=127.0.0.1:{}", free_port());
+        let bind_flag = format!("-bind=127.0.0.1:{}", reserve_port());
+        let rpc_flag = format!("-rpc-addr=127.0.0.1:{}", reserve_port());
         // The agent listens at `rpc_flag`, so the client port is irrelevant.
         let unused_rpc_port = 1;
         let output = run(

@@ -7,7 +7,7 @@ use serfling::model::MemberStatus;
 
 use crate::cluster::{Node, wait_for_convergence, wait_until};
 use crate::common::agent::AgentKind::Serfling;
-use crate::common::agent::free_port;
+use crate::common::agent::reserve_port;
 use crate::common::wait_for;
 
 /// The restarted node knows its peer's address only from the snapshot.
@@ -51,7 +51,7 @@ fn node_killed_at_random_times_rejoins_from_snapshot() {
 
 #[test]
 fn signals_are_handled_while_join_is_retried() {
-    let unreachable_seed_flag = format!("-retry-join=127.0.0.1:{}", free_port());
+    let unreachable_seed_flag = format!("-retry-join=127.0.0.1:{}", reserve_port());
     // While the join is being retried, SIGINT and SIGTERM stop the agent with these exit codes. SIGHUP leaves it
     // running.
     for (signal, expected_code) in [

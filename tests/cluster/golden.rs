@@ -223,7 +223,10 @@ fn assert_filter_round_trips(bytes: &[u8], seen_types: &mut SeenTypes) {
                     .collect::<Vec<_>>(),
             )
         }
-        DecodedFilter::Tag(TagFilter { tag, expression }) => {
+        DecodedFilter::Tag(TagFilter {
+            tag,
+            pattern: expression,
+        }) => {
             seen_types.insert("Tag filter".to_owned());
             encode_tag_filter(&tag, &expression)
         }

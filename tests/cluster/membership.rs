@@ -4,7 +4,7 @@ use rustix::process::Signal;
 use serfling::model::MemberStatus;
 
 use crate::cluster::{Node, WAN_PROFILE, wait_for_convergence, wait_for_status, wait_until};
-use crate::common::agent::{AgentKind, free_port};
+use crate::common::agent::{AgentKind, reserve_port};
 
 use AgentKind::{GoSerf, Serfling};
 
@@ -120,7 +120,7 @@ fn suspended_node_refutes_suspicion() {
 #[ignore = "needs serf"]
 fn rpc_join_counts_and_errors_match_serf() {
     let target = Node::start(GoSerf, "target", &[WAN_PROFILE]);
-    let closed_addr = format!("127.0.0.1:{}", free_port());
+    let closed_addr = format!("127.0.0.1:{}", reserve_port());
     let mut join_results = Vec::new();
     for kind in AgentKind::BOTH {
         let mut joiner = Node::start(kind, "n", &[WAN_PROFILE]);

@@ -8,7 +8,7 @@ use serfling::model::QueryRequest;
 use serfling::util::lossless;
 
 use crate::cluster::{Node, wait_for_convergence, wait_until};
-use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
 use crate::common::wait_for;
 
 use AgentKind::{GoSerf, Serfling};
@@ -45,8 +45,11 @@ fn start_non_utf8_node(kind: AgentKind, seed: &Node, args: &[&str]) -> Node {
         shell_prelude: &shell_prelude,
         ..LaunchOptions::default()
     };
-    let (dir, ports) = (tempfile::tempdir().unwrap(), (free_port(), free_port()));
-    let agent = Agent::start_with_options(dir, kind, &all_args, options, ports);
+    let (dir, ports) = (
+        tempfile::tempdir().unwrap(),
+        (reserve_port(), reserve_port()),
+    );
+    let agent = Agent::start_in_dir(dir, kind, &all_args, options, ports);
     Node::from_agent(&escape_bytes(NON_UTF8_NAME), agent)
 }
 

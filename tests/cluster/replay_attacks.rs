@@ -16,7 +16,7 @@ use serfling::reactor::system_random;
 use serfling::serf::internals::{NodeKeyRequest, PushPullMessage, QueryMessage, UserEventMessage};
 
 use crate::cluster::{Node, sleep_until_events_are_stale, wait_for_convergence, wait_until};
-use crate::common::agent::{AgentKind, free_port};
+use crate::common::agent::{AgentKind, reserve_port};
 
 use AgentKind::{GoSerf, Serfling};
 
@@ -202,7 +202,10 @@ fn replayed_events_are_ignored_after_full_restart_with_snapshots() {
         "-encrypt={}",
         EncryptionKey::new(&PRIMARY_KEY).unwrap().to_base64()
     );
-    let ports = [(free_port(), free_port()), (free_port(), free_port())];
+    let ports = [
+        (reserve_port(), reserve_port()),
+        (reserve_port(), reserve_port()),
+    ];
     let start_node = |index: usize| {
         let name = format!("n{index}");
         let snapshot_flag = format!("-snapshot={}", dir.path().join(&name).display());

@@ -15,7 +15,7 @@ use rustix::process::Signal;
 use serfling::model::KeyOperation;
 
 use crate::cluster::{Node, wait_for_convergence};
-use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
 use crate::common::raw::{RawClient, map};
 use crate::common::{TEST_TIMEOUT, tempdir_in_memory, wait_for};
 
@@ -35,8 +35,8 @@ fn start_node(name: &str, args: &[&str], options: LaunchOptions<'_>) -> Node {
     let node_flag = format!("-node={name}");
     let args = [&[&*node_flag, "-log-level=debug"], args].concat();
     let dir = tempfile::tempdir().unwrap();
-    let ports = (free_port(), free_port());
-    let agent = Agent::start_with_options(dir, Serfling, &args, options, ports);
+    let ports = (reserve_port(), reserve_port());
+    let agent = Agent::start_in_dir(dir, Serfling, &args, options, ports);
     Node::from_agent(name, agent)
 }
 

@@ -16,7 +16,7 @@ use serfling::model::{KeyOperation, MemberStatus};
 
 use crate::cluster::{Node, WAN_PROFILE, wait_for_convergence, wait_for_status, wait_until};
 use crate::common::agent::AgentKind::Serfling;
-use crate::common::agent::{Agent, LaunchOptions, free_port};
+use crate::common::agent::{Agent, LaunchOptions, reserve_port};
 use crate::common::mounts::run_in_mount_namespace;
 use crate::common::raw::RawClient;
 use crate::common::wait_for;
@@ -107,7 +107,7 @@ fn start_victim(disk: &FaultyDisk, ports: (u16, u16), fault: DiskFault) -> Node 
         ..LaunchOptions::default()
     };
     let dir = tempfile::tempdir_in(disk.root()).unwrap();
-    let agent = Agent::start_with_options(dir, Serfling, &args, options, ports);
+    let agent = Agent::start_in_dir(dir, Serfling, &args, options, ports);
     Node::from_agent("victim", agent)
 }
 
@@ -116,7 +116,7 @@ fn start_cluster(disk: &FaultyDisk, fault: DiskFault) -> Vec<Node> {
     std::fs::write(disk.file_path("tags"), r#"{"role":"old"}"#).unwrap();
     std::fs::write(disk.file_path("keyring"), format!("[{OLD_KEY:?}]")).unwrap();
     let peer = Node::start(Serfling, "peer", &[&format!("-encrypt={OLD_KEY}")]);
-    let mut victim = start_victim(disk, (free_port(), free_port()), fault);
+    let mut victim = start_victim(disk, (reserve_port(), reserve_port()), fault);
     // In the local profile, a join attempt times out after one second, so it may need a retry.
     wait_for("the join succeeds", || {
         victim.join(&[peer.gossip_addr()]).0 == 1

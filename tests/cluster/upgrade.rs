@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::common::agent::{Agent, AgentKind, free_port};
+use crate::common::agent::{Agent, AgentKind, reserve_port};
 use rustix::process::Signal;
 use serfling::client::{Client, ClientOptions};
 
@@ -46,8 +46,8 @@ impl Host {
     fn new(index: usize) -> Self {
         Self {
             name: format!("node-{index}"),
-            rpc_port: free_port(),
-            gossip_port: free_port(),
+            rpc_port: reserve_port(),
+            gossip_port: reserve_port(),
             dir: tempfile::tempdir().unwrap(),
             previous_logs: Vec::new(),
             agent: None,

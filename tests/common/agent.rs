@@ -11,7 +11,7 @@ use rustix::io::retry_on_intr;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serfling::client::{Client, ClientOptions};
 
-pub(crate) use super::ports::free_port;
+pub(crate) use super::ports::reserve_port;
 use super::raw::RawClient;
 use super::{ChildGuard, prerequisites, wait_for};
 
@@ -112,39 +112,39 @@ impl Agent {
         args: &[&str],
         options: LaunchOptions<'_>,
     ) -> Self {
-        let ports = (free_port(), free_port());
-        Self::start_with_options(new_temp_dir(), kind, args, options, ports)
+        let ports = (reserve_port(), reserve_port());
+        Self::start_in_dir(new_temp_dir(), kind, args, options, ports)
     }
 
     /// Starts an agent on the given ports, and waits until it responds.
     pub fn start_on_ports(kind: AgentKind, args: &[&str], ports: RpcAndGossipPorts) -> Self {
         let options = LaunchOptions::default();
-        Self::start_with_options(new_temp_dir(), kind, args, options, ports)
+        Self::start_in_dir(new_temp_dir(), kind, args, options, ports)
     }
 
     /// Spawns an agent on the given RPC and gossip ports, without waiting until it is ready.
     pub fn spawn_on_ports(kind: AgentKind, args: &[&str], ports: RpcAndGossipPorts) -> Self {
         let options = LaunchOptions::default();
-        Self::spawn_with_options(new_temp_dir(), kind, args, options, ports)
+        Self::spawn_in_dir(new_temp_dir(), kind, args, options, ports)
     }
 
     /// Starts an agent that keeps its log and configuration file in `dir`, and waits until it responds. The agent
     /// takes ownership of `dir`, so a test can put other files there beforehand.
-    pub fn start_with_options(
+    pub fn start_in_dir(
         dir: tempfile::TempDir,
         kind: AgentKind,
         args: &[&str],
         options: LaunchOptions<'_>,
         ports: RpcAndGossipPorts,
     ) -> Self {
-        let mut agent = Self::spawn_with_options(dir, kind, args, options, ports);
+        let mut agent = Self::spawn_in_dir(dir, kind, args, options, ports);
         agent.wait_until_ready();
         agent
     }
 
     /// Spawns the agent process without waiting until it is ready. `args` come last, so they override the default
     /// flags.
-    fn spawn_with_options(
+    fn spawn_in_dir(
         dir: tempfile::TempDir,
         kind: AgentKind,
         args: &[&str],

@@ -73,7 +73,7 @@ impl MemoryCgroup {
     }
 
     /// Returns a shell command that moves the executing shell into this cgroup, or exits the shell on failure.
-    pub fn enter_command(&self) -> String {
+    pub fn shell_command_to_enter(&self) -> String {
         format!("echo $$ > '{}/cgroup.procs' || exit", self.dir.display())
     }
 

@@ -125,12 +125,12 @@ pub struct NamespacedAgent {
 
 impl NamespacedAgent {
     /// Spawns an agent in `namespace`, without waiting until it is ready.
-    pub fn start(namespace: &Namespace, kind: AgentKind, flags: &[&str]) -> Self {
-        Self::start_wrapped(namespace, &[], kind, flags)
+    pub fn spawn(namespace: &Namespace, kind: AgentKind, flags: &[&str]) -> Self {
+        Self::spawn_wrapped(namespace, &[], kind, flags)
     }
 
     /// Like `spawn`, but runs the agent through a wrapper command that execs it.
-    pub fn start_wrapped(
+    pub fn spawn_wrapped(
         namespace: &Namespace,
         wrapper: &[&str],
         kind: AgentKind,

@@ -27,7 +27,7 @@ struct Reservations {
 static RESERVATIONS: Mutex<Option<Reservations>> = Mutex::new(None);
 
 /// Reserves a port that is free for both TCP and UDP, for the lifetime of this process.
-pub(crate) fn free_port() -> u16 {
+pub(crate) fn reserve_port() -> u16 {
     let mut reservations = RESERVATIONS.lock().expect("port reservations are poisoned");
     let reservations = reservations.get_or_insert_with(|| Reservations {
         // Start at an offset derived from the process ID, so that concurrent test binaries rarely compete for the

@@ -22,7 +22,7 @@ const SCROLLBACK_ROWS: usize = 0;
 /// A serfling process attached to an 80x24 pseudo-terminal. The process is killed on drop.
 pub struct Terminal {
     /// The master side of the pseudo-terminal. Writes are keystrokes, and reads are the child's output.
-    pub keyboard: File,
+    pub master: File,
     /// The child's side of the terminal, kept open so that its settings can be read after the child exits.
     slave: OwnedFd,
     pub child: Child,
@@ -69,7 +69,7 @@ impl Terminal {
             .spawn()
             .unwrap();
         Self {
-            keyboard: master.into(),
+            master: master.into(),
             slave,
             child,
             emulator: vt100::Parser::new(
@@ -82,7 +82,7 @@ impl Terminal {
     }
 
     pub fn send_keys(&mut self, keys: &[u8]) {
-        self.keyboard.write_all(keys).unwrap();
+        self.master.write_all(keys).unwrap();
     }
 
     pub fn signal(&self, signal: Signal) {
@@ -93,14 +93,14 @@ impl Terminal {
     /// Reads everything that the child has written so far, without blocking, and feeds it to the emulator.
     fn feed_emulator(&mut self) {
         let mut buffer = [0; 65536];
-        while let Ok(len) = self.keyboard.read(&mut buffer) {
+        while let Ok(len) = self.master.read(&mut buffer) {
             self.emulator.process(&buffer[..len]);
             self.raw_output.extend_from_slice(&buffer[..len]);
         }
     }
 
     /// Processes pending output and returns the text on the screen.
-    pub fn screen(&mut self) -> String {
+    pub fn read_screen(&mut self) -> String {
         self.feed_emulator();
         self.emulator.screen().contents()
     }
@@ -111,7 +111,7 @@ impl Terminal {
         let deadline = Instant::now() + TEST_TIMEOUT;
         loop {
             let exit_status = self.child.try_wait().unwrap();
-            let screen = self.screen();
+            let screen = self.read_screen();
             if fragments.iter().all(|fragment| screen.contains(fragment)) {
                 return;
             }

@@ -27,7 +27,7 @@ use serfling::serf::{Serf, SerfConfig};
 
 use super::example_process::ExampleProcess;
 use super::examples::embed_mio::custom_backend::CustomBackend;
-use crate::common::agent::{Agent, AgentKind, free_port};
+use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::{TEST_TIMEOUT, collect_query_replies, wait_for};
 
 type Result<T = ()> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
@@ -125,7 +125,7 @@ fn send_junk(addr: SocketAddr) {
 fn meter_survives_junk_input_and_leaves_on_signal() {
     let agent = Agent::start(AgentKind::GoSerf, &[]);
     let peer = Agent::join(AgentKind::GoSerf, &agent, "other");
-    let addr: SocketAddr = ([127, 0, 0, 1], free_port()).into();
+    let addr: SocketAddr = ([127, 0, 0, 1], reserve_port()).into();
     let seed = format!("127.0.0.1:{}", agent.gossip_port);
     let mut meter = ExampleProcess::start(&["meter", &addr.to_string(), &seed]);
     meter.wait_for_line("member-join other");
@@ -185,7 +185,7 @@ fn name_conflict_loser_exits_with_reason() {
 fn embedded_node_persists_state_and_rejoins_without_seeds() {
     let agent = Agent::start(AgentKind::GoSerf, &[]);
     let dir = tempfile::tempdir().unwrap();
-    let addr = ([127, 0, 0, 1], free_port()).into();
+    let addr = ([127, 0, 0, 1], reserve_port()).into();
     let mut seeds = vec![format!("127.0.0.1:{}", agent.gossip_port)];
     // Only the first run has a seed. The second must find the cluster through its snapshot.
     for run_name in ["first", "second"] {
@@ -259,7 +259,7 @@ async fn serve_connection(handle: &Handle<Serf>, stream: &tokio::net::TcpStream)
 fn single_threaded_service_reads_members_for_each_request() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let service_addr = listener.local_addr().unwrap();
-    let gossip_addr = ([127, 0, 0, 1], free_port()).into();
+    let gossip_addr = ([127, 0, 0, 1], reserve_port()).into();
     let (sender, handle_receiver) = channel();
     let service_thread =
         std::thread::spawn(move || run_member_service(listener, gossip_addr, sender));
@@ -329,7 +329,7 @@ fn assert_only_oversized_events_are_rejected(client: &mut Client) {
 #[test]
 #[ignore = "slow"]
 fn event_stream_survives_restart_and_pipelined_events_are_counted() {
-    let (rpc_port, gossip_port) = (free_port(), free_port());
+    let (rpc_port, gossip_port) = (reserve_port(), reserve_port());
     let options = ClientOptions::new(format!("127.0.0.1:{rpc_port}").parse().unwrap());
     let (sender, lines) = channel();
     std::thread::spawn(move || forward_events_as_json(&options, &sender));

@@ -50,7 +50,7 @@ impl ExampleProcess {
     /// Starts an example that serves RPC clients, and waits until it listens. Returns the process and its RPC
     /// address.
     pub(crate) fn start_server(name: &str) -> (Self, String) {
-        let address = format!("127.0.0.1:{}", ports::free_port());
+        let address = format!("127.0.0.1:{}", ports::reserve_port());
         let mut example = Self::start(&[name, &address]);
         wait_for("the example listens", || {
             assert_eq!(example.child.try_wait().unwrap(), None);

@@ -52,7 +52,7 @@ use rustix::process::Signal;
 
 use super::example_process::ExampleProcess;
 use crate::common::TEST_TIMEOUT;
-use crate::common::ports::free_port;
+use crate::common::ports::reserve_port;
 use serfling::client::{Client, ClientOptions, QueryReply, StreamEvent};
 use serfling::model::QueryRequest;
 
@@ -158,7 +158,7 @@ fn embed_tokio_serves_4000_clients_in_every_round() {
 #[test]
 fn embed_node_joins_late_seed() {
     let [seed_address, joiner_address] =
-        [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
+        [reserve_port(), reserve_port()].map(|port| format!("127.0.0.1:{port}"));
     // The joiner starts first, so it has to retry until the seed is up.
     let joiner = ExampleProcess::start(&["embed_node", "two", &joiner_address, &seed_address]);
     let seed = ExampleProcess::start(&["embed_node", "one", &seed_address]);
@@ -191,7 +191,7 @@ fn every_example_leaves_on_signal() {
         }
         for example_name in ["embed_leader", "embed_node"] {
             let [leaver_address, observer_address] =
-                [free_port(), free_port()].map(loopback_address);
+                [reserve_port(), reserve_port()].map(loopback_address);
             let mut leaver = ExampleProcess::start(&[example_name, "a", &leaver_address]);
             let observer =
                 ExampleProcess::start(&["embed_node", "b", &observer_address, &leaver_address]);
@@ -208,7 +208,7 @@ fn every_example_leaves_on_signal() {
 #[test]
 fn leader_is_chosen_after_joining_and_replaced_after_leaving() {
     let [leader_address, successor_address, follower_address] =
-        [free_port(), free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
+        [reserve_port(), reserve_port(), reserve_port()].map(|port| format!("127.0.0.1:{port}"));
     // Start `b` before its seed is running. It must not elect itself in the meantime.
     let successor =
         ExampleProcess::start(&["embed_leader", "b", &successor_address, &leader_address]);
@@ -238,7 +238,7 @@ fn leader_is_chosen_after_joining_and_replaced_after_leaving() {
 
 #[test]
 fn duplicate_of_leader_never_claims_leadership() {
-    let free_address = || format!("127.0.0.1:{}", free_port());
+    let free_address = || format!("127.0.0.1:{}", reserve_port());
     let [
         leader_address,
         first_follower_address,

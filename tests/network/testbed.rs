@@ -183,7 +183,7 @@ impl Host {
             .into_iter()
             .chain(flags.split_whitespace())
             .collect();
-        let agent = NamespacedAgent::start_wrapped(&self.namespace, &wrapper, kind, &flags);
+        let agent = NamespacedAgent::spawn_wrapped(&self.namespace, &wrapper, kind, &flags);
         Node {
             name: name.to_owned(),
             kind,

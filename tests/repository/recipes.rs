@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::common::agent::{Agent, AgentKind, free_port};
+use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::wait_for;
 use serfling::client::QueryReply;
 use serfling::model::QueryRequest;
@@ -68,7 +68,7 @@ fn restarted_load_balancer_drops_server_that_left_meanwhile() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
     std::fs::write(path("head"), "").unwrap();
-    let ports = (free_port(), free_port());
+    let ports = (reserve_port(), reserve_port());
     let mut balancer = start_balancer(AgentKind::Serfling, "haproxy", dir.path(), ports, &[]);
     let remaining_server = start_member(&balancer, "web-1", "web", 8080);
     let mut leaving_server = start_member(&balancer, "web-2", "web", 8081);
@@ -108,7 +108,7 @@ fn load_balancer_lists_only_live_servers() {
         std::fs::write(path("list"), "").unwrap();
         let permissions = std::fs::Permissions::from_mode(0o640);
         std::fs::set_permissions(path("list"), permissions.clone()).unwrap();
-        let ports = (free_port(), free_port());
+        let ports = (reserve_port(), reserve_port());
         let balancer = start_balancer(kind, format, dir.path(), ports, &[]);
         let wait_for_servers = |servers: &[(&str, u16)]| {
             let format_server_line = |(name, port): &(&str, u16)| match format {

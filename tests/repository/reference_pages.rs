@@ -10,7 +10,7 @@ use std::net::TcpStream;
 use serfling::cli::{self, CommandSpec};
 
 use crate::common::TEST_TIMEOUT;
-use crate::common::agent::{Agent, AgentKind, free_port};
+use crate::common::agent::{Agent, AgentKind, reserve_port};
 
 /// Asserts that a file in `docs` has the expected content. With `UPDATE` set, writes the file first.
 pub(crate) fn assert_page_is_current(file_name: &str, expected: &str) {
@@ -169,7 +169,7 @@ fn metric_labels(metric: &str) -> &'static str {
 
 /// Starts an agent and returns its HTTP response for `/metrics`.
 fn scrape_metrics() -> String {
-    let address = format!("127.0.0.1:{}", free_port());
+    let address = format!("127.0.0.1:{}", reserve_port());
     let agent = Agent::start(AgentKind::Serfling, &[&format!("-metrics-addr={address}")]);
     // A completed RPC call shows that the event loop is running.
     agent.connect().members().unwrap();

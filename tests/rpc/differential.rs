@@ -439,7 +439,7 @@ fn start_serfling_on_ports((rpc_port, gossip_port): (u16, u16), setup: AgentSetu
         ..LaunchOptions::default()
     };
     let (dir, ports) = (tempfile::tempdir().unwrap(), (rpc_port, gossip_port));
-    Agent::start_with_options(dir, AgentKind::Serfling, &arguments, launch_options, ports)
+    Agent::start_in_dir(dir, AgentKind::Serfling, &arguments, launch_options, ports)
 }
 
 fn key_body(key: &str) -> Option<Value> {

@@ -6,7 +6,7 @@ use std::net::{Shutdown, TcpStream};
 
 use serde_json::{Value, json};
 
-use crate::common::agent::{Agent, AgentKind, free_port};
+use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::{TEST_TIMEOUT, wait_for};
 
 /// An agent with an HTTP server.
@@ -21,7 +21,7 @@ impl HttpAgent {
     }
 
     fn start_with_config(arguments: &[&str], config: Option<&str>) -> Self {
-        let http_port = free_port();
+        let http_port = reserve_port();
         let http_flag = format!("-http-addr=127.0.0.1:{http_port}");
         let arguments = [&[&*http_flag], arguments].concat();
         let agent = Agent::start_with_config(AgentKind::Serfling, &arguments, config);
@@ -157,7 +157,7 @@ fn half_closed_connection_gets_response() {
 /// clients.
 #[test]
 fn connection_flood_does_not_lock_out_authenticated_clients() {
-    let (http_port, metrics_port) = (free_port(), free_port());
+    let (http_port, metrics_port) = (reserve_port(), reserve_port());
     let address_flags = [
         format!("-http-addr=127.0.0.1:{http_port}"),
         format!("-metrics-addr=127.0.0.1:{metrics_port}"),

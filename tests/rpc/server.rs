@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use rmpv::Value;
 use rustix::process::Signal;
 
-use crate::common::agent::{Agent, AgentKind, free_port};
+use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::raw::{RawClient, encode_request, field, map, str_field, u64_field};
 use crate::common::sockets::count_connections;
 use crate::common::{TEST_TIMEOUT, wait_for};
@@ -56,7 +56,7 @@ fn concurrent_clients_are_served_and_closed_on_shutdown() {
 #[test]
 #[ignore = "needs serf"]
 fn idle_connections_use_tcp_keepalive_on_both_ends() {
-    let http_port = free_port();
+    let http_port = reserve_port();
     let serf_agent = Agent::start(AgentKind::GoSerf, &[]);
     // The HTTP client sends nothing, so the default handshake timeout could close it before it is inspected.
     let http_flag = format!("-http-addr=127.0.0.1:{http_port}");

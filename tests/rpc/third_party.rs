@@ -12,7 +12,7 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 
-use crate::common::agent::{Agent, AgentKind, free_port, search_path};
+use crate::common::agent::{Agent, AgentKind, reserve_port, search_path};
 use crate::common::mounts::run_in_mount_namespace;
 use crate::common::namespace::Namespace;
 use crate::common::{ChildGuard, ProcessGroupGuard, prerequisites, tempdir_in_memory, wait_for};
@@ -49,7 +49,7 @@ fn read_watch_responses(log_path: &Path, list_name: &str) -> Vec<Value> {
 fn consul_client_watch_returns_only_on_change() {
     const WATCHED_LISTS: [&str; 3] = ["members", "coordinates", "targets"];
     const CHANGE_COUNT: usize = 30;
-    let port = free_port();
+    let port = reserve_port();
     let http_flag = format!("-http-addr=127.0.0.1:{port}");
     let agent = Agent::start(AgentKind::Serfling, &[&http_flag]);
     let output_path = agent.dir().join("responses");
@@ -143,7 +143,7 @@ fn status_page_works_behind_nginx() {
 
 /// Starts an agent and nginx as `docs/http.md` describes, and makes the status page's requests through the proxy.
 fn assert_page_works_behind_nginx(auth_token: Option<&str>) {
-    let (agent_port, proxy_port) = (free_port(), free_port());
+    let (agent_port, proxy_port) = (reserve_port(), reserve_port());
     let mut config: Value = serde_json::from_str(code_block_after(HTTP_DOC, "```json\n")).unwrap();
     config["http_addr"] = json!(format!("127.0.0.1:{agent_port}"));
     if let Some(auth_token) = auth_token {

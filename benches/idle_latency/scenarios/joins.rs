@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use serfling::client::Client;
 
 use super::{Scenario, Subscriber, connect, try_connect};
-use crate::common::agent::{Agent, AgentKind, free_port};
+use crate::common::agent::{Agent, AgentKind, reserve_port};
 
 /// How long after a failed join attempt the seed starts. This leaves enough time before the next attempt that the
 /// seed does not coalesce its own `member-join` event with the joining node's event, which would skew the timing.
@@ -32,7 +32,7 @@ impl LateSeedScenario {
 
 impl Scenario for LateSeedScenario {
     fn prepare(&mut self) {
-        self.seed_port = free_port();
+        self.seed_port = reserve_port();
         let retry_join_flag = format!("-retry-join=127.0.0.1:{}", self.seed_port);
         let args = ["-node=late", &retry_join_flag, "-retry-interval=1s"];
         self.joiner = Some(Agent::start(self.kind, &args));
@@ -46,7 +46,7 @@ impl Scenario for LateSeedScenario {
         drop((join_attempt, placeholder_listener));
         std::thread::sleep(SEED_START_DELAY);
         let started_at = Instant::now();
-        let rpc_and_gossip_ports = (free_port(), self.seed_port);
+        let rpc_and_gossip_ports = (reserve_port(), self.seed_port);
         let seed = Agent::spawn_on_ports(self.kind, &["-node=seed"], rpc_and_gossip_ports);
         let client = loop {
             match try_connect(seed.rpc_port) {

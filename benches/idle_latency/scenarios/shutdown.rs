@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use serfling::client::Client;
 
 use super::{Scenario, connect, start_cluster, wait_for_exit};
-use crate::common::agent::{Agent, AgentKind, free_port};
+use crate::common::agent::{Agent, AgentKind, reserve_port};
 
 /// Measures the time from starting a node until it exits, having used up its attempts to join a nonexistent seed.
 pub(super) struct RetryExhaustionScenario {
@@ -21,9 +21,9 @@ impl RetryExhaustionScenario {
 
 impl Scenario for RetryExhaustionScenario {
     fn measure(&mut self) -> Vec<Duration> {
-        let retry_join_flag = format!("-retry-join=127.0.0.1:{}", free_port());
+        let retry_join_flag = format!("-retry-join=127.0.0.1:{}", reserve_port());
         let args = [&*retry_join_flag, "-retry-interval=1s", "-retry-max=2"];
-        let rpc_and_gossip_ports = (free_port(), free_port());
+        let rpc_and_gossip_ports = (reserve_port(), reserve_port());
         let started_at = Instant::now();
         let mut agent = Agent::spawn_on_ports(self.kind, &args, rpc_and_gossip_ports);
         let exit_status = wait_for_exit(&mut agent);

@@ -24,7 +24,7 @@ use super::encryption::{EncryptionVersion, KeyringCiphers};
 use super::keyring::Keyring;
 use super::message::MessageType;
 use crate::util::msgpack;
-use crate::util::msgpack::RawWriter;
+use crate::util::msgpack::LegacyWriter;
 use crate::util::msgpack::value::{Bytes, nil_as_default};
 
 /// The default packet size, in bytes. With the 40-byte IPv6 header and the 8-byte UDP header, a packet fits the
@@ -275,7 +275,7 @@ pub(in crate::gossip) fn compress(message: &[u8], cache_tables: bool) -> Option<
 fn wrap_compressed(lzw_data: &[u8], original_len: usize) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(lzw_data.len() + COMPRESSED_HEADER_BYTES);
     out.push(MessageType::Compress as u8);
-    let mut writer = RawWriter(&mut out);
+    let mut writer = LegacyWriter(&mut out);
     writer.map(2).static_str("Algo").uint(ALGORITHM_LZW.into());
     writer.static_str("Buf").bytes(lzw_data);
     (out.len() < original_len).then_some(out)
@@ -443,7 +443,7 @@ mod tests {
             .encode(message)
             .unwrap();
         let mut body = b"\x82\xa4Algo\x00\xa3Buf".to_vec();
-        RawWriter(&mut body).bytes(&lzw_data);
+        LegacyWriter(&mut body).bytes(&lzw_data);
         body
     }
 

@@ -18,7 +18,7 @@
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::util::msgpack::RawWriter;
+use crate::util::msgpack::LegacyWriter;
 use crate::util::msgpack::value::Bytes;
 
 /// The registry of record types. `docs/protocol.md` specifies each value and the messages that carry it.
@@ -153,7 +153,7 @@ impl<'a> Extensions<'a> {
     }
 
     /// Appends the map entry, if there is one. Call it last, since map keys are sorted.
-    pub(crate) fn write(self, writer: &mut RawWriter<'_>) {
+    pub(crate) fn write(self, writer: &mut LegacyWriter<'_>) {
         if let Some(encoded) = self.0 {
             writer.static_str("X").bytes(encoded);
         }

@@ -25,7 +25,7 @@ pub struct BroadcastOptions {
     pub token: Option<BroadcastToken>,
     /// Whether to send the message directly to all members before gossiping it. This is for
     /// messages that originate at this node.
-    pub direct: bool,
+    pub is_direct: bool,
     /// The broadcast is not transmitted after this time.
     pub deadline: Option<Instant>,
 }

@@ -87,7 +87,7 @@ impl Disseminator {
         let subject = broadcast.subject.as_ref();
         let replaced = subject.and_then(|subject| self.direct_sender.remove(kind, subject));
         let replaced = replaced.inspect(|replaced| emit_broadcast_done(cx, replaced));
-        let is_direct = options.direct
+        let is_direct = options.is_direct
             || replaced.is_some()
             || self.hub_detector.is_hub(cx.now) && self.has_direct_send_capacity(cx, members, kind);
         if is_direct && !is_alone {

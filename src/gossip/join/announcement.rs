@@ -63,7 +63,7 @@ pub(crate) struct JoinAnnouncer {
 
 impl JoinAnnouncer {
     /// Announces this node to the members, if this was its first successful join.
-    pub(crate) fn handle_joined(&mut self, cx: &mut GossipContext, members: &Membership) {
+    pub(crate) fn announce_first_join(&mut self, cx: &mut GossipContext, members: &Membership) {
         if members.live_peer_count > 0 && self.phase == AnnouncementPhase::BeforeJoin {
             self.phase = AnnouncementPhase::Announced;
             // Skip the members whose implementation is known. The implementation is learned from a member's own

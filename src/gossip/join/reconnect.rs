@@ -369,7 +369,7 @@ impl Reconnector {
     /// whole cluster.
     pub(crate) fn handle_ack(cx: &mut GossipContext, name: &str, addr: SocketAddr) {
         cx.challenges
-            .cancel(|purpose, _| matches!(purpose, ChallengePurpose::Reconnect));
+            .cancel_matching(|purpose, _| matches!(purpose, ChallengePurpose::Reconnect));
         info!("serf: attempting reconnect to {name} {addr}");
         cx.queue_action(GossipAction::Join(
             ReconnectReason::Member,

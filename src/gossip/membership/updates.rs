@@ -420,7 +420,7 @@ impl Gossip {
         let is_changed = self.members.set_meta(meta);
         let options = BroadcastOptions {
             token: Some(token),
-            direct: true,
+            is_direct: true,
             ..BroadcastOptions::default()
         };
         self.broadcast_alive(LOCAL_ID, options);
@@ -509,7 +509,7 @@ impl Gossip {
                 .to_bytes();
         let options = BroadcastOptions {
             token,
-            direct: true,
+            is_direct: true,
             ..BroadcastOptions::default()
         };
         self.queue_membership_broadcast(LOCAL_ID, leave, options);

@@ -126,7 +126,7 @@ impl UpdateValidator {
         start_at: Instant,
         conflicting_addr: SocketAddr,
     ) {
-        cx.challenges.cancel(|purpose, scheduled_at| {
+        cx.challenges.cancel_matching(|purpose, scheduled_at| {
             matches!(purpose, ChallengePurpose::NameConflict) && scheduled_at > Some(start_at)
         });
         self.ensure_challenge(
@@ -212,7 +212,7 @@ impl UpdateValidator {
     /// leaving.
     pub(crate) fn stop(&mut self, cx: &mut GossipContext) {
         self.is_stopped = true;
-        cx.challenges.cancel(|purpose, _| {
+        cx.challenges.cancel_matching(|purpose, _| {
             !matches!(
                 purpose,
                 ChallengePurpose::Probe | ChallengePurpose::Relay(_)

@@ -178,7 +178,7 @@ fn query_that_expires_while_queued_is_not_sent() {
         fixture.send_direct(&[0; 1000]);
         fixture.advance(Duration::ZERO);
         let options = BroadcastOptions {
-            direct,
+            is_direct: direct,
             deadline: Some(fixture.now),
             ..BroadcastOptions::default()
         };
@@ -200,7 +200,7 @@ fn newer_broadcast_with_same_subject_replaces_queued_direct_send() {
     for (message, direct) in [(b"old", true), (b"new", false)] {
         let options = BroadcastOptions {
             subject: Some("me".into()),
-            direct,
+            is_direct: direct,
             ..BroadcastOptions::default()
         };
         let now = fixture.now;

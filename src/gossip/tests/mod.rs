@@ -144,7 +144,7 @@ impl Fixture {
     /// Broadcasts a user event by direct send, which transmits it to every member instead of gossiping it.
     fn send_direct(&mut self, message: &[u8]) {
         let options = BroadcastOptions {
-            direct: true,
+            is_direct: true,
             ..BroadcastOptions::default()
         };
         self.gossip

@@ -159,7 +159,7 @@ fn oversized_broadcast_uses_streams_instead_of_fragments() {
         let (token, now) = (BroadcastToken(4), fixture.now);
         let options = BroadcastOptions {
             token: Some(token),
-            direct,
+            is_direct: direct,
             ..BroadcastOptions::default()
         };
         let large_message = &[7; 5000];
@@ -193,7 +193,7 @@ fn drain_opened_streams(fixture: &mut Fixture) -> Vec<(StreamId, SocketAddr)> {
 fn large_broadcast_reaches_all_with_bounded_concurrency() {
     let mut fixture = Fixture::with_unprobed_peers(100);
     let options = BroadcastOptions {
-        direct: true,
+        is_direct: true,
         ..BroadcastOptions::default()
     };
     let (now, large_message) = (fixture.now, &[7; 5000]);

@@ -60,7 +60,7 @@ impl Gossip {
         } else {
             cx.emit(GossipEvent::DelegateRequest(
                 stream,
-                DelegateRequestEvent::Received(request),
+                DelegateRequestEvent::RequestReceived(request),
             ));
         }
     }

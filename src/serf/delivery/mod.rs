@@ -470,16 +470,16 @@ impl EventDelivery {
             DelegateRequestEvent::Connected => {
                 sync_scheduler.handle_connected(cx, inbox, history, stream)
             }
-            DelegateRequestEvent::Received(_) if self.is_stopped => {
+            DelegateRequestEvent::RequestReceived(_) if self.is_stopped => {
                 cx.gossip
                     .reject_delegate_request(cx.now, stream, "the node is shutting down");
             }
-            DelegateRequestEvent::Received(message) => {
+            DelegateRequestEvent::RequestReceived(message) => {
                 sync_scheduler.handle_request(cx, inbox, history, stream, &message)
             }
-            DelegateRequestEvent::Responded(_) | DelegateRequestEvent::Failed
+            DelegateRequestEvent::ResponseReceived(_) | DelegateRequestEvent::Failed
                 if self.is_stopped => {}
-            DelegateRequestEvent::Responded(response) => {
+            DelegateRequestEvent::ResponseReceived(response) => {
                 sync_scheduler.handle_response(cx, inbox, history, stream, Some(&response))
             }
             DelegateRequestEvent::Failed => {

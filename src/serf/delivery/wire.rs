@@ -13,7 +13,7 @@ use crate::gossip::codec::message::NODE_NAME_BYTES_MAX;
 use crate::serf::challenge_payload::{MinLamportTimes, QUERY_SAMPLES_MAX, QuerySample};
 use crate::serf::message::uint_extensions::{push_uint_extension, read_uints};
 use crate::util::lossless;
-use crate::util::msgpack::RawWriter;
+use crate::util::msgpack::LegacyWriter;
 use crate::util::msgpack::frame::split_text;
 
 /// Higher sequence numbers are invalid, which rules out overflow.
@@ -207,7 +207,7 @@ struct SyncItemWriter {
 impl SyncItemWriter {
     fn push(&mut self, item_type: u8, uints: &[u64], trailing_bytes: Option<&[u8]>) {
         self.content.clear();
-        let mut writer = RawWriter(&mut self.content);
+        let mut writer = LegacyWriter(&mut self.content);
         for uint in uints {
             writer.uint(*uint);
         }
@@ -215,7 +215,7 @@ impl SyncItemWriter {
             writer.bytes(trailing_bytes);
         }
         self.out.push(item_type);
-        RawWriter(&mut self.out).bytes(&self.content);
+        LegacyWriter(&mut self.out).bytes(&self.content);
     }
 }
 

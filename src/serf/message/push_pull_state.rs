@@ -18,7 +18,7 @@ use super::{DecodeError, UserEventMessage, message_body};
 use crate::gossip::codec::extension::Extensions;
 use crate::util::lossless;
 use crate::util::msgpack;
-use crate::util::msgpack::RawWriter;
+use crate::util::msgpack::LegacyWriter;
 use crate::util::msgpack::frame::{FrameScanner, parse_item_header, split_text};
 
 /// Maximum number of events that are read from a state. This equals the capacity of the deduplication index, and
@@ -87,7 +87,7 @@ impl PushPullMessage<'_> {
     /// Appends the encoded message, including its type byte.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(Self::TYPE);
-        let mut writer = RawWriter(out);
+        let mut writer = LegacyWriter(out);
         writer.map(6 + self.extensions.map_entry_count());
         self.extensions.write(&mut writer);
         writer.static_str("EventLTime").uint(self.event_ltime);

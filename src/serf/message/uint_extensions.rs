@@ -6,7 +6,7 @@
 use rmp::decode::read_int;
 
 use crate::gossip::codec::extension::ExtensionType;
-use crate::util::msgpack::RawWriter;
+use crate::util::msgpack::LegacyWriter;
 
 /// Appends a record whose value is `uints`. At most 28 integers fit, because an integer takes up to 9 bytes and a
 /// value at most 255.
@@ -19,7 +19,7 @@ pub(in crate::serf) fn push_uint_extension(
     out.extend_from_slice(&[extension_type.into(), 0]);
     let value_start = out.len();
     for uint in uints {
-        RawWriter(out).uint(*uint);
+        LegacyWriter(out).uint(*uint);
     }
     let value_len = out.len() - value_start;
     debug_assert!(u8::try_from(value_len).is_ok());

@@ -94,7 +94,10 @@ fn apply_filters(
                     candidates.retain(|member| names.contains(&*lossless::to_bytes(&member.name)));
                 }
             },
-            DecodedFilter::Tag(TagFilter { tag, expression }) => {
+            DecodedFilter::Tag(TagFilter {
+                tag,
+                pattern: expression,
+            }) => {
                 let regex = GoRegex::compile(&expression, Anchoring::None, budget)?;
                 let mut matches_tag_filter = |tags: &Tags| {
                     budget.charge_steps(STEPS_PER_TAG * tags.len())?;

@@ -81,9 +81,9 @@ fn convert_to_legacy_encoding(out: &mut Vec<u8>, start: usize) {
     rewrite_items(out, start, |out, item| {
         let mut bytes = item;
         if let Ok((text, _)) = rmp::decode::read_str_from_slice(item) {
-            RawWriter(out).text(text);
+            LegacyWriter(out).text(text);
         } else if rmp::decode::read_bin_len(&mut bytes).is_ok() {
-            RawWriter(out).bytes(bytes);
+            LegacyWriter(out).bytes(bytes);
         } else {
             out.extend_from_slice(item);
         }
@@ -124,9 +124,9 @@ pub fn write_text(out: &mut Vec<u8>, text: &str) {
 /// The output matches go-msgpack with its default settings, which memberlist and Serf use. That library encodes a
 /// struct as a map with sorted keys, so callers must write fields in sorted order.
 #[derive(Debug)]
-pub struct RawWriter<'a>(pub &'a mut Vec<u8>);
+pub struct LegacyWriter<'a>(pub &'a mut Vec<u8>);
 
-impl RawWriter<'_> {
+impl LegacyWriter<'_> {
     /// Writes a map header, which must be followed by `entry_count` key-value pairs.
     pub fn map(&mut self, entry_count: usize) -> &mut Self {
         // Here and below, writing to a `Vec` cannot fail.
@@ -236,7 +236,7 @@ mod tests {
     fn legacy_writer_uses_fixraw_raw16_and_raw32_headers() {
         let header_for_len = |len: usize| {
             let mut out = Vec::new();
-            RawWriter(&mut out).bytes(&vec![0; len]);
+            LegacyWriter(&mut out).bytes(&vec![0; len]);
             out.truncate(out.len() - len);
             out
         };

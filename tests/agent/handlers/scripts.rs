@@ -13,7 +13,7 @@ use serfling::client::{Client, QueryReply};
 use serfling::model::QueryRequest;
 
 use super::{fetch_handler_stat, read_lossy};
-use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
 use crate::common::raw::RawClient;
 use crate::common::{TEST_TIMEOUT, wait_for};
 
@@ -52,7 +52,7 @@ fn start_agent(
         std::fs::write(&path, content).unwrap();
         std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).unwrap();
     }
-    let (rpc_port, gossip_port) = (free_port(), free_port());
+    let (rpc_port, gossip_port) = (reserve_port(), reserve_port());
     let shell_prelude = format!(
         "cd {}; export SERF={} RPC=127.0.0.1:{rpc_port}; {shell_prelude}",
         dir.path().display(),
@@ -67,7 +67,7 @@ fn start_agent(
         .map(|handler| format!("-event-handler={handler}"));
     let flags: Vec<String> = flags.collect();
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-    Agent::start_with_options(dir, kind, &flags, launch_options, (rpc_port, gossip_port))
+    Agent::start_in_dir(dir, kind, &flags, launch_options, (rpc_port, gossip_port))
 }
 
 /// Sends a query and returns the first response, or `None` if the query times out without one.

@@ -50,7 +50,7 @@ fn decode_errors_describe_invalid_input() {
 fn versions_must_be_six_bytes_or_empty() {
     let decode_versions = |version_bytes: &[u8]| {
         let mut bytes = b"\x04\x81\xa3Vsn".to_vec();
-        RawWriter(&mut bytes).bytes(version_bytes);
+        LegacyWriter(&mut bytes).bytes(version_bytes);
         match GossipMessage::decode(&bytes) {
             Ok(GossipMessage::Update(update)) => Ok(update.versions),
             Ok(unexpected) => panic!("{unexpected:?}"),

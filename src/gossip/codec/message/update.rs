@@ -19,7 +19,7 @@ use crate::gossip::codec::extension::{ExtensionType, Extensions};
 use crate::gossip::diagnostics::journal::TcpOutcome;
 use crate::model::VersionRange;
 use crate::util::lossless;
-use crate::util::msgpack::RawWriter;
+use crate::util::msgpack::LegacyWriter;
 use crate::util::msgpack::frame::split_text;
 use crate::util::msgpack::value::nil_as_default;
 
@@ -256,11 +256,11 @@ impl<'a> MembershipUpdate<'a> {
 
     /// Appends the update as a node in a push/pull, which has no type byte.
     pub fn encode_push_pull_node(&self, out: &mut Vec<u8>) {
-        self.encode_node_fields(RawWriter(out), NodeEncoding::PushPullNode);
+        self.encode_node_fields(LegacyWriter(out), NodeEncoding::PushPullNode);
     }
 
     /// Writes the map of an alive message or of a push/pull node.
-    fn encode_node_fields(&self, mut writer: RawWriter<'_>, encoding: NodeEncoding) {
+    fn encode_node_fields(&self, mut writer: LegacyWriter<'_>, encoding: NodeEncoding) {
         let is_push_pull = encoding == NodeEncoding::PushPullNode;
         let is_serfling = self.extensions.is_serfling;
         // Six fields are always present. `State` and the extension key `X` add one each.
@@ -393,7 +393,7 @@ mod tests {
             };
             let mut bytes = Vec::new();
             let encoding = if is_push_pull { NodeEncoding::PushPullNode } else { NodeEncoding::AliveMessage };
-            update.encode_node_fields(RawWriter(&mut bytes), encoding);
+            update.encode_node_fields(LegacyWriter(&mut bytes), encoding);
             prop_assert_eq!(MembershipUpdate::decode_canonical(&bytes), Some((update, &b""[..])));
             if let Some((index, byte)) = mutation {
                 let index = index.index(bytes.len());

@@ -12,7 +12,7 @@ use super::super::message::{
 };
 use super::super::packet::PACKET_BYTES_MAX;
 use super::*;
-use crate::util::msgpack::RawWriter;
+use crate::util::msgpack::LegacyWriter;
 
 fn plain_config() -> EnvelopeConfig {
     EnvelopeConfig {
@@ -122,9 +122,9 @@ fn malformed_node_does_not_affect_other_nodes() {
     };
     header.encode(&mut bytes);
     left_node("a").encode_push_pull_node(&mut bytes);
-    RawWriter(&mut bytes).map(1).static_str("State").uint(9);
+    LegacyWriter(&mut bytes).map(1).static_str("State").uint(9);
     let oversized_meta = vec![0; MESSAGE_BYTES_MAX];
-    RawWriter(&mut bytes)
+    LegacyWriter(&mut bytes)
         .map(1)
         .static_str("Meta")
         .bytes(&oversized_meta);
@@ -326,7 +326,7 @@ fn endless_stream_hits_size_limit() {
     header.encode(&mut bytes);
     reader.handle_received(&envelope, &bytes).unwrap();
     let mut node = Vec::new();
-    RawWriter(&mut node)
+    LegacyWriter(&mut node)
         .map(1)
         .static_str("Meta")
         .bytes(&[0; 60_000]);
