@@ -50,7 +50,8 @@ pub(crate) fn run(
             }
         }
         let cluster = server.node().cluster();
-        // Abstain until the node has joined. The first node of a cluster has no seeds, so it does not wait here.
+        // Abstain until the node has joined and any conflict over its name is settled. The first node of a cluster has
+        // no seeds, so it does not wait here.
         if !cluster.has_found_cluster() {
             continue;
         }

@@ -86,8 +86,8 @@ impl PeerDiscovery {
     /// Reopens the multicast sockets after the host's addresses have changed, and returns them for the caller to
     /// register.
     ///
-    /// Reopening is always necessary, because an interface that disappeared has lost its multicast group
-    /// memberships. If the interface or the advertised address has changed, the mDNS state is reset too.
+    /// Reopening is always necessary, because the interface may have disappeared and returned, losing its multicast
+    /// group memberships. If the interface or the advertised address has changed, the mDNS state is reset too.
     pub(super) fn handle_address_change(
         &mut self,
         config: &Config,
@@ -147,16 +147,16 @@ impl PeerDiscovery {
         discovered_addrs: Vec<SocketAddr>,
         serf: &mut Serf,
     ) {
-        let mut known_addrs = HashSet::new();
+        let mut excluded_addrs = HashSet::new();
         serf.visit_members(&mut |member| {
             if member.status == MemberStatus::Alive {
-                known_addrs.insert(member.socket_addr());
+                excluded_addrs.insert(member.socket_addr());
             }
         });
-        known_addrs.extend(self.pending_joins.values().flatten());
+        excluded_addrs.extend(self.pending_joins.values().flatten());
         let candidates = discovered_addrs
             .into_iter()
-            .filter(|addr| !known_addrs.contains(addr));
+            .filter(|addr| !excluded_addrs.contains(addr));
         // Sample at random, because an attacker could otherwise crowd out the real nodes by sending spoofed responses
         // first.
         let sample = candidates.sample(&mut system_random(), JOINS_PER_ROUND_MAX);

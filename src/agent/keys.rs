@@ -62,7 +62,7 @@ fn unused_keyring_warning(config: &Config) -> Option<String> {
 }
 
 /// Combines the saved keyring with `configured_key`. Warns if that key has replaced the saved keys, and logs if it is
-/// ignored because the cluster has rotated it out.
+/// ignored because the cluster has rotated it out. Fails with `KeyNotInKeyring` if [`Keyring::reconcile`] rejects it.
 fn reconcile_with_encrypt_key(
     saved_keyring: Keyring,
     configured_key: EncryptionKey,
@@ -90,7 +90,7 @@ fn reconcile_with_encrypt_key(
 ///
 /// Returns the path to which later key changes should be saved, or `None` if there is no such path or it cannot be
 /// written.
-pub(super) fn persist_keyring(config: &Config, keyring: &Keyring) -> Option<PathBuf> {
+pub(super) fn prepare_keyring_file(config: &Config, keyring: &Keyring) -> Option<PathBuf> {
     let path = config.settings.keyring_path()?;
     if config.encrypt_key.is_none() {
         return Some(path);
@@ -122,8 +122,8 @@ fn read_keyring(path: &Path) -> Result<Keyring, StartError> {
                     .to_owned()
             }
             io::ErrorKind::PermissionDenied => {
-                let chown_command = chown_advice(path).unwrap_or_default();
-                format!("; the agent's user needs read and write permission{chown_command}")
+                let chown_suffix = chown_advice(path).unwrap_or_default();
+                format!("; the agent's user needs read and write permission{chown_suffix}")
             }
             _ => String::new(),
         };

@@ -49,7 +49,7 @@ pub(super) fn prepare_node(config: &mut Config) -> Result<PreparedNode, StartErr
     let gossip_port = bind_gossip_port(resolve_bind_addr(config)?)?;
     let keyring_file = keyring
         .as_ref()
-        .and_then(|keyring| keys::persist_keyring(config, keyring));
+        .and_then(|keyring| keys::prepare_keyring_file(config, keyring));
     let is_encrypted = keyring.is_some();
     let bind_ip = gossip_port.local_addr().ip();
     let mut serf_config = build_serf_config(config, keyring, tags, gossip_port.local_addr())?;

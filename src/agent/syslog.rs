@@ -101,7 +101,7 @@ impl Syslog {
         }
     }
 
-    /// Sends a datagram, reconnecting once on failure. Returns whether syslog accepted the datagram.
+    /// Sends a datagram, reconnecting once on any error but a full buffer. Returns whether syslog accepted it.
     fn try_send_datagram(&mut self, now: &ZonedTime, level: Level, message: &str) -> bool {
         // `Level` counts from 1 (error) to 5 (trace). Serf's `levelPriority` maps these to the severities 3 to 7.
         let severity = level as u8 + 2;

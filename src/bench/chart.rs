@@ -7,8 +7,8 @@ use std::fmt;
 
 const CHART_WIDTH: f64 = 860.0;
 const CHART_HEIGHT: f64 = 440.0;
-/// The left edge of the plot area. All positions are in pixels from the top left corner, and the legend is to the
-/// right of the plot area.
+
+// The edges of the plot area, in pixels from the top left corner. The legend is to the right of the plot area.
 const PLOT_LEFT: f64 = 76.0;
 const PLOT_RIGHT: f64 = 640.0;
 const PLOT_TOP: f64 = 48.0;
@@ -100,7 +100,7 @@ fn format_tick_label(tick: f64, units: [&str; 3]) -> String {
     }
 }
 
-/// Writes an SVG `content` element, escaping its content.
+/// Writes an SVG `text` element, escaping its content.
 fn write_text(
     f: &mut fmt::Formatter<'_>,
     x: f64,
@@ -171,10 +171,10 @@ impl fmt::Display for LatencyChart {
             .zip(0..)
         {
             let legend_y = PLOT_TOP + 8.0 + 22.0 * f64::from(legend_row);
-            let mut polyline = String::new();
+            let mut polyline_points = String::new();
             for (x, y) in series.drawable_points() {
                 let (x, y) = (x_axis.to_pixel(x), y_axis.to_pixel(y));
-                polyline += &format!("{x:.1},{y:.1} ");
+                polyline_points += &format!("{x:.1},{y:.1} ");
                 writeln!(
                     f,
                     r#"<circle cx="{x:.1}" cy="{y:.1}" r="3" fill="{color}"/>"#
@@ -184,7 +184,7 @@ impl fmt::Display for LatencyChart {
             writeln!(
                 f,
                 r#"<polyline points="{}" {stroke}/>"#,
-                polyline.trim_end()
+                polyline_points.trim_end()
             )?;
             writeln!(
                 f,

@@ -408,7 +408,7 @@ pub struct BenchReport {
     /// The results per workload, if the mix has several.
     #[serde(rename = "parts", skip_serializing_if = "Vec::is_empty")]
     pub workloads: Vec<WorkloadStats>,
-    /// The results per interval. The last interval includes the drain.
+    /// The results per interval. The last interval includes the wait for outstanding responses.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub intervals: Vec<PeriodStats>,
     /// Conditions that may have distorted the results.

@@ -136,7 +136,7 @@ impl Client {
     /// Returns a [`ClientError`] if the request cannot be sent.
     pub fn begin_stats(&mut self) -> Result<RequestHandle<AgentStats>> {
         self.begin_call(Command::Stats, NO_BODY, |response| {
-            let sections: StatsResponse<'_> = response.error_for_status()?.decode_body()?;
+            let sections: StatsResponse<'_> = response.check_error()?.decode_body()?;
             let into_owned_pair =
                 |(key, value): (Text<'_>, Text<'_>)| (key.into_owned(), value.into_owned());
             let sections = sections.into_iter().map(|(name, values)| {
@@ -166,7 +166,7 @@ impl Client {
         let node = Text::new(node);
         let request = CoordinateRequest { node };
         self.begin_call(Command::GetCoordinate, Some(&request), |response| {
-            let CoordinateResponse { coord, ok } = response.error_for_status()?.decode_body()?;
+            let CoordinateResponse { coord, ok } = response.check_error()?.decode_body()?;
             Ok(ok.then(|| coord.into_owned()))
         })
     }
@@ -272,7 +272,7 @@ impl Client {
     /// Returns a [`ClientError`] if the request fails.
     pub fn leave(&mut self) -> Result<LeaveOutcome> {
         let handle = self.begin_call(Command::Leave, NO_BODY, |response| {
-            let header: LeaveResponseHeader<'_> = response.error_for_status()?.decode_body()?;
+            let header: LeaveResponseHeader<'_> = response.check_error()?.decode_body()?;
             let unconfirmed_events = header.unconfirmed_events;
             Ok(LeaveOutcome { unconfirmed_events })
         })?;
@@ -476,7 +476,7 @@ impl AgentMessage {
     }
 
     /// Returns `self` on success, or the agent's error if the header carries one.
-    fn error_for_status(&self) -> Result<&Self> {
+    fn check_error(&self) -> Result<&Self> {
         match &self.error {
             Some(error) => Err(ClientError::Agent(error.clone())),
             None => Ok(self),
@@ -491,12 +491,12 @@ fn to_text_map<'a>(pairs: &[(&'a str, &'a str)]) -> TextMap<'a> {
 
 /// Decodes a response that has no body, and therefore reports only success or an error.
 fn decode_empty(response: &AgentMessage) -> Result<()> {
-    response.error_for_status().map(drop)
+    response.check_error().map(drop)
 }
 
 /// Decodes a member list. Fails if any member has an invalid address.
 fn decode_members(response: &AgentMessage) -> Result<Vec<Member>> {
-    let MembersResponse { members } = decode(&response.error_for_status()?.body)?;
+    let MembersResponse { members } = decode(&response.check_error()?.body)?;
     let invalid_address_error =
         |name: &str| ClientError::Protocol(format!("member '{name}' has no valid address"));
     let members = members.into_iter().map(|member| {

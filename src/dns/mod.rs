@@ -7,8 +7,8 @@
 //! | `all.serf`, `self.serf` | all members; this node |
 //! | `4.3.2.1.in-addr.arpa` | members at this address |
 //!
-//! Responses include only live members, in random order. A and AAAA records hold their addresses, and TXT records hold
-//! their tags. SRV records take the port from the `port` tag, or from `port_http` if the name is prefixed with
+//! Responses include only alive members, in random order. A and AAAA records hold their addresses, and TXT records
+//! hold their tags. SRV records take the port from the `port` tag, or from `port_http` if the name is prefixed with
 //! `_http._tcp.`. With such a prefix, members that have ports only for other services are excluded. The `name` module
 //! describes how names are encoded.
 //!
@@ -52,7 +52,7 @@ pub const AMPLIFICATION_FACTOR_MAX: usize = 8;
 /// Maximum length of the domain, in bytes. The rest of a name's 255 bytes is left for the member's name.
 const DOMAIN_BYTES_MAX: usize = 100;
 /// The SOA refresh, retry and expire times. They only matter to secondary servers, and this zone has none.
-const SOA_SECONDARY_INTERVAL: Ttl = Ttl::HOUR;
+const SOA_REFRESH_RETRY_EXPIRE: Ttl = Ttl::HOUR;
 /// The priority of every SRV record. No member is preferred over another (RFC 2782).
 const SRV_PRIORITY: u16 = 1;
 
@@ -344,9 +344,9 @@ impl DnsServer {
             server,
             mailbox,
             serial,
-            SOA_SECONDARY_INTERVAL,
-            SOA_SECONDARY_INTERVAL,
-            SOA_SECONDARY_INTERVAL,
+            SOA_REFRESH_RETRY_EXPIRE,
+            SOA_REFRESH_RETRY_EXPIRE,
+            SOA_REFRESH_RETRY_EXPIRE,
             self.ttl,
         ))
     }

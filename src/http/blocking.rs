@@ -5,7 +5,7 @@
 //! timer fires, and then either completes or keeps waiting.
 //!
 //! Invariants:
-//! - A list's index differs from that of every earlier state, including states from earlier runs.
+//! - A list's index differs from that of every earlier state, and with high probability from those of earlier runs.
 //! - A disconnected client has no pending wait.
 
 use std::collections::{BTreeSet, HashMap};
@@ -146,7 +146,7 @@ impl ParkedRequests {
         self.wakeup_queue.first().map(|(wake_at, _)| *wake_at)
     }
 
-    /// Schedules the clients whose requests need to be reevaluated.
+    /// Wakes the clients whose requests need to be reevaluated.
     pub(super) fn wake(
         &mut self,
         now: Instant,

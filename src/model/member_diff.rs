@@ -23,7 +23,8 @@ pub struct MemberDiffer(SlabMap<NodeName, Member>);
 
 impl MemberDiffer {
     /// Compares `members` with the previous list and stores them for the next call. Returns an event for each member
-    /// that has changed. On the first call, every member counts as changed.
+    /// that has changed, which is `Reap` if the member is no longer listed. On the first call, every member counts as
+    /// changed.
     pub fn compare(&mut self, members: Vec<Member>) -> Vec<(MemberEventKind, Member)> {
         let mut old_members = std::mem::take(&mut self.0);
         let mut changes = Vec::new();

@@ -180,7 +180,7 @@ impl RpcServer {
             sessions.connections.account_external_bytes(0, record_bytes);
             self.query_pacer.hold(request, record);
         } else {
-            self.record_drops(sessions, request, 1);
+            self.count_dropped_records(sessions, request, 1);
         }
     }
 
@@ -229,7 +229,7 @@ impl RpcServer {
     }
 
     /// Drops the held-back records of a disconnected client.
-    pub(super) fn drop_paced_records(&mut self, sessions: &mut Sessions, client: SessionId) {
+    pub(super) fn drop_held_records(&mut self, sessions: &mut Sessions, client: SessionId) {
         let held_bytes = self.query_pacer.remove_client(client);
         sessions.connections.account_external_bytes(held_bytes, 0);
     }

@@ -83,7 +83,7 @@ impl RpcServer {
         self.unreported_drops
             .remove_where(|_, drops| drops.stream.session == id);
         self.monitors.remove_client(id);
-        self.drop_paced_records(sessions, id);
+        self.drop_held_records(sessions, id);
         self.update_monitor_gauge(sessions);
     }
 
@@ -275,7 +275,11 @@ impl RpcServer {
             };
             sessions.connections.stats.records += u64::from(queued_count);
             if queued_count < record_count {
-                self.record_drops(sessions, *subscriber, (record_count - queued_count).into());
+                self.count_dropped_records(
+                    sessions,
+                    *subscriber,
+                    (record_count - queued_count).into(),
+                );
             }
         }
         sessions.connections.finish_fan_out();
@@ -283,7 +287,7 @@ impl RpcServer {
     }
 
     /// Counts and logs records dropped for a client, and applies the overflow policy.
-    pub(super) fn record_drops(
+    pub(super) fn count_dropped_records(
         &mut self,
         sessions: &mut Sessions,
         subscriber: RequestId,
@@ -357,7 +361,7 @@ impl RpcServer {
             .connections
             .evict_records(target_bytes, budget_bytes / 4)
         {
-            self.record_drops(sessions, subscriber, evicted_count.into());
+            self.count_dropped_records(sessions, subscriber, evicted_count.into());
             sessions
                 .connections
                 .handle_records_evicted(subscriber.session);

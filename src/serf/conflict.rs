@@ -35,8 +35,7 @@ use crate::gossip::UdpConnectivity;
 use crate::model::{ClusterError, MemberStatus, NodeName, QueryId, QueryRequest};
 use crate::util::lossless;
 
-/// How long a node counts as just started. Where the older node wins a name conflict, uptimes are capped at this
-/// value.
+/// How long a node counts as just started. Also caps the uptime that decides a name conflict without voters.
 const STARTUP_PERIOD: Duration = Duration::from_secs(30);
 /// Tie-breaker when there are no voters: the node with the lower address waits this much longer before it pings the
 /// conflicting node, which by then has lost and exited.
@@ -53,8 +52,8 @@ enum BootstrapState {
     #[default]
     Complete,
     Searching,
-    /// A peer's push/pull state has been merged. Unless a seed responds first, any live member is reported in place
-    /// of a seed.
+    /// A peer's push/pull state has been merged. Unless a seed responds first, `Output::SeedReached` names any
+    /// live member instead.
     StateMerged,
     /// This seed or member has responded. It is reported as `Output::SeedReached` once any conflict over the local
     /// name is resolved.
@@ -65,21 +64,21 @@ enum BootstrapState {
 #[derive(Debug, Default, Clone, Copy)]
 struct VoteTally {
     /// Number of responses, including those from voters that know no node with the name.
-    total_count: u32,
+    response_count: u32,
     /// Number of votes for the local node.
-    local_count: u32,
+    local_vote_count: u32,
 }
 
 impl VoteTally {
     /// Whether the local node has lost: more than half of the `voter_count` eligible voters have responded without
     /// voting for it.
     const fn is_lost(self, voter_count: u32) -> bool {
-        !self.is_won() && self.total_count - self.local_count > voter_count / 2
+        !self.is_won() && self.response_count - self.local_vote_count > voter_count / 2
     }
 
     /// Whether more than half of the responses are for the local node.
     const fn is_won(self) -> bool {
-        self.local_count > self.total_count / 2
+        self.local_vote_count > self.response_count / 2
     }
 }
 
@@ -109,9 +108,9 @@ pub(super) struct NameConflictResolver {
 
 /// Bootstrap.
 impl NameConflictResolver {
-    /// Creates the initial state. `has_contacts` is set if the node has seeds, or members from a snapshot.
-    pub(super) fn new(has_contacts: bool) -> Self {
-        let bootstrap = if has_contacts {
+    /// Creates the initial state. `has_known_peers` is set if the node has seeds, or members from a snapshot.
+    pub(super) fn new(has_known_peers: bool) -> Self {
+        let bootstrap = if has_known_peers {
             BootstrapState::Searching
         } else {
             BootstrapState::Complete
@@ -210,8 +209,8 @@ impl NameConflictResolver {
     /// Starts resolving the conflict with the node at `conflicting_addr`, by a vote if there are other live members.
     ///
     /// Without voters, the older node wins: each node waits for as long as it has been running, up to
-    /// `STARTUP_PERIOD`, then pings the conflicting node and leaves on an ack. Between equally old nodes, the one with
-    /// the higher address pings first, and so loses.
+    /// `STARTUP_PERIOD`, then pings the conflicting node and leaves on an ack. The node with the lower address waits
+    /// `TIE_BREAK_DELAY` longer, so it wins if the uptimes differ by less than that.
     fn start_resolution(&mut self, cx: &mut SerfContext, members: &MemberManager) {
         let Some(conflicting_addr) = self.conflicting_addr else {
             return;
@@ -243,15 +242,16 @@ impl NameConflictResolver {
     ) {
         let name = &cx.config.name;
         let reason = if let VoteState::Lost(VoteTally {
-            total_count,
-            local_count,
+            response_count,
+            local_vote_count,
         }) = self.vote
         {
+            // The misspelling is Serf's.
             warn!(
-                "serf: minority in name conflict resolution, quiting [{local_count} / {total_count}]"
+                "serf: minority in name conflict resolution, quiting [{local_vote_count} / {response_count}]"
             );
             format!(
-                "another node at {conflicting_addr} has the name '{name}' ({local_count} of {total_count} votes were for this node)"
+                "another node at {conflicting_addr} has the name '{name}' ({local_vote_count} of {response_count} votes were for this node)"
             )
         } else if members.list.has_live_peer() {
             self.conflicting_addr = Some(conflicting_addr);
@@ -297,9 +297,11 @@ impl NameConflictResolver {
         match ConflictResponse::decode(payload) {
             Ok(response) => {
                 if let VoteState::Open(tally, votes_by_addr) = &mut self.vote {
-                    tally.total_count += 1;
+                    tally.response_count += 1;
                     match response.addr {
-                        Some(addr) if addr == cx.gossip.advertise_addr() => tally.local_count += 1,
+                        Some(addr) if addr == cx.gossip.advertise_addr() => {
+                            tally.local_vote_count += 1;
+                        }
                         Some(addr) => *votes_by_addr.entry(addr).or_default() += 1,
                         None => {}
                     }
@@ -334,11 +336,11 @@ impl NameConflictResolver {
             return cx.gossip.check_name_conflict(cx.now, winner_addr);
         }
         let VoteTally {
-            total_count,
-            local_count,
+            response_count,
+            local_vote_count,
         } = tally;
         info!(
-            "serf: {local_count} of {total_count} votes in name conflict resolution are for this node ({voter_count} eligible voters); keeping the name"
+            "serf: {local_vote_count} of {response_count} votes in name conflict resolution are for this node ({voter_count} eligible voters); keeping the name"
         );
         if tally.is_won() {
             self.finish_bootstrap(cx);
@@ -432,9 +434,9 @@ mod tests {
 
     #[test]
     fn losing_requires_majority_of_eligible_voters() {
-        let tally = |total_count, local_count| VoteTally {
-            total_count,
-            local_count,
+        let tally = |response_count, local_vote_count| VoteTally {
+            response_count,
+            local_vote_count,
         };
         assert!(tally(4, 1).is_lost(5));
         // The conflicting node has most of the responses, but no majority of the eligible voters.

@@ -11,11 +11,12 @@ use crate::cluster::Cluster;
 use crate::model::{DurationHistogram, Member, MemberStatus, StatKind, StatSpec, StatValue};
 use crate::util::lossless;
 
-/// The type of a metric. Histograms measure durations in seconds.
+/// The type of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MetricKind {
     Counter,
     Gauge,
+    /// A distribution of durations, in seconds.
     Histogram,
 }
 
@@ -203,8 +204,8 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
         });
     }
 
-    /// Adds member counts by status, and per-member series for up to `series_max` members.
-    fn add_members<C: Cluster>(&mut self, cluster: &C, series_max: usize) {
+    /// Adds member counts by status, and per-member series for up to `members_max` members.
+    fn add_members<C: Cluster>(&mut self, cluster: &C, members_max: usize) {
         let mut counts_by_status = MemberStatus::ALL.map(|_| 0);
         let (mut failed_members, mut live_members) = (Vec::new(), Vec::new());
         cluster.visit_members(&mut |member| {
@@ -216,7 +217,7 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
                 MemberStatus::Failed => &mut failed_members,
                 MemberStatus::Alive | MemberStatus::Leaving => &mut live_members,
             };
-            if group.len() < series_max {
+            if group.len() < members_max {
                 group.push(member.clone());
             }
         });
@@ -231,7 +232,7 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
         // Failed members go first, so that truncation drops live members.
         let mut members = failed_members;
         members.append(&mut live_members);
-        members.truncate(series_max);
+        members.truncate(members_max);
         self.add_member_series(cluster, &members);
     }
 

@@ -1,8 +1,8 @@
 //! The report that a member (the *reporter*) sends about the member being diagnosed (the *subject*), encoded as
 //! MessagePack.
 //!
-//! A report must fit in one query response, so the encoder drops records from the end of the list. Any host with the
-//! cluster's encryption key can respond, so the decoder truncates the list to the length that an honest member sends.
+//! A report must fit in one query response, so the encoder drops records that do not fit. Any host with the cluster's
+//! encryption key can respond, so the decoder truncates the records to the number that an honest member sends.
 //!
 //! A *summary* packs shortened reports about several subjects into one response, for `why` without a node name. Clocks
 //! are not synchronized, so every time is an age in milliseconds, relative to when the report was built.
@@ -48,7 +48,7 @@ pub(crate) struct Report {
     pub failures: FailureHistory,
     pub agent: AgentState,
     /// The reporter's journal entries about the subject. The latest record of each kind comes first, so that
-    /// truncation drops only repetitions.
+    /// truncation drops repetitions first.
     pub records: Vec<Record>,
 }
 

@@ -158,7 +158,7 @@ fn large_events_and_long_joins_stay_within_budget() {
     ] {
         let mut cases = [
             plaintext::CASES,
-            plaintext::FLOOD_CASES,
+            plaintext::SLOW_RECOVERY_CASES,
             simultaneous::CASES,
         ]
         .into_iter()
@@ -181,7 +181,7 @@ fn all_attacks_stay_within_8_mib_budget() {
         (PLAINTEXT, dns::CASES),
         (PLAINTEXT, simultaneous::CASES),
         (PLAINTEXT, plaintext::CASES),
-        (PLAINTEXT, plaintext::FLOOD_CASES),
+        (PLAINTEXT, plaintext::SLOW_RECOVERY_CASES),
         (ENCRYPTED, encrypted::CASES),
         (ENCRYPTED, members::CASES),
     ] {

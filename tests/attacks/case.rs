@@ -40,7 +40,7 @@ pub(crate) struct AttackCase {
     pub(crate) name: &'static str,
     /// How much memory may remain allocated after the attack in addition to `RETAINED_KIB_MAX`, in MiB. This covers
     /// state that is bounded but freed only later.
-    pub(crate) retained_mib_max: u64,
+    pub(crate) extra_retained_mib_max: u64,
     /// Sends the malicious traffic. A panic counts as a violation.
     pub(crate) attack: fn(&AttackCluster),
 }
@@ -154,7 +154,7 @@ impl AttackCase {
         } else {
             0
         };
-        let rss_kib_max = baseline_rss_kib + RETAINED_KIB_MAX + 1024 * self.retained_mib_max;
+        let rss_kib_max = baseline_rss_kib + RETAINED_KIB_MAX + 1024 * self.extra_retained_mib_max;
         let final_rss_kib = if is_still_running {
             wait_for_memory_release(victim, rss_kib_max)
         } else {

@@ -128,7 +128,7 @@ fn sample_attacks_do_not_stall_agent() {
         http::CASES,
         dns::CASES,
         plaintext::CASES,
-        plaintext::FLOOD_CASES,
+        plaintext::SLOW_RECOVERY_CASES,
         simultaneous::CASES,
     ];
     let cases: Vec<&AttackCase> = SAMPLE_CASE_NAMES
@@ -182,7 +182,7 @@ fn gossip_floods_do_not_stall_agent() {
     run_attack_cases(
         "floods on an unencrypted gossip port",
         PLAINTEXT,
-        plaintext::FLOOD_CASES,
+        plaintext::SLOW_RECOVERY_CASES,
     );
 }
 
@@ -298,7 +298,7 @@ fn serf_baseline_under_unencrypted_gossip_attacks() {
 #[test]
 #[ignore = "manual: run with `tests/task attacks --serf`"]
 fn serf_baseline_under_gossip_floods() {
-    print_serf_baseline("floods", PLAINTEXT, plaintext::FLOOD_CASES);
+    print_serf_baseline("floods", PLAINTEXT, plaintext::SLOW_RECOVERY_CASES);
 }
 
 #[test]

@@ -51,7 +51,7 @@ fn run_expecting_failure(address: &str, arguments: &[&str]) -> String {
 }
 
 /// Reads a counter, such as `sent` or `lost`, from a JSON report.
-fn report_count(report: &Value, counter_name: &str) -> u64 {
+fn read_counter(report: &Value, counter_name: &str) -> u64 {
     report[counter_name]
         .as_u64()
         .unwrap_or_else(|| panic!("{counter_name} in {report}"))
@@ -99,18 +99,18 @@ fn every_workload_runs_against_both_agents() {
             // Serf loses query responses, which are UDP packets, and drops bursts of events for subscribers.
             let is_lossy = matches!(workload, Workload::Query | Workload::FanOut);
             let is_loss_allowed = kind == AgentKind::GoSerf && is_lossy;
-            let lost_count = report_count(&report, "lost");
+            let lost_count = read_counter(&report, "lost");
             assert!(lost_count == 0 || is_loss_allowed, "{kind:?}: {report}");
             if workload == Workload::Idle {
-                assert_eq!(report_count(&report, "sent"), 0);
+                assert_eq!(read_counter(&report, "sent"), 0);
                 continue;
             }
-            assert_eq!(report_count(&report, "sent"), 200, "{kind:?}: {report}");
-            let response_count = report_count(&report, "answered");
-            let delivered_count = report_count(&report, "delivered");
+            assert_eq!(read_counter(&report, "sent"), 200, "{kind:?}: {report}");
+            let response_count = read_counter(&report, "answered");
+            let delivered_count = read_counter(&report, "delivered");
             if workload == Workload::FanOut {
                 assert_eq!(response_count, 200, "{kind:?}: {report}");
-                // Each of the 200 events is due at 3 subscribers.
+                // Each of the 200 events should be delivered to 3 subscribers.
                 assert_eq!(delivered_count + lost_count, 600, "{kind:?}: {report}");
             } else {
                 assert_eq!(response_count + lost_count, 200, "{kind:?}: {report}");
@@ -148,7 +148,7 @@ fn mixed_workload_reports_each_part_and_counts_log_lines() {
         let workload_reports = report["parts"].as_array().expect("one part per workload");
         let response_counts: Vec<u64> = workload_reports
             .iter()
-            .map(|workload_report| report_count(workload_report, "answered"))
+            .map(|workload_report| read_counter(workload_report, "answered"))
             .collect();
         assert_eq!(response_counts.len(), 5);
         assert!(response_counts.iter().all(|count| *count > 0), "{report}");
@@ -157,12 +157,12 @@ fn mixed_workload_reports_each_part_and_counts_log_lines() {
         assert!(members_count > 2 * fan_out_count, "{report}");
         assert_eq!(
             response_counts.iter().sum::<u64>(),
-            report_count(&report, "answered")
+            read_counter(&report, "answered")
         );
-        let delivered_count = report_count(&report, "delivered");
+        let delivered_count = read_counter(&report, "delivered");
         match kind {
             AgentKind::Serfling => {
-                assert_eq!(report_count(&report, "answered"), 300, "{report}");
+                assert_eq!(read_counter(&report, "answered"), 300, "{report}");
                 assert_eq!(delivered_count, fan_out_count * 2, "{report}");
             }
             // Serf loses some query responses and some events.
@@ -171,7 +171,7 @@ fn mixed_workload_reports_each_part_and_counts_log_lines() {
                 "{report}"
             ),
         }
-        assert!(report_count(&report, "log_lines") > 0, "{report}");
+        assert!(read_counter(&report, "log_lines") > 0, "{report}");
     }
 }
 
@@ -199,10 +199,10 @@ fn events_and_queries_are_measured_across_agents() {
         ];
         let event_report = run_for_json_report(&receiver_address, &load_flags);
         let (delivered_count, lost_count) = (
-            report_count(&event_report, "delivered"),
-            report_count(&event_report, "lost"),
+            read_counter(&event_report, "delivered"),
+            read_counter(&event_report, "lost"),
         );
-        // Each of the 20 events is due at both listeners.
+        // Each of the 20 events should be delivered to both listeners.
         assert_eq!(delivered_count + lost_count, 40, "{kind:?}: {event_report}");
         // The sending agent delivers all 20 events to its own listener, so any further delivery has crossed the
         // network.
@@ -218,8 +218,8 @@ fn events_and_queries_are_measured_across_agents() {
             &[&load_flags[..], &query_arguments].concat(),
         );
         let (response_count, lost_count) = (
-            report_count(&query_report, "answered"),
-            report_count(&query_report, "lost"),
+            read_counter(&query_report, "answered"),
+            read_counter(&query_report, "lost"),
         );
         assert!(
             response_count > 0 && response_count + lost_count >= 20,
@@ -237,7 +237,7 @@ fn join_workload_reaches_target_or_fails() {
     );
     let join_flag = format!("-join=127.0.0.1:{}", peer.gossip_port);
     let report = run_for_json_report(&rpc_address(&agent), &["-requests=3", &join_flag, "join"]);
-    assert_eq!(report_count(&report, "answered"), 3);
+    assert_eq!(read_counter(&report, "answered"), 3);
     let stderr = run_expecting_failure(&rpc_address(&agent), &["-join=127.0.0.1:1", "join"]);
     assert!(
         stderr.starts_with("Error: 1 error occurred:") && stderr.contains("refused"),
@@ -260,10 +260,10 @@ fn overload_loses_events_on_serf_but_not_on_serfling() {
     ];
     let report = run_for_json_report(&rpc_address(&agent), &arguments);
     let (delivered_count, lost_count) = (
-        report_count(&report, "delivered"),
-        report_count(&report, "lost"),
+        read_counter(&report, "delivered"),
+        read_counter(&report, "lost"),
     );
-    assert_eq!(report_count(&report, "answered"), 20_000);
+    assert_eq!(read_counter(&report, "answered"), 20_000);
     assert_eq!(delivered_count + lost_count, 20_000 * 50, "{report}");
     assert!(
         lost_count > 0,
@@ -274,8 +274,8 @@ fn overload_loses_events_on_serf_but_not_on_serfling() {
     let report = run_for_json_report(&rpc_address(&agent), &arguments);
     assert_eq!(
         (
-            report_count(&report, "delivered"),
-            report_count(&report, "lost")
+            read_counter(&report, "delivered"),
+            read_counter(&report, "lost")
         ),
         (20_000 * 50, 0)
     );
@@ -306,7 +306,7 @@ fn bench_supports_unix_sockets_and_auth_tokens() {
     let agent = Agent::start_with_config(AgentKind::Serfling, &[], Some(config));
     let arguments_with_token = ["-requests=50", "-rpc-auth=secret", "stats"];
     assert_eq!(
-        report_count(
+        read_counter(
             &run_for_json_report(&rpc_address(&agent), &arguments_with_token),
             "answered"
         ),
@@ -341,7 +341,7 @@ fn bench_supports_unix_sockets_and_auth_tokens() {
     for workload in ["members", "connect"] {
         let report =
             run_for_json_report(&unix_address, &["-clients=300", "-requests=1000", workload]);
-        assert_eq!(report_count(&report, "answered"), 1000);
+        assert_eq!(read_counter(&report, "answered"), 1000);
     }
     handle.stop();
     server_thread
@@ -556,7 +556,7 @@ fn comparison_histogram_covers_main_agent() {
         "stats",
     ];
     let run_reports = run_for_json_report(&rpc_address(&main_agent), &flags);
-    // The runs are limited by time, so their request counts tell them apart.
+    // The runs are limited by time, so their request counts differ and the total identifies the run.
     let histogram = std::fs::read_to_string(histogram_path).expect("failed to read the histogram");
     let last_row = histogram
         .lines()
@@ -566,7 +566,7 @@ fn comparison_histogram_covers_main_agent() {
         .split_whitespace()
         .nth(2)
         .and_then(|count| count.parse().ok());
-    assert_eq!(total_count, Some(report_count(&run_reports[0], "answered")));
+    assert_eq!(total_count, Some(read_counter(&run_reports[0], "answered")));
 }
 
 /// Starts a one-minute benchmark, and returns once it has printed its first interval.

@@ -13,6 +13,7 @@ fn members_watch_redraws_table_in_place() {
         let agent = Agent::start(kind, &[]);
         let mut terminal = Terminal::spawn(&["members", "-watch"], agent.rpc_port);
         terminal.wait_for_text(&["n1  ", "alive"]);
+        // This name sorts first, so the new row displaces the existing one.
         let _peer = Agent::join(AgentKind::Serfling, &agent, "n0");
         // The new table arrives line by line, so wait for all of its rows.
         terminal.wait_for_text(&["n0  ", "role=web", "n1  "]);
@@ -22,7 +23,8 @@ fn members_watch_redraws_table_in_place() {
     }
 }
 
-/// Standard output is redirected to a file, and must not contain the progress line that the terminal shows.
+/// Standard output is redirected to a file, and must not contain the progress line that the terminal shows. The
+/// terminal must not show it either once the command has completed.
 #[test]
 fn progress_line_goes_only_to_terminal_and_is_erased() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,8 +1,8 @@
 //! Seeded chaos testing of a simulated cluster.
 //!
 //! Clients connect, send requests, stall and disconnect. Nodes crash, restart, pause and leave. The network drops,
-//! delays and corrupts packets, and partitions. Invariants are checked after every event. Finally all faults stop,
-//! and the cluster must recover completely.
+//! delays and corrupts packets, and partitions. Invariants are checked after every simulation step. Finally all
+//! faults stop, and the cluster must recover completely.
 //!
 //! An *operator* is the simulated administrator who starts agents, issues joins and leaves, and rotates encryption
 //! keys. A *foreign* cluster is a second, unrelated cluster on the same network.
@@ -40,8 +40,8 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Simulated time between two rounds of random client actions and faults.
 const TICK: Duration = Duration::from_millis(100);
 
-/// The longest time that an event can take from one node to another without packet loss: 50 ms in the send queue plus
-/// 200 ms on the network.
+/// The longest time that a user event can take from one node to another without packet loss: 50 ms in the send queue
+/// plus 200 ms on the network.
 const TRANSIT_TIME_MAX: Duration = Duration::from_millis(250);
 
 /// The parameters of a chaos run. The seed also selects the `FaultProfile`.
@@ -256,7 +256,7 @@ impl ChaosRun {
         self.advance(20 * SECOND);
     }
 
-    /// Runs the simulation for `duration`, checking the invariants after every event, and then executes the deferred
+    /// Runs the simulation for `duration`, checking the invariants after every step, and then executes the deferred
     /// actions that are due.
     fn advance(&mut self, duration: Duration) {
         let deadline = self.sim.now + duration;
@@ -313,7 +313,7 @@ impl ChaosRun {
     }
 
     /// Returns `true` with the given probability.
-    fn flip_coin(&mut self, probability: f64) -> bool {
+    fn random_bool(&mut self, probability: f64) -> bool {
         self.rng.random::<f64>() < probability
     }
 
@@ -353,7 +353,7 @@ impl ChaosRun {
             }
             DeferredAction::Stop(id) if self.is_running(id) => {
                 self.kill_node(id.node);
-                if self.flip_coin(0.2) {
+                if self.random_bool(0.2) {
                     self.change_address(id.node);
                 }
                 let delay = self.pick_duration(5..=120);

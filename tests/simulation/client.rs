@@ -54,7 +54,7 @@ struct PendingRequest {
     stream_to_stop: Option<u64>,
 }
 
-/// An open subscription or query, to which the server sends records.
+/// A request for which the server keeps sending records. Open queries count as subscriptions too.
 #[derive(Debug)]
 pub(crate) enum Subscription {
     /// A stream of the node's events.
@@ -141,7 +141,7 @@ pub(crate) struct SimClient {
     /// Whether the client has stopped reading.
     pub(crate) is_stalled: bool,
     /// Whether the client has ever stopped reading, in which case records may have been dropped.
-    pub(crate) was_stalled: bool,
+    pub(crate) has_ever_stalled: bool,
 }
 
 impl SimClient {
@@ -155,7 +155,7 @@ impl SimClient {
             subscriptions: BTreeMap::new(),
             next_seq: 0,
             is_stalled: false,
-            was_stalled: false,
+            has_ever_stalled: false,
         };
         client.send_request(
             Command::Handshake,
@@ -253,11 +253,15 @@ impl SimClient {
 
     /// Describes any request without a response, or else a query that is past its deadline. Queries are exempt if
     /// the client has stalled and the server has dropped records, because the `done` record may be among them.
-    pub(crate) fn find_overdue_request(&self, now: Instant, dropped_count: u64) -> Option<String> {
+    pub(crate) fn describe_unfinished_request(
+        &self,
+        now: Instant,
+        dropped_count: u64,
+    ) -> Option<String> {
         if let Some(request) = self.pending_requests.front() {
             return Some(format!("no response to {request:?}"));
         }
-        if self.was_stalled && dropped_count > 0 {
+        if self.has_ever_stalled && dropped_count > 0 {
             return None;
         }
         self.subscriptions

@@ -14,7 +14,7 @@ use super::{SECOND, converged_cluster, delivery_count, delivery_counts, reported
 fn event_missed_during_short_outage_arrives_within_three_seconds() {
     for (rng_seed, node_count) in [(51, 2), (52, 3), (53, 5), (54, 20), (55, 5), (56, 5)] {
         let mut sim = converged_cluster(rng_seed, node_count);
-        // Wait out the initial period of more frequent push/pulls. The seed shifts the outage relative to the
+        // Wait out the initial period of more frequent push/pulls. The RNG seed shifts the outage relative to the
         // periodic timers.
         sim.run(40 * SECOND + Duration::from_millis(170) * rng_seed as u32);
         sim.network.split_off(1);

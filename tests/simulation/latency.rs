@@ -1,5 +1,5 @@
-//! Measures how long a user event takes to reach the last node, and how many packets that costs, while other events
-//! are in flight.
+//! Measures how long a user event takes to reach the last node, and how many packets that costs, in a series of
+//! overlapping events.
 //!
 //! A model of Serf serves as the baseline: each node gossips on its own fixed interval and holds updates until its
 //! next tick (hashicorp/memberlist, `state.go`, `gossip`).
@@ -117,7 +117,7 @@ pub(crate) fn measure_latency(
 
 /// Computes the same measurement for a model of Serf's fixed-interval gossip, with node 0 as the sender. All
 /// times in the model are seconds from its start.
-pub(crate) fn model_serf_agent_latency(
+pub(crate) fn modeled_serf_latency(
     node_count: usize,
     rate: f64,
     event_count: usize,

@@ -1,5 +1,5 @@
-//! Records each process's delivered events and Lamport clocks during a chaos run, so that client streams can be
-//! checked against them.
+//! Records each process's delivered events and Lamport clocks during a chaos run. Client streams are checked
+//! against the events, and the clocks must never run backward.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,12 +19,12 @@ struct LamportClocks {
 
 /// The deliveries and clocks of one process.
 #[derive(Debug, Default)]
-pub(crate) struct LedgerEntry {
-    /// The Lamport time and name of each delivered user event, in order, including coalesced events.
+pub(crate) struct ProcessLedger {
+    /// The Lamport time and name of each delivered user event, in order, including events that allow coalescing.
     pub(crate) delivered_events: Vec<(u64, String)>,
     /// The names of the delivered events that allow coalescing. The history checker ignores such events, so
     /// duplicates are detected here.
-    coalesced_names: BTreeSet<String>,
+    coalescible_names: BTreeSet<String>,
     /// The clocks at the previous check.
     clocks: LamportClocks,
 }
@@ -33,12 +33,12 @@ pub(crate) struct LedgerEntry {
 /// history checker compares deliveries between nodes.
 #[derive(Debug, Default)]
 pub(crate) struct DeliveryLedger {
-    pub(crate) processes: BTreeMap<ProcessId, LedgerEntry>,
+    pub(crate) processes: BTreeMap<ProcessId, ProcessLedger>,
 }
 
 impl DeliveryLedger {
     /// Returns the entry of a process. Panics if the process is not running.
-    pub(crate) fn entry_mut(&mut self, process_id: ProcessId) -> &mut LedgerEntry {
+    pub(crate) fn entry_mut(&mut self, process_id: ProcessId) -> &mut ProcessLedger {
         self.processes
             .get_mut(&process_id)
             .expect("the process is running")
@@ -53,7 +53,7 @@ impl DeliveryLedger {
     /// indexes into these lists.
     pub(crate) fn clear_deliveries(&mut self) {
         for process in self.processes.values_mut() {
-            (process.delivered_events, process.coalesced_names) = Default::default();
+            (process.delivered_events, process.coalescible_names) = Default::default();
         }
     }
 
@@ -70,7 +70,7 @@ impl DeliveryLedger {
         };
         let process = self.entry_mut(process_id);
         assert!(
-            !coalesce || process.coalesced_names.insert(name.clone()),
+            !coalesce || process.coalescible_names.insert(name.clone()),
             "duplicate: {process_id:?} delivers {name} again"
         );
         process.delivered_events.push((*ltime, name.clone()));

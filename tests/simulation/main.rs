@@ -255,7 +255,7 @@ fn event_latency_stays_low_under_load() {
         for rate in rates {
             let rate = f64::from(*rate);
             let measured = latency::measure_latency(&mut sim, 0, rate, 100);
-            let baseline = latency::model_serf_agent_latency(node_count, rate, 100);
+            let baseline = latency::modeled_serf_latency(node_count, rate, 100);
             let report = format!(
                 "{node_count} nodes, {rate} events/s: p50 {:.1} ms, p90 {:.1} ms, max {:.1} ms, {:.0} packets/s; \
                  Serf model: p50 {:.1} ms, p90 {:.1} ms, {:.0} packets/s",

@@ -41,9 +41,9 @@ impl Scenario for LateSeedScenario {
     fn measure(&mut self) -> Vec<Duration> {
         // Accept and drop one join attempt. This synchronizes with the retry timer, because the next attempt follows
         // one interval later.
-        let placeholder_listener = TcpListener::bind(("127.0.0.1", self.seed_port)).unwrap();
-        let join_attempt = placeholder_listener.accept().unwrap();
-        drop((join_attempt, placeholder_listener));
+        let fake_seed = TcpListener::bind(("127.0.0.1", self.seed_port)).unwrap();
+        let join_attempt = fake_seed.accept().unwrap();
+        drop((join_attempt, fake_seed));
         std::thread::sleep(SEED_START_DELAY);
         let started_at = Instant::now();
         let rpc_and_gossip_ports = (reserve_port(), self.seed_port);

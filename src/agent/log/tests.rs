@@ -39,12 +39,12 @@ fn collect_output(logger: Logger, mut reader: PipeReader) -> String {
 }
 
 /// Splits output into lines and strips the time and level from each.
-fn log_messages(output: &str) -> Vec<&str> {
+fn extract_messages(output: &str) -> Vec<&str> {
     output.lines().map(strip_time_and_level).collect()
 }
 
 #[test]
-fn log_lines_are_ordered_and_indented_only_on_stdout() {
+fn log_lines_keep_order_and_only_stdout_indents() {
     let (logger, reader) = new_piped_logger(false);
     logger.print_status("==> hello");
     log_info(&logger, "agent: one");
@@ -117,7 +117,7 @@ fn file_output_is_batched_except_for_warnings_and_other_threads() {
     logger.handle_timeout(deadline);
     assert_eq!(logger.poll_timeout(), None);
     drain();
-    assert_eq!(log_messages(&read_file()), ["agent: one", "agent: two"]);
+    assert_eq!(extract_messages(&read_file()), ["agent: one", "agent: two"]);
 
     // A warning flushes the batch immediately.
     log_info(&logger, "agent: three");
@@ -127,7 +127,7 @@ fn file_output_is_batched_except_for_warnings_and_other_threads() {
     log_info(&logger, "agent: five");
     drain();
     assert_eq!(
-        log_messages(&read_file())[2..],
+        extract_messages(&read_file())[2..],
         ["agent: three", "agent: four", "agent: five"]
     );
     // Lines from other threads are not batched, because the event loop thread may be asleep.
@@ -144,7 +144,7 @@ fn startup_lines_follow_banner() {
     logger.flush_startup_buffer();
     log_info(&logger, "agent: one");
     let expected = ["==> running", "agent: starting", "agent: one"];
-    assert_eq!(log_messages(&collect_output(logger, reader)), expected);
+    assert_eq!(extract_messages(&collect_output(logger, reader)), expected);
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn startup_buffer_overflow_loses_no_lines() {
     lock_ignoring_poison(&logger.state).mode = OutputMode::Buffering(Vec::new());
     (0..=STARTUP_LINES_MAX).for_each(|_| log_info(&logger, "agent: x"));
     assert_eq!(
-        log_messages(&collect_output(logger, reader)).len(),
+        extract_messages(&collect_output(logger, reader)).len(),
         STARTUP_LINES_MAX + 1
     );
 }
@@ -168,7 +168,7 @@ fn failed_startup_prints_buffered_warnings() {
     log_at(&logger, ::log::Level::Warn, "agent: late warning");
     logger.flush_startup_buffer();
     let expected = ["agent: early warning", "==> failed"];
-    assert_eq!(log_messages(&collect_output(logger, reader)), expected);
+    assert_eq!(extract_messages(&collect_output(logger, reader)), expected);
 }
 
 #[test]

@@ -29,7 +29,7 @@ pub const INBOUND_PUSH_PULLS_MAX: usize = 400;
 /// Maximum number of member events that merging or reaping emits per event loop iteration. Events are limited
 /// separately from time, because processing a new member costs ten times as much as processing a known one.
 pub const MEMBER_EVENTS_PER_ITERATION_MAX: usize = 32;
-/// Lower bound for the size of a valid node in a state, in bytes. The field names alone take 34.
+/// Lower bound for the size of a valid node in a state, in bytes. Most of it is taken by the field names.
 const ENCODED_NODE_BYTES_MIN: usize = 48;
 /// Number of nodes that are merged between two readings of the clock.
 const NODES_PER_CLOCK_READ: u32 = 4;
@@ -58,10 +58,10 @@ pub(crate) struct MembershipMerge {
     pass: MergePass,
     /// The address that this node dialed, if it started the push/pull.
     dialed_addr: Option<SocketAddr>,
-    /// The CPU time that the merge may still use in this event loop iteration.
+    /// The time that the merge may still use in this event loop iteration.
     slice: TimeSlice,
     /// Merging yields before the time slice expires if this many events are waiting for the delegate.
-    pending_events_max: usize,
+    yield_at_event_count: usize,
 }
 
 /// One entry of a received state, ready to be applied to the membership table.
@@ -159,24 +159,24 @@ impl MergeQueue {
             pass,
             dialed_addr,
             slice: cx.new_time_slice(),
-            pending_events_max: 0,
+            yield_at_event_count: 0,
         });
     }
 
-    /// Dequeues the next state and starts its time slice. `merged_bytes` is the running total for this event loop
+    /// Dequeues the next state and starts its time slice. `charged_bytes` is the running total for this event loop
     /// iteration. Returns `None` if that total has reached the batch limit, or if merging is paused or has nothing
     /// to do.
     pub(crate) fn pop_next(
         &mut self,
         cx: &GossipContext,
         members: &mut Membership,
-        merged_bytes: &mut usize,
+        charged_bytes: &mut usize,
     ) -> Option<MembershipMerge> {
-        if *merged_bytes >= MERGE_BATCH_BYTES_MAX || !self.has_pending_work() {
+        if *charged_bytes >= MERGE_BATCH_BYTES_MAX || !self.has_pending_work() {
             return None;
         }
         let mut merge = self.queue.pop_front()?;
-        *merged_bytes += merge
+        *charged_bytes += merge
             .state
             .buffered_bytes()
             .max(MERGE_BATCH_BYTES_MAX / MERGE_BATCH_STATES_MAX);
@@ -193,7 +193,7 @@ impl MergeQueue {
         merge.slice = cx
             .new_time_slice()
             .with_items_per_clock_read(NODES_PER_CLOCK_READ);
-        merge.pending_events_max = cx.pending_event_count() + MEMBER_EVENTS_PER_ITERATION_MAX;
+        merge.yield_at_event_count = cx.pending_event_count() + MEMBER_EVENTS_PER_ITERATION_MAX;
         Some(merge)
     }
 
@@ -237,7 +237,7 @@ impl MembershipMerge {
 
     /// Examines the next node of the state.
     pub(crate) fn step(&mut self, cx: &mut GossipContext, members: &Membership) -> MergeStep<'_> {
-        if self.slice.tick().is_expired() || cx.pending_event_count() >= self.pending_events_max {
+        if self.slice.tick().is_expired() || cx.pending_event_count() >= self.yield_at_event_count {
             return MergeStep::Stop(MergeStopReason::Yielded);
         }
         let implementation = Implementation::from_extensions(self.state.extensions());

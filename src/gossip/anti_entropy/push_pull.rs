@@ -198,7 +198,7 @@ impl PushPullServer {
         let is_for_any_node = state.is_join() || state.remaining_node_count() == 0;
         if !is_for_any_node
             && state.encoded_nodes_len() <= NAME_SEARCH_BYTES_MAX
-            && !state.contains_node(&members.name)
+            && !state.may_contain_node(&members.name)
         {
             let error = "the request is meant for a node that previously used this address";
             return cx.queue_action(GossipAction::RejectStream(

@@ -1,7 +1,8 @@
 //! AES-GCM encryption of packets and streams with the keys of a [`Keyring`].
 //!
-//! An encrypted payload consists of a version byte, a nonce, the ciphertext and a tag. Current nodes use version 1;
-//! nodes of protocol version 1 send the padded version 0. The caller supplies the associated data.
+//! An encrypted payload consists of a version byte, a nonce, the ciphertext and a tag. Current nodes use encryption
+//! version 1. Nodes that speak memberlist protocol version 1 use encryption version 0, which is padded. The caller
+//! supplies the associated data.
 //!
 //! AES-GCM processes a payload in one call that cannot be interrupted. For the 20 MiB that Serf accepts on a stream,
 //! that call takes over a second on a CPU without AES instructions, and an unauthenticated peer can trigger it once
@@ -42,10 +43,10 @@ pub enum EncryptionVersion {
 impl EncryptionVersion {
     /// Length of the encrypted payload for a plaintext of `plaintext_len` bytes.
     pub(in crate::gossip) const fn encrypted_len(self, plaintext_len: usize) -> usize {
-        let unpadded_len = VERSION_BYTES + NONCE_BYTES + TAG_BYTES + plaintext_len;
+        let len_without_padding = VERSION_BYTES + NONCE_BYTES + TAG_BYTES + plaintext_len;
         match self {
-            Self::Padded => unpadded_len + padding_len(plaintext_len),
-            Self::Unpadded => unpadded_len,
+            Self::Padded => len_without_padding + padding_len(plaintext_len),
+            Self::Unpadded => len_without_padding,
         }
     }
 
@@ -82,7 +83,7 @@ pub enum DecryptError {
 
 /// The fields of an encrypted payload that surround the ciphertext.
 #[derive(Debug, Clone, Copy)]
-struct PayloadLayout {
+struct PayloadFraming {
     version: EncryptionVersion,
     nonce: [u8; NONCE_BYTES],
     tag: [u8; TAG_BYTES],
@@ -90,7 +91,7 @@ struct PayloadLayout {
     payload_len: usize,
 }
 
-impl PayloadLayout {
+impl PayloadFraming {
     fn decode(payload: &[u8]) -> Result<Self, DecryptError> {
         let (&version, after_version) = payload.split_first().ok_or(DecryptError::Empty)?;
         let version = match version {
@@ -211,7 +212,7 @@ impl KeyringCiphers {
         out: &mut Vec<u8>,
     ) -> Result<(), DecryptError> {
         out.clear();
-        let layout = PayloadLayout::decode(payload)?;
+        let layout = PayloadFraming::decode(payload)?;
         let nonce = Nonce::<U12>::from(layout.nonce);
         let tag = Tag::from(layout.tag);
         out.extend_from_slice(payload.get(layout.ciphertext_range()).unwrap_or_default());
@@ -222,8 +223,8 @@ impl KeyringCiphers {
         if let Some(secondary_index) = matching_index.filter(|index| *index > 0) {
             self.last_secondary_index.set(secondary_index);
         }
-        let plaintext_len = matching_index.ok_or(DecryptError::NoMatchingKey);
-        let plaintext_len = plaintext_len.and_then(|_| layout.unpadded_len(out));
+        let key_index = matching_index.ok_or(DecryptError::NoMatchingKey);
+        let plaintext_len = key_index.and_then(|_| layout.unpadded_len(out));
         // Remove the padding, or everything if decryption has failed.
         out.truncate(*plaintext_len.as_ref().unwrap_or(&0));
         plaintext_len.map(drop)
@@ -286,7 +287,7 @@ impl UnencryptedPayload {
 
 /// Trial decryption of a payload in place, one key at a time, so that the caller can yield or give up between keys.
 pub(in crate::gossip) struct TrialDecryption {
-    layout: PayloadLayout,
+    layout: PayloadFraming,
     /// Position of the ciphertext in the caller's buffer. Decryption leaves the plaintext at the same position.
     ciphertext_range: Range<usize>,
     aad: Vec<u8>,
@@ -303,7 +304,7 @@ impl TrialDecryption {
         payload: &[u8],
         payload_start: usize,
     ) -> Result<Self, DecryptError> {
-        let layout = PayloadLayout::decode(payload)?;
+        let layout = PayloadFraming::decode(payload)?;
         let untried_ciphers = ciphers
             .trial_order()
             .filter_map(|index| ciphers.ciphers.get(index));

@@ -1,7 +1,7 @@
 //! The broadcast type and the options that callers set on it.
 //!
-//! A broadcast may first be *sent directly* from its source to each member. It is then gossiped as a *rumor*. Both
-//! queues hold the same type.
+//! A broadcast may first be *sent directly* from its source to each member. It is then gossiped as a *rumor*. The
+//! direct-send queue and the rumor queue hold the same type.
 
 use std::time::Instant;
 
@@ -13,8 +13,8 @@ use crate::model::NodeName;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct BroadcastToken(pub u64);
 
-/// How a broadcast, a message for all members, is delivered. By default, a broadcast spreads by gossip only, and has
-/// no subject, token or deadline.
+/// Delivery options for a broadcast. By default, a broadcast spreads by gossip only, and has no subject, token or
+/// deadline.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct BroadcastOptions {

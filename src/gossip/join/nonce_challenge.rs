@@ -4,7 +4,7 @@
 //! ping with a random sequence number. The ack echoes the number, and a serfling node adds a payload from its
 //! delegate, the Serf layer above.
 //!
-//! A nonce challenge precedes two operations:
+//! A nonce challenge is sent before:
 //!
 //! - Every join, and the first push/pull of a node that has just started. The response supplies the current minimum
 //!   Lamport times, below which events and queries are rejected as old.
@@ -19,7 +19,7 @@ use crate::gossip::action::{NonceChallengeSubject, PushPullKind, StreamPurpose};
 use crate::gossip::context::GossipContext;
 use crate::gossip::membership::state::Membership;
 
-/// Wraps a push/pull in a nonce challenge if the cluster is encrypted. Other purposes are returned unchanged.
+/// Makes a push/pull start with a nonce challenge if the cluster is encrypted. Other purposes are returned unchanged.
 pub(crate) fn wrap_in_nonce_challenge(
     cx: &mut GossipContext,
     members: &Membership,
@@ -34,7 +34,7 @@ pub(crate) fn wrap_in_nonce_challenge(
         _ => return purpose,
     };
     match purpose {
-        StreamPurpose::PushPull(kind) if cx.envelope.keyring().is_some() => new_nonce_challenge(
+        StreamPurpose::PushPull(kind) if cx.envelope.keyring().is_some() => new_challenge_purpose(
             cx,
             members,
             &peer_name,
@@ -52,7 +52,7 @@ pub(crate) fn challenge_sender(
     (name, addr): (&str, SocketAddr),
     challenge_id: u32,
 ) {
-    let purpose = new_nonce_challenge(
+    let purpose = new_challenge_purpose(
         cx,
         members,
         name,
@@ -62,7 +62,7 @@ pub(crate) fn challenge_sender(
 }
 
 /// Builds the stream purpose for a nonce challenge: a ping for `name` with a fresh nonce.
-fn new_nonce_challenge(
+fn new_challenge_purpose(
     cx: &mut GossipContext,
     members: &Membership,
     name: &str,

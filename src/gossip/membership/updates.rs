@@ -320,10 +320,10 @@ impl Gossip {
 impl Gossip {
     /// Merges one time slice of a state, or a few small states.
     pub(crate) fn merge_pending_states(&mut self) {
-        let mut merged_bytes = 0;
+        let mut charged_bytes = 0;
         loop {
             let merges = &mut self.push_pull_server.merges;
-            let Some(merge) = merges.pop_next(&self.cx, &mut self.members, &mut merged_bytes)
+            let Some(merge) = merges.pop_next(&self.cx, &mut self.members, &mut charged_bytes)
             else {
                 return;
             };

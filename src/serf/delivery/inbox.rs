@@ -19,7 +19,7 @@ use rand::RngExt as _;
 use super::cutoff::{DeliveryCutoff, now_millis};
 use super::gap::{EvictionReport, GAP_TIMEOUT, GAP_TIMEOUT_WITHOUT_PEER, GapRepair};
 use super::log::{EventLog, Millis, OriginId, StoredEvent};
-use super::loss::LossReporter;
+use super::loss::LostEventReporter;
 use super::wire::{CursorSummary, EventId, ORIGINS_MAX, RECENT_CURSORS_MAX, decode_sender};
 use crate::model::Event;
 use crate::serf::context::SerfContext;
@@ -58,7 +58,7 @@ pub(super) struct EventInbox {
     recently_advanced: VecDeque<(OriginId, Instant)>,
     /// Whether a cursor was initialized since the origin table was last checked against its capacity.
     needs_capacity_check: bool,
-    pub(super) losses: LossReporter,
+    pub(super) losses: LostEventReporter,
 }
 
 /// How long to wait for a reordered packet before repairing a gap: two mean round-trip times.
@@ -83,7 +83,7 @@ impl EventInbox {
             ready_origins: SlabMap::new(),
             local_origin: None,
             recently_advanced: VecDeque::new(),
-            losses: LossReporter::default(),
+            losses: LostEventReporter::default(),
         }
     }
 

@@ -18,21 +18,21 @@ const LISTED_SENDERS_MAX: usize = 16;
 /// The number of lost events for each sender name. Unknown senders are counted under the empty name.
 type LossCounts = SlabMap<NodeName, u64>;
 
-/// Counts skipped events, and reports them to the application and the log.
+/// Counts lost events, and reports them to the application and the log.
 #[derive(Debug, Default)]
-pub(super) struct LossReporter {
-    /// Upper bound on the number of events that were skipped since the node started.
+pub(super) struct LostEventReporter {
+    /// Upper bound on the number of events that were lost since the node started.
     lost_count: u64,
     /// The losses for the next log line.
     unlogged_losses: LogBatch<LossCounts>,
 }
 
-impl LossReporter {
+impl LostEventReporter {
     pub(super) const fn lost_count(&self) -> u64 {
         self.lost_count
     }
 
-    /// Reports that up to `count` events from `sender` were skipped.
+    /// Reports that up to `count` events from `sender` were lost.
     pub(super) fn report(&mut self, cx: &mut SerfContext, sender: NodeName, count: u64) {
         self.lost_count = self.lost_count.saturating_add(count);
         let unlogged_count = self

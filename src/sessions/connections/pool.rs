@@ -1,14 +1,13 @@
 //! Object pools that recycle the buffers and queues of outboxes, so that fanning out an event does not allocate.
 
-/// Maximum size of each pool, in bytes, which is enough for a few thousand subscribers. Reallocating these objects in
-/// every event loop iteration would cost more than copying the data.
+/// Maximum size of each pool, in bytes, which is enough for a few thousand subscribers.
 pub(super) const POOL_BYTES_MAX: usize = 1024 * 1024;
 
 /// An idle object and the memory that it retains.
 #[derive(Debug)]
 pub(super) struct PooledObject<T> {
     object: T,
-    object_bytes: usize,
+    retained_bytes: usize,
 }
 
 /// A size-limited pool of reusable objects.
@@ -35,22 +34,22 @@ impl<T: Default> ObjectPool<T> {
     pub(super) fn take(&mut self) -> T {
         let Some(PooledObject {
             object,
-            object_bytes,
+            retained_bytes,
         }) = self.objects.pop()
         else {
             return T::default();
         };
-        self.total_bytes -= object_bytes;
+        self.total_bytes -= retained_bytes;
         object
     }
 
-    /// Stores an object that retains `object_bytes` of memory for reuse, or drops it if the pool is full.
-    pub(super) fn put(&mut self, object: T, object_bytes: usize) {
-        if self.total_bytes + object_bytes <= POOL_BYTES_MAX {
-            self.total_bytes += object_bytes;
+    /// Stores an object that retains `retained_bytes` of memory for reuse, or drops it if the pool is full.
+    pub(super) fn put(&mut self, object: T, retained_bytes: usize) {
+        if self.total_bytes + retained_bytes <= POOL_BYTES_MAX {
+            self.total_bytes += retained_bytes;
             self.objects.push(PooledObject {
                 object,
-                object_bytes,
+                retained_bytes,
             });
         }
     }

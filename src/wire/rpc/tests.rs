@@ -41,14 +41,15 @@ fn member_address_must_be_4_or_16_bytes() {
 
 #[test]
 fn body_encoded_as_array_decodes_in_field_order() {
+    // The array [5].
     let request: StopRequest = decode(b"\x91\x05").unwrap();
     assert_eq!(request.stop, 5);
 }
 
 #[test]
 fn decoding_accepts_alternative_encodings() {
-    // Covers a bin key, reordered keys, a string as bin, bytes as str, an unknown key with a nested value, a signed
-    // integer, and nil.
+    // Reordered and unknown keys, with bin and str swapped:
+    // {bin "Payload": str "hi", "junk": {"x": [1, nil]}, "Name": bin "n", "Coalesce": nil}
     let encoded =
         b"\x84\xc4\x07Payload\xa2hi\xa4junk\x81\xa1x\x92\x01\xc0\xa4Name\xc4\x01n\xa8Coalesce\xc0";
     let request: EventRequest<'_> = decode(encoded).unwrap();
@@ -60,6 +61,7 @@ fn decoding_accepts_alternative_encodings() {
             payload: b"hi"[..].into()
         }
     );
+    // {"Seq": 7 as a signed 64-bit integer, "Command": "stop"}
     let header: RequestHeader<'_> =
         decode(b"\x82\xa3Seq\xd3\0\0\0\0\0\0\0\x07\xa7Command\xa4stop").unwrap();
     assert_eq!(

@@ -27,12 +27,12 @@ fn frame_for_tcp(message: &[u8]) -> Vec<u8> {
 pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         name: "20,000 DNS ANY questions for all members",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| cluster.send_dns_questions(ANY_QUESTION, 20_000),
     },
     AttackCase {
         name: "DNS questions with names of up to 32,000 labels",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             // 127 labels make the longest valid name, 255 bytes. The other two exceed that limit.
             for label_count in [127, 600, 32_000] {
@@ -45,7 +45,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "128 DNS clients that request all members and never read",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let framed_question = frame_for_tcp(ANY_QUESTION);
             let clients = (0..128).map(|_| cluster.connect_dns(&framed_question.repeat(5000)));

@@ -20,17 +20,17 @@ const MIB: usize = 1024 * 1024;
 pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         name: "without the key: 20,000 malformed packets",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: plaintext::send_malformed_packets,
     },
     AttackCase {
         name: "without the key: 1000 packets of 60 KB",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| cluster.send_raw_packets(vec![vec![1; 60_000]; 1000]),
     },
     AttackCase {
         name: "without the key: streams of 19 MB",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             // Message type 10 (encrypted) and a declared length of 18 MiB, followed by garbage.
             let mut bytes = b"\x0a\x01\x20\x00\x00".to_vec();
@@ -42,7 +42,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "without the key: 400 streams that declare 20 MB and stall",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             // Each stream declares 19 MiB of ciphertext, sends three bytes and stalls.
             let open_stalled_stream =
@@ -53,7 +53,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         // The messages are valid, but the agent must reject them because they are not encrypted.
         name: "without the key: plaintext messages",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             cluster.send_raw_packets(
                 (0..5000).map(|index| alive(&format!("plain{index}"), CLOSED_PORT, 1, "web")),
@@ -65,12 +65,12 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "with the key: queries with 33 expensive filters",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: plaintext::send_expensive_queries,
     },
     AttackCase {
         name: "with the key: use-key and remove-key for unknown keys",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let unknown_key_query = |index: u32| {
                 let name = ["_serf_use-key", "_serf_remove-key"][(index % 2) as usize];
@@ -81,7 +81,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "with the key: internal queries without a payload",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let query_names = [
                 "_serf_install-key",
@@ -108,7 +108,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "with the key: four streams of 9 MB",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let event = frame_for_stream(&user_event("large", 5, &vec![0; 9 * MIB]));
             let sealed_event = cluster.seal_stream(&event);
@@ -119,7 +119,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "with the key: four concurrent push/pulls of 7 MB",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let sealed_state = cluster.seal_stream(&push_pull(&[], &vec![0x80; 7 * MIB]));
             hold_open(4, Duration::from_millis(300), |_| {
@@ -130,7 +130,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         // A hundred events share each Lamport time.
         name: "with the key: 20,000 events with unique names",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let first_ltime = 1000 * unique_id();
             let uniquely_named_event =
@@ -142,7 +142,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     // Keep this case last, because it leaves the keyring full.
     AttackCase {
         name: "with the key: 4000 install-key queries",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let install_key_query = |index: u32| {
                 let mut key = [0; 32];

@@ -16,7 +16,7 @@ const IDLE_DURATION: Duration = Duration::from_millis(300);
 pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         name: "128 HTTP request bodies in one-byte chunks",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let body = "1\r\nx\r\n".repeat(60_000);
             let request_head =
@@ -26,7 +26,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "128 HTTP clients that send headers a byte at a time",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let mut clients = connect_clients(cluster, "");
             for byte in "GET /v1/agent/self HTTP/1.1\r\nHost: ::1\r\nX: ".bytes() {
@@ -38,7 +38,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "128 HTTP clients with 1 MB of headers",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let headers = format!("X: {}\r\n", "x".repeat(1000)).repeat(1000);
             drop(connect_clients(
@@ -49,7 +49,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "128 HTTP clients that list members and never read",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let clients = connect_clients(cluster, &http_get("/v1/agent/members").repeat(5000));
             std::thread::sleep(IDLE_DURATION);
@@ -58,7 +58,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "128 half-closed HTTP clients that never read",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let clients = connect_clients(cluster, &http_get("/v1/agent/metrics").repeat(500));
             for client in &clients {
@@ -71,7 +71,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         // Each client starts a query and requests its responses as server-sent events.
         name: "128 HTTP clients that start a query and never read",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let query_request = format!(
                 "PUT /v1/query/e{}?timeout=2s HTTP/1.1\r\nHost: ::1\r\nAccept: text/event-stream\r\n\r\n",
@@ -85,7 +85,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         // The agent retains recent events for replay, which accounts for the extra memory allowance.
         name: "256 HTTP event subscribers that never read",
-        retained_mib_max: 4,
+        extra_retained_mib_max: 4,
         attack: |cluster| {
             let connect_subscribers = || connect_clients(cluster, &http_get("/v1/event/stream"));
             let subscribers = [connect_subscribers(), connect_subscribers()];

@@ -26,7 +26,7 @@ const PING_PAYLOAD_VERSION: u8 = 1;
 pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         name: "2000 spoofed replies to each query",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let misbehavior = Misbehavior {
                 packet_responses: |query| {
@@ -51,7 +51,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "58 list-keys responses of 64 KB",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let misbehavior = Misbehavior {
                 stream_responses: |query| forged_key_responses(query, 58, 64 * 1024),
@@ -63,7 +63,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "list-keys responses with 20,000 unknown keys",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let misbehavior = Misbehavior {
                 packet_responses: |query| forged_key_responses(query, 100, 8_000),
@@ -75,7 +75,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "non-finite and oversized coordinates",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let misbehavior = Misbehavior {
                 ack_payload: || match unique_id() % 4 {
@@ -95,7 +95,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         // The incarnation numbers keep rising, so that each refutation is overridden in turn.
         name: "false suspect and dead messages about all nodes",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let attacker = MaliciousMember::join(cluster, Misbehavior::NONE);
             let failure_update = |index: u32| {
@@ -119,7 +119,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "3000 tag updates",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let attacker = MaliciousMember::join(cluster, Misbehavior::NONE);
             let tag_update = |index| {
@@ -135,7 +135,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "malformed tag encodings",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let attacker = MaliciousMember::join(cluster, Misbehavior::NONE);
             // A huge map, a truncated map, deeply nested arrays, a reserved MessagePack
@@ -166,7 +166,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "alternating join and leave intents",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let attacker = MaliciousMember::join(cluster, Misbehavior::NONE);
             let alternating_intent = |index: u64| {
@@ -178,7 +178,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "join target that sends an endless stream",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let misbehavior = Misbehavior {
                 serve_stream: |mut stream| {
@@ -189,12 +189,12 @@ pub(crate) const CASES: &[AttackCase] = &[
                 },
                 ..Misbehavior::NONE
             };
-            join_malicious_member(cluster, misbehavior);
+            make_victim_join_attacker(cluster, misbehavior);
         },
     },
     AttackCase {
         name: "join target that never responds",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let misbehavior = Misbehavior {
                 serve_stream: |mut stream| {
@@ -202,12 +202,12 @@ pub(crate) const CASES: &[AttackCase] = &[
                 },
                 ..Misbehavior::NONE
             };
-            join_malicious_member(cluster, misbehavior);
+            make_victim_join_attacker(cluster, misbehavior);
         },
     },
     AttackCase {
         name: "join target that reports 50,000 left members",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let misbehavior = Misbehavior {
                 serve_stream: |stream| {
@@ -218,12 +218,12 @@ pub(crate) const CASES: &[AttackCase] = &[
                 },
                 ..Misbehavior::NONE
             };
-            join_malicious_member(cluster, misbehavior);
+            make_victim_join_attacker(cluster, misbehavior);
         },
     },
     AttackCase {
         name: "join target that reports all nodes as dead",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let misbehavior = Misbehavior {
                 serve_stream: |stream| {
@@ -233,12 +233,12 @@ pub(crate) const CASES: &[AttackCase] = &[
                 },
                 ..Misbehavior::NONE
             };
-            join_malicious_member(cluster, misbehavior);
+            make_victim_join_attacker(cluster, misbehavior);
         },
     },
     AttackCase {
         name: "name conflict between two addresses",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let attacker = MaliciousMember::join(cluster, Misbehavior::NONE);
             for index in 0..200 {
@@ -272,7 +272,7 @@ fn run_query(cluster: &AttackCluster, name: &str) {
 
 /// Adds a malicious member to the cluster and has five clients ask the victim to join it. The victim opens a
 /// push/pull for each, which `misbehavior.serve_stream` handles.
-fn join_malicious_member(cluster: &AttackCluster, misbehavior: Misbehavior) {
+fn make_victim_join_attacker(cluster: &AttackCluster, misbehavior: Misbehavior) {
     let attacker = MaliciousMember::join(cluster, misbehavior);
     let addresses = list([format!("127.0.0.1:{}", attacker.port)]);
     let body = map([("Existing", addresses), ("Replay", false.into())]);
@@ -293,7 +293,7 @@ fn respond_with_state(mut stream: TcpStream, state: &[u8]) {
     let _ = stream.read_to_end(&mut Vec::new());
 }
 
-/// Responses to a key query under spoofed names, with roughly `response_len` bytes of keys and messages each.
+/// Responses to a key query under spoofed names, whose keys and message grow with `response_len`.
 fn forged_key_responses(query: &ReceivedQuery, count: u32, response_len: usize) -> Vec<Vec<u8>> {
     if query.name != "_serf_list-keys" {
         return Vec::new();

@@ -28,23 +28,23 @@ const MIB: usize = 1024 * 1024;
 pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         name: "queries with 33 expensive filters",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: send_expensive_queries,
     },
     AttackCase {
         // The pattern is too large to compile, so the agent must reject it cheaply.
         name: "packet of 692 queries with an oversized regex",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| cluster.send_packets([packet_of_queries("(.{99}){99}")]),
     },
     AttackCase {
         name: "packet of 692 queries with an expensive regex",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| cluster.send_packets([packet_of_queries(r"\w{300}|")]),
     },
     AttackCase {
         name: "2000 queries with unique filters",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let uniquely_filtered_query = |index: u32| {
                 let filter = tag_filter(&format!("\\w{{200}}{index}-{}", unique_id()));
@@ -56,7 +56,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         name: "16,384 queries with the maximum timeout",
         // Received queries are kept for an hour, so that clients can still respond.
-        retained_mib_max: 8,
+        extra_retained_mib_max: 8,
         attack: |cluster| {
             let long_lived_query = |index| {
                 let mut query = unfiltered_query(cluster, index);
@@ -70,7 +70,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         // Dead messages about the victim with incarnation numbers near `u32::MAX`, which leave little or no room for
         // a refutation.
         name: "dead messages near the maximum incarnation",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let dead_message = |offset| suspect_or_dead(DEAD, "n1", "x", u32::MAX - offset);
             cluster.send_packets((0..200).map(|index| dead_message(index % 3)));
@@ -78,7 +78,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "5000 suspect and dead messages about all nodes",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let failure_update = |index: u32| {
                 let message_type = if index.is_multiple_of(2) {
@@ -95,7 +95,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         name: "8 push/pulls with 7 MB of events",
         // Recent events are retained for joining nodes.
-        retained_mib_max: 2,
+        extra_retained_mib_max: 2,
         attack: |cluster| {
             for _ in 0..8 {
                 let events = (0..512).map(|ltime| {
@@ -112,7 +112,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "push/pull with 100,000 nodes",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let nodes = (0..100_000)
                 .map(|index| node_state(&format!("many{index}"), CLOSED_PORT, 1, STATE_LEFT));
@@ -121,7 +121,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "push/pull with 200,000 unknown member names",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let status_ltimes = (0..200_000).map(|index| (format!("name{index}").into(), 5.into()));
             let left_members = list((0..200_000).map(|index| format!("left{index}")));
@@ -131,7 +131,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "20 streams of 25 KB that decompress to 64 KB nodes",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let huge_node = map([("", Value::Array(vec![Value::Nil; 64_000]))]);
             let mut nodes = vec![huge_node; 128];
@@ -145,7 +145,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "push/pull with 4.5 million names",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             // Hand-encode a Serf state whose only field is an array or a map that declares 4.5 million entries,
             // followed by that many three-byte strings.
@@ -162,7 +162,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         name: "20,000 nodes with a hundred tags each",
         // Members are kept until they have failed and been reaped.
-        retained_mib_max: 24,
+        extra_retained_mib_max: 24,
         attack: |cluster| {
             let tags = (0..100).map(|index| (format!("{index:02}").into(), "".into()));
             let meta = [&[TAGS_MAGIC_BYTE][..], &encode(&Value::Map(tags.collect()))].concat();
@@ -184,7 +184,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "20 queries of 1 MB with 340,000 filters",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let query = filtered_query(cluster, unique_id() as u32, vec![vec![0]; 340_000]);
             for _ in 0..20 {
@@ -194,7 +194,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "200 queries with 12,000 node names or a 16 KB regex",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let node_filter = [
                 &[NODE_FILTER][..],
@@ -214,7 +214,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "messages with 20,000 unknown fields",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let fields: Vec<(Value, Value)> =
                 (0..20_000).map(|_| ("".into(), Value::Nil)).collect();
@@ -234,9 +234,10 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "push/pull with a million nil events",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
-            // A Serf state whose `Events` field is an array of a million nils.
+            // A Serf state whose `Events` field is an array of a million nils. The map declares six fields, but ends
+            // after this one.
             let mut bytes = vec![SERF_STATE, 0x86, 0xa6];
             bytes.extend(b"Events\xdd\x00\x0f\x42\x40");
             bytes.extend([0xc0].repeat(1_000_000));
@@ -244,9 +245,9 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        // Provokes a conflict over the victim's name, then votes against the victim with spoofed conflict responses.
+        // Provokes a conflict over the victim's name, then sends spoofed votes with guessed query IDs.
         name: "name conflict with spoofed votes",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             for index in 0..50 {
                 cluster.send_packets([alive("n1", CLOSED_PORT, 5 + index, "false")]);
@@ -265,13 +266,13 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "20,000 malformed packets",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: send_malformed_packets,
     },
     AttackCase {
         name: "20,000 spoofed members",
         // Members are kept until they have failed and been reaped.
-        retained_mib_max: 16,
+        extra_retained_mib_max: 16,
         attack: |cluster| {
             let spoofed_alive = |index| alive(&format!("spoofed{index}"), CLOSED_PORT, 1, "web");
             cluster.send_packets((0..20_000).map(spoofed_alive));
@@ -281,7 +282,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "member that flaps 5000 times",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let state_change = |index: u32| {
                 if index.is_multiple_of(2) {
@@ -295,7 +296,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "2000 decompression bombs in packets",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let large_bomb = compressed(&vec![0; 8 * MIB]);
             cluster.send_packets(vec![
@@ -308,7 +309,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "4 streams that decompress to 31 MiB",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let bomb = compressed(&push_pull(&[], &vec![0; 31 * MIB]));
             for _ in 0..4 {
@@ -318,7 +319,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "100 concurrent streams that decompress to 31 MiB",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let bomb = cluster.seal_stream(&compressed(&push_pull(&[], &vec![0; 31 * MIB])));
             hold_open(100, Duration::from_secs(1), |_| open_stream(cluster, &bomb));
@@ -327,7 +328,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         // Each level triples the message, and compresses it if it exceeds 20 KB.
         name: "deeply nested compound packets",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let mut nested = ping(1, "n1");
             for depth in 0..12 {
@@ -341,7 +342,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "20,000 indirect ping requests",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let indirect_ping = |index: u32| {
                 let fields = [
@@ -358,7 +359,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "20,000 unsolicited acks and nacks",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let reply = |index: u32| {
                 let fields = [
@@ -373,7 +374,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "10,000 events",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let first_ltime = 1000 * unique_id();
             let make_event = |index: u64| {
@@ -385,7 +386,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         // All events have the same Lamport time, so they land in one slot of the deduplication buffer.
         name: "5000 events with the same Lamport time",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let ltime = 1_000_000 + unique_id();
             let make_event = |index: u64| user_event(&format!("same{index}-{ltime}"), ltime, b"");
@@ -394,7 +395,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "1000 events of 60 KB",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let first_ltime = 2_000_000 + 1000 * unique_id();
             let make_event = |index: u64| {
@@ -410,7 +411,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         // Lamport times near `u64::MAX`, which would make every honest message look too old.
         name: "events and queries near the maximum Lamport time",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let future_event = |index: u64| user_event("far", u64::MAX - index, b"");
             cluster.send_packets((0..500).map(future_event));
@@ -426,10 +427,10 @@ pub(crate) const CASES: &[AttackCase] = &[
 
 /// Attacks that flood the cluster's queues or disrupt its membership, so that it takes longer to recover than after
 /// `CASES`.
-pub(crate) const FLOOD_CASES: &[AttackCase] = &[
+pub(crate) const SLOW_RECOVERY_CASES: &[AttackCase] = &[
     AttackCase {
         name: "50,000 intents for unknown nodes",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let make_intent = |index: u64| {
                 intent(
@@ -443,7 +444,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "forged leave intents for all nodes",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let make_intent =
                 |index: u64| intent(LEAVE, ["n1", "p1", "p2"][(index % 3) as usize], 100 + index);
@@ -452,7 +453,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "10,000 relay messages",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             // `[1..]` strips the user message type byte, which a relayed message does not have.
             let relayed_response = &query_reply("x", 1, 1, 0, &[b'x'; 300])[1..];
@@ -462,7 +463,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
     AttackCase {
         // Relay messages nested 200 deep, each addressed to the victim itself.
         name: "nested relay messages addressed to the victim",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let port = cluster.victim.gossip_port;
             let mut nested = query_reply("x", 1, 1, 0, b"")[1..].to_vec();
@@ -476,7 +477,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "20,000 replies to unknown queries",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let reply = |index: u32| {
                 query_reply(
@@ -492,7 +493,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "60 KB names in eight message types",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let name = "x".repeat(60_000);
             let messages = [
@@ -510,7 +511,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "44 join intents with 7 MB names",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             for index in 0..44 {
                 let name = format!("{index}{}", "x".repeat(7 * MIB));
@@ -520,7 +521,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "44 push/pulls with 7 MB names",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             for index in 0..44 {
                 let name = format!("{index}{}", "x".repeat(7 * MIB));
@@ -532,7 +533,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "60 query responses with a 19 MB sender name",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let reply = frame_for_stream(&query_reply(&"x".repeat(19 * MIB), 1, 1, 0, b""));
             for _ in 0..60 {
@@ -542,7 +543,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "1200 streams that stall in the header",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             // Truncated headers of an encrypted message, a compressed message and a push/pull, each declaring a
             // large size, and an empty stream.
@@ -559,7 +560,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "60 streams that stall after 2 MiB",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             // A user message that declares 16 MiB and stalls after 2 MiB.
             let mut bytes = b"\x08\x81\xaaUserMsgLen\xce\x01\x00\x00\x00".to_vec();
@@ -572,7 +573,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
     AttackCase {
         // Each push/pull makes the victim send its full state.
         name: "300 push/pulls",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let request = push_pull(&[node_state("n1", CLOSED_PORT, 0, STATE_ALIVE)], b"");
             for _ in 0..300 {
@@ -582,7 +583,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "push/pulls that report all nodes as dead",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             for index in 0..50 {
                 let dead_nodes =
@@ -593,14 +594,14 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "20,000 pings for unknown nodes",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             cluster.send_packets((0..20_000).map(|index| ping(index, &format!("nobody{index}"))));
         },
     },
     AttackCase {
         name: "messages with missing and mistyped fields",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let malformed_message = |index: u32| {
                 let mistyped_values = [
@@ -633,7 +634,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "leave intent that ties with the peer's refutation",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let ltime = 1000 * unique_id();
             cluster.send_packets([intent(LEAVE, "p1", ltime)]);

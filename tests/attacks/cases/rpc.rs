@@ -23,7 +23,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         // Every `members-filtered` request has a unique pattern, so the agent must compile each.
         name: "400 unique member filters",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let filter_request = |_| {
                 let pattern = format!("n1|x{}\\w{{200}}", unique_id());
@@ -34,7 +34,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "member filter with 600 tags",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             cluster.pipeline_requests([(
                 "members-filtered",
@@ -44,7 +44,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "member filter with 3000 tags",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             cluster.pipeline_requests([(
                 "members-filtered",
@@ -54,7 +54,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "50 member filters with 1500 alternatives",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let alternatives: Vec<String> = (0..1500).map(|index| format!("a{index}.*b")).collect();
             let filter_request = |_| {
@@ -66,7 +66,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "event stream with 80,000 filters",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let filters: Vec<String> = (0..80_000).map(|index| format!("user:x{index}")).collect();
             cluster.pipeline_requests([stream_request(&filters.join(","))]);
@@ -74,7 +74,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "10,000 tags",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let tags = (0..10_000).map(|index| (format!("k{index}").into(), "".into()));
             let body = map([("Tags", Value::Map(tags.collect()))]);
@@ -85,7 +85,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "5 tag updates",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let set_role = |index: u32| {
                 let tags = map([("role", index.to_string().into())]);
@@ -97,7 +97,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         name: "16,384 queries with the maximum timeout",
         // Received queries are kept for an hour, so that clients can still respond.
-        retained_mib_max: 8,
+        extra_retained_mib_max: 8,
         attack: |cluster| {
             cluster
                 .pipeline_requests((0..16_384).map(|_| query_request(i64::MAX, &[], Vec::new())));
@@ -105,7 +105,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "queries with 30 tag filters",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             cluster.pipeline_requests(
                 (0..10).map(|_| query_request(1_000_000_000, &[], expensive_tag_filters(30))),
@@ -114,7 +114,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "queries for 50,000 nodes",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let nodes: Vec<String> = (0..50_000).map(|index| format!("node{index}")).collect();
             cluster.pipeline_requests((0..10).map(|_| query_request(0, &nodes, Vec::new())));
@@ -122,7 +122,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "join of 3000 unresponsive addresses",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let silent_listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
             let port = silent_listener.local_addr().unwrap().port();
@@ -140,7 +140,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "join of 20,000 unresolvable hostnames",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let hostnames = list((0..20_000).map(|index| format!("no{index}.invalid:1")));
             let body = map([("Existing", hostnames), ("Replay", false.into())]);
@@ -153,7 +153,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "2000 idle connections",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let idle_connections: Vec<_> = (0..2000).map(|_| cluster.connect_rpc(b"")).collect();
             // The idle connections must not lock out a client that sends requests.
@@ -163,7 +163,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "1500 concurrent clients, none rejected",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let mut clients: Vec<_> = (0..1500).map(|_| cluster.victim.raw_client()).collect();
             for client in &mut clients {
@@ -173,7 +173,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "5000 short-lived connections",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             for _ in 0..5000 {
                 drop(cluster.connect_rpc(&encode_handshake()));
@@ -182,14 +182,14 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "100,000 event streams on one connection",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             cluster.pipeline_requests((0..100_000).map(|_| stream_request("user:x")));
         },
     },
     AttackCase {
         name: "20,000 streams opened and stopped",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             // Sequence numbers start at 1, so the stream of pair `index` has the number `2 * index + 1`.
             let stream_then_stop = |index: u64| {
@@ -203,7 +203,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "64 clients that list members and never read",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let bytes = encode_repeated_requests("members", 5000);
             hold_open(64, Duration::from_millis(300), |_| {
@@ -213,7 +213,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "64 half-closed clients that never read",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let bytes = encode_repeated_requests("stats", 500);
             let clients: Vec<_> = (0..64).map(|_| cluster.connect_rpc(&bytes)).collect();
@@ -226,7 +226,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "request with a million nested arrays",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let mut bytes = encode_handshake();
             bytes.extend(encode_request("event", 1, None));
@@ -237,7 +237,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "500 requests that declare a length of 4 GiB",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             // MessagePack headers of a map, an array, a string and a binary, each with the maximum length.
             for length_prefix in [
@@ -255,7 +255,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "header with 100,000 duplicate fields",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let fields = (0..100_000).map(|index| ("Seq".into(), index.into()));
             let mut bytes = encode_handshake();
@@ -265,7 +265,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "body with 100,000 unknown fields",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let fields = (0..100_000).map(|index| (format!("k{index}").into(), Value::Nil));
             cluster.pipeline_requests([("event", Value::Map(fields.collect()))]);
@@ -273,14 +273,14 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "5000 stats requests",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             cluster.pipeline_requests((0..5000).map(|_| ("stats", Value::Nil)));
         },
     },
     AttackCase {
         name: "50,000 responses to unknown queries",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let respond_request = |id: u64| {
                 let body = map([
@@ -294,7 +294,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "50,000 stop requests for unknown streams",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             cluster.pipeline_requests(
                 (0..50_000).map(|index| ("stop", map([("Stop", index.into())]))),
@@ -303,7 +303,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "5000 force-leave requests for unknown nodes",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let force_leave_request = |index: u32| {
                 let node = format!("nobody{index}");
@@ -324,7 +324,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "50,000 coordinate requests for unknown nodes",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let get_coordinate = |index: u32| {
                 let body = map([("Node", format!("nobody{index}").into())]);
@@ -335,7 +335,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "5000 invalid encryption keys",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let install_key_request =
                 |index: u32| ("install-key", map([("Key", format!("key{index}").into())]));
@@ -354,7 +354,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "10,000 events near the size limit",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             cluster.pipeline_requests(
                 (0..10_000).map(|index| event_request(&format!("large{index}"), 450)),
@@ -363,14 +363,14 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "10,000 oversized events",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             cluster.pipeline_requests((0..10_000).map(|_| event_request("large", 600)));
         },
     },
     AttackCase {
         name: "nil body for every command",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let commands = serfling::wire::rpc::Command::ALL.iter();
             let commands_with_body = commands.filter(|command| command.request_has_body());
@@ -389,7 +389,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "500 clients that send garbage",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             for seed in 0..500_u32 {
                 let pseudo_random_byte =
@@ -401,7 +401,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "200 clients that send a byte at a time",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let bytes = [
                 encode_handshake(),
@@ -418,7 +418,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "200 concurrent clients that list keys",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let bytes = encode_repeated_requests("list-keys", 3);
             hold_open(200, Duration::from_millis(500), |_| {
@@ -428,7 +428,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "500 clients that abandon a query",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let bytes = [
                 encode_handshake(),

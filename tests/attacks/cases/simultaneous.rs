@@ -31,7 +31,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         // The pattern is too large to compile, so the agent rejects it.
         name: "100 concurrent clients with an oversized regex",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let filter_body = |_| map([("Name", format!("(.{{99}}){{99}}{}", unique_id()).into())]);
             send_rpc_from_all(
@@ -44,7 +44,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "100 concurrent clients with the largest valid regex",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let filter_body = |_| map([("Name", format!("\\w{{900}}|n1|{}", unique_id()).into())]);
             send_rpc_from_all(
@@ -57,7 +57,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "100 concurrent clients that set 5000 tags",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let tags_body = |index| {
                 let tags = (0..5000).map(|tag| (format!("k{index}-{tag}").into(), "".into()));
@@ -68,7 +68,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "100 concurrent clients that join 3000 hostnames",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let join_body = |index| {
                 let hostnames =
@@ -80,7 +80,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "100 concurrent HTTP queries with 30 regexes",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             // Each filter is the percent-encoded pattern `\w{200}<id>|`.
             let query_request = |_| {
@@ -96,7 +96,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "100 concurrent HTTP requests with 64 parameters",
-        retained_mib_max: 0,
+        extra_retained_mib_max: 0,
         attack: |cluster| {
             let targets_request = |_| {
                 let tags =

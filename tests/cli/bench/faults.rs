@@ -12,7 +12,7 @@ use std::time::Duration;
 use rmpv::Value as Msgpack;
 use serde_json::Value;
 
-use super::{report_count, run_bench};
+use super::{read_counter, run_bench};
 
 /// How the fake agent treats an `event` request.
 #[derive(Clone, Copy)]
@@ -153,7 +153,7 @@ fn requests_scheduled_during_final_stall_are_measured() {
     let (exit_code, report, _) =
         run_against_fake_agent(stall_once, "-rate=300 -duration=1s -timeout=60s event");
     assert_eq!(
-        (exit_code, report_count(&report, "answered")),
+        (exit_code, read_counter(&report, "answered")),
         (0, 300),
         "{report}"
     );
@@ -170,9 +170,9 @@ fn requests_to_silent_agent_count_as_unanswered() {
     };
     let (exit_code, report, stderr) =
         run_against_fake_agent(fall_silent, "-rate=250 -duration=1s -timeout=3s event");
-    let unanswered_count = report_count(&report, "unanswered");
+    let unanswered_count = read_counter(&report, "unanswered");
     assert_eq!(
-        report_count(&report, "answered") + unanswered_count,
+        read_counter(&report, "answered") + unanswered_count,
         250,
         "{report}"
     );
@@ -209,7 +209,7 @@ fn lost_duplicate_and_reordered_events_are_counted_separately() {
         &format!("{load_flags} -threshold=lost==0 fan-out"),
     );
     let counts =
-        ["delivered", "lost", "duplicates", "reordered"].map(|name| report_count(&report, name));
+        ["delivered", "lost", "duplicates", "reordered"].map(|name| read_counter(&report, name));
     // Of 100 events, 20 are lost, 20 duplicated and 10 reordered, for each of 3 subscribers.
     assert_eq!(counts, [240, 60, 60, 30], "{report}");
     assert_eq!(exit_code, THRESHOLD_EXIT_CODE);
@@ -226,7 +226,7 @@ fn rejected_request_counts_as_error_not_loss() {
     let arguments = "-requests=50 -duration=60s -subscribers=2 fan-out";
     let (exit_code, report, stderr) = run_against_fake_agent(reject_first, arguments);
     let counts =
-        ["answered", "errors", "delivered", "lost"].map(|name| report_count(&report, name));
+        ["answered", "errors", "delivered", "lost"].map(|name| read_counter(&report, name));
     // Each of the 49 accepted events reaches both subscribers.
     assert_eq!((exit_code, counts), (1, [49, 1, 98, 0]), "{report}");
     let expected_error = "rejected 1 of 50 requests. The first error was: injected failure";
@@ -246,7 +246,7 @@ fn intervals_cover_whole_run() {
     assert_eq!(intervals.len(), 4, "{report}");
     let response_counts = intervals
         .iter()
-        .map(|interval| report_count(interval, "answered"));
+        .map(|interval| read_counter(interval, "answered"));
     assert_eq!(response_counts.sum::<u64>(), 200, "{report}");
 }
 

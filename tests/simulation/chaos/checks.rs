@@ -78,7 +78,7 @@ impl ChaosRun {
             // overflows their queues.
             let clients = self.clients.values_mut();
             for client in clients.filter(|client| client.process_id.node == node) {
-                client.was_stalled = true;
+                client.has_ever_stalled = true;
             }
         }
         for event in events {
@@ -240,7 +240,7 @@ impl ChaosRun {
             let dropped_count =
                 process.map_or(0, |process| process.core.sessions().rpc_stats().dropped);
             client
-                .find_overdue_request(now - SECOND, dropped_count)
+                .describe_unfinished_request(now - SECOND, dropped_count)
                 .or_else(|| self.find_lagging_stream(client))
                 .map(|description| {
                     format!("a client of n{}: {description}", client.process_id.node)
@@ -253,7 +253,7 @@ impl ChaosRun {
 
     /// Describes a client's stream that lags behind its node's events, if any.
     fn find_lagging_stream(&self, client: &SimClient) -> Option<String> {
-        if client.was_stalled {
+        if client.has_ever_stalled {
             return None;
         }
         let delivered_count = self.ledger.delivered_count(client.process_id);

@@ -65,10 +65,10 @@ impl ChaosRun {
     /// Runs one tick of the client workload and injects at most one fault. With 600 ticks per minute, the faults
     /// below add up to about two per minute.
     fn run_churn_tick(&mut self) {
-        if self.flip_coin(0.01) {
+        if self.random_bool(0.01) {
             self.connect_client();
         }
-        if self.flip_coin(0.05) {
+        if self.random_bool(0.05) {
             self.step_random_client();
         }
         self.drive_key_rotation();

@@ -177,7 +177,7 @@ impl ChaosRun {
                 let Some(Subscription::Events(stream)) = subscription else {
                     panic!("an event for a subscription that is not a stream");
                 };
-                advance_stream_in_order(stream, delivered, (ltime, name), client.was_stalled);
+                advance_stream_in_order(stream, delivered, (ltime, name), client.has_ever_stalled);
             }
             ServerMessage::Query { id, name } => {
                 self.summary.record_count += 1;
@@ -202,7 +202,7 @@ impl ChaosRun {
                 // and lost records, or the process was disrupted.
                 if name.starts_with(HANDLED_QUERY_PREFIX)
                     && timeout >= HANDLER_TIME_MAX
-                    && !client.was_stalled
+                    && !client.has_ever_stalled
                     && !self.disrupted_processes.contains(&process_id)
                 {
                     assert!(

@@ -24,13 +24,13 @@ impl ChaosRun {
     /// Runs one tick of the client workload, and injects the faults that the profile allows. Probabilities are
     /// per tick, and a tick is 100 ms: 0.01 means once every ten seconds on average.
     pub(super) fn run_chaos_tick(&mut self) {
-        if self.flip_coin(0.02) {
+        if self.random_bool(0.02) {
             self.connect_client();
         }
-        if self.flip_coin(0.3) {
+        if self.random_bool(0.3) {
             self.step_random_client();
         }
-        if self.flip_coin(0.002) {
+        if self.random_bool(0.002) {
             self.send_burst();
         }
         self.drive_key_rotation();
@@ -42,22 +42,22 @@ impl ChaosRun {
             self.profile,
             FaultProfile::Partitioned | FaultProfile::AllFaults
         );
-        if allows_loss && self.flip_coin(0.01) {
+        if allows_loss && self.random_bool(0.01) {
             self.degrade_network();
         }
-        if allows_partitions && !self.is_partitioned && self.flip_coin(0.004) {
+        if allows_partitions && !self.is_partitioned && self.random_bool(0.004) {
             self.partition_network();
         }
-        if allows_partitions && self.flip_coin(0.01) {
+        if allows_partitions && self.random_bool(0.01) {
             self.pause_random_node();
         }
-        if self.flip_coin(0.003) {
+        if self.random_bool(0.003) {
             self.fill_disk();
         }
-        if self.profile == FaultProfile::AllFaults && self.flip_coin(0.008) {
+        if self.profile == FaultProfile::AllFaults && self.random_bool(0.008) {
             self.crash_random_node();
         }
-        if self.profile == FaultProfile::AllFaults && self.flip_coin(0.0005) {
+        if self.profile == FaultProfile::AllFaults && self.random_bool(0.0005) {
             self.crash_many_nodes();
         }
     }
@@ -121,7 +121,7 @@ impl ChaosRun {
         let Some(node) = self.pick_responsive_node() else {
             return;
         };
-        let duration = if self.flip_coin(0.7) {
+        let duration = if self.random_bool(0.7) {
             self.pick_duration(0..=3)
         } else {
             self.pick_duration(3..=60)
@@ -161,10 +161,10 @@ impl ChaosRun {
         self.summary.fault_count += 1;
         self.damage_disk(node);
         let mut downtime = self.pick_duration(0..=120);
-        if self.flip_coin(0.25) {
+        if self.random_bool(0.25) {
             self.change_address(node);
             // Sometimes restart before the cluster detects the failure.
-            downtime = if self.flip_coin(0.3) {
+            downtime = if self.random_bool(0.3) {
                 self.pick_duration(1..=5)
             } else {
                 downtime.max(SECOND)
@@ -200,7 +200,7 @@ impl ChaosRun {
         ));
         let downtime = self.pick_duration(0..=60);
         for node in responsive_nodes {
-            if self.flip_coin(crash_probability) {
+            if self.random_bool(crash_probability) {
                 self.kill_node(node);
                 self.schedule(downtime, DeferredAction::Start(node));
             }

@@ -124,7 +124,7 @@ impl ChaosRun {
     /// Occasionally begins a key rotation, or issues the current step on a random node when an attempt is due.
     pub(super) fn drive_key_rotation(&mut self) {
         let now = self.sim.now;
-        let should_begin = self.flip_coin(0.001);
+        let should_begin = self.random_bool(0.001);
         let Some(node) = self.pick_responsive_node() else {
             return;
         };

@@ -29,11 +29,11 @@ impl ChaosRun {
         disk.load_into_config(now, &mut config);
         // Node 1 is in every seed list, so it may start without joining anyone and wait to be found. Node 0 always
         // keeps its seed list.
-        let is_passive_seed = node == 1 && self.flip_coin(0.5);
+        let is_passive_seed = node == 1 && self.random_bool(0.5);
         let rejoins_from_snapshot = !is_passive_seed
             && node != 0
             && self.can_rejoin_from_snapshot(node)
-            && self.flip_coin(0.5);
+            && self.random_bool(0.5);
         if rejoins_from_snapshot || is_passive_seed {
             config.gossip.seeds.clear();
         }
@@ -42,7 +42,7 @@ impl ChaosRun {
         // Keep the outbox small, so that stalled clients overflow it.
         rpc_config.outbox_bytes_max = 128 * 1024;
         rpc_config.clients_max = CLIENTS_PER_NODE_MAX;
-        let uses_retry_join = !rejoins_from_snapshot && !is_passive_seed && self.flip_coin(0.4);
+        let uses_retry_join = !rejoins_from_snapshot && !is_passive_seed && self.random_bool(0.4);
         let agent_config = self.build_agent_config(node, uses_retry_join);
         let snapshot = config.snapshot.as_ref().expect("every node has a snapshot");
         let snapshot_state = snapshot.state().clone();
@@ -85,7 +85,7 @@ impl ChaosRun {
 
     /// Randomly slows down a node's disk, so that changes made shortly before a crash may be lost.
     fn randomize_disk_latency(&mut self, id: ProcessId) {
-        let latency_max = if self.flip_coin(0.25) {
+        let latency_max = if self.random_bool(0.25) {
             Duration::from_millis(self.rng.random_range(1..500))
         } else {
             Duration::ZERO

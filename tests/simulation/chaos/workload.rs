@@ -210,7 +210,7 @@ impl ChaosRun {
             // Stop or resume reading from the connection.
             80..=86 => {
                 client.is_stalled = !client.is_stalled;
-                client.was_stalled = true;
+                client.has_ever_stalled = true;
             }
             87..=90 => self.disconnect_client(client_id),
             91..=92 => {

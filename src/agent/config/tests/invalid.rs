@@ -142,7 +142,7 @@ fn unknown_option_suggests_closest_match() {
         ("advertise_address", Some("advertise")),
         ("rpc_port", Some("rpc_addr")),
         ("snapshot_file", Some("snapshot_path")),
-        // These are three edits away from `dns_addr` and `log_json`, which is too far to be a typo.
+        // These resemble `dns_addr` and `log_json`, but differ too much to be typos.
         ("join_addr", None),
         ("log_file", None),
         ("unknown_directive", None),
@@ -325,7 +325,7 @@ fn unusable_values_are_clamped_or_dropped() {
 }
 
 #[test]
-fn owned_paths_must_be_distinct_files() {
+fn files_written_by_agent_must_be_distinct() {
     let dir = tempfile::tempdir().unwrap();
     let path_of = |name: &str| dir.path().join(name);
     for name in ["old", "other"] {

@@ -178,7 +178,8 @@ fn encrypted_node_rejects_plaintext_and_unknown_keys() {
     let [packet] = &seal(encrypted_config(), &[b"\x08hello"])[..] else {
         panic!("expected exactly one packet");
     };
-    // Encryption version 1, with 29 bytes of overhead, the checksum header and the 6-byte message.
+    // Encryption version 1, with 29 bytes of overhead (version, nonce and tag), the checksum header and the
+    // 6-byte message.
     assert_eq!(
         (packet[0], packet.len()),
         (1, 29 + CHECKSUM_HEADER_BYTES + 6)

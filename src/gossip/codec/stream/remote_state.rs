@@ -16,7 +16,7 @@ use crate::util::msgpack::frame::{FrameScanner, split_text};
 /// The reader has checked only the framing, so an individual node may still turn out to be malformed.
 #[derive(Debug, Default)]
 pub struct RemoteState {
-    /// The already decoded header, followed by the nodes and the delegate's state.
+    /// The encoded header, nodes and delegate's state, which memberlist calls the *user state*.
     pub(super) bytes: Vec<u8>,
     is_join: bool,
     /// The encoded extension records of the header, or `None` if the peer is a Serf agent.
@@ -67,7 +67,7 @@ impl RemoteState {
         self.remaining_node_count
     }
 
-    /// Memory in use, in bytes.
+    /// Length of the buffered message.
     pub fn buffered_bytes(&self) -> usize {
         self.bytes.len()
     }
@@ -110,9 +110,9 @@ impl RemoteState {
         })
     }
 
-    /// Whether a node with this name is listed. Searches the raw bytes for the `Name` field, because decoding
+    /// Whether one of the remaining nodes has this name. Searches the raw bytes for the `Name` field, because decoding
     /// thousands of nodes is slow. A tag that is also called `Name` and has this value causes a false positive.
-    pub fn contains_node(&self, name: &str) -> bool {
+    pub fn may_contain_node(&self, name: &str) -> bool {
         // The string "Name" in MessagePack.
         const NAME_KEY: &[u8] = b"\xa4Name";
         let name = lossless::to_bytes(name);

@@ -14,6 +14,7 @@ use super::super::packet::PACKET_BYTES_MAX;
 use super::*;
 use crate::util::msgpack::LegacyWriter;
 
+/// A configuration without encryption or compression.
 fn plain_config() -> EnvelopeConfig {
     EnvelopeConfig {
         compress: false,
@@ -58,7 +59,7 @@ fn rejection_message(config: EnvelopeConfig, bytes: &[u8]) -> String {
 }
 
 /// A node that has left. Its metadata, `\xff\x80`, is Serf's encoding of an empty tag map.
-fn left_node(name: &str) -> MembershipUpdate<'_> {
+fn departed_node(name: &str) -> MembershipUpdate<'_> {
     MembershipUpdate {
         node: name.into(),
         addr: Some([10, 0, 0, 1].into()),
@@ -73,7 +74,7 @@ fn left_node(name: &str) -> MembershipUpdate<'_> {
 
 fn encoded_push_pull(names: &[&str], user_state: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    let nodes = names.iter().map(|name| left_node(name));
+    let nodes = names.iter().map(|name| departed_node(name));
     encode_push_pull(true, nodes, user_state, &mut out);
     out
 }
@@ -97,16 +98,16 @@ fn push_pull_yields_nodes_lazily() {
     assert!(push_pull.is_join());
     let names: Vec<_> = push_pull.nodes().map(|node| node.unwrap().node).collect();
     assert_eq!(names, ["a", "b", "c"]);
-    assert_eq!(push_pull.next_node().unwrap().unwrap(), left_node("a"));
-    assert_eq!(push_pull.next_node().unwrap().unwrap(), left_node("b"));
+    assert_eq!(push_pull.next_node().unwrap().unwrap(), departed_node("a"));
+    assert_eq!(push_pull.next_node().unwrap().unwrap(), departed_node("b"));
     assert_eq!(
         (push_pull.remaining_node_count(), push_pull.nodes().count()),
         (1, 1)
     );
-    assert_eq!(push_pull.next_node().unwrap().unwrap(), left_node("c"));
+    assert_eq!(push_pull.next_node().unwrap().unwrap(), departed_node("c"));
     assert!(push_pull.next_node().is_none());
     push_pull.rewind();
-    assert_eq!(push_pull.next_node().unwrap().unwrap(), left_node("a"));
+    assert_eq!(push_pull.next_node().unwrap().unwrap(), departed_node("a"));
     assert_eq!(push_pull.user_state(), b"state");
     assert_eq!(push_pull.into_user_state(), b"state");
 }
@@ -121,14 +122,14 @@ fn malformed_node_does_not_affect_other_nodes() {
         ..PushPullHeader::default()
     };
     header.encode(&mut bytes);
-    left_node("a").encode_push_pull_node(&mut bytes);
+    departed_node("a").encode_push_pull_node(&mut bytes);
     LegacyWriter(&mut bytes).map(1).static_str("State").uint(9);
     let oversized_meta = vec![0; MESSAGE_BYTES_MAX];
     LegacyWriter(&mut bytes)
         .map(1)
         .static_str("Meta")
         .bytes(&oversized_meta);
-    left_node("c").encode_push_pull_node(&mut bytes);
+    departed_node("c").encode_push_pull_node(&mut bytes);
     let StreamMessage::PushPull(mut push_pull) = decode_inbound(plain_config(), &bytes).unwrap()
     else {
         panic!("expected a push/pull");
@@ -162,11 +163,11 @@ fn only_stream_message_types_are_accepted() {
         decode_inbound(plain_config(), &ack.to_bytes()).unwrap(),
         StreamMessage::Ack { seq: 9, .. }
     ));
-    let mut error = Vec::new();
+    let mut encoded_error = Vec::new();
     let message = ErrorMessage { error: "no".into() };
-    message.encode(&mut error);
+    message.encode(&mut encoded_error);
     assert!(matches!(
-        decode_inbound(plain_config(), &error).unwrap(),
+        decode_inbound(plain_config(), &encoded_error).unwrap(),
         StreamMessage::Error(error_text) if error_text == "no"
     ));
     let suspect = GossipMessage::Update(MembershipUpdate::suspect("", 0, "")).to_bytes();
@@ -474,8 +475,8 @@ fn each_key_is_tried_in_separate_call() {
         keyring: Some(keyring),
         ..plain_config()
     };
-    // None of the 21 keys matches. A message just below the limit is decrypted directly, with one call per key. A
-    // larger message is decrypted by tasks, which take one more call to start.
+    // None of the 21 keys matches. A message just below `DECODE_BYTES_PER_CALL` is decrypted directly, with one call
+    // per key. A larger message is decrypted by tasks, which take one more call to start.
     for (user_state_len, expected_call_count) in [(DECODE_BYTES_PER_CALL - 200, 21), (500_000, 22)]
     {
         let bytes = seal(
@@ -584,7 +585,7 @@ fn contains_node_matches_exact_names_only() {
         panic!("expected a push/pull");
     };
     let name_lens = [1, 2, 7, 30, 31, 32, 33, 127, 128];
-    let is_listed = name_lens.map(|name_len| push_pull.contains_node(&name(name_len)));
+    let is_listed = name_lens.map(|name_len| push_pull.may_contain_node(&name(name_len)));
     assert_eq!(
         is_listed,
         [true, false, false, false, true, true, false, false, true]
@@ -604,6 +605,6 @@ fn contains_node_ignores_tag_values_and_field_names() {
     let Ok(StreamMessage::PushPull(push_pull)) = decode_inbound(plain_config(), &bytes) else {
         panic!("expected a push/pull");
     };
-    let is_listed = ["n9", "web", "role", "Port"].map(|name| push_pull.contains_node(name));
+    let is_listed = ["n9", "web", "role", "Port"].map(|name| push_pull.may_contain_node(name));
     assert_eq!(is_listed, [true, false, false, false]);
 }
