@@ -113,6 +113,17 @@ fn memory_contains(pid: u32, needle: &[u8]) -> bool {
     })
 }
 
+/// The agent has no peers, so no packet overwrites the buffer into which it reads requests.
+#[test]
+fn handled_request_leaves_no_copy_in_memory() {
+    let (agent, _dir) = start_secured_agent();
+    let rejected_token = "token-that-only-this-request-contains";
+    assert_ne!(authenticate(&mut agent.raw_client(), rejected_token), "");
+    wait_for("the request is erased from memory", || {
+        !memory_contains(agent.child.id(), rejected_token.as_bytes())
+    });
+}
+
 /// Where an agent gets the encryption key that the test later removes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum KeySource {

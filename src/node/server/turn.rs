@@ -386,7 +386,13 @@ impl<C: Cluster> Server<C> {
             {
                 // An empty read means end of stream.
                 Some((id, [])) => self.node.handle_eof(now, id),
-                Some((id, bytes)) => self.node.handle_client_bytes(now, id, bytes),
+                Some((id, bytes)) => {
+                    let read_len = bytes.len();
+                    self.node.handle_client_bytes(now, id, bytes);
+                    // A request may contain an encryption key or the auth token, which would otherwise stay in the
+                    // buffer until a longer read overwrites it.
+                    self.read_buffer[..read_len].fill(0);
+                }
                 None => {}
             }
             if slice.tick().is_expired() {
