@@ -143,7 +143,7 @@ pub(crate) const CASES: &[AttackCase] = &[
             let malformed_metas: [&[u8]; 5] = [
                 b"\xff\xdf\xff\xff\xff\xff",
                 b"\xff\x82\xa4role",
-                &[0x91; 500],
+                &[&[0xff][..], &[0x91; 500]].concat(),
                 b"\xff\xc1",
                 &[0xff; 512],
             ];

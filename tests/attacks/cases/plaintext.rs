@@ -326,18 +326,12 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        // Each level triples the message, and compresses it if it exceeds 20 KB.
+        // Each level adds a header of four bytes.
         name: "deeply nested compound packets",
         extra_retained_mib_max: 0,
         attack: |cluster| {
-            let mut nested = ping(1, "n1");
-            for depth in 0..12 {
-                nested = compound(&vec![nested; 3.min(40_000 / (depth * 100 + 1) + 1)]);
-                if nested.len() > 20_000 {
-                    nested = compressed(&nested);
-                }
-            }
-            cluster.send_packets(vec![nested[..nested.len().min(60_000)].to_vec(); 500]);
+            let nested = (0..10_000).fold(ping(1, "n1"), |inner, _| compound(&[inner]));
+            cluster.send_packets(vec![nested; 500]);
         },
     },
     AttackCase {
