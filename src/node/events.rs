@@ -24,11 +24,13 @@ pub enum NodeEvent {
     /// This many events were dropped because the application did not poll them in time.
     Dropped(u64),
     /// The node has left the cluster at the request of a client or the application. The event loop is stopping. If
-    /// events may be lost, an output with [`OperationOutcome::LeftUnconfirmed`] comes first.
+    /// events may be lost, an output with
+    /// [`LeftUnconfirmed`](crate::model::OperationOutcome::LeftUnconfirmed) comes first.
     Left,
     /// One of the watched signals arrived.
     Signal(i32),
-    /// A local IP address was added or removed. Reported only after [`watch_addresses`](Server::watch_addresses).
+    /// A local IP address was added or removed. Reported only after
+    /// [`watch_addresses`](crate::node::Server::watch_addresses).
     AddressesChanged,
     /// An event from a child process, identified by the ID in its [`ChildSpec`](crate::reactor::ChildSpec).
     #[cfg(unix)]
