@@ -10,9 +10,9 @@
 //! - Only live members that are verified (have acked a ping) can vote, once each, and only from their own address.
 //! - A member votes only for a node that it has verified at the known address, and pings the node first if
 //!   necessary.
-//! - A node leaves only if a majority of all eligible voters knows the conflicting node. A node that has just started
-//!   does not count the members from which it receives no packets. In a hub-and-spoke network, the hub is then the
-//!   only voter.
+//! - A node leaves only if a majority of all eligible voters has responded without voting for it. A node that has just
+//!   started does not count the members from which it receives no packets. In a hub-and-spoke network, the hub is then
+//!   the only voter.
 //! - The loser leaves only after the winner has acked a ping. Otherwise a node that restarts at a new address would
 //!   lose to its previous run.
 //!
