@@ -106,7 +106,7 @@ impl Tags {
         Self::from_sorted(&mut pairs)
     }
 
-    /// Sets a tag. To set many at once, use [`with_changes`](Self::with_changes).
+    /// Sets a tag. To set several in one call, use [`with_changes`](Self::with_changes).
     pub fn insert(&mut self, name: &str, value: &str) {
         *self = self.with_changes([], [(name, value)]);
     }

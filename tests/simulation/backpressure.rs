@@ -42,7 +42,7 @@ fn send_until_saturated(sim: &mut Simulation, node: usize, name: &str) -> usize 
     accepted_count
 }
 
-/// Connects an RPC client that sends `event_count` event requests at once, without waiting for responses.
+/// Connects an RPC client that sends `event_count` pipelined event requests, without waiting for responses.
 fn pipeline_events(sim: &mut Simulation, node: usize, name: &str, event_count: usize) {
     let handshake = [
         json!({"Command": "handshake", "Seq": 0}),

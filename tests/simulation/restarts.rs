@@ -1,4 +1,4 @@
-//! Node restarts: with only a snapshot to rejoin from, at a new address, or many nodes at once. The cluster must
+//! Node restarts: with only a snapshot to rejoin from, at a new address, or many nodes concurrently. The cluster must
 //! converge, and events recorded in a snapshot must not be redelivered.
 
 use std::time::Duration;

@@ -42,7 +42,7 @@ const INBOUND_QUERIES_MAX: usize = 64;
 const OUTBOUND_QUERIES_MAX: usize = 64;
 /// Mirrors the node's separate limit on Serf's internal queries, such as key operations.
 const INTERNAL_QUERIES_MAX: usize = 1024;
-/// Upper bound on the indirect pings that a node may be relaying at once.
+/// Upper bound on the indirect pings that a node may be relaying concurrently.
 const RELAYS_MAX: usize = 1024;
 /// The number of pending items that a node may hold in addition to its queries.
 const OTHER_PENDING_ITEMS_MAX: usize = 1024 + 8;

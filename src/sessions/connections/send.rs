@@ -465,7 +465,7 @@ impl Connections {
             return;
         }
         let candidates = self.session_table.iter().filter(|(_, session)| {
-            // Output that has not been written to the socket yet is no evidence of a stall.
+            // Output that has not been written to the socket yet does not indicate a stall.
             let has_unread_response = !session.needs_flush
                 && session.outbox.sendable_bytes() > 0
                 && session.outbox.has_response();
