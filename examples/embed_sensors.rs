@@ -151,7 +151,8 @@ impl Cluster for SensorGateway {
             Operation::ForceLeave { node, prune } => {
                 OperationOutcome::Done(self.force_leave(&node, prune))
             }
-            Operation::SetTags(tags) => {
+            Operation::UpdateTags(change) => {
+                let tags = change.apply_to(&self.members.local().tags);
                 self.members
                     .upsert(self.members.local().clone().with_tags(tags));
                 OperationOutcome::Done(Ok(()))

@@ -27,7 +27,7 @@ use serfling::gossip::internals::{
 };
 use serfling::model::{
     Event, KeyOperation, MemberStatus, NetworkCommand, NetworkEvent, Operation, OperationId,
-    QueryId, QueryRequest, StatValue, StreamId, Tags,
+    QueryId, QueryRequest, StatValue, StreamId, TagChange,
 };
 use serfling::serf::internals::{
     FLAG_ACK, JoinMessage, LeaveMessage, NodeKeyRequest, PushPullMessage, QueryMessage,
@@ -465,7 +465,7 @@ impl Fixture {
             },
             7 | 8 => {
                 let role = "x".repeat(usize::from(input.next_byte()) * 4);
-                Operation::SetTags([("role", role)].into_iter().collect::<Tags>())
+                Operation::UpdateTags(TagChange::set([("role", role)]))
             }
             9 => Operation::Key(KeyOperation::List),
             10 => Operation::Key(KeyOperation::Use(key)),

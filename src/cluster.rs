@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use crate::model::{
     ClusterError, Coordinate, DurationHistogram, Event, Member, NetworkCommand, NetworkEvent,
     NodeName, Operation, OperationId, OperationOutcome, QueryId, QueryOutcome, QueryRequest,
-    StatVisitor, StatusChange,
+    StatVisitor, StatusChange, TagChange,
 };
 
 /// Callback whose arguments are a metric's name, its description, and its histogram.
@@ -248,16 +248,13 @@ pub trait Cluster {
         self.start(now, operation)
     }
 
-    /// Starts setting or removing one of this node's tags, leaving the other tags unchanged. Wait for the operation
-    /// to complete before changing the same tag again.
+    /// Starts setting or removing one of this node's tags, leaving the other tags unchanged.
     fn set_tag(&mut self, now: Instant, tag: &str, value: Option<&str>) -> OperationId {
-        let removed_tag = value.is_none().then_some(tag);
-        let changed_tag = value.map(|value| (tag, value));
-        let tags = self
-            .local_member()
-            .tags
-            .with_changes(removed_tag, changed_tag);
-        self.start(now, Operation::SetTags(tags))
+        let change = match value {
+            Some(value) => TagChange::set([(tag, value)]),
+            None => TagChange::remove([tag]),
+        };
+        self.start(now, Operation::UpdateTags(change))
     }
 
     /// Notifies the cluster that no client is waiting for the operation anymore.

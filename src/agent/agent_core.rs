@@ -344,7 +344,7 @@ impl AgentCore {
         if let Some(new_tags) = new_tags {
             // This supersedes any pending tag change.
             self.pending_tag_change = Some(PendingTagChange {
-                operation_id: serf.start(now, Operation::SetTags(new_tags)),
+                operation_id: serf.start(now, Operation::UpdateTags(new_tags)),
                 previous_tags,
             });
         }

@@ -45,7 +45,7 @@ use crate::gossip::Timing;
 use crate::gossip::codec::keyring::{self, decode_base64};
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
 use crate::gossip::timing::{TIMING_DURATION_MAX, TIMING_DURATION_MIN};
-use crate::model::{JoinAddress, MemoryBudget, Tags};
+use crate::model::{JoinAddress, MemoryBudget, TagChange, Tags};
 use crate::util::address::{AddrError, DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};
 use crate::util::log_ring::{Level, parse_level};
 
@@ -319,12 +319,16 @@ impl Config {
         crate::dns::DnsServer::new(&self.dns_domain, ttl_secs, rng)
     }
 
-    /// Returns the node's tags after a reload to `new_config`, or `None` if they are unchanged.
+    /// Returns the change to the node's tags for a reload to `new_config`, or `None` if they stay as they are.
     ///
     /// Only the tags that differ between the two configurations are touched, so tags that were set over RPC are
     /// preserved. With a tags file, a reload never changes the tags.
-    pub(super) fn tags_after_reload(&self, new_config: &Self, current_tags: &Tags) -> Option<Tags> {
-        if self.tags_file.is_some() || self.tags == new_config.tags {
+    pub(super) fn tags_after_reload(
+        &self,
+        new_config: &Self,
+        current_tags: &Tags,
+    ) -> Option<TagChange> {
+        if self.tags_file.is_some() {
             return None;
         }
         // A tag that is no longer configured is removed only if no client has changed its value since.
@@ -335,8 +339,11 @@ impl Config {
         let removed = old_tags.filter_map(|(name, value)| is_removed(name, value).then_some(name));
         let new_tags = new_config.tags.iter();
         let added_or_changed = new_tags.filter(|(name, value)| self.tags.get(name) != Some(value));
-        let tags = current_tags.with_changes(removed, added_or_changed);
-        (tags != *current_tags).then_some(tags)
+        let change = TagChange {
+            set: added_or_changed.collect(),
+            ..TagChange::remove(removed)
+        };
+        (change.apply_to(current_tags) != *current_tags).then_some(change)
     }
 
     /// Validates the constraints that involve several options or this build's features, and warns about options that

@@ -14,7 +14,7 @@ use super::{ActiveResponse, HttpServer, PendingRequest, SSE_HEARTBEAT, blocking,
 use crate::cluster::Cluster;
 use crate::model::{
     ClusterError, EventFilter, KeyOperation, KeyReport, Operation, OperationOutcome, QueryRequest,
-    Tags,
+    TagChange,
 };
 use crate::sessions::{PauseReason, RequestId, STATS_SECTIONS, SessionId, Sessions};
 use crate::util::lossless;
@@ -55,7 +55,7 @@ impl HttpServer {
                 let (node, prune) = (path_argument, parameters.flag("prune")?);
                 Operation::ForceLeave { node, prune }
             }
-            Endpoint::Tags => Operation::SetTags(patch_tags(&cluster.local_member().tags, &body)?),
+            Endpoint::Tags => Operation::UpdateTags(parse_tag_patch(&body)?),
             Endpoint::Query => {
                 // Consul's `dc` parameter is normally ignored. If this node has a `dc` tag, however, the client
                 // probably means the parameter as a filter, and ignoring it would send the query to too many nodes.
@@ -338,26 +338,24 @@ fn fire_event<C: Cluster>(
     Ok(Response::json(&with_payload(event, payload)))
 }
 
-/// Applies a JSON merge patch (RFC 7396) to the tags. The patch is an object of strings, in which `null` removes a tag.
-fn patch_tags(tags: &Tags, body: &[u8]) -> Result<Tags, Response> {
+/// Parses a JSON merge patch (RFC 7396) for the tags. The patch is an object of strings, in which `null` removes a tag.
+fn parse_tag_patch(body: &[u8]) -> Result<TagChange, Response> {
     let changes: BTreeMap<String, Option<String>> =
         serde_json::from_slice(body).map_err(|error| {
             bad_request(format!(
                 "the body must be a JSON object of tags, such as {{\"role\":\"web\",\"old\":null}}: {error}"
             ))
         })?;
-    let changes: Vec<_> = changes
-        .iter()
-        .map(|(tag, value)| {
-            let value = value.as_deref().map(lossless::from_text);
-            (lossless::from_text(tag), value)
-        })
-        .collect();
-    let removed_tags = changes.iter().filter(|(_, value)| value.is_none());
-    let new_tags = changes
-        .iter()
-        .filter_map(|(tag, value)| Some((&**tag, value.as_deref()?)));
-    Ok(tags.with_changes(removed_tags.map(|(tag, _)| &**tag), new_tags))
+    let (mut set, mut remove) = (Vec::new(), Vec::new());
+    for (tag, value) in &changes {
+        let tag = lossless::from_text(tag);
+        match value {
+            Some(value) => set.push((tag, lossless::from_text(value))),
+            None => remove.push(tag.into_owned()),
+        }
+    }
+    let set = set.into_iter().collect();
+    Ok(TagChange { set, remove })
 }
 
 /// Parses event filters from repeated parameters (`?event=member-join&event=user:deploy`) or a comma-separated list, as

@@ -44,7 +44,7 @@ pub(crate) use stats::SerfStats;
 pub use stats::{DurationHistogram, GossipStats, HandlerStats, RpcStats, StatValue, StatVisitor};
 #[cfg(feature = "reactor")]
 pub(crate) use stats::{StatKind, StatSpec};
-pub use tags::{Tags, TagsError};
+pub use tags::{TagChange, Tags, TagsError};
 pub use task::{ComputeOutput, ComputeTask};
 #[cfg(feature = "reactor")]
 pub(crate) use validation::check_auth_token;

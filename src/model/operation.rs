@@ -10,7 +10,7 @@ use super::agent_error::{
     ENCODED_EVENT_TOO_LARGE_PREFIX, EVENT_TOO_LARGE_PREFIX, INVALID_BASE64_PREFIX,
     JOIN_FAILURE_BULLET, QUERY_TOO_LARGE_PREFIX, TOO_MANY_QUERIES_SUFFIX,
 };
-use super::tags::Tags;
+use super::tags::TagChange;
 
 /// Identifies an operation from its start until the cluster reports its outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -37,8 +37,9 @@ pub enum Operation {
         /// Whether to also remove the node from the member list.
         prune: bool,
     },
-    /// Replace this node's tags. Completes with [`OperationOutcome::Done`].
-    SetTags(Tags),
+    /// Set and remove tags of this node. Concurrent changes are applied one at a time, in the order in which they were
+    /// started. Completes with [`OperationOutcome::Done`].
+    UpdateTags(TagChange),
     /// Change or list the encryption keys of all nodes. Completes with [`OperationOutcome::Keys`].
     Key(KeyOperation),
 }

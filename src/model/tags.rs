@@ -142,6 +142,38 @@ impl Tags {
     }
 }
 
+/// A change to some of a node's tags, which leaves all other tags as they are.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct TagChange {
+    /// The tags to add or overwrite.
+    pub set: Tags,
+    /// The names of the tags to remove. A tag that is also in `set` ends up set, as in Serf.
+    pub remove: Vec<String>,
+}
+
+impl TagChange {
+    /// Creates a change that adds or overwrites `tags`.
+    pub fn set(tags: impl Into<Tags>) -> Self {
+        Self {
+            set: tags.into(),
+            remove: Vec::new(),
+        }
+    }
+
+    /// Creates a change that removes the tags with these names.
+    pub fn remove(names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        Self {
+            set: Tags::new(),
+            remove: names.into_iter().map(Into::into).collect(),
+        }
+    }
+
+    /// Returns `tags` with this change applied.
+    pub fn apply_to(&self, tags: &Tags) -> Tags {
+        tags.with_changes(self.remove.iter().map(String::as_str), self.set.iter())
+    }
+}
+
 /// Encodes name-value pairs as the magic byte followed by a MessagePack map.
 fn encode_pairs<T: AsRef<[u8]>>(pairs: impl ExactSizeIterator<Item = (T, T)>) -> Box<[u8]> {
     let mut out = vec![TAGS_MAGIC_BYTE];

@@ -243,8 +243,8 @@ impl RpcServer {
                 sessions.start_operation(cluster, requester, Operation::Key(KeyOperation::List))
             }
             Command::Tags => {
-                let tags = updated_tags(cluster, &decode_frame(body)?);
-                sessions.start_operation(cluster, requester, Operation::SetTags(tags));
+                let change = to_tag_change(&decode_frame(body)?);
+                sessions.start_operation(cluster, requester, Operation::UpdateTags(change));
             }
         }
         Ok(ExecutionOutcome::Completed)
@@ -449,15 +449,13 @@ fn push_msgpack_str(out: &mut Vec<u8>, text: &str) {
     }
 }
 
-/// Returns the local node's tags with the requested changes applied. A tag that is both set and deleted ends up set.
-fn updated_tags<C: Cluster>(cluster: &C, request: &TagsRequest<'_>) -> model::Tags {
-    let deleted_tags = request.delete_tags.iter().map(|tag| &**tag);
+/// Converts a tag change from its wire format to the owned form that the cluster accepts.
+fn to_tag_change(request: &TagsRequest<'_>) -> model::TagChange {
     let new_tags = request.tags.iter();
-    let new_tags = new_tags.map(|(tag, value)| (&**tag, &**value));
-    cluster
-        .local_member()
-        .tags
-        .with_changes(deleted_tags, new_tags)
+    model::TagChange {
+        set: new_tags.map(|(tag, value)| (&**tag, &**value)).collect(),
+        ..model::TagChange::remove(request.delete_tags.iter().map(|tag| &**tag))
+    }
 }
 
 /// Converts a query from its wire format to the owned form that the cluster accepts.

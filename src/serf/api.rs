@@ -28,7 +28,7 @@ impl Serf {
     /// Returns the next file write for the caller to perform. Poll this after every event loop iteration. No further
     /// write is returned until the result has been passed to `handle_file_written`.
     pub fn poll_file_command(&mut self) -> Option<FileCommand> {
-        self.file_writes.poll_command(&mut self.cx)
+        self.file_writes.poll_command(&self.cx)
     }
 
     /// Whether [`poll_file_command`](Self::poll_file_command) would return a write.
@@ -98,7 +98,8 @@ impl Serf {
                 Err(error) => {
                     log::error!("serf: Failed to write tags file: {error}");
                     let error = ClusterError::TagsNotWritten(error.to_string());
-                    for operation_id in operation_ids {
+                    let dependent_ids = file_writes.discard_pending_tags();
+                    for operation_id in operation_ids.into_iter().chain(dependent_ids) {
                         cx.outputs.fail_operation(operation_id, error.clone());
                     }
                 }
@@ -173,8 +174,8 @@ impl Serf {
             Operation::ForceLeave { node, prune } => {
                 operations.force_leave(cx, members, operation_id, &node, prune);
             }
-            Operation::SetTags(tags) => {
-                operations.start_set_tags(cx, members, file_writes, operation_id, tags);
+            Operation::UpdateTags(change) => {
+                operations.update_tags(cx, members, file_writes, operation_id, &change);
             }
             Operation::Key(operation) => self.key_manager.start(cx, operation_id, operation),
         }

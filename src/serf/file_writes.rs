@@ -7,12 +7,10 @@
 use std::io;
 use std::time::Instant;
 
-use super::config::encode_meta;
 use super::context::SerfContext;
 use super::message::NodeKeyResponse;
 use super::snapshot::{Snapshot, SnapshotCommand};
 use crate::gossip::codec::keyring::Keyring;
-use crate::gossip::codec::message::META_BYTES_MAX;
 use crate::model::{ClusterError, OperationId, QueryId, Tags};
 
 /// A file write for the node's driver to perform. Pass the result to `Serf::handle_file_written`.
@@ -31,22 +29,16 @@ const PENDING_CHANGES_MAX: usize = 128;
 /// The error message for a change that exceeds `PENDING_CHANGES_MAX`.
 const TOO_MANY_PENDING_WRITES_MESSAGE: &str = "too many disk writes are pending";
 
-/// A tag operation that awaits a write. Only the difference between `before` and `after` is applied, so that concurrent
-/// operations on different tags do not overwrite each other.
-#[derive(Debug)]
-pub(super) struct TagChange {
-    pub(super) operation_id: OperationId,
-    pub(super) before: Tags,
-    pub(super) after: Tags,
-}
-
 /// Pending file writes, and the operations and queries that wait for them.
 #[derive(Debug, Default)]
 pub(super) struct FileWriteQueue {
     pub(super) snapshot: Option<Snapshot>,
     /// Responses to key queries, which are sent once the keyring has been written.
     pending_key_responses: Vec<(QueryId, NodeKeyResponse)>,
-    pending_tag_changes: Vec<TagChange>,
+    /// The tags for the next write, which include the changes of all earlier operations.
+    pending_tags: Option<Tags>,
+    /// The operations that wait for `pending_tags` to be written.
+    pending_tag_operations: Vec<OperationId>,
     /// The write that the driver has polled, but whose result it has not reported yet.
     in_flight: Option<InFlightWrite>,
     /// Whether the last keyring write failed, which leaves the file out of date.
@@ -66,30 +58,6 @@ pub(super) enum InFlightWrite {
     Keyring(Vec<(QueryId, NodeKeyResponse)>),
     /// The new tags, and the operations to resume once the tags are written.
     Tags(Tags, Vec<OperationId>),
-}
-
-impl TagChange {
-    /// Returns `tags` with this change applied.
-    fn apply_to(&self, tags: &Tags) -> Tags {
-        let Self { before, after, .. } = self;
-        let old_names = before.iter().map(|(name, _)| name);
-        let removed_names = old_names.filter(|name| after.get(name).is_none());
-        let updated_tags = after
-            .iter()
-            .filter(|(name, value)| before.get(name) != Some(*value));
-        tags.with_changes(removed_names, updated_tags)
-    }
-}
-
-/// Whether the encoded tags fit in the gossip metadata.
-pub(super) fn tags_fit(tags: &Tags, protocol_version: u8) -> bool {
-    encode_meta(tags, protocol_version).len() <= META_BYTES_MAX
-}
-
-/// Fails an operation because the tags are too large.
-pub(super) fn reject_oversized_tags(cx: &mut SerfContext, operation_id: OperationId) {
-    let error = ClusterError::TagsTooLarge(META_BYTES_MAX);
-    cx.outputs.fail_operation(operation_id, error);
 }
 
 fn keyring_error_message(error: &str) -> String {
@@ -114,14 +82,34 @@ impl FileWriteQueue {
         self.has_keyring_write_failed
     }
 
-    /// Schedules a write for a tag change. Fails if too many changes are pending.
-    pub(super) fn schedule_tags_write(&mut self, change: TagChange) -> Result<(), ClusterError> {
-        if self.pending_tag_changes.len() >= PENDING_CHANGES_MAX {
+    /// The newest tags that are waiting to be written, if any. The next tag change must build on them.
+    pub(super) fn unwritten_tags(&self) -> Option<&Tags> {
+        match (&self.pending_tags, &self.in_flight) {
+            (Some(tags), _) | (None, Some(InFlightWrite::Tags(tags, _))) => Some(tags),
+            _ => None,
+        }
+    }
+
+    /// Schedules a write of `tags`, which replace any pending tags. Fails if too many operations are waiting.
+    pub(super) fn schedule_tags_write(
+        &mut self,
+        operation_id: OperationId,
+        tags: Tags,
+    ) -> Result<(), ClusterError> {
+        if self.pending_tag_operations.len() >= PENDING_CHANGES_MAX {
             let reason = TOO_MANY_PENDING_WRITES_MESSAGE.to_owned();
             return Err(ClusterError::TagsNotWritten(reason));
         }
-        self.pending_tag_changes.push(change);
+        self.pending_tags = Some(tags);
+        self.pending_tag_operations.push(operation_id);
         Ok(())
+    }
+
+    /// Discards the pending tags after a failed write, because they include the change that failed. Returns the
+    /// operations that were waiting for them.
+    pub(super) fn discard_pending_tags(&mut self) -> Vec<OperationId> {
+        self.pending_tags = None;
+        std::mem::take(&mut self.pending_tag_operations)
     }
 
     /// Takes the write in flight, with the requests that wait for it. This allows the next write to be polled.
@@ -156,13 +144,13 @@ impl FileWriteQueue {
             Some(InFlightWrite::Tags(_, operation_ids)) => operation_ids.len(),
             Some(InFlightWrite::Snapshot) | None => 0,
         };
-        self.pending_key_responses.len() + self.pending_tag_changes.len() + in_flight_count
+        self.pending_key_responses.len() + self.pending_tag_operations.len() + in_flight_count
     }
 
     /// Number of keyring and tag writes that have not been polled yet.
     pub(super) fn unpolled_count(&self) -> usize {
         usize::from(!self.pending_key_responses.is_empty())
-            + usize::from(!self.pending_tag_changes.is_empty())
+            + usize::from(self.pending_tags.is_some())
     }
 
     /// Returns an error message if too many keyring changes are pending.
@@ -192,7 +180,7 @@ impl FileWriteQueue {
     }
 
     /// Returns the next write, unless a write is in flight.
-    pub(super) fn poll_command(&mut self, cx: &mut SerfContext) -> Option<FileCommand> {
+    pub(super) fn poll_command(&mut self, cx: &SerfContext) -> Option<FileCommand> {
         if self.in_flight.is_some() {
             return None;
         }
@@ -201,7 +189,7 @@ impl FileWriteQueue {
         {
             return Some(command);
         }
-        let command = self.poll_keyring(cx).or_else(|| self.poll_tags(cx));
+        let command = self.poll_keyring(cx).or_else(|| self.poll_tags());
         self.is_snapshot_next = command.is_some();
         command.or_else(|| self.poll_snapshot())
     }
@@ -223,30 +211,9 @@ impl FileWriteQueue {
         })
     }
 
-    /// Applies pending tag changes for one time slice, and returns a write of the resulting tags. A change that
-    /// would exceed the size limit fails. Changes that are left when the slice ends wait for the next write.
-    fn poll_tags(&mut self, cx: &mut SerfContext) -> Option<FileCommand> {
-        let mut tags = cx.config.tags.clone();
-        let mut operation_ids = Vec::new();
-        let mut slice = cx.new_time_slice();
-        let mut changes = std::mem::take(&mut self.pending_tag_changes).into_iter();
-        for change in changes.by_ref() {
-            let operation_id = change.operation_id;
-            let new_tags = change.apply_to(&tags);
-            if tags_fit(&new_tags, cx.config.protocol_version) {
-                tags = new_tags;
-                operation_ids.push(operation_id);
-            } else {
-                reject_oversized_tags(cx, operation_id);
-            }
-            if slice.tick().is_expired() && !operation_ids.is_empty() {
-                break;
-            }
-        }
-        self.pending_tag_changes = changes.collect();
-        if operation_ids.is_empty() {
-            return None;
-        }
+    fn poll_tags(&mut self) -> Option<FileCommand> {
+        let tags = self.pending_tags.take()?;
+        let operation_ids = std::mem::take(&mut self.pending_tag_operations);
         self.in_flight = Some(InFlightWrite::Tags(tags.clone(), operation_ids));
         Some(FileCommand::Tags(tags))
     }

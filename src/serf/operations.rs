@@ -15,14 +15,17 @@ use log::warn;
 use super::config::encode_meta;
 use super::context::{SerfContext, SerfTimer};
 use super::delivery::HandoverStatus;
-use super::file_writes::{FileWriteQueue, TagChange, reject_oversized_tags, tags_fit};
+use super::file_writes::FileWriteQueue;
 use super::member_list::LEAVE_PROPAGATE_DELAY;
 use super::member_manager::MemberManager;
 use super::message::LeaveMessage;
+use crate::gossip::codec::message::META_BYTES_MAX;
 use crate::gossip::diagnostics::journal::Observation;
 use crate::gossip::dissemination::{BroadcastOptions, BroadcastToken};
 use crate::gossip::{BroadcastKind, JoinInitiator};
-use crate::model::{ClusterError, JoinFailures, MemberStatus, OperationId, OperationOutcome, Tags};
+use crate::model::{
+    ClusterError, JoinFailures, MemberStatus, OperationId, OperationOutcome, TagChange, Tags,
+};
 use crate::util::slab_map::SlabMap;
 use crate::util::timer_wheel::TimerKey;
 
@@ -464,27 +467,22 @@ impl OperationTracker {
 
     /// Starts a tag change. If a tags file is configured, the new tags are written first, and take effect only if
     /// the write succeeds.
-    pub(super) fn start_set_tags(
+    pub(super) fn update_tags(
         &mut self,
         cx: &mut SerfContext,
         members: &mut MemberManager,
         file_writes: &mut FileWriteQueue,
         operation_id: OperationId,
-        tags: Tags,
+        change: &TagChange,
     ) {
-        if !tags_fit(&tags, cx.config.protocol_version) {
-            reject_oversized_tags(cx, operation_id);
+        let tags = change.apply_to(file_writes.unwritten_tags().unwrap_or(&cx.config.tags));
+        if encode_meta(&tags, cx.config.protocol_version).len() > META_BYTES_MAX {
+            let error = ClusterError::TagsTooLarge(META_BYTES_MAX);
+            cx.outputs.fail_operation(operation_id, error);
         } else if cx.config.tags_file.is_none() {
             self.set_tags(cx, members, vec![operation_id], tags);
-        } else {
-            let change = TagChange {
-                operation_id,
-                before: cx.config.tags.clone(),
-                after: tags,
-            };
-            if let Err(error) = file_writes.schedule_tags_write(change) {
-                cx.outputs.fail_operation(operation_id, error);
-            }
+        } else if let Err(error) = file_writes.schedule_tags_write(operation_id, tags) {
+            cx.outputs.fail_operation(operation_id, error);
         }
     }
 

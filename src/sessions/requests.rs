@@ -209,7 +209,7 @@ impl Sessions {
         let body_kind = match &operation {
             Operation::Join { .. } => ResponseBodyKind::Join,
             Operation::Key(_) => ResponseBodyKind::Keys,
-            Operation::ForceLeave { .. } | Operation::Leave | Operation::SetTags(_) => {
+            Operation::ForceLeave { .. } | Operation::Leave | Operation::UpdateTags(_) => {
                 ResponseBodyKind::None
             }
         };
@@ -238,7 +238,7 @@ impl Sessions {
                 info!("agent: Initiating {name}");
                 name
             }
-            Operation::SetTags(_) => "tags",
+            Operation::UpdateTags(_) => "tags",
         };
         let deadline = self.arm_watchdog(cluster.operation_timeout());
         let operation_id = cluster.start(self.connections.now, operation);

@@ -19,7 +19,7 @@ use rustix::process::Signal;
 use serfling::address::RpcAddr;
 use serfling::client::{Client, ClientOptions, QueryReply, ReconnectingStream, StreamUpdate};
 use serfling::cluster::Cluster;
-use serfling::model::{Event, Member, Operation, QueryRequest};
+use serfling::model::{Event, Member, QueryRequest};
 use serfling::node::{
     ExitReason, Handle, HandleError, NodeEvent, RunError, Server, TERMINATION_SIGNALS,
 };
@@ -196,8 +196,9 @@ fn embedded_node_persists_state_and_rejoins_without_seeds() {
         let mut server = Server::serf(config, Default::default()).unwrap();
         let handle = server.handle();
         let server_thread = std::thread::spawn(move || server.run());
-        let set_tags = Operation::SetTags([("run", run_name)].into_iter().collect());
-        let start_reply = handle.call(|serf, now| serf.start(now, set_tags)).unwrap();
+        let start_reply = handle
+            .call(move |serf, now| serf.set_tag(now, "run", Some(run_name)))
+            .unwrap();
         start_reply.wait().unwrap();
         let mut client = agent.connect();
         wait_for("the tags reach the agent", || {

@@ -14,7 +14,7 @@ use mio::{Events, Interest, Poll, Token, Waker};
 use serfling::client::{Client, ClientOptions, StreamEvent};
 use serfling::cluster::Cluster;
 use serfling::log_ring::{Level, LogRing};
-use serfling::model::{Event, Operation, QueryRequest};
+use serfling::model::{Event, QueryRequest};
 use serfling::node::{ExitReason, Handle, HandleError, NodeEvent, Server};
 use serfling::rpc::Config;
 use serfling::serf::Serf;
@@ -140,8 +140,7 @@ fn handle_sends_events_and_updates_tags_until_server_stops() {
     // An oversized event is rejected rather than silently lost.
     let reply = handle.user_event("large", vec![0; 10_000], false).unwrap();
     assert!(reply.wait().unwrap().is_err());
-    let set_tags = Operation::SetTags([("role", "web")].into_iter().collect());
-    let start_reply = handle.call(|cluster, now| cluster.start(now, set_tags));
+    let start_reply = handle.call(|cluster, now| cluster.set_tag(now, "role", Some("web")));
     start_reply.unwrap().wait().unwrap();
     assert!(matches!(read_event(&mut client), StreamEvent::Member(_)));
     let role_reply =

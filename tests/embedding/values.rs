@@ -11,7 +11,8 @@ use serde_json::json;
 use serfling::cluster::{Cluster, Output};
 use serfling::gossip::{EncryptionKey, Keyring};
 use serfling::model::{
-    Event, KeyOperation, Member, MemberEvent, MemberEventKind, Operation, OperationOutcome, Tags,
+    Event, KeyOperation, Member, MemberEvent, MemberEventKind, Operation, OperationOutcome,
+    TagChange, Tags,
 };
 use serfling::node::{NodeEvent, Server, UNPOLLED_EVENTS_MAX};
 use serfling::rpc::Config;
@@ -102,7 +103,7 @@ fn keys_and_tags_round_trip_and_keys_are_never_printed() {
     for operation in [
         Operation::Key(KeyOperation::Install(installed_key.to_base64())),
         Operation::Key(KeyOperation::List),
-        Operation::SetTags(tags.clone()),
+        Operation::UpdateTags(TagChange::set(tags.clone())),
     ] {
         debug_output += &format!("{operation:?}");
         debug_output += &format!("{:?}", run_operation(&mut server, operation));
@@ -150,7 +151,7 @@ fn unpolled_outcomes_are_bounded_and_drops_are_reported() {
     .unwrap();
     // The backend completes each operation immediately, which queues one event for the application.
     for _ in 0..UNPOLLED_EVENTS_MAX + EXCESS_COUNT {
-        server.with_cluster(|backend, now| backend.start(now, Operation::SetTags(Tags::new())));
+        server.with_cluster(|backend, now| backend.set_tag(now, "role", None));
     }
     assert_eq!(
         server.poll_event(),

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use serfling::cluster::Cluster;
-use serfling::model::{MemberStatus, Operation, Tags};
+use serfling::model::MemberStatus;
 
 use super::simulator::Simulation;
 use super::{SECOND, converged_cluster, has_reported_failure};
@@ -72,8 +72,7 @@ fn digest_repairs_update_that_gossip_missed() {
         sim.run(60 * SECOND);
         // Isolate the node in both directions, but too briefly for it to be declared failed.
         sim.network.split_off(5);
-        let tags = Tags::from([("version", "2")]);
-        sim.with_serf(0, |serf, now| serf.start(now, Operation::SetTags(tags)));
+        sim.with_serf(0, |serf, now| serf.set_tag(now, "version", Some("2")));
         sim.run(2 * SECOND);
         assert!(!sim.is_converged());
         sim.network.heal();

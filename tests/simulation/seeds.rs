@@ -10,7 +10,7 @@ use serfling::cluster::Cluster;
 use serfling::gossip::internals::{
     ClusterLabel, EncryptionKey, GossipMessage, Keyring, MembershipUpdate, Ping, ProtocolVersions,
 };
-use serfling::model::{MemberStatus, Operation, Tags};
+use serfling::model::{MemberStatus, Operation};
 use serfling::serf::SerfConfig;
 
 use super::simulator::{LoadBalancer, Simulation};
@@ -287,9 +287,7 @@ fn gossip_to_reused_address_does_not_merge_clusters() {
             sim.change_address(departed_node);
             sim.spawn_from_disk(departed_node);
             sim.with_serf(0, |serf, now| {
-                let mut tags = Tags::new();
-                tags.insert("move", &departed_node.to_string());
-                serf.start(now, Operation::SetTags(tags))
+                serf.set_tag(now, "move", Some(&departed_node.to_string()))
             });
             sim.run(60 * SECOND);
             assert_clusters_separate(&sim);

@@ -423,7 +423,9 @@ fn reload_changes_only_reconfigured_tags() {
     let current = tags(&[("role", "web"), ("old", "1"), ("edited", "b"), ("rpc", "x")]);
     let expected = tags(&[("role", "db"), ("new", "2"), ("edited", "b"), ("rpc", "x")]);
     assert_eq!(
-        old_config.tags_after_reload(&new_config, &current),
+        old_config
+            .tags_after_reload(&new_config, &current)
+            .map(|change| change.apply_to(&current)),
         Some(expected)
     );
     assert_eq!(new_config.tags_after_reload(&new_config, &current), None);

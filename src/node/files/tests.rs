@@ -4,9 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use super::*;
 use crate::cluster::{Cluster, Output};
-use crate::model::{
-    Member, MemberEvent, MemberEventKind, Operation, OperationId, OperationOutcome,
-};
+use crate::model::{Member, MemberEvent, MemberEventKind, OperationId, OperationOutcome};
 use crate::reactor::system_random;
 use crate::serf::snapshot::{
     COMPACTION_THRESHOLD_BYTES_MIN, DEFAULT_FLUSH_INTERVAL, WRITE_RETRY_DELAY,
@@ -24,8 +22,7 @@ fn open_node(dir: &Path) -> (NodeFiles, Serf) {
 }
 
 fn set_role_tag(serf: &mut Serf, role: &str) -> OperationId {
-    let tags = [("role", role)].into_iter().collect();
-    serf.start(Instant::now(), Operation::SetTags(tags))
+    serf.set_tag(Instant::now(), "role", Some(role))
 }
 
 /// Drains the node's outputs until the operation completes, and returns its outcome.

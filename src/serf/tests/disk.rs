@@ -3,13 +3,17 @@
 //! The tests play the role of the disk: they poll each write from the node, and decide when and how it completes.
 
 use super::*;
-use crate::util::time_slice::{Clock, slow_clock};
+use crate::model::TagChange;
+
+fn start_setting(fixture: &mut Fixture, tags: impl Into<Tags>) -> OperationId {
+    fixture.start(Operation::UpdateTags(TagChange::set(tags)))
+}
 
 #[test]
 fn tags_change_only_if_valid_and_written() {
     let mut fixture = Fixture::with_config(|config| config.tags_file = Some("tags".into()));
     let tags: Tags = [("role", "web")].into_iter().collect();
-    let operation_id = fixture.start(Operation::SetTags(tags.clone()));
+    let operation_id = start_setting(&mut fixture, tags.clone());
     assert_eq!(
         fixture.serf.poll_file_command(),
         Some(FileCommand::Tags(tags.clone()))
@@ -21,7 +25,7 @@ fn tags_change_only_if_valid_and_written() {
     let error = "read-only".to_owned();
     let rejection = OperationOutcome::Done(Err(ClusterError::TagsNotWritten(error)));
     assert_eq!(fixture.drain_outcome(operation_id), Some(rejection));
-    let operation_id = fixture.start(Operation::SetTags(tags.clone()));
+    let operation_id = start_setting(&mut fixture, tags.clone());
     assert!(fixture.serf.poll_file_command().is_some());
     fixture.serf.handle_file_written(fixture.now, Ok(()));
     assert_eq!(
@@ -32,7 +36,7 @@ fn tags_change_only_if_valid_and_written() {
     // Oversized tags are not written.
     assert_eq!(fixture.serf.poll_file_command(), None);
     let oversized_tags: Tags = [("long", "x".repeat(600))].into_iter().collect();
-    let operation_id = fixture.start(Operation::SetTags(oversized_tags));
+    let operation_id = start_setting(&mut fixture, oversized_tags);
     let rejection = OperationOutcome::Done(Err(ClusterError::TagsTooLarge(META_BYTES_MAX)));
     assert_eq!(
         (
@@ -50,24 +54,16 @@ fn tag_changes_during_slow_write_are_batched() {
         config.tags = [("role", "web"), ("old", "1")].into_iter().collect();
     });
     let tags = |pairs: &[(&str, &str)]| pairs.iter().copied().collect::<Tags>();
-    let start_set_tags = |fixture: &mut Fixture, pairs: &[(&str, &str)]| {
-        fixture.start(Operation::SetTags(tags(pairs)))
-    };
-    // All four changes start from the same tags, because the first has not been written yet. The last fits the size
-    // limit on its own, but not together with the first.
+    // The last change fits the size limit on its own, but not together with the first, which is not written yet.
     let long_value = "x".repeat(100);
-    let add_tag_id = start_set_tags(
-        &mut fixture,
-        &[("role", "web"), ("old", "1"), ("a", &long_value)],
-    );
+    let add_tag_id = start_setting(&mut fixture, [("a", &long_value)]);
     assert!(fixture.serf.has_pending_file_write() && fixture.serf.poll_file_command().is_some());
-    let change_role_id = start_set_tags(&mut fixture, &[("role", "db"), ("old", "1")]);
-    let remove_tag_id = start_set_tags(&mut fixture, &[("role", "web")]);
+    let change_role_id = start_setting(&mut fixture, [("role", "db")]);
+    let remove_tag_id = fixture.start(Operation::UpdateTags(TagChange::remove(["old"])));
     let oversized_value = "x".repeat(META_BYTES_MAX - 100);
-    let oversized_change_id = start_set_tags(
-        &mut fixture,
-        &[("role", "web"), ("old", "1"), ("l", &oversized_value)],
-    );
+    let oversized_change_id = start_setting(&mut fixture, [("l", oversized_value)]);
+    let rejection = OperationOutcome::Done(Err(ClusterError::TagsTooLarge(META_BYTES_MAX)));
+    assert_eq!(fixture.drain_outcome(oversized_change_id), Some(rejection));
     assert!(!fixture.serf.has_pending_file_write());
     assert_eq!(fixture.serf.poll_file_command(), None);
     fixture.serf.handle_file_written(fixture.now, Ok(()));
@@ -80,12 +76,6 @@ fn tag_changes_during_slow_write_are_batched() {
         fixture.serf.poll_file_command(),
         Some(FileCommand::Tags(merged_tags.clone()))
     );
-    let outputs = fixture.drain_outputs();
-    let rejection = OperationOutcome::Done(Err(ClusterError::TagsTooLarge(META_BYTES_MAX)));
-    assert!(outputs.contains(&Output::Completed {
-        operation_id: oversized_change_id,
-        outcome: rejection
-    }));
     fixture.serf.handle_file_written(fixture.now, Ok(()));
     assert_eq!(fixture.serf.local_member().tags, merged_tags);
     let outputs = fixture.drain_outputs();
@@ -103,8 +93,7 @@ fn tag_changes_during_slow_write_are_batched() {
 fn pending_tag_changes_are_bounded() {
     let mut fixture = Fixture::with_config(|config| config.tags_file = Some("tags".into()));
     let mut set_numbered_tag = |change_index: u64| {
-        let tags = [("number", change_index.to_string())].into_iter().collect();
-        let operation_id = fixture.start(Operation::SetTags(tags));
+        let operation_id = start_setting(&mut fixture, [("number", change_index.to_string())]);
         // Take the first write and never complete it, as a hung disk would.
         if change_index == 0 {
             assert!(fixture.serf.poll_file_command().is_some());
@@ -127,31 +116,50 @@ fn pending_tag_changes_are_bounded() {
 }
 
 #[test]
-fn tag_change_backlog_spans_multiple_writes() {
-    let mut fixture = Fixture::with_config(|config| config.tags_file = Some("tags".into()));
-    fixture.serf.set_clock(Clock::Real(slow_clock));
-    let operation_ids = ["a", "b", "c", "d"].map(|tag| {
-        let tags = [(tag, "1")].into_iter().collect();
-        fixture.start(Operation::SetTags(tags))
-    });
-    let mut written_tag_counts = Vec::new();
-    while let Some(command) = fixture.serf.poll_file_command() {
-        let FileCommand::Tags(tags) = command else {
-            panic!("{command:?}");
+fn concurrent_tag_changes_apply_in_order() {
+    let web = Tags::from([("role", "web"), ("port", "80")]);
+    // The second change restores the value that `role` still has while the first change waits for the disk.
+    let last = Tags::from([("role", "web"), ("port", "8080")]);
+    for is_first_write_in_flight in [false, true] {
+        let mut fixture = Fixture::with_config(|config| {
+            config.tags_file = Some("tags".into());
+            config.tags = web.clone();
+        });
+        start_setting(&mut fixture, [("role", "db"), ("port", "5432"), ("a", "1")]);
+        if is_first_write_in_flight {
+            assert!(fixture.serf.poll_file_command().is_some());
+        }
+        let change = TagChange {
+            set: last.clone(),
+            ..TagChange::remove(["a"])
         };
-        written_tag_counts.push(tags.len());
+        fixture.start(Operation::UpdateTags(change));
+        if is_first_write_in_flight {
+            fixture.serf.handle_file_written(fixture.now, Ok(()));
+        }
+        assert_eq!(
+            fixture.serf.poll_file_command(),
+            Some(FileCommand::Tags(last.clone()))
+        );
         fixture.serf.handle_file_written(fixture.now, Ok(()));
+        assert_eq!(fixture.serf.local_member().tags, last);
     }
-    // The slow clock makes the event loop's time slice expire after two changes, so each write adds two tags.
-    assert_eq!(written_tag_counts, [2, 4]);
-    let outputs = fixture.drain_outputs();
-    for operation_id in operation_ids {
-        let outcome = OperationOutcome::Done(Ok(()));
-        assert!(outputs.contains(&Output::Completed {
-            operation_id,
-            outcome
-        }));
-    }
+}
+
+#[test]
+fn failed_write_fails_the_changes_that_build_on_it() {
+    let mut fixture = Fixture::with_config(|config| config.tags_file = Some("tags".into()));
+    start_setting(&mut fixture, [("a", "1")]);
+    assert!(fixture.serf.poll_file_command().is_some());
+    let waiting_id = start_setting(&mut fixture, [("b", "2")]);
+    fixture
+        .serf
+        .handle_file_written(fixture.now, Err(std::io::Error::other("full")));
+    let rejection = OperationOutcome::Done(Err(ClusterError::TagsNotWritten("full".to_owned())));
+    assert_eq!(fixture.drain_outcome(waiting_id), Some(rejection));
+    start_setting(&mut fixture, [("c", "3")]);
+    let expected = FileCommand::Tags([("c", "3")].into());
+    assert_eq!(fixture.serf.poll_file_command(), Some(expected));
 }
 
 #[test]
@@ -169,7 +177,7 @@ fn tag_writes_do_not_starve_snapshot() {
     let mut was_snapshot_written = Vec::new();
     for number in 0..3 {
         let tags: Tags = [("number", number.to_string())].into_iter().collect();
-        fixture.start(Operation::SetTags(tags));
+        start_setting(&mut fixture, tags);
         let command = fixture.serf.poll_file_command();
         was_snapshot_written.push(matches!(command, Some(FileCommand::Snapshot(_))));
         fixture.serf.handle_file_written(fixture.now, Ok(()));
