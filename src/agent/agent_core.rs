@@ -19,10 +19,11 @@ use super::discovery::PeerDiscovery;
 use super::handlers::{HandlerCommand, HandlerScheduler, build_child_spec};
 use super::log::{Logger, print_to_stderr};
 use super::metrics::{self, MetricsReporter};
+use super::running_config::RunningConfig;
 use super::startup_join::StartupJoins;
 use super::systemd::NOTIFY_SOCKET_ENV;
 use crate::cluster::{Cluster, Output};
-use crate::model::{Event, Operation, OperationId, OperationOutcome, QueryOutcome, Tags};
+use crate::model::{ClusterError, Event, Operation, OperationId, OperationOutcome, QueryOutcome};
 use crate::node::{Node, NodeEvent};
 use crate::reactor::ChildSpec;
 #[cfg(feature = "mdns")]
@@ -42,8 +43,6 @@ const SAVE_UNHANDLED_DELAY: Duration = Duration::from_secs(1);
 /// latest files, so it covers any further SIGHUPs.
 const PENDING_RELOADS_MAX: u8 = 2;
 
-/// The options that take effect on a reload. Changing any other option requires a restart.
-const RELOADABLE_OPTIONS: [&str; 4] = ["log_level", "event_handlers", "tags", "role"];
 /// Environment variables that are private to the agent, and that handlers do not inherit.
 const ENV_VARS_HIDDEN_FROM_HANDLERS: &[&str] = &[AGENT_AUTH_TOKEN_ENV, NOTIFY_SOCKET_ENV];
 
@@ -77,8 +76,8 @@ pub enum AgentCommand {
 /// A tag change that a reload has started.
 struct PendingTagChange {
     operation_id: OperationId,
-    /// The tags of the old configuration, which are restored if the change fails.
-    previous_tags: Tags,
+    /// The configuration before the reload, whose tags are restored if the node rejects the change.
+    previous_config: Config,
 }
 
 /// The sans-I/O state machine for everything that the agent does on top of its node.
@@ -89,7 +88,7 @@ struct PendingTagChange {
 pub struct AgentCore {
     startup_joins: StartupJoins,
     handler_scheduler: HandlerScheduler,
-    config: Config,
+    config: RunningConfig,
     logger: Option<&'static Logger>,
     /// Number of unfinished reloads, including the one in progress.
     pending_reload_count: u8,
@@ -125,7 +124,7 @@ impl AgentCore {
                 handler_timeout,
             )
             .with_memory_budget(config.memory_budget()),
-            config,
+            config: RunningConfig::new(config),
             ..Self::default()
         };
         let unhandled_events = node.with_cluster(now, |serf| serf.take_unhandled_events(now));
@@ -171,7 +170,7 @@ impl AgentCore {
     ) -> Option<MulticastSockets> {
         let advertise_addr = node.cluster().local_member().socket_addr();
         let sockets = self.discovery.as_mut()?.handle_address_change(
-            &self.config,
+            self.config.options(),
             bind_ip,
             advertise_addr,
         )?;
@@ -204,8 +203,8 @@ impl AgentCore {
     fn handle_signal(&mut self, now: Instant, signal: i32, serf: &mut Serf) {
         let (signal_name, should_leave) = match signal {
             SIGHUP => ("hangup", false),
-            SIGINT => ("interrupt", !self.config.skip_leave_on_interrupt),
-            _ => ("terminated", self.config.leave_on_terminate),
+            SIGINT => ("interrupt", !self.config.options().skip_leave_on_interrupt),
+            _ => ("terminated", self.config.options().leave_on_terminate),
         };
         self.print_status(&format!("==> Caught signal: {signal_name}"));
         if signal == SIGHUP {
@@ -298,61 +297,61 @@ impl AgentCore {
         load_result: Result<Config, StartError>,
         serf: &mut Serf,
     ) {
-        let mut new_config = match load_result {
-            Ok(new_config) => new_config,
+        let configured = match load_result {
+            Ok(configured) => configured,
             Err(error) => {
                 warn!("agent: Failed to reload the configuration; keeping the old one: {error}");
                 return;
             }
         };
+        let previous_config = self.config.options().clone();
+        self.config.adopt(&configured);
+        let tag_change = self
+            .config
+            .adopt_tags(&configured, &serf.local_member().tags);
+        let running = self.config.options();
         let mut changes = Vec::new();
-        let level = new_config.log_level.unwrap_or(Level::Info);
-        if self.config.log_level != new_config.log_level {
+        let level = running.log_level.unwrap_or(Level::Info);
+        if previous_config.log_level != running.log_level {
             changes.push(format!("the log level, {}", level_name(level)));
         }
-        if self.config.event_handlers != new_config.event_handlers {
-            changes.push(format!(
-                "{} event handlers",
-                new_config.event_handlers.len()
-            ));
+        if previous_config.event_handlers != running.event_handlers {
+            changes.push(format!("{} event handlers", running.event_handlers.len()));
         }
-        let new_tags = self
-            .config
-            .tags_after_reload(&new_config, &serf.local_member().tags);
         if !changes.is_empty() {
             info!("agent: Reloaded {}", changes.join(", "));
-        } else if new_tags.is_none() {
+        } else if tag_change.is_none() {
             info!("agent: Reloaded the configuration; no reloadable setting changed");
         }
-        let mut options_requiring_restart =
-            self.config.settings.differing_options(&new_config.settings);
-        options_requiring_restart.retain(|option| !RELOADABLE_OPTIONS.contains(option));
-        if !options_requiring_restart.is_empty() {
+        if !self.config.restart_required().is_empty() {
             warn!(
                 "agent: Changes to {} require a restart; only the log level, event handlers and tags are reloaded",
-                options_requiring_restart.join(", ")
+                self.config.restart_required().join(", ")
             );
         }
         if let Some(logger) = &self.logger {
             logger.set_level(level);
         }
-        self.handler_scheduler
-            .set_handlers(&new_config.event_handlers);
-        // `handler_stdout_only` is read whenever a handler starts, but is not reloadable, so keep its old value.
-        new_config.handler_stdout_only = self.config.handler_stdout_only;
-        let previous_tags = std::mem::replace(&mut self.config, new_config).tags;
-        if let Some(new_tags) = new_tags {
+        self.handler_scheduler.set_handlers(&running.event_handlers);
+        if let Some(tag_change) = tag_change {
             // This supersedes any pending tag change.
             self.pending_tag_change = Some(PendingTagChange {
-                operation_id: serf.start(now, Operation::UpdateTags(new_tags)),
-                previous_tags,
+                operation_id: serf.start(now, Operation::UpdateTags(tag_change)),
+                previous_config,
             });
         }
     }
 
     /// Logs the result of the tag change that a reload started. Other operations are ignored.
-    fn handle_tag_change_outcome(&mut self, operation_id: OperationId, outcome: &OperationOutcome) {
-        let Some(PendingTagChange { previous_tags, .. }) = self
+    fn handle_tag_change_outcome(
+        &mut self,
+        operation_id: OperationId,
+        outcome: &OperationOutcome,
+        node: &mut Node<Serf>,
+    ) {
+        let Some(PendingTagChange {
+            previous_config, ..
+        }) = self
             .pending_tag_change
             .take_if(|change| change.operation_id == operation_id)
         else {
@@ -362,19 +361,27 @@ impl AgentCore {
             info!("agent: Reloaded tags");
             return;
         };
-        // Restore the old tags, so that the next reload tries again.
-        self.config.tags = previous_tags;
         self.print_status(&format!("==> Failed to update tags: {error}"));
+        if *error == ClusterError::UpdateTimedOut {
+            warn!("agent: Reloaded tags, but other members may not have them yet: {error}");
+            return;
+        }
         warn!("agent: Failed to reload tags; keeping the old ones: {error}");
+        // The node still has the old tags. Going back to them also makes the next reload try again.
+        self.config
+            .adopt_tags(&previous_config, &node.cluster().local_member().tags);
+        self.apply_config_to_node(node);
     }
 
     /// Updates the parts of the node that depend on the agent's configuration.
     ///
     /// This enables event delivery if handlers or collectors need it, and updates the event handlers listed in
-    /// `stats`. If HTTP is enabled, it also stores the effective configuration as JSON.
+    /// `stats` and the options that require a restart. If HTTP is enabled, it also stores the effective configuration
+    /// as JSON.
     fn apply_config_to_node(&self, node: &mut Node<Serf>) {
-        let handlers = &self.config.event_handlers;
-        if !handlers.is_empty() || !self.config.collectors.is_empty() {
+        let config = self.config.options();
+        let handlers = &config.event_handlers;
+        if !handlers.is_empty() || !config.collectors.is_empty() {
             node.enable_events();
         }
         let app_stats = node.app_stats_mut();
@@ -383,8 +390,9 @@ impl AgentCore {
             filters.map(|filter| (filter.to_string(), handler.script.to_string()))
         });
         app_stats.event_handlers = filters_and_scripts.collect();
-        app_stats.config_json = self.config.http_addr.as_ref().and_then(|_| {
-            let json = serde_json::to_string(&self.config.settings.to_effective_json());
+        app_stats.restart_required = self.config.restart_required().to_vec();
+        app_stats.config_json = config.http_addr.as_ref().and_then(|_| {
+            let json = serde_json::to_string(&config.settings.to_effective_json());
             json.ok().map(Into::into)
         });
     }
@@ -413,13 +421,12 @@ impl AgentCore {
                 }
                 node.with_cluster(now, |serf| self.advance_discovery(now, serf));
             }
-            event => self.dispatch_event(now, event, node.cluster()),
+            event => self.dispatch_event(now, event, node),
         }
     }
 
-    /// Forwards an event to the components that it concerns. Events that need mutable access to the node are handled
-    /// by `handle_event` instead.
-    fn dispatch_event(&mut self, now: Instant, event: NodeEvent, serf: &Serf) {
+    /// Forwards an event to the components that it concerns.
+    fn dispatch_event(&mut self, now: Instant, event: NodeEvent, node: &mut Node<Serf>) {
         match event {
             NodeEvent::Left => self.leave_deadline = None,
             NodeEvent::Event(event) => {
@@ -448,12 +455,18 @@ impl AgentCore {
                 }
                 if self
                     .startup_joins
-                    .handle_operation_completed(now, operation_id, &outcome, self.logger, serf)
+                    .handle_operation_completed(
+                        now,
+                        operation_id,
+                        &outcome,
+                        self.logger,
+                        node.cluster(),
+                    )
                     .is_break()
                 {
                     self.stop_abruptly();
                 }
-                self.handle_tag_change_outcome(operation_id, &outcome);
+                self.handle_tag_change_outcome(operation_id, &outcome, node);
             }
             NodeEvent::Dropped(count) => {
                 warn!("agent: Dropped {count} events: the event queue overflowed");
@@ -529,7 +542,7 @@ impl AgentCore {
                         id: invocation_id,
                         script,
                         removed_env: ENV_VARS_HIDDEN_FROM_HANDLERS,
-                        separate_stderr: self.config.handler_stdout_only,
+                        separate_stderr: self.config.options().handler_stdout_only,
                         ..build_child_spec(&event, node.cluster().local_member())
                     }));
                 }

@@ -21,7 +21,7 @@ mod options;
 mod owned_paths;
 mod profile;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
@@ -45,7 +45,7 @@ use crate::gossip::Timing;
 use crate::gossip::codec::keyring::{self, decode_base64};
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
 use crate::gossip::timing::{TIMING_DURATION_MAX, TIMING_DURATION_MIN};
-use crate::model::{JoinAddress, MemoryBudget, TagChange, Tags};
+use crate::model::{JoinAddress, MemoryBudget};
 use crate::util::address::{AddrError, DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};
 use crate::util::log_ring::{Level, parse_level};
 
@@ -317,33 +317,6 @@ impl Config {
         let ttl_secs = u32::try_from(self.dns_ttl.as_secs()).unwrap_or(u32::MAX);
         let rng = StdRng::from_seed(crate::reactor::system_random().random());
         crate::dns::DnsServer::new(&self.dns_domain, ttl_secs, rng)
-    }
-
-    /// Returns the change to the node's tags for a reload to `new_config`, or `None` if they stay as they are.
-    ///
-    /// Only the tags that differ between the two configurations are touched, so tags that were set over RPC are
-    /// preserved. With a tags file, a reload never changes the tags.
-    pub(super) fn tags_after_reload(
-        &self,
-        new_config: &Self,
-        current_tags: &Tags,
-    ) -> Option<TagChange> {
-        if self.tags_file.is_some() {
-            return None;
-        }
-        // A tag that is no longer configured is removed only if no client has changed its value since.
-        let is_removed = |name, value| {
-            new_config.tags.get(name).is_none() && current_tags.get(name) == Some(value)
-        };
-        let old_tags = self.tags.iter();
-        let removed = old_tags.filter_map(|(name, value)| is_removed(name, value).then_some(name));
-        let new_tags = new_config.tags.iter();
-        let added_or_changed = new_tags.filter(|(name, value)| self.tags.get(name) != Some(value));
-        let change = TagChange {
-            set: added_or_changed.collect(),
-            ..TagChange::remove(removed)
-        };
-        (change.apply_to(current_tags) != *current_tags).then_some(change)
     }
 
     /// Validates the constraints that involve several options or this build's features, and warns about options that

@@ -19,6 +19,7 @@ mod heap;
 mod keys;
 pub mod log;
 mod metrics;
+mod running_config;
 pub mod serf_config;
 mod startup_join;
 pub mod syslog;

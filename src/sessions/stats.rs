@@ -53,6 +53,8 @@ pub struct AppStats {
     pub process: Option<ProcessStatsFn>,
     /// The effective configuration as JSON, without secrets, for HTTP clients.
     pub config_json: Option<Arc<str>>,
+    /// The options whose configured value, as of the last reload, does not take effect until a restart.
+    pub restart_required: Vec<&'static str>,
     /// Durations of event loop iterations.
     pub(crate) iteration_durations: DurationHistogram,
     /// Duration of the longest event loop iteration since startup.

@@ -583,6 +583,14 @@ fn sighup_reloads_handlers_and_tags_and_reports_restart_only_options() {
         handlers["user:"],
         format!("echo after >> {}", output_path.display())
     );
+    // The warning repeats for as long as the file differs from the configuration in effect.
+    agent.signal(Signal::HUP);
+    wait_for("the second reload warns too", || {
+        let log = agent.log();
+        log.matches("Changes to snapshot_path require a restart")
+            .count()
+            == 2
+    });
     // An invalid file changes nothing.
     write_config("{".to_owned());
     agent.signal(Signal::HUP);

@@ -490,6 +490,16 @@ impl RawSettings {
         }
     }
 
+    /// Gives the options in `paths` the values that they have in `source`, unsetting those that `source` lacks.
+    pub(in crate::agent) fn copy_options(&mut self, source: &Self, paths: &[&'static str]) {
+        for path in paths {
+            match source.0.get(path) {
+                Some(values) => self.0.insert(path, values.clone()),
+                None => self.0.remove(path),
+            };
+        }
+    }
+
     /// Returns the names of the options whose values differ between the two settings.
     pub fn differing_options(&self, other: &Self) -> Vec<&'static str> {
         let paths = all_options().map(|option| option.path);

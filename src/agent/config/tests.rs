@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::agent::daemon::build_rpc_config;
-use crate::model::KeyOperation;
+use crate::model::{KeyOperation, Tags};
 use crate::util::log_ring::Level;
 use crate::{client, rpc};
 
@@ -55,7 +55,7 @@ fn load_with_flags(
 }
 
 /// Loads one file, and asserts that it causes no errors or warnings.
-fn load_valid(json: &str) -> Config {
+pub(in crate::agent) fn load_valid(json: &str) -> Config {
     let (config, warnings) = load(&[json]).unwrap();
     assert_eq!(warnings, Vec::<String>::new(), "{json}");
     config
@@ -412,25 +412,6 @@ fn agent_defaults_match_embedded_rpc_limits() {
         build_rpc_config(&disconnecting_config).overflow_policy,
         rpc::OverflowPolicy::Disconnect
     );
-}
-
-#[test]
-fn reload_changes_only_reconfigured_tags() {
-    let old_config = load_valid(r#"{"tags": {"role": "web", "old": "1", "edited": "a"}}"#);
-    let new_config = load_valid(r#"{"tags": {"role": "db", "new": "2"}}"#);
-    let tags = |pairs: &[(&str, &str)]| pairs.iter().copied().collect::<Tags>();
-    // An RPC client has added one tag and changed another.
-    let current = tags(&[("role", "web"), ("old", "1"), ("edited", "b"), ("rpc", "x")]);
-    let expected = tags(&[("role", "db"), ("new", "2"), ("edited", "b"), ("rpc", "x")]);
-    assert_eq!(
-        old_config
-            .tags_after_reload(&new_config, &current)
-            .map(|change| change.apply_to(&current)),
-        Some(expected)
-    );
-    assert_eq!(new_config.tags_after_reload(&new_config, &current), None);
-    let with_file = load_valid(r#"{"tags_file": "/x"}"#);
-    assert_eq!(with_file.tags_after_reload(&new_config, &current), None);
 }
 
 #[test]
