@@ -12,7 +12,6 @@ mod common;
 mod configuration_page;
 mod deployments;
 mod documentation;
-mod import_cycles;
 mod layers;
 mod recipes;
 mod reference_pages;
