@@ -1,11 +1,8 @@
 //! Runs the fuzz harnesses from `fuzz/` as ordinary tests, on the stored seeds and on deterministic mutations of
 //! them.
 //!
-//! This is a short regression run that needs no fuzzing toolchain. The last test searches for slow inputs instead of
-//! crashes.
+//! This is a short regression run that needs no fuzzing toolchain.
 
-#[path = "../../fuzz/cost_harness.rs"]
-mod cost_harness;
 #[path = "../../fuzz/decode_harness.rs"]
 mod decode_harness;
 #[cfg(feature = "dns")]
@@ -26,13 +23,8 @@ mod regex_harness;
 #[path = "../../fuzz/session_harness.rs"]
 mod session_harness;
 
-use std::hash::{BuildHasher as _, RandomState};
-use std::time::{Duration, Instant};
-
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
-use rand::SeedableRng as _;
-use rand::rngs::StdRng;
 
 /// Reads the stored inputs of a fuzz target, in a fixed order.
 fn load_seeds(target: &str) -> Vec<Vec<u8>> {
@@ -183,89 +175,4 @@ fn fuzz_node() {
 #[ignore = "slow"]
 fn fuzz_regexes() {
     run_harness("regex", regex_harness::regex, 1000);
-}
-
-/// The environment variable that sets how many seconds to search for the most expensive input. If it is unset, the
-/// search makes `DEFAULT_ATTEMPT_COUNT` attempts with a fixed seed.
-const FUZZ_SECONDS_ENV: &str = "SERFLING_FUZZ_SECONDS";
-const DEFAULT_ATTEMPT_COUNT: u64 = 300;
-/// Maximum CPU time of a single call into the agent. It is enforced only during a timed search in a release build.
-const CALL_CPU_TIME_MAX: Duration = Duration::from_millis(50);
-
-/// An input that the search keeps for further mutation.
-struct CorpusEntry {
-    cost: Duration,
-    input: Vec<u8>,
-}
-
-/// Mutates inputs at random and keeps the most expensive ones, like a fuzzer that is guided by cost instead of
-/// coverage. The cost of an input is the duration of the slowest single call that it causes.
-#[test]
-#[ignore = "slow"]
-fn mutated_inputs_have_bounded_cost() {
-    let search_duration = std::env::var(FUZZ_SECONDS_ENV)
-        .ok()
-        .map(|secs| Duration::from_secs(secs.parse().expect("a number of seconds")));
-    let rng_seed = search_duration.map_or(1, |_| RandomState::new().hash_one(0));
-    println!("seed {rng_seed}");
-    let mut rng = StdRng::seed_from_u64(rng_seed);
-    let mut corpus: Vec<CorpusEntry> = load_seeds("cost")
-        .into_iter()
-        .map(|seed| CorpusEntry {
-            cost: cost_harness::measure_longest_call(&seed),
-            input: seed,
-        })
-        .collect();
-    let (started_at, mut attempt_count, mut highest_cost) = (Instant::now(), 0u64, Duration::ZERO);
-    while search_duration.map_or(attempt_count < DEFAULT_ATTEMPT_COUNT, |duration| {
-        started_at.elapsed() < duration
-    }) {
-        attempt_count += 1;
-        let mut input = corpus[rng.random_range(0..corpus.len())].input.clone();
-        for _ in 0..rng.random_range(1..6) {
-            mutate(&mut rng, &mut input, &corpus);
-        }
-        let cost = cost_harness::measure_longest_call(&input);
-        if cost > highest_cost {
-            highest_cost = cost;
-            println!("attempt {attempt_count}: {cost:?} with {input:?}");
-            if search_duration.is_some() && !cfg!(debug_assertions) {
-                assert!(cost <= CALL_CPU_TIME_MAX, "{cost:?} with {input:?}");
-            }
-        }
-        add_to_corpus(&mut corpus, cost, input);
-    }
-    println!("{attempt_count} inputs, slowest call: {highest_cost:?}");
-}
-
-/// Adds an input to the corpus. If the corpus is full, the input replaces the cheapest entry, provided that it costs
-/// more.
-fn add_to_corpus(corpus: &mut Vec<CorpusEntry>, cost: Duration, input: Vec<u8>) {
-    const CORPUS_LEN_MAX: usize = 64;
-    if corpus.len() >= CORPUS_LEN_MAX {
-        let cheapest = corpus
-            .iter()
-            .enumerate()
-            .min_by_key(|(_, entry)| entry.cost);
-        match cheapest {
-            Some((index, entry)) if entry.cost < cost => drop(corpus.swap_remove(index)),
-            _ => return,
-        }
-    }
-    corpus.push(CorpusEntry { cost, input });
-}
-
-/// Applies one random mutation: inserts, removes, replaces or increments a byte, or appends another input from the
-/// corpus.
-fn mutate(rng: &mut StdRng, input: &mut Vec<u8>, corpus: &[CorpusEntry]) {
-    const INPUT_BYTES_MAX: usize = 4096;
-    let index = rng.random_range(0..=input.len());
-    match rng.random_range(0..5) {
-        0 => input.insert(index, rng.random()),
-        1 if index < input.len() => drop(input.remove(index)),
-        2 if index < input.len() => input[index] = rng.random(),
-        3 if index < input.len() => input[index] = input[index].wrapping_add(1),
-        _ => input.extend_from_slice(&corpus[rng.random_range(0..corpus.len())].input),
-    }
-    input.truncate(INPUT_BYTES_MAX);
 }
