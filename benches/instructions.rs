@@ -24,11 +24,13 @@ mod node;
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use counting::{count_instructions, measured};
+use serfling::agent::config::{ConfigReport, RawSettings};
 use serfling::cluster::Cluster;
 use serfling::gossip::BroadcastKind;
 use serfling::gossip::internals::{
@@ -53,7 +55,7 @@ const BATCH_COUNT: usize = 64;
 
 /// The workloads, by their names in the baseline. `session-*` workloads use a backend without gossip, so they count
 /// only the RPC layer. `serf-*` workloads use a real gossiping node.
-const WORKLOADS: [(&str, fn()); 14] = [
+const WORKLOADS: [(&str, fn()); 16] = [
     ("frame-scanner", measure_frame_scanner),
     ("session-members", || {
         measure_bodyless_command(1, Command::Members)
@@ -71,10 +73,17 @@ const WORKLOADS: [(&str, fn()); 14] = [
     ("session-event", || {
         measure_events(node::custom_backend_node(1), 0)
     }),
-    ("serf-event", || measure_events(serf_node(), 0)),
+    ("serf-event", || {
+        measure_events(serf_node(Config::default()), 0)
+    }),
     ("fan-out-100", || {
         measure_events(node::custom_backend_node(1), 100)
     }),
+    (
+        "session-beside-stalled",
+        measure_requests_beside_stalled_clients,
+    ),
+    ("config-tags", measure_config_tags),
     ("timer-wheel", measure_timer_wheel),
     ("packets", measure_packets),
     ("probes", measure_probes),
@@ -200,7 +209,7 @@ fn measure_bodyless_command(member_count: usize, command: Command) {
 /// Measures `stats` on a gossiping node. The clock advances between requests, because requests at the same instant
 /// share one response.
 fn measure_stats() {
-    let (mut node, started_at) = serf_node();
+    let (mut node, started_at) = serf_node(Config::default());
     let session_id = node::connect_client(&mut node, started_at);
     let request = node::encode_request::<()>(Command::Stats, None);
     let (mut sent_bytes, mut gather_buffer) = (0, GatherBuffer::default());
@@ -259,10 +268,10 @@ fn measure_members_filtered_cold() {
 }
 
 /// Creates an RPC server backed by a gossiping node, as in an agent.
-fn serf_node() -> (Node<Serf>, Instant) {
+fn serf_node(config: Config) -> (Node<Serf>, Instant) {
     let now = gossip::frozen_now();
-    let sessions = Sessions::new(now, Config::default(), Arc::new(LogRing::new()))
-        .expect("the configuration is valid");
+    let sessions =
+        Sessions::new(now, config, Arc::new(LogRing::new())).expect("the configuration is valid");
     let serf = gossip::new_serf(EnvelopeConfig::default());
     let node = Node::new(now, serf, sessions);
     (node, now)
@@ -290,6 +299,54 @@ fn measure_events<C: Cluster>((mut node, now): (Node<C>, Instant), subscriber_co
         sent_bytes > BATCH_COUNT * PIPELINE_DEPTH * (1 + subscribers.len()),
         "every subscriber receives every event"
     );
+}
+
+/// Measures one request from each of 1,000 clients, while other clients exceed the memory budget with responses that
+/// they do not read. A scan for stalled clients on every request would make this quadratic.
+fn measure_requests_beside_stalled_clients() {
+    let mut config = Config::default();
+    (config.memory_bytes_max, config.outbox_bytes_max) = (256 * 1024, 128 * 1024);
+    let (mut node, now) = serf_node(config);
+    let stats_request = node::encode_request::<()>(Command::Stats, None);
+    let clients: Vec<_> = (0..2000)
+        .map(|_| node::connect_client(&mut node, now))
+        .collect();
+    let (active_clients, stalled_clients) = clients.split_at(1000);
+    for session_id in stalled_clients {
+        if node.sessions().rpc_stats().memory_bytes > 320 * 1024 {
+            break;
+        }
+        node.handle_client_bytes(now, *session_id, &stats_request);
+        node.handle_deferred_requests(now);
+    }
+    while node.connections_mut().poll_flush().is_some() {}
+    let body = CoordinateRequest {
+        node: Text::new("me"),
+    };
+    let request = node::encode_request(Command::GetCoordinate, Some(&body));
+    let mut gather_buffer = GatherBuffer::default();
+    measured(&mut || {
+        for session_id in active_clients {
+            node.handle_client_bytes(now, *session_id, &request);
+            assert!(node::drain_output(&mut node, *session_id, &mut gather_buffer) > 0);
+        }
+    });
+    assert!(
+        node.sessions().rpc_stats().memory_bytes > 256 * 1024,
+        "the budget is exceeded throughout"
+    );
+}
+
+/// Measures reading a configuration file with 2,000 tags. A linear search for duplicates would make this quadratic.
+fn measure_config_tags() {
+    let tags: Vec<_> = (0..2000)
+        .map(|index| format!(r#""t{index}": "v""#))
+        .collect();
+    let json = format!(r#"{{"tags": {{{}}}}}"#, tags.join(","));
+    measured(&mut || {
+        let (path, mut report) = (Path::new("agent.json"), ConfigReport::default());
+        black_box(RawSettings::from_json(path, json.as_bytes(), &mut report));
+    });
 }
 
 /// Measures inserting and canceling 10,000 timers in a wheel that holds 10,000 others, and then firing those. The

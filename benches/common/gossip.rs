@@ -14,10 +14,10 @@ use rand::seq::SliceRandom;
 use serfling::cluster::Cluster;
 use serfling::gossip::internals::{
     EncryptionKey, EnvelopeCodec, EnvelopeConfig, GossipMessage, Keyring, MembershipUpdate,
-    NodeState, PacketScratch, Ping, ProtocolVersions, StreamRole, encode_push_pull,
+    NodeState, Ping, ProtocolVersions, StreamRole, encode_push_pull,
 };
 use serfling::model::{NetworkCommand, NetworkEvent, StreamId};
-use serfling::serf::internals::{PushPullMessage, QueryMessage, UserEventMessage};
+use serfling::serf::internals::{PushPullMessage, UserEventMessage};
 use serfling::serf::{Serf, SerfConfig};
 
 /// Tags `role=web` as node metadata: Serf's magic byte 0xff, followed by a MessagePack map.
@@ -233,44 +233,4 @@ pub(crate) fn receive_packets(serf: &mut Serf, packets: &[Vec<u8>]) {
             black_box(output);
         }
     }
-}
-
-/// Encodes a MessagePack map (marker 0xdf, with a 32-bit length) that repeats the entry `"?": nil` `field_count`
-/// times. No message has such a field, so a decoder must skip them all.
-pub(crate) fn encode_unknown_fields(field_count: usize) -> Vec<u8> {
-    let mut map = vec![0xdf];
-    map.extend((field_count as u32).to_be_bytes());
-    map.extend([0xa1, b'?', 0xc0].repeat(field_count));
-    map
-}
-
-/// The fields of a query that a response must repeat.
-pub(crate) struct SentQuery {
-    pub(crate) id: u32,
-    pub(crate) ltime: u64,
-}
-
-/// Makes the node send its queued gossip, and returns the first query in it. Panics if there is none.
-pub(crate) fn take_sent_query(serf: &mut Serf) -> SentQuery {
-    serf.handle_timeout(frozen_now());
-    let codec = EnvelopeCodec::new(EnvelopeConfig::default());
-    let mut scratch = PacketScratch::default();
-    while let Some(command) = serf.poll_network() {
-        if let NetworkCommand::SendPacket { payload, .. } = command {
-            for message in codec
-                .open_packet(&payload, &mut scratch)
-                .expect("the packet is valid")
-            {
-                if let Ok(GossipMessage::User(serf_message)) = GossipMessage::decode(message)
-                    && let Ok(query) = QueryMessage::decode(serf_message)
-                {
-                    return SentQuery {
-                        id: query.id,
-                        ltime: query.ltime,
-                    };
-                }
-            }
-        }
-    }
-    panic!("the node sent no query");
 }
