@@ -79,8 +79,6 @@ pub mod http;
 #[cfg(feature = "mdns")]
 pub mod mdns;
 pub mod model;
-#[cfg(feature = "serf")]
-mod name_map;
 #[cfg(feature = "reactor")]
 pub mod node;
 #[cfg(feature = "reactor")]

@@ -22,7 +22,6 @@ use log::warn;
 use super::error::{InterfaceError, StartError};
 use crate::model::Cidr;
 use crate::reactor::bind::describe_local_addresses;
-use crate::util::sort;
 
 /// Private networks: the forwardable special-purpose ranges of RFC 6890. Serf includes all of `2001::/16`, except
 /// [`EXCLUDED_NETWORKS`].
@@ -76,7 +75,7 @@ pub(super) fn interface_addresses(name: &str) -> Result<Vec<InterfaceAddr>, Star
             .into_iter()
             .map(|address| address.name)
             .collect();
-        sort::by(&mut available, Ord::cmp);
+        available.sort();
         available.dedup();
         let error = InterfaceError::NotFound { available };
         return Err(StartError::Interface {

@@ -25,7 +25,7 @@ mod outcomes;
 mod queue;
 mod script;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -45,7 +45,6 @@ use crate::model::{DurationHistogram, Event, HandlerStats, MemoryBudget, QueryId
 use crate::reactor::{ChildError, ChildEvent};
 use crate::serf::UnhandledEvent;
 use crate::util::log_batch::LogBatch;
-use crate::util::slab_map::SlabMap;
 
 /// A script that runs longer than this is logged as slow (Serf's `warnSlow`).
 const SLOW_HANDLER_THRESHOLD: Duration = Duration::from_secs(1);
@@ -126,7 +125,7 @@ pub struct HandlerScheduler {
     /// deadline.
     forced_query_start_at: Option<Instant>,
     /// The invocations whose output is still open, by ID.
-    invocations: SlabMap<u64, Invocation>,
+    invocations: BTreeMap<u64, Invocation>,
     outcomes: PendingOutcomes,
     next_invocation_id: u64,
     /// The lowest invocation ID that shutdown waits for. `None` until shutdown begins.

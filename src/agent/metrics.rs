@@ -11,11 +11,12 @@
 //! The names and the format were taken from the output of a running Serf agent (go-metrics, service `serf-agent`).
 
 use std::cell::Cell;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write as _;
 use std::io::{self, Write as _};
 use std::net::{TcpStream, UdpSocket};
 use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::thread::Builder;
 use std::time::{Duration, Instant};
 
@@ -32,8 +33,6 @@ use crate::rpc::ProcessStatsFn;
 use crate::serf::Serf;
 use crate::util::address::HostPort;
 use crate::util::keepalive;
-use crate::util::slab_map::SlabMap;
-use crate::util::thread::{self, Receiver, Sender};
 
 /// The prefix of all metric names.
 const METRIC_PREFIX: &str = "serf-agent";
@@ -245,9 +244,9 @@ pub(super) struct MetricsReporter {
     /// Part of the name of each gauge, as in Serf.
     hostname: String,
     /// The channels to the collector threads.
-    report_senders: Vec<Sender<Arc<[String]>>>,
+    report_senders: Vec<SyncSender<Arc<[String]>>>,
     /// The counter increments for the next report, by metric name.
-    pending_counts: SlabMap<String, u64>,
+    pending_counts: BTreeMap<String, u64>,
     /// The counter totals at the last report, from which the deltas are computed.
     previous_totals: HashMap<&'static str, u64>,
     /// When to call [`report`](Self::report).
@@ -261,11 +260,9 @@ impl MetricsReporter {
         collectors: &[(CollectorProtocol, HostPort)],
     ) -> io::Result<Self> {
         let spawn_collector = |(protocol, address): &(CollectorProtocol, HostPort)| {
-            let (sender, reports) = thread::channel();
+            let (sender, reports) = mpsc::sync_channel(1);
             let (protocol, address) = (*protocol, address.clone());
-            thread::spawn(Builder::new(), move || {
-                deliver_reports(protocol, &address, &reports)
-            })?;
+            Builder::new().spawn(move || deliver_reports(protocol, &address, &reports))?;
             Ok(sender)
         };
         Ok(Self {
@@ -274,7 +271,7 @@ impl MetricsReporter {
                 .iter()
                 .map(spawn_collector)
                 .collect::<io::Result<_>>()?,
-            pending_counts: SlabMap::new(),
+            pending_counts: BTreeMap::new(),
             previous_totals: HashMap::new(),
             next_report_at: now,
         })
@@ -292,7 +289,8 @@ impl MetricsReporter {
             let name = name.replace([':', ' ', '|', '@', '\n'], "_");
             *self
                 .pending_counts
-                .get_or_insert_default(format!("{prefix}.{name}")) += 1;
+                .entry(format!("{prefix}.{name}"))
+                .or_default() += 1;
         }
     }
 
@@ -305,9 +303,7 @@ impl MetricsReporter {
         );
         for sender in &self.report_senders {
             // Drop the report if the thread is still busy with an earlier report.
-            if sender.is_empty() {
-                sender.send(Arc::clone(&lines));
-            }
+            let _ = sender.try_send(Arc::clone(&lines));
         }
     }
 
@@ -327,7 +323,7 @@ impl MetricsReporter {
                     .insert((*name).to_owned(), total - previous_total);
             }
         }
-        let counter_lines = std::mem::take(&mut self.pending_counts).into_entries();
+        let counter_lines = std::mem::take(&mut self.pending_counts).into_iter();
         let counter_lines =
             counter_lines.map(|(name, count)| format!("{METRIC_PREFIX}.{name}:{count}.000000|c\n"));
         let hostname = &self.hostname;
@@ -347,7 +343,7 @@ fn deliver_reports(
     reports: &Receiver<Arc<[String]>>,
 ) {
     let (mut connection, mut last_warning_at) = (None, None::<Instant>);
-    while let Some(lines) = reports.recv() {
+    for lines in reports {
         let connect_result = connection
             .take()
             .map_or_else(|| connect_to_collector(protocol, address), Ok);

@@ -4,12 +4,13 @@
 //! therefore encoded once as a template and only patched afterwards. Parsers first compare the input with the
 //! expected bytes, and fall back to a MessagePack decoder if it differs.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 
 use super::plan::{BenchPlan, EVENT_STAMP_BYTES, MemberFilter, Workload};
 use crate::client::{ClientError, Result, decode};
 use crate::util::msgpack::frame::FrameScanner;
-use crate::util::sort;
 use crate::wire::rpc::{
     Command, CoordinateRequest, EventRequest, HandshakeRequest, JoinRequest,
     MembersFilteredRequest, PROTOCOL_VERSION, Payload, QueryRequest, RespondRequest,
@@ -65,9 +66,9 @@ impl RequestTemplate {
                 let body = MembersFilteredRequest {
                     name: Text::new(name),
                     status: Text::new(status),
-                    tags: sort::collect(
-                        tags.map(|(tag, pattern)| (Text::new(tag), Text::new(pattern))),
-                    ),
+                    tags: tags
+                        .map(|(tag, pattern)| (Text::new(tag), Text::new(pattern)))
+                        .collect(),
                 };
                 Self::new(Command::MembersFiltered, Some(&body))
             }
@@ -95,7 +96,7 @@ impl RequestTemplate {
             }
             Workload::Tags => {
                 let body = TagsRequest {
-                    tags: sort::collect([(name, Text::new("on"))]),
+                    tags: BTreeMap::from([(name, Text::new("on"))]),
                     ..TagsRequest::default()
                 };
                 Self::new(Command::Tags, Some(&body))

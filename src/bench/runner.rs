@@ -1,9 +1,11 @@
 //! The coordinator of a run: opens the connections, starts the workers, decides when the run is finished, and merges
 //! the results.
 
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 
 use super::BenchError;
@@ -16,8 +18,6 @@ use super::sequence::{SentEvents, SequenceTracker};
 use super::worker::{RunContext, Worker, WorkerStatus, WorkerUpdate, as_nanos_saturating};
 use crate::client::{Client, ClientError, ClientOptions, Result};
 use crate::reactor::raise_descriptor_limit;
-use crate::util::slab_map::SlabMap;
-use crate::util::thread::{Receiver, channel};
 
 /// The minimum time between two calls of the progress observer.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -63,7 +63,7 @@ pub fn run(
         last_progress_at: setup_started_at,
         connection_count: 0,
         worker_statuses: vec![None; context.plan.thread_count],
-        open_intervals: SlabMap::new(),
+        open_intervals: BTreeMap::new(),
         closed_intervals: Vec::new(),
     };
     let workers = (0..context.plan.thread_count).map(|index| coordinator.create_worker(index));
@@ -101,7 +101,7 @@ struct Coordinator<'a, 'o> {
     /// The latest status of each worker, or `None` until its first update.
     worker_statuses: Vec<Option<WorkerStatus>>,
     /// The reporting intervals that still await samples, keyed by index.
-    open_intervals: SlabMap<u64, OpenInterval>,
+    open_intervals: BTreeMap<u64, OpenInterval>,
     closed_intervals: Vec<PeriodStats>,
 }
 
@@ -213,7 +213,7 @@ impl<'a> Coordinator<'a, '_> {
     /// Runs each worker on its own thread until the run is finished. Returns the first connection failure.
     fn run_workers(&mut self, workers: &mut [Worker<'_>]) -> Option<ClientError> {
         let (context, started_at) = (self.context, Instant::now());
-        let (sender, updates) = channel();
+        let (sender, updates) = mpsc::channel();
         std::thread::scope(|scope| {
             let spawn_worker = |worker| {
                 let sender = sender.clone();
@@ -238,7 +238,7 @@ impl<'a> Coordinator<'a, '_> {
     /// Handles updates until all workers have returned.
     fn supervise(&mut self, started_at: Instant, updates: &Receiver<WorkerUpdate>) {
         let plan = &self.context.plan;
-        while let Some(update) = updates.recv() {
+        for update in updates {
             match update {
                 WorkerUpdate::Progress {
                     worker_index,
@@ -283,7 +283,7 @@ impl<'a> Coordinator<'a, '_> {
 
     /// Merges one worker's samples into an interval. Returns the number of workers that have contributed so far.
     fn add_to_interval(&mut self, index: usize, samples: &Samples) -> usize {
-        let interval = self.open_intervals.get_or_insert_default(index as u64);
+        let interval = self.open_intervals.entry(index as u64).or_default();
         interval.samples.merge(samples);
         interval.worker_count += 1;
         interval.worker_count
@@ -317,7 +317,7 @@ impl<'a> Coordinator<'a, '_> {
             recorder.merge(worker.recorder);
         }
         let interval_nanos = plan.interval.map_or(0, as_nanos_saturating);
-        while let Some(&index) = self.open_intervals.first_key() {
+        while let Some((&index, _)) = self.open_intervals.first_key_value() {
             let is_last = self.open_intervals.len() == 1;
             let nominal_end_nanos = interval_nanos * (index + 1);
             self.close_interval(match is_last {

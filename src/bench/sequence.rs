@@ -4,7 +4,7 @@
 //! from that client. As in RFC 4737, section 3, an event is reordered if it arrives after one with a higher sequence
 //! number.
 
-use crate::util::slab_map::SlabMap;
+use std::collections::BTreeMap;
 
 /// How an event arrived relative to the earlier events from the same client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub(super) struct SequenceTracker {
     /// The next expected sequence number, which is one more than the highest received.
     next_seq: u64,
     /// Missing sequence numbers below `next_seq`, as half-open ranges keyed by start.
-    gaps: SlabMap<u64, u64>,
+    gaps: BTreeMap<u64, u64>,
 }
 
 impl SequenceTracker {

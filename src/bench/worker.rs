@@ -11,6 +11,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
 use mio::{Events, Poll, Token};
@@ -31,7 +32,6 @@ use super::report::{SampleKind, SampleRecorder, Samples};
 use super::schedule::ArrivalSchedule;
 use super::sequence::ArrivalOrder;
 use crate::client::{Client, ClientError, Result, decode, is_error_without_body};
-use crate::util::thread::Sender;
 use crate::wire::rpc::{QueryEventRecord, QueryRecord};
 
 /// Interval between status updates, which also bounds each sleep.
@@ -203,14 +203,14 @@ impl<'a> Worker<'a> {
                     self.schedule.end_early(now);
                 }
                 // Send errors are ignored, here and below, because the coordinator outlives its workers.
-                updates.send(WorkerUpdate::Progress {
+                let _ = updates.send(WorkerUpdate::Progress {
                     worker_index: self.index,
                     status: self.status(now),
                 });
             }
             while self.interval_end_nanos().is_some_and(|end| end <= now) {
                 let samples = self.recorder.interval_samples.replace(Samples::default());
-                updates.send(WorkerUpdate::IntervalEnded {
+                let _ = updates.send(WorkerUpdate::IntervalEnded {
                     index: self.interval_index,
                     samples: samples.unwrap_or_default(),
                 });

@@ -9,6 +9,7 @@ use std::fs::{DirBuilder, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
+use std::sync::mpsc;
 use std::thread::Builder;
 use std::time::Duration;
 
@@ -21,7 +22,6 @@ use super::spec::{COMMANDS, CommandSpec, FlagSpec, PositionalSpec};
 use super::{CliError, Result, man_pages, usage_error};
 use crate::client::Client;
 use crate::model::{Member, MemberStatus};
-use crate::util::thread;
 
 /// The completion script for one shell.
 struct CompletionScript {
@@ -310,12 +310,12 @@ fn fetch_members(arguments: &Arguments) -> Vec<Member> {
     let Ok(options) = client_options(arguments) else {
         return Vec::new();
     };
-    let (sender, receiver) = thread::channel();
+    let (sender, receiver) = mpsc::channel();
     // Connect on a separate thread that can be abandoned, because resolving the agent's hostname may block
     // indefinitely. If the thread cannot be created, the sender is dropped and nothing is received.
-    let _ = thread::spawn(Builder::new(), move || {
+    let _ = Builder::new().spawn(move || {
         let members = Client::connect(&options).and_then(|mut client| client.members());
-        sender.send(members.unwrap_or_default());
+        sender.send(members.unwrap_or_default())
     });
     receiver
         .recv_timeout(FETCH_MEMBERS_TIMEOUT)

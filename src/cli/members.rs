@@ -26,7 +26,6 @@ use crate::agent::config::format_duration;
 use crate::agent::handlers::format_tags;
 use crate::client::{AgentStats, Client};
 use crate::model::{Member, MemberStatus, Tags};
-use crate::util::sort;
 
 /// How long `-wait` polls unless `-timeout` is set.
 const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -311,7 +310,7 @@ fn watch_members(arguments: &Arguments, options: &MemberListOptions<'_>) -> Resu
     let mut last_output = None;
     loop {
         let mut members = options.fetch_members(&mut client)?;
-        sort::by(&mut members, |a, b| a.name.cmp(&b.name));
+        members.sort_by(|a, b| a.name.cmp(&b.name));
         let output = options.render(&members, &HashMap::new())?;
         if last_output.as_ref() != Some(&output) {
             let escape_sequence = match options.format {

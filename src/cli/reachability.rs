@@ -15,7 +15,6 @@ use super::rpc::{collect_query_replies, connect, rpc_error_with_prefix};
 use super::{CliError, Result};
 use crate::client::QueryReply;
 use crate::model::{MemberStatus, QueryRequest};
-use crate::util::sort;
 use crate::why::PING_QUERY;
 
 /// Printed if the acks do not match the live members. The leading newline separates the tips from the diagnosis.
@@ -90,7 +89,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let acked_names: HashSet<&str> = replies.acks.keys().map(String::as_str).collect();
     let print_names_not_in = |names: &HashSet<&str>, excluded: &HashSet<&str>| {
         let mut names: Vec<_> = names.difference(excluded).collect();
-        sort::by(&mut names, Ord::cmp);
+        names.sort();
         for name in names {
             print_line(&format!("\t{}", escape_line(name)));
         }

@@ -18,8 +18,6 @@ use crate::client::{Client, ClientError, ClientOptions, QueryReply};
 use crate::model::{QueryOutcome, QueryRequest};
 use crate::util::lossless;
 use crate::util::secret::Secret;
-use crate::util::slab_map::SlabMap;
-use crate::util::sort;
 
 /// The address that is used if neither `-rpc-addr` nor `SERF_RPC_ADDR` is set.
 const DEFAULT_RPC_ADDR: &str = "127.0.0.1:7373";
@@ -134,7 +132,7 @@ pub(super) struct QueryReplies {
     /// The targeted nodes, if outcomes were requested.
     pub(super) targets: Vec<String>,
     /// The outcome for each node. Unless outcomes were requested, the agent reports only failures.
-    pub(super) outcomes: SlabMap<String, QueryOutcome>,
+    pub(super) outcomes: BTreeMap<String, QueryOutcome>,
     /// Estimated memory used by all replies.
     memory_bytes: usize,
 }
@@ -145,7 +143,7 @@ impl QueryReplies {
         let responses = self.responses.iter();
         let responses = responses
             .map(|(from, payload)| (from.clone(), String::from_utf8_lossy(payload).into_owned()));
-        let responses: BTreeMap<String, String> = sort::collect(responses);
+        let responses: BTreeMap<String, String> = responses.collect();
         serde_json::json!({
             "Acks": (!self.acks.is_empty()).then(|| self.acks.keys().collect::<Vec<_>>()),
             "Responses": responses,

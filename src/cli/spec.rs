@@ -8,7 +8,6 @@ use std::sync::LazyLock;
 
 use super::messages::expand_binary_name;
 use crate::agent::config::{OPTION_GROUPS, OptionSpec, ValueKind};
-use crate::util::sort;
 
 /// Maximum width of a help line, in characters. A single long word can exceed it.
 const HELP_WIDTH: usize = 80;
@@ -181,7 +180,7 @@ impl CommandSpec {
                 flags.extract_if(.., is_common).collect::<Vec<_>>()
             });
             let mut common_flags: Vec<_> = flags.collect();
-            sort::by_key(&mut common_flags, common_flag_index);
+            common_flags.sort_by_key(common_flag_index);
             groups.insert(0, ("Common flags", common_flags));
         }
         groups.retain(|(_, flags)| !flags.is_empty());

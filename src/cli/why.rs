@@ -29,7 +29,6 @@ use crate::client::{Client, ClientError, QueryReply};
 use crate::gossip::diagnostics::journal::Observation;
 use crate::gossip::diagnostics::rejections::RejectionReason;
 use crate::model::{Member, MemberStatus, QueryRequest};
-use crate::util::sort;
 use crate::why::{self, Finding, INCIDENT_WINDOW_MILLIS, PING_QUERY, Report, Symptom};
 
 /// The exit code if a diagnosed member is down. Exit code 1 means that the command itself failed.
@@ -45,7 +44,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let format = OutputFormat::from_arguments(arguments)?;
     let mut client = connect(arguments)?;
     let mut members = (client.members()).map_err(rpc_error_with_prefix("Error getting members"))?;
-    sort::by(&mut members, |a, b| str::cmp(&a.name, &b.name));
+    members.sort_by(|a, b| str::cmp(&a.name, &b.name));
     let (mut diagnoses, down_names) = match &names[..] {
         [] => {
             let mut down_names = fetch_missing_peers(&mut client)?;
@@ -101,7 +100,7 @@ impl<'a> Diagnosis<'a> {
     fn new(subject: &str, mut reports: Vec<Report>, members: &'a [Member]) -> Self {
         let is_member = |name: &str| find_member(members, name).is_some();
         reports.retain(|report| is_member(&report.reporter));
-        sort::by(&mut reports, |a, b| a.reporter.cmp(&b.reporter));
+        reports.sort_by(|a, b| a.reporter.cmp(&b.reporter));
         reports.dedup_by(|a, b| a.reporter == b.reporter);
         for record in reports.iter_mut().flat_map(|report| &mut report.records) {
             match &mut record.observation {
@@ -148,7 +147,7 @@ fn diagnose_cluster<'a>(
     for baseline in &mut baselines {
         (baseline.failures, baseline.records) = Default::default();
     }
-    sort::by(&mut reports, |a, b| a.subject.cmp(&b.subject));
+    reports.sort_by(|a, b| a.subject.cmp(&b.subject));
     let (mut live, mut down) = (Vec::new(), Vec::new());
     for reports in reports.chunk_by(|a, b| a.subject == b.subject) {
         let subject = &reports[0].subject;
@@ -228,7 +227,7 @@ fn fail_with_unknown_member(client: &mut Client, name: &str, members: &[Member])
     let stats = client.stats()?;
     let rejections = stats.get("refused").into_iter().flatten();
     let mut sources = Vec::from_iter(rejections.filter_map(|(key, _)| describe_rejection(key)));
-    sort::by(&mut sources, String::cmp);
+    sources.sort();
     sources.dedup();
     let hint = if sources.is_empty() {
         let names: Vec<&str> = members.iter().map(|member| &*member.name).collect();

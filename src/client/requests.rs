@@ -11,7 +11,6 @@ use super::{
     Subscription, decode,
 };
 use crate::model::{Coordinate, KeyOperation, KeyReport, Member, QueryRequest};
-use crate::util::sort;
 use crate::wire::rpc::{
     AuthRequest, Bytes, Command, CoordinateRequest, CoordinateResponse, EventRequest,
     ForceLeaveRequest, HandshakeRequest, JoinRequest, JoinResponse, KeyRequest, KeyResponse,
@@ -142,10 +141,10 @@ impl Client {
             let sections = sections.into_iter().map(|(name, values)| {
                 (
                     name.into_owned(),
-                    sort::collect(values.into_iter().map(into_owned_pair)),
+                    values.into_iter().map(into_owned_pair).collect(),
                 )
             });
-            Ok(sort::collect(sections))
+            Ok(sections.collect())
         })
     }
 
@@ -323,9 +322,9 @@ impl Client {
                 .iter()
                 .map(|node| Text::new(node))
                 .collect(),
-            filter_tags: sort::collect(
-                tags.map(|(tag, pattern)| (Text::new(tag), Text::new(pattern))),
-            ),
+            filter_tags: tags
+                .map(|(tag, pattern)| (Text::new(tag), Text::new(pattern)))
+                .collect(),
             name: Text::new(&query.name),
             outcomes: query.request_outcomes,
             payload: Payload(query.payload.as_deref().map(Into::into)),
@@ -486,7 +485,9 @@ impl AgentMessage {
 
 fn to_text_map<'a>(pairs: &[(&'a str, &'a str)]) -> TextMap<'a> {
     let pairs = pairs.iter();
-    sort::collect(pairs.map(|(key, value)| (Text::new(key), Text::new(value))))
+    pairs
+        .map(|(key, value)| (Text::new(key), Text::new(value)))
+        .collect()
 }
 
 /// Decodes a response that has no body, and therefore reports only success or an error.

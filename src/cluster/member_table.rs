@@ -1,13 +1,12 @@
 //! A ready-made member list and output queue, from which applications can build their own cluster backend.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use super::{Output, QueryFilter};
 use crate::model::{
     ClusterError, Event, Member, MemberEvent, MemberEventKind, MemberStatus, NodeName, OperationId,
     OperationOutcome, QueryId, QueryRequest, UserEvent,
 };
-use crate::util::slab_map::SlabMap;
 
 /// A member list and output queue that provides the boilerplate for a custom [`Cluster`](super::Cluster)
 /// implementation.
@@ -33,7 +32,7 @@ use crate::util::slab_map::SlabMap;
 pub struct MemberTable {
     /// The local node, which is stored apart from `peers` because it cannot be removed.
     local: Member,
-    peers: SlabMap<NodeName, Member>,
+    peers: BTreeMap<NodeName, Member>,
     version: u64,
     /// The last value of the counter that supplies both operation IDs and the Lamport times of events and queries.
     last_id: u64,
@@ -45,7 +44,7 @@ impl MemberTable {
     pub const fn new(local: Member) -> Self {
         Self {
             local,
-            peers: SlabMap::new(),
+            peers: BTreeMap::new(),
             version: 0,
             last_id: 0,
             outputs: VecDeque::new(),

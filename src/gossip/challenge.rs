@@ -19,13 +19,12 @@
 //!
 //! Invariant: `deadlines` and `purpose_counts` are indexes over `entries`, and change together with it.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::mem::{Discriminant, discriminant};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use crate::model::NodeName;
-use crate::util::slab_map::SlabMap;
 
 /// Maximum number of outstanding challenges with the same purpose.
 pub(crate) const CHALLENGES_PER_PURPOSE_MAX: usize = 256;
@@ -133,7 +132,7 @@ struct ChallengeEntry {
 /// arrives, and [polls](Self::poll_event) for the pings and expiries that are due.
 #[derive(Debug, Default)]
 pub(crate) struct ChallengeTable {
-    entries: SlabMap<u64, ChallengeEntry>,
+    entries: BTreeMap<u64, ChallengeEntry>,
     /// The deadline and nonce of each entry, earliest first. A sorted queue suffices, because the table is bounded
     /// and most deadlines are added near the back and removed near the front.
     deadlines: VecDeque<(Instant, u32)>,
@@ -197,10 +196,7 @@ impl ChallengeTable {
         purpose: &ChallengePurpose,
         name: &str,
     ) -> Option<&mut Challenge> {
-        let mut challenges = self
-            .entries
-            .unordered_values_mut()
-            .map(|entry| &mut entry.challenge);
+        let mut challenges = self.entries.values_mut().map(|entry| &mut entry.challenge);
         challenges.find(|challenge| {
             discriminant(&challenge.purpose) == discriminant(purpose) && *challenge.name == *name
         })
@@ -225,7 +221,7 @@ impl ChallengeTable {
     /// Empties the table after a stall. Returns the retried challenges with their next deadlines, to be issued with
     /// new nonces.
     pub(crate) fn drain_retried(&mut self) -> impl Iterator<Item = (Challenge, Instant)> + use<> {
-        let entries = std::mem::take(self).entries.into_entries();
+        let entries = std::mem::take(self).entries.into_iter();
         entries.filter_map(|(_, entry)| {
             entry
                 .attempt_count

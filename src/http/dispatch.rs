@@ -18,7 +18,6 @@ use crate::model::{
 };
 use crate::sessions::{PauseReason, RequestId, STATS_SECTIONS, SessionId, Sessions};
 use crate::util::lossless;
-use crate::util::sort;
 
 /// Number of base64 characters of each encryption key that the keyring endpoint reveals.
 const KEY_PREFIX_CHARS: usize = 4;
@@ -217,7 +216,7 @@ fn keyring_summary(report: &KeyReport) -> Value {
     let installed_keys = report.keys.as_deref().unwrap_or_default();
     let all_keys = installed_keys.iter().chain(&report.primary_keys);
     let mut sorted_keys: Vec<&str> = all_keys.map(|(key, _)| key.as_str()).collect();
-    sort::by(&mut sorted_keys, Ord::cmp);
+    sorted_keys.sort();
     sorted_keys.dedup();
     let count_keys_before = |bound: &str| sorted_keys.partition_point(|key| *key < bound);
     let counts_by_label = |keys: &[(String, u64)]| {

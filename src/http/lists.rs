@@ -21,7 +21,6 @@ use crate::sessions::filter::{MemberFilter, service_port};
 use crate::sessions::member_lists::{ListPart, encode_members};
 use crate::sessions::{Connections, SessionId, Sessions};
 use crate::util::lossless;
-use crate::util::sort;
 use crate::wire::rpc::{self as message, MembersFilteredRequest};
 
 impl ListKind {
@@ -66,7 +65,9 @@ fn compile_member_filter(
     let request = MembersFilteredRequest {
         name: to_text(parameters.get("name").unwrap_or_default()),
         status: to_text(parameters.get("status").unwrap_or(default_status)),
-        tags: sort::collect(parse_tag_filters(parameters, to_text)?),
+        tags: parse_tag_filters(parameters, to_text)?
+            .into_iter()
+            .collect(),
     };
     MemberFilter::compile(&request).map_err(|error| bad_request(error.to_string()))
 }
@@ -252,7 +253,7 @@ fn build_scrape_target(member: &model::Member, port: u16) -> serde_json::Value {
         meta_label("name", &member.name),
         meta_label("status", member.status.as_str()),
     ];
-    let labels: BTreeMap<String, String> = sort::collect(tags.chain(builtin_labels));
+    let labels: BTreeMap<String, String> = tags.chain(builtin_labels).collect();
     let addr = SocketAddr::new(member.addr, port);
     json!({"targets": [addr], "labels": labels})
 }

@@ -15,7 +15,6 @@ use super::response::{Response, media_type};
 use crate::model::{self, DurationHistogram, StatusChange};
 use crate::sessions::{MetricKind, MetricValue, MetricsFormat};
 use crate::util::lossless;
-use crate::util::sort;
 
 /// Serializes a name or tag, which may carry arbitrary bytes (see `util::lossless`), replacing invalid UTF-8 with
 /// U+FFFD.
@@ -154,7 +153,7 @@ impl MetricsFormat for JsonMetrics {
         let labels = labels
             .iter()
             .map(|(label, label_value)| ((*label).to_owned(), json!(LossyStr(label_value))));
-        let labels: serde_json::Map<_, _> = sort::collect(labels);
+        let labels: serde_json::Map<_, _> = labels.collect();
         metrics_of_kind.push(json!({"Name": name, value_field: value.as_f64(), "Labels": labels}));
     }
 

@@ -1,8 +1,9 @@
 //! Derives member events by comparing successive copies of a member list.
 
+use std::collections::BTreeMap;
+
 use super::event::MemberEventKind;
 use super::member::{Member, MemberStatus, NodeName};
-use crate::util::slab_map::SlabMap;
 
 /// Remembers a member list and reports what has changed in the next list.
 ///
@@ -19,7 +20,7 @@ use crate::util::slab_map::SlabMap;
 /// assert_eq!(differ.compare(vec![]), [(MemberEventKind::Reap, web)]);
 /// ```
 #[derive(Debug, Clone, Default)]
-pub struct MemberDiffer(SlabMap<NodeName, Member>);
+pub struct MemberDiffer(BTreeMap<NodeName, Member>);
 
 impl MemberDiffer {
     /// Compares `members` with the previous list and stores them for the next call. Returns an event for each member
@@ -40,7 +41,7 @@ impl MemberDiffer {
             self.0.insert(member.name.clone(), member);
         }
         // Members that are still in `old_members` are missing from the new list.
-        let removed = old_members.into_entries();
+        let removed = old_members.into_iter();
         changes.extend(removed.map(|(_, member)| (MemberEventKind::Reap, member)));
         changes
     }

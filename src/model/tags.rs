@@ -16,7 +16,6 @@ use crate::util::lossless;
 use crate::util::msgpack;
 use crate::util::msgpack::LegacyWriter;
 use crate::util::msgpack::value::Text;
-use crate::util::sort;
 
 /// First byte of encoded tags. Very old nodes send only their role, which never starts with this byte.
 const TAGS_MAGIC_BYTE: u8 = 255;
@@ -97,7 +96,7 @@ impl Tags {
         // Put the latest value of each tag first, because the sort is stable and `dedup` keeps the first of a run.
         changes.reverse();
         changes.extend(self.iter().map(|(name, value)| (name, Some(value))));
-        sort::by_key(&mut changes, |(name, _)| *name);
+        changes.sort_by_key(|(name, _)| *name);
         changes.dedup_by_key(|(name, _)| *name);
         changes.retain(|(_, value)| value.is_some());
         let mut pairs = changes

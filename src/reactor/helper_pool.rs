@@ -7,13 +7,13 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, ToSocketAddrs};
 use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread::Builder;
 use std::time::{Duration, Instant};
 
 use mio::Waker;
 
 use crate::model::ResolveError;
-use crate::util::thread::{self, Receiver, Sender};
 
 /// A blocking job. Its argument is `Ok` when it runs on a helper thread. If no thread can be spawned, the job runs on
 /// the event loop instead and receives the spawn error. It must then return without waiting for I/O.
@@ -39,7 +39,7 @@ impl<T: Send + 'static> HelperPool<T> {
         threads_max: usize,
         waker: Option<Arc<Waker>>,
     ) -> Self {
-        let (result_sender, result_receiver) = thread::channel();
+        let (result_sender, result_receiver) = mpsc::channel();
         Self {
             thread_name,
             waker,
@@ -69,14 +69,13 @@ impl<T: Send + 'static> HelperPool<T> {
 
     /// Returns the next result, blocking until `deadline` at most. Without a deadline, this does not block.
     pub(crate) fn wait(&mut self, deadline: Option<Instant>) -> Option<T> {
-        // This runs on every iteration and there are usually no jobs, so avoid taking the lock.
         if !self.has_outstanding_jobs() {
             return None;
         }
         let timeout = deadline.map_or(Duration::ZERO, |deadline| {
             deadline.saturating_duration_since(Instant::now())
         });
-        let result = self.result_receiver.recv_timeout(timeout)?;
+        let result = self.result_receiver.recv_timeout(timeout).ok()?;
         self.running_count -= 1;
         self.start_queued();
         Some(result)
@@ -96,27 +95,28 @@ impl<T: Send + 'static> HelperPool<T> {
     fn spawn(&self, job: BlockingJob<T>) {
         let (result_sender, waker) = (self.result_sender.clone(), self.waker.clone());
         let run_and_wake = move |spawn_result| {
-            result_sender.send(job(spawn_result));
-            // This fails only after the event loop has shut down, when nobody needs the result.
+            let result = job(spawn_result);
+            // These fail only after the event loop has shut down, when nobody needs the result.
+            let _ = result_sender.send(result);
             let _ = waker.map(|waker| waker.wake());
         };
         run_on_thread(self.thread_name, Box::new(run_and_wake));
     }
 }
 
-/// Runs a job on a new thread. This function is not generic, because monomorphizing the thread and channel code for
-/// each result type would enlarge the binary.
+/// Runs a job on a new thread, or on this thread with the error if none can be spawned.
 fn run_on_thread(name: &str, job: BlockingJob<()>) {
     // Pass the job through a channel instead of capturing it. A failed spawn drops its closure, and the job must
     // survive so that it can report the error.
-    let (sender, receiver) = thread::channel::<BlockingJob<()>>();
+    let (sender, receiver) = mpsc::channel::<BlockingJob<()>>();
     let run_job = move || {
-        if let Some(job) = receiver.recv() {
+        if let Ok(job) = receiver.recv() {
             job(Ok(()));
         }
     };
-    match thread::spawn(Builder::new().name(name.to_owned()), run_job) {
-        Ok(()) => sender.send(job),
+    match Builder::new().name(name.to_owned()).spawn(run_job) {
+        // The thread holds the receiver until it has the job.
+        Ok(_) => _ = sender.send(job),
         Err(error) => job(Err(error)),
     }
 }

@@ -26,7 +26,6 @@ use crate::sessions::{
     Sessions,
 };
 use crate::util::log_ring::parse_level;
-use crate::util::sort;
 use crate::wire::rpc::{
     AuthRequest, Command, CoordinateRequest, CoordinateResponse, EventRequest, ForceLeaveRequest,
     HandshakeRequest, JoinRequest, JoinResponse, KeyRequest, KeyResponse, KeyringsInfo,
@@ -540,7 +539,7 @@ impl RpcServer {
 fn build_key_response(report: &KeyReport, supports_extensions: bool) -> KeyResponse<'_> {
     fn key_counts(keys: &[(String, u64)]) -> TextMap<'_, u64> {
         let keys = keys.iter();
-        sort::collect(keys.map(|(key, count)| (Text::new(key), *count)))
+        keys.map(|(key, count)| (Text::new(key), *count)).collect()
     }
     let messages = report.messages.iter();
     let not_persisted = report.unpersisted_nodes.iter();
@@ -551,9 +550,9 @@ fn build_key_response(report: &KeyReport, supports_extensions: bool) -> KeyRespo
             persisted: report.persisted_count,
             not_persisted: not_persisted.map(|name| Text::new(name)).collect(),
         }),
-        messages: sort::collect(
-            messages.map(|(node, message)| (Text::new(node), Text::new(message))),
-        ),
+        messages: messages
+            .map(|(node, message)| (Text::new(node), Text::new(message)))
+            .collect(),
         num_err: report.error_count,
         num_nodes: report.node_count,
         num_resp: report.response_count,

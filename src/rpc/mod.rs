@@ -38,6 +38,7 @@ pub use crate::sessions::{
     OUTBOX_HIGH_WATER_BYTES, OverflowPolicy, ProcessStatsFn, Service, SessionId, Sessions,
 };
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -47,7 +48,6 @@ use self::streams::{EventBatch, UnreportedDrops};
 use crate::cluster::Output;
 use crate::sessions::{RequestId, RequestKey, ResponseBodyKind};
 use crate::util::log_ring::LogRing;
-use crate::util::slab_map::SlabMap;
 use crate::wire::rpc::{Bytes, OutcomeInfo, QueryRecord, Text};
 
 /// The RPC protocol core: executes requests and fans out records to the subscribed clients in [`Sessions`].
@@ -57,7 +57,7 @@ pub struct RpcServer {
     event_batch: EventBatch,
     /// For each stream, the number of dropped events that its client has not been told about yet. Only clients that
     /// requested serfling's protocol extensions in the handshake receive these `events-dropped` reports.
-    unreported_drops: SlabMap<RequestKey, UnreportedDrops>,
+    unreported_drops: BTreeMap<RequestKey, UnreportedDrops>,
     /// Bytes of records queued for all subscribers during this event loop iteration. Once this reaches the *fan-out
     /// quota*, publishers wait for the next iteration, so that a burst of events cannot stall the event loop.
     fan_out_bytes: usize,
@@ -80,7 +80,7 @@ impl RpcServer {
             monitors: Monitors::new(log_ring),
             query_pacer: QueryReplyPacer::default(),
             event_batch: EventBatch::default(),
-            unreported_drops: SlabMap::new(),
+            unreported_drops: BTreeMap::new(),
             fan_out_bytes: 0,
             record_buffer: Vec::new(),
             cached_stats: None,

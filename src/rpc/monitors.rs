@@ -3,13 +3,13 @@
 //! Log lines are collected in a ring buffer. A new monitor first receives the buffered lines, then each new line at
 //! or below its verbosity level.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 use super::RpcServer;
 use crate::sessions::{RequestId, RequestKey, SessionId, Sessions};
 use crate::util::log_ring::{Level, LogLine, LogRing};
-use crate::util::slab_map::SlabMap;
 use crate::wire::rpc::{LogRecord, Text, push_value};
 
 /// Number of pending log lines that triggers an early flush to monitors. It must be below the capacity of the log's
@@ -118,9 +118,9 @@ pub(super) struct Monitors {
     log_ring: Arc<LogRing>,
     /// Each client's monitor, keyed by the numeric session ID, which is how log lines identify a
     /// client.
-    by_client: SlabMap<u64, Monitor>,
+    by_client: BTreeMap<u64, Monitor>,
     /// The levels that have monitors, least verbose first, with those monitors.
-    by_level: Vec<(Level, SlabMap<RequestKey, RequestId>)>,
+    by_level: Vec<(Level, BTreeMap<RequestKey, RequestId>)>,
     /// Sequence number of the next line to send.
     next_line_seq: u64,
 }
@@ -129,7 +129,7 @@ impl Monitors {
     pub(super) fn new(log_ring: Arc<LogRing>) -> Self {
         Self {
             log_ring,
-            by_client: SlabMap::new(),
+            by_client: BTreeMap::new(),
             by_level: Vec::new(),
             next_line_seq: 0,
         }
@@ -153,7 +153,7 @@ impl Monitors {
         };
         self.by_client.insert(subscriber.session.as_u64(), monitor);
         let index = self.search_level(level).unwrap_or_else(|index| {
-            self.by_level.insert(index, (level, SlabMap::new()));
+            self.by_level.insert(index, (level, BTreeMap::new()));
             index
         });
         let (_, monitors) = &mut self.by_level[index];

@@ -9,12 +9,11 @@
 //! Clients that negotiate [extensions](crate::wire::rpc::HandshakeRequest) are not paced.
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::time::{Duration, Instant};
 
 use super::RpcServer;
 use crate::sessions::{RequestId, RequestKey, SessionId, Sessions};
-use crate::util::slab_map::SlabMap;
 use crate::wire::rpc::{QueryRecord, push_value};
 
 /// Maximum number of records per burst. This is a quarter of the buffer in Serf's client library, which leaves
@@ -70,7 +69,7 @@ impl PacingState {
 /// records held back.
 #[derive(Debug, Default)]
 pub(super) struct QueryReplyPacer {
-    queries: SlabMap<RequestKey, PacingState>,
+    queries: BTreeMap<RequestKey, PacingState>,
     /// When each query may send its next burst.
     burst_deadlines: BinaryHeap<Reverse<(Instant, RequestId)>>,
 }
@@ -78,7 +77,7 @@ pub(super) struct QueryReplyPacer {
 impl QueryReplyPacer {
     /// Admits a record to the query's current burst. Returns `false` if the record must be held back.
     fn try_admit_record(&mut self, now: Instant, request: RequestId, is_done: bool) -> bool {
-        let pacing = self.queries.get_or_insert_with(request.as_key(), || {
+        let pacing = self.queries.entry(request.as_key()).or_insert_with(|| {
             self.burst_deadlines
                 .push(Reverse((now + BURST_INTERVAL, request)));
             PacingState::default()

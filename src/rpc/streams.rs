@@ -81,7 +81,7 @@ impl RpcServer {
         }
         sessions.subscriptions.remove_client(id);
         self.unreported_drops
-            .remove_where(|_, drops| drops.stream.session == id);
+            .retain(|_, drops| drops.stream.session != id);
         self.monitors.remove_client(id);
         self.drop_held_records(sessions, id);
         self.update_monitor_gauge(sessions);
@@ -191,9 +191,10 @@ impl RpcServer {
 
     /// Sends an `events-dropped` record to each stream with unreported drops that has caught up.
     pub(crate) fn report_drops(&mut self, sessions: &mut Sessions) {
-        let reportable_drops = self
+        let reportable_drops: Vec<_> = self
             .unreported_drops
-            .remove_where(|_, drops| has_caught_up(sessions, drops.stream));
+            .extract_if(.., |_, drops| has_caught_up(sessions, drops.stream))
+            .collect();
         for (_, UnreportedDrops { stream, count }) in reportable_drops {
             self.publish_record(sessions, &[stream], |out| {
                 push_missing_events_record(out, "events-dropped", "", count)
@@ -309,7 +310,8 @@ impl RpcServer {
             if supports_extensions {
                 let drops = self
                     .unreported_drops
-                    .get_or_insert_with(subscriber.as_key(), || UnreportedDrops {
+                    .entry(subscriber.as_key())
+                    .or_insert_with(|| UnreportedDrops {
                         stream: subscriber,
                         count: 0,
                     });

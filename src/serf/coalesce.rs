@@ -14,16 +14,13 @@
 //!
 //! Source: hashicorp/serf, `serf/coalesce*.go`. Unlike this module, Serf emits only the latest event of each member.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use crate::model::{
     Event, InvalidField, Member, MemberEvent, MemberEventKind, MemberStatus, NodeName, UserEvent,
     check_duration_or_zero,
 };
-use crate::name_map::NameMap;
-use crate::util::slab_map::SlabMap;
-use crate::util::sort;
 
 /// Both windows close early once this many members have pending changes.
 const PENDING_MEMBERS_MAX: usize = 1024;
@@ -199,12 +196,12 @@ impl MemberChanges {
 pub struct Coalescer {
     member_event_window: CoalescingWindow,
     /// What happened to each member since the window opened.
-    pending_members: SlabMap<NodeName, MemberChanges>,
+    pending_members: BTreeMap<NodeName, MemberChanges>,
     /// Each member's state as last reported to consumers: `Join` if present, or the kind of its departure.
-    reported_states: NameMap<MemberEventKind>,
+    reported_states: BTreeMap<NodeName, MemberEventKind>,
     user_event_window: CoalescingWindow,
     /// For each event name, the events with the highest Lamport time.
-    pending_user_events: SlabMap<String, Vec<UserEvent>>,
+    pending_user_events: BTreeMap<String, Vec<UserEvent>>,
     /// Bytes received since the window of user events opened.
     user_event_bytes: usize,
     ready_events: VecDeque<Event>,
@@ -228,10 +225,10 @@ impl Coalescer {
         };
         Self {
             member_event_window: window,
-            pending_members: SlabMap::new(),
-            reported_states: NameMap::default(),
+            pending_members: BTreeMap::new(),
+            reported_states: BTreeMap::new(),
             user_event_window: window,
-            pending_user_events: SlabMap::new(),
+            pending_user_events: BTreeMap::new(),
             user_event_bytes: 0,
             ready_events: VecDeque::new(),
         }
@@ -271,9 +268,8 @@ impl Coalescer {
                     }
                     let changes = self
                         .pending_members
-                        .get_or_insert_with(member.name.clone(), || {
-                            MemberChanges::new(member.clone())
-                        });
+                        .entry(member.name.clone())
+                        .or_insert_with(|| MemberChanges::new(member.clone()));
                     changes.record(event.kind, member);
                 }
             }
@@ -283,7 +279,8 @@ impl Coalescer {
                     size_of::<UserEvent>() + event.name.len() + event.payload.len();
                 let newest_events = self
                     .pending_user_events
-                    .get_or_insert_default(event.name.clone());
+                    .entry(event.name.clone())
+                    .or_default();
                 // A newer event supersedes older ones with the same name. Concurrent events are all kept.
                 match newest_events
                     .first()
@@ -318,10 +315,10 @@ impl Coalescer {
         if self.user_event_window.close_if_expired(now) {
             self.user_event_bytes = 0;
             let events = std::mem::take(&mut self.pending_user_events)
-                .into_entries()
+                .into_iter()
                 .flat_map(|(_, events)| events);
             let mut events: Vec<UserEvent> = events.collect();
-            sort::by_key(&mut events, |event| event.ltime);
+            events.sort_by_key(|event| event.ltime);
             self.ready_events
                 .extend(events.into_iter().map(Event::User));
         }
@@ -346,10 +343,10 @@ impl Coalescer {
     /// Emits one event per kind, with all members that it applies to.
     fn flush_members(&mut self) {
         let mut members_by_kind = EMIT_ORDER.map(|kind| (kind, Vec::new()));
-        for (name, changes) in std::mem::take(&mut self.pending_members).into_entries() {
+        for (name, changes) in std::mem::take(&mut self.pending_members) {
             let reported_state = match changes.final_state() {
                 MemberEventKind::Reap => self.reported_states.remove(&name),
-                final_state => self.reported_states.insert(&name, final_state),
+                final_state => self.reported_states.insert(name, final_state),
             };
             for (kind, members) in &mut members_by_kind {
                 if changes.should_emit(*kind, reported_state) {

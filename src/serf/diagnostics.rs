@@ -17,7 +17,6 @@ use crate::gossip::diagnostics::journal::{JournalEntry, Observation};
 use crate::gossip::diagnostics::rejections::{RejectionEntry, RejectionReason};
 use crate::model::{Member, MemberEventKind, MemberStatus, NodeName, QueryId};
 use crate::util::lossless;
-use crate::util::sort;
 use crate::why::{
     self, AgentState, FailureHistory, INCIDENT_WINDOW_MILLIS, Isolation, LONG_STALL_MILLIS, Record,
     Report,
@@ -285,7 +284,7 @@ fn count_failures(records: &[Record]) -> FailureHistory {
 /// first. The output has the latest record of each kind, then the second latest of each kind, and so on.
 fn sort_by_importance(records: &mut [Record]) {
     let mut counts_by_kind: HashMap<Discriminant<Observation>, u32> = HashMap::new();
-    sort::by_cached_key(records, |record| {
+    records.sort_by_cached_key(|record| {
         let rank = counts_by_kind
             .entry(discriminant(&record.observation))
             .or_default();

@@ -21,7 +21,7 @@
 //! Invariants: the local node is always a member. A node is either a member or has a [`BufferedIntent`], never both.
 //! Every change that is visible to clients increments the version.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -29,7 +29,6 @@ use std::time::{Duration, Instant};
 use crate::gossip::MEMBER_EVENTS_PER_ITERATION_MAX;
 use crate::model::{Member, MemberEvent, MemberEventKind, MemberStatus, NodeName, StatusChange};
 use crate::util::queue;
-use crate::util::slab_map::SlabMap;
 
 use super::config::SerfConfig;
 use super::lamport::LamportClock;
@@ -192,7 +191,7 @@ pub struct MemberList {
     initial_local_member: Member,
     /// Whether the local node is leaving. If not, it refutes leave intents about itself.
     pub is_leaving: bool,
-    members: SlabMap<NodeName, MemberEntry>,
+    members: BTreeMap<NodeName, MemberEntry>,
     /// The latest intent or tombstone of each non-member. Keyed by name hash, because spoofed names can be long.
     buffered_intents: HashMap<u64, BufferedIntent>,
     /// [`INTENT_CAPACITY_MIN`], or less under a small memory budget.
@@ -216,7 +215,7 @@ impl MemberList {
             local_name: local_member.name.clone(),
             initial_local_member: local_member.clone(),
             is_leaving: false,
-            members: SlabMap::new(),
+            members: BTreeMap::new(),
             buffered_intents: HashMap::new(),
             intent_capacity_min: INTENT_CAPACITY_MIN,
             hasher: RandomState::new(),

@@ -7,7 +7,7 @@
 //! Source: hashicorp/serf, `serf/serf.go` (`Join`, `Leave`, `forceLeave`, `SetTags`).
 
 use std::borrow::Cow;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
 use log::warn;
@@ -26,7 +26,6 @@ use crate::gossip::{BroadcastKind, JoinInitiator};
 use crate::model::{
     ClusterError, JoinFailures, MemberStatus, OperationId, OperationOutcome, TagChange, Tags,
 };
-use crate::util::slab_map::SlabMap;
 use crate::util::timer_wheel::TimerKey;
 
 /// How far the local node's graceful leave has progressed.
@@ -86,7 +85,7 @@ pub(super) struct CompletedJoin {
 #[derive(Debug, Default)]
 pub(super) struct OperationTracker {
     /// The joins in progress, keyed by the gossip layer's join ID.
-    joins: SlabMap<u64, PendingJoin>,
+    joins: BTreeMap<u64, PendingJoin>,
     /// Whether this node's join intent has been broadcast, or none is needed. A node that restarts from a snapshot
     /// must broadcast one, even if a peer makes contact first.
     is_join_announced: bool,
@@ -175,7 +174,7 @@ impl OperationTracker {
     pub(super) fn cancel_join(&mut self, cx: &mut SerfContext, operation_id: OperationId) {
         let canceled_joins = self
             .joins
-            .remove_where(|_, join| join.operation_id == operation_id);
+            .extract_if(.., |_, join| join.operation_id == operation_id);
         for (join_id, _) in canceled_joins {
             cx.gossip.cancel_join(cx.now, join_id);
         }

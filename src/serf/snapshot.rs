@@ -12,6 +12,7 @@
 
 mod format;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
@@ -19,7 +20,6 @@ use self::format::{ParsedSnapshot, SHUTDOWN_MARKER, STARTUP_MARKER};
 pub use self::format::{RejoinPolicy, SavedClocks, SavedCursor, SnapshotState, UnhandledEvent};
 use crate::model::{MemberEvent, MemberEventKind, NodeName};
 use crate::util::lossless;
-use crate::util::slab_map::SlabMap;
 use crate::why::LastRun;
 
 /// The default for the maximum delay before new lines are appended.
@@ -53,7 +53,7 @@ pub struct Snapshot {
     /// The clocks as of the last write. A line is added only for a clock that has advanced since.
     last_written_clocks: SavedClocks,
     /// Origins whose cursors have moved since they were last written.
-    dirty_origins: SlabMap<u64, ()>,
+    dirty_origins: BTreeSet<u64>,
     /// The delivery cutoff as of the last write.
     last_written_cutoff: Option<u64>,
     /// Lines for the next append.
@@ -88,7 +88,7 @@ impl Snapshot {
             last_run: LastRun::from_markers(content),
             marker: None,
             last_written_clocks: state.clocks,
-            dirty_origins: SlabMap::new(),
+            dirty_origins: BTreeSet::new(),
             last_written_cutoff: state.cutoff,
             state,
             unwritten_lines: String::new(),
@@ -171,7 +171,7 @@ impl Snapshot {
         }
         self.modify_if_resumable(now, |snapshot| {
             snapshot.state.cursors.insert(origin, cursor);
-            snapshot.dirty_origins.insert(origin, ());
+            snapshot.dirty_origins.insert(origin);
         });
     }
 
@@ -245,8 +245,8 @@ impl Snapshot {
         }
         self.is_leaving = true;
         if self.rejoin_policy == RejoinPolicy::DoNotRejoin {
-            self.state.alive = SlabMap::new();
-            self.state.failed = SlabMap::new();
+            self.state.alive = BTreeMap::new();
+            self.state.failed = BTreeMap::new();
         }
         self.queue_cursor_and_clock_lines();
         self.queue_line("leave");
@@ -363,7 +363,7 @@ impl Snapshot {
         self.last_written_cutoff = state.cutoff;
         let dirty_origins = std::mem::take(&mut self.dirty_origins);
         for (origin, cursor) in dirty_origins
-            .keys()
+            .iter()
             .filter_map(|origin| Some((origin, state.cursors.get(origin)?)))
         {
             let SavedCursor {
@@ -424,12 +424,7 @@ impl Snapshot {
         }
         // Treat all clocks and cursors as unwritten, so that each gets a line.
         self.last_written_clocks = SavedClocks::default();
-        self.dirty_origins = self
-            .state
-            .cursors
-            .keys()
-            .map(|origin| (*origin, ()))
-            .collect();
+        self.dirty_origins = self.state.cursors.keys().copied().collect();
         (self.last_written_cutoff, self.state.cursor_clock) = (None, 0);
         self.queue_cursor_and_clock_lines();
         for event in &self.state.unhandled_events {

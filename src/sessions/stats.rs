@@ -13,7 +13,6 @@ use crate::model::StatValue::Text;
 use crate::model::{
     DurationHistogram, HandlerStats, MemberStatus, RpcStats, StatValue, StatVisitor,
 };
-use crate::util::sort;
 
 /// The names of all sections of the `stats` response, in alphabetical order.
 pub(crate) const STATS_SECTIONS: [&str; 13] = [
@@ -169,7 +168,7 @@ impl Sessions {
         let mut clients: Vec<_> = clients
             .filter(|(sort_key, _)| *sort_key != [0; 3])
             .collect();
-        sort::by_key(&mut clients, |(sort_key, _)| std::cmp::Reverse(*sort_key));
+        clients.sort_by_key(|(sort_key, _)| std::cmp::Reverse(*sort_key));
         for ([queued_bytes, dropped_count, stream_count], session) in
             clients.into_iter().take(LISTED_CLIENTS_MAX)
         {

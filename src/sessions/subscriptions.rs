@@ -8,12 +8,11 @@
 //! consecutively from 1.
 
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::time::Instant;
 
 use super::connections::{RequestId, RequestKey, SessionId};
 use crate::model::{Event, EventFilter, QueryEvent, QueryId};
-use crate::util::slab_map::SlabMap;
 
 /// The reason a stream could not be opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -35,7 +34,7 @@ pub(crate) enum SubscribeError {
 #[derive(Debug, Default)]
 struct ClientStreams {
     /// The filters of each stream, by the `Seq` of the request that opened it.
-    filters_by_seq: SlabMap<u64, Vec<EventFilter>>,
+    filters_by_seq: BTreeMap<u64, Vec<EventFilter>>,
     /// Number of filters across all of the client's streams.
     filter_count: usize,
 }
@@ -50,7 +49,7 @@ static ALL_QUERIES: EventFilter = EventFilter::Query(None);
 #[derive(Debug, Default)]
 pub(crate) struct Subscriptions {
     clients: HashMap<SessionId, ClientStreams>,
-    streams_by_topic: HashMap<EventFilter, SlabMap<RequestKey, RequestId>>,
+    streams_by_topic: HashMap<EventFilter, BTreeMap<RequestKey, RequestId>>,
 }
 
 impl Subscriptions {
@@ -118,7 +117,7 @@ impl Subscriptions {
     /// Closes all streams of a client.
     pub(crate) fn remove_client(&mut self, session: SessionId) {
         let client = self.clients.remove(&session).unwrap_or_default();
-        for (seq, filters) in client.filters_by_seq.into_entries() {
+        for (seq, filters) in client.filters_by_seq {
             self.remove_from_topics(RequestId { session, seq }, filters);
         }
         if self.streams_by_topic.is_empty() {
@@ -157,7 +156,7 @@ impl Subscriptions {
         let filters: HashSet<&EventFilter> = filters.collect();
         let streams = filters.into_iter();
         let streams = streams.filter_map(|filter| self.streams_by_topic.get(filter));
-        let mut matching_streams: Vec<_> = streams.flat_map(SlabMap::values).copied().collect();
+        let mut matching_streams: Vec<_> = streams.flat_map(BTreeMap::values).copied().collect();
         matching_streams.sort_unstable();
         matching_streams.dedup();
         matching_streams

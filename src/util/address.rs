@@ -176,7 +176,7 @@ impl HostPort {
         }
         let addrs = (self.host.as_str(), self.port).to_socket_addrs()?;
         let mut addrs: Vec<_> = addrs.collect();
-        super::sort::by_key(&mut addrs, |addr| !addr.is_ipv4());
+        addrs.sort_by_key(|addr| !addr.is_ipv4());
         Ok(addrs)
     }
 }

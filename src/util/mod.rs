@@ -23,9 +23,6 @@ pub mod lossless;
 pub mod msgpack;
 pub mod printable;
 pub mod queue;
-pub mod slab_map;
-pub mod sort;
-pub mod thread;
 pub mod time_slice;
 #[cfg(any(feature = "reactor", feature = "serf"))]
 pub mod timer_wheel;

@@ -15,7 +15,6 @@ use super::finding::{Finding, format_names};
 use super::report::{LastRun, Record, Report};
 use crate::gossip::diagnostics::journal::Observation::{self, *};
 use crate::gossip::diagnostics::journal::{AckPath, TcpOutcome};
-use crate::util::sort;
 
 /// Maximum number of findings for one incident.
 const FINDINGS_MAX: usize = 3;
@@ -76,9 +75,7 @@ pub(crate) fn diagnose(subject: &str, reports: &[Report]) -> Vec<Finding> {
     // The sort is stable, so findings of about the same age stay in order of directness.
     let ages = findings.iter().map(|finding| finding.span.last_age);
     let newest_age = ages.min().unwrap_or_default();
-    sort::by_key(&mut findings, |finding| {
-        (finding.span.last_age - newest_age) / SETTLE_TIME_MILLIS
-    });
+    findings.sort_by_key(|finding| (finding.span.last_age - newest_age) / SETTLE_TIME_MILLIS);
     findings.truncate(FINDINGS_MAX);
     findings
 }
@@ -161,7 +158,7 @@ fn detect_restart(evidence: &Evidence<'_>) -> Option<Finding> {
 /// Detects the latest of the events that a single record proves: a leave, a removal, a move or a conflict.
 fn detect_membership_event(evidence: &Evidence<'_>) -> Option<Finding> {
     let mut records = evidence.unexplained.clone();
-    sort::by_key(&mut records, |(_, record)| record.last_age);
+    records.sort_by_key(|(_, record)| record.last_age);
     records.iter().find_map(|(report, record)| {
         let mut span = Span::of(record);
         Some(match &record.observation {

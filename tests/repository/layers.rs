@@ -7,16 +7,12 @@ use std::path::{Path, PathBuf};
 const LAYERS: &[(&str, &[&str])] = &[
     ("util", &[]),
     ("model", &["util"]),
-    ("name_map", &["model", "util"]),
     ("wire", &["model", "util"]),
     ("mdns", &["util", "wire"]),
     ("cluster", &["model", "util"]),
-    ("gossip", &["model", "name_map", "util"]),
+    ("gossip", &["model", "util"]),
     ("why", &["gossip", "model", "util"]),
-    (
-        "serf",
-        &["cluster", "gossip", "model", "name_map", "util", "why"],
-    ),
+    ("serf", &["cluster", "gossip", "model", "util", "why"]),
     ("sessions", &["cluster", "model", "util", "wire"]),
     ("rpc", &["cluster", "model", "sessions", "util", "wire"]),
     ("http", &["cluster", "model", "sessions", "util", "wire"]),

@@ -8,7 +8,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::RawSettings;
-use crate::util::sort;
 
 /// The entries of a configuration directory, classified and sorted by name.
 #[derive(Debug, Default)]
@@ -26,7 +25,7 @@ impl ConfigDirEntries {
         let mut paths = entries.collect::<io::Result<Vec<_>>>()?;
         // Skip Emacs lock files, which are dangling links with names such as `.#agent.json`.
         paths.retain(|path| !file_name_bytes(path).starts_with(b".#"));
-        sort::by(&mut paths, Ord::cmp);
+        paths.sort();
         // `is_dir` follows links, which matters because a mounted volume, as in Kubernetes, contains links to both
         // files and directories.
         let is_config_file =

@@ -28,7 +28,6 @@ use super::{ConfigReport, OptionSpec, RawSettings, ValueKind, all_options};
 use crate::agent::StartError;
 use crate::node::files::regular_file;
 use crate::util::lossless;
-use crate::util::sort;
 
 /// The environment variable that holds systemd's credentials directory.
 const CREDENTIALS_DIR_ENV: &str = "CREDENTIALS_DIRECTORY";
@@ -331,7 +330,7 @@ impl RawSettings {
                 });
             }
         }
-        sort::by_key(&mut file_errors, |(line, _)| *line);
+        file_errors.sort_by_key(|(line, _)| *line);
         let errors = file_errors
             .into_iter()
             .map(|(line, source)| StartError::InvalidConfigFile {

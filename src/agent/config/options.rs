@@ -39,7 +39,6 @@ use crate::model::{Cidr, Tags};
 use crate::util::address::{DEFAULT_HTTP_PORT, HostPort, RpcAddr};
 use crate::util::log_ring::Level;
 use crate::util::secret::Secret;
-use crate::util::sort;
 
 /// A section of related options in help and documentation.
 #[derive(Debug, Clone, Copy)]
@@ -522,7 +521,7 @@ impl RawSettings {
                     let pairs = pairs
                         .iter()
                         .map(|[name, value]| ((*name).to_owned(), json!(value)));
-                    serde_json::Value::Object(sort::collect(pairs))
+                    serde_json::Value::Object(pairs.collect())
                 }
                 (ValueKind::Number, [text]) => json!(text.parse::<usize>().ok()),
                 (_, [text]) => json!(text),

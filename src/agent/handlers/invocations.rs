@@ -1,13 +1,12 @@
 //! Tracks *invocations*. An invocation is one run of an event handler's script. It lasts until the script's output is
 //! closed, which can be long after the process has exited if the script started background processes.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
 use crate::model::Event;
 use crate::reactor::ChildError;
-use crate::util::slab_map::SlabMap;
 
 /// Maximum number of concurrent invocations of one script, for queries with different names.
 pub(super) const CONCURRENT_QUERIES_MAX: usize = 8;
@@ -104,7 +103,7 @@ impl Invocation {
 /// - A query waits while any script is handling a query with the same name.
 /// - A query also waits while the same script is handling `CONCURRENT_QUERIES_MAX` queries.
 pub(super) fn must_wait_for_running_invocation(
-    invocations: &SlabMap<u64, Invocation>,
+    invocations: &BTreeMap<u64, Invocation>,
     script: &str,
     event: &Event,
 ) -> bool {

@@ -23,7 +23,6 @@ use rustix::net::{SendFlags, send};
 
 use crate::node::files::regular_file;
 use crate::util::log_ring::lock_ignoring_poison;
-use crate::util::thread::spawn;
 
 /// Maximum size of the unwritten lines. Further lines are dropped.
 const BUFFER_BYTES_MAX: usize = 256 * 1024;
@@ -181,7 +180,7 @@ impl OutputStream {
             .name("log".to_owned())
             .stack_size(WRITER_STACK_BYTES);
         let shared = Arc::clone(&self.shared);
-        spawn(builder, move || shared.run_writer())
+        builder.spawn(move || shared.run_writer()).map(drop)
     }
 
     /// Returns the total number of dropped lines.

@@ -2,17 +2,17 @@
 //!
 //! Tables, CSV columns and thresholds all identify a metric by its path in the JSON report, such as `response.p99`.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 use serde_json::Value;
 
 use crate::bench::{BenchReport, DistributionPoint, LatencySummary, PeriodStats};
 use crate::cli::output::format_columns;
 use crate::client::ClientOptions;
-use crate::util::slab_map::SlabMap;
-use crate::util::sort;
 
 /// Metric values, keyed by name.
-type MetricMap = SlabMap<String, f64>;
+type MetricMap = BTreeMap<String, f64>;
 
 /// Serializes `report` and collects its numeric fields, using dotted names such as `response.p99` for nested fields.
 /// The `plan` field is skipped because it holds settings, not measurements.
@@ -48,12 +48,12 @@ impl MetricSpread {
     /// Computes the spread of every metric that the first run has.
     fn across(runs: &[MetricMap]) -> Self {
         let mut spread = Self::default();
-        for name in runs.first().into_iter().flat_map(SlabMap::keys) {
+        for name in runs.first().into_iter().flat_map(BTreeMap::keys) {
             let mut values: Vec<f64> = runs
                 .iter()
                 .filter_map(|run| run.get(name).copied())
                 .collect();
-            sort::by(&mut values, f64::total_cmp);
+            values.sort_by(f64::total_cmp);
             // `values` is not empty, because `name` comes from the first run.
             let last_index = values.len() - 1;
             spread.median.insert(name.clone(), values[last_index / 2]);
@@ -142,7 +142,7 @@ pub(super) fn render_table(runs: &[BenchReport], agent_count: usize) -> String {
     let (client_count, depth) = (first_run.plan.client_count, first_run.plan.pipeline_depth);
     let mut rows = vec![vec![first_run.workload.clone()]];
     rows[0].extend(headers.into_iter().map(str::to_owned));
-    for name in metric_columns.first().into_iter().flat_map(SlabMap::keys) {
+    for name in metric_columns.first().into_iter().flat_map(BTreeMap::keys) {
         let values = metric_columns
             .iter()
             .map(|metrics| metrics.get(name).copied());

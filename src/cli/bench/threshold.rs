@@ -76,7 +76,7 @@ impl FromStr for Threshold {
             )
         } else {
             let mut valid_metrics = flatten_metrics(&PeriodStats::default());
-            valid_metrics.extend(flatten_metrics(&RunCounters::default()).into_entries());
+            valid_metrics.extend(flatten_metrics(&RunCounters::default()));
             valid_metrics.insert("generator_utilization".to_owned(), 0.0);
             if !valid_metrics.contains_key(name) {
                 let valid_metrics = valid_metrics

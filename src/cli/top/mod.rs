@@ -12,6 +12,7 @@ mod view;
 
 use std::io::{self, IsTerminal};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -29,7 +30,6 @@ use crate::agent::calendar::ZonedTime;
 use crate::client::{Client, ClientError, ClientOptions, ReconnectingStream, StreamUpdate};
 use crate::model::NodeName;
 use crate::util::log_ring::lock_ignoring_poison;
-use crate::util::thread::{Receiver, Sender, channel, spawn};
 
 /// The timeout for each attempt to connect to the agent.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -71,17 +71,14 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         .live_view
         .apply_past_events(Instant::now(), wall_clock_now, past_events);
     let state = Arc::new(Mutex::new(state));
-    let (wakeup_sender, wakeups) = channel();
+    let (wakeup_sender, wakeups) = mpsc::channel();
     let shared_state = Arc::clone(&state);
     let should_quit = register_signal_flag(&[SIGINT, SIGTERM, SIGHUP, SIGQUIT])?;
     let (key_sender, input_quit_flag) = (wakeup_sender.clone(), Arc::clone(&should_quit));
     let terminal_result = ratatui::try_init().and_then(|mut terminal| {
-        spawn(thread::Builder::new(), move || {
-            run_agent_loop(&options, &shared_state, &wakeup_sender)
-        })?;
-        spawn(thread::Builder::new(), move || {
-            run_input_loop(&key_sender, &input_quit_flag)
-        })?;
+        thread::Builder::new()
+            .spawn(move || run_agent_loop(&options, &shared_state, &wakeup_sender))?;
+        thread::Builder::new().spawn(move || run_input_loop(&key_sender, &input_quit_flag))?;
         run_render_loop(&mut terminal, &state, &wakeups, &should_quit)
     });
     // Report an error only after the terminal has been restored.
@@ -106,7 +103,7 @@ fn run_render_loop(
                 view::remove_colors(frame);
             }
         })?;
-        let mut next_wakeup = wakeups.recv_timeout(REFRESH_INTERVAL);
+        let mut next_wakeup = wakeups.recv_timeout(REFRESH_INTERVAL).ok();
         // Limit the frame rate: wait out the frame interval, then handle all wakeups that have accumulated.
         if next_wakeup.is_some() {
             thread::sleep(
@@ -119,7 +116,7 @@ fn run_render_loop(
             {
                 return Ok(());
             }
-            next_wakeup = wakeups.recv_timeout(Duration::ZERO);
+            next_wakeup = wakeups.try_recv().ok();
         }
     }
     Ok(())
@@ -148,7 +145,7 @@ fn run_input_loop(wakeups: &Sender<Wakeup>, should_quit: &AtomicBool) {
             Event::Key(key) => Wakeup::KeyPressed(key.code),
             _ => Wakeup::Redraw,
         };
-        wakeups.send(wakeup);
+        let _ = wakeups.send(wakeup);
     }
 }
 
@@ -183,7 +180,7 @@ fn run_agent_loop(
             // The agent rejected the connection or the subscription.
             Err(error) => {
                 lock_ignoring_poison(state).connection_error = Some(error.to_string());
-                wakeups.send(Wakeup::Redraw);
+                let _ = wakeups.send(Wakeup::Redraw);
                 thread::sleep(REFRESH_INTERVAL);
             }
             Ok(_) => {}
@@ -199,7 +196,7 @@ fn run_agent_loop(
             }
             round += 1;
         }
-        wakeups.send(Wakeup::Redraw);
+        let _ = wakeups.send(Wakeup::Redraw);
     }
 }
 

@@ -5,7 +5,7 @@
 //! While the dashboard is paused, it shows a frozen copy, and the live data keeps updating in the background.
 
 use std::cmp::Ordering;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
@@ -17,8 +17,6 @@ use crate::cli::members;
 use crate::cli::messages::summarize_names;
 use crate::client::{AgentStats, StreamEvent};
 use crate::model::{Coordinate, Member, MemberEventKind, MemberStatus, NodeName};
-use crate::util::slab_map::SlabMap;
-use crate::util::sort;
 
 /// The number of lines that the event log retains. Older lines are evicted.
 const EVENT_LOG_LINES_MAX: usize = 1000;
@@ -119,7 +117,7 @@ impl DashboardState {
         };
         let mut rows: Vec<&MemberRow> = rows.filter(is_match).collect();
         if let Some((_, compare)) = SORT_ORDERS.get(self.sort_order_index) {
-            sort::by(&mut rows, |a, b| compare(a, b));
+            rows.sort_by(|a, b| compare(a, b));
         }
         if self.is_reversed {
             rows.reverse();
@@ -269,7 +267,7 @@ pub(super) struct TrafficRates {
 /// The cluster as reported by the agent: its members, the agent's stats, and a log of recent events.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ClusterView {
-    pub(super) members: SlabMap<NodeName, MemberRow>,
+    pub(super) members: BTreeMap<NodeName, MemberRow>,
     /// The latest `stats` response. Serf agents report fewer values.
     pub(super) stats: AgentStats,
     /// The samples from which [`rates`](Self::rates) are computed, oldest first.
@@ -449,9 +447,7 @@ impl ClusterView {
         let mut peers: Vec<&MemberRow> = self.members.values().filter(is_live_peer).collect();
         // The peers are in name order. A stable sort by this boolean moves the names up to and including `node` to
         // the end, which wraps the list around.
-        sort::by_key(&mut peers, |row| {
-            node.is_some_and(|node| *row.member.name <= *node)
-        });
+        peers.sort_by_key(|row| node.is_some_and(|node| *row.member.name <= *node));
         let peers = peers.into_iter().take(max_count);
         peers.map(|row| row.member.name.clone()).collect()
     }

@@ -7,12 +7,12 @@
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream};
+use std::sync::mpsc;
 use std::thread::Builder;
 use std::time::Duration;
 
 use super::{Diagnosis, find_member};
 use crate::model::MemberStatus;
-use crate::util::thread;
 use crate::why::{self, Cause::*, Finding, Span, Symptom, Symptom::*};
 
 /// The timeout of a connection attempt. It allows for one lost SYN, which is retransmitted after a second.
@@ -26,17 +26,17 @@ const CHECKED_PORTS_MAX: usize = 32;
 /// An unreachable port counts as evidence only if this command runs on the agent's host. Other hosts may have no route
 /// to the gossip network at all.
 pub(super) fn check_ports(diagnoses: &mut [Diagnosis<'_>], is_agent_local: bool) {
-    let (sender, receiver) = thread::channel();
+    let (sender, receiver) = mpsc::channel();
     let addrs = diagnoses.iter().map(Diagnosis::port_check_addr).enumerate();
     let addrs = addrs.filter_map(|(index, addr)| Some((index, addr?)));
     for (index, addr) in addrs.take(CHECKED_PORTS_MAX) {
         let sender = sender.clone();
         let job = move || sender.send((index, addr, check_port(addr)));
         // Without a thread, the diagnosis rests on the reports alone.
-        let _ = thread::spawn(Builder::new(), job);
+        let _ = Builder::new().spawn(job);
     }
     drop(sender);
-    while let Some((index, addr, symptom)) = receiver.recv() {
+    for (index, addr, symptom) in receiver {
         if is_agent_local || symptom != Unreachable {
             diagnoses[index].add_port_check(addr, symptom);
         }

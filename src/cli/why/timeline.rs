@@ -9,7 +9,6 @@ use super::Diagnosis;
 use crate::agent::calendar::ZonedTime;
 use crate::gossip::diagnostics::journal::Observation::{self, *};
 use crate::gossip::diagnostics::journal::{AckPath, TcpOutcome};
-use crate::util::sort;
 use crate::why::{Record, Report, SETTLE_TIME_MILLIS, format_names};
 
 /// Maximum number of lines in the timeline. If there are more, the oldest are dropped.
@@ -40,7 +39,7 @@ struct Occurrence<'a> {
 /// Merges the records in `reports` into occurrences, oldest first.
 fn merge_records(reports: &[Report]) -> Vec<Occurrence<'_>> {
     let mut records = Vec::from_iter(reports.iter().flat_map(Report::paired_records));
-    sort::by_key(&mut records, |(_, record)| {
+    records.sort_by_key(|(_, record)| {
         let causal_rank = match record.observation {
             Stalled(_) | DegradedProbe(_) | RemovedLocally => 0,
             Suspected(..) => 1,
@@ -117,7 +116,7 @@ pub(super) fn format_time(now: &ZonedTime, age_millis: u32) -> String {
 
 /// Formats `names` in alphabetical order, without duplicates.
 fn format_name_set(mut names: Vec<&str>) -> String {
-    sort::by(&mut names, Ord::cmp);
+    names.sort();
     names.dedup();
     format_names(&names)
 }

@@ -5,12 +5,12 @@
 //! therefore relays a ping to each spoke about once per probe interval. Random packet loss causes
 //! relayed pings too, but far less often. A leaky bucket per member separates the two rates.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::gossip::context::GossipContext;
 use crate::gossip::membership::state::Membership;
 use crate::gossip::membership::table::NodeId;
-use crate::util::slab_map::SlabMap;
 
 /// A member is a spoke once its bucket holds this many relayed pings.
 const SPOKE_PING_THRESHOLD: u32 = 3;
@@ -33,7 +33,7 @@ struct RelayBucket {
 #[derive(Debug, Default)]
 pub(super) struct HubDetector {
     /// The buckets, by `NodeId`.
-    buckets: SlabMap<u64, RelayBucket>,
+    buckets: BTreeMap<u64, RelayBucket>,
 }
 
 impl HubDetector {
@@ -45,14 +45,16 @@ impl HubDetector {
         id: NodeId,
     ) {
         let now = cx.now;
-        self.buckets
-            .remove_where(|_, bucket| bucket.empty_at <= now);
+        self.buckets.retain(|_, bucket| bucket.empty_at > now);
         // Each ping in a bucket postpones `empty_at` by this much.
         let time_per_ping = leak_interval(cx, members);
-        let bucket = self.buckets.get_or_insert_with(id.into(), || RelayBucket {
-            empty_at: now,
-            is_spoke: false,
-        });
+        let bucket = self
+            .buckets
+            .entry(id.into())
+            .or_insert_with(|| RelayBucket {
+                empty_at: now,
+                is_spoke: false,
+            });
         bucket.empty_at =
             (bucket.empty_at + time_per_ping).min(now + time_per_ping * BUCKET_PINGS_MAX);
         // The bucket leaks continuously, so any level above `SPOKE_PING_THRESHOLD - 1` rounds up to the threshold.

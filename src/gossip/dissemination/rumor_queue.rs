@@ -19,7 +19,6 @@ use std::time::Instant;
 use super::broadcast::{Broadcast, BroadcastToken};
 use crate::gossip::codec::shared_message::SharedMessage;
 use crate::model::NodeName;
-use crate::name_map::NameMap;
 
 /// The position of a rumor in the queue: most transmissions first, then longest, then newest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,7 +42,7 @@ pub(super) struct TransmitParams {
 #[derive(Debug, Default)]
 pub(super) struct RumorQueue {
     rumors: BTreeMap<RumorPriority, Broadcast>,
-    priority_by_subject: NameMap<RumorPriority>,
+    priority_by_subject: BTreeMap<NodeName, RumorPriority>,
     /// The tokens that wait for [`drain_finished`](Self::drain_finished).
     finished_tokens: Vec<BroadcastToken>,
 }
@@ -54,7 +53,7 @@ impl RumorQueue {
     }
 
     pub(super) fn contains(&self, subject: &NodeName) -> bool {
-        self.priority_by_subject.get(subject).is_some()
+        self.priority_by_subject.contains_key(subject)
     }
 
     /// Returns the tokens of rumors that were fully transmitted, replaced, dropped or expired.
@@ -153,7 +152,7 @@ impl RumorQueue {
             seq: Reverse(rumor.seq),
         };
         if let Some(subject) = &rumor.subject {
-            self.priority_by_subject.insert(subject, priority);
+            self.priority_by_subject.insert(subject.clone(), priority);
         }
         self.rumors.insert(priority, rumor);
     }

@@ -17,7 +17,7 @@ pub(crate) mod reconnect;
 mod retry;
 pub(crate) mod seed;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -32,8 +32,6 @@ use crate::gossip::membership::state::Membership;
 use crate::gossip::timing::GossipTimer;
 use crate::model::agent_error::JOIN_FAILED_PREFIX;
 use crate::model::{JoinAddress, NetworkCommand, ResolveError, StreamId};
-use crate::util::slab_map::SlabMap;
-use crate::util::sort;
 use crate::util::timer_wheel::TimerKey;
 
 /// Maximum number of concurrent attempts of one join.
@@ -174,13 +172,13 @@ impl JoinAttempt {
 pub(crate) struct JoinTable {
     next_join_id: u64,
     next_attempt_id: u64,
-    joins: SlabMap<u64, ActiveJoin>,
+    joins: BTreeMap<u64, ActiveJoin>,
     /// The attempts that have started, by attempt ID.
-    running_attempts: SlabMap<u64, JoinAttempt>,
+    running_attempts: BTreeMap<u64, JoinAttempt>,
     /// Attempts that are ready to dial or to finish.
     ready_attempts: VecDeque<u64>,
     /// The initiator of each lookup that has not returned, by attempt ID.
-    lookups: SlabMap<u64, JoinInitiator>,
+    lookups: BTreeMap<u64, JoinInitiator>,
 }
 
 impl JoinTable {
@@ -259,7 +257,7 @@ impl JoinTable {
             }
         }
         // Dial IP addresses before hostnames, which need a lookup first.
-        sort::by_key(&mut attempts, |attempt| attempt.ip.is_none());
+        attempts.sort_by_key(|attempt| attempt.ip.is_none());
         let mut targets = Vec::new();
         if initiator == JoinInitiator::Node {
             targets.extend(target_texts.iter().map(|target_text| JoinTargetReport {
@@ -303,8 +301,11 @@ impl JoinTable {
 
     /// Cancels a join and its attempts without reporting a result.
     pub(crate) fn cancel(&mut self, cx: &mut GossipContext, members: &Membership, join_id: u64) {
-        let belongs_to_join = |_: &u64, attempt: &JoinAttempt| attempt.join_id == join_id;
-        let attempts = self.running_attempts.remove_where(belongs_to_join);
+        let belongs_to_join = |_: &u64, attempt: &mut JoinAttempt| attempt.join_id == join_id;
+        let attempts: Vec<_> = self
+            .running_attempts
+            .extract_if(.., belongs_to_join)
+            .collect();
         for (attempt_id, attempt) in attempts {
             if let Some(timer) = attempt.lookup_timer {
                 cx.timers.cancel(timer);
@@ -565,7 +566,7 @@ impl JoinTable {
         let Some(mut join) = self.joins.remove(&join_id) else {
             return;
         };
-        sort::by_key(&mut join.failures, |(target_index, _)| *target_index);
+        join.failures.sort_by_key(|(target_index, _)| *target_index);
         let failures = join.failures.into_iter().map(|(_, message)| message);
         cx.queue_action(GossipAction::FinishJoin(JoinReport {
             join_id,

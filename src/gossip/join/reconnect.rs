@@ -14,7 +14,7 @@
 //! because a single push/pull reveals the rest of the cluster. The number of departed members that never acked
 //! a ping is bounded, since they may be spoofed.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -30,8 +30,6 @@ use crate::gossip::context::GossipContext;
 use crate::gossip::event::GossipEvent;
 use crate::gossip::membership::state::Membership;
 use crate::model::NodeName;
-use crate::util::slab_map::SlabMap;
-use crate::util::sort;
 
 /// Maximum number of departed members that a node pings in one round.
 const ATTEMPTS_PER_ROUND_MAX: usize = 8;
@@ -79,7 +77,7 @@ struct DepartedMember {
 #[derive(Debug)]
 pub(crate) struct Reconnector {
     seeds: Vec<Seed>,
-    departed: SlabMap<NodeName, DepartedMember>,
+    departed: BTreeMap<NodeName, DepartedMember>,
     /// Number of entries in `departed` that are not verified.
     unverified_count: usize,
     /// Former addresses of members that rejoined at another address, oldest first.
@@ -102,7 +100,7 @@ impl Reconnector {
         Self {
             next_round_at: seeds.iter().map(|seed| seed.retry.deadline()).min(),
             seeds,
-            departed: SlabMap::new(),
+            departed: BTreeMap::new(),
             unverified_count: 0,
             vacated_addrs: VecDeque::new(),
             earliest_round_at: cx.now,
@@ -116,7 +114,7 @@ impl Reconnector {
     pub(crate) fn stop(&mut self) {
         self.is_stopped = true;
         self.seeds = Vec::new();
-        self.departed = SlabMap::new();
+        self.departed = BTreeMap::new();
         self.unverified_count = 0;
         self.next_round_at = None;
     }
@@ -191,7 +189,7 @@ impl Reconnector {
         let mut oldest: Vec<_> = candidates
             .map(|(name, member)| (member.departed_at, name.clone()))
             .collect();
-        sort::by(&mut oldest, Ord::cmp);
+        oldest.sort();
         // Evicting in batches amortizes the scan under a flood of spoofed members.
         oldest.truncate(capacity / EVICTION_BATCH_DIVISOR);
         for (_, name) in oldest {

@@ -18,7 +18,6 @@ use rand::rngs::StdRng;
 
 use crate::model::Coordinate;
 use crate::util::msgpack;
-use crate::util::sort;
 
 /// Vivaldi's `c_e`: the maximum weight of one observation in the error estimate.
 const VIVALDI_CE: f64 = 0.25;
@@ -235,7 +234,7 @@ fn apply_median_filter(rtt_samples: &mut Vec<f64>, rtt_secs: f64) -> f64 {
     }
     rtt_samples.push(rtt_secs);
     let mut sorted = rtt_samples.clone();
-    sort::by(&mut sorted, f64::total_cmp);
+    sorted.sort_by(f64::total_cmp);
     sorted[sorted.len() / 2]
 }
 

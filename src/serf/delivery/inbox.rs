@@ -10,7 +10,7 @@
 //!   stale.
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::time::{Duration, Instant};
 
 use log::{debug, warn};
@@ -26,7 +26,6 @@ use crate::serf::context::SerfContext;
 use crate::serf::lamport::Novelty;
 use crate::serf::lamport_history::LamportHistory;
 use crate::serf::message::UserEventMessage;
-use crate::util::slab_map::SlabMap;
 
 /// Maximum number of pending events that one call delivers. This is a count and not a time slice, because most of
 /// the cost of an event arises later, in its subscribers.
@@ -48,10 +47,10 @@ pub(super) struct EventInbox {
     pub(super) log: EventLog,
     pub(super) cutoff: DeliveryCutoff,
     /// The origins whose next event is missing.
-    pub(super) gaps: SlabMap<OriginId, GapRepair>,
+    pub(super) gaps: BTreeMap<OriginId, GapRepair>,
     /// The ready origins, ordered by the Lamport time of their next event, so that catch-up also preserves the order
     /// between senders.
-    ready_origins: SlabMap<(u64, OriginId), ()>,
+    ready_origins: BTreeSet<(u64, OriginId)>,
     /// The origin ID of this node's events, which is generated for the first event.
     pub(super) local_origin: Option<OriginId>,
     /// The origins whose cursors advanced most recently, newest first. Summaries list these cursors explicitly.
@@ -79,8 +78,8 @@ impl EventInbox {
             needs_capacity_check: log.len() > 0,
             log,
             cutoff,
-            gaps: SlabMap::new(),
-            ready_origins: SlabMap::new(),
+            gaps: BTreeMap::new(),
+            ready_origins: BTreeSet::new(),
             local_origin: None,
             recently_advanced: VecDeque::new(),
             losses: LostEventReporter::default(),
@@ -233,7 +232,7 @@ impl EventInbox {
             .next()
             .map(|(seq, stored_event)| (seq, stored_event.sent_at));
         if let Some(next_event) = origin.next_pending() {
-            self.ready_origins.insert((next_event.ltime, id), ());
+            self.ready_origins.insert((next_event.ltime, id));
             self.gaps.remove(&id);
         } else if let Some((seq, sent_at)) = first_pending
             && seq - 1 <= origin.last_abandoned_seq
@@ -248,7 +247,7 @@ impl EventInbox {
             } else {
                 GAP_TIMEOUT_WITHOUT_PEER
             };
-            self.gaps.get_or_insert_with(id, || {
+            self.gaps.entry(id).or_insert_with(|| {
                 // Many nodes may miss the same event. Jitter keeps them from syncing simultaneously.
                 let jitter = cx.rng.random_range(1.0..2.0);
                 GapRepair::new(cx.now, reorder_delay(cx).mul_f64(jitter), timeout)
@@ -264,7 +263,7 @@ impl EventInbox {
     /// Delivers one batch of pending events, in Lamport order across origins.
     pub(super) fn deliver_ready(&mut self, cx: &mut SerfContext, history: &mut LamportHistory) {
         for _ in 0..DELIVERY_BATCH_MAX {
-            let Some(((_, origin), ())) = self.ready_origins.pop_first() else {
+            let Some((_, origin)) = self.ready_origins.pop_first() else {
                 return;
             };
             if self
@@ -286,7 +285,8 @@ impl EventInbox {
     /// Abandons the gaps whose deadlines have passed.
     pub(super) fn handle_timeout(&mut self, cx: &mut SerfContext, history: &LamportHistory) {
         let now = cx.now;
-        for (id, gap) in self.gaps.remove_where(|_, gap| gap.abandon_at <= now) {
+        let expired_gaps = self.gaps.extract_if(.., |_, gap| gap.abandon_at <= now);
+        for (id, gap) in expired_gaps.collect::<Vec<_>>() {
             if gap.lowest_eviction.is_none() && self.log.cursor(id).is_none() {
                 self.discard_replays(history, id);
             }

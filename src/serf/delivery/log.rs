@@ -8,11 +8,10 @@
 //! Invariants: the retained events of an origin are consecutive, end at its cursor, and have nondecreasing send
 //! times. Pending events are beyond the cursor.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use crate::model::NodeName;
 use crate::serf::lamport::PUSH_PULL_WINDOW_LTIMES;
-use crate::util::slab_map::SlabMap;
 
 /// Identifies one run of a sender. It is drawn at random.
 pub(super) type OriginId = u64;
@@ -90,7 +89,7 @@ pub(super) struct OriginLog {
     retained: RetainedEvents,
     /// An upper bound on the send time of the last event that is no longer retained.
     last_evicted_sent_at: Millis,
-    pending: SlabMap<u64, StoredEvent>,
+    pending: BTreeMap<u64, StoredEvent>,
     /// Whether the origin is listed in [`EventLog::dirty_origins`].
     is_dirty: bool,
 }
@@ -158,7 +157,7 @@ pub(super) const fn mix_bits(mut value: u64) -> u64 {
 /// evicted; instead, new ones are dropped.
 #[derive(Debug, Default)]
 pub(super) struct EventLog {
-    origins: SlabMap<OriginId, OriginLog>,
+    origins: BTreeMap<OriginId, OriginLog>,
     /// Events without an ID, such as those from Serf agents. They are retained only to be sent in push/pulls.
     anonymous: RetainedEvents,
     /// The memory limit for retained and pending events together, in bytes.
@@ -196,7 +195,7 @@ impl EventLog {
 
     /// Returns an origin's log, inserting an empty log without a cursor if the origin is unknown.
     pub(super) fn entry(&mut self, id: OriginId) -> &mut OriginLog {
-        self.origins.get_or_insert_default(id)
+        self.origins.entry(id).or_default()
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (OriginId, &OriginLog)> {
@@ -226,7 +225,7 @@ impl EventLog {
 
     /// Moves an origin's cursor, updates the digest, and marks the origin as dirty.
     fn set_cursor(&mut self, id: OriginId, cursor: u64) -> &mut OriginLog {
-        let origin = self.origins.get_or_insert_default(id);
+        let origin = self.origins.entry(id).or_default();
         self.digest = self.digest.wrapping_sub(origin.digest(id));
         origin.cursor = Some(cursor);
         origin.high_watermark = origin.high_watermark.max(cursor);
@@ -280,7 +279,7 @@ impl EventLog {
             pending_bytes_max =
                 pending_bytes_max.saturating_add(pending_bytes_max.min(CATCH_UP_EXTRA_BYTES_MAX));
         }
-        let origin = self.origins.get_or_insert_default(id);
+        let origin = self.origins.entry(id).or_default();
         if let Some(stored_copy) = origin.pending.get_mut(&seq) {
             // Estimates are always late, so the earlier one is more accurate.
             stored_copy.sent_at = stored_copy.sent_at.min(event.sent_at);
@@ -355,7 +354,7 @@ impl EventLog {
     fn evict_to_capacity(&mut self) {
         while self.bytes() > self.capacity_bytes && self.retained_bytes > 0 {
             // Anonymous events compete like another origin, but have no eviction time to update.
-            let origins = self.origins.unordered_values_mut();
+            let origins = self.origins.values_mut();
             let origin_queues = origins
                 .map(|origin| (&mut origin.retained, Some(&mut origin.last_evicted_sent_at)));
             let queues = origin_queues.chain([(&mut self.anonymous, None)]);

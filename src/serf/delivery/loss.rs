@@ -2,6 +2,7 @@
 //!
 //! The application is notified immediately. Log lines are batched, so that a burst of losses cannot flood the log.
 
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use log::warn;
@@ -10,13 +11,12 @@ use crate::cluster::Output;
 use crate::model::NodeName;
 use crate::serf::context::SerfContext;
 use crate::util::log_batch::LogBatch;
-use crate::util::slab_map::SlabMap;
 
 /// Maximum number of senders that one log line lists.
 const LISTED_SENDERS_MAX: usize = 16;
 
 /// The number of lost events for each sender name. Unknown senders are counted under the empty name.
-type LossCounts = SlabMap<NodeName, u64>;
+type LossCounts = BTreeMap<NodeName, u64>;
 
 /// Counts lost events, and reports them to the application and the log.
 #[derive(Debug, Default)]
@@ -38,7 +38,8 @@ impl LostEventReporter {
         let unlogged_count = self
             .unlogged_losses
             .pending_mut(cx.now)
-            .get_or_insert_default(sender.clone());
+            .entry(sender.clone())
+            .or_default();
         *unlogged_count = unlogged_count.saturating_add(count);
         cx.outputs.push(Output::EventsLost { sender, count });
     }

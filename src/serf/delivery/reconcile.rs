@@ -10,7 +10,7 @@
 //! can never hide a new event.
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashSet};
+use std::collections::{BTreeMap, BinaryHeap, HashSet};
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,6 @@ use super::wire::{AvailableRange, EventId, RESPONSE_EVENTS_MAX, SyncRequest, Syn
 use crate::serf::context::SerfContext;
 use crate::serf::lamport_history::LamportHistory;
 use crate::serf::message::UserEventMessage;
-use crate::util::slab_map::SlabMap;
 
 /// Maximum size of the events in a response, in bytes. The last event may exceed the limit.
 pub(super) const SYNC_RESPONSE_BYTES_MAX: usize = 256 * 1024;
@@ -166,7 +165,7 @@ pub(super) fn apply_sync_response(
     response: &SyncResponse<'_>,
 ) -> SyncProgress {
     let now = now_millis(cx);
-    let mut evictions = SlabMap::new();
+    let mut evictions = BTreeMap::new();
     // Each available range falls into one of three cases:
     // - Contiguous: it starts at or before this node's cursor, so its events can be delivered.
     // - Evicted: the peer no longer has the events between this node's cursor and the range.

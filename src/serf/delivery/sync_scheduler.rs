@@ -286,7 +286,7 @@ impl SyncScheduler {
         });
         // A sync covers all origins, so it counts as a repair attempt for every gap.
         let retry_delay_min = reorder_delay(cx);
-        for gap in inbox.gaps.unordered_values_mut().chain(&mut self.handover) {
+        for gap in inbox.gaps.values_mut().chain(&mut self.handover) {
             gap.back_off(cx.now, retry_delay_min);
         }
         if let Some(peer) = peer {
@@ -472,7 +472,7 @@ impl SyncScheduler {
             debug!("serf: Event sync with {} failed", sync.peer);
             self.failed_count += 1;
             self.has_connection_failed = true;
-            for gap in inbox.gaps.unordered_values_mut().chain(&mut self.handover) {
+            for gap in inbox.gaps.values_mut().chain(&mut self.handover) {
                 gap.failure_count += 1;
             }
             return;

@@ -16,7 +16,7 @@
 //! Invariant: each query in `queries_by_id` has a timer and one entry per group in `queries_by_group`, and
 //! `group_sizes` holds the size of each group.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -24,7 +24,6 @@ use std::time::{Duration, Instant};
 use crate::model::{ClusterError, QueryId, QueryRequest};
 use crate::serf::context::SerfTimer;
 use crate::serf::message::{OutcomeReporting, QueryMessage};
-use crate::util::slab_map::SlabMap;
 use crate::util::timer_wheel::{TimerKey, TimerWheel};
 
 /// Maximum number of open internal queries, which do not count toward the configured capacity.
@@ -95,8 +94,8 @@ pub(crate) struct IncomingQueries {
     capacity: usize,
     queries_by_id: HashMap<QueryId, IncomingQuery>,
     /// The queries keyed by group and sequence number, so that a group's oldest query is the first in its range.
-    queries_by_group: SlabMap<(QuotaGroupId, u64), QueryId>,
-    group_sizes: SlabMap<QuotaGroupId, usize>,
+    queries_by_group: BTreeMap<(QuotaGroupId, u64), QueryId>,
+    group_sizes: BTreeMap<QuotaGroupId, usize>,
     /// Randomly keyed, so that a sender cannot craft a name that shares another sender's group.
     hasher: RandomState,
     next_seq: u64,
@@ -150,7 +149,7 @@ impl IncomingQueries {
         self.next_seq += 1;
         for group in quota_groups {
             self.queries_by_group.insert((group, seq), id);
-            *self.group_sizes.get_or_insert_default(group) += 1;
+            *self.group_sizes.entry(group).or_default() += 1;
         }
         let incoming = IncomingQuery {
             deadline,

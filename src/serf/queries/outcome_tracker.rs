@@ -13,7 +13,7 @@
 //! Invariant: every target gets exactly one [`Output::QueryOutcome`], unless the tracker is dropped before the query
 //! completes.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use super::QueryProgress;
@@ -24,8 +24,6 @@ use crate::model::{
 use crate::serf::context::{SerfContext, SerfTimer};
 use crate::serf::member_list::MemberList;
 use crate::serf::message::{FLAG_ACK, FLAG_NO_BROADCAST, QueryMessage, QueryResponseMessage};
-use crate::util::slab_map::SlabMap;
-use crate::util::sort;
 use crate::util::timer_wheel::TimerKey;
 
 /// The maximum number of queries whose outcomes are tracked concurrently.
@@ -70,7 +68,7 @@ pub(super) fn select_targets(
     let non_members = request.filter_nodes.iter();
     let non_members = non_members.filter(|name| members.get(name).is_none());
     targets.extend(non_members.map(|name| NodeName::from(&**name)));
-    sort::by(&mut targets, Ord::cmp);
+    targets.sort();
     targets.dedup();
     if targets.is_empty() {
         return Err(ClusterError::NoMatchingMember);
@@ -85,7 +83,7 @@ pub(super) struct OutcomeTracker {
     /// The encoded query, for retransmission.
     encoded_query: Vec<u8>,
     started_at: Instant,
-    targets: SlabMap<NodeName, TargetState>,
+    targets: BTreeMap<NodeName, TargetState>,
     /// The number of targets that have no outcome yet.
     pending_target_count: usize,
     /// The order in which targets are contacted. Completed targets are removed lazily.
@@ -113,7 +111,7 @@ impl OutcomeTracker {
             query_id,
             encoded_query: encoded_query.to_vec(),
             started_at: cx.now,
-            targets: SlabMap::new(),
+            targets: BTreeMap::new(),
             pending_target_count: 0,
             round_robin_queue: VecDeque::new(),
             round_timer: schedule_round(cx, query_id, Duration::ZERO),
@@ -233,7 +231,7 @@ impl OutcomeTracker {
 
     /// Emits the outcomes of all pending targets, because the deadline has passed.
     pub(super) fn expire(self, cx: &mut SerfContext) {
-        for (name, state) in self.targets.into_entries() {
+        for (name, state) in self.targets {
             let (status, reason) = match state {
                 TargetState::Completed => continue,
                 TargetState::NoReply => (OutcomeStatus::Unreachable, "no reply before the timeout"),

@@ -21,6 +21,7 @@
 //! Failed nodes are stored in comments (`#failed: NAME IP:PORT`), which Serf ignores: after an outage of the
 //! whole cluster, they are the only nodes to contact.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
@@ -31,7 +32,6 @@ use log::warn;
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
 use crate::model::{NodeName, UserEvent};
 use crate::util::lossless;
-use crate::util::slab_map::SlabMap;
 use crate::why::LastRun;
 
 /// Maximum length of a line without an event. Even a line with the longest node name is far shorter.
@@ -165,13 +165,13 @@ impl UnhandledEvent {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SnapshotState {
     /// Nodes that were alive, including the local node.
-    pub(crate) alive: SlabMap<NodeName, SocketAddr>,
+    pub(crate) alive: BTreeMap<NodeName, SocketAddr>,
     /// Nodes that had failed.
-    pub(crate) failed: SlabMap<NodeName, SocketAddr>,
+    pub(crate) failed: BTreeMap<NodeName, SocketAddr>,
     /// Last Lamport times.
     pub clocks: SavedClocks,
     /// The cursors, by origin.
-    pub(crate) cursors: SlabMap<u64, SavedCursor>,
+    pub(crate) cursors: BTreeMap<u64, SavedCursor>,
     /// The time before which events are stale, in milliseconds since the Unix epoch.
     pub cutoff: Option<u64>,
     /// The events that were queued for handlers at shutdown, oldest first.
@@ -240,7 +240,7 @@ impl SnapshotState {
         // The cursors then do not cover the events that the Serf agent has delivered.
         let is_outdated = state.has_delivery_state() && state.clocks.event > state.cursor_clock;
         if is_outdated {
-            state.cursors = SlabMap::new();
+            state.cursors = BTreeMap::new();
             state.unhandled_events.clear();
             state.cutoff = None;
         }

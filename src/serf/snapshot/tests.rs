@@ -1,12 +1,12 @@
 //! Tests of parsing, appending to and compacting the snapshot, with the file simulated in memory.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::model::{Member, UserEvent};
-use crate::util::slab_map::SlabMap;
 
 /// Written by Serf: three nodes, of which one left and one was killed.
 const SERF_SNAPSHOT: &[u8] = b"\
@@ -37,7 +37,7 @@ fn addr(port: u16) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, port))
 }
 
-fn node_map(nodes: &[(&str, u16)]) -> SlabMap<NodeName, SocketAddr> {
+fn node_map(nodes: &[(&str, u16)]) -> BTreeMap<NodeName, SocketAddr> {
     nodes
         .iter()
         .map(|(name, port)| ((*name).into(), addr(*port)))
@@ -395,7 +395,7 @@ fn failed_nodes_are_remembered_until_reaped() {
     let without_comments = recover_state((without_comments.join("\n") + "\n").as_bytes());
     assert_eq!(
         (without_comments.alive, without_comments.failed),
-        (state.alive, SlabMap::new())
+        (state.alive, BTreeMap::new())
     );
 }
 
@@ -601,7 +601,7 @@ proptest! {
         events in proptest::collection::vec((0usize..4, 0usize..4, 0u64..3), 0..60),
     ) {
         let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
-        let mut expected = SlabMap::new();
+        let mut expected = BTreeMap::new();
         for (kind_index, name_index, delay_steps) in events {
             let name = ["a", "b", "c", "d"][name_index];
             let kind = [Join, Failed, Leave, Reap][kind_index];

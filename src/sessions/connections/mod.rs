@@ -33,7 +33,7 @@ pub use session::{ClientAddr, FAILED_AUTHS_MAX, FlushAction, Service, SessionId}
 pub(crate) use session::{AuthState, ExpectedFrame, Session};
 pub(crate) use session::{PauseReason, RequestId, RequestKey};
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -44,7 +44,6 @@ use self::session::{ConnectionState, SessionTable};
 use super::Config;
 use crate::model::RpcStats;
 use crate::model::agent_error::TOO_MANY_CLIENTS_PREFIX;
-use crate::util::slab_map::SlabMap;
 use crate::util::time_slice::TimeSlice;
 use crate::util::timer_wheel::{TimerKey, TimerWheel};
 
@@ -98,7 +97,7 @@ pub struct Connections {
     ///
     /// Each group has its own small limit, so that idle connections cannot lock out other clients. At the limit, the
     /// oldest connection is evicted. A legitimate client needs only one round trip, so it is unlikely to be the oldest.
-    unauthenticated: [SlabMap<u64, SessionId>; EvictionGroup::COUNT],
+    unauthenticated: [BTreeMap<u64, SessionId>; EvictionGroup::COUNT],
     /// Number of clients that have completed the handshake and authentication.
     authenticated_count: usize,
     timers: TimerWheel<ConnectionTimer>,
@@ -237,7 +236,7 @@ impl Connections {
     /// Evicts the oldest unauthenticated connection to make way for a new one.
     pub(crate) fn evict_unauthenticated(&mut self, service: Service) {
         let mut groups = self.unauthenticated[EvictionGroup::of(service).index()..].iter_mut();
-        if let Some((_, oldest)) = groups.find_map(SlabMap::pop_first) {
+        if let Some((_, oldest)) = groups.find_map(BTreeMap::pop_first) {
             self.stats.clients_evicted += 1;
             debug!(client = oldest.as_u64(); "agent.ipc: Closing the oldest unauthenticated connection to make room for a new one");
             self.close_queue.push(oldest);

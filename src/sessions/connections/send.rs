@@ -22,7 +22,6 @@ use super::{
     ConnectionTimer, Connections, OUTBOX_HIGH_WATER_BYTES, PauseReason, SessionId,
     StallScanCooldown,
 };
-use crate::util::sort;
 use crate::wire::rpc_encode::{push_error_header, push_success_header};
 
 /// How long a lagging subscriber may go without progress before it is considered stalled.
@@ -287,7 +286,7 @@ impl Connections {
             return;
         }
         let mut publishers = std::mem::take(&mut self.paused_publishers);
-        sort::by(&mut publishers, Ord::cmp);
+        publishers.sort();
         // Move the publishers that have already had their turn at going first to the back.
         let served_count = publishers.partition_point(|id| Some(*id) <= self.round_robin_cursor);
         publishers.rotate_left(served_count);
@@ -475,7 +474,7 @@ impl Connections {
         let mut candidates: Vec<_> = candidates
             .map(|(id, session)| (session.last_progress_at + grace_period, id))
             .collect();
-        sort::by(&mut candidates, Ord::cmp);
+        candidates.sort();
         // The cooldown lasts a fraction of the stall timeout, or until the next candidate's grace period ends.
         let mut next_scan_at = now + CLIENT_STALL_TIMEOUT / 8;
         for (stalls_at, id) in candidates {
