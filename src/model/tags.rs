@@ -19,8 +19,8 @@ use crate::util::msgpack::value::Text;
 
 /// First byte of encoded tags. Very old nodes send only their role, which never starts with this byte.
 const TAGS_MAGIC_BYTE: u8 = 255;
-/// The encoding of an empty set of tags. 0x80 is an empty MessagePack map.
-const EMPTY_TAGS_ENCODING: [u8; 2] = [TAGS_MAGIC_BYTE, 0x80];
+/// The encoding of an empty set of tags.
+const EMPTY_TAGS_ENCODING: [u8; 2] = [TAGS_MAGIC_BYTE, rmp::Marker::FixMap(0).to_u8()];
 
 /// A node's gossip metadata does not contain valid tags.
 #[derive(Debug, thiserror::Error)]

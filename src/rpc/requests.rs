@@ -13,9 +13,6 @@ use crate::sessions::{CHEAP_REQUEST_BYTES_MAX, ExpectedFrame, RequestId, Session
 use crate::util::msgpack;
 use crate::wire::rpc::{Command, RequestHeader};
 
-/// The MessagePack encoding of nil.
-const NIL_MARKER: u8 = 0xc0;
-
 impl RpcServer {
     /// Handles the request at the start of `input`, or just its header or body if only that is available. Returns the
     /// number of bytes consumed, or `None` if the input is incomplete or the client has to wait.
@@ -197,8 +194,5 @@ pub(super) const fn is_large_request(body: &[u8]) -> bool {
 pub(super) fn decode_frame<'a, T: Deserialize<'a> + Default>(
     frame: &'a [u8],
 ) -> Result<T, DecodeError> {
-    match frame {
-        [NIL_MARKER] => Ok(T::default()),
-        _ => msgpack::decode(frame),
-    }
+    msgpack::decode(frame).map(Option::unwrap_or_default)
 }

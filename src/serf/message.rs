@@ -625,9 +625,9 @@ impl<'a> DecodedFilter<'a> {
 
 /// Decodes an array of strings without copying them. Nil counts as an empty array.
 fn decode_name_list(bytes: &[u8]) -> Option<Vec<&[u8]>> {
-    let &marker = bytes.first()?;
-    // These are the markers for fixarray, array 16, array 32 and nil.
-    if !matches!(marker, 0x90..=0x9f | 0xdc | 0xdd | 0xc0) {
+    use rmp::Marker::{self, Array16, Array32, FixArray, Null};
+    let marker = Marker::from_u8(*bytes.first()?);
+    if !matches!(marker, FixArray(_) | Array16 | Array32 | Null) {
         return None;
     }
     let header = parse_item_header(bytes)?;

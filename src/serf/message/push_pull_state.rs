@@ -11,6 +11,7 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 use std::hash::BuildHasher;
 
+use rmp::Marker;
 use rmp::decode::read_int;
 use serde::Deserialize;
 
@@ -33,8 +34,6 @@ const VALUE_BYTES_MAX: usize = 128 * 1024;
 
 /// The offset of the top-level map, which follows the type byte.
 const BODY_OFFSET: usize = 1;
-/// MessagePack's nil.
-const NIL_MARKER: u8 = 0xc0;
 /// Maximum number of fields in an event, which is the capacity of MessagePack's smallest map type.
 const EVENT_FIELDS_MAX: usize = 15;
 
@@ -364,7 +363,7 @@ fn read_container_header(bytes: &[u8], offset: &mut usize) -> Result<usize, Deco
 fn read_uint(bytes: &[u8], offset: &mut usize) -> Result<u64, DecodeError> {
     let input = bytes.get(*offset..).unwrap_or_default();
     let (uint, unread) = match input.split_first() {
-        Some((&NIL_MARKER, unread)) => (0, unread),
+        Some((&marker, unread)) if Marker::from_u8(marker) == Marker::Null => (0, unread),
         _ => {
             let mut unread = input;
             let uint = read_int(&mut unread).map_err(|_| DecodeError::MalformedState)?;

@@ -9,6 +9,8 @@
 //! The markers follow the MessagePack specification. The "raw" type of legacy encoders uses the same markers as str,
 //! so it needs no special handling.
 
+use rmp::Marker;
+
 /// The object's actual or declared length exceeds the given limit, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("MessagePack object exceeds the limit of {0} bytes")]
@@ -94,39 +96,43 @@ pub fn parse_item_header(bytes: &[u8]) -> Option<ItemHeader> {
         );
         Some(ItemHeader { len, child_count })
     };
-    match marker {
-        // Fixints, nil and booleans. The reserved marker 0xc1 is rejected later, during decoding.
-        0x00..=0x7f | 0xe0..=0xff | 0xc0..=0xc3 => leaf_item(1),
-        // Fixstr, then fixmap and fixarray. The low bits of the marker hold the length.
-        0xa0..=0xbf => leaf_item(1 + usize::from(marker & 0x1f)),
-        0x80..=0x9f => {
-            let items_per_entry = if marker < 0x90 { 2 } else { 1 };
-            let child_count = items_per_entry * usize::from(marker & 0x0f);
-            Some(ItemHeader {
-                len: 1,
-                child_count,
-            })
-        }
-        // Bin and str with an 8-, 16- or 32-bit length.
-        0xc4 | 0xd9 => length_prefixed(1, 0),
-        0xc5 | 0xda => length_prefixed(2, 0),
-        0xc6 | 0xdb => length_prefixed(4, 0),
+    match Marker::from_u8(marker) {
+        // The reserved marker is rejected later, during decoding.
+        Marker::FixPos(_)
+        | Marker::FixNeg(_)
+        | Marker::Null
+        | Marker::True
+        | Marker::False
+        | Marker::Reserved => leaf_item(1),
+        Marker::U8 | Marker::I8 => leaf_item(2),
+        Marker::U16 | Marker::I16 => leaf_item(3),
+        Marker::U32 | Marker::I32 | Marker::F32 => leaf_item(5),
+        Marker::U64 | Marker::I64 | Marker::F64 => leaf_item(9),
+        Marker::FixStr(len) => leaf_item(1 + usize::from(len)),
+        Marker::Bin8 | Marker::Str8 => length_prefixed(1, 0),
+        Marker::Bin16 | Marker::Str16 => length_prefixed(2, 0),
+        Marker::Bin32 | Marker::Str32 => length_prefixed(4, 0),
         // Extensions have an additional type byte.
-        0xc7 => length_prefixed(1, 1),
-        0xc8 => length_prefixed(2, 1),
-        0xc9 => length_prefixed(4, 1),
-        // Integers and floats of 1, 2, 4 and 8 bytes.
-        0xcc | 0xd0 => leaf_item(2),
-        0xcd | 0xd1 => leaf_item(3),
-        0xca | 0xce | 0xd2 => leaf_item(5),
-        0xcb | 0xcf | 0xd3 => leaf_item(9),
-        // Fixed extensions: marker, type, then 1, 2, 4, 8 or 16 bytes.
-        0xd4..=0xd8 => leaf_item(2 + (1 << (marker - 0xd4))),
-        // Array 16 and 32, then map 16 and 32.
-        0xdc => container(2, 1),
-        0xdd => container(4, 1),
-        0xde => container(2, 2),
-        0xdf => container(4, 2),
+        Marker::FixExt1 => leaf_item(2 + 1),
+        Marker::FixExt2 => leaf_item(2 + 2),
+        Marker::FixExt4 => leaf_item(2 + 4),
+        Marker::FixExt8 => leaf_item(2 + 8),
+        Marker::FixExt16 => leaf_item(2 + 16),
+        Marker::Ext8 => length_prefixed(1, 1),
+        Marker::Ext16 => length_prefixed(2, 1),
+        Marker::Ext32 => length_prefixed(4, 1),
+        Marker::FixArray(count) => Some(ItemHeader {
+            len: 1,
+            child_count: count.into(),
+        }),
+        Marker::Array16 => container(2, 1),
+        Marker::Array32 => container(4, 1),
+        Marker::FixMap(count) => Some(ItemHeader {
+            len: 1,
+            child_count: 2 * usize::from(count),
+        }),
+        Marker::Map16 => container(2, 2),
+        Marker::Map32 => container(4, 2),
     }
 }
 
@@ -137,15 +143,14 @@ pub fn parse_item_header(bytes: &[u8]) -> Option<ItemHeader> {
 #[inline]
 pub fn split_text(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (&marker, rest) = bytes.split_first()?;
-    // Fixstr and nil. The low bits of the marker hold the length, and are zero for nil.
-    if let 0xa0..=0xc0 = marker {
-        return rest.split_at_checked(usize::from(marker & 0x1f));
-    }
-    // Bin and str with an 8-, 16- or 32-bit length.
-    let (len, rest) = match (marker, rest) {
-        (0xc4 | 0xd9, [len, rest @ ..]) => (u32::from(*len), rest),
-        (0xc5 | 0xda, [high, low, rest @ ..]) => (u16::from_be_bytes([*high, *low]).into(), rest),
-        (0xc6 | 0xdb, _) => {
+    let (len, rest) = match (Marker::from_u8(marker), rest) {
+        (Marker::Null, _) => (0, rest),
+        (Marker::FixStr(len), _) => (len.into(), rest),
+        (Marker::Bin8 | Marker::Str8, [len, rest @ ..]) => (u32::from(*len), rest),
+        (Marker::Bin16 | Marker::Str16, [high, low, rest @ ..]) => {
+            (u16::from_be_bytes([*high, *low]).into(), rest)
+        }
+        (Marker::Bin32 | Marker::Str32, _) => {
             let (len_field, rest) = rest.split_first_chunk()?;
             (u32::from_be_bytes(*len_field), rest)
         }

@@ -7,24 +7,17 @@
 //! Serf's strings need not be UTF-8. A `String` holds invalid bytes as escapes, and encoding restores the *original
 //! bytes*.
 
-mod decoder;
 pub mod frame;
 pub mod value;
 
+use rmp::Marker;
 use serde::{Deserialize, Serialize};
 
-use self::decoder::{BoxedError, Decoder};
 use self::frame::parse_item_header;
 use crate::util::lossless;
 
-// The first byte of an item, as defined by the MessagePack specification.
-const FIXSTR_MARKER: u8 = 0xa0;
-const NIL_MARKER: u8 = 0xc0;
-const FALSE_MARKER: u8 = 0xc2;
-const TRUE_MARKER: u8 = 0xc3;
-const FLOAT64_MARKER: u8 = 0xcb;
-const RAW16_MARKER: u8 = 0xda;
-const RAW32_MARKER: u8 = 0xdb;
+/// Maximum nesting depth. None of the supported protocols needs more than half of this.
+const NESTING_DEPTH_MAX: usize = 16;
 
 /// The longest string whose length fits in the low bits of a fixstr marker.
 const FIXSTR_LEN_MAX: usize = 31;
@@ -34,7 +27,9 @@ const FIXSTR_LEN_MAX: usize = 31;
 /// Use this for all untrusted input. Unlike `rmp_serde::from_slice`, it limits nesting tightly enough to rule out a
 /// stack overflow.
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, rmp_serde::decode::Error> {
-    T::deserialize(&mut Decoder::new(bytes)).map_err(BoxedError::into_inner)
+    let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes);
+    deserializer.set_max_depth(NESTING_DEPTH_MAX);
+    T::deserialize(&mut deserializer)
 }
 
 /// Appends a value in the RPC protocol's encoding. Structs become maps keyed by field name, and strings are converted
@@ -53,7 +48,6 @@ pub fn write<T: Serialize + ?Sized>(
 }
 
 /// Converts the strings from offset `start` onward back to their original bytes, because `rmp_serde` only writes UTF-8.
-#[inline(never)] // Keeps one copy in the binary, rather than one per instantiation of `write`.
 fn restore_escaped_bytes(out: &mut Vec<u8>, start: usize) {
     if lossless::is_escape_free(out.get(start..).unwrap_or_default()) {
         return;
@@ -78,7 +72,6 @@ pub fn write_legacy<T: Serialize + ?Sized>(out: &mut Vec<u8>, value: &T) {
 }
 
 /// Converts the strings and byte strings from offset `start` onward to the legacy encoding.
-#[inline(never)] // Keeps one copy in the binary, rather than one per instantiation of `write_legacy`.
 fn convert_to_legacy_encoding(out: &mut Vec<u8>, start: usize) {
     // `rmp_serde` writes the current format, so convert its str and bin items to the legacy raw type.
     rewrite_items(out, start, |out, item| {
@@ -112,12 +105,8 @@ fn rewrite_items(out: &mut Vec<u8>, start: usize, write_item: impl Fn(&mut Vec<u
 /// Appends `text` as a str item that contains the original bytes.
 pub fn write_text(out: &mut Vec<u8>, text: &str) {
     let bytes = lossless::to_bytes(text);
-    match bytes.len() {
-        // Fast path: a fixstr holds its length in the marker.
-        len @ 0..=FIXSTR_LEN_MAX => out.push(FIXSTR_MARKER | len as u8),
-        // Writing to a `Vec` cannot fail.
-        len => _ = rmp::encode::write_str_len(out, saturating_u32(len)),
-    }
+    // Writing to a `Vec` cannot fail.
+    let _ = rmp::encode::write_str_len(out, saturating_u32(bytes.len()));
     out.extend_from_slice(&bytes);
 }
 
@@ -156,13 +145,15 @@ impl LegacyWriter<'_> {
     /// Writes a byte string with the shortest legacy header: fixraw (now called fixstr), raw 16 or raw 32.
     pub fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
         match u16::try_from(bytes.len()) {
-            Ok(len) if usize::from(len) <= FIXSTR_LEN_MAX => self.0.push(FIXSTR_MARKER | len as u8),
+            Ok(len) if usize::from(len) <= FIXSTR_LEN_MAX => {
+                self.0.push(Marker::FixStr(len as u8).to_u8())
+            }
             Ok(len) => {
-                self.0.push(RAW16_MARKER);
+                self.0.push(Marker::Str16.to_u8());
                 self.0.extend_from_slice(&len.to_be_bytes());
             }
             Err(_) => {
-                self.0.push(RAW32_MARKER);
+                self.0.push(Marker::Str32.to_u8());
                 self.0
                     .extend_from_slice(&saturating_u32(bytes.len()).to_be_bytes());
             }
@@ -188,13 +179,13 @@ impl LegacyWriter<'_> {
 
     /// Writes a boolean.
     pub fn bool(&mut self, value: bool) -> &mut Self {
-        self.0.push(if value { TRUE_MARKER } else { FALSE_MARKER });
+        let _ = rmp::encode::write_bool(self.0, value);
         self
     }
 
     /// Writes nil.
     pub fn nil(&mut self) -> &mut Self {
-        self.0.push(NIL_MARKER);
+        let _ = rmp::encode::write_nil(self.0);
         self
     }
 }
@@ -233,6 +224,19 @@ mod tests {
                 prop_assert!(encoded.windows(bytes.len()).any(|window| window == bytes));
             }
         }
+    }
+
+    #[test]
+    fn decode_limits_nesting_depth() {
+        let decode_nested = |depth: usize| {
+            let bytes = [vec![Marker::FixArray(1).to_u8(); depth], vec![0]].concat();
+            decode::<serde::de::IgnoredAny>(&bytes)
+        };
+        assert!(decode_nested(NESTING_DEPTH_MAX - 1).is_ok());
+        assert!(matches!(
+            decode_nested(NESTING_DEPTH_MAX),
+            Err(rmp_serde::decode::Error::DepthLimitExceeded)
+        ));
     }
 
     #[test]

@@ -69,7 +69,6 @@ impl<'a> From<&'a [u8]> for Payload<'a> {
 }
 
 /// Deserializes nil as the type's default value, as Go decodes nil to the zero value.
-#[inline(never)]
 pub(crate) fn nil_as_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
@@ -112,7 +111,6 @@ impl<'de> Visitor<'de> for TextVisitor {
 }
 
 impl<'de: 'a, 'a> Deserialize<'de> for Text<'a> {
-    #[inline(never)]
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_bytes(TextVisitor)
     }
@@ -156,7 +154,6 @@ impl<'de> Visitor<'de> for PayloadVisitor {
 }
 
 impl<'de: 'a, 'a> Deserialize<'de> for Payload<'a> {
-    #[inline(never)]
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_bytes(PayloadVisitor)
     }

@@ -338,8 +338,10 @@ impl StreamReader {
         let body_start = self.layer_start + 1;
         if let DecodeStage::ScanCompressed(scanner) = &mut self.stage {
             let marker = self.bytes.get(body_start);
-            // The body must be a MessagePack fixmap (markers 0x80 to 0x8f), because it has only two fields.
-            if marker.is_some_and(|marker| !(0x80..=0x8f).contains(marker)) {
+            // The body must be a MessagePack fixmap, because it has only two fields.
+            if marker.is_some_and(|marker| {
+                !matches!(rmp::Marker::from_u8(*marker), rmp::Marker::FixMap(_))
+            }) {
                 return Err(MessageDecodeError::UnexpectedType(type_byte).into());
             }
             let Some(end) = scan_object(&self.bytes, body_start..self.scan_end, scanner)? else {
