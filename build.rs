@@ -1,4 +1,4 @@
-//! Adds linker options that make the binary smaller, where the toolchain supports them, and sets `cfg(optimized)` for
+//! Adds a linker option that saves resident memory, where the toolchain supports it, and sets `cfg(optimized)` for
 //! the tests that are too slow without optimization.
 
 use std::path::Path;
@@ -21,39 +21,6 @@ fn main() {
     if is_linux && can_verify_loader && linker_supports(relr_arg) {
         println!("cargo::rustc-link-arg-bins={relr_arg}");
     }
-    // A custom linker script is only safe if the result can be run, so cross builds keep their unwind tables.
-    if is_linux
-        && is_native
-        && is_default_release_build()
-        && let Some(discard_arg) = discard_unwind_tables_arg()
-        && linker_supports(&discard_arg)
-    {
-        println!("cargo::rustc-link-arg-bins={discard_arg}");
-    }
-}
-
-/// Whether this is a release build against glibc, without debug info or custom settings that may need unwind tables.
-///
-/// Other builds keep the tables: static C runtimes refer to them, unwinding panics read them, and custom flags may
-/// select a linker that rejects the script.
-fn is_default_release_build() -> bool {
-    env_var("PROFILE") == "release"
-        && matches!(&*env_var("OPT_LEVEL"), "3" | "z")
-        && env_var("DEBUG") == "false"
-        && env_var("CARGO_CFG_TARGET_ENV") == "gnu"
-        && env_var("CARGO_ENCODED_RUSTFLAGS").is_empty()
-        && env_var("CARGO_PROFILE_RELEASE_PANIC") != "unwind"
-}
-
-/// Returns a linker argument that discards the unwind tables, which are 7% of a release binary.
-///
-/// Panics abort, so only debuggers and profilers read the tables, and a build with debug info keeps them. The
-/// compiler's option for this, `-C force-unwind-tables=no`, cannot be set in a Cargo profile.
-fn discard_unwind_tables_arg() -> Option<String> {
-    let script_path = Path::new(&env_var("OUT_DIR")).join("discard.ld");
-    let script = "SECTIONS { /DISCARD/ : { *(.eh_frame) } } INSERT AFTER .text;\n";
-    fs::write(&script_path, script).ok()?;
-    Some(format!("-Wl,-T,{}", script_path.to_str()?))
 }
 
 /// The value of an environment variable, or an empty string if it is not set.
