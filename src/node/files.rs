@@ -2,11 +2,11 @@
 //!
 //! The thread runs one write at a time. The node merges any changes that occur in the meantime into its next write,
 //! so a slow disk neither stalls the event loop nor builds up a queue. Encryption keys and tags may be secret, so new
-//! files are readable only by their owner.
+//! files are readable only by their owner. So is a snapshot that was world-readable, because it may hold event payloads.
 
-use std::fs::{self, File, OpenOptions, TryLockError};
+use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -249,10 +249,28 @@ impl SnapshotFile {
     }
 }
 
-/// Opens a snapshot for reading and appending, and locks it.
+/// Opens a snapshot for reading and appending, locks it, and keeps other users from reading it.
 fn open_locked_snapshot(path: &Path) -> io::Result<File> {
     let flags = OFlags::RDWR | OFlags::APPEND | OFlags::CREATE;
-    try_lock_exclusive(ResolvedPath::resolve(path)?.open(flags, FileAccess::Secret.mode())?)
+    let file = ResolvedPath::resolve(path)?.open(flags, FileAccess::Secret.mode())?;
+    let file = try_lock_exclusive(file)?;
+    if let Err(error) = revoke_world_access(&file) {
+        log::warn!(
+            "serf: All users can read the snapshot, which may hold event payloads; change its mode to 0600: {}",
+            error_with_path(path, &error)
+        );
+    }
+    Ok(file)
+}
+
+/// Restricts a world-readable file to its owner. Serf creates its snapshot that way, but stores no payloads in it. Any
+/// other mode, such as 0640, is the operator's choice and is kept.
+fn revoke_world_access(file: &File) -> io::Result<()> {
+    const WORLD_READABLE: u32 = 0o004;
+    if file.metadata()?.mode() & WORLD_READABLE == 0 {
+        return Ok(());
+    }
+    file.set_permissions(Permissions::from_mode(FileAccess::Secret as u32))
 }
 
 /// Takes an exclusive advisory lock on the file, and fails if another agent holds it.

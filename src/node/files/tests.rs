@@ -241,3 +241,16 @@ fn snapshot_lock_excludes_second_agent() {
     drop(fixture);
     open_second().expect("the lock should be released");
 }
+
+#[test]
+fn world_readable_snapshot_is_restricted_to_its_owner() {
+    for (mode, expected_mode) in [(0o644, 0o600), (0o755, 0o600), (0o640, 0o640)] {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("snapshot");
+        fs::write(&path, "clock: 4\n").unwrap();
+        fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
+        let (mut files, mut serf) = open_node(dir.path());
+        files.flush_blocking(Instant::now(), &mut serf);
+        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, expected_mode);
+    }
+}
