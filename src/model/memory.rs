@@ -71,7 +71,7 @@ impl MemoryBudget {
         self.received_stream_bytes_max() / 2
     }
 
-    /// Maximum bytes queued for sending on gossip streams. Beyond this limit, push/pull requests are rejected.
+    /// Maximum bytes queued for sending on gossip streams. Beyond this limit, unread responses are discarded.
     pub fn unsent_stream_bytes_max(self) -> usize {
         self.capped_share_bytes(2, 64 * MIB)
     }
@@ -79,6 +79,12 @@ impl MemoryBudget {
     /// Maximum bytes of queued events and queries that are too large for a packet and need a stream.
     pub fn large_message_bytes_max(self) -> usize {
         self.capped_share_bytes(1, 8 * MIB)
+    }
+
+    /// Maximum bytes of received events and queries that wait to be handled, either because the node has just started
+    /// or because their time slice has ended.
+    pub fn waiting_message_bytes_max(self) -> usize {
+        self.capped_share_bytes(1, 512 * KIB)
     }
 
     /// Maximum entries in each of the three gossip queues that other nodes can fill: intents, events and queries.

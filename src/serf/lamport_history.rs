@@ -57,14 +57,14 @@ pub(super) struct LamportHistory {
 }
 
 impl LamportHistory {
-    pub(super) fn new(now: Instant, replays_events: bool) -> Self {
+    pub(super) fn new(now: Instant, replays_events: bool, startup_buffer: StartupBuffer) -> Self {
         Self {
             started_at: now,
             events: DedupIndex::default(),
             queries: DedupIndex::default(),
             recent_query_samples: VecDeque::new(),
             min_outcome_query_ltime: 0,
-            startup_buffer: StartupBuffer::default(),
+            startup_buffer,
             trust: MinLtimeTrust::None,
             replays_events,
         }

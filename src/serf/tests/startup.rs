@@ -205,3 +205,44 @@ fn replayed_key_operation_changes_no_key() {
         assert_eq!(keyring.keys().len(), expected_key_count);
     }
 }
+
+#[test]
+fn replay_flood_does_not_release_startup_buffer() {
+    let mut fixture = Fixture::isolated(|_| {});
+    for _ in 0..10_000 {
+        fixture.receive(event_encoder(4));
+    }
+    fixture.receive(event_encoder(5));
+    assert_eq!(fixture.drain_user_events(), []);
+    assert!(fixture.serf.history.startup_buffer.len() < 10_000);
+    fixture.receive_state(false, &state_with_members(&["n2"], 5));
+    assert_eq!(fixture.drain_user_events(), [(5, "deploy".to_owned())]);
+}
+
+#[test]
+fn encrypted_node_with_unreachable_seed_runs_no_replayed_message() {
+    let mut fixture = Fixture::isolated(|config| {
+        config.gossip.envelope.keyring = Some(Keyring::new(test_key(1)));
+        config.gossip.seeds = vec![addr(9).to_string()];
+    });
+    fixture.receive_state(true, &state_with_members(&["n2"], 4));
+    fixture.receive(event_encoder(4));
+    fixture.receive(event_encoder(9));
+    fixture.advance(10 * startup_buffer::HOLD_DURATION_MAX);
+    assert_eq!(fixture.drain_user_events(), []);
+    assert_eq!(receive_query_and_count_deliveries(&mut fixture, 4), 0);
+    let min_ltimes = challenge_payload::MinLamportTimes {
+        event: 9,
+        query: 9,
+        ..Default::default()
+    };
+    let response = NonceChallengePayload {
+        min_ltimes: Some(min_ltimes),
+        ..NonceChallengePayload::default()
+    };
+    fixture.respond_to_challenge(None, response);
+    assert!(matches!(
+        &fixture.drain_outputs()[..],
+        [Output::Event(Event::User(event))] if event.ltime == 9
+    ));
+}
