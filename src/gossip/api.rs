@@ -111,6 +111,35 @@ impl Gossip {
         self.execute_actions();
     }
 
+    /// Forwards a user message on behalf of another node, and returns whether it was sent.
+    ///
+    /// The other node chooses both the message and its destination. The message must therefore fit into a packet, and
+    /// the destination must be a live member. An unverified member may be a spoofed victim, so the bytes sent to it
+    /// count against the amplification budget of the packet that asked for them.
+    pub(crate) fn relay_user_message(
+        &mut self,
+        now: Instant,
+        to: SocketAddr,
+        name: &str,
+        message: &[u8],
+    ) -> bool {
+        let is_member = self
+            .live_member(name)
+            .is_some_and(|member| member.socket_addr() == to);
+        let is_allowed = is_member
+            && !self.cx.is_oversized(message)
+            && (self.is_verified(name) || self.responder.try_charge(message.len()));
+        if is_allowed {
+            self.send_user_message(now, to, name, message);
+        }
+        is_allowed
+    }
+
+    /// Records that `addr` has answered this node directly, so that streams to it need no validation.
+    pub(crate) fn validate_addr(&mut self, addr: SocketAddr) {
+        self.validated_addrs.insert(&self.cx, addr);
+    }
+
     /// Joins a cluster through the nodes at these addresses or hostnames, and returns the join's ID. A
     /// [`GossipEvent::JoinCompleted`] with this ID follows, unless [`Self::cancel_join`] is called first.
     pub fn join(&mut self, now: Instant, initiator: JoinInitiator, targets: &[String]) -> u64 {

@@ -124,6 +124,8 @@ struct ChallengeEntry {
     deadline: Instant,
     /// Number of pings so far; `None` if the challenge is not retried.
     attempt_count: Option<u32>,
+    /// Whether other nodes have been asked to relay the ping, and so know the nonce.
+    is_relayed: bool,
 }
 
 /// The outstanding challenges, by nonce.
@@ -168,6 +170,7 @@ impl ChallengeTable {
             challenge,
             deadline,
             attempt_count,
+            is_relayed: false,
         };
         self.entries.insert(nonce.into(), entry);
         Some(nonce)
@@ -178,6 +181,19 @@ impl ChallengeTable {
         self.entries
             .get(&nonce.into())
             .map(|entry| &entry.challenge)
+    }
+
+    /// Records that other nodes have been asked to relay the ping with this nonce.
+    pub(crate) fn mark_relayed(&mut self, nonce: u32) {
+        if let Some(entry) = self.entries.get_mut(&nonce.into()) {
+            entry.is_relayed = true;
+        }
+    }
+
+    /// The address that an ack with this nonce must have come from. `None` if a relay could have sent the ack.
+    pub(crate) fn sole_receiver(&self, nonce: u32) -> Option<SocketAddr> {
+        let entry = self.entries.get(&nonce.into())?;
+        (!entry.is_relayed).then_some(entry.challenge.addr)
     }
 
     /// Removes and returns the challenge with this nonce.

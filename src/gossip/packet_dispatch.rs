@@ -236,6 +236,9 @@ impl Gossip {
 impl Gossip {
     /// Routes an ack to the component that sent the ping. An ack with an unknown nonce is ignored.
     fn handle_ack(&mut self, from: SocketAddr, ack: &Ack<'_>) {
+        if let Some(addr) = self.cx.challenges.sole_receiver(ack.seq) {
+            self.validate_addr(addr);
+        }
         let (cx, members) = (&mut self.cx, &mut self.members);
         let Some(challenge) = cx.challenges.remove(ack.seq) else {
             return;

@@ -33,6 +33,9 @@ impl Gossip {
             purpose,
             message,
         } = received;
+        if purpose.is_some() {
+            self.validate_addr(from);
+        }
         let (cx, members) = (&mut self.cx, &self.members);
         match (purpose, message) {
             (Some(StreamPurpose::PushPull(kind)), StreamMessage::PushPull(remote_state)) => {
@@ -61,7 +64,7 @@ impl Gossip {
             }
             (None, StreamMessage::PushPull(remote_state)) => {
                 let push_pull_server = &mut self.push_pull_server;
-                let unsent_bytes = self.streams.written_bytes();
+                let unsent_bytes = self.streams.shed_stalled_readers(cx);
                 push_pull_server.handle_request(
                     cx,
                     members,
@@ -90,7 +93,7 @@ impl Gossip {
         }
     }
 
-    /// Reports a passed nonce challenge to the delegate, and starts the push/pull that was waiting for it, if any.
+    /// Reports a passed nonce challenge to the delegate, and opens the stream that was waiting for it, if any.
     /// `payload` comes from the peer's delegate.
     fn handle_nonce_challenge_response(
         &mut self,
@@ -113,6 +116,9 @@ impl Gossip {
                 let purpose = StreamPurpose::PushPull(kind);
                 self.streams.open(cx, stream, from, purpose);
             }
+            NonceChallengeSubject::Address(stream, purpose) => {
+                self.streams.open(cx, stream, from, *purpose);
+            }
         }
     }
 
@@ -128,7 +134,14 @@ impl Gossip {
             error,
         } = failed;
         let (cx, members) = (&mut self.cx, &self.members);
-        // A failed challenge counts as a failure of the push/pull that it precedes.
+        // A failed challenge counts as a failure of the exchange that it precedes.
+        let (stream, purpose) = match purpose {
+            StreamPurpose::NonceChallenge {
+                subject: NonceChallengeSubject::Address(stream, purpose),
+                ..
+            } => (stream, *purpose),
+            purpose => (stream, purpose),
+        };
         let purpose = match purpose {
             StreamPurpose::NonceChallenge {
                 subject: NonceChallengeSubject::PushPull(kind),

@@ -95,9 +95,17 @@ impl Serf {
                 return Ok(());
             }
             SerfMessage::Relay(relay) => {
-                debug!("serf: Relaying response to addr: {}", relay.to);
-                cx.gossip
-                    .send_user_message(cx.now, relay.to, &relay.to_name, relay.message);
+                let (to, name) = (relay.to, &relay.to_name);
+                if cx
+                    .gossip
+                    .relay_user_message(cx.now, to, name, relay.message)
+                {
+                    debug!("serf: Relaying response to addr: {to}");
+                } else {
+                    warn!(
+                        "serf: Not relaying a response to {to}: it is too large, or the destination is not a member from={from}"
+                    );
+                }
                 return Ok(());
             }
         };

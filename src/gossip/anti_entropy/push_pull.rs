@@ -184,7 +184,7 @@ impl PushPullServer {
     }
 
     /// Queues an inbound push/pull for a response, or rejects it if it is misdirected or this node is overloaded.
-    /// `unsent_bytes` is the amount of output queued on all streams.
+    /// `unsent_bytes` is the amount of output that this node is still preparing for all streams.
     pub(crate) fn handle_request(
         &mut self,
         cx: &mut GossipContext,

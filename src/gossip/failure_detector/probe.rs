@@ -568,6 +568,7 @@ pub(crate) fn send_indirect_pings<'a>(
             nack: supports_nacks(relay),
             ..members.ping_template()
         });
+        cx.challenges.mark_relayed(nonce);
         cx.send(relay.info.socket_addr(), Some(id), message.to_bytes());
         relay_nodes.push(relay);
     }

@@ -49,6 +49,13 @@ impl PingResponder {
         self.amplification_budget = AMPLIFICATION_FACTOR_MAX * packet_len;
     }
 
+    /// Charges `len` bytes to the amplification budget of the latest packet, if they fit. Returns whether they did.
+    pub(crate) fn try_charge(&mut self, len: usize) -> bool {
+        let remaining_bytes = self.amplification_budget.checked_sub(len);
+        self.amplification_budget = remaining_bytes.unwrap_or(0);
+        remaining_bytes.is_some()
+    }
+
     /// Sends the ack for a ping to `to`. `member_id` identifies the sender, if the sender is a member at that address.
     pub(crate) fn handle_ping(
         &mut self,

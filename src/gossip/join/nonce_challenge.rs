@@ -62,7 +62,7 @@ pub(crate) fn challenge_sender(
 }
 
 /// Builds the stream purpose for a nonce challenge: a ping for `name` with a fresh nonce.
-fn new_challenge_purpose(
+pub(crate) fn new_challenge_purpose(
     cx: &mut GossipContext,
     members: &Membership,
     name: &str,

@@ -3,6 +3,7 @@
 //! The node under test is named `me` and runs at 10.0.0.1. Peer `n2` is at 10.0.0.2, and so on. This module holds
 //! the fixture and the message builders that all tests share.
 
+mod address_validation;
 mod admission;
 mod challenges;
 mod direct_send;
@@ -107,6 +108,7 @@ impl Fixture {
         for host in 2..2 + count {
             let name = format!("n{host}");
             fixture.receive(&GossipMessage::Update(alive(&name, host, 1)));
+            fixture.gossip.validate_addr(addr(host));
         }
         fixture.drain_events();
         fixture.drain_messages();

@@ -7,7 +7,9 @@ use super::stream_helpers::{
 };
 use super::*;
 use crate::gossip::codec::keyring::{EncryptionKey, Keyring};
-use crate::gossip::codec::stream::{StreamMessage, StreamRole, encode_push_pull};
+use crate::gossip::codec::stream::{
+    StreamMessage, StreamRole, encode_delegate_request, encode_push_pull,
+};
 use crate::model::{ComputeTask, MemoryBudget};
 use crate::util::time_slice::{Clock, slow_clock};
 
@@ -127,7 +129,7 @@ fn oversized_state_is_rejected_by_declared_length() {
 }
 
 #[test]
-fn unsent_responses_are_bounded() {
+fn stalled_readers_are_shed_for_new_requests() {
     let mut fixture = Fixture::with_config(|config| {
         config.memory_budget = MemoryBudget::MIN;
         config.envelope.compress = false;
@@ -135,19 +137,59 @@ fn unsent_responses_are_bounded() {
     let bytes_max = fixture.gossip.memory_budget().unsent_stream_bytes_max();
     let request = sealed_push_pull(&fixture, StreamRole::Initiator, false, &[]);
     let user_state = vec![7; bytes_max / 4];
+    // The first peer is merely slow. All other requests come from one host, which never reads.
+    let slow_stream = StreamId::inbound(0);
     for index in 0..20 {
-        let stream = accept_stream(&mut fixture, index);
+        let (stream, from) = (StreamId::inbound(index), addr(50 + u8::from(index > 0)));
+        fixture.handle_network(NetworkEvent::Accepted { stream, from });
         receive_bytes(&mut fixture, stream, &request);
+        assert!(try_accept_push_pull(&mut fixture, stream), "{index}");
         fixture.gossip.send_state(fixture.now, stream, &user_state);
-        fixture.advance(Duration::ZERO);
+        assert!(fixture.gossip.unsent_bytes() <= bytes_max + 2 * user_state.len());
+        fixture.advance(Duration::from_millis(10));
     }
-    assert!(fixture.gossip.unsent_bytes() <= bytes_max + 2 * user_state.len());
-    assert!(fixture.gossip.stats().streams_failed > 10);
+    assert_eq!(fixture.gossip.stats().streams_shed, 16);
+    let slow_stream_reset = NetworkCommand::Reset {
+        stream: slow_stream,
+    };
+    assert!(!fixture.drain_commands().contains(&slow_stream_reset));
     // Unread responses time out after at most 60 seconds of drain time plus the stream timeout.
     fixture.advance(Duration::from_secs(71));
     assert_eq!(fixture.gossip.unsent_bytes(), 0);
-    let stream = accept_stream(&mut fixture, 99);
-    receive_bytes(&mut fixture, stream, &request);
+}
+
+#[test]
+fn stalled_readers_are_evicted_at_stream_limit() {
+    let mut fixture = low_memory_fixture();
+    let request = sealed_push_pull(&fixture, StreamRole::Initiator, false, &[]);
+    for index in 0..200 {
+        let stream = accept_stream(&mut fixture, index);
+        receive_bytes(&mut fixture, stream, &request);
+        assert!(try_accept_push_pull(&mut fixture, stream), "{index}");
+        fixture.gossip.send_state(fixture.now, stream, b"state");
+        fixture.advance(Duration::from_millis(10));
+    }
+    assert!(fixture.gossip.stats().streams_refused > 100);
+}
+
+#[test]
+fn flood_of_delegate_requests_leaves_room_for_join() {
+    let mut fixture = low_memory_fixture();
+    let response = vec![7; fixture.gossip.memory_budget().unsent_stream_bytes_max() / 4];
+    // The requests arrive in one event loop iteration, so all responses are still being compressed.
+    for index in 0..10 {
+        let stream = accept_stream(&mut fixture, index);
+        receive_bytes(&mut fixture, stream, &encode_delegate_request(b"sync"));
+        if !fixture.drain_events().is_empty() {
+            let now = fixture.now;
+            fixture
+                .gossip
+                .write_delegate_message(now, stream, &response);
+        }
+    }
+    assert_eq!(fixture.gossip.stats().streams_failed, 8);
+    let stream = accept_stream(&mut fixture, 10);
+    receive_bytes(&mut fixture, stream, &join_request(0));
     assert!(try_accept_push_pull(&mut fixture, stream));
 }
 

@@ -30,11 +30,6 @@ impl StreamProgress {
         }
     }
 
-    /// When the stream was opened or accepted.
-    pub(super) const fn opened_at(&self) -> Instant {
-        self.opened_at
-    }
-
     /// Records received bytes, which restart the idle timeout.
     pub(super) fn record_received(&mut self, now: Instant, len: usize) {
         if len > 0 {

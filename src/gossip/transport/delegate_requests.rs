@@ -42,15 +42,15 @@ impl Gossip {
         self.execute_actions();
     }
 
-    /// Passes a request to the delegate, unless the unsent data on all streams exceeds the memory budget. In that
-    /// case the request is rejected, because its response would add to the backlog.
+    /// Passes a request to the delegate, unless this node is busy preparing earlier responses. Those may use only half
+    /// of the memory for unsent data, so that a flood of requests leaves room for joins.
     pub(in crate::gossip) fn accept_delegate_request(
         &mut self,
         stream: StreamId,
         request: Vec<u8>,
     ) {
         let cx = &mut self.cx;
-        if self.streams.written_bytes() > cx.memory_budget.unsent_stream_bytes_max() {
+        if self.streams.shed_stalled_readers(cx) > cx.memory_budget.unsent_stream_bytes_max() / 2 {
             self.streams.fail(
                 cx,
                 stream,

@@ -6,9 +6,10 @@
 //!
 //! Three limits protect the node from untrusted peers:
 //! - Time: a stream must keep making [progress](super::deadline).
-//! - Number: a new inbound stream evicts the oldest one that has sent nothing, or else the oldest incomplete one.
+//! - Number: a new inbound stream evicts the oldest one that is waiting for its peer, preferably one that has sent
+//!   nothing.
 //! - Memory: when received bytes exceed their share of the memory budget, the largest incomplete inbound stream is
-//!   closed.
+//!   closed. When unsent bytes exceed theirs, a new request evicts responses that their peers have not read.
 //!
 //! Source: hashicorp/memberlist, `net.go` (`handleConn`, `sendAndReceiveState`, `sendPingAndWaitForAck`).
 
@@ -69,9 +70,19 @@ struct StreamEntry {
     encryption_task: Option<ComputeTask>,
     /// Bytes handed to the driver. They count as unsent until the stream is removed.
     written_bytes: usize,
+    /// When bytes were last handed to the driver.
+    written_at: Option<Instant>,
     /// True until the first bytes arrive.
     received_nothing: bool,
     socket: SocketState,
+}
+
+impl StreamEntry {
+    /// Whether the stream's message is waiting for the peer to read it. A message from the current event loop iteration
+    /// is not, because the driver has yet to send it.
+    fn awaits_reader(&self, now: Instant) -> bool {
+        self.written_at.is_some_and(|written_at| written_at < now)
+    }
 }
 
 /// Whether the driver still holds a stream's socket. The stream outlives its socket while buffered input remains to
@@ -211,14 +222,15 @@ impl StreamTable {
             is_write_pending: false,
             encryption_task: None,
             written_bytes: 0,
+            written_at: None,
             received_nothing: true,
             socket: SocketState::Open,
         };
         self.streams.insert(id, stream);
     }
 
-    /// Accepts a stream from another node. At the stream limit, an incomplete inbound stream is evicted first; if
-    /// there is none, the new stream is reset.
+    /// Accepts a stream from another node. At the stream limit, an inbound stream that is waiting for its peer is
+    /// evicted first; if there is none, the new stream is reset.
     pub(crate) fn accept(
         &mut self,
         cx: &mut GossipContext,
@@ -233,11 +245,11 @@ impl StreamTable {
         if self.streams.len() >= inbound_streams_max
             && inbound.clone().count() >= inbound_streams_max
         {
-            let incomplete =
-                inbound.filter(|(_, stream)| matches!(stream.state, StreamState::ReadingRequest));
+            let stalled = inbound.filter(|(_, stream)| {
+                matches!(stream.state, StreamState::ReadingRequest) || stream.awaits_reader(cx.now)
+            });
             // Prefer a stream that has sent nothing, and among equals the oldest.
-            let victim = incomplete
-                .min_by_key(|(_, stream)| (!stream.received_nothing, stream.progress.opened_at()));
+            let victim = stalled.min_by_key(|(id, stream)| (!stream.received_nothing, **id));
             let rejected_peer = victim.map_or(from, |(_, stream)| stream.peer);
             let victim_id = victim.map(|(id, _)| *id);
             cx.stats.streams_refused += 1;
@@ -258,12 +270,23 @@ impl StreamTable {
         }
     }
 
-    /// Removes a stream, and resets the connection if it is still open.
+    /// Removes a stream, or the ping that it waits for, and resets the connection if it is still open.
     pub(crate) fn abort(&mut self, cx: &mut GossipContext, id: StreamId) {
-        self.remove(cx, id);
+        if self.remove(cx, id).is_some() {
+            return;
+        }
+        let guard_id = self.streams.iter().find_map(|(guard_id, stream)| {
+            let StreamState::AwaitingResponse(purpose) = &stream.state else {
+                return None;
+            };
+            (purpose.guarded_stream()?.0 == id).then_some(*guard_id)
+        });
+        if let Some(guard_id) = guard_id {
+            self.remove(cx, guard_id);
+        }
     }
 
-    /// Like [`abort`](Self::abort), but returns the stream.
+    /// Removes and returns a stream, and resets the connection if it is still open.
     fn remove(&mut self, cx: &mut GossipContext, id: StreamId) -> Option<StreamEntry> {
         let stream = self.streams.remove(&id)?;
         cx.timers.cancel(stream.timer);

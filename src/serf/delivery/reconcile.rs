@@ -131,7 +131,7 @@ pub(super) fn build_sync_response<'a>(
         }
     }
     let bytes_max =
-        SYNC_RESPONSE_BYTES_MAX.min(cx.gossip.memory_budget().unsent_stream_bytes_max());
+        SYNC_RESPONSE_BYTES_MAX.min(cx.gossip.memory_budget().unsent_stream_bytes_max() / 4);
     let mut remaining_bytes = request.bytes_max.min(bytes_max as u64);
     while remaining_bytes > 0
         && response.events.len() < RESPONSE_EVENTS_MAX

@@ -25,7 +25,7 @@ fn encode_query(name: &str, payload: &[u8], filters: Vec<&[u8]>) -> Vec<u8> {
 }
 
 fn wrap_in_relay(message: &[u8]) -> Vec<u8> {
-    let (to, name) = (addr(3), "n3");
+    let (to, name) = (addr(2), "n2");
     encode_to_vec(|out| {
         RelayMessage {
             to,
@@ -100,7 +100,11 @@ const NO_EFFECTS: Effects = Effects {
 
 /// Passes a message to a new node, and counts the effects.
 fn count_effects(message: &[u8]) -> Effects {
-    let mut fixture = encrypted_fixture(false);
+    let mut fixture = Fixture::with_config(|config| {
+        config.gossip.envelope.keyring = Some(Keyring::new(test_key(1)));
+        // Large enough to relay a response from a node with the longest name.
+        config.gossip.envelope.packet_bytes = 2000;
+    });
     fixture.add_member("n2", 2);
     fixture.drain_outputs();
     fixture.drain_sent_messages();

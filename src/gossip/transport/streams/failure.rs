@@ -140,7 +140,7 @@ impl StreamTable {
 
     /// Aborts a stream that failed before completing its exchange. An outbound failure is reported to the component
     /// that opened the stream.
-    fn abort_with_error(
+    pub(super) fn abort_with_error(
         &mut self,
         cx: &mut GossipContext,
         id: StreamId,

@@ -3,6 +3,9 @@
 //! A short message is written immediately. A large one is compressed in time slices and then encrypted on a worker
 //! thread. Closing a stream is deferred until its message has been written.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
 use super::{StreamState, StreamTable};
 use crate::gossip::action::{GossipAction, PushPullKind, StreamPurpose};
 use crate::gossip::codec::envelope::IncrementalCompressor;
@@ -11,11 +14,44 @@ use crate::gossip::codec::message::PushPullHeader;
 use crate::gossip::codec::stream::{COMPRESS_BYTES_PER_CALL, StreamRole};
 use crate::gossip::context::GossipContext;
 use crate::gossip::diagnostics::journal::TcpOutcome;
+use crate::gossip::diagnostics::rejections::{RejectionReason, Transport};
 use crate::gossip::event::{DelegateRequestEvent, GossipEvent};
 use crate::gossip::transport::crypto_tasks::CryptoOperation;
 use crate::model::{NetworkCommand, StreamId};
 
 impl StreamTable {
+    /// Makes room for a response: while the unsent bytes exceed their share of the memory budget, closes a stream whose
+    /// peer has not read its message. The host that holds the most bytes loses its oldest stream (longest queue drop).
+    ///
+    /// Returns the unsent bytes that cannot be freed this way, because this node is still preparing them.
+    pub(crate) fn shed_stalled_readers(&mut self, cx: &mut GossipContext) -> usize {
+        loop {
+            let mut hosts: BTreeMap<IpAddr, (usize, StreamId)> = BTreeMap::new();
+            for (&id, stream) in &self.streams {
+                if stream.awaits_reader(cx.now) {
+                    let (bytes, oldest_id) = hosts.entry(stream.peer.ip()).or_insert((0, id));
+                    *bytes += stream.written_bytes;
+                    *oldest_id = id.min(*oldest_id);
+                }
+            }
+            let unsent_bytes = self.written_bytes();
+            let is_over_budget = unsent_bytes > cx.memory_budget.unsent_stream_bytes_max();
+            let Some(&(_, victim_id)) = hosts.values().max().filter(|_| is_over_budget) else {
+                return unsent_bytes - hosts.values().map(|(bytes, _)| bytes).sum::<usize>();
+            };
+            cx.stats.streams_shed += 1;
+            let reason = RejectionReason::OverCapacity;
+            if let Some(victim) = self.streams.get(&victim_id)
+                && matches!(victim.state, StreamState::Closing)
+            {
+                cx.rejections
+                    .record(cx.now, victim.peer, Transport::Stream, reason);
+            }
+            let error = "the peer is not reading, and other streams need the memory";
+            self.abort_with_error(cx, victim_id, reason, error);
+        }
+    }
+
     /// Writes the one message that this end of a stream sends.
     pub(crate) fn write(&mut self, cx: &mut GossipContext, id: StreamId, message: &[u8]) {
         if message.len() > COMPRESS_BYTES_PER_CALL {
@@ -113,6 +149,7 @@ impl StreamTable {
     pub(super) fn write_bytes(&mut self, cx: &mut GossipContext, id: StreamId, bytes: Vec<u8>) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.written_bytes += bytes.len();
+            stream.written_at = Some(cx.now);
             stream.progress.record_written(cx.now, bytes.len());
             cx.stats.stream_bytes_out += bytes.len() as u64;
             cx.queue_command(NetworkCommand::Write { stream: id, bytes });
@@ -128,6 +165,11 @@ impl StreamTable {
         let StreamState::AwaitingResponse(purpose) = &mut stream.state else {
             return;
         };
+        // The connection succeeded, so a probe's outcome is "no response" until an ack or an error arrives.
+        let exchange = purpose.guarded_stream().map_or(&*purpose, |(_, next)| next);
+        if let StreamPurpose::TcpPing { seq, .. } = exchange {
+            cx.queue_action(GossipAction::RecordTcpOutcome(*seq, TcpOutcome::NoResponse));
+        }
         match purpose {
             StreamPurpose::PushPull(PushPullKind::FirstContact { .. }) => {
                 let mut request = Vec::new();
@@ -145,13 +187,7 @@ impl StreamTable {
                 DelegateRequestEvent::Connected,
             )),
             StreamPurpose::PushPull(_) => cx.emit(GossipEvent::LocalStateRequested(id)),
-            StreamPurpose::NonceChallenge { ping, .. } => {
-                let ping = std::mem::take(ping);
-                self.write(cx, id, &ping);
-            }
-            StreamPurpose::TcpPing { seq, ping } => {
-                // The connection succeeded, so the outcome is "no response" until an ack or an error arrives.
-                cx.queue_action(GossipAction::RecordTcpOutcome(*seq, TcpOutcome::NoResponse));
+            StreamPurpose::NonceChallenge { ping, .. } | StreamPurpose::TcpPing { ping, .. } => {
                 let ping = std::mem::take(ping);
                 self.write(cx, id, &ping);
             }
