@@ -314,7 +314,7 @@ components:
         DelegateCur: {type: integer}
         StatusSeconds: {type: integer, description: "How long the member has had its current status"}
         StatusFrom: {type: string, description: The member that reported the status}
-        StatusWhy: {type: string, description: "The observed symptom of the failure and its possible causes, as a human-readable phrase"}
+        StatusWhy: {type: string, description: "The result of the latest failed attempt to reach the member, as a human-readable phrase"}
     Outcome:
       type: object
       required: [Node, Status, ExitCode, Reason, Output, Truncated]

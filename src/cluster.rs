@@ -24,8 +24,8 @@ use std::time::{Duration, Instant};
 
 use crate::model::{
     ClusterError, Coordinate, DurationHistogram, Event, Member, NetworkCommand, NetworkEvent,
-    NodeName, Operation, OperationId, OperationOutcome, QueryId, QueryOutcome, QueryRequest,
-    StatVisitor, StatusChange, TagChange,
+    NodeName, Operation, OperationId, OperationOutcome, Problem, QueryId, QueryOutcome,
+    QueryRequest, StatVisitor, StatusChange, TagChange,
 };
 
 /// Callback whose arguments are a metric's name, its description, and its histogram.
@@ -287,6 +287,11 @@ pub trait Cluster {
     /// The callback receives the node's name and the names of the members that suspect it of having failed. That
     /// list is empty for a node that was known before this node started and has not rejoined.
     fn visit_missing_peers(&self, visit: &mut dyn FnMut(&str, &[Box<str>])) {}
+
+    /// Returns the problems that the cluster currently observes, at most one of each kind.
+    fn problems(&self, now: Instant) -> Vec<Problem> {
+        Vec::new()
+    }
 
     /// Returns a node's network coordinate, if known.
     fn coordinate(&self, node: &str) -> Option<&Coordinate> {

@@ -3,14 +3,29 @@
 groups:
   - name: serfling
     rules:
+      # The first three rules cover the list of problems that `serfling why`, `serfling top` and the status page show.
+      - alert: SerflingProblem
+        expr: serfling_problems{kind!~"member-failed|events-.*"} > 0
+        # A few lost packets can make a member look unreachable over UDP until its next probe.
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} observes a problem: {{ $labels.kind }}"
+          description: "Run `serfling why` on that node for details and advice."
+      - alert: SerflingEventsLost
+        expr: serfling_problems{kind=~"events-.*"} > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has missed events: {{ $labels.kind }}"
+          description: "Run `serfling why` on that node for details and advice."
       - alert: SerflingMemberFailed
-        # Fires when a majority of the agents that know the member report it as down.
+        # One alert per member instead of one per observer: fires when most agents that know the member report it as down.
         expr: avg by (member) (serfling_member_up) < 0.5
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.member }} has failed"
-          description: "Run `serfling why {{ $labels.member }}` to find the cause. If the node is not coming back, run `serfling force-leave {{ $labels.member }}`."
+          description: "Run `serfling why {{ $labels.member }}` to see what the members observed. If the node is not coming back, run `serfling force-leave {{ $labels.member }}`."
       - alert: SerflingViewsDiffer
         expr: max(serfling_members{status="alive"}) - min(serfling_members{status="alive"}) > 0
         for: 5m
@@ -24,7 +39,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} lost many members at once"
-          description: The likely cause is a network problem near this agent.
+          description: "Run `serfling why` on that node, and check its network."
       - alert: SerflingUnhealthy
         expr: serfling_serf_health_score > 2
         for: 5m
@@ -44,18 +59,3 @@ groups:
         annotations:
           summary: "Event handlers are failing on {{ $labels.instance }}"
           description: The agent's log shows the command and its output.
-      - alert: SerflingEventsLost
-        # The second term catches a loss at startup, when the counter is not zero in its first sample.
-        expr: >-
-          increase(serfling_gossip_events_lost_total[15m]) > 0
-          or (serfling_gossip_events_lost_total > 0 unless serfling_gossip_events_lost_total offset 15m)
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} has missed user events"
-          description: "No reachable member still had the events. The agent's log names the sender. To cover longer outages, raise event_history_bytes."
-      - alert: SerflingHandlerEventsDropped
-        expr: increase(serfling_handlers_dropped_total[15m]) > 0
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} has dropped events before their handlers ran"
-          description: Events arrive faster than the handlers finish, and the handler queue has overflowed.

@@ -23,7 +23,9 @@ use super::running_config::RunningConfig;
 use super::startup_join::StartupJoins;
 use super::systemd::NOTIFY_SOCKET_ENV;
 use crate::cluster::{Cluster, Output};
-use crate::model::{ClusterError, Event, Operation, OperationId, OperationOutcome, QueryOutcome};
+use crate::model::{
+    ClusterError, Event, Operation, OperationId, OperationOutcome, ProblemKind, QueryOutcome,
+};
 use crate::node::{Node, NodeEvent};
 use crate::reactor::ChildSpec;
 #[cfg(feature = "mdns")]
@@ -578,6 +580,10 @@ impl AgentCore {
         let handler_stats = self.handler_scheduler.stats();
         let app_stats = node.app_stats_mut();
         if app_stats.handlers != Some(handler_stats) {
+            if handler_stats.dropped > app_stats.handlers.unwrap_or_default().dropped {
+                let text = "Recently dropped events before their handlers ran: the queue was full";
+                app_stats.record_problem(now, ProblemKind::EventsDropped, text.to_owned());
+            }
             app_stats.handlers = Some(handler_stats);
             app_stats.handler_durations = self.handler_scheduler.durations;
         }

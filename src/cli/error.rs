@@ -200,6 +200,8 @@ pub(super) enum CommandError {
     /// The agent rejected the diagnostic query of `why`, as a Serf agent does.
     #[error("Error: {0}")]
     WhyUnsupported(#[source] ClientError),
+    #[error("Error: the agent does not report its problems, which requires a serfling agent")]
+    ProblemsUnsupported,
     #[error("Error: no member has any record of {}", format_go_string(.name))]
     NoRecordOfNode { name: String, hint: String },
     #[cfg(feature = "dns")]

@@ -21,7 +21,6 @@ use super::diagnostics::rejections::RejectionTable;
 use super::dissemination::{BroadcastKind, BroadcastOptions};
 use super::event::GossipEvent;
 use super::failure_detector::paths::{UdpConnectivity, UdpPathState};
-use super::failure_detector::probe::IsolationStatus;
 use super::join::JoinInitiator;
 use super::join::nonce_challenge;
 use super::join::reconnect::DepartureKind;
@@ -379,10 +378,14 @@ impl Gossip {
         &self.cx.journal
     }
 
-    /// The current period in which no node responds to this node's probes, if any.
-    pub(crate) fn isolation_status(&self, now: Instant) -> Option<IsolationStatus> {
-        let grace_period = self.cx.timing.probe_timeout;
-        self.prober.isolation_status(now, grace_period)
+    /// The live members whose latest probe was acked only over TCP.
+    pub(crate) fn tcp_only_members(&self) -> impl Iterator<Item = &str> {
+        self.paths.tcp_only_members()
+    }
+
+    /// The live members whose latest probes were all acked only through other members.
+    pub(crate) fn indirect_only_members(&self) -> impl Iterator<Item = &str> {
+        self.paths.indirect_only_members()
     }
 
     /// Whether this address is reachable only through indirect probes.

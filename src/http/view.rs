@@ -180,8 +180,8 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 /// requests to this server. If the page changes, a test fails and prints the new hashes.
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
-    "style-src 'sha256-QtiLeE69MevcV3ImP20ln9bkbns907CBdoy/xJ7FpgE='; ",
-    "script-src 'sha256-Rz7A4eaBCYhUD7ggltNp87bDdCJIQRTBjUnm8bUJCKQ='; ",
+    "style-src 'sha256-g1lAA0awngAkXZ5BmEWe4CfY5KPH3VwRbHKL3znCusA='; ",
+    "script-src 'sha256-+b9TMOy7j0JU7SE4fJXSOF71dmbq2eQ6Vx1/cAPjzsE='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 

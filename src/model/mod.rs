@@ -11,6 +11,7 @@ mod member_diff;
 mod memory;
 mod network;
 mod operation;
+mod problem;
 mod query_outcome;
 mod stats;
 mod tags;
@@ -38,6 +39,11 @@ pub use network::{
 pub use operation::{
     ClusterError, JoinFailures, KeyOperation, KeyReport, Operation, OperationId, OperationOutcome,
 };
+#[cfg(feature = "cli")]
+pub(crate) use problem::PROBLEM_HINT_SEPARATOR;
+#[cfg(any(feature = "reactor", feature = "serf"))]
+pub(crate) use problem::PROBLEM_RETENTION;
+pub use problem::{Problem, ProblemKind};
 pub use query_outcome::{OutcomeStatus, QueryOutcome};
 #[cfg(feature = "serf")]
 pub(crate) use stats::SerfStats;

@@ -40,7 +40,8 @@ use crate::dns::DnsServer;
 #[cfg(feature = "http")]
 use crate::http::HttpServer;
 use crate::model::{
-    Event, NetworkCommand, NetworkEvent, NodeName, OperationOutcome, QueryEvent, QueryOutcome,
+    Event, NetworkCommand, NetworkEvent, NodeName, OperationOutcome, ProblemKind, QueryEvent,
+    QueryOutcome,
 };
 use crate::rpc::RpcServer;
 #[cfg(feature = "http")]
@@ -350,8 +351,14 @@ impl<C: Cluster> Node<C> {
     }
 
     /// Forwards a report of lost events to clients and the application.
-    #[cfg_attr(not(feature = "http"), expect(unused_variables))]
     pub(crate) fn publish_events_lost(&mut self, now: Instant, sender: NodeName, count: u64) {
+        let name = if sender.is_empty() {
+            "an unknown node"
+        } else {
+            &sender
+        };
+        let text = format!("Recently lost user events, last up to {count} from {name}");
+        (self.app_stats_mut()).record_problem(now, ProblemKind::EventsLost, text);
         self.rpc
             .publish_events_lost(&mut self.sessions, &sender, count);
         #[cfg(feature = "http")]

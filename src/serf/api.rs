@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use super::Serf;
 use super::context::QueryInitiator;
 use super::diagnostics;
-use super::file_writes::{FileCommand, InFlightWrite};
+use super::file_writes::{FileCommand, FileWriteQueue, InFlightWrite};
 use super::keys::respond_to_key_query;
 use super::message::UserEventMessage;
 use super::snapshot::{Snapshot, UnhandledEvent};
@@ -20,7 +20,8 @@ use crate::cluster::{Clock, Cluster, HistogramVisitor, OVERFLOW_LABEL, Output, R
 use crate::gossip::{BroadcastKind, JoinInitiator};
 use crate::model::{
     ClusterError, Coordinate, Member, MemberStatus, NetworkCommand, NetworkEvent, Operation,
-    OperationId, QueryId, QueryOutcome, QueryRequest, SerfStats, StatVisitor, StatusChange,
+    OperationId, Problem, QueryId, QueryOutcome, QueryRequest, SerfStats, StatVisitor,
+    StatusChange,
 };
 
 /// Methods that are not part of the [`Cluster`] trait.
@@ -80,13 +81,13 @@ impl Serf {
             operations,
             ..
         } = self.set_now(now);
-        match file_writes.take_in_flight() {
+        match file_writes.finish_write(&write_result) {
             Some(InFlightWrite::Snapshot) => {
                 file_writes.handle_snapshot_written(now, &write_result)
             }
             Some(InFlightWrite::Keyring(key_responses)) => {
                 for (query_id, response) in
-                    file_writes.handle_keyring_written(key_responses, write_result)
+                    FileWriteQueue::handle_keyring_written(key_responses, write_result)
                 {
                     respond_to_key_query(cx, query_id, response);
                 }
@@ -387,6 +388,10 @@ impl Cluster for Serf {
             .for_each(|name| visit(name, &[]));
         let suspects = self.cx.gossip.suspects();
         suspects.for_each(|(name, accusers)| visit(name, accusers));
+    }
+
+    fn problems(&self, now: Instant) -> Vec<Problem> {
+        self.current_problems(now)
     }
 
     fn coordinate(&self, node: &str) -> Option<&Coordinate> {

@@ -1,8 +1,7 @@
-//! Supplies the evidence for `serfling why` (see [`why`]), which diagnoses member failures.
+//! Supplies the evidence for `serfling why` (see [`why`]).
 //!
 //! Membership changes are recorded in the gossip layer's *journal* of recent observations. On request, this node
-//! turns the journal into a *report* about one member, or a *summary* that contains the reports about all members
-//! with problems.
+//! turns the journal into a *report* about one member.
 
 use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
@@ -12,23 +11,17 @@ use std::time::{Duration, Instant};
 use super::context::{SerfAction, SerfContext};
 use super::member_list::{MemberEventCause, MemberList};
 use super::message::QueryResponseMessage;
-use crate::gossip::UdpConnectivity;
 use crate::gossip::diagnostics::journal::{JournalEntry, Observation};
-use crate::gossip::diagnostics::rejections::{RejectionEntry, RejectionReason};
-use crate::model::{Member, MemberEventKind, MemberStatus, NodeName, QueryId};
+use crate::gossip::diagnostics::rejections::RejectionEntry;
+use crate::model::{Member, MemberEventKind, MemberStatus, QueryId};
 use crate::util::lossless;
-use crate::why::{
-    self, AgentState, FailureHistory, INCIDENT_WINDOW_MILLIS, Isolation, LONG_STALL_MILLIS, Record,
-    Report,
-};
+use crate::why::{self, FailureHistory, Record, Report};
 
 /// A new member's join intent usually arrives within this time after the member appears. A later intent suggests a
 /// restart.
 const INITIAL_JOIN_INTENT_WINDOW: Duration = Duration::from_secs(3);
 /// Extra bytes to reserve in a response, because a long payload has a longer length prefix than an empty payload.
 const RESPONSE_OVERHEAD_BYTES: usize = 8;
-/// Typical upper bound on the size of one report in a summary.
-const SUMMARY_ENTRY_BYTES: usize = 200;
 
 /// Records a member event in the journal.
 pub(super) fn record_member_event(
@@ -68,18 +61,16 @@ pub(super) fn record_join_intent(cx: &mut SerfContext, members: &MemberList, nam
     }
 }
 
-/// Describes why a member failed, from this node's evidence alone. Returns `None` if the evidence is inconclusive.
+/// Describes the latest failed attempt to reach a failed member, if this node knows of one.
 pub(super) fn describe_failure(
     cx: &SerfContext,
     members: &MemberList,
     name: &str,
 ) -> Option<String> {
-    let findings = why::diagnose(name, &[build_report(cx, members, name)]);
-    let conclusive_finding = findings.first().filter(|finding| !finding.is_tentative);
-    conclusive_finding.map(ToString::to_string)
+    why::describe_failure(name, build_report(cx, members, name))
 }
 
-/// Responds to an internal ping with the requested reports, or, if the ping requests none, with the network paths on
+/// Responds to an internal ping with the requested report, or, if the ping requests none, with the network paths on
 /// which this node has detected a fault. Serf agents ignore such responses. Returns whether a response is sent.
 pub(super) fn respond_to_ping(
     cx: &mut SerfContext,
@@ -89,8 +80,6 @@ pub(super) fn respond_to_ping(
 ) -> bool {
     let len_max = payload_bytes_max(cx, query_id);
     let response = match why::decode_request(payload).as_deref() {
-        // A request without a subject asks for a summary.
-        Some([]) => Some(encode_summary(cx, members, len_max)),
         Some(subject) => {
             let report = build_report(cx, members, &lossless::from_bytes(subject));
             (!report.is_empty()).then(|| report.encode(len_max))
@@ -104,132 +93,35 @@ pub(super) fn respond_to_ping(
     true
 }
 
-/// Encodes reports about this node, the members that are down, and the live members with a recent problem, in that
-/// order.
-fn encode_summary(cx: &SerfContext, members: &MemberList, len_max: usize) -> Vec<u8> {
-    let local_name = members.local_name();
-    let mut subjects: Vec<&NodeName> = members
-        .iter_with_status(MemberStatus::Failed)
-        .map(|member| &member.name)
-        .chain(members.filter_non_members(cx.gossip.reconnect_targets()))
-        .collect();
-    // Each node starts at a different offset, so that the responses together cover a long list.
-    let local_index = members
-        .iter_with_status(MemberStatus::Alive)
-        .position(|member| member.name == *local_name);
-    let offset = local_index.unwrap_or_default() * (len_max / SUMMARY_ENTRY_BYTES);
-    let offset = offset.checked_rem(subjects.len()).unwrap_or_default();
-    subjects.rotate_left(offset);
-    subjects.insert(0, local_name);
-
-    let has_recent_problem = |name: &NodeName| {
-        cx.gossip.journal().entries(name).any(|entry| {
-            entry.observation.is_problem()
-                && age_millis(cx.now, entry.last_at) <= INCIDENT_WINDOW_MILLIS
-        })
-    };
-    let alive_members = members.iter_with_status(MemberStatus::Alive);
-    subjects.extend(
-        alive_members
-            .map(|member| &member.name)
-            .filter(|name| *name != local_name && has_recent_problem(name)),
-    );
-    let reports = subjects.iter().map(|name| build_report(cx, members, name));
-    Report::encode_summary(reports, len_max)
-}
-
 /// Builds this node's report about a member, or about itself.
 fn build_report(cx: &SerfContext, members: &MemberList, subject: &str) -> Report {
     let journal = cx.gossip.journal();
     let member = members.get(subject);
     let status = member.map_or(MemberStatus::None, |member| member.status);
-    let addr = member.map_or_else(
-        || cx.gossip.reconnect_addr(subject),
-        |member| Some(member.socket_addr()),
-    );
-    let is_local = *subject == *cx.config.name;
-    let is_subject_peer = !is_local && !matches!(status, MemberStatus::None | MemberStatus::Left);
-    let degraded_peer_count = match journal.last_degraded_at(subject).filter(|_| !is_local) {
-        Some(degraded_at) => journal.degraded_count_around(degraded_at, subject),
-        // No problem with the subject is on record, so count the peers that have problems now.
-        None => journal
-            .degraded_count_around(cx.now, subject)
-            .max(members.failed_count),
-    };
-    let agent = agent_state(cx, members);
-
     let entries = journal.entries(subject).rev();
     let mut records: Vec<Record> = entries.map(|entry| to_record(cx.now, entry)).collect();
     // Failed probes normally reveal an encryption key mismatch, but there are no probes if this node has no live
     // peers or the subject is down. In both cases, rejected traffic is the only evidence.
-    if is_local && agent.live_count == 0 {
+    if *subject == *cx.config.name && cx.gossip.live_count() == 1 {
         records.extend(summarize_undecryptable_traffic(cx, |_| true));
-    } else if let Some(addr) = addr.filter(|_| status != MemberStatus::Alive) {
+    } else if let Some(member) = member.filter(|_| status != MemberStatus::Alive) {
         records.extend(summarize_undecryptable_traffic(cx, |source| {
-            source == addr.ip() && !has_live_member_at(members, source)
+            source == member.addr && !has_live_member_at(members, source)
         }));
     }
     let failures = count_failures(&records);
     sort_by_importance(&mut records);
+    let uptime = age_millis(cx.now, cx.started_at);
     Report {
         reporter: cx.config.name.clone(),
-        subject: subject.to_owned(),
         status,
-        addr,
-        peer_count: saturating_u32(count_peers(members).saturating_sub(is_subject_peer.into())),
-        degraded_peer_count: saturating_u32(degraded_peer_count),
-        receives_from_subject: member.and_then(|member| {
-            match cx.gossip.udp_connectivity(member.socket_addr()) {
-                UdpConnectivity::Bidirectional => None,
-                UdpConnectivity::InboundOnly => Some(true),
-                UdpConnectivity::Blocked => Some(false),
-            }
-        }),
         failures,
-        agent,
+        uptime,
+        host_uptime: (cx.config.host_uptime)
+            .map(|uptime_at_start| to_millis(uptime_at_start).saturating_add(uptime)),
+        last_run: cx.last_run,
         records,
     }
-}
-
-/// Describes the local agent's own health, which every report includes.
-fn agent_state(cx: &SerfContext, members: &MemberList) -> AgentState {
-    let uptime_millis = age_millis(cx.now, cx.started_at);
-    let peer_count = count_peers(members);
-    // Counting takes linear time, and the number matters only to a node that has not rejoined anyone.
-    let missing_peer_count = match peer_count {
-        0 => members
-            .filter_non_members(cx.gossip.reconnect_targets())
-            .count(),
-        _ => 0,
-    };
-    let stall = cx.gossip.journal().entries(&cx.config.name).rfind(
-        |entry| matches!(entry.observation, Observation::Stalled(millis) if millis >= LONG_STALL_MILLIS),
-    );
-    // In a cluster of two, it is impossible to tell which node is isolated.
-    let isolation = cx
-        .gossip
-        .isolation_status(cx.now)
-        .filter(|_| peer_count > 1);
-    AgentState {
-        uptime: uptime_millis,
-        host_uptime: (cx.config.host_uptime)
-            .map(|uptime_at_start| to_millis(uptime_at_start).saturating_add(uptime_millis)),
-        last_run: cx.last_run,
-        live_count: saturating_u32(peer_count.saturating_sub(members.failed_count)),
-        lost_count: saturating_u32(members.failed_count + missing_peer_count),
-        stall: stall.map(|entry| to_record(cx.now, entry)),
-        isolation: isolation.map(|status| Isolation {
-            age: age_millis(cx.now, status.since),
-            receives_pings: status.receives_pings,
-        }),
-    }
-}
-
-/// Number of other members that have not left.
-fn count_peers(members: &MemberList) -> usize {
-    members
-        .member_count()
-        .saturating_sub(members.left_count + 1)
 }
 
 fn has_live_member_at(members: &MemberList, ip: IpAddr) -> bool {
@@ -252,12 +144,7 @@ fn summarize_undecryptable_traffic(
     cx.gossip
         .rejections()
         .iter()
-        .filter(|rejection| {
-            matches!(
-                rejection.reason,
-                RejectionReason::DecryptionFailed | RejectionReason::LabelMismatch
-            )
-        })
+        .filter(|rejection| rejection.reason.is_key_mismatch())
         .filter(|rejection| matches_source(rejection.source))
         .map(rejection_to_record)
         .reduce(|sum, record| Record {

@@ -4,6 +4,7 @@
 //! and reports the result. Only one write is in flight at a time. Changes that arrive in the meantime are batched
 //! into the next write (group commit), so a burst of concurrent changes to a file causes only two writes.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Instant;
 
@@ -41,10 +42,8 @@ pub(super) struct FileWriteQueue {
     pending_tag_operations: Vec<OperationId>,
     /// The write that the driver has polled, but whose result it has not reported yet.
     in_flight: Option<InFlightWrite>,
-    /// Whether the last keyring write failed, which leaves the file out of date.
-    has_keyring_write_failed: bool,
-    /// Whether the last snapshot write failed, so that the recovery can be logged.
-    has_snapshot_write_failed: bool,
+    /// The error of each file whose latest write failed, which leaves the file out of date.
+    errors: BTreeMap<&'static str, String>,
     /// Whether a pending snapshot write goes first. Set after each keyring or tags write, so that those files cannot
     /// starve the snapshot.
     is_snapshot_next: bool,
@@ -78,8 +77,13 @@ impl FileWriteQueue {
     }
 
     /// Whether the keyring file is stale because the last write failed.
-    pub(super) const fn is_keyring_stale(&self) -> bool {
-        self.has_keyring_write_failed
+    pub(super) fn is_keyring_stale(&self) -> bool {
+        self.errors.contains_key("keyring")
+    }
+
+    /// The name and the error of each file whose latest write failed.
+    pub(super) fn errors(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.errors.iter().map(|(file, error)| (*file, &**error))
     }
 
     /// The newest tags that are waiting to be written, if any. The next tag change must build on them.
@@ -112,22 +116,32 @@ impl FileWriteQueue {
         std::mem::take(&mut self.pending_tag_operations)
     }
 
-    /// Takes the write in flight, with the requests that wait for it. This allows the next write to be polled.
-    pub(super) const fn take_in_flight(&mut self) -> Option<InFlightWrite> {
-        self.in_flight.take()
+    /// Records the result of the write in flight, and returns the write with the requests that wait for it. This
+    /// allows the next write to be polled.
+    pub(super) fn finish_write(&mut self, result: &io::Result<()>) -> Option<InFlightWrite> {
+        let write = self.in_flight.take()?;
+        let file = match write {
+            InFlightWrite::Snapshot => "snapshot",
+            InFlightWrite::Keyring(_) => "keyring",
+            InFlightWrite::Tags(..) => "tags",
+        };
+        if let Err(error) = result {
+            self.errors.insert(file, error.to_string());
+        } else if self.errors.remove(file).is_some() && matches!(write, InFlightWrite::Snapshot) {
+            log::info!("serf: Snapshot writes have recovered");
+        }
+        Some(write)
     }
 
     /// Handles the result of a keyring write. Returns the responses to send, which are turned into errors if the
     /// write failed.
     pub(super) fn handle_keyring_written(
-        &mut self,
         mut key_responses: Vec<(QueryId, NodeKeyResponse)>,
         result: io::Result<()>,
     ) -> Vec<(QueryId, NodeKeyResponse)> {
         let error_message = result
             .err()
             .map(|error| keyring_error_message(&error.to_string()));
-        self.has_keyring_write_failed = error_message.is_some();
         if let Some(error_message) = &error_message {
             log::error!("serf: {error_message}");
             for (_, response) in &mut key_responses {
@@ -161,8 +175,6 @@ impl FileWriteQueue {
 
     /// Handles the result of a snapshot write.
     pub(super) fn handle_snapshot_written(&mut self, now: Instant, result: &io::Result<()>) {
-        let had_failed_before =
-            std::mem::replace(&mut self.has_snapshot_write_failed, result.is_err());
         if let Err(error) = result {
             log::error!("serf: Failed to update snapshot: {error}");
             if let Some(snapshot) = &mut self.snapshot {
@@ -174,8 +186,6 @@ impl FileWriteQueue {
                     );
                 }
             }
-        } else if had_failed_before {
-            log::info!("serf: Snapshot writes have recovered");
         }
     }
 

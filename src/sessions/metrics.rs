@@ -8,7 +8,9 @@ use std::fmt::{self, Write as _};
 
 use super::Sessions;
 use crate::cluster::Cluster;
-use crate::model::{DurationHistogram, Member, MemberStatus, StatKind, StatSpec, StatValue};
+use crate::model::{
+    DurationHistogram, Member, MemberStatus, Problem, ProblemKind, StatKind, StatSpec, StatValue,
+};
 use crate::util::lossless;
 
 /// The type of a metric.
@@ -188,6 +190,19 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
         }
     }
 
+    /// Adds one sample for each kind of problem, so that the series also exist while the agent is healthy.
+    fn add_problems(&mut self, problems: &[Problem]) {
+        let name = "serfling_problems";
+        let help = "Current problems by kind: the number of members, addresses, files or options affected.";
+        self.begin_metric(name, MetricKind::Gauge, help);
+        for kind in ProblemKind::ALL {
+            let problem = problems.iter().find(|problem| problem.kind == kind);
+            let count = MetricValue::Count(problem.map_or(0, |problem| problem.count as u64));
+            self.format
+                .add_sample(name, &[("kind", kind.as_str())], count);
+        }
+    }
+
     /// Adds the counts of rejected gossip packets and connections.
     fn add_rejections<C: Cluster>(&mut self, cluster: &C) {
         let name = "serfling_refused_total";
@@ -300,6 +315,7 @@ impl Sessions {
     pub(crate) fn write_metrics<C: Cluster>(&self, cluster: &C, format: &mut impl MetricsFormat) {
         let mut writer = MetricsWriter { format };
         writer.add_members(cluster, self.config.metrics_members_max);
+        writer.add_problems(&self.problems(cluster));
         for section in ["serf", "gossip", "rpc", "handlers"] {
             self.visit_section(cluster, section, &mut |key, value| {
                 // Skip `probe_ack_micros`, because the cluster also reports ack latency as a histogram.

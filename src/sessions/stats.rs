@@ -1,9 +1,10 @@
 //! Client statistics and the sections of the `stats` response.
 //!
 //! The `agent`, `runtime`, `serf`, `tags` and `event_handlers` sections match Serf's. `failed`, `missing`, `rpc`,
-//! `rpc_clients`, `gossip`, `handlers`, `process` and `refused` are extensions. All values are strings, so that
+//! `rpc_clients`, `gossip`, `handlers`, `problems`, `process` and `refused` are extensions. All values are strings, so that
 //! existing clients can parse them.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -11,17 +12,19 @@ use super::Sessions;
 use crate::cluster::Cluster;
 use crate::model::StatValue::Text;
 use crate::model::{
-    DurationHistogram, HandlerStats, MemberStatus, RpcStats, StatValue, StatVisitor,
+    DurationHistogram, HandlerStats, MemberStatus, PROBLEM_RETENTION, Problem, ProblemKind,
+    RpcStats, StatValue, StatVisitor,
 };
 
 /// The names of all sections of the `stats` response, in alphabetical order.
-pub(crate) const STATS_SECTIONS: [&str; 13] = [
+pub(crate) const STATS_SECTIONS: [&str; 14] = [
     "agent",
     "event_handlers",
     "failed",
     "gossip",
     "handlers",
     "missing",
+    "problems",
     "process",
     "refused",
     "rpc",
@@ -54,12 +57,21 @@ pub struct AppStats {
     pub config_json: Option<Arc<str>>,
     /// The options whose configured value, as of the last reload, does not take effect until a restart.
     pub restart_required: Vec<&'static str>,
+    /// The latest occurrence of each kind of problem above the cluster layer, with its time and text.
+    recent_problems: BTreeMap<ProblemKind, (Instant, String)>,
     /// Durations of event loop iterations.
     pub(crate) iteration_durations: DurationHistogram,
     /// Duration of the longest event loop iteration since startup.
     pub(crate) longest_iteration: Duration,
     /// Returns the process's resident set size, for metrics.
     pub(crate) read_resident_bytes: Option<fn() -> Option<usize>>,
+}
+
+impl AppStats {
+    /// Lists something that has just happened as a problem for five minutes, in place of any other of its kind.
+    pub fn record_problem(&mut self, now: Instant, kind: ProblemKind, text: String) {
+        self.recent_problems.insert(kind, (now, text));
+    }
 }
 
 /// Callback that visits process statistics in name order. It runs on the event loop for every `stats` request, so it
@@ -91,6 +103,31 @@ impl Sessions {
         }
     }
 
+    /// Returns the current problems of the cluster layer and of the application, sorted by kind.
+    pub(crate) fn problems<C: Cluster>(&self, cluster: &C) -> Vec<Problem> {
+        let now = self.connections.now;
+        let mut problems = cluster.problems(now);
+        for (&kind, (occurred_at, text)) in &self.app_stats.recent_problems {
+            if now < *occurred_at + PROBLEM_RETENTION {
+                let text = text.clone();
+                problems.push(Problem {
+                    kind,
+                    count: 1,
+                    text,
+                });
+            }
+        }
+        if let options @ [_, ..] = &self.app_stats.restart_required[..] {
+            problems.push(Problem {
+                kind: ProblemKind::RestartRequired,
+                count: options.len(),
+                text: format!("A restart is needed to apply {}", options.join(", ")),
+            });
+        }
+        problems.sort_by_key(|problem| problem.kind);
+        problems
+    }
+
     /// Calls `emit` with each key and value of `section`.
     pub(crate) fn visit_section<C: Cluster>(
         &self,
@@ -112,6 +149,11 @@ impl Sessions {
                 let handlers = self.app_stats.handlers.iter();
                 let values = handlers.flat_map(HandlerStats::values);
                 values.for_each(|(key, value)| emit_stat(key, value.into()));
+            }
+            "problems" => {
+                for problem in self.problems(cluster) {
+                    emit(problem.kind.as_str(), Text(&problem.to_string()));
+                }
             }
             "process" => {
                 let process = self.app_stats.process.iter();

@@ -1,31 +1,15 @@
-//! Failure diagnosis for `serfling why`: explains why a member failed, left or is hard to reach.
+//! The evidence for `serfling why NODE`: what the members observed when a member failed, left or was hard to reach.
 //!
-//! The command sends all members an internal ping whose payload names the *subject*, the member to diagnose. Serf
+//! The command sends all members an internal ping whose payload names the *subject*, the member in question. Serf
 //! agents only ack the ping. Each serfling agent is a *reporter*: it responds with a [`Report`] that holds its
-//! [journal](crate::gossip::diagnostics::journal) records about the subject, and its own condition. Clocks are not
-//! synchronized, so all times are ages in milliseconds.
+//! [journal](crate::gossip::diagnostics::journal) records about the subject. Clocks are not synchronized, so all times
+//! are ages in milliseconds.
 //!
-//! [`diagnose`] turns the reports into `Finding`s. A finding separates what was observed from what is inferred:
-//!
-//! - Its `Symptom` states only what a member saw, such as a refused connection or the subject's own restart.
-//! - Its candidates list every `Cause` that fits the symptom. Direct evidence can rule a candidate out, but a guess never
-//!   does. A failed probe implicates both ends, for example, so the prober's own network remains a candidate if the
-//!   prober could reach few other members.
-//!
-//! | Module | Responsibility |
-//! |---|---|
-//! | `report` | The wire format of a report. |
-//! | `evidence` | Selects the records of the latest incident, and tracks which ones are still unexplained. |
-//! | `detectors` | Finds the symptoms, starting with the most direct evidence. |
-//! | `connectivity` | The detectors for missing responses, whose causes can only be inferred. |
-//! | `finding`, `catalog` | The result, and the table of all symptoms and causes with their text and advice. |
+//! The module states observations, and infers no causes: many faults look alike from the outside, and a wrong
+//! explanation is worse than none. `docs/operating.md` lists the faults that fit each finding.
 //!
 //! This module performs no I/O. `serf::diagnostics` builds a node's reports, and `cli::why` collects and prints them.
 
-mod catalog;
-mod connectivity;
-mod detectors;
-mod evidence;
 mod finding;
 mod report;
 #[cfg(test)]
@@ -33,22 +17,24 @@ pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::detectors::diagnose;
-pub(crate) use self::evidence::{INCIDENT_WINDOW_MILLIS, LONG_STALL_MILLIS};
-pub(crate) use self::report::{AgentState, FailureHistory, Isolation, LastRun, Record, Report};
+pub(crate) use self::finding::describe_failure;
+#[cfg(any(test, feature = "cli"))]
+pub(crate) use self::finding::findings;
 #[cfg(feature = "cli")]
-pub(crate) use self::{
-    catalog::{Cause, Symptom},
-    evidence::{SETTLE_TIME_MILLIS, Span, find_latest, is_down, is_unresponsive, latest_age},
-    finding::{Finding, format_names},
-};
+pub(crate) use self::finding::{Finding, FindingKind, SAME_EVENT_MILLIS, find_latest, is_down};
+pub(crate) use self::report::{FailureHistory, LastRun, Record, Report};
 use crate::gossip::codec::extension::{ExtensionType, Extensions};
+
+/// Maximum number of names listed in a sentence.
+const LISTED_NAMES_MAX: usize = 8;
+/// Names are untrusted input, so they are truncated to this many characters.
+const NAME_CHARS_MAX: usize = 64;
 
 /// The internal query that carries a request for reports.
 #[cfg(any(test, feature = "cli"))]
 pub(crate) const PING_QUERY: &str = "_serf_ping";
 
-/// Encodes a request for reports about `subject`. An empty name requests a summary of all members with problems.
+/// Encodes a request for reports about `subject`.
 ///
 /// The payload consists of extension records. A name that exceeds one record continues in the next.
 #[cfg(any(test, feature = "cli"))]
@@ -76,4 +62,20 @@ pub(crate) fn is_request(payload: &[u8]) -> bool {
 pub(crate) fn decode_request(payload: &[u8]) -> Option<Vec<u8>> {
     let chunks = Extensions::new(payload).get_all(ExtensionType::DiagnosticsRequest);
     is_request(payload).then(|| chunks.flatten().copied().collect())
+}
+
+/// Formats names as "a, b and c", or as "a, b, … and 5 more".
+pub(crate) fn format_names(names: &[&str]) -> String {
+    let mut listed = Vec::new();
+    for name in names.iter().take(LISTED_NAMES_MAX) {
+        let ellipsis = name.chars().nth(NAME_CHARS_MAX).map_or("", |_| "…");
+        listed.push(format!("{name:.NAME_CHARS_MAX$}{ellipsis}"));
+    }
+    if names.len() > LISTED_NAMES_MAX {
+        listed.push(format!("{} more", names.len() - LISTED_NAMES_MAX));
+    }
+    match listed.pop() {
+        Some(last) if !listed.is_empty() => format!("{} and {last}", listed.join(", ")),
+        only => only.unwrap_or_default(),
+    }
 }

@@ -583,6 +583,8 @@ fn sighup_reloads_handlers_and_tags_and_reports_restart_only_options() {
         handlers["user:"],
         format!("echo after >> {}", output_path.display())
     );
+    let problems = client.stats().unwrap().remove("problems").unwrap();
+    assert!(problems["restart-required"].contains("snapshot_path"));
     // The warning repeats for as long as the file differs from the configuration in effect.
     agent.signal(Signal::HUP);
     wait_for("the second reload warns too", || {

@@ -73,7 +73,7 @@ fn assert_prometheus_conventions(exposition: &str) {
 
 #[test]
 #[ignore = "needs promtool"]
-fn alert_rules_fire_on_lost_events() {
+fn alert_rules_fire_on_problems_and_lost_events() {
     let rule_tests_path = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/dist/prometheus/serfling.rules.test.yml"
@@ -119,6 +119,7 @@ fn metrics_endpoint_reports_values_and_follows_prometheus_conventions() {
     assert_eq!(sample_value(r#"serfling_members{status="failed"}"#), 0.0);
     assert_eq!(sample_value("serfling_serf_event_lamport_time"), 2.0);
     assert_eq!(sample_value("serfling_serf_encrypted"), 0.0);
+    assert_eq!(sample_value(r#"serfling_problems{kind="tcp-only"}"#), 0.0);
     // The count includes HTTP connections that have not sent a request yet.
     assert!(sample_value("serfling_rpc_clients") >= 1.0);
     assert!(sample_value("serfling_rpc_requests_total") >= 1.0);

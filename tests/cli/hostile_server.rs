@@ -310,7 +310,7 @@ fn server_text_cannot_inject_terminal_escapes() {
             &["why", INJECTION],
             &["Error: no member has any record of "],
         ),
-        (&["why"], &["No member has failed."]),
+        (&["why"], &["the agent does not report its problems"]),
         (
             &["event", INJECTION],
             &[&format!("Error sending event: {ESCAPED_INJECTION}")],

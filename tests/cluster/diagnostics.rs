@@ -85,13 +85,6 @@ fn missing_peers_are_reported_and_can_be_pruned() {
         )
     });
     let run_cli = |args: &[&str]| stdout_and_code(&run(Serfling, nodes[1].agent.rpc_port, args));
-    let (stdout, exit_code) = run_cli(&["why"]);
-    let expected_lines = ["gone has not rejoined", "lost has not rejoined"];
-    assert!(
-        expected_lines.iter().all(|line| stdout.contains(line)),
-        "{stdout}"
-    );
-    assert_eq!(exit_code, Some(2));
     let prune_result = run_cli(&["force-leave", "-prune", "gone"]);
     assert_eq!(prune_result, (String::new(), Some(0)));
     assert_eq!(nodes[1].fetch_stat("gossip", "snapshot_missing"), 1);
@@ -230,7 +223,7 @@ fn mass_failure_is_reported_in_stats_log_and_key_operations() {
 /// evidence. `why` exits with 0 for a healthy member, 2 for a failed member and 1 on error.
 #[test]
 #[ignore = "needs serf"]
-fn why_diagnoses_failed_serf_agent() {
+fn why_shows_evidence_about_failed_serf_agent() {
     let seed = Node::start(Serfling, "seed", &[]);
     let serfling = Node::start_and_join(Serfling, "serfling", &seed, &[]);
     let serf = Node::start_and_join(GoSerf, "serf", &seed, &[]);
@@ -247,7 +240,7 @@ fn why_diagnoses_failed_serf_agent() {
         println!("{stdout}");
         assert_eq!(exit_code, Some(0));
         // On a busy machine, the output may also mention past problems with the node.
-        stdout.starts_with("victim is alive. ") && stdout.ends_with(expected_suffix)
+        stdout.starts_with("victim is listed as alive.") && stdout.ends_with(expected_suffix)
     });
     drop(nodes.pop());
     wait_for_status(&mut nodes, "victim", Some(MemberStatus::Failed));
@@ -255,7 +248,7 @@ fn why_diagnoses_failed_serf_agent() {
         let (stdout, exit_code) = run_why(nodes, "victim");
         println!("{stdout}");
         assert_eq!(exit_code, Some(2));
-        stdout.contains("host was up but refused connections")
+        stdout.contains("host refused connections")
             && stdout.contains(" probed the node: no direct response")
     });
     let log = nodes[2].agent.log();

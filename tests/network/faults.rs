@@ -1,8 +1,5 @@
 //! A four-node cluster in network namespaces, and the faults that the tests of `serfling why` inject into it.
 
-use std::thread::sleep;
-use std::time::Duration;
-
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -12,7 +9,6 @@ use crate::testbed::{Host, Network, Node, TEST_TIMEOUT, wait_for_cluster, wait_u
 /// The index of `n1`, the healthy member on which most tests run `serfling why`.
 pub(crate) const N1: usize = 0;
 pub(crate) const N2: usize = 1;
-pub(crate) const N3: usize = 2;
 /// The index of `db`, the member that most faults affect.
 pub(crate) const DB: usize = 3;
 pub(crate) const JOIN_FLAGS: &str = "-retry-join=10.0.0.1 -retry-interval=1s";
@@ -93,14 +89,6 @@ impl Cluster<'_> {
         self.net.partition(&[self.db_host()]);
     }
 
-    /// Simulates CPU starvation, in which db runs for about a twentieth of the time.
-    pub(crate) fn starve_db(&self) {
-        for _ in 0..12 {
-            suspend(&[self.db()], Duration::from_millis(900));
-            sleep(Duration::from_millis(50));
-        }
-    }
-
     /// Waits until all other members have declared db failed.
     pub(crate) fn wait_for_db_failure(&self) {
         for node in &self.nodes[..DB] {
@@ -116,17 +104,6 @@ impl Cluster<'_> {
                 .all(|node| node.alive_members().contains("db"))
         });
     }
-}
-
-/// Stops the agents with SIGSTOP, and resumes them after `duration`.
-pub(crate) fn suspend(nodes: &[&Node<'_>], duration: Duration) {
-    nodes
-        .iter()
-        .for_each(|node| node.agent.signal(Signal::STOP));
-    sleep(duration);
-    nodes
-        .iter()
-        .for_each(|node| node.agent.signal(Signal::CONT));
 }
 
 /// Changes a host's address from `old_ip` to 10.0.0.9.
@@ -162,17 +139,6 @@ pub(crate) fn drop_both_ways(host: &Host, filter: &str) {
     }
 }
 
-/// Drops `percent` percent of the packets in each direction.
-pub(crate) fn drop_randomly(host: &Host, percent: u32) {
-    drop_both_ways(host, &format!("numgen random mod 100 lt {percent}"));
-}
-
-/// Rejects all inbound traffic, so that the host appears to be up without an agent.
-pub(crate) fn reject_inbound(host: &Host) {
-    add_firewall_rule(host, "input", "ip protocol tcp reject with tcp reset");
-    add_firewall_rule(host, "input", "reject");
-}
-
 /// Runs `serfling why` on a host, and returns its standard output and standard error.
 pub(crate) fn run_why(host: &Host, args: &[&str]) -> String {
     let command = [&[Serfling.binary(), "why"], args].concat();
@@ -180,16 +146,7 @@ pub(crate) fn run_why(host: &Host, args: &[&str]) -> String {
     String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
 }
 
-/// The diagnosis of `subject` as JSON, or `null` if the command failed.
+/// The evidence about `subject` as JSON, or `null` if the command failed.
 pub(crate) fn run_why_json(host: &Host, subject: &str) -> Value {
     serde_json::from_str(&run_why(host, &["-format=json", subject])).unwrap_or_default()
-}
-
-/// The cause in the latest finding, followed by the alternative causes that the finding lists as candidates.
-pub(crate) fn latest_causes(diagnosis: &Value) -> Vec<&str> {
-    let candidates = diagnosis["findings"][0]["candidates"].as_array();
-    std::iter::once(diagnosis)
-        .chain(candidates.into_iter().flatten())
-        .filter_map(|finding| finding["cause"].as_str())
-        .collect()
 }

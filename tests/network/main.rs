@@ -42,4 +42,3 @@ mod hub_and_spoke;
 mod recovery;
 mod testbed;
 mod why;
-mod why_matrix;

@@ -138,7 +138,8 @@ command. The `statsd_addr` and `statsite_addr` options send a smaller set of met
 ";
 
 /// Section titles by metric name prefix, in page order.
-const METRIC_SECTIONS: [(&str, &[&str]); 6] = [
+const METRIC_SECTIONS: [(&str, &[&str]); 7] = [
+    ("Health", &["serfling_problems"]),
     ("Members", &["serfling_member"]),
     ("Serf layer", &["serfling_serf_"]),
     ("Gossip", &["serfling_gossip_", "serfling_refused_"]),
@@ -159,6 +160,7 @@ const METRIC_SECTIONS: [(&str, &[&str]); 6] = [
 /// samples for some of these metrics.
 fn metric_labels(metric: &str) -> &'static str {
     match metric {
+        "serfling_problems" => "{kind}",
         "serfling_members" => "{status}",
         "serfling_member_up" | "serfling_member_round_trip_seconds" => "{member}",
         "serfling_refused_total" => "{source,transport,reason}",

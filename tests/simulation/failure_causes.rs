@@ -1,4 +1,4 @@
-//! Checks that every node can report why a member failed, both a minute and hours after the failure.
+//! Checks what nodes report about faults: why a member failed, even hours later, and the list of current problems.
 
 use std::time::Duration;
 
@@ -40,5 +40,38 @@ fn failure_cause_is_reported_by_all_members_for_hours() {
                 );
             }
         }
+    }
+}
+
+/// The text of the problems that a node lists.
+fn problems(sim: &Simulation, node: usize) -> Vec<String> {
+    let problems = sim.serf(node).problems(sim.now);
+    problems.into_iter().map(|problem| problem.text).collect()
+}
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn broken_paths_are_problems_until_network_heals() {
+    type InjectFault = fn(&mut Simulation);
+    let cases: [(InjectFault, &str); 2] = [
+        (
+            |sim| sim.network.block_udp(3),
+            "Responding over TCP but not UDP: n3",
+        ),
+        (
+            |sim| sim.network.block_link(0, 3),
+            "Responding only through other members: n3",
+        ),
+    ];
+    for (inject_fault, expected) in cases {
+        let mut sim = Simulation::new(7);
+        sim.start_cluster_from_disks(NODE_COUNT);
+        assert_eq!(problems(&sim, 0), [""; 0]);
+        inject_fault(&mut sim);
+        sim.run(MINUTE);
+        assert_eq!(problems(&sim, 0), [expected]);
+        sim.network.heal();
+        sim.run(MINUTE);
+        assert_eq!(problems(&sim, 0), [""; 0]);
     }
 }

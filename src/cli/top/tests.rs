@@ -292,15 +292,22 @@ fn stale_data_gets_banner_and_old_events_get_dates() {
 }
 
 #[test]
-fn failure_cause_is_shown_in_header_and_details() {
+fn problems_are_shown_in_header_and_failure_in_details() {
     let (mut dashboard, now) = sample_dashboard(Instant::now());
     let failure_stats = agent_stats(&[
         ("agent", "name", "n1"),
         ("failed", "n3", "seconds=75 from=n2 why=it is off"),
+        ("problems", "member-failed", "Failed: n3. Hint: Ask."),
+        ("problems", "tcp-only", "No UDP: n2. Hint: Allow UDP."),
     ]);
     dashboard.live_view.apply_stats(now, failure_stats);
     let screen = render(&mut dashboard, now, 80, 24);
-    assert_eq!(screen[2], "n3: it is off");
+    assert_eq!(screen[2..4], ["! Failed: n3.", "! No UDP: n2."]);
+    let small_screen = render(&mut dashboard, now, 60, 6);
+    assert!(
+        small_screen[0].starts_with("2 problems  1 failed"),
+        "{small_screen:?}"
+    );
     let member_row = screen.iter().find(|line| line.starts_with("n3 "));
     assert!(
         member_row.is_some_and(|line| line.ends_with("role=db")),

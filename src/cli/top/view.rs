@@ -15,7 +15,8 @@ use crate::agent::config::format_duration;
 use crate::agent::handlers::format_tags;
 use crate::cli::members::FailureDetails;
 use crate::cli::printable;
-use crate::model::MemberStatus;
+use crate::cli::why::parse_problems;
+use crate::model::{MemberStatus, ProblemKind};
 
 /// Placeholder for an unknown value.
 const UNKNOWN_PLACEHOLDER: &str = "-";
@@ -63,11 +64,12 @@ pub(super) fn remove_colors(frame: &mut Frame<'_>) {
 /// Renders one frame. From top to bottom: the header, the member list, the event log or member details, and the footer.
 pub(super) fn draw(frame: &mut Frame<'_>, state: &DashboardState, now: Instant) {
     let area = frame.area();
-    // The full header has four lines, plus one for the latest diagnosed failure.
+    // The full header has four lines, plus one for each problem.
+    let problem_count = problem_lines(state).len() as u16;
     let (header_height, footer_height) = match area.height {
         0..3 => (0, 0),
         3..FULL_HEADER_HEIGHT_MIN => (1, 1),
-        _ => (4 + u16::from(describe_latest_failure(state).is_some()), 1),
+        _ => (4 + problem_count, 1),
     };
     let body_height = area.height - header_height - footer_height;
     // The event log gets 40% of the body, and is dropped if the body is too small to split.
@@ -149,28 +151,36 @@ fn member_count_spans(cluster: &ClusterView) -> [Span<'static>; 2] {
     ]
 }
 
-/// Describes the most recent failure whose cause the agent knows.
-fn describe_latest_failure(state: &DashboardState) -> Option<String> {
-    let failures = FailureDetails::parse_all(&state.displayed_view().stats);
-    let diagnosed = failures
-        .iter()
-        .filter_map(|(name, failure)| Some((failure.elapsed_secs, name, failure.cause.as_ref()?)));
-    let (_, name, cause) = diagnosed.min()?;
-    Some(format!(
-        "{}: {}",
-        escape_control_chars(name),
-        escape_control_chars(cause)
-    ))
+/// Returns one line for each current problem of the agent.
+fn problem_lines(state: &DashboardState) -> Vec<Line<'static>> {
+    let problems = parse_problems(&state.displayed_view().stats).unwrap_or_default();
+    let lines = problems.iter().map(|problem| {
+        let is_failure = problem.kind == ProblemKind::MemberFailed.as_str();
+        let color = if is_failure {
+            Color::Red
+        } else {
+            Color::Yellow
+        };
+        let text = format!("! {}", escape_control_chars(problem.text));
+        Line::styled(text, Style::from(color).add_modifier(Modifier::BOLD))
+    });
+    lines.take(ProblemKind::ALL.len()).collect()
 }
 
-/// Builds the header. With a height of one line, it has only the member counts and the node name.
+/// Builds the header. With a height of one line, it has only the counts of problems and members, and the node name.
 fn header_lines(state: &DashboardState, height: u16) -> Vec<Line<'static>> {
     let cluster = state.displayed_view();
     let [failed, other_counts] = member_count_spans(cluster);
     let name = escape_control_chars(cluster.local_name().unwrap_or(UNKNOWN_PLACEHOLDER));
     let name = Span::styled(name, Modifier::BOLD);
     if height == 1 {
-        return vec![vec![failed, other_counts, "  ".into(), name].into()];
+        let problems = match problem_lines(state).len() {
+            0 => String::new(),
+            1 => "1 problem  ".to_owned(),
+            count => format!("{count} problems  "),
+        };
+        let problems = Span::styled(problems, Color::Yellow);
+        return vec![vec![problems, failed, other_counts, "  ".into(), name].into()];
     }
     let format_rate = |rate: Option<f64>| {
         rate.map_or_else(
@@ -241,10 +251,8 @@ fn header_lines(state: &DashboardState, height: u16) -> Vec<Line<'static>> {
             ", slowest {address}: {queued_bytes} bytes queued, {dropped_count} dropped"
         ));
     }
-    let cause = describe_latest_failure(state);
-    let cause = cause.map(|cause| Line::styled(cause, status_style(MemberStatus::Failed)));
     let mut lines = vec![agent_line.into(), members_line.into()];
-    lines.extend(cause);
+    lines.extend(problem_lines(state));
     lines.extend([drops_line.into(), queues_line.into()]);
     lines
 }

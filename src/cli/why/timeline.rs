@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::Diagnosis;
+use super::Evidence;
 use crate::agent::calendar::ZonedTime;
 use crate::gossip::diagnostics::journal::Observation::{self, *};
 use crate::gossip::diagnostics::journal::{AckPath, TcpOutcome};
-use crate::why::{Record, Report, SETTLE_TIME_MILLIS, format_names};
+use crate::why::{Record, Report, SAME_EVENT_MILLIS, format_names};
 
 /// Maximum number of lines in the timeline. If there are more, the oldest are dropped.
 const TIMELINE_ENTRIES_MAX: usize = 40;
@@ -63,7 +63,7 @@ fn merge_records(reports: &[Report]) -> Vec<Occurrence<'_>> {
         // Members observe one event at slightly different times, so merge identical actions that are close together.
         let time_apart = |old: &Record| old.first_age.abs_diff(record.first_age);
         match occurrences.iter_mut().rfind(|old| old.action == new.action) {
-            Some(old) if time_apart(&old.record) <= SETTLE_TIME_MILLIS => {
+            Some(old) if time_apart(&old.record) <= SAME_EVENT_MILLIS => {
                 old.record.last_age = old.record.last_age.min(record.last_age);
                 old.record.count = old.record.count.max(record.count);
                 old.actors.extend(new.actors);
@@ -76,8 +76,8 @@ fn merge_records(reports: &[Report]) -> Vec<Occurrence<'_>> {
 }
 
 /// Returns the timeline, oldest line first.
-pub(super) fn build_timeline(diagnosis: &Diagnosis<'_>, now: &ZonedTime) -> Vec<TimelineEntry> {
-    let occurrences = merge_records(&diagnosis.reports);
+pub(super) fn build_timeline(evidence: &Evidence<'_>, now: &ZonedTime) -> Vec<TimelineEntry> {
+    let occurrences = merge_records(&evidence.reports);
     let new_entry = |age: u32, text| TimelineEntry {
         time: format_time(now, age),
         seconds_ago: age / 1000,
@@ -98,7 +98,7 @@ pub(super) fn build_timeline(diagnosis: &Diagnosis<'_>, now: &ZonedTime) -> Vec<
         }
         entries.push(new_entry(record.first_age, text));
     }
-    entries.extend(diagnosis.port_check.clone().map(|text| new_entry(0, text)));
+    entries.extend(evidence.port_check.clone().map(|text| new_entry(0, text)));
     entries
 }
 
@@ -116,7 +116,7 @@ pub(super) fn format_time(now: &ZonedTime, age_millis: u32) -> String {
 
 /// Formats `names` in alphabetical order, without duplicates.
 fn format_name_set(mut names: Vec<&str>) -> String {
-    names.sort();
+    names.sort_unstable();
     names.dedup();
     format_names(&names)
 }
@@ -152,7 +152,7 @@ fn describe_action(observation: &Observation) -> String {
             AckPath::Relayed => "probed the node: response to an indirect probe only",
             AckPath::Tcp => "probed the node: response over TCP only",
         },
-        DirectAck(_) => "probed the node: direct probes work again",
+        DirectAck => "probed the node: direct probes work again",
         MisdirectedPing => "received pings addressed to the node",
         Undecryptable => "rejected traffic with a different encryption key or label",
         Isolated(true) => "received pings, but no responses from any member",
@@ -167,7 +167,11 @@ fn describe_action(observation: &Observation) -> String {
         JoinIntent(_) => "announced that it had joined",
         Recovered => "recovered",
     };
-    action.to_owned()
+    match observation {
+        // If only such probes fail, the path drops large packets.
+        DegradedProbe(probe) if probe.is_large() => format!("{action} (large packet)"),
+        _ => action.to_owned(),
+    }
 }
 
 /// Returns the clause that is appended to a sentence about a failed probe or push/pull.

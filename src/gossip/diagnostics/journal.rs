@@ -25,11 +25,9 @@ const JOURNAL_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number of entries about one member. A further entry evicts that member's oldest entry.
 pub const ENTRIES_PER_MEMBER_MAX: usize = 48;
 /// Minimum size of a packet whose loss may indicate an MTU problem, in bytes.
-pub const LARGE_PACKET_BYTES: u32 = 400;
+const LARGE_PACKET_BYTES: u32 = 400;
 /// Repeated observations about a live member are coalesced if they are at most this far apart.
 const COALESCE_WINDOW: Duration = Duration::from_secs(60);
-/// Degraded probes or failures of different members are assumed to be related if they are at most this far apart.
-const CORRELATION_WINDOW: Duration = Duration::from_secs(30);
 
 /// The outcome of an attempt to reach a node over TCP.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -133,9 +131,9 @@ pub enum Observation {
     /// A probe of the member received no direct UDP ack within the timeout.
     #[serde(rename = "p")]
     DegradedProbe(Box<DegradedProbe>),
-    /// A probe was acked directly after a degraded probe or a failure. Holds the size of the ping's packet in bytes.
+    /// A probe was acked directly after a degraded probe or a failure.
     #[serde(rename = "d")]
-    DirectAck(u32),
+    DirectAck,
     /// A push/pull with the member failed.
     #[serde(rename = "x")]
     PushPullFailed(TcpOutcome),
@@ -195,14 +193,6 @@ impl Observation {
         matches!(self, Self::Failed(_) | Self::Left | Self::Removed)
     }
 
-    /// Whether the observation records a problem rather than a recovery.
-    pub const fn is_problem(&self) -> bool {
-        !matches!(
-            self,
-            Self::DirectAck(_) | Self::Recovered | Self::JoinIntent(_) | Self::Refuted
-        )
-    }
-
     /// Whether the member departed, rejoined or moved. Entries are never coalesced across such an observation.
     const fn is_membership_change(&self) -> bool {
         self.is_departure() || matches!(self, Self::Recovered | Self::AddressChanged(_))
@@ -222,8 +212,7 @@ impl Observation {
             {
                 probe.clone_from(newer);
             }
-            (Self::DirectAck(largest), Self::DirectAck(newer))
-            | (Self::Stalled(largest), Self::Stalled(newer))
+            (Self::Stalled(largest), Self::Stalled(newer))
             | (Self::JoinIntent(largest), Self::JoinIntent(newer)) => {
                 *largest = (*largest).max(*newer)
             }
@@ -278,9 +267,6 @@ pub struct Journal {
     entries: HashMap<NodeName, VecDeque<JournalEntry>>,
     /// Member names in eviction order, with one slot per entry. Popping a name evicts that member's oldest entry.
     eviction_queue: VecDeque<NodeName>,
-    /// [`last_degraded_at`](Self::last_degraded_at) of every member, sorted, so that a time range can be counted by
-    /// binary search.
-    degraded_times: VecDeque<Instant>,
     memory_bytes: usize,
 }
 
@@ -321,18 +307,15 @@ impl Journal {
             self.evict_oldest(&evicted_member);
         }
         self.memory_bytes += entry_bytes;
-        let previous_degraded_at = self.last_degraded_at(member);
         self.entries
             .entry(member.clone())
             // Most members have a single entry, and the default growth would allocate four.
             .or_insert_with(|| VecDeque::with_capacity(1))
             .push_back(entry);
-        self.update_degraded_time(member, previous_degraded_at);
     }
 
     /// Merges the observation into an equivalent entry, if there is one. Returns whether it did.
     fn try_coalesce(&mut self, now: Instant, member: &NodeName, observation: &Observation) -> bool {
-        let previous_degraded_at = self.last_degraded_at(member);
         let has_departed = self.has_departed(member);
         let candidates = (self.entries.get_mut(member).into_iter().flatten().rev())
             .take_while(|entry| !entry.observation.is_membership_change())
@@ -344,7 +327,6 @@ impl Journal {
                 entry.count = entry.count.saturating_add(1);
                 self.memory_bytes =
                     self.memory_bytes - heap_bytes_before + entry.observation.heap_bytes();
-                self.update_degraded_time(member, previous_degraded_at);
                 return true;
             }
         }
@@ -353,7 +335,6 @@ impl Journal {
 
     /// Removes a member's oldest entry. The caller accounts for the entry's slot in `eviction_queue`.
     fn evict_oldest(&mut self, member: &NodeName) {
-        let previous_degraded_at = self.last_degraded_at(member);
         let Some(entries) = self.entries.get_mut(member) else {
             return;
         };
@@ -362,27 +343,6 @@ impl Journal {
         if entries.is_empty() {
             self.entries.remove(member);
         }
-        self.update_degraded_time(member, previous_degraded_at);
-    }
-
-    /// Updates `degraded_times` after a member's entries have changed. `previous_degraded_at` is the member's time
-    /// from before the change.
-    fn update_degraded_time(&mut self, member: &str, previous_degraded_at: Option<Instant>) {
-        let degraded_at = self.last_degraded_at(member);
-        if previous_degraded_at == degraded_at {
-            return;
-        }
-        if let Some(previous_degraded_at) = previous_degraded_at
-            && let Ok(index) = self.degraded_times.binary_search(&previous_degraded_at)
-        {
-            self.degraded_times.remove(index);
-        }
-        if let Some(degraded_at) = degraded_at {
-            let index = self
-                .degraded_times
-                .partition_point(|time| *time <= degraded_at);
-            self.degraded_times.insert(index, degraded_at);
-        }
     }
 
     /// The entries about a member, oldest first.
@@ -390,16 +350,12 @@ impl Journal {
         self.entries.get(member).into_iter().flatten()
     }
 
-    /// The time of a member's latest degraded probe or failure.
-    pub fn last_degraded_at(&self, member: &str) -> Option<Instant> {
-        self.last_observed_at(member, Observation::is_degraded)
-    }
-
     /// Whether a member has had a degraded probe or a failure, and no [`Observation::DirectAck`] since.
     pub fn is_degraded(&self, member: &str) -> bool {
-        self.last_degraded_at(member).is_some_and(|degraded_at| {
+        let degraded_at = self.last_observed_at(member, Observation::is_degraded);
+        degraded_at.is_some_and(|degraded_at| {
             let acked_at = self.last_observed_at(member, |observation| {
-                matches!(observation, Observation::DirectAck(_))
+                matches!(observation, Observation::DirectAck)
             });
             acked_at.is_none_or(|acked_at| acked_at < degraded_at)
         })
@@ -422,20 +378,6 @@ impl Journal {
         self.entries(member)
             .rfind(|entry| entry.observation.is_membership_change())
             .is_some_and(|entry| entry.observation.is_departure())
-    }
-
-    /// Number of members other than `excluded_member` whose latest degraded probe or failure was within
-    /// [`CORRELATION_WINDOW`] of `at`.
-    pub fn degraded_count_around(&self, at: Instant, excluded_member: &str) -> usize {
-        let is_too_early = |degraded_at: &Instant| *degraded_at + CORRELATION_WINDOW < at;
-        let is_too_late = |degraded_at: &Instant| *degraded_at > at + CORRELATION_WINDOW;
-        let first_index = self.degraded_times.partition_point(is_too_early);
-        let end_index =
-            (self.degraded_times).partition_point(|degraded_at| !is_too_late(degraded_at));
-        let includes_excluded_member = self
-            .last_degraded_at(excluded_member)
-            .is_some_and(|degraded_at| !is_too_early(&degraded_at) && !is_too_late(&degraded_at));
-        end_index - first_index - usize::from(includes_excluded_member)
     }
 
     /// The memory that the entries use, in bytes. Stays within the journal's limit.
@@ -477,7 +419,7 @@ mod tests {
                 VERIFIED,
                 degraded_probe(AckPath::Relayed, packet_bytes),
             );
-            journal.record(now, &n3, VERIFIED, Observation::DirectAck(packet_bytes));
+            journal.record(now, &n3, VERIFIED, Observation::DirectAck);
             journal.record(
                 now,
                 &n2,
@@ -493,21 +435,13 @@ mod tests {
             .collect();
         let [small, large] =
             [80, 1200].map(|packet_bytes| degraded_probe(AckPath::Relayed, packet_bytes));
-        assert_eq!(
-            observations,
-            [&small, &Observation::DirectAck(1200), &large]
-        );
+        assert_eq!(observations, [&small, &Observation::DirectAck, &large]);
         assert!(journal.is_degraded("n2") && !journal.is_degraded("n3"));
-        assert_eq!(journal.degraded_count_around(now, "n3"), 1);
-        let offset = 2 * CORRELATION_WINDOW;
-        for distant_time in [now + offset, now.checked_sub(offset).unwrap()] {
-            assert_eq!(journal.degraded_count_around(distant_time, "n3"), 0);
-        }
         // After a membership change or the coalescing window, a repetition gets a new entry.
         journal.record(now, &n3, VERIFIED, Observation::Recovered);
-        journal.record(now, &n3, VERIFIED, Observation::DirectAck(1));
+        journal.record(now, &n3, VERIFIED, Observation::DirectAck);
         now += 2 * COALESCE_WINDOW;
-        journal.record(now, &n3, VERIFIED, Observation::DirectAck(1));
+        journal.record(now, &n3, VERIFIED, Observation::DirectAck);
         assert_eq!(repeat_counts(&journal, "n3"), [2, 3, 1, 1, 1, 1]);
         let entries = journal.entries.values().flatten();
         // Only the length of the member name matters, and both names have two characters.
@@ -528,9 +462,9 @@ mod tests {
         }
         assert_eq!(repeat_counts(&journal, "n3"), [1, 1, 1000]);
         journal.record(now, &n3, VERIFIED, Observation::Recovered);
-        journal.record(now, &n3, VERIFIED, Observation::DirectAck(1));
+        journal.record(now, &n3, VERIFIED, Observation::DirectAck);
         now += 2 * COALESCE_WINDOW;
-        journal.record(now, &n3, VERIFIED, Observation::DirectAck(1));
+        journal.record(now, &n3, VERIFIED, Observation::DirectAck);
         assert_eq!(repeat_counts(&journal, "n3"), [1, 1, 1000, 1, 1, 1]);
     }
 

@@ -83,6 +83,11 @@ impl RejectionReason {
         reasons.into_iter().find(|reason| reason.name() == name)
     }
 
+    /// Whether the sender uses a different encryption key or label.
+    pub(crate) const fn is_key_mismatch(self) -> bool {
+        matches!(self, Self::DecryptionFailed | Self::LabelMismatch)
+    }
+
     /// Classifies a stream error.
     pub(crate) const fn from_stream_error(error: &StreamError) -> Self {
         match error {

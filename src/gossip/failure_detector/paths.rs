@@ -137,6 +137,20 @@ impl PathTracker {
         path.is_some_and(|path| path.consecutive_indirect_acks >= INDIRECT_ACK_THRESHOLD)
     }
 
+    /// The members whose latest probe was acked only over TCP.
+    pub(crate) fn tcp_only_members(&self) -> impl Iterator<Item = &str> {
+        let paths = self.broken_paths.values();
+        let paths = paths.filter(|path| path.udp_state == UdpPathState::Blocked);
+        paths.map(|path| &*path.name)
+    }
+
+    /// The members that are reachable only through indirect probes.
+    pub(crate) fn indirect_only_members(&self) -> impl Iterator<Item = &str> {
+        let paths = self.broken_paths.iter();
+        let paths = paths.filter(|(addr, _)| self.is_indirect_only(**addr));
+        paths.map(|(_, path)| &*path.name)
+    }
+
     /// The directions in which direct UDP works between this node and an address.
     pub(crate) fn udp_connectivity(&self, addr: SocketAddr) -> UdpConnectivity {
         let path = self.broken_paths.get(&addr);

@@ -349,7 +349,6 @@ impl Prober {
             name: probe.name,
             addr: probe.addr,
             udp_path,
-            packet_bytes: probe.packet_bytes,
         });
         self.start_deferred_probe(cx, members);
     }

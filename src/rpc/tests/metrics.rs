@@ -58,3 +58,17 @@ fn metrics_page_has_types_and_lists_failed_members_first() {
         assert!(has_consecutive_lines, "{expected_lines:?} in {page}");
     }
 }
+
+#[test]
+fn lost_events_are_a_problem_for_five_minutes() {
+    let mut fixture = Fixture::new();
+    let now = fixture.now;
+    fixture.node.publish_events_lost(now, "web1".into(), 12);
+    for (minutes, expected_count) in [(4, 1), (2, 0)] {
+        fixture.advance_clock(Duration::from_secs(60 * minutes));
+        let node = &fixture.node;
+        let page = node.sessions().render_prometheus_metrics(node.cluster());
+        let sample = format!("serfling_problems{{kind=\"events-lost\"}} {expected_count}\n");
+        assert!(page.contains(&sample), "{page}");
+    }
+}

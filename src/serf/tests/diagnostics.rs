@@ -1,14 +1,13 @@
 //! Tests of the reports that a node returns to `serfling why`, the command that explains why a member failed.
 //!
-//! A *report* holds the node's recent observations about one member, the *subject*. A request without a subject gets
-//! a *summary*: the reports on the node itself and on all members with problems.
+//! A *report* holds the node's recent observations about one member, the *subject*.
 
 use super::*;
 use crate::gossip::diagnostics::journal::{Observation, TcpOutcome};
-use crate::why::{AgentState, PING_QUERY, Report, diagnose, encode_request};
+use crate::why::{PING_QUERY, Report, encode_request};
 
-/// Sends the query that `serfling why` sends about `subject`, and returns the payload of the local node's response.
-fn request_encoded_report(fixture: &mut Fixture, subject: &str) -> Option<Vec<u8>> {
+/// Sends the query that `serfling why` sends about `subject`, and returns the local node's report.
+fn request_report(fixture: &mut Fixture, subject: &str) -> Option<Report> {
     fixture.drain_outputs();
     let request = QueryRequest {
         name: PING_QUERY.to_owned(),
@@ -20,26 +19,9 @@ fn request_encoded_report(fixture: &mut Fixture, subject: &str) -> Option<Vec<u8
         .drain_outputs()
         .into_iter()
         .find_map(|output| match output {
-            Output::QueryResponse { payload, .. } => Some(payload.to_vec()),
+            Output::QueryResponse { payload, .. } => Report::decode("me", &payload),
             _ => None,
         })
-}
-
-fn request_report(fixture: &mut Fixture, subject: &str) -> Option<Report> {
-    Report::decode(
-        "me",
-        Some(subject),
-        &request_encoded_report(fixture, subject)?,
-    )
-    .pop()
-}
-
-/// Diagnoses `report`, and returns the symptom that `serfling why` would print first.
-fn latest_symptom(subject: &str, report: Report) -> String {
-    // No peer responds in these tests, so the node considers itself isolated. Reset the agent's state so that this
-    // does not mask the subject's symptom.
-    let agent = AgentState::default();
-    diagnose(subject, &[Report { agent, ..report }])[0].symptom_text()
 }
 
 #[test]
@@ -58,8 +40,6 @@ fn report_includes_membership_changes() {
     assert_eq!(record.observation, Observation::Failed(Some("n9".into())));
     assert!((3000..3100).contains(&record.last_age), "{record:?}");
     assert_eq!(report.failures.count, 1);
-    let expected = "the cause is unknown (reported by n9)";
-    assert_eq!(latest_symptom("n2", report), expected);
 
     let force_leave = Operation::ForceLeave {
         node: "n2".to_owned(),
@@ -67,29 +47,25 @@ fn report_includes_membership_changes() {
     };
     fixture.serf.start(fixture.now, force_leave);
     let report = request_report(&mut fixture, "n2").unwrap();
-    let expected = "the node was removed with force-leave on me";
-    assert_eq!(latest_symptom("n2", report), expected);
+    let mut observations = report.records.iter().map(|record| &record.observation);
+    assert!(observations.any(|observed| *observed == Observation::RemovedLocally));
 }
 
 #[test]
-fn summary_covers_local_node_failed_members_and_recent_problems() {
+fn failed_member_is_problem_until_removed() {
     let mut fixture = Fixture::new();
-    for (name, last_octet) in [("healthy", 2), ("degraded", 3), ("failed", 4)] {
-        fixture.add_member(name, last_octet);
-    }
-    fixture.receive_dead("failed");
-    let now = fixture.now;
-    let observation = Observation::PushPullFailed(TcpOutcome::ConnectFailed);
-    fixture
-        .gossip_mut()
-        .record_observation(now, "degraded", observation);
-    let summary = Report::decode(
-        "me",
-        None,
-        &request_encoded_report(&mut fixture, "").unwrap(),
-    );
-    let subjects: Vec<&str> = summary.iter().map(|report| &*report.subject).collect();
-    assert_eq!(subjects, ["me", "failed", "degraded"]);
+    fixture.add_member("n2", 2);
+    fixture.add_member("n9", 9);
+    assert_eq!(fixture.serf.problems(fixture.now), []);
+    fixture.receive_dead("n2");
+    let problems = fixture.serf.problems(fixture.now);
+    assert_eq!(problems[0].text, "Failed: n2");
+    let force_leave = Operation::ForceLeave {
+        node: "n2".to_owned(),
+        prune: false,
+    };
+    fixture.serf.start(fixture.now, force_leave);
+    assert_eq!(fixture.serf.problems(fixture.now), []);
 }
 
 #[test]

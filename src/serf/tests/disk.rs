@@ -25,6 +25,8 @@ fn tags_change_only_if_valid_and_written() {
     let error = "read-only".to_owned();
     let rejection = OperationOutcome::Done(Err(ClusterError::TagsNotWritten(error)));
     assert_eq!(fixture.drain_outcome(operation_id), Some(rejection));
+    let problems = fixture.serf.problems(fixture.now);
+    assert_eq!(problems[0].text, "Cannot write the tags file (read-only)");
     let operation_id = start_setting(&mut fixture, tags.clone());
     assert!(fixture.serf.poll_file_command().is_some());
     fixture.serf.handle_file_written(fixture.now, Ok(()));
@@ -33,6 +35,7 @@ fn tags_change_only_if_valid_and_written() {
         Some(OperationOutcome::Done(Ok(())))
     );
     assert_eq!(fixture.serf.local_member().tags, tags);
+    assert_eq!(fixture.serf.problems(fixture.now), []);
     // Oversized tags are not written.
     assert_eq!(fixture.serf.poll_file_command(), None);
     let oversized_tags: Tags = [("long", "x".repeat(600))].into_iter().collect();

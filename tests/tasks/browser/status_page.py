@@ -278,6 +278,7 @@ def test_large_cluster(browser, directory):
     browser.open(agent.base + "/ui/")
     wait_for("all members are shown", lambda: len(names(browser)) == 302)
     assert "owned" not in browser.run("return document.title")
+    assert re.fullmatch(r"Responding over TCP but not UDP: <img.*Allow UDP\.", text(browser, "#problems")), text(browser, "#problems")
     statuses = browser.run("return [...document.querySelectorAll('#rows tr')].map(row => row.className)")
     assert statuses[:6] == ["failed", "failed", "missing", "missing", "suspected", "alive"] and statuses[-2:] == ["left"] * 2
     assert re.search(r"for 1 d 6 h, since \d+ \w{3} \d\d:\d\d", text(browser, "#gone")), "times of other days have a date"

@@ -1,0 +1,105 @@
+//! The agent's one definition of health: the list of problems that it currently observes.
+//!
+//! A problem is a direct observation of this node, never an inference or another member's opinion. The list has at most
+//! one entry per [`ProblemKind`], so its size does not depend on the cluster. It is served as the `problems` section of
+//! `stats`, from which the status page, `top` and `why` read it, and as the metric `serfling_problems`.
+
+use std::fmt;
+
+/// How long an occurrence, such as a lost event, is listed as a problem. This covers several Prometheus scrapes.
+#[cfg(any(feature = "reactor", feature = "serf"))]
+pub(crate) const PROBLEM_RETENTION: std::time::Duration = std::time::Duration::from_secs(5 * 60);
+/// Separates a problem's text from its advice in `stats`.
+pub(crate) const PROBLEM_HINT_SEPARATOR: &str = " Hint: ";
+
+/// The kinds of problems, in the alphabetical order of their identifiers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum ProblemKind {
+    /// The handler queue recently overflowed.
+    EventsDropped,
+    /// This node recently skipped user events that no member had anymore.
+    EventsLost,
+    /// Members respond to indirect probes, but not to direct ones.
+    IndirectOnly,
+    /// Gossip traffic with a different encryption key or label was recently rejected.
+    KeyMismatch,
+    /// Members have failed.
+    MemberFailed,
+    /// A reload changed options that take effect only after a restart.
+    RestartRequired,
+    /// Members respond to probes over TCP, but not over UDP.
+    TcpOnly,
+    /// The latest write of the snapshot, keyring or tags file failed.
+    WriteFailed,
+}
+
+impl ProblemKind {
+    /// All kinds, in order.
+    pub const ALL: [Self; 8] = [
+        Self::EventsDropped,
+        Self::EventsLost,
+        Self::IndirectOnly,
+        Self::KeyMismatch,
+        Self::MemberFailed,
+        Self::RestartRequired,
+        Self::TcpOnly,
+        Self::WriteFailed,
+    ];
+
+    /// The key in `stats`, and the value of the `kind` label in metrics.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::EventsDropped => "events-dropped",
+            Self::EventsLost => "events-lost",
+            Self::IndirectOnly => "indirect-only",
+            Self::KeyMismatch => "key-mismatch",
+            Self::MemberFailed => "member-failed",
+            Self::RestartRequired => "restart-required",
+            Self::TcpOnly => "tcp-only",
+            Self::WriteFailed => "write-failed",
+        }
+    }
+
+    /// What the operator should do next.
+    const fn advice(self) -> &'static str {
+        match self {
+            Self::EventsDropped => "Make the handlers faster, or send fewer events.",
+            Self::EventsLost => {
+                "Resend what matters. To cover longer outages, raise event_history_bytes."
+            }
+            Self::IndirectOnly => {
+                "Check the routes and firewalls between this node and these members."
+            }
+            Self::KeyMismatch => "Compare encrypt_key, the keyring and gossip_label on both sides.",
+            Self::MemberFailed => {
+                "Run `serfling why NODE` for details, or `serfling force-leave NODE` if a node is gone for good."
+            }
+            Self::RestartRequired => "Restart the agent. Until then, it runs with the old values.",
+            Self::TcpOnly => {
+                "Check that firewalls allow UDP on the gossip port, in both directions."
+            }
+            Self::WriteFailed => {
+                "Check the free space and the permissions of the file's directory."
+            }
+        }
+    }
+}
+
+/// A current problem. It is displayed as its text, followed by advice.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Problem {
+    /// What kind of problem this is.
+    pub kind: ProblemKind,
+    /// Number of members, addresses, files or options that have the problem; 1 for lost and dropped events.
+    pub count: usize,
+    /// The observation, as a sentence without the period. Names come last, because `top` truncates the line.
+    pub text: String,
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let advice = self.kind.advice();
+        write!(f, "{}.{PROBLEM_HINT_SEPARATOR}{advice}", self.text)
+    }
+}

@@ -1,0 +1,97 @@
+//! Lists the [`Problem`]s that the Serf and gossip layers observe.
+//!
+//! This module keeps no state. Each problem is read from the component that owns the fact, so it disappears with the
+//! fact.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use super::{Serf, diagnostics};
+use crate::gossip::diagnostics::rejections::RejectionEntry;
+use crate::model::{MemberStatus, PROBLEM_RETENTION, Problem, ProblemKind};
+use crate::why::format_names;
+
+/// Returns the problem `"{label} {subjects}"`, or `None` if there are no subjects.
+fn problem<'a>(
+    kind: ProblemKind,
+    label: &str,
+    subjects: impl Iterator<Item = &'a str>,
+) -> Option<Problem> {
+    let subjects = Vec::from_iter(BTreeSet::from_iter(subjects));
+    (!subjects.is_empty()).then(|| Problem {
+        kind,
+        count: subjects.len(),
+        text: format!("{label} {}", format_names(&subjects)),
+    })
+}
+
+impl Serf {
+    pub(super) fn current_problems(&self, now: Instant) -> Vec<Problem> {
+        let gossip = &self.cx.gossip;
+        let problems = [
+            self.failed_members(),
+            problem(
+                ProblemKind::TcpOnly,
+                "Responding over TCP but not UDP:",
+                gossip.tcp_only_members(),
+            ),
+            problem(
+                ProblemKind::IndirectOnly,
+                "Responding only through other members:",
+                gossip.indirect_only_members(),
+            ),
+            self.key_mismatches(now),
+            self.write_failures(),
+        ];
+        problems.into_iter().flatten().collect()
+    }
+
+    fn failed_members(&self) -> Option<Problem> {
+        let members = &self.members.list;
+        // Spare a healthy cluster the scan, because `stats` is polled.
+        if members.failed_count == 0 {
+            return None;
+        }
+        let names = || (members.iter_with_status(MemberStatus::Failed)).map(|member| &*member.name);
+        let mut problem = problem(ProblemKind::MemberFailed, "Failed:", names())?;
+        if problem.count == 1
+            && let Some(reason) = diagnostics::describe_failure(&self.cx, members, names().next()?)
+        {
+            problem.text += &format!(" ({reason})");
+        }
+        Some(problem)
+    }
+
+    /// Lists the recent sources of undecryptable traffic, except those from which a member has joined since.
+    fn key_mismatches(&self, now: Instant) -> Option<Problem> {
+        let members = &self.members.list;
+        let is_resolved = |rejection: &RejectionEntry| {
+            (members.iter_with_status(MemberStatus::Alive))
+                .filter(|member| member.addr == rejection.source)
+                .filter_map(|member| members.last_status_change(&member.name))
+                .any(|change| change.at > rejection.last_at)
+        };
+        let sources: Vec<String> = (self.cx.gossip.rejections().iter())
+            .filter(|rejection| rejection.reason.is_key_mismatch())
+            .filter(|rejection| now < rejection.last_at + PROBLEM_RETENTION)
+            .filter(|rejection| !is_resolved(rejection))
+            .map(|rejection| rejection.source.to_string())
+            .collect();
+        problem(
+            ProblemKind::KeyMismatch,
+            "Rejected traffic with a different encryption key or label from",
+            sources.iter().map(String::as_str),
+        )
+    }
+
+    fn write_failures(&self) -> Option<Problem> {
+        let failures: Vec<String> = (self.file_writes.errors())
+            .map(|(file, error)| format!("the {file} file ({error})"))
+            .collect();
+        (!failures.is_empty()).then(|| Problem {
+            kind: ProblemKind::WriteFailed,
+            count: failures.len(),
+            text: format!("Cannot write {}", failures.join(" and ")),
+        })
+    }
+}
