@@ -81,16 +81,20 @@ impl HttpServer {
             Endpoint::EventStream => {
                 let replay = parameters.flag("replay")?;
                 let next_event_seq = match head.headers.get("last-event-id") {
-                    Some(last_event_id) => self.event_log.resume_seq_after(last_event_id),
-                    None if replay => self.event_log.oldest_seq(),
-                    None => self.event_log.next_seq(),
+                    Some(last_event_id) => self.event_history.resume_seq_after(last_event_id),
+                    None if replay => self.event_history.oldest_seq(),
+                    None => self.event_history.next_seq(),
                 };
                 let filters = parse_event_filters(parameters)?;
                 let close_when_idle = parameters.flag("once")?;
                 self.open_stream(
                     sessions,
                     id,
-                    EventStream::new(filters, next_event_seq, close_when_idle),
+                    EventStream {
+                        filters,
+                        next_event_seq,
+                        close_when_idle,
+                    },
                 );
                 return Ok(None);
             }

@@ -1,9 +1,11 @@
 //! Retained history: recent events for event streams, and past statistics for the charts on the status page.
 //!
-//! Each event is formatted once and stored in a size-limited log. A stream is a cursor into that log, and data is
-//! copied only when the client is ready for it. A stalled client therefore needs no growing queue, and a client that
-//! reconnects resumes where it left off. If events were evicted before a client saw them, a `gap` event reports how
-//! many it missed.
+//! Each event is formatted once and stored in a ring buffer, whose size counts against the memory budget for clients.
+//! A stream is a cursor into that buffer, so a client that reconnects resumes where it left off. If events were evicted
+//! before a client saw them, a `gap` event reports how many it missed.
+//!
+//! The events are not kept in the record log of the RPC clients, which holds a different encoding, and holds a record
+//! only until the current subscribers have received it.
 //!
 //! Statistics are kept as a fixed number of samples that span the server's entire uptime. Older samples are
 //! progressively thinned out, so both the last hour and the last year are covered. Samples are taken only when the
@@ -18,15 +20,15 @@ use serde_json::{Value, json};
 use super::view::{LossyStr, MemberView, with_payload};
 use crate::cluster::Cluster;
 use crate::model::{Event, EventFilter, MemberEvent, StatValue};
-use crate::sessions::Sessions;
+use crate::sessions::{Connections, Sessions};
 
 /// The topic of a report of lost user events. It has no event name, because the names of those events are unknown.
-pub(super) const LOST_EVENTS_TOPIC: EventFilter = EventFilter::User(None);
-/// Maximum total size of the stored events, in bytes.
-const EVENT_LOG_BYTES_MAX: usize = 1024 * 1024;
+const LOST_EVENTS_TOPIC: EventFilter = EventFilter::User(None);
+/// Maximum total size of the stored events, in bytes, however large the memory budget is.
+const HISTORY_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum number of members per logged event. A larger member event, as when a whole cluster joins, is split.
 const MEMBERS_PER_EVENT_MAX: usize = 16;
-/// Maximum number of filter comparisons in one read of the log, which bounds the time spent on a stream that matches
+/// Maximum number of filter comparisons in one read of the history, which bounds the time spent on a stream that matches
 /// few events.
 const COMPARISONS_PER_READ_MAX: usize = 8 * 1024;
 
@@ -41,24 +43,37 @@ struct LoggedEvent {
     encoded: Box<[u8]>,
 }
 
-/// A size-limited log of recent events, numbered from 1 and encoded as server-sent events.
+impl LoggedEvent {
+    fn memory_bytes(&self) -> usize {
+        let name_len = match &self.topic {
+            EventFilter::User(Some(name)) | EventFilter::Query(Some(name)) => name.len(),
+            _ => 0,
+        };
+        size_of::<Self>() + name_len + self.encoded.len()
+    }
+}
+
+/// A ring buffer of recent events, numbered from 1 and encoded as server-sent events.
 #[derive(Debug)]
-pub(super) struct SseEventLog {
+pub(super) struct EventHistory {
     /// Distinguishes this run's event IDs from those of earlier runs.
     run_id: u32,
     events: VecDeque<LoggedEvent>,
     /// Sequence number of the oldest stored event.
     first_seq: u64,
     total_bytes: usize,
+    /// The value of `total_bytes` that the memory budget was last charged for.
+    accounted_bytes: usize,
 }
 
-impl SseEventLog {
+impl EventHistory {
     pub(super) const fn new(run_id: u32) -> Self {
         Self {
             run_id,
             events: VecDeque::new(),
             first_seq: 1,
             total_bytes: 0,
+            accounted_bytes: 0,
         }
     }
 
@@ -120,21 +135,31 @@ impl SseEventLog {
         self.push(LOST_EVENTS_TOPIC, "events-lost", &event_json);
     }
 
-    /// Appends an event with the next ID, then evicts the oldest events until the log fits its size limit.
+    /// Appends an event with the next ID.
     fn push(&mut self, topic: EventFilter, event_type: &str, event: &impl Serialize) {
         let mut encoded = Vec::new();
         // Writing to a `Vec` cannot fail.
         let _ = writeln!(encoded, "id: {}-{}", self.run_id, self.next_seq());
         push_sse_event(&mut encoded, event_type, event);
-        self.total_bytes += encoded.len();
         let encoded = encoded.into_boxed_slice();
-        self.events.push_back(LoggedEvent { topic, encoded });
-        while self.total_bytes > EVENT_LOG_BYTES_MAX
+        let logged_event = LoggedEvent { topic, encoded };
+        self.total_bytes += logged_event.memory_bytes();
+        self.events.push_back(logged_event);
+    }
+
+    /// Evicts the oldest events until the history fits in a quarter of the memory budget for clients, and charges the
+    /// budget for the rest. Call this after adding an event. The newest event is kept whatever its size.
+    pub(super) fn enforce_limit(&mut self, connections: &mut Connections) {
+        let bytes_max = HISTORY_BYTES_MAX.min(connections.memory_bytes_max() / 4);
+        while self.total_bytes > bytes_max
+            && self.events.len() > 1
             && let Some(oldest) = self.events.pop_front()
         {
-            self.total_bytes -= oldest.encoded.len();
+            self.total_bytes -= oldest.memory_bytes();
             self.first_seq += 1;
         }
+        connections.account_external_bytes(self.accounted_bytes, self.total_bytes);
+        self.accounted_bytes = self.total_bytes;
     }
 
     /// Returns the sequence number at which to resume after the event whose ID (`RUN-SEQ`) a client sent as
@@ -148,18 +173,6 @@ impl SseEventLog {
         seq.map_or(UNKNOWN_SEQ, |seq| {
             seq.saturating_add(1).min(self.next_seq())
         })
-    }
-
-    /// Returns the topics of the events from `start_seq` onward.
-    pub(super) fn topics_from(&self, start_seq: u64) -> impl Iterator<Item = &EventFilter> {
-        self.iter_from(start_seq)
-            .map(|logged_event| &logged_event.topic)
-    }
-
-    fn iter_from(&self, start_seq: u64) -> impl Iterator<Item = &LoggedEvent> {
-        let skip_count =
-            usize::try_from(start_seq.saturating_sub(self.first_seq)).unwrap_or(usize::MAX);
-        self.events.iter().skip(skip_count)
     }
 
     /// Appends the events from `start_seq` onward that match any of `filters`, until `out` reaches `target_len`
@@ -177,7 +190,8 @@ impl SseEventLog {
             let missed_count = (start_seq != UNKNOWN_SEQ).then(|| cursor - start_seq);
             push_sse_event(out, "gap", &json!({ "Missed": missed_count }));
         }
-        for logged_event in self.iter_from(cursor) {
+        let skip_count = usize::try_from(cursor - self.first_seq).unwrap_or(usize::MAX);
+        for logged_event in self.events.iter().skip(skip_count) {
             if out.len() >= target_len || comparison_count >= COMPARISONS_PER_READ_MAX {
                 break;
             }

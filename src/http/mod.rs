@@ -29,7 +29,7 @@ mod router;
 mod streams;
 mod view;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Instant;
 
 use log::debug;
@@ -37,13 +37,13 @@ use serde_json::json;
 
 use self::blocking::{BlockingQueryParams, ListVersion, ParkedRequests};
 use self::dispatch::operation_response;
-use self::history::{SseEventLog, StatsHistory, push_sse_event};
+use self::history::{EventHistory, StatsHistory, push_sse_event};
 use self::lists::MemberListResponse;
 use self::queries::QueryReplyCollector;
 use self::request::{ParseProgress, RequestHead, RequestParser};
 use self::response::{Response, ResponseOptions, push_stream_head};
 use self::router::{Endpoint, Route, resolve_route};
-use self::streams::{EventStream, EventStreams};
+use self::streams::EventStream;
 use crate::cluster::{Cluster, Output};
 use crate::model::{Event, InvalidField, InvalidValue};
 use crate::sessions::{CHEAP_REQUEST_BYTES_MAX, PauseReason, SessionId, Sessions};
@@ -121,10 +121,11 @@ struct HttpSession {
 pub struct HttpServer {
     config: Config,
     started_at: Instant,
-    event_log: SseEventLog,
+    event_history: EventHistory,
     stats_history: StatsHistory,
     http_sessions: HashMap<SessionId, HttpSession>,
-    streams: EventStreams,
+    /// The event streams that have caught up, and wait for the next event.
+    idle_streams: BTreeSet<SessionId>,
     parked_requests: ParkedRequests,
 }
 
@@ -143,12 +144,12 @@ impl HttpServer {
             }
         }
         Ok(Self {
-            event_log: SseEventLog::new(config.run_id),
+            event_history: EventHistory::new(config.run_id),
             stats_history: StatsHistory::default(),
             config,
             started_at: now,
             http_sessions: HashMap::new(),
-            streams: EventStreams::default(),
+            idle_streams: BTreeSet::new(),
             parked_requests: ParkedRequests::default(),
         })
     }
@@ -165,9 +166,9 @@ impl HttpServer {
     pub(crate) fn send_stream_batch(&mut self, sessions: &mut Sessions, id: SessionId) {
         if let Some(http_session) = self.http_sessions.get_mut(&id)
             && let ActiveResponse::Stream(stream) = &mut http_session.active_response
+            && stream.send_next_batch(&self.event_history, &mut sessions.connections, id)
         {
-            self.streams
-                .send_next_batch(&self.event_log, sessions, id, stream);
+            self.idle_streams.insert(id);
         }
     }
 
@@ -180,13 +181,12 @@ impl HttpServer {
     /// Removes the state of a disconnected client.
     pub fn handle_disconnect(&mut self, sessions: &mut Sessions, id: SessionId) {
         self.parked_requests.remove(id);
+        self.idle_streams.remove(&id);
         let http_session = self.http_sessions.remove(&id);
-        match http_session.map(|http_session| http_session.active_response) {
-            Some(ActiveResponse::Query(reply_collector)) => {
-                reply_collector.release_memory(&mut sessions.connections)
-            }
-            Some(ActiveResponse::Stream(_)) => self.streams.close(id),
-            Some(ActiveResponse::Idle | ActiveResponse::List(_)) | None => {}
+        if let Some(ActiveResponse::Query(reply_collector)) =
+            http_session.map(|http_session| http_session.active_response)
+        {
+            reply_collector.release_memory(&mut sessions.connections);
         }
         // Release the capacity left over from a large number of clients.
         if self.http_sessions.is_empty() {
@@ -213,25 +213,41 @@ impl HttpServer {
         self.parked_requests.poll_timeout()
     }
 
-    /// Appends a cluster event to the event log, from which the event streams read it.
-    pub fn handle_event(&mut self, now: Instant, event: &Event) {
-        self.event_log.add(self.uptime_secs(now), event);
+    /// Appends a cluster event to the history, from which the event streams read it.
+    pub fn handle_event(&mut self, now: Instant, sessions: &mut Sessions, event: &Event) {
+        self.event_history.add(self.uptime_secs(now), event);
+        self.handle_history_grown(sessions);
     }
 
     /// Records that this node never received `count` user events from `sender`. Every stream of user events receives
     /// the report.
-    pub(crate) fn handle_events_lost(&mut self, now: Instant, sender: &str, count: u64) {
-        self.event_log
+    pub(crate) fn handle_events_lost(
+        &mut self,
+        now: Instant,
+        sessions: &mut Sessions,
+        sender: &str,
+        count: u64,
+    ) {
+        self.event_history
             .add_events_lost(self.uptime_secs(now), sender, count);
+        self.handle_history_grown(sessions);
     }
 
-    /// Whether new events or membership changes are waiting to be passed on to streams or blocking queries.
+    /// Trims the history, and schedules the idle streams. Further events find no idle streams until those have run, so
+    /// a burst of events schedules each stream once.
+    fn handle_history_grown(&mut self, sessions: &mut Sessions) {
+        self.event_history.enforce_limit(&mut sessions.connections);
+        for id in std::mem::take(&mut self.idle_streams) {
+            sessions.connections.set_has_more_output(id, true);
+        }
+    }
+
+    /// Whether membership changes are waiting to be passed on to blocking queries.
     pub(crate) fn has_updates<C: Cluster>(&self, cluster: &C) -> bool {
-        self.streams.has_new_events(&self.event_log)
-            || self.parked_requests.has_updates(cluster.members_version())
+        self.parked_requests.has_updates(cluster.members_version())
     }
 
-    /// Schedules the clients affected by events or membership changes since the last call. Call this once per event
+    /// Schedules the blocking queries affected by membership changes since the last call. Call this once per event
     /// loop iteration.
     pub(crate) fn wake_clients<C: Cluster>(
         &mut self,
@@ -243,18 +259,6 @@ impl HttpServer {
         if self.parked_requests.has_updates(members_version) {
             self.parked_requests
                 .wake(now, &mut sessions.connections, members_version);
-        }
-        if !self.streams.has_new_events(&self.event_log) {
-            return;
-        }
-        let (resume_seq, matching_clients) = self.streams.match_new_events(&self.event_log);
-        for id in matching_clients {
-            if let Some(http_session) = self.http_sessions.get_mut(&id)
-                && let ActiveResponse::Stream(stream) = &mut http_session.active_response
-                && stream.wake_if_idle(resume_seq)
-            {
-                sessions.connections.set_has_more_output(id, true);
-            }
         }
     }
 
@@ -446,7 +450,6 @@ impl HttpServer {
         let Some(http_session) = self.http_sessions.get_mut(&id) else {
             return;
         };
-        self.streams.open(&self.event_log, id, &stream);
         http_session.active_response = ActiveResponse::Stream(stream);
         let connections = &mut sessions.connections;
         connections.pause(id, PauseReason::EventStream, SSE_HEARTBEAT);

@@ -333,7 +333,7 @@ impl<C: Cluster> Node<C> {
         self.rpc.publish_event(&mut self.sessions, &event);
         #[cfg(feature = "http")]
         if let Some(http) = &mut self.http {
-            http.handle_event(now, &event);
+            http.handle_event(now, &mut self.sessions, &event);
         }
         if self.forwards_cluster_events {
             self.push_event(NodeEvent::Event(event));
@@ -363,7 +363,7 @@ impl<C: Cluster> Node<C> {
             .publish_events_lost(&mut self.sessions, &sender, count);
         #[cfg(feature = "http")]
         if let Some(http) = &mut self.http {
-            http.handle_events_lost(now, &sender, count);
+            http.handle_events_lost(now, &mut self.sessions, &sender, count);
         }
         self.push_event(NodeEvent::Output(Output::EventsLost { sender, count }));
     }

@@ -29,13 +29,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+#[cfg(feature = "http")]
+pub(crate) use self::connections::PauseReason;
 pub(crate) use self::connections::{AuthState, ExpectedFrame, RequestId, RequestKey};
 pub use self::connections::{
     ClientAddr, Connections, FAILED_AUTHS_MAX, FlushAction, GatherBuffer, OUTBOX_HIGH_WATER_BYTES,
     Service, SessionId,
 };
-#[cfg(feature = "http")]
-pub(crate) use self::connections::{PauseReason, SharedResponsePart};
 use self::member_lists::MemberLists;
 #[cfg(feature = "http")]
 pub(crate) use self::metrics::{MetricKind, MetricValue, MetricsFormat};
@@ -43,8 +43,7 @@ use self::requests::PendingOperation;
 pub(crate) use self::requests::{AuthOutcome, CHEAP_REQUEST_BYTES_MAX, ResponseBodyKind};
 pub(crate) use self::stats::STATS_SECTIONS;
 pub use self::stats::{AppStats, ProcessStatsFn};
-use self::subscriptions::ClientQueryTable;
-pub(crate) use self::subscriptions::Subscriptions;
+use self::subscriptions::{ClientQueryTable, Subscriptions};
 use crate::model::{
     InvalidField, OperationId, check_auth_token, check_capacity, check_nonzero_duration,
 };

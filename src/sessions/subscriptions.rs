@@ -41,8 +41,6 @@ struct ClientStreams {
 
 // The wildcard topics. They are statics so that lookups can borrow them alongside the topics of an event.
 static ALL_EVENTS: EventFilter = EventFilter::All;
-#[cfg(feature = "http")]
-static ALL_USER_EVENTS: EventFilter = EventFilter::User(None);
 static ALL_QUERIES: EventFilter = EventFilter::Query(None);
 
 /// An index from events to the streams that match them.
@@ -61,12 +59,6 @@ impl Subscriptions {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.streams_by_topic.is_empty()
-    }
-
-    /// Returns the clients that have streams.
-    #[cfg(feature = "http")]
-    pub(crate) fn clients(&self) -> impl Iterator<Item = SessionId> {
-        self.clients.keys().copied()
     }
 
     /// Number of a client's streams.
@@ -136,30 +128,6 @@ impl Subscriptions {
                 }
             }
         }
-    }
-
-    /// Returns the streams that match any of `topics`, without duplicates. An event's topic is the narrowest filter
-    /// that matches it.
-    #[cfg(feature = "http")]
-    pub(crate) fn find_by_topics<'a>(
-        &self,
-        topics: impl IntoIterator<Item = &'a EventFilter>,
-    ) -> Vec<RequestId> {
-        let filters = topics.into_iter().flat_map(|topic| {
-            let wildcard = match topic {
-                EventFilter::User(_) => &ALL_USER_EVENTS,
-                EventFilter::Query(_) => &ALL_QUERIES,
-                other => other,
-            };
-            [topic, wildcard, &ALL_EVENTS]
-        });
-        let filters: HashSet<&EventFilter> = filters.collect();
-        let streams = filters.into_iter();
-        let streams = streams.filter_map(|filter| self.streams_by_topic.get(filter));
-        let mut matching_streams: Vec<_> = streams.flat_map(BTreeMap::values).copied().collect();
-        matching_streams.sort_unstable();
-        matching_streams.dedup();
-        matching_streams
     }
 
     /// Returns the streams that subscribe to any or all user events, without duplicates.

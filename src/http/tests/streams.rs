@@ -86,7 +86,7 @@ fn once_stream_closes_after_catching_up() {
 fn stalled_stream_stays_small_and_reports_gap() {
     let mut fixture = Fixture::new();
     let id = fixture.start_request("GET /v1/event/stream", "", "");
-    // Enough events to overflow the 1 MiB event log while the client is not reading.
+    // Enough events to overflow the 1 MiB history while the client is not reading.
     let event_count = 5000;
     for _ in 0..event_count {
         fire_event(&mut fixture, "e", 400);
@@ -139,41 +139,37 @@ fn unknown_filter_is_rejected_with_list_of_valid_filters() {
 }
 
 #[test]
-fn streams_wake_only_for_matching_events_and_share_batches() {
+fn history_is_limited_by_and_charged_to_memory_budget() {
+    let history_bytes_max = 64 * 1024;
+    let mut fixture = Fixture::with_config(rpc::Config {
+        memory_bytes_max: 4 * history_bytes_max,
+        outbox_bytes_max: 2 * history_bytes_max,
+        ..rpc::Config::default()
+    });
+    for _ in 0..500 {
+        fire_event(&mut fixture, "e", 400);
+    }
+    let used_bytes = fixture.node.sessions().rpc_stats().memory_bytes as usize;
+    let expected_range = history_bytes_max / 2..=history_bytes_max;
+    assert!(expected_range.contains(&used_bytes), "{used_bytes}");
+    let id = fixture.start_request("GET /v1/event/stream?replay&once", "", "");
+    let replayed_bytes = fixture.drain_output(id).len();
+    assert!(expected_range.contains(&replayed_bytes), "{replayed_bytes}");
+}
+
+#[test]
+fn filtered_stream_receives_only_matching_events() {
     let mut fixture = Fixture::new();
-    let mut open_streams = |filter: &str| {
-        let ids = [0; 50]
-            .map(|_| fixture.start_request(&format!("GET /v1/event/stream?{filter}"), "", ""));
-        for id in ids {
-            fixture.drain_output(id);
-        }
-        ids
-    };
-    let (rare_event_streams, all_event_streams) =
-        (open_streams("event=user:rare"), open_streams("event=user"));
-    let ready_count = |fixture: &Fixture| fixture.node.connections().ready_count();
+    let [rare_id, all_id] = ["user:rare", "user"].map(|filter| {
+        let id = fixture.start_request(&format!("GET /v1/event/stream?event={filter}"), "", "");
+        fixture.drain_output(id);
+        id
+    });
     for _ in 0..20 {
         fire_event(&mut fixture, "e", 400);
-        assert_eq!(
-            ready_count(&fixture),
-            0,
-            "streams are not woken until the next iteration"
-        );
     }
-    fixture.node.handle_deferred_requests(fixture.now);
-    assert_eq!(ready_count(&fixture), 0);
-    for (rare_id, all_id) in rare_event_streams.into_iter().zip(all_event_streams) {
-        assert_eq!(fixture.node.connections().sendable_bytes(rare_id), 0);
-        assert!(fixture.node.connections().sendable_bytes(all_id) > 8 * 1024);
-    }
-    // All streams share the same batch.
-    fixture.node.handle_timeout(fixture.now);
-    let used_bytes = fixture.node.sessions().rpc_stats().memory_bytes;
-    assert!(used_bytes < 40 * 1024, "{used_bytes}");
-    assert_eq!(
-        event_names(&fixture.drain_output(all_event_streams[0])).len(),
-        20
-    );
+    assert_eq!(fixture.drain_output(rare_id), "");
+    assert_eq!(event_names(&fixture.drain_output(all_id)).len(), 20);
 
     // A stream sees no gap when only events that it does not match are evicted.
     for _ in 0..5000 {
@@ -181,10 +177,7 @@ fn streams_wake_only_for_matching_events_and_share_batches() {
         fixture.node.handle_deferred_requests(fixture.now);
     }
     fire_event(&mut fixture, "rare", 1);
-    assert_eq!(
-        event_names(&fixture.drain_output(rare_event_streams[0])),
-        ["rare"]
-    );
+    assert_eq!(event_names(&fixture.drain_output(rare_id)), ["rare"]);
 }
 
 #[test]
