@@ -8,8 +8,8 @@
 //! [started](Cluster::start) under an [`OperationId`] and later completes, possibly immediately, with an
 //! [`Output::Completed`].
 //!
-//! `serf::Serf` is the standard implementation. To write a custom backend, start with a [`MemberTable`] and see
-//! `examples/embed/custom_backend.rs`.
+//! `serf::Serf` is the standard implementation. `api::backend` implements the trait for custom backends, on top of a
+//! [`MemberTable`].
 
 mod filter;
 mod member_table;
@@ -98,7 +98,7 @@ pub enum Output {
     ///
     /// This is reported once by a node that has seeds (configured addresses to join) or knows other nodes from its
     /// snapshot. If there is a name conflict, it is reported after the members have voted, and never on the node that
-    /// [loses the vote](Self::NameConflictLost). A seed that refers to the node itself does not count.
+    /// [loses the vote](Self::NameConflictLost). A node whose seeds all refer to itself reports its own name.
     SeedReached {
         /// The seed as configured, or the name of a member that was in the snapshot or contacted this node first.
         seed: NodeName,
@@ -131,10 +131,7 @@ pub enum Output {
 /// After any call that takes `&mut self` and a time, call [`poll_output`](Self::poll_output),
 /// [`poll_network`](Self::poll_network) and [`poll_timeout`](Self::poll_timeout) again. Spurious polls are harmless.
 ///
-/// A panic in any method terminates the server's thread, after which calls through a `Handle` return errors.
-///
-/// Override the provided methods only if the backend has timers, a network, coordinates or counters. See
-/// `examples/embed/custom_backend.rs` for a minimal backend.
+/// The provided methods suit a backend without timers, a network, coordinates or counters.
 #[expect(
     unused_variables,
     reason = "the provided methods ignore their arguments"
@@ -183,7 +180,7 @@ pub trait Cluster {
         coalesce: bool,
     ) -> Result<(), ClusterError>;
 
-    /// Whether another user event can be submitted now. While this is false, RPC clients and `Handle::user_event`
+    /// Whether another user event can be submitted now. While this is false, RPC clients and `Node::broadcast`
     /// wait (backpressure).
     ///
     /// If the limit is a rate limit, [`poll_timeout`](Self::poll_timeout) must return the time at which the next

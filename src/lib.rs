@@ -1,69 +1,62 @@
-//! Cluster membership, failure detection, and cluster-wide events and queries, compatible with [HashiCorp
-//! Serf](https://github.com/hashicorp/serf). A node runs on a single thread, without an async runtime.
+//! Cluster membership, failure detection, and cluster-wide events and queries, without a broker. Nodes are compatible with
+//! [HashiCorp Serf](https://github.com/hashicorp/serf), and work with any async runtime or with none.
 //!
 //! ```no_run
-//! use serfling::node::{NodeEvent, Server};
-//! use serfling::serf::SerfConfig;
+//! use serfling::{Config, Event, Node};
 //!
-//! let mut config = SerfConfig::new("web-1", "0.0.0.0:7946".parse()?);
-//! config.gossip.seeds = vec!["10.0.0.1".into()];
-//! let mut server = Server::serf(config, Default::default())?;
-//! server.enable_events();
-//! while !server.is_stopped() {
-//!     server.turn(None)?;
-//!     while let Some(event) = server.poll_event() {
-//!         println!("{event:?}");
+//! #[tokio::main(flavor = "current_thread")]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let config = Config::new("web-1").seeds(["cache.internal"]).tag("role", "web");
+//!     let (node, mut events) = Node::start(config)?;
+//!     node.joined().await?;
+//!     for member in node.members().alive() {
+//!         println!("{} is at {}", member.name(), member.socket_addr());
 //!     }
+//!
+//!     node.broadcast("invalidate", "user:42").await?;
+//!     while let Some(event) = events.next().await {
+//!         match event {
+//!             Event::User(event) if event.name() == "quit" => break,
+//!             Event::User(event) => println!("{} from {:?}", event.name(), event.sender()),
+//!             Event::Query(query) => _ = query.respond("pong"),
+//!             Event::Lost(lost) => println!("{lost}"),
+//!             _ => {}
+//!         }
+//!     }
+//!     Ok(node.leave().await?)
 //! }
-//! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! | To | Use | Features |
+//! The default features build the complete agent, so an application should select only what it needs:
+//!
+//! ```toml
+//! [dependencies]
+//! serfling = { version = "0.1", default-features = false, features = ["node"] }
+//!
+//! [dev-dependencies]
+//! serfling = { version = "0.1", default-features = false, features = ["test-util"] }
+//! ```
+//!
+//! Start with [`Config`] and [`Node`], or read the [guide](guide). Without an async runtime, replace each `.await` with
+//! `.wait()`.
+//!
+//! | To | Use | Feature |
 //! |---|---|---|
+//! | Run a node on its own thread | [`Node::start`] | `node` |
+//! | Run a node in your own event loop | [`Node::new`] and [`Driver`] | `node` |
+//! | Test with virtual time and partitions | `test::Network` | `test-util` |
+//! | Serve the HTTP API and the status page | `Config::http_addr` | `http` |
+//! | Carry the traffic over your own transport | [`transport`] | `node` |
+//! | Serve Serf's RPC for another system | [`backend`] | `node` |
 //! | Talk to a running agent | `client::Client` | `client` |
-//! | Run a cluster node | `node::Server::serf` | `serf`, `reactor` |
-//! | Serve Serf's RPC from a custom backend | `node::Server::new`, `cluster::Cluster` | `reactor` |
-//! | Add the HTTP API | `http` | `http` |
-//! | Add the DNS server | `dns` | `dns` |
-//! | Supply your own sockets and clock | `node::Node` | `reactor` |
-//! | Discover peers by multicast DNS | `mdns` | `mdns` |
-//! | Use a sans-I/O protocol core directly | `gossip`, `serf` | `serf` |
 //!
-//! The default features build the complete agent, so set `default-features = false`. See `docs/embedding.md` for a
-//! guide.
-//!
-//! # Architecture
-//!
-//! ```text
-//! cli  bench                command-line interface; load generator
-//! agent                     the daemon: configuration, event handlers, joins, files, logging, signals
-//! node                      the event loop, which connects a cluster to its clients and the application
-//! reactor                   non-blocking sockets, child processes and signals for the event loop
-//! rpc  http  dns            sans-I/O client protocols
-//! client                    blocking RPC client
-//! sessions                  protocol-independent client handling
-//! serf                      the Serf protocol, layered on gossip
-//! why                       failure diagnosis: finds causes in the observations of gossip
-//! gossip      mdns          sans-I/O memberlist; sans-I/O multicast DNS
-//! cluster     wire          the backend trait; shared wire formats
-//! model       util          shared data types; general-purpose utilities
-//! ```
-//!
-//! A module imports only the modules below it, which `tests/repository/layers.rs` enforces.
-//!
-//! - `rpc`, `http`, `dns`, `gossip`, `serf` and `mdns` are sans-I/O protocol cores. They never read the clock: `now` is an
-//!   argument, and randomness comes from a generator supplied by the caller. All cores follow the same conventions: `handle_…`
-//!   methods take input, `poll_…` methods return output until they yield `None`, and `poll_timeout` returns when to call
-//!   `handle_timeout`. Spurious polls are harmless.
-//! - `cluster::Cluster` is the backend interface that the client protocols use. `serf::Serf` is the standard implementation, and
-//!   applications can supply their own.
-//! - `node::Node` owns the cluster and its client sessions, and routes messages between them. `node::Server` drives a node over
-//!   the sockets in `reactor`, using one mio `Poll` on one thread. The test simulator drives the same node over a simulated
-//!   network.
-//!
-//! To embed a node, start with `node::Server`. To understand the code, start with `node::Node`. To talk to an agent,
-//! use `client::Client`.
+//! Nodes log through the [`log`] crate.
 
+// The links above refer to the feature `node`. The layers of the crate are described in `docs/internals.md`.
+#![cfg_attr(not(feature = "node"), allow(rustdoc::broken_intra_doc_links))]
+
+#[cfg(feature = "node")]
+mod api;
 #[cfg(feature = "cli")]
 pub mod cli;
 #[cfg(feature = "client")]
@@ -87,11 +80,26 @@ pub mod reactor;
 pub mod rpc;
 #[cfg(feature = "serf")]
 pub mod serf;
+#[cfg(feature = "test-util")]
+#[doc(hidden)]
+pub mod sim;
 #[cfg(feature = "serf")]
 mod why;
 #[cfg(any(feature = "client", feature = "reactor"))]
 pub use util::secret;
 pub use util::{address, log_ring};
+
+#[cfg(feature = "test-util")]
+pub use api::test;
+#[cfg(feature = "node")]
+pub use api::{
+    Call, Config, Driver, Error, Event, Events, Lost, MemberWatch, Members, Next, Node, Query,
+    QueryBuilder, Receiver, Response, Responses, StartError, StartErrorKind, backend, transport,
+};
+pub use model::{Member, MemberStatus, Tags, UserEvent};
+#[cfg(feature = "node")]
+pub use node::{Profile, UnknownProfile};
+pub use util::address::{AddrError, HostPort, RpcAddr};
 
 // Internal modules, which are public only for tests, benchmarks and fuzz targets. They can change without notice.
 // Their documentation is for maintainers, and may link to private items.
@@ -114,7 +122,11 @@ pub mod util;
 #[allow(rustdoc::private_intra_doc_links)]
 pub mod wire;
 
-/// Runs the examples in the embedding guide as doctests.
-#[cfg(doctest)]
+#[cfg(all(any(doc, doctest), feature = "node"))]
 #[doc = include_str!("../docs/embedding.md")]
-struct EmbeddingGuideDoctests;
+pub mod guide {}
+
+/// Compiles the example in the README as a doctest.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct ReadmeDoctests;

@@ -1,11 +1,9 @@
 //! Benchmark fixtures for RPC: a server without sockets, its clients and their requests.
 
-#[path = "../../examples/embed/custom_backend.rs"]
-pub(crate) mod custom_backend;
-
 use std::sync::Arc;
 use std::time::Instant;
 
+use serfling::backend::{Adapter, Backend};
 use serfling::cluster::Cluster;
 use serfling::log_ring::LogRing;
 use serfling::model::Member;
@@ -13,18 +11,23 @@ use serfling::node::Node;
 use serfling::rpc::{ClientAddr, Config, GatherBuffer, Service, SessionId, Sessions};
 use serfling::wire::rpc::{Command, EventRequest, StreamRequest, Text, push_request};
 
-use custom_backend::CustomBackend;
+/// A backend that accepts user events, and finishes queries without responses.
+pub(crate) struct NoCommands;
+
+impl Backend for NoCommands {}
+
+pub(crate) type CustomBackend = Adapter<NoCommands>;
 
 /// The sequence number of every request. The fixtures discard responses, so it need not be unique.
 const REQUEST_SEQ: u64 = 1000;
 
-/// Creates an RPC server with `member_count` members, and returns it with its start time. The backend is `CustomBackend`, the
-/// embedding example's cluster without a network, so measurements exclude the cost of gossip.
+/// Creates an RPC server with `member_count` members, and returns it with its start time. The backend has no
+/// network, so measurements exclude the cost of gossip.
 pub(crate) fn custom_backend_node(member_count: usize) -> (Node<CustomBackend>, Instant) {
     let now = Instant::now();
-    let mut backend = CustomBackend::new("n1");
+    let mut backend = Adapter::new(Member::alive("n1", [127, 0, 0, 1].into(), 0), NoCommands);
     for index in 1..member_count {
-        backend.upsert_member(Member::alive(
+        backend.cluster.upsert(Member::alive(
             format!("node-{index}"),
             [10, 0, 0, 1].into(),
             7946,

@@ -1,16 +1,13 @@
-//! A cluster of embedded nodes, which measures the latency from `user_event` on one node to `poll_event` on the others.
+//! A cluster of embedded nodes, which measures the latency from `broadcast` on one node to `poll_event` on the others.
 //!
 //! The publisher's thread drives the first node, and each subscriber's thread drives one of the others, as in an application that
-//! calls [`Server::turn`] from its own loop. An event therefore takes one hop, like a bare UDP packet.
+//! calls [`Driver::turn`] from its own loop. An event therefore takes one hop, like a bare UDP packet.
 
 use std::io;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use serfling::cluster::Cluster;
-use serfling::model::Event;
-use serfling::node::{NodeEvent, Server};
-use serfling::serf::{Serf, SerfConfig};
+use serfling::{Config, Driver, Error, Event, Node};
 
 use crate::baseline::{READ_TIMEOUT, Transport};
 use crate::cluster::{CONVERGENCE_TIMEOUT, PAYLOAD_BYTES};
@@ -23,41 +20,33 @@ const PUBLISHER_INDEX: usize = 0;
 pub(crate) struct EmbeddedCluster {
     /// The publisher, followed by the subscribers. Only one thread uses each node at a time, so the locks are
     /// uncontended.
-    nodes: Vec<Mutex<Server<Serf>>>,
+    drivers: Vec<Mutex<Driver>>,
+    nodes: Vec<Node>,
 }
 
 impl EmbeddedCluster {
     /// Starts a cluster with default settings, and waits until each node knows all others.
     pub(crate) fn new(node_count: usize) -> Self {
-        let mut nodes: Vec<Server<Serf>> = Vec::new();
+        let (mut nodes, mut drivers) = (Vec::new(), Vec::new());
         for index in 0..node_count {
-            let mut config = SerfConfig::new(format!("n{index}"), ([127, 0, 0, 1], 0).into());
-            let seed_serf = nodes.first().map(|node| node.node().cluster());
-            let seed_address = seed_serf.map(|serf| serf.gossip().advertise_addr().to_string());
-            config.gossip.seeds.extend(seed_address);
-            let mut node = Server::serf(config, Default::default()).unwrap();
-            // The publisher never polls for events, so they would only accumulate there.
-            if index != PUBLISHER_INDEX {
-                node.enable_events();
-            }
+            let config = Config::new(format!("n{index}")).bind(([127, 0, 0, 1], 0).into());
+            let (node, driver) = Node::new(config.seeds(nodes.first().map(Node::addr))).unwrap();
             nodes.push(node);
+            drivers.push(driver);
         }
         let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
-        let knows_all_members =
-            |node: &Server<Serf>| node.node().cluster().member_count() == node_count;
-        while !nodes.iter().all(knows_all_members) {
+        while nodes.iter().any(|node| node.members().len() < node_count) {
             assert!(Instant::now() < deadline, "the cluster did not converge");
-            for node in &mut nodes {
-                node.turn(Some(POLL_INTERVAL)).unwrap();
+            for driver in &mut drivers {
+                driver.turn(Some(POLL_INTERVAL)).unwrap();
             }
         }
-        Self {
-            nodes: nodes.into_iter().map(Mutex::new).collect(),
-        }
+        let drivers = drivers.into_iter().map(Mutex::new).collect();
+        Self { drivers, nodes }
     }
 
-    fn lock_node(&self, index: usize) -> MutexGuard<'_, Server<Serf>> {
-        self.nodes[index].lock().unwrap()
+    fn lock_node(&self, index: usize) -> MutexGuard<'_, Driver> {
+        self.drivers[index].lock().unwrap()
     }
 }
 
@@ -70,13 +59,12 @@ impl Transport for EmbeddedCluster {
         let mut node = self.lock_node(PUBLISHER_INDEX);
         for payload in payloads {
             // Respect backpressure: run the node until it can accept another event.
-            while !node.node().cluster().has_event_capacity() {
+            while node.broadcast("bench", payload) == Err(Error::Busy) {
                 node.turn(None).unwrap();
             }
-            node.with_cluster(|serf, now| serf.user_event(now, "bench", payload, false))
-                .unwrap();
         }
         node.turn(Some(Duration::ZERO)).unwrap();
+        while node.poll_event().is_some() {}
     }
 
     fn receive(&self, subscriber_index: usize, buffer: &mut [u8]) -> io::Result<usize> {
@@ -88,8 +76,8 @@ impl Transport for EmbeddedCluster {
             while event_count < payload_slots.len()
                 && let Some(event) = node.poll_event()
             {
-                if let NodeEvent::Event(Event::User(event)) = event {
-                    payload_slots[event_count].copy_from_slice(&event.payload);
+                if let Event::User(event) = event {
+                    payload_slots[event_count].copy_from_slice(event.payload());
                     event_count += 1;
                 }
             }

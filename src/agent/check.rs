@@ -17,18 +17,18 @@ use std::time::{Duration, Instant};
 use rustix::fs::{Access, access};
 
 use super::config::{Config, ConfigReport, ConfigSources, PipePolicy, RawSettings};
-use super::daemon::ListenerConfig;
 #[cfg(feature = "mdns")]
 use super::discovery::PeerDiscovery;
+use super::error::address_flag;
+use super::node_config::{build_node_config, unused_keyring_warning};
 use super::syslog::Syslog;
 use super::{StartError, daemon};
-use super::{keys, serf_config};
 use crate::client::{Client, ClientOptions};
 use crate::model::JoinAddress;
 use crate::node::files::{
     check_replaceable, check_snapshot_unlocked, error_with_path, is_unwritable,
 };
-use crate::node::{ServerError, exposure_warning};
+use crate::node::{ServerError, SetupError, bind_gossip_port, exposure_warning};
 use crate::reactor::socket::PacketSocket;
 use crate::reactor::{GossipPort, Listener, system_random};
 use crate::rpc::Service;
@@ -81,18 +81,22 @@ impl ConfigReport {
         // An invalid key has already been reported.
         let is_key_invalid =
             config.encrypt_key.is_none() && config.settings.scalar("encrypt_key").is_some();
-        let keyring = (!is_key_invalid).then(|| keys::load_keyring(config, &mut self.warnings));
-        let keyring = keyring.and_then(|keyring| self.record_error(keyring));
-        let tags = self.record_error(serf_config::load_tags(config));
+        let mut setup = build_node_config(config).setup;
+        if !is_key_invalid {
+            self.warnings.extend(unused_keyring_warning(config));
+            let load_result = setup.load_keyring(&mut self.warnings);
+            self.record_error(load_result);
+        }
+        self.record_error(setup.load_tags());
         self.check_files(config);
         self.check_handlers(config);
         let should_bind = config.bind != HostPort::default() && should_check_address("bind");
         let bind_addr = should_bind
-            .then(|| serf_config::resolve_bind_addr(config))
+            .then(|| setup.resolve_bind_addr())
             .and_then(|bind_addr| self.record_error(bind_addr));
         // Keep each port open until all have been bound, to detect conflicts between them.
-        let gossip_port = bind_addr
-            .and_then(|bind_addr| self.record_error(serf_config::bind_gossip_port(bind_addr)));
+        let gossip_port =
+            bind_addr.and_then(|bind_addr| self.record_error(bind_gossip_port(bind_addr)));
         let local_addr = gossip_port
             .as_ref()
             .map(GossipPort::local_addr)
@@ -101,19 +105,20 @@ impl ConfigReport {
         // skipped.
         let placeholder_addr = SocketAddr::from((Ipv4Addr::LOCALHOST, DEFAULT_GOSSIP_PORT));
         let local_addr = local_addr.or_else(|| (!should_bind).then_some(placeholder_addr));
-        if let Some(local_addr) = local_addr {
-            let tags = tags.unwrap_or_default();
-            let node_config =
-                serf_config::build_serf_config(config, keyring.flatten(), tags, local_addr);
-            if let Some(node_config) = self.record_error(node_config) {
-                self.record_error(Serf::new(Instant::now(), node_config, system_random()));
-            }
+        let local_addr = local_addr.filter(|addr| {
+            self.record_error(setup.choose_advertise_addr(*addr))
+                .is_some()
+        });
+        #[cfg(feature = "mdns")]
+        let advertise_addr = setup.serf.advertise_addr;
+        if local_addr.is_some() {
+            // The check must not open the snapshot, which a running agent may have locked.
+            setup.serf.snapshot_path = None;
+            self.record_error(Serf::new(Instant::now(), setup.serf, system_random()));
         }
         let listeners = self.bind_listeners(config, should_check_address);
         #[cfg(feature = "mdns")]
-        if let Some(local_addr) = local_addr
-            && let Ok(advertise_addr) = serf_config::resolve_advertise_addr(config, local_addr)
-        {
+        if let Some(local_addr) = local_addr {
             self.record_error(PeerDiscovery::open(
                 config,
                 &local_addr.ip(),
@@ -139,7 +144,7 @@ impl ConfigReport {
                 self.warn_if_unwritable("snapshot_path: the snapshot", Some(path));
             } else {
                 let error = ServerError::Snapshot(error_with_path(path, &error));
-                self.errors.push(error.into());
+                self.errors.push(SetupError::Server(error).into());
             }
         }
         if let Some(path) = &config.rpc_addr_file
@@ -176,15 +181,11 @@ impl ConfigReport {
         should_check_address: &dyn Fn(&str) -> bool,
     ) -> Vec<(Listener, Option<PacketSocket>)> {
         let mut sockets = Vec::new();
-        let should_check =
-            |listener: &ListenerConfig| should_check_address(&listener.flag.replace('-', "_"));
+        let should_check = |(service, _): &(Service, RpcAddr)| {
+            should_check_address(&address_flag(*service).replace('-', "_"))
+        };
         let has_auth_token = daemon::build_rpc_config(config).auth_token.is_some();
-        for ListenerConfig {
-            service,
-            flag,
-            address,
-        } in daemon::listener_configs(config).filter(should_check)
-        {
+        for (service, address) in daemon::listener_configs(config).filter(should_check) {
             let bind_result = Listener::open(&address).and_then(|listener| {
                 let dns_udp_socket = match &address {
                     RpcAddr::Tcp(address) if service == Service::Dns => {
@@ -199,7 +200,7 @@ impl ConfigReport {
             });
             sockets.extend(
                 self.record_error(bind_result.map_err(|source| StartError::Listen {
-                    flag,
+                    flag: address_flag(service),
                     source: source.into(),
                 })),
             );

@@ -19,7 +19,6 @@ mod files;
 mod memory;
 mod options;
 mod owned_paths;
-mod profile;
 #[cfg(test)]
 pub(super) mod tests;
 
@@ -33,11 +32,9 @@ pub use self::duration::format_duration;
 use self::duration::parse_go_duration;
 pub use self::error::{ConfigFileError, OptionError, ValueError};
 pub use self::files::PipePolicy;
-pub(super) use self::files::decode_utf8_lossy;
 pub(crate) use self::files::similar_names;
 pub(crate) use self::options::all_options;
 pub use self::options::{Config, OPTION_GROUPS, OptionGroup, OptionSpec, RawSettings, ValueKind};
-pub use self::profile::{Profile, UnknownProfile};
 use super::StartError;
 pub use super::handlers::EventHandler;
 use super::syslog::SyslogFacility;
@@ -46,6 +43,7 @@ use crate::gossip::codec::keyring::{self, decode_base64};
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
 use crate::gossip::timing::{TIMING_DURATION_MAX, TIMING_DURATION_MIN};
 use crate::model::{JoinAddress, MemoryBudget};
+pub use crate::node::{Profile, UnknownProfile};
 use crate::util::address::{AddrError, DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};
 use crate::util::log_ring::{Level, parse_level};
 

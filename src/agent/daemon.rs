@@ -22,7 +22,6 @@ use signal_hook::consts::{
 };
 
 use super::StartError;
-use super::address_watcher::AddressWatcher;
 use super::agent_core::{AgentCommand, AgentCore, AgentExit};
 use super::config::{
     AGENT_AUTH_TOKEN_ENV, CLIENT_AUTH_TOKEN_ENV, Config, ConfigSources, PipePolicy,
@@ -33,14 +32,15 @@ use super::error::DESCRIPTOR_LIMIT_MIN;
 use super::heap::HeapTrimmer;
 use super::log::{Logger, install_logger};
 use super::metrics::{self, MetricsReporter};
-use super::serf_config::{PreparedNode, prepare_node};
+use super::node_config::{build_node_config, unused_keyring_warning};
 use super::systemd::notify_service_manager;
+use crate::api::{Driver, Node};
 use crate::node::files::{FileAccess, write_atomically};
-use crate::node::{NodeEvent, RunError, Server};
+use crate::node::{NodeEvent, Server};
 use crate::reactor::helper_pool::HelperPool;
 use crate::reactor::{descriptor_limit, raise_descriptor_limit};
 use crate::rpc::{self, OverflowPolicy, Service};
-use crate::serf::{RejoinPolicy, Serf};
+use crate::serf::Serf;
 use crate::util::address::{HostPort, RpcAddr};
 use crate::util::secret::Secret;
 
@@ -76,29 +76,21 @@ pub fn run(sources: &ConfigSources, flag_warnings: &[String]) -> Result<AgentExi
     for warning in flag_warnings.iter().chain(&warnings) {
         warn!("agent: {warning}");
     }
-    let PreparedNode {
-        gossip_port,
-        serf_config,
-        is_encrypted,
-    } = prepare_node(&mut config)?;
+    if let Some(warning) = unused_keyring_warning(&config) {
+        warn!("agent: {warning}");
+    }
+    let mut node_config = build_node_config(&config);
+    node_config.setup.log_ring = Arc::clone(&logger.ring);
+    #[cfg(feature = "dns")]
+    if config.dns_addr.is_some() {
+        node_config.setup.dns = Some(config.build_dns_server()?);
+    }
     let encrypt_key_hasher = RandomState::new();
     config.discard_encrypt_key(&encrypt_key_hasher);
-    let bind_addr = gossip_port.local_addr();
-    #[cfg(feature = "mdns")]
-    let advertise_addr = serf_config.advertise_addr;
-    let rejoin_policy = if config.rejoin_after_leave {
-        RejoinPolicy::Rejoin
-    } else {
-        RejoinPolicy::DoNotRejoin
-    };
-    let (rpc_server_config, log_ring) = (build_rpc_config(&config), Arc::clone(&logger.ring));
-    let mut server = Server::serf_with_port(
-        gossip_port,
-        serf_config,
-        rejoin_policy,
-        rpc_server_config,
-        log_ring,
-    )?;
+    let (node, mut driver) = Node::new(node_config).map_err(|error| *error.0)?;
+    let bind_addr = driver.address_watcher.bind_addr;
+    let server = &mut driver.server;
+    let is_encrypted = server.node().cluster().gossip().keyring().is_some();
     server.node_mut().app_stats_mut().process =
         Some(metrics::process_stats_callback(logger, &config));
     let mut agent_core = AgentCore::new(Instant::now(), config.clone(), server.node_mut());
@@ -106,38 +98,15 @@ pub fn run(sources: &ConfigSources, flag_warnings: &[String]) -> Result<AgentExi
         agent_core.metrics_reporter =
             Some(MetricsReporter::new(Instant::now(), &config.collectors)?);
     }
-    #[cfg(feature = "http")]
-    if config.http_addr.is_some() || config.metrics_addr.is_some() {
-        server.serve_http(build_http_config(&config))?;
-    }
-    #[cfg(feature = "dns")]
-    if config.dns_addr.is_some() {
-        server.serve_dns(config.build_dns_server()?);
-    }
     if config.rpc_auth.is_empty()
         && let Some((env_var, _)) = auth_token_from_environment()
     {
         info!("agent: Using the RPC auth token from the environment variable {env_var}");
     }
-    let mut client_addrs = ClientAddrs {
-        rpc: None,
-        http: None,
-    };
-    for ListenerConfig {
-        service,
-        flag,
-        address,
-    } in listener_configs(&config)
-    {
-        let local_addr = server
-            .listen_for(service, &address)
-            .map_err(|source| StartError::Listen { flag, source })?;
+    for (service, local_addr) in node.listeners() {
         match service {
-            Service::Rpc => {
-                logger.print_status("==> Starting Serf agent RPC...");
-                client_addrs.rpc = Some(local_addr);
-            }
-            Service::Http => client_addrs.http = Some(local_addr),
+            Service::Rpc => logger.print_status("==> Starting Serf agent RPC..."),
+            Service::Http => {}
             Service::Metrics => info!("agent: Serving metrics at http://{local_addr}/metrics"),
             Service::Dns => {
                 let domain = &config.dns_domain;
@@ -146,7 +115,7 @@ pub fn run(sources: &ConfigSources, flag_warnings: &[String]) -> Result<AgentExi
         }
     }
     server.watch_signals(&HANDLED_SIGNALS)?;
-    if let (Some(path), Some(rpc_addr)) = (&config.rpc_addr_file, &client_addrs.rpc) {
+    if let (Some(path), Some(rpc_addr)) = (&config.rpc_addr_file, node.rpc_addr()) {
         // Write atomically, because other processes wait for this file to appear.
         write_atomically(path, format!("{rpc_addr}\n").as_bytes(), FileAccess::Public).map_err(
             |source| StartError::RpcAddrFileUnwritable {
@@ -156,24 +125,23 @@ pub fn run(sources: &ConfigSources, flag_warnings: &[String]) -> Result<AgentExi
         )?;
     }
     #[cfg(feature = "mdns")]
-    if let Some((discovery, sockets)) =
-        PeerDiscovery::open(&config, &bind_addr.ip(), advertise_addr)?
+    if let Some((discovery, sockets)) = PeerDiscovery::open(&config, &bind_addr.ip(), node.addr())?
     {
         server.open_multicast(sockets)?;
+        driver.address_watcher.start(server);
         server.with_cluster(|serf, now| agent_core.start_discovery(now, serf, discovery));
     }
 
-    print_banner(logger, &config, &bind_addr, &client_addrs, is_encrypted);
+    print_banner(logger, &config, &bind_addr, &node, is_encrypted);
     agent_core.finish_banner(logger);
     let daemon = Daemon {
         agent_core,
-        address_watcher: AddressWatcher::new(&config, bind_addr, &mut server),
         heap_trimmer: HeapTrimmer::new(Instant::now()),
         config_loader: HelperPool::new("config", 1, Some(server.waker())),
         config_sources: sources.clone(),
         encrypt_key_hasher,
     };
-    Ok(daemon.run_event_loop(server, logger)?)
+    Ok(daemon.run_event_loop(&mut driver, logger)?)
 }
 
 /// Raises the file descriptor limit as far as the system allows.
@@ -232,64 +200,17 @@ pub(super) fn build_rpc_config(config: &Config) -> rpc::Config {
     }
 }
 
-/// A listener for clients that the configuration enables.
-pub(super) struct ListenerConfig {
-    pub(super) service: Service,
-    /// The flag that sets the address, such as `rpc-addr`, for error messages.
-    pub(super) flag: &'static str,
-    pub(super) address: RpcAddr,
-}
-
 /// Returns the enabled listeners, in the order in which the agent opens them.
-pub(super) fn listener_configs(config: &Config) -> impl Iterator<Item = ListenerConfig> {
+pub(super) fn listener_configs(config: &Config) -> impl Iterator<Item = (Service, RpcAddr)> {
     let to_tcp_addr = |address: &Option<HostPort>| address.clone().map(RpcAddr::Tcp);
     let listeners = [
-        (Service::Rpc, "rpc-addr", config.rpc_addr.clone()),
-        (Service::Http, "http-addr", config.http_addr.clone()),
-        (
-            Service::Metrics,
-            "metrics-addr",
-            to_tcp_addr(&config.metrics_addr),
-        ),
-        (Service::Dns, "dns-addr", to_tcp_addr(&config.dns_addr)),
+        (Service::Rpc, config.rpc_addr.clone()),
+        (Service::Http, config.http_addr.clone()),
+        (Service::Metrics, to_tcp_addr(&config.metrics_addr)),
+        (Service::Dns, to_tcp_addr(&config.dns_addr)),
     ];
-    listeners
-        .into_iter()
-        .filter_map(|(service, flag, address)| {
-            Some(ListenerConfig {
-                service,
-                flag,
-                address: address?,
-            })
-        })
-}
-
-/// Builds the HTTP server's settings, including the host names under which clients may address this agent.
-#[cfg(feature = "http")]
-fn build_http_config(config: &Config) -> crate::http::Config {
-    use rand::RngExt;
-    let mut local_hostnames = vec![config.node_name.clone(), super::config::system_hostname()];
-    let http_addr = match &config.http_addr {
-        Some(RpcAddr::Tcp(address)) => Some(address),
-        _ => None,
-    };
-    let http_addresses = http_addr.into_iter().chain(&config.metrics_addr);
-    local_hostnames.extend(http_addresses.map(|address| address.host.clone()));
-    // An address that consists of only a port has no host name.
-    local_hostnames.retain(|name| !name.is_empty());
-    let run_id = crate::reactor::system_random().random();
-
-    crate::http::Config {
-        local_hostnames,
-        proxy_hostnames: config.http_allowed_names.clone(),
-        run_id,
-    }
-}
-
-/// The bound addresses of the listeners that the banner shows. They differ from the configured addresses for port 0.
-struct ClientAddrs {
-    rpc: Option<RpcAddr>,
-    http: Option<RpcAddr>,
+    let listeners = listeners.into_iter();
+    listeners.filter_map(|(service, address)| Some((service, address?)))
 }
 
 /// Prints the summary of the agent's settings that appears at startup, in Serf's layout.
@@ -297,7 +218,7 @@ fn print_banner(
     logger: &Logger,
     config: &Config,
     bind_addr: &dyn fmt::Display,
-    client_addrs: &ClientAddrs,
+    node: &Node,
     is_encrypted: bool,
 ) {
     logger.print_status("==> Serf agent running!");
@@ -309,11 +230,11 @@ fn print_banner(
     if let Some(advertise) = &config.advertise {
         print_field("Advertise addr", &format_args!("'{advertise}'"));
     }
-    match &client_addrs.rpc {
+    match node.rpc_addr() {
         Some(rpc_addr) => print_field("RPC addr", &format_args!("'{rpc_addr}'")),
         None => print_field("RPC addr", &"off"),
     }
-    match &client_addrs.http {
+    match node.http_addr() {
         Some(RpcAddr::Tcp(address)) => {
             print_field(
                 "Status page",
@@ -347,7 +268,6 @@ fn browsable_address(address: &HostPort) -> HostPort {
 /// core requests.
 struct Daemon {
     agent_core: AgentCore,
-    address_watcher: AddressWatcher,
     heap_trimmer: HeapTrimmer,
     /// Reloads the configuration on a helper thread, so that a slow disk cannot stall the event loop.
     config_loader: HelperPool<Result<Config, StartError>>,
@@ -360,15 +280,12 @@ struct Daemon {
 
 impl Daemon {
     /// Runs the event loop until a client, a signal or the cluster stops the agent.
-    fn run_event_loop(
-        mut self,
-        mut server: Server<Serf>,
-        logger: &Logger,
-    ) -> io::Result<AgentExit> {
+    fn run_event_loop(mut self, driver: &mut Driver, logger: &Logger) -> io::Result<AgentExit> {
         notify_service_manager("READY=1");
         logger.register_event_loop_thread();
         loop {
-            self.process_events(&mut server);
+            let server = &mut driver.server;
+            self.process_events(server);
             // Keep the server running until the queued event handlers have finished.
             server.set_stop_deferred(!self.agent_core.is_drained());
             logger.handle_timeout(Instant::now());
@@ -376,15 +293,11 @@ impl Daemon {
                 break;
             }
             let deadlines = self.agent_core.poll_timeout().into_iter();
-            let deadlines = deadlines.chain(self.address_watcher.poll_timeout());
             let deadline = deadlines.chain(logger.poll_timeout()).min();
             let timeout =
                 deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            match server.turn(timeout) {
-                // `AgentCore` also receives a lost name conflict as an event, and reports it.
-                Ok(()) | Err(RunError::NameConflictLost(_)) => {}
-                Err(RunError::Poll(error)) => return Err(error),
-            }
+            // The agent handles the node's events itself, instead of through `Driver::turn`.
+            driver.turn_server(timeout)?;
         }
         notify_service_manager("STOPPING=1");
         // Print the buffered log even if the agent exits before startup completes.
@@ -411,14 +324,21 @@ impl Daemon {
         // Handle events before timers, so that a timeout does not fire for something that has already happened.
         while let Some(event) = server.poll_event() {
             match event {
-                NodeEvent::AddressesChanged => self.address_watcher.handle_address_change(now),
+                #[cfg(feature = "mdns")]
+                NodeEvent::AddressesChanged(bind_ip) => {
+                    if let Some(sockets) =
+                        agent_core.rebind_discovery(now, &bind_ip, server.node_mut())
+                        && let Err(error) = server.open_multicast(sockets)
+                    {
+                        warn!("agent.mdns: Failed to reopen the multicast sockets: {error}");
+                    }
+                }
                 event => agent_core.handle_event(now, event, server.node_mut()),
             }
         }
         while let Some(load_result) = self.config_loader.poll() {
             agent_core.handle_config_loaded(now, load_result, server.node_mut());
         }
-        self.address_watcher.run_due_checks(now, server, agent_core);
         agent_core.handle_timeout(now, server.node_mut());
         loop {
             // Executing a command can produce new events, which are handled before the next command.

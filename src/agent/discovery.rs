@@ -18,12 +18,12 @@ use rand::RngExt;
 use rand::seq::IteratorRandom;
 
 use super::StartError;
-use super::addresses::interface_addresses;
 use super::config::Config;
-use super::error::{InterfaceError, MulticastError};
+use super::error::MulticastError;
 use crate::cluster::Cluster;
 use crate::mdns::{self, Mdns};
 use crate::model::{MemberStatus, Operation, OperationId, OperationOutcome};
+use crate::node::{InterfaceError, SetupError, interface_addresses};
 use crate::reactor::bind::source_ip;
 use crate::reactor::{MulticastInterface, MulticastSockets, system_random};
 use crate::serf::Serf;
@@ -274,10 +274,11 @@ fn select_interface(
         use_ipv6: addresses.iter().any(is_usable_ipv6) && !config.mdns_disable_ipv6,
     };
     if interface.ipv4_addr.is_none() && !interface.use_ipv6 {
-        return Err(StartError::Interface {
+        return Err(SetupError::Interface {
             name: interface.name,
             error: InterfaceError::IpVersionDisabled,
-        });
+        }
+        .into());
     }
     Ok(interface)
 }

@@ -2,15 +2,15 @@
 
 use std::error::Error;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+#[cfg(feature = "mdns")]
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use super::config::{ConfigFileError, OptionError};
-use crate::gossip::KeyringFileError;
 use crate::model::InvalidField;
-use crate::node::ServerError;
+use crate::node::{ServerError, SetupError};
+use crate::rpc::Service;
 use crate::serf::SerfError;
-use crate::util::address::HostPort;
 use crate::util::os_error::os_error_message;
 
 /// Minimum file descriptor limit. With fewer descriptors, the agent could not open its sockets and files and still
@@ -44,55 +44,14 @@ pub enum StartError {
     /// Several configuration errors, of which only the first is shown.
     #[error("{first} (and {more_count} more; run with -check to list all errors)")]
     Multiple { first: Box<Self>, more_count: usize },
-    #[error("tags_file {}: {error}", .path.display())]
-    TagsFile { path: PathBuf, error: TagsFileError },
-    #[error("cannot read keyring_file {}: {source}{advice}", .path.display())]
-    KeyringUnreadable {
-        path: PathBuf,
-        source: io::Error,
-        advice: String,
-    },
-    #[error("keyring_file {}: {source}", .path.display())]
-    InvalidKeyringFile {
-        path: PathBuf,
-        source: KeyringFileError,
-    },
-    #[error("encrypt_key does not match any key in keyring_file {}; remove one of the two options", .0.display())]
-    KeyNotInKeyring(PathBuf),
     #[error("cannot write the RPC address to {}: {source}", .path.display())]
     RpcAddrFileUnwritable { path: PathBuf, source: io::Error },
     /// Reported only by `agent -check`.
     #[error("event_handlers: cannot run {command}: {}", os_error_message(.source))]
     HandlerNotExecutable { command: String, source: io::Error },
 
-    #[error("cannot resolve the {role} address {address}: {source}{}", iface_flag_advice(.address, *.is_interface))]
-    Unresolvable {
-        /// What the address is for: `bind` or `advertise`.
-        role: &'static str,
-        address: HostPort,
-        source: io::Error,
-        /// Whether the host is the name of a network interface, which suggests that the user meant `-iface`.
-        is_interface: bool,
-    },
-    #[error("interface {name}: {error}")]
-    Interface { name: String, error: InterfaceError },
-    #[error(
-        "cannot list the addresses of this host: {0}; set -advertise=ADDRESS to an address that other nodes can reach"
-    )]
-    ListAddresses(#[source] io::Error),
-    #[error(
-        "no private IP address found to advertise (this host has {addresses}); set -advertise=ADDRESS or -bind=ADDRESS to an address that other nodes can reach"
-    )]
-    NoPrivateAddress { addresses: String },
-    #[error(
-        "cannot listen for gossip on {addr}: {diagnosis}; use -bind=ADDRESS:PORT to choose a different address"
-    )]
-    ListenGossip {
-        addr: SocketAddr,
-        /// The likely cause of `source`, in terms that an operator can act on.
-        diagnosis: String,
-        source: io::Error,
-    },
+    #[error("{0}{advice}", advice = flag_advice(.0))]
+    Setup(#[source] SetupError),
     /// A listener for clients could not be opened. `flag` is the flag that sets its address.
     #[error("-{flag}: {source}")]
     Listen {
@@ -124,23 +83,7 @@ pub enum StartError {
     #[error("Failed to start the Serf agent: {0}")]
     Serf(#[from] SerfError),
     #[error("{0}")]
-    Server(#[source] ServerError),
-    #[error("{0}")]
     Io(#[from] io::Error),
-}
-
-/// Why a network interface cannot be used.
-#[derive(Debug, thiserror::Error)]
-pub enum InterfaceError {
-    #[error("no such interface, or it has no address; available interfaces: {}", .available.join(", "))]
-    NotFound { available: Vec<String> },
-    #[error("no usable address")]
-    NoUsableAddress,
-    #[error("does not have the address {0}")]
-    AddressNotAssigned(IpAddr),
-    #[cfg(feature = "mdns")]
-    #[error("it has no address of the IP version that is enabled")]
-    IpVersionDisabled,
 }
 
 impl StartError {
@@ -164,8 +107,7 @@ impl StartError {
     /// transient.
     pub fn may_be_transient(&self) -> bool {
         match self {
-            Self::Interface { .. }
-            | Self::NoPrivateAddress { .. }
+            Self::Setup(SetupError::Interface { .. } | SetupError::NoPrivateAddress { .. })
             | Self::DescriptorLimitTooLow(_) => true,
             #[cfg(feature = "mdns")]
             Self::Multicast(_) => true,
@@ -174,32 +116,49 @@ impl StartError {
     }
 }
 
-impl From<ServerError> for StartError {
-    fn from(error: ServerError) -> Self {
+impl From<SetupError> for StartError {
+    fn from(error: SetupError) -> Self {
         match error {
-            ServerError::Serf(error) => Self::Serf(error),
-            error => Self::Server(error),
+            SetupError::Server(ServerError::Serf(error)) => Self::Serf(error),
+            SetupError::Listen { service, source } => Self::Listen {
+                flag: address_flag(service),
+                source,
+            },
+            error => Self::Setup(error),
         }
     }
 }
 
-/// Suggests `-iface` if the name of a network interface was given as a host.
-fn iface_flag_advice(address: &HostPort, is_interface: bool) -> String {
-    let name = &address.host;
-    if is_interface {
-        format!("; {name} is a network interface; use -iface={name}")
-    } else {
-        String::new()
+/// The flag that sets the address of a service.
+pub(super) const fn address_flag(service: Service) -> &'static str {
+    match service {
+        Service::Rpc => "rpc-addr",
+        Service::Http => "http-addr",
+        Service::Metrics => "metrics-addr",
+        Service::Dns => "dns-addr",
     }
 }
 
-/// Why a tags file could not be loaded.
-#[derive(Debug, thiserror::Error)]
-pub enum TagsFileError {
-    #[error("cannot be read: {0}")]
-    Read(io::Error),
-    #[error("is not a JSON object of strings: {0}")]
-    Parse(serde_json::Error),
+/// Suggests the flag that avoids an error, as a suffix for the message.
+fn flag_advice(error: &SetupError) -> String {
+    match error {
+        SetupError::Unresolvable {
+            address,
+            is_interface: true,
+            ..
+        } => format!("; {0} is a network interface; use -iface={0}", address.host),
+        SetupError::ListAddresses(_) => {
+            "; set -advertise=ADDRESS to an address that other nodes can reach".to_owned()
+        }
+        SetupError::NoPrivateAddress { .. } => {
+            "; set -advertise=ADDRESS or -bind=ADDRESS to an address that other nodes can reach"
+                .to_owned()
+        }
+        SetupError::ListenGossip { .. } => {
+            "; use -bind=ADDRESS:PORT to choose a different address".to_owned()
+        }
+        _ => String::new(),
+    }
 }
 
 /// Why no interface can be used for multicast DNS.

@@ -471,6 +471,8 @@ mod tests {
                     name: "deploy: now".into(),
                     payload: Vec::new(),
                     coalesce: false,
+                    sender: None,
+                    is_local: false,
                 }));
             }
             let totals = [("memberlist.udp.sent", total), ("memberlist.tcp.accept", 0)];

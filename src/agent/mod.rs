@@ -3,8 +3,6 @@
 //! This module adds what a daemon needs on top of an embeddable node: configuration, logging, signal handling, event
 //! handlers, discovery and metrics. `daemon` owns the process and its event loop, and is the place to start reading.
 
-mod address_watcher;
-mod addresses;
 pub mod agent_core;
 pub(crate) mod calendar;
 pub mod check;
@@ -16,11 +14,10 @@ mod error;
 mod glibc_heap;
 pub mod handlers;
 mod heap;
-mod keys;
 pub mod log;
 mod metrics;
+mod node_config;
 mod running_config;
-pub mod serf_config;
 mod startup_join;
 pub mod syslog;
 mod systemd;

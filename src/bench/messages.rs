@@ -297,6 +297,8 @@ mod tests {
                 name: BENCH_NAME.to_owned(),
                 payload: payload.clone(),
                 coalesce,
+                sender: None,
+                is_local: false,
             };
             push_user_event(&mut record, &event);
             assert_eq!(split_canonical_event(&record).is_some(), !coalesce);

@@ -323,6 +323,8 @@ mod tests {
             name: "x".into(),
             payload: b"hi".to_vec(),
             coalesce: false,
+            sender: None,
+            is_local: false,
         };
         assert_eq!(
             format_event(&StreamEvent::User(event)),

@@ -170,6 +170,8 @@ mod tests {
                 name: "deploy".to_owned(),
                 payload: Vec::new(),
                 coalesce: false,
+                sender: None,
+                is_local: false,
             });
             if let StreamUpdate::EventsMissed {
                 after_ltime,

@@ -64,6 +64,8 @@ impl StreamEvent {
                     name: record.name.into_owned(),
                     payload: record.payload.0.to_vec(),
                     coalesce: record.coalesce,
+                    sender: None,
+                    is_local: false,
                 })
             }
             "query" => {

@@ -10,21 +10,6 @@ use crate::util::go_regex::{Anchoring, GoRegex, RegexBudget, RegexError, RegexMa
 ///
 /// If the query lists node names, the member must be one of them. In addition, each tag pattern must match a
 /// substring of the corresponding tag's value. A missing tag is treated as empty.
-///
-/// ```
-/// use serfling::cluster::QueryFilter;
-/// use serfling::model::{Member, QueryRequest};
-///
-/// let mut request = QueryRequest::default();
-/// request.filter_tags = vec![("site".into(), "^north".into())];
-/// let north = Member::alive("a", [10, 0, 0, 1].into(), 7946).with_tags([("site", "north-2")].into());
-/// let south = Member::alive("b", [10, 0, 0, 2].into(), 7946).with_tags([("site", "south")].into());
-///
-/// let mut filter = QueryFilter::new(&request)?;
-/// assert!(filter.matches(&north)?);
-/// assert!(!filter.matches(&south)?);
-/// # Ok::<(), serfling::model::ClusterError>(())
-/// ```
 #[derive(Debug)]
 pub struct QueryFilter<'a> {
     /// The nodes that the query is limited to, or empty for all nodes.

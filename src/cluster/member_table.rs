@@ -1,4 +1,4 @@
-//! A ready-made member list and output queue, from which applications can build their own cluster backend.
+//! The member list and output queue of a custom backend.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,21 +13,6 @@ use crate::model::{
 ///
 /// Every change both increments the version and emits the matching event. The table also assigns IDs to events,
 /// queries and operations, and queues their outputs for [`poll_output`](Self::poll_output).
-///
-/// ```
-/// use serfling::cluster::{MemberTable, Output};
-/// use serfling::model::{Event, Member, MemberEventKind, MemberStatus};
-///
-/// let mut members = MemberTable::new(Member::alive("gateway", [10, 0, 0, 1].into(), 4000));
-/// let sensor = Member::alive("sensor", [10, 0, 0, 2].into(), 4000);
-/// members.upsert(sensor.clone());
-/// members.upsert(sensor.with_status(MemberStatus::Failed));
-/// assert_eq!((members.version(), members.len()), (2, 2));
-/// for expected in [MemberEventKind::Join, MemberEventKind::Failed] {
-///     let Some(Output::Event(Event::Member(event))) = members.poll_output() else { panic!() };
-///     assert_eq!(event.kind, expected);
-/// }
-/// ```
 #[derive(Debug)]
 pub struct MemberTable {
     /// The local node, which is stored apart from `peers` because it cannot be removed.
@@ -91,7 +76,7 @@ impl MemberTable {
         if old_member == Some(&member) {
             return;
         }
-        let kind = MemberEventKind::from_transition(
+        let kind = classify_transition(
             old_member.map(|old_member| old_member.status),
             member.status,
         );
@@ -130,6 +115,8 @@ impl MemberTable {
             name: name.to_owned(),
             payload: payload.to_vec(),
             coalesce,
+            sender: None,
+            is_local: false,
         }));
     }
 
@@ -208,40 +195,31 @@ impl MemberTable {
     }
 }
 
+/// Classifies a member's change of status. `old_status` is `None` for a new member.
+fn classify_transition(
+    old_status: Option<MemberStatus>,
+    new_status: MemberStatus,
+) -> MemberEventKind {
+    // A leaving member is still part of the cluster, so it does not join again if it aborts the leave.
+    let was_present = matches!(
+        old_status,
+        Some(MemberStatus::Alive | MemberStatus::Leaving)
+    );
+    match new_status {
+        _ if old_status == Some(new_status) => MemberEventKind::Update,
+        MemberStatus::Failed => MemberEventKind::Failed,
+        MemberStatus::Left => MemberEventKind::Leave,
+        _ if was_present => MemberEventKind::Update,
+        MemberStatus::None | MemberStatus::Alive | MemberStatus::Leaving => MemberEventKind::Join,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::MemberDiffer;
 
     fn sensor_with_status(status: MemberStatus) -> Member {
         Member::alive("sensor", [10, 0, 0, 2].into(), 4000).with_status(status)
-    }
-
-    #[test]
-    fn upsert_and_differ_classify_transitions_alike() {
-        use MemberStatus::{Alive, Failed, Leaving, Left};
-        for old_status in [None, Some(Alive), Some(Leaving), Some(Left), Some(Failed)] {
-            for new_status in [Alive, Leaving, Left, Failed] {
-                let mut table =
-                    MemberTable::new(Member::alive("gateway", [10, 0, 0, 1].into(), 4000));
-                let mut differ = MemberDiffer::default();
-                let mut apply = |status| {
-                    table.upsert(sensor_with_status(status));
-                    let emitted_kind = table.poll_output().map(|output| match output {
-                        Output::Event(Event::Member(event)) => event.kind,
-                        output => panic!("{output:?}"),
-                    });
-                    let diffed_kind = differ.compare(vec![sensor_with_status(status)]).pop();
-                    (emitted_kind, diffed_kind.map(|(kind, _)| kind))
-                };
-                old_status.map(&mut apply);
-                let (emitted_kind, diffed_kind) = apply(new_status);
-                assert_eq!(
-                    emitted_kind, diffed_kind,
-                    "{old_status:?} to {new_status:?}"
-                );
-            }
-        }
     }
 
     #[test]

@@ -54,6 +54,11 @@ pub struct GossipGauges {
 
 /// Commands from the delegate.
 impl Gossip {
+    /// Whether every seed has turned out to be this node. This is true without seeds.
+    pub fn are_seeds_local(&self) -> bool {
+        self.reconnector.are_seeds_local()
+    }
+
     /// Broadcasts a user message of at most 65,507 bytes. Receivers reject a longer one.
     pub fn broadcast(
         &mut self,

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use super::member::Member;
+use super::member::{Member, NodeName};
 
 /// An event that a cluster delivers to event streams and handlers.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -104,6 +104,53 @@ pub struct UserEvent {
     pub payload: Vec<u8>,
     /// Whether the event may be coalesced, that is, replaced by a newer event with the same name.
     pub coalesce: bool,
+    /// The node that sent the event, if known.
+    #[serde(skip)]
+    pub sender: Option<NodeName>,
+    /// Whether this run of the local node sent the event.
+    #[serde(skip)]
+    pub is_local: bool,
+}
+
+impl UserEvent {
+    /// The name that the sender gave the event, such as `deploy`.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The data that the sender attached.
+    pub fn payload(&self) -> &[u8] {
+        &self.payload
+    }
+
+    /// Returns the payload without copying it.
+    pub fn into_payload(self) -> Vec<u8> {
+        self.payload
+    }
+
+    /// The name of the member that sent the event. The events of one sender arrive in order.
+    ///
+    /// The sender is unknown for events from Serf agents, for events that arrive through an RPC client, and for unread
+    /// events that were restored from the state directory.
+    pub fn sender(&self) -> Option<&str> {
+        self.sender.as_deref()
+    }
+
+    /// Whether the local node sent the event since it was started, for the application or for an RPC or HTTP client.
+    pub const fn is_local(&self) -> bool {
+        self.is_local
+    }
+
+    /// The Lamport time (logical clock) of the event. If one event was sent after another had been received, it has the
+    /// higher time. Concurrent events can have the same time.
+    pub const fn ltime(&self) -> u64 {
+        self.ltime
+    }
+
+    /// Whether the sender allows agents to replace the event by a newer one with the same name.
+    pub const fn may_coalesce(&self) -> bool {
+        self.coalesce
+    }
 }
 
 /// A cluster-wide query identifier, which is also used on the wire.
@@ -124,6 +171,9 @@ pub struct QueryEvent {
     pub name: String,
     /// Opaque application data, which script handlers receive on standard input.
     pub payload: Vec<u8>,
+    /// The node that sent the query. Old Serf agents do not send their name.
+    #[serde(skip)]
+    pub sender: Option<NodeName>,
     /// The deadline for responses.
     #[serde(skip)]
     pub deadline: Instant,
@@ -294,6 +344,8 @@ mod tests {
             name: "a".into(),
             payload: vec![],
             coalesce: false,
+            sender: None,
+            is_local: false,
         });
         let matches = |filter: &str| EventFilter::parse(filter).unwrap().matches(&event);
         assert!(matches("*") && matches("user") && matches("user:a"));

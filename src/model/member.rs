@@ -152,27 +152,11 @@ fn noncanonical_meta(tags: &Tags, meta: &[u8]) -> Option<Box<Box<[u8]>>> {
 /// A node name. It is reference-counted and therefore cheap to clone.
 pub type NodeName = Arc<str>;
 
-/// A cluster member: a node and its status.
-///
-/// A member dereferences to its [`NodeInfo`], which makes these fields available:
-///
-/// | Field | Description |
-/// |---|---|
-/// | [`name`](NodeInfo::name) | The node's name, unique in the cluster |
-/// | [`addr`](NodeInfo::addr), [`port`](NodeInfo::port) | The gossip address |
-/// | [`tags`](NodeInfo::tags) | The node's tags |
-/// | [`protocol`](NodeInfo::protocol), [`delegate`](NodeInfo::delegate) | The supported memberlist and Serf protocol versions |
-/// | `status` | The status as seen by the cluster |
-///
-/// ```
-/// # use serfling::model::Member;
-/// # let member = Member::alive("web-1", [10, 0, 0, 1].into(), 7946);
-/// println!("{} at {}:{} is {}", member.name, member.addr, member.port, member.status);
-/// ```
+/// A member of the cluster at one moment: its name, address, tags and status. It is cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     node_info: Arc<NodeInfo>,
-    /// The member's status as seen by the cluster.
+    #[doc(hidden)]
     pub status: MemberStatus,
 }
 
@@ -188,7 +172,38 @@ pub struct StatusChange {
 }
 
 impl Member {
+    /// The name, which is unique in the cluster.
+    pub fn name(&self) -> &str {
+        &self.node_info.name
+    }
+
+    /// The address at which the member talks to other members.
+    pub fn socket_addr(&self) -> SocketAddr {
+        self.node_info.socket_addr()
+    }
+
+    /// The status as the local node sees it.
+    pub const fn status(&self) -> MemberStatus {
+        self.status
+    }
+
+    /// Whether the status is [`MemberStatus::Alive`].
+    pub fn is_alive(&self) -> bool {
+        self.status == MemberStatus::Alive
+    }
+
+    /// The value of one tag.
+    pub fn tag(&self, name: &str) -> Option<&str> {
+        self.node_info.tags.get(name)
+    }
+
+    /// All tags.
+    pub fn tags(&self) -> &Tags {
+        &self.node_info.tags
+    }
+
     /// Creates a member with the given status.
+    #[doc(hidden)]
     pub const fn new(node_info: Arc<NodeInfo>, status: MemberStatus) -> Self {
         Self { node_info, status }
     }
@@ -224,6 +239,7 @@ impl Member {
     }
 
     /// Returns this member with its memberlist and Serf protocol versions replaced.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_versions(mut self, protocol: VersionRange, delegate: VersionRange) -> Self {
         let node_info = Arc::make_mut(&mut self.node_info);
@@ -244,6 +260,7 @@ impl Serialize for Member {
     }
 }
 
+#[doc(hidden)]
 impl Deref for Member {
     type Target = NodeInfo;
 

@@ -7,7 +7,6 @@
 pub(crate) mod agent_error;
 mod event;
 mod member;
-mod member_diff;
 mod memory;
 mod network;
 mod operation;
@@ -30,7 +29,6 @@ pub use member::{
     Coordinate, Member, MemberStatus, NodeInfo, NodeInfoInterner, NodeName, StatusChange,
     VersionRange,
 };
-pub use member_diff::MemberDiffer;
 pub use memory::MemoryBudget;
 pub use network::{
     Cidr, InvalidCidr, InvalidJoinAddress, JoinAddress, NetworkCommand, NetworkEvent, ResolveError,

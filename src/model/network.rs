@@ -27,6 +27,12 @@ impl StreamId {
         Self(seq & !Self::INBOUND_BIT)
     }
 
+    /// The sequence number, without the direction.
+    #[must_use]
+    pub const fn number(self) -> u64 {
+        self.0 & !Self::INBOUND_BIT
+    }
+
     /// Whether another node opened the stream.
     #[must_use]
     pub const fn is_inbound(self) -> bool {

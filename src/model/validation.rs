@@ -107,8 +107,14 @@ pub enum InvalidValue {
     #[error("this node's own address {0} {NETWORK_NOT_ALLOWED_SUFFIX}")]
     LocalAddressNotAllowed(IpAddr),
     /// A snapshot path is set, but the snapshot has not been loaded.
-    #[error("the file is not open; Server::serf opens it")]
+    #[error("the file has not been loaded")]
     SnapshotNotOpen,
+    /// A value cannot be parsed. Holds the parser's message.
+    #[error("{0}")]
+    Malformed(String),
+    /// A setting needs sockets or files, which a node on a custom transport does not have.
+    #[error("is not supported on a custom transport")]
+    NeedsIo,
     /// A file is configured on a platform other than Unix.
     #[error("files are not supported on this platform")]
     FilesUnsupported,

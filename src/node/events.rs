@@ -28,12 +28,12 @@ pub enum NodeEvent {
     /// [`LeftUnconfirmed`](crate::model::OperationOutcome::LeftUnconfirmed) comes first.
     Left,
     /// One of the watched signals arrived.
+    #[cfg(feature = "cli")]
     Signal(i32),
-    /// A local IP address was added or removed. Reported only after
-    /// [`watch_addresses`](crate::node::Server::watch_addresses).
-    AddressesChanged,
+    /// The host's IP addresses may have changed. Holds the address to which gossip is now bound.
+    AddressesChanged(std::net::IpAddr),
     /// An event from a child process, identified by the ID in its [`ChildSpec`](crate::reactor::ChildSpec).
-    #[cfg(unix)]
+    #[cfg(feature = "cli")]
     Child(u64, crate::reactor::ChildEvent),
     /// A multicast DNS packet arrived.
     #[cfg(feature = "mdns")]
@@ -48,20 +48,12 @@ pub enum NodeEvent {
 }
 
 impl NodeEvent {
-    /// Whether peers or clients can trigger this kind of event without limit. Such events are dropped first on
-    /// overflow.
+    /// Whether the event is dropped first on overflow. Peers and clients can trigger such events without limit.
     const fn is_droppable(&self) -> bool {
-        match self {
-            Self::Event(_) => true,
-            Self::Output(output) => !matches!(
-                output,
-                Output::Completed { .. }
-                    | Output::SeedReached { .. }
-                    | Output::SeedFailed { .. }
-                    | Output::NameConflictLost { .. }
-            ),
-            _ => false,
-        }
+        matches!(
+            self,
+            Self::Event(_) | Self::Output(Output::EventsLost { .. })
+        )
     }
 }
 
@@ -69,6 +61,11 @@ impl<C: Cluster> Node<C> {
     /// Makes [`poll_event`](Self::poll_event) also return cluster events.
     pub fn enable_events(&mut self) {
         self.forwards_cluster_events = true;
+    }
+
+    /// Reverts [`enable_events`](Self::enable_events).
+    pub(crate) const fn disable_events(&mut self) {
+        self.forwards_cluster_events = false;
     }
 
     /// Returns the next event for the application.
@@ -102,6 +99,11 @@ impl<C: Cluster> Node<C> {
         self.app_events.push_back(event);
     }
 
+    /// Whether [`poll_event`](Self::poll_event) would return an event.
+    pub(crate) fn has_app_events(&self) -> bool {
+        !self.app_events.is_empty()
+    }
+
     /// Whether there are events that the application has not had a chance to poll.
     pub(super) fn has_new_app_events(&self) -> bool {
         self.app_events.len() > self.pollable_event_count
@@ -116,7 +118,6 @@ mod tests {
     use signal_hook::consts::SIGINT;
 
     use super::*;
-    use crate::model::QueryId;
     use crate::serf::testing::{standalone_config, standalone_node};
     use crate::sessions::Sessions;
 
@@ -126,18 +127,18 @@ mod tests {
         let now = Instant::now();
         let sessions = Sessions::new(now, Default::default(), Arc::default()).unwrap();
         let mut node = Node::new(now, standalone_node(now, standalone_config("n1")), sessions);
-        // Finished queries are droppable, and signals are not.
-        let query_done = |ltime| {
-            let query = QueryId { ltime, id: 1 };
-            NodeEvent::Output(Output::QueryDone { query })
+        // Loss reports are droppable, and signals are not.
+        let loss_report = |count| {
+            let sender = "n2".into();
+            NodeEvent::Output(Output::EventsLost { sender, count })
         };
         node.push_event(NodeEvent::Signal(SIGINT));
-        for ltime in 1..UNPOLLED_EVENTS_MAX as u64 + OVERFLOW_COUNT {
-            node.push_event(query_done(ltime));
+        for count in 1..UNPOLLED_EVENTS_MAX as u64 + OVERFLOW_COUNT {
+            node.push_event(loss_report(count));
         }
         assert_eq!(node.poll_event(), Some(NodeEvent::Dropped(OVERFLOW_COUNT)));
         assert_eq!(node.poll_event(), Some(NodeEvent::Signal(SIGINT)));
-        let oldest_retained = Some(query_done(OVERFLOW_COUNT + 1));
+        let oldest_retained = Some(loss_report(OVERFLOW_COUNT + 1));
         assert_eq!(
             node.poll_event(),
             oldest_retained,
@@ -147,10 +148,10 @@ mod tests {
         // The signal and the oldest retained event have already been polled.
         assert_eq!(remaining_count, UNPOLLED_EVENTS_MAX - 2);
         // The queue has capacity again.
-        node.push_event(query_done(0));
+        node.push_event(loss_report(0));
         assert_eq!(
             [node.poll_event(), node.poll_event()],
-            [Some(query_done(0)), None]
+            [Some(loss_report(0)), None]
         );
     }
 }

@@ -15,6 +15,7 @@ use mio::Waker;
 use rustix::fs::OFlags;
 use zeroize::Zeroizing;
 
+mod load;
 pub(crate) mod regular_file;
 mod replace;
 mod resolve;

@@ -12,21 +12,30 @@
 //! [`find_unpolled_output`](Node::find_unpolled_output) checks this invariant before each wait and identifies any
 //! output that was missed.
 
+mod address_watcher;
+mod addresses;
 mod events;
-mod exit;
-#[cfg(all(unix, feature = "serf"))]
+#[cfg(unix)]
 pub(crate) mod files;
-mod handle;
 mod persistence;
+mod profile;
 mod requests;
 mod server;
+mod setup;
 
+pub(crate) use address_watcher::AddressWatcher;
+pub use addresses::InterfaceError;
+#[cfg(all(feature = "cli", feature = "mdns"))]
+pub(crate) use addresses::interface_addresses;
 pub use events::{NodeEvent, UNPOLLED_EVENTS_MAX};
-pub use exit::{ExitReason, RunError, TERMINATION_SIGNALS};
-pub use handle::{CallFuture, Handle, HandleError};
+pub use profile::{Profile, UnknownProfile};
 #[cfg(feature = "cli")]
 pub(crate) use server::exposure_warning;
 pub use server::{Server, ServerError};
+pub use setup::SetupError;
+#[cfg(feature = "cli")]
+pub(crate) use setup::bind_gossip_port;
+pub(crate) use setup::{NodeSetup, OpenedNode};
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -73,11 +82,11 @@ pub struct Node<C> {
     /// Number of events dropped since the last `Dropped` event.
     dropped_event_count: u64,
     /// Whether the node has left the cluster gracefully.
-    has_left: bool,
+    pub(crate) has_left: bool,
     /// Number of user events that no member had confirmed when the node left.
-    unconfirmed_event_count: u64,
+    pub(crate) unconfirmed_event_count: u64,
     /// Set if the node has lost a name conflict and must stop. Holds the explanation for the operator.
-    name_conflict_reason: Option<String>,
+    pub(crate) name_conflict_reason: Option<String>,
     /// Whether a client requested the leave, in which case shutdown gives that client time to read the response.
     leave_requested_by_client: bool,
     /// The RPC address, which is reported to RPC clients that connect to the wrong port.

@@ -1,7 +1,6 @@
 //! The event loop: drives a node over real sockets, using one mio `Poll` on one thread.
 //!
-//! [`Server::run`] runs the event loop until the server stops. An application with its own event loop calls
-//! [`Server::turn`] instead.
+//! The owner of a [`Server`] calls [`Server::turn`] until the server has stopped.
 //!
 //! Each iteration first handles input: one read from every ready client and stream, incoming packets, and a bounded
 //! number of new connections. Each class of input has its own *time slice*, a limit on how long it may run, so that a
@@ -15,7 +14,6 @@
 mod turn;
 
 use std::io;
-use std::net::SocketAddr;
 #[cfg(unix)]
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::sync::Arc;
@@ -25,38 +23,34 @@ use log::warn;
 use mio::{Events, Poll, Token, Waker};
 
 use self::turn::SYSTEM_CLOCK;
-#[cfg(all(unix, feature = "serf"))]
+#[cfg(unix)]
 use super::files::NodeFiles;
 use super::persistence::Persistence;
-use super::{ExitReason, Handle, Node, NodeEvent, RunError};
+use super::{Node, NodeEvent};
 use crate::cluster::Cluster;
 #[cfg(feature = "dns")]
 use crate::dns::DnsServer;
 #[cfg(feature = "http")]
 use crate::http::{self, HttpServer};
-use crate::model::{InvalidField, Operation};
-#[cfg(feature = "serf")]
-use crate::model::{InvalidValue, JoinAddress};
-#[cfg(unix)]
-use crate::reactor::ChildSpec;
+use crate::model::InvalidField;
 #[cfg(target_os = "linux")]
 use crate::reactor::address_watch::AddressChangeSocket;
-#[cfg(unix)]
+#[cfg(feature = "cli")]
 use crate::reactor::children::ChildProcesses;
 use crate::reactor::clients::ClientSockets;
 use crate::reactor::network::NetworkDriver;
 use crate::reactor::socket::PacketSocket;
-use crate::reactor::{GossipPort, ListenError, Listener, Signals};
-#[cfg(feature = "serf")]
-use crate::reactor::{bind, system_random};
+#[cfg(feature = "cli")]
+use crate::reactor::{ChildSpec, Signals};
+use crate::reactor::{GossipPort, ListenError, Listener, system_random};
 use crate::rpc;
-#[cfg(feature = "serf")]
 use crate::serf::{RejoinPolicy, Serf, SerfConfig};
 use crate::sessions::{Service, Sessions};
 use crate::util::address::RpcAddr;
 use crate::util::log_ring::LogRing;
 
 const WAKER_TOKEN: Token = Token(0);
+#[cfg(feature = "cli")]
 const SIGNALS_TOKEN: Token = Token(1);
 const GOSSIP_UDP_TOKEN: Token = Token(2);
 const GOSSIP_TCP_TOKEN: Token = Token(3);
@@ -100,19 +94,10 @@ pub enum ServerError {
     /// The operating system could not create the event loop's resources.
     #[error("failed to set up the event loop: {0}")]
     EventLoop(#[from] io::Error),
-    /// The gossip port could not be opened.
-    #[error("cannot listen for gossip on {addr}: {source}")]
-    Gossip {
-        /// The configured address.
-        addr: SocketAddr,
-        /// The underlying OS error.
-        source: io::Error,
-    },
     /// The node's snapshot could not be read.
     #[error("snapshot_path {0}")]
     Snapshot(#[source] io::Error),
     /// The node's Serf configuration is invalid.
-    #[cfg(feature = "serf")]
     #[error(transparent)]
     Serf(#[from] crate::serf::SerfError),
 }
@@ -138,22 +123,6 @@ enum ShutdownState {
 /// [`poll_timeout`](Self::poll_timeout) has elapsed. Then call [`turn`](Self::turn) with a zero timeout, followed by
 /// [`poll_event`](Self::poll_event) until it returns `None`. This also works with edge-triggered polling, because
 /// `poll_timeout` returns zero whenever an iteration leaves work pending.
-///
-/// ```
-/// use serfling::node::{NodeEvent, Server};
-/// use serfling::serf::SerfConfig;
-///
-/// let config = SerfConfig::new("host", "127.0.0.1:0".parse()?);
-/// let mut server = Server::serf(config, Default::default())?;
-/// server.leave();
-/// while !server.is_stopped() {
-///     server.turn(None)?;
-///     while let Some(event) = server.poll_event() {
-///         assert_eq!(event, NodeEvent::Left);
-///     }
-/// }
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
 pub struct Server<C> {
     poll: Poll,
     poll_events: Events,
@@ -170,20 +139,21 @@ pub struct Server<C> {
     client_sockets: ClientSockets,
     /// Owns the gossip port and the streams to other nodes.
     network: NetworkDriver,
-    #[cfg(unix)]
+    #[cfg(feature = "cli")]
     children: ChildProcesses,
     #[cfg(feature = "mdns")]
     multicast: Option<crate::reactor::MulticastSockets>,
     /// The UDP socket of the DNS server.
     dns_socket: Option<PacketSocket>,
+    #[cfg(feature = "cli")]
     signals: Option<Signals>,
     #[cfg(target_os = "linux")]
     address_watch: Option<AddressChangeSocket>,
     waker: Arc<Waker>,
-    handle: Handle<C>,
-    /// Whether calls from a [`Handle`] run before client requests when both are waiting to send an event. The
-    /// priority alternates, so that neither starves.
-    calls_have_priority: bool,
+    /// Whether the operating system has reported an address change that has not been taken yet.
+    has_address_change: bool,
+    /// Whether the application goes before paused clients when the cluster can accept events again.
+    app_has_priority: bool,
     /// The buffer that all socket and pipe reads share.
     read_buffer: Vec<u8>,
     shutdown_state: ShutdownState,
@@ -191,52 +161,14 @@ pub struct Server<C> {
     is_stop_deferred: bool,
 }
 
-#[cfg(feature = "serf")]
 impl Server<Serf> {
-    /// Creates a Serf cluster node and binds its gossip port. Call [`listen`](Self::listen) to accept RPC clients.
-    ///
-    /// The node binds to the configured advertise address. With port 0, the operating system chooses a port. With a
-    /// wildcard address, the node listens on all interfaces and advertises the source address of the default route.
-    ///
-    /// The node recovers its state from the snapshot, and writes the configured files on a helper thread.
-    ///
-    /// # Errors
-    /// Returns [`ServerError::Gossip`], [`ServerError::Snapshot`], [`ServerError::Serf`], or any error from
-    /// [`new`](Self::new).
-    pub fn serf(mut config: SerfConfig, rpc_config: rpc::Config) -> Result<Self, ServerError> {
-        let addr = config.advertise_addr;
-        let gossip_error = |source| ServerError::Gossip { addr, source };
-        let gossip_port = GossipPort::bind(addr).map_err(gossip_error)?;
-        config
-            .advertise_addr
-            .set_port(gossip_port.local_addr().port());
-        if addr.ip().is_unspecified() {
-            let outbound_ip = bind::default_route_ip(addr.ip()).map_err(gossip_error)?;
-            config.advertise_addr.set_ip(outbound_ip);
-        }
-        // Validate the seed addresses now, so that a typo fails at startup instead of at the first join attempt.
-        for seed in &config.gossip.seeds {
-            JoinAddress::parse(seed, config.advertise_addr.port()).map_err(|error| {
-                let reason = InvalidValue::MalformedAddress(error.reason().clone());
-                InvalidField::new("seeds", reason)
-            })?;
-        }
-        Self::serf_with_port(
-            gossip_port,
-            config,
-            RejoinPolicy::DoNotRejoin,
-            rpc_config,
-            Arc::default(),
-        )
-    }
-
     /// Creates a node that gossips on an already bound port and advertises the configured address. The node recovers
     /// its state from the snapshot.
     ///
     /// # Errors
     /// Returns [`ServerError::Snapshot`], [`ServerError::Serf`], or any error from [`new`](Self::new).
     #[cfg_attr(not(unix), expect(unused_variables, reason = "snapshots require Unix"))]
-    pub(crate) fn serf_with_port(
+    pub(super) fn serf(
         gossip_port: GossipPort,
         mut config: SerfConfig,
         rejoin_policy: RejoinPolicy,
@@ -244,11 +176,6 @@ impl Server<Serf> {
         log_ring: Arc<LogRing>,
     ) -> Result<Self, ServerError> {
         let now = Instant::now();
-        if !cfg!(unix)
-            && let Some(field) = config.first_configured_file_field()
-        {
-            return Err(InvalidField::new(field, InvalidValue::FilesUnsupported).into());
-        }
         #[cfg(unix)]
         config
             .host_uptime
@@ -308,16 +235,17 @@ impl<C: Cluster> Server<C> {
             listeners: Vec::new(),
             client_sockets: ClientSockets::new(FIRST_CLIENT_TOKEN),
             network: NetworkDriver::new(Arc::clone(&waker), FIRST_STREAM_TOKEN),
-            #[cfg(unix)]
+            #[cfg(feature = "cli")]
             children: ChildProcesses::new(Arc::clone(&waker), FIRST_CHILD_TOKEN),
             #[cfg(feature = "mdns")]
             multicast: None,
             dns_socket: None,
+            #[cfg(feature = "cli")]
             signals: None,
             #[cfg(target_os = "linux")]
             address_watch: None,
-            handle: Handle::new(Arc::clone(&waker)),
-            calls_have_priority: false,
+            has_address_change: false,
+            app_has_priority: false,
             waker,
             read_buffer: vec![0; READ_BUFFER_BYTES],
             shutdown_state: ShutdownState::Serving,
@@ -415,22 +343,14 @@ impl<C: Cluster> Server<C> {
         Ok(())
     }
 
-    /// Returns the first TCP address on which the server listens.
-    pub fn local_addr(&self) -> Option<SocketAddr> {
-        self.listeners
-            .iter()
-            .find_map(|(listener, _)| listener.tcp_addr())
-    }
-
     /// Reports the given signals as [`NodeEvent::Signal`] and disables their default action.
     ///
-    /// [`run`](Self::run) leaves the cluster when a watched signal arrives. In your own event loop, call
-    /// [`leave`](Self::leave) instead. Include `SIGCHLD` if you start child processes, so that their exits are
-    /// detected. On Windows, Ctrl-C is reported as [`SIGINT`](signal_hook::consts::SIGINT), and no other signals exist.
+    /// Include `SIGCHLD` if you start child processes, so that their exits are detected.
     ///
     /// # Errors
     /// Fails if the signal handlers cannot be installed.
-    pub fn watch_signals(&mut self, signals: &[i32]) -> io::Result<()> {
+    #[cfg(feature = "cli")]
+    pub(crate) fn watch_signals(&mut self, signals: &[i32]) -> io::Result<()> {
         let mut signal_source = Signals::new(signals)?;
         self.poll.registry().register(
             &mut signal_source,
@@ -441,11 +361,11 @@ impl<C: Cluster> Server<C> {
         Ok(())
     }
 
-    /// Reports changes to the host's IP addresses as [`NodeEvent::AddressesChanged`].
+    /// Reports changes to the host's IP addresses through `take_address_change`.
     ///
     /// # Errors
     /// Fails if the netlink socket cannot be opened, or on platforms other than Linux.
-    pub fn watch_addresses(&mut self) -> io::Result<()> {
+    pub(super) fn watch_addresses(&mut self) -> io::Result<()> {
         #[cfg(target_os = "linux")]
         {
             self.address_watch = Some(AddressChangeSocket::open(
@@ -458,19 +378,19 @@ impl<C: Cluster> Server<C> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Returns a handle for accessing the node from other threads.
-    pub fn handle(&self) -> Handle<C> {
-        self.handle.clone()
-    }
-
-    /// Returns the log buffer whose lines are streamed to `monitor` clients.
-    pub fn log_ring(&self) -> Arc<LogRing> {
-        Arc::clone(&self.log_ring)
+    /// Whether a local IP address was added or removed since the last call.
+    pub(super) fn take_address_change(&mut self) -> bool {
+        std::mem::take(&mut self.has_address_change)
     }
 
     /// Returns a waker that other threads can use to trigger an event loop iteration.
     pub fn waker(&self) -> Arc<Waker> {
         Arc::clone(&self.waker)
+    }
+
+    /// Returns the same waker as a type of the standard library.
+    pub fn task_waker(&self) -> std::task::Waker {
+        Arc::new(LoopWaker(self.waker())).into()
     }
 
     /// Returns the underlying sans-I/O node.
@@ -501,14 +421,14 @@ impl<C: Cluster> Server<C> {
     }
 
     /// Starts a child process. Its events arrive as [`NodeEvent::Child`], including a failure to start.
-    #[cfg(unix)]
-    pub fn start_child(&mut self, spec: ChildSpec) {
+    #[cfg(feature = "cli")]
+    pub(crate) fn start_child(&mut self, spec: ChildSpec) {
         self.children.spawn(self.poll.registry(), spec);
     }
 
     /// Sends a signal to the process group of the child with the given ID.
-    #[cfg(unix)]
-    pub fn signal_child(&mut self, child_id: u64, signal: i32) {
+    #[cfg(feature = "cli")]
+    pub(crate) fn signal_child(&mut self, child_id: u64, signal: i32) {
         self.children.signal(child_id, signal);
     }
 
@@ -518,11 +438,6 @@ impl<C: Cluster> Server<C> {
         if let Some(multicast) = &mut self.multicast {
             multicast.send(self.poll.registry(), transmit);
         }
-    }
-
-    /// Starts leaving the cluster gracefully. [`NodeEvent::Left`] is reported on completion.
-    pub fn leave(&mut self) {
-        self.with_cluster(|cluster, now| cluster.start(now, Operation::Leave));
     }
 
     /// Starts shutting down: the server stops accepting clients, flushes pending output, and then closes all
@@ -558,9 +473,18 @@ impl<C: Cluster> Server<C> {
     /// them. A wait that is interrupted by a signal is not an error.
     ///
     /// # Errors
-    /// Returns [`RunError::Poll`] if polling fails. If the node lost a name conflict, the final iteration returns
-    /// [`RunError::NameConflictLost`].
-    pub fn turn(&mut self, timeout: Option<Duration>) -> Result<(), RunError> {
+    /// Fails if polling fails.
+    pub fn turn(&mut self, timeout: Option<Duration>) -> io::Result<()> {
+        self.turn_with(timeout, |_, _| {})
+    }
+
+    /// Like [`turn`](Self::turn), and calls `run_app` after the input has been handled. Whatever it sends goes out in the
+    /// same iteration.
+    pub(crate) fn turn_with(
+        &mut self,
+        timeout: Option<Duration>,
+        mut run_app: impl FnMut(Instant, &mut Node<C>),
+    ) -> io::Result<()> {
         if self.is_stopped() {
             return Ok(());
         }
@@ -568,44 +492,11 @@ impl<C: Cluster> Server<C> {
         self.drain_outputs(now);
         self.wait_for_events(timeout)?;
         let now = Instant::now();
-        self.process_input(now);
+        self.process_input(now, &mut run_app);
         self.drain_outputs(now);
         self.advance_shutdown(now);
         self.node.finish_iteration(now.elapsed());
-        match &self.node.name_conflict_reason {
-            Some(reason) if self.is_stopped() => Err(RunError::NameConflictLost(reason.clone())),
-            _ => Ok(()),
-        }
-    }
-
-    /// Runs the event loop until the server is stopped or the node has left, and returns which of the two happened.
-    ///
-    /// The first [watched](Self::watch_signals) signal starts a graceful leave, and a second signal stops the server
-    /// immediately. All other events are discarded.
-    ///
-    /// # Errors
-    /// Fails like [`turn`](Self::turn).
-    pub fn run(&mut self) -> Result<ExitReason, RunError> {
-        let mut is_leaving = false;
-        while !self.is_stopped() {
-            self.turn(None)?;
-            while let Some(event) = self.poll_event() {
-                if !matches!(event, NodeEvent::Signal(_)) {
-                    continue;
-                }
-                // The first signal starts a leave. Any later signal stops the server without waiting for it.
-                if std::mem::replace(&mut is_leaving, true) {
-                    self.stop();
-                } else {
-                    self.leave();
-                }
-            }
-        }
-        Ok(match self.node.unconfirmed_event_count {
-            _ if !self.node.has_left => ExitReason::Stopped,
-            0 => ExitReason::Left,
-            event_count => ExitReason::LeftUnconfirmed { event_count },
-        })
+        Ok(())
     }
 
     /// Returns the maximum time to wait for I/O before the next [`turn`](Self::turn), or `None` if there is no
@@ -658,9 +549,13 @@ pub(crate) fn exposure_warning(
     })
 }
 
-impl<C> Drop for Server<C> {
-    fn drop(&mut self) {
-        self.handle.close();
+/// Wakes an event loop through the standard library's waker interface.
+struct LoopWaker(Arc<Waker>);
+
+impl std::task::Wake for LoopWaker {
+    fn wake(self: Arc<Self>) {
+        // This fails only after the event loop has shut down, when no wakeup is needed.
+        let _ = self.0.wake();
     }
 }
 

@@ -31,19 +31,8 @@ pub(crate) fn bind_udp_socket(addr: SocketAddr) -> io::Result<UdpSocket> {
     Ok(UdpSocket::from_std(socket.into()))
 }
 
-/// Returns the source address of the default route, in the same address family as `wildcard`.
-#[cfg(feature = "serf")]
-pub(crate) fn default_route_ip(wildcard: IpAddr) -> io::Result<IpAddr> {
-    // These addresses are reserved for documentation, so only a default route matches them.
-    let probe_destination = match wildcard {
-        IpAddr::V4(_) => [192, 0, 2, 1].into(),
-        IpAddr::V6(_) => [0x2001, 0xdb8, 0, 0, 0, 0, 0, 1].into(),
-    };
-    source_ip(wildcard, probe_destination)
-}
-
 /// Returns the source address that the host uses to reach `to`. Connecting a UDP socket sends no packets.
-#[cfg(feature = "serf")]
+#[cfg(all(feature = "cli", feature = "mdns"))]
 pub(crate) fn source_ip(wildcard: IpAddr, to: IpAddr) -> io::Result<IpAddr> {
     let socket = std::net::UdpSocket::bind((wildcard, 0))?;
     // `connect` requires a port, but the choice does not affect routing.
@@ -164,13 +153,11 @@ pub(crate) fn with_zone(addr: SocketAddr, zone: u32) -> SocketAddr {
 }
 
 /// Maximum number of local addresses listed in an error message.
-#[cfg(feature = "cli")]
 const LISTED_ADDRESSES_MAX: usize = 16;
 /// By default, only root may bind ports below this number.
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
 /// Explains a failure to bind the gossip port, including whether UDP, TCP or both are affected.
-#[cfg(feature = "cli")]
 pub(crate) fn explain_gossip_bind_error(addr: SocketAddr, error: &io::Error) -> String {
     // The error does not identify the protocol, so bind each again to find out which fails.
     let port_description = match (
@@ -222,7 +209,6 @@ fn format_bind_error_with_hint(port: u16, port_description: &str, error: &io::Er
         Some(Errno::ACCESS) if port < FIRST_UNPRIVILEGED_PORT => {
             "ports below 1024 require root or the CAP_NET_BIND_SERVICE capability".to_owned()
         }
-        #[cfg(feature = "cli")]
         Some(Errno::ADDRNOTAVAIL) => format!("this host has {}", describe_local_addresses()),
         Some(Errno::AFNOSUPPORT) => "this system does not support that IP version".to_owned(),
         _ => return os_error_message(error),
@@ -231,7 +217,6 @@ fn format_bind_error_with_hint(port: u16, port_description: &str, error: &io::Er
 }
 
 /// Lists the local addresses and their interfaces for an error message.
-#[cfg(feature = "cli")]
 pub(crate) fn describe_local_addresses() -> String {
     let interfaces = match if_addrs::get_if_addrs() {
         Ok(interfaces) => interfaces,

@@ -17,7 +17,7 @@ compile_error!(
 #[cfg(target_os = "linux")]
 pub(crate) mod address_watch;
 pub(crate) mod bind;
-#[cfg(unix)]
+#[cfg(feature = "cli")]
 pub(crate) mod children;
 pub(crate) mod clients;
 pub(crate) mod helper_pool;
@@ -27,11 +27,9 @@ pub(crate) mod multicast;
 pub(crate) mod network;
 pub(crate) mod process;
 pub(crate) mod socket;
-#[cfg(not(unix))]
-mod windows;
 
 pub use bind::ListenError;
-#[cfg(unix)]
+#[cfg(feature = "cli")]
 pub use children::{ChildError, ChildEvent, ChildSpec};
 pub(crate) use listener::Listener;
 #[cfg(feature = "mdns")]
@@ -42,10 +40,8 @@ pub use process::descriptor_limit;
 pub(crate) use process::suspended_time;
 #[cfg(unix)]
 pub use process::{cpu_time, raise_descriptor_limit, resident_bytes, system_uptime};
-#[cfg(unix)]
+#[cfg(feature = "cli")]
 pub(crate) use signal_hook_mio::v1_0::Signals;
-#[cfg(not(unix))]
-pub(crate) use windows::Signals;
 
 /// Returns a random number generator for `Serf::new`. Every call to the generator reads from the operating system, so
 /// values do not repeat when a virtual machine is cloned or restored from a snapshot.

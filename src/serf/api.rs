@@ -118,6 +118,11 @@ impl Serf {
         self.conflict_resolver.has_found_cluster()
     }
 
+    /// The maximum size of this node's encoded query responses, in bytes.
+    pub const fn response_bytes_max(&self) -> usize {
+        self.cx.config.query_response_bytes_max
+    }
+
     /// Changes the advertised address. Other members accept the change once this node responds at the new address
     /// and no longer at the old address.
     pub fn set_advertise_addr(&mut self, now: Instant, addr: SocketAddr) {

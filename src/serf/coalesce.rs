@@ -383,6 +383,8 @@ mod tests {
             name: name.into(),
             payload: vec![ltime as u8],
             coalesce,
+            sender: None,
+            is_local: false,
         })
     }
 

@@ -157,13 +157,22 @@ impl NameConflictResolver {
         }
     }
 
-    /// Advances the bootstrap once a merged state has produced a live member. Call this after handling all gossip
-    /// events.
+    /// Advances the bootstrap once a merged state has produced a live member, or once no other node is left to wait
+    /// for. Call this after handling all gossip events.
     pub(super) fn advance_bootstrap(&mut self, cx: &mut SerfContext, members: &MemberManager) {
         if self.bootstrap == BootstrapState::StateMerged
             && let Some(member) = members.list.any_live_peer()
         {
             let name = member.name.clone();
+            self.handle_seed_reached(cx, members, name);
+        } else if matches!(
+            self.bootstrap,
+            BootstrapState::Searching | BootstrapState::StateMerged
+        ) && !members.list.is_leaving
+            && cx.gossip.are_seeds_local()
+            && members.missing_peers(cx).next().is_none()
+        {
+            let name = members.list.local_name().clone();
             self.handle_seed_reached(cx, members, name);
         }
     }

@@ -391,6 +391,8 @@ impl From<&UserEventMessage<'_>> for UserEvent {
             name: (*event.name).to_owned(),
             payload: event.payload.to_vec(),
             coalesce: event.coalesce,
+            sender: None,
+            is_local: false,
         }
     }
 }

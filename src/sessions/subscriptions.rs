@@ -352,6 +352,7 @@ mod tests {
             name: String::new(),
             payload: vec![],
             deadline: now + Duration::from_secs(60),
+            sender: None,
         };
         let mut queries = ClientQueryTable::default();
         // Exceed the limit by 10, so that IDs 1 to 10 are evicted.
@@ -398,51 +399,52 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn find_returns_each_matching_stream_once(
-            steps in proptest::collection::vec((arb_filter_list(), any::<bool>(), any::<proptest::sample::Index>()), 1..40)
-        ) {
-            let user_event = |name: &str| Event::User(UserEvent {
-                ltime: 1, name: name.into(), payload: vec![], coalesce: false,
-            });
-            let events = [
-                user_event("a"), user_event("b"), user_event("c"),
-                Event::Member(MemberEvent { kind: MemberEventKind::Join, members: vec![] }),
-                Event::Member(MemberEvent { kind: MemberEventKind::Reap, members: vec![] }),
-            ];
-            let mut subscriptions = Subscriptions::default();
-            let mut model: Vec<(RequestId, Vec<EventFilter>)> = Vec::new();
-            for (seq, (filters, should_close, close_index)) in steps.into_iter().enumerate() {
-                if should_close && !model.is_empty() {
-                    subscriptions.close(model.swap_remove(close_index.index(model.len())).0);
-                } else {
-                    let filters = EventFilter::parse_list(&filters).unwrap();
-                    let stream = RequestId { session: SessionId::new(seq % 3, 0), seq: seq as u64 };
-                    prop_assert_eq!(subscriptions.open(stream, filters.clone(), 1000), Ok(()));
-                    prop_assert_eq!(subscriptions.open(stream, vec![], 1000), Err(SubscribeError::DuplicateSeq));
-                    model.push((stream, filters));
+            #[test]
+            fn find_returns_each_matching_stream_once(
+                steps in proptest::collection::vec((arb_filter_list(), any::<bool>(), any::<proptest::sample::Index>()), 1..40)
+            ) {
+                let user_event = |name: &str| Event::User(UserEvent {
+                    ltime: 1, name: name.into(), payload: vec![], coalesce: false,
+                sender: None, is_local: false,
+    });
+                let events = [
+                    user_event("a"), user_event("b"), user_event("c"),
+                    Event::Member(MemberEvent { kind: MemberEventKind::Join, members: vec![] }),
+                    Event::Member(MemberEvent { kind: MemberEventKind::Reap, members: vec![] }),
+                ];
+                let mut subscriptions = Subscriptions::default();
+                let mut model: Vec<(RequestId, Vec<EventFilter>)> = Vec::new();
+                for (seq, (filters, should_close, close_index)) in steps.into_iter().enumerate() {
+                    if should_close && !model.is_empty() {
+                        subscriptions.close(model.swap_remove(close_index.index(model.len())).0);
+                    } else {
+                        let filters = EventFilter::parse_list(&filters).unwrap();
+                        let stream = RequestId { session: SessionId::new(seq % 3, 0), seq: seq as u64 };
+                        prop_assert_eq!(subscriptions.open(stream, filters.clone(), 1000), Ok(()));
+                        prop_assert_eq!(subscriptions.open(stream, vec![], 1000), Err(SubscribeError::DuplicateSeq));
+                        model.push((stream, filters));
+                    }
+                    for event in &events {
+                        let mut matches = Vec::new();
+                        subscriptions.find_by_event(event, &mut matches);
+                        let mut actual: Vec<u64> = matches.iter().map(|stream| stream.seq).collect();
+                        actual.sort_unstable();
+                        let mut expected: Vec<u64> = model.iter()
+                            .filter(|(_, filters)| filters.iter().any(|filter| filter.matches(event)))
+                            .map(|(stream, _)| stream.seq).collect();
+                        expected.sort_unstable();
+                        prop_assert_eq!(actual, expected);
+                    }
                 }
-                for event in &events {
-                    let mut matches = Vec::new();
-                    subscriptions.find_by_event(event, &mut matches);
-                    let mut actual: Vec<u64> = matches.iter().map(|stream| stream.seq).collect();
-                    actual.sort_unstable();
-                    let mut expected: Vec<u64> = model.iter()
-                        .filter(|(_, filters)| filters.iter().any(|filter| filter.matches(event)))
-                        .map(|(stream, _)| stream.seq).collect();
-                    expected.sort_unstable();
-                    prop_assert_eq!(actual, expected);
+                let total_filter_count = |subscriptions: &Subscriptions| {
+                    subscriptions.clients.values().map(|client| client.filter_count).sum::<usize>()
+                };
+                let expected_filter_count: usize = model.iter().map(|(_, filters)| filters.len()).sum();
+                prop_assert_eq!(total_filter_count(&subscriptions), expected_filter_count);
+                for client in 0..3 {
+                    subscriptions.remove_client(SessionId::new(client, 0));
                 }
+                prop_assert!(subscriptions.is_empty() && subscriptions.streams_by_topic.is_empty());
             }
-            let total_filter_count = |subscriptions: &Subscriptions| {
-                subscriptions.clients.values().map(|client| client.filter_count).sum::<usize>()
-            };
-            let expected_filter_count: usize = model.iter().map(|(_, filters)| filters.len()).sum();
-            prop_assert_eq!(total_filter_count(&subscriptions), expected_filter_count);
-            for client in 0..3 {
-                subscriptions.remove_client(SessionId::new(client, 0));
-            }
-            prop_assert!(subscriptions.is_empty() && subscriptions.streams_by_topic.is_empty());
         }
-    }
 }

@@ -181,6 +181,19 @@ impl HostPort {
     }
 }
 
+impl From<SocketAddr> for HostPort {
+    fn from(addr: SocketAddr) -> Self {
+        let host = match addr {
+            SocketAddr::V6(addr) if addr.scope_id() != 0 => {
+                format!("{}%{}", addr.ip(), addr.scope_id())
+            }
+            _ => addr.ip().to_string(),
+        };
+        let port = addr.port();
+        Self { host, port }
+    }
+}
+
 impl fmt::Display for HostPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.host.contains(':') {
@@ -266,10 +279,7 @@ impl std::str::FromStr for RpcAddr {
 
 impl From<SocketAddr> for RpcAddr {
     fn from(addr: SocketAddr) -> Self {
-        Self::Tcp(HostPort {
-            host: addr.ip().to_string(),
-            port: addr.port(),
-        })
+        Self::Tcp(addr.into())
     }
 }
 

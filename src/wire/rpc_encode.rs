@@ -174,6 +174,8 @@ mod tests {
                 name: name.to_owned(),
                 payload: vec![7; payload_len],
                 coalesce: ltime == 0,
+                sender: None,
+                is_local: false,
             };
             let mut actual = Vec::new();
             push_user_event(&mut actual, &event);
@@ -266,6 +268,7 @@ mod tests {
             name: "q".into(),
             payload: b"zz".to_vec(),
             deadline: Instant::now(),
+            sender: None,
         };
         let mut record = Vec::new();
         let id_offset = push_query_event(&mut record, &event);

@@ -10,7 +10,6 @@ use std::net::TcpListener;
 use std::process::{Command, Output, Stdio};
 
 use crate::common::agent::{Agent, AgentKind, reserve_port, signal};
-use crate::common::standalone::{standalone_config, standalone_node};
 use crate::common::wait_for;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -327,27 +326,14 @@ fn bench_supports_unix_sockets_and_auth_tokens() {
     );
 
     // The rest of the test runs against an in-process server on a Unix socket.
-    let mut server = serfling::node::Server::new(
-        serfling::rpc::Config::default(),
-        standalone_node(std::time::Instant::now(), standalone_config("n1")),
-        std::sync::Arc::default(),
-    )
-    .expect("failed to create the server");
-    server
-        .listen(&unix_address.parse().expect("an address"))
-        .expect("failed to listen");
-    let handle = server.handle();
-    let server_thread = std::thread::spawn(move || server.run());
+    let config = serfling::Config::new("n1").bind(([127, 0, 0, 1], 0).into());
+    let config = config.rpc_addr(unix_address.parse().expect("an address"));
+    let _node = serfling::Node::start(config).expect("failed to start the node");
     for workload in ["members", "connect"] {
         let report =
             run_for_json_report(&unix_address, &["-clients=300", "-requests=1000", workload]);
         assert_eq!(read_counter(&report, "answered"), 1000);
     }
-    handle.stop();
-    server_thread
-        .join()
-        .expect("the server thread panicked")
-        .expect("the server failed");
 }
 
 #[test]

@@ -12,9 +12,6 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use serfling::client::{StreamEvent, Subscription};
-use serfling::cluster::Cluster;
-use serfling::node::{ExitReason, Server};
-use serfling::serf::SerfConfig;
 
 use crate::cluster::{Node, wait_for_convergence, wait_until};
 use crate::common::agent::AgentKind::{GoSerf, Serfling};
@@ -367,26 +364,6 @@ fn http_leave_returns_unconfirmed_event_count() {
     assert!(
         response.contains(r#"{"UnconfirmedEvents":3}"#),
         "{response}"
-    );
-}
-
-#[test]
-fn embedded_server_leave_returns_unconfirmed_event_count() {
-    let mut peer = Node::start(Serfling, "peer", &[]);
-    let mut config = SerfConfig::new("leaver", "127.0.0.1:0".parse().unwrap());
-    config.gossip.seeds = vec![peer.gossip_addr()];
-    config.broadcast_timeout = Duration::from_millis(500);
-    let mut server = Server::serf(config, Default::default()).unwrap();
-    while !server.node().cluster().has_found_cluster() {
-        server.turn(None).unwrap();
-    }
-    terminate(&mut peer);
-    let sent = server.with_cluster(|serf, now| serf.user_event(now, "deploy", b"", false));
-    sent.unwrap();
-    server.leave();
-    assert_eq!(
-        server.run().unwrap(),
-        ExitReason::LeftUnconfirmed { event_count: 1 }
     );
 }
 

@@ -16,6 +16,7 @@ pub mod namespace;
 pub mod ports;
 pub mod prerequisites;
 pub mod raw;
+pub(crate) mod server_thread;
 pub mod sockets;
 pub mod standalone;
 pub mod terminal;

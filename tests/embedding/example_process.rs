@@ -1,20 +1,17 @@
-//! Runs the examples and test applications in child processes, so that tests can send them signals and check their
+//! Runs the examples in child processes, so that tests can send them signals and check their
 //! exit status.
 //!
 //! The examples are compiled into this test binary as modules. `ExampleProcess` re-executes the binary with a filter
 //! that selects only the `child_entry_point` test, which then runs the example named in `EXAMPLE_ENV`.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 
 use rustix::process::Signal;
 
-use super::applications;
-use super::examples::{
-    embed_leader, embed_mio, embed_node, embed_sensors, embed_tokio, watch_members,
-};
+use super::examples::{leader, own_loop, sensors, threaded, watch_members};
 use crate::common::{ChildGuard, TEST_TIMEOUT, agent, ports, wait_for};
 
 /// The environment variable that holds the name and arguments of the example for a child process to run, separated
@@ -31,9 +28,20 @@ pub(crate) struct ExampleProcess {
 impl ExampleProcess {
     /// Starts an example, given its name and arguments.
     pub(crate) fn start(args: &[&str]) -> Self {
-        let mut command = Command::new(std::env::current_exe().unwrap());
+        Self::start_in(&[], args)
+    }
+
+    /// Starts an example through a `wrapper` command, which must execute its remaining arguments.
+    pub(crate) fn start_in(wrapper: &[&str], args: &[&str]) -> Self {
+        let mut command = Command::new("env");
         command
-            .args(["--exact", "example_process::child_entry_point"])
+            .args(wrapper)
+            .arg(std::env::current_exe().unwrap())
+            .args([
+                "--exact",
+                "--nocapture",
+                "example_process::child_entry_point",
+            ])
             .env(EXAMPLE_ENV, args.join(" "))
             .stdin(Stdio::null())
             .stdout(Stdio::piped());
@@ -47,11 +55,11 @@ impl ExampleProcess {
         Self { child, lines }
     }
 
-    /// Starts an example that serves RPC clients, and waits until it listens. Returns the process and its RPC
+    /// Starts an example that serves RPC clients at its last argument, and waits until it listens. Returns the process and its RPC
     /// address.
-    pub(crate) fn start_server(name: &str) -> (Self, String) {
+    pub(crate) fn start_server(args: &[&str]) -> (Self, String) {
         let address = format!("127.0.0.1:{}", ports::reserve_port());
-        let mut example = Self::start(&[name, &address]);
+        let mut example = Self::start(&[args, &[&address]].concat());
         wait_for("the example listens", || {
             assert_eq!(example.child.try_wait().unwrap(), None);
             TcpStream::connect(&address).is_ok()
@@ -99,25 +107,22 @@ fn child_entry_point() {
     // The test harness may have printed a partial line. End it, so that the example's first line can be matched
     // exactly.
     println!();
-    let args: Vec<&str> = command_line.split(' ').collect();
-    let out: &mut dyn Write = &mut std::io::stdout();
-    let run_result = match args[..] {
-        ["embed_mio", address] => embed_mio::serve(&address.parse().unwrap()),
-        ["embed_tokio", address] => embed_tokio::serve(&address.parse().unwrap()),
-        ["embed_sensors", address] => embed_sensors::serve(&address.parse().unwrap()),
-        ["embed_node", name, address, ref seed @ ..] => {
-            let seed = seed.first().map(|seed| (*seed).to_owned());
-            embed_node::run(name, address, seed, out)
+    let words: Vec<String> = command_line.split(' ').map(Into::into).collect();
+    let (name, args) = words.split_first().unwrap();
+    let run_result = match name.as_str() {
+        "leader" => leader::run(args),
+        "own_loop" => own_loop::run(args),
+        "sensors" => sensors::run(args),
+        "threaded" => threaded::run(args),
+        "watch_members" => {
+            let options = serfling::client::ClientOptions::new(args[0].parse().unwrap());
+            watch_members::watch(&options, &mut std::io::stdout())
         }
-        ["embed_leader", name, address, ref seeds @ ..] => {
-            let seeds = seeds.iter().map(|seed| (*seed).to_owned());
-            embed_leader::run(name, address, seeds.collect(), out)
+        "advertised" => {
+            let (node, _) = serfling::Node::start(serfling::Config::new("a")).unwrap();
+            println!("{}", node.addr());
+            Ok(())
         }
-        ["watch_members", address] => {
-            let options = serfling::client::ClientOptions::new(address.parse().unwrap());
-            watch_members::watch(&options, out)
-        }
-        ["meter", address, seed] => applications::run_meter(address, seed, out),
         _ => panic!("{args:?}"),
     };
     run_result.unwrap();

@@ -1,4 +1,4 @@
-//! Tests of serfling as a library: a server embedded in a host application, custom backends, the blocking client,
+//! Tests of serfling as a library: nodes on threads, in a host loop and on the test network, custom backends, the blocking client,
 //! and the programs in `examples/`.
 
 #![allow(
@@ -15,7 +15,9 @@ mod common;
 mod example_process;
 mod examples;
 mod host_loop;
+mod node;
 mod serf_commands;
 mod server;
+mod simulated;
 mod time_slices;
 mod values;

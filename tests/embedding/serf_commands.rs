@@ -8,7 +8,7 @@ use std::process::{Command, Output, Stdio};
 use super::example_process::ExampleProcess;
 use crate::common::{ChildGuard, prerequisites, wait_for};
 
-/// Number of members in the `embed_sensors` example, including its gateway.
+/// Number of members in the `sensors` example, including its gateway.
 const MEMBER_COUNT: usize = 1000;
 
 /// The exit code of `timeout(1)` if it had to kill the command.
@@ -60,7 +60,7 @@ fn assert_commands(address: &str, commands: &[(&str, CommandOutcome, &str)]) {
 #[test]
 #[ignore = "needs serf"]
 fn every_command_completes_with_full_results() {
-    let (mut sensors, address) = ExampleProcess::start_server("embed_sensors");
+    let (mut sensors, address) = ExampleProcess::start_server(&["sensors"]);
     let count_output_lines = |args: &str| {
         let (output, _) = run_serf(&address, args);
         output.lines().count()
@@ -151,7 +151,7 @@ fn every_command_completes_with_full_results() {
 #[test]
 #[ignore = "needs serf"]
 fn monitor_shows_events_until_application_exits() {
-    let (mut sensors, address) = ExampleProcess::start_server("embed_sensors");
+    let (mut sensors, address) = ExampleProcess::start_server(&["sensors"]);
     let mut command = Command::new(prerequisites::find_binary("serf"));
     command.args(["monitor", "-rpc-addr", &address]);
     let monitor = command.stdout(Stdio::piped()).spawn().unwrap();
@@ -180,36 +180,39 @@ fn monitor_shows_events_until_application_exits() {
     assert!(sensors.wait_for_exit().success());
 }
 
-/// The backend of `embed_mio` rejects every operation except leave. Its error must reach the CLI, and events and
+/// A backend without any methods of its own rejects every operation except leave. Its error must reach the CLI, and events and
 /// queries must still work.
 #[test]
 #[ignore = "needs serf"]
 fn rejected_commands_fail_with_backend_error() {
-    let (mut host, address) = ExampleProcess::start_server("embed_mio");
+    struct Defaults;
+    impl serfling::backend::Backend for Defaults {}
+    let (address, server_thread) = super::applications::serve_trucks(Defaults, 1);
+    let address = address.to_string();
     assert_commands(
         &address,
         &[
-            ("join 10.0.9.9", Fails, "not in this cluster"),
-            ("force-leave truck-1", Fails, "not in this cluster"),
-            ("tags -set a=b", Fails, "not in this cluster"),
-            ("keys -list", Fails, "not in this cluster"),
+            ("join 10.0.9.9", Fails, "does not support the command"),
+            ("force-leave truck-1", Fails, "does not support the command"),
+            ("tags -set a=b", Fails, "does not support the command"),
+            ("keys -list", Fails, "does not support the command"),
             (
                 "keys -install AAAAAAAAAAAAAAAAAAAAAA==",
                 Fails,
-                "not in this cluster",
+                "does not support the command",
             ),
             (
                 "keys -use AAAAAAAAAAAAAAAAAAAAAA==",
                 Fails,
-                "not in this cluster",
+                "does not support the command",
             ),
             (
                 "keys -remove AAAAAAAAAAAAAAAAAAAAAA==",
                 Fails,
-                "not in this cluster",
+                "does not support the command",
             ),
             ("event load", Succeeds, "dispatched"),
-            ("query load", Succeeds, "Total Acks: 2\nTotal Responses: 1"),
+            ("query load", Succeeds, "Total Acks: 2\nTotal Responses: 0"),
             (
                 "reachability",
                 Succeeds,
@@ -218,5 +221,5 @@ fn rejected_commands_fail_with_backend_error() {
             ("leave", Succeeds, "Graceful leave complete"),
         ],
     );
-    assert!(host.wait_for_exit().success());
+    server_thread.join().unwrap();
 }

@@ -1,7 +1,6 @@
 //! Tests of an embedded server with the blocking client: shutdown, client calls, and configuration validation.
 
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use serfling::client::{
@@ -11,11 +10,12 @@ use serfling::gossip::Timing;
 use serfling::http::{self, HttpServer};
 use serfling::log_ring::LogRing;
 use serfling::model::{KeyOperation, QueryRequest, RpcStats};
-use serfling::node::{Handle, Server};
+use serfling::node::Server;
 use serfling::reactor::system_random;
 use serfling::rpc::Config;
 use serfling::serf::{Coalescer, Serf, SerfConfig};
 
+use crate::common::server_thread::ServerThread;
 use crate::common::standalone::{standalone_config, standalone_node};
 
 /// Creates a server for a standalone node, listening on a free port. Returns the server and its RPC address.
@@ -26,16 +26,10 @@ fn bind_server(config: Config) -> (Server<Serf>, String) {
     (server, address.to_string())
 }
 
-/// Runs a server on its own thread. Returns its RPC address, its handle, and the thread, whose result is the session
-/// gauges after shutdown.
-fn spawn_server(config: Config) -> (String, Handle<Serf>, JoinHandle<RpcStats>) {
-    let (mut server, address) = bind_server(config);
-    let handle = server.handle();
-    let server_thread = std::thread::spawn(move || {
-        server.run().unwrap();
-        server.node().sessions().gauges()
-    });
-    (address, handle, server_thread)
+/// Runs a server on its own thread. Returns its RPC address and the thread.
+fn spawn_server(config: Config) -> (String, ServerThread<Serf>) {
+    let (server, address) = bind_server(config);
+    (address, ServerThread::spawn(server))
 }
 
 fn connect(address: &str) -> Client {
@@ -44,14 +38,13 @@ fn connect(address: &str) -> Client {
 
 #[test]
 fn repeated_stop_is_harmless_and_frees_all_sessions() {
-    let (address, handle, server_thread) = spawn_server(Config::default());
+    let (address, server_thread) = spawn_server(Config::default());
     let mut client = connect(&address);
     client.stream("").unwrap();
     client.monitor("debug").unwrap();
-    handle.stop();
-    handle.stop();
-    assert_eq!(server_thread.join().unwrap(), RpcStats::default());
-    handle.stop();
+    let mut server = server_thread.stop();
+    server.stop();
+    assert_eq!(server.node().sessions().gauges(), RpcStats::default());
     assert!(matches!(client.members(), Err(ClientError::Closed)));
     assert!(matches!(
         Client::connect(&ClientOptions::new(address.parse().unwrap())),
@@ -62,7 +55,7 @@ fn repeated_stop_is_harmless_and_frees_all_sessions() {
 #[test]
 fn client_multiplexes_subscriptions_and_requests() {
     const EVENT_COUNT: u8 = 10;
-    let (address, handle, server_thread) = spawn_server(Config::default());
+    let (address, server_thread) = spawn_server(Config::default());
     let mut requester = connect(&address);
     let mut responder = connect(&address);
     let queries = responder.stream("query:load").unwrap();
@@ -107,13 +100,12 @@ fn client_multiplexes_subscriptions_and_requests() {
     assert!(
         matches!(responder.respond(unknown_query_id, b""), Err(ClientError::Agent(message)) if message == "No pending queries matching ID")
     );
-    handle.stop();
-    server_thread.join().unwrap();
+    server_thread.stop();
 }
 
 #[test]
 fn client_methods_return_agent_results_and_errors() {
-    let (address, handle, server_thread) = spawn_server(Config::default());
+    let (address, server_thread) = spawn_server(Config::default());
     let mut client = connect(&address);
     client
         .update_tags(&[("role", "web"), ("x", "1")], &["y"])
@@ -156,8 +148,7 @@ fn client_methods_return_agent_results_and_errors() {
         None
     );
     client.leave().unwrap();
-    server_thread.join().unwrap();
-    drop(handle);
+    server_thread.stop();
 }
 
 #[test]
@@ -173,8 +164,7 @@ fn unix_socket_requires_auth_token_and_cannot_be_taken_over() {
         server.listen(&address.parse().unwrap()).is_err(),
         "a live socket is not taken over"
     );
-    let handle = server.handle();
-    let server_thread = std::thread::spawn(move || server.run().unwrap());
+    let server_thread = ServerThread::spawn(server);
     assert!(matches!(
         connect(&address).members(),
         Err(ClientError::Agent(message)) if message == "Authentication required"
@@ -186,8 +176,7 @@ fn unix_socket_requires_auth_token_and_cannot_be_taken_over() {
         Client::connect(&ClientOptions::new(address.parse().unwrap()).auth_token("secret"))
             .unwrap();
     assert_eq!(client.members().unwrap().len(), 1);
-    handle.stop();
-    server_thread.join().unwrap();
+    server_thread.stop();
 }
 
 /// A function that makes a valid configuration invalid.
@@ -282,18 +271,6 @@ fn invalid_node_config_is_rejected_with_field_name() {
     let valid_config = || SerfConfig::new("host", ([127, 0, 0, 1], 7946).into());
     assert_each_mutation_is_rejected(mutations, valid_config, |config| {
         Serf::new(Instant::now(), config, system_random()).map(drop)
-    });
-    let mutations: &[(&str, ConfigMutation<SerfConfig>)] = &[
-        ("seeds", |config| config.gossip.seeds.push(String::new())),
-        ("seeds", |config| {
-            config.gossip.seeds.push("10.0.0.1:gossip".into())
-        }),
-        ("seeds", |config| config.gossip.seeds.push("no host".into())),
-        ("seeds", |config| config.gossip.seeds.push("host\n".into())),
-    ];
-    let config_with_any_port = || SerfConfig::new("host", ([127, 0, 0, 1], 0).into());
-    assert_each_mutation_is_rejected(mutations, config_with_any_port, |config| {
-        Server::serf(config, Config::default()).map(drop)
     });
     for timing in [Timing::LAN, Timing::WAN, Timing::LOCAL] {
         let mut config = valid_config();

@@ -22,14 +22,25 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "node",
         &[
-            "cluster", "dns", "http", "mdns", "model", "reactor", "rpc", "serf", "sessions", "util",
+            "cluster", "dns", "gossip", "http", "mdns", "model", "reactor", "rpc", "serf",
+            "sessions", "util",
+        ],
+    ),
+    (
+        "sim",
+        &["cluster", "gossip", "model", "node", "rpc", "serf"],
+    ),
+    (
+        "api",
+        &[
+            "cluster", "gossip", "model", "node", "reactor", "rpc", "serf", "sim", "util",
         ],
     ),
     (
         "agent",
         &[
-            "client", "cluster", "dns", "gossip", "http", "mdns", "model", "node", "reactor",
-            "rpc", "serf", "util",
+            "api", "client", "cluster", "dns", "gossip", "http", "mdns", "model", "node",
+            "reactor", "rpc", "serf", "util",
         ],
     ),
     ("bench", &["client", "model", "reactor", "util", "wire"]),
@@ -139,7 +150,7 @@ fn protocol_cores_are_sans_io() {
         "UdpSocket",
         "rand::rng(",
     ];
-    const SANS_IO_MODULES: [&str; 17] = [
+    const SANS_IO_MODULES: [&str; 18] = [
         "util/address",
         "util/log_ring",
         "util/msgpack",
@@ -153,6 +164,7 @@ fn protocol_cores_are_sans_io() {
         "rpc",
         "serf",
         "sessions",
+        "api/dispatcher",
         "agent/agent_core",
         // Only these files: the rest of `node` is the event loop.
         "node/events",

@@ -203,7 +203,7 @@ fn query_overload_is_rejected_and_every_accepted_query_is_acknowledged() {
             "{accepted_per_sec:?}"
         );
         let is_ack = |event: &&_| matches!(event, NodeEvent::Output(Output::QueryAck { .. }));
-        let ack_count = sim.process(0).events.iter().filter(is_ack).count();
+        let ack_count = sim.process(0).app.events.iter().filter(is_ack).count();
         assert_eq!(
             ack_count,
             accepted_per_sec.iter().sum::<usize>() * node_count
@@ -225,7 +225,7 @@ fn expired_query_is_not_gossiped() {
     sim.network.heal();
     sim.run(5 * SECOND);
     let is_query = |event: &NodeEvent| matches!(event, NodeEvent::Event(Event::Query(_)));
-    let has_received = [1, 2].map(|node| sim.process(node).events.iter().any(is_query));
+    let has_received = [1, 2].map(|node| sim.process(node).app.events.iter().any(is_query));
     assert_eq!(has_received, [false, true]);
 }
 
@@ -245,6 +245,7 @@ fn resumed_node_skips_expired_query() {
     sim.run(SECOND);
     let query_names = sim
         .process(1)
+        .app
         .events
         .iter()
         .filter_map(|event| match event {

@@ -31,8 +31,8 @@ pub(crate) use churn::run as run_churn;
 use crate::client::SimClient;
 use crate::history::{HistoryChecker, ProcessId};
 use crate::ledger::DeliveryLedger;
-use crate::network::{LAN_DELAY_MAX, LAN_DELAY_MIN};
 use crate::simulator::Simulation;
+use serfling::sim::network::{LAN_DELAY_MAX, LAN_DELAY_MIN};
 
 use self::key_rotation::KeyOperator;
 

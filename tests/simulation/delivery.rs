@@ -45,7 +45,7 @@ impl Fixture {
     /// Starts `node_count` nodes, and runs the simulation until the cluster has converged.
     fn with_config(rng_seed: u64, node_count: usize, configure: fn(&mut SerfConfig)) -> Self {
         let mut sim = Simulation::new(rng_seed);
-        sim.journal = Some(Vec::new());
+        sim.shared.journal = Some(Vec::new());
         sim.stream_delays = Some(Vec::new());
         let mut fixture = Self {
             sim,
@@ -112,7 +112,8 @@ impl Fixture {
     fn drain_and_check_journal(&mut self) {
         let delays = self.sim.stream_delays.get_or_insert_default();
         self.history.record_stream_delays(delays);
-        for JournalEntry { at, node, event } in self.sim.journal.replace(Vec::new()).unwrap() {
+        for JournalEntry { at, node, event } in self.sim.shared.journal.replace(Vec::new()).unwrap()
+        {
             if matches!(event, NodeEvent::Event(Event::Query(_))) {
                 self.query_receivers.push(node);
             }
@@ -174,7 +175,7 @@ impl Fixture {
             .sim
             .with_serf(node, |serf, now| serf.start(now, Operation::Leave));
         let find_outcome = |sim: &Simulation| {
-            let mut journal = sim.journal.iter().flatten();
+            let mut journal = sim.shared.journal.iter().flatten();
             journal.find_map(|entry| match &entry.event {
                 _ if entry.node != node => None,
                 NodeEvent::Left => Some(OperationOutcome::Left),
@@ -313,7 +314,7 @@ fn catch_up_keeps_order_between_senders() {
     }
     fixture.start_node(2);
     fixture.sim.run(3 * SECOND);
-    let journal = fixture.sim.journal.iter().flatten();
+    let journal = fixture.sim.shared.journal.iter().flatten();
     let ltimes = journal.filter_map(|entry| match &entry.event {
         NodeEvent::Event(Event::User(event)) => Some(event.ltime),
         _ => None,

@@ -91,7 +91,7 @@ fn events_and_queries_reach_all_spokes() {
                 vec![1; node_count],
                 "{node_count}: {event_name}"
             );
-            let events = &sim.process(sender).events;
+            let events = &sim.process(sender).app.events;
             let is_ack = |event: &&_| matches!(event, NodeEvent::Output(Output::QueryAck { .. }));
             let ack_count = events.iter().filter(is_ack).count();
             // The sender's event list is never cleared, so it holds one ack per node for each query that this sender

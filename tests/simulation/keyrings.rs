@@ -58,12 +58,13 @@ fn run_key_operation(
         _ => None,
     };
     sim.run_until(60 * SECOND, |sim| {
-        let events = &sim.process(node).events;
+        let events = &sim.process(node).app.events;
         events
             .iter()
             .any(|event| extract_key_result(event).is_some())
     });
     sim.process(node)
+        .app
         .events
         .iter()
         .find_map(extract_key_result)

@@ -82,7 +82,7 @@ pub(crate) fn measure_latency(
     sim.run(BASELINE_PERIOD);
     let idle_packets_per_sec =
         (sim.packets_sent - packets_before) as f64 / BASELINE_PERIOD.as_secs_f64();
-    sim.journal = Some(Vec::new());
+    sim.shared.journal = Some(Vec::new());
     let mut rng = StdRng::seed_from_u64(SEND_TIMES_SEED);
     let (started_at, packets_before) = (sim.now, sim.packets_sent);
     let mut sent_events: HashMap<String, (usize, Instant)> = HashMap::new();
@@ -105,7 +105,7 @@ pub(crate) fn measure_latency(
     let event_packet_count = (sim.packets_sent - packets_before) as f64
         - idle_packets_per_sec * (elapsed_secs + DRAIN_PERIOD.as_secs_f64());
     let mut latencies = vec![Vec::new(); event_count];
-    for JournalEntry { at, event, .. } in sim.journal.take().unwrap_or_default() {
+    for JournalEntry { at, event, .. } in sim.shared.journal.take().unwrap_or_default() {
         if let NodeEvent::Event(Event::User(event)) = event
             && let Some((index, sent_at)) = sent_events.get(&event.name)
         {

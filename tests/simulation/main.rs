@@ -12,8 +12,6 @@ mod backpressure;
 mod bursts;
 mod connectivity;
 mod delivery;
-mod disk;
-mod event_queue;
 mod failure_causes;
 mod history;
 mod hub_and_spoke;
@@ -22,7 +20,6 @@ mod latency;
 mod measurements;
 mod membership;
 mod merges;
-mod network;
 mod outcomes;
 mod profiles;
 mod reconnect;
@@ -68,7 +65,12 @@ fn delivery_count(sim: &Simulation, node: usize, name: &str) -> usize {
         NodeEvent::Event(Event::User(event)) => event.name == name,
         _ => false,
     };
-    sim.process(node).events.iter().filter(is_delivery).count()
+    sim.process(node)
+        .app
+        .events
+        .iter()
+        .filter(is_delivery)
+        .count()
 }
 
 /// How many times `node` has reported `subject` as failed.
@@ -76,6 +78,7 @@ fn reported_failure_count(sim: &Simulation, node: usize, subject: usize) -> usiz
     let name = format!("n{subject}");
     let is_failure_report = |event: &&NodeEvent| matches!(event, NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed && event.members.iter().any(|member| *member.name == *name));
     sim.process(node)
+        .app
         .events
         .iter()
         .filter(is_failure_report)
@@ -84,13 +87,13 @@ fn reported_failure_count(sim: &Simulation, node: usize, subject: usize) -> usiz
 
 /// Whether a node has lost a name conflict, after which a real agent exits.
 fn has_lost_name_conflict(sim: &Simulation, node: usize) -> bool {
-    let mut events = sim.process(node).events.iter();
+    let mut events = sim.process(node).app.events.iter();
     events.any(|event| matches!(event, NodeEvent::Output(Output::NameConflictLost { .. })))
 }
 
 /// Whether a node has reported any member as failed, ignoring its first `events_before` events.
 fn has_reported_failure(sim: &Simulation, node: usize, events_before: usize) -> bool {
-    sim.process(node).events[events_before..].iter().any(|event| {
+    sim.process(node).app.events[events_before..].iter().any(|event| {
         matches!(event, NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed)
     })
 }
@@ -181,7 +184,7 @@ fn pruned_running_node_is_never_reported_failed() {
     // Let the join intents finish spreading. A join intent is the broadcast with which a node announces its join. An
     // intent that is still in flight would be concurrent with the prune and override it.
     sim.run(5 * SECOND);
-    let events_before = sim.process(3).events.len();
+    let events_before = sim.process(3).app.events.len();
     sim.with_serf(0, |serf, now| {
         let (node, prune) = ("n9".into(), true);
         serf.start(now, Operation::ForceLeave { node, prune });
@@ -209,7 +212,7 @@ fn resumed_node_reports_no_failures_and_catches_up() {
         serf.user_event(now, "deploy", b"", false).unwrap();
     });
     sim.run(10 * SECOND);
-    let events_before = sim.process(5).events.len();
+    let events_before = sim.process(5).app.events.len();
     sim.resume(5);
     sim.run_until(120 * SECOND, Simulation::is_converged);
     assert!(!has_reported_failure(&sim, 5, events_before));

@@ -34,7 +34,7 @@ fn run_until_member_count(sim: &mut Simulation, member_count: usize) -> Duration
 /// Number of member failures reported by the nodes with index `first_node` or higher.
 fn failure_report_count(sim: &Simulation, first_node: usize) -> usize {
     let nodes = sim.running_nodes().filter(|node| *node >= first_node);
-    let events = nodes.flat_map(|node| &sim.process(node).events);
+    let events = nodes.flat_map(|node| &sim.process(node).app.events);
     let failed_counts = events.map(|event| match event {
         NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed => {
             event.members.len()

@@ -91,7 +91,7 @@ fn healed_isolation_causes_no_false_failures() {
         sim.run(isolation_secs * SECOND);
         assert_eq!(sim.status(1, 0), Some(MemberStatus::Failed));
         let events_before: Vec<_> = (0..node_count)
-            .map(|node| sim.process(node).events.len())
+            .map(|node| sim.process(node).app.events.len())
             .collect();
         sim.network.heal();
         sim.run(60 * SECOND);

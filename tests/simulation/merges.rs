@@ -69,7 +69,7 @@ fn cluster_merge_loses_no_events_or_queries() {
         }
         sim.run(40 * SECOND);
         for node in 0..node_count {
-            let events = &sim.process(node).events;
+            let events = &sim.process(node).app.events;
             let descriptions: Vec<_> = events.iter().map(|event| format!("{event:?}")).collect();
             for name in &names {
                 // Each name must appear twice: once as an event and once as a query.

@@ -55,7 +55,7 @@ fn send_query(sim: &mut Simulation, replies: Replies) -> QueryId {
 
 /// Everything that node 0, which sends the queries, has reported so far: acks, outcomes and completions.
 fn sender_outputs(sim: &Simulation) -> impl Iterator<Item = &Output> {
-    let events = sim.process(0).events.iter();
+    let events = sim.process(0).app.events.iter();
     events.filter_map(|event| match event {
         NodeEvent::Output(output) => Some(output),
         _ => None,
@@ -85,7 +85,7 @@ fn collect_outcomes(sim: &mut Simulation, query_id: QueryId) -> BTreeMap<String,
 
 /// How often the current process of a node has delivered the query to its handlers.
 fn delivery_count(sim: &Simulation, node: usize, query_id: QueryId) -> usize {
-    let events = sim.process(node).events.iter();
+    let events = sim.process(node).app.events.iter();
     events
         .filter(
             |event| matches!(event, NodeEvent::Event(Event::Query(query)) if query.id == query_id),

@@ -91,7 +91,7 @@ fn measure_false_failures(
     let mut sim = cluster_with_profile(1, node_count, timing);
     sim.network.loss_rate = loss_rate;
     sim.run(duration);
-    let failed_counts = sim.process(0).events.iter().map(|event| match event {
+    let failed_counts = sim.process(0).app.events.iter().map(|event| match event {
         NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed => {
             event.members.len()
         }

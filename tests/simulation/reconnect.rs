@@ -83,10 +83,10 @@ fn repointed_seed_hostname_does_not_merge_clusters() {
         sim.network.is_encrypted = has_shared_key;
         let keyring = has_shared_key.then(|| Keyring::new(EncryptionKey::new(&[7; 16]).unwrap()));
         let configure = |config: &mut SerfConfig| config.gossip.envelope.keyring = keyring.clone();
-        sim.dns_records.insert("seed.example", 0);
+        sim.dns_records.insert("seed.example".into(), 0);
         start_nodes(&mut sim, 0..4, &["seed.example"], configure);
         sim.run(30 * SECOND);
-        sim.dns_records.insert("seed.example", 4);
+        sim.dns_records.insert("seed.example".into(), 4);
         start_nodes(&mut sim, 4..8, &["seed.example"], configure);
         sim.run(10 * MINUTE);
         assert_clusters_separate(&sim);
@@ -125,7 +125,7 @@ fn seed_that_initiated_join_counts_as_reached() {
 fn replacement_seed_is_joined_by_lone_node_or_labeled_cluster() {
     for (node_count, label) in [(2, ""), (4, "production")] {
         let mut sim = Simulation::new(1);
-        sim.dns_records.insert("seed.example", 0);
+        sim.dns_records.insert("seed.example".into(), 0);
         let configure = |config: &mut SerfConfig| {
             config.gossip.envelope.label = ClusterLabel::new(label).unwrap()
         };
@@ -133,7 +133,7 @@ fn replacement_seed_is_joined_by_lone_node_or_labeled_cluster() {
         sim.run_until(MINUTE, Simulation::is_converged);
         sim.run(5 * SECOND);
         leave_and_stop(&mut sim, 0);
-        sim.dns_records.insert("seed.example", 9);
+        sim.dns_records.insert("seed.example".into(), 9);
         start_nodes(&mut sim, 9..10, &[], configure);
         sim.run_until(15 * SECOND, Simulation::is_converged);
     }
@@ -251,7 +251,7 @@ fn address_change_is_reported_as_departure_and_join() {
             |config: &mut SerfConfig| config.coalescer = Some(Coalescer::default());
         start_nodes(&mut sim, 0..4, &["host-0"], enable_coalescing);
         sim.run(MINUTE);
-        sim.process_mut(0).events.clear();
+        sim.process_mut(0).app.events.clear();
         if is_graceful {
             sim.with_serf(3, |serf, now| serf.start(now, Operation::Leave));
             sim.run_until(MINUTE, |sim| sim.status(0, 3) == Some(MemberStatus::Left));
@@ -263,7 +263,7 @@ fn address_change_is_reported_as_departure_and_join() {
         sim.run_until(5 * SECOND, Simulation::is_converged);
         sim.run(MINUTE);
         let mut reported_events = Vec::new();
-        for node_event in &sim.process(0).events {
+        for node_event in &sim.process(0).app.events {
             if let NodeEvent::Event(Event::Member(event)) = node_event {
                 let members = event.members.iter();
                 reported_events.extend(members.map(|member| (event.kind, member.socket_addr())));

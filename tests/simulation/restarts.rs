@@ -256,7 +256,7 @@ fn node_without_snapshot_ignores_old_events_and_queries() {
         sim.run(3 * SECOND);
     };
     let event_and_query_count = |sim: &Simulation, node: usize, name: &str| {
-        let events = &sim.process(node).events;
+        let events = &sim.process(node).app.events;
         events
             .iter()
             .filter(|event| format!("{event:?}").contains(name))

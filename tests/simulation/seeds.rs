@@ -12,8 +12,9 @@ use serfling::gossip::internals::{
 };
 use serfling::model::{MemberStatus, Operation};
 use serfling::serf::SerfConfig;
+use serfling::sim::LoadBalancer;
 
-use super::simulator::{LoadBalancer, Simulation};
+use super::simulator::Simulation;
 use super::{SECOND, has_lost_name_conflict};
 
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(15);

@@ -290,8 +290,7 @@ impl AttackRun {
         let Some(process) = self.sim.find_process_mut(node) else {
             return;
         };
-        let mut events = std::mem::take(&mut process.events);
-        events.extend(process.take_events());
+        let events = std::mem::take(&mut process.app.events);
         for event in events {
             self.handle_node_event(node, event);
         }

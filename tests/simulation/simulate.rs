@@ -12,11 +12,8 @@
 
 mod chaos;
 mod client;
-mod disk;
-mod event_queue;
 mod history;
 mod ledger;
-mod network;
 mod siege;
 mod simulator;
 

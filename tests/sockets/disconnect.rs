@@ -11,7 +11,7 @@ use std::net::TcpStream;
 use serfling::model::RpcStats;
 use serfling::node::Server;
 
-use super::custom_backend::CustomBackend;
+use super::CustomBackend;
 use super::{HANDSHAKE, bind_server, turn_until};
 
 /// `{"Command": "stream", "Seq": 1} {"Type": "*"}`

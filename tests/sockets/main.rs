@@ -1,6 +1,6 @@
 //! Socket behavior that must be the same on every platform: delayed data, full buffers, closes and resets.
 //!
-//! This test binary needs only the library's public API, `log` and the standard library, so that `tests/task cross` can
+//! This test binary needs only the library, `log` and the standard library, so that `tests/task cross` can
 //! also run it under Wine.
 
 #![allow(
@@ -10,23 +10,25 @@
     reason = "a test fails by panicking"
 )]
 
-#[allow(
-    dead_code,
-    reason = "these tests use only part of the example's backend"
-)]
-#[path = "../../examples/embed/custom_backend.rs"]
-mod custom_backend;
 mod disconnect;
 mod nodes;
 mod requests;
+#[path = "../common/server_thread.rs"]
+mod server_thread;
 
 use std::time::{Duration, Instant};
 
+use serfling::Member;
+use serfling::backend::{Adapter, Backend};
 use serfling::cluster::Cluster;
 use serfling::node::Server;
 use serfling::rpc::Config;
 
-use custom_backend::CustomBackend;
+struct NoCommands;
+
+impl Backend for NoCommands {}
+
+type CustomBackend = Adapter<NoCommands>;
 
 /// Timeout for any wait. It is generous because the machine may be under load.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,7 +39,7 @@ const HANDSHAKE: &[u8] = b"\x82\xa7Command\xa9handshake\xa3Seq\x00\x81\xa7Versio
 /// Creates a server for a custom backend with one member, listening on a free port. Returns the server and its RPC
 /// address.
 fn bind_server() -> (Server<CustomBackend>, String) {
-    let backend = CustomBackend::new("host");
+    let backend = Adapter::new(Member::alive("host", [127, 0, 0, 1].into(), 0), NoCommands);
     let mut server = Server::new(Config::default(), backend, Default::default()).unwrap();
     let address = server.listen(&"127.0.0.1:0".parse().unwrap()).unwrap();
     (server, address.to_string())

@@ -3,25 +3,23 @@
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::sync::mpsc::channel;
-use std::thread::{self, JoinHandle};
+use std::thread;
 use std::time::Duration;
 
 use serfling::client::{Client, ClientError, ClientOptions};
 use serfling::model::Member;
-use serfling::node::{ExitReason, Handle};
 
-use super::custom_backend::CustomBackend;
+use super::CustomBackend;
+use super::server_thread::ServerThread;
 use super::{HANDSHAKE, TEST_TIMEOUT, bind_server, turn_until};
 
 /// The handshake response: `{"Error": "", "Seq": 0}`.
 const HANDSHAKE_RESPONSE: &[u8] = b"\x82\xa5Error\xa0\xa3Seq\x00";
 
-/// Runs a server on its own thread. Returns its RPC address, its handle and the thread.
-fn spawn_server() -> (String, Handle<CustomBackend>, JoinHandle<ExitReason>) {
-    let (mut server, address) = bind_server();
-    let handle = server.handle();
-    let server_thread = thread::spawn(move || server.run().unwrap());
-    (address, handle, server_thread)
+/// Runs a server on its own thread. Returns its RPC address and the thread.
+fn spawn_server() -> (String, ServerThread<CustomBackend>) {
+    let (server, address) = bind_server();
+    (address, ServerThread::spawn(server))
 }
 
 fn connect(address: &str) -> Client {
@@ -30,20 +28,19 @@ fn connect(address: &str) -> Client {
 
 #[test]
 fn alternating_clients_get_response_to_every_request() {
-    let (address, handle, server_thread) = spawn_server();
+    let (address, server_thread) = spawn_server();
     let mut clients = [connect(&address), connect(&address)];
     for _ in 0..100 {
         for client in &mut clients {
             assert_eq!(client.members().unwrap().len(), 1);
         }
     }
-    handle.stop();
-    server_thread.join().unwrap();
+    server_thread.stop();
 }
 
 #[test]
 fn fragmented_request_before_half_close_gets_response() {
-    let (address, handle, server_thread) = spawn_server();
+    let (address, server_thread) = spawn_server();
     let mut client = TcpStream::connect(&address).unwrap();
     client.set_nodelay(true).unwrap();
     client.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
@@ -56,8 +53,7 @@ fn fragmented_request_before_half_close_gets_response() {
     let mut response = Vec::new();
     client.read_to_end(&mut response).unwrap();
     assert_eq!(response, HANDSHAKE_RESPONSE);
-    handle.stop();
-    server_thread.join().unwrap();
+    server_thread.stop();
 }
 
 /// The responses exceed the socket buffers, so the server must wait for the socket to become writable.
@@ -71,7 +67,9 @@ fn slow_reader_gets_every_response() {
         // The local member is the first of the `MEMBER_COUNT`.
         for truck_number in 1..MEMBER_COUNT {
             let name = format!("truck-{truck_number}");
-            backend.upsert_member(Member::alive(name, [10, 0, 0, 1].into(), 7946));
+            backend
+                .cluster
+                .upsert(Member::alive(name, [10, 0, 0, 1].into(), 7946));
         }
     });
     // The client pipelines all requests, and starts reading only once the server's writes have blocked.
@@ -100,16 +98,15 @@ fn slow_reader_gets_every_response() {
 
 #[test]
 fn client_distinguishes_timeout_close_and_failed_connect() {
-    let (address, handle, server_thread) = spawn_server();
+    let (address, server_thread) = spawn_server();
     let mut client = connect(&address);
     let events = client.stream("user").unwrap();
     let short_timeout = Some(Duration::from_millis(10));
     assert_eq!(client.next(&events, short_timeout).unwrap(), None);
     assert!(!client.wait(short_timeout).unwrap());
-    handle.user_event("tick", "", false).unwrap();
+    connect(&address).user_event("tick", b"", false).unwrap();
     assert!(client.next(&events, Some(TEST_TIMEOUT)).unwrap().is_some());
-    handle.stop();
-    server_thread.join().unwrap();
+    server_thread.stop();
     let close_error = client.next(&events, Some(TEST_TIMEOUT)).unwrap_err();
     assert!(
         matches!(close_error, ClientError::Closed),

@@ -34,7 +34,7 @@ build() {
 
 # Builds the examples for Windows, and runs the socket tests under Wine.
 build_for_windows() {
-  local manifest=tests/tasks/embedder/Cargo.toml features=client,log,reactor,serf system=$WINEPREFIX/drive_c/windows/system32
+  local manifest=tests/tasks/embedder/Cargo.toml features=client,node system=$WINEPREFIX/drive_c/windows/system32
   $wine wineboot --init
   # Rust's standard library gets random data from this DLL, which Wine 8 lacks.
   x86_64-w64-mingw32-gcc -shared -o "$system/bcryptprimitives.dll" -x c - -ladvapi32 <<'EOF'
@@ -49,7 +49,7 @@ EOF
     dist/cross test "$windows" --quiet --manifest-path "$manifest" --features "$features" --test sockets
   passed "the socket tests pass under $($wine --version)"
   names+=(windows)
-  commands+=("$wine $work/build/$windows/debug/embed_agent.exe")
+  commands+=("$wine $work/build/$windows/debug/threaded.exe")
 }
 
 # emulator ARCHITECTURE: prints the qemu-user program for an architecture, or nothing if this machine runs it natively.
@@ -137,8 +137,8 @@ start() {
   # shellcheck disable=SC2086,SC2016 # The command is split into words, and the handler's shell expands the variable.
   if [ "$name" = windows ]; then
     # Wine binds UDP sockets to all addresses, so this agent needs a different port.
-    env ${key:+ENCRYPT_KEY="$key"} ${commands[$1]} "$name" "$(address "$1" 27947)" "$(address "$1" 27373)" "$(address 1 27946)" \
-      >"$events" 2>"$log" &
+    env ${key:+ENCRYPT_KEY="$key"} RPC_ADDR="$(address "$1" 27373)" ${commands[$1]} "$name" "$(address "$1" 27947)" \
+      "$(address 1 27946)" >"$events" 2>"$log" &
   else
     ${commands[$1]} agent -node="$name" -bind="$(address "$1" 27946)" -rpc-addr="$(address "$1" 27373)" \
       -retry-join="$(address 1 27946)" -retry-interval=1s ${key:+-encrypt="$key"} \

@@ -4,8 +4,8 @@
 # they need.
 
 # Columns: features, maximum number of crates including this one, and crates that must not be among them.
-sockets='mio|rustix|signal-hook'
-daemon='tz-rs|serde_json|ratatui|if-addrs'
+sockets='mio|rustix|serde_json|if-addrs'
+agent='tz-rs|ratatui|signal-hook'
 while read -r features capacity forbidden; do
   crates=$(cargo tree --locked -e normal --no-default-features --features "$features" --prefix none --format '{p}' |
     cut -d' ' -f1 | sort -u)
@@ -14,20 +14,19 @@ while read -r features capacity forbidden; do
   if found=$(grep -Ex "$forbidden" <<<"$crates"); then fail "feature set $features must not depend on: $found"; fi
   printf '%-14s %3s crates\n' "$features" "$count"
 done <<END
-client        25  $sockets|$daemon
-serf          60  $sockets|$daemon
-reactor       40  $daemon
-serf,reactor  75  $daemon
-http          45  tz-rs|ratatui|if-addrs
+client     25  $sockets|$agent
+node       70  $agent
+test-util  70  $agent
+http       75  $agent
 END
 
-for features in client serf reactor serf,reactor http dns mdns cli top bench; do
+for features in client node test-util http dns mdns cli top bench; do
   echo "clippy: $features"
   cargo clippy --locked --quiet --no-default-features --features "$features" -- -D warnings
 done
 
 # Links to items of a disabled feature would be broken. The separate directory preserves the complete documentation.
-for features in client serf,reactor; do
+for features in client node; do
   echo "rustdoc: $features"
   RUSTDOCFLAGS="-D warnings" cargo doc --locked --quiet --no-deps --lib --no-default-features --features "$features" \
     --target-dir target/features
@@ -40,6 +39,8 @@ check_examples() {
   cargo check --quiet --manifest-path tests/tasks/embedder/Cargo.toml --target-dir target/features --features "$@"
 }
 check_examples client --bin=watch_members
-check_examples mio,tokio --bin=embed_mio --bin=embed_tokio
-check_examples reactor --bin=embed_sensors
-check_examples serf,reactor,log --bin=embed_node --bin=embed_leader --bin=embed_agent
+check_examples node --bin=threaded --bin=leader --bin=sensors
+
+echo "examples: cache"
+cp Cargo.lock examples/cache/Cargo.lock
+cargo test --quiet --manifest-path examples/cache/Cargo.toml --target-dir target/features

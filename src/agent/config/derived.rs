@@ -5,8 +5,8 @@
 
 use super::memory::default_budget;
 use super::options::RawSettings;
-use super::profile::Profile;
 use crate::model::MemoryBudget;
+use crate::node::Profile;
 use crate::rpc;
 
 /// Returns the defaults for all options, given the settings from files and flags.
@@ -42,8 +42,12 @@ fn apply_profile_defaults(defaults: &mut RawSettings, profile: Profile) {
     defaults.set_scalar("retransmit_mult", timing.retransmit_mult.to_string());
     defaults.set_scalar("gossip_nodes", timing.gossip_nodes.to_string());
     defaults.set_scalar("broadcast_rate", timing.broadcast_rate.to_string());
-    for (option, default_value) in profile.option_overrides() {
-        defaults.set_scalar(option, *default_value);
+    if !profile.enables_coordinates() {
+        defaults.set_scalar("disable_coordinates", "true");
+    }
+    if profile == Profile::Fast {
+        // Coalescing member events would delay the report of a failure by at least a second.
+        defaults.set_scalar("coalesce_period", "0s");
     }
 }
 

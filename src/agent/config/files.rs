@@ -285,7 +285,7 @@ fn read_pipe(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Decodes a file's content as UTF-8. As in Go, each invalid byte becomes U+FFFD.
-pub(in crate::agent) fn decode_utf8_lossy(bytes: &[u8]) -> Zeroizing<String> {
+fn decode_utf8_lossy(bytes: &[u8]) -> Zeroizing<String> {
     Zeroizing::new(lossless::to_display(&lossless::from_bytes(bytes)).into_owned())
 }
 

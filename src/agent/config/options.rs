@@ -24,8 +24,8 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use super::Profile;
 use super::error::{BoxedParseError, OptionError};
-use super::profile::Profile;
 use super::{
     CollectorProtocol, ConfigReport, EventHandler, POSITIVE_DURATION_MIN, ValueError,
     format_duration, parse_duration, parse_encrypt_key, parse_gossip_addr, parse_log_level,

@@ -168,6 +168,8 @@ mod tests {
             name: "deploy".into(),
             payload: b"v1".to_vec(),
             coalesce: false,
+            sender: None,
+            is_local: false,
         });
         let spec = build_child_spec(&event, &local_member());
         let env_vars: Vec<(&str, &str)> = spec

@@ -42,6 +42,8 @@ impl Fixture {
             name: name.into(),
             payload: Vec::new(),
             coalesce: false,
+            sender: None,
+            is_local: false,
         }));
     }
 
@@ -59,6 +61,7 @@ impl Fixture {
             name: name.into(),
             payload: b"?".to_vec(),
             deadline: self.now + QUERY_TIMEOUT,
+            sender: None,
         }));
     }
 
@@ -386,6 +389,8 @@ fn queue_drops_oldest_events_at_count_and_byte_limits() {
             name: "large".into(),
             payload: payload.clone(),
             coalesce: false,
+            sender: None,
+            is_local: false,
         }));
     }
     assert_eq!(fixture.scheduler.stats().queued, 1);

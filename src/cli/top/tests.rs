@@ -39,6 +39,8 @@ fn user_event(name: &str, payload: &[u8]) -> StreamEvent {
         name: name.to_owned(),
         payload: payload.to_vec(),
         coalesce: false,
+        sender: None,
+        is_local: false,
     })
 }
 

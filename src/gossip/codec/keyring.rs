@@ -253,7 +253,6 @@ impl Keyring {
     ///
     /// # Errors
     /// Returns a [`KeyringFileError`] if the JSON or a key is invalid, or if there are no keys or too many.
-    #[cfg(feature = "cli")]
     pub fn from_json(json: &str) -> Result<Self, KeyringFileError> {
         #[derive(serde::Deserialize)]
         struct FileWithFingerprints {

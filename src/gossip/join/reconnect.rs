@@ -110,6 +110,11 @@ impl Reconnector {
         }
     }
 
+    /// Whether no seed leads to another node than this one. This is true without seeds.
+    pub(crate) fn are_seeds_local(&self) -> bool {
+        self.seeds.iter().all(|seed| seed.is_local)
+    }
+
     /// Drops all targets and accepts no new ones, because this node is leaving.
     pub(crate) fn stop(&mut self) {
         self.is_stopped = true;

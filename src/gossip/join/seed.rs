@@ -59,6 +59,8 @@ pub(super) struct Seed {
     /// share one seed list, so the seed node finds only itself. If that did not count, the seed node would keep
     /// joining its own hostname, even after the name was pointed at another cluster.
     is_reached: bool,
+    /// Whether the last join found the local node at each of the seed's addresses.
+    pub(super) is_local: bool,
     /// The members that were found at the seed's addresses, oldest first.
     known_members: Vec<SeedMember>,
     /// Addresses that have never responded. Once the seed is reached, this list only shrinks.
@@ -75,6 +77,7 @@ impl Seed {
             join_target: join_target.into(),
             retry: RetrySchedule::with_initial_attempt(cx, delay),
             is_reached: false,
+            is_local: false,
             known_members: Vec::new(),
             unreached_addrs: Vec::new(),
             is_failure_reported: false,
@@ -157,6 +160,8 @@ impl Seed {
         }
         // A failed lookup gives no information about the seed's addresses.
         if !report.resolved_addrs.is_empty() {
+            // An address that responds without adding a peer is another address of this node.
+            self.is_local = unresponsive_addrs.is_empty() && members.live_peer_count == 0;
             unresponsive_addrs.retain(|addr| !was_reached || self.unreached_addrs.contains(addr));
             self.unreached_addrs = unresponsive_addrs;
         }

@@ -5,20 +5,16 @@
 //! files are followed, because the operator chooses these paths. The `replace` module handles writing.
 
 use std::fs::{self, File, FileType, OpenOptions};
-use std::io;
-use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
+use std::io::{self, Read};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
-#[cfg(feature = "cli")]
-use std::{io::Read, os::unix::fs::MetadataExt};
 
 use rustix::fs::OFlags;
 
 /// Maximum size of a file that is read whole, in bytes. Even a configuration with thousands of tags or handlers is far
 /// smaller.
-#[cfg(feature = "cli")]
 pub(crate) const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// The UTF-8 byte order mark. Some editors add it, but none of the formats that the agent reads allows it.
-#[cfg(feature = "cli")]
 const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 
 /// Opens a regular file with the given options.
@@ -41,13 +37,11 @@ pub(crate) fn open(path: &Path, options: &OpenOptions) -> io::Result<File> {
 ///
 /// # Errors
 /// Fails if the path does not refer to a regular file, or if the file is too large or cannot be read.
-#[cfg(feature = "cli")]
 pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
     read_all(open(path, OpenOptions::new().read(true))?)
 }
 
 /// Reads a file of at most [`FILE_BYTES_MAX`], stripping a leading byte order mark.
-#[cfg(feature = "cli")]
 pub(crate) fn read_all(file: File) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     // Read one extra byte, to distinguish an oversized file from one that is exactly at the limit.
@@ -66,7 +60,6 @@ pub(crate) fn read_all(file: File) -> io::Result<Vec<u8>> {
 ///
 /// # Errors
 /// Fails like [`read`], or if the file is not valid UTF-8.
-#[cfg(feature = "cli")]
 pub(crate) fn read_to_string(path: &Path) -> io::Result<String> {
     String::from_utf8(read(path)?)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.utf8_error()))
@@ -74,7 +67,6 @@ pub(crate) fn read_to_string(path: &Path) -> io::Result<String> {
 
 /// Returns a warning, including a command that fixes the problem, if the mode bits make a file with secrets
 /// world-readable.
-#[cfg(feature = "cli")]
 pub(crate) fn world_readable_warning(path: &Path) -> Option<String> {
     let canonical_path = path.canonicalize().ok()?;
     let has_mode_bits = |path: &Path, bits: u32| {
@@ -95,7 +87,6 @@ pub(crate) fn world_readable_warning(path: &Path) -> Option<String> {
 }
 
 /// Quotes a path for use as a shell argument.
-#[cfg(feature = "cli")]
 pub(crate) fn shell_quote(path: &Path) -> String {
     let unquoted = path.display().to_string();
     let is_shell_safe =

@@ -5,26 +5,32 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use log::{debug, warn};
-#[cfg(unix)]
+#[cfg(feature = "cli")]
 use signal_hook::consts::SIGCHLD;
 
 #[cfg(target_os = "linux")]
 use super::ADDRESS_WATCH_TOKEN;
 #[cfg(feature = "mdns")]
 use super::FIRST_MULTICAST_TOKEN;
-#[cfg(any(unix, feature = "mdns"))]
+#[cfg(any(feature = "cli", feature = "mdns"))]
 use super::FIRST_STREAM_TOKEN;
+#[cfg(feature = "cli")]
+use super::SIGNALS_TOKEN;
 use super::{
     DNS_UDP_TOKEN, FIRST_CHILD_TOKEN, FIRST_LISTENER_TOKEN, GOSSIP_TCP_TOKEN, GOSSIP_UDP_TOKEN,
-    POLL_EVENTS_MAX, SHUTDOWN_LINGER_TIMEOUT, SIGNALS_TOKEN, Server, ShutdownState, WAKER_TOKEN,
+    POLL_EVENTS_MAX, SHUTDOWN_LINGER_TIMEOUT, Server, ShutdownState, WAKER_TOKEN,
 };
 use crate::cluster::Cluster;
 #[cfg(feature = "dns")]
 use crate::dns::DnsQuerySource;
 use crate::model::NetworkEvent;
-use crate::node::{Node, NodeEvent};
+use crate::node::Node;
+#[cfg(any(feature = "cli", feature = "mdns"))]
+use crate::node::NodeEvent;
+#[cfg(feature = "cli")]
+use crate::reactor::Signals;
+use crate::reactor::process;
 use crate::reactor::socket::PacketSocket;
-use crate::reactor::{Signals, process};
 use crate::util::time_slice::{Clock, PHASE_SLICE_DURATION};
 
 /// The clock that measures time slices.
@@ -50,7 +56,7 @@ impl<C: Cluster> Server<C> {
         {
             return true;
         }
-        #[cfg(unix)]
+        #[cfg(feature = "cli")]
         if self.children.has_pending_work() {
             return true;
         }
@@ -62,8 +68,6 @@ impl<C: Cluster> Server<C> {
                 .dns_socket
                 .as_ref()
                 .is_some_and(PacketSocket::has_packets)
-            || self.handle.has_runnable_call(self.node.cluster())
-            || self.handle.is_stop_requested() && self.shutdown_state == ShutdownState::Serving
             || matches!(self.shutdown_state, ShutdownState::Flushing { .. })
                 && !self.is_stop_deferred
                 && !self.has_unsent_output()
@@ -100,7 +104,6 @@ impl<C: Cluster> Server<C> {
         let timeout = [self.poll_timeout(), timeout].into_iter().flatten().min();
         let poll_result = self.poll.poll(&mut self.poll_events, timeout);
         self.log_ring.disarm_waker();
-        self.handle.clear_wakeup();
         match poll_result {
             Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
             Err(_) => self.poll_events.clear(),
@@ -112,12 +115,13 @@ impl<C: Cluster> Server<C> {
         Ok(())
     }
 
-    /// Reads from every ready source, runs queued calls, fires due timers, and resumes deferred requests and writes.
-    pub(super) fn process_input(&mut self, now: Instant) {
+    /// Reads from every ready source, fires due timers, resumes deferred requests and writes, and runs the application.
+    pub(super) fn process_input(
+        &mut self,
+        now: Instant,
+        run_app: &mut dyn FnMut(Instant, &mut Node<C>),
+    ) {
         self.dispatch_readiness(now);
-        if self.handle.is_stop_requested() {
-            self.stop();
-        }
         self.read_network(now);
         self.read_clients(now);
         // Accept only after reading, so that clients whose authentication has already arrived are not evicted to
@@ -127,9 +131,8 @@ impl<C: Cluster> Server<C> {
         self.read_multicast();
         #[cfg(feature = "dns")]
         self.serve_dns_packets();
-        #[cfg(unix)]
+        #[cfg(feature = "cli")]
         self.children.read_output(&mut self.read_buffer);
-        self.run_queued_calls(now);
         // Defer due timers while packets are unread. Otherwise, a probe could time out even though its ack is already
         // waiting in the socket buffer.
         let has_pending_packets = self.network.has_packets();
@@ -139,15 +142,14 @@ impl<C: Cluster> Server<C> {
         }) {
             self.node.handle_timeout(now);
         }
-        // When the cluster can accept user events again, both queued calls and paused clients want to send theirs.
-        // Calls that run here go before the clients, which resume below. `calls_have_priority` alternates which of the
-        // two goes first, so that neither starves.
+        // When the cluster can accept user events again, both the application and paused clients may want to send
+        // theirs. They take turns going first, so that neither starves.
         if self.node.connections().awaits_cluster_capacity()
-            && self.handle.has_runnable_call(self.node.cluster())
+            && self.node.cluster().has_event_capacity()
         {
-            self.calls_have_priority = !self.calls_have_priority;
-            if self.calls_have_priority {
-                self.run_queued_calls(now);
+            self.app_has_priority = !self.app_has_priority;
+            if self.app_has_priority {
+                run_app(now, &mut self.node);
             }
         }
         // Run expensive requests only after every readable client has been read once, so that they do not delay cheap
@@ -156,6 +158,7 @@ impl<C: Cluster> Server<C> {
         self.node.resume_requests(now, allow_expensive);
         self.client_sockets
             .resume_writes(self.node.connections_mut());
+        run_app(now, &mut self.node);
     }
 
     /// Accepts gossip streams, and reads the packets and stream data that other nodes have sent.
@@ -184,7 +187,7 @@ impl<C: Cluster> Server<C> {
                 self.network
                     .execute(self.poll.registry(), command, &mut sink);
             }
-            #[cfg(unix)]
+            #[cfg(feature = "cli")]
             while let Some((child_id, event)) = self.children.poll_event() {
                 self.node.push_event(NodeEvent::Child(child_id, event));
             }
@@ -204,28 +207,17 @@ impl<C: Cluster> Server<C> {
         }
     }
 
-    /// Runs the calls that other threads have submitted through a handle, for at most one time slice.
-    fn run_queued_calls(&mut self, now: Instant) {
-        let mut slice = SYSTEM_CLOCK.new_slice(PHASE_SLICE_DURATION);
-        while let Some(call) = self.handle.pop_call(self.node.cluster()) {
-            self.node.with_cluster(now, |cluster| call(cluster, now));
-            if slice.tick().is_expired() {
-                return;
-            }
-        }
-    }
-
     /// Routes each readiness event to the component that owns its token.
     fn dispatch_readiness(&mut self, now: Instant) {
         let node = &mut self.node;
         for event in &self.poll_events {
             match event.token() {
-                // The wakeup itself needs no handling, because logs, calls and helper thread results are checked in
+                // The wakeup itself needs no handling, because logs and helper thread results are checked in
                 // every iteration.
                 WAKER_TOKEN => {}
+                #[cfg(feature = "cli")]
                 SIGNALS_TOKEN => {
                     for signal in self.signals.iter_mut().flat_map(Signals::pending) {
-                        #[cfg(unix)]
                         if signal == SIGCHLD {
                             self.children.reap(self.poll.registry());
                             continue;
@@ -237,7 +229,7 @@ impl<C: Cluster> Server<C> {
                 ADDRESS_WATCH_TOKEN => {
                     if let Some(watch) = &self.address_watch {
                         watch.drain(&mut self.read_buffer);
-                        node.push_event(NodeEvent::AddressesChanged);
+                        self.has_address_change = true;
                     }
                 }
                 GOSSIP_UDP_TOKEN => {
@@ -276,7 +268,7 @@ impl<C: Cluster> Server<C> {
                         );
                     }
                 }
-                #[cfg(unix)]
+                #[cfg(feature = "cli")]
                 token if token.0 < FIRST_STREAM_TOKEN => {
                     self.children.handle_readiness(token, event)
                 }
@@ -285,7 +277,7 @@ impl<C: Cluster> Server<C> {
         }
         self.network
             .deliver_completed_jobs(&mut network_sink(node, now));
-        #[cfg(unix)]
+        #[cfg(feature = "cli")]
         self.children.collect_spawned(self.poll.registry());
     }
 
@@ -426,12 +418,16 @@ impl<C: Cluster> Server<C> {
             ShutdownState::Flushing { .. } | ShutdownState::Lingering { .. } => {}
         }
         self.client_sockets.close_all(self.node.connections_mut());
-        if let Some(persistence) = &mut self.persistence {
+        if self.node.cluster().has_unsent_events() {
+            warn!("serf: Stopping before all accepted user events were sent, so they may be lost");
+        }
+        // Release the files and the gossip port now, so that a successor can start before this server is dropped.
+        if let Some(mut persistence) = self.persistence.take() {
             persistence.flush_blocking(now, &mut self.node.cluster);
         }
         self.node.process_pending(now);
         self.shutdown_state = ShutdownState::Stopped;
-        self.handle.close();
+        self.network.port = None;
     }
 }
 

@@ -21,7 +21,7 @@ use super::gap::{EvictionReport, GAP_TIMEOUT, GAP_TIMEOUT_WITHOUT_PEER, GapRepai
 use super::log::{EventLog, Millis, OriginId, StoredEvent};
 use super::loss::LostEventReporter;
 use super::wire::{CursorSummary, EventId, ORIGINS_MAX, RECENT_CURSORS_MAX, decode_sender};
-use crate::model::Event;
+use crate::model::{Event, UserEvent};
 use crate::serf::context::SerfContext;
 use crate::serf::lamport::Novelty;
 use crate::serf::lamport_history::LamportHistory;
@@ -206,7 +206,11 @@ impl EventInbox {
             self.cutoff.is_replaying() && event.ltime >= history.min_event_ltime();
         let should_emit = origin.has_sent_since_cutoff || is_wanted_for_replay;
         if history.record_identified_event(event) == Novelty::New && should_emit {
-            cx.emit(Event::User(event.into()));
+            cx.emit(Event::User(UserEvent {
+                sender: Some(origin.sender_name.clone()).filter(|name| !name.is_empty()),
+                is_local: self.local_origin == Some(id.origin),
+                ..event.into()
+            }));
         }
         self.log.append(id.origin, id.seq, stored_event);
         self.record_cursor_advance(cx.now, id.origin);

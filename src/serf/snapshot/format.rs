@@ -153,6 +153,8 @@ impl UnhandledEvent {
             name: lossless::from_bytes(&name).into_owned(),
             payload: BASE64.decode(fields.next()?).ok()?,
             coalesce,
+            sender: None,
+            is_local: false,
         };
         Some(Self {
             event,

@@ -686,6 +686,8 @@ fn unhandled_events() -> Vec<UnhandledEvent> {
             name: name.to_owned(),
             payload,
             coalesce: ltime == 1,
+            sender: None,
+            is_local: false,
         },
         started_handlers,
     };

@@ -70,8 +70,7 @@ impl ChaosRun {
             node,
             run: process.run_number,
         };
-        let mut events = std::mem::take(&mut process.events);
-        events.extend(process.take_events());
+        let events = std::mem::take(&mut process.app.events);
         let had_events = !events.is_empty();
         if events.len() > BURST_EVENT_THRESHOLD && process.core.sessions().rpc_stats().dropped > 0 {
             // Simulated clients cannot read between the event loop iterations of one instant, so a long catch-up

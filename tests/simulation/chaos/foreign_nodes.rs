@@ -97,6 +97,7 @@ impl ChaosRun {
         while !self
             .sim
             .process(clone_node)
+            .app
             .events
             .iter()
             .any(is_conflict_lost)

@@ -3,8 +3,6 @@
 //! A lost packet is never retransmitted, as in UDP. A lost stream segment is retransmitted, as in TCP: see
 //! [`Network::sample_retransmission_delay`].
 
-#![allow(dead_code, reason = "each test binary uses only part of this module")]
-
 use std::collections::HashSet;
 use std::time::Duration;
 
@@ -18,17 +16,17 @@ const CHECKSUM_MARKER: u8 = 12;
 const CHECKSUM_HEADER_LEN: usize = 5;
 
 /// Initial retransmission timeout (RTO) for a SYN (RFC 6298, and Linux).
-pub(crate) const SYN_RTO: Duration = Duration::from_secs(1);
+pub const SYN_RTO: Duration = Duration::from_secs(1);
 /// Retransmission timeout for a segment. This is Linux's minimum, because simulated round trips are short.
-pub(crate) const SEGMENT_RTO: Duration = Duration::from_millis(200);
+pub const SEGMENT_RTO: Duration = Duration::from_millis(200);
 /// Maximum number of transmissions of a segment before the sender gives up. Nodes time out a stream much earlier.
 const TRANSMISSIONS_MAX: u32 = 8;
 /// Maximum segment size on Ethernet, in bytes.
 const SEGMENT_BYTES_MAX: usize = 1448;
 
 /// The bounds of the one-way delay on a healthy network.
-pub(crate) const LAN_DELAY_MIN: Duration = Duration::from_micros(200);
-pub(crate) const LAN_DELAY_MAX: Duration = Duration::from_millis(3);
+pub const LAN_DELAY_MIN: Duration = Duration::from_micros(200);
+pub const LAN_DELAY_MAX: Duration = Duration::from_millis(3);
 
 /// A node's side of a two-way partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,20 +40,20 @@ enum PartitionSide {
 /// The faults and topology of the network. The simulator consults it for every packet and stream segment, so a change
 /// takes effect immediately. Probabilities range from 0 to 1.
 #[derive(Debug, Clone)]
-pub(crate) struct Network {
+pub struct Network {
     /// The bounds of the random one-way delay of a packet. A wide range reorders packets.
-    pub(crate) delay_min: Duration,
-    pub(crate) delay_max: Duration,
+    pub delay_min: Duration,
+    pub delay_max: Duration,
     /// Probability that a packet or stream segment is lost.
-    pub(crate) loss_rate: f64,
+    pub loss_rate: f64,
     /// Probability that a packet is duplicated.
-    pub(crate) duplication_rate: f64,
+    pub duplication_rate: f64,
     /// Probability that a packet is corrupted. Applies only if the receiver can detect corruption.
-    pub(crate) corruption_rate: f64,
+    pub corruption_rate: f64,
     /// Probability, per delivered chunk, that a stream is reset.
-    pub(crate) stream_reset_rate: f64,
+    pub stream_reset_rate: f64,
     /// Maximum size of a delivered stream chunk, in bytes.
-    pub(crate) chunk_bytes_max: usize,
+    pub chunk_bytes_max: usize,
     /// Each node's side of the partition, by node index. Nodes without an entry are on the main side.
     partition_sides: Vec<PartitionSide>,
     /// Blocked directed links, as `(from, to)`.
@@ -67,12 +65,18 @@ pub(crate) struct Network {
     /// Nodes that cannot open TCP connections.
     outbound_tcp_blocked_nodes: HashSet<usize>,
     /// Whether packets are encrypted, which makes all corruption detectable.
-    pub(crate) is_encrypted: bool,
+    pub is_encrypted: bool,
+}
+
+impl Default for Network {
+    fn default() -> Self {
+        Self::new()
+    }
 }
 
 impl Network {
     /// Creates a fully connected, lossless network with LAN latency.
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self {
             delay_min: LAN_DELAY_MIN,
             delay_max: LAN_DELAY_MAX,
@@ -91,17 +95,17 @@ impl Network {
     }
 
     /// Partitions a node from the main side of the network. Nodes that have been split off still reach each other.
-    pub(crate) fn split_off(&mut self, node: usize) {
+    pub fn split_off(&mut self, node: usize) {
         self.set_partition_side(node, PartitionSide::SplitOff);
     }
 
     /// Moves a node back to the main side. Unlike `heal`, this leaves all other faults in place.
-    pub(crate) fn reattach(&mut self, node: usize) {
+    pub fn reattach(&mut self, node: usize) {
         self.set_partition_side(node, PartitionSide::Main);
     }
 
     /// Connects a node to both sides of the partition.
-    pub(crate) fn make_bridge(&mut self, node: usize) {
+    pub fn make_bridge(&mut self, node: usize) {
         self.set_partition_side(node, PartitionSide::Bridge);
     }
 
@@ -113,37 +117,37 @@ impl Network {
     }
 
     /// Blocks one direction between two nodes.
-    pub(crate) fn block_link(&mut self, from: usize, to: usize) {
+    pub fn block_link(&mut self, from: usize, to: usize) {
         self.blocked_links.insert((from, to));
     }
 
     /// Blocks packets, but not streams, from and to a node.
-    pub(crate) fn block_udp(&mut self, node: usize) {
+    pub fn block_udp(&mut self, node: usize) {
         self.udp_blocked_nodes.insert(node);
     }
 
     /// Blocks the TCP connections that a node opens, but not those that it accepts.
-    pub(crate) fn block_outbound_tcp(&mut self, node: usize) {
+    pub fn block_outbound_tcp(&mut self, node: usize) {
         self.outbound_tcp_blocked_nodes.insert(node);
     }
 
     /// Whether firewalls and NAT allow `from` to open a TCP connection to `to`. Partitions are checked by
     /// `is_reachable`.
-    pub(crate) fn can_connect(&self, from: usize, to: usize) -> bool {
+    pub fn can_connect(&self, from: usize, to: usize) -> bool {
         !self.outbound_tcp_blocked_nodes.contains(&from) && !self.is_behind_nat(to)
     }
 
     /// Puts a node behind NAT, so that it receives no packets or inbound connections.
-    pub(crate) fn put_behind_nat(&mut self, node: usize) {
+    pub fn put_behind_nat(&mut self, node: usize) {
         self.nodes_behind_nat.insert(node);
     }
 
-    pub(crate) fn is_behind_nat(&self, node: usize) -> bool {
+    pub fn is_behind_nat(&self, node: usize) -> bool {
         self.nodes_behind_nat.contains(&node)
     }
 
     /// Removes all partitions, firewall rules and NAT. Loss and delay are unchanged.
-    pub(crate) fn heal(&mut self) {
+    pub fn heal(&mut self) {
         self.partition_sides.clear();
         self.blocked_links.clear();
         self.nodes_behind_nat.clear();
@@ -153,7 +157,7 @@ impl Network {
 
     /// Whether partitions and blocked links allow traffic from `from` to `to`. NAT and firewalls are checked
     /// separately.
-    pub(crate) fn is_reachable(&self, from: usize, to: usize) -> bool {
+    pub fn is_reachable(&self, from: usize, to: usize) -> bool {
         let side_of = |node: usize| {
             *self
                 .partition_sides
@@ -166,7 +170,7 @@ impl Network {
     }
 
     /// Whether a packet can travel from `from` to `to`, considering partitions, NAT and firewalls.
-    pub(crate) fn is_udp_reachable(&self, from: usize, to: usize) -> bool {
+    pub fn is_udp_reachable(&self, from: usize, to: usize) -> bool {
         self.is_reachable(from, to)
             && !self.is_behind_nat(to)
             && ![from, to]
@@ -175,10 +179,7 @@ impl Network {
     }
 
     /// Returns the delay of each copy of a packet: none if it is lost, and two if it is duplicated.
-    pub(crate) fn sample_packet_delays(
-        &self,
-        rng: &mut StdRng,
-    ) -> impl Iterator<Item = Duration> + use<> {
+    pub fn sample_packet_delays(&self, rng: &mut StdRng) -> impl Iterator<Item = Duration> + use<> {
         let copy_count = match () {
             () if rng.random::<f64>() < self.loss_rate => 0,
             () if rng.random::<f64>() < self.duplication_rate => 2,
@@ -197,7 +198,7 @@ impl Network {
     /// A lost ack causes no delay, because the receiver already has the data. Each segment waits for its own
     /// timeout, as if the window were always open. Real TCP often recovers sooner when more data follows, but most
     /// streams here have only one or two segments.
-    pub(crate) fn sample_retransmission_delay(
+    pub fn sample_retransmission_delay(
         &self,
         rng: &mut StdRng,
         initial_rto: Duration,
@@ -213,13 +214,13 @@ impl Network {
     }
 
     /// Randomly decides whether a packet is lost.
-    pub(crate) fn sample_loss(&self, rng: &mut StdRng) -> bool {
+    pub fn sample_loss(&self, rng: &mut StdRng) -> bool {
         self.loss_rate > 0.0 && rng.random::<f64>() < self.loss_rate
     }
 
     /// Returns the size of the chunks in which stream data is delivered or lost. On a lossy network, a chunk is at
     /// most one TCP segment.
-    pub(crate) fn effective_chunk_bytes(&self) -> usize {
+    pub fn effective_chunk_bytes(&self) -> usize {
         let segment_bytes_max = if self.loss_rate > 0.0 {
             SEGMENT_BYTES_MAX
         } else {
@@ -230,7 +231,7 @@ impl Network {
 
     /// Randomly truncates a packet or flips one of its bits. Only packets with a checksum or encryption are
     /// corrupted, because the receiver could not detect corruption otherwise.
-    pub(crate) fn maybe_corrupt(&self, rng: &mut StdRng, packet: &mut Vec<u8>) {
+    pub fn maybe_corrupt(&self, rng: &mut StdRng, packet: &mut Vec<u8>) {
         let is_detectable = self.is_encrypted || packet.first() == Some(&CHECKSUM_MARKER);
         if !is_detectable || rng.random::<f64>() >= self.corruption_rate {
             return;

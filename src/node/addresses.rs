@@ -19,7 +19,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use if_addrs::{IfAddr, Interface as InterfaceAddr};
 use log::warn;
 
-use super::error::{InterfaceError, StartError};
+use super::SetupError;
 use crate::model::Cidr;
 use crate::reactor::bind::describe_local_addresses;
 
@@ -42,11 +42,25 @@ const CONTAINER_INTERFACE_PREFIXES: [&str; 12] = [
 /// The maximum number of previously advertised addresses that are remembered.
 const PREVIOUS_ADDRS_MAX: usize = 8;
 
+/// Why a network interface cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum InterfaceError {
+    #[error("no such interface, or it has no address; available interfaces: {}", .available.join(", "))]
+    NotFound { available: Vec<String> },
+    #[error("no usable address")]
+    NoUsableAddress,
+    #[error("does not have the address {0}")]
+    AddressNotAssigned(IpAddr),
+    #[error("it has no address of the IP version that is enabled")]
+    IpVersionDisabled,
+}
+
 /// Returns the IP address to bind on the named interface.
 ///
 /// If `bind_ip` is a wildcard, this is the interface's first address, with IPv4 link-local addresses as a last
 /// resort. Otherwise it is `bind_ip` itself, which must belong to the interface.
-pub(super) fn bind_ip_on_interface(name: &str, bind_ip: IpAddr) -> Result<IpAddr, StartError> {
+pub(super) fn bind_ip_on_interface(name: &str, bind_ip: IpAddr) -> Result<IpAddr, SetupError> {
     let addresses = interface_addresses(name)?;
     let mut candidates = addresses.iter();
     let (selected, error_if_missing) = if bind_ip.is_unspecified() {
@@ -59,15 +73,17 @@ pub(super) fn bind_ip_on_interface(name: &str, bind_ip: IpAddr) -> Result<IpAddr
         (exact, InterfaceError::AddressNotAssigned(bind_ip))
     };
     let ip = selected.map(InterfaceAddr::ip);
-    ip.ok_or_else(|| StartError::Interface {
+    ip.ok_or_else(|| SetupError::Interface {
         name: name.to_owned(),
         error: error_if_missing,
     })
 }
 
 /// The addresses of an interface. Fails if there are none.
-pub(super) fn interface_addresses(name: &str) -> Result<Vec<InterfaceAddr>, StartError> {
-    let all_addresses = if_addrs::get_if_addrs()?.into_iter();
+pub(crate) fn interface_addresses(name: &str) -> Result<Vec<InterfaceAddr>, SetupError> {
+    let all_addresses = if_addrs::get_if_addrs()
+        .map_err(SetupError::ListAddresses)?
+        .into_iter();
     let (matching, other_addresses): (Vec<_>, Vec<_>) =
         all_addresses.partition(|address| address.name == name);
     if matching.is_empty() {
@@ -78,7 +94,7 @@ pub(super) fn interface_addresses(name: &str) -> Result<Vec<InterfaceAddr>, Star
         available.sort();
         available.dedup();
         let error = InterfaceError::NotFound { available };
-        return Err(StartError::Interface {
+        return Err(SetupError::Interface {
             name: name.to_owned(),
             error,
         });
@@ -88,8 +104,8 @@ pub(super) fn interface_addresses(name: &str) -> Result<Vec<InterfaceAddr>, Star
 
 /// Selects the address to advertise at startup. If the network is not up yet, the node advertises the loopback
 /// address until another address appears.
-pub(super) fn select_advertise_ip() -> Result<IpAddr, StartError> {
-    let host_addresses = HostAddresses::from_system().map_err(StartError::ListAddresses)?;
+pub(super) fn select_advertise_ip() -> Result<IpAddr, SetupError> {
+    let host_addresses = HostAddresses::from_system().map_err(SetupError::ListAddresses)?;
     if host_addresses.is_offline() {
         warn!(
             "agent: This host has no network address yet; the agent will advertise one as soon as it is available"
@@ -98,7 +114,7 @@ pub(super) fn select_advertise_ip() -> Result<IpAddr, StartError> {
     }
     host_addresses
         .initial_advertise_ip()
-        .ok_or_else(|| StartError::NoPrivateAddress {
+        .ok_or_else(|| SetupError::NoPrivateAddress {
             addresses: describe_local_addresses(),
         })
 }

@@ -1,15 +1,15 @@
 //! Timing profiles: named presets that adapt the protocol's timing to a kind of network.
 //!
-//! A profile only supplies defaults. An option that is set explicitly overrides the profile, regardless of the order
-//! of the files.
+//! A profile only supplies defaults. A setting that is made explicitly overrides the profile, in either order.
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::gossip::Timing;
 
-/// A preset for the timing options.
+/// A preset for the intervals and timeouts of the protocol. Use the same profile on all members.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Profile {
     /// For a local network. This is the default.
     #[default]
@@ -43,6 +43,7 @@ impl Profile {
     }
 
     /// The profile's probe, gossip and push/pull settings, before any individual option overrides them.
+    #[doc(hidden)]
     pub const fn timing(self) -> Timing {
         match self {
             Self::Lan => Timing::LAN,
@@ -53,16 +54,10 @@ impl Profile {
         }
     }
 
-    /// Returns the defaults that this profile changes in addition to [`Timing`], as pairs of option name and value.
-    pub(super) const fn option_overrides(self) -> &'static [(&'static str, &'static str)] {
-        match self {
-            Self::Lan | Self::Wan | Self::Local => &[],
-            // A network coordinate more than doubles the size of a probe's ack, and the coordinates would take hours
-            // to converge at this probe rate.
-            Self::Metered => &[("disable_coordinates", "true")],
-            // Coalescing member events would delay the report of a failure by at least a second.
-            Self::Fast => &[("coalesce_period", "0s")],
-        }
+    /// Whether nodes compute network coordinates by default. A coordinate more than doubles the size of a probe's ack,
+    /// and the coordinates would take hours to converge at the probe rate of `Metered`.
+    pub(crate) const fn enables_coordinates(self) -> bool {
+        !matches!(self, Self::Metered)
     }
 }
 

@@ -1,38 +1,35 @@
 //! An in-memory disk for a simulated node. It can fill up, respond slowly, and lose unsynced data in a power
 //! failure.
 
-#![allow(dead_code, reason = "each test binary uses only part of this module")]
-
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use crate::gossip::Keyring;
+use crate::model::Tags;
+use crate::serf::{FileCommand, RejoinPolicy, SerfConfig, Snapshot, SnapshotCommand};
 use rand::RngExt;
 use rand::rngs::StdRng;
-use serfling::gossip::internals::Keyring;
-use serfling::model::Tags;
-use serfling::serf::internals::{RejoinPolicy, Snapshot, SnapshotCommand};
-use serfling::serf::{FileCommand, SerfConfig};
 
 /// One node's snapshot, keyring and tags files. The disk outlives the node's processes, so a restart reads what the
 /// previous process wrote.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Disk {
+pub struct Disk {
     /// The contents of the snapshot file, including data that has not been synced.
     snapshot: Vec<u8>,
     /// Number of snapshot bytes that are guaranteed to survive a power failure.
     synced_len: usize,
     /// The contents of the keyring file, if there is one.
-    pub(crate) keyring_json: Option<String>,
-    pub(crate) tags: Option<Tags>,
+    pub keyring_json: Option<String>,
+    pub tags: Option<Tags>,
     /// Whether the disk is full, so that every write fails.
-    pub(crate) is_full: bool,
+    pub is_full: bool,
     /// Upper bound of the random latency of a write. Zero makes writes complete immediately.
-    pub(crate) latency_max: Duration,
+    pub latency_max: Duration,
 }
 
 impl Disk {
     /// Applies a node's file command. Fails if the disk is full.
-    pub(crate) fn execute(&mut self, command: FileCommand) -> std::io::Result<()> {
+    pub fn execute(&mut self, command: FileCommand) -> std::io::Result<()> {
         if self.is_full {
             return Err(std::io::Error::other("no space left on device"));
         }
@@ -56,7 +53,7 @@ impl Disk {
     }
 
     /// Simulates a torn write after a power failure: unsynced data is truncated and may be replaced by zeros.
-    pub(crate) fn tear_snapshot(&mut self, rng: &mut StdRng) {
+    pub fn tear_snapshot(&mut self, rng: &mut StdRng) {
         let kept_len = rng.random_range(self.synced_len..=self.snapshot.len());
         let lost_len = self.snapshot.len() - kept_len;
         self.snapshot.truncate(kept_len);
@@ -67,7 +64,7 @@ impl Disk {
     }
 
     /// Returns the addresses of all nodes in the snapshot except `local_name`.
-    pub(crate) fn peer_addrs(&self, local_name: &str) -> Vec<SocketAddr> {
+    pub fn peer_addrs(&self, local_name: &str) -> Vec<SocketAddr> {
         let snapshot = Snapshot::new(Instant::now(), &self.snapshot, RejoinPolicy::DoNotRejoin);
         let recovered = snapshot.state();
         let members = recovered.alive_nodes().chain(recovered.failed_nodes());
@@ -78,12 +75,12 @@ impl Disk {
     }
 
     /// Heap memory held by the snapshot, which the soak test excludes from the nodes' memory use.
-    pub(crate) fn snapshot_memory_bytes(&self) -> usize {
+    pub fn snapshot_memory_bytes(&self) -> usize {
         self.snapshot.capacity()
     }
 
     /// Simulates replacing the disk: all files are lost except the keyring, which an operator would restore.
-    pub(crate) fn wipe(&mut self) {
+    pub fn wipe(&mut self) {
         let keyring_json = self.keyring_json.take();
         *self = Self {
             keyring_json,
@@ -92,9 +89,13 @@ impl Disk {
     }
 
     /// Loads the snapshot, keyring and tags into `config`, as the agent does at startup.
-    pub(crate) fn load_into_config(&self, now: Instant, config: &mut SerfConfig) {
-        let snapshot = Snapshot::new(now, &self.snapshot, RejoinPolicy::DoNotRejoin);
-        config.snapshot = Some(snapshot);
+    pub fn load_into_config(&self, now: Instant, config: &mut SerfConfig) {
+        self.load_with_policy(now, config, RejoinPolicy::DoNotRejoin);
+    }
+
+    /// Like `load_into_config`, for a node that may rejoin after it has left.
+    pub fn load_with_policy(&self, now: Instant, config: &mut SerfConfig, policy: RejoinPolicy) {
+        config.snapshot = Some(Snapshot::new(now, &self.snapshot, policy));
         config.keyring_file = Some("keyring".into());
         config.tags_file = Some("tags".into());
         if let Some(json) = &self.keyring_json {

@@ -3,8 +3,9 @@
 //! [`AddressWatcher`] detects changes and updates everything that depends on them:
 //!
 //! - the advertised address, which is selected by [`AdvertiseHistory`] or resolved from the hostname in `-advertise`;
-//! - the gossip sockets, if `-iface` is set;
-//! - the mDNS sockets and records.
+//! - the gossip sockets, if they are bound to an interface.
+//!
+//! It then emits [`NodeEvent::AddressesChanged`], upon which the agent reopens its mDNS sockets.
 //!
 //! Explicitly configured IP addresses never change. Linux sends change notifications; on other systems, the
 //! addresses are polled.
@@ -16,14 +17,13 @@ use std::time::{Duration, Instant};
 use log::{info, warn};
 
 use super::addresses::{AddressScope, AdvertiseHistory, HostAddresses};
-use super::agent_core::AgentCore;
-use super::config::Config;
+use super::{NodeEvent, Server};
 use crate::cluster::Cluster;
 use crate::model::NodeInfo;
-use crate::node::Server;
 use crate::reactor::GossipPort;
 use crate::reactor::helper_pool::Resolver;
 use crate::serf::Serf;
+use crate::util::address::HostPort;
 
 /// How long to wait after a change notification before checking, because addresses and routes usually change in
 /// bursts.
@@ -45,10 +45,7 @@ struct AdvertisedHostname {
 }
 
 /// Reacts to changes of the host's addresses by rebinding sockets and advertising a new address.
-///
-/// The default value is inactive, for configurations in which nothing depends on those addresses.
-#[derive(Default)]
-pub(super) struct AddressWatcher {
+pub(crate) struct AddressWatcher {
     /// The automatically selected address and its predecessors; `None` if the address is configured explicitly.
     history: Option<AdvertiseHistory>,
     /// Whether gossip is bound to the selected address (`-iface`), and must be rebound when that address changes.
@@ -56,8 +53,8 @@ pub(super) struct AddressWatcher {
     /// Whether the node advertises the selected address rather than a configured address.
     advertises_selected_addr: bool,
     advertised_hostname: Option<AdvertisedHostname>,
-    /// The address of the gossip sockets; `None` if the watcher is inactive.
-    bind_addr: Option<SocketAddr>,
+    /// The address of the gossip sockets.
+    pub(crate) bind_addr: SocketAddr,
     /// Whether the system sends change notifications.
     has_notifications: bool,
     /// The time of the first change notification since the last check, which bounds the debounce delay.
@@ -67,62 +64,69 @@ pub(super) struct AddressWatcher {
 }
 
 impl AddressWatcher {
-    /// Starts watching the host's addresses if anything depends on them. `bind_addr` is the gossip bind address.
-    pub(super) fn new(config: &Config, bind_addr: SocketAddr, server: &mut Server<Serf>) -> Self {
-        let advertise = config.advertise.as_ref();
-        let is_bound_to_interface = config.interface.is_some() && config.bind.is_wildcard();
-        let advertises_selected_addr = match advertise {
+    /// Creates a watcher for a node that is bound to `bind_addr`, and starts it if the node depends on the host's
+    /// addresses. `interface` is set if the bind address was taken from that interface.
+    pub(super) fn new(
+        bind_addr: SocketAddr,
+        interface: Option<String>,
+        advertise: Option<HostPort>,
+        server: &mut Server<Serf>,
+    ) -> Self {
+        let is_bound_to_interface = interface.is_some();
+        let advertises_selected_addr = match &advertise {
             Some(advertise) => advertise.is_wildcard(),
-            None => is_bound_to_interface || config.bind.is_wildcard(),
+            None => is_bound_to_interface || bind_addr.ip().is_unspecified(),
         };
-        let hostname = advertise.filter(|advertise| advertise.is_hostname());
-        if !is_bound_to_interface
-            && !advertises_selected_addr
-            && hostname.is_none()
-            && config.discover.is_none()
-        {
-            return Self::default();
-        }
-        let now = Instant::now();
-        let has_notifications = server.watch_addresses().is_ok();
-        let host_addresses = HostAddresses::from_system()
-            .ok()
-            .filter(|_| is_bound_to_interface || advertises_selected_addr);
-        let history = host_addresses.map(|host_addresses| match &config.interface {
-            Some(interface) if is_bound_to_interface => {
-                let scope = AddressScope::Interface(interface.clone());
+        let hostname = advertise.filter(HostPort::is_hostname);
+        let is_needed = is_bound_to_interface || advertises_selected_addr || hostname.is_some();
+        let host_addresses = (is_bound_to_interface || advertises_selected_addr)
+            .then(|| HostAddresses::from_system().ok())
+            .flatten();
+        let history = host_addresses.map(|host_addresses| match interface {
+            Some(interface) => {
+                let scope = AddressScope::Interface(interface);
                 AdvertiseHistory::new(scope, bind_addr.ip(), &host_addresses)
             }
-            _ => {
+            None => {
                 let ip = server.node().cluster().local_member().addr;
                 AdvertiseHistory::new(AddressScope::Private, ip, &host_addresses)
             }
         });
-        Self {
+        let mut watcher = Self {
             history,
             is_bound_to_interface,
             advertises_selected_addr,
             advertised_hostname: hostname.map(|hostname| AdvertisedHostname {
-                host: hostname.host.clone(),
+                host: hostname.host,
                 resolver: Resolver::for_name_resolution(server.waker()),
-                next_resolve_at: now + RESOLVE_INTERVAL,
+                next_resolve_at: Instant::now() + RESOLVE_INTERVAL,
             }),
-            bind_addr: Some(bind_addr),
-            has_notifications,
+            bind_addr,
+            has_notifications: false,
             first_change_at: None,
-            // Addresses may have changed before the watch began.
-            next_check_at: Some(now + DEBOUNCE_DELAY),
+            next_check_at: None,
+        };
+        if is_needed {
+            watcher.start(server);
         }
+        watcher
+    }
+
+    /// Starts watching the host's addresses, unless the watcher is already running.
+    pub(crate) fn start(&mut self, server: &mut Server<Serf>) {
+        self.has_notifications = self.has_notifications || server.watch_addresses().is_ok();
+        // Addresses may have changed before the watch began.
+        self.next_check_at = Some(Instant::now() + DEBOUNCE_DELAY);
     }
 
     /// Schedules a debounced check after the operating system has reported an address change.
-    pub(super) fn handle_address_change(&mut self, now: Instant) {
+    fn handle_address_change(&mut self, now: Instant) {
         let first_change_at = *self.first_change_at.get_or_insert(now);
         self.next_check_at = Some((now + DEBOUNCE_DELAY).min(first_change_at + DEBOUNCE_DELAY_MAX));
     }
 
     /// When to call [`run_due_checks`](Self::run_due_checks) next, at the latest.
-    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         let resolve_at = self
             .advertised_hostname
             .as_ref()
@@ -133,16 +137,10 @@ impl AddressWatcher {
     /// Checks the host's addresses and resolves the advertised hostname if either is due, and applies any change.
     ///
     /// Call this after every event loop iteration, because it also collects the results of background lookups.
-    pub(super) fn run_due_checks(
-        &mut self,
-        now: Instant,
-        server: &mut Server<Serf>,
-        #[cfg_attr(
-            not(feature = "mdns"),
-            expect(unused_variables, reason = "only used for multicast DNS")
-        )]
-        agent_core: &mut AgentCore,
-    ) {
+    pub(crate) fn run_due_checks(&mut self, now: Instant, server: &mut Server<Serf>) {
+        if server.take_address_change() {
+            self.handle_address_change(now);
+        }
         if self
             .next_check_at
             .take_if(|deadline| *deadline <= now)
@@ -154,14 +152,8 @@ impl AddressWatcher {
                 warn!("agent: Failed to watch for address changes: {error}");
                 self.next_check_at = Some(now + RETRY_DELAY);
             }
-            #[cfg(feature = "mdns")]
-            if let Some(bind_addr) = self.bind_addr
-                && let Some(sockets) =
-                    agent_core.rebind_discovery(now, &bind_addr.ip(), server.node_mut())
-                && let Err(error) = server.open_multicast(sockets)
-            {
-                warn!("agent.mdns: Failed to reopen the multicast sockets: {error}");
-            }
+            let event = NodeEvent::AddressesChanged(self.bind_addr.ip());
+            server.node_mut().push_event(event);
             // An address change is often accompanied by a DNS update.
             if let Some(hostname) = &mut self.advertised_hostname {
                 hostname.next_resolve_at = now;
@@ -189,17 +181,13 @@ impl AddressWatcher {
         let next_history = history.with_next_address(&HostAddresses::from_system()?);
         let ip = next_history.ip();
         if ip != history.ip() {
-            if let Some(bind_addr) = self
-                .bind_addr
-                .as_mut()
-                .filter(|_| self.is_bound_to_interface)
-            {
-                let new_bind_addr = SocketAddr::new(ip, bind_addr.port());
+            if self.is_bound_to_interface {
+                let new_bind_addr = SocketAddr::new(ip, self.bind_addr.port());
                 server.open_gossip_port(GossipPort::bind(new_bind_addr)?)?;
                 info!(
                     "agent: Interface address changed; now listening for gossip on {new_bind_addr}"
                 );
-                *bind_addr = new_bind_addr;
+                self.bind_addr = new_bind_addr;
             }
             if self.advertises_selected_addr {
                 set_advertise_ip(now, server, ip);

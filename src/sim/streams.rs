@@ -5,11 +5,11 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use crate::model::{NetworkEvent, SocketError, StreamId};
 use rand::RngExt;
-use serfling::model::{NetworkEvent, SocketError, StreamId};
 
-use super::{Input, Simulation};
-use crate::network::{SEGMENT_RTO, SYN_RTO};
+use super::network::{SEGMENT_RTO, SYN_RTO};
+use super::{Application, Input, Simulation};
 
 /// Identifies an endpoint by its node and by that node's ID for the stream.
 type EndpointId = (usize, StreamId);
@@ -29,7 +29,7 @@ fn reset_error() -> Option<SocketError> {
     Some(ErrorKind::ConnectionReset.into())
 }
 
-impl Simulation {
+impl<A: Application> Simulation<A> {
     /// Creates an endpoint. None of the data that it sends arrives before `opened_at`.
     fn insert_endpoint(&mut self, id: EndpointId, peer: Option<EndpointId>, opened_at: Instant) {
         let endpoint = StreamEndpoint {

@@ -1,0 +1,144 @@
+//! An HTTP cache whose replicas invalidate each other's entries, with tokio and axum.
+//!
+//! ```text
+//! cargo run -- one 127.0.0.1:7001 127.0.0.1:8001
+//! cargo run -- two 127.0.0.1:7002 127.0.0.1:8002 127.0.0.1:7001
+//! curl -X PUT -d blue 127.0.0.1:8001/keys/color    # Removes the key from the other replicas.
+//! curl 127.0.0.1:8002/sizes                        # Asks every replica for its number of keys.
+//! ```
+
+use std::collections::HashMap;
+use std::error::Error;
+use std::sync::{Arc, Mutex};
+
+use axum::Router;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::routing::get;
+use serfling::{Config, Event, Events, Node};
+
+type HttpResult<T> = Result<T, (StatusCode, String)>;
+
+#[derive(Clone)]
+struct Cache {
+    node: Node,
+    entries: Arc<Mutex<HashMap<Vec<u8>, String>>>,
+}
+
+impl Cache {
+    fn new(node: Node, mut events: Events) -> Self {
+        let entries = Arc::new(Mutex::new(HashMap::new()));
+        let replica = Arc::clone(&entries);
+        tokio::spawn(async move {
+            while let Some(event) = events.next().await {
+                let mut entries = replica.lock().unwrap();
+                match event {
+                    Event::User(event) if event.name() == "invalidate" && !event.is_local() => {
+                        entries.remove(event.payload());
+                    }
+                    Event::Query(query) if query.name() == "size" => {
+                        _ = query.respond(entries.len().to_string());
+                    }
+                    Event::Lost(_) => entries.clear(),
+                    _ => {}
+                }
+            }
+        });
+        Self { node, entries }
+    }
+}
+
+async fn read(State(cache): State<Cache>, Path(key): Path<String>) -> Result<String, StatusCode> {
+    let value = cache.entries.lock().unwrap().get(key.as_bytes()).cloned();
+    value.ok_or(StatusCode::NOT_FOUND)
+}
+
+async fn write(
+    State(cache): State<Cache>,
+    Path(key): Path<String>,
+    value: String,
+) -> HttpResult<()> {
+    cache
+        .node
+        .broadcast("invalidate", &key)
+        .await
+        .map_err(unavailable)?;
+    cache.entries.lock().unwrap().insert(key.into(), value);
+    Ok(())
+}
+
+async fn sizes(State(cache): State<Cache>) -> HttpResult<String> {
+    let mut responses = cache
+        .node
+        .query("size")
+        .tag("role", "cache")
+        .await
+        .map_err(unavailable)?;
+    let mut lines = String::new();
+    while let Some(response) = responses.next().await {
+        lines += &format!(
+            "{} {}\n",
+            response.sender(),
+            String::from_utf8_lossy(response.payload())
+        );
+    }
+    Ok(lines)
+}
+
+fn unavailable(error: serfling::Error) -> (StatusCode, String) {
+    (StatusCode::SERVICE_UNAVAILABLE, error.to_string())
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let [name, gossip_addr, http_addr, seeds @ ..] = &*args else {
+        return Err("usage: cache NAME GOSSIP-ADDRESS HTTP-ADDRESS [SEED]...".into());
+    };
+    let config = Config::new(name).bind(gossip_addr.parse()?).seeds(seeds);
+    let (node, events) = Node::start(config.tag("role", "cache"))?;
+    let app = Router::new()
+        .route("/keys/{key}", get(read).put(write))
+        .route("/sizes", get(sizes))
+        .with_state(Cache::new(node.clone(), events));
+    node.joined().await?;
+    let listener = tokio::net::TcpListener::bind(http_addr).await?;
+    let interrupted = async { _ = tokio::signal::ctrl_c().await };
+    axum::serve(listener, app)
+        .with_graceful_shutdown(interrupted)
+        .await?;
+    Ok(node.leave().await?)
+}
+
+#[tokio::test]
+async fn write_during_partition_invalidates_other_replica_afterward() -> Result<(), Box<dyn Error>>
+{
+    let network = serfling::test::Network::new(1);
+    let [one, two] = ["one", "two"].map(|name| {
+        let config = Config::new(name).seeds(["one"]).tag("role", "cache");
+        let (node, events) = network.start(config).unwrap();
+        Cache::new(node, events)
+    });
+    let key = || Path("color".to_owned());
+    let scenario = async {
+        two.node.joined().await?;
+        write(State(two.clone()), key(), "red".into())
+            .await
+            .unwrap();
+        assert_eq!(sizes(State(two.clone())).await.unwrap(), "two 1\none 0\n");
+
+        network.partition(["two"]);
+        write(State(one.clone()), key(), "blue".into())
+            .await
+            .unwrap();
+        network.sleep(std::time::Duration::from_secs(60)).await;
+        assert_eq!(read(State(two.clone()), key()).await, Ok("red".into()));
+
+        network.heal();
+        network
+            .until(|| two.entries.lock().unwrap().is_empty())
+            .await;
+        Ok(())
+    };
+    network.drive(scenario).await
+}

@@ -1,0 +1,92 @@
+//! Translates the agent's options into the library's [`Config`](api::Config), from which both startup and
+//! `agent -check` create the node.
+
+use super::config::Config;
+use super::daemon::{build_rpc_config, listener_configs};
+use crate::api;
+use crate::gossip::codec::envelope::EnvelopeConfig;
+use crate::serf::coalesce::Coalescer;
+use crate::serf::{RejoinPolicy, SerfConfig};
+
+/// Approximate memory per unverified node, which is a node that has not acked a ping from this node yet. It converts
+/// `unverified_nodes_max` into a memory limit.
+const BYTES_PER_UNVERIFIED_NODE: usize = 1024;
+
+/// Builds the configuration of the agent's node.
+pub(super) fn build_node_config(config: &Config) -> api::Config {
+    let mut node_config = api::Config::new(&*config.node_name);
+    let setup = &mut node_config.setup;
+    setup.bind = config.bind.clone();
+    setup.interface = config.interface.clone();
+    setup.advertise = config.advertise.clone();
+    setup.encryption_key = config.encrypt_key.clone();
+    if !config.rejoin_after_leave {
+        setup.rejoin_policy = RejoinPolicy::DoNotRejoin;
+    }
+    setup.clients = build_rpc_config(config);
+    setup.listeners = listener_configs(config).collect();
+    #[cfg(feature = "http")]
+    {
+        setup.http.local_hostnames = vec![super::config::system_hostname()];
+        setup.http.proxy_hostnames = config.http_allowed_names.clone();
+    }
+    apply_protocol_options(config, &mut setup.serf);
+    node_config
+}
+
+/// Copies the options of the protocol, and the paths of the node's files.
+fn apply_protocol_options(config: &Config, serf_config: &mut SerfConfig) {
+    // As in Serf, a tags file replaces the configured tags.
+    if config.tags_file.is_none() {
+        serf_config.tags = config.tags.clone();
+    }
+    serf_config.snapshot_path = config.snapshot_path.clone();
+    serf_config.keyring_file = config.settings.keyring_path();
+    serf_config.protocol_version = config.protocol;
+    serf_config.gossip.timing = config.timing();
+    serf_config.gossip.memory_budget = config.memory_budget();
+    serf_config.gossip.envelope = EnvelopeConfig {
+        label: config.gossip_label.clone(),
+        compress: config.enable_compression,
+        packet_bytes: config.packet_bytes,
+        verify_incoming: config.encrypt_verify_incoming,
+        verify_outgoing: config.encrypt_verify_outgoing,
+        ..EnvelopeConfig::default()
+    };
+    serf_config.gossip.allowed_cidrs = config.gossip_allowed_cidrs.clone();
+    let coalescer = Coalescer::new(config.coalesce_period, config.quiescent_period);
+    let (user_coalesce_period, user_quiescent_period) =
+        (config.user_coalesce_period, config.user_quiescent_period);
+    serf_config.coalescer =
+        Some(coalescer.with_user_periods(user_coalesce_period, user_quiescent_period));
+    serf_config.snapshot_flush_interval = config.snapshot_flush_interval;
+    serf_config.gossip.seeds = [config.start_join.clone(), config.retry_join.clone()].concat();
+    serf_config.replay = config.replay_on_join;
+    serf_config.tags_file.clone_from(&config.tags_file);
+    serf_config.user_event_bytes_max = config.user_event_size_limit;
+    serf_config.query_bytes_max = config.query_size_limit;
+    serf_config.received_queries_max = config.received_queries_max;
+    serf_config.event_history_bytes_max = config.event_history_bytes;
+    serf_config.gossip.unverified_limits.count_max = config.unverified_nodes_max;
+    serf_config.gossip.unverified_limits.bytes_max =
+        BYTES_PER_UNVERIFIED_NODE * config.unverified_nodes_max;
+    serf_config.query_response_bytes_max = config.query_response_size_limit;
+    serf_config.reconnect_timeout = config.reconnect_timeout;
+    serf_config.tombstone_timeout = config.tombstone_timeout;
+    serf_config.broadcast_timeout = config.broadcast_timeout;
+    serf_config.resolve_conflicts = !config.disable_name_resolution;
+    serf_config.complete_queries_early = config.query_early_done;
+    serf_config.enable_coordinates = !config.disable_coordinates;
+}
+
+/// Returns a warning if a keyring was saved next to the snapshot but is unused, because `encrypt_key` is no longer
+/// set.
+pub(super) fn unused_keyring_warning(config: &Config) -> Option<String> {
+    let path = config.settings.default_keyring_path()?;
+    (config.settings.keyring_path().is_none() && path.exists()).then(|| {
+        format!(
+            "gossip is not encrypted: the keys in {} are only used if encrypt_key is set; set it again or delete the file",
+            path.display()
+        )
+    })
+}

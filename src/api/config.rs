@@ -1,0 +1,367 @@
+//! The settings of a node.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rand::CryptoRng;
+
+use super::StartError;
+use super::dispatcher::Core;
+use crate::gossip::{ClusterLabel, Keyring, MergeDelegate};
+use crate::model::{
+    InvalidField, InvalidValue, JoinAddress, Member, MemberStatus, NodeInfo, check_in_range,
+};
+use crate::node::{NodeSetup, Profile, ServerError, SetupError};
+use crate::rpc::{Service, Sessions};
+use crate::serf::{CONFIGURABLE_EVENT_BYTES_MAX, ReconnectTimeoutOverride, Serf};
+use crate::util::address::{DEFAULT_GOSSIP_PORT, RpcAddr};
+
+/// The settings of a node. Only the name is required, and the order of the other methods does not matter.
+///
+/// Invalid values are reported when the node starts. The defaults are those of the agent, except that member events
+/// are not delayed, a query ends as soon as all members have responded, and a node rejoins after it has left.
+///
+/// ```
+/// use serfling::Config;
+///
+/// let config = Config::new("web-1")
+///     .bind("0.0.0.0:7946".parse()?)
+///     .seeds(["10.0.0.1", "cache.internal:7946"])
+///     .tag("role", "web")
+///     .encryption_key("HvY8ubRZMgafUOWvrOadwOckVa1wN3QWAo46FVKbVN8=")
+///     .state_dir("/var/lib/app/cluster");
+/// # Ok::<(), std::net::AddrParseError>(())
+/// ```
+#[must_use]
+pub struct Config {
+    /// The agent sets its further options here.
+    pub(crate) setup: NodeSetup,
+    pub(super) event_buffer_bytes: usize,
+    state_dir: Option<PathBuf>,
+    /// Overrides the profile, and is therefore applied last.
+    broadcast_rate: Option<usize>,
+    /// The first value that could not be parsed.
+    error: Option<InvalidField>,
+}
+
+/// Identity and addresses.
+impl Config {
+    /// Creates the configuration of a node whose name must be unique in the cluster. Use the same name after a restart.
+    pub fn new(name: impl AsRef<str>) -> Self {
+        let mut setup = NodeSetup::new(name.as_ref().into());
+        setup.serf.complete_queries_early = true;
+        Self {
+            setup,
+            state_dir: None,
+            broadcast_rate: None,
+            event_buffer_bytes: DEFAULT_EVENT_BUFFER_BYTES,
+            error: None,
+        }
+    }
+
+    /// Sets the UDP and TCP address on which the node talks to other members. The default is `0.0.0.0:7946`. With port
+    /// 0, the operating system chooses a port, and [`Node::addr`](crate::Node::addr) returns it.
+    pub fn bind(mut self, addr: SocketAddr) -> Self {
+        self.setup.bind = addr.into();
+        self
+    }
+
+    /// Sets the address at which other members reach this node, such as the public side of a NAT. Port 0 means the
+    /// bound port.
+    ///
+    /// The default is the bind address. For a wildcard, the node chooses one of the host's private addresses, and
+    /// chooses again when that address disappears.
+    pub fn advertise(mut self, addr: SocketAddr) -> Self {
+        self.setup.advertise = Some(addr.into());
+        self
+    }
+
+    /// Adds nodes through which this node finds its cluster, each as a [`SocketAddr`], `"host"` or `"host:port"`.
+    ///
+    /// A seed without a port uses this node's port. A hostname can resolve to many nodes, and may include this node.
+    /// Seeds need not be running yet, because they are retried with exponential backoff.
+    pub fn seeds(mut self, seeds: impl IntoIterator<Item = impl ToString>) -> Self {
+        for seed in seeds {
+            let seed = seed.to_string();
+            let address = JoinAddress::parse(&seed, DEFAULT_GOSSIP_PORT);
+            self.check("seeds", address.map_err(|error| error.reason().clone()));
+            self.setup.serf.gossip.seeds.push(seed);
+        }
+        self
+    }
+
+    /// Sets a tag, which all members see. All tags together must fit in 512 bytes.
+    pub fn tag(mut self, name: impl AsRef<str>, value: impl AsRef<str>) -> Self {
+        self.setup.serf.tags.insert(name.as_ref(), value.as_ref());
+        self
+    }
+
+    /// Keeps the node's state in a directory, which is created if necessary. Each node needs its own. Only Unix is
+    /// supported.
+    ///
+    /// After a restart, the node then rejoins its former members without seeds, and receives the events that it missed
+    /// or had not read. It also restores rotated encryption keys, and the tags from
+    /// [`Node::set_tag`](crate::Node::set_tag), unless [`tag`](Self::tag) sets the same names.
+    pub fn state_dir(mut self, path: impl Into<PathBuf>) -> Self {
+        self.state_dir = Some(path.into());
+        self
+    }
+
+    /// Selects the timing for a kind of network. The default is [`Profile::Lan`].
+    pub const fn profile(mut self, profile: Profile) -> Self {
+        self.setup.serf.gossip.timing = profile.timing();
+        self.setup.serf.enable_coordinates = profile.enables_coordinates();
+        self
+    }
+}
+
+/// Security.
+impl Config {
+    /// Encrypts all traffic between members with a key of 16, 24 or 32 bytes in base64, as `serfling keygen` prints it.
+    /// All members need the same key. Without one, any host that can reach the node can join the cluster.
+    pub fn encryption_key(mut self, base64_key: impl AsRef<str>) -> Self {
+        let key = base64_key.as_ref().trim().parse();
+        let key = key.map_err(|_| "must be 16, 24 or 32 bytes in base64; see `serfling keygen`");
+        self.setup.encryption_key = self.check("encryption_key", key);
+        self
+    }
+
+    /// Marks all traffic with a label, and ignores traffic with any other. This keeps clusters apart that share a
+    /// network, but is no substitute for encryption.
+    pub fn label(mut self, label: impl AsRef<str>) -> Self {
+        let label = self.check("label", ClusterLabel::new(label.as_ref()));
+        self.setup.serf.gossip.envelope.label = label.unwrap_or_default();
+        self
+    }
+
+    /// Accepts members and traffic only from these networks, such as `"10.0.0.0/8"`.
+    pub fn allowed_networks(mut self, networks: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        for network in networks {
+            let cidr: Option<crate::model::Cidr> =
+                self.check("allowed_networks", network.as_ref().parse());
+            self.setup.serf.gossip.allowed_cidrs.extend(cidr);
+        }
+        self
+    }
+
+    /// Decides which nodes may be members, like Serf's `MergeDelegate`. An error rejects the node, and gives the reason.
+    ///
+    /// `admit` is called whenever a node joins or changes its tags or address. It runs on the node's thread and must not
+    /// block. Each node decides only for itself, so use the same rule on all members.
+    pub fn admit_members(
+        mut self,
+        admit: impl Fn(&Member) -> Result<(), String> + Send + Sync + 'static,
+    ) -> Self {
+        self.setup.serf.gossip.merge_delegate = Some(Arc::new(Callback(admit)));
+        self
+    }
+}
+
+/// Serving clients.
+impl Config {
+    /// Serves Serf's RPC protocol, so that commands such as `serfling members` and `serfling keys` work with this node.
+    pub fn rpc_addr(self, addr: RpcAddr) -> Self {
+        self.listen(Service::Rpc, addr)
+    }
+
+    /// Serves the HTTP API, the status page at `/ui/` and Prometheus metrics at `/metrics`. Needs the feature `http`.
+    #[cfg(feature = "http")]
+    pub fn http_addr(self, addr: RpcAddr) -> Self {
+        self.listen(Service::Http, addr)
+    }
+
+    /// Requires this token from RPC and HTTP clients. Set it if other hosts can reach those addresses.
+    pub fn auth_token(mut self, token: impl AsRef<str>) -> Self {
+        self.setup.clients.auth_token = Some(token.as_ref().into());
+        self
+    }
+
+    fn listen(mut self, service: Service, addr: RpcAddr) -> Self {
+        let listeners = &mut self.setup.listeners;
+        listeners.retain(|(listed, _)| *listed != service);
+        listeners.push((service, addr));
+        self
+    }
+}
+
+/// Limits.
+impl Config {
+    /// Sets the maximum size of an encoded event. The default is 512 bytes, and the maximum 9,216.
+    pub fn user_event_size_limit(mut self, bytes: usize) -> Self {
+        self.check_size("user_event_size_limit", bytes, CONFIGURABLE_EVENT_BYTES_MAX);
+        self.setup.serf.user_event_bytes_max = bytes;
+        self
+    }
+
+    /// Sets the maximum size of an encoded query. The default is 1,024 bytes, and the maximum 65,000.
+    pub fn query_size_limit(mut self, bytes: usize) -> Self {
+        self.check_size("query_size_limit", bytes, MESSAGE_BYTES_MAX);
+        self.setup.serf.query_bytes_max = bytes;
+        self
+    }
+
+    /// Sets the maximum size of this node's encoded responses. The default is 1,024 bytes, and the maximum 65,000.
+    pub fn query_response_size_limit(mut self, bytes: usize) -> Self {
+        self.check_size("query_response_size_limit", bytes, MESSAGE_BYTES_MAX);
+        self.setup.serf.query_response_bytes_max = bytes;
+        self
+    }
+
+    /// Limits the bytes per second with which this node sends its own events and queries, to all members together. The
+    /// default depends on the [`Profile`].
+    pub const fn broadcast_rate(mut self, bytes_per_second: usize) -> Self {
+        self.broadcast_rate = Some(bytes_per_second);
+        self
+    }
+
+    /// Sets the memory for recent events, from which members that were unreachable catch up. The default is 4 MiB. A node
+    /// sends at most half of this amount per second.
+    pub const fn event_history_bytes(mut self, bytes: usize) -> Self {
+        self.setup.serf.event_history_bytes_max = bytes;
+        self
+    }
+
+    /// Sets the memory for user events that the application has not read yet, and the same amount for queries. An event
+    /// costs about 250 bytes plus its name and payload. The default is 16 MiB.
+    pub const fn event_buffer_bytes(mut self, bytes: usize) -> Self {
+        self.event_buffer_bytes = bytes;
+        self
+    }
+
+    /// Sets how long a failed member stays in the member list, and this node tries to reconnect to it. The default is 24
+    /// hours.
+    pub const fn reconnect_timeout(mut self, timeout: Duration) -> Self {
+        self.setup.serf.reconnect_timeout = timeout;
+        self
+    }
+
+    /// Sets how long a member that has left stays in the member list. The default is 24 hours.
+    pub const fn tombstone_timeout(mut self, timeout: Duration) -> Self {
+        self.setup.serf.tombstone_timeout = timeout;
+        self
+    }
+
+    /// Overrides these two timeouts for individual members. `timeout` receives a failed or left member and its default
+    /// timeout. It runs on the node's thread and must not block.
+    pub fn member_timeout(
+        mut self,
+        timeout: impl Fn(&Member, Duration) -> Duration + Send + Sync + 'static,
+    ) -> Self {
+        self.setup.serf.reconnect_timeout_override = Some(Arc::new(Callback(timeout)));
+        self
+    }
+}
+
+/// The largest query or response that every receiver accepts.
+const MESSAGE_BYTES_MAX: usize = 65_000;
+const DEFAULT_EVENT_BUFFER_BYTES: usize = 16 * 1024 * 1024;
+
+impl Config {
+    /// Returns a parsed value, or remembers the error for the start of the node.
+    fn check<T>(&mut self, field: &'static str, parsed: Result<T, impl ToString>) -> Option<T> {
+        let remember = |reason: String| {
+            let error = InvalidField::new(field, InvalidValue::Malformed(reason));
+            self.error.get_or_insert(error);
+        };
+        parsed
+            .map_err(|error| error.to_string())
+            .map_err(remember)
+            .ok()
+    }
+
+    fn check_size(&mut self, field: &'static str, bytes: usize, bytes_max: usize) {
+        if let Err(error) = check_in_range(field, bytes, 1..=bytes_max) {
+            self.error.get_or_insert(error);
+        }
+    }
+
+    /// Applies the deferred settings, except for the state directory, which is returned.
+    pub(super) fn into_parts(self) -> Result<(NodeSetup, Option<PathBuf>), StartError> {
+        if let Some(error) = self.error {
+            return Err(StartError::new(error));
+        }
+        let mut setup = self.setup;
+        if let Some(rate) = self.broadcast_rate {
+            setup.serf.gossip.timing.broadcast_rate = rate;
+        }
+        Ok((setup, self.state_dir))
+    }
+
+    /// Applies all settings, and creates the state directory.
+    pub(super) fn into_setup(self) -> Result<NodeSetup, StartError> {
+        let (mut setup, state_dir) = self.into_parts()?;
+        if let Some(path) = state_dir {
+            if let Err(source) = std::fs::create_dir_all(&path) {
+                return Err(StartError::new(SetupError::StateDir { path, source }));
+            }
+            setup.serf.snapshot_path = Some(path.join("snapshot"));
+            setup.serf.tags_file = Some(path.join("tags.json"));
+            // Saved keys are used even without a configured key, so that omitting it does not disable encryption.
+            let keyring_file = path.join("keyring.json");
+            if setup.encryption_key.is_some() || keyring_file.exists() {
+                setup.serf.keyring_file = Some(keyring_file);
+            }
+        }
+        Ok(setup)
+    }
+}
+
+/// Creates the core of a node that has no sockets, and that other members reach at `addr`.
+pub(super) fn build_core(
+    now: Instant,
+    mut setup: NodeSetup,
+    addr: SocketAddr,
+    random: impl CryptoRng + Send + 'static,
+) -> Result<Core, StartError> {
+    setup.serf.advertise_addr = addr;
+    let keyring = &mut setup.serf.gossip.envelope.keyring;
+    *keyring = keyring.take().or(setup.encryption_key.map(Keyring::new));
+    let serf = Serf::new(now, setup.serf, random).map_err(ServerError::Serf);
+    let sessions = Sessions::new(now, setup.clients, setup.log_ring).map_err(StartError::new)?;
+    let mut core = Core::new(now, serf.map_err(StartError::new)?, sessions);
+    core.enable_events();
+    Ok(core)
+}
+
+impl fmt::Debug for Config {
+    /// Omits the encryption key and the auth token.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let setup = &self.setup;
+        f.debug_struct("Config")
+            .field("name", &setup.serf.name)
+            .field("bind", &setup.bind)
+            .field("advertise", &setup.advertise)
+            .field("seeds", &setup.serf.gossip.seeds)
+            .field("tags", &setup.serf.tags)
+            .field("state_dir", &self.state_dir)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Adapts an application's closure to the core's callback traits.
+struct Callback<F>(F);
+
+impl<F> fmt::Debug for Callback<F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Callback")
+    }
+}
+
+impl<F: Fn(&Member) -> Result<(), String> + Send + Sync> MergeDelegate for Callback<F> {
+    fn notify_merge(
+        &self,
+        node: &NodeInfo,
+    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        let member = Member::new(Arc::new(node.clone()), MemberStatus::Alive);
+        Ok((self.0)(&member)?)
+    }
+}
+
+impl<F: Fn(&Member, Duration) -> Duration + Send + Sync> ReconnectTimeoutOverride for Callback<F> {
+    fn reconnect_timeout(&self, member: &Member, timeout: Duration) -> Duration {
+        (self.0)(member, timeout)
+    }
+}

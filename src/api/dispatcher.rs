@@ -1,0 +1,388 @@
+//! Connects a node's handles to its protocol core, without I/O.
+//!
+//! The owner of a [`Dispatcher`] calls [`run`](Dispatcher::run) after every input to the core. Each run executes the
+//! queued commands for one time slice, publishes the member list, and routes the core's outputs to the event queue
+//! and to the calls that wait for them. The member list is published first, so a call that has completed, or an event
+//! that has arrived, is already reflected in it.
+//!
+//! Broadcasts wait for capacity in a queue of their own, which all other commands overtake.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, mpsc};
+use std::task::Waker;
+use std::time::Instant;
+
+use log::{debug, warn};
+
+use super::event_queue::{Entry, EventQueue};
+use super::shared::{Broadcast, Command, Exit, Published, Reply, Shared};
+use super::{Error, Lost, Members, Receiver, Response};
+use crate::cluster::{Cluster, Output};
+use crate::model::{
+    ClusterError, Event, Operation, OperationId, OperationOutcome, QueryId, QueryOutcome,
+};
+use crate::node::{Node, NodeEvent};
+use crate::serf::{Serf, UnhandledEvent};
+use crate::util::queue::pop_and_shrink;
+
+/// The protocol core together with its client sessions.
+pub(super) type Core = Node<Serf>;
+
+pub(super) struct Dispatcher {
+    pub(super) shared: Arc<Shared>,
+    /// `None` once the node has stopped.
+    commands: Option<mpsc::Receiver<Command>>,
+    broadcasts: VecDeque<Broadcast>,
+    operations: BTreeMap<OperationId, Reply<()>>,
+    queries: BTreeMap<QueryId, flume::Sender<Response>>,
+    awaiting_join: Vec<Reply<()>>,
+    awaiting_exit: Vec<Reply<()>>,
+    /// The version of the member list that was published last.
+    members_version: u64,
+    is_stop_requested: bool,
+    /// Whether the node has begun to stop, after which it delivers no more user events.
+    is_delivery_finished: bool,
+}
+
+impl Dispatcher {
+    /// Creates the dispatcher of `core`. `waker` must make its owner call [`run`](Self::run).
+    pub(super) fn new(now: Instant, core: &Core, event_buffer_bytes: usize, waker: Waker) -> Self {
+        let serf = core.cluster();
+        let published = Published {
+            now,
+            members: Members::new(serf.members()),
+            local_member: serf.local_member().clone(),
+            watches: Vec::new(),
+            is_joined: serf.has_found_cluster(),
+            exit: None,
+        };
+        let events = EventQueue::new(event_buffer_bytes);
+        let (shared, commands) = Shared::new(published, events, serf.response_bytes_max(), waker);
+        Self {
+            shared: Arc::new(shared),
+            commands: Some(commands),
+            broadcasts: VecDeque::new(),
+            operations: BTreeMap::new(),
+            queries: BTreeMap::new(),
+            awaiting_join: Vec::new(),
+            awaiting_exit: Vec::new(),
+            members_version: serf.members_version(),
+            is_stop_requested: false,
+            is_delivery_finished: false,
+        }
+    }
+
+    /// Whether [`run`](Self::run) has work to do. If not, the next request calls the waker.
+    pub(super) fn prepare_to_sleep(&self, core: &Core) -> bool {
+        let serf = core.cluster();
+        self.shared.prepare_to_sleep()
+            || core.has_app_events()
+            || serf.members_version() != self.members_version
+            || !self.broadcasts.is_empty() && serf.has_event_capacity()
+    }
+
+    /// Whether the owner must shut the core down, and then call [`finish_delivery`](Self::finish_delivery).
+    pub(super) const fn should_stop(&self, core: &Core) -> bool {
+        !self.is_delivery_finished && (self.is_stop_requested || core.has_exited())
+    }
+
+    pub(super) const fn request_stop(&mut self) {
+        self.is_stop_requested = true;
+    }
+
+    pub(super) fn run(&mut self, now: Instant, core: &mut Core) {
+        let has_requests = self.shared.take_requests();
+        if has_requests {
+            self.follow_consumer(now, core);
+            if self.shared.has_dropped_calls.swap(false, Ordering::SeqCst) {
+                self.cancel_dropped_calls(now, core);
+            }
+        }
+        if has_requests || !self.broadcasts.is_empty() {
+            self.execute_commands(now, core);
+        }
+        self.publish(now, core.cluster());
+        self.route_events(now, core);
+    }
+
+    /// Makes the core deliver events while the application holds the receiver, starting with those that the previous
+    /// run has saved.
+    fn follow_consumer(&self, now: Instant, core: &mut Core) {
+        if !self.shared.events().has_consumer() {
+            return core.disable_events();
+        }
+        core.enable_events();
+        if !self.is_delivery_finished {
+            for saved in core.with_cluster(now, |serf| serf.take_unhandled_events(now)) {
+                core.push_event(NodeEvent::Event(Event::User(saved.event)));
+            }
+        }
+    }
+
+    fn cancel_dropped_calls(&mut self, now: Instant, core: &mut Core) {
+        self.broadcasts
+            .retain(|broadcast| !broadcast.reply.is_disconnected());
+        self.awaiting_join.retain(|reply| !reply.is_disconnected());
+        self.awaiting_exit.retain(|reply| !reply.is_disconnected());
+        let dropped = (self.operations).extract_if(.., |_, reply| reply.is_disconnected());
+        for (operation_id, _) in dropped {
+            core.with_cluster(now, |serf| serf.cancel(now, operation_id));
+        }
+    }
+
+    /// Executes commands until none is left or the time slice ends. A broadcast for which there is capacity goes before
+    /// the commands that were submitted after it.
+    fn execute_commands(&mut self, now: Instant, core: &mut Core) {
+        let mut slice = core.sessions().new_phase_slice();
+        loop {
+            if core.cluster().has_event_capacity()
+                && let Some(broadcast) = pop_and_shrink(&mut self.broadcasts)
+            {
+                send_broadcast(now, core, &broadcast);
+            } else if let Some(command) = self.commands.as_ref().and_then(|rx| rx.try_recv().ok()) {
+                self.execute(now, core, command);
+            } else {
+                return;
+            }
+            if slice.tick().is_expired() {
+                return self.shared.request_run_locally();
+            }
+        }
+    }
+
+    fn execute(&mut self, now: Instant, core: &mut Core, command: Command) {
+        match command {
+            Command::Query(_, reply) if reply.is_disconnected() => {}
+            Command::Broadcast(Broadcast { reply, .. })
+            | Command::Start(_, reply)
+            | Command::AwaitJoined(reply)
+            | Command::AwaitExit(reply)
+                if reply.is_disconnected() => {}
+            Command::Broadcast(broadcast) => self.broadcasts.push_back(broadcast),
+            Command::Query(request, reply) => {
+                let result = core.with_cluster(now, |serf| serf.query(now, request));
+                let _ = reply.send(result.map_err(Error::from_cluster).map(|query_id| {
+                    // The core limits the number of responses to a query.
+                    let (sender, responses) = flume::unbounded();
+                    self.queries.insert(query_id, sender);
+                    Receiver::new(responses.into_stream())
+                }));
+            }
+            Command::Respond(query_id, payload) => {
+                let result = core.with_cluster(now, |serf| serf.respond(now, query_id, &payload));
+                if let Err(error) = result {
+                    debug!("serf: A query expired before its response was sent: {error}");
+                }
+            }
+            Command::Decline(query) => {
+                if !core.has_responder(&query) {
+                    let outcome = QueryOutcome::no_handler();
+                    core.with_cluster(now, |serf| serf.report_outcome(now, query.id, &outcome));
+                }
+            }
+            Command::Start(operation, reply) => {
+                let operation_id = core.with_cluster(now, |serf| serf.start(now, operation));
+                self.operations.insert(operation_id, reply);
+            }
+            Command::Metrics(reply) => {
+                let metrics = core.sessions().render_prometheus_metrics(core.cluster());
+                let _ = reply.send(Ok(metrics));
+            }
+            Command::AwaitJoined(reply) => self.awaiting_join.push(reply),
+            Command::AwaitExit(reply) => self.awaiting_exit.push(reply),
+            Command::Leave(reply) => {
+                // The core rejects a second leave, and the caller then shares the result of the first.
+                if !self.is_stop_requested {
+                    core.with_cluster(now, |serf| serf.start(now, Operation::Leave));
+                }
+                self.awaiting_exit.push(reply);
+            }
+            Command::Stop(reply) => {
+                self.request_stop();
+                self.awaiting_exit.extend(reply);
+            }
+        }
+    }
+
+    /// Publishes the time, the member list and whether the node has joined.
+    fn publish(&mut self, now: Instant, serf: &Serf) {
+        let version = serf.members_version();
+        let has_changed = std::mem::replace(&mut self.members_version, version) != version;
+        let members = has_changed.then(|| Members::new(serf.members()));
+        let mut published = self.shared.published();
+        published.now = now;
+        published.is_joined = serf.has_found_cluster();
+        let mut watches = Vec::new();
+        if let Some(members) = members.filter(|members| *members != published.members) {
+            published.members = members;
+            published.local_member = serf.local_member().clone();
+            watches.clone_from(&published.watches);
+        }
+        // Wakers may run application code, so call them only after unlocking.
+        drop(published);
+        for watch in watches {
+            let _ = watch.try_send(());
+        }
+        if serf.has_found_cluster() {
+            for reply in self.awaiting_join.drain(..) {
+                let _ = reply.send(Ok(()));
+            }
+        }
+    }
+
+    /// Passes the core's events to the event queue, and its results to their calls.
+    fn route_events(&mut self, now: Instant, core: &mut Core) {
+        let mut waker = None;
+        while let Some(event) = core.poll_event() {
+            let entry = match event {
+                NodeEvent::Event(Event::User(event)) => Entry::User(event),
+                NodeEvent::Event(Event::Query(query)) => Entry::Query(query),
+                NodeEvent::Dropped(count) => Entry::Lost(Lost {
+                    count,
+                    sender: None,
+                }),
+                NodeEvent::Output(Output::EventsLost { sender, count }) => Entry::Lost(Lost {
+                    count,
+                    sender: Some(sender).filter(|sender| !sender.is_empty()),
+                }),
+                NodeEvent::Output(output) => {
+                    self.route_output(output);
+                    continue;
+                }
+                _ => continue,
+            };
+            let mut events = self.shared.events();
+            events.push(now, entry);
+            waker = events.take_waker().or(waker);
+        }
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+
+    fn route_output(&mut self, output: Output) {
+        match output {
+            Output::QueryResponse {
+                query,
+                from: sender,
+                payload,
+            } => {
+                if let Some(responses) = self.queries.get(&query) {
+                    let _ = responses.send(Response { sender, payload });
+                }
+            }
+            Output::QueryDone { query } => drop(self.queries.remove(&query)),
+            Output::Completed {
+                operation_id,
+                outcome,
+            } => {
+                if let Some(reply) = self.operations.remove(&operation_id) {
+                    let _ = reply.send(operation_result(outcome));
+                }
+            }
+            Output::SeedFailed { seed, reason } => {
+                warn!("serf: Seed {seed} does not respond, and will be retried: {reason}");
+            }
+            _ => {}
+        }
+    }
+
+    /// Delivers the last events of a core that has been shut down. If the node has a snapshot, the user events that the
+    /// application has not read move there, because the node does not deliver an event twice.
+    pub(super) fn finish_delivery(&mut self, now: Instant, core: &mut Core) {
+        self.run(now, core);
+        self.is_delivery_finished = true;
+        for broadcast in self.broadcasts.drain(..) {
+            let _ = broadcast.reply.send(Err(Error::ShuttingDown));
+        }
+        if core.cluster().can_save_unhandled_events() {
+            let mut queue = self.shared.events();
+            let (events, lost_count) = (queue.take_user_events(), queue.unreported_count());
+            drop(queue);
+            if lost_count > 0 {
+                warn!(
+                    "serf: Stopping before the application has read a report of {lost_count} lost events"
+                );
+            }
+            let events = events.into_iter().map(|event| UnhandledEvent {
+                event,
+                started_handlers: Vec::new(),
+            });
+            core.with_cluster(now, |serf| {
+                serf.save_unhandled_events(now, events.collect())
+            });
+        }
+    }
+
+    /// Ends all calls and receivers, because the core has stopped.
+    pub(super) fn close(&mut self, core: &Core) -> Result<(), Error> {
+        let exit = match &core.name_conflict_reason {
+            Some(reason) => Exit::Failed(Error::NameConflict(reason.clone())),
+            None if core.has_left => Exit::Left {
+                unconfirmed_count: core.unconfirmed_event_count,
+            },
+            None => Exit::Stopped,
+        };
+        self.close_with(exit.clone());
+        exit.stop_result()
+    }
+
+    /// Ends all calls and receivers. Only the first `exit` counts.
+    pub(super) fn close_with(&mut self, exit: Exit) {
+        let mut published = self.shared.published();
+        published.exit.get_or_insert(exit);
+        let watches = std::mem::take(&mut published.watches);
+        drop(published);
+        drop(watches);
+        let mut events = self.shared.events();
+        events.close();
+        let waker = events.take_waker();
+        drop(events);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+        self.commands = None;
+        self.broadcasts.clear();
+        self.operations.clear();
+        self.queries.clear();
+        self.awaiting_join.clear();
+        self.awaiting_exit.clear();
+    }
+
+    pub(super) const fn is_closed(&self) -> bool {
+        self.commands.is_none()
+    }
+}
+
+impl Drop for Dispatcher {
+    fn drop(&mut self) {
+        self.close_with(Exit::Stopped);
+    }
+}
+
+fn send_broadcast(now: Instant, core: &mut Core, broadcast: &Broadcast) {
+    let Broadcast {
+        name,
+        payload,
+        reply,
+    } = broadcast;
+    if !reply.is_disconnected() {
+        let result = core.with_cluster(now, |serf| serf.user_event(now, name, payload, false));
+        let _ = reply.send(result.map_err(Error::from_cluster));
+    }
+}
+
+/// The result of a join or a tag change.
+fn operation_result(outcome: OperationOutcome) -> Result<(), Error> {
+    match outcome {
+        // The tags are in effect even if their broadcast is slow, and anti-entropy completes it.
+        OperationOutcome::Done(Err(ClusterError::UpdateTimedOut)) => Ok(()),
+        OperationOutcome::Done(result) => result.map_err(Error::from_cluster),
+        OperationOutcome::Joined {
+            joined_count: 0,
+            failures,
+        } => Err(Error::JoinFailed(failures.unwrap_or_default().0)),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,256 @@
+//! Runs a node over real sockets, one event loop iteration at a time.
+
+use std::fmt;
+#[cfg(unix)]
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use super::dispatcher::Dispatcher;
+use super::shared::Exit;
+use super::{Config, Error, Event, Node, Query, StartError};
+use crate::cluster::Cluster;
+use crate::node::{AddressWatcher, OpenedNode, Server};
+use crate::serf::Serf;
+
+/// Runs a node on the application's own thread. [`Node::new`] returns it.
+///
+/// The driver's own [`broadcast`](Self::broadcast), [`respond`](Self::respond) and [`poll_event`](Self::poll_event)
+/// involve no other thread. The [`Node`] works as usual from any thread, but makes progress only during
+/// [`turn`](Self::turn), so do not [`wait`](crate::Call::wait) for its calls on the driver's thread.
+///
+/// ```
+/// use serfling::{Config, Event, Node};
+///
+/// let (node, mut driver) = Node::new(Config::new("trader-1").bind("127.0.0.1:0".parse()?))?;
+/// driver.broadcast("price", "101.5")?;
+/// while !driver.is_stopped() {
+///     driver.turn(None)?;
+///     while let Some(event) = driver.poll_event() {
+///         if let Event::User(event) = event {
+///             assert_eq!(event.payload(), b"101.5");
+///             driver.block_on(node.leave())?;
+///         }
+///     }
+/// }
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
+/// To nest the driver in another event loop on Unix, wait until its file descriptor is readable or
+/// [`poll_timeout`](Self::poll_timeout) has elapsed, and then call `turn` with a zero timeout. Edge-triggered polling
+/// works too.
+///
+/// Dropping the driver, or the last clone of the `Node`, [stops](Node::stop) the node.
+pub struct Driver {
+    pub(crate) server: Server<Serf>,
+    pub(crate) address_watcher: AddressWatcher,
+    dispatcher: Dispatcher,
+    /// Whether the application has run the node. If not, there is nothing to send or save on drop.
+    has_run: bool,
+}
+
+impl Driver {
+    pub(super) fn open(config: Config) -> Result<(Node, Self), StartError> {
+        let event_buffer_bytes = config.event_buffer_bytes;
+        let setup = config.into_setup()?;
+        let log_ring = Arc::clone(&setup.log_ring);
+        let OpenedNode {
+            mut server,
+            address_watcher,
+            listeners,
+        } = setup.open().map_err(StartError::new)?;
+        // The server must not write its final snapshot before the unread events are in it.
+        server.set_stop_deferred(true);
+        server.node_mut().enable_events();
+        let (core, waker) = (server.node(), server.task_waker());
+        let dispatcher = Dispatcher::new(Instant::now(), core, event_buffer_bytes, waker);
+        let node = Node::from_parts(&dispatcher.shared, listeners, log_ring);
+        let driver = Self {
+            server,
+            address_watcher,
+            dispatcher,
+            has_run: false,
+        };
+        Ok((node, driver))
+    }
+
+    /// Runs one iteration of the event loop: waits up to `timeout` for input, and handles it. With `None`, it waits
+    /// until there is something to do.
+    ///
+    /// Call it at least every few hundred milliseconds, or other members will suspect this node. Afterward, call
+    /// [`poll_event`](Self::poll_event) until that returns `None`.
+    ///
+    /// # Errors
+    /// Returns [`Error::NameConflict`] or [`Error::Poll`] once, when that error has stopped the node.
+    pub fn turn(&mut self, timeout: Option<Duration>) -> Result<(), Error> {
+        if self.is_stopped() {
+            return Ok(());
+        }
+        self.has_run = true;
+        // Skip announcing a sleep that will not happen, so that other threads do not wake a busy loop.
+        let timeout = match timeout {
+            Some(Duration::ZERO) => timeout,
+            _ => earliest(timeout, self.own_timeout()),
+        };
+        let Self {
+            server, dispatcher, ..
+        } = self;
+        if let Err(error) = server.turn_with(timeout, |now, core| dispatcher.run(now, core)) {
+            let error = Error::Poll(error.kind());
+            dispatcher.close_with(Exit::Failed(error.clone()));
+            return Err(error);
+        }
+        if server.is_stopped() {
+            return dispatcher.close(server.node());
+        }
+        let now = Instant::now();
+        if dispatcher.should_stop(server.node()) {
+            server.stop();
+            dispatcher.finish_delivery(now, server.node_mut());
+            server.set_stop_deferred(false);
+        }
+        self.address_watcher.run_due_checks(now, server);
+        Ok(())
+    }
+
+    /// Runs one iteration without the dispatcher, for the agent, which consumes the core's events itself.
+    #[cfg(feature = "cli")]
+    pub(crate) fn turn_server(&mut self, timeout: Option<Duration>) -> std::io::Result<()> {
+        (self.server).turn(earliest(timeout, self.address_watcher_timeout()))?;
+        (self.address_watcher).run_due_checks(Instant::now(), &mut self.server);
+        Ok(())
+    }
+
+    /// Returns the next event that [`turn`](Self::turn) has received. Unread events are buffered as for
+    /// [`Events`](crate::Events).
+    pub fn poll_event(&mut self) -> Option<Event> {
+        let shared = &self.dispatcher.shared;
+        let entry = shared.events().pop();
+        entry.map(|entry| Event::new(entry, shared))
+    }
+
+    /// Returns how long the application may sleep before the next [`turn`](Self::turn), or `None` for no limit. Call
+    /// it before every sleep.
+    pub fn poll_timeout(&self) -> Option<Duration> {
+        if self.is_stopped() {
+            return None;
+        }
+        earliest(self.server.poll_timeout(), self.own_timeout())
+    }
+
+    /// The part of the timeout that the server does not know about.
+    fn own_timeout(&self) -> Option<Duration> {
+        if self.dispatcher.prepare_to_sleep(self.server.node()) {
+            return Some(Duration::ZERO);
+        }
+        self.address_watcher_timeout()
+    }
+
+    fn address_watcher_timeout(&self) -> Option<Duration> {
+        let deadline = self.address_watcher.poll_timeout()?;
+        Some(deadline.saturating_duration_since(Instant::now()))
+    }
+
+    /// Like [`Node::broadcast`], but never waits. The next [`turn`](Self::turn) sends the event, in one packet with any
+    /// others that were broadcast before it.
+    ///
+    /// # Errors
+    /// Returns [`Error::Busy`] where `Node::broadcast` would wait. Try again after a `turn`.
+    pub fn broadcast(
+        &mut self,
+        name: impl AsRef<str>,
+        payload: impl AsRef<[u8]>,
+    ) -> Result<(), Error> {
+        let (name, payload) = (name.as_ref(), payload.as_ref());
+        self.with_serf(|serf, now| serf.user_event(now, name, payload, false))
+    }
+
+    /// Like [`Query::respond`], without going through the node's command queue. The next [`turn`](Self::turn) sends the
+    /// response.
+    ///
+    /// # Errors
+    /// Fails like `Query::respond`.
+    pub fn respond(&mut self, query: &Query, payload: impl AsRef<[u8]>) -> Result<(), Error> {
+        self.with_serf(|serf, now| serf.respond(now, query.event.id, payload.as_ref()))?;
+        query.mark_responded()
+    }
+
+    fn with_serf(
+        &mut self,
+        call: impl FnOnce(&mut Serf, Instant) -> Result<(), crate::model::ClusterError>,
+    ) -> Result<(), Error> {
+        if self.is_stopped() {
+            return self.dispatcher.shared.exit().fail();
+        }
+        self.has_run = true;
+        self.server
+            .with_cluster(call)
+            .map_err(Error::from_cluster)?;
+        // The core now has packets to send, so `poll_timeout` must not allow a sleep.
+        self.dispatcher.shared.request_run_locally();
+        Ok(())
+    }
+
+    /// Runs the node until `call` has completed, as in `driver.block_on(node.joined())`. Events that arrive meanwhile
+    /// are buffered for [`poll_event`](Self::poll_event).
+    pub fn block_on<F: IntoFuture>(&mut self, call: F) -> F::Output {
+        let mut future = pin!(call.into_future());
+        let waker = self.server.task_waker();
+        loop {
+            if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+                return output;
+            }
+            if self.is_stopped() {
+                // No input is left to wait for, so wait for the future alone.
+                return super::call::park_until_ready(future);
+            }
+            // An error stops the node, and thereby completes its calls.
+            let _ = self.turn(None);
+        }
+    }
+
+    /// Whether the node has stopped, after which [`turn`](Self::turn) does nothing.
+    pub const fn is_stopped(&self) -> bool {
+        self.dispatcher.is_closed()
+    }
+}
+
+fn earliest(first: Option<Duration>, second: Option<Duration>) -> Option<Duration> {
+    first.into_iter().chain(second).min()
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        // A panic may have left the node in an inconsistent state, which must not be saved.
+        if self.has_run && !std::thread::panicking() {
+            self.dispatcher.request_stop();
+            self.dispatcher.shared.request_run_locally();
+            while !self.is_stopped() && self.turn(None).is_ok() {}
+        }
+    }
+}
+
+impl fmt::Debug for Driver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Driver")
+            .field("name", &self.dispatcher.shared.name)
+            .finish_non_exhaustive()
+    }
+}
+
+#[cfg(unix)]
+impl AsFd for Driver {
+    /// Returns a file descriptor that becomes readable when [`Driver::turn`] has input to handle.
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.server.as_fd()
+    }
+}
+
+#[cfg(unix)]
+impl AsRawFd for Driver {
+    fn as_raw_fd(&self) -> RawFd {
+        self.as_fd().as_raw_fd()
+    }
+}

@@ -1,0 +1,94 @@
+//! The events that a node delivers to its application.
+
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures_core::Stream;
+
+use super::event_queue::Entry;
+use super::shared::Shared;
+use super::{Query, Receiver};
+use crate::model::{NodeName, UserEvent};
+
+/// Something that has arrived from the cluster. Changes to the member list arrive through
+/// [`Node::watch_members`](crate::Node::watch_members) instead.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Event {
+    /// A member has [broadcast](crate::Node::broadcast) an event. The local node's own events are included.
+    User(UserEvent),
+    /// A member has sent a [query](crate::Node::query), and waits for this node's response.
+    Query(Query),
+    /// Events are missing at this point. Rebuild any state that is derived from them.
+    Lost(Lost),
+}
+
+impl Event {
+    pub(super) fn new(entry: Entry, shared: &Arc<Shared>) -> Self {
+        match entry {
+            Entry::User(event) => Self::User(event),
+            Entry::Query(query) => Self::Query(Query::new(query, shared)),
+            Entry::Lost(lost) => Self::Lost(lost),
+        }
+    }
+}
+
+/// A report of events that this application will not receive.
+///
+/// Either the application read too slowly for its [buffer](crate::Config::event_buffer_bytes), or the node was cut off
+/// for so long that no member has the events anymore.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Lost {
+    pub(super) count: u64,
+    pub(super) sender: Option<NodeName>,
+}
+
+impl Lost {
+    /// An upper bound on the number of missing events.
+    pub const fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// The member that sent the events, if they all came from one known member.
+    pub fn sender(&self) -> Option<&str> {
+        self.sender.as_deref()
+    }
+}
+
+impl fmt::Display for Lost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "lost up to {} events", self.count)?;
+        self.sender()
+            .map_or(Ok(()), |sender| write!(f, " from {sender}"))
+    }
+}
+
+/// The events of a node, in the order of their arrival. [`Node::start`](crate::Node::start) returns this receiver.
+///
+/// Unread events wait in a [buffer](crate::Config::event_buffer_bytes). When it is full, the oldest are replaced by an
+/// [`Event::Lost`], and nothing else is delayed. An application that needs no events drops the receiver.
+pub type Events = Receiver<Event>;
+
+struct EventStream(Arc<Shared>);
+
+pub(super) fn stream(shared: &Arc<Shared>) -> Events {
+    Receiver::new(EventStream(Arc::clone(shared)))
+}
+
+impl Stream for EventStream {
+    type Item = Event;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Event>> {
+        let entry = self.0.events().poll_pop(cx.waker());
+        entry.map(|entry| entry.map(|entry| Event::new(entry, &self.0)))
+    }
+}
+
+impl Drop for EventStream {
+    fn drop(&mut self) {
+        self.0.events().detach_consumer();
+        self.0.request_run();
+    }
+}

@@ -1,0 +1,297 @@
+//! The application's handle to a node.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+use std::thread::{self, JoinHandle};
+
+use super::shared::{Broadcast, Command, Exit, Shared};
+use super::{
+    Call, Config, Driver, Events, MemberWatch, Members, QueryBuilder, StartError, events, members,
+};
+use crate::model::{Member, Operation, TagChange};
+use crate::node::ServerError;
+use crate::rpc::Service;
+use crate::util::address::RpcAddr;
+use crate::util::log_ring::LogRing;
+
+/// A member of a cluster, running in this process.
+///
+/// A `Node` is a handle: clones refer to the same node, and can be used from any thread or task. Methods that only read
+/// state return immediately. The others return a [`Call`], which you `.await` or [`wait`](Call::wait) for. Once the node
+/// has stopped, calls fail with [`Error::Stopped`](crate::Error::Stopped), or with the error that stopped the node.
+///
+/// **Keep a `Node` for as long as the node should run.** Dropping the last clone is like [`stop`](Self::stop). For a node
+/// from [`start`](Self::start), the drop blocks until the node has stopped, which normally takes less than a
+/// millisecond plus the time to write the state directory.
+#[derive(Clone)]
+pub struct Node(Arc<NodeInner>);
+
+struct NodeInner {
+    shared: Arc<Shared>,
+    listeners: Vec<(Service, RpcAddr)>,
+    log_ring: Arc<LogRing>,
+    /// The thread that [`Node::start`] has spawned.
+    thread: OnceLock<JoinHandle<()>>,
+}
+
+/// Starting.
+impl Node {
+    /// Starts a node on a thread of its own, and returns it with the receiver of its events.
+    ///
+    /// This loads the state directory and binds the node's ports. The node then joins its seeds in the background; see
+    /// [`joined`](Self::joined).
+    ///
+    /// # Errors
+    /// Fails if the configuration is invalid, a port is in use, or the state directory cannot be read.
+    pub fn start(config: Config) -> Result<(Self, Events), StartError> {
+        let (node, mut driver) = Self::new(config)?;
+        let events = events::stream(&node.0.shared);
+        let run = move || {
+            // An error stops the node, and reaches the application through its calls.
+            while !driver.is_stopped() && driver.turn(None).is_ok() {}
+        };
+        let thread = thread::Builder::new().name("serfling".into()).spawn(run);
+        let thread = thread.map_err(|error| StartError::new(ServerError::EventLoop(error)))?;
+        node.0.thread.get_or_init(|| thread);
+        Ok((node, events))
+    }
+
+    /// Creates a node that runs in the application's own event loop, for the lowest latency. Nothing happens until you
+    /// call [`Driver::turn`].
+    ///
+    /// # Errors
+    /// Fails like [`start`](Self::start).
+    pub fn new(config: Config) -> Result<(Self, Driver), StartError> {
+        Driver::open(config)
+    }
+
+    pub(super) fn from_parts(
+        shared: &Arc<Shared>,
+        listeners: Vec<(Service, RpcAddr)>,
+        log_ring: Arc<LogRing>,
+    ) -> Self {
+        Self(Arc::new(NodeInner {
+            shared: Arc::clone(shared),
+            listeners,
+            log_ring,
+            thread: OnceLock::new(),
+        }))
+    }
+
+    /// Waits until the node has found its cluster, so that the member list can be relied on.
+    ///
+    /// That is when a seed or a member from the state directory has responded, and no other member has this node's
+    /// name. A node that has no other seed than itself, and whose former members do not respond, starts a cluster of
+    /// its own and counts as joined too.
+    ///
+    /// Seeds are retried forever, so use a timeout if the application should give up. Failures are logged as warnings.
+    ///
+    /// # Errors
+    /// The call fails with [`Error::NameConflict`](crate::Error::NameConflict) if the name is taken.
+    pub fn joined(&self) -> Call<()> {
+        Call::new(&self.0.shared, Command::AwaitJoined)
+    }
+
+    /// Whether the node is running and has [joined](Self::joined). This suits a readiness check.
+    pub fn is_joined(&self) -> bool {
+        let published = self.0.shared.published();
+        published.is_joined && published.exit.is_none()
+    }
+
+    /// Makes one attempt to join the nodes at these addresses, which have the form of [seeds](Config::seeds). The call
+    /// succeeds if any of them responds.
+    ///
+    /// While a node without peers is joining, its broadcasts wait, because nobody would receive them.
+    ///
+    /// # Errors
+    /// The call fails with [`Error::JoinFailed`](crate::Error::JoinFailed).
+    pub fn join(&self, addresses: impl IntoIterator<Item = impl ToString>) -> Call<()> {
+        let addresses = addresses.into_iter().map(|address| address.to_string());
+        self.start_operation(Operation::Join {
+            addresses: addresses.collect(),
+            replay: false,
+        })
+    }
+
+    fn start_operation(&self, operation: Operation) -> Call<()> {
+        Call::new(&self.0.shared, |reply| Command::Start(operation, reply))
+    }
+}
+
+/// Members and tags.
+impl Node {
+    /// The name of this node.
+    pub fn name(&self) -> &str {
+        &self.0.shared.name
+    }
+
+    /// The address that this node advertises, which other nodes can use as a seed.
+    pub fn addr(&self) -> SocketAddr {
+        self.local_member().socket_addr()
+    }
+
+    /// This node's own entry in the member list.
+    pub fn local_member(&self) -> Member {
+        self.0.shared.published().local_member.clone()
+    }
+
+    /// The current member list. This copies only a pointer, so it is cheap enough to call for every request.
+    pub fn members(&self) -> Members {
+        self.0.shared.published().members.clone()
+    }
+
+    /// Returns a receiver that yields the current member list, and then a new list whenever a member joins, leaves,
+    /// fails or changes its tags.
+    ///
+    /// A watch cannot lag or overflow: a slow reader skips to the latest list. To find what has changed, compare with
+    /// the previous list:
+    ///
+    /// ```no_run
+    /// # async fn example(node: serfling::Node) {
+    /// let (mut watch, mut previous) = (node.watch_members(), serfling::Members::default());
+    /// while let Some(members) = watch.next().await {
+    ///     for member in members.iter().filter(|member| previous.get(member.name()) != Some(member)) {
+    ///         println!("{} is {}", member.name(), member.status());
+    ///     }
+    ///     previous = members;
+    /// }
+    /// # }
+    /// ```
+    pub fn watch_members(&self) -> MemberWatch {
+        members::watch(&self.0.shared)
+    }
+
+    /// Sets one of this node's tags. The call completes when the tag is in effect here and has been broadcast.
+    ///
+    /// # Errors
+    /// The call fails with [`Error::TagsTooLarge`](crate::Error::TagsTooLarge) if all tags together would exceed 512
+    /// bytes, or with [`Error::TagsNotSaved`](crate::Error::TagsNotSaved).
+    pub fn set_tag(&self, name: impl AsRef<str>, value: impl AsRef<str>) -> Call<()> {
+        let change = TagChange::set([(name.as_ref(), value.as_ref())]);
+        self.start_operation(Operation::UpdateTags(change))
+    }
+
+    /// Removes one of this node's tags, if it is set. See [`set_tag`](Self::set_tag).
+    pub fn remove_tag(&self, name: impl AsRef<str>) -> Call<()> {
+        self.start_operation(Operation::UpdateTags(TagChange::remove([name.as_ref()])))
+    }
+}
+
+/// Events and queries.
+impl Node {
+    /// Sends an event to all members, including this node. It arrives as an [`Event::User`](crate::Event::User).
+    ///
+    /// The call completes when the node has accepted the event. That is immediate, unless the node is at its
+    /// [rate limit](Config::broadcast_rate); the call then waits, and delays only later broadcasts. Members receive
+    /// the events of one sender in order, and fetch those that they missed while they were unreachable.
+    ///
+    /// # Errors
+    /// The call fails with [`Error::EventTooLarge`](crate::Error::EventTooLarge) if the name, the payload and about
+    /// 30 bytes of framing exceed [512 bytes](Config::user_event_size_limit), or with
+    /// [`Error::ShuttingDown`](crate::Error::ShuttingDown).
+    pub fn broadcast(&self, name: impl AsRef<str>, payload: impl AsRef<[u8]>) -> Call<()> {
+        Call::new(&self.0.shared, |reply| {
+            Command::Broadcast(Broadcast {
+                name: name.as_ref().into(),
+                payload: payload.as_ref().to_vec(),
+                reply,
+            })
+        })
+    }
+
+    /// Prepares a request to all members or to some, each of which can respond. It arrives as an
+    /// [`Event::Query`](crate::Event::Query).
+    ///
+    /// This node receives its own query too if it matches, so keep reading [`Events`] while you wait for responses.
+    pub fn query(&self, name: impl AsRef<str>) -> QueryBuilder {
+        QueryBuilder::new(&self.0.shared, name.as_ref())
+    }
+}
+
+/// Shutting down.
+impl Node {
+    /// Leaves the cluster gracefully, so that other members list this node as left instead of failed, and then
+    /// [stops](Self::stop) the node. This takes about two seconds on a LAN.
+    ///
+    /// The node first hands its accepted events over to another member. Broadcasts that still wait for capacity fail.
+    /// Concurrent and repeated calls all get the same result.
+    ///
+    /// # Errors
+    /// The call fails with [`Error::EventsUnconfirmed`](crate::Error::EventsUnconfirmed) if no member could be reached
+    /// for the handover. The node has stopped nevertheless.
+    pub fn leave(&self) -> Call<()> {
+        Call::new(&self.0.shared, Command::Leave).on_exit(Exit::leave_result)
+    }
+
+    /// Stops the node without leaving. Other members will list it as failed, and reconnect when it is back.
+    ///
+    /// The node first sends the events that it has accepted, for up to a second, but does not wait for confirmation.
+    /// When the call completes, the state directory has been written and the ports are free.
+    pub fn stop(&self) -> Call<()> {
+        Call::new(&self.0.shared, |reply| Command::Stop(Some(reply))).on_exit(Exit::stop_result)
+    }
+
+    /// Waits until the node has stopped for any reason, such as a `leave` command from an RPC client.
+    ///
+    /// # Errors
+    /// The call fails with the error that stopped the node, such as
+    /// [`Error::NameConflict`](crate::Error::NameConflict).
+    pub fn stopped(&self) -> Call<()> {
+        Call::new(&self.0.shared, Command::AwaitExit).on_exit(Exit::stop_result)
+    }
+}
+
+/// Monitoring.
+impl Node {
+    /// Returns the node's metrics in the Prometheus text format.
+    pub fn metrics(&self) -> Call<String> {
+        Call::new(&self.0.shared, Command::Metrics)
+    }
+
+    /// The address at which the node serves [RPC clients](Config::rpc_addr), with the assigned port in place of 0.
+    pub fn rpc_addr(&self) -> Option<&RpcAddr> {
+        self.listener(Service::Rpc)
+    }
+
+    /// The address at which the node serves HTTP, with the assigned port in place of 0.
+    pub fn http_addr(&self) -> Option<&RpcAddr> {
+        self.listener(Service::Http)
+    }
+
+    /// Returns a logger whose records `serfling monitor` shows. Install it with [`log::set_boxed_logger`], or call it
+    /// from your own logger.
+    pub fn monitor_logger(&self) -> Box<dyn log::Log> {
+        Box::new(Arc::clone(&self.0.log_ring))
+    }
+
+    pub(crate) fn listeners(&self) -> &[(Service, RpcAddr)] {
+        &self.0.listeners
+    }
+
+    fn listener(&self, service: Service) -> Option<&RpcAddr> {
+        let mut listeners = self.listeners().iter();
+        listeners.find_map(|(listed, address)| (*listed == service).then_some(address))
+    }
+}
+
+impl Drop for NodeInner {
+    fn drop(&mut self) {
+        self.shared.submit(Command::Stop(None));
+        // Wait, because the process may exit next. A callback or a waker can drop the last handle on the node's thread.
+        if let Some(thread) = self.thread.take()
+            && thread.thread().id() != thread::current().id()
+        {
+            let _ = thread.join();
+        }
+    }
+}
+
+impl fmt::Debug for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Node")
+            .field("name", &self.name())
+            .field("addr", &self.addr())
+            .finish_non_exhaustive()
+    }
+}

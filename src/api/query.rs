@@ -1,0 +1,221 @@
+//! Sending queries and collecting their responses, and responding to the queries of other members.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use super::shared::{Command, Shared};
+use super::{Call, Error, Receiver};
+use crate::cluster::QueryFilter;
+use crate::model::{QueryEvent, QueryRequest};
+use crate::serf::message::QueryResponseMessage;
+
+/// A query that [`Node::query`](crate::Node::query) is preparing. Send it with `.await` or [`wait`](Self::wait).
+///
+/// Without filters, the query goes to all members, including this node. A member must match all filters.
+///
+/// ```no_run
+/// # async fn example(node: serfling::Node) -> Result<(), serfling::Error> {
+/// let mut responses = node.query("load").tag("role", "web").await?;
+/// while let Some(response) = responses.next().await {
+///     println!("{}: {}", response.sender(), String::from_utf8_lossy(response.payload()));
+/// }
+/// # Ok(()) }
+/// ```
+#[must_use = "a query is not sent unless you `.await` it or call `.wait()`"]
+pub struct QueryBuilder {
+    shared: Arc<Shared>,
+    request: QueryRequest,
+}
+
+impl QueryBuilder {
+    pub(super) fn new(shared: &Arc<Shared>, name: &str) -> Self {
+        Self {
+            shared: Arc::clone(shared),
+            request: QueryRequest::new(name),
+        }
+    }
+
+    /// Sets the payload, which is empty by default.
+    pub fn payload(mut self, payload: impl AsRef<[u8]>) -> Self {
+        self.request.payload = Some(payload.as_ref().to_vec());
+        self
+    }
+
+    /// Limits the query to the member with this name. Call it again to add more members.
+    pub fn member(mut self, name: impl AsRef<str>) -> Self {
+        self.request.filter_nodes.push(name.as_ref().into());
+        self
+    }
+
+    /// Limits the query to the members whose tag `name` is exactly `value`. A missing tag counts as empty.
+    pub fn tag(self, name: impl AsRef<str>, value: impl AsRef<str>) -> Self {
+        self.tag_matches(name, format!("^{}$", regex::escape(value.as_ref())))
+    }
+
+    /// Limits the query to the members whose tag `name` contains a match of a regular expression, in
+    /// [Go's syntax](https://pkg.go.dev/regexp/syntax).
+    pub fn tag_matches(mut self, name: impl AsRef<str>, pattern: impl AsRef<str>) -> Self {
+        let filter = (name.as_ref().into(), pattern.as_ref().into());
+        self.request.filter_tags.push(filter);
+        self
+    }
+
+    /// Sets how long members have to respond. The default depends on the [`Profile`](crate::Profile), and is 3.2
+    /// seconds for up to nine members on a LAN.
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.request.timeout = Some(timeout);
+        self
+    }
+
+    /// Sends the query from a plain thread, and returns as soon as it has been sent. See [`Call::wait`].
+    ///
+    /// # Errors
+    /// Returns [`Error::InvalidQuery`], [`Error::QueryTooLarge`] or [`Error::Busy`].
+    pub fn wait(self) -> Result<Responses, Error> {
+        self.into_future().wait()
+    }
+}
+
+impl IntoFuture for QueryBuilder {
+    type Output = Result<Responses, Error>;
+    type IntoFuture = Call<Responses>;
+
+    fn into_future(self) -> Call<Responses> {
+        // As in Serf, the core sends an invalid filter, which then matches no member.
+        match QueryFilter::new(&self.request).map(drop) {
+            Ok(()) => Call::new(&self.shared, |reply| Command::Query(self.request, reply)),
+            Err(error) => Call::failed(&self.shared, Error::from_cluster(error)),
+        }
+    }
+}
+
+impl fmt::Debug for QueryBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("QueryBuilder").field(&self.request).finish()
+    }
+}
+
+/// The responses to a query, at most one per member.
+///
+/// The receiver ends when all matching live members have responded, or else at the query's
+/// [timeout](QueryBuilder::timeout). Queries are best effort: a member that does not respond may or may not have
+/// received the query. Dropping the receiver discards any further responses.
+pub type Responses = Receiver<Response>;
+
+/// One member's response to a query.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Response {
+    pub(super) sender: String,
+    pub(super) payload: Vec<u8>,
+}
+
+impl Response {
+    /// The name of the member that responded.
+    pub fn sender(&self) -> &str {
+        &self.sender
+    }
+
+    /// The data that the member passed to [`Query::respond`].
+    pub fn payload(&self) -> &[u8] {
+        &self.payload
+    }
+
+    /// Returns the payload without copying it.
+    pub fn into_payload(self) -> Vec<u8> {
+        self.payload
+    }
+}
+
+/// A query from a member, which may be the local node. It can be moved to another thread or task, and answered later.
+///
+/// Responding is optional, but the sender then waits until its timeout.
+pub struct Query {
+    pub(super) event: QueryEvent,
+    shared: Arc<Shared>,
+    has_responded: AtomicBool,
+}
+
+impl Query {
+    pub(super) fn new(event: QueryEvent, shared: &Arc<Shared>) -> Self {
+        Self {
+            event,
+            shared: Arc::clone(shared),
+            has_responded: AtomicBool::new(false),
+        }
+    }
+
+    /// The name of the query.
+    pub fn name(&self) -> &str {
+        &self.event.name
+    }
+
+    /// The data that the sender attached.
+    pub fn payload(&self) -> &[u8] {
+        &self.event.payload
+    }
+
+    /// The name of the member that sent the query. Old Serf agents do not send their name.
+    pub fn sender(&self) -> Option<&str> {
+        self.event.sender.as_deref()
+    }
+
+    /// Whether the local node sent the query.
+    pub fn is_local(&self) -> bool {
+        self.event.sender.as_ref() == Some(&self.shared.name)
+    }
+
+    /// Sends this node's response. This never blocks, and needs no `.await`.
+    ///
+    /// # Errors
+    /// Returns [`Error::QueryExpired`], [`Error::ResponseTooLarge`] or [`Error::AlreadyResponded`]. An expired query is
+    /// normal, because the sender chooses the timeout.
+    pub fn respond(&self, payload: impl AsRef<[u8]>) -> Result<(), Error> {
+        let (id, payload, limit) = (
+            self.event.id,
+            payload.as_ref(),
+            self.shared.response_bytes_max,
+        );
+        let published = self.shared.published();
+        if let Some(exit) = published.exit.clone() {
+            return exit.fail();
+        }
+        // The node runs when the deadline passes, so its clock is recent enough, and also right on a test network.
+        if published.now >= self.event.deadline {
+            return Err(Error::QueryExpired);
+        }
+        drop(published);
+        if QueryResponseMessage::new(&self.shared.name, id, 0, payload).encoded_len() > limit {
+            return Err(Error::ResponseTooLarge { limit });
+        }
+        self.mark_responded()?;
+        self.shared.submit(Command::Respond(id, payload.to_vec()));
+        Ok(())
+    }
+
+    pub(super) fn mark_responded(&self) -> Result<(), Error> {
+        let has_responded = self.has_responded.swap(true, Ordering::Relaxed);
+        (!has_responded)
+            .then_some(())
+            .ok_or(Error::AlreadyResponded)
+    }
+}
+
+impl Drop for Query {
+    fn drop(&mut self) {
+        if !*self.has_responded.get_mut() {
+            self.shared.submit(Command::Decline(self.event.clone()));
+        }
+    }
+}
+
+impl fmt::Debug for Query {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Query")
+            .field("name", &self.name())
+            .field("payload", &self.payload())
+            .field("sender", &self.sender())
+            .finish_non_exhaustive()
+    }
+}

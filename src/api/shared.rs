@@ -1,0 +1,185 @@
+//! The state that a node's handles share with the thread that drives the node.
+//!
+//! Handles submit commands, and read the state that the dispatcher has published. A handle wakes the driving thread
+//! only if that thread may be asleep, so a burst of calls costs one system call, and a call from the driving thread
+//! costs none.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, mpsc};
+use std::task::Waker;
+use std::time::Instant;
+
+use super::event_queue::EventQueue;
+use super::{Error, Members, Responses};
+use crate::model::{Member, NodeName, Operation, QueryEvent, QueryId, QueryRequest};
+use crate::util::log_ring::lock_ignoring_poison;
+
+/// The sending half of the one-shot channel for a call's result. It is disconnected once the call has been dropped.
+pub(super) type Reply<T> = flume::Sender<Result<T, Error>>;
+
+/// A request from a handle to the dispatcher.
+pub(super) enum Command {
+    Broadcast(Broadcast),
+    Query(QueryRequest, Reply<Responses>),
+    Respond(QueryId, Vec<u8>),
+    /// The application has dropped a query without responding.
+    Decline(QueryEvent),
+    /// Start a join or a tag change.
+    Start(Operation, Reply<()>),
+    Metrics(Reply<String>),
+    AwaitJoined(Reply<()>),
+    /// The replies of this and the next two commands stay open until the node has stopped. The caller then derives
+    /// its result from the [`Exit`].
+    AwaitExit(Reply<()>),
+    Leave(Reply<()>),
+    Stop(Option<Reply<()>>),
+}
+
+/// A user event that the node has not accepted yet.
+pub(super) struct Broadcast {
+    pub(super) name: String,
+    pub(super) payload: Vec<u8>,
+    pub(super) reply: Reply<()>,
+}
+
+/// Why a node has stopped.
+#[derive(Debug, Clone)]
+pub(super) enum Exit {
+    /// The node has left, and this many of its last events are unconfirmed.
+    Left {
+        unconfirmed_count: u64,
+    },
+    /// The node has stopped on request, without leaving.
+    Stopped,
+    Failed(Error),
+}
+
+impl Exit {
+    /// The result of a call that the node can no longer execute.
+    pub(super) fn fail<T>(self) -> Result<T, Error> {
+        match self {
+            Self::Failed(error) => Err(error),
+            Self::Left { .. } | Self::Stopped => Err(Error::Stopped),
+        }
+    }
+
+    /// The result of waiting for the node to stop.
+    pub(super) fn stop_result(self) -> Result<(), Error> {
+        match self {
+            Self::Failed(error) => Err(error),
+            Self::Left { .. } | Self::Stopped => Ok(()),
+        }
+    }
+
+    /// The result of waiting for the node to leave.
+    pub(super) fn leave_result(self) -> Result<(), Error> {
+        match self {
+            Self::Left {
+                unconfirmed_count: 0,
+            } => Ok(()),
+            Self::Left {
+                unconfirmed_count: count,
+            } => Err(Error::EventsUnconfirmed { count }),
+            exit => exit.fail(),
+        }
+    }
+}
+
+/// What the dispatcher has published about the node.
+pub(super) struct Published {
+    /// The time of the dispatcher's last run, which is virtual on a test network.
+    pub(super) now: Instant,
+    pub(super) members: Members,
+    pub(super) local_member: Member,
+    /// One channel with a capacity of one per member watch, which signals that `members` has changed.
+    pub(super) watches: Vec<flume::Sender<()>>,
+    pub(super) is_joined: bool,
+    pub(super) exit: Option<Exit>,
+}
+
+pub(super) struct Shared {
+    pub(super) name: NodeName,
+    pub(super) response_bytes_max: usize,
+    /// The queue is unbounded, because each command belongs to a call or a query that the application holds. Unlike
+    /// flume, the standard channel drops its queued commands with the receiver, which completes their calls.
+    commands: mpsc::Sender<Command>,
+    published: Mutex<Published>,
+    events: Mutex<EventQueue>,
+    /// Whether a handle has made a request since the dispatcher last looked.
+    has_requests: AtomicBool,
+    /// Whether a call was dropped while it was in progress.
+    pub(super) has_dropped_calls: AtomicBool,
+    /// Whether the driving thread may be asleep, so that the next request must wake it.
+    may_be_asleep: AtomicBool,
+    waker: Waker,
+}
+
+impl Shared {
+    pub(super) fn new(
+        published: Published,
+        events: EventQueue,
+        response_bytes_max: usize,
+        waker: Waker,
+    ) -> (Self, mpsc::Receiver<Command>) {
+        let (commands, command_receiver) = mpsc::channel();
+        let shared = Self {
+            name: published.local_member.name.clone(),
+            response_bytes_max,
+            commands,
+            published: Mutex::new(published),
+            events: Mutex::new(events),
+            // The dispatcher's first run restores the events that the previous run has saved.
+            has_requests: AtomicBool::new(true),
+            has_dropped_calls: AtomicBool::new(false),
+            may_be_asleep: AtomicBool::new(true),
+            waker,
+        };
+        (shared, command_receiver)
+    }
+
+    pub(super) fn published(&self) -> MutexGuard<'_, Published> {
+        lock_ignoring_poison(&self.published)
+    }
+
+    pub(super) fn events(&self) -> MutexGuard<'_, EventQueue> {
+        lock_ignoring_poison(&self.events)
+    }
+
+    /// Why the node has stopped. The dispatcher publishes this before it drops any reply.
+    pub(super) fn exit(&self) -> Exit {
+        self.published().exit.clone().unwrap_or(Exit::Stopped)
+    }
+
+    /// Queues a command. If the node has stopped, the command is dropped together with its reply.
+    pub(super) fn submit(&self, command: Command) {
+        if self.commands.send(command).is_ok() {
+            self.request_run();
+        }
+    }
+
+    /// Makes the dispatcher run soon.
+    pub(super) fn request_run(&self) {
+        // Each thread writes its own flag before it reads the other's, so at least one of them sees both flags set.
+        self.has_requests.store(true, Ordering::SeqCst);
+        if self.may_be_asleep.swap(false, Ordering::SeqCst) {
+            self.waker.wake_by_ref();
+        }
+    }
+
+    /// Makes the dispatcher run before the next sleep. Only the driving thread may call this.
+    pub(super) fn request_run_locally(&self) {
+        self.has_requests.store(true, Ordering::SeqCst);
+    }
+
+    /// Announces that the driving thread is about to sleep. Returns whether it must stay awake instead.
+    pub(super) fn prepare_to_sleep(&self) -> bool {
+        self.may_be_asleep.store(true, Ordering::SeqCst);
+        self.has_requests.load(Ordering::SeqCst)
+    }
+
+    /// Announces that the driving thread is awake and about to handle the requests. Returns whether there are any.
+    pub(super) fn take_requests(&self) -> bool {
+        self.may_be_asleep.store(false, Ordering::SeqCst);
+        self.has_requests.swap(false, Ordering::SeqCst)
+    }
+}

@@ -1,0 +1,356 @@
+//! A simulated network for testing applications, with virtual time, partitions, packet loss, pauses and crashes.
+//!
+//! [`Network::start`] replaces [`Node::start`], and returns the same [`Node`] and [`Events`], so the application's code
+//! runs unchanged. No sockets, files or threads are used, and a simulated minute takes milliseconds. The same seed gives
+//! the same run.
+//!
+//! ```
+//! use serfling::test::Network;
+//! use serfling::{Config, Event};
+//!
+//! let network = Network::new(1);
+//! let (a, _) = network.start(Config::new("a"))?;
+//! let (b, mut events) = network.start(Config::new("b").seeds(["a"]))?;
+//! network.block_on(async {
+//!     b.joined().await?;
+//!     network.partition(["b"]);
+//!     a.broadcast("deploy", "v2").await?;
+//!     network.until(|| b.members().alive().count() == 1).await;
+//!
+//!     // The event arrives once the partition has healed.
+//!     network.heal();
+//!     assert!(matches!(events.next().await, Some(Event::User(event)) if event.name() == "deploy"));
+//!     Ok::<(), serfling::Error>(())
+//! })?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! Time passes only inside [`block_on`](Network::block_on), [`drive`](Network::drive) and
+//! [`run_for`](Network::run_for), so a blocking [`wait`](crate::Call::wait) on the test's own thread never returns. The
+//! application's timers are not simulated, unless they use [`sleep`](Network::sleep).
+
+#![expect(clippy::panic, reason = "a test fails by panicking")]
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::future::poll_fn;
+use std::io;
+use std::ops::RangeInclusive;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::{Duration, Instant};
+
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+
+use super::config::build_core;
+use super::dispatcher::{Core, Dispatcher};
+use super::transport::{Lifecycle, configured_addr};
+use super::{Config, Events, Node, StartError, events};
+use crate::node::SetupError;
+use crate::sim::{Application, Simulation};
+
+/// The virtual time after which a future is considered stuck.
+const TIME_LIMIT: Duration = Duration::from_secs(60 * 60);
+
+/// A simulated network and its nodes. Clones refer to the same network.
+///
+/// Faults refer to nodes by name, and the methods panic if no node of that name has been started.
+#[derive(Clone)]
+pub struct Network(Rc<Inner>);
+
+struct Inner {
+    sim: RefCell<Simulation<Lifecycle>>,
+    tasks: RefCell<Vec<Pin<Box<dyn Future<Output = ()>>>>>,
+    sleepers: RefCell<BTreeMap<Instant, Vec<Waker>>>,
+    /// The one waker of all futures that the network polls.
+    woken: Arc<WakeFlag>,
+}
+
+#[derive(Default)]
+struct WakeFlag(AtomicBool);
+
+impl Wake for WakeFlag {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Application for Lifecycle {
+    type Shared = ();
+
+    fn run(sim: &mut Simulation<Self>, node: usize) -> bool {
+        let now = sim.now;
+        let process = sim.process_mut(node);
+        process.app.run(now, &mut process.core);
+        process.core.cluster().has_pending_file_write()
+    }
+
+    fn poll_timeout(&self, now: Instant, core: &Core) -> Option<Instant> {
+        // The network removes a node that has been flushed after the current step.
+        Self::poll_timeout(self, now, core).filter(|_| !self.is_flushed(now, core))
+    }
+}
+
+/// Nodes.
+impl Network {
+    /// Creates a network without loss, whose one-way delay is between 0.2 and 3 ms. All randomness derives from `seed`.
+    pub fn new(seed: u64) -> Self {
+        Self(Rc::new(Inner {
+            sim: RefCell::new(Simulation::new(seed)),
+            tasks: RefCell::default(),
+            sleepers: RefCell::default(),
+            woken: Arc::default(),
+        }))
+    }
+
+    /// Starts a node on a simulated host, or restarts the node of the same name after it has stopped or crashed.
+    ///
+    /// The node's name works as a hostname in [seeds](Config::seeds). The host gets an address of its own, unless the
+    /// configuration has a specific IP address and port. A [state directory](Config::state_dir) is kept in memory, and
+    /// survives restarts. RPC and HTTP are not served.
+    ///
+    /// # Errors
+    /// Fails if the configuration is invalid, or if a running node has the same name or address.
+    pub fn start(&self, config: Config) -> Result<(Node, Events), StartError> {
+        // A predecessor whose last handle was just dropped has to stop first.
+        self.run_nodes();
+        let event_buffer_bytes = config.event_buffer_bytes;
+        let (mut setup, state_dir) = config.into_parts()?;
+        let sim = &mut *self.0.sim.borrow_mut();
+        let (now, host_count) = (sim.now, sim.dns_records.len());
+        let name = setup.serf.name.to_string();
+        let host = *sim.dns_records.entry(name).or_insert(host_count);
+        let addr = Some(configured_addr(&setup))
+            .filter(|addr| !addr.ip().is_unspecified() && addr.port() != 0)
+            .unwrap_or_else(|| Simulation::<Lifecycle>::initial_addr(host));
+        if sim.find_process(host).is_some() || sim.is_running_at(addr) {
+            return Err(StartError::new(SetupError::ListenGossip {
+                addr,
+                diagnosis: "a running node has the same name or address".into(),
+                source: io::ErrorKind::AddrInUse.into(),
+            }));
+        }
+        sim.assign_address(host, addr);
+        if state_dir.is_some() {
+            let configured_tags = setup.serf.tags.clone();
+            let disk = sim.disks.entry(host).or_default();
+            disk.load_with_policy(now, &mut setup.serf, setup.rejoin_policy);
+            setup.serf.tags = setup.serf.tags.with_changes([], configured_tags.iter());
+        }
+        let log_ring = Arc::clone(&setup.log_ring);
+        let core = build_core(now, setup, addr, StdRng::from_rng(&mut sim.rng))?;
+        let dispatcher = Dispatcher::new(now, &core, event_buffer_bytes, Waker::noop().clone());
+        let node = Node::from_parts(&dispatcher.shared, Vec::new(), log_ring);
+        let events = events::stream(&dispatcher.shared);
+        sim.start(host, core, Lifecycle::new(dispatcher));
+        Ok((node, events))
+    }
+
+    /// Kills a node without warning. Its calls fail, and its state directory has only what was written so far.
+    pub fn crash(&self, name: &str) {
+        let host = self.host(name);
+        self.0.sim.borrow_mut().kill(host);
+    }
+
+    /// Suspends a running node, like `SIGSTOP` or a long garbage collection. Its calls and its traffic wait.
+    pub fn pause(&self, name: &str) {
+        let host = self.host(name);
+        self.0.sim.borrow_mut().pause(host);
+    }
+
+    /// Resumes a paused node.
+    pub fn resume(&self, name: &str) {
+        let host = self.host(name);
+        self.0.sim.borrow_mut().resume(host);
+    }
+
+    fn host(&self, name: &str) -> usize {
+        let host = self.0.sim.borrow().dns_records.get(name).copied();
+        host.unwrap_or_else(|| panic!("no node named {name:?} has been started on this network"))
+    }
+}
+
+/// Links.
+impl Network {
+    /// Cuts these nodes off from all others. They still reach each other. This replaces any earlier partition.
+    pub fn partition(&self, names: impl IntoIterator<Item = impl AsRef<str>>) {
+        self.heal();
+        for name in names {
+            let host = self.host(name.as_ref());
+            self.0.sim.borrow_mut().network.split_off(host);
+        }
+    }
+
+    /// Ends the partition.
+    pub fn heal(&self) {
+        self.0.sim.borrow_mut().network.heal();
+    }
+
+    /// Sets the probability, from 0 to 1, that a packet is lost. Lost TCP segments are retransmitted.
+    pub fn set_loss(&self, probability: f64) {
+        self.0.sim.borrow_mut().network.loss_rate = probability;
+    }
+
+    /// Sets the range of the one-way delay. A wide range reorders packets.
+    ///
+    /// # Panics
+    /// Panics if the range is empty.
+    pub fn set_delay(&self, delay: RangeInclusive<Duration>) {
+        assert!(!delay.is_empty(), "the range of the delay is empty");
+        let network = &mut self.0.sim.borrow_mut().network;
+        (network.delay_min, network.delay_max) = delay.into_inner();
+    }
+}
+
+/// Time and tasks.
+impl Network {
+    /// Runs the network until `future` has completed. No async runtime is needed.
+    ///
+    /// # Panics
+    /// Panics if the future is still pending after an hour of virtual time.
+    pub fn block_on<F: IntoFuture>(&self, future: F) -> F::Output {
+        super::call::park_until_ready(pin!(self.drive(future)))
+    }
+
+    /// Like [`block_on`](Self::block_on), for a test that runs in an async runtime.
+    ///
+    /// It yields after every step of the simulation, so that the tasks that the application has spawned on the runtime
+    /// can run. Use a single-threaded runtime, as `#[tokio::test]` does, or virtual time runs ahead of those tasks.
+    ///
+    /// # Panics
+    /// Panics like `block_on`.
+    pub async fn drive<F: IntoFuture>(&self, future: F) -> F::Output {
+        let mut future = pin!(future.into_future());
+        let (deadline, waker) = (self.now() + TIME_LIMIT, self.waker());
+        poll_fn(|cx| {
+            let poll = future.as_mut().poll(&mut Context::from_waker(&waker));
+            if poll.is_pending() {
+                assert!(
+                    self.now() < deadline,
+                    "the future is still pending after {TIME_LIMIT:?} of virtual time"
+                );
+                self.step(deadline);
+                cx.waker().wake_by_ref();
+            }
+            poll
+        })
+        .await
+    }
+
+    /// Runs the network for `duration` of virtual time. Inside a future, use [`sleep`](Self::sleep) instead.
+    pub fn run_for(&self, duration: Duration) {
+        let deadline = self.now() + duration;
+        while self.step(deadline) {}
+    }
+
+    /// Runs a background task of the application whenever the network runs.
+    pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        self.0.tasks.borrow_mut().push(Box::pin(task));
+        self.waker().wake();
+    }
+
+    /// Completes after `duration` of virtual time.
+    pub async fn sleep(&self, duration: Duration) {
+        let deadline = self.now() + duration;
+        poll_fn(|cx| {
+            if self.now() >= deadline {
+                return Poll::Ready(());
+            }
+            let mut sleepers = self.0.sleepers.borrow_mut();
+            let wakers = sleepers.entry(deadline).or_default();
+            if !wakers.iter().any(|waker| waker.will_wake(cx.waker())) {
+                wakers.push(cx.waker().clone());
+            }
+            Poll::Pending
+        })
+        .await;
+    }
+
+    /// Completes once `condition` holds, which is checked every 10 ms of virtual time.
+    pub async fn until(&self, mut condition: impl FnMut() -> bool) {
+        while !condition() {
+            self.sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    /// The virtual time since the network was created.
+    pub fn elapsed(&self) -> Duration {
+        self.now() - self.0.sim.borrow().started_at
+    }
+
+    fn now(&self) -> Instant {
+        self.0.sim.borrow().now
+    }
+
+    fn waker(&self) -> Waker {
+        Arc::clone(&self.0.woken).into()
+    }
+
+    /// Does the next piece of work. Time advances only if no task and no node can make progress, and no further than
+    /// `deadline`. Returns `false` if nothing is left to do until then.
+    fn step(&self, deadline: Instant) -> bool {
+        if self.0.woken.0.swap(false, Ordering::Relaxed) {
+            // A task may spawn others, so the list must not be borrowed while it runs.
+            let (mut tasks, waker) = (self.0.tasks.take(), self.waker());
+            tasks.retain_mut(|task| {
+                let poll = task.as_mut().poll(&mut Context::from_waker(&waker));
+                poll.is_pending()
+            });
+            self.0.tasks.borrow_mut().splice(..0, tasks);
+            return true;
+        }
+        if self.run_nodes() {
+            return true;
+        }
+        let next_wakeup = self.0.sleepers.borrow().keys().next().copied();
+        let limit = next_wakeup.map_or(deadline, |wakeup| wakeup.min(deadline));
+        let mut sim = self.0.sim.borrow_mut();
+        if sim.step(limit).is_some() {
+            return true;
+        }
+        sim.now = sim.now.max(limit);
+        let wakers = self.0.sleepers.borrow_mut().remove(&limit);
+        let is_anyone_woken = wakers.is_some();
+        wakers.into_iter().flatten().for_each(Waker::wake);
+        is_anyone_woken
+    }
+
+    /// Executes the pending calls of all nodes, and removes the nodes that have stopped. Returns whether there were any.
+    fn run_nodes(&self) -> bool {
+        let sim = &mut *self.0.sim.borrow_mut();
+        let (now, mut made_progress) = (sim.now, false);
+        for host in sim.running_nodes().collect::<Vec<_>>() {
+            let process = sim.process(host);
+            if process.is_paused {
+                continue;
+            }
+            if process.app.dispatcher.prepare_to_sleep(&process.core) {
+                sim.execute_pending_commands(host);
+                made_progress = true;
+            }
+            let process = sim.process(host);
+            if process.app.is_flushed(now, &process.core) {
+                sim.with_serf(host, |serf, now| serf.queue_final_snapshot(now));
+                let process = sim.process_mut(host);
+                // The application learns of an error from its calls.
+                let _ = process.app.dispatcher.close(&process.core);
+                sim.kill(host);
+                made_progress = true;
+            }
+        }
+        made_progress
+    }
+}
+
+impl fmt::Debug for Network {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Network")
+            .field("elapsed", &self.elapsed())
+            .finish_non_exhaustive()
+    }
+}

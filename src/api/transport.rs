@@ -1,0 +1,197 @@
+//! A node without sockets or a clock, for applications that supply their own transport.
+//!
+//! An [`Endpoint`] is the sans-I/O form of a [`Driver`](crate::Driver). It emits [`NetworkCommand`]s for datagrams and
+//! byte streams, and the application carries them over whatever it has: a tunnel, a radio link, or another runtime's
+//! sockets. Addresses only identify members, and need not be real. The [`Node`] and its [`Events`] work as usual.
+//!
+//! ```
+//! use std::task::Waker;
+//! use std::time::Instant;
+//!
+//! use serfling::Config;
+//! use serfling::transport::Endpoint;
+//!
+//! let config = Config::new("a").advertise("10.0.0.1:7946".parse()?).seeds(["10.0.0.2"]);
+//! let (node, events, mut endpoint) = Endpoint::new(Instant::now(), config, Waker::noop().clone())?;
+//! # drop(node);
+//! while !endpoint.is_stopped() {
+//!     endpoint.handle_timeout(Instant::now());
+//!     while let Some(command) = endpoint.poll_network() {
+//!         // Execute the command, and report its result with `handle_network`.
+//!     }
+//!     // Sleep until input arrives, the waker is called, or this deadline passes.
+//!     let deadline = endpoint.poll_timeout();
+//! }
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::{Duration, Instant};
+
+use super::config::build_core;
+use super::dispatcher::{Core, Dispatcher};
+use super::{Config, Events, Node, StartError, events};
+use crate::cluster::{Clock, Cluster};
+use crate::model::InvalidValue;
+pub use crate::model::{
+    ComputeOutput, ComputeTask, NetworkCommand, NetworkEvent, ResolveError, SocketError, StreamId,
+};
+use crate::node::NodeSetup;
+use crate::reactor::system_random;
+
+/// How long a stopping node may take to send the events that it has accepted.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The protocol state of one node. See the [module documentation](self).
+///
+/// After each `handle_` method, call [`poll_network`](Self::poll_network) until it returns `None`, and then sleep no
+/// longer than [`poll_timeout`](Self::poll_timeout) allows. Dropping the endpoint stops the node immediately.
+pub struct Endpoint {
+    core: Box<Core>,
+    lifecycle: Lifecycle,
+    /// The latest time that the application has passed in.
+    now: Instant,
+}
+
+impl Endpoint {
+    /// Creates a node whose address is [`Config::advertise`], or else [`Config::bind`]. `waker` is called, from any
+    /// thread, when the [`Node`] has work for [`handle_timeout`](Self::handle_timeout).
+    ///
+    /// # Errors
+    /// Fails if the configuration is invalid, has no specific address, or needs files or listeners.
+    pub fn new(
+        now: Instant,
+        config: Config,
+        waker: Waker,
+    ) -> Result<(Node, Events, Self), StartError> {
+        let event_buffer_bytes = config.event_buffer_bytes;
+        let (setup, state_dir) = config.into_parts()?;
+        if state_dir.is_some() {
+            return Err(StartError::invalid("state_dir", InvalidValue::NeedsIo));
+        }
+        if !setup.listeners.is_empty() {
+            let field = "rpc_addr or http_addr";
+            return Err(StartError::invalid(field, InvalidValue::NeedsIo));
+        }
+        let (addr, log_ring) = (configured_addr(&setup), Arc::clone(&setup.log_ring));
+        let mut core = Box::new(build_core(now, setup, addr, system_random())?);
+        core.set_clock(Clock::Real(Instant::now));
+        let lifecycle = Lifecycle::new(Dispatcher::new(now, &core, event_buffer_bytes, waker));
+        let shared = &lifecycle.dispatcher.shared;
+        let node = Node::from_parts(shared, Vec::new(), log_ring);
+        let events = events::stream(shared);
+        let endpoint = Self {
+            core,
+            lifecycle,
+            now,
+        };
+        Ok((node, events, endpoint))
+    }
+
+    /// Handles incoming traffic, or the result of an earlier command.
+    pub fn handle_network(&mut self, now: Instant, event: NetworkEvent<'_>) {
+        if !self.is_stopped() {
+            self.now = now;
+            self.core.handle_network(now, event);
+            self.lifecycle.run(now, &mut self.core);
+        }
+    }
+
+    /// Fires the timers that are due, and executes the calls of the [`Node`]. Extra calls are harmless.
+    pub fn handle_timeout(&mut self, now: Instant) {
+        if !self.is_stopped() {
+            self.now = now;
+            self.core.handle_timeout(now);
+            self.lifecycle.run(now, &mut self.core);
+        }
+    }
+
+    /// Returns the next command for the transport to execute.
+    pub fn poll_network(&mut self) -> Option<NetworkCommand> {
+        if self.is_stopped() {
+            return None;
+        }
+        let command = self.core.poll_network();
+        if command.is_none() && self.lifecycle.is_flushed(self.now, &self.core) {
+            // The application learns of an error from its calls.
+            let _ = self.lifecycle.dispatcher.close(&self.core);
+        }
+        command
+    }
+
+    /// Returns when to call [`handle_timeout`](Self::handle_timeout) next. Call it before every sleep.
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        if self.is_stopped() {
+            return None;
+        }
+        let own_deadline = self.lifecycle.poll_timeout(self.now, &self.core);
+        self.core
+            .poll_timeout()
+            .into_iter()
+            .chain(own_deadline)
+            .min()
+    }
+
+    /// Whether the node has left or stopped.
+    pub const fn is_stopped(&self) -> bool {
+        self.lifecycle.dispatcher.is_closed()
+    }
+}
+
+impl fmt::Debug for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Endpoint")
+            .field("name", &self.lifecycle.dispatcher.shared.name)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The address from [`Config::advertise`] and [`Config::bind`], which may be a wildcard.
+pub(super) fn configured_addr(setup: &NodeSetup) -> SocketAddr {
+    let address = setup.advertise.as_ref().unwrap_or(&setup.bind);
+    let port = match address.port {
+        0 => setup.bind.port,
+        port => port,
+    };
+    SocketAddr::new(address.ip().unwrap_or([0, 0, 0, 0].into()), port)
+}
+
+/// A dispatcher together with the shutdown sequence that a server would otherwise perform.
+pub(super) struct Lifecycle {
+    pub(super) dispatcher: Dispatcher,
+    /// When to give up on unsent events. Set once the node has begun to stop.
+    flush_deadline: Option<Instant>,
+}
+
+impl Lifecycle {
+    pub(super) const fn new(dispatcher: Dispatcher) -> Self {
+        Self {
+            dispatcher,
+            flush_deadline: None,
+        }
+    }
+
+    pub(super) fn run(&mut self, now: Instant, core: &mut Core) {
+        self.dispatcher.run(now, core);
+        if self.dispatcher.should_stop(core) {
+            core.with_cluster(now, |serf| serf.shutdown(now));
+            self.dispatcher.finish_delivery(now, core);
+            self.flush_deadline = Some(now + FLUSH_TIMEOUT);
+        }
+    }
+
+    /// When to call [`run`](Self::run) next, apart from the core's own timers.
+    pub(super) fn poll_timeout(&self, now: Instant, core: &Core) -> Option<Instant> {
+        let has_work = self.dispatcher.prepare_to_sleep(core);
+        has_work.then_some(now).or(self.flush_deadline)
+    }
+
+    /// Whether the node is stopping and has nothing left to wait for.
+    pub(super) fn is_flushed(&self, now: Instant, core: &Core) -> bool {
+        self.flush_deadline
+            .is_some_and(|deadline| deadline <= now || !core.cluster().has_unsent_events())
+    }
+}

@@ -1,0 +1,176 @@
+//! Loads the saved tags and keyring at startup, and reconciles the keyring with the configured key, `encrypt_key`.
+//!
+//! A cluster rotates its keys at runtime (`keys -rotate`) without changing the configuration, so `encrypt_key` only
+//! initializes the keyring. The current keyring is saved in `keyring_file`, or else next to the snapshot. If the user
+//! later changes `encrypt_key`, the new key takes effect, unless the cluster has already used and removed it. The
+//! file keeps fingerprints of removed keys to recognize that case.
+//!
+//! If `keyring_file` is set without `encrypt_key`, the file must exist, as in Serf: losing the file must not
+//! silently disable encryption.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use log::{info, warn};
+use zeroize::Zeroizing;
+
+use super::{FileAccess, regular_file, write_atomically};
+use crate::gossip::codec::keyring::{EncryptionKey, Keyring};
+use crate::model::Tags;
+use crate::node::{NodeSetup, SetupError};
+use crate::util::lossless;
+use crate::util::os_error::os_error_message;
+
+impl NodeSetup {
+    /// Loads the keyring file, if one is configured. Problems that do not prevent startup are appended to `warnings`.
+    pub(crate) fn load_keyring(&mut self, warnings: &mut Vec<String>) -> Result<(), SetupError> {
+        let Some(path) = &self.serf.keyring_file else {
+            return Ok(());
+        };
+        let keyring = match (read_keyring(path), self.encryption_key.clone()) {
+            (Ok(keyring), None) => keyring,
+            (Ok(keyring), Some(key)) => reconcile_with_encrypt_key(keyring, key, path, warnings)?,
+            (Err(SetupError::KeyringUnreadable { source, .. }), Some(key))
+                if source.kind() == io::ErrorKind::NotFound =>
+            {
+                self.serf.gossip.envelope.keyring = Some(Keyring::from_configured_key(key));
+                return Ok(());
+            }
+            (Err(error), _) => return Err(error),
+        };
+        warnings.extend(regular_file::world_readable_warning(path));
+        info!(
+            "agent: Restored keyring with {} keys from {}",
+            keyring.keys().len(),
+            path.display()
+        );
+        self.serf.gossip.envelope.keyring = Some(keyring);
+        Ok(())
+    }
+
+    /// Saves the keyring if `encrypt_key` has created or changed it. Otherwise the file would still hold the replaced
+    /// keys, and reverting `encrypt_key` would bring them back.
+    ///
+    /// If the file cannot be written, later key changes are not saved either.
+    pub(in crate::node) fn save_initial_keyring(&mut self) {
+        let (Some(_), Some(path), Some(keyring)) = (
+            &self.encryption_key,
+            &self.serf.keyring_file,
+            &self.serf.gossip.envelope.keyring,
+        ) else {
+            return;
+        };
+        let json = Zeroizing::new(keyring.to_json());
+        if regular_file::read_to_string(path)
+            .is_ok_and(|saved_json| Zeroizing::new(saved_json) == json)
+        {
+            return;
+        }
+        if let Err(error) = write_atomically(path, json.as_bytes(), FileAccess::Secret) {
+            let (path, reason) = (path.display(), os_error_message(&error));
+            warn!(
+                "agent: Cannot save key changes to {path}: {reason}; the agent will revert to encrypt_key after a restart"
+            );
+            self.serf.keyring_file = None;
+        }
+    }
+
+    /// Adds the tags from the tags file, if one is configured. Configured tags override saved ones.
+    pub(crate) fn load_tags(&mut self) -> Result<(), SetupError> {
+        if let Some(path) = &self.serf.tags_file {
+            let saved_tags = read_tags_file(path)?;
+            let (count, path) = (saved_tags.len(), path.display());
+            info!("agent: Restored {count} tag(s) from {path}");
+            self.serf.tags = saved_tags.with_changes([], self.serf.tags.iter());
+        }
+        Ok(())
+    }
+}
+
+/// Reads a tags file. As in Serf, a missing file or a JSON `null` means no tags.
+fn read_tags_file(path: &Path) -> Result<Tags, SetupError> {
+    let contents = match regular_file::read(path) {
+        Ok(contents) => contents,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Tags::new()),
+        Err(error) => {
+            let path = path.to_owned();
+            return Err(SetupError::TagsUnreadable { path, error });
+        }
+    };
+    let tags: Option<BTreeMap<String, Option<String>>> = serde_json::from_str(
+        &lossless::to_display(&lossless::from_bytes(&contents)),
+    )
+    .map_err(|error| SetupError::InvalidTagsFile {
+        path: path.to_owned(),
+        error,
+    })?;
+    let tags = tags.unwrap_or_default().into_iter();
+    Ok(tags
+        .map(|(name, value)| (name, value.unwrap_or_default()))
+        .collect())
+}
+
+/// Combines the saved keyring with `configured_key`. Warns if that key has replaced the saved keys, and logs if it is
+/// ignored because the cluster has rotated it out. Fails with `KeyNotInKeyring` if [`Keyring::reconcile`] rejects it.
+fn reconcile_with_encrypt_key(
+    saved_keyring: Keyring,
+    configured_key: EncryptionKey,
+    path: &Path,
+    warnings: &mut Vec<String>,
+) -> Result<Keyring, SetupError> {
+    let saved_keys = saved_keyring.keys().to_vec();
+    let keyring = saved_keyring
+        .reconcile(configured_key.clone())
+        .map_err(|_| SetupError::KeyNotInKeyring(path.to_owned()))?;
+    let path = path.display();
+    if !saved_keys.iter().all(|key| keyring.keys().contains(key)) {
+        warnings.push(format!(
+            "encrypt_key has changed and replaces the keys in {path}; if the other members still use the old keys, set encrypt_key to a key that `serfling keys -list` shows on one of them"
+        ));
+    }
+    if !keyring.keys().contains(&configured_key) {
+        info!("agent: Ignoring encrypt_key because the cluster has rotated its keys");
+    }
+    Ok(keyring)
+}
+
+/// Reads and parses a keyring file. If the file is missing or access is denied, the error includes advice.
+fn read_keyring(path: &Path) -> Result<Keyring, SetupError> {
+    let json = regular_file::read_to_string(path).map_err(|source| {
+        let advice = match source.kind() {
+            io::ErrorKind::NotFound => {
+                "; create it as a JSON array, [\"KEY\"], with a key from `serfling keygen`"
+                    .to_owned()
+            }
+            io::ErrorKind::PermissionDenied => {
+                let chown_suffix = chown_advice(path).unwrap_or_default();
+                format!("; the agent's user needs read and write permission{chown_suffix}")
+            }
+            _ => String::new(),
+        };
+        SetupError::KeyringUnreadable {
+            path: path.to_owned(),
+            source,
+            advice,
+        }
+    })?;
+    let json = Zeroizing::new(json);
+    Keyring::from_json(&json).map_err(|source| SetupError::InvalidKeyringFile {
+        path: path.to_owned(),
+        source,
+    })
+}
+
+/// Suggests a `chown` command if the current user owns the directory but not the file, which happens after running
+/// the agent as root.
+fn chown_advice(path: &Path) -> Option<String> {
+    let dir = path.parent()?;
+    let is_owned_by_user =
+        |path: &Path| Some(path.metadata().ok()?.uid() == rustix::process::geteuid().as_raw());
+    (is_owned_by_user(dir)? && !is_owned_by_user(path)?).then(|| {
+        let [dir, path] = [dir, path].map(regular_file::shell_quote);
+        format!(": sudo chown --reference={dir} {path}")
+    })
+}

@@ -1,0 +1,284 @@
+//! Turns a configuration into a running server: loads the saved state, chooses the addresses and opens the sockets.
+//!
+//! Both embedded nodes and the agent start through [`NodeSetup::open`]. `agent -check` runs the same steps one at a
+//! time, so that it can report all errors.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use log::info;
+
+use super::address_watcher::AddressWatcher;
+use super::addresses::{
+    InterfaceError, bind_ip_on_interface, interface_addresses, select_advertise_ip,
+};
+use super::{Server, ServerError};
+use crate::gossip::{EncryptionKey, Keyring, KeyringFileError};
+use crate::model::InvalidField;
+use crate::reactor::GossipPort;
+use crate::reactor::bind::explain_gossip_bind_error;
+use crate::rpc::{self, Service};
+use crate::serf::{RejoinPolicy, Serf, SerfConfig};
+use crate::util::address::{DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};
+use crate::util::log_ring::LogRing;
+
+/// Everything that determines how a node starts.
+pub(crate) struct NodeSetup {
+    /// The protocol settings. The advertised address, the keyring and the snapshot are filled in at startup.
+    pub(crate) serf: SerfConfig,
+    pub(crate) bind: HostPort,
+    /// The network interface whose address replaces a wildcard in `bind`.
+    pub(crate) interface: Option<String>,
+    /// The address to advertise, if it is not derived from `bind`.
+    pub(crate) advertise: Option<HostPort>,
+    /// The key that initializes the keyring, unless the keyring file has newer keys.
+    pub(crate) encryption_key: Option<EncryptionKey>,
+    pub(crate) rejoin_policy: RejoinPolicy,
+    pub(crate) clients: rpc::Config,
+    /// The addresses at which clients are served, in the order in which they are opened.
+    pub(crate) listeners: Vec<(Service, RpcAddr)>,
+    /// Hostnames in addition to the node's name and the hosts in `listeners`.
+    #[cfg(feature = "http")]
+    pub(crate) http: crate::http::Config,
+    #[cfg(feature = "dns")]
+    pub(crate) dns: Option<crate::dns::DnsServer>,
+    /// The log lines that `monitor` clients receive.
+    pub(crate) log_ring: Arc<LogRing>,
+}
+
+/// A server whose sockets are open, but whose event loop has not run yet.
+pub(crate) struct OpenedNode {
+    pub(crate) server: Server<Serf>,
+    pub(crate) address_watcher: AddressWatcher,
+    /// The bound addresses of the listeners, which differ from the configured ones for port 0.
+    pub(crate) listeners: Vec<(Service, RpcAddr)>,
+}
+
+/// Why a node could not be set up. The library and the agent each add the name of the setting to change.
+///
+/// A cause that is not transient is stored in a field named `error`, which `thiserror` does not treat as a source. An
+/// `advice` field is either empty or a suffix for the message, starting with `; `.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum SetupError {
+    #[error("{0}")]
+    InvalidField(#[from] InvalidField),
+    #[error("cannot create the state directory {}: {source}", .path.display())]
+    StateDir { path: PathBuf, source: io::Error },
+    #[error("tags_file {}: cannot be read: {error}", .path.display())]
+    TagsUnreadable { path: PathBuf, error: io::Error },
+    #[error("tags_file {}: is not a JSON object of strings: {error}", .path.display())]
+    InvalidTagsFile {
+        path: PathBuf,
+        error: serde_json::Error,
+    },
+    #[error("cannot read keyring_file {}: {source}{advice}", .path.display())]
+    KeyringUnreadable {
+        path: PathBuf,
+        source: io::Error,
+        advice: String,
+    },
+    #[error("keyring_file {}: {source}", .path.display())]
+    InvalidKeyringFile {
+        path: PathBuf,
+        source: KeyringFileError,
+    },
+    #[error("encrypt_key does not match any key in keyring_file {}; remove one of the two options", .0.display())]
+    KeyNotInKeyring(PathBuf),
+    #[error("cannot resolve the {role} address {address}: {source}")]
+    Unresolvable {
+        /// What the address is for: `bind` or `advertise`.
+        role: &'static str,
+        address: HostPort,
+        source: io::Error,
+        /// Whether the host is the name of a network interface.
+        is_interface: bool,
+    },
+    #[error("interface {name}: {error}")]
+    Interface { name: String, error: InterfaceError },
+    #[error("cannot list the addresses of this host: {0}")]
+    ListAddresses(#[source] io::Error),
+    #[error("no private IP address found to advertise (this host has {addresses})")]
+    NoPrivateAddress { addresses: String },
+    #[error("cannot listen for gossip on {addr}: {diagnosis}")]
+    ListenGossip {
+        addr: SocketAddr,
+        /// The likely cause of `source`, in terms that an operator can act on.
+        diagnosis: String,
+        source: io::Error,
+    },
+    #[error("{source}")]
+    Listen {
+        service: Service,
+        source: ServerError,
+    },
+    #[error("{0}")]
+    Server(#[from] ServerError),
+}
+
+impl NodeSetup {
+    /// Creates the setup of a node that binds the default port on all interfaces, and serves no clients.
+    pub(crate) fn new(name: String) -> Self {
+        let bind_addr = SocketAddr::from((Ipv4Addr::UNSPECIFIED, DEFAULT_GOSSIP_PORT));
+        Self {
+            serf: SerfConfig::new(name, bind_addr),
+            bind: bind_addr.into(),
+            interface: None,
+            advertise: None,
+            encryption_key: None,
+            rejoin_policy: RejoinPolicy::Rejoin,
+            clients: rpc::Config::default(),
+            listeners: Vec::new(),
+            #[cfg(feature = "http")]
+            http: crate::http::Config::default(),
+            #[cfg(feature = "dns")]
+            dns: None,
+            log_ring: Arc::default(),
+        }
+    }
+
+    /// Loads the node's files, and opens its sockets.
+    pub(crate) fn open(mut self) -> Result<OpenedNode, SetupError> {
+        #[cfg(not(unix))]
+        if let Some(field) = self.serf.first_configured_file_field() {
+            let reason = crate::model::InvalidValue::FilesUnsupported;
+            return Err(InvalidField::new(field, reason).into());
+        }
+        self.serf.gossip.envelope.keyring = self.encryption_key.clone().map(Keyring::new);
+        #[cfg(unix)]
+        {
+            let mut warnings = Vec::new();
+            self.load_keyring(&mut warnings)?;
+            for warning in warnings {
+                log::warn!("agent: {warning}");
+            }
+            self.load_tags()?;
+        }
+        let gossip_port = bind_gossip_port(self.resolve_bind_addr()?)?;
+        let bind_addr = gossip_port.local_addr();
+        #[cfg(unix)]
+        self.save_initial_keyring();
+        self.choose_advertise_addr(bind_addr)?;
+        #[cfg(feature = "http")]
+        let http_config = self.take_http_config();
+        let mut server = Server::serf(
+            gossip_port,
+            self.serf,
+            self.rejoin_policy,
+            self.clients,
+            self.log_ring,
+        )?;
+        #[cfg(feature = "http")]
+        if let Some(http_config) = http_config {
+            server.serve_http(http_config)?;
+        }
+        #[cfg(feature = "dns")]
+        if let Some(dns) = self.dns {
+            server.serve_dns(dns);
+        }
+        for (service, address) in &mut self.listeners {
+            let service = *service;
+            *address = server
+                .listen_for(service, address)
+                .map_err(|source| SetupError::Listen { service, source })?;
+        }
+        let interface = self.interface.filter(|_| self.bind.is_wildcard());
+        Ok(OpenedNode {
+            address_watcher: AddressWatcher::new(bind_addr, interface, self.advertise, &mut server),
+            server,
+            listeners: self.listeners,
+        })
+    }
+
+    /// Resolves the address to bind for gossip. If an interface is configured, the IP address is taken from that
+    /// interface.
+    pub(crate) fn resolve_bind_addr(&self) -> Result<SocketAddr, SetupError> {
+        let mut bind_addr = resolve_address("bind", &self.bind)?;
+        if let Some(interface_name) = &self.interface {
+            bind_addr.set_ip(bind_ip_on_interface(interface_name, bind_addr.ip())?);
+        }
+        Ok(bind_addr)
+    }
+
+    /// Sets the advertised address of a node that is bound to `bind_addr`. A port of 0 is replaced by the bound port.
+    pub(crate) fn choose_advertise_addr(
+        &mut self,
+        bind_addr: SocketAddr,
+    ) -> Result<(), SetupError> {
+        let mut addr = match &self.advertise {
+            Some(advertise) => resolve_address("advertise", advertise)?,
+            None => bind_addr,
+        };
+        if addr.port() == 0 {
+            addr.set_port(bind_addr.port());
+        }
+        addr.set_ip(advertise_ip_for(addr.ip())?);
+        // On Debian, `/etc/hosts` maps the host's own name to a loopback address. Advertising it would make every other
+        // node contact itself, so use an address derived from the bind address instead.
+        if let Some(advertise) = &mut self.advertise
+            && advertise.is_hostname()
+            && addr.ip().is_loopback()
+            && !bind_addr.ip().is_loopback()
+        {
+            addr.set_ip(advertise_ip_for(bind_addr.ip())?);
+            let (ip, hostname) = (addr.ip(), &advertise.host);
+            info!("agent: {hostname} resolves to a loopback address; advertising {ip} instead");
+            // Replace the hostname, so that the address watcher does not resolve it again.
+            advertise.host = bind_addr.ip().to_string();
+        }
+        self.serf.advertise_addr = addr;
+        self.serf.gossip.default_port = bind_addr.port();
+        Ok(())
+    }
+
+    /// Completes the HTTP server's settings. Returns `None` if no listener needs that server.
+    #[cfg(feature = "http")]
+    fn take_http_config(&mut self) -> Option<crate::http::Config> {
+        use rand::RngExt;
+        let mut listeners = (self.listeners.iter())
+            .filter(|(service, _)| matches!(service, Service::Http | Service::Metrics))
+            .peekable();
+        listeners.peek()?;
+        let hosts = listeners.filter_map(|(_, address)| Some(&address.require_tcp().ok()?.host));
+        let mut config = std::mem::take(&mut self.http);
+        config.local_hostnames.push(self.serf.name.to_string());
+        config.local_hostnames.extend(hosts.cloned());
+        // An address that consists of only a port has no host name.
+        config.local_hostnames.retain(|name| !name.is_empty());
+        config.run_id = crate::reactor::system_random().random();
+        Some(config)
+    }
+}
+
+/// Binds the gossip port. The error explains the likely cause.
+pub(crate) fn bind_gossip_port(addr: SocketAddr) -> Result<GossipPort, SetupError> {
+    GossipPort::bind(addr).map_err(|source| SetupError::ListenGossip {
+        addr,
+        diagnosis: explain_gossip_bind_error(addr, &source),
+        source,
+    })
+}
+
+/// The IP address to advertise for a bind address. For a wildcard, chooses an address that other nodes can probably
+/// reach.
+fn advertise_ip_for(bind_ip: IpAddr) -> Result<IpAddr, SetupError> {
+    if bind_ip.to_canonical().is_unspecified() {
+        select_advertise_ip()
+    } else {
+        Ok(bind_ip.to_canonical())
+    }
+}
+
+/// Resolves a configured address. This blocks, which is acceptable during startup.
+fn resolve_address(role: &'static str, address: &HostPort) -> Result<SocketAddr, SetupError> {
+    address
+        .resolve()
+        .map_err(|source| SetupError::Unresolvable {
+            role,
+            address: address.clone(),
+            source,
+            is_interface: interface_addresses(&address.host).is_ok(),
+        })
+}

@@ -1,0 +1,43 @@
+//! Runs a server on a thread of its own.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Waker;
+use std::thread::JoinHandle;
+
+use serfling::cluster::Cluster;
+use serfling::node::Server;
+
+pub(crate) struct ServerThread<C> {
+    thread: JoinHandle<Server<C>>,
+    should_stop: Arc<AtomicBool>,
+    waker: Waker,
+}
+
+impl<C: Cluster + Send + 'static> ServerThread<C> {
+    pub(crate) fn spawn(mut server: Server<C>) -> Self {
+        let (should_stop, waker) = (Arc::new(AtomicBool::new(false)), server.task_waker());
+        let stop_flag = Arc::clone(&should_stop);
+        let thread = std::thread::spawn(move || {
+            while !server.is_stopped() {
+                server.turn(None).unwrap();
+                if stop_flag.load(Ordering::SeqCst) {
+                    server.stop();
+                }
+            }
+            server
+        });
+        Self {
+            thread,
+            should_stop,
+            waker,
+        }
+    }
+
+    /// Stops the server, unless a client has done so, and returns it.
+    pub(crate) fn stop(self) -> Server<C> {
+        self.should_stop.store(true, Ordering::SeqCst);
+        self.waker.wake();
+        self.thread.join().unwrap()
+    }
+}

@@ -1,0 +1,361 @@
+//! Tests of the `Node` API over real sockets: threads, async tasks, shutdown, persistence and startup errors.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::time::Duration;
+
+use serfling::client::{Client, ClientOptions};
+use serfling::model::KeyOperation;
+use serfling::{Config, Error, Event, Events, MemberStatus, Node, StartErrorKind, UserEvent};
+
+use crate::common::agent::{Agent, AgentKind, reserve_port};
+use crate::common::{TEST_TIMEOUT, wait_for};
+
+const KEYS: [&str; 2] = ["AAAAAAAAAAAAAAAAAAAAAA==", "AQEBAQEBAQEBAQEBAQEBAQ=="];
+
+pub(crate) fn config(name: &str) -> Config {
+    Config::new(name).bind(([127, 0, 0, 1], 0).into())
+}
+
+pub(crate) fn with_rpc(config: Config) -> Config {
+    config.rpc_addr("127.0.0.1:0".parse().unwrap())
+}
+
+pub(crate) fn connect(node: &Node) -> Client {
+    Client::connect(&ClientOptions::new(node.rpc_addr().unwrap().clone())).unwrap()
+}
+
+fn free_addr() -> SocketAddr {
+    ([127, 0, 0, 1], reserve_port()).into()
+}
+
+/// Starts a node, and waits until it and `seed` list each other.
+fn start_and_join(config: Config, seed: &Node) -> (Node, Events) {
+    let (node, events) = Node::start(config.seeds([seed.addr()])).unwrap();
+    node.joined().wait_timeout(TEST_TIMEOUT).unwrap();
+    wait_for_status(seed, node.name(), MemberStatus::Alive);
+    (node, events)
+}
+
+fn wait_for_status(node: &Node, name: &str, status: MemberStatus) {
+    let mut watch = node.watch_members();
+    let mut next_list = || watch.next().wait_timeout(TEST_TIMEOUT).unwrap().unwrap();
+    while next_list().get(name).map(|member| member.status()) != Some(status) {}
+}
+
+fn next_user_event(events: &mut Events) -> UserEvent {
+    match events.next().wait_timeout(TEST_TIMEOUT) {
+        Ok(Some(Event::User(event))) => event,
+        unexpected => panic!("{unexpected:?}"),
+    }
+}
+
+#[test]
+fn handles_can_cross_threads() {
+    fn assert_shareable<T: Send + Sync + Unpin + 'static>() {}
+    fn assert_send<T: Send>() {}
+    assert_shareable::<(Node, Events, Event, serfling::Members, Error)>();
+    assert_shareable::<(serfling::StartError, serfling::QueryBuilder)>();
+    assert_send::<(serfling::Call<()>, serfling::Driver, Config)>();
+}
+
+#[test]
+fn threads_get_events_responses_and_results() {
+    let (one, mut one_events) = Node::start(config("one")).unwrap();
+    let (two, mut two_events) = start_and_join(config("two").tag("role", "a.b"), &one);
+    one.broadcast("deploy", "v1").wait().unwrap();
+    for (events, is_local) in [(&mut one_events, true), (&mut two_events, false)] {
+        let event = next_user_event(events);
+        assert_eq!((event.name(), event.payload()), ("deploy", &b"v1"[..]));
+        assert_eq!((event.sender(), event.is_local()), (Some("one"), is_local));
+    }
+
+    let query = one
+        .query("load")
+        .tag("role", "a.b")
+        .timeout(10 * TEST_TIMEOUT);
+    let mut responses = query.wait().unwrap();
+    let Ok(Some(Event::Query(query))) = two_events.next().wait_timeout(TEST_TIMEOUT) else {
+        panic!("the query did not arrive");
+    };
+    assert_eq!((query.sender(), query.is_local()), (Some("one"), false));
+    let too_large = Err(Error::ResponseTooLarge { limit: 1024 });
+    assert_eq!(query.respond([0; 1024]), too_large);
+    assert_eq!(query.respond("0.5"), Ok(()));
+    assert_eq!(query.respond("0.6"), Err(Error::AlreadyResponded));
+    let response = responses
+        .next()
+        .wait_timeout(TEST_TIMEOUT)
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        (response.sender(), response.payload()),
+        ("two", &b"0.5"[..])
+    );
+    // The query ends with the last response, long before its timeout.
+    assert_eq!(responses.next().wait_timeout(TEST_TIMEOUT), Ok(None));
+
+    let oversized = "x".repeat(600);
+    let result = one.set_tag("big", &oversized).wait();
+    assert_eq!(result, Err(Error::TagsTooLarge { limit: 512 }));
+    let result = one.broadcast("big", &oversized).wait();
+    assert_eq!(result, Err(Error::EventTooLarge { limit: 512 }));
+    let result = one.query("q").tag_matches("role", "(").wait();
+    assert!(matches!(result, Err(Error::InvalidQuery(_))), "{result:?}");
+    one.set_tag("ready", "1").wait().unwrap();
+    assert_eq!(one.local_member().tag("ready"), Some("1"));
+    assert!(one.metrics().wait().unwrap().contains("serfling_"));
+
+    two.leave().wait().unwrap();
+    wait_for_status(&one, "two", MemberStatus::Left);
+    assert!(two_events.next().wait().is_none());
+    assert_eq!(two.broadcast("late", "").wait(), Err(Error::Stopped));
+    assert_eq!((two.leave().wait(), two.is_joined()), (Ok(()), false));
+}
+
+#[tokio::test]
+async fn async_tasks_need_no_glue() {
+    let (one, mut events) = Node::start(config("one")).unwrap();
+    let (two, _) = Node::start(config("two").seeds([one.addr()])).unwrap();
+    let responder = tokio::spawn(async move {
+        while let Some(Event::Query(query)) = events.next().await {
+            query.respond(query.payload()).unwrap();
+        }
+    });
+    two.joined().await.unwrap();
+    let query = two.query("echo").payload("hi").member("one");
+    let mut responses = query.timeout(TEST_TIMEOUT).await.unwrap();
+    assert_eq!(responses.next().await.unwrap().payload(), b"hi");
+    one.stop().await.unwrap();
+    responder.await.unwrap();
+}
+
+#[test]
+fn node_whose_only_seed_is_itself_is_joined() {
+    for bind_ip in [[127, 0, 0, 1], [0, 0, 0, 0]] {
+        let addr = free_addr();
+        let config = Config::new("only").bind((bind_ip, addr.port()).into());
+        let config = config.advertise(([127, 0, 0, 2], 0).into());
+        let (node, _) = Node::start(config.seeds([addr])).unwrap();
+        node.joined().wait_timeout(TEST_TIMEOUT).unwrap();
+        assert_eq!(node.addr(), ([127, 0, 0, 2], addr.port()).into());
+    }
+}
+
+#[test]
+fn pending_join_delays_only_broadcasts() {
+    // The listener accepts the connection and never responds.
+    let silent_listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (node, _) = Node::start(config("one")).unwrap();
+    let mut join = node.join([silent_listener.local_addr().unwrap()]);
+    assert_eq!(join.try_wait(), None);
+    let mut broadcasts: Vec<_> = (0..10_000).map(|_| node.broadcast("e", "")).collect();
+    assert!(broadcasts.iter_mut().all(|call| call.try_wait().is_none()));
+    node.set_tag("role", "web").wait().unwrap();
+    assert_eq!(node.members()[0].tag("role"), Some("web"));
+    assert_eq!(broadcasts[0].try_wait(), None);
+    node.leave().wait().unwrap();
+    for broadcast in broadcasts {
+        assert_eq!(broadcast.wait(), Err(Error::ShuttingDown));
+    }
+}
+
+#[test]
+fn dropping_last_handle_sends_accepted_events() {
+    const EVENT_COUNT: usize = 50;
+    let (receiver, mut events) = Node::start(config("receiver")).unwrap();
+    // At this rate, most of the events are still queued at the drop.
+    let (sender, _) = start_and_join(config("sender").broadcast_rate(50_000), &receiver);
+    for index in 0..EVENT_COUNT {
+        sender
+            .broadcast(index.to_string(), [0; 100])
+            .wait()
+            .unwrap();
+    }
+    drop(sender);
+    for index in 0..EVENT_COUNT {
+        assert_eq!(next_user_event(&mut events).name(), index.to_string());
+    }
+}
+
+#[test]
+fn dropping_driver_sends_accepted_events() {
+    let (receiver, mut events) = Node::start(config("receiver")).unwrap();
+    let (sender, mut driver) = Node::new(config("sender").seeds([receiver.addr()])).unwrap();
+    driver.block_on(sender.joined()).unwrap();
+    driver.broadcast("last", "").unwrap();
+    drop(driver);
+    assert_eq!(next_user_event(&mut events).name(), "last");
+    assert_eq!(sender.metrics().wait(), Err(Error::Stopped));
+}
+
+#[test]
+fn node_that_left_restores_members_events_tags_and_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let (peer, _) = Node::start(with_rpc(config("peer").encryption_key(KEYS[0]))).unwrap();
+    let app_config = |generation: &str| {
+        let config = config("app").state_dir(dir.path().join("state"));
+        config.encryption_key(KEYS[0]).tag("generation", generation)
+    };
+    let (app, mut events) = start_and_join(app_config("1"), &peer);
+    app.set_tag("shard", "7").wait().unwrap();
+    let mut client = connect(&peer);
+    for operation in [
+        KeyOperation::Install(KEYS[1].into()),
+        KeyOperation::Use(KEYS[1].into()),
+        KeyOperation::Remove(KEYS[0].into()),
+    ] {
+        assert_eq!(client.keys(&operation).unwrap().error, None);
+    }
+    peer.broadcast("read", "").wait().unwrap();
+    assert_eq!(next_user_event(&mut events).name(), "read");
+    peer.broadcast("unread", "").wait().unwrap();
+    app.leave().wait().unwrap();
+    wait_for_status(&peer, "app", MemberStatus::Left);
+    peer.broadcast("missed", "").wait().unwrap();
+
+    // The second run has no seeds, and its configured key has been rotated out.
+    let mut restarted = None;
+    // A process that another test is spawning holds copies of the old sockets until it has called `exec`.
+    wait_for("the node restarts", || {
+        restarted = Node::start(app_config("2").bind(app.addr())).ok();
+        restarted.is_some()
+    });
+    let (app, mut events) = restarted.unwrap();
+    app.joined().wait_timeout(TEST_TIMEOUT).unwrap();
+    assert_eq!(next_user_event(&mut events).name(), "unread");
+    assert_eq!(next_user_event(&mut events).name(), "missed");
+    let tags = app.local_member().tags().clone();
+    assert_eq!(tags, [("generation", "2"), ("shard", "7")].into());
+    wait_for_status(&peer, "app", MemberStatus::Alive);
+    let second_user = Node::start(app_config("3")).unwrap_err();
+    assert_eq!(second_user.kind(), StartErrorKind::State);
+}
+
+#[test]
+fn start_errors_name_the_setting() {
+    use StartErrorKind::{Address, InvalidConfig, State};
+    let (running, _) = Node::start(config("running")).unwrap();
+    for (config, kind, text) in [
+        (config(""), InvalidConfig, "name: "),
+        (config("a").seeds(["no host"]), InvalidConfig, "seeds: "),
+        (config("a").seeds(["h:gossip"]), InvalidConfig, "seeds: "),
+        (
+            config("a").encryption_key("c2VjcmV0"),
+            InvalidConfig,
+            "encryption_key: ",
+        ),
+        (
+            config("a").allowed_networks(["10/8"]),
+            InvalidConfig,
+            "allowed_networks: ",
+        ),
+        (config("a").auth_token(""), InvalidConfig, "auth_token: "),
+        (
+            config("a").user_event_size_limit(0),
+            InvalidConfig,
+            "user_event_size_limit: ",
+        ),
+        (config("a").tag("t", "x".repeat(600)), InvalidConfig, "tags"),
+        (config("a").bind(running.addr()), Address, "Config::bind"),
+        (config("a").state_dir("/dev/null/x"), State, "/dev/null/x"),
+    ] {
+        let error = Node::start(config).unwrap_err();
+        assert_eq!(error.kind(), kind, "{error}");
+        let message = error.to_string();
+        assert!(
+            message.contains(text) && !message.contains("c2VjcmV0"),
+            "{message}"
+        );
+    }
+    let config = config("a").encryption_key(KEYS[1]).auth_token("hunter2");
+    let debug_output = format!("{config:?}");
+    assert!(!debug_output.contains("hunter2") && !debug_output.contains("AQEB"));
+}
+
+#[test]
+fn name_conflict_fails_calls_of_loser() {
+    let (witness, _) = Node::start(config("witness")).unwrap();
+    let (first, _) = start_and_join(config("twin"), &witness);
+    let (second, _) = Node::start(config("twin").seeds([witness.addr()])).unwrap();
+    let error = second.joined().wait_timeout(TEST_TIMEOUT).unwrap_err();
+    assert!(
+        matches!(&error, Error::NameConflict(reason) if reason.contains("'twin'")),
+        "{error}"
+    );
+    assert_eq!(second.stopped().wait(), Err(error));
+    assert!(first.is_joined());
+}
+
+#[test]
+fn embedded_node_serves_rpc_http_and_its_log() {
+    let config = with_rpc(config("host")).http_addr("127.0.0.1:0".parse().unwrap());
+    let (node, _events) = Node::start(config).unwrap();
+    let mut http = TcpStream::connect(node.http_addr().unwrap().to_string()).unwrap();
+    let request = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+    http.write_all(request).unwrap();
+    let mut response = String::new();
+    http.read_to_string(&mut response).unwrap();
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+
+    let mut client = connect(&node);
+    let monitor = client.monitor("info").unwrap();
+    for index in 0..50 {
+        let logger = node.monitor_logger();
+        logger.log(
+            &log::Record::builder()
+                .args(format_args!("line {index}"))
+                .build(),
+        );
+        let line = client.next(&monitor, Some(TEST_TIMEOUT)).unwrap();
+        assert_eq!(line, Some(format!("[INFO] line {index}")));
+    }
+    client.leave().unwrap();
+    assert_eq!(node.stopped().wait_timeout(TEST_TIMEOUT), Ok(()));
+}
+
+/// A node on a host with one private address and no default route advertises that address.
+#[test]
+#[ignore = "needs namespaces"]
+fn wildcard_bind_needs_no_default_route() {
+    let script = "ip link set lo up && ip addr add 10.9.8.7/24 dev lo && exec \"$@\"";
+    let wrapper = [
+        "unshare",
+        "--user",
+        "--map-root-user",
+        "--net",
+        "sh",
+        "-c",
+        script,
+        "sh",
+    ];
+    crate::common::prerequisites::find_binary("ip");
+    let example = super::example_process::ExampleProcess::start_in(&wrapper, &["advertised"]);
+    example.wait_for_line("10.9.8.7:7946");
+}
+
+#[test]
+#[ignore = "needs serf"]
+fn embedded_node_exchanges_events_and_queries_with_serf_agent() {
+    let agent = Agent::start(AgentKind::GoSerf, &[]);
+    let seed = format!("127.0.0.1:{}", agent.gossip_port);
+    let (node, mut events) = Node::start(config("app").seeds([seed])).unwrap();
+    node.joined().wait_timeout(TEST_TIMEOUT).unwrap();
+    let mut client = agent.connect();
+    wait_for("the agent lists the node", || {
+        client.members().unwrap().len() == 2
+    });
+    client.user_event("from-serf", b"", false).unwrap();
+    let event = next_user_event(&mut events);
+    assert_eq!((event.name(), event.sender()), ("from-serf", None));
+
+    let mut request = serfling::model::QueryRequest::new("load");
+    request.timeout = Some(TEST_TIMEOUT + Duration::from_secs(1));
+    let replies = client.query(&request).unwrap();
+    let Ok(Some(Event::Query(query))) = events.next().wait_timeout(TEST_TIMEOUT) else {
+        panic!("the query did not arrive");
+    };
+    query.respond("0.5").unwrap();
+    let reply = client.next(&replies, Some(TEST_TIMEOUT)).unwrap();
+    assert!(format!("{reply:?}").contains("Response"), "{reply:?}");
+}

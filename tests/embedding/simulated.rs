@@ -1,0 +1,269 @@
+//! Tests of the `Node` API on the test network and on a custom transport, in virtual time.
+
+use std::task::Waker;
+use std::time::{Duration, Instant};
+
+use serfling::test::Network;
+use serfling::transport::{Endpoint, NetworkCommand, NetworkEvent, StreamId};
+use serfling::{Config, Error, Event, Events, MemberStatus, Node};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Starts the nodes `a` and `b`, and runs until they have joined.
+fn start_pair(network: &Network, configure: impl Fn(Config) -> Config) -> [(Node, Events); 2] {
+    let start = |name| network.start(configure(Config::new(name).seeds(["a"])));
+    let pair = ["a", "b"].map(|name| start(name).unwrap());
+    network.run_for(MINUTE);
+    assert_eq!(pair[0].0.members().alive().count(), 2);
+    pair
+}
+
+/// Describes the events that are waiting in a receiver.
+fn drain(events: &mut Events) -> Vec<String> {
+    let describe = |event| match event {
+        Event::User(event) => event.name().to_owned(),
+        Event::Query(query) => format!("query {}", query.name()),
+        Event::Lost(lost) => format!("lost {}", lost.count()),
+        unexpected => panic!("{unexpected:?}"),
+    };
+    std::iter::from_fn(|| events.try_next())
+        .map(describe)
+        .collect()
+}
+
+#[test]
+fn slow_consumer_loses_oldest_user_events_and_nothing_else() {
+    let network = Network::new(1);
+    let [(a, _), (b, mut events)] = start_pair(&network, |config| config.event_buffer_bytes(4096));
+    let mut watch = b.watch_members();
+    network.block_on(async {
+        drop(a.query("early").timeout(10 * MINUTE).await.unwrap());
+        for index in 0..1000 {
+            a.broadcast(index.to_string(), "").await.unwrap();
+        }
+        a.set_tag("done", "1").await.unwrap();
+        b.set_tag("unaffected", "1").await.unwrap();
+        network.sleep(MINUTE).await;
+    });
+    let received = drain(&mut events);
+    let lost_count = 1000 - (received.len() - 2);
+    assert!((900..1000).contains(&lost_count), "{received:?}");
+    let head = [format!("lost {lost_count}"), "query early".into()];
+    let newest = (lost_count..1000).map(|index| index.to_string());
+    assert_eq!(received, Vec::from_iter(head.into_iter().chain(newest)));
+    assert_eq!(watch.try_next().unwrap()[0].tag("done"), Some("1"));
+    assert_eq!(watch.try_next(), None);
+}
+
+#[test]
+fn events_that_no_member_holds_are_reported_with_their_sender() {
+    let network = Network::new(2);
+    let [(a, _), (_b, mut events)] =
+        start_pair(&network, |config| config.event_history_bytes(4096));
+    network.block_on(async {
+        a.broadcast("first", "").await.unwrap();
+        events.next().await;
+        network.partition(["b"]);
+        for _ in 0..200 {
+            a.broadcast("evicted", [0; 400]).await.unwrap();
+        }
+        network.sleep(MINUTE).await;
+        network.heal();
+        let Some(Event::Lost(lost)) = events.next().await else {
+            panic!("the loss was not reported");
+        };
+        assert_eq!(lost.sender(), Some("a"));
+    });
+}
+
+#[test]
+fn dropped_calls_are_canceled() {
+    let network = Network::new(3);
+    let (node, mut events) = network.start(Config::new("a")).unwrap();
+    // No host has this address, so the join holds back the broadcasts until it times out.
+    let mut join = node.join(["198.51.100.1"]);
+    let [mut dropped, mut kept] = ["dropped", "kept"].map(|name| node.broadcast(name, ""));
+    drop(node.broadcast("never polled", ""));
+    for call in [&mut join, &mut dropped, &mut kept] {
+        assert_eq!(call.try_wait(), None);
+    }
+    network.run_for(Duration::from_secs(1));
+    assert_eq!(kept.try_wait(), None);
+    drop((dropped, join));
+    network.run_for(Duration::from_millis(1));
+    assert_eq!(kept.try_wait(), Some(Ok(())));
+    assert_eq!(drain(&mut events), ["kept"]);
+    let result = network.block_on(node.join(["198.51.100.1"]));
+    assert!(matches!(result, Err(Error::JoinFailed(failures)) if failures.len() == 1));
+}
+
+#[test]
+fn unanswered_query_expires_on_both_sides() {
+    let network = Network::new(4);
+    let [(a, _), (_b, mut events)] = start_pair(&network, |config| config);
+    network.block_on(async {
+        let mut responses = a.query("slow").member("b").timeout(MINUTE).await.unwrap();
+        let Some(Event::Query(query)) = events.next().await else {
+            panic!("the query did not arrive");
+        };
+        assert_eq!(responses.next().await, None);
+        network.sleep(Duration::from_secs(1)).await;
+        assert_eq!(query.respond("late"), Err(Error::QueryExpired));
+    });
+}
+
+#[test]
+fn leave_reports_unconfirmed_events_to_every_caller() {
+    let network = Network::new(5);
+    let [(a, _), (_b, _)] = start_pair(&network, |config| config);
+    network.partition(["a"]);
+    network.block_on(a.broadcast("deploy", "")).unwrap();
+    let mut first_leave = a.leave();
+    assert_eq!(first_leave.try_wait(), None);
+    let unconfirmed = Err(Error::EventsUnconfirmed { count: 1 });
+    assert_eq!(network.block_on(a.leave()), unconfirmed);
+    assert_eq!(first_leave.try_wait(), Some(unconfirmed));
+}
+
+#[test]
+fn crashed_and_paused_nodes_catch_up() {
+    let network = Network::new(6);
+    let [(a, _), (b, mut events)] = start_pair(&network, |config| config.state_dir("state"));
+    let status_of_b = || a.members().get("b").unwrap().status();
+    network.pause("b");
+    network.block_on(a.broadcast("while paused", "")).unwrap();
+    network.block_on(network.until(|| status_of_b() == MemberStatus::Failed));
+    network.resume("b");
+    network.run_for(MINUTE);
+    assert_eq!(drain(&mut events), ["while paused"]);
+
+    network.crash("b");
+    assert_eq!(network.block_on(b.metrics()), Err(Error::Stopped));
+    network.block_on(a.broadcast("while down", "")).unwrap();
+    network.run_for(MINUTE);
+    let (_b, mut events) = network.start(Config::new("b").state_dir("state")).unwrap();
+    network.run_for(MINUTE);
+    assert_eq!(drain(&mut events), ["while down"]);
+    assert_eq!(status_of_b(), MemberStatus::Alive);
+}
+
+#[test]
+fn joined_waits_for_other_seeds() {
+    let network = Network::new(7);
+    let (early, _) = network.start(Config::new("b").seeds(["b", "a"])).unwrap();
+    network.run_for(MINUTE);
+    assert!(!early.is_joined());
+    let _seed = network.start(Config::new("a")).unwrap();
+    network.block_on(early.joined()).unwrap();
+}
+
+#[test]
+fn admission_callback_and_member_timeout_apply() {
+    let network = Network::new(8);
+    let config = Config::new("a")
+        .member_timeout(|_, _| MINUTE)
+        .admit_members(|member| {
+            let is_north = member.tag("site") == Some("north");
+            is_north
+                .then_some(())
+                .ok_or_else(|| "not in site north".into())
+        });
+    let (a, _) = network.start(config).unwrap();
+    let _nodes = [("b", "north"), ("c", "south")]
+        .map(|(name, site)| network.start(Config::new(name).seeds(["a"]).tag("site", site)));
+    network.run_for(MINUTE);
+    assert!(a.members().get("b").is_some() && a.members().get("c").is_none());
+    network.crash("b");
+    network.run_for(3 * MINUTE);
+    assert_eq!(a.members().len(), 1);
+}
+
+#[test]
+fn same_seed_gives_same_run() {
+    let run = |seed| {
+        let network = Network::new(seed);
+        let [(a, _), (_b, mut events)] = start_pair(&network, |config| config);
+        network.set_loss(0.3);
+        network.set_delay(Duration::from_millis(5)..=Duration::from_millis(50));
+        network.block_on(async {
+            for _ in 0..20 {
+                a.broadcast("e", "").await.unwrap();
+                events.next().await;
+            }
+        });
+        network.elapsed()
+    };
+    assert_eq!(run(1), run(1));
+    assert_ne!(run(1), run(2));
+}
+
+/// Executes the commands of `from` by handing them straight to `to`. A stream has the same number on both sides.
+fn carry(now: Instant, (from, from_node): (&mut Endpoint, &Node), to: &mut Endpoint) {
+    let from_addr = from_node.addr();
+    let other_end = |stream: StreamId| match stream.is_inbound() {
+        true => StreamId::outbound(stream.number()),
+        false => StreamId::inbound(stream.number()),
+    };
+    from.handle_timeout(now);
+    while let Some(command) = from.poll_network() {
+        match command {
+            NetworkCommand::SendPacket { payload, .. } => {
+                let (from, payload) = (from_addr, &*payload);
+                to.handle_network(now, NetworkEvent::Packet { from, payload });
+            }
+            NetworkCommand::Connect { stream, .. } => {
+                from.handle_network(now, NetworkEvent::Connected { stream });
+                let (stream, from) = (other_end(stream), from_addr);
+                to.handle_network(now, NetworkEvent::Accepted { stream, from });
+            }
+            NetworkCommand::Write { stream, bytes } => {
+                let (stream, bytes) = (other_end(stream), &*bytes);
+                to.handle_network(now, NetworkEvent::Received { stream, bytes });
+            }
+            NetworkCommand::Close { stream } | NetworkCommand::Reset { stream } => {
+                from.handle_network(
+                    now,
+                    NetworkEvent::Closed {
+                        stream,
+                        error: None,
+                    },
+                );
+                let stream = other_end(stream);
+                to.handle_network(
+                    now,
+                    NetworkEvent::Closed {
+                        stream,
+                        error: None,
+                    },
+                );
+            }
+            unexpected => panic!("{unexpected:?}"),
+        }
+    }
+}
+
+#[test]
+fn endpoints_form_cluster_over_custom_transport() {
+    let mut now = Instant::now();
+    let [(a, _, mut a_endpoint), (b, mut events, mut b_endpoint)] = [1, 2].map(|host| {
+        let config = Config::new(format!("n{host}")).advertise(([10, 0, 0, host], 7946).into());
+        let seeds = ["10.0.0.1"].into_iter().filter(|_| host == 2);
+        Endpoint::new(now, config.seeds(seeds), Waker::noop().clone()).unwrap()
+    });
+    let mut run_until = |condition: &mut dyn FnMut() -> bool| {
+        let deadline = now + MINUTE;
+        while !condition() {
+            now += Duration::from_millis(5);
+            assert!(now < deadline);
+            carry(now, (&mut a_endpoint, &a), &mut b_endpoint);
+            carry(now, (&mut b_endpoint, &b), &mut a_endpoint);
+        }
+    };
+    run_until(&mut || b.is_joined() && a.members().len() == 2);
+    let (mut broadcast, mut leave) = (a.broadcast("hello", ""), a.leave());
+    assert_eq!(broadcast.try_wait(), None);
+    run_until(&mut || leave.try_wait().map(Result::unwrap).is_some());
+    assert_eq!(drain(&mut events), ["hello"]);
+    assert_eq!(b.members().get("n1").unwrap().status(), MemberStatus::Left);
+    assert!(a_endpoint.is_stopped());
+}
