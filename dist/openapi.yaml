@@ -320,7 +320,7 @@ components:
       required: [Node, Status, ExitCode, Reason, Output, Truncated]
       properties:
         Node: {type: string}
-        Status: {type: string, enum: [ok, failed, no-handler, timed-out, unreachable, down, unknown]}
+        Status: {type: string, enum: [ok, failed, no-handler, timed-out, unreachable, lost, down, left, unknown]}
         ExitCode: {type: integer, nullable: true, description: "The exit status of the handler, if it is a script that exited normally"}
         Reason: {type: string, description: A human-readable explanation; may be empty}
         Output: {type: string, description: "The last 768 bytes of the handler's output"}

@@ -18,6 +18,8 @@ pub(crate) mod testing;
 
 pub use crate::util::time_slice::{Clock, TimeSlice};
 pub use filter::QueryFilter;
+#[cfg(feature = "serf")]
+pub(crate) use filter::select_targets;
 pub use member_table::MemberTable;
 
 use std::time::{Duration, Instant};

@@ -11,6 +11,8 @@
 //! - After `delay_max`, other handlers run concurrently with the slow script.
 //! - A query handler starts shortly before the query's deadline, even if another script is still running.
 //!
+//! As in Serf, a plain query's handler starts even after the deadline. If the query requests an outcome, it does not.
+//!
 //! Invariants: a script never runs concurrently with itself for user and member events, and receives those events in
 //! order. Queries with the same name are likewise handled one at a time and in order. RPC clients that stream events
 //! receive each event before the handlers do, and never wait for handlers.
@@ -261,7 +263,8 @@ impl HandlerScheduler {
             if let Some(Event::Query(query)) =
                 oldest_queue.and_then(HandlerQueue::pop_oldest).as_deref()
             {
-                let outcome = self.outcomes.discard(query.id);
+                self.outcomes.abandon(query.id);
+                let outcome = QueryOutcome::failed("dropped from the full handler queue");
                 self.commands.push_back(HandlerCommand::ReportOutcome {
                     query_id: query.id,
                     outcome,
@@ -297,6 +300,19 @@ impl HandlerScheduler {
                 must_wait_for_running_invocation(invocations, script, event)
             };
             let query_candidate = self.queries.scan_for_ready(&self.handlers, is_script_busy);
+            if let Some(candidate) = &query_candidate
+                && let Event::Query(query) = &*candidate.event
+                && query.requests_outcome
+                && query.deadline <= now
+            {
+                warn!(
+                    "agent: Not starting script '{}': the query '{}' has timed out",
+                    candidate.script, query.name
+                );
+                self.queries.mark_started(candidate);
+                self.outcomes.abandon(query.id);
+                continue;
+            }
             if self.blocking_invocation.is_some() {
                 // Only a query may bypass the blocking invocation, and only when its deadline is near.
                 let Some(query) = query_candidate else { break };

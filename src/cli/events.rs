@@ -25,7 +25,7 @@ use crate::model::{Member, QueryRequest, VersionRange};
 
 /// `event`: broadcasts a user event.
 pub(super) fn run_event_command(arguments: &Arguments) -> Result {
-    let (name, payload) = parse_name_and_payload(arguments, "An event")?;
+    let (name, payload) = parse_name_and_payload(arguments, "An event", &[])?;
     let coalesce = arguments.is_enabled("coalesce");
     connect(arguments)?.user_event(&name, &payload.unwrap_or_default(), coalesce)?;
     let name = escape_line(&name);
@@ -42,10 +42,10 @@ pub(super) fn run_query_command(arguments: &Arguments) -> Result {
         return fail(CommandError::InvalidQueryFormat(format.to_owned()));
     };
     let request = build_query_request(arguments)?;
-    let mut client = connect(arguments)?;
     if request.request_outcomes {
-        return outcomes::run(&mut client, &request, format);
+        return outcomes::run(arguments, &request, format);
     }
+    let mut client = connect(arguments)?;
     let all_targets_unknown = are_all_targets_unknown(&mut client, &request)?;
     let print_if_text = |line: String| {
         if format == OutputFormat::Text {
@@ -88,8 +88,9 @@ pub(super) fn run_query_command(arguments: &Arguments) -> Result {
     }
     // On a terminal, list the nodes that acked without responding. This is skipped if no node responded at all,
     // which just means that the query has no handler.
-    let has_acked_without_response =
-        |name: &&String| !responses.contains_key(*name) && !replies.outcomes.contains_key(*name);
+    let has_acked_without_response = |name: &&String| {
+        !responses.contains_key(*name) && !replies.nodes_with_outcome.contains(*name)
+    };
     let ack_only_nodes = acks
         .keys()
         .filter(has_acked_without_response)
@@ -142,12 +143,12 @@ fn check_query_delivered(
 fn build_query_request(arguments: &Arguments) -> Result<QueryRequest> {
     let filter_tags = arguments.key_value_pairs("tag")?;
     let timeout = arguments.duration("timeout")?;
-    let (name, payload) = parse_name_and_payload(arguments, "A query")?;
+    let (name, payload) = parse_name_and_payload(arguments, "A query", &["batch", "dry-run"])?;
     let relay_factor = arguments.integer("relay-factor").unwrap_or_default();
     let Ok(relay_factor) = u8::try_from(relay_factor) else {
         return fail(CommandError::InvalidRelayFactor(relay_factor));
     };
-    let request_outcomes = arguments.is_enabled("outcomes");
+    let request_outcomes = outcomes::is_requested(arguments);
     if let Some(overbroad_filter) = find_overbroad_tag_filter(&filter_tags) {
         // Serf accepts such filters and existing scripts must keep working, so this is an error only with
         // `-outcomes`, which Serf lacks.

@@ -33,12 +33,42 @@ static WRITE_ERROR: Mutex<Option<std::io::Error>> = Mutex::new(None);
 ///
 /// Returns `Break` if the write failed, in which case a streaming command must exit.
 pub(super) fn print_streamed_line(escape_sequence: &str, text: &str) -> ControlFlow<()> {
-    let mut stdout = std::io::stdout().lock();
-    let written = writeln!(
-        stdout,
+    write_line(&format!(
         "{escape_sequence}{}",
         printable::escape_multiline(text)
+    ))
+}
+
+/// A text color, as its ANSI code.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Color {
+    Red = 31,
+    Green = 32,
+    Yellow = 33,
+}
+
+/// Whether the user has not disabled colors. Any non-empty value of `NO_COLOR` does (no-color.org).
+pub(super) fn are_colors_allowed() -> bool {
+    std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
+}
+
+/// Like [`print_line`], with a word in the middle that is colored if standard output is a terminal.
+pub(super) fn print_highlighted_line(before: &str, (color, word): (Color, &str), after: &str) {
+    let [before, word, after] = [before, word, after].map(printable::escape_multiline);
+    // A failure is reported at exit, through `take_write_error`.
+    let _ = write_line(
+        &if std::io::stdout().is_terminal() && are_colors_allowed() {
+            format!("{before}\x1b[{}m{word}\x1b[0m{after}", color as u8)
+        } else {
+            format!("{before}{word}{after}")
+        },
     );
+}
+
+/// Writes a line whose untrusted parts are already escaped.
+fn write_line(line: &str) -> ControlFlow<()> {
+    let mut stdout = std::io::stdout().lock();
+    let written = writeln!(stdout, "{line}");
     let Err(error) = written.and_then(|()| stdout.flush()) else {
         return ControlFlow::Continue(());
     };
@@ -77,8 +107,9 @@ pub(super) fn print_error(text: &str) {
 }
 
 /// The output format selected by `-format`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum OutputFormat {
+    #[default]
     Text,
     Json,
 }

@@ -1,7 +1,7 @@
 //! Helpers shared by the commands that use RPC: connecting, running queries, handling signals, and adding hints to
 //! errors.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::ops::ControlFlow;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -15,7 +15,7 @@ use super::arguments::Arguments;
 use super::error::{CommandError, UsageError};
 use super::{Result, fail, usage_error};
 use crate::client::{Client, ClientError, ClientOptions, QueryReply};
-use crate::model::{QueryOutcome, QueryRequest};
+use crate::model::QueryRequest;
 use crate::util::lossless;
 use crate::util::secret::Secret;
 
@@ -68,16 +68,20 @@ pub(super) fn fetch_local_name(client: &mut Client) -> Result<String> {
 /// error message for a missing name, as in "An event".
 ///
 /// Flag parsing stops at the name, so a filter such as `-node=a` after the name would silently become the payload,
-/// and every node would receive the message. Such a payload is rejected unless `--` precedes it.
+/// and every node would receive the message. Such a payload is rejected unless `--` precedes it, and so
+/// is one of the command's `guarded_flags`.
 pub(super) fn parse_name_and_payload(
     arguments: &Arguments,
     message_start: &'static str,
+    guarded_flags: &[&str],
 ) -> Result<(String, Option<Vec<u8>>)> {
     let (name, payload) = match &arguments.positionals[..] {
         [] => return usage_error(UsageError::MissingName(message_start)),
         [name] => (name, None),
         [name, separator, payload] if separator == "--" => (name, Some(payload)),
-        [_, flag, ..] | [_, _, flag, ..] if !arguments.has_separator && is_targeting_flag(flag) => {
+        [_, flag, ..] | [_, _, flag, ..]
+            if !arguments.has_separator && is_targeting_flag(flag, guarded_flags) =>
+        {
             return usage_error(UsageError::FlagAfterName(flag.clone()));
         }
         [name, payload] => (name, Some(payload)),
@@ -89,13 +93,14 @@ pub(super) fn parse_name_and_payload(
     Ok((name, payload.cloned().map(OsString::into_vec)))
 }
 
-/// Whether an argument looks like `-node`, `-tag` or `-outcomes`. Near misses such as `-nodes` or `-Tag` match too,
+/// Whether an argument looks like `-node`, `-tag`, `-outcomes` or one of `other_flags`. Near misses such as `-nodes` or `-Tag` match too,
 /// because the user clearly meant a flag.
-fn is_targeting_flag(arg: &OsStr) -> bool {
+fn is_targeting_flag(arg: &OsStr, other_flags: &[&str]) -> bool {
     let arg = arg.to_string_lossy().to_ascii_lowercase();
     let name = arg.split('=').next().unwrap_or_default();
     let singular = name.trim_start_matches('-').trim_end_matches('s');
-    name.starts_with('-') && matches!(singular, "node" | "tag" | "outcome")
+    name.starts_with('-')
+        && (matches!(singular, "node" | "tag" | "outcome") || other_flags.contains(&singular))
 }
 
 /// Memory limit for the replies to one query.
@@ -129,10 +134,8 @@ pub(super) struct QueryReplies {
     pub(super) acks: BTreeMap<String, usize>,
     /// The response payload from each node.
     pub(super) responses: BTreeMap<String, Vec<u8>>,
-    /// The targeted nodes, if outcomes were requested.
-    pub(super) targets: Vec<String>,
-    /// The outcome for each node. Unless outcomes were requested, the agent reports only failures.
-    pub(super) outcomes: BTreeMap<String, QueryOutcome>,
+    /// The nodes that have reported an outcome. Unless outcomes were requested, the agent reports only failures.
+    pub(super) nodes_with_outcome: BTreeSet<String>,
     /// Estimated memory used by all replies.
     memory_bytes: usize,
 }
@@ -151,15 +154,12 @@ impl QueryReplies {
     }
 
     /// Records a reply. Fails once the replies exceed `REPLY_BYTES_MAX` in total.
-    fn record(&mut self, reply: &QueryReply) -> Result {
+    pub(super) fn record(&mut self, reply: &QueryReply) -> Result {
         let content_bytes = match reply {
             QueryReply::Done => return Ok(()),
-            QueryReply::Targets { nodes } => {
-                self.targets.clone_from(nodes);
-                nodes.iter().map(String::len).sum()
-            }
+            QueryReply::Targets { nodes } => nodes.iter().map(String::len).sum(),
             QueryReply::Outcome { from, outcome } => {
-                self.outcomes.insert(from.clone(), outcome.clone());
+                self.nodes_with_outcome.insert(from.clone());
                 from.len() + outcome.reason.len() + outcome.output.len()
             }
             QueryReply::Ack { from } => {

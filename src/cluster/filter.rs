@@ -3,6 +3,11 @@
 //!
 //! Filters come from clients, so compiling and matching their regular expressions share one work budget.
 
+#[cfg(feature = "serf")]
+use std::{borrow::Borrow, collections::BTreeSet};
+
+#[cfg(feature = "serf")]
+use crate::model::NodeName;
 use crate::model::{ClusterError, Member, QueryRequest};
 use crate::util::go_regex::{Anchoring, GoRegex, RegexBudget, RegexError, RegexMatcher};
 
@@ -71,6 +76,34 @@ impl<'a> QueryFilter<'a> {
         }
         Ok(true)
     }
+}
+
+/// Returns the nodes that get an outcome of `request`, sorted by name: the matching members of any status, and the
+/// names in the node filter that are not members. A rollout that silently skips any of them is incomplete.
+///
+/// # Errors
+///
+/// Returns [`ClusterError::InvalidFilter`] or [`ClusterError::NoMatchingMember`].
+#[cfg(feature = "serf")]
+pub(crate) fn select_targets(
+    request: &QueryRequest,
+    members: impl Iterator<Item = impl Borrow<Member>>,
+) -> Result<Vec<NodeName>, ClusterError> {
+    let mut filter = QueryFilter::new(request)?;
+    let named_nodes = request.filter_nodes.iter();
+    let mut targets: BTreeSet<NodeName> = named_nodes.map(|name| NodeName::from(&**name)).collect();
+    for member in members {
+        let member = member.borrow();
+        if filter.matches(member)? {
+            targets.insert(member.name.clone());
+        } else {
+            targets.remove(&member.name);
+        }
+    }
+    if targets.is_empty() {
+        return Err(ClusterError::NoMatchingMember);
+    }
+    Ok(targets.into_iter().collect())
 }
 
 fn invalid_filter_error(error: impl ToString) -> ClusterError {

@@ -177,6 +177,9 @@ pub struct QueryEvent {
     /// The deadline for responses.
     #[serde(skip)]
     pub deadline: Instant,
+    /// Whether the sender [requests outcomes](QueryRequest::request_outcomes). Work on such a query should not start
+    /// after the deadline, when the sender has already reported a timeout.
+    pub requests_outcome: bool,
 }
 
 /// A query to send to the cluster.

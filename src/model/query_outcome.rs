@@ -12,7 +12,7 @@ use serde::Serialize;
 
 /// The classification of a [`QueryOutcome`].
 ///
-/// A node reports `Ok`, `Failed` and `NoHandler` itself. The agent that sent the query infers the other statuses.
+/// A node reports `Ok`, `Failed`, `NoHandler` and `Lost` itself. The agent that sent the query infers the other statuses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum OutcomeStatus {
@@ -26,8 +26,12 @@ pub enum OutcomeStatus {
     TimedOut,
     /// The node is listed as alive, but never replied. The handler may have run if only the replies were lost.
     Unreachable,
-    /// The node has failed, has left, or is not a member.
+    /// The node's agent no longer knows the query, usually because it has restarted. The handler may have run.
+    Lost,
+    /// The node has failed or is not a member, or it went down before it acknowledged the query.
     Down,
+    /// The node had left the cluster before the query was sent, for example to reboot.
+    Left,
     /// A Serf agent acknowledged the query and sent no response. Serf agents do not distinguish a failure, a missing
     /// handler, a slow handler and a success without output.
     Unknown,
@@ -41,7 +45,9 @@ impl OutcomeStatus {
         Self::NoHandler,
         Self::TimedOut,
         Self::Unreachable,
+        Self::Lost,
         Self::Down,
+        Self::Left,
         Self::Unknown,
     ];
 
@@ -54,7 +60,9 @@ impl OutcomeStatus {
             Self::NoHandler => "no-handler",
             Self::TimedOut => "timed-out",
             Self::Unreachable => "unreachable",
+            Self::Lost => "lost",
             Self::Down => "down",
+            Self::Left => "left",
             Self::Unknown => "unknown",
         }
     }

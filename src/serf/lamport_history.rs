@@ -126,6 +126,10 @@ impl LamportHistory {
         self.events.min_ltime()
     }
 
+    pub(super) const fn min_query_ltime(&self) -> u64 {
+        self.queries.min_ltime()
+    }
+
     /// The lowest Lamport time of the events that a push/pull carries.
     pub(super) const fn push_pull_window_start(&self) -> u64 {
         self.events

@@ -15,9 +15,10 @@ use super::keys::{UnconfirmedKeyQuery, execute_key_query};
 use super::lamport::Novelty;
 use super::lamport_history::MinLtimeTrust;
 use super::message::{
-    DecodeError, FLAG_ACK, FLAG_NO_BROADCAST, QueryMessage, QueryResponseMessage, SerfMessage,
+    DecodeError, FLAG_ACK, FLAG_NO_BROADCAST, OutcomeReporting, QueryMessage, QueryResponseMessage,
+    SerfMessage,
 };
-use super::queries::{DeferredQuery, FilterOutcome, QueryProgress};
+use super::queries::{DeferredQuery, FilterOutcome, QueryProgress, report_outcome_lost};
 use super::{Serf, diagnostics};
 use crate::cluster::Output;
 use crate::gossip::BroadcastKind;
@@ -149,9 +150,20 @@ impl Serf {
         message: &[u8],
     ) -> Propagation {
         let (cx, members) = (&mut self.cx, &self.members.list);
-        if self.queries.try_handle_outcome_poll(cx, members, query)
-            || self.history.record_query(cx.now, query) == Novelty::Stale
+        if self.queries.try_handle_outcome_poll(cx, members, query) {
+            return Propagation::Stop;
+        }
+        let novelty = self.history.record_query(cx.now, query);
+        // A poll shows that this node once acked the query, and has forgotten it since. A retransmission from before
+        // this node's start is never run either.
+        let is_retransmission = query.outcome_reporting() == OutcomeReporting::All;
+        if query.is_outcome_poll()
+            && (!is_retransmission || query.ltime < self.history.min_query_ltime())
         {
+            report_outcome_lost(cx, query);
+            return Propagation::Stop;
+        }
+        if novelty == Novelty::Stale {
             return Propagation::Stop;
         }
         if self.queries.deferred.try_start_processing() {

@@ -353,6 +353,7 @@ mod tests {
             payload: vec![],
             deadline: now + Duration::from_secs(60),
             sender: None,
+            requests_outcome: false,
         };
         let mut queries = ClientQueryTable::default();
         // Exceed the limit by 10, so that IDs 1 to 10 are evicted.

@@ -269,6 +269,7 @@ mod tests {
             payload: b"zz".to_vec(),
             deadline: Instant::now(),
             sender: None,
+            requests_outcome: false,
         };
         let mut record = Vec::new();
         let id_offset = push_query_event(&mut record, &event);

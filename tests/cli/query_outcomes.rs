@@ -22,10 +22,15 @@ use crate::common::cli::{run, stdout_and_code};
 use crate::common::terminal::Terminal;
 use crate::common::{TEST_TIMEOUT, wait_for};
 
-/// Runs `serfling query -outcomes` against an agent. Returns standard output and the exit code.
+/// Runs `serfling query -outcomes` against an agent. Returns standard output, without durations, and the exit code.
 fn run_query_with_outcomes(agent: &Agent, arguments: &[&str]) -> (String, Option<i32>) {
     let arguments = [&["query", "-outcomes"], arguments].concat();
-    stdout_and_code(&run(AgentKind::Serfling, agent.rpc_port, &arguments))
+    let (stdout, exit_code) =
+        stdout_and_code(&run(AgentKind::Serfling, agent.rpc_port, &arguments));
+    let duration = regex::Regex::new(r" in \d+\.\ds|  [ \d]{3}\d\.\ds").unwrap();
+    let stdout = duration.replace_all(&stdout, "");
+    let lines = stdout.lines().map(|line| format!("{}\n", line.trim_end()));
+    (lines.collect(), exit_code)
 }
 
 /// The non-empty lines of `stdout`. They are sorted, because outcomes arrive in any order.
@@ -135,7 +140,7 @@ fn each_outcome_is_reported_in_text_json_and_terminal() {
     let json_arguments = [&["-format=json"][..], &arguments].concat();
     let (stdout, exit_code) = run_query_with_outcomes(&initiator, &arguments);
     let expected_lines = [
-        "Total: 6 nodes, 1 ok, 1 failed, 1 no-handler, 1 timed-out, 1 unreachable, 1 down",
+        "Total: 6 nodes, 1 ok, 1 failed (n2), 1 no-handler (n3), 1 timed-out (n4), 1 unreachable (n5), 1 down (n6)",
         "n1  ok           deployed v2",
         "n2  failed       exit status 2: No space left",
         "n3  no-handler",
@@ -159,7 +164,14 @@ fn each_outcome_is_reported_in_text_json_and_terminal() {
         json_row("n5", "unreachable", None, "no reply before the timeout", ""),
         json_row("n6", "down", None, "the member failed", ""),
     ]);
-    let json: Value = serde_json::from_str(&stdout).unwrap();
+    let mut json: Value = serde_json::from_str(&stdout).unwrap();
+    for row in json["Outcomes"].as_array_mut().unwrap() {
+        let seconds = row.as_object_mut().unwrap().remove("Seconds").unwrap();
+        assert!(
+            row["Status"] != "timed-out" || seconds.as_f64() >= Some(7.9),
+            "{seconds}"
+        );
+    }
     assert_eq!((&json["Outcomes"], exit_code), (&expected_rows, Some(2)));
     assert_eq!(json["Responses"], json!({"n1": "deployed v2\n"}));
 
@@ -168,11 +180,95 @@ fn each_outcome_is_reported_in_text_json_and_terminal() {
     let mut terminal = Terminal::spawn(&long_query_command, initiator.rpc_port);
     terminal.wait_for_text(&[
         // The rows of n1, n2 and n6, whose outcomes are known before the timeout.
-        expected_lines[1],
-        expected_lines[2],
-        expected_lines[6],
-        "4 of 6 nodes finished",
+        "s  deployed v2",
+        "s  exit status 2: No space left",
+        "s  the member failed",
+        "4 of 6 nodes finished, waiting for n4, n5",
     ]);
+    terminal.signal(Signal::TERM);
+    terminal.wait_for_text(&["n4  unfinished", "2 unfinished (n4, n5)"]);
+    assert_eq!(terminal.wait_for_exit().code(), Some(1));
+}
+
+#[test]
+fn batches_run_in_order_and_stop_after_failure() {
+    let dir = tempfile::tempdir().unwrap();
+    let invocation_log = dir.path().join("runs");
+    let script = format!(
+        "echo $SERF_SELF_NAME >> {}; [ $SERF_SELF_NAME != \"$(cat)\" ]",
+        invocation_log.display()
+    );
+    let handler_flag = deploy_handler_flag(&script);
+    let initiator = Agent::start(AgentKind::Serfling, &[&handler_flag]);
+    let join_peer =
+        |name| Agent::join_with(AgentKind::Serfling, &initiator, name, &[&handler_flag]);
+    let peers = ["n0", "n2", "n3"].map(join_peer);
+    peers[0].signal(Signal::INT);
+    let mut client = initiator.connect();
+    wait_for("n0 has left", || {
+        let members = client.members().unwrap();
+        members
+            .iter()
+            .any(|member| member.status == MemberStatus::Left)
+    });
+    let rollout = |arguments: &[&str]| {
+        std::fs::write(&invocation_log, "").unwrap();
+        let (stdout, exit_code) =
+            run_query_with_outcomes(&initiator, &[&["-timeout=1m"], arguments].concat());
+        (
+            stdout,
+            exit_code,
+            std::fs::read_to_string(&invocation_log).unwrap(),
+        )
+    };
+
+    let plan = "n1  alive  batch 1\nn2  alive  batch 1\nn3  alive  batch 2\nn0  left   batch 2\n\nTotal: 4 nodes; the query was not sent\n";
+    assert_eq!(
+        rollout(&["-batch=50%", "-dry-run", "deploy"]),
+        (plan.into(), Some(0), String::new())
+    );
+
+    // The payload names the node on which the handler fails.
+    for (arguments, summary, expected_code, expected_runs) in [
+        (
+            &["-batch=1", "deploy", "n2"][..],
+            "1 ok, 1 failed (n2), 2 skipped (n0, n3)\n",
+            2,
+            "n1\nn2\n",
+        ),
+        (
+            &["-batch=1", "deploy"],
+            "3 ok, 1 left (n0)\n",
+            2,
+            "n1\nn2\nn3\n",
+        ),
+        (
+            &["-batch=1", "-allow-left", "deploy"],
+            "3 ok, 1 left (n0)\n",
+            0,
+            "n1\nn2\nn3\n",
+        ),
+    ] {
+        let (stdout, exit_code, runs) = rollout(arguments);
+        assert!(stdout.ends_with(summary), "{arguments:?}: {stdout}");
+        assert_eq!((exit_code, &*runs), (Some(expected_code), expected_runs));
+    }
+}
+
+#[test]
+fn json_lists_unfinished_node_if_agent_is_lost() {
+    // The handler's parent is the agent. The handler may start before the agent has listed the targets to the command.
+    let agent = Agent::start(
+        AgentKind::Serfling,
+        &[&deploy_handler_flag("kill -KILL $PPID")],
+    );
+    let arguments = ["-format=json", "-batch=1", "-timeout=1m", "deploy"];
+    let (stdout, exit_code) = run_query_with_outcomes(&agent, &arguments);
+    let json: Value = serde_json::from_str(&stdout).unwrap();
+    assert_eq!(
+        (&json["Outcomes"][0]["Status"], exit_code),
+        (&json!("unfinished"), Some(1))
+    );
 }
 
 #[test]
@@ -266,7 +362,7 @@ fn serf_agents_run_handler_once_and_show_ok_or_unknown() {
         query_thread.join().unwrap()
     });
     let expected = [
-        "Total: 2 nodes, 1 ok, 1 unknown",
+        "Total: 2 nodes, 1 ok, 1 unknown (n3)",
         "n2  ok           deployed",
         "n3  unknown      acknowledged by a Serf agent, which reports only successes with output",
     ];
@@ -298,6 +394,8 @@ fn misplaced_empty_or_repeated_filter_is_rejected() {
         ("query deploy -tags=role=db", "follows the name"),
         ("query deploy v2 -tag role=db", "follows the name"),
         ("query deploy -outcomes", "follows the name"),
+        ("query deploy -dry-run", "follows the name"),
+        ("query -batch=0 deploy", "invalid value for flag -batch"),
         ("event deploy -tag=role=db", "follows the name"),
         ("query -outcomes -tag=role= deploy", "is empty"),
         (

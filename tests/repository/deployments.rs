@@ -18,14 +18,20 @@ fn code_blocks(language: &str) -> String {
         .collect()
 }
 
-/// The rows, summaries and exit statuses in `text`. They are sorted, because outcomes arrive in any order.
-fn outcome_lines(text: &str) -> Vec<&str> {
+/// The rows, summaries and exit statuses in `text`. They are sorted, because outcomes arrive in any order, and their
+/// durations are removed.
+fn outcome_lines(text: &str) -> Vec<String> {
+    let duration = regex::Regex::new(r" +\d+\.\ds").unwrap();
     let is_outcome_line = |line: &&str| {
         // A line with a gossip address comes from the member list instead.
         let is_row = line.starts_with("web-") && !line.contains(":7946");
         is_row || line.starts_with("Total:") || line.starts_with("exit status")
     };
-    let mut lines: Vec<_> = text.lines().filter(is_outcome_line).collect();
+    let mut lines: Vec<_> = text
+        .lines()
+        .filter(is_outcome_line)
+        .map(|line| duration.replace(line, "").into_owned())
+        .collect();
     lines.sort_unstable();
     lines
 }

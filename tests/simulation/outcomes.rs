@@ -158,16 +158,24 @@ fn query_is_retransmitted_after_missed_broadcast() {
 }
 
 #[test]
-fn handler_interrupted_by_restart_times_out_and_is_not_rerun() {
-    let mut sim = cluster_with_handlers(8, 4);
-    let query_id = send_query(&mut sim, Replies::AcksAndOutcomes);
-    sim.run_until(SECOND, |sim| delivery_count(sim, 2, query_id) == 1);
-    sim.kill(2);
-    spawn_node(&mut sim, 2);
-    sim.join(2, 0);
-    assert_eq!(
-        collect_outcomes(&mut sim, query_id)["n2"],
-        OutcomeStatus::TimedOut
-    );
-    assert_eq!(delivery_count(&sim, 2, query_id), 0);
+fn restart_during_handler_is_reported_before_timeout_and_not_rerun() {
+    // The sender polls the restarted node if the ack has arrived, and otherwise retransmits the query.
+    for is_ack_lost in [false, true] {
+        let mut sim = cluster_with_handlers(8, 4);
+        if is_ack_lost {
+            sim.network.block_link(2, 0);
+        }
+        let (query_id, sent_at) = (send_query(&mut sim, Replies::AcksAndOutcomes), sim.now);
+        sim.run_until(SECOND, |sim| delivery_count(sim, 2, query_id) == 1);
+        sim.kill(2);
+        sim.network.heal();
+        spawn_node(&mut sim, 2);
+        sim.join(2, 0);
+        assert_eq!(
+            collect_outcomes(&mut sim, query_id)["n2"],
+            OutcomeStatus::Lost
+        );
+        assert!(sim.now < sent_at + 5 * SECOND);
+        assert_eq!(delivery_count(&sim, 2, query_id), 0);
+    }
 }

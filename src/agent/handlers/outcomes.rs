@@ -52,10 +52,9 @@ impl PendingOutcomes {
         self.queries.remove(&query_id)?.outcome
     }
 
-    /// Gives up on a query whose remaining handlers will not run. Returns the failure to report.
-    pub(super) fn discard(&mut self, query_id: QueryId) -> QueryOutcome {
+    /// Gives up on a query whose remaining handlers will not run.
+    pub(super) fn abandon(&mut self, query_id: QueryId) {
         self.queries.remove(&query_id);
-        QueryOutcome::failed("dropped from the full handler queue")
     }
 }
 

@@ -62,6 +62,7 @@ impl Fixture {
             payload: b"?".to_vec(),
             deadline: self.now + QUERY_TIMEOUT,
             sender: None,
+            requests_outcome: false,
         }));
     }
 
@@ -228,6 +229,28 @@ fn query_bypasses_slow_handler_before_deadline() {
     assert_eq!(fixture.take_started_scripts(), ["router"]);
     fixture.complete(1);
     assert_eq!(fixture.take_started_scripts(), [""; 0]);
+}
+
+#[test]
+fn queued_query_starts_after_deadline_only_without_outcome_request() {
+    for (requests_outcome, expected_starts) in [(false, 1), (true, 0)] {
+        let mut fixture = Fixture::new(&["query=deploy"]);
+        fixture.receive_query();
+        let mut started = fixture.take_commands().into_iter();
+        let Some(HandlerCommand::Start { event, .. }) = started.next() else {
+            panic!("the first query starts");
+        };
+        let Event::Query(mut query) = (*event).clone() else {
+            panic!("{event:?}");
+        };
+        query.id.ltime += 1;
+        query.requests_outcome = requests_outcome;
+        fixture.receive(Event::Query(query));
+        fixture.advance_clock(QUERY_TIMEOUT);
+        fixture.complete(0);
+        assert_eq!(fixture.take_started_scripts().len(), expected_starts);
+        assert_eq!(fixture.scheduler.stats().queued, 0);
+    }
 }
 
 #[test]

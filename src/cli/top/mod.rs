@@ -93,8 +93,7 @@ fn run_render_loop(
     wakeups: &Receiver<Wakeup>,
     should_quit: &AtomicBool,
 ) -> io::Result<()> {
-    // Any non-empty value disables colors (no-color.org).
-    let has_colors = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+    let has_colors = super::output::are_colors_allowed();
     while !should_quit.load(Ordering::Relaxed) && is_terminal_open() {
         let frame_started_at = Instant::now();
         terminal.draw(|frame| {

@@ -18,6 +18,7 @@ const FLAG_TRUNCATED: u8 = 1;
 const STATUS_OK: u8 = 0;
 const STATUS_FAILED: u8 = 1;
 const STATUS_NO_HANDLER: u8 = 2;
+const STATUS_LOST: u8 = 3;
 
 /// Which outcomes the sender of a query wants to have reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,7 +69,7 @@ impl QueryResponseMessage<'_> {
     /// Appends the message in which the node `from` reports its outcome of a query. Long output and long reasons are
     /// truncated.
     ///
-    /// The wire format has three statuses: success, failure and no handler. Any other status,
+    /// The wire format has four statuses: success, failure, no handler and lost. Any other status,
     /// which only the sender of a query can infer, is transmitted as a failure.
     pub fn encode_outcome(
         from: &str,
@@ -79,6 +80,7 @@ impl QueryResponseMessage<'_> {
         let status_byte = match outcome.status {
             OutcomeStatus::Ok => STATUS_OK,
             OutcomeStatus::NoHandler => STATUS_NO_HANDLER,
+            OutcomeStatus::Lost => STATUS_LOST,
             _ => STATUS_FAILED,
         };
         let output_len = outcome.output.len();
@@ -113,6 +115,7 @@ impl QueryResponseMessage<'_> {
         let status = match status_byte {
             STATUS_OK => OutcomeStatus::Ok,
             STATUS_NO_HANDLER => OutcomeStatus::NoHandler,
+            STATUS_LOST => OutcomeStatus::Lost,
             _ => OutcomeStatus::Failed,
         };
         let reason = self.extensions.get(ExtensionType::OutcomeReason);

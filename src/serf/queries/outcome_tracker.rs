@@ -2,13 +2,15 @@
 //!
 //! This is the client half of an at-most-once RPC (Birrell and Nelson, "Implementing Remote Procedure Calls", 1984).
 //! The query is broadcast as usual. In periodic *rounds*, the tracker then retransmits the query to each node that
-//! has not acknowledged it, and polls each node that has, until the node reports an outcome, is declared failed, or
-//! the deadline passes. The receiver discards duplicates and repeats its cached reply; see
-//! [`incoming`](super::incoming).
+//! has not acknowledged it, and polls each node that has, until the node reports an outcome or the deadline passes.
+//! The receiver discards duplicates and repeats its cached reply; see [`incoming`](super::incoming).
+//!
+//! A target's member status matters only until the target acknowledges the query. From then on its handler is running,
+//! and a deployment may well make the node unreachable for a while.
 //!
 //! A poll is a `_serf_ping` with the query's ID. It carries neither the name nor the payload of the query, so it
 //! cannot run the handler again on a node that has restarted and lost its record of the query. Deployments often
-//! cause such restarts.
+//! cause such restarts. That node replies that the outcome is *lost*.
 //!
 //! Invariant: every target gets exactly one [`Output::QueryOutcome`], unless the tracker is dropped before the query
 //! completes.
@@ -17,10 +19,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use super::QueryProgress;
-use crate::cluster::{Output, QueryFilter};
-use crate::model::{
-    ClusterError, MemberStatus, NodeName, OutcomeStatus, QueryId, QueryOutcome, QueryRequest,
-};
+use crate::cluster::Output;
+use crate::model::{MemberStatus, NodeName, OutcomeStatus, QueryId, QueryOutcome, QueryRequest};
 use crate::serf::context::{SerfContext, SerfTimer};
 use crate::serf::member_list::MemberList;
 use crate::serf::message::{FLAG_ACK, FLAG_NO_BROADCAST, QueryMessage, QueryResponseMessage};
@@ -47,33 +47,6 @@ enum TargetState {
     AckedBySerfAgent,
     /// The outcome has been emitted.
     Completed,
-}
-
-/// Returns the nodes that `request` targets, sorted by name.
-///
-/// Failed members are included, because a rollout that skips them is incomplete. Nodes that have left or are unknown
-/// are included only if the request lists them by name.
-pub(super) fn select_targets(
-    request: &QueryRequest,
-    members: &MemberList,
-) -> Result<Vec<NodeName>, ClusterError> {
-    let mut filter = QueryFilter::new(request)?;
-    let has_node_filter = !request.filter_nodes.is_empty();
-    let mut targets = Vec::new();
-    for member in members.iter() {
-        if (has_node_filter || member.status != MemberStatus::Left) && filter.matches(member)? {
-            targets.push(member.name.clone());
-        }
-    }
-    let non_members = request.filter_nodes.iter();
-    let non_members = non_members.filter(|name| members.get(name).is_none());
-    targets.extend(non_members.map(|name| NodeName::from(&**name)));
-    targets.sort();
-    targets.dedup();
-    if targets.is_empty() {
-        return Err(ClusterError::NoMatchingMember);
-    }
-    Ok(targets)
 }
 
 /// Tracks the outcomes of one query that this node sent, and retransmits the query until every target has one.
@@ -118,13 +91,15 @@ impl OutcomeTracker {
         };
         for name in targets {
             tracker.add_target(name.clone());
-            let reason = match members.get(&name) {
-                Some(member) => down_reason(member.status),
-                None => Some("not a member of the cluster"),
+            let (status, reason) = match members.get(&name).map(|member| member.status) {
+                None => (OutcomeStatus::Down, "not a member of the cluster"),
+                Some(MemberStatus::Failed) => (OutcomeStatus::Down, "the member failed"),
+                Some(MemberStatus::Left) => {
+                    (OutcomeStatus::Left, "the member has left the cluster")
+                }
+                Some(_) => continue,
             };
-            if let Some(reason) = reason {
-                tracker.complete_target(cx, &name, QueryOutcome::new(OutcomeStatus::Down, reason));
-            }
+            tracker.complete_target(cx, &name, QueryOutcome::new(status, reason));
         }
         tracker
     }
@@ -144,6 +119,15 @@ impl OutcomeTracker {
     /// number of distinct senders.
     pub(super) fn handle_reply(&mut self, cx: &mut SerfContext, reply: &QueryResponseMessage<'_>) {
         let name = &*reply.from;
+        let outcome = reply.outcome();
+        // Any node that has taken over a target's address sends this reply, so it adds no target.
+        if outcome
+            .as_ref()
+            .is_some_and(|outcome| outcome.status == OutcomeStatus::Lost)
+        {
+            let reason = "the agent has restarted or evicted the query; the handler may have run";
+            return self.complete_target(cx, name, QueryOutcome::new(OutcomeStatus::Lost, reason));
+        }
         // Track a responder that was not a target, because this node's member list can be stale. That node runs the
         // handler regardless, so its outcome matters.
         if !self.targets.contains_key(name) {
@@ -151,7 +135,7 @@ impl OutcomeTracker {
         }
         // serfling nodes include the extension field in every reply to a query that requests outcomes.
         let is_serf_agent = !reply.extensions.is_present();
-        if let Some(outcome) = reply.outcome() {
+        if let Some(outcome) = outcome {
             self.complete_target(cx, name, outcome);
         } else if is_serf_agent && reply.flags & FLAG_ACK == 0 {
             // A Serf agent responds only after a handler has succeeded.
@@ -165,7 +149,7 @@ impl OutcomeTracker {
         }
     }
 
-    /// Contacts the next pending targets, completes those that have gone down, and schedules the next round.
+    /// Contacts the next pending targets, completes those that went down without a reply, and schedules the next round.
     pub(super) fn run_round(&mut self, cx: &mut SerfContext, members: &MemberList) {
         let age = cx.now.saturating_duration_since(self.started_at);
         self.round_timer = schedule_round(cx, self.query_id, age);
@@ -184,7 +168,9 @@ impl OutcomeTracker {
             };
             round_quota -= 1;
             let member = members.get(&name);
-            if let Some(reason) = member.and_then(|member| down_reason(member.status)) {
+            if self.targets.get(&name) == Some(&TargetState::NoReply)
+                && let Some(reason) = member.and_then(|member| down_reason(member.status))
+            {
                 let reason = format!("{reason} during the query; the handler may have run");
                 self.complete_target(cx, &name, QueryOutcome::new(OutcomeStatus::Down, reason));
                 continue;

@@ -137,6 +137,40 @@ fn query_completes_once_all_targets_and_unexpected_responders_have_outcomes() {
 }
 
 #[test]
+fn target_that_acked_is_awaited_although_it_fails() {
+    let mut fixture = fixture_with_peers(2);
+    let id = send_deploy_query(&mut fixture, &["n2"]).unwrap();
+    receive_serfling_ack(&mut fixture, "n2", id);
+    fixture.receive_dead("n2");
+    fixture.advance(RETRANSMIT_INTERVAL + RETRANSMIT_INTERVAL / 2);
+    assert_eq!(
+        drain_retransmissions_and_polls(&mut fixture),
+        [(addr(2), "_serf_ping".into())]
+    );
+    // `n3` has taken over the address, and does not know the query.
+    receive_outcome(
+        &mut fixture,
+        "n3",
+        id,
+        &QueryOutcome::new(OutcomeStatus::Lost, ""),
+    );
+    receive_outcome(&mut fixture, "n2", id, &QueryOutcome::ok());
+    assert_eq!(drain_outcomes(&mut fixture), ["n2 ok", "done"]);
+}
+
+#[test]
+fn member_that_left_gets_an_outcome() {
+    let mut fixture = fixture_with_peers(2);
+    fixture.receive_dead("n2");
+    fixture.start(Operation::ForceLeave {
+        node: "n2".to_owned(),
+        prune: false,
+    });
+    send_deploy_query(&mut fixture, &[]).unwrap();
+    assert_eq!(drain_outcomes(&mut fixture), ["n2 left"]);
+}
+
+#[test]
 fn abandoned_query_is_not_retransmitted() {
     let mut fixture = fixture_with_peers(1);
     let id = send_deploy_query(&mut fixture, &["n2"]).unwrap();
