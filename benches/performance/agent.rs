@@ -196,6 +196,7 @@ fn write_chart(servers: [(&str, &ServerProcess); 3]) {
         throughput_label: "requests per second".to_owned(),
         latency_label: "p99 latency".to_owned(),
         series: series.into(),
+        ..LatencyChart::default()
     };
     page::write_chart("performance-agent.svg", &chart);
 }

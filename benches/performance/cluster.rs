@@ -231,6 +231,7 @@ fn write_results(node_count: usize, systems: &[(&str, Vec<StepReport>)]) {
         throughput_label: "accepted events per second".to_owned(),
         latency_label: "p99 end-to-end latency".to_owned(),
         series: series.collect(),
+        ..LatencyChart::default()
     };
     page::write_chart(&format!("performance-{block_name}.svg"), &chart);
 }

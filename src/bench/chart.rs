@@ -4,6 +4,7 @@
 //! KiB of resident memory on hosts that never draw a chart.
 
 use std::fmt;
+use std::time::Duration;
 
 const CHART_WIDTH: f64 = 860.0;
 const CHART_HEIGHT: f64 = 440.0;
@@ -27,8 +28,42 @@ pub struct Series {
     pub points: Vec<(f64, f64)>,
 }
 
-/// A chart of latency against throughput. `Display` writes it as an SVG document.
+/// What a [`Marker`] points out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MarkerKind {
+    /// The highest sustained rate, drawn as a square.
+    Result,
+    /// A run in which messages were lost, drawn as a cross.
+    Loss,
+}
+
+/// A labeled symbol on a point of a series.
 #[derive(Debug, Clone)]
+pub struct Marker {
+    /// Selects the symbol.
+    pub kind: MarkerKind,
+    /// Throughput per second and latency in microseconds.
+    pub point: (f64, f64),
+    /// The text next to the symbol.
+    pub label: String,
+}
+
+impl MarkerKind {
+    /// Draws the symbol, centered on a pixel position.
+    fn draw(self, f: &mut fmt::Formatter<'_>, x: f64, y: f64) -> fmt::Result {
+        let (shape, color) = match self {
+            Self::Result => ("h12v12h-12z", "black"),
+            Self::Loss => ("l12 12m0 -12l-12 12", "red"),
+        };
+        writeln!(
+            f,
+            r#"<path d="M{x:.1} {y:.1}m-6 -6{shape}" fill="none" stroke="{color}" stroke-width="2"/>"#
+        )
+    }
+}
+
+/// A chart of latency against throughput. `Display` writes it as an SVG document.
+#[derive(Debug, Clone, Default)]
 pub struct LatencyChart {
     /// The heading above the plot area.
     pub title: String,
@@ -38,6 +73,10 @@ pub struct LatencyChart {
     pub latency_label: String,
     /// The curves, in the order in which the legend lists them.
     pub series: Vec<Series>,
+    /// The bound on the 99th percentile latency, which is drawn as a dashed line.
+    pub bound_micros: Option<f64>,
+    /// The points to highlight.
+    pub markers: Vec<Marker>,
 }
 
 /// A logarithmic axis that spans whole decades.
@@ -84,10 +123,13 @@ impl LogAxis {
 impl Series {
     /// Returns the points that logarithmic axes can show: those with positive, finite coordinates.
     fn drawable_points(&self) -> impl Iterator<Item = (f64, f64)> + Clone {
-        let is_drawable = |value: f64| value > 0.0 && value.is_finite();
         let points = self.points.iter().copied();
-        points.filter(move |(x, y)| is_drawable(*x) && is_drawable(*y))
+        points.filter(|(x, y)| is_drawable(*x) && is_drawable(*y))
     }
+}
+
+fn is_drawable(value: f64) -> bool {
+    value > 0.0 && value.is_finite()
 }
 
 /// Formats `tick` in the largest unit in which it is at least 1. Each unit is 1,000 times the previous one.
@@ -120,7 +162,8 @@ impl fmt::Display for LatencyChart {
         const CENTERED: &str = r#"text-anchor="middle""#;
         let points = self.series.iter().flat_map(Series::drawable_points);
         let x_axis = LogAxis::covering(points.clone().map(|(x, _)| x), PLOT_LEFT, PLOT_RIGHT);
-        let y_axis = LogAxis::covering(points.map(|(_, y)| y), PLOT_BOTTOM, PLOT_TOP);
+        let bound = self.bound_micros.filter(|bound| is_drawable(*bound));
+        let y_axis = LogAxis::covering(points.map(|(_, y)| y).chain(bound), PLOT_BOTTOM, PLOT_TOP);
         writeln!(
             f,
             r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {CHART_WIDTH} {CHART_HEIGHT}" width="{CHART_WIDTH}" font-family="sans-serif" font-size="13">"#
@@ -170,7 +213,7 @@ impl fmt::Display for LatencyChart {
             .zip(SERIES_COLORS.iter().cycle())
             .zip(0..)
         {
-            let legend_y = PLOT_TOP + 8.0 + 22.0 * f64::from(legend_row);
+            let legend_y = legend_row_y(legend_row);
             let mut polyline_points = String::new();
             for (x, y) in series.drawable_points() {
                 let (x, y) = (x_axis.to_pixel(x), y_axis.to_pixel(y));
@@ -193,7 +236,58 @@ impl fmt::Display for LatencyChart {
             )?;
             write_text(f, PLOT_RIGHT + 42.0, legend_y + 4.0, "", &series.name)?;
         }
+        if let Some(bound) = bound {
+            let y = y_axis.to_pixel(bound);
+            writeln!(
+                f,
+                r#"<path d="M{PLOT_LEFT} {y:.1}H{PLOT_RIGHT}" stroke="black" stroke-dasharray="6 4"/>"#
+            )?;
+            let label = format!(
+                "p99 bound: {:?}",
+                Duration::from_nanos((bound * 1e3).round() as u64)
+            );
+            write_text(f, PLOT_LEFT + 6.0, y - 6.0, "", &label)?;
+        }
+        self.write_markers(f, &x_axis, &y_axis)?;
         writeln!(f, "</svg>")
+    }
+}
+
+fn legend_row_y(row: usize) -> f64 {
+    PLOT_TOP + 8.0 + 22.0 * row as f64
+}
+
+impl LatencyChart {
+    /// Draws the markers, and adds a row to the legend for each kind that occurs.
+    fn write_markers(
+        &self,
+        f: &mut fmt::Formatter<'_>,
+        x_axis: &LogAxis,
+        y_axis: &LogAxis,
+    ) -> fmt::Result {
+        for Marker {
+            kind,
+            point: (x, y),
+            label,
+        } in &self.markers
+        {
+            if is_drawable(*x) && is_drawable(*y) {
+                let (x, y) = (x_axis.to_pixel(*x), y_axis.to_pixel(*y));
+                kind.draw(f, x, y)?;
+                write_text(f, x - 10.0, y - 8.0, r#"text-anchor="end""#, label)?;
+            }
+        }
+        let legend = [
+            (MarkerKind::Result, "highest sustained rate"),
+            (MarkerKind::Loss, "losses"),
+        ];
+        let occurs = |kind| self.markers.iter().any(|marker| marker.kind == kind);
+        let legend = legend.into_iter().filter(|(kind, _)| occurs(*kind));
+        for ((kind, name), row) in legend.zip(self.series.len()..) {
+            kind.draw(f, PLOT_RIGHT + 26.0, legend_row_y(row))?;
+            write_text(f, PLOT_RIGHT + 42.0, legend_row_y(row) + 4.0, "", name)?;
+        }
+        Ok(())
     }
 }
 
@@ -205,17 +299,31 @@ mod tests {
     fn svg_has_logarithmic_points_tick_labels_and_escaped_title() {
         let chart = LatencyChart {
             title: "p99 < 1 ms".to_owned(),
-            throughput_label: String::new(),
-            latency_label: String::new(),
             series: vec![Series {
                 name: "agent".to_owned(),
                 points: vec![(100.0, 100.0), (0.0, 5.0), (1e3, 1e3), (1e4, 1e4)],
             }],
+            bound_micros: Some(1e3),
+            markers: vec![Marker {
+                kind: MarkerKind::Loss,
+                point: (1e4, 1e4),
+                label: "7 lost".to_owned(),
+            }],
+            ..LatencyChart::default()
         };
         let svg = chart.to_string();
         // The point at zero is omitted. The others fall on the corners and the center of the plot area.
         assert!(svg.contains(r#"points="76.0,384.0 358.0,216.0 640.0,48.0""#));
-        for label in [">100<", ">10k<", ">100 µs<", ">10 ms<", "p99 &lt; 1 ms"] {
+        assert!(svg.contains("M76 216.0H640\" stroke=\"black") && svg.contains("M640.0 48.0m-6"));
+        for label in [
+            ">p99 bound: 1ms<",
+            ">7 lost<",
+            ">100<",
+            ">10k<",
+            ">100 µs<",
+            ">10 ms<",
+            "p99 &lt; 1 ms",
+        ] {
             assert!(svg.contains(label), "{label}: {svg}");
         }
     }

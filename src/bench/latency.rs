@@ -18,6 +18,7 @@ pub struct LatencySummary {
     pub mean: f64,
     pub p50: f64,
     pub p90: f64,
+    pub p95: f64,
     pub p99: f64,
     pub p99_9: f64,
     pub p99_99: f64,
@@ -102,6 +103,7 @@ impl LatencyHistogram {
             mean: self.sum_nanos as f64 / self.count as f64 / 1e3,
             p50: quantile_micros(0.5),
             p90: quantile_micros(0.9),
+            p95: quantile_micros(0.95),
             p99: quantile_micros(0.99),
             p99_9: quantile_micros(0.999),
             p99_99: quantile_micros(0.9999),
@@ -146,6 +148,7 @@ mod tests {
         for (actual, expected) in [
             (summary.min, 1.0),
             (summary.p50, 501.0),
+            (summary.p95, 951.0),
             (summary.p99, 991.0),
             (summary.max, (1_u64 << LATENCY_RANGE_BITS) as f64 / 1e3),
         ] {

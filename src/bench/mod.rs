@@ -22,6 +22,7 @@
 mod chart;
 mod connection;
 mod latency;
+mod limits;
 mod messages;
 mod plan;
 mod report;
@@ -31,7 +32,7 @@ mod sequence;
 mod sweep;
 mod worker;
 
-pub use chart::{LatencyChart, Series};
+pub use chart::{LatencyChart, Marker, MarkerKind, Series};
 pub use latency::{DistributionPoint, LatencyHistogram, LatencySummary};
 pub use messages::RequestTemplate;
 pub use plan::{BenchPlan, MemberFilter, PlanError, Workload};

@@ -12,7 +12,7 @@ use std::time::Duration;
 use serde::{Serialize, Serializer};
 
 use super::latency::{LatencyHistogram, LatencySummary};
-use super::plan::BenchPlan;
+use super::plan::{BenchPlan, Workload};
 
 /// An open-loop run has reached its rate if the agent completes at least this fraction of the offered requests per
 /// second.
@@ -305,6 +305,13 @@ impl SampleRecorder {
 /// A condition that may distort the results of a run.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum RunWarning {
+    /// The agent slowed down its clients, because it had reached one of its rate limits.
+    Throttled {
+        /// Describes the limit, with the name of its option if there is one.
+        limit: &'static str,
+        /// How often the limit was reached.
+        count: u64,
+    },
     /// The agent completed fewer requests than were scheduled.
     RateNotReached {
         /// The planned requests per second.
@@ -321,13 +328,16 @@ pub enum RunWarning {
 impl fmt::Display for RunWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
+            Self::Throttled { limit, count } => {
+                write!(f, "the agent reached {limit} ({count} times)")
+            }
             Self::RateNotReached {
                 requested,
                 achieved,
             } => write!(
                 f,
                 "the requested rate was not reached: {achieved:.0} of {requested} requests per second. \
-                 The agent is overloaded, or -clients and -depth allow too few requests in flight"
+                 The agent is throttled or overloaded, or -clients and -depth allow too few requests in flight"
             ),
             Self::GeneratorSaturated(fraction) => write!(
                 f,
@@ -435,19 +445,52 @@ impl BenchReport {
     /// Whether the agents sustained the load: at the planned rate, without errors, losses or duplicates, and with a
     /// 99th percentile latency within the bound.
     pub fn is_sustained(&self, p99_bound: Duration) -> bool {
+        self.shortfalls(p99_bound).is_empty()
+    }
+
+    /// Describes each condition of [`is_sustained`](Self::is_sustained) that the run does not meet.
+    pub fn shortfalls(&self, p99_bound: Duration) -> Vec<&'static str> {
         let counters = &self.counters;
-        let failure_count =
-            counters.errors + counters.timed_out + counters.lost + counters.duplicates;
-        let is_complete =
-            self.abort_reason.is_none() && failure_count == 0 && self.has_reached_rate();
-        is_complete && self.overall.response.p99 <= p99_bound.as_secs_f64() * 1e6
+        let conditions = [
+            (self.abort_reason.is_some(), "the run ended early"),
+            (counters.errors > 0, "requests were rejected"),
+            (counters.timed_out > 0, "requests were not answered"),
+            (counters.lost > 0, "messages were lost"),
+            (counters.duplicates > 0, "messages were duplicated"),
+            (!self.has_reached_rate(), "the rate was not reached"),
+            (
+                self.overall.response.p99 > p99_bound.as_secs_f64() * 1e6,
+                "p99 exceeded the bound",
+            ),
+        ];
+        let unmet = conditions.into_iter().filter(|(is_unmet, _)| *is_unmet);
+        unmet.map(|(_, text)| text).collect()
+    }
+
+    /// Whether the run could observe the metric with this name. Otherwise the metric is zero whatever happened, as
+    /// `lost` is for events without a subscriber.
+    pub fn has_measured(&self, metric: &str) -> bool {
+        let plan = &self.plan;
+        let sends_events =
+            plan.has_workload(Workload::Event) || plan.has_workload(Workload::FanOut);
+        let tracks_events = plan.subscribers_per_agent > 0;
+        // In a mix, a count that ignores the events would cover only a part of the load.
+        let tracks_messages = tracks_events || !sends_events && plan.has_workload(Workload::Query);
+        match metric {
+            "lost" if plan.has_workload(Workload::Idle) => true,
+            _ if self.overall.completed == 0 => false,
+            "lost" => tracks_messages || !sends_events && plan.idle_count > 0,
+            "duplicates" => tracks_messages,
+            "reordered" | "delivered" | "delivered_per_second" => tracks_events,
+            _ if metric.starts_with("response.") => self.latencies.count() > 0,
+            _ => true,
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bench::Workload;
     use crate::client::ClientOptions;
 
     const SECOND_NANOS: u64 = 1_000_000_000;

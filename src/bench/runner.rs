@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use super::BenchError;
 use super::connection::{AgentConnection, ConnectionRole};
+use super::limits::ThrottleCounts;
 use super::messages::BENCH_NAME;
 use super::plan::{BenchPlan, Workload};
 use super::report::{BenchReport, PeriodStats, SampleRecorder, Samples};
@@ -56,6 +57,7 @@ pub fn run(
     };
     // Best effort: if the limit cannot be raised, opening too many connections fails with a clear error.
     let _ = raise_descriptor_limit();
+    let throttle_counts = ThrottleCounts::read(&context.plan);
     let setup_started_at = Instant::now();
     let mut coordinator = Coordinator {
         context: &context,
@@ -79,6 +81,11 @@ pub fn run(
             Some(error) => Err(error.into()),
             None => Ok(report),
         };
+    }
+    if let Some(before) = throttle_counts
+        && let Some(after) = ThrottleCounts::read(&context.plan)
+    {
+        report.warnings.splice(..0, after.warnings_since(before));
     }
     report.abort_reason = connection_error.map(|error| error.to_string());
     Ok(report)

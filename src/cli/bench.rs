@@ -63,10 +63,14 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let thresholds = thresholds.iter().map(|threshold| threshold.parse());
     let thresholds = thresholds.collect::<Result<_, _>>();
     let agent = client_options(arguments)?;
-    let mut agents = agents_from_flag(arguments, "compare", &agent)?;
-    agents.insert(0, agent);
-    let plans = agents.iter().map(|agent| build_plan(arguments, agent));
-    let plans = plans.collect::<Result<Vec<_>, _>>()?;
+    let mut plans = vec![build_plan(arguments, &agent, ["send", "listen"])?];
+    for baseline in agents_from_flag(arguments, "compare", &agent)? {
+        plans.push(build_plan(
+            arguments,
+            &baseline,
+            ["compare-send", "compare-listen"],
+        )?);
+    }
     let runner = BenchRunner {
         format,
         thresholds: thresholds.map_err(invalid_flag_value_error("threshold"))?,
@@ -89,25 +93,31 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     outcome
 }
 
-/// Rejects flags that cannot be combined, and `-plot` without `-sweep`.
+/// Rejects flags that cannot be combined, and flags that lack their counterpart.
 fn check_flag_conflicts(arguments: &Arguments) -> Result {
     let is_set = |name| arguments.value(name).is_some();
-    if is_set("plot") && !is_set("sweep") {
-        return usage_error(BenchUsageError::PlotWithoutSweep);
-    }
-    for (flag, conflicts) in [
-        (
-            "sweep",
-            &["requests", "repeat", "interval", "histogram"][..],
-        ),
-        ("compare", &["send", "listen"]),
+    // Both sides of a comparison must get the same kind of load.
+    let is_comparison = is_set("compare");
+    for (flag, required_flag, applies) in [
+        ("plot", "sweep", true),
+        ("compare-listen", "compare", true),
+        ("compare-listen", "listen", true),
+        ("compare-send", "compare", true),
+        ("compare-send", "send", true),
+        ("listen", "compare-listen", is_comparison),
+        ("send", "compare-send", is_comparison),
     ] {
-        if let Some(conflicting_flag) = conflicts
-            .iter()
-            .find(|conflicting_flag| is_set(flag) && is_set(conflicting_flag))
-        {
-            return usage_error(BenchUsageError::ConflictingFlags {
+        if applies && is_set(flag) && !is_set(required_flag) {
+            return usage_error(BenchUsageError::MissingFlag {
                 flag,
+                required_flag,
+            });
+        }
+    }
+    for conflicting_flag in ["requests", "repeat", "interval", "histogram"] {
+        if is_set("sweep") && is_set(conflicting_flag) {
+            return usage_error(BenchUsageError::ConflictingFlags {
+                flag: "sweep",
                 conflicting_flag,
             });
         }
@@ -159,6 +169,7 @@ fn run_rounds(runner: &BenchRunner, arguments: &Arguments, plans: &[BenchPlan]) 
         print_error(&format!("Threshold not met: {violation}"));
     }
     runs.iter().try_for_each(check_all_requests_succeeded)?;
+    runner.check_complete_if_gated(!runs.is_empty() && !runner.is_interrupted())?;
     match violations.is_empty() {
         true => Ok(()),
         false => Err(CliError::ExitCode(THRESHOLD_EXIT_CODE)),
@@ -194,6 +205,14 @@ fn check_not_aborted(run: &BenchReport) -> Result {
 impl BenchRunner {
     fn is_interrupted(&self) -> bool {
         self.interrupted.load(Ordering::Relaxed)
+    }
+
+    /// Fails if there are thresholds and the benchmark is not complete. A part of a run says nothing about the rest.
+    fn check_complete_if_gated(&self, is_complete: bool) -> Result {
+        if is_complete || self.thresholds.is_empty() {
+            return Ok(());
+        }
+        fail(BenchFailure::Incomplete)
     }
 
     /// Runs each plan for the `-warmup` duration, if that flag is set, and discards the results.
@@ -303,12 +322,16 @@ fn agents_from_flag(
     agent_addresses.map(options_for_address).collect()
 }
 
-/// Builds the load test plan for `agent`. `-listen` and `-sweep` change some defaults, and explicit flags override
-/// them.
-fn build_plan(arguments: &Arguments, agent: &ClientOptions) -> Result<BenchPlan> {
+/// Builds the load test plan for `agent`, whose cluster the two given flags describe. Listeners and `-sweep` change
+/// some defaults, and explicit flags override them.
+fn build_plan(
+    arguments: &Arguments,
+    agent: &ClientOptions,
+    [send_flag, listen_flag]: [&str; 2],
+) -> Result<BenchPlan> {
     let mut plan = BenchPlan::new(agent.clone(), Workload::Members);
-    plan.senders = agents_from_flag(arguments, "send", agent)?;
-    plan.listeners = agents_from_flag(arguments, "listen", agent)?;
+    plan.senders = agents_from_flag(arguments, send_flag, agent)?;
+    plan.listeners = agents_from_flag(arguments, listen_flag, agent)?;
     if !plan.listeners.is_empty() {
         // Measure event delivery: send only events, with one client for the main agent and one for each sender.
         plan.mix = vec![(Workload::Event, 1)];

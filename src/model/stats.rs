@@ -133,6 +133,7 @@ stats_struct! {
     streams_refused: Counter, "Inbound TCP connections rejected at the connection limit.";
     streams_shed: Counter, "TCP connections closed to stay within the memory budget.";
     suspect: Counter, "Suspect messages accepted.";
+    throttled_by_broadcast_rate: Counter, "Times that sending events and queries paused at broadcast_rate.";
     unverified_evicted: Counter, "Unverified members evicted at the unverified_nodes_max limit.";
 }
 
@@ -159,6 +160,9 @@ stats_struct! {
     stream_bytes_held: Gauge = "stream_held_bytes", "Bytes buffered for partially received TCP messages.";
     stream_bytes_written: Gauge = "stream_unsent_bytes", "Bytes queued for sending over TCP.";
     suspects: Gauge, "Members currently suspected of having failed.";
+    throttled_by_event_history: Counter, "Times that accepting events paused at half of event_history_bytes per second.";
+    throttled_by_query_responses: Counter, "Times that accepting queries paused because their responses would exceed broadcast_rate.";
+    throttled_by_serf_agents: Counter, "Times that accepting events or queries paused at the rate that Serf agents can follow.";
     tombstones: Gauge, "Tombstones that prevent pruned nodes from reappearing.";
     unverified_nodes: Gauge, "Members reported by other nodes that this node has not reached yet.";
 }

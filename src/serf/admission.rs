@@ -49,6 +49,21 @@ pub(super) struct AdmissionControl {
     serf_agent_event_bucket: TokenBucket,
     /// Counts queries while a member may be a Serf agent.
     serf_agent_query_bucket: TokenBucket,
+    pub(super) throttle_counts: ThrottleCounts,
+}
+
+/// How often each limit has been reached, so that a load test can tell which one ended it.
+#[derive(Debug, Default)]
+pub(super) struct ThrottleCounts {
+    pub(super) event_history: u64,
+    pub(super) query_responses: u64,
+    pub(super) serf_agents: u64,
+}
+
+/// Deducts `cost` from a bucket, and increments `throttle_count` if the next message has to wait.
+fn charge(now: Instant, bucket: &mut TokenBucket, cost: usize, throttle_count: &mut u64) {
+    bucket.spend(now, cost);
+    *throttle_count += u64::from(!bucket.is_ready(now));
 }
 
 impl AdmissionControl {
@@ -73,6 +88,7 @@ impl AdmissionControl {
                 SERF_AGENT_MESSAGES_PER_SECOND,
                 SERF_AGENT_BURST_DURATION,
             ),
+            throttle_counts: ThrottleCounts::default(),
         }
     }
 
@@ -84,10 +100,12 @@ impl AdmissionControl {
     /// Deducts the cost of an accepted event, which occupies `stored_bytes` in the event history.
     pub(super) fn charge_event(&mut self, cx: &SerfContext, stored_bytes: usize) {
         if cx.gossip.live_count() > 1 {
-            self.event_bytes_bucket.spend(cx.now, stored_bytes);
+            let count = &mut self.throttle_counts.event_history;
+            charge(cx.now, &mut self.event_bytes_bucket, stored_bytes, count);
         }
         if cx.gossip.may_have_serf_agents() {
-            self.serf_agent_event_bucket.spend(cx.now, 1);
+            let count = &mut self.throttle_counts.serf_agents;
+            charge(cx.now, &mut self.serf_agent_event_bucket, 1, count);
         }
     }
 
@@ -113,9 +131,11 @@ impl AdmissionControl {
         let reply_count =
             responder_count * copies_per_reply * (1 + usize::from(request.request_ack));
         let reply_bytes = reply_count.saturating_mul(RESPONSE_BYTES_ESTIMATE);
-        self.response_bytes_bucket.spend(cx.now, reply_bytes);
+        let count = &mut self.throttle_counts.query_responses;
+        charge(cx.now, &mut self.response_bytes_bucket, reply_bytes, count);
         if cx.gossip.may_have_serf_agents() {
-            self.serf_agent_query_bucket.spend(cx.now, 1);
+            let count = &mut self.throttle_counts.serf_agents;
+            charge(cx.now, &mut self.serf_agent_query_bucket, 1, count);
         }
     }
 

@@ -221,6 +221,9 @@ impl Serf {
             stream_bytes_held: gossip.buffered_bytes() as u64,
             stream_bytes_written: gossip.unsent_bytes() as u64,
             suspects: gossip.suspects().count() as u64,
+            throttled_by_event_history: self.admission.throttle_counts.event_history,
+            throttled_by_query_responses: self.admission.throttle_counts.query_responses,
+            throttled_by_serf_agents: self.admission.throttle_counts.serf_agents,
             tombstones: self.members.list.tombstone_count() as u64,
             unverified_nodes: gossip.unverified_count() as u64,
         }

@@ -453,7 +453,7 @@ fn text_report_has_expected_lines() {
         "16 clients with 1 in flight, 2000/s",
         "µs from when due (response) and from when sent (service)",
         "\nanswered               100\n",
-        "\nlost                   0\n",
+        "\nresponse.p95           ",
         "\nresponse.p99           ",
     ] {
         assert!(report.contains(expected), "{expected:?} in:\n{report}");
@@ -556,12 +556,12 @@ fn comparison_histogram_covers_main_agent() {
 }
 
 /// Starts a one-minute benchmark, and returns once it has printed its first interval.
-fn start_long_run(agent: &Agent, workload: &str) -> std::process::Child {
+fn start_long_run(agent: &Agent, arguments: &[&str]) -> std::process::Child {
     let mut command = Command::new(env!("CARGO_BIN_EXE_serfling"));
     command.args(["bench", "-duration=60s", "-interval=50ms"]);
     command.arg(format!("-rpc-addr={}", rpc_address(agent)));
     let command = command
-        .arg(workload)
+        .args(arguments)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     let mut child = command.spawn().expect("failed to start the benchmark");
@@ -575,7 +575,7 @@ fn start_long_run(agent: &Agent, workload: &str) -> std::process::Child {
 fn interrupted_run_prints_report_and_deletes_tag() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     let fetch_tags = || agent.connect().members().unwrap()[0].tags.clone();
-    let bench = start_long_run(&agent, "tags");
+    let bench = start_long_run(&agent, &["tags"]);
     wait_for("the tag is set", || !fetch_tags().is_empty());
     // Signal twice, as `timeout(1)` does by signaling both the command and its process group.
     for _ in 0..2 {
@@ -593,9 +593,69 @@ fn interrupted_run_prints_report_and_deletes_tag() {
 }
 
 #[test]
+fn threshold_fails_on_partial_or_missing_measurement() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let bench = start_long_run(&agent, &["-rate=100", "-threshold=p95<1h", "stats"]);
+    signal(bench.id(), Signal::TERM);
+    assert_eq!(bench.wait_with_output().unwrap().status.code(), Some(1));
+
+    for (arguments, expected_code) in [
+        ("-threshold=lost==0 fan-out", 0),
+        ("-threshold=lost==0 query", 0),
+        ("-threshold=lost==0 event", 99),
+        ("-threshold=lost==0 query,event", 99),
+        ("-threshold=lost==0 -subscribers=0 fan-out", 99),
+        ("-threshold=duplicates==0 stats", 99),
+        ("-threshold=errors==0 -requests=0 stats", 99),
+        ("-threshold=errors==0 -repeat=0 stats", 1),
+    ] {
+        let arguments = format!("-requests=4 -clients=1 -query-timeout=1m {arguments}");
+        let output = run_bench(&rpc_address(&agent), &Vec::from_iter(arguments.split(' ')));
+        assert_eq!(
+            output.status.code(),
+            Some(expected_code),
+            "{arguments}: {output:?}"
+        );
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn sweep_of_two_clusters_names_their_limit_and_plots_both() {
+    let dir = tempfile::tempdir().unwrap();
+    let (config_path, plot_path) = (dir.path().join("config.json"), dir.path().join("plot.svg"));
+    std::fs::write(&config_path, r#"{"broadcast_rate": 4096}"#).unwrap();
+    let config_flag = format!("-config-file={}", config_path.display());
+    let senders = [(); 2].map(|()| Agent::start(AgentKind::Serfling, &[&config_flag]));
+    let listeners =
+        (senders.each_ref()).map(|sender| Agent::join(AgentKind::Serfling, sender, "n2"));
+    // At 400 bytes each, only ten events fit into a second, so the first step fails and ends the search.
+    let output = run_bench(
+        &rpc_address(&senders[0]),
+        &[
+            "-sweep=100ms",
+            "-rate=19",
+            "-payload=400",
+            "-duration=1s",
+            "-timeout=1m",
+            &format!("-listen={}", rpc_address(&listeners[0])),
+            &format!("-compare={}", rpc_address(&senders[1])),
+            &format!("-compare-listen={}", rpc_address(&listeners[1])),
+            &format!("-plot={}", plot_path.display()),
+        ],
+    );
+    let report = String::from_utf8_lossy(&output.stdout);
+    let limit = "At 19/s: the agent reached broadcast_rate (";
+    assert_eq!(report.matches(limit).count(), 2, "{output:?}");
+    assert!(output.stderr.is_empty(), "{output:?}");
+    let svg = std::fs::read_to_string(plot_path).unwrap();
+    assert_eq!(svg.matches("<polyline").count(), 4, "{svg}");
+}
+
+#[test]
 fn report_is_printed_if_agent_dies_midway() {
     let mut agent = Agent::start(AgentKind::Serfling, &[]);
-    let bench = start_long_run(&agent, "members");
+    let bench = start_long_run(&agent, &["members"]);
     agent.child.kill().expect("failed to kill the agent");
     agent.wait_for_exit();
     let output = bench

@@ -9,8 +9,11 @@ use crate::bench::PlanError;
 /// An invalid command line, which is detected before any load is generated.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::cli) enum BenchUsageError {
-    #[error("-plot needs -sweep")]
-    PlotWithoutSweep,
+    #[error("-{flag} needs -{required_flag}")]
+    MissingFlag {
+        flag: &'static str,
+        required_flag: &'static str,
+    },
     #[error("-{flag} cannot be combined with -{conflicting_flag}")]
     ConflictingFlags {
         flag: &'static str,
@@ -46,13 +49,15 @@ pub(in crate::cli) enum BenchFailure {
     /// A connection to an agent failed with this error.
     #[error("Error: the run ended early: {0}")]
     Aborted(String),
+    #[error("Error: the thresholds cannot pass, because the benchmark did not run to its end")]
+    Incomplete,
 }
 
 impl BenchFailure {
-    /// Returns advice on what to do next, or `None` if the message already quotes the agent's error.
+    /// Returns advice on what to do next, or `None` if there is nothing to add to the message.
     pub(in crate::cli) const fn hint(&self) -> Option<&'static str> {
         match self {
-            Self::Rejected { .. } => None,
+            Self::Rejected { .. } | Self::Incomplete => None,
             Self::TimedOut { .. } => {
                 Some("the agent is stalled or overloaded; lower -rate, or raise -timeout")
             }

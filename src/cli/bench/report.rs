@@ -146,13 +146,10 @@ pub(super) fn render_table(runs: &[BenchReport], agent_count: usize) -> String {
         let values = metric_columns
             .iter()
             .map(|metrics| metrics.get(name).copied());
-        // Rows that are all zero are omitted, except for the delivery failure counters, where zero is an important
-        // result.
-        let is_always_shown = match &**name {
-            "lost" => true,
-            "duplicates" | "reordered" => first_run.plan.subscribers_per_agent > 0,
-            _ => false,
-        };
+        // Rows that are all zero are omitted, except for the delivery failure counters, where a measured zero is an
+        // important result.
+        let is_always_shown =
+            matches!(&**name, "lost" | "duplicates" | "reordered") && first_run.has_measured(name);
         if is_always_shown || values.clone().flatten().any(|value| value != 0.0) {
             let cells = values.map(|value| value.map_or_else(String::new, format_number));
             rows.push(std::iter::once(name.clone()).chain(cells).collect());

@@ -12,7 +12,8 @@ use serde::Serialize;
 use super::report::{self, format_number};
 use super::{BenchRunner, OutputFile, ReportFormat, THRESHOLD_EXIT_CODE, check_not_aborted};
 use crate::bench::{
-    BenchPlan, BenchReport, LatencyChart, LatencySummary, RateSearch, RunWarning, Series,
+    BenchPlan, BenchReport, LatencyChart, LatencySummary, Marker, MarkerKind, RateSearch,
+    RunWarning, Series,
 };
 use crate::cli::arguments::Arguments;
 use crate::cli::output::{format_columns, print_error, print_line, to_json};
@@ -33,6 +34,8 @@ struct LatencyCurve {
     highest_sustained_rate: Option<u64>,
     /// Whether the search ran to completion. If it did not, `highest_sustained_rate` is only a lower bound.
     is_complete: bool,
+    /// Why the lowest failing rate failed, starting with any rate limit that the agent reached.
+    limited_by: Vec<String>,
     /// The steps that were run, sorted by ascending rate.
     steps: Vec<SweepStep>,
 }
@@ -72,13 +75,14 @@ pub(super) fn run(
         }
     });
     if let Some(file) = plot_file {
-        file.overwrite(&build_chart(&curves, &plans[0]).to_string())?;
+        file.overwrite(&build_chart(&curves, &plans[0], p99_bound).to_string())?;
     }
     for curve in &curves {
-        // The lowest failing rate determines the result, so only that step's warnings are printed. They reveal
-        // whether the load generator, and not the agent, was the bottleneck.
-        let first_failed_step = curve.steps.iter().filter(|step| !step.is_sustained).take(1);
-        for (rate, run) in first_failed_step.map(|step| (step.rate, &step.run)) {
+        // The lowest failing rate determines the result. Unless the agent reached one of its limits, that step's
+        // warnings reveal whether the load generator was the bottleneck.
+        if let Some(SweepStep { rate, run, .. }) = lowest_failing_step(&curve.steps)
+            && !run.warnings.iter().any(is_agent_limit)
+        {
             let warnings = run.warnings.iter();
             for warning in
                 warnings.filter(|warning| !matches!(warning, RunWarning::RateNotReached { .. }))
@@ -88,10 +92,19 @@ pub(super) fn run(
         }
     }
     runs.try_for_each(check_not_aborted)?;
+    runner.check_complete_if_gated(curves[0].is_complete)?;
     match curves[0].highest_sustained_rate {
         Some(_) => Ok(()),
         None => Err(CliError::ExitCode(THRESHOLD_EXIT_CODE)),
     }
+}
+
+fn lowest_failing_step(steps: &[SweepStep]) -> Option<&SweepStep> {
+    steps.iter().find(|step| !step.is_sustained)
+}
+
+const fn is_agent_limit(warning: &RunWarning) -> bool {
+    matches!(warning, RunWarning::Throttled { .. })
 }
 
 /// Runs `plan` at varying rates until the search converges, a run is aborted, or the user interrupts.
@@ -134,7 +147,19 @@ fn sweep_rates(
         }
         search.record(rate, is_sustained);
     }
+    let mut limited_by = Vec::new();
+    if let Some(SweepStep { run, .. }) = lowest_failing_step(&steps) {
+        let limits = run
+            .warnings
+            .iter()
+            .filter(|warning| is_agent_limit(warning));
+        limited_by.extend(limits.map(ToString::to_string));
+        limited_by.extend(run.shortfalls(p99_bound).into_iter().map(str::to_owned));
+        let violations = runner.threshold_violations(run).into_iter();
+        limited_by.extend(violations.map(|violation| format!("threshold not met: {violation}")));
+    }
     Ok(LatencyCurve {
+        limited_by,
         agent: plan.agent.address.to_string(),
         p99_bound_micros: p99_bound.as_secs_f64() * 1e6,
         highest_sustained_rate: search.highest_passing_rate(),
@@ -150,6 +175,7 @@ impl LatencyCurve {
             "rate",
             "achieved",
             "p50 µs",
+            "p95 µs",
             "p99 µs",
             "max µs",
             "errors",
@@ -160,7 +186,9 @@ impl LatencyCurve {
         ];
         let rows = self.steps.iter().map(|step| {
             let (stats, counters) = (&step.run.overall, &step.run.counters);
-            let LatencySummary { p50, p99, max, .. } = stats.response;
+            let LatencySummary {
+                p50, p95, p99, max, ..
+            } = stats.response;
             let counts = [
                 counters.errors,
                 counters.timed_out,
@@ -168,7 +196,7 @@ impl LatencyCurve {
                 counters.duplicates,
             ];
             let mut row = vec![step.rate.to_string()];
-            row.extend([stats.completed_per_second, p50, p99, max].map(format_number));
+            row.extend([stats.completed_per_second, p50, p95, p99, max].map(format_number));
             row.extend(counts.map(|count| count.to_string()));
             row.push(if step.is_sustained { "yes" } else { "no" }.to_owned());
             row
@@ -181,9 +209,27 @@ impl LatencyCurve {
             (Some(rate), false) => format!("at least {rate}/s (the sweep is incomplete)"),
         };
         let (agent, table) = (&self.agent, format_columns(&rows));
+        let limit = lowest_failing_step(&self.steps)
+            .map(|step| format!("\nAt {}/s: {}", step.rate, self.limited_by.join("; ")));
+        let limit = limit.unwrap_or_default();
         format!(
-            "{agent}\n\n{table}\n\nHighest sustained rate with p99 <= {p99_bound:?}: {highest_rate}"
+            "{agent}\n\n{table}\n\nHighest sustained rate with p99 <= {p99_bound:?}: {highest_rate}{limit}"
         )
+    }
+
+    /// Marks the highest sustained step and the steps with losses, at their points of the p99 series.
+    fn markers(&self) -> impl Iterator<Item = Marker> {
+        self.steps.iter().filter_map(|SweepStep { rate, run, .. }| {
+            let (kind, label) = match run.counters.lost {
+                0 if self.highest_sustained_rate == Some(*rate) => {
+                    (MarkerKind::Result, format!("{rate}/s"))
+                }
+                0 => return None,
+                lost => (MarkerKind::Loss, format!("{lost} lost")),
+            };
+            let point = (run.overall.completed_per_second, run.overall.response.p99);
+            Some(Marker { kind, point, label })
+        })
     }
 
     /// Returns a chart series that plots one latency statistic, such as p99, against each step's achieved throughput.
@@ -198,7 +244,7 @@ impl LatencyCurve {
 }
 
 /// Builds the `-plot` chart, which has a p99 and a p50 series for each agent.
-fn build_chart(curves: &[LatencyCurve], plan: &BenchPlan) -> LatencyChart {
+fn build_chart(curves: &[LatencyCurve], plan: &BenchPlan, p99_bound: Duration) -> LatencyChart {
     let series = curves.iter().flat_map(|curve| {
         [
             curve.to_series("p99", |latencies| latencies.p99),
@@ -210,5 +256,7 @@ fn build_chart(curves: &[LatencyCurve], plan: &BenchPlan) -> LatencyChart {
         throughput_label: "completed requests per second".to_owned(),
         latency_label: "latency".to_owned(),
         series: series.collect(),
+        bound_micros: Some(p99_bound.as_secs_f64() * 1e6),
+        markers: curves.iter().flat_map(LatencyCurve::markers).collect(),
     }
 }

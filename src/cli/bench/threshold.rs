@@ -105,13 +105,12 @@ impl FromStr for Threshold {
 }
 
 impl Threshold {
-    /// Returns a message if the run violates this threshold. A metric that was not measured, such as a latency
-    /// without samples, counts as a violation.
+    /// Returns a message if the run violates this threshold. A metric that was not measured, such as `lost`
+    /// without a subscriber, counts as a violation.
     pub(super) fn describe_violation(&self, run: &BenchReport) -> Option<String> {
         let Self { source, metric, .. } = self;
         let measured = flatten_metrics(run).get(metric).copied();
-        let Some(measured) = measured.filter(|_| !self.is_latency || run.latencies.count() > 0)
-        else {
+        let Some(measured) = measured.filter(|_| run.has_measured(metric)) else {
             return Some(format!("{source} ({metric} was not measured)"));
         };
         let comparison = measured.partial_cmp(&self.limit);

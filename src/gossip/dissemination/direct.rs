@@ -202,6 +202,8 @@ impl DirectSender {
             packet_budget -= self.fan_out(cx, members, packet_budget);
         }
         self.update_deadline(cx.now);
+        let is_throttled = self.deadline.is_some() && !self.bucket.is_ready(cx.now);
+        cx.stats.throttled_by_broadcast_rate += u64::from(is_throttled);
     }
 
     /// The earliest time, not before `now`, at which the next packet may be sent.

@@ -61,7 +61,7 @@ fn start_fake_agent(choose_behavior: fn(u64) -> EventBehavior) -> String {
     address
 }
 
-/// Serves one connection until it closes. Every command that the tests send has a body.
+/// Serves one connection until it closes.
 fn serve_connection(
     socket: &TcpStream,
     agent_state: &Mutex<FakeAgentState>,
@@ -70,7 +70,13 @@ fn serve_connection(
     socket.set_nodelay(true).unwrap();
     let mut reader = BufReader::new(socket);
     let mut read_object = || rmpv::decode::read_value(&mut reader).ok();
-    while let (Some(header), Some(body)) = (read_object(), read_object()) {
+    while let Some(header) = read_object() {
+        // All other commands that the tests send have a body.
+        if header["Command"].as_str() == Some("stats") {
+            send_response(socket, &header["Seq"], "", Some(&Msgpack::Map(Vec::new())));
+            continue;
+        }
+        let Some(body) = read_object() else { return };
         let (seq, mut agent_state) = (&header["Seq"], agent_state.lock().unwrap());
         let mut error = "";
         match header["Command"].as_str().unwrap() {
