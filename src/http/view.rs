@@ -180,8 +180,8 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 /// requests to this server. If the page changes, a test fails and prints the new hashes.
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
-    "style-src 'sha256-d5fK1ncF+JfoRP4NXCyJWYkxQNohFW9qULhCYFTY7YI='; ",
-    "script-src 'sha256-4OTFcAhucxny94bGPvRotRGe5YCT+MoeVwSNa3JyH3U='; ",
+    "style-src 'sha256-mU4B3bNI8RzELyVxAsaXYQ6M43johSxFtAXBDo/vye4='; ",
+    "script-src 'sha256-pdleNszyMJhmEzFYXHYKcalx/9csFhb8u5vgEltr1yw='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 
