@@ -281,11 +281,8 @@ pub trait Cluster {
         None
     }
 
-    /// Visits the nodes that are unresponsive but not known to have failed or left.
-    ///
-    /// The callback receives the node's name and the names of the members that suspect it of having failed. That
-    /// list is empty for a node that was known before this node started and has not rejoined.
-    fn visit_missing_peers(&self, visit: &mut dyn FnMut(&str, &[Box<str>])) {}
+    /// Visits the name of each suspected member, with the names of the members that suspect it of having failed.
+    fn visit_suspects(&self, visit: &mut dyn FnMut(&str, &[Box<str>])) {}
 
     /// Returns the problems that the cluster currently observes, at most one of each kind.
     fn problems(&self, now: Instant) -> Vec<Problem> {

@@ -4,7 +4,7 @@ use super::arguments::Arguments;
 use super::error::{CommandError, UsageError};
 use super::messages::binary_name;
 use super::output::{print_error, print_line, wait_with_progress};
-use super::rpc::{connect, fetch_missing_peers};
+use super::rpc::connect;
 use super::{Result, fail, usage_error};
 use crate::client::Client;
 use crate::model::MemberStatus;
@@ -64,10 +64,6 @@ pub(super) fn run_force_leave_command(arguments: &Arguments) -> Result {
     };
     let (mut client, quoted_name) = (connect(arguments)?, format_go_string(node));
     let previous_status = fetch_member_status(&mut client, node)?;
-    // After a restart, the agent remembers its former peers from the snapshot. A peer that has not rejoined is
-    // missing from the member list, but can still be forced to leave.
-    let is_missing_peer =
-        previous_status.is_none() && fetch_missing_peers(&mut client)?.contains(node);
     let prune = arguments.is_enabled("prune");
     client.force_leave(node, prune)?;
     // As in Serf, the command succeeds without waiting for the outcome. The cases below are only warnings because
@@ -78,7 +74,7 @@ pub(super) fn run_force_leave_command(arguments: &Arguments) -> Result {
         Some(MemberStatus::Alive) if !prune => print_error(&format!(
             "Warning: {quoted_name} was listed as alive and stays a member if it is still running; to stop it, run `{binary} leave` on its host"
         )),
-        None if !is_missing_peer => print_error(&format!(
+        None => print_error(&format!(
             "Warning: there is no member named {quoted_name}; run `{binary} members` to list all members"
         )),
         _ => {}

@@ -42,19 +42,6 @@ pub(super) fn connect(arguments: &Arguments) -> Result<Client> {
     Ok(client.map_err(rpc_error_with_prefix("Error connecting to Serf agent"))?)
 }
 
-/// Fetches the *missing peers*: the nodes that the agent remembers from before its restart, and that have not rejoined
-/// the cluster since.
-pub(super) fn fetch_missing_peers(client: &mut Client) -> Result<Vec<String>> {
-    let mut stats = client
-        .stats()
-        .map_err(rpc_error_with_prefix("Error querying agent"))?;
-    let entries = stats.remove("missing").into_iter().flatten();
-    // The `missing` section has two kinds of entries. A suspected member has the value `from=NODE`, which names the
-    // node that suspects it. A node that has not rejoined has the value `from=`.
-    let missing_peers = entries.filter(|(_, details)| details == "from=");
-    Ok(missing_peers.map(|(name, _)| name).collect())
-}
-
 /// Fetches the agent's node name from its stats.
 pub(super) fn fetch_local_name(client: &mut Client) -> Result<String> {
     let stats = client

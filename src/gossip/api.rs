@@ -19,20 +19,20 @@ use super::codec::shared_message::SharedMessage;
 use super::diagnostics::journal::{Journal, Observation};
 use super::diagnostics::rejections::RejectionTable;
 use super::dissemination::{BroadcastKind, BroadcastOptions};
-use super::event::GossipEvent;
 use super::failure_detector::paths::{UdpConnectivity, UdpPathState};
 use super::join::JoinInitiator;
 use super::join::nonce_challenge;
-use super::join::reconnect::DepartureKind;
-use super::membership::table::{LOCAL_ID, NodeEntry};
+use super::membership::list::MemberList;
+use super::membership::record::MemberRecord;
+use super::membership::table::LOCAL_ID;
 use super::timing::Timing;
-use crate::model::{DurationHistogram, GossipStats, NodeInfo, NodeName};
+use crate::model::{DurationHistogram, GossipStats, NodeInfo};
 
 /// Current resource usage of the gossip layer. On an idle node, only `nodes` and `timers` are nonzero.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GossipGauges {
-    /// Known nodes, including the local node.
+    /// Member records, including that of the local node.
     pub nodes: usize,
     /// Pending timers.
     pub timers: usize,
@@ -68,13 +68,6 @@ impl Gossip {
         options: BroadcastOptions,
     ) {
         self.cx.now = now;
-        if options.is_direct && kind.is_event_or_query() && self.unknown_implementation_count() > 0
-        {
-            // Direct sends are slowed down while any member may be a Serf agent. Ping the members whose
-            // implementation is unknown, because their acks show whether they run Serf or serfling.
-            self.announcer
-                .probe_implementations(&mut self.cx, &self.members);
-        }
         let message = SharedMessage::from_user_body(message);
         self.dissemination
             .broadcast(&mut self.cx, &self.members, kind, message, options);
@@ -145,7 +138,7 @@ impl Gossip {
     }
 
     /// Joins a cluster through the nodes at these addresses or hostnames, and returns the join's ID. A
-    /// [`GossipEvent::JoinCompleted`] with this ID follows, unless [`Self::cancel_join`] is called first.
+    /// [`GossipEvent::JoinCompleted`](super::GossipEvent::JoinCompleted) with this ID follows, unless [`Self::cancel_join`] is called first.
     pub fn join(&mut self, now: Instant, initiator: JoinInitiator, targets: &[String]) -> u64 {
         self.cx.now = now;
         let (cx, members) = (&mut self.cx, &self.members);
@@ -161,63 +154,27 @@ impl Gossip {
         self.execute_actions();
     }
 
-    /// Starts periodic attempts to reconnect to a departed member, until the member rejoins or [reconnecting is
-    /// stopped](Self::stop_reconnecting).
-    ///
-    /// A member that left gracefully is contacted only if it is a seed.
-    pub fn start_reconnecting(
-        &mut self,
-        now: Instant,
-        name: NodeName,
-        addr: SocketAddr,
-        departure: DepartureKind,
-    ) {
-        self.cx.now = now;
-        let (cx, members) = (&mut self.cx, &self.members);
-        self.reconnector
-            .handle_departed(cx, members, (name, addr), departure);
-    }
-
-    /// Stops reconnecting to a departed member.
-    pub fn stop_reconnecting(&mut self, name: &NodeName) {
-        self.reconnector.remove(name);
-    }
-
-    /// Records that a member has joined or rejoined at `addr`, which stops any attempts to reconnect to it.
-    pub fn record_member_alive(&mut self, now: Instant, name: &NodeName, addr: SocketAddr) {
-        self.cx.now = now;
-        if *name != self.members.name {
-            self.reconnector.handle_alive(&mut self.cx, name, addr);
-        }
-    }
-
     /// Stops reconnecting to departed members and validating membership updates, because this node is leaving.
     pub fn stop_reconnects_and_validation(&mut self) {
         self.validator.stop(&mut self.cx);
         self.reconnector.stop();
     }
 
-    /// Marks a member as unverified and challenges it, even if other nodes report it as alive. The first ping is sent
-    /// at `start_at`. [`GossipEvent::Verified`] follows if the member acks.
-    pub fn verify_member(&mut self, start_at: Instant, name: &str) {
-        if let Some(id) = self.members.mark_unverified(name) {
+    /// Challenges a live member, even if other nodes report it as alive. [`GossipEvent::Verified`](super::GossipEvent::Verified) follows if an
+    /// unverified member acks.
+    pub fn verify_member(&mut self, now: Instant, name: &str) {
+        self.cx.now = now;
+        if let Some(id) = self.members.nodes.find(name) {
             self.validator
-                .verify_member(&mut self.cx, &self.members, start_at, id);
+                .verify_member(&mut self.cx, &self.members, id);
         }
     }
 
     /// Checks, beginning at `start_at`, whether the node at `conflicting_addr` really has this node's name. If so,
-    /// [`GossipEvent::NameConflictLost`] follows, and otherwise [`GossipEvent::NameUncontested`].
+    /// [`GossipEvent::NameConflictLost`](super::GossipEvent::NameConflictLost) follows, and otherwise [`GossipEvent::NameUncontested`](super::GossipEvent::NameUncontested).
     pub fn check_name_conflict(&mut self, start_at: Instant, conflicting_addr: SocketAddr) {
         self.validator
             .check_name_conflict(&mut self.cx, &self.members, start_at, conflicting_addr);
-    }
-
-    /// Marks a node as verified, because it has acked a ping.
-    pub(crate) fn mark_verified(&mut self, name: &str) {
-        if let Some(name) = self.members.mark_verified(name) {
-            self.cx.emit(GossipEvent::Verified(name));
-        }
     }
 
     /// Adds an observation about a node to the journal.
@@ -237,7 +194,7 @@ impl Gossip {
     }
 
     /// Sends a nonce challenge (a TCP ping that a replayed ack cannot satisfy) to the node with this name and address,
-    /// because the delegate suspects that a message was replayed. A [`GossipEvent::NonceChallengeCompleted`] with
+    /// because the delegate suspects that a message was replayed. A [`GossipEvent::NonceChallengeCompleted`](super::GossipEvent::NonceChallengeCompleted) with
     /// `challenge_id` follows.
     pub fn send_nonce_challenge(
         &mut self,
@@ -280,7 +237,7 @@ impl Gossip {
     }
 
     /// Sets the encoded extension records (serfling-only fields) that the delegate adds to acks for serfling members.
-    /// The prober receives them in [`GossipEvent::ProbeAcked`]. They share a packet with the ack, so they should stay
+    /// The prober receives them in [`GossipEvent::ProbeAcked`](super::GossipEvent::ProbeAcked). They share a packet with the ack, so they should stay
     /// below 512 bytes.
     pub fn set_ack_extensions(&mut self, extensions: &[u8]) {
         extensions.clone_into(&mut self.responder.ack_extensions);
@@ -296,7 +253,7 @@ impl Gossip {
     pub fn pick_serfling_members(&mut self, count: usize) -> Vec<Arc<NodeInfo>> {
         let nodes = &self.members.nodes;
         let is_eligible =
-            |id, node: &NodeEntry| id != LOCAL_ID && !node.is_departed() && node.is_serfling();
+            |id, node: &MemberRecord| id != LOCAL_ID && node.is_live() && node.is_serfling();
         let ids = nodes.pick_verified_first(&mut self.cx.rng, count.min(nodes.len()), is_eligible);
         let picked = ids.into_iter().filter_map(|id| nodes.get(id));
         picked.map(|node| Arc::clone(&node.info)).collect()
@@ -311,6 +268,16 @@ impl Gossip {
 
 /// Read-only views of membership, health and resource usage.
 impl Gossip {
+    /// The members as clients see them.
+    pub const fn members(&self) -> MemberList<'_> {
+        MemberList(&self.members.nodes)
+    }
+
+    /// Number of unknown names with a buffered intent.
+    pub fn buffered_intent_count(&self) -> usize {
+        self.members.buffered_intent_count()
+    }
+
     /// The address that this node advertises.
     pub fn advertise_addr(&self) -> SocketAddr {
         self.members.advertise_addr
@@ -318,12 +285,12 @@ impl Gossip {
 
     /// Number of alive or suspect nodes, including the local node.
     pub const fn live_count(&self) -> usize {
-        self.members.live_peer_count + 1
+        self.members.live_peer_count() + 1
     }
 
     /// Number of unverified nodes, including those that failed or left.
     pub const fn unverified_count(&self) -> usize {
-        self.members.nodes.unverified_count()
+        self.members.nodes.totals().unverified_count
     }
 
     /// Whether a node is verified, that is, has acked a ping from this node.
@@ -331,38 +298,22 @@ impl Gossip {
         self.members.is_verified(name)
     }
 
-    /// Whether the live member of this name is known to run serfling. A new member's implementation is unknown until
-    /// its first ping, direct ack or push/pull arrives.
+    /// Whether the live member of this name has shown that it runs serfling, by a ping, a direct ack or a push/pull.
     pub fn is_serfling(&self, name: &str) -> bool {
         self.members
             .live_member(name)
-            .is_some_and(NodeEntry::is_serfling)
+            .is_some_and(MemberRecord::is_serfling)
     }
 
-    /// Number of live members that are known to be Serf agents. Takes constant time.
+    /// Number of live members that are not known to run serfling. Takes constant time.
     pub const fn serf_agent_count(&self) -> usize {
-        self.members.nodes.serf_agent_count()
-    }
-
-    /// Number of live members that are not known yet to be either Serf agents or serfling nodes. Takes constant time.
-    pub const fn unknown_implementation_count(&self) -> usize {
-        self.members.nodes.unknown_implementation_count()
+        self.members.nodes.totals().serf_agent_count
     }
 
     /// Returns the member with this name, unless it has failed or left.
     pub fn live_member(&self, name: &str) -> Option<Arc<NodeInfo>> {
         let node = self.members.live_member(name)?;
         Some(Arc::clone(&node.info))
-    }
-
-    /// The departed members that this node tries to reconnect to.
-    pub fn reconnect_targets(&self) -> impl Iterator<Item = &NodeName> {
-        self.reconnector.targets()
-    }
-
-    /// The last known address of a departed member that this node tries to reconnect to.
-    pub fn reconnect_addr(&self, name: &str) -> Option<SocketAddr> {
-        self.reconnector.target_addr(name)
     }
 
     /// The suspected members, each with the names of the nodes that suspect it.
@@ -433,7 +384,7 @@ impl Gossip {
         &self.cx.rejections
     }
 
-    /// Whether any live member is known to be a Serf agent, or cannot be ruled out as one yet.
+    /// Whether any live member is not known to run serfling.
     pub const fn may_have_serf_agents(&self) -> bool {
         self.members.nodes.may_have_serf_agents()
     }
@@ -461,7 +412,7 @@ impl Gossip {
     /// Returns the current resource usage.
     pub fn gauges(&self) -> GossipGauges {
         GossipGauges {
-            nodes: self.members.nodes.len(),
+            nodes: self.members.nodes.record_count(),
             timers: self.cx.timers.len(),
             streams: self.streams.len(),
             relays: self.cx.challenges.relay_count(),

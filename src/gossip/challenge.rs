@@ -43,8 +43,7 @@ pub(crate) enum ChallengePurpose {
     Probe,
     /// Whether a member is alive, on behalf of another node (an indirect probe).
     Relay(RelayRequester),
-    /// Whether a member runs Serf or serfling. The ping may be part of a [join
-    /// announcement](super::join::announcement).
+    /// Whether a member has received the [join announcement](super::join::announcement).
     JoinAnnouncement,
     /// Whether a departed member can be [joined again](super::join::reconnect).
     Reconnect,

@@ -18,7 +18,7 @@ use crate::model::{
 /// Limits on unverified nodes, which have never acked a ping from this node.
 ///
 /// Such nodes may be spoofed. When a limit is exceeded, random unverified nodes are evicted, so a flood of forged
-/// alive messages cannot exhaust memory.
+/// alive messages cannot exhaust memory. All members together, verified or not, are limited to twice these values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UnverifiedLimits {

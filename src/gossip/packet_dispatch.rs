@@ -25,8 +25,9 @@ use super::event::GossipEvent;
 use super::failure_detector::probe::send_indirect_pings;
 use super::failure_detector::responder::PingResponder;
 use super::join::reconnect::Reconnector;
-use super::membership::state::{Membership, UpdateTrust};
-use super::membership::table::Implementation;
+use super::membership::record::Implementation;
+use super::membership::state::Membership;
+use super::membership::transition::UpdateTrust;
 use super::membership::updates::RebroadcastPolicy;
 use super::membership::validation::UpdateValidator;
 use crate::model::NodeName;
@@ -223,7 +224,7 @@ impl Gossip {
         // Record pings from members that are not considered alive, to diagnose one-way connectivity. Match by name if
         // the address differs, because the member may have come back at an address where it cannot receive.
         let known_node = member_id.map_or_else(|| members.get_by_name(name), |id| members.get(id));
-        if known_node.is_some_and(|node| node.state != NodeState::Alive) {
+        if known_node.is_some_and(|node| node.node_state() != NodeState::Alive) {
             cx.record_in_journal(members, name, Observation::HeardFrom(sender.addr));
         }
         self.prober.record_ping_received(cx);

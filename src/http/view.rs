@@ -180,8 +180,8 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 /// requests to this server. If the page changes, a test fails and prints the new hashes.
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
-    "style-src 'sha256-mU4B3bNI8RzELyVxAsaXYQ6M43johSxFtAXBDo/vye4='; ",
-    "script-src 'sha256-pdleNszyMJhmEzFYXHYKcalx/9csFhb8u5vgEltr1yw='; ",
+    "style-src 'sha256-DDAppHs4jdXHgjH9riN62N4OvnbGfBSDK7iDhbLwG9k='; ",
+    "script-src 'sha256-iC9laa9mFgpaBFC5cQVpYtJOTdrkhYXc8t0jmq+hDvM='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 

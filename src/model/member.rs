@@ -223,6 +223,12 @@ impl Member {
         Self::new(Arc::new(node_info), MemberStatus::Alive)
     }
 
+    /// Returns the shared description of the node.
+    #[cfg(feature = "serf")]
+    pub(crate) fn into_node_info(self) -> Arc<NodeInfo> {
+        self.node_info
+    }
+
     /// Returns this member with its status replaced.
     #[must_use]
     pub fn with_status(self, status: MemberStatus) -> Self {

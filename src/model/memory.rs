@@ -5,8 +5,8 @@
 //! memory would not help. A consumer that reaches its limit sheds load by its own policy, so
 //! overload in one component never takes memory from another.
 //!
-//! Verified members, which have acked a ping, are not limited, because tracking them is the node's purpose. Each
-//! takes about 1 KiB.
+//! Verified members, which have acked a ping, have no share of their own. The member table holds at most twice the
+//! limit for unverified members, and each member takes about 1 KiB.
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;

@@ -156,7 +156,6 @@ stats_struct! {
     queries_refused: Counter, "Incoming queries rejected because their filters were invalid, too expensive or too numerous.";
     query_filter_steps: Counter, "Matching steps spent evaluating query filters.";
     responses_ignored: Counter, "Query responses ignored because they were unsolicited or exceeded a limit.";
-    snapshot_missing: Gauge, "Nodes in the snapshot that have not rejoined yet.";
     stream_bytes_held: Gauge = "stream_held_bytes", "Bytes buffered for partially received TCP messages.";
     stream_bytes_written: Gauge = "stream_unsent_bytes", "Bytes queued for sending over TCP.";
     suspects: Gauge, "Members currently suspected of having failed.";

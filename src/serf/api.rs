@@ -41,6 +41,7 @@ impl Serf {
     /// process exits, and perform the write that `poll_file_command` then returns.
     pub fn queue_final_snapshot(&mut self, now: Instant) {
         if let Some(snapshot) = &mut self.file_writes.snapshot {
+            snapshot.record_members(now, self.cx.gossip.members());
             snapshot.record_shutdown(now);
         }
     }
@@ -192,13 +193,6 @@ impl Serf {
     /// Collects the Serf layer's values for the `gossip` section of the statistics.
     fn collect_serf_stats(&self) -> SerfStats {
         let gossip = &self.cx.gossip;
-        // A node that left its cluster in the previous run does not rejoin it. As long as the node has no live peer,
-        // the former peers count as missing too.
-        let former_peer_count = match self.file_writes.snapshot.as_ref() {
-            Some(snapshot) if gossip.live_count() == 1 => snapshot.state().former_peer_count,
-            _ => 0,
-        };
-        let missing_peer_count = former_peer_count + self.members.missing_peers(&self.cx).count();
         let (queries, delivery_stats) = (&self.queries, self.delivery.stats());
         SerfStats {
             responses_ignored: queries.outgoing.ignored_count,
@@ -217,14 +211,13 @@ impl Serf {
             queries_received: queries.incoming.len() as u64,
             queries_refused: queries.filters.rejected_count,
             query_filter_steps: queries.filters.total_steps,
-            snapshot_missing: missing_peer_count as u64,
             stream_bytes_held: gossip.buffered_bytes() as u64,
             stream_bytes_written: gossip.unsent_bytes() as u64,
             suspects: gossip.suspects().count() as u64,
             throttled_by_event_history: self.admission.throttle_counts.event_history,
             throttled_by_query_responses: self.admission.throttle_counts.query_responses,
             throttled_by_serf_agents: self.admission.throttle_counts.serf_agents,
-            tombstones: self.members.list.tombstone_count() as u64,
+            tombstones: self.cx.gossip.members().tombstone_count() as u64,
             unverified_nodes: gossip.unverified_count() as u64,
         }
     }
@@ -232,23 +225,27 @@ impl Serf {
 
 impl Cluster for Serf {
     fn local_member(&self) -> &Member {
-        self.members.list.local()
+        &self.local_member
     }
 
     fn members_version(&self) -> u64 {
-        self.members.list.version
+        self.cx.gossip.members().version()
     }
 
     fn visit_members(&self, visit: &mut dyn FnMut(&Member)) {
-        self.members.list.iter().for_each(visit);
+        self.cx
+            .gossip
+            .members()
+            .iter()
+            .for_each(|member| visit(&member));
     }
 
     fn member_count(&self) -> usize {
-        self.members.list.member_count()
+        self.cx.gossip.members().member_count()
     }
 
     fn member(&self, name: &str) -> Option<Member> {
-        self.members.list.get(name).cloned()
+        self.cx.gossip.members().get(name)
     }
 
     fn user_event(
@@ -261,7 +258,7 @@ impl Cluster for Serf {
         self.advance_time(now).check_event_admission()?;
         let event = UserEventMessage {
             coalesce,
-            ltime: self.history.next_ltimes(&self.members.list.clock).event,
+            ltime: self.history.next_ltimes(&self.members.clock).event,
             name: name.into(),
             payload,
             ..UserEventMessage::default()
@@ -305,14 +302,9 @@ impl Cluster for Serf {
         query_id: QueryId,
         payload: &[u8],
     ) -> Result<(), ClusterError> {
-        let Self {
-            cx,
-            members,
-            queries,
-            ..
-        } = self.set_now(now);
-        let send_result = queries.respond(cx, &members.list, query_id, payload);
-        queries.report_implied_outcome(cx, &members.list, query_id, payload, &send_result);
+        let Self { cx, queries, .. } = self.set_now(now);
+        let send_result = queries.respond(cx, query_id, payload);
+        queries.report_implied_outcome(cx, query_id, payload, &send_result);
         self.process_pending();
         send_result
     }
@@ -322,13 +314,8 @@ impl Cluster for Serf {
     }
 
     fn report_outcome(&mut self, now: Instant, query_id: QueryId, outcome: &QueryOutcome) {
-        let Self {
-            cx,
-            members,
-            queries,
-            ..
-        } = self.set_now(now);
-        if queries.report_outcome(cx, &members.list, query_id, outcome) {
+        let Self { cx, queries, .. } = self.set_now(now);
+        if queries.report_outcome(cx, query_id, outcome) {
             self.process_pending();
         }
     }
@@ -363,7 +350,7 @@ impl Cluster for Serf {
         if (self.operations.is_leaving() || is_isolated) && !self.operations.has_left() {
             let handover = self
                 .delivery
-                .handover_status(&self.cx, self.members.list.failed_count > 0);
+                .handover_status(&self.cx, self.cx.gossip.members().failed_count() > 0);
             handover.warn_if_unconfirmed();
         }
     }
@@ -379,21 +366,18 @@ impl Cluster for Serf {
     }
 
     fn last_status_change(&self, node: &str) -> Option<StatusChange> {
-        let status_change = self.members.list.last_status_change(node)?;
-        let member = self.members.list.get(node);
+        let status_change = self.cx.gossip.members().last_status_change(node)?;
+        let member = self.cx.gossip.members().get(node);
         let failed_member = member.filter(|member| member.status == MemberStatus::Failed);
-        let failure_reason = failed_member
-            .and_then(|_| diagnostics::describe_failure(&self.cx, &self.members.list, node));
+        let failure_reason =
+            failed_member.and_then(|_| diagnostics::describe_failure(&self.cx, node));
         Some(StatusChange {
             reason: failure_reason,
             ..status_change
         })
     }
 
-    fn visit_missing_peers(&self, visit: &mut dyn FnMut(&str, &[Box<str>])) {
-        self.members
-            .missing_peers(&self.cx)
-            .for_each(|name| visit(name, &[]));
+    fn visit_suspects(&self, visit: &mut dyn FnMut(&str, &[Box<str>])) {
         let suspects = self.cx.gossip.suspects();
         suspects.for_each(|(name, accusers)| visit(name, accusers));
     }
@@ -422,9 +406,9 @@ impl Cluster for Serf {
                 .queued_broadcast_count(BroadcastKind::Events)
                 .into(),
         );
-        let ltimes = self.history.next_ltimes(&self.members.list.clock);
+        let ltimes = self.history.next_ltimes(&self.members.clock);
         visit("event_time", ltimes.event.into());
-        visit("failed", self.members.list.failed_count.into());
+        visit("failed", self.cx.gossip.members().failed_count().into());
         let health_score = u64::from(self.cx.gossip.health_score());
         visit("health_score", health_score.into());
         visit(
@@ -434,9 +418,9 @@ impl Cluster for Serf {
                 .queued_broadcast_count(BroadcastKind::Intents)
                 .into(),
         );
-        visit("left", self.members.list.left_count.into());
-        visit("member_time", self.members.list.clock.time().into());
-        visit("members", self.members.list.member_count().into());
+        visit("left", self.cx.gossip.members().left_count().into());
+        visit("member_time", self.members.clock.time().into());
+        visit("members", self.cx.gossip.members().member_count().into());
         visit(
             "query_queue",
             self.cx

@@ -27,7 +27,6 @@ use std::time::Duration;
 use log::{debug, error, info, warn};
 
 use super::context::{QueryInitiator, SerfAction, SerfContext};
-use super::member_list::MemberList;
 use super::member_manager::MemberManager;
 use super::message::ConflictResponse;
 use crate::cluster::Output;
@@ -128,12 +127,7 @@ impl NameConflictResolver {
 
     /// Handles a response from a seed. The seed is reported once, and only after any conflict over the local name is
     /// resolved.
-    pub(super) fn handle_seed_reached(
-        &mut self,
-        cx: &mut SerfContext,
-        members: &MemberManager,
-        seed: NodeName,
-    ) {
+    pub(super) fn handle_seed_reached(&mut self, cx: &mut SerfContext, seed: NodeName) {
         if !matches!(
             self.bootstrap,
             BootstrapState::Searching | BootstrapState::StateMerged
@@ -143,7 +137,7 @@ impl NameConflictResolver {
         self.bootstrap = BootstrapState::AwaitingNameCheck(seed);
         if self.conflicting_addr.is_some() {
             // A conflict that was detected earlier may have had no voters, so vote now.
-            self.start_resolution(cx, members);
+            self.start_resolution(cx);
         } else {
             self.finish_bootstrap(cx);
         }
@@ -161,19 +155,20 @@ impl NameConflictResolver {
     /// for. Call this after handling all gossip events.
     pub(super) fn advance_bootstrap(&mut self, cx: &mut SerfContext, members: &MemberManager) {
         if self.bootstrap == BootstrapState::StateMerged
-            && let Some(member) = members.list.any_live_peer()
+            && let Some(member) = cx.gossip.members().any_live_peer()
         {
             let name = member.name.clone();
-            self.handle_seed_reached(cx, members, name);
+            self.handle_seed_reached(cx, name);
         } else if matches!(
             self.bootstrap,
             BootstrapState::Searching | BootstrapState::StateMerged
-        ) && !members.list.is_leaving
+        ) && !members.is_leaving
             && cx.gossip.are_seeds_local()
-            && members.missing_peers(cx).next().is_none()
+            && !members.is_rejoining()
+            && cx.gossip.members().failed_count() == 0
         {
-            let name = members.list.local_name().clone();
-            self.handle_seed_reached(cx, members, name);
+            let name = cx.gossip.members().local_name().clone();
+            self.handle_seed_reached(cx, name);
         }
     }
 
@@ -195,7 +190,6 @@ impl NameConflictResolver {
     pub(super) fn handle_conflict(
         &mut self,
         cx: &mut SerfContext,
-        members: &MemberManager,
         name: &str,
         (existing_addr, conflicting_addr): (SocketAddr, SocketAddr),
     ) {
@@ -211,7 +205,7 @@ impl NameConflictResolver {
         );
         if resolution_enabled {
             self.conflicting_addr = Some(conflicting_addr);
-            self.start_resolution(cx, members);
+            self.start_resolution(cx);
         }
     }
 
@@ -220,11 +214,11 @@ impl NameConflictResolver {
     /// Without voters, the older node wins: each node waits for as long as it has been running, up to
     /// `STARTUP_PERIOD`, then pings the conflicting node and leaves on an ack. The node with the lower address waits
     /// `TIE_BREAK_DELAY` longer, so it wins if the uptimes differ by less than that.
-    fn start_resolution(&mut self, cx: &mut SerfContext, members: &MemberManager) {
+    fn start_resolution(&mut self, cx: &mut SerfContext) {
         let Some(conflicting_addr) = self.conflicting_addr else {
             return;
         };
-        if !members.list.has_live_peer() {
+        if !cx.gossip.members().has_live_peer() {
             let uptime = cx.uptime();
             let has_lower_addr = cx.gossip.advertise_addr() < conflicting_addr;
             let delay = uptime.min(STARTUP_PERIOD)
@@ -246,7 +240,6 @@ impl NameConflictResolver {
     pub(super) fn handle_conflicting_node_ack(
         &mut self,
         cx: &mut SerfContext,
-        members: &MemberManager,
         conflicting_addr: SocketAddr,
     ) {
         let name = &cx.config.name;
@@ -262,9 +255,9 @@ impl NameConflictResolver {
             format!(
                 "another node at {conflicting_addr} has the name '{name}' ({local_vote_count} of {response_count} votes were for this node)"
             )
-        } else if members.list.has_live_peer() {
+        } else if cx.gossip.members().has_live_peer() {
             self.conflicting_addr = Some(conflicting_addr);
-            return self.start_resolution(cx, members);
+            return self.start_resolution(cx);
         } else {
             format!("another node at {conflicting_addr} has the name '{name}' and was there first")
         };
@@ -322,7 +315,7 @@ impl NameConflictResolver {
 
     /// Evaluates a voting round once its query has finished. If the vote is lost, pings the winner; if it is won,
     /// keeps the name; otherwise votes again.
-    pub(super) fn handle_query_completed(&mut self, cx: &mut SerfContext, members: &MemberList) {
+    pub(super) fn handle_query_completed(&mut self, cx: &mut SerfContext) {
         let VoteState::Open(tally, votes_by_addr) = std::mem::take(&mut self.vote) else {
             return;
         };
@@ -331,7 +324,7 @@ impl NameConflictResolver {
             .max_by_key(|(addr, vote_count)| (*vote_count, *addr));
         let winner_addr = winner_addr.map(|(addr, _)| addr).or(self.conflicting_addr);
         let is_starting = cx.uptime() < STARTUP_PERIOD;
-        let voters = members.iter().filter(|member| {
+        let voters = cx.gossip.members().iter().filter(|member| {
             // Failed members count too, because a forged message may have declared them dead.
             member.status != MemberStatus::Left
                 && *member.name != *cx.config.name
@@ -389,7 +382,6 @@ impl NameConflictResolver {
     pub(super) fn handle_conflict_query(
         &mut self,
         cx: &mut SerfContext,
-        members: &MemberList,
         query_id: QueryId,
         payload: &[u8],
     ) -> bool {
@@ -399,7 +391,7 @@ impl NameConflictResolver {
         }
         debug!("serf: Got conflict resolution query for '{name}'");
         if cx.gossip.is_verified(name) {
-            cast_vote(cx, members, query_id, name);
+            cast_vote(cx, query_id, name);
         } else if cx.gossip.live_member(name).is_some() {
             // The node may be spoofed, so the vote waits until the node is verified.
             if self.deferred_votes.len() == DEFERRED_VOTES_MAX {
@@ -415,25 +407,20 @@ impl NameConflictResolver {
     }
 
     /// Responds to the conflict queries that were waiting for `name` to be verified.
-    pub(super) fn cast_deferred_votes(
-        &mut self,
-        cx: &mut SerfContext,
-        members: &MemberList,
-        name: &str,
-    ) {
+    pub(super) fn cast_deferred_votes(&mut self, cx: &mut SerfContext, name: &str) {
         let ready_votes = self
             .deferred_votes
             .extract_if(.., |(contested_name, _)| **contested_name == *name);
         for (_, query_id) in ready_votes {
-            cast_vote(cx, members, query_id, name);
+            cast_vote(cx, query_id, name);
         }
     }
 }
 
 /// Responds to a conflict query with the member that this node knows under `name`.
-fn cast_vote(cx: &mut SerfContext, members: &MemberList, query_id: QueryId, name: &str) {
+fn cast_vote(cx: &mut SerfContext, query_id: QueryId, name: &str) {
     let mut response = Vec::new();
-    ConflictResponse::encode(members.get(name), &mut response);
+    ConflictResponse::encode(cx.gossip.members().get(name).as_ref(), &mut response);
     cx.queue_action(SerfAction::Respond(query_id, response.into()));
 }
 

@@ -9,11 +9,11 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use super::context::{SerfAction, SerfContext};
-use super::member_list::{MemberEventCause, MemberList};
 use super::message::QueryResponseMessage;
 use crate::gossip::diagnostics::journal::{JournalEntry, Observation};
 use crate::gossip::diagnostics::rejections::RejectionEntry;
-use crate::model::{Member, MemberEventKind, MemberStatus, QueryId};
+use crate::gossip::{MemberChangeCause, MemberList};
+use crate::model::{MemberEventKind, MemberStatus, QueryId};
 use crate::util::lossless;
 use crate::why::{self, FailureHistory, Record, Report};
 
@@ -26,23 +26,24 @@ const RESPONSE_OVERHEAD_BYTES: usize = 8;
 /// Records a member event in the journal.
 pub(super) fn record_member_event(
     cx: &mut SerfContext,
-    members: &MemberList,
     kind: MemberEventKind,
     name: &str,
-    cause: MemberEventCause,
+    cause: MemberChangeCause,
 ) {
     let observation = match (kind, cause) {
         (MemberEventKind::Join, _) if cx.gossip.journal().has_departed(name) => {
             Observation::Recovered
         }
         (MemberEventKind::Failed, _) => {
-            let accuser = members
+            let accuser = cx
+                .gossip
+                .members()
                 .last_status_change(name)
                 .and_then(|change| change.reported_by);
             Observation::Failed(accuser.map(|accuser| (&*accuser).into()))
         }
-        (MemberEventKind::Leave, MemberEventCause::Observed) => Observation::Left,
-        (MemberEventKind::Leave | MemberEventKind::Reap, MemberEventCause::Forced) => {
+        (MemberEventKind::Leave, MemberChangeCause::Observed) => Observation::Left,
+        (MemberEventKind::Leave | MemberEventKind::Reap, MemberChangeCause::Forced) => {
             Observation::Removed
         }
         _ => return,
@@ -52,8 +53,8 @@ pub(super) fn record_member_event(
 
 /// Records a join intent from a long-standing member, because the intent suggests that the member has restarted
 /// without being detected as failed.
-pub(super) fn record_join_intent(cx: &mut SerfContext, members: &MemberList, name: &str) {
-    let last_change = members.last_status_change(name);
+pub(super) fn record_join_intent(cx: &mut SerfContext, name: &str) {
+    let last_change = cx.gossip.members().last_status_change(name);
     let membership_age_millis = last_change.map_or(0, |change| age_millis(cx.now, change.at));
     if membership_age_millis >= to_millis(INITIAL_JOIN_INTENT_WINDOW) && *name != *cx.config.name {
         let observation = Observation::JoinIntent(membership_age_millis);
@@ -62,26 +63,17 @@ pub(super) fn record_join_intent(cx: &mut SerfContext, members: &MemberList, nam
 }
 
 /// Describes the latest failed attempt to reach a failed member, if this node knows of one.
-pub(super) fn describe_failure(
-    cx: &SerfContext,
-    members: &MemberList,
-    name: &str,
-) -> Option<String> {
-    why::describe_failure(name, build_report(cx, members, name))
+pub(super) fn describe_failure(cx: &SerfContext, name: &str) -> Option<String> {
+    why::describe_failure(name, build_report(cx, name))
 }
 
 /// Responds to an internal ping with the requested report, or, if the ping requests none, with the network paths on
 /// which this node has detected a fault. Serf agents ignore such responses. Returns whether a response is sent.
-pub(super) fn respond_to_ping(
-    cx: &mut SerfContext,
-    members: &MemberList,
-    query_id: QueryId,
-    payload: &[u8],
-) -> bool {
+pub(super) fn respond_to_ping(cx: &mut SerfContext, query_id: QueryId, payload: &[u8]) -> bool {
     let len_max = payload_bytes_max(cx, query_id);
     let response = match why::decode_request(payload).as_deref() {
         Some(subject) => {
-            let report = build_report(cx, members, &lossless::from_bytes(subject));
+            let report = build_report(cx, &lossless::from_bytes(subject));
             (!report.is_empty()).then(|| report.encode(len_max))
         }
         None => describe_broken_paths(cx, len_max),
@@ -94,10 +86,12 @@ pub(super) fn respond_to_ping(
 }
 
 /// Builds this node's report about a member, or about itself.
-fn build_report(cx: &SerfContext, members: &MemberList, subject: &str) -> Report {
-    let journal = cx.gossip.journal();
+fn build_report(cx: &SerfContext, subject: &str) -> Report {
+    let (members, journal) = (cx.gossip.members(), cx.gossip.journal());
     let member = members.get(subject);
-    let status = member.map_or(MemberStatus::None, |member| member.status);
+    let status = member
+        .as_ref()
+        .map_or(MemberStatus::None, |member| member.status);
     let entries = journal.entries(subject).rev();
     let mut records: Vec<Record> = entries.map(|entry| to_record(cx.now, entry)).collect();
     // Failed probes normally reveal an encryption key mismatch, but there are no probes if this node has no live
@@ -124,10 +118,10 @@ fn build_report(cx: &SerfContext, members: &MemberList, subject: &str) -> Report
     }
 }
 
-fn has_live_member_at(members: &MemberList, ip: IpAddr) -> bool {
+fn has_live_member_at(members: MemberList<'_>, ip: IpAddr) -> bool {
     members
         .iter_with_status(MemberStatus::Alive)
-        .any(|member: &Member| member.addr == ip)
+        .any(|member| member.addr == ip)
 }
 
 /// Sums up the packets and streams from matching sources that had a different encryption key or label.

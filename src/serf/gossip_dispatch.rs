@@ -10,49 +10,33 @@ use log::{debug, error};
 use super::Serf;
 use super::coordinate::{decode_payload, encode_payload};
 use super::lamport_history::MinLtimeTrust;
-use super::member_manager::to_alive_member;
 use super::operations::{CompletedJoin, StepOutcome};
 use super::push_pull::{StateMerge, send_state};
 use crate::cluster::Output;
-use crate::gossip::GossipEvent;
 use crate::gossip::codec::extension::Extensions;
+use crate::gossip::{GossipEvent, MemberChange};
+use crate::model::{Event, MemberEvent, MemberEventKind};
 
 impl Serf {
     /// Dispatches an event from the gossip layer to the component that is responsible for it.
     pub(super) fn handle_gossip_event(&mut self, event: GossipEvent) {
         let (cx, members) = (&mut self.cx, &mut self.members);
         match event {
-            GossipEvent::Alive(node) => members.handle_alive(cx, node),
-            GossipEvent::Verified(name) => {
-                members.handle_verified(cx, &name);
-                self.conflict_resolver
-                    .cast_deferred_votes(cx, &members.list, &name);
-            }
+            GossipEvent::Member(change) => self.handle_member_change(change),
+            GossipEvent::Verified(name) => self.conflict_resolver.cast_deferred_votes(cx, &name),
             GossipEvent::NameConflictLost(conflicting_addr) => self
                 .conflict_resolver
-                .handle_conflicting_node_ack(cx, members, conflicting_addr),
+                .handle_conflicting_node_ack(cx, conflicting_addr),
             GossipEvent::NameUncontested => {
                 self.conflict_resolver.handle_conflicting_node_timeout(cx)
             }
-            GossipEvent::Updated(node) => members.list.handle_update(to_alive_member(node)),
-            GossipEvent::Departed {
-                name,
-                has_left,
-                reported_by,
-            } => {
-                members
-                    .list
-                    .handle_departure(cx.now, &name, has_left, reported_by);
-            }
-            GossipEvent::UnverifiedEvicted(name) => members.list.evict(&name),
             GossipEvent::NameConflict {
                 name,
                 existing,
                 conflicting,
             } => {
                 let addrs = (existing, conflicting);
-                self.conflict_resolver
-                    .handle_conflict(cx, members, &name, addrs);
+                self.conflict_resolver.handle_conflict(cx, &name, addrs);
             }
             GossipEvent::UserMessage { from, message } => {
                 // After a stall, the message may have waited in the socket buffer.
@@ -93,9 +77,7 @@ impl Serf {
                     .handle_ack(cx, &name, Extensions::new(&extensions));
                 self.update_coordinate_from_ack(&name, rtt, &payload);
             }
-            GossipEvent::SeedReached(seed) => self
-                .conflict_resolver
-                .handle_seed_reached(cx, members, seed),
+            GossipEvent::SeedReached(seed) => self.conflict_resolver.handle_seed_reached(cx, seed),
             GossipEvent::SeedFailed { seed, reason } => {
                 cx.outputs.push(Output::SeedFailed { seed, reason });
             }
@@ -122,6 +104,23 @@ impl Serf {
                 }
             }
         }
+    }
+
+    /// Applies a member event to the snapshot and the network coordinates, and emits it.
+    pub(super) fn handle_member_change(&mut self, change: MemberChange) {
+        self.members.handle_change(&mut self.cx, &change);
+        let MemberChange { kind, member, .. } = change;
+        if let Some(coordinates) = &mut self.coordinates
+            && kind == MemberEventKind::Reap
+        {
+            coordinates.remove_peer(&member.name);
+        }
+        let members = vec![member];
+        let event = MemberEvent { kind, members };
+        if let Some(snapshot) = &mut self.file_writes.snapshot {
+            snapshot.record_member_event(self.cx.now, &event);
+        }
+        self.cx.emit(Event::Member(event));
     }
 
     /// Updates the local network coordinate from a probe ack, whose payload is the peer's coordinate.
@@ -176,6 +175,7 @@ impl Serf {
         cx.gossip.set_merges_paused(!is_finished);
         if is_finished && let Some(merge) = self.active_merge.take() {
             self.operations.handle_state_merged(cx, members);
+            members.handle_state_merged(cx);
             self.conflict_resolver.handle_state_merged();
             for completed_join in merge.deferred_joins {
                 self.operations

@@ -19,7 +19,6 @@ use zeroize::Zeroizing;
 use super::challenge_payload::NonceChallengePayload;
 use super::context::{QueryInitiator, SerfAction, SerfContext};
 use super::file_writes::FileWriteQueue;
-use super::member_list::MemberList;
 use super::member_manager::format_name_list;
 use super::message::{
     DecodeError, NodeKeyRequest, NodeKeyResponse, QueryMessage, QueryResponseMessage,
@@ -334,10 +333,9 @@ impl KeyManager {
     pub(super) fn handle_query_completed(
         &mut self,
         cx: &mut SerfContext,
-        members: &MemberList,
         has_responded: impl Fn(&str) -> bool,
     ) {
-        let unresponsive_members = members.iter().filter(|member| {
+        let unresponsive_members = cx.gossip.members().iter().filter(|member| {
             matches!(member.status, MemberStatus::Alive | MemberStatus::Leaving)
                 && !has_responded(&member.name)
         });

@@ -22,6 +22,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
+use crate::gossip::Intent;
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::NODE_NAME_BYTES_MAX;
 use crate::model::{QueryId, UserEvent};
@@ -277,20 +278,6 @@ impl JoinMessage<'_> {
             Intent::JoinOrRefute
         }
     }
-}
-
-/// The membership change that a join or leave message announces.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Intent {
-    /// Join the cluster. Only serfling nodes mark a join explicitly.
-    Join,
-    /// Remain a member: either a join or a refutation of a leave. Serf agents do not distinguish the two.
-    JoinOrRefute,
-    /// Leave the cluster.
-    Leave,
-    /// Leave and be removed from the member list, as requested by `force-leave -prune`. Also marks the tombstone of
-    /// a removed member.
-    Prune,
 }
 
 /// Announces that a node is leaving gracefully, or that an operator has forced it to leave.

@@ -122,11 +122,11 @@ impl Serf {
         request: &QueryRequest,
         initiator: QueryInitiator,
     ) -> Result<QueryId, ClusterError> {
-        let (cx, members) = (&mut self.cx, &self.members.list);
+        let cx = &mut self.cx;
         let history = &self.history;
-        let (query_id, encoded) = self
-            .queries
-            .start(cx, members, history, request, initiator)?;
+        let (query_id, encoded) =
+            self.queries
+                .start(cx, &self.members.clock, history, request, initiator)?;
         let mut options = BroadcastOptions {
             is_direct: true,
             ..BroadcastOptions::default()
@@ -149,8 +149,8 @@ impl Serf {
         query: &QueryMessage<'_>,
         message: &[u8],
     ) -> Propagation {
-        let (cx, members) = (&mut self.cx, &self.members.list);
-        if self.queries.try_handle_outcome_poll(cx, members, query) {
+        let cx = &mut self.cx;
+        if self.queries.try_handle_outcome_poll(cx, query) {
             return Propagation::Stop;
         }
         let novelty = self.history.record_query(cx.now, query);
@@ -200,8 +200,8 @@ impl Serf {
     /// Handles a new query if this node matches its filters. User queries are emitted as events, and internal
     /// queries go to the responsible component. Sends the ack, if the query requests one.
     fn dispatch_query(&mut self, from: IpAddr, query: &QueryMessage<'_>) {
-        let (cx, members) = (&mut self.cx, &self.members.list);
-        if self.queries.handle_query(cx, members, from, query) == FilterOutcome::Matched {
+        let cx = &mut self.cx;
+        if self.queries.handle_query(cx, from, query) == FilterOutcome::Matched {
             let query_id = query.query_id();
             let payload = query.payload;
             let will_respond = match query.name.strip_prefix(QueryRequest::INTERNAL_PREFIX) {
@@ -210,12 +210,14 @@ impl Serf {
                 // amplification.
                 Some(QueryRequest::PING_NAME) => {
                     let requester_addr = SocketAddr::new(query.addr, query.port);
-                    members.has_member_at(&query.source_node, requester_addr)
-                        && diagnostics::respond_to_ping(cx, members, query_id, payload)
+                    cx.gossip
+                        .members()
+                        .has_member_at(&query.source_node, requester_addr)
+                        && diagnostics::respond_to_ping(cx, query_id, payload)
                 }
                 Some("conflict") => self
                     .conflict_resolver
-                    .handle_conflict_query(cx, members, query_id, payload),
+                    .handle_conflict_query(cx, query_id, payload),
                 Some(name @ ("install-key" | "use-key" | "remove-key" | "list-keys")) => {
                     let supports_extensions = query.extensions.is_present();
                     let is_local = self.queries.outgoing.initiator(query_id).is_some();
@@ -241,8 +243,7 @@ impl Serf {
                     false
                 }
             };
-            self.queries
-                .send_ack_if_requested(cx, members, query, will_respond);
+            self.queries.send_ack_if_requested(cx, query, will_respond);
         }
     }
 
@@ -299,8 +300,8 @@ impl Serf {
         sender: SocketAddr,
         reply: &QueryResponseMessage<'_>,
     ) {
-        let (cx, members) = (&mut self.cx, &self.members.list);
-        let accepted = self.queries.handle_reply(cx, members, sender, reply);
+        let cx = &mut self.cx;
+        let accepted = self.queries.handle_reply(cx, sender, reply);
         let Some((initiator, progress)) = accepted else {
             return;
         };
@@ -324,7 +325,7 @@ impl Serf {
 
     /// Completes an outgoing query, because its deadline has passed or all nodes have responded.
     pub(super) fn complete_query(&mut self, query_id: QueryId) {
-        let (cx, members) = (&mut self.cx, &self.members.list);
+        let cx = &mut self.cx;
         let Some(query) = self.queries.remove_outgoing(cx, query_id) else {
             return;
         };
@@ -332,12 +333,9 @@ impl Serf {
             QueryInitiator::Client => cx.outputs.push(Output::QueryDone { query: query_id }),
             QueryInitiator::KeyManager => {
                 let has_responded = |name: &str| self.queries.outgoing.has_responded(&query, name);
-                self.key_manager
-                    .handle_query_completed(cx, members, has_responded);
+                self.key_manager.handle_query_completed(cx, has_responded);
             }
-            QueryInitiator::NameConflict => {
-                self.conflict_resolver.handle_query_completed(cx, members)
-            }
+            QueryInitiator::NameConflict => self.conflict_resolver.handle_query_completed(cx),
         }
     }
 }

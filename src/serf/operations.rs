@@ -1,8 +1,10 @@
 //! Tracks the client operations that must wait for the cluster: join, leave, force-leave and tag changes.
 //!
 //! An operation that broadcasts a message is parked as a `PendingStep` under the broadcast's token. It resumes when
-//! the broadcast reaches its retransmit limit, or after a timeout that scales with the cluster size. A graceful
-//! leave is a sequence of such steps.
+//! the broadcast reaches its retransmit limit, or after a timeout that scales with the cluster size.
+//!
+//! A graceful leave is a sequence of steps too, but waits only until its messages have been sent directly to every
+//! member. The retransmit limit would be no use: gossip can be slow, and stalls if the other members are leaving too.
 //!
 //! Source: hashicorp/serf, `serf/serf.go` (`Join`, `Leave`, `forceLeave`, `SetTags`).
 
@@ -16,7 +18,6 @@ use super::config::encode_meta;
 use super::context::{SerfContext, SerfTimer};
 use super::delivery::HandoverStatus;
 use super::file_writes::FileWriteQueue;
-use super::member_list::LEAVE_PROPAGATE_DELAY;
 use super::member_manager::MemberManager;
 use super::message::LeaveMessage;
 use crate::gossip::codec::message::META_BYTES_MAX;
@@ -27,6 +28,13 @@ use crate::model::{
     ClusterError, JoinFailures, MemberStatus, OperationId, OperationOutcome, TagChange, Tags,
 };
 use crate::util::timer_wheel::TimerKey;
+
+/// Time between the leave intent and the gossip layer's leave. A Serf agent reports a failure unless it has handled the
+/// intent first.
+const LEAVE_INTENT_LEAD: Duration = Duration::from_millis(500);
+/// How long this node stays up after it has left, so that the broadcast can propagate (Serf's
+/// `LeavePropagateDelay`).
+const LEAVE_PROPAGATE_DELAY: Duration = Duration::from_secs(1);
 
 /// How far the local node's graceful leave has progressed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -42,10 +50,10 @@ enum LeaveState {
 enum PendingStep {
     /// Sending the user events that this node has accepted from clients but not sent yet.
     FlushEvents(OperationId),
-    /// Broadcasting the leave intent, which tells other members that the coming departure is not a failure.
-    BroadcastLeaveIntent(OperationId),
-    /// Broadcasting the gossip layer's own leave message, which removes this node from the live members.
-    BroadcastGossipLeave(OperationId),
+    /// Giving this encoded leave intent its lead. It tells other members that the coming departure is not a failure.
+    AwaitIntentLead(OperationId, Vec<u8>),
+    /// Sending the gossip layer's own leave message, which removes this node from the live members.
+    FlushGossipLeave(OperationId),
     /// Staying up for `LEAVE_PROPAGATE_DELAY`, so that the leave can reach all members.
     AwaitPropagation(OperationId),
     /// The *handover*: waiting for another member to confirm that it has this node's last user events. Skipped if the
@@ -92,8 +100,8 @@ pub(super) struct OperationTracker {
     /// Whether the latest join began without any peer, and no peer's state has been merged since.
     is_awaiting_first_peer: bool,
     leave_state: LeaveState,
-    /// The token of the `FlushEvents` step, while a leave is waiting in that step.
-    flush_token: Option<BroadcastToken>,
+    /// While a leave waits for the direct sends of one kind: that kind, and the token of the step.
+    flush: Option<(BroadcastKind, BroadcastToken)>,
     /// While this node is leaving: how many of its user events no other member has confirmed receiving.
     handover: HandoverStatus,
     /// The token of the `AwaitHandover` step, while a leave is waiting in that step.
@@ -266,7 +274,7 @@ impl OperationTracker {
         let deadline = cx.now + cx.broadcast_timeout();
         let token = self.park_step_until(cx, deadline, step);
         send(cx, token);
-        if !members.list.has_live_peer() {
+        if !cx.gossip.members().has_live_peer() {
             self.resume(cx, members, token, StepOutcome::Completed);
         }
     }
@@ -285,7 +293,7 @@ impl OperationTracker {
         cx.timers.cancel(timer);
         match step {
             PendingStep::FlushEvents(operation_id) => {
-                self.flush_token = None;
+                self.flush = None;
                 if step_outcome == StepOutcome::TimedOut {
                     warn!(
                         "serf: timeout while sending accepted events before leaving; other members may not have all of them"
@@ -293,20 +301,24 @@ impl OperationTracker {
                 }
                 self.announce_leave(cx, members, operation_id);
             }
-            PendingStep::BroadcastLeaveIntent(operation_id) => {
-                if step_outcome == StepOutcome::TimedOut {
-                    warn!("serf: timeout while waiting for graceful leave");
-                }
-                let next_step = PendingStep::BroadcastGossipLeave(operation_id);
-                self.broadcast_and_wait(cx, members, next_step, |cx, token| {
-                    cx.gossip.leave(cx.now, token);
-                });
+            PendingStep::AwaitIntentLead(operation_id, intent) => {
+                // A Serf agent that is running late handles its newest message first. A copy of the intent in the
+                // same packet keeps it from handling the leave before any intent.
+                broadcast_intent(cx, &cx.config.name.clone(), &intent, None);
+                cx.gossip.leave(cx.now);
+                self.flush_and_resume(
+                    cx,
+                    members,
+                    BroadcastKind::Membership,
+                    PendingStep::FlushGossipLeave(operation_id),
+                );
             }
-            PendingStep::BroadcastGossipLeave(operation_id) => {
+            PendingStep::FlushGossipLeave(operation_id) => {
+                self.flush = None;
                 if step_outcome == StepOutcome::TimedOut {
                     warn!("serf: timeout waiting for leave broadcast");
                 }
-                let propagation_delay = if members.list.has_live_peer() {
+                let propagation_delay = if cx.gossip.live_count() > 1 {
                     LEAVE_PROPAGATE_DELAY
                 } else {
                     Duration::ZERO
@@ -377,23 +389,37 @@ impl OperationTracker {
                     .complete_operation(operation_id, OperationOutcome::Left);
             }
         }
-        members.list.is_leaving = true;
+        members.is_leaving = true;
         cx.gossip.stop_reconnects_and_validation();
         if let Some(snapshot) = &mut file_writes.snapshot {
+            snapshot.record_members(cx.now, cx.gossip.members());
             snapshot.record_leave(cx.now);
         }
-        if cx.gossip.are_direct_sends_flushed(BroadcastKind::Events) {
-            return self.announce_leave(cx, members, operation_id);
-        }
-        let deadline = cx.now + cx.broadcast_timeout();
-        self.flush_token =
-            Some(self.park_step_until(cx, deadline, PendingStep::FlushEvents(operation_id)));
+        self.flush_and_resume(
+            cx,
+            members,
+            BroadcastKind::Events,
+            PendingStep::FlushEvents(operation_id),
+        );
     }
 
-    /// Continues a leave once all accepted events have been sent.
+    /// Parks a step of the leave until the direct sends of this kind are complete.
+    fn flush_and_resume(
+        &mut self,
+        cx: &mut SerfContext,
+        members: &mut MemberManager,
+        kind: BroadcastKind,
+        step: PendingStep,
+    ) {
+        let deadline = cx.now + cx.broadcast_timeout();
+        self.flush = Some((kind, self.park_step_until(cx, deadline, step)));
+        self.resume_if_flushed(cx, members);
+    }
+
+    /// Continues a leave once the direct sends that it waits for are complete.
     pub(super) fn resume_if_flushed(&mut self, cx: &mut SerfContext, members: &mut MemberManager) {
-        if let Some(token) = self.flush_token
-            && cx.gossip.are_direct_sends_flushed(BroadcastKind::Events)
+        if let Some((kind, token)) = self.flush
+            && cx.gossip.are_direct_sends_flushed(kind)
         {
             self.resume(cx, members, token, StepOutcome::Completed);
         }
@@ -406,43 +432,14 @@ impl OperationTracker {
         members: &mut MemberManager,
         operation_id: OperationId,
     ) {
-        let name = members.list.local_name().clone();
-        let next_step = PendingStep::BroadcastLeaveIntent(operation_id);
-        self.broadcast_leave_intent(cx, members, &name, false, next_step);
-    }
-
-    /// Applies and broadcasts a leave intent for the local node or another node, and parks `next_step` until the
-    /// broadcast completes. The intent is sent directly to all members instead of waiting for gossip rounds, because
-    /// a client is waiting.
-    fn broadcast_leave_intent(
-        &mut self,
-        cx: &mut SerfContext,
-        members: &mut MemberManager,
-        node: &str,
-        prune: bool,
-        next_step: PendingStep,
-    ) {
-        let leave_message = LeaveMessage {
-            ltime: members.list.clock.increment(),
-            node: Cow::Borrowed(node),
-            prune,
-        };
-        // Check before applying the intent: the target may be the only peer, and must receive the intent to refute it.
-        let has_live_peer = members.list.has_live_peer();
-        members.handle_intent(cx, node, leave_message.ltime, leave_message.intent());
-        self.broadcast_and_wait(cx, members, next_step, |cx, token| {
-            if has_live_peer {
-                let mut encoded = Vec::new();
-                leave_message.encode(&mut encoded);
-                let options = BroadcastOptions {
-                    subject: Some(node.into()),
-                    token: Some(token),
-                    is_direct: true,
-                    ..BroadcastOptions::default()
-                };
-                cx.broadcast(BroadcastKind::Intents, &encoded, options);
-            }
-        });
+        let name = cx.config.name.clone();
+        let intent = apply_leave_intent(cx, members, &name, false);
+        broadcast_intent(cx, &name, &intent, None);
+        let next_step = PendingStep::AwaitIntentLead(operation_id, intent);
+        let token = self.park_step_until(cx, cx.now + LEAVE_INTENT_LEAD, next_step);
+        if cx.gossip.live_count() == 1 {
+            self.resume(cx, members, token, StepOutcome::Completed);
+        }
     }
 
     /// Broadcasts a leave intent on behalf of `node`. With `prune`, the node is also removed from all member lists.
@@ -454,14 +451,17 @@ impl OperationTracker {
         node: &str,
         prune: bool,
     ) {
-        let status = members.list.get(node).map(|member| member.status);
+        let status = cx.gossip.members().get(node).map(|member| member.status);
         if status == Some(MemberStatus::Alive) && node != cx.config.name && !prune {
             warn!("serf: force-leave of '{node}', which is alive and will refute it");
         }
         cx.gossip
             .record_observation(cx.now, node, Observation::RemovedLocally);
         let step = PendingStep::Broadcast(vec![operation_id], ClusterError::RemovalTimedOut);
-        self.broadcast_leave_intent(cx, members, node, prune, step);
+        let intent = apply_leave_intent(cx, members, node, prune);
+        self.broadcast_and_wait(cx, members, step, |cx, token| {
+            broadcast_intent(cx, node, &intent, Some(token))
+        });
     }
 
     /// Starts a tag change. If a tags file is configured, the new tags are written first, and take effect only if
@@ -499,5 +499,49 @@ impl OperationTracker {
         self.broadcast_and_wait(cx, members, step, |cx, token| {
             cx.gossip.set_meta(cx.now, &meta, token);
         });
+    }
+}
+
+/// Applies a new leave intent about `node`, and returns its encoding.
+fn apply_leave_intent(
+    cx: &mut SerfContext,
+    members: &mut MemberManager,
+    node: &str,
+    prune: bool,
+) -> Vec<u8> {
+    // A prune has to be later than the member's join intent, even if that intent has not arrived here yet. The
+    // members that are joining can be ahead of this node's clock by about one intent each.
+    if prune {
+        let lead = cx.gossip.live_count() as u64;
+        members
+            .clock
+            .witness(members.clock.time().saturating_add(lead));
+    }
+    let leave = LeaveMessage {
+        ltime: members.clock.increment(),
+        node: Cow::Borrowed(node),
+        prune,
+    };
+    members.handle_intent(cx, node, leave.ltime, leave.intent());
+    let mut encoded = Vec::new();
+    leave.encode(&mut encoded);
+    encoded
+}
+
+/// Sends an intent about `node` directly to all members, instead of waiting for gossip rounds.
+fn broadcast_intent(
+    cx: &mut SerfContext,
+    node: &str,
+    encoded: &[u8],
+    token: Option<BroadcastToken>,
+) {
+    if cx.gossip.live_count() > 1 {
+        let options = BroadcastOptions {
+            subject: Some(node.into()),
+            token,
+            is_direct: true,
+            ..BroadcastOptions::default()
+        };
+        cx.broadcast(BroadcastKind::Intents, encoded, options);
     }
 }

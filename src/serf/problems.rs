@@ -47,15 +47,16 @@ impl Serf {
     }
 
     fn failed_members(&self) -> Option<Problem> {
-        let members = &self.members.list;
+        let members = self.cx.gossip.members();
         // Spare a healthy cluster the scan, because `stats` is polled.
-        if members.failed_count == 0 {
+        if members.failed_count() == 0 {
             return None;
         }
-        let names = || (members.iter_with_status(MemberStatus::Failed)).map(|member| &*member.name);
+        let failed = Vec::from_iter(members.iter_with_status(MemberStatus::Failed));
+        let names = || failed.iter().map(|member| &*member.name);
         let mut problem = problem(ProblemKind::MemberFailed, "Failed:", names())?;
         if problem.count == 1
-            && let Some(reason) = diagnostics::describe_failure(&self.cx, members, names().next()?)
+            && let Some(reason) = diagnostics::describe_failure(&self.cx, names().next()?)
         {
             problem.text += &format!(" ({reason})");
         }
@@ -64,7 +65,7 @@ impl Serf {
 
     /// Lists the recent sources of undecryptable traffic, except those from which a member has joined since.
     fn key_mismatches(&self, now: Instant) -> Option<Problem> {
-        let members = &self.members.list;
+        let members = self.cx.gossip.members();
         let is_resolved = |rejection: &RejectionEntry| {
             (members.iter_with_status(MemberStatus::Alive))
                 .filter(|member| member.addr == rejection.source)

@@ -12,13 +12,16 @@
 
 mod format;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use self::format::{ParsedSnapshot, SHUTDOWN_MARKER, STARTUP_MARKER};
-pub use self::format::{RejoinPolicy, SavedClocks, SavedCursor, SnapshotState, UnhandledEvent};
-use crate::model::{MemberEvent, MemberEventKind, NodeName};
+pub use self::format::{
+    RejoinPolicy, SavedClocks, SavedCursor, SavedMember, SnapshotState, UnhandledEvent,
+};
+use crate::gossip::MemberList;
+use crate::model::{MemberEvent, MemberEventKind, MemberStatus, NodeName};
 use crate::util::lossless;
 use crate::why::LastRun;
 
@@ -135,19 +138,50 @@ impl Snapshot {
     }
 
     /// Records a member event. Nothing is recorded after a leave.
+    ///
+    /// A change of tags is not worth a write, because some applications change theirs every few seconds.
     pub fn record_member_event(&mut self, now: Instant, event: &MemberEvent) {
-        self.modify_unless_leaving(now, |snapshot| snapshot.queue_member_lines(event));
+        for member in &event.members {
+            let status = match event.kind {
+                MemberEventKind::Join => MemberStatus::Alive,
+                MemberEventKind::Failed => MemberStatus::Failed,
+                MemberEventKind::Leave | MemberEventKind::Reap => MemberStatus::Left,
+                MemberEventKind::Update => return,
+            };
+            let (member, failed_for) = (member.clone().with_status(status), Duration::ZERO);
+            self.record_member(now, SavedMember { member, failed_for });
+        }
     }
 
-    /// Removes a node that the snapshot lists, but that has not been a member during this run.
-    pub fn remove_node(&mut self, now: Instant, name: &str) {
+    /// Records what member events leave out: the latest tags, and how long each failed member has been down. Call
+    /// this before the node stops or leaves.
+    pub(super) fn record_members(&mut self, now: Instant, members: MemberList<'_>) {
+        for member in members.iter() {
+            let failed_for = match (member.status, members.last_status_change(&member.name)) {
+                (MemberStatus::Alive, _) => Duration::ZERO,
+                (MemberStatus::Failed, Some(change)) => now.saturating_duration_since(change.at),
+                _ => continue,
+            };
+            self.record_member(now, SavedMember { member, failed_for });
+        }
+    }
+
+    /// Adds the lines for a member, unless the file has them already. A member that has left is removed.
+    fn record_member(&mut self, now: Instant, saved: SavedMember) {
+        let name = saved.member.name.clone();
+        // Names are untrusted, and a line break in a name would inject lines into the file.
+        if name.contains(['\n', '\0']) {
+            return;
+        }
         self.modify_unless_leaving(now, |snapshot| {
-            let state = &snapshot.state;
-            if state.alive.contains_key(name) || state.failed.contains_key(name) {
-                let line = format!("not-alive: {name}");
-                // The line is well-formed, so applying it cannot fail.
-                let _ = snapshot.state.apply_line(&line, snapshot.rejoin_policy);
-                snapshot.queue_line(&line);
+            let members = &mut snapshot.state.members;
+            let lines = (saved.member.status != MemberStatus::Left).then(|| saved.to_lines());
+            let old = match lines {
+                Some(_) => members.insert(name.clone(), saved),
+                None => members.remove(&name),
+            };
+            if old.as_ref().map(SavedMember::to_lines) != lines {
+                snapshot.queue_line(&lines.unwrap_or_else(|| format!("not-alive: {name}")));
             }
         });
     }
@@ -245,8 +279,7 @@ impl Snapshot {
         }
         self.is_leaving = true;
         if self.rejoin_policy == RejoinPolicy::DoNotRejoin {
-            self.state.alive = BTreeMap::new();
-            self.state.failed = BTreeMap::new();
+            self.state.members.clear();
         }
         self.queue_cursor_and_clock_lines();
         self.queue_line("leave");
@@ -306,35 +339,6 @@ impl Snapshot {
         self.flush_at = (!self.is_write_due).then_some(now + WRITE_RETRY_DELAY);
         self.unwritten_lines = String::new();
         self.needs_rewrite = true;
-    }
-
-    fn queue_member_lines(&mut self, event: &MemberEvent) {
-        for member in &event.members {
-            let name = &member.name;
-            let addr = member.socket_addr();
-            let saved_addr = self.state.alive.get(name);
-            let lines = match event.kind {
-                // Names are untrusted, and a line break in a name would inject lines into the file.
-                _ if name.contains(['\n', '\0']) => continue,
-                MemberEventKind::Join if saved_addr != Some(&addr) => {
-                    format!("alive: {name} {addr}")
-                }
-                MemberEventKind::Failed => {
-                    format!("not-alive: {name}\n#failed: {name} {addr}")
-                }
-                MemberEventKind::Leave | MemberEventKind::Reap
-                    if saved_addr.is_some() || self.state.failed.contains_key(name) =>
-                {
-                    format!("not-alive: {name}")
-                }
-                _ => continue,
-            };
-            for line in lines.split('\n') {
-                // The lines are well-formed, so applying them cannot fail.
-                let _ = self.state.apply_line(line, self.rejoin_policy);
-            }
-            self.queue_line(&lines);
-        }
     }
 
     /// Adds a line to be appended, unless the file is to be replaced anyway.
@@ -414,13 +418,8 @@ impl Snapshot {
     /// Builds the compacted content of the file, and treats all changes as written from now on.
     fn compact(&mut self) -> Vec<u8> {
         self.unwritten_lines.clear();
-        for (key, nodes) in [
-            ("alive", &self.state.alive),
-            ("#failed", &self.state.failed),
-        ] {
-            for (name, addr) in nodes.iter() {
-                let _ = writeln!(self.unwritten_lines, "{key}: {name} {addr}");
-            }
+        for saved in self.state.members.values() {
+            let _ = writeln!(self.unwritten_lines, "{}", saved.to_lines());
         }
         // Treat all clocks and cursors as unwritten, so that each gets a line.
         self.last_written_clocks = SavedClocks::default();

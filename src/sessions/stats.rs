@@ -1,6 +1,6 @@
 //! Client statistics and the sections of the `stats` response.
 //!
-//! The `agent`, `runtime`, `serf`, `tags` and `event_handlers` sections match Serf's. `failed`, `missing`, `rpc`,
+//! The `agent`, `runtime`, `serf`, `tags` and `event_handlers` sections match Serf's. `failed`, `suspects`, `rpc`,
 //! `rpc_clients`, `gossip`, `handlers`, `problems`, `process` and `refused` are extensions. All values are strings, so that
 //! existing clients can parse them.
 
@@ -23,7 +23,6 @@ pub(crate) const STATS_SECTIONS: [&str; 14] = [
     "failed",
     "gossip",
     "handlers",
-    "missing",
     "problems",
     "process",
     "refused",
@@ -31,9 +30,10 @@ pub(crate) const STATS_SECTIONS: [&str; 14] = [
     "rpc_clients",
     "runtime",
     "serf",
+    "suspects",
     "tags",
 ];
-/// Maximum number of members listed in each of the `failed` and `missing` sections.
+/// Maximum number of members listed in each of the `failed` and `suspects` sections.
 const LISTED_MEMBERS_MAX: usize = 256;
 /// Maximum number of clients listed individually in `stats`. Clients with the largest outboxes take priority.
 const LISTED_CLIENTS_MAX: usize = 64;
@@ -165,11 +165,9 @@ impl Sessions {
             }
             "serf" => cluster.visit_stats(&mut emit_stat),
             "failed" => visit_failed_members(self.connections.now, cluster, emit),
-            // Each entry is a missing peer (a former member that has not rejoined), along with the nodes that reported
-            // it.
-            "missing" => {
+            "suspects" => {
                 let mut remaining_count = LISTED_MEMBERS_MAX;
-                cluster.visit_missing_peers(&mut |name, reporters| {
+                cluster.visit_suspects(&mut |name, reporters| {
                     if remaining_count > 0 {
                         remaining_count -= 1;
                         emit(name, Text(&format!("from={}", reporters.join(","))));

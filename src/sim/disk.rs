@@ -67,10 +67,10 @@ impl Disk {
     pub fn peer_addrs(&self, local_name: &str) -> Vec<SocketAddr> {
         let snapshot = Snapshot::new(Instant::now(), &self.snapshot, RejoinPolicy::DoNotRejoin);
         let recovered = snapshot.state();
-        let members = recovered.alive_nodes().chain(recovered.failed_nodes());
+        let members = recovered.members();
         members
-            .filter(|(name, _)| ***name != *local_name)
-            .map(|(_, addr)| *addr)
+            .filter(|member| *member.name != *local_name)
+            .map(|member| member.socket_addr())
             .collect()
     }
 

@@ -132,7 +132,7 @@ fn metrics_endpoint_reports_values_and_follows_prometheus_conventions() {
     let version = env!("CARGO_PKG_VERSION");
     let build_info = format!("serfling_build_info{{version=\"{version}\"}}");
     assert_eq!(sample_value(&build_info), 1.0);
-    for name in ["outage", "snapshot_missing", "suspects", "tombstones"] {
+    for name in ["outage", "suspects", "tombstones"] {
         assert_eq!(sample_value(&format!("serfling_gossip_{name}")), 0.0);
     }
     // These counters can have any value. `sample_value` panics if a sample is missing.

@@ -61,7 +61,7 @@ fn pruned_node_rejoins_promptly_from_snapshot() {
 
 #[test]
 #[ignore = "needs serf"]
-fn missing_peers_are_reported_and_can_be_pruned() {
+fn snapshot_members_that_do_not_rejoin_fail_and_can_be_pruned() {
     let dir = tempfile::tempdir().unwrap();
     let snapshot_path = dir.path().join("snapshot");
     let peer = Node::start(GoSerf, "peer", &[]);
@@ -77,21 +77,17 @@ fn missing_peers_are_reported_and_can_be_pruned() {
     );
     let mut nodes = [peer, restarted];
     wait_for_convergence(&mut nodes, 2);
-    assert_eq!(nodes[1].fetch_stat("gossip", "snapshot_missing"), 2);
-    wait_until("the log lists the missing nodes", &mut nodes, |nodes| {
-        let log = nodes[1].agent.log();
-        log.contains(
-            "2 of 3 previously known nodes have not rejoined: gone, lost; trying to reconnect",
-        )
-    });
+    for name in ["gone", "lost"] {
+        wait_for_status(&mut nodes[1..], name, Some(MemberStatus::Failed));
+    }
     let run_cli = |args: &[&str]| stdout_and_code(&run(Serfling, nodes[1].agent.rpc_port, args));
     let prune_result = run_cli(&["force-leave", "-prune", "gone"]);
     assert_eq!(prune_result, (String::new(), Some(0)));
-    assert_eq!(nodes[1].fetch_stat("gossip", "snapshot_missing"), 1);
+    assert_eq!(nodes[1].fetch_stat("serf", "failed"), 1);
     // The pruned node is also removed from the snapshot, so it is not contacted after a restart.
     wait_until("the snapshot drops the pruned node", &mut nodes, |_| {
         let snapshot = std::fs::read_to_string(&snapshot_path).unwrap();
-        snapshot.contains("not-alive: gone\n")
+        snapshot.rfind("not-alive: gone\n") > snapshot.rfind("#failed: gone ")
     });
 }
 
@@ -128,7 +124,6 @@ fn member_pruned_while_running_is_never_reported_failed() {
         let witness = Node::start_and_join(Serfling, "witness", &seed, &[]);
         let mut nodes = vec![seed, serf, pruned_node, witness];
         wait_for_convergence(&mut nodes, 4);
-        wait_for_join_intents(&mut nodes);
         let output = run(
             Serfling,
             nodes[0].agent.rpc_port,
@@ -163,14 +158,8 @@ fn pruned_serf_agent_rejoins_after_immediate_restart() {
         let rejoining_node = nodes.pop().unwrap();
         rejoining_node.agent.signal(Signal::KILL);
         drop(rejoining_node);
-        wait_until("the node is pruned everywhere", &mut nodes, |nodes| {
-            // Repeat the prune, because the node's join intent may not have reached every member at the first
-            // attempt.
-            nodes[1].client.force_leave("rejoining", true).unwrap();
-            nodes
-                .iter_mut()
-                .all(|node| node.status_of("rejoining").is_none())
-        });
+        nodes[1].client.force_leave("rejoining", true).unwrap();
+        wait_for_status(&mut nodes, "rejoining", None);
         let mut rejoining_node = Node::start_on_ports(GoSerf, "rejoining", ports, &[WAN_PROFILE]);
         let (joiner, target) = if initiates_join {
             (&mut rejoining_node, &nodes[0])

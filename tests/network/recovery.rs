@@ -212,6 +212,4 @@ fn left_node_does_not_rejoin(kind: AgentKind) {
     wait_for_cluster(TEST_TIMEOUT, &[&seed, &peer]);
     let leaver = leaver_host.start(Serfling, "leaver", &snapshot_flag);
     leaver.wait_for_log("will not rejoin the 2 nodes in the snapshot");
-    let info = leaver.run_cli("info");
-    assert!(info.contains("snapshot_missing = 2"), "{info}");
 }

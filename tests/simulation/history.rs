@@ -127,11 +127,9 @@ impl HistoryChecker {
         now: Instant,
         snapshot: &SnapshotState,
     ) {
-        let mut snapshot_members = snapshot
-            .alive_nodes()
-            .chain(snapshot.failed_nodes())
-            .map(|(name, _)| name);
-        let snapshot_has_peers = snapshot_members.any(|name| **name != format!("n{node}"));
+        let snapshot_has_peers = snapshot
+            .members()
+            .any(|member| *member.name != format!("n{node}"));
         let previous_receiver = self.receivers.remove(&node);
         let mut receiver = match previous_receiver {
             Some(previous_receiver) if snapshot.cutoff.is_some() => previous_receiver,

@@ -60,7 +60,8 @@ fn flapping_spoke_is_readmitted() {
             // The update that declares node 3 dead and its refutation each wait for a gossip round.
             sim.run(SECOND / 2);
         };
-        (1..=4).for_each(|incarnation| inject_dead_update(&mut sim, incarnation));
+        // Node 1 misses a failure if the refutation replaces it at the hub first.
+        (1..=8).for_each(|incarnation| inject_dead_update(&mut sim, incarnation));
         assert!(reported_failure_count(&sim, 1, 3) >= 2);
         sim.run_until(60 * SECOND, Simulation::is_converged);
     }

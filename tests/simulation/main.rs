@@ -12,6 +12,7 @@ mod backpressure;
 mod bursts;
 mod connectivity;
 mod delivery;
+mod departures;
 mod failure_causes;
 mod history;
 mod hub_and_spoke;

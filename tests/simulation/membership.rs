@@ -30,7 +30,7 @@ fn join_propagates_within_40_millis() {
     assert!(sim.all_report_status(joiner, MemberStatus::Alive));
     // Every member has already acked a ping from the new node, which also reveals whether it runs Serf or serfling.
     assert_eq!(sim.serf(joiner).gossip().unverified_count(), 0);
-    assert_eq!(sim.serf(joiner).gossip().unknown_implementation_count(), 0);
+    assert_eq!(sim.serf(joiner).gossip().serf_agent_count(), 0);
 }
 
 #[test]

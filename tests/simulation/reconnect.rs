@@ -222,8 +222,8 @@ fn restarted_node_reconnects_immediately_after_long_absence() {
     sim.run_until(2 * SECOND, Simulation::is_converged);
 }
 
-/// The first run retries the snapshot's members until `reconnect_timeout` expires. The second run must not retry
-/// them again.
+/// The first run declares the snapshot's members failed, and retries them until `reconnect_timeout` expires. The second
+/// run must not retry them again.
 #[test]
 fn expired_snapshot_members_are_not_retried_after_restart() {
     let mut sim = Simulation::new(1);
@@ -235,7 +235,7 @@ fn expired_snapshot_members_are_not_retried_after_restart() {
         config.reconnect_timeout = MINUTE;
         let attempts_before = sim.vacant_send_count;
         sim.spawn_with_config(0, config);
-        sim.run(2 * MINUTE);
+        sim.run(3 * MINUTE);
         assert_eq!(sim.vacant_send_count > attempts_before, expects_retries);
         sim.kill(0);
     }

@@ -447,14 +447,18 @@ fn clusters_that_swap_addresses_stay_separate() {
 }
 
 #[test]
-fn cluster_with_permuted_addresses_converges() {
+fn cluster_with_permuted_addresses_converges_through_seed() {
     let mut sim = Simulation::new(7);
     sim.start_cluster_from_disks(8);
     (0..8).for_each(|node| sim.kill(node));
     (0..8).for_each(|node| sim.assign_address(node, Simulation::initial_addr((node + 3) % 8)));
-    (0..8).for_each(|node| sim.spawn_from_disk(node));
-    let elapsed = sim.run_until(2 * CONVERGENCE_TIMEOUT, Simulation::is_converged);
-    println!("8 nodes with permuted addresses converged after {elapsed:?}");
+    for node in 0..8 {
+        let mut config = sim.default_config(node);
+        sim.disks[&node].load_into_config(sim.now, &mut config);
+        config.gossip.seeds = vec![seed_address(0)];
+        sim.spawn_with_config(node, config);
+    }
+    sim.run_until(10 * SECOND, Simulation::is_converged);
 }
 
 /// Runs for `duration`, killing every node that loses a name conflict. Returns the nodes that are still running.

@@ -217,15 +217,10 @@ fn header_lines(state: &DashboardState, height: u16) -> Vec<Line<'static>> {
             style.unwrap_or_default(),
         ),
     ];
-    let missing_peers_note = match cluster.stat("gossip", "snapshot_missing") {
-        None | Some("0") => String::new(),
-        Some(missing_count) => format!(" ({} not rejoined)", escape_control_chars(missing_count)),
-    };
     let members_line = vec![
         format!("members {}: ", cluster.members.len()).into(),
         failed,
         other_counts,
-        Span::styled(missing_peers_note, Color::Yellow),
         format!("  events {events}/s  queries {queries}/s").into(),
     ];
     let drops_line = format!(

@@ -11,7 +11,7 @@ use crate::gossip::codec::extension::{ExtensionType, Extensions, push_extension}
 pub(crate) struct StateDigest {
     /// Number of live members, including the node that computed the digest. Saturates at 65,535.
     pub(crate) member_count: u16,
-    /// Wrapping sum of the [hashes](crate::gossip::membership::table::NodeEntry::digest_hash) of the live members.
+    /// Wrapping sum of the [hashes](crate::gossip::membership::record::MemberRecord::digest_hash) of the live members.
     pub(crate) members_hash: u32,
     /// A hash of the state of the delegate, which is the Serf layer above the gossip protocol.
     pub(crate) delegate_hash: u32,

@@ -19,8 +19,8 @@ use crate::gossip::codec::message::{MembershipUpdate, NodeState};
 use crate::gossip::codec::stream::RemoteState;
 use crate::gossip::config::MemberAdmissionError;
 use crate::gossip::context::GossipContext;
+use crate::gossip::membership::record::Implementation;
 use crate::gossip::membership::state::Membership;
-use crate::gossip::membership::table::Implementation;
 use crate::util::time_slice::TimeSlice;
 
 /// Maximum number of inbound push/pulls in progress. memberlist's `maxPushPullRequests` is 128, which rejects many
@@ -29,8 +29,6 @@ pub const INBOUND_PUSH_PULLS_MAX: usize = 400;
 /// Maximum number of member events that merging or reaping emits per event loop iteration. Events are limited
 /// separately from time, because processing a new member costs ten times as much as processing a known one.
 pub const MEMBER_EVENTS_PER_ITERATION_MAX: usize = 32;
-/// Lower bound for the size of a valid node in a state, in bytes. Most of it is taken by the field names.
-const ENCODED_NODE_BYTES_MIN: usize = 48;
 /// Number of nodes that are merged between two readings of the clock.
 const NODES_PER_CLOCK_READ: u32 = 4;
 /// Maximum number of states that are merged in one event loop iteration.
@@ -56,7 +54,7 @@ pub(crate) struct MembershipMerge {
     state: RemoteState,
     kind: PushPullKind,
     pass: MergePass,
-    /// The address that this node dialed, if it started the push/pull.
+    /// The address that this node dialed, if it started the push/pull and has not seen the responder's entry yet.
     dialed_addr: Option<SocketAddr>,
     /// The time that the merge may still use in this event loop iteration.
     slice: TimeSlice,
@@ -70,9 +68,9 @@ pub(crate) struct RemoteNode<'a> {
     /// Whether the entry describes the member that this node chose for a periodic push/pull. That member is the
     /// authority on its own state.
     pub(crate) is_authoritative: bool,
-    /// Whether the entry's address is the one that this node dialed. The response then proves that the member is not
-    /// spoofed.
-    pub(crate) is_verified: bool,
+    /// The address that this node dialed, if the entry describes the node that has responded there. The response
+    /// proves that this one member is not spoofed.
+    pub(crate) responder_addr: Option<SocketAddr>,
     /// Whether the node runs Serf or serfling. A state reveals this only about its sender, so this is `None` for all
     /// other nodes.
     pub(crate) implementation: Option<Implementation>,
@@ -169,7 +167,7 @@ impl MergeQueue {
     pub(crate) fn pop_next(
         &mut self,
         cx: &GossipContext,
-        members: &mut Membership,
+        members: &Membership,
         charged_bytes: &mut usize,
     ) -> Option<MembershipMerge> {
         if *charged_bytes >= MERGE_BATCH_BYTES_MAX || !self.has_pending_work() {
@@ -181,14 +179,8 @@ impl MergeQueue {
             .buffered_bytes()
             .max(MERGE_BATCH_BYTES_MAX / MERGE_BATCH_STATES_MAX);
         if merge.pass == MergePass::Pending {
-            let known_node_count = members.nodes.len();
-            merge.pass = MergePass::Merge {
-                was_alone: known_node_count == 1,
-            };
-            // The node count in the header is untrusted, so estimate the count from the bytes received.
-            let node_count = merge.state.encoded_nodes_len() / ENCODED_NODE_BYTES_MIN;
-            let node_count = node_count.min(known_node_count + members.unverified_limits.count_max);
-            members.nodes.reserve_index(node_count);
+            let was_alone = members.nodes.len() == 1;
+            merge.pass = MergePass::Merge { was_alone };
         }
         merge.slice = cx
             .new_time_slice()
@@ -242,7 +234,7 @@ impl MembershipMerge {
         }
         let implementation = Implementation::from_extensions(self.state.extensions());
         // A serfling node lists itself first in its state.
-        let is_sender = implementation == Implementation::Serfling && self.state.is_at_start();
+        let is_sender = implementation.is_serfling && self.state.is_at_start();
         let Some(decoded_node) = self.state.next_node() else {
             return MergeStep::Stop(MergeStopReason::PassComplete);
         };
@@ -258,13 +250,20 @@ impl MembershipMerge {
                 _ => MergeStep::Continue,
             };
         }
-        let is_verified = update.state == NodeState::Alive
-            && self.dialed_addr.is_some()
-            && update.socket_addr() == self.dialed_addr;
+        // A state can list any number of nodes at the dialed address, but only one of them has responded.
+        let is_responder = update.state == NodeState::Alive
+            && match &self.kind {
+                PushPullKind::AntiEntropy(name) | PushPullKind::FirstContact { name, .. } => {
+                    **name == *update.node
+                }
+                _ => is_sender || !implementation.is_serfling,
+            };
+        let responder_addr =
+            (self.dialed_addr).take_if(|addr| is_responder && update.socket_addr() == Some(*addr));
         MergeStep::Apply(RemoteNode {
             is_authoritative: matches!(&self.kind, PushPullKind::AntiEntropy(name) if **name == *update.node),
-            is_verified,
-            implementation: (is_sender || is_verified).then_some(implementation),
+            responder_addr,
+            implementation: (is_sender || responder_addr.is_some()).then_some(implementation),
             update,
         })
     }

@@ -18,8 +18,8 @@ use crate::gossip::codec::stream::{RemoteState, encode_extended_push_pull};
 use crate::gossip::context::GossipContext;
 use crate::gossip::diagnostics::rejections::RejectionReason;
 use crate::gossip::event::GossipEvent;
+use crate::gossip::membership::record::MemberRecord;
 use crate::gossip::membership::state::Membership;
-use crate::gossip::membership::table::NodeEntry;
 use crate::model::{NodeName, StreamId};
 
 /// For states larger than this, in bytes, reading, responding and merging take separate event loop iterations.
@@ -306,7 +306,7 @@ pub(crate) fn encode_state(members: &Membership, is_join: bool, user_state: &[u8
     let remote_nodes = nodes.filter(|node| node.info.name != members.name && node.has_versions());
     let updates = std::iter::once(members.nodes.local())
         .chain(remote_nodes)
-        .map(NodeEntry::to_update);
+        .map(MemberRecord::to_update);
     let mut encoded_state = Vec::new();
     encode_extended_push_pull(
         is_join,

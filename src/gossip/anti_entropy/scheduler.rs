@@ -67,7 +67,7 @@ impl PushPullScheduler {
     /// node is alone or has left.
     pub(crate) fn handle_timeout(&mut self, cx: &mut GossipContext, members: &Membership) {
         self.repair_tokens_spent = self.repair_tokens_spent.saturating_sub(1);
-        self.is_timer_running = !members.has_left && members.live_peer_count > 0;
+        self.is_timer_running = !members.has_left && members.live_peer_count() > 0;
         self.is_periodic_due = self.is_timer_running;
         if self.is_timer_running {
             let interval = cx.timing.push_pull_interval(members.nodes.len());

@@ -120,7 +120,7 @@ impl DirectSender {
         if backlog_bytes < packets_min * cx.envelope.payload_bytes_max() {
             return true;
         }
-        let receiver_count = members.live_peer_count.clamp(1, RECEIVERS_MAX);
+        let receiver_count = members.live_peer_count().clamp(1, RECEIVERS_MAX);
         let rate_per_receiver = cx.timing.broadcast_rate / receiver_count;
         // With Serf agents, only one packet is sent per batch interval, which lowers the limit.
         let serf_batch_count =
@@ -250,7 +250,7 @@ impl DirectSender {
         }
         self.receivers = members.pick_live(&mut cx.rng, RECEIVERS_MAX).into();
         let receivers = self.receivers.iter().filter_map(|id| members.get(*id));
-        receivers.filter(|node| node.is_verified).count()
+        receivers.filter(|node| node.is_verified()).count()
     }
 
     /// Sends the batch to at most `packet_budget` more receivers. Returns the number of receivers that it dequeued.
@@ -275,7 +275,7 @@ impl DirectSender {
         {
             dequeued_count += 1;
             self.bucket.spend(now, packet_bytes);
-            match members.get(id).filter(|node| !node.is_departed()) {
+            match members.get(id).filter(|node| node.is_live()) {
                 Some(node) if node.first_broadcast_seq <= oldest_seq => receiver_ids.push(id),
                 // This member joined after part of the batch was queued, so it gets a packet of its own.
                 Some(newcomer) => self.send_batch(cx, vec![id], newcomer.first_broadcast_seq),

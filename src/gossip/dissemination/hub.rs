@@ -76,7 +76,7 @@ impl HubDetector {
 /// it drains, while the occasional relayed ping caused by packet loss drains away.
 fn leak_interval(cx: &GossipContext, members: &Membership) -> Duration {
     let probe_interval = cx.timing.probe_interval;
-    let peer_count = u32::try_from(members.live_peer_count).unwrap_or(u32::MAX);
+    let peer_count = u32::try_from(members.live_peer_count()).unwrap_or(u32::MAX);
     let relay_count = u32::try_from(cx.timing.indirect_checks).unwrap_or(u32::MAX);
     let total_loss_interval =
         probe_interval.saturating_mul(peer_count.saturating_sub(1)) / relay_count.max(1);
@@ -90,7 +90,7 @@ mod tests {
 
     use super::*;
     use crate::gossip::codec::message::{MembershipUpdate, ProtocolVersions};
-    use crate::gossip::membership::state::UpdateTrust;
+    use crate::gossip::membership::transition::UpdateTrust;
 
     /// Creates the state of a node that has `peer_count` other members, whose IDs start at 1.
     fn cluster_with_peers(peer_count: u16) -> (GossipContext, Membership) {

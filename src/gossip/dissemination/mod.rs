@@ -77,7 +77,7 @@ impl Disseminator {
             deadline: options.deadline,
         };
         self.next_seq += 1;
-        let is_alone = members.live_peer_count == 0;
+        let is_alone = members.live_peer_count() == 0;
         if is_alone && kind.is_event_or_query() {
             // There is no receiver, and events and queries are never sent to members that join later.
             return emit_broadcast_done(cx, &broadcast);

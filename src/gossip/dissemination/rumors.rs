@@ -28,8 +28,9 @@ use crate::gossip::codec::packet::COMPOUND_ENTRY_BYTES;
 use crate::gossip::codec::shared_message::SharedMessage;
 use crate::gossip::context::{GossipContext, UNKNOWN_PROTOCOL};
 use crate::gossip::event::GossipEvent;
+use crate::gossip::membership::record::MemberRecord;
 use crate::gossip::membership::state::Membership;
-use crate::gossip::membership::table::{LOCAL_ID, NodeEntry, NodeId};
+use crate::gossip::membership::table::{LOCAL_ID, NodeId};
 use crate::model::NodeName;
 
 /// Capacity of the event and query queues. A longer queue would not help, because Serf agents reject a message whose
@@ -226,13 +227,13 @@ impl RumorMonger {
     ) -> Vec<NodeId> {
         let is_verified = pool == TargetPool::Verified;
         let (nodes, now, retention) = (&members.nodes, cx.now, cx.timing.gossip_to_the_dead);
-        let is_eligible = |id: NodeId, node: &NodeEntry| {
+        let is_eligible = |id: NodeId, node: &MemberRecord| {
             id != LOCAL_ID
-                && node.is_verified == is_verified
-                && (!node.is_departed() || nodes.time_since_departure(now, id) <= retention)
+                && node.is_verified() == is_verified
+                && (node.is_live() || now <= node.state.since + retention)
         };
         let is_eligible_and_not_recent =
-            |id, node: &NodeEntry| is_eligible(id, node) && !self.recent_targets.contains(&id);
+            |id, node: &MemberRecord| is_eligible(id, node) && !self.recent_targets.contains(&id);
         let mut targets = if is_verified {
             nodes.pick_verified(&mut cx.rng, count, is_eligible_and_not_recent)
         } else {
@@ -261,7 +262,7 @@ impl RumorMonger {
             return;
         };
         messages.extend(encode_accusation(members, id));
-        if node.is_departed() || self.total_queued_count() == 0 {
+        if !node.is_live() || self.total_queued_count() == 0 {
             return;
         }
         let limit = retransmit_limit(cx, members);

@@ -21,8 +21,10 @@ use crate::gossip::context::GossipContext;
 use crate::gossip::diagnostics::journal::{AckPath, DegradedProbe, Observation, TcpOutcome};
 use crate::gossip::event::GossipEvent;
 use crate::gossip::failure_detector::paths::{PathTracker, UdpPathState};
+use crate::gossip::membership::record::Implementation;
+use crate::gossip::membership::record::MemberRecord;
 use crate::gossip::membership::state::Membership;
-use crate::gossip::membership::table::{Implementation, LOCAL_ID, NodeEntry, NodeId};
+use crate::gossip::membership::table::{LOCAL_ID, NodeId};
 use crate::gossip::timing::GossipTimer;
 use crate::model::{DurationHistogram, NodeName, StreamId};
 use crate::util::timer_wheel::TimerKey;
@@ -197,7 +199,7 @@ impl Prober {
 
     /// Starts the next probe, or defers it until the current one has ended.
     pub(crate) fn handle_probe_timer(&mut self, cx: &mut GossipContext, members: &mut Membership) {
-        self.is_timer_running = !members.has_left && members.live_peer_count > 0;
+        self.is_timer_running = !members.has_left && members.live_peer_count() > 0;
         if self.is_timer_running {
             let next_probe_at = cx.now + cx.timing.probe_interval;
             cx.timers.insert(next_probe_at, GossipTimer::Probe);
@@ -210,9 +212,7 @@ impl Prober {
 
     /// Pings the next member in the probe ring, and starts the probe's two timers.
     fn start_probe(&mut self, cx: &mut GossipContext, members: &mut Membership) {
-        let retention = cx.timing.gossip_to_the_dead;
-        let nodes = &mut members.nodes;
-        let next_id = nodes.next_to_probe(cx.now, &mut cx.rng, retention);
+        let next_id = members.nodes.next_to_probe(&mut cx.rng);
         let Some((id, node)) = next_id.and_then(|id| Some((id, members.get(id)?))) else {
             return;
         };
@@ -234,7 +234,7 @@ impl Prober {
         self.probe = Some(Probe {
             name,
             addr,
-            incarnation: node.incarnation,
+            incarnation: node.state.incarnation,
             protocol_max: node.info.protocol.max,
             nonce,
             sent_at: cx.now,
@@ -524,7 +524,7 @@ const fn has_host_responded(outcome: TcpOutcome) -> bool {
     )
 }
 
-fn supports_nacks(node: &NodeEntry) -> bool {
+fn supports_nacks(node: &MemberRecord) -> bool {
     node.info.protocol.max >= NACK_PROTOCOL_MIN
 }
 
@@ -536,13 +536,13 @@ pub(crate) fn send_indirect_pings<'a>(
     paths: &PathTracker,
     (name, addr): (&NodeName, SocketAddr),
     nonce: u32,
-) -> Vec<&'a NodeEntry> {
+) -> Vec<&'a MemberRecord> {
     // Verified members are preferred, because a spoofed member sends no nack, which would worsen this node's health
     // score. Directly reachable members are preferred, because in a hub-and-spoke network only the hub can relay.
     let nodes = &members.nodes;
     let relay_count = cx.timing.indirect_checks;
-    let can_relay = |id: NodeId, node: &NodeEntry| {
-        id != LOCAL_ID && node.info.name != *name && node.state == NodeState::Alive
+    let can_relay = |id: NodeId, node: &MemberRecord| {
+        id != LOCAL_ID && node.info.name != *name && node.node_state() == NodeState::Alive
     };
     let mut relay_ids = nodes.pick_verified_first(&mut cx.rng, relay_count, |id, node| {
         can_relay(id, node) && paths.udp_path_to(node.info.socket_addr()) == UdpPathState::Direct
@@ -617,7 +617,10 @@ mod tests {
         let [GossipAction::Suspect { incarnation, .. }] = cx.drain_actions()[..] else {
             panic!("expected a suspicion");
         };
-        assert_eq!(incarnation, members.get_by_name("n2").unwrap().incarnation);
+        assert_eq!(
+            incarnation,
+            members.get_by_name("n2").unwrap().state.incarnation
+        );
         assert_eq!(cx.local_health.score, 1);
     }
 

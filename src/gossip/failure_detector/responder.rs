@@ -38,8 +38,8 @@ impl PingResponder {
     /// The summary of this node's state that acks to serfling members carry, so that divergence is detected cheaply.
     pub(crate) fn digest(&self, members: &Membership) -> StateDigest {
         StateDigest {
-            member_count: u16::try_from(members.live_peer_count + 1).unwrap_or(u16::MAX),
-            members_hash: members.nodes.members_hash(),
+            member_count: u16::try_from(members.live_peer_count() + 1).unwrap_or(u16::MAX),
+            members_hash: members.nodes.totals().members_hash,
             delegate_hash: self.delegate_hash,
         }
     }

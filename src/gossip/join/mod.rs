@@ -14,7 +14,7 @@
 pub(crate) mod announcement;
 pub(crate) mod nonce_challenge;
 pub(crate) mod reconnect;
-mod retry;
+pub(crate) mod retry;
 pub(crate) mod seed;
 
 use std::collections::{BTreeMap, VecDeque};

@@ -21,7 +21,7 @@ const BACKOFF_POLICY: BackoffPolicy = BackoffPolicy {
 
 /// Decides when this node makes its next attempt to reach a target, which is a seed or a departed member.
 #[derive(Debug)]
-pub(super) struct RetrySchedule {
+pub(crate) struct RetrySchedule {
     backoff: Backoff,
     next_step_at: Instant,
     /// Grows by `1 / n` at each step of the schedule, where `n` is the number of live members. An attempt is ready

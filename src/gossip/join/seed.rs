@@ -109,7 +109,7 @@ impl Seed {
         let is_cluster_identified = cx.envelope.rejects_other_clusters();
         // `None` joins all addresses. An empty list only resolves the seed, so that departed members can be pinged.
         let allowed_addrs = if !self.is_reached
-            || members.live_peer_count == 0
+            || members.live_peer_count() == 0
             || is_cluster_identified && (has_departed_member || self.known_members.is_empty())
         {
             None
@@ -161,7 +161,7 @@ impl Seed {
         // A failed lookup gives no information about the seed's addresses.
         if !report.resolved_addrs.is_empty() {
             // An address that responds without adding a peer is another address of this node.
-            self.is_local = unresponsive_addrs.is_empty() && members.live_peer_count == 0;
+            self.is_local = unresponsive_addrs.is_empty() && members.live_peer_count() == 0;
             unresponsive_addrs.retain(|addr| !was_reached || self.unreached_addrs.contains(addr));
             self.unreached_addrs = unresponsive_addrs;
         }
@@ -176,7 +176,7 @@ impl Seed {
             self.add_member(name, *addr);
         }
         // A join can succeed without finding a member at the seed's addresses, as it does through a load balancer.
-        let is_join_successful = !report.joined_addrs.is_empty() && members.live_peer_count > 0;
+        let is_join_successful = !report.joined_addrs.is_empty() && members.live_peer_count() > 0;
         if is_join_successful || !found_members.is_empty() {
             let is_peer_at_seed = found_members.iter().any(|(name, _)| **name != members.name);
             self.mark_reached();

@@ -1,36 +1,36 @@
-//! Applies membership updates (alive, suspect and dead messages) to the membership table.
+//! Turns what this node learns into inputs of the [transition function](super::transition), and stores the results in
+//! the table.
 //!
-//! [`Membership::apply`] implements SWIM's precedence rules: a higher incarnation overrides a lower one; at the same
-//! incarnation, dead overrides suspect and suspect overrides alive. Only the node itself raises its incarnation, to
-//! refute that it is suspect or dead. This module has no timers, queues or logging: the caller receives an
-//! [`UpdateOutcome`] and acts on it. Source: hashicorp/memberlist, `state.go` (`aliveNode`, `suspectNode`,
-//! `deadNode`, `refute`).
-//!
-//! Differences from memberlist:
-//!
-//! - A name can move to a new address not only after its node has left, but also if the node acks only at the new
-//!   address: see [`crate::gossip::membership::validation`].
-//! - A dead node's incarnation rises with later dead messages, so that the order of messages does not matter.
-//! - A node with incompatible protocol versions is ignored.
-//! - Incarnations far from the known value are not accepted from third parties (see [`INCARNATION_DISTANCE_MAX`]).
-//!
-//! Invariant: `live_peer_count` is the number of remote nodes in the table that have neither failed nor left.
+//! The local node is the exception, because it is the authority on itself: it refutes an update about itself by
+//! raising its incarnation. This module has no timers, queues or logging: the caller receives an [`UpdateOutcome`] and
+//! acts on it. Source: hashicorp/memberlist, `state.go` (`aliveNode`, `refute`). Unlike memberlist, this node ignores a
+//! node with incompatible protocol versions.
 
 use std::borrow::Cow;
 use std::cell::Cell;
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 
+use super::record::{Departure, Implementation, MemberRecord, MemberState, Phase};
+use super::table::{LOCAL_ID, MemberTable, NodeId};
+use super::transition::{INCARNATION_DISTANCE_MAX, Input, Intent, Transition, UpdateTrust, step};
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::{
     GossipMessage, META_BYTES_MAX, MembershipUpdate, NodeState, Ping, ProtocolVersions,
 };
 use crate::gossip::config::{MemberAdmission, MemberAdmissionError, UnverifiedLimits};
-use crate::gossip::membership::table::{Implementation, LOCAL_ID, NodeEntry, NodeId, NodeTable};
 use crate::model::{NodeInfo, NodeInfoInterner, NodeName, VersionRange, check_advertise_addr};
+
+/// Highest minimum capacity for intents about unknown names. The capacity is the larger of the minimum and twice the
+/// number of records.
+const INTENT_CAPACITY_MIN: usize = 16 * 1024;
+/// How long an intent about an unknown name is kept.
+const BUFFERED_INTENT_TTL: Duration = Duration::from_secs(5 * 60);
 
 /// Placeholder for nodes whose messages omit protocol versions. Never sent.
 const UNKNOWN_VERSIONS: ProtocolVersions = {
@@ -44,18 +44,6 @@ const UNKNOWN_VERSIONS: ProtocolVersions = {
         delegate: empty_range,
     }
 };
-
-/// How far an alive update can be trusted, given where it came from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum UpdateTrust {
-    /// The update came from an arbitrary node.
-    ThirdParty,
-    /// The update came from the node itself, over an outbound stream to the known address. Such an update overrides
-    /// any incarnation and address.
-    Authoritative,
-    /// The update came from an arbitrary node and has been validated by a challenge.
-    Validated,
-}
 
 /// The result of applying an update.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,6 +63,8 @@ pub(crate) enum UpdateOutcome {
     /// No change: the incarnation is implausibly far from the known value. `authority` is the member, if any, to
     /// query for its actual incarnation.
     Implausible { authority: Option<NodeId> },
+    /// No change: the update would revive a member that first has to ack at this address.
+    AwaitAck(SocketAddr),
     /// The update was about the local node, which has refuted it with a higher incarnation.
     Refuted,
     /// A node is alive.
@@ -82,8 +72,6 @@ pub(crate) enum UpdateOutcome {
         id: NodeId,
         /// Whether the node is new, or had failed or left.
         is_new_or_rejoined: bool,
-        /// Whether the node's metadata has changed.
-        is_meta_changed: bool,
         /// The previous address, if the node has moved.
         moved_from: Option<SocketAddr>,
     },
@@ -92,7 +80,7 @@ pub(crate) enum UpdateOutcome {
     /// Another update about a node that is already suspected.
     SuspicionConfirmed(NodeId),
     /// A node has failed or left.
-    Departed { id: NodeId, has_left: bool },
+    Departed(NodeId),
     /// A dead node was declared dead again, with a higher incarnation. If the node is in fact alive, its earlier
     /// refutation is now too old to be accepted. The update must be rebroadcast so that the node can refute again.
     DeclaredDeadAgain(NodeId),
@@ -117,8 +105,11 @@ struct FormerAddr {
 /// [updates](Self::apply) change them.
 #[derive(Debug)]
 pub(crate) struct Membership {
-    /// All nodes, including the local node and nodes that failed or left.
-    pub(crate) nodes: NodeTable,
+    pub(crate) nodes: MemberTable,
+    /// The state that an unknown node will start in, because an intent has overtaken its alive message (Serf's
+    /// `recentIntents`). Keyed by name hash, because spoofed names can be long.
+    buffered_intents: HashMap<u64, MemberState>,
+    hasher: RandomState,
     /// The local node's name.
     pub(crate) name: NodeName,
     /// The address that this node advertises.
@@ -129,10 +120,6 @@ pub(crate) struct Membership {
     /// Which nodes may be members.
     pub(crate) admission: MemberAdmission,
     interner: Option<NodeInfoInterner>,
-    /// Limits on the nodes that have never acked a ping.
-    pub(crate) unverified_limits: UnverifiedLimits,
-    /// Number of remote nodes that are alive or suspect.
-    pub(crate) live_peer_count: usize,
     /// Whether the local incarnation may still make one jump beyond [`INCARNATION_DISTANCE_MAX`]. A restarted node
     /// needs that jump, because other nodes may remember the incarnation of its previous run.
     allows_incarnation_jump: bool,
@@ -145,6 +132,7 @@ pub(crate) struct Membership {
 impl Membership {
     /// Creates a table that contains only this node.
     pub(crate) fn new(
+        now: Instant,
         info: Arc<NodeInfo>,
         default_port: u16,
         admission: MemberAdmission,
@@ -154,37 +142,44 @@ impl Membership {
         let name = info.name.clone();
         let advertise_addr = info.socket_addr();
         Self {
-            nodes: NodeTable::new(info),
+            nodes: MemberTable::new(now, info, unverified_limits),
+            buffered_intents: HashMap::new(),
+            hasher: RandomState::new(),
             name,
             advertise_addr,
             former_addr: None,
             default_port,
             admission,
             interner,
-            unverified_limits,
-            live_peer_count: 0,
             allows_incarnation_jump: true,
             has_left: false,
             member_ip_cache: Cell::new(None),
         }
     }
 
-    pub(crate) fn get(&self, id: NodeId) -> Option<&NodeEntry> {
+    /// Number of remote members that are alive or suspect.
+    pub(crate) const fn live_peer_count(&self) -> usize {
+        self.nodes.totals().live_count - !self.has_left as usize
+    }
+
+    pub(crate) fn get(&self, id: NodeId) -> Option<&MemberRecord> {
         self.nodes.get(id)
     }
 
-    pub(crate) fn get_by_name(&self, name: &str) -> Option<&NodeEntry> {
+    /// The member with this name, if it takes part in gossip.
+    pub(crate) fn get_by_name(&self, name: &str) -> Option<&MemberRecord> {
         self.nodes.get(self.nodes.find(name)?)
     }
 
     /// The member with this name, unless it has failed or left.
-    pub(crate) fn live_member(&self, name: &str) -> Option<&NodeEntry> {
-        self.get_by_name(name).filter(|node| !node.is_departed())
+    pub(crate) fn live_member(&self, name: &str) -> Option<&MemberRecord> {
+        self.get_by_name(name).filter(|node| node.is_live())
     }
 
     /// Whether a node is verified, that is, has acked a ping from this node.
     pub(crate) fn is_verified(&self, name: &str) -> bool {
-        self.get_by_name(name).is_some_and(|node| node.is_verified)
+        self.get_by_name(name)
+            .is_some_and(|node| node.is_verified())
     }
 
     /// Whether a live member has this IP address. The result is cached, so the linear scan runs at most once per
@@ -196,7 +191,7 @@ impl Membership {
             return is_member_ip;
         }
         let mut nodes = self.nodes.iter();
-        let is_member_ip = nodes.any(|node| !node.is_departed() && node.info.addr == ip);
+        let is_member_ip = nodes.any(|node| node.is_live() && node.info.addr == ip);
         self.member_ip_cache.set(Some((ip, is_member_ip)));
         is_member_ip
     }
@@ -215,7 +210,7 @@ impl Membership {
 
     /// Picks random live peers, verified ones first.
     pub(crate) fn pick_live(&self, rng: &mut StdRng, count: usize) -> Vec<NodeId> {
-        let is_live_peer = |id, node: &NodeEntry| id != LOCAL_ID && !node.is_departed();
+        let is_live_peer = |id, node: &MemberRecord| id != LOCAL_ID && node.is_live();
         let count = count.min(self.nodes.len());
         self.nodes.pick_verified_first(rng, count, is_live_peer)
     }
@@ -241,28 +236,6 @@ impl Membership {
         }
     }
 
-    /// Removes a node from the table, regardless of its state.
-    pub(crate) fn remove(&mut self, id: NodeId) -> Option<NodeEntry> {
-        let node = self.nodes.remove(id)?;
-        if !node.is_departed() {
-            self.live_peer_count -= 1;
-        }
-        Some(node)
-    }
-
-    /// Marks a node as verified. Returns the node's name if it was unverified before.
-    pub(crate) fn mark_verified(&mut self, name: &str) -> Option<NodeName> {
-        let id = self.nodes.find(name)?;
-        let node = self.nodes.get_mut(id)?;
-        node.has_unconfirmed_rejoin = false;
-        if node.is_verified {
-            return None;
-        }
-        let name = node.info.name.clone();
-        self.nodes.set_verified(id, true);
-        Some(name)
-    }
-
     /// Records which implementation a member runs.
     pub(crate) fn set_implementation(&mut self, name: &str, implementation: Implementation) {
         if let Some(id) = self.nodes.find(name) {
@@ -270,31 +243,17 @@ impl Membership {
         }
     }
 
-    /// Marks a remote node as unverified. Returns its ID, or `None` if there is no such remote node.
-    pub(crate) fn mark_unverified(&mut self, name: &str) -> Option<NodeId> {
-        let id = self.nodes.find(name).filter(|id| *id != LOCAL_ID)?;
-        self.nodes.set_verified(id, false);
-        Some(id)
-    }
-
     /// Whether an alive member, including the local node, has this address.
     pub(crate) fn has_alive_member_at(&self, addr: SocketAddr) -> bool {
         let mut nodes = self.nodes.iter();
-        nodes.any(|node| node.state == NodeState::Alive && node.info.socket_addr() == addr)
+        nodes.any(|node| node.node_state() == NodeState::Alive && node.info.socket_addr() == addr)
     }
 
     /// The name of the live member at an address, which may be the local node.
     pub(crate) fn live_member_name_at(&self, addr: SocketAddr) -> Option<&NodeName> {
         let mut nodes = self.nodes.iter();
-        let node = nodes.find(|node| !node.is_departed() && node.info.socket_addr() == addr)?;
+        let node = nodes.find(|node| node.is_live() && node.info.socket_addr() == addr)?;
         Some(&node.info.name)
-    }
-
-    /// Whether this node knows only from other nodes that a member is alive: the member has never acked a ping, or
-    /// has not acked since it reportedly rejoined after a failure.
-    pub(crate) fn is_alive_unconfirmed(&self, name: &str) -> bool {
-        self.get_by_name(name)
-            .is_some_and(|node| node.has_unconfirmed_rejoin || !node.is_verified)
     }
 
     /// Applies an update if it takes precedence over the known state.
@@ -307,10 +266,91 @@ impl Membership {
     ) -> UpdateOutcome {
         let outcome = match update.state {
             NodeState::Alive => self.apply_alive(now, rng, update, trust),
-            NodeState::Suspect => self.apply_suspect(now, update),
-            NodeState::Dead | NodeState::Left => self.apply_dead(now, update),
+            NodeState::Suspect => self.apply_accusation(now, rng, update, None),
+            NodeState::Dead => self.apply_accusation(now, rng, update, Some(Departure::Failed)),
+            NodeState::Left => self.apply_accusation(now, rng, update, Some(Departure::Left)),
         };
         outcome.unwrap_or_else(|early_outcome| early_outcome)
+    }
+
+    /// Applies an input that needs no validation: an ack, an intent or a tick. Returns whether the record has changed.
+    pub(crate) fn apply_input(
+        &mut self,
+        now: Instant,
+        rng: &mut StdRng,
+        id: NodeId,
+        input: Input,
+    ) -> bool {
+        match self
+            .nodes
+            .get(id)
+            .map(|record| step(record.state, input, now))
+        {
+            Some(Transition::To(state)) => {
+                self.nodes.update(rng, id, |record| record.state = state)
+            }
+            Some(Transition::Remove) => drop(self.nodes.remove(rng, id)),
+            _ => return false,
+        }
+        true
+    }
+
+    /// Applies an intent, or buffers it if the name is unknown. Returns whether the intent was new.
+    ///
+    /// `capacity_min` lowers the buffer's capacity. If the buffer is full, the intent does not count as new, because
+    /// rebroadcasting an intent without remembering it would make it circulate forever.
+    pub(crate) fn apply_intent(
+        &mut self,
+        now: Instant,
+        rng: &mut StdRng,
+        name: &str,
+        (intent, ltime): (Intent, u64),
+        capacity_min: usize,
+    ) -> bool {
+        if let Some((id, _)) = self.nodes.find_record(name) {
+            return self.apply_input(now, rng, id, Input::Intent(intent, ltime));
+        }
+        let name_hash = self.hasher.hash_one(name);
+        let capacity = capacity_min
+            .min(INTENT_CAPACITY_MIN)
+            .max(2 * self.nodes.record_count());
+        let state = match self.buffered_intents.get(&name_hash) {
+            Some(state) => *state,
+            None if self.buffered_intents.len() < capacity => {
+                MemberState::new(now, Phase::Alive, 0)
+            }
+            None => return false,
+        };
+        // There is no member to remove, and none that could be known to be alive.
+        let intent = match intent {
+            Intent::Prune | Intent::ListedAsLeft => Intent::Leave,
+            intent => intent,
+        };
+        let Transition::To(state) = step(state, Input::Intent(intent, ltime), now) else {
+            return false;
+        };
+        self.buffered_intents.insert(
+            name_hash,
+            MemberState {
+                since: now,
+                ..state
+            },
+        );
+        true
+    }
+
+    pub(crate) fn buffered_intent_count(&self) -> usize {
+        self.buffered_intents.len()
+    }
+
+    /// Drops expired intents, and releases the memory that a burst of intents or members has left allocated.
+    pub(crate) fn release_memory(&mut self, now: Instant) {
+        self.buffered_intents
+            .retain(|_, state| now <= state.since + BUFFERED_INTENT_TTL);
+        if self.buffered_intents.len() < self.buffered_intents.capacity() / 4 {
+            self.buffered_intents.shrink_to_fit();
+        }
+        self.nodes.shrink();
     }
 
     /// Applies an alive update, which adds a node, or revives, moves or redescribes a known one.
@@ -321,91 +361,107 @@ impl Membership {
         alive: &MembershipUpdate<'_>,
         trust: UpdateTrust,
     ) -> StepResult {
-        let known_id = self.nodes.find(&alive.node);
-        let node = known_id.and_then(|id| self.nodes.get(id));
+        let known = self.nodes.find_record(&alive.node);
         // Fast path for push/pulls and join storms, where most updates are duplicates.
-        if node.is_some_and(|node| node.to_update() == *alive) {
+        if known.is_some_and(|(_, record)| record.to_update() == *alive) {
             return Err(UpdateOutcome::Unchanged);
         }
         let addr = self.validated_addr(alive).ok_or(UpdateOutcome::Invalid)?;
-        let ip = addr.ip();
-        let meta = alive.meta;
         self.admission
-            .check_ip(ip)
+            .check_ip(addr.ip())
             .map_err(UpdateOutcome::Rejected)?;
-        let Some(id) = known_id else {
-            let versions = alive.versions.unwrap_or(UNKNOWN_VERSIONS);
-            let info = self.build_node_info((&*alive.node).into(), addr, meta, versions);
-            self.admission
-                .check_node(&info)
-                .map_err(UpdateOutcome::Rejected)?;
-            self.live_peer_count += 1;
-            let mut node = NodeEntry::new(info, alive.incarnation);
-            node.has_ipv4_mapped_addr = alive.has_ipv4_mapped_addr();
-            let id = self.nodes.insert(rng, node);
-            self.nodes
-                .set_serfling_mark(id, alive.extensions.is_serfling);
-            return Ok(UpdateOutcome::Alive {
-                id,
-                is_new_or_rejoined: true,
-                is_meta_changed: false,
-                moved_from: None,
-            });
+        let (id, record) = match known {
+            None => return self.add_member(now, rng, alive, addr),
+            Some((LOCAL_ID, _)) => return self.apply_local_alive(rng, alive, addr),
+            Some(known) => known,
         };
-        if id == LOCAL_ID {
-            return self.apply_local_alive(alive, addr);
-        }
-        let is_current = |node: &NodeEntry| {
-            node.incarnation == alive.incarnation && node.info.socket_addr() == addr
-        };
-        if alive.extensions.is_serfling && node.is_some_and(is_current) {
-            // The update is otherwise a duplicate, but it says that the node runs serfling. An earlier copy may have
-            // come through a Serf agent, which strips that mark when it forwards an update.
-            self.nodes.set_serfling_mark(id, true);
-        }
-        let node = self.nodes.get(id).ok_or(UpdateOutcome::Unchanged)?;
-        let was_departed = node.is_departed();
-        let known_addr = node.info.socket_addr();
+        let (incarnation, has_mark) = (alive.incarnation, alive.extensions.is_serfling);
+        let (known_addr, old) = (record.info.socket_addr(), record.state);
         let has_moved = known_addr != addr;
-        if has_moved {
-            check_address_change_allowed(node, trust, addr)?;
-        } else {
-            check_incarnation(id, node, alive, trust)?;
-        }
-        let was_failed = node.state == NodeState::Dead;
-        let is_meta_changed = *node.info.meta() != *meta;
-        let versions = alive.versions.unwrap_or_else(|| node.versions());
-        // Admission control runs again if the description has changed or the node rejoins.
-        let info = if has_moved || is_meta_changed || versions != node.versions() {
-            Some(self.build_node_info(node.info.name.clone(), addr, meta, versions))
-        } else {
-            was_departed.then(|| Arc::clone(&node.info))
+        let state = match step(
+            old,
+            Input::Alive {
+                incarnation,
+                has_moved,
+                trust,
+            },
+            now,
+        ) {
+            Transition::To(state) => state,
+            Transition::AwaitAck => return Err(UpdateOutcome::AwaitAck(addr)),
+            Transition::Implausible => {
+                return Err(UpdateOutcome::Implausible {
+                    authority: Some(id),
+                });
+            }
+            Transition::AddressConflict => {
+                return Err(UpdateOutcome::NameConflict {
+                    existing: known_addr,
+                    conflicting: addr,
+                    state: record.node_state(),
+                });
+            }
+            _ => {
+                if incarnation == old.incarnation {
+                    let implementation = record.implementation.after_update(has_mark, false);
+                    self.nodes.set_implementation(id, implementation);
+                }
+                return Err(UpdateOutcome::Unchanged);
+            }
         };
-        if let Some(info) = info {
+        let versions = alive.versions.unwrap_or_else(|| record.versions());
+        let is_redescribed =
+            has_moved || *record.info.meta() != *alive.meta || versions != record.versions();
+        let info = if is_redescribed {
+            self.build_node_info(record.info.name.clone(), addr, alive.meta, versions)
+        } else {
+            Arc::clone(&record.info)
+        };
+        // Admission control runs again if the description has changed or the node rejoins.
+        if is_redescribed || !old.phase.is_live() {
             self.admission
                 .check_node(&info)
                 .map_err(UpdateOutcome::Rejected)?;
-            self.nodes.set_info(id, info);
         }
-        if has_moved {
-            self.nodes.set_verified(id, false);
-        }
-        if let Some(node) = self.nodes.get_mut(id) {
-            node.has_ipv4_mapped_addr = alive.has_ipv4_mapped_addr();
-            node.has_unconfirmed_rejoin |= was_failed && trust == UpdateTrust::ThirdParty;
-        }
-        // The node may have been downgraded from serfling to Serf since its last incarnation, so take the serfling
-        // mark from this update only.
-        self.nodes
-            .set_serfling_mark(id, alive.extensions.is_serfling);
-        self.nodes.set_incarnation(id, alive.incarnation);
-        self.nodes.set_state(now, id, NodeState::Alive);
-        self.live_peer_count += usize::from(was_departed);
+        self.nodes.update(rng, id, |record| {
+            (record.info, record.state) = (info, state);
+            record.implementation = record.implementation.after_update(has_mark, true);
+            record.has_ipv4_mapped_addr = alive.has_ipv4_mapped_addr();
+        });
         Ok(UpdateOutcome::Alive {
             id,
-            is_new_or_rejoined: was_departed,
-            is_meta_changed,
+            is_new_or_rejoined: !old.phase.is_live(),
             moved_from: has_moved.then_some(known_addr),
+        })
+    }
+
+    /// Creates the record of a node that is alive at `addr`, and applies any intent that arrived ahead of it.
+    fn add_member(
+        &mut self,
+        now: Instant,
+        rng: &mut StdRng,
+        alive: &MembershipUpdate<'_>,
+        addr: SocketAddr,
+    ) -> StepResult {
+        let versions = alive.versions.unwrap_or(UNKNOWN_VERSIONS);
+        let info = self.build_node_info((&*alive.node).into(), addr, alive.meta, versions);
+        self.admission
+            .check_node(&info)
+            .map_err(UpdateOutcome::Rejected)?;
+        let mut state = MemberState::new(now, Phase::Alive, alive.incarnation);
+        if let Some(buffered) = self
+            .buffered_intents
+            .remove(&self.hasher.hash_one(&*alive.node))
+        {
+            (state.standing, state.ltime) = (buffered.standing, buffered.ltime);
+        }
+        let mut record = MemberRecord::new(info, state);
+        record.has_ipv4_mapped_addr = alive.has_ipv4_mapped_addr();
+        record.implementation.is_serfling = alive.extensions.is_serfling;
+        Ok(UpdateOutcome::Alive {
+            id: self.nodes.insert(rng, record),
+            is_new_or_rejoined: true,
+            moved_from: None,
         })
     }
 
@@ -459,6 +515,7 @@ impl Membership {
     /// Refutes an alive message about this node if it differs from what this node advertises.
     fn apply_local_alive(
         &mut self,
+        rng: &mut StdRng,
         alive: &MembershipUpdate<'_>,
         reported_addr: SocketAddr,
     ) -> StepResult {
@@ -467,7 +524,7 @@ impl Membership {
         }
         let node = self.nodes.local();
         let local_addr = self.advertise_addr;
-        let state = node.state;
+        let state = node.node_state();
         let is_stale_former_addr = |former: FormerAddr| {
             former.addr == reported_addr && alive.incarnation <= former.incarnation
         };
@@ -483,15 +540,15 @@ impl Membership {
         }
         let is_identical =
             *node.info.meta() == *alive.meta && Some(node.versions()) == alive.versions;
-        if alive.incarnation < node.incarnation
-            || (alive.incarnation == node.incarnation && is_identical)
+        if alive.incarnation < node.state.incarnation
+            || (alive.incarnation == node.state.incarnation && is_identical)
         {
             return Err(UpdateOutcome::Unchanged);
         }
-        if !self.is_plausible_local_incarnation(node.incarnation, alive.incarnation) {
+        if !self.is_plausible_local_incarnation(node.state.incarnation, alive.incarnation) {
             return Err(UpdateOutcome::Implausible { authority: None });
         }
-        Ok(self.refute(alive.incarnation))
+        Ok(self.refute(rng, alive.incarnation))
     }
 
     /// Whether `reported_incarnation` can be from the current or a previous run of the local node.
@@ -505,97 +562,91 @@ impl Membership {
                 && reported_incarnation <= u32::MAX - INCARNATION_HEADROOM)
     }
 
-    fn apply_suspect(&mut self, now: Instant, suspect: &MembershipUpdate<'_>) -> StepResult {
-        let id = self.find_accused(suspect)?;
-        let node = self.nodes.get(id).ok_or(UpdateOutcome::Unchanged)?;
-        Ok(match node.state {
-            NodeState::Dead | NodeState::Left => UpdateOutcome::Unchanged,
-            NodeState::Suspect => UpdateOutcome::SuspicionConfirmed(id),
-            NodeState::Alive if id == LOCAL_ID => self.refute(suspect.incarnation),
-            NodeState::Alive => {
-                self.nodes.set_incarnation(id, suspect.incarnation);
-                self.nodes.set_state(now, id, NodeState::Suspect);
-                UpdateOutcome::Suspected(id)
+    /// Applies a dead update or, if `departure` is `None`, a suspect update.
+    fn apply_accusation(
+        &mut self,
+        now: Instant,
+        rng: &mut StdRng,
+        update: &MembershipUpdate<'_>,
+        departure: Option<Departure>,
+    ) -> StepResult {
+        let (id, record) = self
+            .nodes
+            .find_record(&update.node)
+            .ok_or(UpdateOutcome::Unchanged)?;
+        let (old, incarnation) = (record.state, update.incarnation);
+        if id == LOCAL_ID {
+            return if self.has_left || incarnation < old.incarnation {
+                Err(UpdateOutcome::Unchanged)
+            } else if self.is_plausible_local_incarnation(old.incarnation, incarnation) {
+                Ok(self.refute(rng, incarnation))
+            } else {
+                Err(UpdateOutcome::Implausible { authority: None })
+            };
+        }
+        let input = departure.map_or(Input::Suspect(incarnation), |departure| {
+            Input::Down(departure, incarnation)
+        });
+        let state = match step(old, input, now) {
+            Transition::To(state) => state,
+            Transition::ConfirmSuspicion => return Ok(UpdateOutcome::SuspicionConfirmed(id)),
+            Transition::Implausible => return Err(UpdateOutcome::Implausible { authority: None }),
+            _ => return Err(UpdateOutcome::Unchanged),
+        };
+        let reporter = self
+            .get_by_name(&update.from)
+            .map(|reporter| reporter.info.name.clone());
+        self.nodes.update(rng, id, |record| {
+            record.state = state;
+            if old.phase.is_live() {
+                record.reported_by = reporter;
             }
+        });
+        Ok(match state.phase {
+            Phase::Suspect => UpdateOutcome::Suspected(id),
+            _ if old.phase.is_live() => UpdateOutcome::Departed(id),
+            Phase::Departed(Departure::Failed) => UpdateOutcome::DeclaredDeadAgain(id),
+            _ => UpdateOutcome::Unchanged,
         })
     }
 
-    fn apply_dead(&mut self, now: Instant, dead: &MembershipUpdate<'_>) -> StepResult {
-        let id = self.find_accused(dead)?;
-        let node = self.nodes.get(id).ok_or(UpdateOutcome::Unchanged)?;
-        if id == LOCAL_ID && !node.is_departed() {
-            return Ok(self.refute(dead.incarnation));
-        }
-        // Raise the incarnation so that stale alive messages cannot revive the node.
-        let (known_incarnation, state, was_departed) =
-            (node.incarnation, node.state, node.is_departed());
-        self.nodes.set_incarnation(id, dead.incarnation);
-        if was_departed {
-            let is_newer = dead.incarnation > known_incarnation && state == NodeState::Dead;
-            return Ok(if is_newer {
-                UpdateOutcome::DeclaredDeadAgain(id)
-            } else {
-                UpdateOutcome::Unchanged
-            });
-        }
-        self.nodes.set_state(now, id, dead.state);
-        self.live_peer_count -= 1;
-        let has_left = dead.state == NodeState::Left;
-        Ok(UpdateOutcome::Departed { id, has_left })
-    }
-
-    /// Finds the node that a suspect or dead message is about. Fails if the node is unknown, or if the update's
-    /// incarnation is stale or implausibly high.
-    fn find_accused(&self, update: &MembershipUpdate<'_>) -> StepResult<NodeId> {
-        let id = self
-            .nodes
-            .find(&update.node)
-            .ok_or(UpdateOutcome::Unchanged)?;
-        let node = self.nodes.get(id).ok_or(UpdateOutcome::Unchanged)?;
-        let (known_incarnation, reported_incarnation) = (node.incarnation, update.incarnation);
-        if reported_incarnation < known_incarnation {
-            Err(UpdateOutcome::Unchanged)
-        } else if reported_incarnation - known_incarnation <= INCARNATION_DISTANCE_MAX
-            || id == LOCAL_ID
-                && self.is_plausible_local_incarnation(known_incarnation, reported_incarnation)
-        {
-            Ok(id)
-        } else {
-            Err(UpdateOutcome::Implausible { authority: None })
-        }
-    }
-
     /// Raises this node's incarnation above the one in the update.
-    fn refute(&mut self, reported_incarnation: u32) -> UpdateOutcome {
-        if reported_incarnation.saturating_sub(self.nodes.local().incarnation)
+    fn refute(&mut self, rng: &mut StdRng, reported_incarnation: u32) -> UpdateOutcome {
+        if reported_incarnation.saturating_sub(self.nodes.local().state.incarnation)
             > INCARNATION_DISTANCE_MAX
         {
             self.allows_incarnation_jump = false;
         }
-        self.raise_incarnation(reported_incarnation);
+        self.raise_incarnation(rng, reported_incarnation);
         UpdateOutcome::Refuted
     }
 
     /// Raises this node's incarnation above its current value and above `reported_incarnation`. Returns the new value.
-    fn raise_incarnation(&mut self, reported_incarnation: u32) -> u32 {
-        let incarnation =
-            next_incarnation(self.nodes.local().incarnation.max(reported_incarnation));
-        self.nodes.set_incarnation(LOCAL_ID, incarnation);
+    fn raise_incarnation(&mut self, rng: &mut StdRng, reported_incarnation: u32) -> u32 {
+        let incarnation = next_incarnation(
+            self.nodes
+                .local()
+                .state
+                .incarnation
+                .max(reported_incarnation),
+        );
+        self.nodes
+            .update(rng, LOCAL_ID, |local| local.state.incarnation = incarnation);
         incarnation
     }
 
     /// Changes the address that this node advertises, and raises its incarnation.
-    pub(crate) fn set_advertise_addr(&mut self, advertise_addr: SocketAddr) {
-        let incarnation = self.raise_incarnation(0);
+    pub(crate) fn set_advertise_addr(&mut self, rng: &mut StdRng, advertise_addr: SocketAddr) {
+        let incarnation = self.raise_incarnation(rng, 0);
         let addr = std::mem::replace(&mut self.advertise_addr, advertise_addr);
         self.former_addr = Some(FormerAddr { addr, incarnation });
-        self.bump_incarnation();
+        self.bump_incarnation(rng);
     }
 
     /// Raises this node's incarnation without changing its metadata.
-    pub(crate) fn bump_incarnation(&mut self) {
+    pub(crate) fn bump_incarnation(&mut self, rng: &mut StdRng) {
         let info = Arc::clone(&self.nodes.local().info);
-        self.set_meta(info.meta());
+        self.set_meta(rng, info.meta());
     }
 
     /// An alive update for the local node at its former address.
@@ -609,22 +660,25 @@ impl Membership {
         })
     }
 
-    /// Sets this node's metadata and raises its incarnation. Returns whether the metadata changed.
-    pub(crate) fn set_meta(&mut self, meta: &[u8]) -> bool {
-        self.raise_incarnation(0);
-        let node = self.nodes.local();
-        let is_changed = *node.info.meta() != *meta;
-        let versions = node.versions();
+    /// Sets this node's metadata and raises its incarnation.
+    pub(crate) fn set_meta(&mut self, rng: &mut StdRng, meta: &[u8]) {
+        self.raise_incarnation(rng, 0);
+        let versions = self.nodes.local().versions();
         let info = self.build_node_info(self.name.clone(), self.advertise_addr, meta, versions);
-        self.nodes.set_info(LOCAL_ID, info);
-        is_changed
+        self.nodes.update(rng, LOCAL_ID, |local| local.info = info);
     }
 
     /// Marks this node as left, after which it no longer refutes updates about itself. Returns its last incarnation.
-    pub(crate) fn leave(&mut self, now: Instant) -> u32 {
+    pub(crate) fn leave(&mut self, now: Instant, rng: &mut StdRng) -> u32 {
         self.has_left = true;
-        self.nodes.set_state(now, LOCAL_ID, NodeState::Left);
-        self.nodes.local().incarnation
+        let incarnation = self.nodes.local().state.incarnation;
+        self.apply_input(
+            now,
+            rng,
+            LOCAL_ID,
+            Input::Down(Departure::Left, incarnation),
+        );
+        incarnation
     }
 }
 
@@ -635,55 +689,6 @@ fn are_versions_compatible(local: VersionRange, remote: VersionRange) -> bool {
         && (remote.min..=remote.max).contains(&local.current)
 }
 
-/// Checks that a node may change its address: either the update is trusted, or the node has left.
-fn check_address_change_allowed(
-    node: &NodeEntry,
-    trust: UpdateTrust,
-    reported_addr: SocketAddr,
-) -> StepResult<()> {
-    if trust != UpdateTrust::ThirdParty || node.state == NodeState::Left {
-        return Ok(());
-    }
-    Err(UpdateOutcome::NameConflict {
-        existing: node.info.socket_addr(),
-        conflicting: reported_addr,
-        state: node.state,
-    })
-}
-
-/// Checks that an alive message from the known address is newer than the table.
-fn check_incarnation(
-    id: NodeId,
-    node: &NodeEntry,
-    alive: &MembershipUpdate<'_>,
-    trust: UpdateTrust,
-) -> StepResult<()> {
-    let (known_incarnation, reported_incarnation) = (node.incarnation, alive.incarnation);
-    let is_implausible =
-        known_incarnation.abs_diff(reported_incarnation) > INCARNATION_DISTANCE_MAX;
-    // A jump is accepted in two cases: the update comes from the node itself, or it revives a departed node. If the
-    // revival is forged, the incarnation in the node's genuine updates will be implausibly low, which triggers a
-    // push/pull with the node and corrects the value.
-    let may_jump = trust == UpdateTrust::Authoritative
-        || reported_incarnation > known_incarnation && node.is_departed();
-    if is_implausible && !may_jump {
-        Err(UpdateOutcome::Implausible {
-            authority: Some(id),
-        })
-    } else if is_implausible || reported_incarnation > known_incarnation {
-        Ok(())
-    } else {
-        Err(UpdateOutcome::Unchanged)
-    }
-}
-
-/// Maximum accepted distance from the known incarnation.
-///
-/// A node raises its incarnation by one for each refutation or metadata change, and honest nodes only relay what they
-/// received. A larger distance therefore means that either the update or the known value is forged, and a push/pull
-/// with the node itself settles which. As a result, a forged update cannot push an incarnation to its maximum, and a
-/// node that accepted a forgery recovers.
-pub const INCARNATION_DISTANCE_MAX: u32 = 1024;
 /// Number of incarnations below `u32::MAX` that are kept free. A node that has just started accepts any incarnation
 /// from a previous run that leaves this much headroom.
 pub const INCARNATION_HEADROOM: u32 = 1 << 16;

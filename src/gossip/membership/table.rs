@@ -1,36 +1,29 @@
-//! The table of known nodes, and the *probe ring*: the order in which the failure detector probes them.
+//! The table of [member records](super::record), and the *probe ring*: the order in which the failure detector probes
+//! the members.
 //!
-//! In a large cluster this table dominates the process's memory, so entries are small: the name index stores only
-//! IDs, and a node's description is shared with the layers above. The ring is shuffled after each pass, which also
-//! removes nodes that departed long ago. Source: hashicorp/memberlist, `state.go` (`resetNodes`, `aliveNode`) and
-//! `util.go` (`kRandomNodes`).
+//! Records are added, changed and removed only through this table, which keeps everything that depends on them
+//! consistent: its indexes, its totals, its limits, and the member events. An event is the difference between a record
+//! before and after a change, so the events cannot disagree with the member list. Source for the ring:
+//! hashicorp/memberlist, `state.go` (`resetNodes`, `aliveNode`) and `util.go` (`kRandomNodes`).
 //!
-//! Invariants: each node is in the ring exactly once, each remote node is in the name index, and [`NodeTotals`] is the
-//! sum over all nodes. The fields that enter the totals must therefore be changed through the table's setters.
+//! Invariants: the name index has all records, the ring has exactly the [gossiped](Phase::is_gossiped) ones, and
+//! [`Totals`] is the sum over all records.
 
-use std::borrow::Cow;
-use std::collections::HashMap;
-use std::hash::{BuildHasher, RandomState};
-use std::net::{IpAddr, SocketAddr};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use hashbrown::HashTable;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use slab::Slab;
 
-use crate::gossip::codec::extension::Extensions;
-use crate::gossip::codec::message::{
-    MembershipUpdate, NodeState, ProtocolVersions, UpdateExtensions,
-};
-use crate::model::NodeInfo;
-use crate::util::lossless;
-
-/// Approximate memory per node in bytes, across this table, the member list and the snapshot. Excludes the name and
-/// metadata.
-const NODE_OVERHEAD_BYTES: usize = 512;
+use super::record::{Contact, Implementation, MemberRecord, MemberState, Phase};
+use crate::gossip::config::UnverifiedLimits;
+use crate::gossip::event::{MemberChange, MemberChangeCause};
+use crate::gossip::join::retry::RetrySchedule;
+use crate::model::{Member, MemberEventKind, MemberStatus, NodeInfo, NodeName};
+use crate::util::queue;
 
 /// Index of a node in the table. The index of a removed node is reused.
 pub(crate) type NodeId = u32;
@@ -38,264 +31,83 @@ pub(crate) type NodeId = u32;
 /// The index of this node, which is never removed.
 pub(crate) const LOCAL_ID: NodeId = 0;
 
-/// The address and protocol version for sending packets to a node.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Recipient {
-    pub(crate) addr: SocketAddr,
-    /// The highest memberlist protocol version that the node supports.
-    pub(crate) protocol_max: u8,
-}
-
-/// Which implementation a member runs, and therefore whether it understands [extension
-/// records](crate::gossip::codec::extension).
-///
-/// The implementation is inferred only from messages that come straight from the member: a ping, a direct ack, or the
-/// header of its push/pull. The latest message wins, because a member can be upgraded from Serf to serfling, or
-/// downgraded, without changing its name or address.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Implementation {
-    /// No message of the member has arrived yet.
-    #[default]
-    Unknown,
-    /// A Serf agent: the member's latest message had no extension records (the map key `X`).
-    Serf,
-    /// A serfling node.
-    Serfling,
-}
-
-impl Implementation {
-    /// The implementation that wrote a message with these extensions.
-    pub(crate) const fn from_extensions(extensions: Extensions<'_>) -> Self {
-        if extensions.is_present() {
-            Self::Serfling
-        } else {
-            Self::Serf
-        }
-    }
-}
-
-/// What this node knows about one node: the description and state that gossip spreads, and what direct contact has
-/// shown.
-#[derive(Debug)]
-pub(crate) struct NodeEntry {
-    pub(crate) info: Arc<NodeInfo>,
-    pub(crate) incarnation: u32,
-    pub(crate) state: NodeState,
-    implementation: Implementation,
-    /// Whether the node's alive messages carry the *serfling mark*, a flag that says that the node runs serfling.
-    /// Unlike `implementation`, which requires direct contact, the mark spreads by gossip, so it is also known for
-    /// nodes that this node cannot reach.
-    has_serfling_mark: bool,
-    /// Whether the node has acked a ping from the local node, or is the local node. Unverified nodes may be
-    /// spoofed.
-    pub(crate) is_verified: bool,
-    /// The sequence number of the first [broadcast](crate::gossip::dissemination) after the node joined or rejoined.
-    /// Earlier events and queries are not sent to the node.
-    pub(crate) first_broadcast_seq: u64,
-    /// Whether the node has rejoined after a failure according to other members, but has not acked a ping since.
-    pub(crate) has_unconfirmed_rejoin: bool,
-    /// Whether the node encodes its IPv4 address in 16 bytes, as Serf does by default. The encoding must be
-    /// preserved, because memberlist compares addresses bytewise and would detect a conflict with itself.
-    pub(crate) has_ipv4_mapped_addr: bool,
-}
-
-impl NodeEntry {
-    /// Creates an alive, unverified node.
-    pub(crate) fn new(info: Arc<NodeInfo>, incarnation: u32) -> Self {
-        Self {
-            info,
-            incarnation,
-            state: NodeState::Alive,
-            implementation: Implementation::Unknown,
-            has_serfling_mark: false,
-            is_verified: false,
-            first_broadcast_seq: 0,
-            has_unconfirmed_rejoin: false,
-            has_ipv4_mapped_addr: false,
-        }
-    }
-
-    /// The IP address in the encoding that the node itself uses: 4 bytes, or IPv4-mapped.
-    fn wire_addr(&self) -> IpAddr {
-        match self.info.addr {
-            IpAddr::V4(addr) if self.has_ipv4_mapped_addr => addr.to_ipv6_mapped().into(),
-            addr => addr,
-        }
-    }
-
-    /// Approximate memory used for this node in bytes, including what the Serf layer stores about it.
-    fn memory_bytes(&self) -> usize {
-        NODE_OVERHEAD_BYTES + self.info.name.len() + 2 * self.info.meta().len()
-    }
-
-    /// The address and protocol version for packets to this node.
-    pub(crate) fn recipient(&self) -> Recipient {
-        Recipient {
-            addr: self.info.socket_addr(),
-            protocol_max: self.info.protocol.max,
-        }
-    }
-
-    pub(crate) const fn is_departed(&self) -> bool {
-        matches!(self.state, NodeState::Dead | NodeState::Left)
-    }
-
-    /// Whether the node is known to run serfling.
-    pub(crate) fn is_serfling(&self) -> bool {
-        self.implementation == Implementation::Serfling
-    }
-
-    /// Whether the node is live, and its implementation is not known yet.
-    pub(crate) fn has_unknown_implementation(&self) -> bool {
-        self.implementation == Implementation::Unknown && !self.is_departed()
-    }
-
-    /// Whether the node is live, and neither its own messages nor the updates about it rule out that it is a Serf
-    /// agent.
-    const fn may_be_serf_agent(&self) -> bool {
-        match self.implementation {
-            _ if self.is_departed() => false,
-            // Direct contact sets the mark too. A later update without it may mean a rollback to Serf.
-            Implementation::Unknown | Implementation::Serfling => !self.has_serfling_mark,
-            Implementation::Serf => true,
-        }
-    }
-
-    /// The node's contribution to the [digest](crate::gossip::anti_entropy::digest); 0 if the node has departed.
-    pub(crate) fn digest_hash(&self) -> u32 {
-        if self.is_departed() {
-            return 0;
-        }
-        let ip = match self.info.addr {
-            IpAddr::V4(ip) => ip.to_ipv6_mapped(),
-            IpAddr::V6(ip) => ip,
-        };
-        // Each call to `update` has a fixed cost, so the short fields are hashed together.
-        // The layout is: state (1 byte), incarnation (4), IP address (16), port (2).
-        let mut fixed_fields = [0; 23];
-        fixed_fields[0] = self.state as u8;
-        fixed_fields[1..5].copy_from_slice(&self.incarnation.to_be_bytes());
-        fixed_fields[5..21].copy_from_slice(&ip.octets());
-        fixed_fields[21..].copy_from_slice(&self.info.port.to_be_bytes());
-        let mut crc = crc32fast::Hasher::new();
-        crc.update(&fixed_fields);
-        crc.update(&lossless::to_bytes(&self.info.name));
-        crc.update(self.info.meta());
-        // CRC-32 is linear, so similar changes to several nodes could cancel in the sum. MurmurHash3's finalizer
-        // prevents that.
-        let mut hash = crc.finalize();
-        hash = (hash ^ (hash >> 16)).wrapping_mul(0x85eb_ca6b);
-        hash = (hash ^ (hash >> 13)).wrapping_mul(0xc2b2_ae35);
-        hash ^ (hash >> 16)
-    }
-
-    /// Whether the node's protocol versions are known. Only such a node is gossiped, because other agents reject
-    /// messages that contain a node without versions.
-    pub(crate) fn has_versions(&self) -> bool {
-        self.info.protocol.max > 0
-    }
-
-    pub(crate) fn versions(&self) -> ProtocolVersions {
-        ProtocolVersions {
-            protocol: self.info.protocol,
-            delegate: self.info.delegate,
-        }
-    }
-
-    /// The node's current state as an update.
-    pub(crate) fn to_update(&self) -> MembershipUpdate<'_> {
-        MembershipUpdate {
-            state: self.state,
-            incarnation: self.incarnation,
-            node: Cow::Borrowed(&self.info.name),
-            addr: Some(self.wire_addr()),
-            port: self.info.port,
-            meta: self.info.meta(),
-            versions: Some(self.versions()),
-            extensions: UpdateExtensions {
-                is_serfling: self.has_serfling_mark,
-                ..UpdateExtensions::default()
-            },
-            ..MembershipUpdate::default()
-        }
-    }
-
-    /// The suspect or dead message about this node, in the name of `accuser`; `None` if the node is alive.
-    pub(crate) fn to_accusation<'a>(&'a self, accuser: &'a str) -> Option<MembershipUpdate<'a>> {
-        let (name, incarnation) = (&*self.info.name, self.incarnation);
-        match self.state {
-            NodeState::Alive => None,
-            NodeState::Suspect => Some(MembershipUpdate::suspect(name, incarnation, accuser)),
-            NodeState::Dead => Some(MembershipUpdate::dead(name, incarnation, accuser)),
-            // memberlist encodes a leave as a dead message that a node sends about itself.
-            NodeState::Left => Some(MembershipUpdate::dead(name, incarnation, name)),
-        }
-    }
-}
-
-/// Counts and sums over all nodes. The table maintains them incrementally, so that reading them takes constant time.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct NodeTotals {
-    unverified_count: usize,
-    unverified_bytes: usize,
-    /// Live members that are known to be Serf agents.
-    serf_agent_count: usize,
-    /// Live members whose implementation is unknown.
-    unknown_implementation_count: usize,
-    /// Live members that may be Serf agents.
-    possible_serf_agent_count: usize,
-    /// Wrapping sum of [`NodeEntry::digest_hash`].
-    members_hash: u32,
-}
-
-impl NodeTotals {
-    fn from_node(node: &NodeEntry) -> Self {
-        Self {
-            unverified_count: usize::from(!node.is_verified),
-            unverified_bytes: if node.is_verified {
-                0
-            } else {
-                node.memory_bytes()
-            },
-            serf_agent_count: usize::from(
-                node.implementation == Implementation::Serf && !node.is_departed(),
-            ),
-            unknown_implementation_count: usize::from(node.has_unknown_implementation()),
-            possible_serf_agent_count: usize::from(node.may_be_serf_agent()),
-            members_hash: node.digest_hash(),
-        }
-    }
-
-    /// Replaces one node's contribution `old` with `new`.
-    const fn replace(&mut self, old: Self, new: Self) {
-        self.unverified_count = self.unverified_count + new.unverified_count - old.unverified_count;
-        self.unverified_bytes = self.unverified_bytes + new.unverified_bytes - old.unverified_bytes;
-        self.serf_agent_count = self.serf_agent_count + new.serf_agent_count - old.serf_agent_count;
-        self.unknown_implementation_count = self.unknown_implementation_count
-            + new.unknown_implementation_count
-            - old.unknown_implementation_count;
-        self.possible_serf_agent_count = self.possible_serf_agent_count
-            + new.possible_serf_agent_count
-            - old.possible_serf_agent_count;
-        self.members_hash = self
-            .members_hash
-            .wrapping_add(new.members_hash)
-            .wrapping_sub(old.members_hash);
-    }
-}
-
-/// Capacity to add to a full list of `len` nodes. Doubling would leave up to half of the memory unused.
-pub(crate) const fn growth_increment(len: usize) -> usize {
-    len / 8 + 16
-}
-
+/// The table holds at most this many times the limits for unverified members, because a host can verify any number
+/// of spoofed members by acking their pings.
+const TOTAL_LIMIT_FACTOR: usize = 2;
+/// Lower bound of the capacity for archived members that were never verified, which are what remains of a flood of
+/// spoofed members. The capacity is the larger of this value and twice the number of verified members.
+const UNVERIFIED_ARCHIVE_CAPACITY_MIN: usize = 512;
 /// Candidates are shuffled rather than sampled if there are at most this many per requested node.
 const SHUFFLE_CANDIDATES_PER_PICK_MAX: usize = 3;
 /// Number of random samples drawn per requested node, before a pick falls back to a scan.
 const SAMPLES_PER_PICK: usize = 4;
-/// Keeps a small name index from being shrunk repeatedly. The index is shrunk once its capacity exceeds four times
-/// the larger of this value and the node count.
-const NAME_INDEX_CAPACITY_MIN: usize = 64;
+
+/// Counts and sums over all records. The table maintains them incrementally, so that reading them takes constant time.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Totals {
+    pub(crate) bytes: usize,
+    pub(crate) unverified_count: usize,
+    pub(crate) unverified_bytes: usize,
+    archived_count: usize,
+    unverified_archived_count: usize,
+    /// Alive and suspect members, including the local node until it has left.
+    pub(crate) live_count: usize,
+    /// Live members that count as Serf agents.
+    pub(crate) serf_agent_count: usize,
+    /// Members with any status.
+    pub(crate) listed_count: usize,
+    pub(crate) failed_count: usize,
+    pub(crate) left_count: usize,
+    /// Wrapping sum of [`MemberRecord::digest_hash`].
+    pub(crate) members_hash: u32,
+}
+
+impl Totals {
+    /// Adds a record's contribution if `sign` is 1, and subtracts it if `sign` is -1.
+    fn add(&mut self, record: &MemberRecord, sign: i32) {
+        let (status, bytes) = (record.state.status(), record.memory_bytes());
+        let (is_live, is_unverified) = (record.is_live(), !record.is_verified());
+        let is_archived = is_archived(record);
+        let add = |total: &mut usize, is_counted: bool, amount: usize| {
+            if is_counted {
+                *total = total.wrapping_add(amount.wrapping_mul(sign as usize));
+            }
+        };
+        add(&mut self.bytes, true, bytes);
+        add(&mut self.unverified_count, is_unverified, 1);
+        add(&mut self.unverified_bytes, is_unverified, bytes);
+        add(&mut self.archived_count, is_archived, 1);
+        add(
+            &mut self.unverified_archived_count,
+            is_unverified && is_archived,
+            1,
+        );
+        add(&mut self.live_count, is_live, 1);
+        add(
+            &mut self.serf_agent_count,
+            is_live && !record.implementation.is_serfling,
+            1,
+        );
+        add(&mut self.listed_count, status.is_some(), 1);
+        add(
+            &mut self.failed_count,
+            status == Some(MemberStatus::Failed),
+            1,
+        );
+        add(&mut self.left_count, status == Some(MemberStatus::Left), 1);
+        let hash = record.digest_hash().wrapping_mul(sign.cast_unsigned());
+        self.members_hash = self.members_hash.wrapping_add(hash);
+    }
+}
+
+const fn is_archived(record: &MemberRecord) -> bool {
+    matches!(record.state.phase, Phase::Archived(_))
+}
+
+/// Capacity to add to a full list of `len` nodes. Doubling would leave up to half of the memory unused.
+const fn growth_increment(len: usize) -> usize {
+    len / 8 + 16
+}
 
 /// The slab key of a node; `None` for the local node.
 const fn slab_key(id: NodeId) -> Option<usize> {
@@ -305,347 +117,395 @@ const fn slab_key(id: NodeId) -> Option<usize> {
     }
 }
 
-/// The hash of a remote node's name. The name index stores only IDs, so rehashing has to look up each name.
-fn hash_name(remote_nodes: &Slab<NodeEntry>, hasher: &RandomState, id: NodeId) -> u64 {
-    let node = slab_key(id).and_then(|key| remote_nodes.get(key));
-    node.map_or(0, |node| hasher.hash_one(&*node.info.name))
-}
-
-/// The known nodes, including the local node and recently departed ones.
+/// The records of all members, including the local node.
 ///
-/// The table supports lookups by ID and by name, random picks, and round-robin traversal for the failure detector.
+/// Lookups, iteration and random picks cover the gossiped members, which are the nodes that memberlist would know,
+/// unless a method's name says `record`.
 #[derive(Debug)]
-pub(crate) struct NodeTable {
-    local: NodeEntry,
-    remote_nodes: Slab<NodeEntry>,
-    /// Name index of the remote nodes.
-    by_name: HashTable<NodeId>,
-    hasher: RandomState,
-    /// All nodes, in the order in which they are probed.
+pub(crate) struct MemberTable {
+    local: MemberRecord,
+    remote_records: Slab<MemberRecord>,
+    by_name: BTreeMap<NodeName, NodeId>,
+    /// The gossiped members, in the order in which they are probed.
     probe_ring: Vec<NodeId>,
-    /// Position in `probe_ring` of the next node to probe.
+    /// Position in `probe_ring` of the next member to probe.
     ring_cursor: usize,
-    /// The verified nodes, so that sampling them stays fast among many spoofed members.
+    /// The verified members of the ring, so that sampling them stays fast among many spoofed members.
     verified_ids: Vec<NodeId>,
-    totals: NodeTotals,
-    /// When each departed node left or failed. This is not in `NodeEntry`, because most nodes are live.
-    departed_at: HashMap<NodeId, Instant>,
+    totals: Totals,
+    limits: UnverifiedLimits,
+    /// Incremented by every change that clients can see.
+    version: u64,
+    changes: VecDeque<MemberChange>,
+    /// The members that were evicted at a limit, with the IDs that they had.
+    evictions: VecDeque<(NodeId, Arc<NodeInfo>)>,
 }
 
-impl NodeTable {
+/// Reading.
+impl MemberTable {
     /// Creates a table that contains only this node.
-    pub(crate) fn new(info: Arc<NodeInfo>) -> Self {
-        let mut local = NodeEntry::new(info, 1);
-        local.is_verified = true;
-        local.implementation = Implementation::Serfling;
-        local.has_serfling_mark = true;
+    pub(crate) fn new(now: Instant, info: Arc<NodeInfo>, limits: UnverifiedLimits) -> Self {
+        let mut local = MemberRecord::new(info, MemberState::new(now, Phase::Alive, 1));
+        local.state.contact = Contact::Confirmed;
+        local.implementation = Implementation {
+            is_serfling: true,
+            is_first_hand: true,
+        };
+        let mut totals = Totals::default();
+        totals.add(&local, 1);
         Self {
-            totals: NodeTotals::from_node(&local),
+            by_name: BTreeMap::from([(local.info.name.clone(), LOCAL_ID)]),
             local,
-            remote_nodes: Slab::new(),
-            by_name: HashTable::new(),
-            hasher: RandomState::new(),
+            remote_records: Slab::new(),
             probe_ring: vec![LOCAL_ID],
             ring_cursor: 0,
             verified_ids: vec![LOCAL_ID],
-            departed_at: HashMap::new(),
+            totals,
+            limits,
+            version: 1,
+            changes: VecDeque::new(),
+            evictions: VecDeque::new(),
         }
     }
 
-    /// The local node.
-    pub(crate) const fn local(&self) -> &NodeEntry {
+    pub(crate) const fn local(&self) -> &MemberRecord {
         &self.local
     }
 
-    /// Number of nodes, including the local node and nodes that failed or left.
-    pub(crate) fn len(&self) -> usize {
+    /// Number of gossiped members, which is the cluster size in memberlist's formulas.
+    pub(crate) const fn len(&self) -> usize {
         self.probe_ring.len()
     }
 
-    pub(crate) fn get(&self, id: NodeId) -> Option<&NodeEntry> {
-        slab_key(id).map_or(Some(&self.local), |key| self.remote_nodes.get(key))
+    pub(crate) fn record_count(&self) -> usize {
+        self.by_name.len()
     }
 
-    pub(crate) const fn unverified_count(&self) -> usize {
-        self.totals.unverified_count
+    pub(crate) const fn totals(&self) -> &Totals {
+        &self.totals
     }
 
-    pub(crate) const fn unverified_bytes(&self) -> usize {
-        self.totals.unverified_bytes
+    pub(crate) const fn version(&self) -> u64 {
+        self.version
     }
 
-    /// The membership hash of the [digest](crate::gossip::anti_entropy::digest).
-    pub(crate) const fn members_hash(&self) -> u32 {
-        self.totals.members_hash
-    }
-
-    /// Marks a node as verified or unverified.
-    pub(crate) fn set_verified(&mut self, id: NodeId, is_verified: bool) {
-        if self
-            .get(id)
-            .is_none_or(|node| node.is_verified == is_verified)
-        {
-            return;
-        }
-        self.update(id, |node| node.is_verified = is_verified);
-        if is_verified {
-            self.push_verified_id(id);
-        } else {
-            self.verified_ids.retain(|verified_id| *verified_id != id);
-        }
-    }
-
-    fn push_verified_id(&mut self, id: NodeId) {
-        if self.verified_ids.len() == self.verified_ids.capacity() {
-            self.verified_ids
-                .reserve_exact(growth_increment(self.verified_ids.len()));
-        }
-        self.verified_ids.push(id);
-    }
-
-    /// Replaces the description of a node.
-    pub(crate) fn set_info(&mut self, id: NodeId, info: Arc<NodeInfo>) {
-        self.update(id, |node| node.info = info);
-    }
-
-    pub(crate) fn set_incarnation(&mut self, id: NodeId, incarnation: u32) {
-        self.update(id, |node| node.incarnation = incarnation);
-    }
-
-    /// Number of live members that are known to be Serf agents.
-    pub(crate) const fn serf_agent_count(&self) -> usize {
-        self.totals.serf_agent_count
-    }
-
-    /// Number of live members whose implementation is not known yet.
-    pub(crate) const fn unknown_implementation_count(&self) -> usize {
-        self.totals.unknown_implementation_count
-    }
-
-    /// Whether a live member is a Serf agent, or may be one because it lacks the serfling mark.
+    /// Whether a live member counts as a Serf agent.
     pub(crate) const fn may_have_serf_agents(&self) -> bool {
-        self.totals.possible_serf_agent_count > 0
+        self.totals.serf_agent_count > 0
     }
 
-    /// Records which implementation a remote node runs.
-    pub(crate) fn set_implementation(&mut self, id: NodeId, implementation: Implementation) {
-        // Direct contact also settles the serfling mark.
-        let inferred = (implementation, implementation == Implementation::Serfling);
-        if id != LOCAL_ID
-            && self
-                .get(id)
-                .is_some_and(|node| (node.implementation, node.has_serfling_mark) != inferred)
-        {
-            self.update(id, |node| {
-                (node.implementation, node.has_serfling_mark) = inferred
-            });
-        }
-    }
-
-    /// Records whether the latest alive message about a remote node carried the serfling mark. The mark is ignored if
-    /// the node's own messages have shown that it is a Serf agent.
-    pub(crate) fn set_serfling_mark(&mut self, id: NodeId, has_serfling_mark: bool) {
-        let Some(node) = self.get(id) else {
-            return;
-        };
-        let has_serfling_mark = has_serfling_mark && node.implementation != Implementation::Serf;
-        // `update` hashes the node twice, so skip it in the common case that the mark is unchanged.
-        if node.has_serfling_mark != has_serfling_mark {
-            self.update(id, |node| node.has_serfling_mark = has_serfling_mark);
-        }
-    }
-
-    /// Changes a node and keeps the table's totals consistent.
-    fn update(&mut self, id: NodeId, modify: impl FnOnce(&mut NodeEntry)) {
-        let Some(node) = self.get_mut(id) else {
-            return;
-        };
-        let old = NodeTotals::from_node(node);
-        modify(node);
-        let new = NodeTotals::from_node(node);
-        self.totals.replace(old, new);
-    }
-
-    pub(crate) fn set_state(&mut self, now: Instant, id: NodeId, state: NodeState) {
-        if self.get(id).is_none_or(|node| node.state == state) {
-            return;
-        }
-        self.update(id, |node| node.state = state);
-        if matches!(state, NodeState::Dead | NodeState::Left) {
-            self.departed_at.insert(id, now);
-        } else {
-            self.departed_at.remove(&id);
-        }
-    }
-
-    /// Time since a node left or failed; zero for a live node.
-    pub(crate) fn time_since_departure(&self, now: Instant, id: NodeId) -> Duration {
-        let departed_at = self.departed_at.get(&id);
-        departed_at.map_or(Duration::ZERO, |departed_at| {
-            now.saturating_duration_since(*departed_at)
-        })
-    }
-
-    /// Mutable access to a node. Use the setters for fields that enter `NodeTotals`.
-    pub(crate) fn get_mut(&mut self, id: NodeId) -> Option<&mut NodeEntry> {
-        match slab_key(id) {
-            Some(key) => self.remote_nodes.get_mut(key),
-            None => Some(&mut self.local),
-        }
+    /// The record with this ID, in any phase.
+    pub(crate) fn get(&self, id: NodeId) -> Option<&MemberRecord> {
+        slab_key(id).map_or(Some(&self.local), |key| self.remote_records.get(key))
     }
 
     pub(crate) fn find(&self, name: &str) -> Option<NodeId> {
-        if *self.local.info.name == *name {
-            return Some(LOCAL_ID);
-        }
-        let has_name = |id: &NodeId| self.get(*id).is_some_and(|node| *node.info.name == *name);
-        self.by_name
-            .find(self.hasher.hash_one(name), has_name)
-            .copied()
+        let (id, record) = self.find_record(name)?;
+        record.state.phase.is_gossiped().then_some(id)
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &NodeEntry> {
-        let remote_nodes = self.remote_nodes.iter().map(|(_, node)| node);
-        std::iter::once(&self.local).chain(remote_nodes)
+    pub(crate) fn find_record(&self, name: &str) -> Option<(NodeId, &MemberRecord)> {
+        let id = *self.by_name.get(name)?;
+        Some((id, self.get(id)?))
     }
 
-    /// Reserves index capacity for `node_count` nodes in total. With thousands of nodes, each rehash takes up to a
-    /// millisecond.
-    pub(crate) fn reserve_index(&mut self, node_count: usize) {
-        let additional = node_count.saturating_sub(self.by_name.len());
-        let (remote_nodes, hasher) = (&self.remote_nodes, &self.hasher);
-        self.by_name
-            .reserve(additional, |id| hash_name(remote_nodes, hasher, *id));
+    /// The gossiped members, beginning with the local node.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &MemberRecord> {
+        let remote_records = self.remote_records.iter().map(|(_, record)| record);
+        let gossiped = remote_records.filter(|record| record.state.phase.is_gossiped());
+        std::iter::once(&self.local).chain(gossiped)
     }
 
-    /// Adds a node whose name is not in the table, at a random position of the ring.
-    pub(crate) fn insert(&mut self, rng: &mut StdRng, node: NodeEntry) -> NodeId {
-        let name_hash = self.hasher.hash_one(&*node.info.name);
-        let is_verified = node.is_verified;
-        self.totals
-            .replace(NodeTotals::default(), NodeTotals::from_node(&node));
-        if self.remote_nodes.len() == self.remote_nodes.capacity() {
-            self.remote_nodes
-                .reserve_exact(growth_increment(self.remote_nodes.len()));
+    /// All records, sorted by name.
+    pub(crate) fn records(&self) -> impl Iterator<Item = &MemberRecord> {
+        self.by_name.values().filter_map(|id| self.get(*id))
+    }
+
+    /// The remote records whose ID is at least `first_id`, in the order of their IDs.
+    pub(crate) fn records_from(
+        &self,
+        first_id: NodeId,
+    ) -> impl Iterator<Item = (NodeId, &MemberRecord)> {
+        let ids = first_id.max(LOCAL_ID + 1)..=self.remote_records.capacity() as NodeId;
+        ids.filter_map(|id| Some((id, self.get(id)?)))
+    }
+}
+
+/// Changing records.
+impl MemberTable {
+    /// Adds a record whose name is not in the table. If that exceeds a limit, a member is evicted, which may be the
+    /// new one.
+    pub(crate) fn insert(&mut self, rng: &mut StdRng, record: MemberRecord) -> NodeId {
+        if self.remote_records.len() == self.remote_records.capacity() {
+            self.remote_records
+                .reserve_exact(growth_increment(self.remote_records.len()));
         }
-        // The cast cannot truncate, because memory runs out long before IDs do. ID 0 is the local node.
-        let id = self.remote_nodes.insert(node) as NodeId + 1;
-        let (remote_nodes, hasher) = (&self.remote_nodes, &self.hasher);
-        self.by_name
-            .insert_unique(name_hash, id, |id| hash_name(remote_nodes, hasher, *id));
-        if is_verified {
-            self.push_verified_id(id);
+        let (info, state) = (Arc::clone(&record.info), record.state);
+        self.totals.add(&record, 1);
+        // The cast cannot truncate, because the limits are reached long before IDs run out.
+        let id = self.remote_records.insert(record) as NodeId + 1;
+        self.by_name.insert(info.name.clone(), id);
+        self.reindex(rng, id, None, Some(state));
+        // A member that is restored from the snapshot had its events in the previous run.
+        if let Some(status) = state.status().filter(|_| state.phase.is_live()) {
+            let member = Member::new(info, status);
+            self.report(MemberEventKind::Join, member, MemberChangeCause::Observed);
         }
-        let last_index = self.probe_ring.len();
-        if last_index == self.probe_ring.capacity() {
-            self.probe_ring.reserve_exact(growth_increment(last_index));
-        }
-        self.probe_ring.push(id);
-        self.probe_ring
-            .swap(rng.random_range(0..=last_index), last_index);
+        self.version += 1;
+        self.enforce_limits(rng);
         id
     }
 
-    /// Advances the ring to the next live remote node, and returns that node. At the end of a pass, also removes the
-    /// nodes that departed more than `retention` ago.
-    pub(crate) fn next_to_probe(
+    /// Changes a record. If that exceeds a limit, a member is evicted, which may be the changed one.
+    pub(crate) fn update(
         &mut self,
-        now: Instant,
         rng: &mut StdRng,
-        retention: Duration,
-    ) -> Option<NodeId> {
+        id: NodeId,
+        modify: impl FnOnce(&mut MemberRecord),
+    ) {
+        let record = match slab_key(id) {
+            Some(key) => self.remote_records.get_mut(key),
+            None => Some(&mut self.local),
+        };
+        let Some(record) = record else {
+            return;
+        };
+        let (old_info, old) = (Arc::clone(&record.info), record.state);
+        let old_archived_count = self.totals.unverified_archived_count;
+        self.totals.add(record, -1);
+        modify(record);
+        self.totals.add(record, 1);
+        let (info, new) = (Arc::clone(&record.info), record.state);
+        if !new.is_reconnect_target() {
+            record.retry = None;
+        }
+        if new.phase.is_live() {
+            record.reported_by = None;
+        }
+        self.reindex(rng, id, Some(old), Some(new));
+        self.report_difference((old_info, old), (info, new));
+        // Only the growth of the archive is limited, so that a large snapshot is not cut down before this node has
+        // verified anyone.
+        let verified_count = self.record_count() - self.totals.unverified_count;
+        let capacity = UNVERIFIED_ARCHIVE_CAPACITY_MIN.max(2 * verified_count);
+        if old.phase.is_gossiped()
+            && self.totals.unverified_archived_count > capacity.max(old_archived_count)
+        {
+            self.evict(rng, |record| is_archived(record) && !record.is_verified());
+        }
+        self.enforce_limits(rng);
+    }
+
+    /// Records which implementation a remote member runs.
+    pub(crate) fn set_implementation(&mut self, id: NodeId, implementation: Implementation) {
+        let record = slab_key(id).and_then(|key| self.remote_records.get_mut(key));
+        // Most pings and acks confirm what is known, and updating the totals hashes the record twice.
+        if let Some(record) = record.filter(|record| record.implementation != implementation) {
+            self.totals.add(record, -1);
+            record.implementation = implementation;
+            self.totals.add(record, 1);
+        }
+    }
+
+    /// The description and retry schedule of each member that this node tries to reconnect to.
+    pub(crate) fn reconnect_targets_mut(
+        &mut self,
+    ) -> impl Iterator<Item = (&NodeInfo, &mut Option<Box<RetrySchedule>>)> {
+        let records = self.remote_records.iter_mut().map(|(_, record)| record);
+        let targets = records.filter(|record| record.state.is_reconnect_target());
+        targets.map(|record| (&*record.info, &mut record.retry))
+    }
+
+    /// Removes a remote record.
+    pub(crate) fn remove(&mut self, rng: &mut StdRng, id: NodeId) -> Option<Arc<NodeInfo>> {
+        let record = self.remote_records.try_remove(slab_key(id)?)?;
+        self.by_name.remove(&record.info.name);
+        self.totals.add(&record, -1);
+        self.reindex(rng, id, Some(record.state), None);
+        if let Some(status) = last_reported_status(&record.state) {
+            let member = Member::new(Arc::clone(&record.info), status);
+            self.report(MemberEventKind::Reap, member, MemberChangeCause::Observed);
+            self.version += 1;
+        }
+        Some(record.info)
+    }
+
+    /// Releases excess capacity, for example after a flood of spoofed members.
+    pub(crate) fn shrink(&mut self) {
+        if self.remote_records.len() < self.remote_records.capacity() / 2 {
+            self.remote_records.shrink_to_fit();
+            self.probe_ring.shrink_to_fit();
+        }
+    }
+
+    /// Moves a member into or out of the ring and the list of verified members, as its change of state requires.
+    fn reindex(
+        &mut self,
+        rng: &mut StdRng,
+        id: NodeId,
+        old: Option<MemberState>,
+        new: Option<MemberState>,
+    ) {
+        let [old, new] = [old, new].map(|state| state.filter(|state| state.phase.is_gossiped()));
+        if old.is_none() && new.is_some() {
+            let last_index = self.probe_ring.len();
+            self.probe_ring.push(id);
+            self.probe_ring
+                .swap(rng.random_range(0..=last_index), last_index);
+        } else if old.is_some()
+            && new.is_none()
+            && let Some(index) = self
+                .probe_ring
+                .iter()
+                .position(|listed_id| *listed_id == id)
+        {
+            self.probe_ring.remove(index);
+            // Move the cursor back, so that the next member to probe stays the same.
+            self.ring_cursor -= usize::from(index < self.ring_cursor);
+        }
+        match [old, new].map(|state| state.is_some_and(|state| state.contact != Contact::Never)) {
+            [false, true] => self.verified_ids.push(id),
+            [true, false] => self.verified_ids.retain(|listed_id| *listed_id != id),
+            _ => {}
+        }
+    }
+
+    /// Evicts random members until the table is within its limits. Live members that are verified always stay: every
+    /// new member is unverified, so a full table loses the newcomer instead.
+    fn enforce_limits(&mut self, rng: &mut StdRng) {
+        let UnverifiedLimits {
+            count_max,
+            bytes_max,
+        } = self.limits;
+        let is_unverified = |record: &MemberRecord| !record.is_verified();
+        loop {
+            let totals = &self.totals;
+            let is_full = self.remote_records.len() > count_max.saturating_mul(TOTAL_LIMIT_FACTOR)
+                || totals.bytes > bytes_max.saturating_mul(TOTAL_LIMIT_FACTOR);
+            let is_flooded =
+                totals.unverified_count > count_max || totals.unverified_bytes > bytes_max;
+            if is_full && !is_flooded && totals.archived_count > 0 {
+                self.evict(rng, is_archived);
+            } else if (is_full || is_flooded) && totals.unverified_count > 0 {
+                self.evict(rng, is_unverified);
+            } else {
+                return;
+            }
+        }
+    }
+
+    /// Evicts the first remote member after a random position that satisfies `predicate`.
+    fn evict(&mut self, rng: &mut StdRng, predicate: fn(&MemberRecord) -> bool) {
+        let first_id = rng.random_range(0..=self.remote_records.capacity() as NodeId);
+        let victim = (self.records_from(first_id).chain(self.records_from(0)))
+            .find(|(_, record)| predicate(record))
+            .map(|(id, _)| id);
+        if let Some(id) = victim
+            && let Some(info) = self.remove(rng, id)
+        {
+            self.evictions.push_back((id, info));
+        }
+    }
+
+    /// Returns the next evicted member and its former ID, for which other components may hold state.
+    pub(crate) fn poll_eviction(&mut self) -> Option<(NodeId, Arc<NodeInfo>)> {
+        queue::pop_and_shrink(&mut self.evictions)
+    }
+}
+
+/// The status that event handlers last learned. For a remembered member, that was in the previous run.
+const fn last_reported_status(state: &MemberState) -> Option<MemberStatus> {
+    match state.phase {
+        Phase::Remembered => Some(MemberStatus::Alive),
+        _ => state.status(),
+    }
+}
+
+/// Deriving member events.
+impl MemberTable {
+    /// Returns the next member event.
+    pub(crate) fn poll_change(&mut self) -> Option<MemberChange> {
+        queue::pop_and_shrink(&mut self.changes)
+    }
+
+    fn report(&mut self, kind: MemberEventKind, member: Member, cause: MemberChangeCause) {
+        self.changes.push_back(MemberChange {
+            kind,
+            member,
+            cause,
+        });
+    }
+
+    /// Reports the events that lead from one version of a record to the next.
+    fn report_difference(
+        &mut self,
+        (old_info, old): (Arc<NodeInfo>, MemberState),
+        (info, new): (Arc<NodeInfo>, MemberState),
+    ) {
+        use MemberChangeCause::{AddressChange, Forced, Observed};
+        use MemberEventKind as Kind;
+        use MemberStatus::{Alive, Failed, Leaving, Left};
+
+        let is_redescribed = !Arc::ptr_eq(&old_info, &info);
+        self.version += u64::from(is_redescribed || old.status() != new.status());
+        let Some(status) = new.status() else {
+            let Some(mut status) =
+                last_reported_status(&old).filter(|_| new.phase != Phase::Remembered)
+            else {
+                return;
+            };
+            let cause = if new.standing.is_pruned() {
+                Forced
+            } else {
+                Observed
+            };
+            if cause == Forced && matches!(status, Leaving | Failed) {
+                status = Left;
+                self.report(Kind::Leave, Member::new(Arc::clone(&info), status), cause);
+            }
+            return self.report(Kind::Reap, Member::new(info, status), cause);
+        };
+        let member = Member::new(info, status);
+        match (old.status(), status) {
+            // A new address is reported as a failure followed by a join, because handlers add and remove addresses on
+            // those events and usually ignore updates.
+            (Some(Alive | Leaving), Alive | Leaving)
+                if old_info.socket_addr() != member.socket_addr() =>
+            {
+                self.report(Kind::Failed, Member::new(old_info, Failed), AddressChange);
+                self.report(Kind::Join, member, AddressChange);
+            }
+            (Some(Alive | Leaving), Alive | Leaving) => {
+                if old_info.meta() != member.meta() {
+                    self.report(Kind::Update, member, Observed);
+                }
+            }
+            (_, Alive | Leaving) => self.report(Kind::Join, member, Observed),
+            (Some(old_status), _) if old_status == status => {}
+            (Some(Failed), _) => self.report(Kind::Leave, member, Forced),
+            (_, Left) => self.report(Kind::Leave, member, Observed),
+            _ => self.report(Kind::Failed, member, Observed),
+        }
+    }
+}
+
+/// Choosing members.
+impl MemberTable {
+    /// Advances the ring to the next live remote member, and returns that member. The ring is shuffled after each pass.
+    pub(crate) fn next_to_probe(&mut self, rng: &mut StdRng) -> Option<NodeId> {
         // Look at no more than the rest of this pass and all of the next pass.
         for _ in 0..2 * self.probe_ring.len() {
             if self.ring_cursor >= self.probe_ring.len() {
-                self.start_probe_pass(now, rng, retention);
+                self.probe_ring.shuffle(rng);
+                self.ring_cursor = 0;
             }
             let id = *self.probe_ring.get(self.ring_cursor)?;
             self.ring_cursor += 1;
-            if id != LOCAL_ID && self.get(id).is_some_and(|node| !node.is_departed()) {
+            if id != LOCAL_ID && self.get(id).is_some_and(MemberRecord::is_live) {
                 return Some(id);
             }
         }
         None
-    }
-
-    pub(crate) fn remove(&mut self, id: NodeId) -> Option<NodeEntry> {
-        let node = self.detach(id)?;
-        if let Some(position) = self
-            .probe_ring
-            .iter()
-            .position(|listed_id| *listed_id == id)
-        {
-            self.probe_ring.swap_remove(position);
-        }
-        self.verified_ids.retain(|listed_id| *listed_id != id);
-        Some(node)
-    }
-
-    /// Removes a node from everything but the ring and the list of verified nodes.
-    fn detach(&mut self, id: NodeId) -> Option<NodeEntry> {
-        let node = self.remote_nodes.try_remove(slab_key(id)?)?;
-        let name_hash = self.hasher.hash_one(&*node.info.name);
-        if let Ok(entry) = self
-            .by_name
-            .find_entry(name_hash, |indexed_id| *indexed_id == id)
-        {
-            entry.remove();
-        }
-        self.totals
-            .replace(NodeTotals::from_node(&node), NodeTotals::default());
-        self.departed_at.remove(&id);
-        Some(node)
-    }
-
-    /// Starts a new pass: removes nodes that departed long ago, and shuffles the rest.
-    fn start_probe_pass(&mut self, now: Instant, rng: &mut StdRng, retention: Duration) {
-        self.reap_departed(now, retention);
-        self.probe_ring.shuffle(rng);
-        self.ring_cursor = 0;
-    }
-
-    /// Removes nodes that failed or left more than `retention` ago. The remaining nodes keep their order in the
-    /// ring.
-    pub(crate) fn reap_departed(&mut self, now: Instant, retention: Duration) {
-        let mut probe_ring = std::mem::take(&mut self.probe_ring);
-        let len_before = probe_ring.len();
-        let cursor = self.ring_cursor;
-        let mut position = 0;
-        probe_ring.retain(|&id| {
-            let node = self.get(id).filter(|_| id != LOCAL_ID);
-            let is_expired = node.is_some_and(|node| {
-                node.is_departed() && self.time_since_departure(now, id) > retention
-            });
-            if is_expired {
-                self.detach(id);
-                // Move the cursor back, so that the next node to probe stays the same.
-                self.ring_cursor -= usize::from(position < cursor);
-            }
-            position += 1;
-            !is_expired
-        });
-        if probe_ring.len() < len_before {
-            let mut verified_ids = std::mem::take(&mut self.verified_ids);
-            verified_ids.retain(|id| self.get(*id).is_some());
-            self.verified_ids = verified_ids;
-        }
-        let has_excess_capacity =
-            self.by_name.capacity() > 4 * probe_ring.len().max(NAME_INDEX_CAPACITY_MIN);
-        if probe_ring.len() < len_before / 2 || has_excess_capacity {
-            self.shrink_to_fit(&mut probe_ring);
-        }
-        self.probe_ring = probe_ring;
-    }
-
-    /// Releases excess capacity, for example after a flood of spoofed members.
-    fn shrink_to_fit(&mut self, probe_ring: &mut Vec<NodeId>) {
-        probe_ring.shrink_to(2 * probe_ring.len());
-        self.remote_nodes.shrink_to_fit();
-        self.departed_at.shrink_to_fit();
-        let (remote_nodes, hasher) = (&self.remote_nodes, &self.hasher);
-        self.by_name.shrink_to(2 * probe_ring.len(), |id| {
-            hash_name(remote_nodes, hasher, *id)
-        });
     }
 
     /// Picks up to `count` distinct random nodes that satisfy `predicate`.
@@ -653,7 +513,7 @@ impl NodeTable {
         &self,
         rng: &mut StdRng,
         count: usize,
-        mut predicate: impl FnMut(NodeId, &NodeEntry) -> bool,
+        mut predicate: impl FnMut(NodeId, &MemberRecord) -> bool,
     ) -> Vec<NodeId> {
         self.pick_from(&self.probe_ring, rng, count, &mut predicate)
     }
@@ -663,7 +523,7 @@ impl NodeTable {
         &self,
         rng: &mut StdRng,
         count: usize,
-        mut predicate: impl FnMut(NodeId, &NodeEntry) -> bool,
+        mut predicate: impl FnMut(NodeId, &MemberRecord) -> bool,
     ) -> Vec<NodeId> {
         self.pick_from(&self.verified_ids, rng, count, &mut predicate)
     }
@@ -673,13 +533,13 @@ impl NodeTable {
         &self,
         rng: &mut StdRng,
         count: usize,
-        mut predicate: impl FnMut(NodeId, &NodeEntry) -> bool,
+        mut predicate: impl FnMut(NodeId, &MemberRecord) -> bool,
     ) -> Vec<NodeId> {
         let mut picked = self.pick_verified(rng, count, &mut predicate);
         let remaining_count = count - picked.len();
         if remaining_count > 0 {
             let unverified = self.pick(rng, remaining_count, |id, node| {
-                !node.is_verified && predicate(id, node)
+                !node.is_verified() && predicate(id, node)
             });
             picked.extend(unverified);
         }
@@ -692,7 +552,7 @@ impl NodeTable {
         ids: &[NodeId],
         rng: &mut StdRng,
         count: usize,
-        predicate: &mut dyn FnMut(NodeId, &NodeEntry) -> bool,
+        predicate: &mut dyn FnMut(NodeId, &MemberRecord) -> bool,
     ) -> Vec<NodeId> {
         let mut is_eligible = |id: NodeId| self.get(id).is_some_and(|node| predicate(id, node));
         // Random sampling misses too many matches in a small set, so shuffle the whole set.

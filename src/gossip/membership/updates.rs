@@ -5,22 +5,26 @@
 use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use log::{debug, info, warn};
 
 use crate::gossip::action::PushPullKind;
-use crate::gossip::anti_entropy::merge::{MembershipMerge, MergeStep, MergeStopReason, RemoteNode};
+use crate::gossip::anti_entropy::merge::{
+    MEMBER_EVENTS_PER_ITERATION_MAX, MembershipMerge, MergeStep, MergeStopReason, RemoteNode,
+};
 use crate::gossip::codec::message::{GossipMessage, MembershipUpdate, NodeState};
 use crate::gossip::codec::stream::RemoteState;
 use crate::gossip::diagnostics::journal::{Observation, TcpOutcome};
 use crate::gossip::dissemination::{BroadcastKind, BroadcastOptions, BroadcastToken};
 use crate::gossip::failure_detector::suspicion::ExpiredSuspicion;
-use crate::gossip::membership::state::{UpdateOutcome, UpdateTrust};
-use crate::gossip::membership::table::{LOCAL_ID, NodeEntry, NodeId};
+use crate::gossip::membership::record::{Departure, MemberRecord, MemberState, Phase, Standing};
+use crate::gossip::membership::state::UpdateOutcome;
+use crate::gossip::membership::table::{LOCAL_ID, NodeId};
+use crate::gossip::membership::transition::{Input, Intent, Timeouts, UpdateTrust};
 use crate::gossip::timing::GossipTimer;
 use crate::gossip::{Gossip, GossipEvent};
-use crate::model::{NodeInfo, NodeName};
+use crate::model::{Member, MemberEventKind, MemberStatus, NodeInfo};
 
 /// Time that other nodes need to validate an address change, in probe timeouts.
 const ADDRESS_CHANGE_PROBE_TIMEOUTS: u32 = 6;
@@ -47,19 +51,6 @@ impl Gossip {
         trust: UpdateTrust,
         rebroadcast: RebroadcastPolicy,
     ) {
-        // Flap damping: a member that can send but not receive would fail and rejoin indefinitely. If a member failed
-        // without acking any ping since it joined or rejoined, it must therefore ack one before it is revived.
-        if trust == UpdateTrust::ThirdParty
-            && let Some(unresponsive_addr) = self.reconnector.unresponsive_addr(&update.node)
-            && self.validator.defer_rejoin_until_ack(
-                &mut self.cx,
-                &self.members,
-                update,
-                unresponsive_addr,
-            )
-        {
-            return;
-        }
         let should_rebroadcast = rebroadcast != RebroadcastPolicy::ExceptNewMembers
             || self.members.nodes.find(&update.node).is_some();
         let now = self.cx.now;
@@ -89,20 +80,25 @@ impl Gossip {
                         .confirm_by_push_pull(&mut self.cx, &self.members, id);
                 }
             }
+            UpdateOutcome::AwaitAck(addr) => {
+                // If no challenge can be started, the regular probes have to check the member.
+                if !self
+                    .validator
+                    .defer_rejoin_until_ack(&mut self.cx, update, addr)
+                {
+                    self.handle_update(update, UpdateTrust::Validated, rebroadcast);
+                }
+            }
             UpdateOutcome::Refuted => self.broadcast_refutation(update),
             UpdateOutcome::Alive {
                 id,
                 is_new_or_rejoined,
-                is_meta_changed,
                 moved_from,
             } => {
                 self.cx.stats.alive += 1;
                 if self.suspicions.cancel(&mut self.cx, id) {
                     self.cx
                         .record_in_journal(&self.members, &update.node, Observation::Refuted);
-                }
-                if is_new_or_rejoined && let Some(node) = self.members.nodes.get_mut(id) {
-                    node.first_broadcast_seq = self.dissemination.next_seq();
                 }
                 if let Some(former_addr) = moved_from {
                     self.record_address_change(&update.node, id, former_addr);
@@ -111,12 +107,24 @@ impl Gossip {
                     self.broadcast_alive(id, BroadcastOptions::default());
                 }
                 if is_new_or_rejoined {
-                    self.emit_node_event(id, GossipEvent::Alive);
+                    let seq = self.dissemination.next_seq();
+                    let nodes = &mut self.members.nodes;
+                    nodes.update(&mut self.cx.rng, id, |record| {
+                        record.first_broadcast_seq = seq
+                    });
                     self.start_timers();
-                } else if is_meta_changed || moved_from.is_some() {
-                    self.emit_node_event(id, GossipEvent::Updated);
                 }
-                self.evict_excess_unverified();
+                let (cx, members) = (&mut self.cx, &self.members);
+                if members
+                    .get(id)
+                    .is_some_and(|record| record.state.standing == Standing::Pruned)
+                {
+                    debug!(
+                        "serf: {} was removed, but other nodes report it as alive; probing it",
+                        update.node
+                    );
+                    self.validator.verify_member(cx, members, id);
+                }
             }
             UpdateOutcome::Suspected(id) => {
                 self.cx.stats.suspect += 1;
@@ -132,7 +140,7 @@ impl Gossip {
                     self.rebroadcast_update(id, update);
                 }
             }
-            UpdateOutcome::Departed { id, has_left } => {
+            UpdateOutcome::Departed(id) => {
                 self.cx.stats.dead += 1;
                 self.suspicions.cancel(&mut self.cx, id);
                 if let Some(node) = self.members.get(id) {
@@ -143,9 +151,36 @@ impl Gossip {
                 if rebroadcast != RebroadcastPolicy::ExceptFailures {
                     self.rebroadcast_update(id, update);
                 }
-                self.emit_departed(id, has_left, self.shared_name(&update.from));
             }
             UpdateOutcome::DeclaredDeadAgain(id) => self.rebroadcast_update(id, update),
+        }
+        self.publish_member_changes();
+    }
+
+    /// Passes the table's member events to the reconnector and the delegate, and cleans up after its evictions. Call
+    /// this after every change of the table.
+    fn publish_member_changes(&mut self) {
+        while let Some((id, info)) = self.members.nodes.poll_eviction() {
+            self.suspicions.cancel(&mut self.cx, id);
+            self.paths.remove(info.socket_addr());
+            self.cx.stats.unverified_evicted += 1;
+            debug!(
+                "memberlist: Evicting member {}: too many members have never responded",
+                info.name
+            );
+        }
+        while let Some(change) = self.members.nodes.poll_change() {
+            let (cx, member) = (&mut self.cx, &change.member);
+            match change.kind {
+                _ if member.name == self.members.name => {}
+                MemberEventKind::Join => self.reconnector.handle_alive(cx, member),
+                MemberEventKind::Leave | MemberEventKind::Failed => {
+                    self.reconnector
+                        .handle_departed(cx, &self.members, &member.name);
+                }
+                MemberEventKind::Update | MemberEventKind::Reap => {}
+            }
+            cx.emit(GossipEvent::Member(change));
         }
     }
 
@@ -208,38 +243,13 @@ impl Gossip {
 
     /// Starts the timers for probes, push/pulls and gossip, which stop while this node is alone.
     fn start_timers(&mut self) {
-        if self.members.live_peer_count == 0 || self.members.has_left {
+        if self.members.live_peer_count() == 0 || self.members.has_left {
             return;
         }
         self.prober.start_timer(&mut self.cx);
         self.push_pull_scheduler.start_timer(&mut self.cx);
         self.dissemination
             .resume_gossip(&mut self.cx, &self.members);
-    }
-
-    /// Evicts random unverified members, which have never acked a ping, until they are within their limits. When the
-    /// limits are exceeded, most unverified members are spoofed.
-    fn evict_excess_unverified(&mut self) {
-        let limits = self.members.unverified_limits;
-        while self.unverified_count() > limits.count_max
-            || self.members.nodes.unverified_bytes() > limits.bytes_max
-        {
-            let is_unverified = |_, node: &NodeEntry| !node.is_verified;
-            let picked = self.members.nodes.pick(&mut self.cx.rng, 1, is_unverified);
-            let Some(node) = picked.first().and_then(|id| {
-                self.suspicions.cancel(&mut self.cx, *id);
-                self.members.remove(*id)
-            }) else {
-                return;
-            };
-            self.paths.remove(node.info.socket_addr());
-            self.cx.stats.unverified_evicted += 1;
-            let name = node.info.name.clone();
-            debug!(
-                "memberlist: Evicting unverified member {name}: too many members have never responded"
-            );
-            self.cx.emit(GossipEvent::UnverifiedEvicted(name));
-        }
     }
 
     /// Logs an update that this node has refuted, and broadcasts the refutation.
@@ -300,7 +310,7 @@ impl Gossip {
         else {
             return;
         };
-        let incarnation = node.incarnation;
+        let incarnation = node.state.incarnation;
         let name = node.info.name.clone();
         info!(
             "memberlist: Marking {name} as failed, suspect timeout reached ({confirmation_count} peer confirmations)"
@@ -316,6 +326,116 @@ impl Gossip {
     }
 }
 
+/// How far one call to [`Gossip::reap`] got.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReapOutcome {
+    /// All timeouts have been checked.
+    Complete,
+    /// More members may have expired. Reap again in the next event loop iteration.
+    BatchFull,
+}
+
+/// The inputs other than membership updates: the snapshot, acks, intents and time.
+impl Gossip {
+    /// Adds a member from the previous run, and starts reconnecting to it. `failed_at` is set if the member had
+    /// failed. Otherwise the member is not listed until it is found, or until [`reap`](Self::reap) declares it failed.
+    pub fn restore_member(&mut self, info: Arc<NodeInfo>, failed_at: Option<Instant>) {
+        if self.members.nodes.find_record(&info.name).is_some() {
+            return;
+        }
+        let state = match failed_at {
+            Some(failed_at) => MemberState::new(failed_at, Phase::Archived(Departure::Failed), 0),
+            None => MemberState::new(self.cx.now, Phase::Remembered, 0),
+        };
+        self.members
+            .nodes
+            .insert(&mut self.cx.rng, MemberRecord::new(info, state));
+        self.reconnector.schedule_round(self.cx.now);
+        self.publish_member_changes();
+    }
+
+    /// Records that a member has responded to this node.
+    pub(crate) fn mark_verified(&mut self, name: &str) {
+        let Some((id, record)) = self.members.nodes.find_record(name) else {
+            return;
+        };
+        let newly_verified = (!record.is_verified()).then(|| record.info.name.clone());
+        self.members
+            .apply_input(self.cx.now, &mut self.cx.rng, id, Input::Ack);
+        self.publish_member_changes();
+        if let Some(name) = newly_verified {
+            self.cx.emit(GossipEvent::Verified(name));
+        }
+    }
+
+    /// Records that a node has responded at `addr`, which says nothing about a member of that name elsewhere.
+    fn mark_verified_at(&mut self, name: &str, addr: SocketAddr) {
+        let known = self.members.nodes.find_record(name);
+        if known.is_some_and(|(_, record)| record.info.socket_addr() == addr) {
+            self.mark_verified(name);
+        }
+    }
+
+    /// Applies an intent about the node `name`. Returns whether the intent was new, and so should be rebroadcast.
+    pub fn apply_intent(&mut self, now: Instant, name: &str, intent: Intent, ltime: u64) -> bool {
+        self.cx.now = now;
+        let capacity_min = self.cx.memory_budget.index_entries_max();
+        let is_new =
+            self.members
+                .apply_intent(now, &mut self.cx.rng, name, (intent, ltime), capacity_min);
+        self.publish_member_changes();
+        is_new
+    }
+
+    /// Applies the members' timeouts. Call this periodically.
+    ///
+    /// `reap_timeout` returns how long a failed or left member keeps its record. `has_rejoin_expired` declares the
+    /// [restored](Self::restore_member) members failed that have not been found.
+    pub fn reap(
+        &mut self,
+        now: Instant,
+        has_rejoin_expired: bool,
+        reap_timeout: impl Fn(&Member) -> Duration,
+    ) -> ReapOutcome {
+        self.cx.now = now;
+        let mut change_count = 0;
+        while change_count < MEMBER_EVENTS_PER_ITERATION_MAX {
+            let has_timeout = |(_, record): &(_, &MemberRecord)| {
+                record.state.status() != Some(MemberStatus::Alive)
+            };
+            let Some((id, record)) = self
+                .members
+                .nodes
+                .records_from(self.reap_cursor)
+                .find(has_timeout)
+            else {
+                self.reap_cursor = LOCAL_ID;
+                self.members.release_memory(now);
+                return ReapOutcome::Complete;
+            };
+            self.reap_cursor = id + 1;
+            let status = if record.state.is_reconnect_target() {
+                MemberStatus::Failed
+            } else {
+                MemberStatus::Left
+            };
+            let timeouts = Timeouts {
+                gossip: self.cx.timing.gossip_to_the_dead,
+                reap: reap_timeout(&Member::new(Arc::clone(&record.info), status)),
+                has_rejoin_expired,
+            };
+            change_count += usize::from(self.members.apply_input(
+                now,
+                &mut self.cx.rng,
+                id,
+                Input::Tick(timeouts),
+            ));
+            self.publish_member_changes();
+        }
+        ReapOutcome::BatchFull
+    }
+}
+
 /// Merging push/pull states.
 impl Gossip {
     /// Merges one time slice of a state, or a few small states.
@@ -323,8 +443,7 @@ impl Gossip {
         let mut charged_bytes = 0;
         loop {
             let merges = &mut self.push_pull_server.merges;
-            let Some(merge) = merges.pop_next(&self.cx, &mut self.members, &mut charged_bytes)
-            else {
+            let Some(merge) = merges.pop_next(&self.cx, &self.members, &mut charged_bytes) else {
                 return;
             };
             self.merge_slice(merge);
@@ -397,10 +516,12 @@ impl Gossip {
                 (update.state, update.from) = (NodeState::Suspect, Cow::Borrowed(&*local_name));
             }
         }
+        // The response counts as an ack both before the update, which may be waiting for one, and after the update,
+        // which may have added the member.
+        let responder_addr = remote_node.responder_addr;
+        responder_addr.inspect(|addr| self.mark_verified_at(&update.node, *addr));
         self.handle_update(&update, trust, rebroadcast);
-        if remote_node.is_verified {
-            self.mark_verified(&update.node);
-        }
+        responder_addr.inspect(|addr| self.mark_verified_at(&update.node, *addr));
         if let Some(implementation) = remote_node.implementation {
             self.members
                 .set_implementation(&update.node, implementation);
@@ -417,16 +538,14 @@ impl Gossip {
         if self.members.has_left {
             return self.cx.emit(GossipEvent::BroadcastDone(token));
         }
-        let is_changed = self.members.set_meta(meta);
+        self.members.set_meta(&mut self.cx.rng, meta);
         let options = BroadcastOptions {
             token: Some(token),
             is_direct: true,
             ..BroadcastOptions::default()
         };
         self.broadcast_alive(LOCAL_ID, options);
-        if is_changed {
-            self.emit_node_event(LOCAL_ID, GossipEvent::Updated);
-        }
+        self.publish_member_changes();
         self.execute_actions();
     }
 
@@ -440,10 +559,11 @@ impl Gossip {
         if self.members.has_left || advertise_addr == self.members.advertise_addr {
             return;
         }
-        self.members.set_advertise_addr(advertise_addr);
+        self.members
+            .set_advertise_addr(&mut self.cx.rng, advertise_addr);
         self.reconnector.restart_schedules(now);
         self.broadcast_alive(LOCAL_ID, BroadcastOptions::default());
-        self.emit_node_event(LOCAL_ID, GossipEvent::Updated);
+        self.publish_member_changes();
         let deadline = now + self.cx.timing.probe_timeout * ADDRESS_CHANGE_PROBE_TIMEOUTS;
         self.cx
             .timers
@@ -464,7 +584,7 @@ impl Gossip {
     /// Second step of an address change: broadcasts a leave for the former address.
     pub(crate) fn leave_former_addr(&mut self) {
         if let Some(former_alive) = self.members.alive_at_former_addr() {
-            self.broadcast_leave(former_alive.incarnation, None);
+            self.broadcast_leave(former_alive.incarnation);
             self.schedule_address_change_step(GossipTimer::RejoinAtNewAddr);
         }
     }
@@ -480,14 +600,14 @@ impl Gossip {
     pub(crate) fn rejoin_at_new_addr(&mut self) {
         if !self.members.has_left {
             // The higher incarnation makes nodes that already know the address rebroadcast it.
-            self.members.bump_incarnation();
+            self.members.bump_incarnation(&mut self.cx.rng);
             self.broadcast_alive(LOCAL_ID, BroadcastOptions::default());
         }
     }
 
-    /// Leaves the cluster, after which this node no longer refutes updates about itself. The leave is broadcast with
-    /// `token`.
-    pub fn leave(&mut self, now: Instant, token: BroadcastToken) {
+    /// Leaves the cluster, after which this node no longer refutes updates about itself. The leave is sent directly to
+    /// all members.
+    pub fn leave(&mut self, now: Instant) {
         self.cx.now = now;
         if self.members.has_left {
             return;
@@ -495,20 +615,19 @@ impl Gossip {
         self.prober.cancel(&mut self.cx);
         self.validator.stop(&mut self.cx);
         self.reconnector.stop();
-        let incarnation = self.members.leave(now);
+        let incarnation = self.members.leave(now, &mut self.cx.rng);
         self.cx.stats.dead += 1;
-        self.broadcast_leave(incarnation, Some(token));
-        self.emit_departed(LOCAL_ID, true, None);
+        self.broadcast_leave(incarnation);
+        self.publish_member_changes();
         self.execute_actions();
     }
 
-    fn broadcast_leave(&mut self, incarnation: u32, token: Option<BroadcastToken>) {
+    fn broadcast_leave(&mut self, incarnation: u32) {
         let local_name = &self.members.name;
         let leave =
             GossipMessage::Update(MembershipUpdate::dead(local_name, incarnation, local_name))
                 .to_bytes();
         let options = BroadcastOptions {
-            token,
             is_direct: true,
             ..BroadcastOptions::default()
         };
@@ -516,7 +635,7 @@ impl Gossip {
     }
 }
 
-/// Broadcasts and events.
+/// Broadcasts.
 impl Gossip {
     fn broadcast_alive(&mut self, id: NodeId, options: BroadcastOptions) {
         if let Some(node) = self.members.get(id) {
@@ -546,31 +665,5 @@ impl Gossip {
         let (kind, message) = (BroadcastKind::Membership, message.as_slice().into());
         self.dissemination
             .broadcast(&mut self.cx, &self.members, kind, message, options);
-    }
-
-    fn emit_node_event(
-        &mut self,
-        id: NodeId,
-        make_event: impl FnOnce(Arc<NodeInfo>) -> GossipEvent,
-    ) {
-        if let Some(node) = self.members.get(id) {
-            self.cx.emit(make_event(Arc::clone(&node.info)));
-        }
-    }
-
-    /// Returns the table's reference-counted copy of a name, which avoids an allocation. `None` if the node is
-    /// unknown.
-    fn shared_name(&self, name: &str) -> Option<NodeName> {
-        Some(self.members.get_by_name(name)?.info.name.clone())
-    }
-
-    fn emit_departed(&mut self, id: NodeId, has_left: bool, reporter: Option<NodeName>) {
-        if let Some(node) = self.members.get(id) {
-            self.cx.emit(GossipEvent::Departed {
-                name: node.info.name.clone(),
-                has_left,
-                reported_by: reporter,
-            });
-        }
     }
 }

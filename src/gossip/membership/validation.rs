@@ -3,7 +3,7 @@
 //!
 //! | purpose | trigger | on ack | on timeout |
 //! |---|---|---|---|
-//! | [`ChallengePurpose::VerifyMember`] | the Serf layer asks, or an unverified member failed | mark the member verified | suspect the member |
+//! | [`ChallengePurpose::VerifyMember`] | the Serf layer asks, a pruned member is reported alive, or an unverified member failed | mark the member verified | suspect the member |
 //! | [`ChallengePurpose::Rejoin`] | a member that failed without acking is reported alive | apply the update | the member stays failed |
 //! | [`ChallengePurpose::OldAddress`] | a member has reportedly moved | drop the update | try the new address |
 //! | [`ChallengePurpose::NewAddress`] | no ack at the old address | apply the update | drop the update |
@@ -22,8 +22,9 @@ use crate::gossip::codec::message::{GossipMessage, MembershipUpdate, NodeState};
 use crate::gossip::context::GossipContext;
 use crate::gossip::diagnostics::journal::TcpOutcome;
 use crate::gossip::event::GossipEvent;
+use crate::gossip::membership::record::MemberRecord;
 use crate::gossip::membership::state::Membership;
-use crate::gossip::membership::table::{NodeEntry, NodeId};
+use crate::gossip::membership::table::NodeId;
 use crate::model::NodeName;
 
 /// Maximum number of members that are verified concurrently in a [sweep](UpdateValidator::sweep_unverified). The
@@ -74,20 +75,14 @@ impl UpdateValidator {
         true
     }
 
-    /// Checks, beginning at `start_at`, whether a member really exists, even if other nodes report it as alive.
-    pub(crate) fn verify_member(
-        &self,
-        cx: &mut GossipContext,
-        members: &Membership,
-        start_at: Instant,
-        id: NodeId,
-    ) {
-        if let Some(node) = members.get(id).filter(|node| !node.is_departed()) {
+    /// Checks whether a member really exists, even if other nodes report it as alive.
+    pub(crate) fn verify_member(&self, cx: &mut GossipContext, members: &Membership, id: NodeId) {
+        if let Some(node) = members.get(id).filter(|node| node.is_live()) {
             self.ensure_challenge(
                 cx,
                 ChallengePurpose::VerifyMember,
                 name_and_addr(node),
-                start_at,
+                cx.now,
             );
         }
     }
@@ -111,9 +106,9 @@ impl UpdateValidator {
             return;
         }
         let is_unverified =
-            |_, node: &NodeEntry| !node.is_verified && node.state == NodeState::Alive;
+            |_, node: &MemberRecord| !node.is_verified() && node.node_state() == NodeState::Alive;
         for id in members.nodes.pick(&mut cx.rng, count, is_unverified) {
-            self.verify_member(cx, members, cx.now, id);
+            self.verify_member(cx, members, id);
         }
     }
 
@@ -182,30 +177,16 @@ impl UpdateValidator {
         }
     }
 
-    /// Challenges a member that failed at `addr` without having acked, if `update` would revive it. Returns true if
-    /// the update has been deferred until the member acks.
-    ///
-    /// This is flap damping: a node that can send but not receive would otherwise fail and rejoin indefinitely.
+    /// Challenges a failed member that `update` would revive at `addr`. Returns whether the update now waits for the
+    /// ack.
     pub(crate) fn defer_rejoin_until_ack(
         &self,
         cx: &mut GossipContext,
-        members: &Membership,
         update: &MembershipUpdate<'_>,
         addr: SocketAddr,
     ) -> bool {
-        let is_revived_by_update = |node: &NodeEntry| {
-            node.state == NodeState::Dead && update.incarnation > node.incarnation
-        };
-        let is_rejoin = update.state == NodeState::Alive
-            && update.socket_addr() == Some(addr)
-            && members
-                .get_by_name(&update.node)
-                .is_none_or(is_revived_by_update);
-        // If the challenge table is full, the update is applied immediately, and the regular probes check the member.
-        is_rejoin && {
-            let purpose = ChallengePurpose::Rejoin(pending_update(update, addr));
-            self.ensure_challenge(cx, purpose, ((&*update.node).into(), addr), cx.now)
-        }
+        let purpose = ChallengePurpose::Rejoin(pending_update(update, addr));
+        self.ensure_challenge(cx, purpose, ((&*update.node).into(), addr), cx.now)
     }
 
     /// Cancels all challenges except those of the failure detector, and starts no new ones, because this node is
@@ -261,10 +242,10 @@ impl UpdateValidator {
         match purpose {
             ChallengePurpose::VerifyMember => {
                 let node = members.get_by_name(&name);
-                if let Some(node) = node.filter(|node| node.state == NodeState::Alive) {
+                if let Some(node) = node.filter(|node| node.node_state() == NodeState::Alive) {
                     cx.queue_action(GossipAction::Suspect {
                         name,
-                        incarnation: node.incarnation,
+                        incarnation: node.state.incarnation,
                         tcp_outcome: TcpOutcome::NotAttempted,
                         // Replace the failed check with a new one, which keeps the sweep going.
                         sweep_count: 1,
@@ -286,7 +267,7 @@ impl UpdateValidator {
     }
 }
 
-fn name_and_addr(node: &NodeEntry) -> (NodeName, SocketAddr) {
+fn name_and_addr(node: &MemberRecord) -> (NodeName, SocketAddr) {
     (node.info.name.clone(), node.info.socket_addr())
 }
 

@@ -89,13 +89,19 @@ fn merge_delegate_filters_new_nodes_and_metadata_changes() {
     fixture.receive(&GossipMessage::Update(with_meta(2, b"right")));
     assert!(matches!(
         &fixture.drain_events()[..],
-        [GossipEvent::Alive(_)]
+        [GossipEvent::Member(MemberChange {
+            kind: MemberEventKind::Join,
+            ..
+        })]
     ));
     // A member keeps its old metadata if the change is rejected.
     fixture.receive(&GossipMessage::Update(with_meta(3, b"wrong")));
     assert_eq!(fixture.drain_events(), []);
     let node = fixture.gossip.members.get_by_name("n2").unwrap();
-    assert_eq!((node.info.meta(), node.incarnation), (&b"right"[..], 2));
+    assert_eq!(
+        (node.info.meta(), node.state.incarnation),
+        (&b"right"[..], 2)
+    );
 }
 
 #[test]

@@ -38,7 +38,7 @@ fn receive_packet(fixture: &mut Fixture, from: SocketAddr, messages: &[GossipMes
 }
 
 /// Joins the node at 10.0.0.9, which responds with these nodes.
-fn join_with_remote_state(fixture: &mut Fixture, nodes: &[MembershipUpdate<'_>]) {
+pub(super) fn join_with_remote_state(fixture: &mut Fixture, nodes: &[MembershipUpdate<'_>]) {
     let stream = StreamId::outbound(fixture.gossip.stats().streams_opened);
     fixture.join(&["10.0.0.9"]);
     fixture.handle_network(NetworkEvent::Connected { stream });
@@ -182,15 +182,11 @@ fn only_first_join_is_announced_to_every_member() {
         (0, announced_to.len() + 1)
     );
 
-    // A second join is not announced. The new member is pinged only when a direct send needs to know whether that
-    // member runs Serf or serfling.
+    // A second join is not announced.
     fixture.advance(5 * SECOND);
     nodes.push(alive_node("n200", 200));
     join_with_remote_state(&mut fixture, &nodes);
     assert_eq!(drain_join_announcements(&mut fixture), []);
-    fixture.send_direct(b"event");
-    advance_with_acks(&mut fixture, SECOND / 10, &[addr(200)]);
-    assert_eq!(fixture.gossip.unknown_implementation_count(), 0);
 }
 
 #[test]

@@ -5,7 +5,9 @@ use std::collections::HashSet;
 
 use super::*;
 use crate::gossip::codec::envelope::DEFAULT_PACKET_BYTES;
+use crate::gossip::codec::extension::Extensions;
 use crate::gossip::dissemination::direct::{IP_UDP_HEADER_BYTES, RECEIVERS_MAX};
+use crate::gossip::membership::record::Implementation;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -21,7 +23,10 @@ fn idle_fixture(peer_count: u8, bytes_per_second: usize) -> Fixture {
     for host in 2..2 + peer_count {
         fixture.gossip.mark_verified(&format!("n{host}"));
         let nodes = &mut fixture.gossip.members.nodes;
-        nodes.set_implementation(u32::from(host) - 1, Implementation::Serfling);
+        nodes.set_implementation(
+            u32::from(host) - 1,
+            Implementation::from_extensions(Extensions::EMPTY),
+        );
     }
     // Let the rumors about the new members finish.
     fixture.advance(120 * SECOND);
@@ -108,9 +113,15 @@ fn saturated_sender_respects_rate_limit_and_fills_packets() {
 fn packets_are_paced_for_possible_serf_agents() {
     // Each case lists how many of three large packets are sent in each of three consecutive 4 ms steps.
     for (implementation, expected_counts) in [
-        (Implementation::Serfling, [3, 0, 0]),
-        (Implementation::Serf, [1, 1, 1]),
-        (Implementation::Unknown, [1, 1, 1]),
+        (
+            Implementation::from_extensions(Extensions::EMPTY),
+            [3, 0, 0],
+        ),
+        (
+            Implementation::from_extensions(Extensions::default()),
+            [1, 1, 1],
+        ),
+        (Implementation::default(), [1, 1, 1]),
     ] {
         let mut fixture = idle_fixture(1, Timing::LAN.broadcast_rate);
         let nodes = &mut fixture.gossip.members.nodes;

@@ -34,10 +34,6 @@ const SERF_AGENT: Classification = Classification {
     is_n2_serfling: false,
     serf_agent_count: 1,
 };
-const UNCLASSIFIED: Classification = Classification {
-    is_n2_serfling: false,
-    serf_agent_count: 0,
-};
 
 fn classify_n2(fixture: &Fixture) -> Classification {
     Classification {
@@ -49,13 +45,12 @@ fn classify_n2(fixture: &Fixture) -> Classification {
 #[test]
 fn direct_ack_updates_member_implementation() {
     let mut fixture = Fixture::with_peers(1);
-    assert_eq!(fixture.gossip.unknown_implementation_count(), 1);
+    assert_eq!(classify_n2(&fixture), SERF_AGENT);
     let (to, seq) = advance_to_next_probe(&mut fixture);
 
     receive_ack_from(&mut fixture, to, seq, Extensions::new(UNKNOWN_RECORD));
     assert_eq!(classify_n2(&fixture), SERFLING);
     assert_eq!(fixture.gossip.pick_serfling_members(3).len(), 1);
-    assert_eq!(fixture.gossip.unknown_implementation_count(), 0);
     let events = fixture.drain_events();
     assert!(
         matches!(&events[..], [GossipEvent::ProbeAcked { extensions, .. }] if extensions == UNKNOWN_RECORD)
@@ -66,17 +61,17 @@ fn direct_ack_updates_member_implementation() {
     assert_eq!(classify_n2(&fixture), SERF_AGENT);
     assert!(fixture.gossip.pick_serfling_members(3).is_empty());
     fixture.receive(&dead("n2", "n2", 1));
-    assert_eq!(classify_n2(&fixture), UNCLASSIFIED);
+    assert_eq!(fixture.gossip.serf_agent_count(), 0);
 }
 
 #[test]
-fn relayed_ack_leaves_implementation_unknown() {
+fn relayed_ack_says_nothing_about_implementation() {
     let mut fixture = Fixture::with_peers(1);
     let (_, seq) = advance_to_next_probe(&mut fixture);
     fixture.advance(Timing::LAN.probe_timeout);
-    receive_ack_from(&mut fixture, addr(3), seq, Extensions::default());
+    receive_ack_from(&mut fixture, addr(3), seq, Extensions::EMPTY);
     assert_eq!(fixture.gossip.stats().probes_recovered, 1);
-    assert_eq!(classify_n2(&fixture), UNCLASSIFIED);
+    assert_eq!(classify_n2(&fixture), SERF_AGENT);
 }
 
 #[test]
@@ -130,8 +125,9 @@ fn serfling_record_in_alive_update_counts_until_contradicted() {
     receive_ack_from(&mut fixture, to, seq, Extensions::EMPTY);
     assert!(may_have_serf_agents_after_alive(&mut fixture, 4, false));
 
-    // A direct ack without extensions proves that the member runs Serf, whatever later updates say.
+    // A direct ack without extensions proves that the member runs Serf, until a newer update shows an upgrade.
     let (to, seq) = advance_to_next_probe(&mut fixture);
     receive_ack_from(&mut fixture, to, seq, Extensions::default());
-    assert!(may_have_serf_agents_after_alive(&mut fixture, 5, true));
+    assert!(may_have_serf_agents_after_alive(&mut fixture, 4, true));
+    assert!(!may_have_serf_agents_after_alive(&mut fixture, 5, true));
 }

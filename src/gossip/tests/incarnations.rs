@@ -10,7 +10,8 @@ use super::stream_helpers::{alive_node, receive_bytes, sealed_push_pull};
 use super::*;
 use crate::gossip::codec::message::{MembershipUpdate, NodeState};
 use crate::gossip::codec::stream::StreamRole;
-use crate::gossip::membership::state::{INCARNATION_DISTANCE_MAX, INCARNATION_HEADROOM};
+use crate::gossip::membership::state::INCARNATION_HEADROOM;
+use crate::gossip::membership::transition::INCARNATION_DISTANCE_MAX;
 use crate::model::StreamId;
 
 const INCARNATION_MAX: u32 = u32::MAX;
@@ -120,6 +121,7 @@ fn forged_maximum_incarnation_is_corrected() {
     // A forged maximum is accepted only for a node that is unknown or dead, so both cases are tested.
     for is_known in [false, true] {
         let mut fixture = Fixture::with_unprobed_peers(1);
+        fixture.gossip.reconnector.stop();
         if is_known {
             fixture.gossip.mark_verified("n2");
             fixture.receive(&dead("n2", "x", 1));

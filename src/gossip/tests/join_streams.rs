@@ -53,10 +53,8 @@ fn join_runs_push_pull_and_reports_result() {
     assert_eq!(fixture.drain_commands(), [NetworkCommand::Close { stream }]);
     fixture.advance(Duration::ZERO);
     let events = fixture.drain_events();
-    assert!(
-        matches!(&events[..2], [GossipEvent::Alive(first), GossipEvent::Alive(second)]
-        if &*first.name == "n9" && &*second.name == "n8")
-    );
+    let member_events = Vec::from_iter(events[..2].iter().filter_map(describe_member_event));
+    assert_eq!(member_events, ["member-join n9", "member-join n8"]);
     assert_eq!(
         events[2..],
         [

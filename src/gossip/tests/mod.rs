@@ -32,10 +32,10 @@ use crate::gossip::codec::envelope::{EnvelopeCodec, EnvelopeConfig};
 use crate::gossip::codec::message::{Ack, GossipMessage, MembershipUpdate, Ping, ProtocolVersions};
 use crate::gossip::codec::packet::PacketScratch;
 use crate::gossip::dissemination::BroadcastOptions;
-use crate::gossip::membership::table::{Implementation, NodeTable};
+use crate::gossip::membership::table::MemberTable;
 use crate::gossip::timing::Timing;
 use crate::gossip::*;
-use crate::model::{NetworkCommand, NetworkEvent, NodeInfo, StreamId};
+use crate::model::{Member, MemberEventKind, NetworkCommand, NetworkEvent, NodeInfo, StreamId};
 
 /// Every node in these tests uses the default gossip port.
 const GOSSIP_PORT: u16 = 7946;
@@ -115,12 +115,18 @@ impl Fixture {
         fixture
     }
 
-    /// Marks all members as Serf agents, so that a direct send does not first ping them to learn whether they run
-    /// Serf or serfling.
-    fn mark_peers_as_serf(mut self) -> Self {
-        let nodes = &mut self.gossip.members.nodes;
-        (1..nodes.len()).for_each(|id| nodes.set_implementation(id as u32, Implementation::Serf));
-        self
+    /// Adds the node `name` at 10.0.0.`host` as if the snapshot listed it as alive.
+    fn remember(&mut self, name: &str, host: u8) {
+        let member = Member::alive(name, addr(host).ip(), GOSSIP_PORT);
+        self.gossip.restore_member(member.into_node_info(), None);
+    }
+
+    /// Drains the events, and returns the kind and name of each member event.
+    fn drain_member_events(&mut self) -> Vec<String> {
+        self.drain_events()
+            .iter()
+            .filter_map(describe_member_event)
+            .collect()
     }
 
     fn handle_network(&mut self, event: NetworkEvent<'_>) {
@@ -221,7 +227,7 @@ impl Fixture {
     }
 
     /// The node table, including the local node.
-    fn nodes(&self) -> &NodeTable {
+    fn nodes(&self) -> &MemberTable {
         &self.gossip.members.nodes
     }
 
@@ -255,6 +261,14 @@ impl Fixture {
         }
         self.now = end;
     }
+}
+
+/// Describes a member event, as in `member-join n2`.
+fn describe_member_event(event: &GossipEvent) -> Option<String> {
+    let GossipEvent::Member(MemberChange { kind, member, .. }) = event else {
+        return None;
+    };
+    Some(format!("{} {}", kind.as_str(), member.name))
 }
 
 /// Builds an alive update for the node `name` at 10.0.0.`host`.

@@ -32,7 +32,7 @@ fn drain_user_messages_to(fixture: &mut Fixture, host: u8) -> Vec<String> {
 
 #[test]
 fn batched_messages_are_processed_in_send_order() {
-    let mut fixture = Fixture::with_unprobed_peers(3).mark_peers_as_serf();
+    let mut fixture = Fixture::with_unprobed_peers(3);
     fixture.advance(Duration::from_secs(3));
     drain_user_messages_to(&mut fixture, 2);
     for payload in [b"1", b"2", b"3"] {
@@ -85,14 +85,10 @@ fn incoming_messages_are_processed_in_memberlist_order() {
     ];
     fixture.handle_packet(&fixture.seal_packet(&messages));
     let events = fixture.drain_events().into_iter().map(|event| match event {
-        GossipEvent::Alive(node) => format!("{} alive", node.name),
         GossipEvent::UserMessage { message, .. } => String::from_utf8(message.to_vec()).unwrap(),
-        GossipEvent::Departed { name, has_left, .. } => {
-            format!("{name} departed, has_left={has_left}")
-        }
-        unexpected => panic!("{unexpected:?}"),
+        event => describe_member_event(&event).unwrap(),
     });
     let events: Vec<_> = events.collect();
     // memberlist handles alive messages first, and then the other messages in reverse packet order.
-    assert_eq!(events, ["n4 alive", "1", "2", "n2 departed, has_left=true"]);
+    assert_eq!(events, ["member-join n4", "1", "2", "member-leave n2"]);
 }

@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rand::{RngExt, TryCryptoRng, TryRng};
 
 use super::*;
-use crate::gossip::DepartureKind;
 use crate::gossip::codec::envelope::DEFAULT_PACKET_BYTES;
 use crate::gossip::codec::message::{MessageType, NodeState, Ping};
 use crate::reactor::system_random;
@@ -28,6 +27,7 @@ fn ping_source(name: &str, host: u8) -> Ping<'_> {
 #[test]
 fn dead_node_receives_only_acks_and_own_dead_message() {
     let mut fixture = Fixture::with_unprobed_peers(3);
+    fixture.gossip.reconnector.stop();
     for node in ["n3", "n4"] {
         fixture.receive(&dead(node, "x", 1));
     }
@@ -153,7 +153,7 @@ fn rejected_packets_are_counted_by_reason() {
 fn oversized_broadcast_uses_streams_instead_of_fragments() {
     // A direct send goes to all five peers, and a rumor to the three of one gossip round.
     for (direct, receiver_count) in [(true, 5), (false, 3)] {
-        let mut fixture = Fixture::with_unprobed_peers(5).mark_peers_as_serf();
+        let mut fixture = Fixture::with_unprobed_peers(5);
         fixture.advance(Duration::from_secs(5));
         fixture.drain_commands();
         let (token, now) = (BroadcastToken(4), fixture.now);
@@ -551,12 +551,7 @@ fn ping_from_left_member_triggers_no_reconnect() {
 #[test]
 fn spoofed_ping_does_not_redirect_reconnect() {
     let mut fixture = Fixture::new();
-    fixture.gossip.start_reconnecting(
-        fixture.now,
-        "n2".into(),
-        addr(2),
-        DepartureKind::MissingPeer,
-    );
+    fixture.remember("n2", 2);
     fixture.receive(&ping("me", ping_source("n2", 66)));
     // Discard the ack.
     fixture.drain_messages();

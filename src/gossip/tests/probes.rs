@@ -35,7 +35,12 @@ fn receive_ack(fixture: &mut Fixture, seq: u32, payload: &[u8]) {
 
 fn node_state(fixture: &Fixture, host: u8) -> NodeState {
     let name = format!("n{host}");
-    fixture.gossip.members.get_by_name(&name).unwrap().state
+    fixture
+        .gossip
+        .members
+        .get_by_name(&name)
+        .unwrap()
+        .node_state()
 }
 
 /// The last octet of an address, which is also the number in the peer's name.

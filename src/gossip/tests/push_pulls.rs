@@ -8,7 +8,6 @@ use super::stream_helpers::{
     sealed_push_pull_with_exact_nodes, written_bytes,
 };
 use super::*;
-use crate::gossip::DepartureKind;
 use crate::gossip::action::{PushPullKind, StreamPurpose};
 use crate::gossip::anti_entropy::merge::{INBOUND_PUSH_PULLS_MAX, MEMBER_EVENTS_PER_ITERATION_MAX};
 use crate::gossip::challenge::ChallengePurpose;
@@ -52,7 +51,15 @@ fn large_push_pull_gets_response_then_merges_incrementally() {
     let mut total_alive_count = 0;
     while fixture.gossip.poll_timeout() == Some(fixture.now) {
         fixture.gossip.handle_timeout(fixture.now);
-        let is_alive = |event: &GossipEvent| matches!(event, GossipEvent::Alive(_));
+        let is_alive = |event: &GossipEvent| {
+            matches!(
+                event,
+                GossipEvent::Member(MemberChange {
+                    kind: MemberEventKind::Join,
+                    ..
+                })
+            )
+        };
         let alive_count = fixture.drain_events().into_iter().filter(is_alive).count();
         peak_alive_count = peak_alive_count.max(alive_count);
         total_alive_count += alive_count;
@@ -104,7 +111,12 @@ fn dead_node_in_push_pull_is_only_suspected() {
     fixture.gossip.send_state(fixture.now, stream, b"");
     fixture.advance(Duration::ZERO);
     assert_eq!(
-        fixture.gossip.members.get_by_name("n2").unwrap().state,
+        fixture
+            .gossip
+            .members
+            .get_by_name("n2")
+            .unwrap()
+            .node_state(),
         NodeState::Suspect
     );
 }
@@ -241,13 +253,8 @@ fn ack_delayed_by_local_stall_starts_no_push_pull() {
     };
     type Trigger<'a> = &'a dyn Fn(&mut Fixture, Duration);
     let start_reconnect = |fixture: &mut Fixture, stall: Duration| {
+        fixture.remember("n9", 9);
         let gossip = &mut fixture.gossip;
-        gossip.start_reconnecting(
-            fixture.now,
-            "n9".into(),
-            addr(9),
-            DepartureKind::MissingPeer,
-        );
         while gossip
             .cx
             .challenges

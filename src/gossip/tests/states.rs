@@ -9,7 +9,11 @@ use crate::gossip::codec::message::{META_BYTES_MAX, NodeState};
 /// The state, incarnation and address that the node under test has recorded for `name`.
 pub(super) fn node_status(fixture: &Fixture, name: &str) -> Option<(NodeState, u32, SocketAddr)> {
     let node = fixture.gossip.members.get_by_name(name)?;
-    Some((node.state, node.incarnation, node.info.socket_addr()))
+    Some((
+        node.node_state(),
+        node.state.incarnation,
+        node.info.socket_addr(),
+    ))
 }
 
 pub(super) fn local_incarnation(fixture: &Fixture) -> u32 {
@@ -152,7 +156,7 @@ fn metadata_is_broadcast_but_emitted_only_on_change() {
     let token = BroadcastToken(1);
     fixture.gossip.set_meta(fixture.now, b"other", token);
     assert!(
-        matches!(&fixture.drain_events()[..], [GossipEvent::Updated(node)] if *node.meta() == *b"other")
+        matches!(&fixture.drain_events()[..], [GossipEvent::Member(MemberChange { kind: MemberEventKind::Update, member, .. })] if *member.meta() == *b"other")
     );
     assert_eq!(advance_and_find_refutation(&mut fixture), Some(2));
     fixture.advance(Duration::from_secs(2));
@@ -169,13 +173,12 @@ fn metadata_is_broadcast_but_emitted_only_on_change() {
 #[test]
 fn metadata_change_after_leave_is_not_broadcast() {
     let mut fixture = Fixture::with_peers(2);
-    let [leave_token, meta_token] = [1, 2].map(BroadcastToken);
-    fixture.gossip.leave(fixture.now, leave_token);
+    let meta_token = BroadcastToken(1);
+    fixture.gossip.leave(fixture.now);
     let update_count_before = fixture.queued_update_count();
     fixture.gossip.set_meta(fixture.now, b"other", meta_token);
     let events: Vec<_> = std::iter::from_fn(|| fixture.gossip.poll_event()).collect();
     assert!(events.contains(&GossipEvent::BroadcastDone(meta_token)));
-    assert!(!events.contains(&GossipEvent::BroadcastDone(leave_token)));
     assert_eq!(fixture.queued_update_count(), update_count_before);
     assert_eq!(fixture.gossip.stats().dead, 1);
     assert_eq!(local_incarnation(&fixture), 1);
@@ -250,7 +253,10 @@ fn dead_node_is_sent_newest_accusation() {
     fixture.receive(&GossipMessage::Update(alive("n2", 2, 41)));
     assert!(matches!(
         fixture.drain_events()[..],
-        [GossipEvent::Alive(_)]
+        [GossipEvent::Member(MemberChange {
+            kind: MemberEventKind::Join,
+            ..
+        })]
     ));
 }
 
@@ -259,7 +265,10 @@ fn address_change_leaves_old_address_then_rejoins() {
     let mut fixture = Fixture::with_unprobed_peers(2);
     let initial_incarnation = local_incarnation(&fixture);
     fixture.gossip.set_advertise_addr(fixture.now, addr(9));
-    assert_eq!(fixture.drain_events().len(), 1);
+    assert_eq!(
+        fixture.drain_member_events(),
+        ["member-failed me", "member-join me"]
+    );
     fixture.advance(Duration::from_secs(4));
     let sent_messages = fixture.drain_messages();
     let mut updates: Vec<_> = sent_messages

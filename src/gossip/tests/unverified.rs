@@ -2,7 +2,6 @@
 //! only for a limited time.
 
 use super::*;
-use crate::gossip::DepartureKind;
 use crate::gossip::codec::message::Ack;
 
 /// The number of spoofed members that regular probes are expected to remove without a *sweep*, which pings
@@ -70,7 +69,11 @@ fn advance_with_acks(
 
 fn drain_evicted_names(fixture: &mut Fixture) -> Vec<String> {
     let as_evicted_name = |event| match event {
-        GossipEvent::UnverifiedEvicted(name) => Some(name.to_string()),
+        GossipEvent::Member(MemberChange {
+            kind: MemberEventKind::Reap,
+            member,
+            ..
+        }) => Some(member.name.to_string()),
         _ => None,
     };
     fixture
@@ -118,7 +121,7 @@ fn unverified_nodes_are_bounded_in_bytes() {
         unverified_count > 500 && unverified_count < 1050,
         "{unverified_count}"
     );
-    assert!(fixture.nodes().unverified_bytes() <= MIB);
+    assert!(fixture.nodes().totals().unverified_bytes <= MIB);
 }
 
 #[test]
@@ -143,7 +146,7 @@ fn lone_node_removes_spoofed_members() {
 }
 
 /// Advances the clock until at most twice [`PROBEABLE_MEMBERS_MAX`] nodes are unverified, for up to ten minutes.
-/// Reconnects to departed members, as the Serf layer would. Returns the elapsed seconds.
+/// Reaps members, as the Serf layer would. Returns the elapsed seconds.
 fn advance_until_cleaned_up(
     fixture: &mut Fixture,
     is_responsive: impl Fn(SocketAddr) -> bool,
@@ -151,18 +154,8 @@ fn advance_until_cleaned_up(
     let mut elapsed_secs = 0;
     while fixture.gossip.unverified_count() > 2 * PROBEABLE_MEMBERS_MAX && elapsed_secs < 600 {
         advance_with_acks(fixture, Duration::from_secs(5), &is_responsive);
-        for event in fixture.drain_events() {
-            if let GossipEvent::Departed { name, has_left, .. } = event {
-                let departure = if has_left {
-                    DepartureKind::Left
-                } else {
-                    DepartureKind::Failed
-                };
-                fixture
-                    .gossip
-                    .start_reconnecting(fixture.now, name, addr(99), departure);
-            }
-        }
+        while fixture.gossip.reap(fixture.now, true, |_| Duration::MAX) == ReapOutcome::BatchFull {}
+        fixture.drain_events();
         elapsed_secs += 5;
     }
     elapsed_secs
@@ -238,10 +231,6 @@ fn unverified_member_rejoins_only_after_ack() {
     let mut fixture = Fixture::with_unprobed_peers(2);
     fixture.receive(&dead("n2", "n3", 1));
     fixture.drain_events();
-    let (now, name) = (fixture.now, "n2".into());
-    fixture
-        .gossip
-        .start_reconnecting(now, name, addr(2), DepartureKind::Failed);
     for incarnation in [2, 3] {
         fixture.receive(&GossipMessage::Update(alive("n2", 2, incarnation)));
         fixture.advance(Duration::from_secs(3));
@@ -251,7 +240,22 @@ fn unverified_member_rejoins_only_after_ack() {
     advance_with_acks(&mut fixture, Duration::from_secs(1), |to| to == addr(2));
     assert!(matches!(
         fixture.drain_events()[..],
-        [GossipEvent::Alive(_)]
+        [GossipEvent::Member(MemberChange {
+            kind: MemberEventKind::Join,
+            ..
+        })]
     ));
     assert!(fixture.gossip.is_verified("n2"));
+}
+
+#[test]
+fn push_pull_verifies_only_node_that_responded() {
+    use super::stream_helpers::alive_node;
+    let mut fixture = Fixture::with_unprobed_peers(0);
+    let nodes = ["n9", "x1", "x2"].map(|name| alive_node(name, 9));
+    challenges::join_with_remote_state(&mut fixture, &nodes);
+    assert_eq!(
+        ["n9", "x1", "x2"].map(|name| fixture.gossip.is_verified(name)),
+        [true, false, false]
+    );
 }

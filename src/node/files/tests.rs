@@ -109,7 +109,7 @@ fn join_event(name: &str) -> MemberEvent {
 fn recovered_member_names(path: &Path) -> Vec<String> {
     let content = fs::read(path).expect("the snapshot should be readable");
     let snapshot = Snapshot::new(Instant::now(), &content, RejoinPolicy::DoNotRejoin);
-    let alive = snapshot.state().alive.keys();
+    let alive = snapshot.state().members().map(|member| &member.name);
     alive.map(ToString::to_string).collect()
 }
 

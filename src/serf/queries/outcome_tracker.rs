@@ -22,7 +22,6 @@ use super::QueryProgress;
 use crate::cluster::Output;
 use crate::model::{MemberStatus, NodeName, OutcomeStatus, QueryId, QueryOutcome, QueryRequest};
 use crate::serf::context::{SerfContext, SerfTimer};
-use crate::serf::member_list::MemberList;
 use crate::serf::message::{FLAG_ACK, FLAG_NO_BROADCAST, QueryMessage, QueryResponseMessage};
 use crate::util::timer_wheel::TimerKey;
 
@@ -70,7 +69,6 @@ impl OutcomeTracker {
     /// down.
     pub(super) fn start(
         cx: &mut SerfContext,
-        members: &MemberList,
         query_id: QueryId,
         encoded_query: &[u8],
         targets: Vec<NodeName>,
@@ -91,7 +89,8 @@ impl OutcomeTracker {
         };
         for name in targets {
             tracker.add_target(name.clone());
-            let (status, reason) = match members.get(&name).map(|member| member.status) {
+            let (status, reason) = match cx.gossip.members().get(&name).map(|member| member.status)
+            {
                 None => (OutcomeStatus::Down, "not a member of the cluster"),
                 Some(MemberStatus::Failed) => (OutcomeStatus::Down, "the member failed"),
                 Some(MemberStatus::Left) => {
@@ -150,7 +149,7 @@ impl OutcomeTracker {
     }
 
     /// Contacts the next pending targets, completes those that went down without a reply, and schedules the next round.
-    pub(super) fn run_round(&mut self, cx: &mut SerfContext, members: &MemberList) {
+    pub(super) fn run_round(&mut self, cx: &mut SerfContext) {
         let age = cx.now.saturating_duration_since(self.started_at);
         self.round_timer = schedule_round(cx, self.query_id, age);
         let Some((retransmission, poll)) = self.encode_retransmission_and_poll(age) else {
@@ -167,16 +166,18 @@ impl OutcomeTracker {
                 Some(TargetState::Completed) | None => continue,
             };
             round_quota -= 1;
-            let member = members.get(&name);
+            let member = cx.gossip.members().get(&name);
             if self.targets.get(&name) == Some(&TargetState::NoReply)
-                && let Some(reason) = member.and_then(|member| down_reason(member.status))
+                && let Some(reason) = member
+                    .as_ref()
+                    .and_then(|member| down_reason(member.status))
             {
                 let reason = format!("{reason} during the query; the handler may have run");
                 self.complete_target(cx, &name, QueryOutcome::new(OutcomeStatus::Down, reason));
                 continue;
             }
             if let (Some(member), Some(message)) = (member, message)
-                && name != *members.local_name()
+                && *name != *cx.config.name
             {
                 let addr = member.socket_addr();
                 cx.gossip.send_user_message(cx.now, addr, &name, message);

@@ -5,6 +5,9 @@
 //!
 //! ```text
 //! alive: NAME IP:PORT      not-alive: NAME
+//! #failed: NAME IP:PORT    a failed member, which Serf knows only as not alive
+//! #member: SECS TAGS NAME  details of the member in the line before: for how long it had been failed when this node
+//!                          stopped, and its gossip metadata in base64
 //! clock: N                 event-clock: N      query-clock: N
 //! #event-time: N           and #query-time: N, if a witnessed time exceeds that of the last message
 //! #cursor: ID N TIME NAME  the last event of an origin that was delivered, and when it was sent (Unix seconds)
@@ -17,20 +20,18 @@
 //! #run and #end            startup and clean shutdown; a run without #end has crashed
 //! # …                      ignored, as are `coordinate:` lines of old agents
 //! ```
-//!
-//! Failed nodes are stored in comments (`#failed: NAME IP:PORT`), which Serf ignores: after an outage of the
-//! whole cluster, they are the only nodes to contact.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use log::warn;
 
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
-use crate::model::{NodeName, UserEvent};
+use crate::model::{Member, MemberStatus, NodeName, Tags, UserEvent};
 use crate::util::lossless;
 use crate::why::LastRun;
 
@@ -163,13 +164,38 @@ impl UnhandledEvent {
     }
 }
 
+/// A member that was alive or failed when this node last ran.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SavedMember {
+    /// The member. Its protocol versions are not saved.
+    pub member: Member,
+    /// How long this node had listed the member as failed when it last stopped cleanly.
+    pub failed_for: Duration,
+}
+
+impl SavedMember {
+    /// The member's lines, without the last line break.
+    pub(super) fn to_lines(&self) -> String {
+        let (member, failed_secs) = (&self.member, self.failed_for.as_secs());
+        let (name, addr) = (&member.name, member.socket_addr());
+        let mut lines = match member.status {
+            MemberStatus::Failed => format!("not-alive: {name}\n#failed: {name} {addr}"),
+            _ => format!("alive: {name} {addr}"),
+        };
+        if failed_secs > 0 || !member.tags.is_empty() {
+            let meta = BASE64.encode(member.tags.to_meta());
+            // Writing to a `String` cannot fail.
+            let _ = write!(lines, "\n#member: {failed_secs} {meta} {name}");
+        }
+        lines
+    }
+}
+
 /// The state that a snapshot file records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SnapshotState {
-    /// Nodes that were alive, including the local node.
-    pub(crate) alive: BTreeMap<NodeName, SocketAddr>,
-    /// Nodes that had failed.
-    pub(crate) failed: BTreeMap<NodeName, SocketAddr>,
+    /// The members that were alive or failed, including the local node.
+    pub(super) members: BTreeMap<NodeName, SavedMember>,
     /// Last Lamport times.
     pub clocks: SavedClocks,
     /// The cursors, by origin.
@@ -196,14 +222,15 @@ pub(super) struct ParsedSnapshot {
 pub(super) struct MalformedLine;
 
 impl SnapshotState {
-    /// The nodes that were alive, including the local node, in name order.
-    pub fn alive_nodes(&self) -> impl ExactSizeIterator<Item = (&NodeName, &SocketAddr)> {
-        self.alive.iter()
+    /// The members that were alive or failed, including the local node, in name order.
+    pub fn members(&self) -> impl Iterator<Item = &Member> {
+        self.members.values().map(|saved| &saved.member)
     }
 
-    /// The nodes that had failed, in name order.
-    pub fn failed_nodes(&self) -> impl ExactSizeIterator<Item = (&NodeName, &SocketAddr)> {
-        self.failed.iter()
+    fn alive_count(&self) -> usize {
+        self.members()
+            .filter(|member| member.status == MemberStatus::Alive)
+            .count()
     }
 
     /// The cursors with their origin IDs, in ID order.
@@ -235,7 +262,7 @@ impl SnapshotState {
             event_line_count += usize::from(is_event_line);
         }
         // The local node is always listed, so a second entry means that the node has joined a cluster since it left.
-        if state.alive.len() > 1 {
+        if state.alive_count() > 1 {
             state.former_peer_count = 0;
         }
         // A Serf agent that uses the file advances the event clock, but leaves serfling's comment lines unchanged.
@@ -267,40 +294,42 @@ impl SnapshotState {
         self.cutoff.is_some() || !self.cursors.is_empty() || !self.unhandled_events.is_empty()
     }
 
-    /// All nodes except `name`, with alive nodes first.
-    pub(in crate::serf) fn nodes_except(&self, name: &str) -> Vec<(NodeName, SocketAddr)> {
-        let nodes = self.alive.iter().chain(self.failed.iter());
-        let other_nodes = nodes.filter(|(node_name, _)| ***node_name != *name);
-        other_nodes
-            .map(|(name, addr)| (name.clone(), *addr))
+    /// All members except `name`.
+    pub(in crate::serf) fn members_except(&self, name: &str) -> Vec<SavedMember> {
+        let members = self.members.values();
+        members
+            .filter(|saved| *saved.member.name != *name)
+            .cloned()
             .collect()
     }
 
     /// Applies one line, given without its line break. A malformed line changes nothing.
-    pub(super) fn apply_line(
-        &mut self,
-        line: &str,
-        rejoin_policy: RejoinPolicy,
-    ) -> Result<(), MalformedLine> {
+    fn apply_line(&mut self, line: &str, rejoin_policy: RejoinPolicy) -> Result<(), MalformedLine> {
         let (key, value) = line.split_once(": ").unwrap_or((line, ""));
         match key {
             "alive" | "#failed" => {
                 let (name, addr) = parse_node(value).ok_or(MalformedLine)?;
-                let (new_list, old_list) = if key == "alive" {
-                    (&mut self.alive, &mut self.failed)
+                let status = if key == "alive" {
+                    MemberStatus::Alive
                 } else {
-                    (&mut self.failed, &mut self.alive)
+                    MemberStatus::Failed
                 };
-                old_list.remove(name);
-                new_list.insert(name.into(), addr);
+                let member = Member::alive(name, addr.ip(), addr.port()).with_status(status);
+                let failed_for = Duration::ZERO;
+                self.members
+                    .insert(member.name.clone(), SavedMember { member, failed_for });
             }
-            "not-alive" => {
-                self.alive.remove(value);
-                self.failed.remove(value);
+            "#member" => {
+                let (failed_for, tags, name) = parse_member_details(value).ok_or(MalformedLine)?;
+                if let Some(saved) = self.members.get_mut(name) {
+                    let member = saved.member.clone().with_tags(tags);
+                    *saved = SavedMember { member, failed_for };
+                }
             }
+            "not-alive" => drop(self.members.remove(value)),
             "leave" if rejoin_policy == RejoinPolicy::DoNotRejoin => {
                 // Discard everything but the number of peers. A leave without peers keeps the earlier number.
-                let peer_count = self.alive.len().saturating_sub(1);
+                let peer_count = self.alive_count().saturating_sub(1);
                 let former_peer_count = if peer_count > 0 {
                     peer_count
                 } else {
@@ -355,6 +384,18 @@ fn parse_cursor(value: &str) -> Option<(u64, SavedCursor)> {
         sender: fields.next()?.into(),
     };
     Some((origin, cursor))
+}
+
+/// Parses the value of a `#member` line into the time since the failure, the tags and the name.
+fn parse_member_details(value: &str) -> Option<(Duration, Tags, &str)> {
+    let mut fields = value.splitn(3, ' ');
+    let failed_secs: u32 = fields.next()?.parse().ok()?;
+    let tags = Tags::from_meta(&BASE64.decode(fields.next()?).ok()?).ok()?;
+    Some((
+        Duration::from_secs(failed_secs.into()),
+        tags,
+        fields.next()?,
+    ))
 }
 
 /// Parses the `NAME IP:PORT` value of an `alive` or `#failed` line.

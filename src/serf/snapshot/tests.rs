@@ -44,6 +44,23 @@ fn node_map(nodes: &[(&str, u16)]) -> BTreeMap<NodeName, SocketAddr> {
         .collect()
 }
 
+impl SnapshotState {
+    fn addrs_with_status(&self, status: MemberStatus) -> BTreeMap<NodeName, SocketAddr> {
+        let members = self.members().filter(|member| member.status == status);
+        members
+            .map(|member| (member.name.clone(), member.socket_addr()))
+            .collect()
+    }
+
+    fn alive(&self) -> BTreeMap<NodeName, SocketAddr> {
+        self.addrs_with_status(MemberStatus::Alive)
+    }
+
+    fn failed(&self) -> BTreeMap<NodeName, SocketAddr> {
+        self.addrs_with_status(MemberStatus::Failed)
+    }
+}
+
 fn member_event(kind: MemberEventKind, name: &str, port: u16) -> MemberEvent {
     let members = vec![Member::alive(name, IpAddr::V4(Ipv4Addr::LOCALHOST), port)];
     MemberEvent { kind, members }
@@ -152,7 +169,7 @@ fn markers_distinguish_crash_from_clean_shutdown() {
 fn snapshot_written_by_serf_is_recovered() {
     let snapshot = parse_snapshot(SERF_SNAPSHOT, RejoinPolicy::DoNotRejoin);
     let expected = SnapshotState {
-        alive: node_map(&[("a", 26001)]),
+        members: snapshot.state().members.clone(),
         clocks: SavedClocks {
             member: 2,
             event: 3,
@@ -162,6 +179,10 @@ fn snapshot_written_by_serf_is_recovered() {
         ..SnapshotState::default()
     };
     assert_eq!(*snapshot.state(), expected);
+    assert_eq!(
+        (expected.alive(), expected.failed()),
+        (node_map(&[("a", 26001)]), BTreeMap::new())
+    );
     assert_eq!(snapshot.poll_timeout(), None);
 }
 
@@ -169,7 +190,7 @@ fn snapshot_written_by_serf_is_recovered() {
 fn comments_and_coordinates_are_skipped() {
     let content = b"# hand-made\ncoordinate: {\"Vec\":[0]}\nalive: a 127.0.0.1:1\n";
     let snapshot = parse_snapshot(content, RejoinPolicy::DoNotRejoin);
-    assert_eq!(snapshot.state().alive, node_map(&[("a", 1)]));
+    assert_eq!(snapshot.state().alive(), node_map(&[("a", 1)]));
     assert_eq!(snapshot.poll_timeout(), None);
 }
 
@@ -179,18 +200,14 @@ fn leave_voids_earlier_lines() {
     let not_rejoining = recover_state(content);
     assert_eq!(
         (
-            not_rejoining.alive.len(),
+            not_rejoining.alive().len(),
             not_rejoining.clocks.member,
             not_rejoining.clocks.event
         ),
         (0, 9, 0)
     );
     let rejoining = parse_snapshot(content, RejoinPolicy::Rejoin);
-    let SnapshotState {
-        alive: nodes,
-        clocks,
-        ..
-    } = rejoining.state();
+    let (nodes, clocks) = (&rejoining.state().alive(), rejoining.state().clocks);
     assert_eq!(
         (nodes, clocks.member, clocks.event),
         (&node_map(&[("a", 1)]), 9, 8)
@@ -224,7 +241,7 @@ fn torn_last_line_is_ignored_and_triggers_rewrite() {
     fixture.record_member_event(&member_event(Join, "c", 3));
     fixture.advance(DEFAULT_FLUSH_INTERVAL);
     assert_eq!(
-        recover_state(&fixture.file).alive,
+        recover_state(&fixture.file).alive(),
         node_map(&[("a", 1), ("c", 3)])
     );
 }
@@ -236,7 +253,7 @@ fn zero_filled_regions_are_ignored() {
     content.extend(b"alive: b 127.0.0.1:2\nclock: 4\nalive: \0\0\0\0 127.0.0.1:3\n\0\0\0");
     let fixture = Fixture::new(&content, RejoinPolicy::DoNotRejoin);
     let state = fixture.snapshot.state();
-    assert_eq!(state.alive, node_map(&[("a", 1), ("b", 2)]));
+    assert_eq!(state.alive(), node_map(&[("a", 1), ("b", 2)]));
     assert_eq!(state.clocks.member, 4);
     assert_eq!(
         (fixture.replace_count, fixture.file.contains(&0)),
@@ -275,7 +292,7 @@ fn malformed_snapshot_lines_are_ignored() {
 #[test]
 fn lines_that_are_too_long_are_ignored() {
     let content = [&[b'x'; 5000][..], b"\nalive: a 127.0.0.1:1\n"].concat();
-    assert_eq!(recover_state(&content).alive, node_map(&[("a", 1)]));
+    assert_eq!(recover_state(&content).alive(), node_map(&[("a", 1)]));
 }
 
 #[test]
@@ -384,8 +401,8 @@ fn failed_nodes_are_remembered_until_reaped() {
     fixture.record_member_event(&member_event(Reap, "c", 1));
     fixture.advance(DEFAULT_FLUSH_INTERVAL);
     let state = recover_state(&fixture.file);
-    assert_eq!(state.alive, node_map(&[("b", 2)]));
-    assert_eq!(state.failed, node_map(&[("a", 1)]));
+    assert_eq!(state.alive(), node_map(&[("b", 2)]));
+    assert_eq!(state.failed(), node_map(&[("a", 1)]));
     // Serf ignores comment lines, so it recovers the same live nodes, but no failed nodes.
     let without_comments: Vec<&str> = fixture
         .file_text()
@@ -394,8 +411,8 @@ fn failed_nodes_are_remembered_until_reaped() {
         .collect();
     let without_comments = recover_state((without_comments.join("\n") + "\n").as_bytes());
     assert_eq!(
-        (without_comments.alive, without_comments.failed),
-        (state.alive, BTreeMap::new())
+        (without_comments.alive(), without_comments.failed()),
+        (state.alive(), BTreeMap::new())
     );
 }
 
@@ -432,9 +449,12 @@ fn large_file_is_compacted() {
         "{}",
         fixture.replace_count
     );
-    assert_eq!(recover_state(&fixture.file).alive, node_map(&[("keep", 1)]));
     assert_eq!(
-        recover_state(&fixture.file).failed,
+        recover_state(&fixture.file).alive(),
+        node_map(&[("keep", 1)])
+    );
+    assert_eq!(
+        recover_state(&fixture.file).failed(),
         node_map(&[("flapping", 3999)])
     );
 }
@@ -475,7 +495,7 @@ fn failed_write_is_retried_as_rewrite() {
     assert_eq!(fixture.file_text(), "alive: a 127");
     fixture.advance(Duration::from_millis(1));
     assert_eq!(
-        recover_state(&fixture.file).alive,
+        recover_state(&fixture.file).alive(),
         node_map(&[("a", 1), ("b", 2)])
     );
     fixture.record_member_event(&member_event(Join, "c", 3));
@@ -497,7 +517,7 @@ fn changes_during_slow_write_are_written_together() {
     fixture.execute_commands();
     assert!(!fixture.snapshot.has_command());
     assert_eq!((fixture.append_count, fixture.replace_count), (1, 0));
-    assert_eq!(recover_state(&fixture.file).alive.len(), 3);
+    assert_eq!(recover_state(&fixture.file).alive().len(), 3);
     // After a failed write, the rewrite also includes the events that arrived in the meantime.
     fixture.snapshot.handle_write_error(fixture.now);
     fixture
@@ -513,7 +533,10 @@ fn changes_during_slow_write_are_written_together() {
         ),
         (1, 1, 1)
     );
-    assert_eq!(recover_state(&fixture.file).failed, node_map(&[("n1", 1)]));
+    assert_eq!(
+        recover_state(&fixture.file).failed(),
+        node_map(&[("n1", 1)])
+    );
 }
 
 #[test]
@@ -550,7 +573,7 @@ fn changes_during_hanging_write_are_bounded() {
     fixture.advance(DEFAULT_FLUSH_INTERVAL);
     assert_eq!((fixture.append_count, fixture.replace_count), (0, 1));
     let state = recover_state(&fixture.file);
-    assert_eq!((state.alive.len(), state.failed.len()), (0, 100));
+    assert_eq!((state.alive().len(), state.failed().len()), (0, 100));
 }
 
 #[test]
@@ -570,7 +593,7 @@ fn flush_is_retried_after_write_error() {
     ));
     fixture.snapshot.handle_write_error(fixture.now);
     fixture.execute_commands();
-    assert_eq!(recover_state(&fixture.file).alive, node_map(&[("a", 1)]));
+    assert_eq!(recover_state(&fixture.file).alive(), node_map(&[("a", 1)]));
 }
 
 #[test]
@@ -592,7 +615,7 @@ proptest! {
         let mut fixture = Fixture::new(&bytes, RejoinPolicy::DoNotRejoin);
         fixture.record_member_event(&member_event(Join, "a", 1));
         fixture.advance(DEFAULT_FLUSH_INTERVAL);
-        prop_assert!(recover_state(&fixture.file).alive.get("a") == Some(&addr(1)));
+        prop_assert!(recover_state(&fixture.file).alive().get("a") == Some(&addr(1)));
     }
 
     /// After a restart at any time the recovered state matches the events.
@@ -614,7 +637,7 @@ proptest! {
         }
         fixture.snapshot.flush(fixture.now);
         fixture.execute_commands();
-        prop_assert_eq!(recover_state(&fixture.file).alive, expected);
+        prop_assert_eq!(recover_state(&fixture.file).alive(), expected);
     }
 }
 

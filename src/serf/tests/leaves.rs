@@ -202,3 +202,42 @@ fn repeated_push_pull_does_not_advance_member_clock() {
     }
     assert_eq!(read_member_ltime(&fixture), initial_ltime);
 }
+
+/// Gossip is slow, and the peers, which are leaving too, never receive it.
+#[test]
+fn leave_completes_without_gossip_and_repeats_intent_with_gossip_leave() {
+    let mut fixture = Fixture::with_config(|config| {
+        config.gossip.timing.gossip_interval = Duration::from_secs(3600)
+    });
+    fixture.add_member("n2", 2);
+    fixture.add_member("n3", 3);
+    fixture.receive_leave("n3", 5, false);
+    let operation_id = fixture.start(Operation::Leave);
+    fixture.advance(Duration::from_secs(2));
+    assert_eq!(
+        fixture.drain_outcome(operation_id),
+        Some(OperationOutcome::Left)
+    );
+    let mut scratch = PacketScratch::default();
+    let mut packets_to_n2 = Vec::new();
+    while let Some(command) = fixture.serf.poll_network() {
+        if let NetworkCommand::SendPacket { to, payload } = command
+            && to == addr(2)
+        {
+            let messages = fixture
+                .envelope
+                .open_packet(&payload, &mut scratch)
+                .unwrap();
+            let describe = |message| match GossipMessage::decode(message).unwrap() {
+                GossipMessage::User(body) if LeaveMessage::decode(body).is_ok() => "intent",
+                GossipMessage::Update(update) if update.from == "me" && update.node == "me" => {
+                    "leave"
+                }
+                _ => "other",
+            };
+            packets_to_n2.push(Vec::from_iter(messages.in_processing_order().map(describe)));
+        }
+    }
+    packets_to_n2.retain(|messages| !messages.contains(&"other"));
+    assert_eq!(packets_to_n2, [vec!["intent"], vec!["intent", "leave"]]);
+}

@@ -59,12 +59,12 @@ class Agent(http.server.ThreadingHTTPServer):
             return self.coordinates
         if path.startswith("/v1/agent/history"):
             return self.history()
-        gossip = {"snapshot_missing": "2", "outage": "0", "events_lost": "0"}
+        gossip = {"outage": "0", "events_lost": "0"}
         serf = {"health_score": "0", "encrypted": "true", "intent_queue": "0", "event_queue": "3", "query_queue": "0"}
-        missing = {self.members[3]["Name"]: f"from={self.members[0]['Name']},{self.members[6]['Name']}", "old1": "from=", "old2": "from="}
+        suspects = {self.members[3]["Name"]: f"from={self.members[0]['Name']},{self.members[6]['Name']}"}
         rpc = {"clients": "3", "streams": "1", "dropped": "0"}
         problems = {"member-failed": "Failed: db3 and web70. Hint: Ask why.", "tcp-only": f"Responding over TCP but not UDP: {HOSTILE}. Hint: Allow UDP."}
-        stats = {"gossip": gossip, "serf": serf, "rpc": rpc, "missing": missing, "problems": problems, "process": {}, "handlers": {}, "runtime": {"version": "serfling0.1.0"}}
+        stats = {"gossip": gossip, "serf": serf, "rpc": rpc, "suspects": suspects, "problems": problems, "process": {}, "handlers": {}, "runtime": {"version": "serfling0.1.0"}}
         return {"Member": self.members[0], "Stats": stats}
 
     def history(self):

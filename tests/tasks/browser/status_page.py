@@ -208,28 +208,6 @@ def test_unresponsive_agent(browser, cluster):
     wait_for("the killed agent is shown as unresponsive", is_stale)
 
 
-def test_missing_members(browser):
-    """A restarted agent lists the members in its snapshot that have not rejoined."""
-    cluster, [port] = Cluster(), free_ports(1)
-    with tempfile.TemporaryDirectory() as directory:
-        keeper = ("keeper", f"-snapshot={directory}/snapshot", f"-http-addr=127.0.0.1:{port}")
-        try:
-            cluster.start(*keeper)
-            cluster.start("lost1")
-            page = f"http://127.0.0.1:{port}/ui/"
-            wait_for("the agent responds", lambda: urllib.request.urlopen(page, timeout=5))
-            browser.open(page)
-            wait_for("both members are listed", lambda: text(browser, "#verdict") == "All 2 members are alive")
-            wait_for("the snapshot contains the member", lambda: "lost1" in pathlib.Path(directory, "snapshot").read_text())
-            cluster.kill("lost1")
-            cluster.kill("keeper")
-            cluster.start(*keeper)
-            wait_for("the member is shown as missing", lambda: text(browser, "#verdict") == "1 node has not rejoined")
-            assert names(browser)[0] == "lost1" and "has not rejoined" in text(browser, "#gone")
-        finally:
-            cluster.close()
-
-
 def test_focus(browser, agent):
     """Keyboard focus and text selection survive updates that reorder the rows."""
     browser.run("document.querySelector('#rows [data-of=backup8]').focus(); getSelection().selectAllChildren(document.querySelector('#rows [data-of=backup8]'))")
@@ -276,11 +254,11 @@ def test_large_cluster(browser, directory):
     """300 members, some with the longest names, IPv6 addresses, ten tags, or markup."""
     agent = Agent()
     browser.open(agent.base + "/ui/")
-    wait_for("all members are shown", lambda: len(names(browser)) == 302)
+    wait_for("all members are shown", lambda: len(names(browser)) == 300)
     assert "owned" not in browser.run("return document.title")
     assert re.fullmatch(r"Responding over TCP but not UDP: <img.*Allow UDP\.", text(browser, "#problems")), text(browser, "#problems")
     statuses = browser.run("return [...document.querySelectorAll('#rows tr')].map(row => row.className)")
-    assert statuses[:6] == ["failed", "failed", "missing", "missing", "suspected", "alive"] and statuses[-2:] == ["left"] * 2
+    assert statuses[:4] == ["failed", "failed", "suspected", "alive"] and statuses[-2:] == ["left"] * 2
     assert re.search(r"for 1 d 6 h, since \d+ \w{3} \d\d:\d\d", text(browser, "#gone")), "times of other days have a date"
     check_viewport_sizes(browser, directory, "ui-crowd")
     test_focus(browser, agent)
@@ -347,7 +325,6 @@ def main():
         if directory:
             wait_for("some time has passed", lambda: re.search(r"2\d s old", text(browser, "#counts")))
             check_viewport_sizes(browser, directory, "ui-dead")
-        test_missing_members(browser)
         test_outcomes(browser, directory)
         test_large_cluster(browser, directory)
         test_auth_token(cluster)

@@ -1,8 +1,9 @@
 //! Unit tests for reconnecting. Rates and whole clusters are covered by `tests/simulation/reconnect.rs`.
 
-use std::collections::BTreeSet;
-
 use super::*;
+use crate::gossip::GossipEvent;
+use crate::gossip::membership::record::{MemberRecord, MemberState, Phase};
+use crate::model::Member;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -29,11 +30,11 @@ impl Fixture {
     }
 
     /// Makes `n<host>` a reconnect target, as if it were listed in the snapshot.
-    fn add_missing_peer(&mut self, host: u8) {
-        let member = (format!("n{host}").as_str().into(), addr(host));
-        let (cx, members) = (&mut self.cx, &self.members);
-        self.reconnector
-            .handle_departed(cx, members, member, DepartureKind::MissingPeer);
+    fn remember(&mut self, host: u8) {
+        let info = Member::alive(&*format!("n{host}"), addr(host).ip(), 7946).into_node_info();
+        let record = MemberRecord::new(info, MemberState::new(self.cx.now, Phase::Remembered, 0));
+        self.members.nodes.insert(&mut self.cx.rng, record);
+        self.reconnector.schedule_round(self.cx.now);
     }
 
     /// Advances the clock, running every round that falls due. Returns the address and nonce of each ping sent.
@@ -46,7 +47,8 @@ impl Fixture {
         {
             self.cx.now = deadline.max(self.cx.now);
             while self.cx.challenges.poll_event(self.cx.now, SECOND).is_some() {}
-            self.reconnector.handle_timeout(&mut self.cx, &self.members);
+            self.reconnector
+                .handle_timeout(&mut self.cx, &mut self.members);
         }
         self.cx.now = end;
         self.cx.drain_pings()
@@ -78,10 +80,9 @@ impl Fixture {
 #[test]
 fn only_first_ack_of_round_starts_join() {
     let mut fixture = Fixture::new(0, &[]);
-    (50..60).for_each(|host| fixture.add_missing_peer(host));
+    (50..60).for_each(|host| fixture.remember(host));
     let pings = fixture.advance_and_drain_pings(Duration::ZERO);
-    // Each attempt may also ping an alternate address.
-    assert!((ATTEMPTS_PER_ROUND_MAX..=2 * ATTEMPTS_PER_ROUND_MAX).contains(&pings.len()));
+    assert_eq!(pings.len(), ATTEMPTS_PER_ROUND_MAX);
     for (_, nonce) in &pings {
         if let Some(challenge) = fixture.cx.challenges.remove(*nonce) {
             Reconnector::handle_ack(&mut fixture.cx, &challenge.name, challenge.addr);
@@ -96,7 +97,7 @@ fn only_first_ack_of_round_starts_join() {
 #[test]
 fn restart_resets_backoff() {
     let mut fixture = Fixture::new(0, &[]);
-    fixture.add_missing_peer(9);
+    fixture.remember(9);
     // Let the backoff reach its ceiling.
     fixture.advance_and_drain_pings(600 * SECOND);
     assert!(fixture.advance_and_drain_pings(5 * SECOND).len() <= 1);
@@ -104,44 +105,26 @@ fn restart_resets_backoff() {
     assert!(fixture.advance_and_drain_pings(5 * SECOND).len() >= 3);
 }
 
+/// A ping for another node would make its receiver report an address conflict.
 #[test]
-fn departed_members_are_also_pinged_at_vacated_addresses() {
+fn member_is_pinged_only_at_its_own_address() {
     let mut fixture = Fixture::new(0, &[]);
-    (98..100).for_each(|host| fixture.add_missing_peer(host));
-    // `n98` rejoins elsewhere, so `n99` may have taken over its address.
-    let cx = &mut fixture.cx;
-    fixture
-        .reconnector
-        .handle_alive(cx, &"n98".into(), addr(50));
-    let pings = fixture.advance_and_drain_pings(600 * SECOND);
-    let addrs: BTreeSet<_> = pings.into_iter().map(|(addr, _)| addr).collect();
-    assert_eq!(addrs, BTreeSet::from([addr(98), addr(99)]));
+    (90..100).for_each(|host| fixture.remember(host));
+    for _ in 0..100 {
+        for (to, nonce) in fixture.advance_and_drain_pings(SECOND) {
+            let name = &fixture.cx.challenges.get(nonce).unwrap().name;
+            assert_eq!(to, addr(name[1..].parse().unwrap()));
+        }
+    }
 }
 
 #[test]
-fn oldest_unverified_members_are_evicted_and_stop_clears_all_targets() {
-    let mut fixture = Fixture::new(1, &[]);
-    fixture.add_missing_peer(9);
-    for index in 0..UNVERIFIED_CAPACITY_MIN + 3 {
-        fixture.cx.now += Duration::from_millis(1);
-        let member = (format!("x{index}").as_str().into(), addr(99));
-        let departure = [DepartureKind::Failed, DepartureKind::Left][index % 2];
-        let (cx, members) = (&mut fixture.cx, &fixture.members);
-        fixture
-            .reconnector
-            .handle_departed(cx, members, member, departure);
-    }
-    let events = std::iter::from_fn(|| fixture.cx.poll_event());
-    let oldest_indexes = 0..UNVERIFIED_CAPACITY_MIN / EVICTION_BATCH_DIVISOR;
-    let expected_events = oldest_indexes
-        .map(|index| GossipEvent::UnverifiedEvicted(format!("x{index}").as_str().into()));
-    assert!(events.eq(expected_events));
-    assert_eq!(fixture.reconnector.target_addr("n9"), Some(addr(9)));
-
-    // A stopped reconnector drops its targets and accepts no new ones.
+fn stopped_reconnector_makes_no_attempts() {
+    let mut fixture = Fixture::new(0, &[]);
+    fixture.remember(8);
     fixture.reconnector.stop();
-    fixture.add_missing_peer(9);
-    assert_eq!(fixture.reconnector.targets().count(), 0);
+    fixture.remember(9);
+    assert_eq!(fixture.advance_and_drain_pings(60 * SECOND), []);
 }
 
 #[test]

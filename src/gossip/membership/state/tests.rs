@@ -9,6 +9,7 @@ use proptest::sample::select;
 use rand::SeedableRng;
 
 use super::*;
+use crate::gossip::membership::record::Contact;
 
 const GOSSIP_PORT: u16 = 7946;
 
@@ -44,6 +45,7 @@ impl Membership {
         let ProtocolVersions { protocol, delegate } = ProtocolVersions::CURRENT;
         let local_info = NodeInfo::new("me".into(), addr(1), b"", protocol, delegate).into();
         Self::new(
+            Instant::now(),
             local_info,
             GOSSIP_PORT,
             MemberAdmission::default(),
@@ -83,6 +85,12 @@ impl Fixture {
         fixture
     }
 
+    fn update_n2(&mut self, modify: impl FnOnce(&mut MemberState)) {
+        self.members
+            .nodes
+            .update(&mut self.rng, N2_ID, |record| modify(&mut record.state));
+    }
+
     fn apply(&mut self, update: &MembershipUpdate<'_>) -> UpdateOutcome {
         self.apply_with_trust(update, UpdateTrust::ThirdParty)
     }
@@ -92,12 +100,14 @@ impl Fixture {
         update: &MembershipUpdate<'_>,
         trust: UpdateTrust,
     ) -> UpdateOutcome {
+        // `n2` is responsive, so that no update has to wait for its ack.
+        self.update_n2(|state| state.contact = Contact::Confirmed);
         self.members.apply(self.now, &mut self.rng, update, trust)
     }
 
     fn state_and_incarnation(&self, name: &str) -> (NodeState, u32) {
         let node = self.members.get_by_name(name).unwrap();
-        (node.state, node.incarnation)
+        (node.node_state(), node.state.incarnation)
     }
 }
 
@@ -114,23 +124,17 @@ const UPDATE_KINDS: [NodeState; 4] = [
 const STILL_ALIVE: UpdateOutcome = UpdateOutcome::Alive {
     id: N2_ID,
     is_new_or_rejoined: false,
-    is_meta_changed: false,
     moved_from: None,
 };
 const JOINED_OR_REJOINED: UpdateOutcome = UpdateOutcome::Alive {
     id: N2_ID,
     is_new_or_rejoined: true,
-    is_meta_changed: false,
     moved_from: None,
 };
 
 #[test]
 fn updates_follow_swim_precedence() {
     use NodeState::{Alive, Dead, Left, Suspect};
-    let departed = |has_left| UpdateOutcome::Departed {
-        id: N2_ID,
-        has_left,
-    };
     // Each case lists an earlier update, the update under test, its expected outcome, and the expected state and
     // incarnation of `n2`, which starts alive at incarnation 5.
     let cases = [
@@ -154,8 +158,18 @@ fn updates_follow_swim_precedence() {
             UpdateOutcome::Unchanged,
             (Alive, 5),
         ),
-        (None, dead("n2", "x", 7), departed(false), (Dead, 7)),
-        (None, dead("n2", "n2", 5), departed(true), (Left, 5)),
+        (
+            None,
+            dead("n2", "x", 7),
+            UpdateOutcome::Departed(N2_ID),
+            (Dead, 7),
+        ),
+        (
+            None,
+            dead("n2", "n2", 5),
+            UpdateOutcome::Departed(N2_ID),
+            (Left, 5),
+        ),
         (
             Some(suspect("n2", 5)),
             alive("n2", 2, 5),
@@ -177,7 +191,7 @@ fn updates_follow_swim_precedence() {
         (
             Some(suspect("n2", 5)),
             dead("n2", "x", 5),
-            departed(false),
+            UpdateOutcome::Departed(N2_ID),
             (Dead, 5),
         ),
         (
@@ -227,7 +241,7 @@ fn updates_follow_swim_precedence() {
             "{earlier_update:?}, then {update:?}"
         );
         let live_count = usize::from(matches!(expected_state.0, Alive | Suspect));
-        assert_eq!(fixture.members.live_peer_count, live_count);
+        assert_eq!(fixture.members.live_peer_count(), live_count);
     }
 }
 
@@ -242,7 +256,6 @@ fn address_change_requires_leave_or_validation() {
     let moved = UpdateOutcome::Alive {
         id: N2_ID,
         is_new_or_rejoined: true,
-        is_meta_changed: false,
         moved_from: Some(existing),
     };
     let mut fixture = Fixture::new();
@@ -287,7 +300,7 @@ fn local_node_refutes_until_it_leaves() {
             (NodeState::Alive, incarnation)
         );
     }
-    assert_eq!(fixture.members.leave(fixture.now), 12);
+    assert_eq!(fixture.members.leave(fixture.now, &mut fixture.rng), 12);
     assert!(fixture.members.has_left);
     for update in [suspect("me", 12), dead("me", "x", 12), alive("me", 1, 20)] {
         assert_eq!(
@@ -366,14 +379,14 @@ proptest! {
                 NodeState::Left => dead(name, name, incarnation),
             };
             fixture.apply(&update);
-            let before = fixture.members.get_by_name(name).map(|node| (node.state, node.incarnation));
+            let before = fixture.members.get_by_name(name).map(|node| (node.node_state(), node.state.incarnation));
             let repeat_outcome = fixture.apply(&update);
             let is_refuted = matches!(repeat_outcome, UpdateOutcome::Refuted);
-            let after = fixture.members.get_by_name(name).map(|node| (node.state, node.incarnation));
+            let after = fixture.members.get_by_name(name).map(|node| (node.node_state(), node.state.incarnation));
             prop_assert!(is_refuted || before == after, "{:?}: {:?}", update, repeat_outcome);
             let local_name = &*fixture.members.name;
             let peers = fixture.members.nodes.iter().filter(|node| &*node.info.name != local_name);
-            prop_assert_eq!(fixture.members.live_peer_count, peers.filter(|node| !node.is_departed()).count());
+            prop_assert_eq!(fixture.members.live_peer_count(), peers.filter(|node| node.is_live()).count());
         }
     }
 }
@@ -400,7 +413,7 @@ proptest! {
         let [original_state, shuffled_state] = [updates, shuffled].map(|updates| {
             let mut fixture = Fixture::new();
             updates.into_iter().for_each(|update| _ = fixture.apply(&update_about_n2(update)));
-            (fixture.state_and_incarnation("n2"), fixture.members.live_peer_count)
+            (fixture.state_and_incarnation("n2"), fixture.members.live_peer_count())
         });
         prop_assert_eq!(original_state, shuffled_state);
     }
@@ -415,8 +428,7 @@ proptest! {
         offset in prop_oneof![Just(0), Just(u32::MAX - 12), 0..u32::MAX - 12],
     ) {
         let (mut baseline, mut shifted) = (Fixture::new(), Fixture::new());
-        let n2 = shifted.members.nodes.get_mut(N2_ID).unwrap();
-        n2.incarnation += offset;
+        shifted.update_n2(|state| state.incarnation += offset);
         for (kind, incarnation) in updates {
             let outcome = baseline.apply(&update_about_n2((kind, incarnation)));
             prop_assert_eq!(shifted.apply(&update_about_n2((kind, offset + incarnation))), outcome);
@@ -444,7 +456,7 @@ fn alive_update_must_be_newer_and_within_incarnation_distance() {
         (u32::MAX - 1, u32::MAX, STILL_ALIVE),
     ] {
         let mut fixture = Fixture::new();
-        fixture.members.nodes.get_mut(N2_ID).unwrap().incarnation = known_incarnation;
+        fixture.update_n2(|state| state.incarnation = known_incarnation);
         let outcome = fixture.apply(&alive("n2", 2, reported_incarnation));
         assert_eq!(
             outcome, expected,

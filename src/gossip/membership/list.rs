@@ -1,0 +1,141 @@
+//! The member list: a read-only view of the [table](super::table) that shows the members as clients see them.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use super::record::{MemberRecord, Standing};
+use super::table::MemberTable;
+use crate::model::{Member, MemberStatus, NodeName, StatusChange};
+
+/// The members that have a status, sorted by name. The local node is always one of them.
+#[derive(Debug, Clone, Copy)]
+pub struct MemberList<'a>(pub(crate) &'a MemberTable);
+
+impl<'a> MemberList<'a> {
+    /// The local node.
+    pub fn local(self) -> Member {
+        let local = self.0.local();
+        let status = local.state.status().unwrap_or_default();
+        Member::new(Arc::clone(&local.info), status)
+    }
+
+    /// The local node's name, which never changes.
+    pub fn local_name(self) -> &'a NodeName {
+        &self.0.local().info.name
+    }
+
+    /// A counter that increases with every change that clients can see.
+    pub const fn version(self) -> u64 {
+        self.0.version()
+    }
+
+    fn record(self, name: &str) -> Option<&'a MemberRecord> {
+        self.0.find_record(name).map(|(_, record)| record)
+    }
+
+    /// Looks up a member of any status by name.
+    pub fn get(self, name: &str) -> Option<Member> {
+        self.record(name)?.to_member()
+    }
+
+    /// All members.
+    pub fn iter(self) -> impl Iterator<Item = Member> + 'a {
+        self.0.records().filter_map(MemberRecord::to_member)
+    }
+
+    /// The members with this status.
+    pub fn iter_with_status(self, status: MemberStatus) -> impl Iterator<Item = Member> + 'a {
+        let has_status = move |record: &&MemberRecord| record.state.status() == Some(status);
+        self.0
+            .records()
+            .filter(has_status)
+            .filter_map(MemberRecord::to_member)
+    }
+
+    /// The name and status of all members, each with the Lamport time of the latest intent about it.
+    pub fn iter_statuses(self) -> impl Iterator<Item = (&'a str, MemberStatus, u64)> {
+        let records = self.0.records();
+        records.filter_map(|record| {
+            Some((
+                &*record.info.name,
+                record.state.status()?,
+                record.state.ltime,
+            ))
+        })
+    }
+
+    /// The Lamport time of the latest intent about the local node.
+    pub const fn local_ltime(self) -> u64 {
+        self.0.local().state.ltime
+    }
+
+    /// When a member entered its current status, and which node reported the change. The `reason` field is left for
+    /// the caller to fill in.
+    pub fn last_status_change(self, name: &str) -> Option<StatusChange> {
+        let record = self.record(name)?;
+        record.state.status().map(|_| StatusChange {
+            at: record.state.since,
+            reported_by: record.reported_by.clone(),
+            reason: None,
+        })
+    }
+
+    /// Whether `name` is a remote member that is alive at this address.
+    pub fn has_live_peer_at(self, name: &str, ip: IpAddr) -> bool {
+        let is_alive_at_ip = |member: Member| {
+            member.status == MemberStatus::Alive && member.addr == ip.to_canonical()
+        };
+        *name != **self.local_name() && self.get(name).is_some_and(is_alive_at_ip)
+    }
+
+    /// Whether a member of any status has this name and address.
+    pub fn has_member_at(self, name: &str, addr: SocketAddr) -> bool {
+        self.get(name)
+            .is_some_and(|member| member.socket_addr() == addr)
+    }
+
+    /// Whether any remote member is alive.
+    pub fn has_live_peer(self) -> bool {
+        self.any_live_peer().is_some()
+    }
+
+    /// Any remote member that is alive.
+    pub fn any_live_peer(self) -> Option<Member> {
+        self.iter_with_status(MemberStatus::Alive)
+            .find(|member| member.name != *self.local_name())
+    }
+
+    /// Number of members of any status.
+    pub const fn member_count(self) -> usize {
+        self.0.totals().listed_count
+    }
+
+    /// Number of failed members.
+    pub const fn failed_count(self) -> usize {
+        self.0.totals().failed_count
+    }
+
+    /// Number of members that have left.
+    pub const fn left_count(self) -> usize {
+        self.0.totals().left_count
+    }
+
+    /// Number of members that have neither failed nor left.
+    pub const fn active_count(self) -> usize {
+        self.member_count() - self.failed_count() - self.left_count()
+    }
+
+    /// Number of pruned nodes that still have a record. Takes linear time.
+    pub fn tombstone_count(self) -> usize {
+        self.0
+            .records()
+            .filter(|record| record.state.standing.is_pruned())
+            .count()
+    }
+
+    /// Whether the named node was pruned while running, and has not been down since.
+    pub fn was_pruned_running(self, name: &str) -> bool {
+        self.record(name)
+            .is_some_and(|record| matches!(record.state.standing, Standing::PrunedRunning(_)))
+    }
+}

@@ -1,0 +1,309 @@
+//! The life cycle of a member, as one pure function: [`step`] maps a member's state and an input to its next state.
+//!
+//! Membership updates follow SWIM's precedence rules (section 4.2): a higher incarnation overrides a lower one, and at
+//! the same incarnation, dead overrides suspect and suspect overrides alive. Intents are ordered by Lamport time.
+//! `docs/internals.md` shows the result for every phase and input, and a test keeps that table equal to this function.
+//! Sources: hashicorp/memberlist, `state.go` (`aliveNode`, `suspectNode`, `deadNode`); hashicorp/serf, `serf/serf.go`
+//! (`handleNodeJoinIntent`, `handleNodeLeaveIntent`, `reap`).
+
+use std::time::{Duration, Instant};
+
+use super::record::{Contact, Departure, MemberState, Phase, Standing};
+use crate::model::MemberStatus;
+
+/// Maximum accepted distance from the known incarnation.
+///
+/// A node raises its incarnation by one for each refutation or metadata change, and honest nodes only relay what they
+/// received. A larger distance therefore means that either the update or the known value is forged, and a push/pull
+/// with the node itself settles which. As a result, a forged update cannot push an incarnation to its maximum, and a
+/// node that accepted a forgery recovers.
+pub const INCARNATION_DISTANCE_MAX: u32 = 1024;
+/// A member that is still live this long after a leave intent has missed the intent, and could not refute it. A real
+/// leave completes well within this time.
+const LEAVING_DURATION_MAX: Duration = Duration::from_secs(60);
+/// A Serf agent refutes its own prune with a join intent, which does not readmit it for this long.
+const PRUNE_REFUTATION_WINDOW: Duration = Duration::from_secs(5);
+
+/// How far an alive update can be trusted, given where it came from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum UpdateTrust {
+    /// The update came from an arbitrary node.
+    ThirdParty,
+    /// The update came from the node itself, over an outbound stream to the known address. Such an update overrides
+    /// any incarnation and address.
+    Authoritative,
+    /// The update came from an arbitrary node and has been validated by a challenge.
+    Validated,
+}
+
+/// A statement in Serf's protocol about whether a node is meant to be a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Intent {
+    /// The node has joined the cluster. Only serfling nodes mark a join explicitly.
+    Join,
+    /// The node has either joined or refuted a leave. Serf agents do not distinguish the two.
+    JoinOrRefute,
+    /// The node is leaving, or an operator has forced it to leave.
+    Leave,
+    /// An operator has removed the node with `force-leave -prune`.
+    Prune,
+    /// A peer's push/pull state lists the node as a member that has not left.
+    Listed,
+    /// A peer's push/pull state lists the node as left.
+    ListedAsLeft,
+}
+
+/// The timeouts that apply to one member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Timeouts {
+    /// How long a departed member takes part in gossip.
+    pub(crate) gossip: Duration,
+    /// How long a member that is down keeps its record.
+    pub(crate) reap: Duration,
+    /// Whether this node has had enough time since its start to find the remembered members.
+    pub(crate) has_rejoin_expired: bool,
+}
+
+/// Something that this node has learned about a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Input {
+    /// An alive update. `has_moved` is set if its address differs from the known one.
+    Alive {
+        incarnation: u32,
+        has_moved: bool,
+        trust: UpdateTrust,
+    },
+    /// A suspect update with this incarnation.
+    Suspect(u32),
+    /// A dead update with this incarnation, or the timeout of a suspicion.
+    Down(Departure, u32),
+    /// The member has responded to this node.
+    Ack,
+    /// An intent with this Lamport time.
+    Intent(Intent, u64),
+    /// Time has passed.
+    Tick(Timeouts),
+}
+
+/// The result of an input.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Transition {
+    /// The input is stale, a duplicate, or irrelevant.
+    Ignore,
+    /// The member has this state now.
+    To(MemberState),
+    /// The record is no longer needed.
+    Remove,
+    /// The input confirms the suspicion, which shortens its timeout.
+    ConfirmSuspicion,
+    /// The update counts only once the member has acked a ping.
+    AwaitAck,
+    /// The update counts only once the member has acked at the new address, and not at the known one.
+    AddressConflict,
+    /// The incarnation is beyond [`INCARNATION_DISTANCE_MAX`].
+    Implausible,
+}
+
+/// Computes what an input means for a member.
+pub(crate) fn step(state: MemberState, input: Input, now: Instant) -> Transition {
+    let transition = match input {
+        Input::Alive {
+            incarnation,
+            has_moved,
+            trust,
+        } => return step_alive(state, incarnation, has_moved, trust, now),
+        Input::Suspect(incarnation) => step_accused(state, None, incarnation, now),
+        Input::Down(departure, incarnation) => {
+            step_accused(state, Some(departure), incarnation, now)
+        }
+        Input::Ack => Transition::To(after_ack(state, now)),
+        Input::Intent(intent, ltime) => step_intent(state, intent, ltime, now),
+        Input::Tick(timeouts) => step_tick(state, timeouts, now),
+    };
+    if transition == Transition::To(state) {
+        Transition::Ignore
+    } else {
+        transition
+    }
+}
+
+fn step_alive(
+    state: MemberState,
+    incarnation: u32,
+    has_moved: bool,
+    trust: UpdateTrust,
+    now: Instant,
+) -> Transition {
+    let MemberState { phase, .. } = state;
+    let is_hearsay = trust == UpdateTrust::ThirdParty;
+    if phase.is_gossiped() && has_moved {
+        if is_hearsay && phase != Phase::Departed(Departure::Left) {
+            return Transition::AddressConflict;
+        }
+    } else if phase.is_gossiped() {
+        let is_newer = incarnation > state.incarnation;
+        if incarnation.abs_diff(state.incarnation) <= INCARNATION_DISTANCE_MAX {
+            if !is_newer {
+                return Transition::Ignore;
+            }
+        // If a jump that revives a member is forged, the member's genuine updates are implausibly low, which triggers
+        // a push/pull with the member and corrects the value.
+        } else if trust != UpdateTrust::Authoritative && (phase.is_live() || !is_newer) {
+            return Transition::Implausible;
+        }
+    }
+    // Flap damping: a member that can send but not receive would otherwise fail and recover indefinitely.
+    let has_failed = state.status() == Some(MemberStatus::Failed);
+    if is_hearsay && has_failed && !has_moved && state.contact != Contact::Confirmed {
+        return Transition::AwaitAck;
+    }
+    let contact = match phase {
+        _ if has_moved || !phase.is_gossiped() => Contact::Never,
+        Phase::Departed(Departure::Failed) if is_hearsay => state.contact.min(Contact::Lapsed),
+        _ => state.contact,
+    };
+    let standing = match state.standing {
+        Standing::PrunedRunning(_) if has_moved => Standing::Pruned,
+        Standing::Leaving | Standing::Reaped if !phase.is_live() => Standing::Joined,
+        standing => standing,
+    };
+    Transition::To(MemberState {
+        phase: Phase::Alive,
+        incarnation,
+        standing,
+        contact,
+        since: if phase.is_live() { state.since } else { now },
+        ..state
+    })
+}
+
+/// Handles a dead update or, if `departure` is `None`, a suspect update.
+fn step_accused(
+    state: MemberState,
+    departure: Option<Departure>,
+    incarnation: u32,
+    now: Instant,
+) -> Transition {
+    if !state.phase.is_gossiped() || incarnation < state.incarnation {
+        return Transition::Ignore;
+    }
+    if incarnation - state.incarnation > INCARNATION_DISTANCE_MAX {
+        return Transition::Implausible;
+    }
+    let mut next = MemberState {
+        incarnation,
+        ..state
+    };
+    match (state.phase, departure) {
+        (Phase::Alive, None) => next.phase = Phase::Suspect,
+        (Phase::Suspect, None) => return Transition::ConfirmSuspicion,
+        (_, None) => return Transition::Ignore,
+        (Phase::Alive | Phase::Suspect, Some(departure)) => {
+            (next.phase, next.since) = (Phase::Departed(departure), now);
+            if next.standing.is_pruned() {
+                next.standing = Standing::Pruned;
+            }
+        }
+        // Only the incarnation rises, so that the order of alive and dead updates does not matter.
+        (_, Some(_)) => {}
+    }
+    Transition::To(next)
+}
+
+fn after_ack(state: MemberState, now: Instant) -> MemberState {
+    let mut next = MemberState {
+        contact: Contact::Confirmed,
+        ..state
+    };
+    if state.standing == Standing::Pruned && state.phase.is_live() {
+        // The member is back. The later Lamport time outranks the copies of the prune that are still in flight.
+        (next.standing, next.ltime, next.since) =
+            (Standing::Joined, state.ltime.saturating_add(1), now);
+    }
+    next
+}
+
+fn step_intent(state: MemberState, intent: Intent, ltime: u64, now: Instant) -> Transition {
+    use Standing::{Joined, Leaving, Pruned, PrunedRunning};
+
+    let is_live = state.phase.is_live();
+    let may_be_refutation = now < state.since + PRUNE_REFUTATION_WINDOW;
+    let standing = match (intent, state.standing) {
+        // A join only has to be later than the prune. The member's refutation may have advanced `state.ltime`.
+        (Intent::Join, PrunedRunning(prune_ltime)) if ltime > prune_ltime => {
+            return Transition::To(MemberState {
+                standing: Joined,
+                ltime: ltime.max(state.ltime),
+                since: now,
+                ..state
+            });
+        }
+        (Intent::JoinOrRefute, PrunedRunning(_)) if may_be_refutation => state.standing,
+        // The peer's Lamport time may stem from either a refutation or a join, so a later push/pull has to decide.
+        (Intent::Listed, PrunedRunning(_)) if may_be_refutation => return Transition::Ignore,
+        (Intent::Listed, _) if ltime == state.ltime => return Transition::Ignore,
+        (Intent::Join | Intent::JoinOrRefute | Intent::Listed, _) if is_live => Joined,
+        // Push/pull states are not rebroadcast, so a live member would get no chance to refute.
+        (Intent::ListedAsLeft, Joined) if is_live => return Transition::Ignore,
+        (Intent::Leave | Intent::ListedAsLeft, Joined) => Leaving,
+        (Intent::Prune, Pruned) => Pruned,
+        (Intent::Prune, _) if is_live => PrunedRunning(ltime),
+        (Intent::Prune, _) => Pruned,
+        _ => state.standing,
+    };
+    // Intents with the same Lamport time are concurrent, and all nodes must pick the same winner. A node's own leave
+    // is later than its join, so a concurrent leave comes from another node and loses. A prune wins.
+    let rank = |standing| match standing {
+        Leaving if intent != Intent::ListedAsLeft || is_live => 0,
+        Joined => 1,
+        _ => 2,
+    };
+    if (ltime, rank(standing)) <= (state.ltime, rank(state.standing)) {
+        return Transition::Ignore;
+    }
+    let mut next = MemberState {
+        standing,
+        ltime,
+        ..state
+    };
+    if state.phase == Phase::Remembered && standing != Joined {
+        (next.phase, next.since) = (Phase::Archived(Departure::Left), now);
+    }
+    // A failed member that is forced to leave keeps the time of its failure. A running Serf agent refutes each leave
+    // intent, so the refutation window starts again.
+    let is_refutable = intent == Intent::Leave && matches!(standing, PrunedRunning(_));
+    if intent == Intent::Prune || is_refutable || is_live && standing != state.standing {
+        next.since = now;
+    }
+    Transition::To(next)
+}
+
+fn step_tick(state: MemberState, timeouts: Timeouts, now: Instant) -> Transition {
+    let elapsed = now.saturating_duration_since(state.since);
+    let is_expired = elapsed > timeouts.reap || state.standing == Standing::Reaped;
+    let mut next = state;
+    match state.phase {
+        Phase::Remembered if timeouts.has_rejoin_expired => {
+            (next.phase, next.since) = (Phase::Archived(Departure::Failed), now);
+        }
+        Phase::Alive | Phase::Suspect
+            if state.standing == Standing::Leaving && elapsed >= LEAVING_DURATION_MAX =>
+        {
+            (next.standing, next.since) = (Standing::Joined, now);
+        }
+        Phase::Departed(_) if is_expired && elapsed <= timeouts.gossip => {
+            next.standing = Standing::Reaped
+        }
+        Phase::Remembered | Phase::Departed(_) | Phase::Archived(_) if is_expired => {
+            return Transition::Remove;
+        }
+        Phase::Departed(departure) if elapsed > timeouts.gossip => {
+            next.phase = Phase::Archived(departure)
+        }
+        _ => {}
+    }
+    Transition::To(next)
+}
+
+#[cfg(test)]
+mod tests;
