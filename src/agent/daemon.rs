@@ -176,7 +176,6 @@ fn auth_token_from_environment() -> Option<(&'static str, Secret)> {
 /// memory budget.
 pub(super) fn build_rpc_config(config: &Config) -> rpc::Config {
     let configured_token = Some(config.rpc_auth.clone()).filter(|token| !token.is_empty());
-    let (budget, defaults) = (config.memory_budget(), rpc::Config::default());
     rpc::Config {
         auth_token: configured_token
             .or_else(|| auth_token_from_environment().map(|(_, token)| token)),
@@ -191,12 +190,7 @@ pub(super) fn build_rpc_config(config: &Config) -> rpc::Config {
         metrics_members_max: config.metrics_members_max,
         handshakes_max: config.rpc_max_handshakes,
         filters_max: config.rpc_filters_max,
-        queries_max: defaults.queries_max.min(budget.connections_max()),
-        // A single request may use a quarter of the memory that is reserved for all clients.
-        request_bytes_max: defaults
-            .request_bytes_max
-            .min(budget.client_bytes_max() / 4),
-        socket_buffer_bytes: budget.socket_buffer_bytes(),
+        ..rpc::Config::for_budget(config.memory_budget())
     }
 }
 

@@ -1,29 +1,47 @@
 //! The memory budget: a single value from which the limits of all queues and tables are derived.
 //!
-//! The budget is partitioned statically. After a fixed reserve, the remainder is divided into equal *shares*. Every
-//! consumer whose size depends on untrusted input gets a fixed number of shares, up to a ceiling beyond which more
-//! memory would not help. A consumer that reaches its limit sheds load by its own policy, so
-//! overload in one component never takes memory from another.
+//! The budget is partitioned statically, so that overload in one component does not take memory from another:
 //!
-//! Verified members, which have acked a ping, have no share of their own. The member table holds at most twice the
-//! limit for unverified members, and each member takes about 1 KiB.
+//! - A reserve of 4 MiB covers code, stacks, fixed buffers and event handler processes.
+//! - About a third goes to sockets, whose kernel buffers count toward a cgroup's limit.
+//! - The rest is divided into equal *shares*. Every queue and table that input can grow gets a fixed number of shares,
+//!   up to a ceiling beyond which more memory would not help. It enforces that limit itself, by its own policy.
+//!
+//! Shares and connection counts have a floor, below which a node would not be useful. A budget under
+//! [`MemoryBudget::GUARANTEED_MIN`] is therefore *overcommitted*: it has room for any one component at its limit, but
+//! not for all of them at once. `tests/memory_budget.rs` fills them all, and measures the total.
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
 
-/// Memory that is reserved before partitioning: code, stacks, fixed buffers, kernel objects and event handler
-/// processes.
+/// Memory for code, stacks, fixed buffers and event handler processes.
 const RESERVE_BYTES: usize = 4 * MIB;
-/// Number of shares into which the budget is divided after the reserve. Must equal the sum of the shares of all
-/// consumers.
-const SHARE_COUNT: usize = 32;
+/// The peak of all consumers together, in shares. This is a measured value. It exceeds the sum of the limits below,
+/// because a member's name is copied into several tables, and encoding a push/pull takes temporary buffers.
+const SHARE_COUNT: usize = 80;
+/// The floor for the size of a share. It is lower for budgets below 8 MiB.
+const SHARE_BYTES_MIN: usize = 128 * KIB;
 /// Approximate size of a node, an open query or a queued broadcast.
 const ENTRY_BYTES_ESTIMATE: usize = KIB;
 /// Approximate size of an entry that stores only a name or a hash.
 const INDEX_ENTRY_BYTES_ESTIMATE: usize = 256;
-/// Budget per connection. This is mostly for the socket's kernel buffers, which count toward a cgroup's memory
-/// limit.
-const BYTES_PER_CONNECTION: usize = 64 * KIB;
+/// From this budget on, the kernel sizes socket buffers itself, and they are not part of the budget.
+const AUTOTUNED_BUDGET_BYTES_MIN: usize = 512 * MIB;
+/// Budget per connection if the kernel sizes its buffers.
+const AUTOTUNED_CONNECTION_BYTES: usize = 64 * KIB;
+/// Kernel memory of a socket without its buffers.
+const SOCKET_OVERHEAD_BYTES: usize = 4 * KIB;
+
+/// The sizes to request for the kernel's socket buffers, in bytes. Linux doubles each value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SocketBufferSizes {
+    /// Each direction of a client connection.
+    pub(crate) client_bytes: usize,
+    /// Each direction of a gossip stream.
+    pub(crate) stream_bytes: usize,
+    /// The receive buffer for gossip packets, and the queue of packets that wait to be sent.
+    pub(crate) packet_bytes: usize,
+}
 
 /// The memory that a node may use, and the limits that follow from it.
 ///
@@ -42,6 +60,8 @@ impl Default for MemoryBudget {
 impl MemoryBudget {
     /// The smallest budget, 6 MiB.
     pub const MIN: Self = Self { bytes: 6 * MIB };
+    /// The smallest budget that has room for all queues, tables and sockets at their limits at once, 32 MiB.
+    pub const GUARANTEED_MIN: Self = Self { bytes: 32 * MIB };
     /// A budget that leaves every limit at its ceiling.
     pub const UNLIMITED: Self = Self { bytes: usize::MAX };
 
@@ -55,9 +75,17 @@ impl MemoryBudget {
         self.bytes
     }
 
+    /// The most that all queues and tables of a node allocate together, in bytes.
+    pub fn heap_bytes_max(self) -> usize {
+        self.capped_share_bytes(SHARE_COUNT, usize::MAX)
+    }
+
     /// Returns the size of `share_count` shares in bytes, capped at `ceiling_bytes`.
     fn capped_share_bytes(self, share_count: usize, ceiling_bytes: usize) -> usize {
-        ((self.bytes - RESERVE_BYTES) / SHARE_COUNT * share_count).min(ceiling_bytes)
+        let available_bytes = self.bytes - RESERVE_BYTES;
+        let share_bytes_min = SHARE_BYTES_MIN.min(available_bytes / 32);
+        let share_bytes = (available_bytes / 2 / SHARE_COUNT).max(share_bytes_min);
+        (share_bytes * share_count).min(ceiling_bytes)
     }
 
     /// Maximum bytes that were received on gossip streams (TCP) and have not been processed yet.
@@ -87,12 +115,24 @@ impl MemoryBudget {
         self.capped_share_bytes(1, 512 * KIB)
     }
 
-    /// Maximum entries in each of the three gossip queues that other nodes can fill: intents, events and queries.
-    pub fn queued_broadcasts_max(self) -> usize {
-        self.capped_share_bytes(1, 4096 * ENTRY_BYTES_ESTIMATE) / ENTRY_BYTES_ESTIMATE
+    /// Maximum bytes in each of the four gossip queues: membership updates, intents, events and queries.
+    pub fn queued_broadcast_bytes_max(self) -> usize {
+        self.capped_share_bytes(1, 4 * MIB)
     }
 
-    /// Maximum number of nodes that peers have reported, but that have not acked a ping yet.
+    /// Maximum bytes of user events that wait to be coalesced. Member events have a limit of the same size.
+    pub fn coalesced_bytes_max(self) -> usize {
+        self.capped_share_bytes(1, 4 * MIB)
+    }
+
+    /// Maximum entries in each of the two indexes that detect duplicate events and queries. An entry is budgeted at 32
+    /// bytes.
+    pub fn dedup_entries_max(self) -> usize {
+        self.capped_share_bytes(1, MIB) / 32
+    }
+
+    /// Maximum number of nodes that peers have reported, but that have not acked a ping yet. The member table
+    /// holds twice as many nodes in total.
     pub fn unverified_nodes_max(self) -> usize {
         self.capped_share_bytes(4, 16_384 * ENTRY_BYTES_ESTIMATE) / ENTRY_BYTES_ESTIMATE
     }
@@ -124,6 +164,11 @@ impl MemoryBudget {
         self.capped_share_bytes(2, 8192 * ENTRY_BYTES_ESTIMATE) / ENTRY_BYTES_ESTIMATE
     }
 
+    /// Maximum bytes for tracking the replies to this node's own queries.
+    pub fn sent_query_bytes_max(self) -> usize {
+        self.capped_share_bytes(2, 256 * MIB)
+    }
+
     /// Maximum bytes of events queued for event handlers.
     pub fn handler_queue_bytes_max(self) -> usize {
         self.capped_share_bytes(4, 32 * MIB)
@@ -134,16 +179,68 @@ impl MemoryBudget {
         self.capped_share_bytes(4, 8 * MIB)
     }
 
-    /// Maximum connections of each kind: authenticated clients, clients in their handshake, and inbound gossip
-    /// streams. Each kind also has its own ceiling.
-    pub const fn connections_max(self) -> usize {
-        (self.bytes - RESERVE_BYTES) / BYTES_PER_CONNECTION
+    /// Maximum bytes for the event filters of all clients. The queries that clients can still respond to have a limit
+    /// of half that size.
+    pub fn subscription_bytes_max(self) -> usize {
+        self.capped_share_bytes(2, 1024 * MIB)
     }
 
-    /// The size to which the kernel buffers of a client socket should be fixed, or `None` if the budget is large
-    /// enough to let them grow. Left alone, the buffers can reach several MiB for a client that does not read.
-    pub fn socket_buffer_bytes(self) -> Option<usize> {
-        (self.bytes < 64 * MIB).then_some(BYTES_PER_CONNECTION)
+    /// Maximum number of clients that have completed the handshake. Their sockets get a quarter of the budget.
+    pub fn clients_max(self) -> usize {
+        self.connections_max(self.bytes / 4, SocketBufferSizes::client_socket_bytes)
+    }
+
+    /// Maximum number of clients in their handshake, and at least 64.
+    pub fn handshakes_max(self) -> usize {
+        let socket_bytes = SocketBufferSizes::handshake_socket_bytes;
+        self.connections_max(self.bytes / 32, socket_bytes).max(64)
+    }
+
+    /// Maximum number of inbound gossip streams, and at least 32.
+    pub fn inbound_streams_max(self) -> usize {
+        let socket_bytes = SocketBufferSizes::stream_socket_bytes;
+        self.connections_max(self.bytes / 16, socket_bytes).max(32)
+    }
+
+    /// Returns how many sockets of `socket_bytes` each fit into `total_bytes`.
+    fn connections_max(
+        self,
+        total_bytes: usize,
+        socket_bytes: fn(SocketBufferSizes) -> usize,
+    ) -> usize {
+        match self.socket_buffers() {
+            Some(buffers) => total_bytes / socket_bytes(buffers),
+            None => self.bytes / AUTOTUNED_CONNECTION_BYTES,
+        }
+    }
+
+    /// The sizes to which socket buffers are fixed, or `None` if the budget is large enough to let them grow. Left
+    /// alone, the buffers reach several MiB for a peer that does not read.
+    pub(crate) fn socket_buffers(self) -> Option<SocketBufferSizes> {
+        let client_bytes = (self.bytes / (32 * KIB)).max(4 * KIB);
+        (self.bytes < AUTOTUNED_BUDGET_BYTES_MIN).then(|| SocketBufferSizes {
+            client_bytes,
+            stream_bytes: client_bytes.saturating_mul(4),
+            packet_bytes: (self.bytes / 64).min(2 * MIB),
+        })
+    }
+}
+
+/// What Linux charges to the cgroup for a socket whose buffers are full.
+impl SocketBufferSizes {
+    /// Both buffers at twice the requested size, and one more write, by which the send buffer can overshoot.
+    const fn client_socket_bytes(self) -> usize {
+        SOCKET_OVERHEAD_BYTES + 5 * self.client_bytes
+    }
+
+    /// Only the receive buffer, because the node has little to send before the handshake.
+    const fn handshake_socket_bytes(self) -> usize {
+        SOCKET_OVERHEAD_BYTES + 2 * self.client_bytes
+    }
+
+    /// Only the receive buffer. A response counts as unsent until the peer closes the stream, so it has its own share.
+    const fn stream_socket_bytes(self) -> usize {
+        SOCKET_OVERHEAD_BYTES + 2 * self.stream_bytes
     }
 }
 
@@ -152,22 +249,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sum_of_all_limits_fits_into_budget() {
-        for mib in [0, 6, 8, 16, 32, 100, 1000] {
-            let budget = MemoryBudget::new(mib * MIB);
-            // There are three gossip queues: intents, events and queries.
-            let entry_count = 3 * budget.queued_broadcasts_max()
-                + budget.unverified_nodes_max()
-                + budget.received_queries_max();
-            let total_bytes = budget.received_stream_bytes_max()
-                + budget.unsent_stream_bytes_max()
-                + budget.large_message_bytes_max()
-                + budget.event_history_bytes_max()
-                + budget.handler_queue_bytes_max()
-                + budget.client_bytes_max()
-                + budget.index_entries_max() * INDEX_ENTRY_BYTES_ESTIMATE
-                + entry_count * ENTRY_BYTES_ESTIMATE;
-            assert!(total_bytes + RESERVE_BYTES <= budget.bytes(), "{mib} MiB");
+    fn heap_and_sockets_fit_into_guaranteed_budgets() {
+        let budgets = MemoryBudget::GUARANTEED_MIN.bytes..AUTOTUNED_BUDGET_BYTES_MIN;
+        for budget in budgets.step_by(MIB).map(MemoryBudget::new) {
+            let buffers = budget.socket_buffers().unwrap();
+            let socket_bytes = budget.clients_max() * buffers.client_socket_bytes()
+                + budget.handshakes_max() * buffers.handshake_socket_bytes()
+                + budget.inbound_streams_max() * buffers.stream_socket_bytes()
+                + 3 * buffers.packet_bytes;
+            let total_bytes = RESERVE_BYTES + budget.heap_bytes_max() + socket_bytes;
+            assert!(total_bytes <= budget.bytes(), "{budget:?}: {total_bytes}");
         }
     }
 }

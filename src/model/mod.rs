@@ -30,6 +30,8 @@ pub use member::{
     VersionRange,
 };
 pub use memory::MemoryBudget;
+#[cfg(feature = "reactor")]
+pub(crate) use memory::SocketBufferSizes;
 pub use network::{
     Cidr, InvalidCidr, InvalidJoinAddress, JoinAddress, NetworkCommand, NetworkEvent, ResolveError,
     SocketError, StreamId,

@@ -219,6 +219,7 @@ impl<C: Cluster> Server<C> {
         let poll = Poll::new()?;
         let waker = Arc::new(Waker::new(poll.registry(), WAKER_TOKEN)?);
         let now = Instant::now();
+        let socket_buffers = config.memory_budget.socket_buffers();
         let sessions = Sessions::new(now, config, Arc::clone(&log_ring))?;
         let mut node = Box::new(Node::new(now, cluster, sessions));
         node.set_clock(SYSTEM_CLOCK);
@@ -233,8 +234,11 @@ impl<C: Cluster> Server<C> {
             persistence: None,
             log_ring,
             listeners: Vec::new(),
-            client_sockets: ClientSockets::new(FIRST_CLIENT_TOKEN),
-            network: NetworkDriver::new(Arc::clone(&waker), FIRST_STREAM_TOKEN),
+            client_sockets: ClientSockets::new(
+                FIRST_CLIENT_TOKEN,
+                socket_buffers.map(|buffers| buffers.client_bytes),
+            ),
+            network: NetworkDriver::new(Arc::clone(&waker), FIRST_STREAM_TOKEN, socket_buffers),
             #[cfg(feature = "cli")]
             children: ChildProcesses::new(Arc::clone(&waker), FIRST_CHILD_TOKEN),
             #[cfg(feature = "mdns")]
@@ -275,6 +279,9 @@ impl<C: Cluster> Server<C> {
     ) -> Result<RpcAddr, ServerError> {
         let token = Token(FIRST_LISTENER_TOKEN + self.listeners.len());
         let mut listener = Listener::open(address)?;
+        if let Some(buffers) = self.node.sessions().config.memory_budget.socket_buffers() {
+            listener.set_recv_buffer(buffers.client_bytes);
+        }
         let register_result = listener.register(self.poll.registry(), token);
         register_result.map_err(|error| ListenError::new(address.clone(), error))?;
         let local_addr = listener.local_addr();
@@ -325,7 +332,7 @@ impl<C: Cluster> Server<C> {
     /// Fails if the sockets cannot be registered with the poller.
     pub fn open_gossip_port(&mut self, mut port: GossipPort) -> io::Result<()> {
         port.register(self.poll.registry(), GOSSIP_UDP_TOKEN, GOSSIP_TCP_TOKEN)?;
-        self.network.port = Some(port);
+        self.network.set_port(port);
         Ok(())
     }
 

@@ -46,6 +46,8 @@ pub(crate) struct ClientSockets {
     clients: Vec<Option<ClientSocket>>,
     /// The poll token of slot 0. A client's token is this value plus its slot.
     first_token: usize,
+    /// The size of each socket's send buffer, if the memory budget fixes it.
+    send_buffer_bytes: Option<usize>,
     /// Clients that may be readable.
     read_queue: VecDeque<SessionId>,
     /// Number of clients at the front of `read_queue` that belong to the current pass. A pass reads once from each
@@ -64,10 +66,11 @@ pub(crate) struct ClientSockets {
 }
 
 impl ClientSockets {
-    pub(crate) fn new(first_token: usize) -> Self {
+    pub(crate) fn new(first_token: usize, send_buffer_bytes: Option<usize>) -> Self {
         Self {
             clients: Vec::new(),
             first_token,
+            send_buffer_bytes,
             read_queue: VecDeque::new(),
             read_pass_remaining: 0,
             write_queue: VecDeque::new(),
@@ -85,6 +88,9 @@ impl ClientSockets {
         mut socket: StreamSocket,
         id: SessionId,
     ) -> std::io::Result<()> {
+        if let Some(size_bytes) = self.send_buffer_bytes {
+            socket.set_send_buffer(size_bytes);
+        }
         let slot = id.slot();
         socket.register(registry, Token(self.first_token + slot))?;
         if self.clients.len() <= slot {
@@ -279,7 +285,7 @@ impl ClientSockets {
             let chunk = unsent
                 .get(..remaining_bytes.min(unsent.len()))
                 .unwrap_or_default();
-            match client.socket.write(chunk) {
+            match client.socket.write_within(chunk, self.send_buffer_bytes) {
                 IoOutcome::Transferred(written_len) => {
                     remaining_bytes -= written_len.min(remaining_bytes);
                     self.remaining_write_bytes =
@@ -331,7 +337,10 @@ impl ClientSockets {
             && let Some(table_slot) = self.clients.get_mut(id.slot())
         {
             // Closing the file descriptor also deregisters it from the poller.
-            *table_slot = None;
+            let stalled_client = table_slot.take().filter(|client| !client.is_writable);
+            if let (Some(client), Some(_)) = (stalled_client, self.send_buffer_bytes) {
+                client.socket.discard_unsent_on_close();
+            }
         }
         // Trim unused slots, and free the table once the last client has disconnected.
         while let Some(None) = self.clients.last() {

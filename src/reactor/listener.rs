@@ -102,6 +102,20 @@ impl Listener {
         }
     }
 
+    /// Fixes the receive buffer of the TCP connections that are accepted from now on. Setting it on an accepted socket
+    /// would be too late, because the handshake has already advertised a window.
+    pub(crate) fn set_recv_buffer(&self, size_bytes: usize) {
+        match &self.socket {
+            // An error is ignored because connections work with any buffer size.
+            ListenerSocket::Tcp { listener, .. } => {
+                _ = socket2::SockRef::from(listener).set_recv_buffer_size(size_bytes);
+            }
+            // Data in a Unix socket is charged to its sender.
+            #[cfg(unix)]
+            ListenerSocket::Unix { .. } => {}
+        }
+    }
+
     pub(crate) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
         let listener: &mut dyn Source = match &mut self.socket {
             ListenerSocket::Tcp { listener, .. } => listener,

@@ -4,6 +4,10 @@
 //! each stream gets one read, and datagrams and streams each have a time slice
 //! ([`TimeSlice`](crate::util::time_slice::TimeSlice)). Unread datagrams stay in the socket's receive buffer.
 //!
+//! Under a small memory budget, socket buffers have a fixed size. An inbound stream then stays open after its response
+//! until the peer closes it. A socket that is closed earlier would hold its unsent data in the kernel, where the memory
+//! counts toward the cgroup's limit, but no longer toward any limit of the cluster.
+//!
 //! A node bound to a link-local IPv6 address (`fe80::1%eth0`) reaches its peers through the same interface. The gossip
 //! protocol cannot carry a zone, so the driver adds the zone to destination addresses and strips it from source
 //! addresses.
@@ -21,7 +25,9 @@ use super::helper_pool::{HelperPool, Resolver};
 use super::listener::Listener;
 use super::socket::{IoOutcome, PacketSocket, StreamSocket};
 use super::{bind, process};
-use crate::model::{ComputeOutput, NetworkCommand, NetworkEvent, SocketError, StreamId};
+use crate::model::{
+    ComputeOutput, NetworkCommand, NetworkEvent, SocketBufferSizes, SocketError, StreamId,
+};
 use crate::sessions::ClientAddr;
 use crate::util::time_slice::{Clock, PHASE_SLICE_DURATION};
 
@@ -59,6 +65,8 @@ pub(crate) struct NetworkDriver {
     /// Runs the cluster's CPU-bound tasks, such as the encryption of large streams, off the event loop.
     compute_pool: HelperPool<ComputeOutput>,
     first_token: usize,
+    /// `None` if the kernel sizes the buffers.
+    socket_buffers: Option<SocketBufferSizes>,
     streams: HashMap<StreamId, PeerStream>,
     /// Maps poll tokens to streams. Each stream gets a fresh token, so a stale readiness event never reaches a newer
     /// stream.
@@ -70,17 +78,31 @@ pub(crate) struct NetworkDriver {
 }
 
 impl NetworkDriver {
-    pub(crate) fn new(waker: Arc<Waker>, first_token: usize) -> Self {
+    pub(crate) fn new(
+        waker: Arc<Waker>,
+        first_token: usize,
+        socket_buffers: Option<SocketBufferSizes>,
+    ) -> Self {
         Self {
             port: None,
             resolver: Resolver::for_name_resolution(Arc::clone(&waker)),
             compute_pool: HelperPool::new("worker", 1, Some(waker)),
             first_token,
+            socket_buffers,
             streams: HashMap::new(),
             streams_by_token: HashMap::new(),
             next_token_offset: 0,
             ready_queue: VecDeque::new(),
         }
+    }
+
+    /// Starts using `port`, and sizes its buffers.
+    pub(crate) fn set_port(&mut self, mut port: GossipPort) {
+        if let Some(buffers) = self.socket_buffers {
+            port.udp.set_buffer_sizes(buffers.packet_bytes);
+            port.listener.set_recv_buffer(buffers.stream_bytes);
+        }
+        self.port = Some(port);
     }
 
     /// Whether work is pending that does not depend on a new readiness event.
@@ -195,6 +217,9 @@ impl NetworkDriver {
                 self.update_stream(sink, stream, |stream| stream.is_closing = true);
             }
             NetworkCommand::Reset { stream } => {
+                if let (Some(stream), Some(_)) = (self.streams.get(&stream), self.socket_buffers) {
+                    stream.socket.discard_unsent_on_close();
+                }
                 self.remove_stream(stream);
             }
             NetworkCommand::SendPacket { to, payload } => {
@@ -238,6 +263,9 @@ impl NetworkDriver {
         let token = self.first_token + self.next_token_offset;
         socket.register(registry, Token(token))?;
         self.next_token_offset += 1;
+        if let Some(buffers) = self.socket_buffers {
+            socket.set_send_buffer(buffers.stream_bytes);
+        }
         let stream = PeerStream {
             token,
             socket,
@@ -352,16 +380,15 @@ impl NetworkDriver {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
+        let send_buffer_bytes = self.socket_buffers.map(|buffers| buffers.stream_bytes);
         let mut remaining_bytes = WRITE_BYTES_PER_STREAM_MAX;
         while stream.is_connected && !stream.send_buffer.is_empty() {
             if remaining_bytes == 0 {
                 return self.mark_ready(id);
             }
             let (front, _) = stream.send_buffer.as_slices();
-            match stream
-                .socket
-                .write(front.get(..remaining_bytes).unwrap_or(front))
-            {
+            let bytes = front.get(..remaining_bytes).unwrap_or(front);
+            match stream.socket.write_within(bytes, send_buffer_bytes) {
                 IoOutcome::Transferred(written_len) => {
                     remaining_bytes -= written_len;
                     stream.send_buffer.drain(..written_len);
@@ -371,7 +398,14 @@ impl NetworkDriver {
             }
         }
         if stream.is_closing && (stream.send_buffer.is_empty() || !stream.is_connected) {
-            self.close_stream(sink, id, None);
+            if id.is_inbound() && send_buffer_bytes.is_some() {
+                stream.send_buffer = VecDeque::new();
+                stream.socket.shutdown_write();
+                // Half-close only once. The stream is removed at the end of the peer's input.
+                stream.is_closing = false;
+            } else {
+                self.close_stream(sink, id, None);
+            }
         }
     }
 
@@ -396,8 +430,9 @@ impl NetworkDriver {
     }
 }
 
-/// Requested size of the UDP receive buffer, in bytes (memberlist's `udpRecvBufSize`).
-const RECEIVE_BUFFER_BYTES: usize = 2 * 1024 * 1024;
+/// Requested size of the UDP receive buffer, in bytes (memberlist's `udpRecvBufSize`). The send queue has the same size,
+/// because a node can send an event directly to 1,024 members faster than the network interface transmits it.
+const PACKET_BUFFER_BYTES: usize = 2 * 1024 * 1024;
 /// Number of attempts to find a port that is free for both TCP and UDP.
 const BIND_ATTEMPTS_MAX: usize = 10;
 
@@ -433,8 +468,8 @@ impl GossipPort {
     fn bind_once(addr: SocketAddr) -> io::Result<Self> {
         let listener = Listener::bind(addr)?;
         let addr = listener.tcp_addr().unwrap_or(addr);
-        let udp = PacketSocket::bind(addr)?;
-        udp.request_recv_buffer(RECEIVE_BUFFER_BYTES);
+        let mut udp = PacketSocket::bind(addr)?;
+        udp.set_buffer_sizes(PACKET_BUFFER_BYTES);
         Ok(Self {
             udp,
             listener,

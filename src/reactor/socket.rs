@@ -6,12 +6,14 @@ use std::io::{self, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr};
 #[cfg(unix)]
 use std::os::fd::{AsFd, BorrowedFd};
+use std::time::Duration;
 
 use mio::event::Event;
 #[cfg(unix)]
 use mio::net::UnixStream;
 use mio::net::{TcpStream, UdpSocket};
 use mio::{Interest, Registry, Token};
+use socket2::SockRef;
 
 use super::bind;
 #[cfg(any(feature = "cli", feature = "dns"))]
@@ -80,15 +82,27 @@ impl StreamSocket {
         }
     }
 
-    /// Sets the kernel buffer sizes of a TCP socket, which disables buffer autotuning.
-    #[cfg_attr(not(unix), expect(irrefutable_let_patterns))]
-    pub(crate) fn set_buffer_sizes(&self, size_bytes: usize) {
-        if let Self::Tcp(stream) = self {
-            let socket = socket2::SockRef::from(stream);
-            // Errors are ignored because the connection works with any buffer size.
-            let _ = socket.set_send_buffer_size(size_bytes);
-            let _ = socket.set_recv_buffer_size(size_bytes);
+    fn as_sock_ref(&self) -> SockRef<'_> {
+        match self {
+            Self::Tcp(stream) => stream.into(),
+            #[cfg(unix)]
+            Self::Unix(stream) => stream.into(),
         }
+    }
+
+    /// Fixes the size of the kernel's send buffer, which disables autotuning. Pass the same size to
+    /// [`write_within`](Self::write_within).
+    pub(crate) fn set_send_buffer(&self, size_bytes: usize) {
+        // Errors are ignored because the connection works with any buffer size.
+        let _ = self.as_sock_ref().set_send_buffer_size(size_bytes);
+        // The buffer holds only a few segments, so none may wait for an acknowledgment.
+        let _ = self.as_sock_ref().set_tcp_nodelay(true);
+    }
+
+    /// Makes closing the socket reset the connection. Otherwise the kernel keeps the unsent data, and charges it to this
+    /// process, for as long as the peer stays connected without reading.
+    pub(crate) fn discard_unsent_on_close(&self) {
+        let _ = self.as_sock_ref().set_linger(Some(Duration::ZERO));
     }
 
     /// Returns the error from a failed connection attempt, if any.
@@ -113,6 +127,21 @@ impl StreamSocket {
         }
     }
 
+    /// Like [`write`](Self::write), but keeps the kernel from overfilling a send buffer that is fixed at
+    /// `send_buffer_bytes`.
+    #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
+    pub(crate) fn write_within(
+        &mut self,
+        bytes: &[u8],
+        send_buffer_bytes: Option<usize>,
+    ) -> IoOutcome {
+        #[cfg(target_os = "linux")]
+        if let (Self::Tcp(stream), Some(buffer_bytes)) = (&*self, send_buffer_bytes) {
+            return write_segments(stream, bytes, buffer_bytes);
+        }
+        self.write(bytes)
+    }
+
     pub(crate) fn write(&mut self, bytes: &[u8]) -> IoOutcome {
         try_io(|| match self {
             Self::Tcp(stream) => stream.write(bytes),
@@ -132,6 +161,27 @@ impl StreamSocket {
     }
 }
 
+/// Writes in segments of at most `segment_bytes`, so that a fixed send buffer overshoots by no more than that.
+///
+/// Linux checks the limit of a send buffer only when it starts a segment, and then appends up to 64 KiB to that segment.
+/// `MSG_EOR` ends the segment.
+#[cfg(target_os = "linux")]
+fn write_segments(stream: &TcpStream, bytes: &[u8], segment_bytes: usize) -> IoOutcome {
+    use rustix::net::{SendFlags, send};
+    let mut total_len = 0;
+    for segment in bytes.chunks(segment_bytes) {
+        match try_io(|| Ok(send(stream, segment, SendFlags::EOR | SendFlags::NOSIGNAL)?)) {
+            IoOutcome::Transferred(len) if len < segment.len() => {
+                return IoOutcome::Transferred(total_len + len);
+            }
+            IoOutcome::Transferred(len) => total_len += len,
+            IoOutcome::WouldBlock if total_len > 0 => break,
+            outcome => return outcome,
+        }
+    }
+    IoOutcome::Transferred(total_len)
+}
+
 /// Performs one read or write, retrying if interrupted by a signal.
 pub(super) fn try_io(mut operation: impl FnMut() -> io::Result<usize>) -> IoOutcome {
     loop {
@@ -146,9 +196,10 @@ pub(super) fn try_io(mut operation: impl FnMut() -> io::Result<usize>) -> IoOutc
     }
 }
 
-/// Maximum number of packets waiting to be sent. A node can send an event directly to this many members in one burst,
-/// which is faster than the network interface drains the kernel's send buffer.
-const SEND_QUEUE_PACKETS_MAX: usize = 1024;
+/// Default limit for the packets that wait to be sent, in bytes.
+const SEND_QUEUE_BYTES_DEFAULT: usize = 128 * 1024;
+/// Memory that a queued packet uses in addition to its content, in bytes.
+const QUEUED_PACKET_OVERHEAD_BYTES: usize = 128;
 
 /// A non-blocking UDP socket with a bounded queue for packets that cannot be sent immediately.
 #[derive(Debug)]
@@ -162,6 +213,8 @@ pub(crate) struct PacketSocket {
     /// Packets waiting for space in the send buffer. Write interest is registered only while this queue is nonempty,
     /// because otherwise every transmitted packet would wake the event loop.
     send_queue: VecDeque<(SocketAddr, Vec<u8>)>,
+    queued_bytes: usize,
+    queued_bytes_max: usize,
 }
 
 impl PacketSocket {
@@ -179,6 +232,8 @@ impl PacketSocket {
             token: Token(0),
             is_readable: false,
             send_queue: VecDeque::new(),
+            queued_bytes: 0,
+            queued_bytes_max: SEND_QUEUE_BYTES_DEFAULT,
         })
     }
 
@@ -189,9 +244,11 @@ impl PacketSocket {
         bind_result.map_err(|source| ListenError::new(RpcAddr::Tcp(address.clone()), source))
     }
 
-    /// Requests a receive buffer size. The kernel may grant less, in which case bursts cause more packet loss.
-    pub(crate) fn request_recv_buffer(&self, size_bytes: usize) {
-        let _ = socket2::SockRef::from(&self.socket).set_recv_buffer_size(size_bytes);
+    /// Sets the size of the send queue, and requests a receive buffer of the same size. The kernel may grant less, in
+    /// which case bursts cause more packet loss.
+    pub(crate) fn set_buffer_sizes(&mut self, size_bytes: usize) {
+        self.queued_bytes_max = size_bytes;
+        let _ = SockRef::from(&self.socket).set_recv_buffer_size(size_bytes);
     }
 
     pub(crate) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
@@ -263,7 +320,8 @@ impl PacketSocket {
 
     /// Queues a packet, and asks the poller to report when the socket becomes writable.
     fn enqueue(&mut self, registry: &Registry, to: SocketAddr, packet: &[u8]) -> io::Result<()> {
-        if self.send_queue.len() >= SEND_QUEUE_PACKETS_MAX {
+        let entry_bytes = QUEUED_PACKET_OVERHEAD_BYTES + packet.len();
+        if self.queued_bytes + entry_bytes > self.queued_bytes_max {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         if self.send_queue.is_empty() {
@@ -271,6 +329,7 @@ impl PacketSocket {
             registry.reregister(&mut self.socket, self.token, interest)?;
         }
         self.send_queue.push_back((to, packet.to_vec()));
+        self.queued_bytes += entry_bytes;
         Ok(())
     }
 
@@ -280,8 +339,9 @@ impl PacketSocket {
             match self.socket.send_to(packet, *to) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
                 // A failed send is treated as ordinary packet loss.
-                Ok(_) | Err(_) => drop(self.send_queue.pop_front()),
+                Ok(_) | Err(_) => self.queued_bytes -= QUEUED_PACKET_OVERHEAD_BYTES + packet.len(),
             }
+            self.send_queue.pop_front();
         }
         // A failure here only causes spurious wakeups.
         let _ = registry.reregister(&mut self.socket, self.token, Interest::READABLE);
@@ -290,8 +350,6 @@ impl PacketSocket {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use mio::{Events, Poll};
 
     use super::*;
@@ -347,11 +405,42 @@ mod tests {
         let mut socket = PacketSocket::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         socket.register(poll.registry(), SOCKET_TOKEN).unwrap();
         let to = socket.socket.local_addr().unwrap();
-        for _ in 0..SEND_QUEUE_PACKETS_MAX {
-            socket.enqueue(poll.registry(), to, b"x").unwrap();
+        let packet = [0; SEND_QUEUE_BYTES_DEFAULT / 4 - QUEUED_PACKET_OVERHEAD_BYTES];
+        for _ in 0..4 {
+            socket.enqueue(poll.registry(), to, &packet).unwrap();
         }
         let error = socket.send(poll.registry(), to, b"x").unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
-        assert_eq!(socket.send_queue.len(), SEND_QUEUE_PACKETS_MAX);
+        assert_eq!(socket.send_queue.len(), 4);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn fixed_send_buffer_holds_at_most_three_times_its_size() {
+        const BUFFER_BYTES: usize = 4096;
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let peer = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (accepted, _) = listener.accept().unwrap();
+        accepted.set_nonblocking(true).unwrap();
+        let mut socket = StreamSocket::from(TcpStream::from_std(accepted));
+        socket.set_send_buffer(BUFFER_BYTES);
+        let (mut poll, mut events) = (Poll::new().unwrap(), Events::with_capacity(1));
+        socket.register(poll.registry(), SOCKET_TOKEN).unwrap();
+        // The peer never reads. Write until the socket stays full, and check the bound at every step.
+        let (mut written_len, mut received) = (0, vec![0; 8 << 20]);
+        loop {
+            while let IoOutcome::Transferred(len) =
+                socket.write_within(&[0; 60_000], Some(BUFFER_BYTES))
+            {
+                written_len += len;
+            }
+            let unsent_len = written_len - peer.peek(&mut received).unwrap();
+            assert!(unsent_len <= 3 * BUFFER_BYTES, "{unsent_len}");
+            poll.poll(&mut events, Some(Duration::from_millis(100)))
+                .unwrap();
+            if events.is_empty() {
+                break;
+            }
+        }
     }
 }

@@ -5,6 +5,8 @@
 //! arrived for the quiescent period, or when the full period has elapsed. Its events are then emitted, user events
 //! in Lamport order. All other events pass through without delay.
 //!
+//! Both windows also close early when either has used up its share of the memory budget.
+//!
 //! Coalescing never hides one kind of member event behind another: a member that joins and changes its tags within a
 //! window causes `member-join` and then `member-update`. Only a change that is undone within the window is
 //! suppressed, such as a one-second failure. The table in the tests covers every pair of events.
@@ -18,14 +20,26 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use crate::model::{
-    Event, InvalidField, Member, MemberEvent, MemberEventKind, MemberStatus, NodeName, UserEvent,
-    check_duration_or_zero,
+    Event, InvalidField, Member, MemberEvent, MemberEventKind, MemberStatus, MemoryBudget,
+    NodeName, UserEvent, check_duration_or_zero,
 };
 
 /// Both windows close early once this many members have pending changes.
 const PENDING_MEMBERS_MAX: usize = 1024;
-/// Both windows close early once this many bytes of user events have arrived.
-const PENDING_USER_EVENT_BYTES_MAX: usize = 1024 * 1024;
+/// Memory that a pending event or member uses in addition to its content, in bytes. This covers its place in the map,
+/// and in the queues that it passes through when its window closes.
+const ENTRY_OVERHEAD_BYTES: usize = 512;
+
+fn user_event_bytes(event: &UserEvent) -> usize {
+    // The name is also the key in the map.
+    ENTRY_OVERHEAD_BYTES + 2 * event.name.len() + event.payload.len()
+}
+
+/// The memory that only the coalescer holds once the member has been removed from the member list.
+fn member_bytes(member: &Member) -> usize {
+    let tag_bytes = |(name, value): (&str, &str)| name.len() + value.len();
+    ENTRY_OVERHEAD_BYTES + member.name.len() + member.tags.iter().map(tag_bytes).sum::<usize>()
+}
 
 /// The deadlines of an open window, which closes at the earlier of the two.
 #[derive(Debug, Clone, Copy)]
@@ -202,8 +216,12 @@ pub struct Coalescer {
     user_event_window: CoalescingWindow,
     /// For each event name, the events with the highest Lamport time.
     pending_user_events: BTreeMap<String, Vec<UserEvent>>,
-    /// Bytes received since the window of user events opened.
+    /// Memory used by `pending_user_events`, in bytes.
     user_event_bytes: usize,
+    /// Memory used by `pending_members`, in bytes.
+    member_bytes: usize,
+    /// The limit for each of the two.
+    pending_bytes_max: usize,
     ready_events: VecDeque<Event>,
 }
 
@@ -230,6 +248,8 @@ impl Coalescer {
             user_event_window: window,
             pending_user_events: BTreeMap::new(),
             user_event_bytes: 0,
+            member_bytes: 0,
+            pending_bytes_max: MemoryBudget::UNLIMITED.coalesced_bytes_max(),
             ready_events: VecDeque::new(),
         }
     }
@@ -239,6 +259,11 @@ impl Coalescer {
     pub const fn with_user_periods(mut self, period: Duration, quiescent_period: Duration) -> Self {
         self.user_event_window.period = period;
         self.user_event_window.quiescent_period = quiescent_period;
+        self
+    }
+
+    pub(super) fn with_memory_budget(mut self, budget: MemoryBudget) -> Self {
+        self.pending_bytes_max = budget.coalesced_bytes_max();
         self
     }
 
@@ -269,32 +294,37 @@ impl Coalescer {
                     let changes = self
                         .pending_members
                         .entry(member.name.clone())
-                        .or_insert_with(|| MemberChanges::new(member.clone()));
+                        .or_insert_with(|| {
+                            self.member_bytes += member_bytes(&member);
+                            MemberChanges::new(member.clone())
+                        });
+                    self.member_bytes +=
+                        member_bytes(&member).saturating_sub(member_bytes(&changes.latest));
                     changes.record(event.kind, member);
                 }
             }
             Event::User(event) if event.coalesce => {
                 self.user_event_window.extend(now);
-                self.user_event_bytes +=
-                    size_of::<UserEvent>() + event.name.len() + event.payload.len();
                 let newest_events = self
                     .pending_user_events
                     .entry(event.name.clone())
                     .or_default();
                 // A newer event supersedes older ones with the same name. Concurrent events are all kept.
-                match newest_events
-                    .first()
-                    .map_or(0, |newest_event| newest_event.ltime)
-                {
-                    ltime if ltime < event.ltime => *newest_events = vec![event],
-                    ltime if ltime == event.ltime => newest_events.push(event),
-                    _ => {}
+                let newest_ltime = newest_events.first().map_or(0, |newest| newest.ltime);
+                if newest_ltime < event.ltime {
+                    self.user_event_bytes -=
+                        newest_events.iter().map(user_event_bytes).sum::<usize>();
+                    *newest_events = Vec::with_capacity(1);
+                }
+                if newest_ltime <= event.ltime {
+                    self.user_event_bytes += user_event_bytes(&event);
+                    newest_events.push(event);
                 }
             }
             uncoalesced_event => self.ready_events.push_back(uncoalesced_event),
         }
         if self.pending_members.len() >= PENDING_MEMBERS_MAX
-            || self.user_event_bytes >= PENDING_USER_EVENT_BYTES_MAX
+            || self.user_event_bytes.max(self.member_bytes) >= self.pending_bytes_max
         {
             self.flush(now);
         }
@@ -337,11 +367,12 @@ impl Coalescer {
 
     /// Returns the next event to emit.
     pub fn poll_event(&mut self) -> Option<Event> {
-        self.ready_events.pop_front()
+        crate::util::queue::pop_and_shrink(&mut self.ready_events)
     }
 
     /// Emits one event per kind, with all members that it applies to.
     fn flush_members(&mut self) {
+        self.member_bytes = 0;
         let mut members_by_kind = EMIT_ORDER.map(|kind| (kind, Vec::new()));
         for (name, changes) in std::mem::take(&mut self.pending_members) {
             let reported_state = match changes.final_state() {
@@ -430,10 +461,26 @@ mod tests {
                 event.payload[..4].copy_from_slice(&index.to_be_bytes());
             }
             coalescer.handle_event(start, event);
-            assert!(coalescer.user_event_bytes < PENDING_USER_EVENT_BYTES_MAX);
+            assert!(coalescer.user_event_bytes < coalescer.pending_bytes_max);
         }
-        // A window holds about 100 of these events, so all but the last window have been flushed.
-        assert!(std::iter::from_fn(|| coalescer.poll_event()).count() > 800);
+        // A window holds about 400 of these events, so all but the last window have been flushed.
+        assert!(std::iter::from_fn(|| coalescer.poll_event()).count() > 700);
+    }
+
+    #[test]
+    fn only_retained_user_events_count_against_budget() {
+        let start = Instant::now();
+        let mut coalescer = Coalescer::default().with_memory_budget(MemoryBudget::MIN);
+        for ltime in 1..=10_000 {
+            coalescer.handle_event(start, user_event(ltime, "same", true));
+        }
+        assert!(coalescer.poll_event().is_none());
+        for ltime in 1..=10_000 {
+            coalescer.handle_event(start, user_event(ltime, &ltime.to_string(), true));
+            assert!(coalescer.pending_user_events.len() < 128);
+        }
+        coalescer.flush(start);
+        assert_eq!(drain_event_labels(&mut coalescer).len(), 10_001);
     }
 
     /// Checks the output for every pair of events in one window, given the member's previous state.

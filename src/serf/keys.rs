@@ -46,6 +46,8 @@ const KEY_BASE64_LEN_MAX: usize = 44;
 const NO_RESPONSE_MESSAGE: &str = "no response before the timeout";
 /// Maximum number of received key queries that await confirmation. The oldest is dropped beyond this limit.
 const UNCONFIRMED_KEY_QUERIES_MAX: usize = 64;
+/// Maximum size of the payload of such a query, in bytes. The longest key has 32.
+const KEY_REQUEST_BYTES_MAX: usize = 1024;
 /// Maximum number of challenges per key query. Retries are needed because all nodes challenge the requester
 /// concurrently, which may cause packet loss.
 const CHALLENGE_ATTEMPTS_MAX: u32 = 3;
@@ -256,6 +258,9 @@ impl KeyManager {
         name: &str,
         supports_extensions: bool,
     ) {
+        if query.payload.len() > KEY_REQUEST_BYTES_MAX {
+            return warn!("serf: Ignoring a {name} query that is too large to hold a key");
+        }
         if self.unconfirmed_queries.len() >= UNCONFIRMED_KEY_QUERIES_MAX {
             self.unconfirmed_queries.pop_front();
         }

@@ -72,8 +72,6 @@ pub const PUSH_PULL_WINDOW_LTIMES: usize = 512;
 /// Number of Lamport times that the index covers. This is more than Serf's 512, because the last event of a large
 /// burst may arrive before the first.
 pub const DEDUP_WINDOW_LTIMES: u64 = 4096;
-/// Maximum number of messages in the index.
-const INDEX_ENTRIES_MAX: usize = 32 * 1024;
 
 /// The outcome of deduplicating a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,7 +91,7 @@ enum Identification {
 }
 
 /// The Lamport clock and the deduplication index for one kind of message.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct DedupIndex {
     /// The Lamport clock, which every recorded message advances.
     pub clock: LamportClock,
@@ -103,10 +101,24 @@ pub struct DedupIndex {
     evicted_below: u64,
     /// The index, keyed by Lamport time and content hash.
     messages: BTreeMap<(u64, u64), Identification>,
+    /// Maximum number of messages in the index.
+    capacity: usize,
     hasher: RandomState,
 }
 
 impl DedupIndex {
+    /// Creates an index for `capacity` messages. Beyond that, the oldest Lamport times are no longer accepted.
+    pub fn new(capacity: usize) -> Self {
+        Self {
+            clock: LamportClock::default(),
+            min_ltime: 0,
+            evicted_below: 0,
+            messages: BTreeMap::new(),
+            capacity,
+            hasher: RandomState::new(),
+        }
+    }
+
     /// The highest Lamport time in the index, or 0 if the index is empty.
     pub fn latest_ltime(&self) -> u64 {
         let latest_message = self.messages.last_key_value();
@@ -180,7 +192,7 @@ impl DedupIndex {
     fn evict_old_messages(&mut self) {
         let window_start = self.clock.time().saturating_sub(DEDUP_WINDOW_LTIMES);
         while let Some((&(ltime, _), _)) = self.messages.first_key_value()
-            && (ltime < window_start || self.messages.len() > INDEX_ENTRIES_MAX)
+            && (ltime < window_start || self.messages.len() > self.capacity)
         {
             self.messages.pop_first();
             self.evicted_below = self.evicted_below.max(ltime + 1);
@@ -196,6 +208,8 @@ mod tests {
 
     use super::Novelty::{New, Stale};
     use super::*;
+
+    const INDEX_ENTRIES_MAX: usize = 32 * 1024;
 
     fn receive(index: &mut DedupIndex, ltime: u64, content: &str) -> Novelty {
         index.record_anonymous(format_args!("message"), ltime, content)
@@ -235,7 +249,7 @@ mod tests {
 
     #[test]
     fn message_is_accepted_only_once() {
-        let mut index = DedupIndex::default();
+        let mut index = DedupIndex::new(INDEX_ENTRIES_MAX);
         assert_eq!(receive(&mut index, 1, "deploy"), New);
         assert_eq!(receive(&mut index, 1, "deploy"), Stale);
         assert_eq!(receive(&mut index, 1, "backup"), New);
@@ -245,7 +259,7 @@ mod tests {
 
     #[test]
     fn dedup_window_spans_4096_lamport_times() {
-        let mut index = DedupIndex::default();
+        let mut index = DedupIndex::new(INDEX_ENTRIES_MAX);
         index.clock.witness(5000);
         // The clock is at 5001, so the window starts at 5001 - 4096 = 905.
         assert_eq!(
@@ -256,7 +270,7 @@ mod tests {
 
     #[test]
     fn anonymous_and_identified_copies_are_deduplicated_in_either_order() {
-        let mut index = DedupIndex::default();
+        let mut index = DedupIndex::new(INDEX_ENTRIES_MAX);
         assert_eq!(index.record_identified(1, "x"), New);
         assert_eq!(receive(&mut index, 1, "x"), Stale);
         assert_eq!(receive(&mut index, 2, "x"), New);
@@ -267,7 +281,7 @@ mod tests {
 
     #[test]
     fn message_below_min_ltime_is_rejected_but_witnessed() {
-        let mut index = DedupIndex::default();
+        let mut index = DedupIndex::new(INDEX_ENTRIES_MAX);
         index.raise_min_ltime(10);
         index.raise_min_ltime(5);
         assert_eq!(receive(&mut index, 9, "x"), Stale);
@@ -277,7 +291,7 @@ mod tests {
 
     #[test]
     fn implausible_time_affects_neither_clock_nor_min_ltime() {
-        let mut index = DedupIndex::default();
+        let mut index = DedupIndex::new(INDEX_ENTRIES_MAX);
         assert_eq!(receive(&mut index, u64::MAX, "x"), Stale);
         index.raise_min_ltime(u64::MAX);
         assert_eq!(receive(&mut index, 1, "x"), New);
@@ -286,7 +300,7 @@ mod tests {
 
     #[test]
     fn message_evicted_from_full_index_is_not_accepted_again() {
-        let mut index = DedupIndex::default();
+        let mut index = DedupIndex::new(INDEX_ENTRIES_MAX);
         assert_eq!(receive(&mut index, 1, "first"), New);
         for content in 0..INDEX_ENTRIES_MAX {
             assert_eq!(receive(&mut index, 2, &content.to_string()), New);
@@ -300,7 +314,7 @@ mod tests {
         fn messages_are_deduplicated_in_bounded_memory(
             messages in proptest::collection::vec((0u64..150, 0u8..3), 1..400),
         ) {
-            let mut index = DedupIndex::default();
+            let mut index = DedupIndex::new(INDEX_ENTRIES_MAX);
             let mut accepted = HashSet::new();
             for (step, content) in messages {
                 // Spread the times over more than `DEDUP_WINDOW_LTIMES`, so that messages get evicted.

@@ -20,6 +20,7 @@ use super::message::{LamportTimes, OutcomeReporting, QueryMessage, UserEventMess
 use super::snapshot::SavedClocks;
 use super::startup_buffer::{HOLD_DURATION_MAX, StartupBuffer};
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
+use crate::model::MemoryBudget;
 
 /// Minimum time between two entries of `LamportHistory::recent_query_samples`.
 const QUERY_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
@@ -57,11 +58,16 @@ pub(super) struct LamportHistory {
 }
 
 impl LamportHistory {
-    pub(super) fn new(now: Instant, replays_events: bool, startup_buffer: StartupBuffer) -> Self {
+    pub(super) fn new(
+        now: Instant,
+        replays_events: bool,
+        startup_buffer: StartupBuffer,
+        budget: MemoryBudget,
+    ) -> Self {
         Self {
             started_at: now,
-            events: DedupIndex::default(),
-            queries: DedupIndex::default(),
+            events: DedupIndex::new(budget.dedup_entries_max()),
+            queries: DedupIndex::new(budget.dedup_entries_max()),
             recent_query_samples: VecDeque::new(),
             min_outcome_query_ltime: 0,
             startup_buffer,

@@ -8,7 +8,9 @@ use std::time::Instant;
 
 use super::coalesce::Coalescer;
 use crate::cluster::Output;
-use crate::model::{ClusterError, Event, MemberEventKind, OperationId, OperationOutcome};
+use crate::model::{
+    ClusterError, Event, MemberEventKind, MemoryBudget, OperationId, OperationOutcome,
+};
 use crate::util::queue;
 
 /// Number of events that the node has emitted since it started, counted before coalescing.
@@ -34,10 +36,10 @@ pub(crate) struct OutputQueue {
 }
 
 impl OutputQueue {
-    pub(crate) fn new(coalescer: Option<Coalescer>) -> Self {
+    pub(crate) fn new(coalescer: Option<Coalescer>, budget: MemoryBudget) -> Self {
         Self {
             queue: VecDeque::new(),
-            coalescer,
+            coalescer: coalescer.map(|coalescer| coalescer.with_memory_budget(budget)),
             event_counts: EventCounts::default(),
             next_operation_id: 1,
         }

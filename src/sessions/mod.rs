@@ -45,7 +45,8 @@ pub(crate) use self::stats::STATS_SECTIONS;
 pub use self::stats::{AppStats, ProcessStatsFn};
 use self::subscriptions::{ClientQueryTable, Subscriptions};
 use crate::model::{
-    InvalidField, OperationId, check_auth_token, check_capacity, check_nonzero_duration,
+    InvalidField, MemoryBudget, OperationId, check_auth_token, check_capacity,
+    check_nonzero_duration,
 };
 use crate::util::log_ring::LogRing;
 use crate::util::secret::Secret;
@@ -85,13 +86,14 @@ impl Sessions {
     /// Returns the offending field if the configuration is invalid.
     pub fn new(now: Instant, config: Config, log_ring: Arc<LogRing>) -> Result<Self, InvalidField> {
         config.validate()?;
+        let budget = config.memory_budget;
         let config = Arc::new(config);
         Ok(Self {
             connections: Connections::new(now, Arc::clone(&config)),
             config,
             log_ring,
-            subscriptions: Subscriptions::default(),
-            queries: ClientQueryTable::default(),
+            subscriptions: Subscriptions::new(budget),
+            queries: ClientQueryTable::new(budget),
             operations: HashMap::new(),
             next_watchdog_check_at: None,
             member_lists: MemberLists::default(),
@@ -163,8 +165,9 @@ pub struct Config {
     /// When the budget is exceeded, the oldest records are dropped, large responses are deferred, and stalled clients
     /// are closed. Small responses can exceed the budget temporarily.
     pub memory_bytes_max: usize,
-    /// Size of the kernel's send and receive buffers of each TCP client, in bytes. `None` lets the kernel tune them.
-    pub socket_buffer_bytes: Option<usize>,
+    /// Limits the kernel's socket buffers and the clients' subscriptions. [`for_budget`](Self::for_budget) also
+    /// derives the other limits from it.
+    pub memory_budget: MemoryBudget,
     /// The policy for a client whose outbox is full.
     pub overflow_policy: OverflowPolicy,
     /// Maximum number of members that get their own metric series. This bounds metric cardinality in large clusters.
@@ -172,6 +175,24 @@ pub struct Config {
 }
 
 impl Config {
+    /// Returns the default configuration, with its limits lowered to fit into `budget`.
+    pub fn for_budget(budget: MemoryBudget) -> Self {
+        let defaults = Self::default();
+        let (clients_max, memory_bytes_max) = (budget.clients_max(), budget.client_bytes_max());
+        Self {
+            clients_max: defaults.clients_max.min(clients_max),
+            handshakes_max: defaults.handshakes_max.min(budget.handshakes_max()),
+            filters_max: defaults.filters_max.min(clients_max),
+            queries_max: defaults.queries_max.min(clients_max),
+            // One request may use a quarter of the memory for all clients, and one client half.
+            request_bytes_max: defaults.request_bytes_max.min(memory_bytes_max / 4),
+            outbox_bytes_max: memory_bytes_max / 2,
+            memory_bytes_max,
+            memory_budget: budget,
+            ..defaults
+        }
+    }
+
     fn validate(&self) -> Result<(), InvalidField> {
         check_auth_token("auth_token", self.auth_token.as_ref().map(Secret::as_str))?;
         for (field_name, limit) in [
@@ -201,7 +222,7 @@ impl Default for Config {
             handshake_timeout: Duration::from_secs(10),
             outbox_bytes_max: 4 * 1024 * 1024,
             memory_bytes_max: 8 * 1024 * 1024,
-            socket_buffer_bytes: None,
+            memory_budget: MemoryBudget::UNLIMITED,
             overflow_policy: OverflowPolicy::Drop,
             metrics_members_max: 100,
         }

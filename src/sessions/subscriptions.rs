@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::time::Instant;
 
 use super::connections::{RequestId, RequestKey, SessionId};
-use crate::model::{Event, EventFilter, QueryEvent, QueryId};
+use crate::model::{Event, EventFilter, MemoryBudget, QueryEvent, QueryId};
 
 /// The reason a stream could not be opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -28,6 +28,22 @@ pub(crate) enum SubscribeError {
         /// Maximum number of filters per client.
         limit: usize,
     },
+    /// The filters of all clients together would exceed their share of the memory budget.
+    #[error(
+        "Too many event filters: the agent has no memory for more; stop a stream, or raise memory_budget_bytes"
+    )]
+    OverBudget,
+}
+
+/// Memory that a filter uses in the index, in addition to two copies of its name, in bytes.
+const FILTER_OVERHEAD_BYTES: usize = 512;
+
+fn filter_bytes(filter: &EventFilter) -> usize {
+    let name_len = match filter {
+        EventFilter::User(Some(name)) | EventFilter::Query(Some(name)) => name.len(),
+        _ => 0,
+    };
+    FILTER_OVERHEAD_BYTES + 2 * name_len
 }
 
 /// One client's event streams.
@@ -48,9 +64,19 @@ static ALL_QUERIES: EventFilter = EventFilter::Query(None);
 pub(crate) struct Subscriptions {
     clients: HashMap<SessionId, ClientStreams>,
     streams_by_topic: HashMap<EventFilter, BTreeMap<RequestKey, RequestId>>,
+    /// Memory used by all filters, in bytes.
+    bytes: usize,
+    budget: MemoryBudget,
 }
 
 impl Subscriptions {
+    pub(crate) fn new(budget: MemoryBudget) -> Self {
+        Self {
+            budget,
+            ..Self::default()
+        }
+    }
+
     /// Number of open streams across all clients.
     pub(crate) fn len(&self) -> usize {
         let clients = self.clients.values();
@@ -87,6 +113,11 @@ impl Subscriptions {
         if client.filter_count + filters.len() > filters_max {
             return Err(SubscribeError::TooManyFilters { limit: filters_max });
         }
+        let total_bytes = self.bytes + filters.iter().map(filter_bytes).sum::<usize>();
+        if total_bytes > self.budget.subscription_bytes_max() {
+            return Err(SubscribeError::OverBudget);
+        }
+        self.bytes = total_bytes;
         client.filter_count += filters.len();
         for topic in &filters {
             let streams = self.streams_by_topic.entry(topic.clone()).or_default();
@@ -121,6 +152,7 @@ impl Subscriptions {
     /// Removes `stream` from the index entry of each of its topics.
     fn remove_from_topics(&mut self, stream: RequestId, topics: Vec<EventFilter>) {
         for topic in topics {
+            self.bytes -= filter_bytes(&topic);
             if let Entry::Occupied(mut streams) = self.streams_by_topic.entry(topic) {
                 streams.get_mut().remove(&stream.as_key());
                 if streams.get().is_empty() {
@@ -185,8 +217,8 @@ impl Subscriptions {
     }
 }
 
-/// Maximum number of delivered queries remembered per client. A client can no longer respond to older queries. The
-/// value matches the node's default query limit.
+/// Maximum number of delivered queries remembered per client, if the memory budget allows that many. A client can no
+/// longer respond to older queries. The value matches the node's default query limit.
 const RECEIVED_QUERIES_MAX: usize = 8192;
 
 /// An outstanding query that a client issued.
@@ -222,9 +254,17 @@ pub(crate) struct ClientQueryTable {
     /// The outstanding queries of all clients.
     issued_queries: HashMap<QueryId, IssuedQuery>,
     clients: HashMap<SessionId, ClientQueries>,
+    budget: MemoryBudget,
 }
 
 impl ClientQueryTable {
+    pub(crate) fn new(budget: MemoryBudget) -> Self {
+        Self {
+            budget,
+            ..Self::default()
+        }
+    }
+
     /// Number of outstanding queries issued by clients.
     pub(crate) fn issued_count(&self) -> usize {
         self.issued_queries.len()
@@ -292,15 +332,21 @@ impl ClientQueryTable {
         session_id: SessionId,
         event: &QueryEvent,
     ) -> u64 {
+        // The clients divide the memory evenly.
+        let bytes_max = self.budget.subscription_bytes_max() / 2 / self.clients.len().max(1);
+        let count_max = (bytes_max / size_of::<ReceivedQuery>()).clamp(1, RECEIVED_QUERIES_MAX);
         let client = self.clients.entry(session_id).or_default();
         // Remove up to two entries that have expired or exceed the limit. Removing more than is added lets the queue
         // shrink, while the cost per delivery stays constant.
         for _ in 0..2 {
             let oldest = client.received.front();
             let is_expired = oldest.is_some_and(|query| query.deadline <= now);
-            if is_expired || client.received.len() == RECEIVED_QUERIES_MAX {
+            if is_expired || client.received.len() >= count_max {
                 client.received.pop_front();
             }
+        }
+        if client.received.capacity() / 2 > count_max.max(client.received.len()) {
+            client.received.shrink_to(count_max);
         }
         client.received.push_back(ReceivedQuery {
             id: event.id,

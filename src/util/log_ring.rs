@@ -22,6 +22,9 @@ use crate::util::printable;
 
 /// Number of lines in the ring, as in Serf's `NewLogWriter(512)`.
 pub const RING_CAPACITY: usize = 512;
+/// Maximum size of the lines in the ring, in bytes. Peers choose the length of some lines, such as those with event
+/// names.
+const RING_BYTES_MAX: usize = 128 * 1024;
 /// Maximum number of warnings or errors per call site and period.
 const WARNINGS_PER_PERIOD_MAX: u32 = 8;
 /// Maximum number of lines at level info or below per call site and period. The limit is high because a large cluster
@@ -122,6 +125,7 @@ type WakeFn = Box<dyn Fn() + Send + Sync>;
 #[derive(Debug, Default)]
 struct RingState {
     lines: VecDeque<LogLine>,
+    text_bytes: usize,
     /// Sequence number of the next line.
     next_seq: u64,
     limiters: BTreeMap<CallSite, CallSiteLimiter>,
@@ -199,8 +203,11 @@ impl LogRing {
     /// Appends a line, evicting the oldest line if the ring is full.
     pub fn push(&self, level: Level, client_id: Option<u64>, text: &str) {
         let mut state = lock_ignoring_poison(&self.state);
-        if state.lines.len() == RING_CAPACITY {
-            state.lines.pop_front();
+        state.text_bytes += text.len();
+        while (state.lines.len() == RING_CAPACITY || state.text_bytes > RING_BYTES_MAX)
+            && let Some(oldest) = state.lines.pop_front()
+        {
+            state.text_bytes -= oldest.text.len();
         }
         let seq = state.next_seq;
         state.lines.push_back(LogLine {

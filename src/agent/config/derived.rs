@@ -51,11 +51,9 @@ fn apply_profile_defaults(defaults: &mut RawSettings, profile: Profile) {
     }
 }
 
-/// Derives the memory-related limits from the budget. The RPC connection and filter limits never exceed the RPC
-/// server's own defaults.
+/// Derives the memory-related limits from the budget.
 fn apply_budget_defaults(defaults: &mut RawSettings, budget: MemoryBudget, broadcast_rate: usize) {
-    let rpc_defaults = rpc::Config::default();
-    let connections_max = budget.connections_max();
+    let rpc_limits = rpc::Config::for_budget(budget);
     for (option, default_value) in [
         ("memory_budget_bytes", budget.bytes()),
         ("received_queries_max", budget.received_queries_max()),
@@ -64,21 +62,11 @@ fn apply_budget_defaults(defaults: &mut RawSettings, budget: MemoryBudget, broad
             budget.event_history_bytes_max_at_rate(broadcast_rate),
         ),
         ("unverified_nodes_max", budget.unverified_nodes_max()),
-        (
-            "rpc_max_clients",
-            connections_max.min(rpc_defaults.clients_max),
-        ),
-        (
-            "rpc_max_handshakes",
-            connections_max.min(rpc_defaults.handshakes_max),
-        ),
-        (
-            "rpc_filters_max",
-            connections_max.min(rpc_defaults.filters_max),
-        ),
-        // A single client may use half of the memory that is reserved for all clients.
-        ("rpc_queue_bytes", budget.client_bytes_max() / 2),
-        ("rpc_memory_bytes", budget.client_bytes_max()),
+        ("rpc_max_clients", rpc_limits.clients_max),
+        ("rpc_max_handshakes", rpc_limits.handshakes_max),
+        ("rpc_filters_max", rpc_limits.filters_max),
+        ("rpc_queue_bytes", rpc_limits.outbox_bytes_max),
+        ("rpc_memory_bytes", rpc_limits.memory_bytes_max),
     ] {
         defaults.set_scalar(option, default_value.to_string());
     }

@@ -13,6 +13,8 @@ use crate::serf::UnhandledEvent;
 
 /// Estimated memory that a member occupies in a queued event, excluding its name and tags.
 const MEMBER_OVERHEAD_BYTES: usize = 256;
+/// What the allocator adds for an event, its name, its payload and its list of scripts, in bytes.
+const ALLOCATION_OVERHEAD_BYTES: usize = 160;
 
 /// An event with handlers that have not started.
 #[derive(Debug)]
@@ -211,5 +213,6 @@ pub(super) fn queued_event_bytes(event: &Event) -> usize {
         Event::User(event) => event.name.len() + event.payload.len(),
         Event::Query(event) => event.name.len() + event.payload.len(),
     };
-    size_of::<QueuedEvent>() + size_of::<Event>() + content_bytes
+    // The queue grows by doubling, so an event may have two slots.
+    2 * size_of::<QueuedEvent>() + size_of::<Event>() + ALLOCATION_OVERHEAD_BYTES + content_bytes
 }

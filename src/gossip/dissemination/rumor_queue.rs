@@ -4,7 +4,7 @@
 //! The longest rumor that fits goes first, then the newest. A rumor replaces an older one with the same *subject*,
 //! the node that it is about. Two things differ from memberlist:
 //!
-//! - The queue is bounded on insertion: the rumor that would be sent last is dropped.
+//! - The queue is bounded on insertion, in entries and in bytes: the rumor that would be sent last is dropped.
 //! - A rumor that has been transmitted once stays at the front until it reaches the retransmit limit. memberlist
 //!   sends the least transmitted rumor first, so during a burst the same members can get the same packet in every
 //!   round while others never do.
@@ -19,6 +19,16 @@ use std::time::Instant;
 use super::broadcast::{Broadcast, BroadcastToken};
 use crate::gossip::codec::shared_message::SharedMessage;
 use crate::model::NodeName;
+
+/// Memory that a queued rumor uses in addition to its message and its subject, in bytes.
+pub(super) const RUMOR_OVERHEAD_BYTES: usize = 320;
+
+/// The limits of a queue.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RumorCapacity {
+    pub(super) count: usize,
+    pub(super) bytes: usize,
+}
 
 /// The position of a rumor in the queue: most transmissions first, then longest, then newest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,6 +53,8 @@ pub(super) struct TransmitParams {
 pub(super) struct RumorQueue {
     rumors: BTreeMap<RumorPriority, Broadcast>,
     priority_by_subject: BTreeMap<NodeName, RumorPriority>,
+    /// Memory used by the queued rumors, in bytes.
+    bytes: usize,
     /// The tokens that wait for [`drain_finished`](Self::drain_finished).
     finished_tokens: Vec<BroadcastToken>,
 }
@@ -63,10 +75,16 @@ impl RumorQueue {
 
     /// Queues a rumor that has already been transmitted `transmit_count` times. Returns the number of rumors that
     /// were dropped to stay within `capacity`.
-    pub(super) fn push(&mut self, rumor: Broadcast, transmit_count: usize, capacity: usize) -> u64 {
+    pub(super) fn push(
+        &mut self,
+        rumor: Broadcast,
+        transmit_count: usize,
+        capacity: RumorCapacity,
+    ) -> u64 {
         self.remove_superseded(&rumor);
         let mut dropped_count = 0;
-        while self.rumors.len() >= capacity
+        self.bytes += memory_bytes(&rumor);
+        while (self.rumors.len() >= capacity.count || self.bytes > capacity.bytes)
             && let Some((_, evicted)) = self.rumors.pop_last()
         {
             self.finish(evicted);
@@ -80,7 +98,7 @@ impl RumorQueue {
     /// it is out of date.
     pub(super) fn discard(&mut self, rumor: Broadcast) {
         self.remove_superseded(&rumor);
-        self.finish(rumor);
+        self.finished_tokens.extend(rumor.token);
     }
 
     /// Removes the rumors whose deadline has passed.
@@ -172,11 +190,17 @@ impl RumorQueue {
 
     /// Removes a rumor that has left the queue from the subject index, and stores its token for `drain_finished`.
     fn finish(&mut self, rumor: Broadcast) {
+        self.bytes -= memory_bytes(&rumor);
         if let Some(subject) = rumor.subject {
             self.priority_by_subject.remove(&subject);
         }
         self.finished_tokens.extend(rumor.token);
     }
+}
+
+fn memory_bytes(rumor: &Broadcast) -> usize {
+    let subject_len = rumor.subject.as_ref().map_or(0, |subject| subject.len());
+    RUMOR_OVERHEAD_BYTES + rumor.message.len() + subject_len
 }
 
 #[cfg(test)]
@@ -190,7 +214,10 @@ mod tests {
 
     const NO_RUMORS: [&str; 0] = [];
     /// A queue capacity that no test reaches.
-    const AMPLE_CAPACITY: usize = 100;
+    const AMPLE_CAPACITY: RumorCapacity = RumorCapacity {
+        count: 1000,
+        bytes: usize::MAX,
+    };
     /// Enough space in a packet for all rumors of a test.
     const AMPLE_BYTES: usize = 1000;
 
@@ -338,8 +365,12 @@ mod tests {
     fn full_queue_evicts_lowest_priority_rumor() {
         let mut queue = queue_of(&["sent"]);
         transmit(&mut queue, AMPLE_BYTES, counted_transmission(9));
-        assert_eq!(queue.push(Broadcast::for_tests(1, b"a"), 0, 2), 0);
-        assert_eq!(queue.push(Broadcast::for_tests(2, b"b"), 0, 2), 1);
+        let capacity = RumorCapacity {
+            count: 2,
+            ..AMPLE_CAPACITY
+        };
+        assert_eq!(queue.push(Broadcast::for_tests(1, b"a"), 0, capacity), 0);
+        assert_eq!(queue.push(Broadcast::for_tests(2, b"b"), 0, capacity), 1);
         assert_eq!(
             transmit(&mut queue, AMPLE_BYTES, counted_transmission(9)),
             ["sent", "b"]
@@ -355,7 +386,7 @@ mod tests {
         ) {
             let mut queue = RumorQueue::default();
             for (seq, message_len) in (0..).zip(&message_lens) {
-                queue.push(Broadcast::for_tests(seq, &vec![0; *message_len]), 0, 1000);
+                queue.push(Broadcast::for_tests(seq, &vec![0; *message_len]), 0, AMPLE_CAPACITY);
             }
             let mut sent_count = 0;
             while queue.len() > 0 {

@@ -21,7 +21,7 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use super::broadcast::{Broadcast, BroadcastKind};
-use super::rumor_queue::{RumorQueue, TransmitParams};
+use super::rumor_queue::{RUMOR_OVERHEAD_BYTES, RumorCapacity, RumorQueue, TransmitParams};
 use crate::gossip::action::GossipAction;
 use crate::gossip::codec::message::GossipMessage;
 use crate::gossip::codec::packet::COMPOUND_ENTRY_BYTES;
@@ -36,6 +36,8 @@ use crate::model::NodeName;
 /// Capacity of the event and query queues. A longer queue would not help, because Serf agents reject a message whose
 /// Lamport time is more than 512 behind the latest one.
 const EVENT_OR_QUERY_RUMORS_MAX: usize = 512;
+/// Capacity of the membership and intent queues in a small cluster.
+const RUMORS_ABOUT_NODES_MIN: usize = 4096;
 /// The free space of a packet is divided by this value to get the part that is reserved for user messages.
 const USER_MESSAGE_RESERVE_DIVISOR: usize = 4;
 /// Lifetime of an event or query rumor, in gossip intervals: 10 s with the LAN profile.
@@ -103,6 +105,7 @@ impl RumorMonger {
         transmit_count: usize,
     ) {
         let kind = rumor.kind;
+        let bytes = cx.memory_budget.queued_broadcast_bytes_max();
         let capacity = if kind.is_event_or_query() {
             let expires_at = cx.now + cx.timing.gossip_interval * EVENT_OR_QUERY_TTL_ROUNDS;
             rumor.deadline = Some(
@@ -110,14 +113,14 @@ impl RumorMonger {
                     .deadline
                     .map_or(expires_at, |deadline| deadline.min(expires_at)),
             );
-            cx.memory_budget
-                .queued_broadcasts_max()
-                .min(EVENT_OR_QUERY_RUMORS_MAX)
+            let count = EVENT_OR_QUERY_RUMORS_MAX;
+            RumorCapacity { count, bytes }
         } else {
             // Each node may have a rumor about it, so the capacity grows with the cluster.
-            cx.memory_budget
-                .queued_broadcasts_max()
-                .max(2 * members.nodes.len())
+            RumorCapacity {
+                count: RUMORS_ABOUT_NODES_MIN.max(2 * members.nodes.len()),
+                bytes: bytes.max(2 * RUMOR_OVERHEAD_BYTES * members.nodes.len()),
+            }
         };
         let rumor_queue = &mut self.queues[kind as usize];
         if transmit_count >= retransmit_limit(cx, members)

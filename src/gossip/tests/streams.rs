@@ -106,7 +106,7 @@ fn incomplete_streams_are_shed_for_smaller_stream() {
 fn requests_awaiting_response_are_bounded() {
     let mut fixture = low_memory_fixture();
     let request = join_request(50 * KIB);
-    for index in 0..40 {
+    for index in 0..30 {
         let stream = accept_stream(&mut fixture, index);
         receive_bytes(&mut fixture, stream, &request);
     }
@@ -114,8 +114,8 @@ fn requests_awaiting_response_are_bounded() {
         fixture.gossip.buffered_bytes()
             <= fixture.gossip.memory_budget().received_stream_bytes_max()
     );
-    // Only 20 of the 40 requests fit into the memory budget.
-    assert_eq!(fixture.gossip.stats().streams_shed, 20);
+    // Only 20 of the 30 requests fit into the memory budget.
+    assert_eq!(fixture.gossip.stats().streams_shed, 10);
 }
 
 #[test]

@@ -240,7 +240,7 @@ impl StreamTable {
     ) {
         cx.stats.streams_accepted += 1;
         let inbound = self.streams.iter().filter(|(id, _)| id.is_inbound());
-        let inbound_streams_max = INBOUND_STREAMS_MAX.min(cx.memory_budget.connections_max());
+        let inbound_streams_max = INBOUND_STREAMS_MAX.min(cx.memory_budget.inbound_streams_max());
         // The first comparison avoids counting the inbound streams in the common case.
         if self.streams.len() >= inbound_streams_max
             && inbound.clone().count() >= inbound_streams_max

@@ -338,9 +338,6 @@ impl<C: Cluster> Server<C> {
                 let Some((socket, peer)) = listener.accept(now) else {
                     break;
                 };
-                if let Some(buffer_bytes) = self.node.sessions().config.socket_buffer_bytes {
-                    socket.set_buffer_sizes(buffer_bytes);
-                }
                 let id = self.node.accept(now, peer, *service);
                 if let Err(error) = self.client_sockets.add(self.poll.registry(), socket, id) {
                     debug!("agent.ipc: Closing client {peer}: {error}");

@@ -13,8 +13,8 @@ use zeroize::Zeroizing;
 
 use crate::util::time_slice::TimeSlice;
 
-/// Maximum size of the queued queries, in bytes.
-const QUEUED_BYTES_MAX: usize = 256 * 1024;
+/// Memory that a queued query uses in addition to its content, in bytes. A sender's first query allocates its queue.
+const ENTRY_OVERHEAD_BYTES: usize = 192;
 /// The capacity to which `sender_queues` shrinks after a flood from many senders.
 const RETAINED_SENDER_CAPACITY: usize = 16;
 
@@ -29,16 +29,26 @@ pub(in crate::serf) struct DeferredQuery {
 }
 
 /// Deferred queries, grouped by sender.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(in crate::serf) struct DeferredQueries {
     /// Each sender's queries, oldest first. The sender at the front is served next.
     sender_queues: VecDeque<(IpAddr, VecDeque<DeferredQuery>)>,
     queued_bytes: usize,
+    queued_bytes_max: usize,
     /// The current time slice; `None` once it is used up.
     slice: Option<TimeSlice>,
 }
 
 impl DeferredQueries {
+    pub(super) const fn new(queued_bytes_max: usize) -> Self {
+        Self {
+            sender_queues: VecDeque::new(),
+            queued_bytes: 0,
+            queued_bytes_max,
+            slice: None,
+        }
+    }
+
     /// Starts a new time slice. Call this at the start of an event loop iteration, and on network input. While
     /// queries are deferred, only a new iteration starts a slice, because otherwise every packet of a flood would
     /// get a slice of its own.
@@ -66,7 +76,7 @@ impl DeferredQueries {
 
     /// Queues a query that expires at `deadline`. On overflow, drops the newest queries of the longest queue.
     pub(in crate::serf) fn push(&mut self, from: IpAddr, message: &[u8], deadline: Instant) {
-        self.queued_bytes += message.len();
+        self.queued_bytes += ENTRY_OVERHEAD_BYTES + message.len();
         let message = Zeroizing::new(message.to_vec());
         let query = DeferredQuery {
             from,
@@ -80,7 +90,7 @@ impl DeferredQueries {
                 .sender_queues
                 .push_back((from, VecDeque::from([query]))),
         }
-        while self.queued_bytes > QUEUED_BYTES_MAX
+        while self.queued_bytes > self.queued_bytes_max
             && let Some((_, longest_queue)) = self
                 .sender_queues
                 .iter_mut()
@@ -88,7 +98,7 @@ impl DeferredQueries {
         {
             self.queued_bytes -= longest_queue
                 .pop_back()
-                .map_or(0, |dropped| dropped.message.len());
+                .map_or(0, |dropped| ENTRY_OVERHEAD_BYTES + dropped.message.len());
             self.sender_queues.retain(|(_, queue)| !queue.is_empty());
         }
     }
@@ -106,7 +116,7 @@ impl DeferredQueries {
         }
         let (from, mut queue) = self.sender_queues.pop_front()?;
         let query = queue.pop_front()?;
-        self.queued_bytes -= query.message.len();
+        self.queued_bytes -= ENTRY_OVERHEAD_BYTES + query.message.len();
         if queue.is_empty() {
             // Release the capacity that a flood from many senders has left allocated.
             self.sender_queues.shrink_to(RETAINED_SENDER_CAPACITY);
@@ -124,13 +134,15 @@ mod tests {
     use super::*;
     use crate::util::time_slice::Clock;
 
+    const QUEUED_BYTES_MAX: usize = 256 * 1024;
+
     fn sender_ip(last_octet: u8) -> IpAddr {
         IpAddr::from([10, 0, 0, last_octet])
     }
 
     #[test]
     fn senders_are_served_round_robin_after_overflow() {
-        let (mut deferred, now) = (DeferredQueries::default(), Instant::now());
+        let (mut deferred, now) = (DeferredQueries::new(QUEUED_BYTES_MAX), Instant::now());
         // Sender 1 floods the queue with 400 KB, and senders 2 and 3 then send one query each.
         for index in 0..200_u8 {
             deferred.push(sender_ip(1), &[index; 2000], now);
@@ -151,7 +163,7 @@ mod tests {
 
     #[test]
     fn deferred_query_waits_for_next_iteration() {
-        let (mut deferred, now) = (DeferredQueries::default(), Instant::now());
+        let (mut deferred, now) = (DeferredQueries::new(QUEUED_BYTES_MAX), Instant::now());
         // On the simulated clock, this slice lasts for two queries.
         let slice = Clock::Simulated.new_slice(Duration::from_micros(4));
         deferred.begin_slice(slice, false);
@@ -169,7 +181,7 @@ mod tests {
 
     #[test]
     fn expired_query_is_skipped() {
-        let (mut deferred, now) = (DeferredQueries::default(), Instant::now());
+        let (mut deferred, now) = (DeferredQueries::new(QUEUED_BYTES_MAX), Instant::now());
         let later = now + Duration::from_secs(1);
         deferred.push(sender_ip(1), b"expired", now);
         deferred.push(sender_ip(2), b"valid", later);

@@ -26,7 +26,8 @@ use crate::serf::context::SerfTimer;
 use crate::serf::message::{OutcomeReporting, QueryMessage};
 use crate::util::timer_wheel::{TimerKey, TimerWheel};
 
-/// Maximum number of open internal queries, which do not count toward the configured capacity.
+/// The capacity for open internal queries, which is an eighth of the configured capacity within these bounds.
+const INTERNAL_QUERIES_MIN: usize = 64;
 const INTERNAL_QUERIES_MAX: usize = 1024;
 /// Longest time that a query is kept.
 pub(crate) const QUERY_LIFETIME_MAX: Duration = Duration::from_secs(60 * 60);
@@ -198,7 +199,7 @@ impl IncomingQueries {
         timers: &mut TimerWheel<SerfTimer>,
     ) {
         let capacity = if is_internal {
-            INTERNAL_QUERIES_MAX
+            (self.capacity / 8).clamp(INTERNAL_QUERIES_MIN, INTERNAL_QUERIES_MAX)
         } else {
             self.capacity
         };

@@ -65,6 +65,14 @@ pub(super) struct OutcomeTracker {
 }
 
 impl OutcomeTracker {
+    /// The memory that a tracker for this query uses, in bytes.
+    pub(super) fn memory_bytes(encoded_query: &[u8], targets: &[NodeName]) -> usize {
+        const TARGET_OVERHEAD_BYTES: usize = 128;
+        // Each name is in the map and in the queue.
+        let target_bytes = |name: &NodeName| TARGET_OVERHEAD_BYTES + 2 * name.len();
+        encoded_query.len() + targets.iter().map(target_bytes).sum::<usize>()
+    }
+
     /// Starts tracking a query. Emits the list of targets, followed by the outcomes of the targets that are already
     /// down.
     pub(super) fn start(

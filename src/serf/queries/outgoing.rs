@@ -23,8 +23,12 @@ const CLIENT_QUERIES_MAX: usize = 64 * 1024;
 const RESPONDER_CAPACITY_MIN: usize = 1024;
 /// A query accepts this many distinct responders per member, or `RESPONDER_CAPACITY_MIN` if that is more.
 const RESPONDERS_PER_MEMBER_MAX: usize = 4;
-/// Maximum number of replies from non-members, across all queries.
+/// Maximum number of replies from non-members, across all queries, if the memory budget allows that many.
 const NON_MEMBER_REPLIES_MAX: usize = 8 * 1024;
+/// Memory that a query uses before any reply arrives, in bytes.
+const QUERY_OVERHEAD_BYTES: usize = 512;
+/// Memory that tracks the replies of one node to one query, in bytes.
+const RESPONDER_BYTES: usize = 32;
 
 /// A bit set of the kinds of replies that a node has sent.
 type ReplyKinds = u8;
@@ -58,6 +62,8 @@ pub(crate) struct OutgoingQuery {
     /// If set, the query completes early once this many nodes have responded, and acked if acks were requested.
     expected_response_count: Option<usize>,
     wants_acks: bool,
+    /// This query's part of `OutgoingQueries::reserved_bytes`.
+    reserved_bytes: usize,
 }
 
 /// The outgoing queries in progress.
@@ -66,23 +72,44 @@ pub(crate) struct OutgoingQueries {
     queries_by_id: HashMap<QueryId, OutgoingQuery>,
     /// Number of replies from non-members, across all queries.
     non_member_reply_count: usize,
+    /// Memory that is reserved for the queries and the replies of all members, in bytes.
+    reserved_bytes: usize,
+    budget: MemoryBudget,
     hasher: RandomState,
     /// Number of replies that were ignored as unrequested, oversized, over a limit, or from an ineligible sender.
     pub(crate) ignored_count: u64,
 }
 
 impl OutgoingQueries {
+    pub(crate) fn new(budget: MemoryBudget) -> Self {
+        Self {
+            budget,
+            ..Self::default()
+        }
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.queries_by_id.len()
     }
 
     /// Fails if the memory budget does not allow another client query.
-    pub(crate) fn check_capacity(&self, memory_budget: MemoryBudget) -> Result<(), ClusterError> {
-        let queries_max = CLIENT_QUERIES_MAX.min(2 * memory_budget.index_entries_max());
-        if self.queries_by_id.len() >= queries_max {
-            return Err(ClusterError::TooManyQueries(queries_max));
+    pub(crate) fn check_capacity(&self) -> Result<(), ClusterError> {
+        let query_count = self.queries_by_id.len();
+        if query_count >= CLIENT_QUERIES_MAX
+            || self.reserved_bytes >= self.budget.sent_query_bytes_max()
+        {
+            return Err(ClusterError::TooManyQueries(query_count));
         }
         Ok(())
+    }
+
+    /// Reserves memory for the replies of `member_count` members to a query, and `tracker_bytes` for its outcomes.
+    pub(crate) fn reserve(&mut self, id: QueryId, member_count: usize, tracker_bytes: usize) {
+        if let Some(query) = self.queries_by_id.get_mut(&id) {
+            query.reserved_bytes =
+                QUERY_OVERHEAD_BYTES + member_count * RESPONDER_BYTES + tracker_bytes;
+            self.reserved_bytes += query.reserved_bytes;
+        }
     }
 
     pub(crate) fn insert(
@@ -102,6 +129,7 @@ impl OutgoingQueries {
             non_member_reply_count: 0,
             expected_response_count,
             wants_acks,
+            reserved_bytes: 0,
         };
         self.queries_by_id.insert(id, query);
     }
@@ -136,8 +164,9 @@ impl OutgoingQueries {
         let responders_max = RESPONDER_CAPACITY_MIN.max(RESPONDERS_PER_MEMBER_MAX * member_count);
         let exceeds_responder_limit =
             seen_kinds == 0 && query.reply_kinds_by_node.len() >= responders_max;
-        let exceeds_non_member_limit =
-            !is_member && self.non_member_reply_count >= NON_MEMBER_REPLIES_MAX;
+        let exceeds_non_member_limit = !is_member
+            && self.non_member_reply_count
+                >= self.budget.index_entries_max().min(NON_MEMBER_REPLIES_MAX);
         if !is_eligible
             || is_unrequested_ack
             || is_oversized
@@ -175,6 +204,7 @@ impl OutgoingQueries {
     pub(crate) fn remove(&mut self, id: QueryId) -> Option<OutgoingQuery> {
         let query = self.queries_by_id.remove(&id)?;
         self.non_member_reply_count -= query.non_member_reply_count;
+        self.reserved_bytes -= query.reserved_bytes;
         Some(query)
     }
 }

@@ -151,7 +151,12 @@ fn query_without_matching_members_completes_early() {
 #[test]
 fn min_ltime_for_restarted_node_excludes_earlier_query_with_same_ltime() {
     let first_arrived_at = Instant::now();
-    let mut history = LamportHistory::new(first_arrived_at, false, StartupBuffer::default());
+    let mut history = LamportHistory::new(
+        first_arrived_at,
+        false,
+        StartupBuffer::default(),
+        Default::default(),
+    );
     let second_arrived_at = first_arrived_at + Duration::from_millis(500);
     for (id, arrived_at) in [(1, first_arrived_at), (2, second_arrived_at)] {
         let query = QueryMessage {

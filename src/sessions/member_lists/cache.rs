@@ -217,7 +217,7 @@ impl ListCache {
             ..
         } = filter_pass;
         let members = connections.share_member_snapshot(selected_members, 0);
-        let owned_bytes = size_of_val(&**members);
+        let owned_bytes = size_of_val(&**members) + cache_key.len();
         let cursor = self.insert(connections, members, owned_bytes);
         // If the members changed during the filter pass, the result is valid for this client only.
         if members_version == self.members_version && members_version == cluster.members_version() {
