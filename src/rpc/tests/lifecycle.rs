@@ -88,6 +88,25 @@ fn client_over_limit_is_rejected_until_another_disconnects() {
 }
 
 #[test]
+fn stalled_client_is_closed_for_new_client_at_limit() {
+    let config = Config {
+        clients_max: 2,
+        ..Config::default()
+    };
+    let mut fixture = Fixture::with_config(config, standalone_config("n1"));
+    let [_idle_client, stalled_client] = [(); 2].map(|()| fixture.connect_and_handshake());
+    fixture.send(stalled_client, &encode_request("members", 1, NO_BODY));
+    fixture.flush_to_blocked_sockets();
+    fixture.advance_clock(Duration::from_secs(2));
+    fixture.connect_and_handshake();
+    let connections = fixture.node.connections_mut();
+    assert_eq!(
+        [connections.poll_close(), connections.poll_close()],
+        [Some(stalled_client), None]
+    );
+}
+
+#[test]
 fn idle_connections_do_not_lock_out_clients() {
     let config = Config {
         clients_max: 2,

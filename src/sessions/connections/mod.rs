@@ -14,6 +14,7 @@
 //!   available.
 //! - A client that does not read its responses is closed when other clients need the memory, or after a minute if more
 //!   of the response is still to come.
+//! - At the client limit, a client that has stopped reading is closed to make room for a new one.
 //! - A client has a deadline until it completes the handshake and authentication, and again while its final bytes are
 //!   being flushed. HTTP clients also have an idle timeout.
 //! - Unauthenticated clients have a separate, small limit and are evicted to make way for new connections.
@@ -252,7 +253,7 @@ impl Connections {
         {
             return Ok(());
         }
-        if self.authenticated_count >= clients_max {
+        if self.authenticated_count >= clients_max && !self.try_evict_longest_stalled() {
             self.stats.refused += 1;
             warn!(client = id.as_u64(); "agent.ipc: Rejecting a client: the limit of {clients_max} connections is reached");
             return Err(TooManyClients { limit: clients_max });

@@ -17,7 +17,7 @@ use log::debug;
 use super::memory_accounting::{AccountedSlice, SharedResponsePart};
 use super::outbox::{GatherBuffer, MemoryUsage, RUN_REFERENCE_BYTES};
 use super::records::SubscriberFields;
-use super::session::{RequestId, SubscriberPace};
+use super::session::{AuthState, RequestId, SubscriberPace};
 use super::{
     ConnectionTimer, Connections, OUTBOX_HIGH_WATER_BYTES, PauseReason, SessionId,
     StallScanCooldown,
@@ -28,6 +28,8 @@ use crate::wire::rpc_encode::{push_error_header, push_success_header};
 const SUBSCRIBER_STALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a client may leave responses unread or a large request incomplete before it can be closed to free memory.
 const CLIENT_STALL_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a client may leave its output unread before it can be closed to make room for a new client.
+const CLIENT_LIMIT_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A client that stops sending with more than this many request bytes buffered is closed when other clients need the
 /// memory. The limit exceeds the largest event, so a single event never triggers it.
 const STALLED_REQUEST_BYTES_MAX: usize = 16 * 1024;
@@ -485,19 +487,40 @@ impl Connections {
             if is_target_met(self.memory_usage()) {
                 return;
             }
-            if let Some(session) = self.session_table.get_mut(id) {
-                debug!(client = id.as_u64(); "agent.ipc: Closing {}: the client is stalled and the memory limit is reached", session.peer);
-                session.outbox.clear(&mut self.shared_outbox_state);
-                session.inbox = Vec::new();
-                self.update_request_memory(id, 0);
-                self.stats.clients_evicted += 1;
-                self.close_queue.push(id);
-            }
+            self.evict_stalled(id, "memory");
         }
         self.stall_scan_cooldown = Some(StallScanCooldown {
             last_scan_at: now,
             next_scan_at,
         });
+    }
+
+    /// Makes room for a new client by closing the one that has left its output unread the longest. Returns `false` if
+    /// no client has done so for [`CLIENT_LIMIT_STALL_TIMEOUT`].
+    pub(super) fn try_evict_longest_stalled(&mut self) -> bool {
+        let stalled = self.session_table.iter().filter(|(_, session)| {
+            session.auth_state == AuthState::Authenticated
+                && !session.needs_flush
+                && session.outbox.sendable_bytes() > 0
+                && session.last_progress_at + CLIENT_LIMIT_STALL_TIMEOUT <= self.now
+        });
+        let Some((id, _)) = stalled.min_by_key(|(_, session)| session.last_progress_at) else {
+            return false;
+        };
+        self.evict_stalled(id, "client");
+        true
+    }
+
+    /// Closes a stalled client, and frees its buffers immediately. `limit_name` is for the log.
+    fn evict_stalled(&mut self, id: SessionId, limit_name: &str) {
+        if let Some(session) = self.session_table.get_mut(id) {
+            debug!(client = id.as_u64(); "agent.ipc: Closing {}: the client is stalled and the {limit_name} limit is reached", session.peer);
+            session.outbox.clear(&mut self.shared_outbox_state);
+            session.inbox = Vec::new();
+            self.update_request_memory(id, 0);
+            self.stats.clients_evicted += 1;
+            self.close_queue.push(id);
+        }
     }
 
     /// Evicts the oldest records until total usage is at most `total_bytes_max`, or until records and their
