@@ -6,6 +6,8 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use serfling::model::MemoryBudget;
+
 use crate::case::AttackCase;
 use crate::cases::{dns, encrypted, http, members, plaintext, rpc, simultaneous};
 use crate::cluster::{AttackCluster, AttackConfig};
@@ -95,7 +97,9 @@ fn unauthenticated_gossip_streams_are_shed() {
         let mut fixture = MemoryLimitedCluster::start(limit_bytes, ENCRYPTED);
         // The agent rejects the first declared length outright. It accepts the second, and those streams then stall
         // one byte short of it while holding their buffers.
-        for (stream_count, declared_len) in [(3, 19 * MIB), (40, (limit_bytes - 4 * MIB) / 10)] {
+        let accepted_len =
+            MemoryBudget::new(limit_bytes as usize).stream_message_bytes_max() * 4 / 5;
+        for (stream_count, declared_len) in [(3, 19 * MIB), (28, accepted_len as u64)] {
             // An encrypted stream starts with its message type and the length of the ciphertext.
             let mut bytes = vec![wire::ENCRYPT];
             bytes.extend((declared_len as u32).to_be_bytes());
