@@ -90,7 +90,7 @@ pub(super) enum UsageError {
     #[cfg(feature = "dns")]
     #[error("One name must be specified")]
     ResolveArgumentCount,
-    #[error("Specify one node name, or none to diagnose the whole cluster.")]
+    #[error("Specify one node name, or none to list the agent's problems.")]
     WhyArgumentCount,
     #[error("Specify a shell (bash, zsh or fish) or -install=PATH.")]
     MissingShell,

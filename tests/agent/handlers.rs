@@ -488,6 +488,26 @@ fn disconnects_during_invocation_do_not_affect_other_clients() {
 }
 
 #[test]
+fn queue_overflow_is_listed_as_problem() {
+    let config = tempfile::Builder::new().suffix(".json").tempfile().unwrap();
+    let options = r#"{"memory_budget_bytes": 6291456, "user_event_size_limit": 9216}"#;
+    std::fs::write(&config, options).unwrap();
+    let config_flag = format!("-config-file={}", config.path().display());
+    // The handler never finishes, but exits with its agent so that the test leaves no process behind.
+    let handler_flag = "-event-handler=user=while kill -0 $PPID; do sleep 1; done";
+    let agent = Agent::start(AgentKind::Serfling, &[&config_flag, handler_flag]);
+    let mut client = agent.connect();
+    assert!(client.stats().unwrap()["problems"].is_empty());
+    // These events exceed the handlers' share of the memory budget.
+    for _ in 0..300 {
+        client.user_event("x", &[b'x'; 8000], false).unwrap();
+    }
+    wait_for("the overflow is listed", || {
+        client.stats().unwrap()["problems"].contains_key("events-dropped")
+    });
+}
+
+#[test]
 #[ignore = "slow"]
 fn handler_ignoring_sigterm_is_killed_with_descendants() {
     let dir = tempfile::tempdir().unwrap();
