@@ -65,19 +65,28 @@ impl Serf {
 
     /// Lists the recent sources of undecryptable traffic, except those from which a member has joined since.
     fn key_mismatches(&self, now: Instant) -> Option<Problem> {
-        let members = self.cx.gossip.members();
-        let is_resolved = |rejection: &RejectionEntry| {
-            (members.iter_with_status(MemberStatus::Alive))
-                .filter(|member| member.addr == rejection.source)
-                .filter_map(|member| members.last_status_change(&member.name))
-                .any(|change| change.at > rejection.last_at)
-        };
-        let sources: Vec<String> = (self.cx.gossip.rejections().iter())
+        let mut rejections: Vec<&RejectionEntry> = (self.cx.gossip.rejections().iter())
             .filter(|rejection| rejection.reason.is_key_mismatch())
             .filter(|rejection| now < rejection.last_at + PROBLEM_RETENTION)
-            .filter(|rejection| !is_resolved(rejection))
-            .map(|rejection| rejection.source.to_string())
             .collect();
+        if rejections.is_empty() {
+            return None;
+        }
+        let members = self.cx.gossip.members();
+        for member in members.iter_with_status(MemberStatus::Alive) {
+            let has_joined_after = |at| {
+                let change = members.last_status_change(&member.name);
+                change.is_some_and(|change| change.at > at)
+            };
+            rejections.retain(|rejection| {
+                rejection.source != member.addr || !has_joined_after(rejection.last_at)
+            });
+        }
+        let sources = Vec::from_iter(
+            rejections
+                .iter()
+                .map(|rejection| rejection.source.to_string()),
+        );
         problem(
             ProblemKind::KeyMismatch,
             "Rejected traffic with a different encryption key or label from",

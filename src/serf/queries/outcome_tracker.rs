@@ -239,6 +239,11 @@ impl OutcomeTracker {
                     "acknowledged by a Serf agent, which reports only successes with output",
                 ),
             };
+            let member = cx.gossip.members().get(&name);
+            let reason = match member.and_then(|member| down_reason(member.status)) {
+                Some(down) => format!("{reason}; {down} during the query"),
+                None => reason.to_owned(),
+            };
             emit_outcome(cx, self.query_id, &name, QueryOutcome::new(status, reason));
         }
     }

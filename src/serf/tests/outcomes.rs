@@ -159,6 +159,20 @@ fn target_that_acked_is_awaited_although_it_fails() {
 }
 
 #[test]
+fn timeout_mentions_that_target_has_failed() {
+    let mut fixture = fixture_with_peers(1);
+    let id = send_deploy_query(&mut fixture, &["n2"]).unwrap();
+    receive_serfling_ack(&mut fixture, "n2", id);
+    fixture.receive_dead("n2");
+    fixture.advance(Duration::from_secs(2));
+    let outputs = format!("{:?}", fixture.drain_outputs());
+    assert!(
+        outputs.contains("timeout; the member failed during the query"),
+        "{outputs}"
+    );
+}
+
+#[test]
 fn member_that_left_gets_an_outcome() {
     let mut fixture = fixture_with_peers(2);
     fixture.receive_dead("n2");
