@@ -48,6 +48,7 @@ class Agent(http.server.ThreadingHTTPServer):
     def __init__(self):
         super().__init__(("127.0.0.1", 0), Handler)
         self.is_dead = False
+        self.tcp_only_name = "backup8"
         self.members, self.coordinates = cluster()
         self.base = f"http://127.0.0.1:{self.server_port}"
         threading.Thread(target=self.serve_forever, daemon=True).start()
@@ -63,7 +64,7 @@ class Agent(http.server.ThreadingHTTPServer):
         serf = {"health_score": "0", "encrypted": "true", "intent_queue": "0", "event_queue": "3", "query_queue": "0"}
         suspects = {self.members[3]["Name"]: f"from={self.members[0]['Name']},{self.members[6]['Name']}"}
         rpc = {"clients": "3", "streams": "1", "dropped": "0"}
-        problems = {"member-failed": "Failed: db3 and web70. Hint: Ask why.", "tcp-only": f"Responding over TCP but not UDP: {HOSTILE}. Hint: Allow UDP."}
+        problems = {"member-failed": "Failed: queue3. Hint: Ask why.", "tcp-only": f"Responding over TCP but not UDP: {self.tcp_only_name}. Hint: Check that firewalls allow UDP."}
         stats = {"gossip": gossip, "serf": serf, "rpc": rpc, "suspects": suspects, "problems": problems, "process": {}, "handlers": {}, "runtime": {"version": "serfling0.1.0"}}
         return {"Member": self.members[0], "Stats": stats}
 

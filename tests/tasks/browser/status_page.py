@@ -17,7 +17,7 @@ import tempfile
 import time
 import urllib.request
 
-from mock_agent import Agent
+from mock_agent import HOSTILE, Agent
 from webdriver import Browser, wait_for
 
 CONTRAST = pathlib.Path(__file__).with_name("contrast.js").read_text()
@@ -256,11 +256,12 @@ def test_large_cluster(browser, directory):
     browser.open(agent.base + "/ui/")
     wait_for("all members are shown", lambda: len(names(browser)) == 300)
     assert "owned" not in browser.run("return document.title")
-    assert re.fullmatch(r"Responding over TCP but not UDP: <img.*Allow UDP\.", text(browser, "#problems")), text(browser, "#problems")
     statuses = browser.run("return [...document.querySelectorAll('#rows tr')].map(row => row.className)")
     assert statuses[:4] == ["failed", "failed", "suspected", "alive"] and statuses[-2:] == ["left"] * 2
     assert re.search(r"for 1 d 6 h, since \d+ \w{3} \d\d:\d\d", text(browser, "#gone")), "times of other days have a date"
     check_viewport_sizes(browser, directory, "ui-crowd")
+    agent.tcp_only_name = HOSTILE
+    wait_for("a problem is shown as text", lambda: re.fullmatch(r"Responding over TCP but not UDP: <img.*allow UDP\.", text(browser, "#problems")))
     test_focus(browser, agent)
     test_contrast(browser)
     agent.is_dead = True
