@@ -4,11 +4,13 @@
 //! A node's *cursor* is the last sequence number that it has delivered from a sender. A *sync* is a TCP exchange in
 //! which the node fetches missing events from a peer's event history.
 
+mod chaos;
 mod cutoff;
 mod leave;
 
 use std::time::Duration;
 
+use serfling::agent::config::EventHandler;
 use serfling::cluster::{Cluster, Output};
 use serfling::gossip::internals::{EncryptionKey, Keyring};
 use serfling::model::{Event, Operation, OperationOutcome, QueryRequest, StatValue};
@@ -17,7 +19,7 @@ use serfling::serf::SerfConfig;
 
 use super::SECOND;
 use super::history::{HistoryChecker, ProcessId};
-use super::simulator::{JournalEntry, Simulation};
+use super::simulator::{AgentDriver, JournalEntry, Simulation};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 
@@ -26,7 +28,9 @@ struct Fixture {
     sim: Simulation,
     history: HistoryChecker,
     /// Adjusts each node's configuration before the node starts.
-    configure: fn(&mut SerfConfig),
+    configure: Box<dyn Fn(&mut SerfConfig)>,
+    /// Returns the event handlers of a node that is about to start.
+    handlers: fn(usize) -> Vec<EventHandler>,
     /// The receiving node of each query delivery so far.
     query_receivers: Vec<usize>,
     /// Number of events sent so far, which makes their names unique.
@@ -43,14 +47,19 @@ impl Fixture {
     }
 
     /// Starts `node_count` nodes, and runs the simulation until the cluster has converged.
-    fn with_config(rng_seed: u64, node_count: usize, configure: fn(&mut SerfConfig)) -> Self {
+    fn with_config(
+        rng_seed: u64,
+        node_count: usize,
+        configure: impl Fn(&mut SerfConfig) + 'static,
+    ) -> Self {
         let mut sim = Simulation::new(rng_seed);
         sim.shared.journal = Some(Vec::new());
         sim.stream_delays = Some(Vec::new());
         let mut fixture = Self {
             sim,
             history: HistoryChecker::new(10 * MILLISECOND),
-            configure,
+            configure: Box::new(configure),
+            handlers: |_| Vec::new(),
             query_receivers: Vec::new(),
             sent_count: 0,
         };
@@ -70,14 +79,16 @@ impl Fixture {
         self.drain_and_check_journal();
         let mut config = self.sim.default_config(node);
         (self.configure)(&mut config);
-        let now = self.sim.now;
         self.sim
             .disks
             .entry(node)
             .or_default()
             .load_into_config(now, &mut config);
         let snapshot_state = config.snapshot.as_ref().unwrap().state().clone();
-        self.sim.spawn_with_config(node, config);
+        let mut agent_config = AgentDriver::default_config();
+        agent_config.event_handlers = (self.handlers)(node);
+        self.sim
+            .spawn_with(node, config, serfling::rpc::Config::default(), agent_config);
         self.history.record_start(
             ProcessId {
                 node,

@@ -318,6 +318,22 @@ impl HistoryChecker {
         count.copied().unwrap_or(0)
     }
 
+    /// Describes an event that `holder` has delivered in its current run, but that another running node is owed and
+    /// has not delivered. If the holder evicts nothing and stays reachable, no loss report excuses that.
+    pub(crate) fn find_missing_event_of(&self, holder: usize) -> Option<String> {
+        let holder_state = &self.receivers[&holder];
+        self.receivers.iter().find_map(|(node, receiver)| {
+            let owed_since = receiver.run.and(receiver.owed_since)?;
+            let (_, event) = self.events.iter().enumerate().find(|(index, event)| {
+                event.accepted_at > owed_since
+                    && receiver.delivery_state(*index) == DeliveryState::Undelivered
+                    && matches!(holder_state.delivery_state(*index), DeliveryState::DeliveredAt(_))
+            })?;
+            let reported_count = self.reported_lost_count(*node, event.sender.node);
+            Some(format!("skipped: n{node} lacks {event:?}, which n{holder} holds; it has reported {reported_count} as lost"))
+        })
+    }
+
     /// Describes events that a running node is owed, but has neither delivered nor reported as lost.
     ///
     /// An event is not owed if no running node has delivered it or a later event of the same sender, because the

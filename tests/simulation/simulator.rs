@@ -52,6 +52,8 @@ pub(crate) struct AgentDriver {
     pub(crate) agent: AgentCore,
     /// The events that the node has emitted, except those of child processes. Stays empty if there is a journal.
     pub(crate) events: Vec<NodeEvent>,
+    /// The environment of the handler that has started last, until a test takes it.
+    pub(crate) started_handler: Option<Vec<(String, String)>>,
 }
 
 impl AgentDriver {
@@ -59,6 +61,7 @@ impl AgentDriver {
         Self {
             agent: AgentCore::new(now, config, node),
             events: Vec::new(),
+            started_handler: None,
         }
     }
 
@@ -126,6 +129,7 @@ fn execute_agent_command(
         let extract_query_name =
             |(name, value): &(String, String)| (name == "SERF_QUERY_NAME").then(|| value.clone());
         let query_name = spec.added_env.iter().find_map(extract_query_name);
+        sim.process_mut(node).app.started_handler = Some(spec.added_env.clone());
         let run_time = sim.rng.random_range(CHILD_RUN_TIME_RANGE);
         if let Some(query_name) =
             query_name.filter(|query_name| query_name.starts_with(HANDLED_QUERY_PREFIX))
