@@ -22,6 +22,7 @@ use super::metrics::{self, MetricsReporter};
 use super::running_config::RunningConfig;
 use super::startup_join::StartupJoins;
 use super::systemd::NOTIFY_SOCKET_ENV;
+use super::write_ahead::WriteAhead;
 use crate::cluster::{Cluster, Output};
 use crate::model::{
     ClusterError, Event, Operation, OperationId, OperationOutcome, ProblemKind, QueryOutcome,
@@ -90,6 +91,7 @@ struct PendingTagChange {
 pub struct AgentCore {
     startup_joins: StartupJoins,
     handler_scheduler: HandlerScheduler,
+    write_ahead: WriteAhead,
     config: RunningConfig,
     logger: Option<&'static Logger>,
     /// Number of unfinished reloads, including the one in progress.
@@ -125,7 +127,8 @@ impl AgentCore {
                 config.handler_max_delay,
                 handler_timeout,
             )
-            .with_memory_budget(config.memory_budget()),
+            .with_memory_budget(config.memory_budget())
+            .with_write_ahead(),
             config: RunningConfig::new(config),
             ..Self::default()
         };
@@ -518,6 +521,7 @@ impl AgentCore {
                 .map(|reporter| reporter.next_report_at),
             self.startup_joins.next_retry_at,
             self.handler_scheduler.poll_timeout(),
+            self.write_ahead.poll_timeout(),
             #[cfg(feature = "mdns")]
             self.discovery
                 .as_ref()
@@ -533,6 +537,10 @@ impl AgentCore {
     /// Query responses and outcomes from event handlers are not returned as commands; they are passed directly to
     /// `node`.
     pub fn poll_command(&mut self, now: Instant, node: &mut Node<Serf>) -> Option<AgentCommand> {
+        let (write_ahead, scheduler) = (&mut self.write_ahead, &mut self.handler_scheduler);
+        if write_ahead.is_needed(scheduler) {
+            node.with_cluster(now, |serf| write_ahead.advance(now, scheduler, serf));
+        }
         while let Some(command) = self.handler_scheduler.poll_command() {
             match command {
                 HandlerCommand::Start {

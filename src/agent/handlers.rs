@@ -122,6 +122,11 @@ pub struct HandlerScheduler {
     /// The sequence number of the latest event whose handlers have started. A script for an earlier event is part of
     /// a slow handler's backlog, and does not block other handlers.
     last_started_seq: u64,
+    /// Scripts for user events and queries from this sequence number on wait until the snapshot has recorded their
+    /// delivery. `None` if they need not wait.
+    first_unsaved_seq: Option<u64>,
+    /// Whether the next script waits for that.
+    is_awaiting_save: bool,
     blocking_invocation: Option<BlockingInvocation>,
     /// When the next query's handler starts even if the blocking invocation is still running, to meet the query's
     /// deadline.
@@ -159,6 +164,36 @@ impl HandlerScheduler {
             memory_budget,
             ..self
         }
+    }
+
+    /// Makes the scripts for user events and queries wait for [`handle_saved`](Self::handle_saved).
+    #[must_use]
+    pub(super) fn with_write_ahead(self) -> Self {
+        Self {
+            first_unsaved_seq: Some(0),
+            ..self
+        }
+    }
+
+    /// If a script waits for the snapshot: the sequence number after the last event that has arrived.
+    pub(super) const fn unsaved_end_seq(&self) -> Option<u64> {
+        if self.is_awaiting_save {
+            Some(self.next_seq)
+        } else {
+            None
+        }
+    }
+
+    /// Allows the scripts for the events before `end_seq` to start.
+    pub(super) fn handle_saved(&mut self, now: Instant, end_seq: u64) {
+        self.first_unsaved_seq = Some(end_seq);
+        self.start_ready_scripts(now);
+    }
+
+    /// Whether a script must wait for the snapshot. Member events are not restored from the snapshot, and so do not.
+    fn is_unsaved(&self, script: &ReadyScript) -> bool {
+        self.first_unsaved_seq.is_some_and(|seq| seq <= script.seq)
+            && !matches!(*script.event, Event::Member(_))
     }
 
     /// Replaces the handlers. The new handlers also receive the queued events.
@@ -293,6 +328,7 @@ impl HandlerScheduler {
 
     /// Starts all scripts that need not wait any longer.
     fn start_ready_scripts(&mut self, now: Instant) {
+        self.is_awaiting_save = false;
         while self.queued_count() > 0 {
             self.expire_blocking_invocation(now);
             let invocations = &self.invocations;
@@ -316,6 +352,10 @@ impl HandlerScheduler {
             if self.blocking_invocation.is_some() {
                 // Only a query may bypass the blocking invocation, and only when its deadline is near.
                 let Some(query) = query_candidate else { break };
+                if self.is_unsaved(&query) {
+                    self.is_awaiting_save = true;
+                    break;
+                }
                 let start_at = latest_query_start_time(now, &query.event);
                 let start_at = self
                     .forced_query_start_at
@@ -332,6 +372,10 @@ impl HandlerScheduler {
             let Some(next_script) = candidates.min_by_key(|candidate| candidate.seq) else {
                 break;
             };
+            if self.is_unsaved(&next_script) {
+                self.is_awaiting_save = true;
+                break;
+            }
             // Only a script for the newest event blocks other handlers. Otherwise, a slow handler that is working
             // through its backlog would delay them again with every invocation.
             if next_script.seq >= self.last_started_seq {

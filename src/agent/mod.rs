@@ -21,5 +21,6 @@ mod running_config;
 mod startup_join;
 pub mod syslog;
 mod systemd;
+mod write_ahead;
 
 pub use error::StartError;

@@ -159,6 +159,11 @@ impl MemoryBudget {
         self.capped_share_bytes(2, 8 * MIB) / INDEX_ENTRY_BYTES_ESTIMATE
     }
 
+    /// Maximum number of senders whose events a node tracks.
+    pub fn event_senders_max(self) -> usize {
+        self.index_entries_max()
+    }
+
     /// Maximum number of open queries from other nodes.
     pub fn received_queries_max(self) -> usize {
         self.capped_share_bytes(2, 8192 * ENTRY_BYTES_ESTIMATE) / ENTRY_BYTES_ESTIMATE

@@ -146,6 +146,7 @@ stats_struct! {
     event_syncs: Counter, "TCP exchanges opened to repair missing user events.";
     event_syncs_failed: Counter, "Event repair exchanges that got no response.";
     events_lost: Counter, "User events that this node skipped because no reachable member had them. An upper bound.";
+    events_rejected: Counter, "Received user events that were dropped as invalid, as too old for an unknown sender, or for lack of room.";
     invalid_messages: Counter, "Serf messages that could not be decoded.";
     join_attempts: Gauge, "Addresses that are currently being contacted for a join.";
     joins: Gauge, "Joins in progress.";

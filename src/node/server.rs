@@ -180,8 +180,6 @@ impl Server<Serf> {
         config
             .host_uptime
             .get_or_insert_with(crate::reactor::system_uptime);
-        let time_since_epoch = std::time::UNIX_EPOCH.elapsed().ok();
-        config.wall_clock = config.wall_clock.or(time_since_epoch);
         #[cfg(unix)]
         config
             .suspended_time

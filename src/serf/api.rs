@@ -46,6 +46,18 @@ impl Serf {
         }
     }
 
+    /// Writes the snapshot now instead of after its flush interval, so that the next run does not repeat the events and
+    /// queries that were delivered so far. [`is_saving_deliveries`](Self::is_saving_deliveries) tells when that is done.
+    pub fn save_deliveries(&mut self) {
+        self.file_writes.write_snapshot_ahead();
+    }
+
+    /// Whether the write that [`save_deliveries`](Self::save_deliveries) has requested is still in progress. False if
+    /// the node has no snapshot, or cannot write it.
+    pub const fn is_saving_deliveries(&self) -> bool {
+        self.file_writes.is_writing_snapshot_ahead()
+    }
+
     /// Whether [`save_unhandled_events`](Self::save_unhandled_events) can save events: the node has a snapshot, and
     /// the next run will use it. After a leave, the next run ignores the snapshot unless the node is configured to
     /// rejoin.
@@ -151,7 +163,7 @@ impl Serf {
         }
     }
 
-    /// Sets the current time and, unlike `set_now`, accounts for any stall or suspend. Call this before an input that
+    /// Sets the current time and, unlike `set_now`, accounts for any suspend. Call this before an input that
     /// depends on the ages of events.
     fn advance_time(&mut self, now: Instant) -> &mut Self {
         self.cx.now = now;
@@ -202,6 +214,7 @@ impl Serf {
             event_syncs: delivery_stats.sync_count,
             event_syncs_failed: delivery_stats.failed_sync_count,
             events_lost: delivery_stats.lost_event_count,
+            events_rejected: delivery_stats.rejected_event_count,
             invalid_messages: self.cx.invalid_message_count,
             join_attempts: gossip.gauges().join_attempts as u64,
             joins: self.operations.join_count() as u64,
@@ -475,8 +488,9 @@ impl Cluster for Serf {
         self.process_deferred_queries();
         self.continue_state_merge();
         self.history.startup_buffer.handle_timeout(now);
+        let has_failed_members = self.cx.gossip.members().failed_count() > 0;
         self.delivery
-            .handle_timeout(&mut self.cx, &mut self.history);
+            .handle_timeout(&mut self.cx, &mut self.history, has_failed_members);
         self.fire_expired_timers();
         self.cx.outputs.handle_timeout(now);
         if let Some(snapshot) = &mut self.file_writes.snapshot {

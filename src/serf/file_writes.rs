@@ -47,6 +47,9 @@ pub(super) struct FileWriteQueue {
     /// Whether a pending snapshot write goes first. Set after each keyring or tags write, so that those files cannot
     /// starve the snapshot.
     is_snapshot_next: bool,
+    /// Number of snapshot writes that must complete before the file has the changes that preceded the last call of
+    /// [`write_snapshot_ahead`](Self::write_snapshot_ahead): the write in flight, and the next one.
+    awaited_snapshot_writes: u8,
 }
 
 /// A write in flight, with the requests that wait for it.
@@ -173,12 +176,31 @@ impl FileWriteQueue {
         is_full.then(|| keyring_error_message(TOO_MANY_PENDING_WRITES_MESSAGE))
     }
 
+    /// Makes the snapshot's unwritten changes due now. While writes fail, it leaves them to the next retry.
+    pub(super) fn write_snapshot_ahead(&mut self) {
+        if let Some(snapshot) = &mut self.snapshot
+            && !self.errors.contains_key("snapshot")
+        {
+            let is_in_flight = matches!(self.in_flight, Some(InFlightWrite::Snapshot));
+            let is_due = snapshot.write_early();
+            self.awaited_snapshot_writes = u8::from(is_in_flight) + u8::from(is_due);
+        }
+    }
+
+    pub(super) const fn is_writing_snapshot_ahead(&self) -> bool {
+        self.awaited_snapshot_writes > 0
+    }
+
     /// Handles the result of a snapshot write.
     pub(super) fn handle_snapshot_written(&mut self, now: Instant, result: &io::Result<()>) {
+        let was_awaited = self.is_writing_snapshot_ahead();
+        self.awaited_snapshot_writes = self.awaited_snapshot_writes.saturating_sub(1);
         if let Err(error) = result {
             log::error!("serf: Failed to update snapshot: {error}");
             if let Some(snapshot) = &mut self.snapshot {
                 snapshot.handle_write_error(now);
+                // Only an immediate rewrite is worth waiting for.
+                self.awaited_snapshot_writes = u8::from(was_awaited && snapshot.has_command());
                 let unhandled_count = snapshot.state().unhandled_events.len();
                 if unhandled_count > 0 {
                     log::error!(

@@ -9,6 +9,7 @@ use log::{debug, error};
 
 use super::Serf;
 use super::coordinate::{decode_payload, encode_payload};
+use super::delivery::EventDelivery;
 use super::lamport_history::MinLtimeTrust;
 use super::operations::{CompletedJoin, StepOutcome};
 use super::push_pull::{StateMerge, send_state};
@@ -40,7 +41,7 @@ impl Serf {
             }
             GossipEvent::UserMessage { from, message } => {
                 // After a stall, the message may have waited in the socket buffer.
-                let age = self.delivery.socket_buffer_delay(cx);
+                let age = EventDelivery::socket_buffer_delay(cx);
                 self.handle_message(from, &message, age);
             }
             GossipEvent::LocalStateRequested(stream) => {

@@ -3,7 +3,8 @@
 //! As in Serf (`serf/lamport.go`), a clock holds the time of this node's next message, and each received message
 //! advances the clock past the message's time. Unlike in Serf, times far above [`LTIME_MAX`] are rejected as
 //! implausible, because the clock would wrap around. If a forged message has pushed a cluster to that limit, its
-//! clocks still accept times up to [`LTIME_LEAD_MAX`] ahead, so the cluster keeps working.
+//! clocks still accept times up to [`LTIME_LEAD_MAX`] ahead, so the cluster keeps working. A node that restarts or
+//! joins later [adopts](LamportClock::adopt) such a clock from its snapshot or from a peer.
 //!
 //! A [`DedupIndex`] owns the clock of one kind of message, and indexes the messages of the last [`DEDUP_WINDOW_LTIMES`]
 //! Lamport times by hash. It implements **Serf's rule** (`handleUserEvent` and `handleQuery` in `serf/serf.go`): a
@@ -24,6 +25,9 @@ use log::warn;
 pub const LTIME_MAX: u64 = u64::MAX / 2;
 /// How far a plausible time may be ahead of the local clock or of [`LTIME_MAX`], whichever is higher.
 pub const LTIME_LEAD_MAX: u64 = 1 << 32;
+
+/// The highest time that a clock adopts. Reaching it by plausible steps takes a billion forged messages.
+const ADOPTED_LTIME_MAX: u64 = LTIME_MAX + (1 << 62);
 
 /// A Lamport clock, which holds the time of the next local message.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,6 +67,14 @@ impl LamportClock {
     pub fn witness(&mut self, ltime: u64) {
         if ltime >= self.0 && self.is_plausible(ltime) {
             self.0 = ltime + 1;
+        }
+    }
+
+    /// Advances the clock past the last time of another clock: a peer's, or this node's in its previous run. That
+    /// clock may have advanced in many plausible steps, so the limit is higher than for a message.
+    pub fn adopt(&mut self, ltime: u64) {
+        if ltime <= ADOPTED_LTIME_MAX {
+            self.0 = self.0.max(ltime + 1);
         }
     }
 }

@@ -79,13 +79,11 @@ impl LamportHistory {
     /// Restores the clocks and minimums from a snapshot.
     pub(super) fn restore_from_snapshot(&mut self, clocks: SavedClocks) {
         let (events, queries) = (&mut self.events, &mut self.queries);
-        events
-            .clock
-            .witness(clocks.event.max(clocks.event_witnessed));
+        events.clock.adopt(clocks.event.max(clocks.event_witnessed));
         events.raise_min_ltime(clocks.event.saturating_add(1));
         queries
             .clock
-            .witness(clocks.query.max(clocks.query_witnessed));
+            .adopt(clocks.query.max(clocks.query_witnessed));
         queries.raise_min_ltime(clocks.query.saturating_add(1));
     }
 
@@ -126,6 +124,11 @@ impl LamportHistory {
     /// Whether the minimums come from a verified source.
     pub(super) fn has_verified_min_ltimes(&self) -> bool {
         self.trust == MinLtimeTrust::Verified
+    }
+
+    /// Whether the event clock has reached `ltime`.
+    pub(super) const fn has_witnessed(&self, ltime: u64) -> bool {
+        ltime <= self.events.clock.time()
     }
 
     pub(super) const fn min_event_ltime(&self) -> u64 {
@@ -238,7 +241,7 @@ impl LamportHistory {
             return false;
         }
         self.trust = trust;
-        self.witness_clocks(peer_min_ltimes.event, peer_min_ltimes.query);
+        self.adopt_clocks(peer_min_ltimes.event, peer_min_ltimes.query);
         let uptime = now.saturating_duration_since(self.started_at);
         self.queries
             .raise_min_ltime(peer_min_ltimes.min_query_ltime(uptime));
@@ -256,13 +259,9 @@ impl LamportHistory {
 
     /// Advances the event and query clocks to at least those of another node. The arguments are the times of that
     /// node's next messages, so the times just before them are witnessed.
-    pub(super) fn witness_clocks(&mut self, next_event_ltime: u64, next_query_ltime: u64) {
-        self.events
-            .clock
-            .witness(next_event_ltime.saturating_sub(1));
-        self.queries
-            .clock
-            .witness(next_query_ltime.saturating_sub(1));
+    pub(super) fn adopt_clocks(&mut self, next_event_ltime: u64, next_query_ltime: u64) {
+        self.events.clock.adopt(next_event_ltime.saturating_sub(1));
+        self.queries.clock.adopt(next_query_ltime.saturating_sub(1));
     }
 
     /// Skips the events before `ltime`, the event clock of a cluster that this node joins without replay.

@@ -57,8 +57,8 @@ pub struct Snapshot {
     last_written_clocks: SavedClocks,
     /// Origins whose cursors have moved since they were last written.
     dirty_origins: BTreeSet<u64>,
-    /// The delivery cutoff as of the last write.
-    last_written_cutoff: Option<u64>,
+    /// The Lamport floor for events as of the last write.
+    last_written_floor: Option<u64>,
     /// Lines for the next append.
     unwritten_lines: String,
     flush_interval: Duration,
@@ -92,7 +92,7 @@ impl Snapshot {
             marker: None,
             last_written_clocks: state.clocks,
             dirty_origins: BTreeSet::new(),
-            last_written_cutoff: state.cutoff,
+            last_written_floor: state.event_floor,
             state,
             unwritten_lines: String::new(),
             flush_interval: DEFAULT_FLUSH_INTERVAL,
@@ -209,17 +209,19 @@ impl Snapshot {
         });
     }
 
-    /// Removes an origin's cursor. The old line stays in the file until the next compaction.
-    pub fn remove_cursor(&mut self, origin: u64) {
-        self.state.cursors.remove(&origin);
-        self.dirty_origins.remove(&origin);
-    }
-
-    /// Records the *delivery cutoff*, the time before which events are stale, in milliseconds since the Unix epoch.
-    pub fn record_cutoff(&mut self, now: Instant, cutoff_unix_millis: u64) {
-        self.modify_if_resumable(now, |snapshot| {
-            snapshot.state.cutoff = Some(cutoff_unix_millis)
-        });
+    /// Records the Lamport time below which the events of origins without a cursor count as seen. The cursors below
+    /// it are removed, although their lines stay in the file until the next compaction.
+    pub fn record_event_floor(&mut self, now: Instant, ltime: u64) {
+        if self.state.event_floor < Some(ltime) {
+            self.modify_if_resumable(now, |snapshot| {
+                snapshot.state.event_floor = Some(ltime);
+                snapshot.state.remove_cursors_below_floor();
+                let cursors = &snapshot.state.cursors;
+                snapshot
+                    .dirty_origins
+                    .retain(|origin| cursors.contains_key(origin));
+            });
+        }
     }
 
     /// Whether the next run will use what is recorded now. After a leave, the next run ignores the file unless the
@@ -267,7 +269,7 @@ impl Snapshot {
         !self.unwritten_lines.is_empty()
             || self.state.clocks != self.last_written_clocks
             || !self.dirty_origins.is_empty()
-            || self.state.cutoff != self.last_written_cutoff
+            || self.state.event_floor != self.last_written_floor
             || self.needs_rewrite
     }
 
@@ -291,6 +293,16 @@ impl Snapshot {
         self.flush_at = Some(now);
         self.handle_timeout(now);
         self.is_fsync_due = true;
+    }
+
+    /// Makes the pending changes due now, without an fsync. Returns whether the next command writes any.
+    pub fn write_early(&mut self) -> bool {
+        if self.is_resumable() {
+            self.queue_cursor_and_clock_lines();
+            self.is_write_due = self.has_unwritten_changes();
+            self.flush_at = None;
+        }
+        self.is_write_due && self.is_resumable()
     }
 
     /// Makes the pending changes due once the flush interval has passed.
@@ -354,31 +366,25 @@ impl Snapshot {
         }
     }
 
-    /// Adds lines for the delivery cutoff and the cursors that have changed. They precede the clocks, so that a torn
-    /// write never leaves an event clock that is ahead of the cursors.
+    /// Adds lines for the cursors and the floor that have changed. The floor follows the cursors and precedes the
+    /// clocks, so that a torn write never leaves a floor or an event clock without the cursors that go with it.
     fn queue_cursor_lines(&mut self) {
         let state = &self.state;
-        if let Some(cutoff) = state
-            .cutoff
-            .filter(|_| state.cutoff != self.last_written_cutoff)
-        {
-            let _ = writeln!(self.unwritten_lines, "#horizon: {cutoff}");
-        }
-        self.last_written_cutoff = state.cutoff;
         let dirty_origins = std::mem::take(&mut self.dirty_origins);
         for (origin, cursor) in dirty_origins
             .iter()
             .filter_map(|origin| Some((origin, state.cursors.get(origin)?)))
         {
-            let SavedCursor {
-                seq,
-                sent_at_unix_secs,
-                sender,
-            } = cursor;
+            let SavedCursor { seq, ltime, sender } = cursor;
             let _ = writeln!(
                 self.unwritten_lines,
-                "#cursor: {origin:016x} {seq} {sent_at_unix_secs} {sender}"
+                "#cursor: {origin:016x} {seq} {ltime} {sender}"
             );
+        }
+        if let Some(floor) = state.event_floor
+            && self.last_written_floor.replace(floor) != Some(floor)
+        {
+            let _ = writeln!(self.unwritten_lines, "#event-floor: {floor}");
         }
         if state.has_delivery_state() && state.cursor_clock < state.clocks.event {
             let _ = writeln!(
@@ -424,7 +430,7 @@ impl Snapshot {
         // Treat all clocks and cursors as unwritten, so that each gets a line.
         self.last_written_clocks = SavedClocks::default();
         self.dirty_origins = self.state.cursors.keys().copied().collect();
-        (self.last_written_cutoff, self.state.cursor_clock) = (None, 0);
+        (self.last_written_floor, self.state.cursor_clock) = (None, 0);
         self.queue_cursor_and_clock_lines();
         for event in &self.state.unhandled_events {
             event.write(&mut self.unwritten_lines);

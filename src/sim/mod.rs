@@ -675,7 +675,10 @@ impl<A: Application> Simulation<A> {
                 return;
             };
             let network_command = process.core.poll_network();
-            let made_progress = has_run || network_command.is_some() || file_command.is_some();
+            let made_progress = has_run
+                || network_command.is_some()
+                || file_command.is_some()
+                || process.core.cluster().has_pending_file_write();
             if let Some(command) = network_command {
                 match self.delayed_until(node) {
                     Some(until) => {

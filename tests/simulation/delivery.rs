@@ -13,9 +13,9 @@ use std::time::Duration;
 use serfling::agent::config::EventHandler;
 use serfling::cluster::{Cluster, Output};
 use serfling::gossip::internals::{EncryptionKey, Keyring};
-use serfling::model::{Event, Operation, OperationOutcome, QueryRequest, StatValue};
+use serfling::model::{Event, EventFilter, Operation, OperationOutcome, QueryRequest, StatValue};
 use serfling::node::NodeEvent;
-use serfling::serf::SerfConfig;
+use serfling::serf::{FileCommand, SerfConfig, SnapshotCommand};
 
 use super::SECOND;
 use super::history::{HistoryChecker, ProcessId};
@@ -79,6 +79,7 @@ impl Fixture {
         self.drain_and_check_journal();
         let mut config = self.sim.default_config(node);
         (self.configure)(&mut config);
+        let now = self.sim.now;
         self.sim
             .disks
             .entry(node)
@@ -369,9 +370,9 @@ fn disabled_history_keeps_order_and_reports_losses() {
 }
 
 /// Node 2 misses an event from node 0 and cannot fetch it, because syncs need TCP. It holds back later events from
-/// node 0 until it gives up and reports the loss.
+/// node 0, because the other members have the missing one.
 #[test]
-fn unrepairable_gap_blocks_one_sender_for_30_seconds() {
+fn gap_blocks_one_sender_until_member_answers() {
     let mut fixture = Fixture::new(10, 3);
     fixture.send_at_interval(&[0, 1], 1, SECOND);
     (0..3).for_each(|node| fixture.sim.network.block_outbound_tcp(node));
@@ -382,10 +383,136 @@ fn unrepairable_gap_blocks_one_sender_for_30_seconds() {
     let (delayed_event, unaffected_event) = (fixture.send_event(0), fixture.send_event(1));
     fixture.run(SECOND);
     assert!(fixture.history.delivered_at(2, &unaffected_event).is_some());
+    fixture.run(90 * SECOND);
     assert_eq!(fixture.history.delivered_at(2, &delayed_event), None);
-    fixture.run(29 * SECOND + 10 * MILLISECOND);
+    fixture.sim.network.heal();
+    fixture.assert_all_delivered_after(15 * SECOND);
+}
+
+/// The only copy of an event is lost with its sender. The other members keep answering without it.
+#[test]
+fn event_that_no_member_has_is_skipped_after_30_seconds() {
+    let mut fixture = Fixture::new(35, 3);
+    fixture.send_at_interval(&[0], 1, SECOND);
+    (0..3).for_each(|node| fixture.sim.network.block_outbound_tcp(node));
+    fixture.sim.network.split_off(0);
+    fixture.send_at_interval(&[0], 1, 2 * SECOND);
+    fixture.sim.network.reattach(0);
+    let delayed_event = fixture.send_event(0);
+    fixture.run(5 * MILLISECOND);
+    fixture.destroy_node(0);
+    fixture.sim.network.heal();
+    fixture.run(29 * SECOND);
+    assert_eq!(fixture.history.delivered_at(2, &delayed_event), None);
+    fixture.run(20 * SECOND);
     assert!(fixture.history.delivered_at(2, &delayed_event).is_some());
     assert_eq!(fixture.history.reported_lost_count(2, 0), 1);
+}
+
+/// Restarts a node with its event clock at `ltime`, as after it has accepted a forged event.
+fn restart_with_event_clock(fixture: &mut Fixture, node: usize, ltime: u64) {
+    fixture.stop_node(node);
+    let line = SnapshotCommand::Append(format!("event-clock: {ltime}\n").into_bytes());
+    let disk = fixture.sim.disks.entry(node).or_default();
+    disk.execute(FileCommand::Snapshot(line)).unwrap();
+    fixture.start_node(node);
+}
+
+#[test]
+fn restarted_and_new_nodes_follow_huge_lamport_time() {
+    let mut fixture = Fixture::new(36, 2);
+    restart_with_event_clock(&mut fixture, 0, u64::MAX / 2 + (1 << 32));
+    fixture.run(5 * SECOND);
+    fixture.send_at_interval(&[0], 3, SECOND);
+    fixture.stop_node(1);
+    fixture.start_node(1);
+    fixture.start_node(2);
+    fixture.sim.join(2, 0);
+    fixture.run(5 * SECOND);
+    fixture.send_at_interval(&[0, 1, 2], 1, SECOND);
+    let delivered_counts = [0, 1, 2].map(|node| fixture.history.delivered_count(node));
+    assert_eq!(delivered_counts, [6, 6, 3]);
+}
+
+/// The clock of node 0 is beyond what any other node adopts, so no sync can bring the nodes into agreement.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn syncs_without_progress_back_off_and_count_rejected_events() {
+    let mut fixture = Fixture::new(37, 1);
+    restart_with_event_clock(&mut fixture, 0, u64::MAX / 2 + (1 << 62));
+    fixture.send_event(0);
+    for node in 1..3 {
+        fixture.start_node(node);
+        fixture.sim.join(node, 0);
+    }
+    fixture.run(3 * SECOND);
+    for _ in 0..800 {
+        fixture.send_event_of_size(0, 400);
+    }
+    fixture.run(60 * SECOND);
+    let syncs_before = fixture.counter_value(1, "event_syncs");
+    fixture.run(300 * SECOND);
+    let sync_count = fixture.counter_value(1, "event_syncs") - syncs_before;
+    assert!(sync_count < 50, "{sync_count}");
+    assert!(fixture.counter_value(1, "events_rejected") >= 800);
+}
+
+/// A restarted node rejects queries below the cluster's query clock, so node 2 must catch up with that clock.
+#[test]
+fn node_that_missed_queries_catches_up_with_query_clock() {
+    for rng_seed in 0..3 {
+        let mut fixture = Fixture::new(rng_seed, 3);
+        fixture.run(5 * SECOND);
+        // The queries expire before gossip can bring them to node 2, and before any probe fails.
+        fixture.sim.network.split_off(2);
+        for _ in 0..5 {
+            let mut request = QueryRequest::new("missed");
+            request.timeout = Some(20 * MILLISECOND);
+            fixture
+                .sim
+                .with_serf(0, |serf, now| serf.query(now, request).unwrap());
+        }
+        fixture.run(50 * MILLISECOND);
+        fixture.sim.network.heal();
+        fixture.run(5 * SECOND);
+        let query_time = |node| {
+            let mut time = None;
+            fixture.sim.serf(node).visit_stats(&mut |name, value| {
+                if let ("query_time", StatValue::Count(count)) = (name, value) {
+                    time = Some(count);
+                }
+            });
+            time
+        };
+        assert_eq!([0, 2].map(query_time), [Some(6); 2], "seed {rng_seed}");
+    }
+}
+
+/// Sends an event to a node whose disk `break_disk` has changed, and returns the time until its handler starts.
+fn measure_handler_delay(break_disk: fn(&mut serfling::sim::disk::Disk)) -> Duration {
+    let mut fixture = Fixture::new(38, 1);
+    fixture.handlers = |_| {
+        vec![EventHandler {
+            filters: vec![EventFilter::User(None)],
+            script: "deploy.sh".into(),
+        }]
+    };
+    fixture.start_node(1);
+    fixture.sim.join(1, 0);
+    fixture.run(3 * SECOND);
+    break_disk(fixture.sim.disks.entry(1).or_default());
+    fixture.send_event(0);
+    fixture.sim.run_until(60 * SECOND, |sim| {
+        sim.process(1).app.started_handler.is_some()
+    })
+}
+
+#[test]
+fn handler_waits_for_snapshot_write_but_not_for_broken_disk() {
+    assert!(measure_handler_delay(|_| {}) < 100 * MILLISECOND);
+    assert!(measure_handler_delay(|disk| disk.is_full = true) < 100 * MILLISECOND);
+    let delay = measure_handler_delay(|disk| disk.latency_max = 100_000 * SECOND);
+    assert!((5 * SECOND..6 * SECOND).contains(&delay), "{delay:?}");
 }
 
 /// Node 0 misses 1,000 events while it is partitioned, and a firewall then keeps it from opening a connection for a
@@ -503,30 +630,6 @@ fn old_events_cost_no_bytes_in_joins_and_push_pulls() {
         bytes_with_events < 2 * bytes_without_events + 2000,
         "{bytes_without_events} bytes without events, {bytes_with_events} with"
     );
-}
-
-/// Node 2 restarts without a snapshot, so each run counts as a new sender. The 1,100 runs overflow the table of 1,024
-/// senders that each node keeps.
-#[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
-fn events_of_evicted_senders_are_not_redelivered() {
-    let mut fixture = Fixture::new(20, 2);
-    for _ in 0..1100 {
-        fixture.start_node(2);
-        fixture.sim.join(2, 0);
-        fixture.run(30 * MILLISECOND);
-        fixture.send_event(2);
-        fixture.run(30 * MILLISECOND);
-        fixture.destroy_node(2);
-    }
-    fixture.stop_node(1);
-    fixture.start_node(1);
-    fixture.assert_all_delivered_after(120 * SECOND);
-    assert_eq!(
-        [0, 1].map(|node| fixture.history.delivered_count(node)),
-        [1100; 2]
-    );
-    assert_eq!(fixture.counter_value(0, "event_senders"), 1024);
 }
 
 /// Prints the sync rates quoted in `docs/internals.md`. Run it with `--ignored --nocapture`; `NODES` sets the cluster

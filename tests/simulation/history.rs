@@ -36,6 +36,7 @@ const GOSSIP_LIFETIME: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 struct AcceptedEvent {
     name: String,
+    ltime: u64,
     sender: ProcessId,
     accepted_at: Instant,
     /// The time of the event's latest delivery within `GOSSIP_LIFETIME`, which bounds the time that it spent in
@@ -64,6 +65,8 @@ struct ReceiverState {
     cutoff: Option<Instant>,
     /// The time of the node's first contact with another node. The node is owed all later events.
     owed_since: Option<Instant>,
+    /// The node is not owed events below this Lamport time, because it has restarted from a snapshot without a floor.
+    owed_ltime_min: u64,
     /// The delivery state of each event, by event index.
     deliveries: Vec<DeliveryState>,
     /// The index of the last event that the current run has delivered, by sender.
@@ -132,13 +135,14 @@ impl HistoryChecker {
             .any(|member| *member.name != format!("n{node}"));
         let previous_receiver = self.receivers.remove(&node);
         let mut receiver = match previous_receiver {
-            Some(previous_receiver) if snapshot.cutoff.is_some() => previous_receiver,
-            // Without a cutoff in its snapshot, the node starts afresh. If the snapshot lists peers or senders, the
+            Some(previous_receiver) if snapshot.event_floor.is_some() => previous_receiver,
+            // Without a floor in its snapshot, the node starts afresh. If the snapshot lists peers or senders, the
             // node was a member before, so it is allowed, but not required, to deliver older events.
             _ => ReceiverState {
                 run: None,
                 cutoff: (!snapshot_has_peers && snapshot.cursors().len() == 0).then_some(now),
                 owed_since: None,
+                owed_ltime_min: snapshot.clocks.event + 1,
                 deliveries: Vec::new(),
                 last_index_by_sender: BTreeMap::new(),
                 lost_count_by_sender: HashMap::new(),
@@ -193,7 +197,7 @@ impl HistoryChecker {
         latest_at + sync_delay.unwrap_or_default()
     }
 
-    /// Records that a node has joined with replay, which allows it to deliver old events.
+    /// Allows a node to deliver old events, because it has joined with replay or has restarted without their cursors.
     pub(crate) fn allow_replay(&mut self, node: usize) {
         self.receivers
             .get_mut(&node)
@@ -214,7 +218,7 @@ impl HistoryChecker {
             .expect("the node was started");
         match event {
             NodeEvent::Event(Event::User(event)) if !event.coalesce => {
-                self.record_delivery(process, now, &event.name)
+                self.record_delivery(process, now, &event.name, event.ltime)
             }
             NodeEvent::Event(Event::Member(event)) => {
                 let local_name = format!("n{}", process.node);
@@ -238,7 +242,7 @@ impl HistoryChecker {
     }
 
     /// Records the delivery of the event `name`, and panics if the delivery is stale, a duplicate, or out of order.
-    fn record_delivery(&mut self, process: ProcessId, now: Instant, name: &str) {
+    fn record_delivery(&mut self, process: ProcessId, now: Instant, name: &str, ltime: u64) {
         let index = *self
             .index_by_name
             .entry(name.to_owned())
@@ -246,6 +250,7 @@ impl HistoryChecker {
                 let (name, sender, accepted_at) = (name.to_owned(), process, now);
                 self.events.push(AcceptedEvent {
                     name,
+                    ltime,
                     sender,
                     accepted_at,
                     last_arrival_at: accepted_at,
@@ -257,8 +262,18 @@ impl HistoryChecker {
             .cutoff
             .filter(|cutoff| *cutoff > event.accepted_at)
         {
+            // A member that has not received the event yet cannot tell the new node that it is stale.
+            let is_missing = |receiver: &ReceiverState| {
+                receiver
+                    .run
+                    .and(receiver.owed_since)
+                    .is_some_and(|since| since < event.accepted_at)
+                    && receiver.delivery_state(index) == DeliveryState::Undelivered
+            };
+            let is_spreading = now <= event.accepted_at + GOSSIP_LIFETIME
+                && self.receivers.values().any(is_missing);
             assert!(
-                cutoff <= self.latest_estimated_send_time(event),
+                is_spreading || cutoff <= self.latest_estimated_send_time(event),
                 "stale: {process:?} delivers {event:?}, which precedes its cutoff by {:?}",
                 cutoff - event.accepted_at
             );
@@ -359,6 +374,7 @@ impl HistoryChecker {
             let mut missing_by_sender: BTreeMap<usize, Vec<&AcceptedEvent>> = BTreeMap::new();
             for (index, event) in self.events.iter().enumerate() {
                 let is_owed = event.accepted_at > owed_since
+                    && event.ltime >= receiver.owed_ltime_min
                     && highest_index_by_sender.get(&event.sender) >= Some(&index);
                 if is_owed && receiver.delivery_state(index) == DeliveryState::Undelivered {
                     missing_by_sender.entry(event.sender.node).or_default().push(event);

@@ -22,8 +22,6 @@ use serfling::rpc::{self, Sessions};
 use serfling::serf::{Serf, SerfConfig};
 use serfling::sim::{self, Application};
 
-/// The wall-clock time at which every simulation begins, as an offset from the Unix epoch.
-const WALL_CLOCK_START: Duration = Duration::from_secs(1_800_000_000);
 /// The range from which the run time of an event handler's child process is drawn.
 const CHILD_RUN_TIME_RANGE: std::ops::Range<Duration> =
     Duration::from_millis(1)..Duration::from_millis(300);
@@ -176,11 +174,9 @@ impl Simulation {
         name[1..].parse().expect("node names are `n` and an index")
     }
 
-    /// Returns the default configuration for a node, with its current address and the simulated wall clock.
+    /// Returns the default configuration for a node, with its current address.
     pub(crate) fn default_config(&self, node: usize) -> SerfConfig {
-        let mut config = SerfConfig::new(format!("n{node}"), self.current_addr(node));
-        config.wall_clock = Some(WALL_CLOCK_START + (self.now - self.started_at));
-        config
+        SerfConfig::new(format!("n{node}"), self.current_addr(node))
     }
 
     /// Starts a node with the default settings.

@@ -1,18 +1,15 @@
 //! The delivery cutoff: the time before which events are stale for this node, and are not delivered.
 //!
 //! The cutoff keeps a new node from running handlers for the cluster's past events. It starts as the node's start
-//! time, or as the value in its snapshot. Until the node has had a peer, each join provisionally moves the cutoff
-//! to the start of that join, and the first contact with another node makes the value final. After that, the cutoff
-//! advances only when the node evicts the state of an idle sender, so that the sender's events cannot be delivered
-//! twice.
+//! time. Until the node has had a peer, each join provisionally moves the cutoff to the start of that join, and the
+//! first contact with another node makes the value final.
+//!
+//! All times are relative to the start of this process, and never leave it except as ages. A node that rejoins from a
+//! snapshot therefore has no cutoff: its cursors and its Lamport floor say what it has seen.
 
 use super::log::Millis;
 use crate::serf::context::SerfContext;
 
-/// Allowance for the error in an event's estimated send time, in milliseconds.
-const TRANSIT_MARGIN_MILLIS: Millis = 1000;
-/// The clocks of two nodes are assumed to drift apart by less than the elapsed time divided by this number (0.1%).
-const CLOCK_DRIFT_DIVISOR: Millis = 1000;
 /// A time before any real event, yet far enough from the minimum that arithmetic cannot overflow.
 pub(super) const DISTANT_PAST: Millis = Millis::MIN / 4;
 
@@ -54,15 +51,18 @@ impl DeliveryCutoff {
         }
     }
 
-    /// The cutoff of a node that rejoins its cluster after a restart. If the snapshot has no usable cutoff, as when
-    /// Serf wrote it, the node delivers all events with a higher Lamport time than the last event in the snapshot.
-    pub(super) fn restored(saved_cutoff: Option<Millis>, is_replaying: bool) -> Self {
+    /// The cutoff of a node that rejoins its cluster after a restart, for which no event is too old.
+    pub(super) const fn rejoining() -> Self {
         Self {
-            time: saved_cutoff.unwrap_or(0),
-            join_started_at: None,
+            time: DISTANT_PAST,
             is_final: true,
-            is_replaying: is_replaying || saved_cutoff.is_none(),
+            ..Self::new(false)
         }
+    }
+
+    /// Whether the node wants only the events since some time, as opposed to all that it has not seen.
+    pub(super) const fn excludes_past(&self) -> bool {
+        self.time != DISTANT_PAST && !self.is_replaying
     }
 
     /// The cutoff in effect, which is provisional during a join.
@@ -98,13 +98,5 @@ impl DeliveryCutoff {
     pub(super) fn finalize(&mut self) {
         self.time = self.join_started_at.take().unwrap_or(self.time);
         self.is_final = true;
-    }
-
-    /// Advances the cutoff past an event that was sent at `sent_at`. A margin is added, because transit delays and
-    /// clock drift can make peers estimate a later send time for the same event.
-    pub(super) fn advance_past(&mut self, now: Millis, sent_at: Millis) {
-        let margin = TRANSIT_MARGIN_MILLIS + (now - sent_at) / CLOCK_DRIFT_DIVISOR;
-        self.time = self.time.max((sent_at + margin).min(now));
-        self.is_replaying = false;
     }
 }

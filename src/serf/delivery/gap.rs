@@ -1,33 +1,37 @@
 //! Retry state for a *gap*: consecutive user events of one sender that this node is missing, and must fetch from a
 //! peer.
 //!
-//! Repair attempts use truncated exponential backoff. A peer that responds to a sync without the next event counts
-//! as a negative acknowledgment (NACK). Abandoning a gap loses its events for good, so it takes either a quorum of
-//! NACKs with a confirmed eviction, or [`GAP_TIMEOUT`] without any progress.
+//! Repair attempts use truncated exponential backoff. A member that responds to a sync without the next event gives a
+//! negative acknowledgment (NACK). Skipping a gap loses its events for good, so a gap has no deadline. Only the time
+//! between consecutive NACKs counts toward the [limit](unavailable_limit), and a node that reaches nobody waits.
 
 use std::time::{Duration, Instant};
 
-use super::log::Millis;
-use crate::model::NodeName;
+use super::log::EventPosition;
+use crate::gossip::Timing;
 
-/// Maximum time for which a missing event delays the later events of its sender.
-pub(super) const GAP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Replaces `GAP_TIMEOUT` on a node that has never had a peer, and so has nobody to fetch events from. If a cluster
-/// still lists this node as a member, some member probes the node within this time, and a repair becomes possible.
-pub(super) const GAP_TIMEOUT_WITHOUT_PEER: Duration = Duration::from_secs(4);
-/// Maximum delay between two repair attempts.
-const REPAIR_BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// Number of NACKs that are needed to abandon a gap early. In a smaller cluster, a NACK from every peer suffices.
-pub(super) const NACK_QUORUM: usize = 3;
-/// Maximum number of NACKs that are stored per gap.
-const NACKS_MAX: usize = 16;
+/// Lower bound on [`unavailable_limit`].
+const UNAVAILABLE_LIMIT_MIN: Duration = Duration::from_secs(30);
+/// [`unavailable_limit`] in probe intervals.
+const UNAVAILABLE_LIMIT_PROBE_INTERVALS: u32 = 12;
+/// The backoff is truncated so that at least this many attempts fit into the limit.
+const ATTEMPTS_PER_LIMIT_MIN: u32 = 15;
+/// Two NACKs are consecutive if they are at most the limit divided by this number apart. That is more than two probe
+/// intervals, because a node that cannot open connections gets a response only after it has been probed.
+const NACK_INTERVAL_DIVISOR: u32 = 5;
 
-/// A peer's report that it has evicted the events up to `last_seq` from its log, and so can no longer supply them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// For how long members must keep responding without a missing event before the event is skipped.
+pub(super) fn unavailable_limit(timing: &Timing) -> Duration {
+    UNAVAILABLE_LIMIT_MIN.max(UNAVAILABLE_LIMIT_PROBE_INTERVALS * timing.probe_interval)
+}
+
+/// A member's report that it has passed the missing events, but cannot supply them.
+#[derive(Debug, Clone, Copy)]
 pub(super) struct EvictionReport {
-    pub(super) last_seq: u64,
-    /// When event `last_seq` was sent.
-    pub(super) sent_at: Millis,
+    /// The last event that the member no longer has.
+    pub(super) last_evicted: EventPosition,
+    /// Whether the member is the process that sent the events.
+    pub(super) is_from_sender: bool,
 }
 
 /// The repair state of one gap. It is reset whenever the sender's next event is delivered or skipped.
@@ -37,55 +41,111 @@ pub(super) struct GapRepair {
     pub(super) opened_at: Instant,
     /// When the next repair attempt is due.
     pub(super) retry_at: Instant,
-    /// When to give up and skip the missing events.
-    pub(super) abandon_at: Instant,
-    /// Number of attempts without a response. Each failure rotates the choice to another peer.
-    pub(super) failure_count: usize,
-    /// The peers that have responded without the next event, oldest first.
-    nack_senders: Vec<NodeName>,
-    /// Of the evictions that peers have reported, the one with the lowest sequence number. A NACK alone is no
-    /// evidence of loss, because the peer may only be lagging: after a partition, all nodes on one side lack the
-    /// same events.
-    pub(super) lowest_eviction: Option<EvictionReport>,
+    last_nack_at: Option<Instant>,
+    /// The total time between consecutive NACKs.
+    unavailable_for: Duration,
+    /// Of the evictions that members have reported, the one with the lowest sequence number.
+    pub(super) lowest_eviction: Option<EventPosition>,
+    has_sender_evicted: bool,
 }
 
 impl GapRepair {
     /// Opens a gap. The first repair waits for `first_retry_delay`, so that reordered packets can still arrive.
-    pub(super) fn new(now: Instant, first_retry_delay: Duration, timeout: Duration) -> Self {
+    pub(super) fn new(now: Instant, first_retry_delay: Duration) -> Self {
         Self {
             opened_at: now,
             retry_at: now + first_retry_delay,
-            abandon_at: now + timeout,
-            failure_count: 0,
-            nack_senders: Vec::new(),
+            last_nack_at: None,
+            unavailable_for: Duration::ZERO,
             lowest_eviction: None,
+            has_sender_evicted: false,
         }
     }
 
     /// Schedules the next attempt after half the age of the gap, but at least `delay_min`. Each delay adds to the
-    /// age, so the delays grow exponentially until they reach `REPAIR_BACKOFF_MAX`.
-    pub(super) fn back_off(&mut self, now: Instant, delay_min: Duration) {
+    /// age, so the delays grow exponentially.
+    pub(super) fn back_off(&mut self, now: Instant, timing: &Timing, delay_min: Duration) {
         let age = now.saturating_duration_since(self.opened_at);
-        self.retry_at = now + (age / 2).min(REPAIR_BACKOFF_MAX).max(delay_min);
+        let delay_max = unavailable_limit(timing) / ATTEMPTS_PER_LIMIT_MIN;
+        self.retry_at = now + (age / 2).min(delay_max).max(delay_min);
     }
 
-    pub(super) fn has_nack_from(&self, peer: &str) -> bool {
-        self.nack_senders.iter().any(|name| **name == *peer)
-    }
-
-    pub(super) const fn nack_count(&self) -> usize {
-        self.nack_senders.len()
-    }
-
-    /// Records that a peer does not have the next event. `eviction` is set if the peer had the event and has evicted
-    /// it.
-    pub(super) fn record_nack(&mut self, peer: &str, eviction: Option<EvictionReport>) {
-        if !self.has_nack_from(peer) {
-            if self.nack_senders.len() == NACKS_MAX {
-                self.nack_senders.remove(0);
-            }
-            self.nack_senders.push(peer.into());
+    /// Records that a member does not have the next event.
+    pub(super) fn record_nack(
+        &mut self,
+        now: Instant,
+        timing: &Timing,
+        eviction: Option<EvictionReport>,
+    ) {
+        let previous_nack_at = self.last_nack_at.replace(now).unwrap_or(now);
+        let interval = now.saturating_duration_since(previous_nack_at);
+        if interval <= unavailable_limit(timing) / NACK_INTERVAL_DIVISOR {
+            self.unavailable_for += interval;
         }
-        self.lowest_eviction = self.lowest_eviction.into_iter().chain(eviction).min();
+        if let Some(eviction) = eviction {
+            self.has_sender_evicted |= eviction.is_from_sender;
+            let evictions = self
+                .lowest_eviction
+                .into_iter()
+                .chain([eviction.last_evicted]);
+            self.lowest_eviction = evictions.min_by_key(|position| position.seq);
+        }
+    }
+
+    /// Whether members have responded without the next event for the whole limit.
+    pub(super) fn has_reached_limit(&self, timing: &Timing) -> bool {
+        self.unavailable_for >= unavailable_limit(timing)
+    }
+
+    /// Whether to skip the missing events. If their sender has evicted them, other members have probably done so too,
+    /// and are asked only briefly. Any other eviction proves little, because a member that restarts loses its history.
+    pub(super) fn should_skip(&self, timing: &Timing) -> bool {
+        self.has_reached_limit(timing)
+            || self.has_sender_evicted && self.unavailable_for >= 2 * timing.probe_timeout
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// Records one NACK per `interval`, and returns the time after which the gap is skipped.
+    fn time_until_skip(
+        timing: &Timing,
+        interval: Duration,
+        eviction: Option<EvictionReport>,
+    ) -> Option<Duration> {
+        let opened_at = Instant::now();
+        let mut gap = GapRepair::new(opened_at, Duration::ZERO);
+        (0..1000).map(|count| count * interval).find(|age| {
+            gap.record_nack(opened_at + *age, timing, eviction);
+            gap.should_skip(timing)
+        })
+    }
+
+    #[test]
+    fn limit_scales_with_profile_and_excludes_outages() {
+        for (timing, secs) in [
+            (Timing::FAST, 30),
+            (Timing::WAN, 60),
+            (Timing::METERED, 360),
+        ] {
+            assert_eq!(time_until_skip(&timing, SECOND, None), Some(secs * SECOND));
+        }
+        assert_eq!(time_until_skip(&Timing::LAN, 7 * SECOND, None), None);
+    }
+
+    #[test]
+    fn only_eviction_by_sender_shortens_limit() {
+        for (is_from_sender, secs) in [(false, 30), (true, 1)] {
+            let eviction = EvictionReport {
+                last_evicted: EventPosition::default(),
+                is_from_sender,
+            };
+            let time = time_until_skip(&Timing::LAN, SECOND, Some(eviction));
+            assert_eq!(time, Some(secs * SECOND));
+        }
     }
 }

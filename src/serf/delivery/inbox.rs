@@ -6,22 +6,21 @@
 //! - *Current*: its cursor is at its *high watermark*, the highest sequence number that is known to exist.
 //! - *Ready*: the event after its cursor has arrived, and waits for the next delivery batch.
 //! - Otherwise it has a [`GapRepair`], which a sync has to repair. An origin without a cursor always has a gap, because
-//!   only a sync can tell which of its events are newer than the *delivery cutoff*, the time before which events are
-//!   stale.
+//!   only a sync can tell which of its events are stale: older than the *delivery cutoff*, or below the Lamport
+//!   *floor* of the log.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use log::{debug, warn};
+use log::warn;
 use rand::RngExt as _;
 
 use super::cutoff::{DeliveryCutoff, now_millis};
-use super::gap::{EvictionReport, GAP_TIMEOUT, GAP_TIMEOUT_WITHOUT_PEER, GapRepair};
-use super::log::{EventLog, Millis, OriginId, StoredEvent};
-use super::loss::LostEventReporter;
+use super::gap::{EvictionReport, GapRepair, unavailable_limit};
+use super::log::{EventLog, EventPosition, OriginId, StoredEvent};
+use super::loss::{LostEventReporter, Rejection};
 use super::wire::{CursorSummary, EventId, ORIGINS_MAX, RECENT_CURSORS_MAX, decode_sender};
-use crate::model::{Event, UserEvent};
+use crate::model::{Event, MemoryBudget, UserEvent};
 use crate::serf::context::SerfContext;
 use crate::serf::lamport::Novelty;
 use crate::serf::lamport_history::LamportHistory;
@@ -30,9 +29,10 @@ use crate::serf::message::UserEventMessage;
 /// Maximum number of pending events that one call delivers. This is a count and not a time slice, because most of
 /// the cost of an event arises later, in its subscribers.
 const DELIVERY_BATCH_MAX: usize = 256;
-/// Minimum capacity of the origin table. The capacity is the larger of this value and twice the number of live
-/// members, up to `ORIGINS_MAX`.
+/// The number of origins that a small cluster tracks, if the memory budget allows.
 const ORIGIN_CAPACITY_MIN: usize = 1024;
+/// Longer names of senders are not stored, which bounds the memory per origin. An event cannot carry them either.
+const SENDER_NAME_BYTES_MAX: usize = 255;
 /// Lower bound on [`reorder_delay`].
 const REORDER_DELAY_MIN: Duration = Duration::from_millis(20);
 /// For this many probe intervals after a cursor has advanced, the summaries that this node sends to peers list the
@@ -55,8 +55,9 @@ pub(super) struct EventInbox {
     pub(super) local_origin: Option<OriginId>,
     /// The origins whose cursors advanced most recently, newest first. Summaries list these cursors explicitly.
     recently_advanced: VecDeque<(OriginId, Instant)>,
-    /// Whether a cursor was initialized since the origin table was last checked against its capacity.
-    needs_capacity_check: bool,
+    /// Whether the cursors and the floor account for the cluster's past, because this node has compared them with
+    /// those of a member. Until then, only the event clock can tell a later run which events are old.
+    pub(super) covers_past: bool,
     pub(super) losses: LostEventReporter,
 }
 
@@ -67,15 +68,16 @@ pub(super) fn reorder_delay(cx: &SerfContext) -> Duration {
     REORDER_DELAY_MIN.max(2 * Duration::from_micros(mean_rtt_micros.unwrap_or(0)))
 }
 
-/// The capacity of the origin table, which scales with the cluster size.
-fn origin_capacity(cx: &SerfContext) -> usize {
-    (2 * cx.gossip.live_count()).clamp(ORIGIN_CAPACITY_MIN, ORIGINS_MAX)
+/// The capacity of the origin table, given the number of origins that the node expects.
+pub(super) fn origin_capacity(expected_count: usize, budget: MemoryBudget) -> usize {
+    let capacity = expected_count.clamp(ORIGIN_CAPACITY_MIN, ORIGINS_MAX);
+    capacity.min(budget.event_senders_max())
 }
 
 impl EventInbox {
-    pub(super) fn new(log: EventLog, cutoff: DeliveryCutoff) -> Self {
+    pub(super) fn new(log: EventLog, cutoff: DeliveryCutoff, covers_past: bool) -> Self {
         Self {
-            needs_capacity_check: log.len() > 0,
+            covers_past,
             log,
             cutoff,
             gaps: BTreeMap::new(),
@@ -86,13 +88,13 @@ impl EventInbox {
         }
     }
 
-    /// Returns the ID of this node's next event. Generates an origin ID if the node has none.
-    pub(super) fn allocate_event_id(&mut self, cx: &mut SerfContext) -> EventId {
-        let origin = *self
-            .local_origin
-            .get_or_insert_with(|| super::random_id(cx));
-        let seq = self.log.cursor(origin).unwrap_or(0) + 1;
-        EventId { origin, seq }
+    /// Returns the ID of this node's next event. Generates an origin ID if the node has none, and returns `None` if
+    /// the log has no room for it.
+    pub(super) fn allocate_event_id(&mut self, cx: &mut SerfContext) -> Option<EventId> {
+        let origin = self.local_origin.unwrap_or_else(|| super::random_id(cx));
+        let seq = self.log.admit(origin, None)?.cursor().unwrap_or(0) + 1;
+        self.local_origin = Some(origin);
+        Some(EventId { origin, seq })
     }
 
     /// Delivers an event that this node is sending. `id` must come from [`allocate_event_id`](Self::allocate_event_id).
@@ -105,8 +107,7 @@ impl EventInbox {
         message: &[u8],
     ) {
         if id.seq == 1 {
-            self.log.entry(id.origin).sender_name = cx.config.name.as_str().into();
-            self.needs_capacity_check = true;
+            self.set_sender_name(id.origin, &cx.config.name);
         }
         self.deliver(cx, history, id, event, to_stored_event(cx, event, message));
     }
@@ -121,20 +122,30 @@ impl EventInbox {
         message: &[u8],
     ) -> Novelty {
         let cursor = self.log.cursor(id.origin);
-        if cursor >= Some(id.seq) || !self.try_raise_high_watermark(cx, id) {
+        if cursor >= Some(id.seq) {
+            return Novelty::Stale;
+        }
+        if cursor.is_none() && event.ltime < self.log.floor() {
+            self.losses.reject(cx.now, Rejection::TooOld);
+            return Novelty::Stale;
+        }
+        if !self.try_raise_high_watermark(cx, id) {
+            self.losses.reject(cx.now, Rejection::TooManyGaps);
             return Novelty::Stale;
         }
         // Without a cursor, only the Lamport window (Serf's range of recent Lamport times) can distinguish a new
         // event from a replayed packet. The window never applies to an origin with a cursor, because a busy sender
         // would push the events of all other senders out of it.
         let is_credible = cursor.is_some() || history.accepts_event_at(event.ltime);
+        let stored_event = to_stored_event(cx, event, message);
         if id.seq == 1 && is_credible {
             let sender_name = decode_sender(event.extensions).unwrap_or_default();
-            self.init_cursor(id.origin, 0, now_millis(cx), &sender_name);
+            self.set_sender_name(id.origin, &sender_name);
+            self.init_cursor(id.origin, stored_event.position(0));
         }
-        let stored_event = to_stored_event(cx, event, message);
-        let origin = self.log.entry(id.origin);
-        let is_next = origin.cursor() == Some(id.seq - 1) && origin.next_pending().is_none();
+        let is_next = self.log.get(id.origin).is_some_and(|origin| {
+            origin.cursor() == Some(id.seq - 1) && origin.next_pending().is_none()
+        });
         let is_new = if is_next {
             self.deliver(cx, history, id, event, stored_event);
             true
@@ -152,12 +163,18 @@ impl EventInbox {
 
     /// Raises the origin's high watermark to `id.seq`, because that event is known to exist. Call
     /// [`update_origin_state`](Self::update_origin_state) afterward. Returns `false` if the origin is unknown and
-    /// too many origins have gaps already.
+    /// half of the table is taken by origins that miss events.
     pub(super) fn try_raise_high_watermark(&mut self, cx: &SerfContext, id: EventId) -> bool {
-        if self.gaps.len() >= origin_capacity(cx) && self.log.get(id.origin).is_none() {
-            return false;
+        if self.log.get(id.origin).is_none() {
+            let capacity = origin_capacity(2 * cx.gossip.live_count(), cx.gossip.memory_budget());
+            self.log.grow_origin_capacity(capacity);
+            if self.gaps.len() + self.ready_origins.len() >= self.log.origin_capacity() / 2 - 1 {
+                return false;
+            }
         }
-        let origin = self.log.entry(id.origin);
+        let Some(origin) = self.log.admit(id.origin, self.local_origin) else {
+            return false;
+        };
         if id.seq > origin.high_watermark {
             origin.high_watermark = id.seq;
             if self.local_origin == Some(id.origin) {
@@ -170,28 +187,26 @@ impl EventInbox {
         true
     }
 
-    /// Initializes an origin's cursor to `seq`, unless the origin already has a cursor. `sent_at` is the send time
-    /// of event `seq`.
-    pub(super) fn init_cursor(
-        &mut self,
-        id: OriginId,
-        seq: u64,
-        sent_at: Millis,
-        sender_name: &str,
-    ) {
-        let origin = self.log.entry(id);
-        if origin.sender_name.is_empty() {
-            origin.sender_name = sender_name.into();
-        }
-        if origin.cursor().is_none() {
-            self.log.skip_to(id, seq, sent_at);
-            self.gaps.remove(&id);
-            self.needs_capacity_check = true;
+    /// Records the name of an origin's sender, unless the name is known.
+    pub(super) fn set_sender_name(&mut self, id: OriginId, name: &str) {
+        if let Some(origin) = self.log.get_mut(id)
+            && origin.sender_name.is_empty()
+            && name.len() <= SENDER_NAME_BYTES_MAX
+        {
+            origin.sender_name = name.into();
         }
     }
 
-    /// Advances the cursor to the event, and stores the event for peers. The event is emitted unless an anonymous
-    /// copy was emitted before, or it precedes the cutoff and the node is not replaying past events.
+    /// Initializes an origin's cursor, unless the origin already has one.
+    pub(super) fn init_cursor(&mut self, id: OriginId, position: EventPosition) {
+        if self.log.cursor(id).is_none() {
+            self.log.skip_to(id, position);
+            self.gaps.remove(&id);
+        }
+    }
+
+    /// Advances the cursor to the event, and stores the event for peers. The event is emitted unless it is stale, or
+    /// an anonymous copy was emitted before.
     fn deliver(
         &mut self,
         cx: &mut SerfContext,
@@ -200,11 +215,14 @@ impl EventInbox {
         event: &UserEventMessage<'_>,
         stored_event: StoredEvent,
     ) {
-        let origin = self.log.entry(id.origin);
+        let Some(origin) = self.log.get_mut(id.origin) else {
+            return;
+        };
         origin.has_sent_since_cutoff |= stored_event.sent_at >= self.cutoff.time();
         let is_wanted_for_replay =
             self.cutoff.is_replaying() && event.ltime >= history.min_event_ltime();
-        let should_emit = origin.has_sent_since_cutoff || is_wanted_for_replay;
+        let should_emit =
+            event.ltime >= origin.floor && (origin.has_sent_since_cutoff || is_wanted_for_replay);
         if history.record_identified_event(event) == Novelty::New && should_emit {
             cx.emit(Event::User(UserEvent {
                 sender: Some(origin.sender_name.clone()).filter(|name| !name.is_empty()),
@@ -231,30 +249,23 @@ impl EventInbox {
         let Some(origin) = self.log.get(id) else {
             return;
         };
-        let first_pending = origin
-            .pending()
-            .next()
-            .map(|(seq, stored_event)| (seq, stored_event.sent_at));
+        let first_pending = origin.pending().next();
+        let before_first_pending = first_pending.map(|(seq, event)| event.position(seq - 1));
         if let Some(next_event) = origin.next_pending() {
             self.ready_origins.insert((next_event.ltime, id));
             self.gaps.remove(&id);
-        } else if let Some((seq, sent_at)) = first_pending
-            && seq - 1 <= origin.last_abandoned_seq
+        } else if let Some(position) = before_first_pending
+            && position.seq <= origin.last_abandoned_seq
             && origin.cursor().is_some()
         {
             // The gap before the first pending event was abandoned along with an earlier gap.
-            self.skip_events(cx, id, seq - 1, sent_at);
+            self.skip_events(cx, id, position);
             self.update_origin_state(cx, id);
         } else if origin.cursor() < Some(origin.high_watermark) {
-            let timeout = if self.cutoff.is_final() {
-                GAP_TIMEOUT
-            } else {
-                GAP_TIMEOUT_WITHOUT_PEER
-            };
             self.gaps.entry(id).or_insert_with(|| {
                 // Many nodes may miss the same event. Jitter keeps them from syncing simultaneously.
                 let jitter = cx.rng.random_range(1.0..2.0);
-                GapRepair::new(cx.now, reorder_delay(cx).mul_f64(jitter), timeout)
+                GapRepair::new(cx.now, reorder_delay(cx).mul_f64(jitter))
             });
         }
     }
@@ -286,13 +297,23 @@ impl EventInbox {
         }
     }
 
-    /// Abandons the gaps whose deadlines have passed.
-    pub(super) fn handle_timeout(&mut self, cx: &mut SerfContext, history: &LamportHistory) {
-        let now = cx.now;
-        let expired_gaps = self.gaps.extract_if(.., |_, gap| gap.abandon_at <= now);
-        for (id, gap) in expired_gaps.collect::<Vec<_>>() {
+    /// Records that a member lacks the next event of an origin, and skips the gap once the evidence suffices.
+    pub(super) fn record_nack(
+        &mut self,
+        cx: &mut SerfContext,
+        history: &LamportHistory,
+        id: OriginId,
+        eviction: Option<EvictionReport>,
+    ) {
+        let Some(gap) = self.gaps.get_mut(&id) else {
+            return;
+        };
+        gap.record_nack(cx.now, cx.gossip.timing(), eviction);
+        if gap.should_skip(cx.gossip.timing())
+            && let Some(gap) = self.gaps.remove(&id)
+        {
             if gap.lowest_eviction.is_none() && self.log.cursor(id).is_none() {
-                self.discard_replays(history, id);
+                self.discard_replays(cx, history, id);
             }
             self.abandon_gap(cx, id, &gap);
             self.update_origin_state(cx, id);
@@ -301,33 +322,25 @@ impl EventInbox {
 
     /// Discards the pending events that fall outside the Lamport window. No peer knows their origin, so they may be
     /// replayed packets.
-    fn discard_replays(&mut self, history: &LamportHistory, id: OriginId) {
-        while let Some((seq, stored_event)) =
+    fn discard_replays(&mut self, cx: &SerfContext, history: &LamportHistory, id: OriginId) {
+        while let Some((_, stored_event)) =
             self.log.get(id).and_then(|origin| origin.pending().next())
             && !history.accepts_event_at(stored_event.ltime)
         {
-            debug!("serf: Ignoring old event {seq} of the unknown origin {id:016x}");
+            self.losses.reject(cx.now, Rejection::TooOld);
             self.log.pop_pending(id);
         }
     }
 
     /// Skips the missing events, up to the first pending event or the lowest eviction that a peer has reported.
     fn abandon_gap(&mut self, cx: &mut SerfContext, id: OriginId, gap: &GapRepair) {
-        let origin = self.log.entry(id);
-        let before_first_pending =
-            origin
-                .pending()
-                .next()
-                .map(|(seq, stored_event)| EvictionReport {
-                    last_seq: seq - 1,
-                    sent_at: stored_event.sent_at,
-                });
-        let Some(skip_target) = gap
-            .lowest_eviction
-            .into_iter()
-            .chain(before_first_pending)
-            .min()
-        else {
+        let Some(origin) = self.log.get_mut(id) else {
+            return;
+        };
+        let first_pending = origin.pending().next();
+        let before_first_pending = first_pending.map(|(seq, event)| event.position(seq - 1));
+        let skip_targets = gap.lowest_eviction.into_iter().chain(before_first_pending);
+        let Some(skip_target) = skip_targets.min_by_key(|position| position.seq) else {
             // No event is pending and no peer has reported an eviction, so the missing events may never have
             // existed. Discard the high watermark. If the events do exist, a later summary reopens the gap.
             match origin.cursor() {
@@ -336,60 +349,48 @@ impl EventInbox {
             }
             return;
         };
-        // Also abandon the later gaps of this origin that have timed out or were evicted, so that their timeouts do
-        // not add up.
-        let last_pending_seq = origin.pending().next_back().map(|(seq, _)| seq);
-        let timed_out_through = last_pending_seq.filter(|_| gap.opened_at + GAP_TIMEOUT <= cx.now);
-        let evicted_through = gap.lowest_eviction.map(|eviction| eviction.last_seq);
-        origin.last_abandoned_seq = timed_out_through.max(evicted_through).unwrap_or(0);
+        // The same evidence covers the later gaps of this origin, whose waits would otherwise add up. Gaps that have
+        // opened too recently for a member to be asked about them are exempt.
+        let timing = cx.gossip.timing();
+        let asked_until = now_millis(cx).saturating_sub_unsigned(
+            u64::try_from((unavailable_limit(timing) / 2).as_millis()).unwrap_or(u64::MAX),
+        );
+        let old_pending = origin
+            .pending()
+            .take_while(|(_, event)| event.sent_at <= asked_until);
+        let unavailable_through = old_pending.last().map(|(seq, _)| seq);
+        let unavailable_through = unavailable_through.filter(|_| gap.has_reached_limit(timing));
+        let evicted_through = gap.lowest_eviction.map(|position| position.seq);
+        origin.last_abandoned_seq = unavailable_through.max(evicted_through).unwrap_or(0);
         if origin.cursor().is_none() && !self.cutoff.is_final() {
             // A node that has never had a peer cannot have lost any events.
-            self.init_cursor(id, skip_target.last_seq, skip_target.sent_at, "");
+            self.init_cursor(id, skip_target);
         } else {
-            self.init_cursor(id, 0, skip_target.sent_at, "");
-            self.skip_events(cx, id, skip_target.last_seq, skip_target.sent_at);
+            self.skip_events(cx, id, skip_target);
         }
     }
 
-    /// Advances the cursor to `last_seq`, and reports the missing events unless they precede the cutoff. `sent_at`
-    /// is the send time of event `last_seq`.
-    fn skip_events(&mut self, cx: &mut SerfContext, id: OriginId, last_seq: u64, sent_at: Millis) {
-        let origin = self.log.entry(id);
-        let skipped_count = last_seq.saturating_sub(origin.cursor().unwrap_or(0));
-        if skipped_count == 0 {
+    /// Advances the cursor to `position`, and reports the missing events unless they are stale.
+    fn skip_events(&mut self, cx: &mut SerfContext, id: OriginId, position: EventPosition) {
+        let Some(origin) = self.log.get(id) else {
             return;
+        };
+        let skipped_count = position.seq.saturating_sub(origin.cursor().unwrap_or(0));
+        if skipped_count == 0 {
+            return self.init_cursor(id, position);
         }
-        if origin.has_sent_since_cutoff || sent_at >= self.cutoff.time() {
+        if origin.has_sent_since_cutoff || position.sent_at >= self.cutoff.time() {
             self.losses
                 .report(cx, origin.sender_name.clone(), skipped_count);
         }
-        self.log.skip_to(id, last_seq, sent_at);
+        self.log.skip_to(id, position);
         self.record_cursor_advance(cx.now, id);
     }
 
-    /// Evicts the least recently active origins while the table exceeds its capacity, and returns their IDs. The
-    /// cutoff advances past their last events, so that those events cannot be delivered again.
-    pub(super) fn evict_idle_origins(&mut self, cx: &SerfContext) -> Vec<OriginId> {
-        if !std::mem::take(&mut self.needs_capacity_check) || self.log.len() <= origin_capacity(cx)
-        {
-            return Vec::new();
-        }
-        let idle_origins = self.log.iter();
-        let idle_origins = idle_origins.filter(|(id, origin)| {
-            origin.cursor() == Some(origin.high_watermark) && Some(*id) != self.local_origin
-        });
-        let mut oldest_first: BinaryHeap<_> = idle_origins
-            .map(|(id, origin)| Reverse((origin.last_sent_at(), id)))
-            .collect();
-        let mut evicted_ids = Vec::new();
-        while oldest_first.len() > origin_capacity(cx)
-            && let Some(Reverse((sent_at, id))) = oldest_first.pop()
-        {
-            self.cutoff.advance_past(now_millis(cx), sent_at);
-            self.log.remove(id);
-            evicted_ids.push(id);
-        }
-        evicted_ids
+    /// Records that a member has no cursors that this node has not heard of.
+    pub(super) fn handle_cursors_compared(&mut self) {
+        self.covers_past =
+            self.covers_past || self.log.iter().all(|(_, origin)| origin.cursor().is_some());
     }
 
     /// Builds the summary for peers, which lists the cursors that advanced recently and hashes all others.
@@ -404,27 +405,12 @@ impl EventInbox {
             Some(EventId { origin, seq })
         });
         let recent_cursors: Vec<_> = recent_cursors.collect();
+        let (floor, listed_origins) = (self.log.floor(), recent_cursors.iter().map(|id| id.origin));
         CursorSummary {
-            digest: self
-                .log
-                .digest(recent_cursors.iter().map(|cursor| cursor.origin)),
+            digest: self.log.digest(floor, listed_origins),
+            floor,
             recent_cursors,
             wants_sync,
-        }
-    }
-
-    /// Finalizes the cutoff on the first contact with a peer.
-    pub(super) fn handle_peer_contact(&mut self, cx: &mut SerfContext) {
-        if !self.cutoff.is_final() {
-            self.cutoff.finalize();
-            self.reset_gap_timeouts(cx);
-        }
-    }
-
-    /// Resets the timeouts of all gaps, after a period in which this node could not repair them.
-    pub(super) fn reset_gap_timeouts(&mut self, cx: &mut SerfContext) {
-        for &id in std::mem::take(&mut self.gaps).keys() {
-            self.update_origin_state(cx, id);
         }
     }
 }

@@ -2,13 +2,15 @@
 //! a *cursor*, the sequence number of the last delivered event. Delivered events are *retained* so that peers can
 //! fetch them, and events that arrived out of order are *pending*.
 //!
-//! The log only stores events. It accounts for their memory and maintains the digest of the cursors, but makes no
-//! delivery decisions.
+//! The log accounts for the memory of events, and limits the number of origins. When the table of origins is full, it
+//! *forgets* those that have been idle the longest, and raises the *floor* past their last events. The floor is the
+//! Lamport time below which the events of an unknown origin count as seen.
 //!
 //! Invariants: the retained events of an origin are consecutive, end at its cursor, and have nondecreasing send
-//! times. Pending events are beyond the cursor.
+//! times and Lamport times. Pending events are beyond the cursor. Only [`EventLog::admit`] adds an origin.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 
 use crate::model::NodeName;
 use crate::serf::lamport::PUSH_PULL_WINDOW_LTIMES;
@@ -31,6 +33,19 @@ const CATCH_UP_EXTRA_BYTES_MAX: usize = 1024 * 1024;
 /// origin.
 const EVICTION_BATCH_DIVISOR: usize = 64;
 
+/// A full table forgets its capacity divided by this number at once, which amortizes the search for the oldest
+/// origins.
+const FORGET_BATCH_DIVISOR: usize = 16;
+
+/// The place of an event among the events of its origin, and in time.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct EventPosition {
+    pub(super) seq: u64,
+    pub(super) ltime: u64,
+    /// An upper bound on the send time.
+    pub(super) sent_at: Millis,
+}
+
 /// An event in the log. It stays encoded, so that it can be sent to peers unchanged.
 #[derive(Debug)]
 pub(super) struct StoredEvent {
@@ -42,6 +57,15 @@ pub(super) struct StoredEvent {
 }
 
 impl StoredEvent {
+    /// The position of this event, given its sequence number.
+    pub(super) const fn position(&self, seq: u64) -> EventPosition {
+        EventPosition {
+            seq,
+            ltime: self.ltime,
+            sent_at: self.sent_at,
+        }
+    }
+
     const fn memory_bytes(&self) -> usize {
         ENTRY_OVERHEAD_BYTES + self.message.len()
     }
@@ -52,6 +76,8 @@ impl StoredEvent {
 struct RetainedEvents {
     events: VecDeque<StoredEvent>,
     bytes: usize,
+    /// The event before the first retained one.
+    last_evicted: EventPosition,
 }
 
 impl RetainedEvents {
@@ -63,6 +89,7 @@ impl RetainedEvents {
     fn pop(&mut self) -> Option<StoredEvent> {
         let event = self.events.pop_front()?;
         self.bytes -= event.memory_bytes();
+        self.last_evicted = event.position(self.last_evicted.seq + 1);
         // Release memory once the queue is less than a quarter full.
         if self.events.len() * 4 < self.events.capacity() {
             self.events.shrink_to(self.events.len() * 2);
@@ -83,31 +110,31 @@ pub(super) struct OriginLog {
     /// Whether the origin has sent an event since the delivery cutoff, the time before which events are stale. If so,
     /// none of its later events can be stale.
     pub(super) has_sent_since_cutoff: bool,
-    /// The last event that was delivered or skipped. `None` until the node knows which event is the first after its
-    /// cutoff.
-    cursor: Option<u64>,
+    /// The log's floor when the origin was added. Earlier events may have been delivered before it was forgotten.
+    pub(super) floor: u64,
+    /// False until the node knows which event is the first that it wants.
+    has_cursor: bool,
     retained: RetainedEvents,
-    /// An upper bound on the send time of the last event that is no longer retained.
-    last_evicted_sent_at: Millis,
     pending: BTreeMap<u64, StoredEvent>,
     /// Whether the origin is listed in [`EventLog::dirty_origins`].
     is_dirty: bool,
 }
 
 impl OriginLog {
-    pub(super) const fn cursor(&self) -> Option<u64> {
-        self.cursor
+    /// The sequence number of the last event that was delivered or skipped.
+    pub(super) fn cursor(&self) -> Option<u64> {
+        self.has_cursor.then(|| self.last_position().seq)
     }
 
     /// The sequence number of the first retained event, or one past the cursor if no event is retained.
-    pub(super) fn first_retained_seq(&self) -> u64 {
-        self.cursor.unwrap_or(0) + 1 - self.retained.events.len() as u64
+    pub(super) const fn first_retained_seq(&self) -> u64 {
+        self.retained.last_evicted.seq + 1
     }
 
-    /// The sequence number of the first retained event that was sent at `time` or later.
-    pub(super) fn first_seq_since(&self, time: Millis) -> u64 {
-        let events = &self.retained.events;
-        self.first_retained_seq() + events.partition_point(|event| event.sent_at < time) as u64
+    /// The sequence number of the first retained event that was sent at `time` or later, and is not below `floor`.
+    pub(super) fn first_seq_since(&self, time: Millis, floor: u64) -> u64 {
+        let is_older = |event: &StoredEvent| event.sent_at < time || event.ltime < floor;
+        self.first_retained_seq() + self.retained.events.partition_point(is_older) as u64
     }
 
     /// The event with this sequence number, if it is still retained.
@@ -116,15 +143,15 @@ impl OriginLog {
         self.retained.events.get(usize::try_from(index).ok()?)
     }
 
-    /// When an event up to the cursor was sent. For events that are not retained, this is an upper bound.
-    pub(super) fn sent_at_or_upper_bound(&self, seq: u64) -> Millis {
+    /// The position of a retained event, or else of the last evicted event.
+    pub(super) fn position(&self, seq: u64) -> EventPosition {
         self.retained(seq)
-            .map_or(self.last_evicted_sent_at, |event| event.sent_at)
+            .map_or(self.retained.last_evicted, |event| event.position(seq))
     }
 
-    /// When the event at the cursor was sent.
-    pub(super) fn last_sent_at(&self) -> Millis {
-        self.sent_at_or_upper_bound(self.cursor.unwrap_or(0))
+    /// The position of the event at the cursor.
+    pub(super) fn last_position(&self) -> EventPosition {
+        self.position(self.retained.last_evicted.seq + self.retained.events.len() as u64)
     }
 
     /// The pending events with their sequence numbers, in order.
@@ -134,18 +161,22 @@ impl OriginLog {
 
     /// The pending event that follows the cursor.
     pub(super) fn next_pending(&self) -> Option<&StoredEvent> {
-        self.pending.get(&(self.cursor? + 1))
+        self.pending.get(&(self.cursor()? + 1))
     }
 
-    /// This origin's contribution to the digest, which is a sum over all origins.
-    fn digest(&self, id: OriginId) -> u64 {
-        self.cursor
-            .map_or(0, |cursor| mix_bits(id ^ mix_bits(cursor)))
+    /// This origin's contribution to the digest of the origins that have reached `floor`.
+    fn digest(&self, id: OriginId, floor: u64) -> u64 {
+        let EventPosition { seq, ltime, .. } = self.last_position();
+        if seq > 0 && ltime >= floor {
+            mix_bits(id ^ mix_bits(seq))
+        } else {
+            0
+        }
     }
 }
 
-/// The finalizer of SplitMix64. Digests are sums of its results, so that they can be updated incrementally.
-pub(super) const fn mix_bits(mut value: u64) -> u64 {
+/// The finalizer of SplitMix64. Digests are sums of its results, so that they do not depend on the order.
+pub(in crate::serf) const fn mix_bits(mut value: u64) -> u64 {
     value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     value ^ (value >> 31)
@@ -164,19 +195,39 @@ pub(super) struct EventLog {
     capacity_bytes: usize,
     retained_bytes: usize,
     pending_bytes: usize,
-    /// The wrapping sum of the digests of all origins.
-    digest: u64,
+    origin_capacity: usize,
+    /// The Lamport time below which the events of unknown origins count as seen.
+    floor: u64,
     /// Origins whose cursors have moved since [`pop_dirty`](Self::pop_dirty) last returned them.
     dirty_origins: Vec<OriginId>,
 }
 
 impl EventLog {
-    /// Creates a log that holds up to `capacity_bytes` of events.
-    pub(super) fn new(capacity_bytes: usize) -> Self {
+    /// Creates a log that holds up to `capacity_bytes` of events, from up to `origin_capacity` origins.
+    pub(super) fn new(capacity_bytes: usize, origin_capacity: usize) -> Self {
         Self {
             capacity_bytes,
+            origin_capacity,
             ..Self::default()
         }
+    }
+
+    pub(super) const fn origin_capacity(&self) -> usize {
+        self.origin_capacity
+    }
+
+    /// Makes room for at least `capacity` origins. The table does not shrink when members depart, because their
+    /// events may still be missing somewhere.
+    pub(super) fn grow_origin_capacity(&mut self, capacity: usize) {
+        self.origin_capacity = self.origin_capacity.max(capacity);
+    }
+
+    pub(super) const fn floor(&self) -> u64 {
+        self.floor
+    }
+
+    pub(super) fn raise_floor(&mut self, ltime: u64) {
+        self.floor = self.floor.max(ltime);
     }
 
     /// The memory of all retained and pending events.
@@ -193,9 +244,49 @@ impl EventLog {
         self.origins.get(&id)
     }
 
-    /// Returns an origin's log, inserting an empty log without a cursor if the origin is unknown.
-    pub(super) fn entry(&mut self, id: OriginId) -> &mut OriginLog {
-        self.origins.entry(id).or_default()
+    pub(super) fn get_mut(&mut self, id: OriginId) -> Option<&mut OriginLog> {
+        self.origins.get_mut(&id)
+    }
+
+    /// Returns an origin's log, and adds an empty log without a cursor if the origin is unknown. A full table first
+    /// forgets some origins other than `protected`. Returns `None` if too few of them are idle.
+    pub(super) fn admit(
+        &mut self,
+        id: OriginId,
+        protected: Option<OriginId>,
+    ) -> Option<&mut OriginLog> {
+        if !self.origins.contains_key(&id) {
+            let origin = OriginLog {
+                floor: self.floor,
+                ..OriginLog::default()
+            };
+            if self.origins.len() >= self.origin_capacity {
+                self.forget_oldest_origins(protected)?;
+            }
+            self.origins.insert(id, origin);
+        }
+        self.origins.get_mut(&id)
+    }
+
+    /// Forgets a batch of origins that miss no events, and raises the floor past them. Returns `None` if fewer than
+    /// half of the origins qualify, because the floor would then come close to events that are still in transit.
+    fn forget_oldest_origins(&mut self, protected: Option<OriginId>) -> Option<()> {
+        let is_idle = |(id, origin): &(OriginId, &OriginLog)| {
+            origin.cursor() == Some(origin.high_watermark) && Some(*id) != protected
+        };
+        let idle_origins = self.iter().filter(is_idle);
+        let mut oldest_first: BinaryHeap<_> = idle_origins
+            .map(|(id, origin)| Reverse((origin.last_position().ltime, id)))
+            .collect();
+        if oldest_first.len() < self.origin_capacity.div_ceil(2) {
+            return None;
+        }
+        for _ in 0..self.origin_capacity.div_ceil(FORGET_BATCH_DIVISOR) {
+            let Reverse((ltime, id)) = oldest_first.pop()?;
+            self.raise_floor(ltime.saturating_add(1));
+            self.remove(id);
+        }
+        Some(())
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (OriginId, &OriginLog)> {
@@ -203,13 +294,15 @@ impl EventLog {
     }
 
     pub(super) fn cursor(&self, id: OriginId) -> Option<u64> {
-        self.get(id)?.cursor
+        self.get(id)?.cursor()
     }
 
-    /// A hash of the cursors of all origins except those in `excluded`.
-    pub(super) fn digest(&self, excluded: impl Iterator<Item = OriginId>) -> u32 {
-        let excluded_digests = excluded.filter_map(|id| Some(self.get(id)?.digest(id)));
-        excluded_digests.fold(self.digest, u64::wrapping_sub) as u32
+    /// A hash of the cursors whose event is not below `floor`, except for the origins in `excluded`. Two nodes that
+    /// have forgotten different origins get the same result with the higher of their floors.
+    pub(super) fn digest(&self, floor: u64, excluded: impl Iterator<Item = OriginId>) -> u32 {
+        let digests = self.iter().map(|(id, origin)| origin.digest(id, floor));
+        let excluded_digests = excluded.filter_map(|id| Some(self.get(id)?.digest(id, floor)));
+        excluded_digests.fold(digests.fold(0, u64::wrapping_add), u64::wrapping_sub) as u32
     }
 
     /// Returns the next origin whose cursor has changed since it was last returned.
@@ -223,26 +316,25 @@ impl EventLog {
         }
     }
 
-    /// Moves an origin's cursor, updates the digest, and marks the origin as dirty.
-    fn set_cursor(&mut self, id: OriginId, cursor: u64) -> &mut OriginLog {
-        let origin = self.origins.entry(id).or_default();
-        self.digest = self.digest.wrapping_sub(origin.digest(id));
-        origin.cursor = Some(cursor);
-        origin.high_watermark = origin.high_watermark.max(cursor);
-        self.digest = self.digest.wrapping_add(origin.digest(id));
+    /// Prepares an origin for its cursor to move to `seq`, and marks the origin as dirty.
+    fn touch_cursor(&mut self, id: OriginId, seq: u64) -> Option<&mut OriginLog> {
+        let origin = self.origins.get_mut(&id)?;
+        origin.has_cursor = true;
+        origin.high_watermark = origin.high_watermark.max(seq);
         if !std::mem::replace(&mut origin.is_dirty, true) {
             self.dirty_origins.push(id);
         }
-        origin
+        Some(origin)
     }
 
-    /// Sets the cursor to `seq`, and drops the retained events, which no longer end at the cursor. `sent_at` is the
-    /// send time of event `seq`.
-    pub(super) fn skip_to(&mut self, id: OriginId, seq: u64, sent_at: Millis) {
-        let origin = self.set_cursor(id, seq);
-        origin.last_evicted_sent_at = sent_at;
+    /// Sets the cursor to `position`, and drops the retained events, which no longer end at the cursor.
+    pub(super) fn skip_to(&mut self, id: OriginId, position: EventPosition) {
+        let Some(origin) = self.touch_cursor(id, position.seq) else {
+            return;
+        };
         let retained = std::mem::take(&mut origin.retained);
-        let skipped_count = origin.pending.range(..=seq).count();
+        origin.retained.last_evicted = position;
+        let skipped_count = origin.pending.range(..=position.seq).count();
         self.retained_bytes -= retained.bytes;
         for _ in 0..skipped_count {
             self.pop_pending(id);
@@ -251,13 +343,17 @@ impl EventLog {
 
     /// Moves the cursor to the next event, which is `seq`, and retains the event.
     pub(super) fn append(&mut self, id: OriginId, seq: u64, mut event: StoredEvent) {
-        self.retained_bytes += event.memory_bytes();
-        let origin = self.set_cursor(id, seq);
-        // Transit times vary, but `first_seq_since` needs sorted send times for its binary search.
+        let Some(origin) = self.touch_cursor(id, seq) else {
+            return;
+        };
+        // Transit times vary and Lamport times are untrusted, but `first_seq_since` needs both to be sorted.
         if let Some(previous) = origin.retained.events.back() {
             event.sent_at = event.sent_at.max(previous.sent_at);
+            event.ltime = event.ltime.max(previous.ltime);
         }
+        let event_bytes = event.memory_bytes();
         origin.retained.push(event);
+        self.retained_bytes += event_bytes;
         self.evict_to_capacity();
     }
 
@@ -279,13 +375,15 @@ impl EventLog {
             pending_bytes_max =
                 pending_bytes_max.saturating_add(pending_bytes_max.min(CATCH_UP_EXTRA_BYTES_MAX));
         }
-        let origin = self.origins.entry(id).or_default();
+        let Some(origin) = self.origins.get_mut(&id) else {
+            return false;
+        };
         if let Some(stored_copy) = origin.pending.get_mut(&seq) {
             // Estimates are always late, so the earlier one is more accurate.
             stored_copy.sent_at = stored_copy.sent_at.min(event.sent_at);
             return false;
         }
-        if origin.cursor >= Some(seq)
+        if origin.cursor() >= Some(seq)
             || self.pending_bytes + event.memory_bytes() > pending_bytes_max
         {
             return false;
@@ -298,7 +396,12 @@ impl EventLog {
 
     /// Removes the first pending event of an origin.
     pub(super) fn pop_pending(&mut self, id: OriginId) -> Option<(u64, StoredEvent)> {
-        let (seq, event) = self.origins.get_mut(&id)?.pending.pop_first()?;
+        let pending = &mut self.origins.get_mut(&id)?.pending;
+        let (seq, event) = pending.pop_first()?;
+        if pending.is_empty() {
+            // An emptied map keeps its root node, which is larger than the rest of the origin's state.
+            *pending = BTreeMap::new();
+        }
         self.pending_bytes -= event.memory_bytes();
         Some((seq, event))
     }
@@ -339,7 +442,6 @@ impl EventLog {
     /// Removes an origin with all its events.
     pub(super) fn remove(&mut self, id: OriginId) {
         if let Some(origin) = self.origins.remove(&id) {
-            self.digest = self.digest.wrapping_sub(origin.digest(id));
             self.retained_bytes -= origin.retained.bytes;
             self.pending_bytes -= origin
                 .pending
@@ -353,14 +455,11 @@ impl EventLog {
     /// events first, so that a busy sender cannot displace the events of quiet senders.
     fn evict_to_capacity(&mut self) {
         while self.bytes() > self.capacity_bytes && self.retained_bytes > 0 {
-            // Anonymous events compete like another origin, but have no eviction time to update.
+            // Anonymous events compete like another origin.
             let origins = self.origins.values_mut();
-            let origin_queues = origins
-                .map(|origin| (&mut origin.retained, Some(&mut origin.last_evicted_sent_at)));
-            let queues = origin_queues.chain([(&mut self.anonymous, None)]);
-            let Some((retained, mut last_evicted_sent_at)) =
-                queues.max_by_key(|(retained, _)| retained.bytes)
-            else {
+            let queues = origins.map(|origin| &mut origin.retained);
+            let queues = queues.chain([&mut self.anonymous]);
+            let Some(retained) = queues.max_by_key(|retained| retained.bytes) else {
                 return;
             };
             let batch_bytes =
@@ -370,9 +469,6 @@ impl EventLog {
                 && let Some(event) = retained.pop()
             {
                 self.retained_bytes -= event.memory_bytes();
-                if let Some(last_evicted_sent_at) = &mut last_evicted_sent_at {
-                    **last_evicted_sent_at = event.sent_at;
-                }
             }
         }
     }
@@ -392,10 +488,26 @@ mod tests {
         }
     }
 
+    /// Adds an origin whose cursor is at event `seq`, with the Lamport time `ltime`.
+    fn add_origin(log: &mut EventLog, id: OriginId, seq: u64, ltime: u64) {
+        log.admit(id, None).unwrap();
+        let sent_at = 0;
+        log.skip_to(
+            id,
+            EventPosition {
+                seq,
+                ltime,
+                sent_at,
+            },
+        );
+    }
+
     #[test]
     fn busy_origin_does_not_evict_quiet_origin() {
         let (quiet_id, busy_id) = (1, 2);
-        let mut log = EventLog::new(10_000);
+        let mut log = EventLog::new(10_000, 2);
+        add_origin(&mut log, quiet_id, 0, 0);
+        add_origin(&mut log, busy_id, 0, 0);
         // Each event takes 100 bytes, including its overhead, so the log holds 100 events.
         (1..=5).for_each(|seq| log.append(quiet_id, seq, stored_event(0, 52)));
         (1..=1000).for_each(|seq| log.append(busy_id, seq, stored_event(seq as Millis, 52)));
@@ -406,33 +518,34 @@ mod tests {
             (900..920).contains(&first_retained_seq),
             "{first_retained_seq}"
         );
-        assert_eq!(
-            busy.sent_at_or_upper_bound(1),
-            first_retained_seq as Millis - 1
-        );
+        assert_eq!(busy.position(1).sent_at, first_retained_seq as Millis - 1);
     }
 
     #[test]
-    fn digest_depends_only_on_cursors() {
-        // Both logs reach event 3 of origin 7. Only `skipped` has a cursor for origin 8, and neither for origin 9.
-        let (mut appended, mut skipped) = (EventLog::new(1000), EventLog::new(0));
-        (1..=3).for_each(|seq| appended.append(7, seq, stored_event(0, 1)));
-        skipped.skip_to(7, 3, 0);
-        skipped.skip_to(8, 1, 0);
-        skipped.entry(9).high_watermark = 4;
-        assert_ne!(
-            appended.digest([].into_iter()),
-            skipped.digest([].into_iter())
-        );
-        assert_eq!(
-            appended.digest([8].into_iter()),
-            skipped.digest([8].into_iter())
-        );
-        skipped.remove(8);
-        assert_eq!(
-            appended.digest([].into_iter()),
-            skipped.digest([].into_iter())
-        );
+    fn logs_that_have_forgotten_different_origins_agree_at_higher_floor() {
+        let [small, mut large] = [32, 50].map(|capacity| {
+            let mut log = EventLog::new(0, capacity);
+            // Three origins share each Lamport time.
+            (0..200).for_each(|id| add_origin(&mut log, id, 1, id / 3));
+            assert!(log.len() <= capacity);
+            assert!((0..200).all(|id| log.get(id).is_some() || id / 3 < log.floor()));
+            log
+        });
+        let digest = |log: &EventLog| log.digest(small.floor(), [].into_iter());
+        assert!(large.floor() < small.floor());
+        assert_eq!(digest(&small), digest(&large));
+        add_origin(&mut large, 199, 2, 70);
+        assert_ne!(digest(&small), digest(&large));
+        let [small_digest, large_digest] =
+            [&small, &large].map(|log| log.digest(small.floor(), [199].into_iter()));
+        assert_eq!(small_digest, large_digest);
+    }
+
+    #[test]
+    fn full_table_keeps_origins_that_miss_events() {
+        let mut log = EventLog::new(0, 32);
+        let admitted = (0..100).filter(|id| log.admit(*id, None).is_some());
+        assert_eq!((admitted.count(), log.len(), log.floor()), (32, 32, 0));
     }
 
     proptest! {
@@ -441,14 +554,15 @@ mod tests {
             capacity in prop_oneof![Just(0usize), 0usize..20_000],
             steps in proptest::collection::vec((0u8..6, 0u64..4, 0usize..400, -50i64..50), 1..300),
         ) {
-            let mut log = EventLog::new(capacity);
+            let mut log = EventLog::new(capacity, 4);
             for (operation, id, len, sent_at) in steps {
                 let next_seq = log.cursor(id).unwrap_or(0) + 1;
                 let event = stored_event(sent_at, len);
+                let is_next_missing = log.admit(id, None).unwrap().next_pending().is_none();
                 match operation {
-                    0 | 1 if log.entry(id).next_pending().is_none() => log.append(id, next_seq, event),
+                    0 | 1 if is_next_missing => log.append(id, next_seq, event),
                     2 => drop(log.insert_pending(id, next_seq + len as u64 % 5, event, false)),
-                    3 => log.skip_to(id, next_seq, sent_at),
+                    3 => log.skip_to(id, event.position(next_seq)),
                     4 => log.append_anonymous(event),
                     _ => log.remove(id),
                 }

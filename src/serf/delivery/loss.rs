@@ -1,4 +1,5 @@
-//! Reports lost user events, which this node skipped because no reachable member could supply them.
+//! Reports lost user events, which this node skipped because no reachable member could supply them, and the events
+//! that it rejected on arrival.
 //!
 //! The application is notified immediately. Log lines are batched, so that a burst of losses cannot flood the log.
 
@@ -18,6 +19,34 @@ const LISTED_SENDERS_MAX: usize = 16;
 /// The number of lost events for each sender name. Unknown senders are counted under the empty name.
 type LossCounts = BTreeMap<NodeName, u64>;
 
+/// Why a received event was dropped, other than as a duplicate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rejection {
+    /// The event is oversized or malformed, or its Lamport time is implausible.
+    Invalid,
+    /// The sender is unknown, and the event's Lamport time is too low to rule out a duplicate or a replay attack.
+    TooOld,
+    /// The sender is unknown, and the table of senders has no room. A later sync fetches the event again.
+    TooManyGaps,
+}
+
+impl Rejection {
+    const ALL: [Self; 3] = [Self::Invalid, Self::TooOld, Self::TooManyGaps];
+
+    const fn explanation(self) -> &'static str {
+        match self {
+            Self::Invalid => "they are malformed or oversized, or have an implausible Lamport time",
+            Self::TooOld => {
+                "their sender is unknown and their Lamport time is old, as in a replay attack"
+            }
+            Self::TooManyGaps => "too many senders have missing events; they will be fetched later",
+        }
+    }
+}
+
+/// The number of events for each kind of [`Rejection`].
+type RejectionCounts = [u64; Rejection::ALL.len()];
+
 /// Counts lost events, and reports them to the application and the log.
 #[derive(Debug, Default)]
 pub(super) struct LostEventReporter {
@@ -25,6 +54,8 @@ pub(super) struct LostEventReporter {
     lost_count: u64,
     /// The losses for the next log line.
     unlogged_losses: LogBatch<LossCounts>,
+    rejected_count: u64,
+    unlogged_rejections: LogBatch<RejectionCounts>,
 }
 
 impl LostEventReporter {
@@ -44,8 +75,21 @@ impl LostEventReporter {
         cx.outputs.push(Output::EventsLost { sender, count });
     }
 
+    pub(super) const fn rejected_count(&self) -> u64 {
+        self.rejected_count
+    }
+
+    /// Reports that a received event was dropped.
+    pub(super) fn reject(&mut self, now: Instant, rejection: Rejection) {
+        self.rejected_count += 1;
+        self.unlogged_rejections.pending_mut(now)[rejection as usize] += 1;
+    }
+
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.unlogged_losses.poll_timeout()
+        let losses_due_at = self.unlogged_losses.poll_timeout().into_iter();
+        losses_due_at
+            .chain(self.unlogged_rejections.poll_timeout())
+            .min()
     }
 
     pub(super) fn handle_timeout(&mut self, now: Instant) {
@@ -53,11 +97,30 @@ impl LostEventReporter {
             .take_due(now)
             .iter()
             .for_each(log_losses);
+        self.unlogged_rejections
+            .take_due(now)
+            .iter()
+            .for_each(log_rejections);
     }
 
-    /// Logs the remaining losses, because the node is shutting down.
+    /// Logs what remains, because the node is shutting down.
     pub(super) fn flush(&mut self) {
         self.unlogged_losses.take().iter().for_each(log_losses);
+        self.unlogged_rejections
+            .take()
+            .iter()
+            .for_each(log_rejections);
+    }
+}
+
+fn log_rejections(counts: &RejectionCounts) {
+    for (rejection, count) in Rejection::ALL.iter().zip(counts) {
+        if *count > 0 {
+            warn!(
+                "serf: Rejected {count} user events: {}",
+                rejection.explanation()
+            );
+        }
     }
 }
 

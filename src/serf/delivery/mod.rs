@@ -3,18 +3,19 @@
 //! Each run of a sender is an *origin* with a random ID, and numbers its events from 1. Gossip spreads the events on
 //! a best-effort basis. A receiver keeps one *cursor* per origin, delivers the next event and holds later ones.
 //! Anti-entropy repairs the rest: *summaries* in acks and push/pulls reveal what is missing, and a *sync* over TCP
-//! fetches it from the log of another member. Events from before the node's *delivery cutoff*, normally the time of
-//! its first join, are stale and are not delivered.
+//! fetches it from the log of another member. A new node does not deliver the events from before its *delivery
+//! cutoff*, normally the time of its first join. A node that restarts wants all events that its cursors do not cover,
+//! above a Lamport *floor*. No decision depends on the wall clock.
 //!
 //! The technique is Scuttlebutt reconciliation (van Renesse et al., 2008) on top of best-effort multicast.
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | [`inbox`] | in-order delivery, and eviction of idle origins |
-//! | [`loss`] | reports of skipped events |
-//! | [`log`] | cursors and stored events, within `event_history_bytes` |
+//! | [`inbox`] | in-order delivery |
+//! | [`loss`] | reports of skipped and rejected events |
+//! | [`log`] | cursors and stored events, within `event_history_bytes`; forgetting idle origins |
 //! | [`cutoff`] | which events are too old for this node |
-//! | [`gap`] | retry backoff and timeout for missing events |
+//! | [`gap`] | retry backoff for missing events, and when to skip them |
 //! | [`sync_scheduler`], [`reconcile`] | when to sync and with which member; the content of a sync |
 //! | [`wire`] | encodings |
 //!
@@ -33,9 +34,11 @@ mod wire;
 
 use std::time::{Duration, Instant};
 
-use self::cutoff::{DISTANT_PAST, DeliveryCutoff, now_millis};
-use self::inbox::EventInbox;
-use self::log::{ENTRY_OVERHEAD_BYTES, EventLog, Millis, StoredEvent, mix_bits};
+use self::cutoff::{DeliveryCutoff, now_millis};
+use self::inbox::{EventInbox, origin_capacity};
+pub(super) use self::log::mix_bits;
+use self::log::{ENTRY_OVERHEAD_BYTES, EventLog, EventPosition, StoredEvent};
+use self::loss::Rejection;
 use self::sync_scheduler::{SummarySource, SyncScheduler};
 pub(super) use self::wire::push_sender_extension;
 use self::wire::{CursorSummary, EventId, decode_sender};
@@ -47,16 +50,12 @@ use super::message::UserEventMessage;
 use super::snapshot::{SavedCursor, Snapshot, SnapshotState};
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::{BroadcastKind, DelegateRequestEvent};
-use crate::model::{ClusterError, Event, NodeName, StreamId};
+use crate::model::{ClusterError, Event, MemoryBudget, NodeName, StreamId};
 
 /// Minimum time between two refreshes of the summary that probe acks carry.
 const SUMMARY_INTERVAL: Duration = Duration::from_millis(20);
-/// A node with peers wakes up at least once per probe interval, so this many intervals without any input mean that
-/// it was stalled.
-const STALL_THRESHOLD_PROBE_INTERVALS: u32 = 2;
-
-/// Packets that are read within this many milliseconds after a stall are assumed to have waited in the socket buffer.
-const SOCKET_BACKLOG_MILLIS: Millis = 50;
+/// Packets that are read within this time after a stall are assumed to have waited in the socket buffer.
+const SOCKET_BACKLOG_DURATION: Duration = Duration::from_millis(50);
 
 /// Generates a random 64-bit ID. The bits come from the source of encryption nonces and not from the seeded
 /// `cx.rng`, so that clones of a virtual machine generate different IDs.
@@ -75,6 +74,8 @@ pub(super) struct DeliveryStats {
     pub(super) gap_count: usize,
     /// Upper bound on the number of events that were skipped since the node started.
     pub(super) lost_event_count: u64,
+    /// Number of received events that were dropped, other than as duplicates.
+    pub(super) rejected_event_count: u64,
     /// Number of sync connections that the node has opened.
     pub(super) sync_count: u64,
     /// Number of sync connections that closed without a valid response.
@@ -110,12 +111,8 @@ impl HandoverStatus {
 pub(super) struct EventDelivery {
     inbox: EventInbox,
     sync_scheduler: SyncScheduler,
-    /// The wall-clock time of this node's start, in milliseconds since the Unix epoch.
-    started_unix_millis: Option<Millis>,
     /// The total time for which the host had been suspended when this node started.
     suspended_at_start: Duration,
-    /// The time of the last input, on the clock that keeps running during a suspend. Used to detect stalls.
-    last_input_millis: Millis,
     /// The `Instant` of the last input. Used to recognize the first input of an event loop iteration.
     last_input_at: Option<Instant>,
     /// When the summary that probe acks carry was last refreshed.
@@ -132,54 +129,53 @@ pub(super) struct EventDelivery {
 
 /// Start, stop and persistence.
 impl EventDelivery {
-    /// Restores the cursors and the cutoff from the snapshot, if there is one.
+    /// Restores the cursors and the floor from the snapshot, if there is one.
     pub(super) fn new(
         config: &SerfConfig,
+        budget: MemoryBudget,
         recovered: Option<&SnapshotState>,
         has_snapshot_peers: bool,
+        history: &mut LamportHistory,
     ) -> Self {
-        let started_unix_millis = config
-            .wall_clock
-            .and_then(|time| Millis::try_from(time.as_millis()).ok());
-        // Converts a saved Unix time to a time relative to this start. A time in the future is discarded, because it
-        // means that the wall clock was set back.
-        let from_unix_millis = |unix_millis: u64| {
-            Some(Millis::try_from(unix_millis).ok()? - started_unix_millis?)
-                .filter(|time| *time <= 0)
-        };
-        let saved_cutoff = recovered.and_then(|recovered| from_unix_millis(recovered.cutoff?));
-        // A saved cutoff shows that the node has had a peer, even if all its peers left before it stopped.
-        let is_rejoining = has_snapshot_peers || saved_cutoff.is_some();
-        let cutoff = if is_rejoining {
-            DeliveryCutoff::restored(saved_cutoff, config.replay)
-        } else {
-            DeliveryCutoff::new(config.replay)
-        };
-        let mut log = EventLog::new(config.event_history_bytes_max);
-        for (origin_id, saved_cursor) in recovered.iter().flat_map(|recovered| recovered.cursors())
-        {
-            let sent_at = from_unix_millis(saved_cursor.sent_at_unix_secs.saturating_mul(1000));
-            log.skip_to(
-                *origin_id,
-                saved_cursor.seq.min(wire::SEQ_MAX),
-                sent_at.unwrap_or(DISTANT_PAST),
-            );
-            let origin = log.entry(*origin_id);
-            origin.sender_name = saved_cursor.sender.clone();
-            // If the event at the cursor precedes the cutoff, the events after it may be stale too, and must still
-            // be checked. This happens if the previous run adopted the cursor from a member that was lagging behind.
-            origin.has_sent_since_cutoff = !is_rejoining || sent_at >= saved_cutoff;
+        let saved_floor = recovered.and_then(|recovered| recovered.event_floor);
+        // A saved floor shows that the node has had a peer, even if all its peers left before it stopped.
+        let is_rejoining = has_snapshot_peers || saved_floor.is_some();
+        let cursor_count = recovered.map_or(0, |recovered| recovered.cursors().len());
+        let origin_capacity = origin_capacity(cursor_count, budget);
+        let mut log = EventLog::new(config.event_history_bytes_max, origin_capacity);
+        for (id, saved) in recovered.iter().flat_map(|recovered| recovered.cursors()) {
+            // Torn writes can leave the clock behind the cursors.
+            history.adopt_clocks(saved.ltime.saturating_add(1), 0);
+            if history.has_witnessed(saved.ltime)
+                && let Some(origin) = log.admit(*id, None)
+            {
+                (origin.sender_name, origin.floor) = (saved.sender.clone(), 0);
+                origin.has_sent_since_cutoff = true;
+                // All that is known about the send time is that it precedes this process.
+                let position = EventPosition {
+                    seq: saved.seq.min(wire::SEQ_MAX),
+                    ltime: saved.ltime,
+                    sent_at: 0,
+                };
+                log.skip_to(*id, position);
+            }
         }
         // The restored cursors are already in the snapshot, so they need not be written again.
         while log.pop_dirty().is_some() {}
+        let cutoff = if is_rejoining {
+            // Without a saved floor, as when Serf wrote the snapshot, everything up to the last event counts as seen.
+            let saved_floor = saved_floor.filter(|floor| history.has_witnessed(*floor));
+            log.raise_floor(saved_floor.unwrap_or_else(|| history.min_event_ltime()));
+            DeliveryCutoff::rejoining()
+        } else {
+            DeliveryCutoff::new(config.replay)
+        };
         Self {
-            inbox: EventInbox::new(log, cutoff),
+            inbox: EventInbox::new(log, cutoff, is_rejoining),
             sync_scheduler: SyncScheduler::new(),
-            started_unix_millis,
             suspended_at_start: config
                 .suspended_time
                 .map_or(Duration::ZERO, |read_clock| read_clock()),
-            last_input_millis: 0,
             last_input_at: None,
             summary_encoded_at: None,
             has_snapshot_peers,
@@ -199,30 +195,21 @@ impl EventDelivery {
         self.is_stopped
     }
 
-    /// Evicts excess origins, and records the cursors and the cutoff in the snapshot. Call it after every input.
+    /// Records the cursors and the floor in the snapshot. Call it after every input.
     pub(super) fn record_in_snapshot(&mut self, cx: &SerfContext, snapshot: Option<&mut Snapshot>) {
-        let evicted_origins = self.inbox.evict_idle_origins(cx);
+        let log = &mut self.inbox.log;
         let Some(snapshot) = snapshot else {
-            while self.inbox.log.pop_dirty().is_some() {}
+            while log.pop_dirty().is_some() {}
             return;
         };
-        let to_unix_millis =
-            |time: Millis| u64::try_from(self.started_unix_millis?.saturating_add(time)).ok();
-        evicted_origins
-            .into_iter()
-            .for_each(|origin_id| snapshot.remove_cursor(origin_id));
-        while let Some((origin_id, origin)) = self.inbox.log.pop_dirty() {
-            let cursor = SavedCursor {
-                seq: origin.cursor().unwrap_or(0),
-                sent_at_unix_secs: to_unix_millis(origin.last_sent_at()).unwrap_or(0) / 1000,
-                sender: origin.sender_name.clone(),
-            };
-            snapshot.record_cursor(cx.now, origin_id, cursor);
+        while let Some((origin_id, origin)) = log.pop_dirty() {
+            let EventPosition { seq, ltime, .. } = origin.last_position();
+            let sender = origin.sender_name.clone();
+            snapshot.record_cursor(cx.now, origin_id, SavedCursor { seq, ltime, sender });
         }
-        if self.inbox.cutoff.is_final()
-            && let Some(cutoff_unix_millis) = to_unix_millis(self.inbox.cutoff.time())
-        {
-            snapshot.record_cutoff(cx.now, cutoff_unix_millis);
+        // Forgotten origins leave the snapshot only through the floor.
+        if self.inbox.covers_past || log.floor() > 0 {
+            snapshot.record_event_floor(cx.now, log.floor());
         }
     }
 
@@ -232,6 +219,7 @@ impl EventDelivery {
             origin_count: self.inbox.log.len(),
             gap_count: self.inbox.gaps.len(),
             lost_event_count: self.inbox.losses.lost_count(),
+            rejected_event_count: self.inbox.losses.rejected_count(),
             sync_count: self.sync_scheduler.opened_count,
             failed_sync_count: self.sync_scheduler.failed_count,
         }
@@ -245,7 +233,8 @@ impl EventDelivery {
     ///
     /// # Errors
     ///
-    /// Fails if the event exceeds `user_event_bytes_max`, before or after encoding.
+    /// Fails if the event exceeds `user_event_bytes_max`, before or after encoding, or if forged events have filled the
+    /// table of origins.
     pub(super) fn send_event(
         &mut self,
         cx: &mut SerfContext,
@@ -257,6 +246,7 @@ impl EventDelivery {
             return Err(ClusterError::EventTooLarge(bytes_max));
         }
         let event_id = self.inbox.allocate_event_id(cx);
+        let event_id = event_id.ok_or(ClusterError::TooManyEvents)?;
         self.extensions.clear();
         event_id.encode(&cx.config.name, &mut self.extensions);
         self.encoded_event.clear();
@@ -293,6 +283,7 @@ impl EventDelivery {
         }
         if !history.witness_event(event) {
             cx.invalid_message_count += 1;
+            self.inbox.losses.reject(cx.now, Rejection::Invalid);
             return Propagation::Stop;
         }
         if let Some(id) = EventId::decode(event.extensions) {
@@ -301,7 +292,7 @@ impl EventDelivery {
             self.inbox.deliver_ready(cx, history);
             // Do not forward an event that waited in the socket buffer, because receivers would mistake it for a
             // recent event.
-            if novelty == Novelty::New && self.socket_buffer_delay(cx).is_zero() {
+            if novelty == Novelty::New && Self::socket_buffer_delay(cx).is_zero() {
                 return Propagation::Rebroadcast;
             }
         } else if history.record_anonymous_event(event) == Novelty::New {
@@ -443,7 +434,7 @@ impl EventDelivery {
         cx: &mut SerfContext,
         extensions: Extensions<'_>,
     ) {
-        self.inbox.handle_peer_contact(cx);
+        self.inbox.cutoff.finalize();
         if let Some(peer) = decode_sender(extensions) {
             let (peer, summary) = ((*peer).into(), CursorSummary::decode(extensions));
             self.sync_scheduler.handle_summary(
@@ -490,15 +481,13 @@ impl EventDelivery {
 
     /// An upper bound on how long the packet that is being handled waited in the socket buffer. Zero unless this node
     /// has just resumed from a stall.
-    pub(super) fn socket_buffer_delay(&self, cx: &SerfContext) -> Duration {
-        let stall = self.sync_scheduler.last_stall();
-        let stall = stall.filter(|stall| now_millis(cx) <= stall.end() + SOCKET_BACKLOG_MILLIS);
-        let stall_millis = stall.map_or(0, |stall| stall.end().abs_diff(*stall.start()));
-        // An idle node sleeps for up to one probe interval, so that part of the pause does not count as a delay.
-        Duration::from_millis(stall_millis).saturating_sub(cx.gossip.timing().probe_interval)
+    pub(super) fn socket_buffer_delay(cx: &SerfContext) -> Duration {
+        let stall = cx.gossip.last_stall();
+        let stall = stall.filter(|stall| cx.now <= stall.end + SOCKET_BACKLOG_DURATION);
+        stall.map_or(Duration::ZERO, |stall| stall.end - stall.start)
     }
 
-    /// Detects stalls and refreshes the summary in acks. Call it before any input that needs the current time.
+    /// Accounts for suspends, and refreshes the summary in acks. Call it before any input that needs the current time.
     pub(super) fn begin_input(&mut self, cx: &mut SerfContext, history: &LamportHistory) {
         let is_summary_due = self
             .summary_encoded_at
@@ -511,15 +500,6 @@ impl EventDelivery {
             let suspended = suspended_time().saturating_sub(self.suspended_at_start);
             cx.suspended_duration = cx.suspended_duration.max(suspended);
         }
-        let now = now_millis(cx);
-        let previous_input_millis = std::mem::replace(&mut self.last_input_millis, now);
-        let stall_threshold = STALL_THRESHOLD_PROBE_INTERVALS * cx.gossip.timing().probe_interval;
-        if cx.gossip.live_count() > 1
-            && u128::from(now.abs_diff(previous_input_millis)) > stall_threshold.as_millis()
-        {
-            self.sync_scheduler.handle_stall(cx, previous_input_millis);
-            self.inbox.reset_gap_timeouts(cx);
-        }
         if is_summary_due {
             self.summary_encoded_at = Some(cx.now);
             let mut extensions = std::mem::take(&mut self.extensions);
@@ -530,12 +510,19 @@ impl EventDelivery {
         }
     }
 
-    /// Abandons expired gaps, delivers pending events, and opens a sync if one is due.
-    pub(super) fn handle_timeout(&mut self, cx: &mut SerfContext, history: &mut LamportHistory) {
+    /// Delivers pending events, and opens a sync if one is due.
+    pub(super) fn handle_timeout(
+        &mut self,
+        cx: &mut SerfContext,
+        history: &mut LamportHistory,
+        has_failed_members: bool,
+    ) {
         if !self.is_stopped {
-            self.inbox.handle_timeout(cx, history);
+            let is_isolated = cx.gossip.live_count() == 1
+                && (has_failed_members || self.has_snapshot_peers && !self.has_had_serfling_peer());
             self.inbox.deliver_ready(cx, history);
-            self.sync_scheduler.handle_timeout(cx, &mut self.inbox);
+            self.sync_scheduler
+                .handle_timeout(cx, &mut self.inbox, history, is_isolated);
             self.inbox.losses.handle_timeout(cx.now);
         }
     }
@@ -547,9 +534,9 @@ impl EventDelivery {
         if self.inbox.has_ready_events() {
             return Some(cx.now);
         }
-        let gap_deadlines = self.inbox.gaps.values().map(|gap| gap.abandon_at);
-        gap_deadlines
-            .chain(self.sync_scheduler.poll_timeout(cx, &self.inbox))
+        self.sync_scheduler
+            .poll_timeout(cx, &self.inbox)
+            .into_iter()
             .chain(self.inbox.losses.poll_timeout())
             .min()
     }

@@ -10,33 +10,35 @@
 //! | a gap outlasts the reorder delay | the member that acked the last probe, then the sender, then random members |
 //! | a summary differs from this node's cursors, with exponential backoff while summaries keep differing | the summary's author |
 //! | a summary requests a sync, because its author cannot open connections | the summary's author |
-//! | a response was truncated | the responder |
+//! | a response was truncated, and has brought progress | the responder |
 //! | this node is leaving, and no member has confirmed its last event | as for a gap |
+//!
+//! Only progress starts the next sync immediately. Everything else backs off, or waits for the next probe.
 //!
 //! A response is applied only if it echoes the nonce of an outstanding request, so a replayed response cannot skip
 //! events.
 
 use std::collections::VecDeque;
-use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
-use log::debug;
+use log::{debug, warn};
 
-use super::cutoff::now_millis;
-use super::gap::{GAP_TIMEOUT, GapRepair, NACK_QUORUM};
+use super::gap::{GapRepair, unavailable_limit};
 use super::inbox::{EventInbox, reorder_delay};
-use super::log::Millis;
 use super::reconcile::{self, SYNC_RESPONSE_BYTES_MAX, SyncProgress};
-use super::wire::{CursorSummary, EventId, SyncMessage, SyncRequest};
+use super::wire::{Cursor, CursorSummary, EventId, SyncMessage, SyncRequest, SyncResponse};
 use crate::model::{NodeName, StreamId};
 use crate::serf::context::SerfContext;
 use crate::serf::lamport_history::{LamportHistory, MinLtimeTrust};
+use crate::serf::message::UserEventMessage;
 
 /// Maximum number of concurrent sync connections. A further connection is opened only if the latest attempt is
 /// overdue (a hedged request).
 const CONCURRENT_SYNCS_MAX: usize = 3;
 /// Maximum number of requests that await a response. Beyond it, the oldest request's nonce is no longer accepted.
 const OUTSTANDING_REQUESTS_MAX: usize = 32;
+/// Maximum number of members that repair attempts remember, so as to ask other members first.
+const ASKED_PEERS_MAX: usize = 32;
 /// The initial size limit for responses. It doubles after a fast sync and is halved after a slow sync, which adapts
 /// it to the link.
 const INITIAL_SYNC_RESPONSE_BYTES: usize = 32 * 1024;
@@ -51,10 +53,14 @@ pub(super) enum SummarySource {
 }
 
 /// Exponential backoff between the syncs that differing digests trigger.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct MismatchBackoff {
+    /// The member whose digest has triggered the last sync.
+    peer: NodeName,
     last_triggered_at: Instant,
     delay: Duration,
+    /// Whether another member has agreed with this node since. The backoff then applies only to `peer`.
+    is_limited_to_peer: bool,
 }
 
 /// A sync connection that this node has opened.
@@ -63,15 +69,49 @@ struct OutboundSync {
     stream: StreamId,
     peer: NodeName,
     started_at: Instant,
+    is_connected: bool,
     /// The peer's request, if the purpose of this connection is to respond to it.
     peer_request: Option<SyncRequest>,
-    /// Whether this node opens another connection if the peer's message contains a request of its own. False if this
-    /// connection has already carried a complete response. This keeps two nodes from syncing back and forth without
-    /// progress.
-    allows_follow_up: bool,
+    follow_up: FollowUp,
     /// The last event that this node had sent when it wrote the request. The peer's message shows whether the peer
     /// has that event.
-    last_local_event: Option<EventId>,
+    last_local_event: Option<Cursor>,
+}
+
+/// Whether a node opens another connection if the peer's reply contains a request of its own. This keeps two nodes
+/// from syncing back and forth without progress.
+#[derive(Debug, Clone, Copy)]
+enum FollowUp {
+    /// The connection has carried no response.
+    Allowed,
+    /// The response was truncated, and the peer must show that it has accepted this event from it.
+    IfAccepted(Cursor),
+    /// The response was complete.
+    Denied,
+}
+
+impl FollowUp {
+    fn after(response: &SyncResponse<'_>) -> Self {
+        let first_event = response.events.first().and_then(|(_, message)| {
+            let event = UserEventMessage::decode(message).ok()?;
+            let EventId { origin, seq } = EventId::decode(event.extensions)?;
+            Some(Cursor {
+                origin,
+                seq,
+                ltime: event.ltime,
+            })
+        });
+        let first_event = first_event.filter(|_| response.is_truncated);
+        first_event.map_or(Self::Denied, Self::IfAccepted)
+    }
+
+    fn allows(self, request: &SyncRequest) -> bool {
+        match self {
+            Self::Allowed => true,
+            Self::IfAccepted(event) => request.covers(event),
+            Self::Denied => false,
+        }
+    }
 }
 
 /// A sync request that awaits its response.
@@ -90,6 +130,8 @@ pub(super) struct SyncScheduler {
     /// The member that sent the last summary. It is the first choice for repairs, because it was reachable a moment
     /// ago. It also changes with every probe, which spreads the load.
     last_summary_sender: Option<NodeName>,
+    /// The members that repair attempts have tried since the last progress.
+    asked_peers: Vec<NodeName>,
     /// The member to sync with as soon as possible.
     next_sync_peer: Option<NodeName>,
     /// Limits the syncs that differing summaries trigger. `None` while the digests agree.
@@ -100,12 +142,10 @@ pub(super) struct SyncScheduler {
     response_bytes_max: usize,
     /// Whether the last attempt has failed, and no response has arrived since.
     has_connection_failed: bool,
-    /// The last period during which this node was stalled or suspended.
-    last_stall: Option<RangeInclusive<Millis>>,
     /// The latest event of this node that another member is known to have received.
     last_confirmed_event: Option<EventId>,
     /// While this node is leaving: the retry state for getting another member to confirm this node's last events.
-    /// `GapRepair` is reused for its backoff and peer rotation.
+    /// `GapRepair` is reused for its backoff.
     handover: Option<GapRepair>,
     /// Number of syncs that this node has opened.
     pub(super) opened_count: u64,
@@ -113,11 +153,10 @@ pub(super) struct SyncScheduler {
     pub(super) failed_count: u64,
 }
 
-/// The ID of the last event that this node has sent, if any.
-fn last_local_event(inbox: &EventInbox) -> Option<EventId> {
+/// The last event that this node has sent, if any.
+fn last_local_event(inbox: &EventInbox) -> Option<Cursor> {
     let origin = inbox.local_origin?;
-    let seq = inbox.log.cursor(origin)?;
-    Some(EventId { origin, seq })
+    reconcile::to_cursor(origin, inbox.log.get(origin)?)
 }
 
 /// Scheduling.
@@ -127,12 +166,12 @@ impl SyncScheduler {
             outbound_syncs: Vec::new(),
             outstanding_requests: VecDeque::new(),
             last_summary_sender: None,
+            asked_peers: Vec::new(),
             next_sync_peer: None,
             digest_mismatch_backoff: None,
             last_rtt: Duration::ZERO,
             response_bytes_max: INITIAL_SYNC_RESPONSE_BYTES,
             has_connection_failed: false,
-            last_stall: None,
             last_confirmed_event: None,
             handover: None,
             opened_count: 0,
@@ -144,7 +183,11 @@ impl SyncScheduler {
     /// its cluster is encrypted and it still lacks verified minimum Lamport times (the lowest that it accepts), which a
     /// sync response supplies.
     pub(super) fn wants_sync(&self, cx: &SerfContext, history: &LamportHistory) -> bool {
+        let overdue_after = cx.gossip.timing().probe_timeout;
+        let is_overdue =
+            |sync: &OutboundSync| !sync.is_connected && sync.started_at + overdue_after <= cx.now;
         self.has_connection_failed
+            || self.outbound_syncs.iter().any(is_overdue)
             || cx.gossip.keyring().is_some() && !history.has_verified_min_ltimes()
     }
 
@@ -164,63 +207,71 @@ impl SyncScheduler {
         source: SummarySource,
     ) {
         self.last_summary_sender = Some(peer.clone());
+        let mut lists_unknown_origin = false;
         for cursor in &summary.recent_cursors {
-            if inbox.try_raise_high_watermark(cx, *cursor) {
+            // An unknown origin opens no gap, because this node may have forgotten it.
+            if inbox.log.get(cursor.origin).is_none() {
+                lists_unknown_origin = true;
+            } else if inbox.try_raise_high_watermark(cx, *cursor) {
                 inbox.update_origin_state(cx, cursor.origin);
             }
         }
-        let timing = cx.gossip.timing();
+        // Only the node with the lower floor can reproduce the other's digest. That is enough, because probes go both
+        // ways and a sync repairs both nodes.
         let listed_origins = summary.recent_cursors.iter().map(|cursor| cursor.origin);
-        let is_backoff_expired = self
-            .digest_mismatch_backoff
-            .is_none_or(|backoff| backoff.last_triggered_at + backoff.delay <= cx.now);
-        let is_digest_equal = inbox.log.digest(listed_origins) == summary.digest;
+        let is_digest_equal = (inbox.log.floor() <= summary.floor)
+            .then(|| inbox.log.digest(summary.floor, listed_origins) == summary.digest);
         // The summary confirms local events in two ways: explicitly, by listing the cursor for this node's origin, or
         // implicitly, by a digest that shows that all unlisted cursors are equal.
-        if let Some(last_event) = last_local_event(inbox) {
-            match summary
-                .recent_cursors
-                .iter()
-                .find(|cursor| cursor.origin == last_event.origin)
-            {
+        if let Some(Cursor { origin, seq, .. }) = last_local_event(inbox) {
+            let mut listed_cursors = summary.recent_cursors.iter();
+            match listed_cursors.find(|cursor| cursor.origin == origin) {
                 Some(cursor) => self.record_confirmation(*cursor),
-                None if is_digest_equal => self.record_confirmation(last_event),
+                None if is_digest_equal == Some(true) => {
+                    self.record_confirmation(EventId { origin, seq })
+                }
                 None => {}
             }
         }
-        if is_digest_equal {
-            self.digest_mismatch_backoff = None;
-        } else if is_backoff_expired || source == SummarySource::PushPull {
-            let delay = self
-                .digest_mismatch_backoff
-                .map_or(timing.probe_interval, |backoff| 2 * backoff.delay);
-            self.digest_mismatch_backoff = Some(MismatchBackoff {
-                last_triggered_at: cx.now,
-                delay: delay.min(timing.push_pull_interval),
-            });
-            self.next_sync_peer = Some(peer.clone());
+        if lists_unknown_origin || is_digest_equal == Some(false) {
+            self.handle_mismatch(cx, peer, source);
+        } else if is_digest_equal == Some(true) {
+            inbox.handle_cursors_compared();
+            self.digest_mismatch_backoff
+                .take_if(|backoff| backoff.peer == *peer);
+            if let Some(backoff) = &mut self.digest_mismatch_backoff {
+                backoff.is_limited_to_peer = true;
+            }
         }
         if summary.wants_sync {
             self.next_sync_peer = Some(peer.clone());
         }
     }
 
-    /// Records that this node was stalled from `started_at` until now. Outstanding requests are invalidated, because
-    /// the ages in their responses are out of date.
-    pub(super) fn handle_stall(&mut self, cx: &SerfContext, started_at: Millis) {
-        self.last_stall = Some(started_at..=now_millis(cx));
-        self.outstanding_requests.clear();
-        self.digest_mismatch_backoff = None;
-    }
-
-    pub(super) const fn last_stall(&self) -> Option<&RangeInclusive<Millis>> {
-        self.last_stall.as_ref()
+    /// Schedules a sync with a member whose summary differs, unless the last such sync was too recent.
+    fn handle_mismatch(&mut self, cx: &SerfContext, peer: &NodeName, source: SummarySource) {
+        let timing = cx.gossip.timing();
+        let backoff = self.digest_mismatch_backoff.as_ref();
+        let backoff =
+            backoff.filter(|backoff| !backoff.is_limited_to_peer || backoff.peer == *peer);
+        if source == SummarySource::PushPull
+            || backoff.is_none_or(|backoff| backoff.last_triggered_at + backoff.delay <= cx.now)
+        {
+            let delay = backoff.map_or(timing.probe_interval, |backoff| 2 * backoff.delay);
+            self.digest_mismatch_backoff = Some(MismatchBackoff {
+                peer: peer.clone(),
+                last_triggered_at: cx.now,
+                delay: delay.min(timing.push_pull_interval),
+                is_limited_to_peer: false,
+            });
+            self.next_sync_peer = Some(peer.clone());
+        }
     }
 
     /// Starts or stops syncing until a member has all events of this node.
     pub(super) fn set_handover_active(&mut self, now: Instant, is_active: bool) {
         if is_active != self.handover.is_some() {
-            self.handover = is_active.then(|| GapRepair::new(now, Duration::ZERO, GAP_TIMEOUT));
+            self.handover = is_active.then(|| GapRepair::new(now, Duration::ZERO));
         }
     }
 
@@ -264,8 +315,14 @@ impl SyncScheduler {
         }
     }
 
-    /// Opens a sync if one is due.
-    pub(super) fn handle_timeout(&mut self, cx: &mut SerfContext, inbox: &mut EventInbox) {
+    /// Opens a sync if one is due. `is_isolated` means that all other members have failed.
+    pub(super) fn handle_timeout(
+        &mut self,
+        cx: &mut SerfContext,
+        inbox: &mut EventInbox,
+        history: &LamportHistory,
+        is_isolated: bool,
+    ) {
         if inbox.has_ready_events()
             || self
                 .poll_timeout(cx, inbox)
@@ -274,51 +331,48 @@ impl SyncScheduler {
             return;
         }
         let peer = self.next_sync_peer.take().or_else(|| {
-            let gaps = inbox.gaps.iter();
-            match gaps.min_by_key(|(_, gap)| gap.retry_at) {
-                Some((id, gap)) => self.pick_repair_peer(
-                    cx,
-                    gap,
-                    inbox.log.get(*id).map(|origin| &origin.sender_name),
-                ),
-                None => self.pick_repair_peer(cx, self.handover.as_ref()?, None),
-            }
+            let due_gap = inbox.gaps.iter().min_by_key(|(_, gap)| gap.retry_at);
+            let origin = due_gap.and_then(|(id, _)| inbox.log.get(*id));
+            self.pick_repair_peer(cx, origin.map(|origin| &origin.sender_name))
         });
         // A sync covers all origins, so it counts as a repair attempt for every gap.
         let retry_delay_min = reorder_delay(cx);
         for gap in inbox.gaps.values_mut().chain(&mut self.handover) {
-            gap.back_off(cx.now, retry_delay_min);
+            gap.back_off(cx.now, cx.gossip.timing(), retry_delay_min);
         }
-        if let Some(peer) = peer {
-            self.open_sync_stream(cx, peer, None);
+        match peer {
+            Some(peer) => self.open_sync_stream(cx, peer, None),
+            None if is_isolated => {}
+            // The other members have left or are Serf agents, so none of them can supply the events.
+            None => {
+                for id in inbox.gaps.keys().copied().collect::<Vec<_>>() {
+                    inbox.record_nack(cx, history, id, None);
+                }
+            }
         }
     }
 
-    /// Picks the peer for repairing a gap, preferring peers that have not already reported lacking the event (a
-    /// NACK). Each failed attempt moves on to the next candidate.
+    /// Picks the peer for a repair attempt. Every member is asked once before any is asked again, as far as
+    /// `ASKED_PEERS_MAX` allows. Returns `None` if no other live member is known to run serfling.
     fn pick_repair_peer(
-        &self,
+        &mut self,
         cx: &mut SerfContext,
-        gap: &GapRepair,
         sender: Option<&NodeName>,
     ) -> Option<NodeName> {
-        let random_peers = cx.gossip.pick_serfling_members(NACK_QUORUM);
-        let random_peers = random_peers.iter().map(|member| &member.name);
+        let random_peers = cx.gossip.pick_serfling_members(self.asked_peers.len() + 1);
         let preferred = self.last_summary_sender.iter().chain(sender);
         let preferred =
             preferred.filter(|name| ***name != *cx.config.name && cx.gossip.is_serfling(name));
-        let candidates = preferred
-            .chain(random_peers.clone())
-            .filter(|name| !gap.has_nack_from(name));
-        let candidates: Vec<_> = candidates.collect();
-        let choice = gap
-            .failure_count
-            .checked_rem(candidates.len())
-            .and_then(|index| candidates.get(index));
-        choice
-            .copied()
-            .or_else(|| random_peers.clone().next())
-            .cloned()
+        let mut candidates = preferred.chain(random_peers.iter().map(|member| &member.name));
+        let unasked_peer = candidates
+            .clone()
+            .find(|name| !self.asked_peers.contains(name));
+        if unasked_peer.is_none() || self.asked_peers.len() == ASKED_PEERS_MAX {
+            self.asked_peers.clear();
+        }
+        let peer = unasked_peer.or_else(|| candidates.next())?.clone();
+        self.asked_peers.push(peer.clone());
+        Some(peer)
     }
 
     /// Opens a sync connection to a live member. If `peer_request` is set, the connection carries the response to it.
@@ -339,7 +393,8 @@ impl SyncScheduler {
             peer,
             started_at: cx.now,
             peer_request,
-            allows_follow_up: true,
+            is_connected: false,
+            follow_up: FollowUp::Allowed,
             last_local_event: None,
         });
     }
@@ -382,14 +437,11 @@ impl SyncScheduler {
         else {
             return;
         };
+        sync.is_connected = true;
         let peer_request = sync.peer_request.take();
-        let response = peer_request.map(|request| {
-            let last_stall = self.last_stall.as_ref();
-            reconcile::build_sync_response(cx, inbox, history, &request, last_stall)
-        });
-        sync.allows_follow_up = response
-            .as_ref()
-            .is_none_or(|response| response.is_truncated);
+        let response = peer_request
+            .map(|request| reconcile::build_sync_response(cx, inbox, history, &request));
+        sync.follow_up = response.as_ref().map_or(FollowUp::Allowed, FollowUp::after);
         sync.last_local_event = last_local_event(inbox);
         let message = SyncMessage {
             from: cx.config.name.as_str().into(),
@@ -423,7 +475,7 @@ impl SyncScheduler {
                 "the event sync is for another node",
             );
         }
-        if self.apply_response(cx, inbox, history, &message) == SyncProgress::Advanced {
+        if self.apply_response(cx, inbox, history, &message) != SyncProgress::NoProgress {
             // Deliver the events first, so that this node does not request them again.
             inbox.deliver_ready(cx, history);
         }
@@ -434,14 +486,12 @@ impl SyncScheduler {
         let request =
             (is_behind || self.wants_sync(cx, history)).then(|| self.register_request(cx, inbox));
         let peer_request = message.request.as_ref();
-        let last_stall = self.last_stall.as_ref();
         let local_message = SyncMessage {
             from: cx.config.name.as_str().into(),
             to: message.from,
             request,
-            response: peer_request.map(|request| {
-                reconcile::build_sync_response(cx, inbox, history, request, last_stall)
-            }),
+            response: peer_request
+                .map(|request| reconcile::build_sync_response(cx, inbox, history, request)),
         };
         let local_message = local_message.encode();
         cx.gossip
@@ -472,29 +522,33 @@ impl SyncScheduler {
             debug!("serf: Event sync with {} failed", sync.peer);
             self.failed_count += 1;
             self.has_connection_failed = true;
-            for gap in inbox.gaps.values_mut().chain(&mut self.handover) {
-                gap.failure_count += 1;
+            let limit = unavailable_limit(cx.gossip.timing());
+            if inbox
+                .gaps
+                .values()
+                .any(|gap| gap.opened_at + limit <= cx.now)
+            {
+                warn!(
+                    "serf: Holding back user events until missing ones can be fetched; the attempt at {} failed, so check TCP connectivity to the gossip port",
+                    sync.peer
+                );
             }
             return;
         };
-        let progress = self.apply_response(cx, inbox, history, &peer_message);
-        if progress == SyncProgress::Advanced
-            && peer_message
-                .response
-                .is_some_and(|response| response.is_truncated)
-        {
+        if self.apply_response(cx, inbox, history, &peer_message) == SyncProgress::Partial {
             self.next_sync_peer = Some(sync.peer.clone());
         }
         // A peer that sends no request of its own has all events of this node.
-        let peer_has_event = |last_event: &EventId| {
-            let request = peer_message.request.as_ref();
-            request.is_none_or(|request| request.cursor(last_event.origin) >= Some(last_event.seq))
-        };
-        if let Some(last_event) = sync.last_local_event.filter(peer_has_event) {
-            self.record_confirmation(last_event);
+        let peer_request = peer_message.request;
+        if let Some(last_event @ Cursor { origin, seq, .. }) = sync.last_local_event
+            && peer_request
+                .as_ref()
+                .is_none_or(|request| request.covers(last_event))
+        {
+            self.record_confirmation(EventId { origin, seq });
         }
-        if sync.allows_follow_up && peer_message.request.is_some() {
-            self.open_sync_stream(cx, sync.peer, peer_message.request);
+        if let Some(request) = peer_request.filter(|request| sync.follow_up.allows(request)) {
+            self.open_sync_stream(cx, sync.peer, Some(request));
         }
     }
 
@@ -525,11 +579,19 @@ impl SyncScheduler {
         let Some(request) = index.and_then(|index| self.outstanding_requests.remove(index)) else {
             return SyncProgress::NoProgress;
         };
+        // A response that has waited in the socket buffer makes its events look newer than they are.
+        if cx
+            .gossip
+            .last_stall()
+            .is_some_and(|stall| request.sent_at < stall.end)
+        {
+            return SyncProgress::NoProgress;
+        }
         self.has_connection_failed = false;
         self.last_rtt = cx
             .now
             .saturating_duration_since(request.sent_at)
-            .min(GAP_TIMEOUT);
+            .min(cx.gossip.timing().stream_timeout);
         let is_fast = self.last_rtt < cx.gossip.timing().probe_interval;
         let response_bytes_max = if is_fast {
             2 * self.response_bytes_max
@@ -539,7 +601,15 @@ impl SyncScheduler {
         self.response_bytes_max =
             response_bytes_max.clamp(SYNC_RESPONSE_BYTES_MIN, SYNC_RESPONSE_BYTES_MAX);
         history.adopt_min_ltimes(cx.now, &response.min_ltimes, MinLtimeTrust::Verified);
-        inbox.handle_peer_contact(cx);
-        reconcile::apply_sync_response(cx, inbox, history, &message.from, request.sent_at, response)
+        inbox.cutoff.finalize();
+        let progress =
+            reconcile::apply_sync_response(cx, inbox, history, request.sent_at, response);
+        if progress != SyncProgress::NoProgress {
+            self.digest_mismatch_backoff = None;
+        }
+        if progress != SyncProgress::NoProgress || inbox.gaps.is_empty() {
+            self.asked_peers.clear();
+        }
+        progress
     }
 }

@@ -73,8 +73,10 @@ pub(in crate::serf) fn decode_sender(extensions: Extensions<'_>) -> Option<Cow<'
 pub(super) struct CursorSummary {
     /// The cursors that have moved most recently.
     pub(super) recent_cursors: Vec<EventId>,
-    /// A hash of all other cursors; 0 if there are none.
+    /// A hash of all other cursors whose event is not below `floor`; 0 if there are none.
     pub(super) digest: u32,
+    /// The author's Lamport floor, below which it may have forgotten origins.
+    pub(super) floor: u64,
     /// Whether the author requests that the receiver open a sync.
     pub(super) wants_sync: bool,
 }
@@ -89,11 +91,11 @@ impl CursorSummary {
                 &[cursor.origin, cursor.seq],
             );
         }
-        if self.digest != 0 {
+        if self.digest != 0 || self.floor != 0 {
             push_uint_extension(
                 extensions,
                 ExtensionType::CursorDigest,
-                &[self.digest.into()],
+                &[self.digest.into(), self.floor],
             );
         }
         if self.wants_sync {
@@ -105,17 +107,26 @@ impl CursorSummary {
         let recent_cursors = extensions
             .get_all(ExtensionType::RecentCursor)
             .take(RECENT_CURSORS_MAX);
-        let digest = extensions
-            .get(ExtensionType::CursorDigest)
-            .and_then(read_uints);
+        let digest_record = extensions.get(ExtensionType::CursorDigest);
+        let [digest, floor] = read_optional_uints(digest_record.unwrap_or_default(), [0; 2]);
         Self {
             recent_cursors: recent_cursors
                 .filter_map(EventId::decode_record_value)
                 .collect(),
-            digest: digest.map_or(0, |[digest]| digest as u32),
+            digest: digest as u32,
+            floor,
             wants_sync: extensions.get(ExtensionType::SyncRequest).is_some(),
         }
     }
+}
+
+/// The last event of one origin that a requester has delivered or skipped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Cursor {
+    pub(super) origin: OriginId,
+    pub(super) seq: u64,
+    /// Tells a responder that does not know the origin whether it has missed the event, or has forgotten it.
+    pub(super) ltime: u64,
 }
 
 /// A request for the events beyond the requester's cursors.
@@ -127,15 +138,27 @@ pub(super) struct SyncRequest {
     pub(super) max_age_millis: u64,
     /// The responder stops adding events once they total this many bytes.
     pub(super) bytes_max: u64,
+    /// The lowest Lamport time of events from origins without a cursor.
+    pub(super) floor: u64,
     /// All cursors of the requester, sorted by origin.
-    pub(super) cursors: Vec<(OriginId, u64)>,
+    pub(super) cursors: Vec<Cursor>,
 }
 
 impl SyncRequest {
     /// The requester's cursor for `origin`, if it has one.
     pub(super) fn cursor(&self, origin: OriginId) -> Option<u64> {
-        let index = self.cursors.binary_search_by_key(&origin, |(id, _)| *id);
-        Some(self.cursors.get(index.ok()?)?.1)
+        let index = self
+            .cursors
+            .binary_search_by_key(&origin, |cursor| cursor.origin);
+        Some(self.cursors.get(index.ok()?)?.seq)
+    }
+
+    /// Whether the requester has no use for the event at `cursor` and the earlier events of its origin.
+    pub(super) fn covers(&self, cursor: Cursor) -> bool {
+        self.cursor(cursor.origin)
+            .map_or(cursor.seq == 0 || cursor.ltime < self.floor, |seq| {
+                seq >= cursor.seq
+            })
     }
 }
 
@@ -156,6 +179,10 @@ pub(super) struct AvailableRange<'a> {
     /// The name of the node that sent the events. Omitted (empty) if the requester already has a cursor for the
     /// origin.
     pub(super) sender_name: Cow<'a, str>,
+    /// The Lamport time of event `prev_seq`.
+    pub(super) prev_ltime: u64,
+    /// Whether the responder is the process that sent the events.
+    pub(super) is_from_sender: bool,
 }
 
 /// The response to a [`SyncRequest`].
@@ -167,6 +194,9 @@ pub(super) struct SyncResponse<'a> {
     pub(super) min_ltimes: MinLamportTimes,
     /// Whether some available events did not fit, so that the requester should sync again.
     pub(super) is_truncated: bool,
+    /// The responder's Lamport floor, which a new node adopts.
+    pub(super) floor: u64,
+    /// In the Lamport order of their first events.
     pub(super) ranges: Vec<AvailableRange<'a>>,
     /// Encoded events in Lamport order, each with its age in milliseconds.
     pub(super) events: Vec<(u64, &'a [u8])>,
@@ -197,7 +227,7 @@ mod item_type {
 
 /// Writes the items of a sync message. An item is a type byte followed by its content, wrapped in a MessagePack
 /// string so that a reader can skip unknown types. The content is a list of integers, optionally followed by a byte
-/// string.
+/// string and further integers.
 struct SyncItemWriter {
     out: Vec<u8>,
     /// Scratch buffer for the content of the current item.
@@ -205,27 +235,35 @@ struct SyncItemWriter {
 }
 
 impl SyncItemWriter {
-    fn push(&mut self, item_type: u8, uints: &[u64], trailing_bytes: Option<&[u8]>) {
+    fn push(&mut self, item_type: u8, uints: &[u64], bytes_and_uints: Option<(&[u8], &[u64])>) {
         self.content.clear();
         let mut writer = LegacyWriter(&mut self.content);
         for uint in uints {
             writer.uint(*uint);
         }
-        if let Some(trailing_bytes) = trailing_bytes {
-            writer.bytes(trailing_bytes);
+        if let Some((bytes, trailing_uints)) = bytes_and_uints {
+            writer.bytes(bytes);
+            for uint in trailing_uints {
+                writer.uint(*uint);
+            }
         }
         self.out.push(item_type);
         LegacyWriter(&mut self.out).bytes(&self.content);
     }
 }
 
-/// Decodes the content of an item that consists of `N` integers and a byte string.
-fn read_uints_and_bytes<const N: usize>(mut content: &[u8]) -> Option<([u64; N], &[u8])> {
+/// Reads `N` integers, and advances `content` past them.
+fn take_uints<const N: usize>(content: &mut &[u8]) -> Option<[u64; N]> {
     let mut uints = [0; N];
     for uint in &mut uints {
-        *uint = read_int(&mut content).ok()?;
+        *uint = read_int(content).ok()?;
     }
-    Some((uints, split_text(content)?.0))
+    Some(uints)
+}
+
+/// Reads the integers at the end of an item or record. Those that are absent keep their defaults.
+fn read_optional_uints<const N: usize>(mut content: &[u8], defaults: [u64; N]) -> [u64; N] {
+    defaults.map(|default| read_int(&mut content).unwrap_or(default))
 }
 
 fn decode_node_name(bytes: &[u8]) -> Option<Cow<'_, str>> {
@@ -238,18 +276,37 @@ impl<'a> SyncMessage<'a> {
             out: Vec::new(),
             content: Vec::new(),
         };
-        writer.push(item_type::FROM, &[], Some(&lossless::to_bytes(&self.from)));
-        writer.push(item_type::TO, &[], Some(&lossless::to_bytes(&self.to)));
+        writer.push(
+            item_type::FROM,
+            &[],
+            Some((&lossless::to_bytes(&self.from), &[])),
+        );
+        writer.push(
+            item_type::TO,
+            &[],
+            Some((&lossless::to_bytes(&self.to), &[])),
+        );
         if let Some(request) = &self.request {
-            let uints = [request.nonce, request.max_age_millis, request.bytes_max];
+            let uints = [
+                request.nonce,
+                request.max_age_millis,
+                request.bytes_max,
+                request.floor,
+            ];
             writer.push(item_type::REQUEST, &uints, None);
-            for (origin, seq) in &request.cursors {
-                writer.push(item_type::CURSOR, &[*origin, *seq], None);
+            for Cursor { origin, seq, ltime } in &request.cursors {
+                writer.push(item_type::CURSOR, &[*origin, *seq, *ltime], None);
             }
         }
         if let Some(response) = &self.response {
             let MinLamportTimes { event, query, .. } = response.min_ltimes;
-            let uints = [response.nonce, event, query, response.is_truncated.into()];
+            let uints = [
+                response.nonce,
+                event,
+                query,
+                response.is_truncated.into(),
+                response.floor,
+            ];
             writer.push(item_type::RESPONSE, &uints, None);
             for sample in &response.min_ltimes.recent_queries {
                 writer.push(
@@ -269,11 +326,14 @@ impl<'a> SyncMessage<'a> {
                 writer.push(
                     item_type::AVAILABLE_RANGE,
                     &uints,
-                    Some(&lossless::to_bytes(&range.sender_name)),
+                    Some((
+                        &lossless::to_bytes(&range.sender_name),
+                        &[range.prev_ltime, range.is_from_sender.into()],
+                    )),
                 );
             }
             for (age_millis, event) in &response.events {
-                writer.push(item_type::EVENT, &[*age_millis], Some(event));
+                writer.push(item_type::EVENT, &[*age_millis], Some((event, &[])));
             }
         }
         writer.out
@@ -299,25 +359,32 @@ impl<'a> SyncMessage<'a> {
 
     /// Adds one item to the message. Returns `None` if the item is malformed, or precedes the request or response
     /// that it belongs to.
-    fn decode_item(&mut self, item_type: u8, content: &'a [u8]) -> Option<()> {
+    fn decode_item(&mut self, item_type: u8, mut content: &'a [u8]) -> Option<()> {
         match item_type {
             item_type::FROM => self.from = decode_node_name(split_text(content)?.0)?,
             item_type::TO => self.to = decode_node_name(split_text(content)?.0)?,
             item_type::REQUEST => {
-                let [nonce, max_age_millis, bytes_max] = read_uints(content)?;
+                let [nonce, max_age_millis, bytes_max] = take_uints(&mut content)?;
+                let [floor] = read_optional_uints(content, [0]);
                 self.request = Some(SyncRequest {
                     nonce,
                     max_age_millis,
                     bytes_max,
+                    floor,
                     cursors: Vec::new(),
                 });
             }
             item_type::CURSOR => {
-                let [origin, seq] = read_uints(content).filter(|[_, seq]| *seq <= SEQ_MAX)?;
-                self.request.as_mut()?.cursors.push((origin, seq));
+                let [origin, seq] = take_uints(&mut content).filter(|[_, seq]| *seq <= SEQ_MAX)?;
+                let [ltime] = read_optional_uints(content, [u64::MAX]);
+                self.request
+                    .as_mut()?
+                    .cursors
+                    .push(Cursor { origin, seq, ltime });
             }
             item_type::RESPONSE => {
-                let [nonce, event, query, is_truncated] = read_uints(content)?;
+                let [nonce, event, query, is_truncated] = take_uints(&mut content)?;
+                let [floor] = read_optional_uints(content, [0]);
                 self.response = Some(SyncResponse {
                     nonce,
                     min_ltimes: MinLamportTimes {
@@ -326,6 +393,7 @@ impl<'a> SyncMessage<'a> {
                         ..MinLamportTimes::default()
                     },
                     is_truncated: is_truncated != 0,
+                    floor,
                     ..SyncResponse::default()
                 });
             }
@@ -337,16 +405,15 @@ impl<'a> SyncMessage<'a> {
                 }
             }
             item_type::AVAILABLE_RANGE => {
-                let (
-                    [
-                        origin,
-                        last_seq,
-                        first_retained_seq,
-                        prev_seq,
-                        prev_age_millis,
-                    ],
-                    name,
-                ) = read_uints_and_bytes(content)?;
+                let [
+                    origin,
+                    last_seq,
+                    first_retained_seq,
+                    prev_seq,
+                    prev_age_millis,
+                ] = take_uints(&mut content)?;
+                let (name, content) = split_text(content)?;
+                let [prev_ltime, is_from_sender] = read_optional_uints(content, [0; 2]);
                 let is_valid = prev_seq <= last_seq
                     && last_seq <= SEQ_MAX
                     && first_retained_seq <= prev_seq + 1;
@@ -357,11 +424,14 @@ impl<'a> SyncMessage<'a> {
                     prev_seq,
                     prev_age_millis,
                     sender_name: decode_node_name(name).filter(|_| is_valid)?,
+                    prev_ltime,
+                    is_from_sender: is_from_sender != 0,
                 };
                 self.response.as_mut()?.ranges.push(range);
             }
             item_type::EVENT => {
-                let ([age_millis], event) = read_uints_and_bytes(content)?;
+                let [age_millis] = take_uints(&mut content)?;
+                let (event, _) = split_text(content)?;
                 let events = &mut self.response.as_mut()?.events;
                 (events.len() < RESPONSE_EVENTS_MAX).then(|| events.push((age_millis, event)))?;
             }
@@ -386,7 +456,12 @@ mod tests {
                 nonce: 1,
                 max_age_millis: 2,
                 bytes_max: 3,
-                cursors: vec![(4, 5)],
+                floor: 16,
+                cursors: vec![Cursor {
+                    origin: 4,
+                    seq: 5,
+                    ltime: 17,
+                }],
             }),
             response: Some(SyncResponse {
                 nonce: 6,
@@ -399,6 +474,7 @@ mod tests {
                     }],
                 },
                 is_truncated: true,
+                floor: 18,
                 ranges: vec![AvailableRange {
                     origin: 9,
                     last_seq: 12,
@@ -406,6 +482,8 @@ mod tests {
                     prev_seq: 11,
                     prev_age_millis: 13,
                     sender_name: "c".into(),
+                    prev_ltime: 19,
+                    is_from_sender: true,
                 }],
                 events: vec![(14, b"e")],
             }),
@@ -414,8 +492,8 @@ mod tests {
 
     #[test]
     fn sync_message_matches_test_vector_and_skips_unknown_items() {
-        let bytes = b"\x01\xa2\xa1a\x02\xa2\xa1b\x03\xa3\x01\x02\x03\x04\xa2\x04\x05\
-            \x05\xa4\x06\x07\x08\x01\x08\xa2\x0f\x03\x06\xa7\x09\x0c\x0a\x0b\x0d\xa1c\x07\xa3\x0e\xa1e";
+        let bytes = b"\x01\xa2\xa1a\x02\xa2\xa1b\x03\xa4\x01\x02\x03\x10\x04\xa3\x04\x05\x11\
+            \x05\xa5\x06\x07\x08\x01\x12\x08\xa2\x0f\x03\x06\xa9\x09\x0c\x0a\x0b\x0d\xa1c\x13\x01\x07\xa3\x0e\xa1e";
         assert_eq!(sample_message().encode(), bytes);
         // 0x63 is not an assigned item type.
         let with_unknown_item = [&b"\x63\xa1x"[..], bytes].concat();
@@ -439,11 +517,15 @@ mod tests {
         let summary = CursorSummary {
             recent_cursors: vec![id],
             digest: 5,
+            floor: 6,
             wants_sync: true,
         };
         extensions.clear();
         summary.encode(&mut extensions);
-        assert_eq!(extensions, b"\x14\x04\xcd\x01\x2c\x01\x15\x01\x05\x16\x00");
+        assert_eq!(
+            extensions,
+            b"\x14\x04\xcd\x01\x2c\x01\x15\x02\x05\x06\x16\x00"
+        );
         assert_eq!(CursorSummary::decode(Extensions::new(&extensions)), summary);
     }
 

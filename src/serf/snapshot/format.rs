@@ -10,8 +10,8 @@
 //!                          stopped, and its gossip metadata in base64
 //! clock: N                 event-clock: N      query-clock: N
 //! #event-time: N           and #query-time: N, if a witnessed time exceeds that of the last message
-//! #cursor: ID N TIME NAME  the last event of an origin that was delivered, and when it was sent (Unix seconds)
-//! #horizon: TIME           the delivery cutoff: events from before this time are stale (Unix milliseconds)
+//! #cursor: ID SEQ N NAME   the last event of an origin that was delivered, and its Lamport time
+//! #event-floor: N          the events of origins without a cursor are wanted from this Lamport time on
 //! #cursor-clock: N         the event-clock for which the cursors are valid; a higher event-clock means that Serf has run since
 //! #unhandled: N C H NAME PAYLOAD
 //!                          a user event that was queued for handlers at shutdown: Lamport time, coalesce flag (0 or 1), IDs of
@@ -106,8 +106,8 @@ impl SavedClocks {
 pub struct SavedCursor {
     /// The sequence number of the last event.
     pub seq: u64,
-    /// When that event was sent, in seconds since the Unix epoch; 0 if that is unknown.
-    pub sent_at_unix_secs: u64,
+    /// The Lamport time of that event.
+    pub ltime: u64,
     /// The sender's name; empty if it is unknown.
     pub sender: NodeName,
 }
@@ -200,8 +200,9 @@ pub struct SnapshotState {
     pub clocks: SavedClocks,
     /// The cursors, by origin.
     pub(crate) cursors: BTreeMap<u64, SavedCursor>,
-    /// The time before which events are stale, in milliseconds since the Unix epoch.
-    pub cutoff: Option<u64>,
+    /// The Lamport time below which the events of origins without a cursor count as seen. `None` if the cursors do
+    /// not account for the cluster's past.
+    pub event_floor: Option<u64>,
     /// The events that were queued for handlers at shutdown, oldest first.
     pub unhandled_events: Vec<UnhandledEvent>,
     /// The event clock at the time when the cursors were last written. If the file has a higher event clock, a Serf
@@ -271,8 +272,9 @@ impl SnapshotState {
         if is_outdated {
             state.cursors = BTreeMap::new();
             state.unhandled_events.clear();
-            state.cutoff = None;
+            state.event_floor = None;
         }
+        state.remove_cursors_below_floor();
         if malformed_count > 0 {
             warn!("serf: Ignoring {malformed_count} malformed lines in the snapshot");
         }
@@ -288,10 +290,16 @@ impl SnapshotState {
         }
     }
 
-    /// Whether there is any state about event delivery: cursors, a delivery cutoff or unhandled events. This state is
+    /// Removes the cursors that the floor has made redundant.
+    pub(super) fn remove_cursors_below_floor(&mut self) {
+        let floor = self.event_floor.unwrap_or(0);
+        self.cursors.retain(|_, cursor| cursor.ltime >= floor);
+    }
+
+    /// Whether there is any state about event delivery: cursors, a floor or unhandled events. This state is
     /// valid only while the event clock does not exceed `cursor_clock`.
     pub(super) fn has_delivery_state(&self) -> bool {
-        self.cutoff.is_some() || !self.cursors.is_empty() || !self.unhandled_events.is_empty()
+        self.event_floor.is_some() || !self.cursors.is_empty() || !self.unhandled_events.is_empty()
     }
 
     /// All members except `name`.
@@ -354,7 +362,7 @@ impl SnapshotState {
                 }
             }
             "#cursor-clock" => self.cursor_clock = self.cursor_clock.max(parse_number(value)?),
-            "#horizon" => self.cutoff = Some(parse_number(value)?),
+            "#event-floor" => self.event_floor = self.event_floor.max(Some(parse_number(value)?)),
             _ => {
                 let mut clocks = self.clocks.fields_by_key().into_iter();
                 match clocks.find(|(clock_key, _)| *clock_key == key) {
@@ -380,7 +388,7 @@ fn parse_cursor(value: &str) -> Option<(u64, SavedCursor)> {
     let origin = u64::from_str_radix(fields.next()?, 16).ok()?;
     let cursor = SavedCursor {
         seq: fields.next()?.parse().ok()?,
-        sent_at_unix_secs: fields.next()?.parse().ok()?,
+        ltime: fields.next()?.parse().ok()?,
         sender: fields.next()?.into(),
     };
     Some((origin, cursor))

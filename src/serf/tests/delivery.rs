@@ -5,8 +5,6 @@
 //! the last sequence number that a receiver has delivered from one origin, and a *gap* is a range of events that the
 //! receiver is still missing.
 
-use std::cell::Cell;
-
 use super::*;
 use crate::gossip::codec::extension::ExtensionType;
 use crate::gossip::codec::stream::encode_delegate_request;
@@ -15,7 +13,7 @@ use crate::serf::message::uint_extensions::{push_uint_extension, read_uints};
 use crate::serf::message::{PushPullItem, PushPullReader};
 
 /// Longer than a node waits for the missing events of any gap.
-const GAP_EXPIRY_WAIT: Duration = Duration::from_secs(31);
+const GAP_EXPIRY_WAIT: Duration = Duration::from_secs(35);
 
 /// Receives an event with the ID `[origin, seq]`.
 fn receive_event(fixture: &mut Fixture, [origin, seq]: [u64; 2], ltime: u64) {
@@ -178,8 +176,8 @@ fn forged_gaps_take_bounded_memory() {
     for origin in 0..5000 {
         receive_event(&mut fixture, [origin, u64::MAX / 2], 1);
     }
-    // Each of the 5000 origins has opened a huge gap, but only 1024 are tracked.
-    assert_eq!(read_stat(&fixture, "event_senders"), 1024);
+    // Each of the 5000 origins has opened a huge gap, but such origins get less than half of the table.
+    assert_eq!(read_stat(&fixture, "event_senders"), 511);
     assert!(read_stat(&fixture, "event_history_bytes") <= 100_000);
     fixture.advance(GAP_EXPIRY_WAIT);
     assert_eq!(read_stat(&fixture, "event_gaps"), 0);
@@ -216,52 +214,62 @@ fn query_that_may_have_expired_during_stall_is_dropped() {
     }
 }
 
-/// A laptop joins and sends an event as soon as it wakes up, before any timer or packet has revealed the suspend.
 #[test]
-fn saved_join_and_event_times_include_suspend() {
-    thread_local!(static SUSPENDED_DURATION: Cell<Duration> = const { Cell::new(Duration::ZERO) });
-    for is_joining in [false, true] {
-        SUSPENDED_DURATION.set(Duration::ZERO);
-        let mut fixture = Fixture::isolated(|config| {
-            config.snapshot = Some(Snapshot::new(
-                Instant::now(),
-                b"",
-                RejoinPolicy::DoNotRejoin,
-            ));
-            config.wall_clock = Some(Duration::from_secs(1000));
-            config.suspended_time = Some(|| SUSPENDED_DURATION.get());
-        });
-        fixture.serf.handle_timeout(fixture.now);
-        // The host sleeps for an hour, which the monotonic clock does not count.
-        SUSPENDED_DURATION.set(Duration::from_secs(3600));
-        fixture.now += Duration::from_millis(1);
-        let saved_state = |fixture: &Fixture| {
-            fixture
-                .serf
-                .file_writes
-                .snapshot
-                .as_ref()
-                .unwrap()
-                .state()
-                .clone()
-        };
-        if is_joining {
-            let (addresses, replay) = (vec!["10.0.0.9".to_owned()], false);
-            fixture.start(Operation::Join { addresses, replay });
-            fixture.receive_encoded_state(true, &empty_state());
-            // The delivery cutoff is the time of the join in Unix milliseconds: the wall clock at startup (1000 s),
-            // plus the suspend (3600 s), plus 1 ms.
-            assert_eq!(saved_state(&fixture).cutoff, Some(4_600_001));
-        } else {
-            let [origin, _] = send_event(&mut fixture);
-            assert_eq!(
-                saved_state(&fixture)
-                    .cursors
-                    .get(&origin)
-                    .unwrap()
-                    .sent_at_unix_secs,
-                4600
-            );
+fn replayed_events_of_forgotten_sender_are_rejected() {
+    let mut fixture = Fixture::new();
+    for origin in 1..=1100 {
+        receive_event(&mut fixture, [origin, 1], origin);
+    }
+    assert_eq!(drain_delivered_ltimes(&mut fixture).len(), 1100);
+    assert!(read_stat(&fixture, "event_senders") <= 1024);
+    receive_event(&mut fixture, [1, 1], 1);
+    assert_eq!(drain_delivered_ltimes(&mut fixture), [0; 0]);
+    assert_eq!(read_stat(&fixture, "events_rejected"), 1);
+}
+
+/// Passes a sync message to the node on an inbound stream, and returns the bytes that the node writes in reply.
+fn exchange_sync(fixture: &mut Fixture, number: u64, items: &[u8]) -> Vec<u8> {
+    let (now, stream, from) = (fixture.now, StreamId::inbound(number), addr(2));
+    let bytes = &encode_delegate_request(&[b"\x01\xa3\xa2n2\x02\xa3\xa2me", items].concat());
+    let serf = &mut fixture.serf;
+    serf.handle_network(now, NetworkEvent::Accepted { stream, from });
+    serf.handle_network(now, NetworkEvent::Received { stream, bytes });
+    let written = std::iter::from_fn(|| serf.poll_network()).filter_map(|command| match command {
+        NetworkCommand::Write { bytes, .. } => Some(bytes.to_vec()),
+        _ => None,
+    });
+    written.flatten().collect()
+}
+
+#[test]
+fn sync_response_with_16000_senders_stays_within_table() {
+    // With `prev_seq` 0 every origin misses an event, and with 1 its only event is stale.
+    for prev_seq in [0, 1] {
+        let mut fixture = Fixture::new();
+        // A request with a cursor that the node lacks makes the node send a request, and so reveal a nonce.
+        let reply = exchange_sync(&mut fixture, 0, b"\x03\xa3\x01\x00\x01\x04\xa2\x07\x01");
+        let request_at = reply
+            .windows(3)
+            .position(|bytes| matches!(bytes, [0x03, _, 0xcf]));
+        let nonce = &reply[request_at.unwrap() + 2..][..9];
+        let mut items = [b"\x05\xac", nonce, b"\x00\x00\x00"].concat();
+        for origin in 0..16_000_u16 {
+            let [high, low] = origin.to_be_bytes();
+            items.extend([
+                0x06,
+                0xa8,
+                0xcd,
+                high,
+                low,
+                1,
+                prev_seq + 1,
+                prev_seq,
+                0x7f,
+                0xa0,
+            ]);
         }
+        exchange_sync(&mut fixture, 1, &items);
+        let sender_count = read_stat(&fixture, "event_senders");
+        assert!((500..=1024).contains(&sender_count), "{sender_count}");
     }
 }

@@ -52,6 +52,11 @@ impl ChaosRun {
         self.trace(format_args!("n{node} starts, run {}", id.run));
         self.ledger.processes.insert(id, Default::default());
         self.history.record_start(id, now, &snapshot_state);
+        // A restarted node wants all events that its cursors do not cover. If faults have kept it from learning the
+        // cursors for the time before its first join, that includes older events.
+        if snapshot_state.event_floor.is_some() && self.profile != FaultProfile::NoFaults {
+            self.history.allow_replay(node);
+        }
         self.pump_and_check(node);
         if is_passive_seed {
             self.trace(format_args!("n{node} waits for its peers to reconnect"));

@@ -9,9 +9,7 @@
 use std::collections::HashSet;
 
 use rand::RngExt;
-use serfling::agent::config::EventHandler;
 use serfling::gossip::Timing;
-use serfling::model::EventFilter;
 use serfling::serf::internals::DEFAULT_FLUSH_INTERVAL;
 
 use super::*;
@@ -136,8 +134,8 @@ impl History {
             }
             // A sender restarts during a partition, and the keeper returns later than the sender.
             3 => {
-                let network = &mut self.fixture.sim.network;
-                [KEEPER, victim].map(|node| network.split_off(node));
+                self.fixture.sim.network.split_off(KEEPER);
+                self.fixture.sim.network.split_off(victim);
                 self.fixture.send_at_interval(&[victim], 3, 4 * SECOND);
                 self.restart(victim);
                 self.fixture.sim.network.reattach(victim);

@@ -1,6 +1,8 @@
 //! Tests guarantee 6 of `docs/guarantees.md`: a node delivers no events from before its *delivery cutoff*, which is
 //! the time of its start or its first join.
 
+use std::cell::Cell;
+
 use super::*;
 
 #[test]
@@ -79,23 +81,74 @@ fn restart_soon_after_join_delivers_no_old_events() {
 }
 
 /// Node 2 joins through node 1, which has missed events, so its cursor (the last sequence number that counts as
-/// delivered) starts too low. The events after the cursor still precede its cutoff.
+/// delivered) starts too low. The events after the cursor precede its cutoff, which only its first run knows.
 #[test]
-fn cursor_from_lagging_member_brings_no_stale_events_after_restart() {
-    let mut fixture = Fixture::new(23, 2);
-    fixture.send_at_interval(&[0], 1, SECOND);
+fn cursor_from_lagging_member_brings_stale_events_only_after_restart() {
+    for restarts in [false, true] {
+        let mut fixture = Fixture::new(23, 2);
+        fixture.send_at_interval(&[0], 1, SECOND);
+        fixture.sim.network.split_off(1);
+        fixture.send_at_interval(&[0], 3, 5 * SECOND);
+        fixture.sim.network.split_off(2);
+        fixture.start_node(2);
+        fixture.sim.join(2, 1);
+        fixture.run(2 * SECOND);
+        if restarts {
+            fixture.stop_node(2);
+            fixture.start_node(2);
+            fixture.history.allow_replay(2);
+        }
+        fixture.sim.network.heal();
+        fixture.sim.run_until(60 * SECOND, Simulation::is_converged);
+        fixture.assert_all_delivered_after(10 * SECOND);
+        assert_eq!(
+            fixture.history.delivered_count(2),
+            if restarts { 3 } else { 0 }
+        );
+    }
+}
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn member_that_was_paused_during_join_supplies_later_events() {
+    let mut fixture = Fixture::new(33, 1);
+    fixture.start_node(2);
+    fixture.sim.join(2, 0);
+    fixture.run(3 * SECOND);
+    fixture.sim.pause(0);
+    fixture.run(SECOND);
+    fixture.start_node(1);
+    fixture.sim.join(1, 0);
+    fixture.run(3 * SECOND);
+    fixture.sim.resume(0);
+    fixture.run(5 * SECOND);
     fixture.sim.network.split_off(1);
-    fixture.send_at_interval(&[0], 3, 5 * SECOND);
-    fixture.sim.network.split_off(2);
-    fixture.start_node(2);
-    fixture.sim.join(2, 1);
-    fixture.run(2 * SECOND);
-    fixture.stop_node(2);
+    fixture.send_at_interval(&[2], 3, SECOND);
+    fixture.destroy_node(2);
+    fixture.run(12 * SECOND);
     fixture.sim.network.heal();
-    fixture.start_node(2);
-    fixture.sim.run_until(60 * SECOND, Simulation::is_converged);
-    fixture.assert_all_delivered_after(10 * SECOND);
-    assert_eq!(fixture.history.delivered_count(2), 0);
+    fixture.assert_all_delivered_after(30 * SECOND);
+    assert_eq!(fixture.history.delivered_count(1), 3);
+}
+
+/// The monotonic clock of node 0 does not count a suspend, during which node 1 starts.
+#[test]
+fn age_of_event_includes_suspend() {
+    thread_local!(static SUSPENDED_DURATION: Cell<Duration> = const { Cell::new(Duration::ZERO) });
+    for (suspended_duration, delivered_count) in [(Duration::ZERO, 1), (3600 * SECOND, 0)] {
+        let mut fixture = Fixture::with_config(34, 1, |config| {
+            if config.name == "n0" {
+                config.suspended_time = Some(|| SUSPENDED_DURATION.get());
+            }
+        });
+        fixture.start_node(1);
+        fixture.run(SECOND);
+        fixture.send_at_interval(&[0], 1, SECOND);
+        SUSPENDED_DURATION.set(suspended_duration);
+        fixture.sim.join(0, 1);
+        fixture.run(5 * SECOND);
+        assert_eq!(fixture.history.delivered_count(1), delivered_count);
+    }
 }
 
 #[test]
