@@ -7,6 +7,7 @@
 mod chaos;
 mod cutoff;
 mod leave;
+mod links;
 
 use std::time::Duration;
 

@@ -23,6 +23,18 @@ impl Gossip {
         stream
     }
 
+    /// Ends an outbound stream whose response is no longer needed. A stream that has carried its request is closed
+    /// gracefully, so that the peer sees no error.
+    pub fn cancel_delegate_request(&mut self, now: Instant, stream: StreamId, has_request: bool) {
+        self.cx.now = now;
+        if has_request {
+            self.streams.close(&mut self.cx, stream);
+        } else {
+            self.streams.abort(&mut self.cx, stream);
+        }
+        self.execute_actions();
+    }
+
     /// Writes this node's request on an outbound stream, or its response on an inbound stream, which is then closed.
     pub fn write_delegate_message(&mut self, now: Instant, stream: StreamId, message: &[u8]) {
         self.cx.now = now;

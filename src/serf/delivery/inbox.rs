@@ -33,8 +33,10 @@ const DELIVERY_BATCH_MAX: usize = 256;
 const ORIGIN_CAPACITY_MIN: usize = 1024;
 /// Longer names of senders are not stored, which bounds the memory per origin. An event cannot carry them either.
 const SENDER_NAME_BYTES_MAX: usize = 255;
-/// Lower bound on [`reorder_delay`].
-const REORDER_DELAY_MIN: Duration = Duration::from_millis(20);
+/// Lower bound on [`reorder_delay`], which is the resolution of the event loop's timers.
+const REORDER_DELAY_MIN: Duration = Duration::from_millis(1);
+/// The round-trip time that is assumed until a probe has measured one.
+const INITIAL_RTT: Duration = Duration::from_millis(10);
 /// For this many probe intervals after a cursor has advanced, the summaries that this node sends to peers list the
 /// cursor explicitly. Afterward, only their digest covers it.
 const RECENT_CURSOR_PROBE_INTERVALS: u32 = 10;
@@ -65,7 +67,7 @@ pub(super) struct EventInbox {
 pub(super) fn reorder_delay(cx: &SerfContext) -> Duration {
     let stats = cx.gossip.stats();
     let mean_rtt_micros = stats.probe_ack_micros.checked_div(stats.probe_acks);
-    REORDER_DELAY_MIN.max(2 * Duration::from_micros(mean_rtt_micros.unwrap_or(0)))
+    REORDER_DELAY_MIN.max(2 * mean_rtt_micros.map_or(INITIAL_RTT, Duration::from_micros))
 }
 
 /// The capacity of the origin table, given the number of origins that the node expects.
@@ -268,6 +270,14 @@ impl EventInbox {
                 GapRepair::new(cx.now, reorder_delay(cx).mul_f64(jitter))
             });
         }
+    }
+
+    /// Number of events that are known to be missing.
+    pub(super) fn missing_count(&self) -> u64 {
+        let origins = self.gaps.keys().filter_map(|id| self.log.get(*id));
+        origins.fold(0, |count, origin| {
+            count.saturating_add(origin.missing_count())
+        })
     }
 
     /// Whether any origin is ready, so that `deliver_ready` has events to deliver.

@@ -159,6 +159,12 @@ impl OriginLog {
         self.pending.iter().map(|(seq, event)| (*seq, event))
     }
 
+    /// Number of events that are known to exist, but are neither delivered nor pending.
+    pub(super) fn missing_count(&self) -> u64 {
+        let known_count = self.last_position().seq + self.pending.len() as u64;
+        self.high_watermark.saturating_sub(known_count)
+    }
+
     /// The pending event that follows the cursor.
     pub(super) fn next_pending(&self) -> Option<&StoredEvent> {
         self.pending.get(&(self.cursor()? + 1))

@@ -2,7 +2,8 @@
 //!
 //! A *sync* fetches missed user events from a peer, by Scuttlebutt reconciliation (van Renesse et al., 2008). The
 //! request lists the requester's *cursors*: the last event that it has delivered from each *origin* (one run of a
-//! sender). The response contains the events after those cursors.
+//! sender). The response contains the events after those cursors, except for the ranges that the requester already
+//! holds (selective acknowledgments).
 //!
 //! If the requester has no cursor for an origin, the response starts shortly before the requester's *delivery
 //! cutoff*, the time before which events are stale, and not below its Lamport *floor*. The requester then discards the stale events itself. Send times
@@ -19,7 +20,8 @@ use super::inbox::EventInbox;
 use super::log::{EventPosition, Millis, OriginId, OriginLog, StoredEvent};
 use super::loss::Rejection;
 use super::wire::{
-    AvailableRange, Cursor, EventId, RESPONSE_EVENTS_MAX, SyncRequest, SyncResponse,
+    AvailableRange, Cursor, EventId, HELD_RANGES_MAX, HeldRange, RESPONSE_EVENTS_MAX, SyncRequest,
+    SyncResponse,
 };
 use crate::serf::context::SerfContext;
 use crate::serf::lamport_history::LamportHistory;
@@ -77,7 +79,36 @@ pub(super) fn build_sync_request(
         floor: inbox.log.floor(),
         bytes_max: bytes_max as u64,
         cursors: cursors.collect(),
+        held_ranges: find_held_ranges(inbox),
     }
+}
+
+/// The first runs of consecutive pending events. An origin whose events may still be stale is left out, because the
+/// response corrects their send times.
+fn find_held_ranges(inbox: &EventInbox) -> Vec<HeldRange> {
+    let mut ranges: Vec<HeldRange> = Vec::new();
+    let origins = inbox
+        .gaps
+        .keys()
+        .filter_map(|id| Some((*id, inbox.log.get(*id)?)));
+    for (id, origin) in origins.filter(|(_, origin)| origin.has_sent_since_cutoff) {
+        for (seq, _) in origin.pending() {
+            if let Some(range) = ranges.last_mut()
+                && (range.origin, range.last_seq + 1) == (id, seq)
+            {
+                range.last_seq = seq;
+            } else if ranges.len() == HELD_RANGES_MAX {
+                return ranges;
+            } else {
+                ranges.push(HeldRange {
+                    origin: id,
+                    first_seq: seq,
+                    last_seq: seq,
+                });
+            }
+        }
+    }
+    ranges
 }
 
 /// Whether any cursor in the request is ahead of this node's cursor.
@@ -180,8 +211,9 @@ pub(super) fn build_sync_response<'a>(
             &stored_event.message,
         ));
         remaining_bytes = remaining_bytes.saturating_sub(stored_event.message.len() as u64);
-        if let Some(stored_event) = origin.retained(seq + 1) {
-            merge_heap.push(Reverse((is_after_gap, stored_event.ltime, id, seq + 1)));
+        let next_seq = request.next_wanted_seq(id, seq);
+        if let Some(stored_event) = origin.retained(next_seq) {
+            merge_heap.push(Reverse((is_after_gap, stored_event.ltime, id, next_seq)));
         }
     }
     response.is_truncated = merge_heap

@@ -13,6 +13,10 @@
 //! | a response was truncated, and has brought progress | the responder |
 //! | this node is leaving, and no member has confirmed its last event | as for a gap |
 //!
+//! TCP needs 200 ms to repeat a lost segment of such a short exchange, and a second for a lost SYN. While a gap delays
+//! events, a sync that is a few round trips late is therefore *hedged*: the node opens another connection to the same
+//! peer, and then one to another peer. The first response cancels the earlier attempts.
+//!
 //! Only progress starts the next sync immediately. Everything else backs off, or waits for the next probe.
 //!
 //! A response is applied only if it echoes the nonce of an outstanding request, so a replayed response cannot skip
@@ -35,6 +39,8 @@ use crate::serf::message::UserEventMessage;
 /// Maximum number of concurrent sync connections. A further connection is opened only if the latest attempt is
 /// overdue (a hedged request).
 const CONCURRENT_SYNCS_MAX: usize = 3;
+/// If more events are missing, a late response is no sign of packet loss, and a second one would waste bandwidth.
+const HEDGED_MISSING_EVENTS_MAX: u64 = 64;
 /// Maximum number of requests that await a response. Beyond it, the oldest request's nonce is no longer accepted.
 const OUTSTANDING_REQUESTS_MAX: usize = 32;
 /// Maximum number of members that repair attempts remember, so as to ask other members first.
@@ -69,7 +75,7 @@ struct OutboundSync {
     stream: StreamId,
     peer: NodeName,
     started_at: Instant,
-    is_connected: bool,
+    connected_at: Option<Instant>,
     /// The peer's request, if the purpose of this connection is to respond to it.
     peer_request: Option<SyncRequest>,
     follow_up: FollowUp,
@@ -127,9 +133,9 @@ pub(super) struct SyncScheduler {
     outbound_syncs: Vec<OutboundSync>,
     /// The requests that await a response, oldest first.
     outstanding_requests: VecDeque<OutstandingRequest>,
-    /// The member that sent the last summary. It is the first choice for repairs, because it was reachable a moment
-    /// ago. It also changes with every probe, which spreads the load.
-    last_summary_sender: Option<NodeName>,
+    /// The member that sent the last summary or response. It is the first choice for repairs, because it was reachable
+    /// a moment ago. It also changes with every probe, which spreads the load.
+    last_responsive_peer: Option<NodeName>,
     /// The members that repair attempts have tried since the last progress.
     asked_peers: Vec<NodeName>,
     /// The member to sync with as soon as possible.
@@ -165,7 +171,7 @@ impl SyncScheduler {
         Self {
             outbound_syncs: Vec::new(),
             outstanding_requests: VecDeque::new(),
-            last_summary_sender: None,
+            last_responsive_peer: None,
             asked_peers: Vec::new(),
             next_sync_peer: None,
             digest_mismatch_backoff: None,
@@ -184,8 +190,9 @@ impl SyncScheduler {
     /// sync response supplies.
     pub(super) fn wants_sync(&self, cx: &SerfContext, history: &LamportHistory) -> bool {
         let overdue_after = cx.gossip.timing().probe_timeout;
-        let is_overdue =
-            |sync: &OutboundSync| !sync.is_connected && sync.started_at + overdue_after <= cx.now;
+        let is_overdue = |sync: &OutboundSync| {
+            sync.connected_at.is_none() && sync.started_at + overdue_after <= cx.now
+        };
         self.has_connection_failed
             || self.outbound_syncs.iter().any(is_overdue)
             || cx.gossip.keyring().is_some() && !history.has_verified_min_ltimes()
@@ -193,7 +200,7 @@ impl SyncScheduler {
 
     /// Whether any serfling node has ever sent this node a summary.
     pub(super) const fn has_had_serfling_peer(&self) -> bool {
-        self.last_summary_sender.is_some()
+        self.last_responsive_peer.is_some()
     }
 
     /// Compares a member's summary with the local cursors, and schedules a sync if they differ. A summary in a
@@ -206,7 +213,7 @@ impl SyncScheduler {
         summary: &CursorSummary,
         source: SummarySource,
     ) {
-        self.last_summary_sender = Some(peer.clone());
+        self.last_responsive_peer = Some(peer.clone());
         let mut lists_unknown_origin = false;
         for cursor in &summary.recent_cursors {
             // An unknown origin opens no gap, because this node may have forgotten it.
@@ -299,20 +306,42 @@ impl SyncScheduler {
 
     /// When the next sync is due. `None` if no sync is needed, or if the connection limit is reached.
     pub(super) fn poll_timeout(&self, cx: &SerfContext, inbox: &EventInbox) -> Option<Instant> {
-        let retry_times = inbox
-            .gaps
-            .values()
-            .chain(&self.handover)
-            .map(|gap| gap.retry_at);
-        let deadline = retry_times
-            .chain(self.next_sync_peer.as_ref().map(|_| cx.now))
+        let gap_retry_at = inbox.gaps.values().map(|gap| gap.retry_at).min();
+        let other_deadlines = [
+            self.handover.as_ref().map(|handover| handover.retry_at),
+            self.next_sync_peer.as_ref().map(|_| cx.now),
+        ];
+        let deadline = other_deadlines
+            .into_iter()
+            .flatten()
+            .chain(gap_retry_at)
             .min()?;
-        let hedge_delay = 2 * (cx.gossip.timing().probe_interval + self.last_rtt);
-        match self.outbound_syncs.last() {
-            None => Some(deadline),
-            Some(_) if self.outbound_syncs.len() >= CONCURRENT_SYNCS_MAX => None,
-            Some(sync) => Some(deadline.max(sync.started_at + hedge_delay)),
+        let Some(latest) = self.outbound_syncs.last() else {
+            return Some(deadline);
+        };
+        let timing = cx.gossip.timing();
+        if self.outbound_syncs.len() >= CONCURRENT_SYNCS_MAX {
+            // An attempt that has not even connected gives way, so that unreachable members cannot take all slots.
+            let can_replace = self
+                .outbound_syncs
+                .iter()
+                .any(|sync| sync.connected_at.is_none());
+            return can_replace.then(|| deadline.max(latest.started_at + 2 * timing.probe_timeout));
         }
+        let overdue_at = latest.started_at + 2 * (timing.probe_interval + self.last_rtt);
+        let hedge_delay = (reorder_delay(cx) + self.last_rtt) * self.outbound_syncs.len() as u32;
+        let hedge_at = match latest.connected_at {
+            None => Some(latest.started_at + hedge_delay),
+            Some(connected_at) => (inbox.missing_count() <= HEDGED_MISSING_EVENTS_MAX)
+                .then(|| connected_at + hedge_delay + self.last_rtt),
+        };
+        let hedged_deadline = gap_retry_at
+            .zip(hedge_at)
+            .map(|(retry_at, hedge_at)| retry_at.max(hedge_at));
+        hedged_deadline
+            .into_iter()
+            .chain([deadline.max(overdue_at)])
+            .min()
     }
 
     /// Opens a sync if one is due. `is_isolated` means that all other members have failed.
@@ -330,11 +359,30 @@ impl SyncScheduler {
         {
             return;
         }
-        let peer = self.next_sync_peer.take().or_else(|| {
-            let due_gap = inbox.gaps.iter().min_by_key(|(_, gap)| gap.retry_at);
-            let origin = due_gap.and_then(|(id, _)| inbox.log.get(*id));
-            self.pick_repair_peer(cx, origin.map(|origin| &origin.sender_name))
-        });
+        if self.outbound_syncs.len() >= CONCURRENT_SYNCS_MAX
+            && let Some(index) = self
+                .outbound_syncs
+                .iter()
+                .position(|sync| sync.connected_at.is_none())
+        {
+            let sync = self.outbound_syncs.remove(index);
+            cx.gossip
+                .cancel_delegate_request(cx.now, sync.stream, false);
+            self.record_failure(cx, inbox, &sync.peer);
+        }
+        let hedged_peer = match &*self.outbound_syncs {
+            [sync] if !inbox.gaps.is_empty() && cx.gossip.is_serfling(&sync.peer) => {
+                Some(sync.peer.clone())
+            }
+            _ => None,
+        };
+        let peer = hedged_peer
+            .or_else(|| self.next_sync_peer.take())
+            .or_else(|| {
+                let due_gap = inbox.gaps.iter().min_by_key(|(_, gap)| gap.retry_at);
+                let origin = due_gap.and_then(|(id, _)| inbox.log.get(*id));
+                self.pick_repair_peer(cx, origin.map(|origin| &origin.sender_name))
+            });
         // A sync covers all origins, so it counts as a repair attempt for every gap.
         let retry_delay_min = reorder_delay(cx);
         for gap in inbox.gaps.values_mut().chain(&mut self.handover) {
@@ -360,7 +408,7 @@ impl SyncScheduler {
         sender: Option<&NodeName>,
     ) -> Option<NodeName> {
         let random_peers = cx.gossip.pick_serfling_members(self.asked_peers.len() + 1);
-        let preferred = self.last_summary_sender.iter().chain(sender);
+        let preferred = self.last_responsive_peer.iter().chain(sender);
         let preferred =
             preferred.filter(|name| ***name != *cx.config.name && cx.gossip.is_serfling(name));
         let mut candidates = preferred.chain(random_peers.iter().map(|member| &member.name));
@@ -393,7 +441,7 @@ impl SyncScheduler {
             peer,
             started_at: cx.now,
             peer_request,
-            is_connected: false,
+            connected_at: None,
             follow_up: FollowUp::Allowed,
             last_local_event: None,
         });
@@ -437,7 +485,7 @@ impl SyncScheduler {
         else {
             return;
         };
-        sync.is_connected = true;
+        sync.connected_at = Some(cx.now);
         let peer_request = sync.peer_request.take();
         let response = peer_request
             .map(|request| reconcile::build_sync_response(cx, inbox, history, &request));
@@ -519,22 +567,20 @@ impl SyncScheduler {
         let Some(peer_message) = peer_message.filter(|peer_message| {
             *peer_message.from == *sync.peer && self.responds_to_outstanding_request(peer_message)
         }) else {
-            debug!("serf: Event sync with {} failed", sync.peer);
-            self.failed_count += 1;
-            self.has_connection_failed = true;
-            let limit = unavailable_limit(cx.gossip.timing());
-            if inbox
-                .gaps
-                .values()
-                .any(|gap| gap.opened_at + limit <= cx.now)
-            {
-                warn!(
-                    "serf: Holding back user events until missing ones can be fetched; the attempt at {} failed, so check TCP connectivity to the gossip port",
-                    sync.peer
-                );
-            }
+            self.record_failure(cx, inbox, &sync.peer);
             return;
         };
+        // The attempts that this sync has overtaken are redundant, unless they are transferring a response.
+        let is_redundant =
+            |earlier: &mut OutboundSync| matches!(earlier.follow_up, FollowUp::Allowed);
+        for earlier in self.outbound_syncs.extract_if(..index, is_redundant) {
+            cx.gossip.cancel_delegate_request(
+                cx.now,
+                earlier.stream,
+                earlier.connected_at.is_some(),
+            );
+        }
+        self.last_responsive_peer = Some(sync.peer.clone());
         if self.apply_response(cx, inbox, history, &peer_message) == SyncProgress::Partial {
             self.next_sync_peer = Some(sync.peer.clone());
         }
@@ -549,6 +595,22 @@ impl SyncScheduler {
         }
         if let Some(request) = peer_request.filter(|request| sync.follow_up.allows(request)) {
             self.open_sync_stream(cx, sync.peer, Some(request));
+        }
+    }
+
+    fn record_failure(&mut self, cx: &SerfContext, inbox: &EventInbox, peer: &NodeName) {
+        debug!("serf: Event sync with {peer} failed");
+        self.failed_count += 1;
+        self.has_connection_failed = true;
+        let limit = unavailable_limit(cx.gossip.timing());
+        if inbox
+            .gaps
+            .values()
+            .any(|gap| gap.opened_at + limit <= cx.now)
+        {
+            warn!(
+                "serf: Holding back user events until missing ones can be fetched; the attempt at {peer} failed, so check TCP connectivity to the gossip port"
+            );
         }
     }
 

@@ -24,9 +24,11 @@ pub(super) const RECENT_CURSORS_MAX: usize = 8;
 pub(super) const ORIGINS_MAX: usize = 8192;
 /// Maximum number of events in a response.
 pub(super) const RESPONSE_EVENTS_MAX: usize = 2048;
-/// Maximum number of items in a sync message: a cursor and an available range per origin, the events, and 64 items
-/// for the headers and query samples.
-const SYNC_ITEMS_MAX: usize = 2 * ORIGINS_MAX + RESPONSE_EVENTS_MAX + 64;
+/// Maximum number of held ranges in a request.
+pub(super) const HELD_RANGES_MAX: usize = 256;
+/// Maximum number of items in a sync message: a cursor and an available range per origin, the held ranges, the
+/// events, and 64 items for the headers and query samples.
+const SYNC_ITEMS_MAX: usize = 2 * ORIGINS_MAX + HELD_RANGES_MAX + RESPONSE_EVENTS_MAX + 64;
 
 /// Identifies an event: its origin, and its position among the origin's events, counted from 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -129,6 +131,14 @@ pub(super) struct Cursor {
     pub(super) ltime: u64,
 }
 
+/// Consecutive events beyond a requester's cursor that the requester already has, like a SACK block in TCP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct HeldRange {
+    pub(super) origin: OriginId,
+    pub(super) first_seq: u64,
+    pub(super) last_seq: u64,
+}
+
 /// A request for the events beyond the requester's cursors.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct SyncRequest {
@@ -142,6 +152,8 @@ pub(super) struct SyncRequest {
     pub(super) floor: u64,
     /// All cursors of the requester, sorted by origin.
     pub(super) cursors: Vec<Cursor>,
+    /// The events that the response need not repeat, sorted.
+    pub(super) held_ranges: Vec<HeldRange>,
 }
 
 impl SyncRequest {
@@ -151,6 +163,15 @@ impl SyncRequest {
             .cursors
             .binary_search_by_key(&origin, |cursor| cursor.origin);
         Some(self.cursors.get(index.ok()?)?.seq)
+    }
+
+    /// The sequence number of the event that the requester needs after event `seq`.
+    pub(super) fn next_wanted_seq(&self, origin: OriginId, seq: u64) -> u64 {
+        let ranges = &self.held_ranges;
+        let index = ranges
+            .binary_search_by_key(&(origin, seq + 1), |range| (range.origin, range.first_seq));
+        let held_range = index.ok().and_then(|index| ranges.get(index));
+        held_range.map_or(seq, |range| range.last_seq) + 1
     }
 
     /// Whether the requester has no use for the event at `cursor` and the earlier events of its origin.
@@ -223,6 +244,7 @@ mod item_type {
     pub(super) const AVAILABLE_RANGE: u8 = 6;
     pub(super) const EVENT: u8 = 7;
     pub(super) const RECENT_QUERY: u8 = 8;
+    pub(super) const HELD_RANGE: u8 = 9;
 }
 
 /// Writes the items of a sync message. An item is a type byte followed by its content, wrapped in a MessagePack
@@ -297,6 +319,10 @@ impl<'a> SyncMessage<'a> {
             for Cursor { origin, seq, ltime } in &request.cursors {
                 writer.push(item_type::CURSOR, &[*origin, *seq, *ltime], None);
             }
+            for range in &request.held_ranges {
+                let uints = [range.origin, range.first_seq, range.last_seq];
+                writer.push(item_type::HELD_RANGE, &uints, None);
+            }
         }
         if let Some(response) = &self.response {
             let MinLamportTimes { event, query, .. } = response.min_ltimes;
@@ -344,9 +370,10 @@ impl<'a> SyncMessage<'a> {
         let mut message = Self::default();
         for _ in 0..SYNC_ITEMS_MAX {
             let Some((item_type, after_type)) = bytes.split_first() else {
-                // `SyncRequest::cursor` uses a binary search, and the peer's order is untrusted.
+                // `SyncRequest` uses binary searches, and the peer's order is untrusted.
                 if let Some(request) = &mut message.request {
                     request.cursors.sort();
+                    request.held_ranges.sort();
                 }
                 return Some(message);
             };
@@ -371,7 +398,7 @@ impl<'a> SyncMessage<'a> {
                     max_age_millis,
                     bytes_max,
                     floor,
-                    cursors: Vec::new(),
+                    ..SyncRequest::default()
                 });
             }
             item_type::CURSOR => {
@@ -381,6 +408,15 @@ impl<'a> SyncMessage<'a> {
                     .as_mut()?
                     .cursors
                     .push(Cursor { origin, seq, ltime });
+            }
+            item_type::HELD_RANGE => {
+                let [origin, first_seq, last_seq] = read_uints(content)
+                    .filter(|[_, first_seq, last_seq]| (*first_seq..=SEQ_MAX).contains(last_seq))?;
+                self.request.as_mut()?.held_ranges.push(HeldRange {
+                    origin,
+                    first_seq,
+                    last_seq,
+                });
             }
             item_type::RESPONSE => {
                 let [nonce, event, query, is_truncated] = take_uints(&mut content)?;
@@ -457,6 +493,11 @@ mod tests {
                 max_age_millis: 2,
                 bytes_max: 3,
                 floor: 16,
+                held_ranges: vec![HeldRange {
+                    origin: 4,
+                    first_seq: 7,
+                    last_seq: 9,
+                }],
                 cursors: vec![Cursor {
                     origin: 4,
                     seq: 5,
@@ -492,7 +533,7 @@ mod tests {
 
     #[test]
     fn sync_message_matches_test_vector_and_skips_unknown_items() {
-        let bytes = b"\x01\xa2\xa1a\x02\xa2\xa1b\x03\xa4\x01\x02\x03\x10\x04\xa3\x04\x05\x11\
+        let bytes = b"\x01\xa2\xa1a\x02\xa2\xa1b\x03\xa4\x01\x02\x03\x10\x04\xa3\x04\x05\x11\x09\xa3\x04\x07\x09\
             \x05\xa5\x06\x07\x08\x01\x12\x08\xa2\x0f\x03\x06\xa9\x09\x0c\x0a\x0b\x0d\xa1c\x13\x01\x07\xa3\x0e\xa1e";
         assert_eq!(sample_message().encode(), bytes);
         // 0x63 is not an assigned item type.

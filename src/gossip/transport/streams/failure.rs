@@ -77,8 +77,8 @@ impl StreamTable {
         let failure_message = match (&stream.state, socket_error) {
             // The request is complete and must still be handled, even though its sender is gone.
             (StreamState::Responding, _) => return,
-            // A peer that connects and closes without sending data is only checking that the port is open.
-            (StreamState::ReadingRequest, None) if stream.received_nothing => None,
+            // A peer that connects and closes without sending data is checking the port, or has canceled its request.
+            (StreamState::ReadingRequest, _) if stream.received_nothing => None,
             (StreamState::Closing, _) => None,
             (_, Some(error)) if !stream.is_connected => Some(format!("dial tcp {peer}: connect: {error}")),
             (_, None) if !stream.is_connected => Some(format!("dial tcp {peer}: connect: connection closed")),

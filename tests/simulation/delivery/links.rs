@@ -1,0 +1,77 @@
+//! Tests the latency and the cost of events and queries on lossy, broken and metered links.
+
+use serfling::gossip::Timing;
+
+use super::*;
+
+/// Starts a cluster with the given timing, and runs it until every node has probed every other.
+fn cluster_with_timing(rng_seed: u64, node_count: usize, timing: Timing) -> Fixture {
+    let probe_cycle = timing.probe_interval * node_count as u32;
+    let mut fixture = Fixture::with_config(rng_seed, node_count, move |config| {
+        config.gossip.timing = timing.clone();
+    });
+    fixture.run(2 * probe_cycle);
+    fixture
+}
+
+/// Sends events from node 1, and returns the latency of each delivery at another node in ascending order. Panics if an
+/// event is still missing after `drain_period`.
+fn measure_latencies(
+    fixture: &mut Fixture,
+    event_count: usize,
+    interval: Duration,
+    drain_period: Duration,
+) -> Vec<Duration> {
+    let send_event = |_| {
+        let name = fixture.send_event(1);
+        fixture.run(interval);
+        name
+    };
+    let names: Vec<_> = (0..event_count).map(send_event).collect();
+    fixture.assert_all_delivered_after(drain_period);
+    let mut latencies = Vec::new();
+    for node in fixture.sim.running_nodes().filter(|node| *node != 1) {
+        for name in &names {
+            let [sent_at, delivered_at] =
+                [1, node].map(|node| fixture.history.delivered_at(node, name).unwrap());
+            latencies.push(delivered_at - sent_at);
+        }
+    }
+    latencies.sort();
+    latencies
+}
+
+fn p99(latencies: &[Duration]) -> Duration {
+    latencies[latencies.len() * 99 / 100]
+}
+
+/// The simulator repeats a lost SYN after a second, and other segments after 200 ms.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn lost_packets_of_sync_do_not_delay_events() {
+    let mut fixture = cluster_with_timing(1, 5, Timing::LAN);
+    fixture.sim.network.loss_rate = 0.01;
+    let latencies = measure_latencies(&mut fixture, 10_000, MILLISECOND, 5 * SECOND);
+    println!("p99 is {:?}", p99(&latencies));
+    assert!(p99(&latencies) < 50 * MILLISECOND, "{:?}", p99(&latencies));
+}
+
+/// Makes node 0 the hub, and blocks the links between all other nodes.
+fn block_links_between_spokes(fixture: &mut Fixture) {
+    let node_count = fixture.sim.running_count();
+    for spoke in 1..node_count {
+        (1..node_count).for_each(|other| fixture.sim.network.block_link(spoke, other));
+    }
+}
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn events_arrive_when_mesh_becomes_hub_and_spoke() {
+    for timing in [Timing::WAN, Timing::METERED] {
+        let drain_period = 20 * timing.probe_interval;
+        let mut fixture = cluster_with_timing(2, 8, timing);
+        block_links_between_spokes(&mut fixture);
+        let latencies = measure_latencies(&mut fixture, 240, SECOND / 2, drain_period);
+        println!("the longest delay is {:?}", latencies.last());
+    }
+}
