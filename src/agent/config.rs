@@ -203,6 +203,7 @@ impl Config {
             gossip_interval: self.gossip_interval,
             gossip_nodes: self.gossip_nodes,
             broadcast_rate: self.broadcast_rate,
+            direct_only_events: self.direct_only_events,
             retransmit_mult: self.retransmit_mult,
             push_pull_interval: self.push_pull_interval,
             reconnect_interval,

@@ -18,6 +18,7 @@ use super::codec::message::GossipMessage;
 use super::codec::shared_message::SharedMessage;
 use super::diagnostics::journal::{Journal, Observation};
 use super::diagnostics::rejections::RejectionTable;
+use super::dissemination::direct::RECEIVERS_MAX;
 use super::dissemination::{BroadcastKind, BroadcastOptions};
 use super::failure_detector::paths::{UdpConnectivity, UdpPathState};
 use super::join::JoinInitiator;
@@ -387,6 +388,14 @@ impl Gossip {
     /// Whether any live member is not known to run serfling.
     pub const fn may_have_serf_agents(&self) -> bool {
         self.members.nodes.may_have_serf_agents()
+    }
+
+    /// Whether members can do without gossip for messages that their source sends directly, as far as this node knows:
+    /// the cluster is small enough, and no path is broken.
+    pub(crate) fn do_direct_sends_suffice(&self) -> bool {
+        self.live_count() - 1 <= RECEIVERS_MAX
+            && !self.paths.has_broken_path()
+            && !self.dissemination.is_hub(self.cx.now)
     }
 
     /// Number of broadcasts of this kind that wait for a direct send or for gossip.

@@ -39,6 +39,7 @@ const BROADCAST_RATE_RANGE: RangeInclusive<usize> = 1024..=1024 * 1024 * 1024;
 /// | `awareness_max` | 8 | 8 | 8 | 8 | 8 |
 /// | `reconnect_interval` | 30s | 60s | 30s | 300s | 30s |
 /// | `broadcast_rate` | 8388608 | 1048576 | 8388608 | 1048576 | 8388608 |
+/// | `direct_only_events` | false | false | false | true | false |
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Timing {
@@ -75,6 +76,9 @@ pub struct Timing {
     /// Maximum rate at which this node sends local events, queries and updates, in bytes per
     /// second, summed over all receivers and including packet headers. At least 1,024.
     pub broadcast_rate: usize,
+    /// Whether this node's events are not gossiped if it can send them directly to every member. That saves most of
+    /// their traffic, but delays them under packet loss and when a path breaks.
+    pub direct_only_events: bool,
 }
 
 impl Default for Timing {
@@ -100,6 +104,7 @@ impl Timing {
         awareness_max: 8,
         reconnect_interval: Duration::from_secs(30),
         broadcast_rate: 8 * 1024 * 1024,
+        direct_only_events: false,
     };
 
     /// Profile for wide area networks.
@@ -140,6 +145,7 @@ impl Timing {
         gossip_to_the_dead: Duration::from_secs(120),
         push_pull_interval: Duration::from_secs(1800),
         reconnect_interval: Duration::from_secs(300),
+        direct_only_events: true,
         ..Self::WAN
     };
 

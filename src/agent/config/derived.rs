@@ -42,6 +42,7 @@ fn apply_profile_defaults(defaults: &mut RawSettings, profile: Profile) {
     defaults.set_scalar("retransmit_mult", timing.retransmit_mult.to_string());
     defaults.set_scalar("gossip_nodes", timing.gossip_nodes.to_string());
     defaults.set_scalar("broadcast_rate", timing.broadcast_rate.to_string());
+    defaults.set_scalar("direct_only_events", timing.direct_only_events.to_string());
     if !profile.enables_coordinates() {
         defaults.set_scalar("disable_coordinates", "true");
     }

@@ -63,7 +63,7 @@ pub struct OptionSpec {
     pub kind: ValueKind,
     /// Whether the flag's value may be invalid UTF-8, as node names and tags may.
     pub allows_non_utf8: bool,
-    /// Whether zero is a meaningful value for this option. For other options, zero means "not set", as in Serf.
+    /// Whether zero, or false, is a meaningful value for this option. For other options, zero means "not set", as in Serf.
     pub keeps_zero: bool,
     /// The default as it would be written in a file, or empty if there is none. If a boolean defaults to `true`, its flag
     /// sets it to `false`.
@@ -259,6 +259,9 @@ option_table! {
         /// Maximum bytes per second for sending this node's events and queries, summed over all members, 1024 to 1073741824. Above
         /// this rate, events wait and queries are rejected.
         "broadcast_rate" ="BYTES" => broadcast_rate: usize, by |text| parse_in_range(text, 1024, 1073741824), keeps zero, unset_behavior "set by the profile", since "0.1.0";
+        /// Do not gossip this node's events if it can send them directly to every member. Saves traffic, but delays events under
+        /// packet loss.
+        "direct_only_events" => direct_only_events: bool, keeps zero, unset_behavior "set by the profile", since "0.1.0";
         /// Time between full state exchanges over TCP. It grows with the cluster size above 32 nodes.
         "push_pull_interval" ="DURATION" => push_pull_interval: Duration, keeps zero, unset_behavior "set by the profile", since "0.1.0";
         /// Maximum UDP payload of gossip, from 548 to 8972. Should not exceed the path MTU minus the IP and UDP headers.
@@ -441,7 +444,7 @@ impl RawSettings {
             ([value], kind) => match (value.as_str(), kind) {
                 ("", _) => true,
                 ("0" | "0s", ValueKind::Number | ValueKind::Duration) => !option.keeps_zero,
-                ("false", ValueKind::Boolean) => option.default != "true",
+                ("false", ValueKind::Boolean) => option.default != "true" && !option.keeps_zero,
                 _ => false,
             },
             _ => true,

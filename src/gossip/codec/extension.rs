@@ -88,7 +88,9 @@ pub enum ExtensionType {
     ExitCode = 35,
     /// In a query response with an outcome: a human-readable explanation.
     OutcomeReason = 36,
-    // Dissemination has no record types yet.
+    // Dissemination.
+    /// In a user event: the sender transmits the event to every member, so receivers need not gossip it.
+    DirectOnly = 40,
 }
 
 impl From<ExtensionType> for u8 {

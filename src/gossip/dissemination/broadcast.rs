@@ -26,6 +26,9 @@ pub struct BroadcastOptions {
     /// Whether to send the message directly to all members before gossiping it. This is for
     /// messages that originate at this node.
     pub is_direct: bool,
+    /// Whether the direct send replaces gossip. This is for messages with sequence numbers, whose loss the next message
+    /// reveals. The last message before a pause has no successor, and is repeated instead.
+    pub is_direct_only: bool,
     /// The broadcast is not transmitted after this time.
     pub deadline: Option<Instant>,
 }
@@ -64,6 +67,8 @@ pub(super) struct Broadcast {
     pub(super) subject: Option<NodeName>,
     pub(super) token: Option<BroadcastToken>,
     pub(super) deadline: Option<Instant>,
+    /// For a direct-only broadcast: how often it has been sent. `None` for a broadcast that becomes a rumor.
+    pub(super) direct_only_send_count: Option<u8>,
 }
 
 impl Broadcast {
@@ -96,6 +101,7 @@ impl Broadcast {
             subject: None,
             token: None,
             deadline: None,
+            direct_only_send_count: None,
         }
     }
 }

@@ -262,7 +262,7 @@ impl DirectSender {
     ) -> usize {
         let now = cx.now;
         self.batch.retain(|broadcast| !broadcast.is_expired(now));
-        let Some(oldest_seq) = self.batch.first().map(|broadcast| broadcast.seq) else {
+        let Some(oldest_seq) = self.batch.iter().map(|broadcast| broadcast.seq).min() else {
             return 0;
         };
         let packet_bytes =

@@ -12,6 +12,9 @@
 //! gossiped as a rumor. The [`hub`] of a hub-and-spoke network also uses direct send for the broadcasts that it
 //! forwards, because its spokes cannot receive them from any other node.
 //!
+//! A *direct-only* broadcast does not become a rumor. If no other follows it, it is sent twice more, like TCP's tail
+//! loss probe (RFC 8985).
+//!
 //! Invariant: of two broadcasts with the same subject (the node that they are about), the older never replaces the
 //! newer.
 
@@ -38,6 +41,10 @@ use crate::gossip::membership::table::NodeId;
 use crate::gossip::timing::Timing;
 use crate::model::NodeName;
 
+/// The delay before each tail loss probe, in gossip intervals. The second delay is longer, so that a short outage does
+/// not swallow all three copies.
+const TAIL_PROBE_DELAYS: [u32; 2] = [1, 4];
+
 /// Routes broadcasts to the direct send queue or the rumor queues, and moves each broadcast from the former to the
 /// latter once its direct send has begun.
 #[derive(Debug)]
@@ -45,6 +52,8 @@ pub(crate) struct Disseminator {
     direct_sender: DirectSender,
     rumors: RumorMonger,
     hub_detector: HubDetector,
+    /// The last direct-only broadcast, and when to send it again.
+    tail_probe: Option<(Instant, Broadcast)>,
     /// The sequence number for the next broadcast, which orders broadcasts across all queues.
     next_seq: u64,
 }
@@ -55,6 +64,7 @@ impl Disseminator {
             direct_sender: DirectSender::new(now, timing.broadcast_rate),
             rumors: RumorMonger::new(),
             hub_detector: HubDetector::default(),
+            tail_probe: None,
             next_seq: 0,
         }
     }
@@ -75,6 +85,7 @@ impl Disseminator {
             subject: options.subject,
             token: options.token,
             deadline: options.deadline,
+            direct_only_send_count: options.is_direct_only.then_some(0),
         };
         self.next_seq += 1;
         let is_alone = members.live_peer_count() == 0;
@@ -88,6 +99,7 @@ impl Disseminator {
         let replaced = subject.and_then(|subject| self.direct_sender.remove(kind, subject));
         let replaced = replaced.inspect(|replaced| emit_broadcast_done(cx, replaced));
         let is_direct = options.is_direct
+            || options.is_direct_only
             || replaced.is_some()
             || self.hub_detector.is_hub(cx.now) && self.has_direct_send_capacity(cx, members, kind);
         if is_direct && !is_alone {
@@ -133,11 +145,31 @@ impl Disseminator {
         self.hub_detector.record_relayed_ack(cx, members, id);
     }
 
+    /// Whether some members reach each other only through this node.
+    pub(crate) fn is_hub(&self, now: Instant) -> bool {
+        self.hub_detector.is_hub(now)
+    }
+
     /// Transmits the direct sends and rumors that are due.
     pub(crate) fn handle_timeout(&mut self, cx: &mut GossipContext, members: &Membership) {
+        if let Some((_, broadcast)) = self.tail_probe.take_if(|(due_at, _)| *due_at <= cx.now)
+            && self.direct_sender.is_flushed(broadcast.kind)
+        {
+            self.direct_sender.push(cx.now, broadcast);
+        }
         self.direct_sender
-            .transmit(cx, members, |cx, broadcast, verified_count| {
-                self.rumors.push(cx, members, broadcast, verified_count);
+            .transmit(cx, members, |cx, mut broadcast, verified_count| {
+                let Some(send_count) = broadcast.direct_only_send_count else {
+                    return self.rumors.push(cx, members, broadcast, verified_count);
+                };
+                emit_broadcast_done(cx, &broadcast);
+                (broadcast.token, broadcast.direct_only_send_count) = (None, Some(send_count + 1));
+                // An oversized broadcast goes over TCP, which repairs its own losses.
+                let delay = TAIL_PROBE_DELAYS.get(usize::from(send_count));
+                let delay =
+                    delay.filter(|_| broadcast.encoded_len() <= cx.envelope.payload_bytes_max());
+                self.tail_probe =
+                    delay.map(|delay| (cx.now + cx.timing.gossip_interval * *delay, broadcast));
             });
         self.rumors.handle_timeout(cx, members);
     }
@@ -149,8 +181,9 @@ impl Disseminator {
 
     /// The time of the next direct send. This time stays in the past while a backlog drains, so unlike a late timer
     /// it does not indicate a stall.
-    pub(crate) const fn next_direct_send_at(&self) -> Option<Instant> {
-        self.direct_sender.poll_timeout()
+    pub(crate) fn next_direct_send_at(&self) -> Option<Instant> {
+        let tail_probe_at = self.tail_probe.iter().map(|(due_at, _)| *due_at);
+        tail_probe_at.chain(self.direct_sender.poll_timeout()).min()
     }
 
     /// The sequence number that the next broadcast will get.

@@ -131,6 +131,11 @@ impl PathTracker {
         path.map_or(UdpPathState::Direct, |path| path.udp_state)
     }
 
+    /// Whether the path to any member is known to be broken.
+    pub(crate) fn has_broken_path(&self) -> bool {
+        !self.broken_paths.is_empty()
+    }
+
     /// Whether this address is reachable only through indirect probes.
     pub(crate) fn is_indirect_only(&self, addr: SocketAddr) -> bool {
         let path = self.broken_paths.get(&addr);

@@ -48,8 +48,8 @@ use super::lamport::Novelty;
 use super::lamport_history::LamportHistory;
 use super::message::UserEventMessage;
 use super::snapshot::{SavedCursor, Snapshot, SnapshotState};
-use crate::gossip::codec::extension::Extensions;
-use crate::gossip::{BroadcastKind, DelegateRequestEvent};
+use crate::gossip::codec::extension::{ExtensionType, Extensions, push_extension};
+use crate::gossip::{BroadcastKind, BroadcastOptions, DelegateRequestEvent};
 use crate::model::{ClusterError, Event, MemoryBudget, NodeName, StreamId};
 
 /// Minimum time between two refreshes of the summary that probe acks carry.
@@ -61,6 +61,11 @@ const SOCKET_BACKLOG_DURATION: Duration = Duration::from_millis(50);
 /// `cx.rng`, so that clones of a virtual machine generate different IDs.
 fn random_id(cx: &mut SerfContext) -> u64 {
     u64::from(cx.gossip.random_nonce()) << 32 | u64::from(cx.gossip.random_nonce())
+}
+
+/// Whether this node knows of no member that depends on gossip for events. Serf agents do, because they cannot sync.
+fn can_skip_gossip(cx: &SerfContext) -> bool {
+    !cx.gossip.may_have_serf_agents() && cx.gossip.do_direct_sends_suffice()
 }
 
 /// The event delivery values in the output of `stats`.
@@ -249,6 +254,10 @@ impl EventDelivery {
         let event_id = event_id.ok_or(ClusterError::TooManyEvents)?;
         self.extensions.clear();
         event_id.encode(&cx.config.name, &mut self.extensions);
+        let is_direct_only = cx.gossip.timing().direct_only_events && can_skip_gossip(cx);
+        if is_direct_only {
+            push_extension(&mut self.extensions, ExtensionType::DirectOnly, &[]);
+        }
         self.encoded_event.clear();
         event.encode(&mut self.encoded_event);
         // Check the size before appending the ID, so that every event that Serf accepts is also accepted here.
@@ -261,7 +270,12 @@ impl EventDelivery {
         );
         self.inbox
             .deliver_local(cx, history, event_id, event, &self.encoded_event);
-        cx.broadcast_direct(BroadcastKind::Events, &self.encoded_event);
+        let options = BroadcastOptions {
+            is_direct: true,
+            is_direct_only,
+            ..BroadcastOptions::default()
+        };
+        cx.broadcast(BroadcastKind::Events, &self.encoded_event, options);
         Ok(ENTRY_OVERHEAD_BYTES + self.encoded_event.len())
     }
 
@@ -292,7 +306,10 @@ impl EventDelivery {
             self.inbox.deliver_ready(cx, history);
             // Do not forward an event that waited in the socket buffer, because receivers would mistake it for a
             // recent event.
-            if novelty == Novelty::New && Self::socket_buffer_delay(cx).is_zero() {
+            if novelty == Novelty::New
+                && Self::socket_buffer_delay(cx).is_zero()
+                && self.needs_gossip(cx, id, event)
+            {
                 return Propagation::Rebroadcast;
             }
         } else if history.record_anonymous_event(event) == Novelty::New {
@@ -305,6 +322,15 @@ impl EventDelivery {
             return Propagation::Rebroadcast;
         }
         Propagation::Stop
+    }
+
+    /// Whether to forward a new event. Even if its sender says that this is unnecessary, this node may know of a Serf
+    /// agent or a broken path. An old gap suggests that the sender's link is overloaded, so that others miss events too.
+    fn needs_gossip(&self, cx: &SerfContext, id: EventId, event: &UserEventMessage<'_>) -> bool {
+        let gap = self.inbox.gaps.get(&id.origin);
+        event.extensions.get(ExtensionType::DirectOnly).is_none()
+            || !can_skip_gossip(cx)
+            || gap.is_some_and(|gap| gap.opened_at + cx.gossip.timing().probe_timeout <= cx.now)
     }
 
     /// The retained events with a Lamport time of at least `ltime`, in no particular order. Events with an ID are

@@ -75,3 +75,63 @@ fn events_arrive_when_mesh_becomes_hub_and_spoke() {
         println!("the longest delay is {:?}", latencies.last());
     }
 }
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn direct_only_event_is_sent_once_and_last_one_survives_short_outage() {
+    let mut fixture = cluster_with_timing(3, 5, Timing::METERED);
+    let packets_before = fixture.sim.packets_sent;
+    fixture.send_at_interval(&[1], 19, 100 * MILLISECOND);
+    fixture.sim.network.split_off(4);
+    fixture.send_at_interval(&[1], 1, SECOND);
+    fixture.sim.network.heal();
+    fixture.assert_all_delivered_after(2 * SECOND);
+    // 20 events and two tail loss probes for each of four receivers, and at most one ping with its ack per node.
+    let packet_count = fixture.sim.packets_sent - packets_before;
+    assert!((88..=98).contains(&packet_count), "{packet_count}");
+}
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn gossip_resumes_once_broken_path_is_known() {
+    let mut fixture = cluster_with_timing(4, 5, Timing::METERED);
+    fixture.sim.network.block_link(1, 2);
+    fixture.run(10 * Timing::METERED.probe_interval);
+    let latencies = measure_latencies(&mut fixture, 10, 10 * SECOND, 5 * SECOND);
+    assert!(p99(&latencies) < 2 * SECOND, "{:?}", p99(&latencies));
+}
+
+/// Prints the price of `direct_only_events` that `docs/small-hosts.md` quotes. Run it with `--ignored --nocapture`.
+#[test]
+#[ignore = "manual: prints measurements"]
+fn measure_price_of_direct_only_events() {
+    for (mut timing, direct_only_events) in [Timing::WAN, Timing::METERED]
+        .into_iter()
+        .flat_map(|timing| [(timing.clone(), false), (timing, true)])
+    {
+        timing.direct_only_events = direct_only_events;
+        let (mut after_break, mut under_loss) = (Vec::new(), Vec::new());
+        for rng_seed in 0..10 {
+            let mut fixture = cluster_with_timing(rng_seed, 5, timing.clone());
+            fixture.sim.network.block_link(1, 2);
+            after_break.extend(measure_latencies(&mut fixture, 1, SECOND, 600 * SECOND).pop());
+            let mut fixture = cluster_with_timing(rng_seed, 5, timing.clone());
+            fixture.sim.network.loss_rate = 0.1;
+            under_loss.extend(measure_latencies(
+                &mut fixture,
+                100,
+                5 * SECOND,
+                600 * SECOND,
+            ));
+        }
+        after_break.sort();
+        under_loss.sort();
+        println!(
+            "probe interval {:?}, direct only: {direct_only_events}; after a path breaks: median {:?}, maximum {:?}; under 10% loss: p99 {:?}",
+            timing.probe_interval,
+            after_break[5],
+            after_break[9],
+            p99(&under_loss)
+        );
+    }
+}

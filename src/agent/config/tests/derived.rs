@@ -18,6 +18,9 @@ fn timing_options_override_profile_from_later_file() {
     let json = r#"{"probe_interval": "7s", "probe_timeout": "2s", "suspicion_mult": 2, "gossip_interval": "1s",
         "gossip_nodes": 5, "broadcast_rate": 4096, "retransmit_mult": 6, "push_pull_interval": "1h", "user_coalesce_period": "0s"}"#;
     let (config, _) = load(&[json, r#"{"profile": "wan"}"#]).unwrap();
+    assert!(
+        !load_valid(r#"{"profile": "metered", "direct_only_events": false}"#).direct_only_events
+    );
     let expected = Timing {
         probe_interval: Duration::from_secs(7),
         probe_timeout: Duration::from_secs(2),
