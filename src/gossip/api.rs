@@ -390,6 +390,11 @@ impl Gossip {
         self.members.nodes.may_have_serf_agents()
     }
 
+    /// Whether a user message exceeds a packet, and so travels over TCP.
+    pub(crate) fn is_oversized(&self, message: &[u8]) -> bool {
+        self.cx.is_oversized(message)
+    }
+
     /// Whether members can do without gossip for messages that their source sends directly, as far as this node knows:
     /// the cluster is small enough, and no path is broken.
     pub(crate) fn do_direct_sends_suffice(&self) -> bool {

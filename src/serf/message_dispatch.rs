@@ -7,6 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use log::{debug, warn};
+use zeroize::Zeroizing;
 
 use super::challenge_payload::NonceChallengePayload;
 use super::context::{Propagation, QueryInitiator};
@@ -138,7 +139,21 @@ impl Serf {
                 self.dispatch_query(local_ip, &query);
             }
         }
-        self.cx.broadcast(BroadcastKind::Queries, &encoded, options);
+        // TCP delivers a large query reliably, so receivers need not forward it, and other nodes need not get it.
+        if self.cx.gossip.is_oversized(&encoded)
+            && self.cx.gossip.do_direct_sends_suffice()
+            && let Ok(mut query) = QueryMessage::decode(&encoded)
+        {
+            query.flags |= FLAG_NO_BROADCAST;
+            let mut unforwarded = Zeroizing::new(Vec::with_capacity(encoded.len()));
+            query.encode(&mut unforwarded);
+            let names = &request.filter_nodes;
+            options.receivers = (!names.is_empty()).then(|| names.as_slice().into());
+            self.cx
+                .broadcast(BroadcastKind::Queries, &unforwarded, options);
+        } else {
+            self.cx.broadcast(BroadcastKind::Queries, &encoded, options);
+        }
         Ok(query_id)
     }
 

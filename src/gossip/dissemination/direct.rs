@@ -13,7 +13,7 @@
 //!
 //! Invariant: `backlogs` and `with_subject_count` summarize exactly the entries of `queue`.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use super::broadcast::{Broadcast, BroadcastKind};
@@ -249,6 +249,19 @@ impl DirectSender {
             self.next_batch_at = cx.now + SERF_BATCH_INTERVAL_MIN;
         }
         self.receivers = members.pick_live(&mut cx.rng, RECEIVERS_MAX).into();
+        if let Some(names) = self
+            .batch
+            .first()
+            .and_then(|broadcast| broadcast.receivers.as_ref())
+            && batch_bytes > payload_bytes_max
+        {
+            let names: HashSet<&str> = names.iter().map(String::as_str).collect();
+            self.receivers.retain(|id| {
+                members
+                    .get(*id)
+                    .is_some_and(|node| names.contains(&*node.info.name))
+            });
+        }
         let receivers = self.receivers.iter().filter_map(|id| members.get(*id));
         receivers.filter(|node| node.is_verified()).count()
     }

@@ -163,12 +163,15 @@ impl OutcomeTracker {
         let Some((retransmission, poll)) = self.encode_retransmission_and_poll(age) else {
             return;
         };
+        // A large query travels over TCP, and may simply still be in transit.
+        let is_in_transit = cx.gossip.is_oversized(&retransmission)
+            && age < cx.gossip.timing().gossip_interval * BACKOFF_GOSSIP_INTERVALS_MAX;
         let mut round_quota = self.pending_target_count.min(TARGETS_PER_ROUND_MAX);
         while round_quota > 0
             && let Some(name) = self.round_robin_queue.pop_front()
         {
             let message = match self.targets.get(&name) {
-                Some(TargetState::NoReply) => Some(&retransmission),
+                Some(TargetState::NoReply) => (!is_in_transit).then_some(&retransmission),
                 Some(TargetState::AckedBySerfling) => Some(&poll),
                 Some(TargetState::AckedBySerfAgent) => None,
                 Some(TargetState::Completed) | None => continue,

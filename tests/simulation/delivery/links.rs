@@ -135,3 +135,30 @@ fn measure_price_of_direct_only_events() {
         );
     }
 }
+
+#[test]
+fn large_query_goes_once_and_only_to_named_members() {
+    const PAYLOAD_BYTES: usize = 60_000;
+    let mut fixture = Fixture::with_config(5, 5, |config| {
+        config.query_bytes_max = 2 * PAYLOAD_BYTES;
+        config.gossip.envelope.compress = false;
+    });
+    for (names, expected_receivers) in [(&["n3"][..], &[3][..]), (&[], &[0, 1, 2, 3, 4])] {
+        let mut request = QueryRequest::new("config");
+        request.payload = Some(vec![0; PAYLOAD_BYTES]);
+        request.filter_nodes = names.iter().map(|name| (*name).to_owned()).collect();
+        let bytes_before = fixture.sim.bytes_sent;
+        fixture
+            .sim
+            .with_serf(0, |serf, now| serf.query(now, request).unwrap());
+        fixture.run(3 * SECOND);
+        let mut receivers = std::mem::take(&mut fixture.query_receivers);
+        receivers.sort_unstable();
+        assert_eq!(receivers, expected_receivers);
+        let copy_count = (fixture.sim.bytes_sent - bytes_before) as usize / PAYLOAD_BYTES;
+        assert_eq!(
+            copy_count,
+            receivers.iter().filter(|node| **node != 0).count()
+        );
+    }
+}
