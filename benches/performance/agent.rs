@@ -8,7 +8,7 @@ use std::time::Duration;
 use serfling::bench::{BenchPlan, BenchReport, LatencyChart, RequestTemplate, Series, Workload};
 
 use crate::page::{self, format_number};
-use crate::server::{SERF_BINARY, SERFLING_BINARY, ServerProcess, pin_to_cpus};
+use crate::server::{SERF_BINARY, ServerProcess, pin_to_cpus, serfling_binary};
 use crate::{baseline, run_plan};
 
 /// Number of measurements per server, of which the median is reported. The servers alternate within each round, so
@@ -82,13 +82,13 @@ fn format_row(label: &str, medians: &[f64]) -> Vec<String> {
 
 /// Measures each RPC workload on every server, and writes the table and the chart.
 pub(crate) fn measure_requests() {
-    let start_agent = |binary| {
+    let start_agent = |binary: &str| {
         ServerProcess::spawn_agent(binary, "n1", &[])
             .wait_until_ready()
             .pin_to_first_cpu()
     };
     let (serfling, serf, redis) = (
-        start_agent(SERFLING_BINARY),
+        start_agent(&serfling_binary()),
         start_agent(SERF_BINARY),
         ServerProcess::start_redis().pin_to_first_cpu(),
     );
@@ -149,12 +149,12 @@ pub(crate) fn measure_requests() {
     ]);
 
     // Each round gets a new agent, because Serf can panic when subscribers disconnect while events are queued.
-    let measure_delivery_rate = |binary| {
+    let measure_delivery_rate = |binary: &str| {
         let agent = start_agent(binary);
         let report = run_plan(&default_plan(&agent, Workload::FanOut));
         report.overall.delivered_per_second
     };
-    let rates = measure_medians(&[&|| measure_delivery_rate(SERFLING_BINARY), &|| {
+    let rates = measure_medians(&[&|| measure_delivery_rate(&serfling_binary()), &|| {
         measure_delivery_rate(SERF_BINARY)
     }]);
     rows.push(format_row(

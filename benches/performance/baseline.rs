@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 
 use serfling::bench::LatencyHistogram;
 
-use crate::cluster::{PAYLOAD_BYTES, STEP_DURATION, StepReport};
+use crate::cluster::{PAYLOAD_BYTES, StepReport};
 use crate::server::ServerProcess;
 
 /// A subscriber gives up after this time without a message.
-pub(crate) const READ_TIMEOUT: Duration = Duration::from_millis(500);
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// How late the publisher may wake from a sleep without the delay counting as latency, as in `serfling bench`.
 const TIMER_SLACK: Duration = Duration::from_millis(1);
 /// Maximum number of overdue messages that are published in one call.
@@ -260,7 +260,7 @@ fn connect(server: &ServerProcess, request: &[u8], response_end: &[u8]) -> TcpSt
 
 /// Discards input up to and including `terminator`. Reads single bytes, so that no later data is consumed.
 fn skip_past(stream: &mut TcpStream, terminator: &[u8]) {
-    stream.set_read_timeout(Some(20 * READ_TIMEOUT)).unwrap();
+    stream.set_read_timeout(Some(4 * READ_TIMEOUT)).unwrap();
     let (mut received, mut byte) = (Vec::new(), [0]);
     while !received.ends_with(terminator) {
         stream.read_exact(&mut byte).unwrap();
@@ -269,10 +269,14 @@ fn skip_past(stream: &mut TcpStream, terminator: &[u8]) {
     stream.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
 }
 
-/// Publishes `rate` messages per second for [`STEP_DURATION`], and measures their delivery with one thread per
+/// Publishes `rate` messages per second for `duration`, and measures their delivery with one thread per
 /// subscriber.
-pub(crate) fn measure_step(transport: &impl Transport, rate: u64) -> StepReport {
-    let message_count = (rate as f64 * STEP_DURATION.as_secs_f64()) as u64;
+pub(crate) fn measure_step(
+    transport: &impl Transport,
+    rate: u64,
+    duration: Duration,
+) -> StepReport {
+    let message_count = (rate as f64 * duration.as_secs_f64()) as u64;
     // The subscribers' threads must be waiting when the first message is due.
     let started_at = Instant::now() + Duration::from_millis(50);
     let mut latencies = LatencyHistogram::default();
@@ -284,7 +288,7 @@ pub(crate) fn measure_step(transport: &impl Transport, rate: u64) -> StepReport 
             })
             .collect();
         publish_on_schedule(transport, started_at, rate, message_count);
-        let publish_secs = started_at.elapsed().max(STEP_DURATION).as_secs_f64();
+        let publish_secs = started_at.elapsed().max(duration).as_secs_f64();
         while threads.iter().any(|thread| !thread.is_finished()) {
             transport.idle();
         }

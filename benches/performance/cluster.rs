@@ -12,11 +12,11 @@ use crate::baseline::{self, BrokerTransport, RelayTransport, Transport, UdpTrans
 use crate::embedded::EmbeddedCluster;
 use crate::page::{self, format_number};
 use crate::run_plan;
-use crate::server::{SERF_BINARY, SERFLING_BINARY, ServerProcess};
+use crate::server::{SERF_BINARY, ServerProcess, serfling_binary};
 
 pub(crate) const PAYLOAD_BYTES: usize = 64;
 /// How long events are sent at each rate.
-pub(crate) const STEP_DURATION: Duration = Duration::from_millis(1500);
+const STEP_DURATION: Duration = Duration::from_millis(1500);
 const CLUSTER_SIZES: [usize; 3] = [2, 5, 20];
 /// The rates to try, in events per second. The first two are always measured, because the table reports their
 /// latencies. Higher rates are tried only while every earlier rate was sustained.
@@ -29,7 +29,7 @@ const P99_MICROS_MAX: f64 = 200_000.0;
 const RAISED_RATE_LIMIT_CONFIG: &str = r#"{"broadcast_rate": 67108864}"#;
 pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The measurements of one *step*, in which events are sent at a single rate for [`STEP_DURATION`].
+/// The measurements of one *step*, in which events are sent at a single rate.
 pub(crate) struct StepReport {
     /// Events per second, or 0 if the rate was unlimited.
     pub(crate) requested_rate: u64,
@@ -48,7 +48,7 @@ impl StepReport {
     }
 
     /// Formats the median and 99th percentile latency as a table cell, in milliseconds.
-    fn format_latencies(&self) -> String {
+    pub(crate) fn format_latencies(&self) -> String {
         let [p50, p99] =
             [self.latencies.p50, self.latencies.p99].map(|micros| format_number(micros / 1e3));
         match self.lost_count {
@@ -59,13 +59,13 @@ impl StepReport {
 }
 
 /// A converged cluster of agent processes. Events are published on the first agent, and received on all the others.
-struct AgentCluster {
+pub(crate) struct AgentCluster {
     agents: Vec<ServerProcess>,
 }
 
 impl AgentCluster {
     /// Starts all agents at the same time, and waits until each lists all others as alive.
-    fn start(binary: &str, node_count: usize, flags: &[&str]) -> Self {
+    pub(crate) fn start(binary: &str, node_count: usize, flags: &[&str]) -> Self {
         let seed = ServerProcess::spawn_agent(binary, "n0", flags).wait_until_ready();
         let join_flag = format!("-retry-join=127.0.0.1:{}", seed.gossip_port);
         let flags = [flags, &[&join_flag]].concat();
@@ -92,8 +92,16 @@ impl AgentCluster {
         Self { agents }
     }
 
-    /// Sends `rate` events per second or, if `rate` is `None`, as many as the agent accepts.
+    pub(crate) fn rpc_ports(&self) -> Vec<u16> {
+        self.agents.iter().map(|agent| agent.addr.port()).collect()
+    }
+
     fn send_events(&self, rate: Option<u64>) -> StepReport {
+        self.send_events_for(rate, STEP_DURATION)
+    }
+
+    /// Sends `rate` events per second or, if `rate` is `None`, as many as the agent accepts.
+    pub(crate) fn send_events_for(&self, rate: Option<u64>, duration: Duration) -> StepReport {
         let report = run_plan(&BenchPlan {
             listeners: self.agents[1..]
                 .iter()
@@ -104,7 +112,7 @@ impl AgentCluster {
             subscribers_per_agent: 1,
             payload_bytes: PAYLOAD_BYTES,
             rate,
-            duration: STEP_DURATION,
+            duration,
             drain_timeout: Duration::from_secs(3),
             ..BenchPlan::new(self.agents[0].client_options(), Workload::Event)
         });
@@ -136,7 +144,7 @@ fn ramp_up(measure_step: impl Fn(u64) -> StepReport) -> Vec<StepReport> {
 
 /// Like [`ramp_up`], for a system that does not speak Serf's RPC.
 fn ramp_up_baseline(transport: &impl Transport) -> Vec<StepReport> {
-    ramp_up(|rate| baseline::measure_step(transport, rate))
+    ramp_up(|rate| baseline::measure_step(transport, rate, STEP_DURATION))
 }
 
 /// Measures event delivery for every system and cluster size, and writes the tables and charts.
@@ -154,7 +162,7 @@ pub(crate) fn measure_events() {
             ("serfling", &[][..]),
             ("serfling, limit raised", &[&*raised_limit_flag]),
         ] {
-            let cluster = AgentCluster::start(SERFLING_BINARY, node_count, flags);
+            let cluster = AgentCluster::start(&serfling_binary(), node_count, flags);
             systems.push((name, ramp_up(|rate| cluster.send_events(Some(rate)))));
             let step = cluster.send_events(None);
             let label = format!("{name}, {node_count} nodes");
@@ -241,7 +249,7 @@ fn write_results(node_count: usize, systems: &[(&str, Vec<StepReport>)]) {
 pub(crate) fn measure_startup() {
     let rows = [100, 300].map(|node_count| {
         let started_at = Instant::now();
-        let cluster = AgentCluster::start(SERFLING_BINARY, node_count, &[]);
+        let cluster = AgentCluster::start(&serfling_binary(), node_count, &[]);
         let convergence_secs = format_number(started_at.elapsed().as_secs_f64());
         vec![
             node_count.to_string(),

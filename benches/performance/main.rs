@@ -1,11 +1,12 @@
 //! Compares serfling with Serf, Redis, NATS and bare sockets, and rewrites the tables and charts of `docs/performance.md`.
 //!
 //! ```text
-//! cargo bench --profile release --bench performance [-- agent|cluster|startup]
+//! cargo bench --profile release --bench performance [-- agent|cluster|loss|startup]
 //! ```
 //!
-//! It needs Linux, `serf`, `redis-server`, `nats-server` and an otherwise idle machine. All systems are measured in the same
-//! run, so compare ratios within a table rather than absolute numbers from different machines.
+//! It needs Linux, `serf`, `redis-server`, `nats-server`, nftables and an otherwise idle machine. All systems are measured in the same
+//! run, so compare ratios within a table rather than absolute numbers from different machines. `SERFLING_BINARY`
+//! selects another build of the agent.
 
 #![allow(
     clippy::expect_used,
@@ -19,6 +20,7 @@ mod bare;
 mod baseline;
 mod cluster;
 mod embedded;
+mod loss;
 #[path = "../common/machine.rs"]
 mod machine;
 mod page;
@@ -40,8 +42,12 @@ fn main() {
     {
         return bare::serve(server_args);
     }
-    let benchmarks: [(&str, fn()); 3] = [
+    if args == [loss::IN_NAMESPACE_ARG] {
+        return loss::measure_in_namespace();
+    }
+    let benchmarks: [(&str, fn()); 4] = [
         ("cluster", cluster::measure_events),
+        ("loss", loss::measure_latency),
         ("startup", cluster::measure_startup),
         ("agent", agent::measure_requests),
     ];
@@ -49,7 +55,7 @@ fn main() {
         let is_known = benchmarks.iter().any(|(name, _)| name == arg);
         assert!(
             is_known,
-            "unknown benchmark {arg:?}; expected agent, cluster or startup"
+            "unknown benchmark {arg:?}; expected agent, cluster, loss or startup"
         );
     }
     server::assert_installed();

@@ -10,11 +10,15 @@ use serfling::client::{Client, ClientOptions};
 use crate::bare;
 use crate::ports::reserve_port;
 
-pub(crate) const SERFLING_BINARY: &str = env!("CARGO_BIN_EXE_serfling");
 pub(crate) const SERF_BINARY: &str = "serf";
 const REDIS_BINARY: &str = "redis-server";
 const NATS_BINARY: &str = "nats-server";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The path of the agent under test.
+pub(crate) fn serfling_binary() -> String {
+    std::env::var("SERFLING_BINARY").unwrap_or_else(|_| env!("CARGO_BIN_EXE_serfling").to_owned())
+}
 
 /// Panics if Serf, Redis or NATS is not installed, so that the benchmark fails before it measures anything.
 pub(crate) fn assert_installed() {

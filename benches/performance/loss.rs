@@ -1,0 +1,88 @@
+//! Measures the latency of events under random packet loss, beside Redis and NATS under the same loss.
+//!
+//! The benchmark runs again in a private network namespace, where nftables drops packets on the loopback interface.
+//! The loss applies to the traffic that would cross a network: between agents, and between a broker and its clients. It
+//! spares the connections between an agent and its clients, which share a host.
+
+use std::process::Command;
+use std::time::Duration;
+
+use crate::baseline::{self, BrokerTransport};
+use crate::cluster::{AgentCluster, StepReport};
+use crate::page;
+use crate::server::serfling_binary;
+
+/// The argument with which the benchmark runs inside the namespace.
+pub(crate) const IN_NAMESPACE_ARG: &str = "--loss-in-namespace";
+const NODE_COUNT: usize = 5;
+const LOSS_PERCENT: u32 = 1;
+const EVENT_RATES: [u64; 3] = [100, 1_000, 10_000];
+/// Longer than the other benchmarks' steps, because the 99th percentile depends on rare combinations of losses.
+const STEP_DURATION: Duration = Duration::from_secs(8);
+
+fn run_shell(script: &str) {
+    let script = format!("PATH=$PATH:/usr/sbin; {script}");
+    let status = Command::new("sh").args(["-c", &script]).status().unwrap();
+    assert!(status.success(), "failed: {script}");
+}
+
+/// Runs [`measure_in_namespace`] in a child process that has its own network.
+pub(crate) fn measure_latency() {
+    let mut unshare = Command::new("unshare");
+    unshare.args(["--net", "--map-root-user"]);
+    unshare
+        .arg(std::env::current_exe().unwrap())
+        .arg(IN_NAMESPACE_ARG);
+    let status = unshare
+        .status()
+        .expect("failed to run unshare; install util-linux");
+    assert!(
+        status.success(),
+        "the benchmark needs user namespaces, iproute2 and nftables"
+    );
+}
+
+/// Measures every rate while packets are dropped, except those from and to `spared_ports`.
+fn measure_row(
+    name: &str,
+    spared_ports: &[u16],
+    measure_step: impl Fn(u64) -> StepReport,
+) -> Vec<String> {
+    let spare = |port| format!("tcp sport {port} accept; tcp dport {port} accept; ");
+    let spare_rules: String = spared_ports.iter().map(spare).collect();
+    run_shell(&format!(
+        "nft 'table ip loss {{ chain input {{ type filter hook input priority 0; {spare_rules}numgen random mod 100 < {LOSS_PERCENT} drop; }}; }}'"
+    ));
+    let cells = EVENT_RATES.map(|rate| measure_step(rate).format_latencies());
+    run_shell("nft delete table ip loss");
+    std::iter::once(name.to_owned()).chain(cells).collect()
+}
+
+/// Measures all systems, and writes the table.
+pub(crate) fn measure_in_namespace() {
+    // Without Ethernet's packet size, one loss would take many segments with it.
+    run_shell("ip link set lo mtu 1500 gso_max_segs 1 up");
+    let cluster = AgentCluster::start(&serfling_binary(), NODE_COUNT, &[]);
+    // Repairs are timed by the round-trip time, which the first probes measure.
+    std::thread::sleep(Duration::from_secs(3));
+    let mut rows = vec![measure_row("serfling", &cluster.rpc_ports(), |rate| {
+        cluster.send_events_for(Some(rate), STEP_DURATION)
+    })];
+    drop(cluster);
+    let brokers: [(&str, fn(usize) -> BrokerTransport); 2] = [
+        ("Redis", BrokerTransport::redis),
+        ("NATS", BrokerTransport::nats),
+    ];
+    for (name, start) in brokers {
+        let broker = start(NODE_COUNT - 1);
+        let measure_step = |rate| baseline::measure_step(&broker, rate, STEP_DURATION);
+        rows.push(measure_row(name, &[], measure_step));
+    }
+    let rate_headings =
+        EVENT_RATES.map(|rate| format!("{}/s: p50 / p99 in ms", page::format_number(rate as f64)));
+    let first_heading = format!("{NODE_COUNT} nodes, {LOSS_PERCENT}% loss");
+    let headings: Vec<_> = std::iter::once(first_heading)
+        .chain(rate_headings)
+        .collect();
+    page::replace_table("loss", &headings, &rows);
+}
