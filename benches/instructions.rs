@@ -230,7 +230,7 @@ fn measure_stats() {
 
 fn measure_get_coordinate() {
     let body = CoordinateRequest {
-        node: Text::new("n1"),
+        node: Text::from("n1"),
     };
     measure_pipelined(
         1,
@@ -240,7 +240,7 @@ fn measure_get_coordinate() {
 
 fn measure_members_filtered() {
     let body = MembersFilteredRequest {
-        status: Text::new("alive"),
+        status: Text::from("alive"),
         ..MembersFilteredRequest::default()
     };
     measure_pipelined(
@@ -254,7 +254,7 @@ fn measure_members_filtered_cold() {
     let encode_request = |index: usize| {
         let name_pattern = format!(r"\w+-\d+|{index:06}");
         let body = MembersFilteredRequest {
-            name: Text::new(&name_pattern),
+            name: Text::from(&name_pattern),
             ..MembersFilteredRequest::default()
         };
         node::encode_request(Command::MembersFiltered, Some(&body))
@@ -321,7 +321,7 @@ fn measure_requests_beside_stalled_clients() {
     }
     while node.connections_mut().poll_flush().is_some() {}
     let body = CoordinateRequest {
-        node: Text::new("me"),
+        node: Text::from("me"),
     };
     let request = node::encode_request(Command::GetCoordinate, Some(&body));
     let mut gather_buffer = GatherBuffer::default();

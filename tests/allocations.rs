@@ -271,7 +271,7 @@ fn bytes_held_for_stalled_clients(stalled_count: usize, event_count: usize) -> i
     });
     let body = EventRequest {
         coalesce: false,
-        name: Text::new("deploy"),
+        name: Text::from("deploy"),
         payload: [b'x'; PAYLOAD_LEN][..].into(),
     };
     let event_request = node::encode_request(Command::Event, Some(&body));
@@ -311,7 +311,7 @@ fn bytes_held_for_stalled_clients(stalled_count: usize, event_count: usize) -> i
 
 fn main() {
     let coordinate_request = CoordinateRequest {
-        node: Text::new("n1"),
+        node: Text::from("n1"),
     };
     let coordinate_request =
         node::encode_request(Command::GetCoordinate, Some(&coordinate_request));

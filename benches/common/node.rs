@@ -92,7 +92,7 @@ pub(crate) fn connect_subscriber<C: Cluster>(
 ) -> SessionId {
     let session_id = connect_client(node, now);
     let body = StreamRequest {
-        r#type: Text::new(filter),
+        r#type: Text::from(filter),
     };
     node.handle_client_bytes(
         now,
@@ -107,7 +107,7 @@ pub(crate) fn connect_subscriber<C: Cluster>(
 pub(crate) fn encode_event_request(name: &str) -> Vec<u8> {
     let body = EventRequest {
         coalesce: false,
-        name: Text::new(name),
+        name: Text::from(name),
         payload: [b'x'; 64][..].into(),
     };
     encode_request(Command::Event, Some(&body))

@@ -33,6 +33,7 @@ use crate::reactor::ChildSpec;
 use crate::reactor::MulticastSockets;
 use crate::serf::Serf;
 use crate::util::log_ring::{Level, level_name};
+use crate::util::lossless::Text;
 
 /// How long a graceful leave may take after a signal (Serf's `gracefulTimeout`).
 const GRACEFUL_LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -392,7 +393,12 @@ impl AgentCore {
         let app_stats = node.app_stats_mut();
         let filters_and_scripts = handlers.iter().flat_map(|handler| {
             let filters = handler.filters.iter();
-            filters.map(|filter| (filter.to_string(), handler.script.to_string()))
+            filters.map(|filter| {
+                (
+                    filter.to_string(),
+                    Text::from(&*handler.script).into_owned(),
+                )
+            })
         });
         app_stats.event_handlers = filters_and_scripts.collect();
         app_stats.restart_required = self.config.restart_required().to_vec();

@@ -46,6 +46,7 @@ use crate::model::{JoinAddress, MemoryBudget};
 pub use crate::node::{Profile, UnknownProfile};
 use crate::util::address::{AddrError, DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};
 use crate::util::log_ring::{Level, parse_level};
+use crate::util::lossless::Text;
 
 /// Environment variable for the RPC auth token. It is not passed on to event handlers.
 pub const AGENT_AUTH_TOKEN_ENV: &str = "SERFLING_RPC_AUTH";
@@ -175,7 +176,7 @@ impl Config {
         explicit_settings.merge(flags);
         let defaults = derived::derive_defaults(&explicit_settings);
         let mut merged = defaults.clone();
-        merged.set_scalar("node_name", system_hostname());
+        merged.set_scalar("node_name", Text::from(system_hostname()).into_owned());
         merged.merge(explicit_settings);
         clamp_unusable_values(&mut merged, &mut report);
         let mut config = Self::from_settings(merged, &defaults, &mut report);
@@ -263,11 +264,12 @@ impl Config {
     /// Computes the values that depend on several options: the `role` tag, the syslog facility and the metrics
     /// collectors. Also drops event handlers that have no script.
     fn derive_fields(&mut self, report: &mut ConfigReport) {
-        if let Some(role) = &self.role {
+        if !self.role.is_empty() {
             report.warn(format!(
-                "role is deprecated; use the tag role={role} instead"
+                "role is deprecated; use the tag role={} instead",
+                self.role
             ));
-            self.tags.insert("role", role);
+            self.tags.insert("role", &self.role);
         }
         match SyslogFacility::parse(&self.syslog_facility) {
             Ok(facility) => self.syslog = self.enable_syslog.then_some(facility),
@@ -358,7 +360,7 @@ impl Config {
         if self.validate_node_names && !is_valid_node_name(&self.node_name) {
             report.reject_option(
                 "node_name",
-                OptionError::InvalidNodeName(self.node_name.clone()),
+                OptionError::InvalidNodeName(self.node_name.to_string()),
             );
         }
         if self.advertise.as_ref().is_some_and(HostPort::is_wildcard) {

@@ -71,15 +71,15 @@ impl RunningConfig {
         let new_tags = &configured.tags;
         let old_tags = std::mem::replace(&mut options.tags, new_tags.clone());
         // A tag that is no longer configured is removed only if no client has changed its value since.
-        let removed = old_tags.iter().filter(|(name, value)| {
+        let removed = old_tags.texts().filter(|(name, value)| {
             new_tags.get(name).is_none() && current_tags.get(name) == Some(value)
         });
         let added_or_changed = new_tags
-            .iter()
+            .texts()
             .filter(|(name, value)| old_tags.get(name) != Some(value));
         let change = TagChange {
             set: added_or_changed.collect(),
-            remove: removed.map(|(name, _)| name.to_owned()).collect(),
+            remove: removed.map(|(name, _)| name.into_static()).collect(),
         };
         (change.apply_to(current_tags) != *current_tags).then_some(change)
     }

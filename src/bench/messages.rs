@@ -55,7 +55,7 @@ impl RequestTemplate {
 
     /// Builds the request template for a workload.
     pub fn for_workload(plan: &BenchPlan, workload: Workload) -> Self {
-        let (name, payload) = (Text::new(BENCH_NAME), vec![b'x'; plan.payload_bytes]);
+        let (name, payload) = (Text::from(BENCH_NAME), vec![b'x'; plan.payload_bytes]);
         let payload = Payload::nil_if_empty(&payload);
         match workload {
             Workload::Members => Self::new(Command::Members, None::<&()>),
@@ -64,16 +64,18 @@ impl RequestTemplate {
                 let MemberFilter { name, status, tags } = &plan.member_filter;
                 let tags = tags.iter();
                 let body = MembersFilteredRequest {
-                    name: Text::new(name),
-                    status: Text::new(status),
+                    name: Text::from_escaped(name),
+                    status: Text::from_escaped(status),
                     tags: tags
-                        .map(|(tag, pattern)| (Text::new(tag), Text::new(pattern)))
+                        .map(|(tag, pattern)| {
+                            (Text::from_escaped(tag), Text::from_escaped(pattern))
+                        })
                         .collect(),
                 };
                 Self::new(Command::MembersFiltered, Some(&body))
             }
             Workload::GetCoordinate => {
-                let node = Text::new(&plan.coordinate_node);
+                let node = Text::from_escaped(&plan.coordinate_node);
                 Self::new(Command::GetCoordinate, Some(&CoordinateRequest { node }))
             }
             Workload::Event | Workload::FanOut => {
@@ -96,7 +98,7 @@ impl RequestTemplate {
             }
             Workload::Tags => {
                 let body = TagsRequest {
-                    tags: BTreeMap::from([(name, Text::new("on"))]),
+                    tags: BTreeMap::from([(name, Text::from("on"))]),
                     ..TagsRequest::default()
                 };
                 Self::new(Command::Tags, Some(&body))
@@ -105,7 +107,7 @@ impl RequestTemplate {
                 // Port 1 is assigned to an obsolete service, so nothing listens there.
                 let address = plan.join_address.as_deref().unwrap_or("127.0.0.1:1");
                 let body = JoinRequest {
-                    existing: vec![Text::new(address)],
+                    existing: vec![Text::from_escaped(address)],
                     replay: false,
                 };
                 Self::new(Command::Join, Some(&body))

@@ -13,6 +13,7 @@ use crate::agent::check::check_config;
 use crate::agent::config::{ConfigReport, ConfigSources, RawSettings, ValueKind, all_options};
 use crate::agent::daemon;
 use crate::agent::log::print_fatal_error;
+use crate::util::lossless::Text;
 
 /// Runs the agent until it exits or, with `-check`, only validates its configuration.
 pub(super) fn run(arguments: &Arguments) -> Result {
@@ -129,6 +130,10 @@ fn settings_from_flags(arguments: &Arguments, flag_errors: &mut Vec<CliError>) -
             }),
         };
         match values {
+            // The argument parser has already escaped these values.
+            Ok(values) if option.allows_non_utf8 => {
+                settings.set_texts(option, values.iter().map(|value| Text::from_escaped(value)))
+            }
             Ok(values) => settings.set(option, values),
             Err(error) => flag_errors.push(error),
         }

@@ -113,8 +113,8 @@ impl Client {
         name: &str,
     ) -> Result<Vec<Member>> {
         let request = MembersFilteredRequest {
-            name: Text::new(name),
-            status: Text::new(status),
+            name: Text::from_escaped(name),
+            status: Text::from_escaped(status),
             tags: to_text_map(tags),
         };
         self.call(Command::MembersFiltered, Some(&request), decode_members)
@@ -162,7 +162,7 @@ impl Client {
     /// # Errors
     /// Returns a [`ClientError`] if the request cannot be sent.
     pub fn begin_coordinate(&mut self, node: &str) -> Result<RequestHandle<Option<Coordinate>>> {
-        let node = Text::new(node);
+        let node = Text::from_escaped(node);
         let request = CoordinateRequest { node };
         self.begin_call(Command::GetCoordinate, Some(&request), |response| {
             let CoordinateResponse { coord, ok } = response.check_error()?.decode_body()?;
@@ -191,7 +191,7 @@ impl Client {
     ) -> Result<RequestHandle<JoinOutcome>> {
         let existing = addresses.iter();
         let existing = existing
-            .map(|address| Text::new(address.as_ref()))
+            .map(|address| Text::from_escaped(address.as_ref()))
             .collect();
         let request = JoinRequest { existing, replay };
         self.begin_call(Command::Join, Some(&request), |response| {
@@ -232,7 +232,7 @@ impl Client {
     ) -> Result<RequestHandle<()>> {
         let request = EventRequest {
             coalesce,
-            name: Text::new(name),
+            name: Text::from_escaped(name),
             payload: Payload::nil_if_empty(payload),
         };
         self.begin_call(Command::Event, Some(&request), decode_empty)
@@ -243,7 +243,7 @@ impl Client {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails.
     pub fn force_leave(&mut self, node: &str, prune: bool) -> Result<()> {
-        let node = Text::new(node);
+        let node = Text::from_escaped(node);
         let request = ForceLeaveRequest { node, prune };
         self.call(Command::ForceLeave, Some(&request), decode_empty)
     }
@@ -258,7 +258,10 @@ impl Client {
         tags_to_delete: &[&str],
     ) -> Result<()> {
         let request = TagsRequest {
-            delete_tags: tags_to_delete.iter().map(|tag| Text::new(tag)).collect(),
+            delete_tags: tags_to_delete
+                .iter()
+                .map(|tag| Text::from_escaped(tag))
+                .collect(),
             tags: to_text_map(tags_to_set),
         };
         self.call(Command::Tags, Some(&request), decode_empty)
@@ -286,7 +289,7 @@ impl Client {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails.
     pub fn stream(&mut self, filter: &str) -> Result<Subscription<StreamEvent>> {
-        let r#type = Text::new(filter);
+        let r#type = Text::from_escaped(filter);
         self.subscribe(
             Command::Stream,
             &StreamRequest { r#type },
@@ -299,7 +302,7 @@ impl Client {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails.
     pub fn monitor(&mut self, level: &str) -> Result<Subscription<String>> {
-        let log_level = Text::new(level);
+        let log_level = Text::from_escaped(level);
         self.subscribe(Command::Monitor, &MonitorRequest { log_level }, |record| {
             let LogRecord { log } = decode(&record.body)?;
             Ok(log.into_owned())
@@ -320,12 +323,12 @@ impl Client {
             filter_nodes: query
                 .filter_nodes
                 .iter()
-                .map(|node| Text::new(node))
+                .map(|node| Text::from_escaped(node))
                 .collect(),
             filter_tags: tags
-                .map(|(tag, pattern)| (Text::new(tag), Text::new(pattern)))
+                .map(|(tag, pattern)| (Text::from_escaped(tag), Text::from_escaped(pattern)))
                 .collect(),
-            name: Text::new(&query.name),
+            name: Text::from_escaped(&query.name),
             outcomes: query.request_outcomes,
             payload: Payload(query.payload.as_deref().map(Into::into)),
             relay_factor: query.relay_factor,
@@ -387,7 +390,7 @@ impl Client {
             KeyOperation::Remove(key) => (Command::RemoveKey, Some(key)),
             KeyOperation::List => (Command::ListKeys, None),
         };
-        let key = key.map(|key| Text::new(key));
+        let key = key.map(|key| Text::from_escaped(key));
         let request = key.map(|key| KeyRequest { key });
         self.begin_call(command, request.as_ref(), decode_key_response)
     }
@@ -486,7 +489,7 @@ impl AgentMessage {
 fn to_text_map<'a>(pairs: &[(&'a str, &'a str)]) -> TextMap<'a> {
     let pairs = pairs.iter();
     pairs
-        .map(|(key, value)| (Text::new(key), Text::new(value)))
+        .map(|(key, value)| (Text::from_escaped(key), Text::from_escaped(value)))
         .collect()
 }
 

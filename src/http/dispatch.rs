@@ -17,7 +17,7 @@ use crate::model::{
     TagChange,
 };
 use crate::sessions::{PauseReason, RequestId, STATS_SECTIONS, SessionId, Sessions};
-use crate::util::lossless;
+use crate::util::lossless::{self, Text};
 
 /// Number of base64 characters of each encryption key that the keyring endpoint reveals.
 const KEY_PREFIX_CHARS: usize = 4;
@@ -350,11 +350,10 @@ fn parse_tag_patch(body: &[u8]) -> Result<TagChange, Response> {
             ))
         })?;
     let (mut set, mut remove) = (Vec::new(), Vec::new());
-    for (tag, value) in &changes {
-        let tag = lossless::from_text(tag);
+    for (tag, value) in changes {
         match value {
-            Some(value) => set.push((tag, lossless::from_text(value))),
-            None => remove.push(tag.into_owned()),
+            Some(value) => set.push((tag, value)),
+            None => remove.push(tag.into()),
         }
     }
     let set = set.into_iter().collect();
@@ -365,7 +364,7 @@ fn parse_tag_patch(body: &[u8]) -> Result<TagChange, Response> {
 /// in RPC.
 fn parse_event_filters(parameters: &NameValuePairs) -> Result<Vec<EventFilter>, Response> {
     let filter_lists: Vec<&str> = parameters.get_all("event").collect();
-    let filters = EventFilter::parse_list(&filter_lists.join(","));
+    let filters = EventFilter::parse_list(Text::from_escaped(&filter_lists.join(",")));
     let filters = filters.map_err(|error| bad_request(error.to_string()))?;
     if filters.len() > FILTERS_PER_STREAM_MAX {
         return Err(bad_request(format!(

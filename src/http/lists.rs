@@ -61,7 +61,7 @@ fn compile_member_filter(
     parameters: &NameValuePairs,
     default_status: &str,
 ) -> Result<MemberFilter, Response> {
-    let to_text = message::Text::new;
+    let to_text = message::Text::from_escaped;
     let request = MembersFilteredRequest {
         name: to_text(parameters.get("name").unwrap_or_default()),
         status: to_text(parameters.get("status").unwrap_or(default_status)),

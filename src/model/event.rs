@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 
 use super::member::{Member, NodeName};
+use crate::util::lossless::Text;
 
 /// An event that a cluster delivers to event streams and handlers.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -289,7 +290,10 @@ impl EventFilter {
     /// # Errors
     ///
     /// Returns [`InvalidEventFilter`] for the first unknown filter.
-    pub fn parse_list(filter_list: &str) -> Result<Vec<Self>, InvalidEventFilter> {
+    pub fn parse_list<'a>(
+        filter_list: impl Into<Text<'a>>,
+    ) -> Result<Vec<Self>, InvalidEventFilter> {
+        let filter_list = filter_list.into();
         if filter_list.is_empty() {
             return Ok(vec![Self::All]);
         }

@@ -14,6 +14,7 @@ use serde::ser::SerializeStruct as _;
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::tags::Tags;
+use crate::util::lossless::Text;
 use crate::util::msgpack::value::{nil_as_default, nil_if_empty};
 
 /// A member's status as seen by the cluster.
@@ -149,7 +150,7 @@ fn noncanonical_meta(tags: &Tags, meta: &[u8]) -> Option<Box<Box<[u8]>>> {
     (tags.encoded() != meta).then(|| Box::new(meta.into()))
 }
 
-/// A node name. It is reference-counted and therefore cheap to clone.
+/// A node name, escaped like a [`Text`]. It is reference-counted and therefore cheap to clone.
 pub type NodeName = Arc<str>;
 
 /// A member of the cluster at one moment: its name, address, tags and status. It is cheap to clone.
@@ -209,10 +210,10 @@ impl Member {
     }
 
     /// Creates an alive member with no tags and the current protocol versions.
-    pub fn alive(name: impl Into<NodeName>, addr: IpAddr, port: u16) -> Self {
+    pub fn alive<'a>(name: impl Into<Text<'a>>, addr: IpAddr, port: u16) -> Self {
         let tags = Tags::new();
         let node_info = NodeInfo {
-            name: name.into(),
+            name: name.into().as_str().into(),
             addr,
             port,
             noncanonical_meta: None,

@@ -20,6 +20,7 @@ mod validation;
 #[cfg(any(feature = "reactor", feature = "serf"))]
 mod wrong_port;
 
+pub use crate::util::lossless::Text;
 pub use agent_error::AgentErrorKind;
 pub use event::{
     Event, EventFilter, InvalidEventFilter, MemberEvent, MemberEventKind, QueryEvent, QueryId,

@@ -12,10 +12,9 @@ use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::util::lossless;
+use crate::util::lossless::{self, Text};
 use crate::util::msgpack;
 use crate::util::msgpack::LegacyWriter;
-use crate::util::msgpack::value::Text;
 
 /// First byte of encoded tags. Very old nodes send only their role, which never starts with this byte.
 const TAGS_MAGIC_BYTE: u8 = 255;
@@ -47,12 +46,11 @@ impl Tags {
     /// Returns [`TagsError`] if the metadata is not a map of strings.
     pub fn from_meta(meta: &[u8]) -> Result<Self, TagsError> {
         let Some((&TAGS_MAGIC_BYTE, map)) = meta.split_first() else {
-            return Ok([("role", lossless::from_bytes(meta))].into_iter().collect());
+            return Ok([("role", Text::from_bytes(meta))].into());
         };
         let tags: BTreeMap<Text<'_>, Text<'_>> =
             msgpack::decode(map).map_err(|error| TagsError(error.to_string()))?;
-        let mut pairs = tags.iter().map(|(name, value)| (&**name, &**value));
-        Ok(Self::from_sorted(&mut pairs))
+        Ok(Self::from_map(&tags))
     }
 
     /// Encodes the tags as gossip metadata.
@@ -82,38 +80,26 @@ impl Tags {
     /// This takes O(n log n) time, whereas setting tags one at a time is quadratic.
     pub fn with_changes<'a>(
         &'a self,
-        removed: impl IntoIterator<Item = &'a str>,
-        set: impl IntoIterator<Item = (&'a str, &'a str)>,
+        removed: impl IntoIterator<Item = Text<'a>>,
+        set: impl IntoIterator<Item = (Text<'a>, Text<'a>)>,
     ) -> Self {
-        let removals = removed.into_iter().map(|name| (name, None));
-        let mut changes: Vec<_> = removals.collect();
-        changes.extend(set.into_iter().map(|(name, value)| (name, Some(value))));
-        self.apply_changes(changes)
-    }
-
-    /// Returns a copy with `changes` applied in order. A value of `None` removes the tag.
-    fn apply_changes<'a>(&'a self, mut changes: Vec<(&'a str, Option<&'a str>)>) -> Self {
-        // Put the latest value of each tag first, because the sort is stable and `dedup` keeps the first of a run.
-        changes.reverse();
-        changes.extend(self.iter().map(|(name, value)| (name, Some(value))));
-        changes.sort_by_key(|(name, _)| *name);
-        changes.dedup_by_key(|(name, _)| *name);
-        changes.retain(|(_, value)| value.is_some());
-        let mut pairs = changes
-            .iter()
-            .map(|(name, value)| (*name, value.unwrap_or_default()));
-        Self::from_sorted(&mut pairs)
+        let mut tags: BTreeMap<_, _> = self.texts().collect();
+        for name in removed {
+            tags.remove(&name);
+        }
+        tags.extend(set);
+        Self::from_map(&tags)
     }
 
     /// Sets a tag. To set several in one call, use [`with_changes`](Self::with_changes).
-    pub fn insert(&mut self, name: &str, value: &str) {
-        *self = self.with_changes([], [(name, value)]);
+    pub fn insert<'a>(&mut self, name: impl Into<Text<'a>>, value: impl Into<Text<'a>>) {
+        *self = self.with_changes([], [(name.into(), value.into())]);
     }
 
     /// Removes a tag. Returns whether it existed.
     pub fn remove(&mut self, name: &str) -> bool {
         let existed = self.get(name).is_some();
-        *self = self.with_changes([name], []);
+        *self = self.with_changes([Text::from_escaped(name)], []);
         existed
     }
 
@@ -123,6 +109,12 @@ impl Tags {
         let mut map = self.encoded().get(1..).unwrap_or_default();
         let count = rmp::decode::read_map_len(&mut map).unwrap_or(0);
         (0..count).map(move |_| (read_str(&mut map), read_str(&mut map)))
+    }
+
+    /// Like [`iter`](Self::iter), for building other tags from these.
+    pub fn texts(&self) -> impl Iterator<Item = (Text<'_>, Text<'_>)> {
+        self.iter()
+            .map(|(name, value)| (Text::from_escaped(name), Text::from_escaped(value)))
     }
 
     /// Number of tags.
@@ -135,9 +127,11 @@ impl Tags {
         self.0.is_none()
     }
 
-    /// Encodes pairs that are sorted by name and have no duplicates.
-    fn from_sorted<'a>(pairs: &mut dyn ExactSizeIterator<Item = (&'a str, &'a str)>) -> Self {
-        Self((pairs.len() > 0).then(|| encode_pairs(pairs)))
+    fn from_map(tags: &BTreeMap<Text<'_>, Text<'_>>) -> Self {
+        let pairs = tags
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.as_str()));
+        Self((!tags.is_empty()).then(|| encode_pairs(pairs)))
     }
 }
 
@@ -147,7 +141,7 @@ pub struct TagChange {
     /// The tags to add or overwrite.
     pub set: Tags,
     /// The names of the tags to remove. A tag that is also in `set` ends up set, as in Serf.
-    pub remove: Vec<String>,
+    pub remove: Vec<Text<'static>>,
 }
 
 impl TagChange {
@@ -160,16 +154,19 @@ impl TagChange {
     }
 
     /// Creates a change that removes the tags with these names.
-    pub fn remove(names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+    pub fn remove<'a>(names: impl IntoIterator<Item = impl Into<Text<'a>>>) -> Self {
         Self {
             set: Tags::new(),
-            remove: names.into_iter().map(Into::into).collect(),
+            remove: names
+                .into_iter()
+                .map(|name| name.into().into_static())
+                .collect(),
         }
     }
 
     /// Returns `tags` with this change applied.
     pub fn apply_to(&self, tags: &Tags) -> Tags {
-        tags.with_changes(self.remove.iter().map(String::as_str), self.set.iter())
+        tags.with_changes(self.remove.iter().map(Text::from), self.set.texts())
     }
 }
 
@@ -206,8 +203,7 @@ impl Serialize for Tags {
 impl<'de> Deserialize<'de> for Tags {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let tags = BTreeMap::<String, String>::deserialize(deserializer)?;
-        let mut pairs = tags.iter().map(|(name, value)| (&**name, &**value));
-        Ok(Self::from_sorted(&mut pairs))
+        Ok(tags.into_iter().collect())
     }
 }
 
@@ -217,19 +213,16 @@ impl fmt::Debug for Tags {
     }
 }
 
-impl<K: AsRef<str> + Ord, V: AsRef<str>> FromIterator<(K, V)> for Tags {
+impl<'a, K: Into<Text<'a>>, V: Into<Text<'a>>> FromIterator<(K, V)> for Tags {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(pairs: I) -> Self {
-        // Convert to `&str` pairs, so that all name and value types share the code of `with_changes`. This keeps the
-        // binary small.
-        let pairs: Vec<(K, V)> = pairs.into_iter().collect();
         let pairs = pairs
-            .iter()
-            .map(|(name, value)| (name.as_ref(), value.as_ref()));
-        Self::new().with_changes([], pairs)
+            .into_iter()
+            .map(|(name, value)| (name.into(), value.into()));
+        Self::from_map(&pairs.collect())
     }
 }
 
-impl<K: AsRef<str> + Ord, V: AsRef<str>, const N: usize> From<[(K, V); N]> for Tags {
+impl<'a, K: Into<Text<'a>>, V: Into<Text<'a>>, const N: usize> From<[(K, V); N]> for Tags {
     fn from(pairs: [(K, V); N]) -> Self {
         pairs.into_iter().collect()
     }
@@ -269,14 +262,20 @@ mod tests {
     #[test]
     fn with_changes_removes_and_sets_tags_in_subquadratic_time() {
         let tags: Tags = [("a", "1"), ("b", "2"), ("c", "3")].into_iter().collect();
-        let updated = tags.with_changes(["b", "x"], [("c", "4"), ("d", "5"), ("c", "6")]);
+        let updated = tags.with_changes(
+            ["b", "x"].map(Text::from),
+            [("c", "4"), ("d", "5"), ("c", "6")].map(|(name, value)| (name.into(), value.into())),
+        );
         let expected = [("a", "1"), ("c", "6"), ("d", "5")];
         assert_eq!(updated.iter().collect::<Vec<_>>(), expected);
-        assert_eq!(tags.with_changes(["a", "b", "c"], []), Tags::new());
+        assert_eq!(
+            tags.with_changes(["a", "b", "c"].map(Text::from), []),
+            Tags::new()
+        );
         // Setting this many tags one by one would take minutes.
         let names: Vec<String> = (0..200_000).rev().map(|name| name.to_string()).collect();
         let started_at = std::time::Instant::now();
-        let large_tags = tags.with_changes([], names.iter().map(|name| (&**name, "x")));
+        let large_tags = tags.with_changes([], names.iter().map(|name| (name.into(), "x".into())));
         assert_eq!(large_tags.len(), 200_003);
         assert!(started_at.elapsed() < std::time::Duration::from_secs(20));
     }

@@ -365,7 +365,7 @@ impl RpcServer {
                 SubscribeError::TooManyFilters { limit: filters_max },
             );
         }
-        let Ok(filters) = EventFilter::parse_list(filter_list) else {
+        let Ok(filters) = EventFilter::parse_list(Text::from_escaped(filter_list)) else {
             return Self::respond_with_error(sessions, requester, "Invalid event filter");
         };
         self.reset_batch(sessions);
@@ -450,10 +450,9 @@ fn push_msgpack_str(out: &mut Vec<u8>, text: &str) {
 
 /// Converts a tag change from its wire format to the owned form that the cluster accepts.
 fn to_tag_change(request: &TagsRequest<'_>) -> model::TagChange {
-    let new_tags = request.tags.iter();
     model::TagChange {
-        set: new_tags.map(|(tag, value)| (&**tag, &**value)).collect(),
-        ..model::TagChange::remove(request.delete_tags.iter().map(|tag| &**tag))
+        set: request.tags.iter().collect(),
+        ..model::TagChange::remove(&request.delete_tags)
     }
 }
 
@@ -539,7 +538,8 @@ impl RpcServer {
 fn build_key_response(report: &KeyReport, supports_extensions: bool) -> KeyResponse<'_> {
     fn key_counts(keys: &[(String, u64)]) -> TextMap<'_, u64> {
         let keys = keys.iter();
-        keys.map(|(key, count)| (Text::new(key), *count)).collect()
+        keys.map(|(key, count)| (Text::from_escaped(key), *count))
+            .collect()
     }
     let messages = report.messages.iter();
     let not_persisted = report.unpersisted_nodes.iter();
@@ -548,10 +548,10 @@ fn build_key_response(report: &KeyReport, supports_extensions: bool) -> KeyRespo
         rings: supports_extensions.then(|| KeyringsInfo {
             primary: key_counts(&report.primary_keys),
             persisted: report.persisted_count,
-            not_persisted: not_persisted.map(|name| Text::new(name)).collect(),
+            not_persisted: not_persisted.map(|name| Text::from_escaped(name)).collect(),
         }),
         messages: messages
-            .map(|(node, message)| (Text::new(node), Text::new(message)))
+            .map(|(node, message)| (Text::from_escaped(node), Text::from_escaped(message)))
             .collect(),
         num_err: report.error_count,
         num_nodes: report.node_count,

@@ -133,23 +133,23 @@ impl RpcServer {
                 return;
             }
             Output::QueryTargets { nodes, .. } => {
-                record.targets = nodes.iter().map(|node| Text::new(node)).collect();
+                record.targets = nodes.iter().map(|node| Text::from_escaped(node)).collect();
                 ("targets", "", &[][..])
             }
             Output::QueryOutcome { node, outcome, .. } => {
                 record.outcome = Some(OutcomeInfo {
                     exit_code: outcome.exit_code,
-                    reason: Text::new(&outcome.reason),
-                    status: Text::new(outcome.status.as_str()),
+                    reason: Text::from_escaped(&outcome.reason),
+                    status: Text::from(outcome.status.as_str()),
                     truncated: outcome.truncated,
                 });
                 ("outcome", &**node, &*outcome.output)
             }
             _ => ("done", "", &[][..]),
         };
-        record.from = Text::new(from);
+        record.from = Text::from_escaped(from);
         record.payload = Bytes(payload);
-        record.r#type = Text::new(record_type);
+        record.r#type = Text::from_escaped(record_type);
         let is_done = matches!(output, Output::QueryDone { .. });
         self.send_query_record(sessions, requester, &record, is_done);
     }

@@ -72,7 +72,7 @@ impl RpcServer {
         for line in lines {
             // As in `recipients`, a client never receives lines about itself.
             if line.level <= max_level && line.client_id != Some(subscriber.session.as_u64()) {
-                let log = Text::new(&line.text);
+                let log = Text::from_escaped(&line.text);
                 self.publish_record(sessions, &[subscriber], |out| {
                     push_value(out, &LogRecord { log })
                 });
@@ -95,7 +95,7 @@ impl RpcServer {
                 batch_key = line_key;
             }
             if !recipients.is_empty() {
-                let log = Text::new(&line.text);
+                let log = Text::from_escaped(&line.text);
                 self.record_buffer.clear();
                 push_value(&mut self.record_buffer, &LogRecord { log });
                 self.store_record(sessions, recipients.len(), None);

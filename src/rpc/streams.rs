@@ -44,7 +44,7 @@ pub(super) struct UnreportedDrops {
 /// Appends a record that reports `count` events that a subscriber will never receive. `event_type` is `events-lost`
 /// if this node never received them from `sender`, or `events-dropped` if the subscriber's outbox overflowed.
 fn push_missing_events_record(out: &mut Vec<u8>, event_type: &str, sender: &str, count: u64) {
-    let (event_type, sender) = (Text(event_type.into()), Text(sender.into()));
+    let (event_type, sender) = (Text::from(event_type), Text::from_escaped(sender));
     push_value(
         out,
         &MissingEventsRecord {

@@ -107,7 +107,7 @@ fn build_report(cx: &SerfContext, subject: &str) -> Report {
     sort_by_importance(&mut records);
     let uptime = age_millis(cx.now, cx.started_at);
     Report {
-        reporter: cx.config.name.clone(),
+        reporter: cx.config.name.to_string(),
         status,
         failures,
         uptime,

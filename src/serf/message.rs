@@ -168,7 +168,7 @@ messages! {
 fn deserialize_text<'de: 'a, 'a, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Cow<'a, str>, D::Error> {
-    Text::deserialize(deserializer).map(|text| text.0)
+    Text::deserialize(deserializer).map(Text::into_escaped)
 }
 
 /// Decodes a node name and enforces its length limit.

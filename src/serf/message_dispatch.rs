@@ -277,7 +277,8 @@ impl Serf {
         let Some(challenge_id) = challenge_id else {
             // A challenge sent to one of this node's own addresses comes back with the local name, and says nothing
             // about the cluster's Lamport times.
-            let remote_payload = challenge_payload.filter(|payload| payload.name != cx.config.name);
+            let remote_payload =
+                challenge_payload.filter(|payload| *payload.name != *cx.config.name);
             if let Some(min_ltimes) = remote_payload.and_then(|payload| payload.min_ltimes) {
                 self.history
                     .adopt_min_ltimes(cx.now, &min_ltimes, MinLtimeTrust::Verified);

@@ -9,9 +9,13 @@
 //! - If the input contains a character from that range, its UTF-8 bytes are escaped in the same way. Every byte
 //!   sequence therefore has exactly one encoding, and every encoding decodes to one byte sequence.
 //!
-//! [`from_bytes`] and [`to_bytes`] convert at the I/O boundary, and [`to_display`] produces text for display and JSON.
+//! Input becomes a name or tag through [`Text`], whose constructors escape. The configuration, tags, event filters and
+//! RPC messages accept only that type. Code that reads such a value sees the escaped `str`, and [`to_bytes`] and
+//! [`to_display`] convert it, or any string that was formatted from it, for output.
 
 use std::borrow::Cow;
+use std::fmt;
+use std::ops::Deref;
 
 /// Escape character for the byte 0x80.
 const FIRST_ESCAPE_CHAR: char = '\u{10fe80}';
@@ -22,21 +26,118 @@ const ESCAPE_PREFIX: [u8; 2] = [0xf4, 0x8f];
 /// Replaces invalid bytes in human-readable output.
 const REPLACEMENT_CHAR: char = char::REPLACEMENT_CHARACTER;
 
-/// Encodes arbitrary bytes as text. Borrows the input unless it needs escaping.
+/// A node name, event name or tag: arbitrary bytes, held as a string.
+///
+/// Create one from a string with `From`, or with [`from_bytes`](Self::from_bytes). It dereferences to a `str` that
+/// equals the input, unless the input has invalid UTF-8 or characters from U+10FE80 to U+10FEFF. Those bytes are
+/// escaped, so wrap a `str` that came from a `Text` with [`from_escaped`](Self::from_escaped) instead of converting it
+/// again.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Text<'a>(Cow<'a, str>);
+
+impl<'a> Text<'a> {
+    /// Escapes arbitrary bytes. Borrows the input unless it needs escaping.
+    pub fn from_bytes(bytes: &'a [u8]) -> Self {
+        Self(from_bytes(bytes))
+    }
+
+    /// Wraps a string that is already escaped, such as a member's name, without escaping it again.
+    pub const fn from_escaped(escaped: &'a str) -> Self {
+        Self(Cow::Borrowed(escaped))
+    }
+
+    /// Returns the escaped string.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// Returns the escaped string, which is still borrowed if possible.
+    pub fn into_escaped(self) -> Cow<'a, str> {
+        self.0
+    }
+
+    /// Returns the escaped string. Allocates only if the string is borrowed.
+    #[must_use]
+    pub fn into_owned(self) -> String {
+        self.0.into_owned()
+    }
+
+    /// Detaches the text from the input that it borrows.
+    #[must_use]
+    pub fn into_static(self) -> Text<'static> {
+        Text(self.into_owned().into())
+    }
+}
+
+impl<'a> From<&'a str> for Text<'a> {
+    fn from(text: &'a str) -> Self {
+        if is_escape_free(text.as_bytes()) {
+            Self(text.into())
+        } else {
+            Self::from_bytes(text.as_bytes())
+        }
+    }
+}
+
+impl<'a> From<&'a String> for Text<'a> {
+    fn from(text: &'a String) -> Self {
+        text.as_str().into()
+    }
+}
+
+impl From<String> for Text<'_> {
+    fn from(text: String) -> Self {
+        if is_escape_free(text.as_bytes()) {
+            Self(text.into())
+        } else {
+            Self(escape(text.as_bytes()).into())
+        }
+    }
+}
+
+impl<'a> From<&'a Text<'_>> for Text<'a> {
+    fn from(text: &'a Text<'_>) -> Self {
+        Self::from_escaped(text.as_str())
+    }
+}
+
+impl Deref for Text<'_> {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.0
+    }
+}
+
+impl PartialEq<&str> for Text<'_> {
+    fn eq(&self, escaped: &&str) -> bool {
+        self.0 == *escaped
+    }
+}
+
+impl PartialEq<Text<'_>> for &str {
+    fn eq(&self, text: &Text<'_>) -> bool {
+        text == self
+    }
+}
+
+impl fmt::Display for Text<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0, f)
+    }
+}
+
+impl fmt::Debug for Text<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.0, f)
+    }
+}
+
+/// Escapes arbitrary bytes. Borrows the input unless it needs escaping.
 pub fn from_bytes(bytes: &[u8]) -> Cow<'_, str> {
     match std::str::from_utf8(bytes) {
         Ok(text) if is_escape_free(bytes) => Cow::Borrowed(text),
         _ => Cow::Owned(escape(bytes)),
-    }
-}
-
-/// Encodes text from outside the crate. Such text is valid UTF-8, but may contain characters from the escape range,
-/// which must be escaped in turn.
-pub fn from_text(text: &str) -> Cow<'_, str> {
-    if is_escape_free(text.as_bytes()) {
-        Cow::Borrowed(text)
-    } else {
-        from_bytes(text.as_bytes())
     }
 }
 
@@ -101,52 +202,11 @@ pub fn unescape_char(character: char) -> Option<u8> {
 /// their UTF-8 prefix.
 #[inline]
 pub fn is_escape_free(bytes: &[u8]) -> bool {
-    // Run the cheapest check first. The final search for the whole prefix is needed because callers also pass encoded
-    // MessagePack, whose numbers often contain the prefix's first byte.
-    is_ascii(bytes)
-        || !contains_prefix_byte(bytes)
+    // The first check is much faster than the second, and nearly always decides.
+    !bytes.contains(&ESCAPE_PREFIX[0])
         || !bytes
             .windows(ESCAPE_PREFIX.len())
             .any(|window| window == ESCAPE_PREFIX)
-}
-
-/// Whether `bytes` contains the first byte of [`ESCAPE_PREFIX`]. Compares 16 bytes at a time, with an overlapping
-/// final chunk.
-fn contains_prefix_byte(bytes: &[u8]) -> bool {
-    // Folding instead of returning early lets the compiler vectorize the comparison.
-    let has_prefix_byte = |chunk: &[u8; 16]| {
-        chunk.iter().fold(false, |is_found, byte| {
-            is_found | (*byte == ESCAPE_PREFIX[0])
-        })
-    };
-    match bytes.last_chunk() {
-        Some(last_chunk) => {
-            has_prefix_byte(last_chunk) || bytes.as_chunks().0.iter().any(has_prefix_byte)
-        }
-        None => bytes.contains(&ESCAPE_PREFIX[0]),
-    }
-}
-
-/// An ASCII check that is faster than the standard library's on short inputs. It matters because every string is
-/// checked at least twice. The bytes are ORed together a word at a time, and then the high bits are tested.
-#[inline]
-fn is_ascii(bytes: &[u8]) -> bool {
-    const HIGH_BITS: u64 = 0x8080_8080_8080_8080;
-    if let Some(last) = bytes.last_chunk::<8>() {
-        // The final chunk may overlap the preceding chunk.
-        let (words, _) = bytes.as_chunks::<8>();
-        let combined_bits = words
-            .iter()
-            .fold(u64::from_ne_bytes(*last), |combined_bits, word| {
-                combined_bits | u64::from_ne_bytes(*word)
-            });
-        return combined_bits & HIGH_BITS == 0;
-    }
-    if let (Some(first), Some(last)) = (bytes.first_chunk::<4>(), bytes.last_chunk::<4>()) {
-        let combined_bits = u32::from_ne_bytes(*first) | u32::from_ne_bytes(*last);
-        return u64::from(combined_bits) & HIGH_BITS == 0;
-    }
-    bytes.iter().all(u8::is_ascii)
 }
 
 /// The slow path of `from_bytes`: escapes each invalid byte, and each byte of a character from the escape range.
@@ -203,6 +263,15 @@ mod tests {
         }
 
         #[test]
+        fn strings_are_escaped_like_their_bytes(bytes in arbitrary_bytes()) {
+            let string = String::from_utf8_lossy(&bytes).into_owned();
+            let text = Text::from_bytes(string.as_bytes());
+            prop_assert_eq!(&Text::from(&string), &text);
+            prop_assert_eq!(&Text::from(string.clone()), &text);
+            prop_assert_eq!(&Text::from(&text), &text);
+        }
+
+        #[test]
         fn encoding_is_injective(left in arbitrary_bytes(), right in arbitrary_bytes()) {
             prop_assert_eq!(from_bytes(&left) == from_bytes(&right), left == right);
         }
@@ -211,19 +280,6 @@ mod tests {
         fn valid_utf8_encodes_as_itself(text in "[^\u{10fe80}-\u{10feff}]{0,20}") {
             prop_assert_eq!(&*from_bytes(text.as_bytes()), &*text);
             prop_assert_eq!(&*to_display(&text), &*text);
-        }
-    }
-
-    #[test]
-    fn is_ascii_checks_every_position() {
-        for len in 0..40 {
-            let mut bytes = vec![b'x'; len];
-            assert!(is_ascii(&bytes));
-            for index in 0..len {
-                bytes[index] = 0x80;
-                assert!(!is_ascii(&bytes), "{index} of {len}");
-                bytes[index] = 0x7f;
-            }
         }
     }
 

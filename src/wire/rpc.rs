@@ -144,7 +144,7 @@ impl<'a> RequestHeader<'a> {
         let (command_name, remainder) = remainder.split_at_checked(command_len.into())?;
         let mut remainder = remainder.strip_prefix(b"\xa3Seq")?;
         let seq = rmp::decode::read_int(&mut remainder).ok()?;
-        let command = Text::new(Command::from_bytes(command_name)?.name());
+        let command = Text::from(Command::from_bytes(command_name)?.name());
         Some((Self { command, seq }, input.len() - remainder.len()))
     }
 }
@@ -156,7 +156,7 @@ pub fn push_request(
     seq: u64,
     body: Option<&(impl Serialize + ?Sized)>,
 ) {
-    let command = Text::new(command.name());
+    let command = Text::from(command.name());
     push_value(out, &RequestHeader { command, seq });
     if let Some(body) = body {
         push_value(out, body);
@@ -515,7 +515,6 @@ impl RpcMember<'_> {
             // Go may send an IPv4 address in its IPv4-mapped form, but prints it as IPv4.
             _ => IpAddr::from(<[u8; 16]>::try_from(self.addr.0).ok()?).to_canonical(),
         };
-        let tags = self.tags.into_iter();
         let protocol = VersionRange {
             min: self.protocol_min,
             max: self.protocol_max,
@@ -526,8 +525,8 @@ impl RpcMember<'_> {
             max: self.delegate_max,
             current: self.delegate_cur,
         };
-        let mut member = model::Member::alive(&*self.name, addr, self.port)
-            .with_tags(tags.map(|(name, value)| (name.0, value.0)).collect())
+        let mut member = model::Member::alive(self.name, addr, self.port)
+            .with_tags(self.tags.into_iter().collect())
             .with_versions(protocol, delegate);
         member.status = MemberStatus::ALL
             .into_iter()

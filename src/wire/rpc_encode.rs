@@ -140,10 +140,10 @@ fn push_bin_or_nil(out: &mut Vec<u8>, bytes: &[u8]) {
 /// offset of the placeholder from the start of the record.
 pub(crate) fn push_query_event(out: &mut Vec<u8>, event: &QueryEvent) -> usize {
     let record = QueryEventRecord {
-        event: Text::new("query"),
+        event: Text::from("query"),
         id: 0,
         ltime: event.id.ltime,
-        name: Text::new(&event.name),
+        name: Text::from_escaped(&event.name),
         payload: Bytes(&event.payload),
     };
     push_value(out, &record);
@@ -181,9 +181,9 @@ mod tests {
             push_user_event(&mut actual, &event);
             let record = UserEventRecord {
                 coalesce: event.coalesce,
-                event: Text::new("user"),
+                event: Text::from("user"),
                 ltime,
-                name: Text::new(name),
+                name: Text::from_escaped(name),
                 payload: Bytes(&event.payload),
             };
             let mut expected = Vec::new();
@@ -239,7 +239,7 @@ mod tests {
             push_value(
                 &mut expected,
                 &ResponseHeader {
-                    error: Text::new(error),
+                    error: Text::from_escaped(error),
                     seq,
                 },
             );

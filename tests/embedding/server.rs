@@ -216,10 +216,10 @@ fn assert_each_mutation_is_rejected<C, E: std::fmt::Display>(
 fn invalid_node_config_is_rejected_with_field_name() {
     const HUNDRED_YEARS: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
     let mutations: &[(&str, ConfigMutation<SerfConfig>)] = &[
-        ("name", |config| config.name.clear()),
+        ("name", |config| config.name = "".into()),
         // Where a field has a limit, the value is the nearest one outside it, or an extreme that could overflow.
         invalidate!(name = "n".repeat(1401)),
-        ("name", |config| config.name.push('\n')),
+        ("name", |config| config.name = "a\n".into()),
         ("advertise_addr", |config| config.advertise_addr.set_port(0)),
         ("advertise_addr", |config| {
             config.advertise_addr.set_ip([0, 0, 0, 0].into())

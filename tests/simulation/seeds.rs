@@ -484,7 +484,7 @@ fn name_conflict_keeps_first_node() {
             let mut sim = Simulation::new(rng_seed);
             for node in start_order {
                 start_with_seeds(&mut sim, node, &seeds, |config| {
-                    config.name = "n9".to_owned();
+                    config.name = "n9".into();
                 });
                 run_and_kill_conflict_losers(&mut sim, stagger_secs * SECOND);
             }

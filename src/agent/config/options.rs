@@ -38,6 +38,7 @@ use crate::gossip::codec::packet::PACKET_BYTES_RANGE;
 use crate::model::{Cidr, Tags};
 use crate::util::address::{DEFAULT_HTTP_PORT, HostPort, RpcAddr};
 use crate::util::log_ring::Level;
+use crate::util::lossless::{self, Text};
 use crate::util::secret::Secret;
 
 /// A section of related options in help and documentation.
@@ -177,7 +178,7 @@ macro_rules! option_table {
 option_table! {
     "Node" {
         /// Name of this node. Must be unique in the cluster.
-        "node_name" -"node"="NAME" => node_name: String, any bytes, unset_behavior "the hostname";
+        "node_name" -"node"="NAME" => node_name: Text<'static>, any bytes, unset_behavior "the hostname";
         /// Address to listen on for gossip, over both UDP and TCP.
         "bind" -"bind"="ADDRESS" => bind: HostPort = "0.0.0.0:7946", by parse_gossip_addr;
         /// Network interface to use for gossip. The agent follows changes of the interface's address.
@@ -190,7 +191,7 @@ option_table! {
         /// File in which to persist tags that are changed at runtime. Cannot be combined with tags.
         "tags_file" -"tags-file"="PATH" => tags_file: Option<PathBuf>;
         /// Deprecated. Set a tag named role instead.
-        "role" -"role"="ROLE" => role: Option<String>, any bytes;
+        "role" -"role"="ROLE" => role: Text<'static>, any bytes;
         /// Preset for the timing options: lan for a local network, wan for the internet, local for a single host, metered for
         /// minimal idle traffic, or fast for failure detection within a second.
         "profile" -"profile"="lan|wan|local|metered|fast" => profile: Profile = "lan", by str::parse;
@@ -416,7 +417,8 @@ impl OptionSpec {
 /// Unparsed option values from a file, the command line or a merge of several sources, keyed by option name.
 ///
 /// Each option has a list of strings: one for a scalar, and alternating keys and values for a map. All strings are
-/// stored as `Secret`s, so that no key or token can appear in debug output.
+/// stored as `Secret`s, so that no key or token can appear in debug output. Names and tags are stored
+/// escaped, as in a [`Text`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RawSettings(HashMap<&'static str, Vec<Secret>>);
 
@@ -438,7 +440,30 @@ impl RawSettings {
         option: &'static OptionSpec,
         values: impl IntoIterator<Item = impl Into<Secret>>,
     ) {
-        let values: Vec<Secret> = values.into_iter().map(Into::into).collect();
+        let values = values.into_iter().map(Into::<Secret>::into);
+        if option.allows_non_utf8 {
+            self.set_texts(option, values.map(|value| value.as_str().to_owned().into()));
+        } else {
+            self.store(option, values.collect());
+        }
+    }
+
+    /// Like [`set`](Self::set), for an option that [allows any bytes](OptionSpec::allows_non_utf8).
+    pub fn set_texts<'a>(
+        &mut self,
+        option: &'static OptionSpec,
+        values: impl IntoIterator<Item = Text<'a>>,
+    ) {
+        self.store(
+            option,
+            values
+                .into_iter()
+                .map(|text| text.into_owned().into())
+                .collect(),
+        );
+    }
+
+    fn store(&mut self, option: &'static OptionSpec, values: Vec<Secret>) {
         let is_unset = match (&values[..], option.kind) {
             (values, ValueKind::List | ValueKind::Map) => values.is_empty(),
             ([value], kind) => match (value.as_str(), kind) {
@@ -515,7 +540,11 @@ impl RawSettings {
         let mut json = json!({});
         for option in all_options().filter(|option| option.kind != ValueKind::Secret) {
             let values = self.0.get(option.path).into_iter().flatten();
-            let values: Vec<&str> = values.map(Secret::as_str).collect();
+            let values = values.map(|value| match option.allows_non_utf8 {
+                true => lossless::to_display(value.as_str()),
+                false => value.as_str().into(),
+            });
+            let values: Vec<_> = values.collect();
             let json_value = match (option.kind, &values[..]) {
                 (ValueKind::Boolean, values) => json!(values == ["true"]),
                 (ValueKind::List, values) => json!(values),
@@ -523,7 +552,7 @@ impl RawSettings {
                     let (pairs, _) = values.as_chunks::<2>();
                     let pairs = pairs
                         .iter()
-                        .map(|[name, value]| ((*name).to_owned(), json!(value)));
+                        .map(|[name, value]| (name.to_string(), json!(value)));
                     serde_json::Value::Object(pairs.collect())
                 }
                 (ValueKind::Number, [text]) => json!(text.parse::<usize>().ok()),
@@ -579,7 +608,7 @@ impl_has_value_kind! {
     Number: u8 u32 usize;
     Duration: Duration;
     Map: Tags;
-    Text: String PathBuf HostPort RpcAddr ClusterLabel Level Profile;
+    Text: String Text<'_> PathBuf HostPort RpcAddr ClusterLabel Level Profile;
     Secret: Secret keyring::EncryptionKey;
 }
 
@@ -640,6 +669,7 @@ macro_rules! impl_from_option_values {
 
 impl_from_option_values! {
     String: str::parse,
+    Text<'static>: |input| Ok::<_, Infallible>(Text::from_escaped(input).into_static()),
     Secret: |input: &str| Ok::<_, Infallible>(input.into()),
     bool: str::parse,
     usize: str::parse,
@@ -662,9 +692,12 @@ impl<T: FromStr<Err: Into<BoxedParseError>>> FromOptionValues for Vec<T> {
 impl FromOptionValues for Tags {
     fn from_option_values(values: &[Secret]) -> Result<Self, BoxedParseError> {
         let (pairs, _) = values.as_chunks::<2>();
-        let pairs = pairs
-            .iter()
-            .map(|[name, value]| (name.as_str(), value.as_str()));
+        let pairs = pairs.iter().map(|[name, value]| {
+            (
+                Text::from_escaped(name.as_str()),
+                Text::from_escaped(value.as_str()),
+            )
+        });
         Ok(pairs.collect())
     }
 }

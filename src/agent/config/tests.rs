@@ -61,6 +61,26 @@ pub(in crate::agent) fn load_valid(json: &str) -> Config {
     config
 }
 
+#[test]
+fn names_and_tags_that_look_like_escapes_keep_their_bytes() {
+    // Without escaping, these two characters would stand for the bytes of "é".
+    let text = "\u{10fec3}\u{10fea9}";
+    let json = serde_json::json!({
+        "node_name": text,
+        "tags": {text: text},
+        "event_handlers": [format!("user:{text}=true")],
+    });
+    let config = load_valid(&json.to_string());
+    let escaped = Text::from_bytes(text.as_bytes());
+    assert_eq!(config.node_name, escaped);
+    assert_eq!(config.tags.get(&escaped), Some(&*escaped));
+    let filter = crate::model::EventFilter::User(Some(escaped.as_str().into()));
+    assert_eq!(config.event_handlers[0].filters, [filter]);
+    let effective = config.settings.to_effective_json();
+    assert_eq!(effective["node_name"], json["node_name"]);
+    assert_eq!(effective["tags"], json["tags"]);
+}
+
 /// Loads one invalid file, and returns the error message with the directory stripped.
 fn load_error(json: &str) -> String {
     let (directory, paths) = write_config_files(&[json]);
@@ -76,7 +96,7 @@ fn tag_pairs(tags: &Tags) -> Vec<(&str, &str)> {
 #[test]
 fn empty_config_uses_defaults() {
     let config = load_valid("{}");
-    assert_eq!(config.node_name, system_hostname());
+    assert_eq!(config.node_name.as_str(), system_hostname());
     assert!(!config.node_name.is_empty());
     assert_eq!(config.bind.to_string(), "0.0.0.0:7946");
     assert_eq!(config.advertise, None);
@@ -222,7 +242,7 @@ fn null_means_not_set() {
         r#"{"node_name": null, "protocol": null, "tags": {"a": null}, "start_join": null, "retry_interval": null,
             "leave_on_terminate": null, "mdns": null, "enable_compression": null, "advertise": ""}"#,
     );
-    assert_eq!(config.node_name, system_hostname());
+    assert_eq!(config.node_name.as_str(), system_hostname());
     assert_eq!(config.protocol, 5);
     assert_eq!(tag_pairs(&config.tags), [("a", "")]);
     assert!(config.enable_compression);

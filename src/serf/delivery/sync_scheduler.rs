@@ -516,7 +516,7 @@ impl SyncScheduler {
                 .gossip
                 .reject_delegate_request(cx.now, stream, "malformed event sync");
         };
-        if message.to != cx.config.name {
+        if *message.to != *cx.config.name {
             return cx.gossip.reject_delegate_request(
                 cx.now,
                 stream,

@@ -82,7 +82,7 @@ fn leave_intent_still_applies_after_merging_leavers_state() {
         .iter()
         .find_map(|(_, message)| LeaveMessage::decode(message).ok());
     let ltime = intent.expect("a leave intent was sent").ltime;
-    let mut observer = Fixture::with_config(|config| config.name = "n2".to_owned());
+    let mut observer = Fixture::with_config(|config| config.name = "n2".into());
     observer.add_member("me", 9);
     observer.receive_encoded_state(false, &state);
     observer.receive_leave("me", ltime, false);

@@ -15,7 +15,7 @@ fn matches_web_member(request: &MembersFilteredRequest<'_>) -> bool {
 }
 
 fn role_filter_request(pattern: &str) -> MembersFilteredRequest<'_> {
-    let tags: TextMap<'_> = [(Text::new("role"), Text::new(pattern))]
+    let tags: TextMap<'_> = [(Text::from("role"), Text::from(pattern))]
         .into_iter()
         .collect();
     MembersFilteredRequest {
@@ -26,7 +26,7 @@ fn role_filter_request(pattern: &str) -> MembersFilteredRequest<'_> {
 
 fn name_filter_request(pattern: &str) -> MembersFilteredRequest<'_> {
     MembersFilteredRequest {
-        name: Text::new(pattern),
+        name: Text::from(pattern),
         ..Default::default()
     }
 }

@@ -26,7 +26,7 @@ pub(crate) fn member(index: usize) -> Member {
 
 fn request_by_name(pattern: &str) -> MembersFilteredRequest<'_> {
     MembersFilteredRequest {
-        name: Text::new(pattern),
+        name: Text::from(pattern),
         ..Default::default()
     }
 }

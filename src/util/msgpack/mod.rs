@@ -218,7 +218,7 @@ mod tests {
             let decoded: BTreeMap<value::Text<'_>, (f64, value::Text<'_>)> = decode(&encoded).unwrap();
             prop_assert_eq!(decoded.len(), value.len());
             for (original_key, (key, (decoded_number, decoded_text))) in value.keys().zip(&decoded) {
-                prop_assert!(&*key.0 == original_key && decoded_text == key && decoded_number.to_bits() == number.to_bits());
+                prop_assert!(key.as_str() == original_key && decoded_text == key && decoded_number.to_bits() == number.to_bits());
             }
             for bytes in byte_strings.iter().filter(|bytes| !bytes.is_empty()) {
                 prop_assert!(encoded.windows(bytes.len()).any(|window| window == bytes));

@@ -7,37 +7,11 @@
 
 use std::borrow::Cow;
 use std::fmt;
-use std::ops::Deref;
 
 use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Visitor};
 use serde::ser::{Serialize, Serializer};
 
-use crate::util::lossless;
-
-/// A string decoded from str, bin or nil (empty). Invalid UTF-8 is preserved using the [`lossless`] encoding.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Text<'a>(pub Cow<'a, str>);
-
-impl<'a> Text<'a> {
-    /// Wraps a string that is already in the [`lossless`] encoding.
-    pub const fn new(text: &'a str) -> Self {
-        Self(Cow::Borrowed(text))
-    }
-
-    /// Returns the string, still in the [`lossless`] encoding. Allocates only if the string is borrowed.
-    #[must_use]
-    pub fn into_owned(self) -> String {
-        self.0.into_owned()
-    }
-}
-
-impl Deref for Text<'_> {
-    type Target = str;
-
-    fn deref(&self) -> &str {
-        &self.0
-    }
-}
+pub use crate::util::lossless::Text;
 
 /// A byte string decoded from bin, str or nil (empty). An empty value is encoded as nil.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -98,11 +72,11 @@ impl<'de> Visitor<'de> for TextVisitor {
     }
 
     fn visit_borrowed_str<E: Error>(self, text: &'de str) -> Result<Self::Value, E> {
-        Ok(Text(lossless::from_text(text)))
+        Ok(text.into())
     }
 
     fn visit_borrowed_bytes<E: Error>(self, bytes: &'de [u8]) -> Result<Self::Value, E> {
-        Ok(Text(lossless::from_bytes(bytes)))
+        Ok(Text::from_bytes(bytes))
     }
 
     fn visit_unit<E: Error>(self) -> Result<Self::Value, E> {
@@ -118,7 +92,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Text<'a> {
 
 impl Serialize for Text<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&self.0)
+        serializer.serialize_str(self)
     }
 }
 

@@ -57,7 +57,7 @@ fn decoding_accepts_alternative_encodings() {
         request,
         EventRequest {
             coalesce: false,
-            name: Text::new("n"),
+            name: Text::from("n"),
             payload: b"hi"[..].into()
         }
     );
@@ -67,7 +67,7 @@ fn decoding_accepts_alternative_encodings() {
     assert_eq!(
         header,
         RequestHeader {
-            command: Text::new("stop"),
+            command: Text::from("stop"),
             seq: 7
         }
     );

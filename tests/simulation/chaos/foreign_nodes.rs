@@ -84,7 +84,7 @@ impl ChaosRun {
         let (original_id, started_at) = (self.process_id(node), self.sim.now);
         let clone_node = self.foreign_nodes().end;
         let mut config = self.sim.default_config(clone_node);
-        config.name = format!("n{node}");
+        config.name = format!("n{node}").into();
         self.configure_node(clone_node, &mut config);
         let disk = self.sim.disks[&node].clone();
         disk.load_into_config(started_at, &mut config);
