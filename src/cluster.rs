@@ -17,7 +17,7 @@ mod member_table;
 pub(crate) mod testing;
 
 pub use crate::util::time_slice::{Clock, TimeSlice};
-pub use filter::QueryFilter;
+pub use filter::matching_members;
 #[cfg(feature = "serf")]
 pub(crate) use filter::select_targets;
 pub use member_table::MemberTable;
@@ -198,7 +198,7 @@ pub trait Cluster {
 
     /// Sends a query to every node that matches the request's filters.
     ///
-    /// Acks and responses arrive as outputs, followed by [`Output::QueryDone`] at the deadline. [`QueryFilter`]
+    /// Acks and responses arrive as outputs, followed by [`Output::QueryDone`] at the deadline. [`matching_members`]
     /// determines which members match. Serf's `reachability` command sends the query `_serf_ping`, which gets acks
     /// but no responses.
     ///

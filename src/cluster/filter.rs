@@ -1,81 +1,67 @@
-//! Evaluates the node and tag filters of a query against members, for custom backends that respond on behalf of
-//! their members.
+//! Selects the members that the node and tag filters of a query apply to.
 //!
-//! Filters come from clients, so compiling and matching their regular expressions share one work budget.
+//! The selection runs without yielding, because a query is accepted or rejected in one call. Its work is therefore
+//! capped: a pattern is matched once per distinct tag value, and must be small if those values are large.
 
-#[cfg(feature = "serf")]
-use std::{borrow::Borrow, collections::BTreeSet};
+use std::borrow::Borrow;
+use std::collections::HashSet;
 
 #[cfg(feature = "serf")]
 use crate::model::NodeName;
 use crate::model::{ClusterError, Member, QueryRequest};
-use crate::util::go_regex::{Anchoring, GoRegex, RegexBudget, RegexError, RegexMatcher};
+use crate::util::go_regex::{Anchoring, RegexCompiler};
 
-/// Determines which members a query applies to.
+/// Maximum size of the tags that the filters of a query search, summed over filters and members, in bytes. This allows
+/// one filter on 16,384 members with the largest tags.
+const SEARCHED_TAG_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+/// Returns the `members` that a query applies to.
 ///
 /// If the query lists node names, the member must be one of them. In addition, each tag pattern must match a
 /// substring of the corresponding tag's value. A missing tag is treated as empty.
-#[derive(Debug)]
-pub struct QueryFilter<'a> {
-    /// The nodes that the query is limited to, or empty for all nodes.
-    node_names: &'a [String],
-    /// Pairs of tag name and the regex that the tag's value must match.
-    tag_regexes: Vec<(&'a str, GoRegex)>,
-    matcher: RegexMatcher,
-    /// The work that remains for all calls to `matches` together.
-    budget: RegexBudget,
-}
-
-impl<'a> QueryFilter<'a> {
-    /// Compiles a query's filters.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ClusterError::InvalidFilter`] if a regular expression is invalid or too large.
-    pub fn new(request: &'a QueryRequest) -> Result<Self, ClusterError> {
-        let mut budget = RegexBudget::for_request();
-        let tag_regexes = request.filter_tags.iter().map(|(tag, pattern)| {
-            let regex = GoRegex::compile(pattern, Anchoring::None, &mut budget);
-            Ok::<_, RegexError>((&**tag, regex?))
-        });
-        let tag_regexes: Result<_, _> = tag_regexes.collect();
-        Ok(Self {
-            node_names: &request.filter_nodes,
-            tag_regexes: tag_regexes.map_err(invalid_filter_error)?,
-            matcher: RegexMatcher::default(),
-            budget,
-        })
-    }
-
-    /// Whether the query applies to `member`.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ClusterError::InvalidFilter`] if matching exceeds the filter's budget, which is about 10 ms for all
-    /// members together.
-    pub fn matches(&mut self, member: &Member) -> Result<bool, ClusterError> {
-        let Self {
-            node_names,
-            tag_regexes,
-            matcher,
-            budget,
-        } = self;
-        // One step for the member, and one for each name that it is compared with.
-        budget
-            .charge_steps(1 + node_names.len())
-            .map_err(invalid_filter_error)?;
-        if !node_names.is_empty() && !node_names.iter().any(|name| **name == *member.name) {
-            return Ok(false);
+///
+/// # Errors
+///
+/// Returns [`ClusterError::InvalidFilter`] if a regular expression is invalid, or if the filters are too large for the
+/// members' tags.
+pub fn matching_members<M: Borrow<Member>>(
+    request: &QueryRequest,
+    members: impl IntoIterator<Item = M>,
+) -> Result<Vec<M>, ClusterError> {
+    let names: HashSet<&str> = request.filter_nodes.iter().map(|name| &**name).collect();
+    let is_named = |member: &M| names.is_empty() || names.contains(&*M::borrow(member).name);
+    let mut members: Vec<M> = members.into_iter().filter(is_named).collect();
+    let mut compiler = RegexCompiler::new(request.filter_tags.len());
+    let mut searched_bytes = 0;
+    for (tag, pattern) in &request.filter_tags {
+        searched_bytes += members
+            .iter()
+            .map(|member| M::borrow(member).tags.encoded().len())
+            .sum::<usize>();
+        if searched_bytes > SEARCHED_TAG_BYTES_MAX {
+            let reason = "too many tag filters for a cluster of this size; use fewer";
+            return Err(ClusterError::InvalidFilter(reason.to_owned()));
         }
-        for (tag, regex) in tag_regexes {
-            let tag_value = member.tags.get(tag).unwrap_or_default();
-            let is_match = matcher.matches(regex, tag_value, budget);
-            if !is_match.map_err(invalid_filter_error)? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+        let values = members
+            .iter()
+            .map(|member| M::borrow(member).tags.get(tag).unwrap_or_default());
+        let values: Vec<&str> = values.collect();
+        let mut distinct_values: HashSet<&str> = values.iter().copied().collect();
+        let value_bytes: usize = distinct_values.iter().map(|value| value.len()).sum();
+        let input_bytes = value_bytes * request.filter_tags.len();
+        let regex = compiler.compile(pattern, Anchoring::None, input_bytes);
+        let regex = regex.map_err(|error| ClusterError::InvalidFilter(error.to_string()))?;
+        distinct_values.retain(|value| regex.is_match(value));
+        let is_match: Vec<bool> = values
+            .iter()
+            .map(|value| distinct_values.contains(value))
+            .collect();
+        let flagged_members = members.into_iter().zip(is_match);
+        members = flagged_members
+            .filter_map(|(member, is_match)| is_match.then_some(member))
+            .collect();
     }
+    Ok(members)
 }
 
 /// Returns the nodes that get an outcome of `request`, sorted by name: the matching members of any status, and the
@@ -85,27 +71,74 @@ impl<'a> QueryFilter<'a> {
 ///
 /// Returns [`ClusterError::InvalidFilter`] or [`ClusterError::NoMatchingMember`].
 #[cfg(feature = "serf")]
-pub(crate) fn select_targets(
+pub(crate) fn select_targets<M: Borrow<Member>>(
     request: &QueryRequest,
-    members: impl Iterator<Item = impl Borrow<Member>>,
+    members: impl Iterator<Item = M>,
 ) -> Result<Vec<NodeName>, ClusterError> {
-    let mut filter = QueryFilter::new(request)?;
-    let named_nodes = request.filter_nodes.iter();
-    let mut targets: BTreeSet<NodeName> = named_nodes.map(|name| NodeName::from(&**name)).collect();
-    for member in members {
-        let member = member.borrow();
-        if filter.matches(member)? {
-            targets.insert(member.name.clone());
-        } else {
-            targets.remove(&member.name);
-        }
-    }
+    let mut unknown_names: HashSet<&str> =
+        request.filter_nodes.iter().map(|name| &**name).collect();
+    let members = members.inspect(|member| _ = unknown_names.remove(&*M::borrow(member).name));
+    let matching = matching_members(request, members)?;
+    let names = matching.iter().map(|member| M::borrow(member).name.clone());
+    let mut targets: Vec<NodeName> = names
+        .chain(unknown_names.into_iter().map(NodeName::from))
+        .collect();
     if targets.is_empty() {
         return Err(ClusterError::NoMatchingMember);
     }
-    Ok(targets.into_iter().collect())
+    targets.sort_unstable();
+    Ok(targets)
 }
 
-fn invalid_filter_error(error: impl ToString) -> ClusterError {
-    ClusterError::InvalidFilter(error.to_string())
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns members whose tag `t` is the result of `value_for` their index.
+    fn new_members(count: usize, value_for: impl Fn(usize) -> String) -> Vec<Member> {
+        let new_member = |index: usize| {
+            let member = Member::alive(index.to_string(), [10, 0, 0, 1].into(), 7946);
+            member.with_tags([("t", value_for(index))].into())
+        };
+        (0..count).map(new_member).collect()
+    }
+
+    fn select(members: &[Member], nodes: &[&str], patterns: &[&str]) -> Option<Vec<String>> {
+        let request = QueryRequest {
+            filter_nodes: nodes.iter().map(|name| (*name).into()).collect(),
+            filter_tags: patterns
+                .iter()
+                .map(|pattern| ("t".into(), (*pattern).into()))
+                .collect(),
+            ..QueryRequest::default()
+        };
+        let selected = matching_members(&request, members).ok()?;
+        Some(
+            selected
+                .iter()
+                .map(|member| member.name.to_string())
+                .collect(),
+        )
+    }
+
+    #[test]
+    fn members_must_match_all_filters() {
+        let members = new_members(6, |index| format!("site-{}", index % 3));
+        assert_eq!(select(&members, &[], &[]).unwrap().len(), 6);
+        assert_eq!(
+            select(&members, &[], &["[01]", "[12]"]).unwrap(),
+            ["1", "4"]
+        );
+        assert_eq!(select(&members, &["2", "4"], &["e-1"]).unwrap(), ["4"]);
+        assert_eq!(select(&members, &[], &["("]), None);
+    }
+
+    #[test]
+    fn work_on_largest_tags_of_many_members_is_capped() {
+        let equal = new_members(2000, |_| "a".repeat(500));
+        assert_eq!(select(&equal, &[], &["a{400}"]).unwrap().len(), 2000);
+        assert_eq!(select(&equal, &[], &["a"; 9]), None);
+        let distinct = new_members(2000, |index| format!("{index:a>500}"));
+        assert_eq!(select(&distinct, &[], &["a{400}"]), None);
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{Output, QueryFilter};
+use super::{Output, matching_members};
 use crate::model::{
     ClusterError, Event, Member, MemberEvent, MemberEventKind, MemberStatus, NodeName, OperationId,
     OperationOutcome, QueryId, QueryRequest, UserEvent,
@@ -133,13 +133,13 @@ impl MemberTable {
         &mut self,
         request: &QueryRequest,
     ) -> Result<(QueryId, Vec<Member>), ClusterError> {
-        let mut filter = QueryFilter::new(request)?;
-        let mut targets = Vec::new();
-        for member in self.iter() {
-            if member.status == MemberStatus::Alive && filter.matches(member)? {
-                targets.push(member.clone());
-            }
-        }
+        let alive_members = self
+            .iter()
+            .filter(|member| member.status == MemberStatus::Alive);
+        let targets: Vec<_> = matching_members(request, alive_members)?
+            .into_iter()
+            .cloned()
+            .collect();
         let query_id = QueryId {
             ltime: self.allocate_id(),
             id: 0,

@@ -17,7 +17,7 @@ const QUERY_ID: u16 = 42;
 fn new_member(name: &str, addr: &str, tags: &[(&str, &str)]) -> Member {
     let mut tag_map = Tags::new();
     tags.iter()
-        .for_each(|(key, value)| tag_map.insert(key, value));
+        .for_each(|(key, value)| tag_map.insert(*key, *value));
     Member::alive(name, addr.parse().unwrap(), 7946).with_tags(tag_map)
 }
 

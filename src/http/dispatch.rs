@@ -108,7 +108,7 @@ impl HttpServer {
                     members_version,
                     uptime_secs,
                 );
-                let filter = lists::list_filter(list_kind, parameters)?;
+                let filter = lists::list_filter(list_kind, parameters, cluster)?;
                 let list =
                     lists::MemberListResponse::new(sessions.now(), list_kind, parameters, index);
                 if let Some(http_session) = self.http_sessions.get_mut(&id) {

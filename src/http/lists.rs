@@ -41,15 +41,16 @@ pub(super) fn cache_key(target: &str, uptime_secs: f64) -> Vec<u8> {
 pub(super) fn list_filter(
     list_kind: ListKind,
     parameters: &NameValuePairs,
+    cluster: &dyn Cluster,
 ) -> Result<Option<MemberFilter>, Response> {
     Ok(match list_kind {
         ListKind::Members if !list_kind.is_filtered(parameters) => None,
-        ListKind::Members => Some(compile_member_filter(parameters, "")?),
+        ListKind::Members => Some(compile_member_filter(parameters, "", cluster)?),
         ListKind::Coordinates => Some(MemberFilter::with_coordinate()),
         // Prometheus fetches this list through `http_sd_config`. By default, members that have left are excluded, but
         // failed members remain so that Prometheus reports them as down.
         ListKind::ScrapeTargets => {
-            let filter = compile_member_filter(parameters, "alive|leaving|failed")?;
+            let filter = compile_member_filter(parameters, "alive|leaving|failed", cluster)?;
             Some(filter.require_port(port_tag(parameters)))
         }
     })
@@ -60,6 +61,7 @@ pub(super) fn list_filter(
 fn compile_member_filter(
     parameters: &NameValuePairs,
     default_status: &str,
+    cluster: &dyn Cluster,
 ) -> Result<MemberFilter, Response> {
     let to_text = message::Text::from_escaped;
     let request = MembersFilteredRequest {
@@ -69,7 +71,7 @@ fn compile_member_filter(
             .into_iter()
             .collect(),
     };
-    MemberFilter::compile(&request).map_err(|error| bad_request(error.to_string()))
+    MemberFilter::compile(&request, cluster).map_err(|error| bad_request(error.to_string()))
 }
 
 /// Returns the `port` parameter: the name of the tag that holds a target's port, or a literal port number.
@@ -221,12 +223,7 @@ impl HttpServer {
         while let Some(part) = sessions.next_list_part(cluster, id, |members, start, out| {
             list.encode_part(cluster, members, start, out)
         }) {
-            match part {
-                Ok(part) => list.send_part(&mut sessions.connections, id, *options, &part),
-                Err(error) => {
-                    bad_request(error.to_string()).send(&mut sessions.connections, id, *options)
-                }
-            }
+            list.send_part(&mut sessions.connections, id, *options, &part);
             // A `HEAD` response needs only the head that precedes the first part, so abandon the rest.
             if options.omit_body {
                 sessions.member_lists.remove_reader(sessions.now(), id);

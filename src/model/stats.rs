@@ -155,7 +155,6 @@ stats_struct! {
     queries_evicted: Counter, "Incoming queries evicted before their deadline at the received_queries_max limit.";
     queries_received: Gauge, "Open incoming queries.";
     queries_refused: Counter, "Incoming queries rejected because their filters were invalid, too expensive or too numerous.";
-    query_filter_steps: Counter, "Matching steps spent evaluating query filters.";
     responses_ignored: Counter, "Query responses ignored because they were unsolicited or exceeded a limit.";
     stream_bytes_held: Gauge = "stream_held_bytes", "Bytes buffered for partially received TCP messages.";
     stream_bytes_written: Gauge = "stream_unsent_bytes", "Bytes queued for sending over TCP.";

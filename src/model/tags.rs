@@ -15,6 +15,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::util::lossless::{self, Text};
 use crate::util::msgpack;
 use crate::util::msgpack::LegacyWriter;
+use crate::util::msgpack::frame::split_text;
 
 /// First byte of encoded tags. Very old nodes send only their role, which never starts with this byte.
 const TAGS_MAGIC_BYTE: u8 = 255;
@@ -65,14 +66,15 @@ impl Tags {
     }
 
     /// Returns the tags as stored. This equals the gossip metadata unless a string needed [`lossless`] escaping.
-    pub(super) fn encoded(&self) -> &[u8] {
+    pub(crate) fn encoded(&self) -> &[u8] {
         self.0.as_deref().unwrap_or(&EMPTY_TAGS_ENCODING)
     }
 
     /// Returns the value of a tag. This is a linear search.
     pub fn get(&self, name: &str) -> Option<&str> {
-        let mut tags = self.iter();
-        tags.find(|(tag, _)| *tag == name).map(|(_, value)| value)
+        // Only the value that is found needs to be validated as UTF-8.
+        let (_, value) = self.raw_pairs().find(|(tag, _)| *tag == name.as_bytes())?;
+        str::from_utf8(value).ok()
     }
 
     /// Returns a copy with the tags in `removed` deleted and the tags in `set` added or overwritten.
@@ -105,6 +107,12 @@ impl Tags {
 
     /// Iterates over the tags in name order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&str, &str)> {
+        let to_str = |bytes| str::from_utf8(bytes).unwrap_or_default();
+        self.raw_pairs()
+            .map(move |(name, value)| (to_str(name), to_str(value)))
+    }
+
+    fn raw_pairs(&self) -> impl ExactSizeIterator<Item = (&[u8], &[u8])> {
         // Skip the magic byte.
         let mut map = self.encoded().get(1..).unwrap_or_default();
         let count = rmp::decode::read_map_len(&mut map).unwrap_or(0);
@@ -183,15 +191,10 @@ fn encode_pairs<T: AsRef<[u8]>>(pairs: impl ExactSizeIterator<Item = (T, T)>) ->
 
 /// Decodes a string from the front of `encoded` and advances past it. The input was encoded by this module, so
 /// decoding cannot fail.
-fn read_str<'a>(encoded: &mut &'a [u8]) -> &'a str {
-    let input: &'a [u8] = encoded;
-    match rmp::decode::read_str_from_slice(input) {
-        Ok((decoded, remaining)) => {
-            *encoded = remaining;
-            decoded
-        }
-        Err(_) => "",
-    }
+fn read_str<'a>(encoded: &mut &'a [u8]) -> &'a [u8] {
+    let string;
+    (string, *encoded) = split_text(encoded).unwrap_or_default();
+    string
 }
 
 impl Serialize for Tags {

@@ -217,6 +217,8 @@ impl<C: Cluster> Node<C> {
         // A client in the ready queue may have many buffered requests, so check the time slice after every client.
         let mut slice = self.sessions.new_phase_slice();
         for _ in 0..self.connections().ready_count() {
+            // The first client counts too, because matching one member against a filter can outlast the time slice.
+            slice = slice.start_now();
             if let Some(id) = self.rpc.poll_ready_client(&mut self.sessions) {
                 self.process_requests(now, id, &[]);
             }

@@ -25,7 +25,8 @@ impl RpcServer {
         cache_key: &[u8],
         request: Option<&MembersFilteredRequest<'_>>,
     ) {
-        match request.map(MemberFilter::compile).transpose() {
+        let filter = request.map(|request| MemberFilter::compile(request, cluster));
+        match filter.transpose() {
             Ok(filter) => {
                 sessions.begin_list(cluster, requester, cache_key, filter);
                 Self::send_list(sessions, cluster, requester);
@@ -39,17 +40,12 @@ impl RpcServer {
         while let Some(part) = sessions.next_list_part(cluster, requester.session, encode_list_part)
         {
             let connections = &mut sessions.connections;
-            match part {
-                Ok(part) => {
-                    if part.is_first {
-                        connections.append(requester.session, |out| {
-                            push_success_header(out, requester.seq)
-                        });
-                    }
-                    connections.append_part(requester.session, &part.bytes);
-                }
-                Err(error) => respond_with_filter_error(connections, requester, &error),
+            if part.is_first {
+                connections.append(requester.session, |out| {
+                    push_success_header(out, requester.seq)
+                });
             }
+            connections.append_part(requester.session, &part.bytes);
         }
     }
 }

@@ -223,7 +223,6 @@ impl Serf {
             queries_evicted: queries.incoming.evicted_count,
             queries_received: queries.incoming.len() as u64,
             queries_refused: queries.filters.rejected_count,
-            query_filter_steps: queries.filters.total_steps,
             stream_bytes_held: gossip.buffered_bytes() as u64,
             stream_bytes_written: gossip.unsent_bytes() as u64,
             suspects: gossip.suspects().count() as u64,

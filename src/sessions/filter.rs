@@ -1,30 +1,18 @@
 //! Member filters: by name, status and tags as in the `members-filtered` RPC command, plus the extra conditions used
 //! by the HTTP API.
 //!
-//! The regular expressions are untrusted input, so each request gets a [`RegexBudget`] that bounds the work spent on
-//! compiling and matching them.
+//! The regular expressions are untrusted input. Their size is capped, and the caller yields between members.
 
 use crate::cluster::Cluster;
 use crate::model::Member;
 use crate::model::agent_error::INVALID_REGEX_PREFIX;
-use crate::util::go_regex::{
-    Anchoring, BudgetExceeded, GoRegex, RegexBudget, RegexError, RegexMatcher,
-};
+use crate::util::go_regex::{Anchoring, GoRegex, RegexCompiler, RegexError};
 use crate::wire::rpc::MembersFilteredRequest;
 
-/// Cost of scanning one tag during a tag lookup, in the [`RegexBudget`]'s unit of work, the step.
-const BUDGET_STEPS_PER_TAG: usize = 2;
-
-/// The reason a filter was rejected.
+/// A regular expression is invalid or too large. Clients match on the message prefix.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum MemberFilterError {
-    /// A regular expression is invalid or too large. Clients match on the message prefix.
-    #[error("{INVALID_REGEX_PREFIX}: {0}")]
-    Compile(#[from] RegexError),
-    /// Matching these regular expressions against all members exceeded the budget.
-    #[error("Failed to filter members: {0}")]
-    BudgetExceeded(#[from] BudgetExceeded),
-}
+#[error("{INVALID_REGEX_PREFIX}: {0}")]
+pub(crate) struct MemberFilterError(#[from] RegexError);
 
 /// A condition that a member must satisfy.
 #[derive(Debug)]
@@ -59,24 +47,34 @@ pub(crate) fn service_port(member: &Member, tag_or_port: &str) -> Option<u16> {
 #[derive(Debug)]
 pub(crate) struct MemberFilter {
     conditions: Vec<FilterCondition>,
-    matcher: RegexMatcher,
-    /// The work that remains for this request, shared by all conditions and members.
-    budget: RegexBudget,
 }
 
 impl MemberFilter {
-    fn new(conditions: Vec<FilterCondition>, budget: RegexBudget) -> Self {
-        Self {
-            conditions,
-            matcher: RegexMatcher::default(),
-            budget,
-        }
-    }
-
-    /// Compiles the filters of a request. Each pattern is anchored, so it must match the whole value.
-    pub(crate) fn compile(request: &MembersFilteredRequest<'_>) -> Result<Self, MemberFilterError> {
-        let mut budget = RegexBudget::for_request();
-        let mut compile_regex = |pattern| GoRegex::compile(pattern, Anchoring::Both, &mut budget);
+    /// Compiles the filters of a request. Each pattern is anchored, so it must match the whole value. The
+    /// size of the patterns is limited by the largest of the current members.
+    pub(crate) fn compile(
+        request: &MembersFilteredRequest<'_>,
+        cluster: &dyn Cluster,
+    ) -> Result<Self, MemberFilterError> {
+        let pattern_count = request.tags.len()
+            + usize::from(!request.status.is_empty())
+            + usize::from(!request.name.is_empty());
+        let mut input_bytes = 0;
+        cluster.visit_members(&mut |member| {
+            let name_bytes = if request.name.is_empty() {
+                0
+            } else {
+                member.name.len()
+            };
+            let tag_bytes = if request.tags.is_empty() {
+                0
+            } else {
+                member.tags.encoded().len()
+            };
+            input_bytes = input_bytes.max(name_bytes + tag_bytes);
+        });
+        let mut compiler = RegexCompiler::new(pattern_count);
+        let mut compile_regex = |pattern| compiler.compile(pattern, Anchoring::Both, input_bytes);
         let mut conditions = Vec::new();
         for (tag, pattern) in request.tags.iter() {
             conditions.push(FilterCondition::Tag(
@@ -92,16 +90,15 @@ impl MemberFilter {
         if !request.name.is_empty() {
             conditions.push(FilterCondition::Name(compile_regex(&request.name)?));
         }
-        Ok(Self::new(conditions, budget))
+        Ok(Self { conditions })
     }
 
     /// Selects members whose coordinate is known.
     #[cfg(feature = "http")]
     pub(crate) fn with_coordinate() -> Self {
-        Self::new(
-            vec![FilterCondition::HasCoordinate],
-            RegexBudget::for_request(),
-        )
+        Self {
+            conditions: vec![FilterCondition::HasCoordinate],
+        }
     }
 
     /// Additionally requires members to have a [`service_port`] for `tag`.
@@ -113,37 +110,20 @@ impl MemberFilter {
         self
     }
 
-    /// Returns whether `member` satisfies all conditions. The work is deducted from the filter's budget, and the
-    /// call fails once the budget is exhausted.
+    /// Returns whether `member` satisfies all conditions.
     #[cfg_attr(not(feature = "http"), expect(unused_variables))]
-    pub(crate) fn matches(
-        &mut self,
-        cluster: &dyn Cluster,
-        member: &Member,
-    ) -> Result<bool, BudgetExceeded> {
-        for condition in &self.conditions {
-            let (haystack, regex) = match condition {
-                #[cfg(feature = "http")]
-                FilterCondition::HasCoordinate if cluster.coordinate(&member.name).is_some() => {
-                    continue;
-                }
-                #[cfg(feature = "http")]
-                FilterCondition::HasPort(tag) if service_port(member, tag).is_some() => continue,
-                #[cfg(feature = "http")]
-                FilterCondition::HasCoordinate | FilterCondition::HasPort(_) => return Ok(false),
-                FilterCondition::Tag(tag, regex) => {
-                    let step_count = BUDGET_STEPS_PER_TAG * (1 + member.tags.len());
-                    self.budget.charge_steps(step_count)?;
-                    (member.tags.get(tag).unwrap_or_default(), regex)
-                }
-                FilterCondition::Status(regex) => (member.status.as_str(), regex),
-                FilterCondition::Name(regex) => (&*member.name, regex),
-            };
-            if !self.matcher.matches(regex, haystack, &mut self.budget)? {
-                return Ok(false);
+    pub(crate) fn matches(&self, cluster: &dyn Cluster, member: &Member) -> bool {
+        self.conditions.iter().all(|condition| match condition {
+            #[cfg(feature = "http")]
+            FilterCondition::HasCoordinate => cluster.coordinate(&member.name).is_some(),
+            #[cfg(feature = "http")]
+            FilterCondition::HasPort(tag) => service_port(member, tag).is_some(),
+            FilterCondition::Tag(tag, regex) => {
+                regex.is_match(member.tags.get(tag).unwrap_or_default())
             }
-        }
-        Ok(true)
+            FilterCondition::Status(regex) => regex.is_match(member.status.as_str()),
+            FilterCondition::Name(regex) => regex.is_match(&member.name),
+        })
     }
 }
 

@@ -29,7 +29,7 @@ use super::Sessions;
 use super::connections::{
     OUTBOX_HIGH_WATER_BYTES, PauseReason, RequestId, SessionId, SharedResponsePart,
 };
-use super::filter::{MemberFilter, MemberFilterError};
+use super::filter::MemberFilter;
 use crate::cluster::Cluster;
 use crate::model::Member;
 use crate::util::time_slice::{CLIENT_SLICE_DURATION, TimeSlice};
@@ -141,7 +141,7 @@ impl Sessions {
         self.member_lists.readers.insert(requester.session, reader);
     }
 
-    /// Returns the next part of a client's list, or a filter error. Call this until it returns `None`, which means
+    /// Returns the next part of a client's list. Call this until it returns `None`, which means
     /// that the list is complete or that the client will be scheduled again later.
     ///
     /// `encode_part` appends the part that starts at the given member index and returns the index at which the next
@@ -151,8 +151,8 @@ impl Sessions {
         cluster: &dyn Cluster,
         id: SessionId,
         encode_part: impl FnOnce(&[Member], usize, &mut Vec<u8>) -> usize,
-    ) -> Option<Result<ListPart, MemberFilterError>> {
-        // Without a reader, the previous call returned the last part or an error, so the response is complete.
+    ) -> Option<ListPart> {
+        // Without a reader, the previous call returned the last part, so the response is complete.
         let Some(mut reader) = self.member_lists.readers.remove(&id) else {
             self.connections.complete_response(id);
             return None;
@@ -180,23 +180,22 @@ impl Sessions {
             ListProgress::Filtering(mut filter_pass) => {
                 match filter_pass.advance(cluster, time_slice) {
                     // The filter pass is complete, so sending can begin.
-                    Ok(Poll::Ready(())) => {
+                    Poll::Ready(()) => {
                         cache.insert_filtered(cluster, &self.connections, *filter_pass)
                     }
                     // The time slice expired in the middle of the filter pass.
-                    Ok(Poll::Pending) => {
+                    Poll::Pending => {
                         reader.progress = ListProgress::Filtering(filter_pass);
                         self.connections.mark_ready(id);
                         return self.pause_list(reader);
                     }
-                    Err(error) => return Some(Err(error)),
                 }
             }
         };
         let part = cache.next_part(&self.connections, &mut cursor, encode_part);
         if part.as_ref().is_some_and(|part| part.is_last) {
             cache.close_cursor(self.connections.now, &cursor);
-            return part.map(Ok);
+            return part;
         }
         reader.progress = ListProgress::Sending(cursor);
         // The memory budget has no space for another part.
@@ -206,7 +205,7 @@ impl Sessions {
         }
         self.connections.set_response_incomplete(id, true);
         self.member_lists.readers.insert(id, reader);
-        part.map(Ok)
+        part
     }
 
     /// Saves the client's progress, and pauses its requests until the next part can be produced. Always returns

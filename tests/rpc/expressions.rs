@@ -13,7 +13,7 @@ mod generate;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rmpv::Value;
-use serfling::util::go_regex::{Anchoring, GoRegex, RegexBudget, RegexMatcher};
+use serfling::util::go_regex::{Anchoring, RegexCompiler};
 
 use crate::common::agent::{Agent, AgentKind};
 use crate::common::raw::{RawClient, field, map, str_field};
@@ -152,14 +152,11 @@ fn evaluate_with_serfling(
     anchoring: Anchoring,
     samples: &[String],
 ) -> Result<String, String> {
-    let mut budget = RegexBudget::for_request();
-    let regex = GoRegex::compile(pattern, anchoring, &mut budget);
+    let regex = RegexCompiler::new(1).compile(pattern, anchoring, 0);
     let regex = regex.map_err(|error| error.to_string())?;
-    let mut matcher = RegexMatcher::default();
-    let mask = samples.iter().map(|sample| {
-        let is_match = matcher.matches(&regex, sample, &mut budget);
-        if is_match.unwrap() { 'x' } else { '.' }
-    });
+    let mask = samples
+        .iter()
+        .map(|sample| if regex.is_match(sample) { 'x' } else { '.' });
     Ok(mask.collect())
 }
 

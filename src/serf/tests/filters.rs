@@ -1,14 +1,10 @@
 //! Tests of queries with expensive or invalid filters.
 //!
-//! Evaluating the filters of a query is limited by a budget, which counts work in abstract *steps*. A node ignores a
-//! query that exceeds the budget, but still rebroadcasts it for other nodes.
+//! A node ignores a query whose filters exceed the size limits, but still rebroadcasts it for other nodes.
 
 use super::*;
 use crate::serf::message::encode_tag_filter;
 use crate::util::time_slice::slow_clock;
-
-/// Upper bound on the steps spent on one query's filters, including the operation that exceeds the budget.
-const FILTER_STEPS_MAX: u64 = 2 * 1024 * 1024;
 
 /// Creates a node with the tag `role=web` and four peers, so that all transmissions of a query fit into one gossip
 /// round.
@@ -63,30 +59,22 @@ fn receive_filtered_query(
 fn expensive_filters_are_bounded_and_still_rebroadcast() {
     let mut fixture = fixture_with_web_role();
     // The node does not match the first filter, so the other 32 are not evaluated.
-    let filter = encode_tag_filter("role", r"\w{500}");
+    let filter = encode_tag_filter("role", r"\w{50}");
     assert_eq!(
         receive_filtered_query(&mut fixture, 1, &filter, 33),
         QueryHandling::OnlyRebroadcast
     );
-    let single_filter_steps = read_stat(&fixture, "query_filter_steps");
-    assert!(
-        single_filter_steps < FILTER_STEPS_MAX / 8,
-        "{single_filter_steps}"
-    );
     assert_eq!(read_stat(&fixture, "queries_refused"), 0);
-    // The node matches this filter, so every copy is evaluated. Five copies fit into the budget, but 33 do not.
+    // The node matches this filter, so every copy is evaluated. Five copies fit the size limit, but 33 do not.
     let filter = encode_tag_filter("role", r"\w{500}|w");
     assert_eq!(
         receive_filtered_query(&mut fixture, 2, &filter, 5),
         QueryHandling::DeliveredAndRebroadcast
     );
-    let steps_before = read_stat(&fixture, "query_filter_steps");
     assert_eq!(
         receive_filtered_query(&mut fixture, 3, &filter, 33),
         QueryHandling::OnlyRebroadcast
     );
-    let steps = read_stat(&fixture, "query_filter_steps") - steps_before;
-    assert!(steps <= FILTER_STEPS_MAX, "{steps}");
     assert_eq!(read_stat(&fixture, "queries_refused"), 1);
     // Later queries are still delivered.
     let filter = encode_tag_filter("role", "^w");
@@ -138,22 +126,7 @@ fn send_filtered_query(fixture: &mut Fixture, pattern: &str, filter_count: usize
 }
 
 #[test]
-fn filters_are_compiled_once_regardless_of_member_count() {
-    let measure_steps = |peer_count| {
-        let mut fixture = early_completion_fixture(peer_count);
-        send_filtered_query(&mut fixture, r"\w{100}|", 30);
-        read_stat(&fixture, "query_filter_steps")
-    };
-    let (small_cluster_steps, large_cluster_steps) = (measure_steps(1), measure_steps(31));
-    // Checking thirty more members costs less than compiling again.
-    assert!(
-        large_cluster_steps < small_cluster_steps + small_cluster_steps / 2,
-        "{small_cluster_steps}, {large_cluster_steps}"
-    );
-}
-
-#[test]
-fn over_budget_filters_disable_early_completion() {
+fn oversized_filters_disable_early_completion() {
     let mut fixture = early_completion_fixture(3);
     let query = send_filtered_query(&mut fixture, r"\w{99}|", 30);
     for from in ["me", "n0", "n1", "n2"] {
@@ -162,7 +135,7 @@ fn over_budget_filters_disable_early_completion() {
     let query_done = Output::QueryDone { query };
     assert!(
         fixture.drain_outputs().contains(&query_done),
-        "the filters are within the budget"
+        "the filters are within the size limit"
     );
 
     let mut fixture = early_completion_fixture(3);

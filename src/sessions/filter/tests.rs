@@ -10,8 +10,8 @@ use crate::wire::rpc::{Text, TextMap};
 fn matches_web_member(request: &MembersFilteredRequest<'_>) -> bool {
     let member = Member::alive("web-1", Ipv4Addr::LOCALHOST.into(), 7946)
         .with_tags([("role", "webserver")].into_iter().collect());
-    let mut filter = MemberFilter::compile(request).unwrap();
-    filter.matches(&FakeCluster::new("n1"), &member).unwrap()
+    let filter = MemberFilter::compile(request, &FakeCluster::new("n1")).unwrap();
+    filter.matches(&FakeCluster::new("n1"), &member)
 }
 
 fn role_filter_request(pattern: &str) -> MembersFilteredRequest<'_> {
@@ -29,6 +29,24 @@ fn name_filter_request(pattern: &str) -> MembersFilteredRequest<'_> {
         name: Text::from(pattern),
         ..Default::default()
     }
+}
+
+#[test]
+fn largest_member_limits_size_of_patterns() {
+    let mut cluster = FakeCluster::new("n1");
+    let (by_name, by_role) = (
+        name_filter_request(r"\w{1000}"),
+        role_filter_request(r"\w{1000}"),
+    );
+    let accepted = |cluster: &FakeCluster| {
+        [&by_name, &by_role].map(|request| MemberFilter::compile(request, cluster).is_ok())
+    };
+    assert_eq!(accepted(&cluster), [true, true]);
+    let member = |name: &str| Member::alive(name, Ipv4Addr::LOCALHOST.into(), 7946);
+    cluster.put(member("a").with_tags([("role", "a".repeat(500))].into()));
+    assert_eq!(accepted(&cluster), [true, false]);
+    cluster.put(member(&"a".repeat(1400)));
+    assert_eq!(accepted(&cluster), [false, false]);
 }
 
 #[test]

@@ -15,17 +15,14 @@ use super::{ListPart, ListProgress, PART_TARGET_BYTES};
 use crate::cluster::Cluster;
 use crate::model::Member;
 use crate::sessions::connections::{AccountedSlice, Connections, SharedResponsePart, UsageGuard};
-use crate::sessions::filter::{MemberFilter, MemberFilterError};
-use crate::util::go_regex::COMPILED_BYTES_MAX;
+use crate::sessions::filter::MemberFilter;
+use crate::util::go_regex;
 use crate::util::time_slice::TimeSlice;
 
 /// How long an unused response stays cached.
 const CACHED_LIST_TTL: Duration = Duration::from_secs(10);
 /// Maximum number of cached responses. At the limit, responses without active readers are evicted.
 const CACHED_LISTS_MAX: usize = 256;
-
-/// Number of members filtered between checks of the time slice, which amortizes the cost of reading the clock.
-const MEMBERS_PER_CLOCK_READ: u32 = 4;
 
 /// An in-progress filter pass over a member snapshot.
 pub(super) struct FilterPass {
@@ -42,24 +39,22 @@ pub(super) struct FilterPass {
 }
 
 impl FilterPass {
-    /// Filters members until the client's time slice expires. Returns `Ready` once every member has been examined, and
-    /// fails if the filter exhausts its work budget.
+    /// Filters members until the client's time slice expires. Returns `Ready` once every member has been examined.
     pub(super) fn advance(
         &mut self,
         cluster: &dyn Cluster,
-        time_slice: &TimeSlice,
-    ) -> Result<Poll<()>, MemberFilterError> {
-        let mut time_slice = time_slice.with_items_per_clock_read(MEMBERS_PER_CLOCK_READ);
+        time_slice: &mut TimeSlice,
+    ) -> Poll<()> {
         for member in self.snapshot.iter().skip(self.examined_count) {
             self.examined_count += 1;
-            if self.filter.matches(cluster, member)? {
+            if self.filter.matches(cluster, member) {
                 self.selected_members.push(member.clone());
             }
             if time_slice.tick().is_expired() {
-                return Ok(Poll::Pending);
+                return Poll::Pending;
             }
         }
-        Ok(Poll::Ready(()))
+        Poll::Ready(())
     }
 }
 
@@ -161,7 +156,7 @@ impl ListCache {
             0
         };
         let filter_bytes = if is_filtered {
-            list_bytes + COMPILED_BYTES_MAX
+            list_bytes + go_regex::MEMORY_BYTES_MAX
         } else {
             0
         };
@@ -189,7 +184,7 @@ impl ListCache {
             self.index_by_key(cache_key.into(), cursor.slot);
             return ListProgress::Sending(cursor);
         };
-        let overhead_bytes = size_of_val(&**snapshot) + COMPILED_BYTES_MAX;
+        let overhead_bytes = size_of_val(&**snapshot) + go_regex::MEMORY_BYTES_MAX;
         ListProgress::Filtering(Box::new(FilterPass {
             cache_key: cache_key.into(),
             members_version: self.members_version,

@@ -8,6 +8,7 @@ use super::*;
 use crate::cluster::testing::FakeCluster;
 use crate::rpc::members::encode_list_part;
 use crate::sessions::{ClientAddr, Service};
+use crate::util::time_slice::{Clock, slow_clock};
 use crate::wire::rpc::{MembersFilteredRequest, MembersResponse, Text, push_value};
 
 /// Returns a cluster of `n1` and `peer_count` other nodes.
@@ -61,19 +62,20 @@ impl Fixture {
         &mut self,
         cluster: &FakeCluster,
         request: &MembersFilteredRequest<'_>,
-    ) -> (usize, Result<Vec<SharedResponsePart>, MemberFilterError>) {
+    ) -> (usize, Vec<SharedResponsePart>) {
         let mut cache_key = Vec::new();
         push_value(&mut cache_key, request);
-        let id = self.begin_list(cluster, &cache_key, MemberFilter::compile(request).ok());
+        let id = self.begin_list(
+            cluster,
+            &cache_key,
+            Some(MemberFilter::compile(request, cluster).unwrap()),
+        );
         let sessions = &mut self.sessions;
-        let (mut iteration_count, mut parts) = (0, Ok(Vec::new()));
+        let (mut iteration_count, mut parts) = (0, Vec::new());
         while sessions.member_lists.requester(id).is_some() {
             iteration_count += 1;
             while let Some(part) = sessions.next_list_part(cluster, id, encode_list_part) {
-                match part {
-                    Ok(part) => parts.as_mut().unwrap().push(part.bytes),
-                    Err(error) => parts = Err(error),
-                }
+                parts.push(part.bytes);
             }
         }
         (iteration_count, parts)
@@ -84,7 +86,7 @@ impl Fixture {
         &mut self,
         cluster: &FakeCluster,
         request: &MembersFilteredRequest<'_>,
-    ) -> Result<Vec<SharedResponsePart>, MemberFilterError> {
+    ) -> Vec<SharedResponsePart> {
         let (_, parts) = self.fetch_list_counting_iterations(cluster, request);
         parts
     }
@@ -97,10 +99,9 @@ fn cached_list_is_reused_until_members_change() {
         let request = request_by_name(r"node-\d*7|node-00.*");
         let (uncached_iterations, first_parts) =
             fixture.fetch_list_counting_iterations(&cluster, &request);
-        let first_parts = first_parts.unwrap();
         let (cached_iterations, cached_parts) =
             fixture.fetch_list_counting_iterations(&cluster, &request);
-        for (first_part, cached_part) in first_parts.iter().zip(cached_parts.unwrap()) {
+        for (first_part, cached_part) in first_parts.iter().zip(cached_parts) {
             assert!(Arc::ptr_eq(first_part, &cached_part));
         }
         assert!(
@@ -113,7 +114,7 @@ fn cached_list_is_reused_until_members_change() {
         cluster.put(member(1_000_007));
         let (_, changed_parts) = fixture.fetch_list_counting_iterations(&cluster, &request);
         assert_eq!(
-            member_names(&changed_parts.unwrap()).len(),
+            member_names(&changed_parts).len(),
             member_names(&first_parts).len() + 1
         );
     }
@@ -134,9 +135,7 @@ fn list_cache_is_bounded_for_distinct_filters() {
     let (mut fixture, cluster) = (Fixture::new(), cluster(3));
     for index in 0..1200 {
         let pattern = format!(r"\w{{{}}}-{index}", index % 100);
-        fixture
-            .fetch_list(&cluster, &request_by_name(&pattern))
-            .unwrap();
+        fixture.fetch_list(&cluster, &request_by_name(&pattern));
     }
     // 256 is the cache's `CACHED_LISTS_MAX`.
     assert!(fixture.sessions.member_lists.cache.entry_count() <= 256);
@@ -146,9 +145,7 @@ fn list_cache_is_bounded_for_distinct_filters() {
 fn unused_cached_lists_expire_after_ttl() {
     let (mut fixture, cluster) = (Fixture::new(), cluster(3000));
     for pattern in ["node.*", "n1|node-.*", ""] {
-        fixture
-            .fetch_list(&cluster, &request_by_name(pattern))
-            .unwrap();
+        fixture.fetch_list(&cluster, &request_by_name(pattern));
     }
     let sessions = fixture.sessions;
     let mut cache = sessions.member_lists.cache;
@@ -159,31 +156,34 @@ fn unused_cached_lists_expire_after_ttl() {
 }
 
 #[test]
-fn expensive_filter_on_large_cluster_is_rejected() {
+fn slow_filter_yields_after_each_member() {
+    let (mut fixture, cluster) = (Fixture::new(), cluster(10));
+    fixture.sessions.clock = Clock::Real(slow_clock);
+    let (iteration_count, _) =
+        fixture.fetch_list_counting_iterations(&cluster, &request_by_name("x"));
+    assert!(iteration_count > 10, "{iteration_count}");
+}
+
+#[test]
+fn typical_patterns_select_members_of_large_cluster() {
     let (mut fixture, cluster) = (Fixture::new(), cluster(2000));
-    // The nested repetitions keep many matcher states active for every character of a name.
-    let expensive_pattern = "((a|b|[a-z0-9-]){0,20}){1,20}!";
-    let response = fixture.fetch_list(&cluster, &request_by_name(expensive_pattern));
-    let error = response.expect_err("should exceed the budget").to_string();
-    assert!(error.starts_with("Failed to filter members: "), "{error}");
-    // Typical patterns are far below the limit.
     for pattern in [r"\w+-\d+", ".{1,128}", "node-0.*|.*7", r"(?i)NODE-[\d]{6}"] {
         let response = fixture.fetch_list(&cluster, &request_by_name(pattern));
-        assert!(member_names(&response.unwrap()).len() > 200, "{pattern}");
+        assert!(member_names(&response).len() > 200, "{pattern}");
     }
 }
 
 #[test]
 fn list_ignores_member_changes_during_response() {
     let (mut fixture, mut cluster) = (Fixture::new(), cluster(3000));
-    let initial_names = member_names(&fixture.fetch_list(&cluster, &request_by_name("")).unwrap());
+    let initial_names = member_names(&fixture.fetch_list(&cluster, &request_by_name("")));
     let id = fixture.begin_list(&cluster, b"", None);
     let mut parts = Vec::new();
     for index in 0.. {
         let part = fixture
             .sessions
             .next_list_part(&cluster, id, encode_list_part);
-        let part = part.expect("time slice should not have expired").unwrap();
+        let part = part.expect("time slice should not have expired");
         parts.push(part.bytes);
         if part.is_last {
             break;
@@ -191,7 +191,7 @@ fn list_ignores_member_changes_during_response() {
         cluster.put(member(10_000 + index));
         cluster.put(member(index).with_status(crate::model::MemberStatus::Failed));
         // Meanwhile, another client requests the current members.
-        assert!(fixture.fetch_list(&cluster, &request_by_name("")).is_ok());
+        fixture.fetch_list(&cluster, &request_by_name(""));
     }
     assert!(parts.len() > 3);
     assert_eq!(member_names(&parts), initial_names);

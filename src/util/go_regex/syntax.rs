@@ -1,33 +1,54 @@
-//! Translates Go (RE2) regular expressions into the syntax of the `regex` crates.
+//! Translates Go (RE2) regular expressions into the syntax of the `regex` crate.
 //!
 //! The two syntaxes largely agree. In Go, however, `\d`, `\s`, `\w` and `\b` are ASCII-only, `[…]` supports neither
 //! nested classes nor operators such as `&&`, braces without a count are literals, and `\Q…\E` quotes text. Patterns
-//! that only the `regex` crates accept are rejected, so that all agents in a cluster agree on what is valid.
+//! that only the `regex` crate accepts are rejected, so that all agents in a cluster agree on what is valid.
 
 use std::fmt::Write as _;
 
-use super::{RegexBudget, RegexError};
+use super::RegexError;
 
 /// Maximum repetition count in `x{n}`.
 const REPEAT_COUNT_MAX: u32 = 1000;
-/// Steps charged to the [`RegexBudget`] for compiling a character class, which takes a few microseconds.
-const CLASS_STEPS: usize = 2048;
-/// Steps charged for compiling a Unicode category or script without case folding.
-const UNICODE_CLASS_STEPS: usize = 32 * 1024;
-/// Steps charged for compiling a Unicode category or script with case folding.
-const CASE_FOLDED_UNICODE_CLASS_STEPS: usize = 192 * 1024;
+/// Maximum number of classes of any kind, including `.`.
+pub(super) const CLASSES_MAX: usize = 1024;
+/// Maximum number of Unicode categories and scripts, such as `\pL`.
+pub(super) const UNICODE_CLASSES_MAX: usize = 32;
+/// Maximum number of wide classes that may be case-insensitive. Case folding visits each of their characters.
+pub(super) const FOLDED_CLASSES_MAX: usize = 2;
+/// The widest range of characters whose case folding is cheap.
+const NARROW_RANGE_CHARS_MAX: u32 = 256;
 
 /// Valid class names in `[[:name:]]`.
 const POSIX_CLASS_NAMES: &str =
     "alnum alpha ascii blank cntrl digit graph lower print punct space upper word xdigit";
 
-/// Translates a pattern, charging its character classes to `budget`.
-pub(super) fn translate(pattern: &str, budget: &mut RegexBudget) -> Result<String, RegexError> {
+/// Counts the character classes of the patterns in a request or query. The `regex` crate expands classes while parsing,
+/// before its size limit applies, so their number is capped here.
+#[derive(Debug, Default)]
+pub(super) struct ClassCounts {
+    all: usize,
+    unicode: usize,
+    folded: usize,
+}
+
+/// Counts one more class, and fails if that exceeds `count_max`.
+const fn count_class(count: &mut usize, count_max: usize) -> Result<(), RegexError> {
+    *count += 1;
+    if *count > count_max {
+        Err(RegexError::TooLarge)
+    } else {
+        Ok(())
+    }
+}
+
+/// Translates a pattern, and adds its classes to `counts`.
+pub(super) fn translate(pattern: &str, counts: &mut ClassCounts) -> Result<String, RegexError> {
     let mut translator = Translator {
         pattern,
         rest: pattern,
         out: String::with_capacity(pattern.len()),
-        budget,
+        counts,
         is_case_insensitive: false,
     };
     let mut group_depth = 0_u32;
@@ -54,8 +75,9 @@ pub(super) fn translate(pattern: &str, budget: &mut RegexBudget) -> Result<Strin
             }
             '[' => translator.translate_bracket_class()?,
             '\\' => translator.translate_escape()?,
+
             '.' => {
-                translator.charge(CLASS_STEPS)?;
+                count_class(&mut translator.counts.all, CLASSES_MAX)?;
                 translator.out.push('.');
             }
             _ => translator.out.push(character),
@@ -89,18 +111,18 @@ enum ParenKind {
 }
 
 /// A single-pass translator that consumes a Go pattern and builds the equivalent `regex` pattern in `out`.
-struct Translator<'s, 'b> {
+struct Translator<'s> {
     /// The complete pattern, which syntax errors quote.
     pattern: &'s str,
     /// The remaining untranslated input.
     rest: &'s str,
     out: String,
-    budget: &'b mut RegexBudget,
+    counts: &'s mut ClassCounts,
     /// Whether the `i` flag has been seen. Case folding is expensive for large classes.
     is_case_insensitive: bool,
 }
 
-impl<'s> Translator<'s, '_> {
+impl<'s> Translator<'s> {
     fn take_char(&mut self) -> Option<char> {
         let mut chars = self.rest.chars();
         let next = chars.next();
@@ -126,10 +148,12 @@ impl<'s> Translator<'s, '_> {
         RegexError::syntax(reason, self.pattern)
     }
 
-    /// Deducts `steps` from the budget. An exhausted budget means that the pattern is too large.
-    fn charge(&mut self, steps: usize) -> Result<(), RegexError> {
-        let charge_result = self.budget.charge_steps(steps);
-        charge_result.map_err(|_| RegexError::TooLarge)
+    /// Counts a class with many characters, which is slow to parse if it is case-insensitive.
+    const fn count_wide_class(&mut self) -> Result<(), RegexError> {
+        if !self.is_case_insensitive {
+            return Ok(());
+        }
+        count_class(&mut self.counts.folded, FOLDED_CLASSES_MAX)
     }
 
     /// Appends a character as a hexadecimal escape, which has no special meaning in any context.
@@ -239,7 +263,7 @@ impl<'s> Translator<'s, '_> {
             ("W", "[^0-9A-Za-z_]"),
         ] {
             if self.try_consume(letter) {
-                self.charge(CLASS_STEPS)?;
+                count_class(&mut self.counts.all, CLASSES_MAX)?;
                 self.out.push_str(class);
                 return Ok(true);
             }
@@ -248,12 +272,8 @@ impl<'s> Translator<'s, '_> {
         if !is_negated && !self.try_consume("p") {
             return Ok(false);
         }
-        let steps = if self.is_case_insensitive {
-            CASE_FOLDED_UNICODE_CLASS_STEPS
-        } else {
-            UNICODE_CLASS_STEPS
-        };
-        self.charge(steps)?;
+        count_class(&mut self.counts.unicode, UNICODE_CLASSES_MAX)?;
+        self.count_wide_class()?;
         let name = if self.try_consume("{") {
             self.take_until("}").unwrap_or_default().to_owned()
         } else {
@@ -267,6 +287,15 @@ impl<'s> Translator<'s, '_> {
         let escape_letter = if is_negated { 'P' } else { 'p' };
         let _ = write!(self.out, r"\{escape_letter}{{{name}}}");
         Ok(true)
+    }
+
+    /// Like [`try_translate_class_escape`](Self::try_translate_class_escape), inside a character class.
+    fn try_translate_nested_class_escape(&mut self) -> Result<bool, RegexError> {
+        // The enclosing class is folded after the negation, when it has nearly all characters.
+        if self.rest.starts_with(['D', 'S', 'W']) {
+            self.count_wide_class()?;
+        }
+        self.try_translate_class_escape()
     }
 
     /// Parses the escaped literal character after a backslash.
@@ -316,7 +345,7 @@ impl<'s> Translator<'s, '_> {
     /// Translates the character class after `[`. Only ranges, named classes and a leading `^` are special inside
     /// the brackets.
     fn translate_bracket_class(&mut self) -> Result<(), RegexError> {
-        self.charge(CLASS_STEPS)?;
+        count_class(&mut self.counts.all, CLASSES_MAX)?;
         let opening = if self.try_consume("^") { "[^" } else { "[" };
         self.out.push_str(opening);
         let mut is_first = true;
@@ -328,7 +357,7 @@ impl<'s> Translator<'s, '_> {
                     return Ok(());
                 }
                 '[' if self.rest.starts_with(':') && self.try_translate_posix_class()? => {}
-                '\\' if self.try_translate_class_escape()? => {}
+                '\\' if self.try_translate_nested_class_escape()? => {}
                 _ => self.translate_class_range(character)?,
             }
             is_first = false;
@@ -338,9 +367,9 @@ impl<'s> Translator<'s, '_> {
 
     /// Tries to translate a POSIX class such as `[:alpha:]` after an inner `[`. Returns whether one was found.
     fn try_translate_posix_class(&mut self) -> Result<bool, RegexError> {
+        // Counting before the search also keeps a pattern with many `[:` from taking quadratic time.
+        count_class(&mut self.counts.all, CLASSES_MAX)?;
         let end = self.rest.find(":]");
-        // Charge for the bytes searched. A pattern with many `[:` repeats this search, which takes quadratic time.
-        self.charge(end.unwrap_or(self.rest.len()))?;
         let Some(end) = end.filter(|end| *end > 0) else {
             return Ok(false);
         };
@@ -351,6 +380,9 @@ impl<'s> Translator<'s, '_> {
             .any(|posix_name| posix_name == name)
         {
             return Err(RegexError::syntax("invalid character class range", class));
+        }
+        if class.contains('^') {
+            self.count_wide_class()?;
         }
         let _ = write!(self.out, "[{class}:]");
         self.rest = rest;
@@ -365,9 +397,8 @@ impl<'s> Translator<'s, '_> {
         if self.rest.len() > 1 && !self.rest.starts_with("-]") && self.try_consume("-") {
             let character = self.take_char().unwrap_or_default();
             let range_end = self.parse_class_char(character)?;
-            if self.is_case_insensitive {
-                // Case folding visits every code point in the range.
-                self.charge(u32::from(range_end).saturating_sub(range_start.into()) as usize)?;
+            if u32::from(range_end).saturating_sub(range_start.into()) > NARROW_RANGE_CHARS_MAX {
+                self.count_wide_class()?;
             }
             self.out.push('-');
             self.push_literal(range_end);

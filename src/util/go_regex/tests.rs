@@ -1,17 +1,15 @@
-//! Tests of compatibility with Go's regular expressions, and of the limits on their size and cost.
+//! Tests of compatibility with Go's regular expressions, and of the limits on their size.
 
+use super::syntax::{CLASSES_MAX, FOLDED_CLASSES_MAX, UNICODE_CLASSES_MAX};
 use super::*;
 
 fn compile(pattern: &str, anchoring: Anchoring) -> Result<GoRegex, RegexError> {
-    GoRegex::compile(pattern, anchoring, &mut RegexBudget::for_request())
+    RegexCompiler::new(1).compile(pattern, anchoring, 64)
 }
 
 fn is_match(pattern: &str, anchoring: Anchoring, haystack: &str) -> bool {
     let regex = compile(pattern, anchoring).unwrap_or_else(|error| panic!("{pattern}: {error}"));
-    let mut budget = RegexBudget::for_request();
-    RegexMatcher::default()
-        .matches(&regex, haystack, &mut budget)
-        .unwrap()
+    regex.is_match(haystack)
 }
 
 /// Compares against results recorded from a Serf agent, which `tests/rpc/expressions` verifies. A row holds either a
@@ -79,12 +77,13 @@ fn nesting_depth_is_limited() {
 }
 
 #[test]
-fn realistic_name_patterns_fit_budget() {
+fn realistic_name_patterns_fit_limits() {
     for pattern in [
         ".{1,128}",
         r"\w{1000}",
         "[a-z0-9-]{1,1000}",
         r"(?i)[à-ÿ\d]{1,128}",
+        r"(?i)\pL[\pL\d]*",
     ] {
         assert!(compile(pattern, Anchoring::Both).is_ok(), "{pattern}");
     }
@@ -104,126 +103,57 @@ fn realistic_name_patterns_fit_budget() {
     ));
 }
 
-/// Compiles a pattern with a fresh request budget. Returns the pattern's memory usage, and the budget after
-/// compilation.
-fn compile_with_budget(pattern: &str) -> (Result<usize, RegexError>, RegexBudget) {
-    let mut budget = RegexBudget::for_request();
-    let memory_result = GoRegex::compile(pattern, Anchoring::None, &mut budget);
-    (memory_result.map(|regex| regex.memory_bytes()), budget)
-}
-
 #[test]
 fn oversized_patterns_are_rejected() {
     for pattern in [
-        "((a{10}){10}){10}".repeat(12),
+        "(.{99}){99}".to_owned(),
+        "((a{10}){10}){1000}".to_owned(),
+        r"\pL{40}".to_owned(),
+        "(?:a*){1000}".repeat(13),
         r"\w{1000}".repeat(100),
-        r"[\pL0-9]".repeat(2000),
-        r"(?i)[\x{80}-\x{10fffe}]".repeat(600),
-        r"(?i)\p{Zs}".repeat(1600),
-        "a".repeat(PATTERN_BYTES_MAX + 1),
-        "[[:a".repeat(4000) + ":]",
-        "(?:".repeat(100) + &"x{1000}".repeat(1000),
+        // The following patterns are small when compiled, but slow to parse.
+        "a{0}".repeat(SOURCE_BYTES_MAX / 4 + 1),
+        ".{0}".repeat(CLASSES_MAX + 1),
+        "[".to_owned() + &"[:a".repeat(CLASSES_MAX),
+        r"\pL{0}".repeat(UNICODE_CLASSES_MAX + 1),
+        r"(?i)[\x{80}-\x{10fffe}]".repeat(FOLDED_CLASSES_MAX + 1),
+        r"(?i)\p{Any}".repeat(FOLDED_CLASSES_MAX + 1),
+        r"(?i)[\Da]".repeat(FOLDED_CLASSES_MAX + 1),
+        r"(?i)[[:^digit:]a]".repeat(FOLDED_CLASSES_MAX + 1),
     ] {
         let prefix: String = pattern.chars().take(20).collect();
-        assert!(compile_with_budget(&pattern).0.is_err(), "{prefix}");
+        let error = compile(&pattern, Anchoring::None).err();
+        assert_eq!(error, Some(RegexError::TooLarge), "{prefix}");
     }
 }
 
 #[test]
-fn size_estimate_rejects_patterns_cheaply() {
-    for pattern in [
-        "(.{99}){99}",
-        "((a{10}){10}){1000}",
-        r"(x|\w{100}){400}",
-        r"\pL{40}",
-        ".{900}",
-    ] {
-        let (memory_result, budget) = compile_with_budget(pattern);
-        assert_eq!(memory_result, Err(RegexError::TooLarge), "{pattern}");
-        assert!(
-            budget.charged_steps() < 40_000,
-            "{pattern}: {}",
-            budget.charged_steps()
-        );
-    }
-}
-
-#[test]
-fn rejection_during_compilation_exhausts_budget() {
-    // These loops use NFA memory but barely count toward the size estimate.
-    let (memory_result, mut budget) = compile_with_budget(&"(?:a*){1000}".repeat(13));
-    assert_eq!(memory_result, Err(RegexError::TooLarge));
-    assert_eq!(budget.charged_steps(), REQUEST_STEPS_MAX);
-    let next_result = GoRegex::compile("a", Anchoring::None, &mut budget);
-    assert_eq!(next_result.err(), Some(RegexError::TooLarge));
-}
-
-#[test]
-fn budget_is_shared_across_patterns() {
-    let mut budget = RegexBudget::for_request();
-    let regexes: Vec<_> = (0..10_000)
-        .map_while(|index| GoRegex::compile(&index.to_string(), Anchoring::Both, &mut budget).ok())
-        .collect();
-    assert!(regexes.len() > 100, "{}", regexes.len());
-    let total_bytes: usize = regexes.iter().map(GoRegex::memory_bytes).sum();
-    assert!(total_bytes <= COMPILED_BYTES_MAX, "{total_bytes}");
-}
-
-/// Doubling the length of the pattern or the input may multiply the step count by at most 2.3.
-#[test]
-fn step_count_is_linear_in_pattern_and_input() {
-    let compile_steps = |fragment: &str, repeat_count: usize| {
-        compile_with_budget(&fragment.repeat(repeat_count))
-            .1
-            .charged_steps()
+fn limits_are_shared_across_patterns() {
+    let compile_copies = |pattern: &str, count| {
+        let mut compiler = RegexCompiler::new(count);
+        (0..count).all(|_| compiler.compile(pattern, Anchoring::Both, 64).is_ok())
     };
-    for fragment in [
-        "a",
-        "é",
-        "(a|b)",
-        "[a-c]",
-        "a*",
-        "x{3}",
-        r"\d",
-        "[[:alpha:][:digit:]]",
-        r"\Qa\E",
+    for (pattern, count) in [
+        ("web-.*", PATTERNS_MAX),
+        (r"\w{1000}", 4),
+        (&"a{0}".repeat(SOURCE_BYTES_MAX / 8), 2),
+        (r"\p{Zs}", UNICODE_CLASSES_MAX),
     ] {
-        let (base_steps, doubled_steps) =
-            (compile_steps(fragment, 200), compile_steps(fragment, 400));
-        assert!(
-            10 * doubled_steps <= 23 * base_steps,
-            "{fragment}: {base_steps}, {doubled_steps}"
-        );
-    }
-    let match_steps = |pattern: &str, haystack_len: usize| {
-        let regex = compile(pattern, Anchoring::None).unwrap();
-        let mut budget = RegexBudget::for_request();
-        let haystack = "a".repeat(haystack_len);
-        let match_result = RegexMatcher::default().matches(&regex, &haystack, &mut budget);
-        assert_eq!(match_result, Ok(false), "{pattern}");
-        budget.charged_steps()
-    };
-    for pattern in [
-        "(a*)*b",
-        "(a|aa)+$b",
-        "(.*)(.*)(.*)(.*)(.*)b",
-        "a{1,100}b",
-        r"(?:\w+\W?)+!",
-    ] {
-        let (base_steps, doubled_steps) = (match_steps(pattern, 2000), match_steps(pattern, 4000));
-        assert!(
-            10 * doubled_steps <= 23 * base_steps,
-            "{pattern}: {base_steps}, {doubled_steps}"
-        );
+        assert!(compile_copies(pattern, count), "{pattern}");
+        assert!(!compile_copies(pattern, count + 1), "{pattern}");
     }
 }
 
 #[test]
-fn matching_stops_when_budget_is_exhausted() {
-    let regex = compile("(a{0,40}){1,25}b", Anchoring::None).unwrap();
-    let mut budget = RegexBudget::for_query();
-    let haystack = "a".repeat(10_000);
-    let match_result = RegexMatcher::default().matches(&regex, &haystack, &mut budget);
-    assert_eq!(match_result, Err(BudgetExceeded));
-    assert_eq!(budget.charged_steps(), QUERY_STEPS_MAX);
+fn more_input_requires_smaller_pattern() {
+    let fits = |pattern, input_bytes| {
+        let mut compiler = RegexCompiler::new(1);
+        compiler
+            .compile(pattern, Anchoring::None, input_bytes)
+            .is_ok()
+    };
+    assert!(fits(r"\w{1000}", 256));
+    assert!(!fits(r"\w{1000}", 512));
+    // A distinct value of 12 bytes on each of 3,000 members.
+    assert!(fits(r"^web-\d+\..*", 36_000));
 }
