@@ -16,32 +16,34 @@
 //! member returns NXDOMAIN if the address is private or the query is non-recursive, as it is when a resolver has
 //! delegated the network to this server. Any other such lookup is refused, because another server may know the address.
 //!
-//! A query scans all members unless the index can resolve it. Records that do not fit are omitted and the response is
+//! A lookup scans the members in time slices. One UDP lookup and one TCP lookup run at a time, which bounds the memory
+//! for their member snapshots, and further queries wait in their sockets and inboxes.
+//!
+//! Records that do not fit are omitted and the response is
 //! marked as truncated, so that resolvers retry over TCP. To limit reflection attacks with spoofed source addresses, a
 //! UDP response to another host is at most [`AMPLIFICATION_FACTOR_MAX`] times the size of the query.
 
-mod index;
 pub(crate) mod name;
 mod request;
+mod scan;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashSet;
-use std::net::IpAddr;
+use std::task::Poll;
 
 use domain::base::iana::{Rcode, Rtype};
-use domain::base::{HeaderSection, RecordData, Serial, Ttl};
-use domain::rdata::{Soa, Srv};
+use domain::base::{HeaderSection, Serial, Ttl};
+use domain::rdata::Soa;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
-use self::index::{MemberCandidates, MemberNameIndex};
-use self::name::{NameMatch, NameTarget, QuestionName};
+use self::name::{NameTarget, QuestionName};
 use self::request::DnsRequest;
+use self::scan::MemberScan;
 use crate::cluster::Cluster;
-use crate::model::{InvalidField, InvalidValue, Member, MemberStatus};
+use crate::model::{InvalidField, InvalidValue};
 use crate::sessions::{SessionId, Sessions};
-use crate::util::lossless;
+use crate::util::time_slice::{Clock, PHASE_SLICE_DURATION, TimeSlice};
 use crate::wire::dns::{CompressedRecord, Name, Rdata, labels, name_from_labels, name_from_text};
 
 /// Maximum UDP payload size in either direction, in bytes. This avoids fragmentation on typical paths (DNS Flag Day
@@ -53,11 +55,8 @@ pub const AMPLIFICATION_FACTOR_MAX: usize = 8;
 const DOMAIN_BYTES_MAX: usize = 100;
 /// The SOA refresh, retry and expire times. They only matter to secondary servers, and this zone has none.
 const SOA_REFRESH_RETRY_EXPIRE: Ttl = Ttl::HOUR;
-/// The priority of every SRV record. No member is preferred over another (RFC 2782).
-const SRV_PRIORITY: u16 = 1;
-
-/// The weight of every SRV record. Equal weights make clients spread their load evenly.
-const SRV_WEIGHT: u16 = 1;
+/// Number of members that a lookup visits between two reads of the clock.
+const MEMBERS_PER_CLOCK_READ: u32 = 32;
 
 /// Offset of the question's name in a message. Answer records point there instead of repeating the name.
 const QUESTION_OFFSET: usize = size_of::<HeaderSection>();
@@ -83,7 +82,17 @@ pub struct DnsServer {
     ttl: Ttl,
     /// Shuffles the records of each response, to spread load across members.
     rng: StdRng,
-    name_index: MemberNameIndex,
+    /// The lookup of a TCP client. Its query stays in the client's inbox until the response is ready.
+    tcp_lookup: Option<(SessionId, DnsLookup)>,
+}
+
+/// A query that is being answered.
+#[derive(Debug)]
+pub(crate) struct DnsLookup {
+    request: DnsRequest,
+    response_bytes_max: usize,
+    /// The search for records, or the response code of a rejected query.
+    scan: Result<MemberScan, Rcode>,
 }
 
 impl DnsServer {
@@ -106,12 +115,12 @@ impl DnsServer {
             domain,
             ttl: Ttl::from_secs(ttl_secs),
             rng,
-            name_index: MemberNameIndex::default(),
+            tcp_lookup: None,
         })
     }
 
     /// Handles the next length-prefixed message from a TCP client. Returns the number of bytes consumed, or `None`
-    /// if the message is incomplete or invalid. An invalid message also closes the connection.
+    /// if the message is incomplete, invalid or not yet answered. An invalid message also closes the connection.
     pub(crate) fn process_input<C: Cluster + ?Sized>(
         &mut self,
         sessions: &mut Sessions,
@@ -121,10 +130,34 @@ impl DnsServer {
     ) -> Option<usize> {
         let (length_prefix, after_prefix) = input.split_first_chunk()?;
         let message = after_prefix.get(..u16::from_be_bytes(*length_prefix).into())?;
-        let Some(response) = self.respond(message, DnsQuerySource::Tcp, cluster) else {
-            sessions.connections.close(id);
+        if sessions.defer_to_slow_queue(id) {
             return None;
-        };
+        }
+        let slice = sessions.new_phase_slice().start_now();
+        if self.tcp_lookup.is_none() {
+            let Some(lookup) = self.begin_lookup(message, DnsQuerySource::Tcp, cluster) else {
+                sessions.connections.close(id);
+                return None;
+            };
+            self.tcp_lookup = Some((id, lookup));
+        }
+        // A client that waits for another client's lookup advances that lookup, but only its owner completes it.
+        let (owner, mut lookup) = self.tcp_lookup.take()?;
+        let is_ready = self.advance_lookup(&mut lookup, &slice).is_ready();
+        if !is_ready || owner != id {
+            // An owner that has left the queue is closing or stalled, and must not block the other clients.
+            if owner == id
+                || sessions
+                    .connections
+                    .get(owner)
+                    .is_some_and(|session| session.is_scheduled)
+            {
+                self.tcp_lookup = Some((owner, lookup));
+            }
+            sessions.connections.push_slow(id);
+            return None;
+        }
+        let response = self.finish_lookup(lookup, cluster);
         // This cannot fail, because only RPC and HTTP clients count toward the client limit.
         let _ = sessions.connections.record_authorized_request(id);
         sessions.connections.append(id, |out| {
@@ -134,43 +167,72 @@ impl DnsServer {
         Some(length_prefix.len() + message.len())
     }
 
-    /// Returns the response to a message, or `None` if the message is not a valid query.
+    /// Abandons the lookup of a client that has disconnected.
+    pub(crate) fn handle_disconnect(&mut self, id: SessionId) {
+        self.tcp_lookup.take_if(|(owner, _)| *owner == id);
+    }
+
+    /// Returns the response to a message without yielding, or `None` if the message is not a valid query.
     pub fn respond<C: Cluster + ?Sized>(
         &mut self,
         message: &[u8],
         source: DnsQuerySource,
         cluster: &C,
     ) -> Option<Vec<u8>> {
+        let mut lookup = self.begin_lookup(message, source, cluster)?;
+        let slice = Clock::Simulated.new_slice(PHASE_SLICE_DURATION);
+        while self.advance_lookup(&mut lookup, &slice).is_pending() {}
+        Some(self.finish_lookup(lookup, cluster))
+    }
+
+    /// Starts to answer a message. Returns `None` if the message is not a valid query.
+    pub(crate) fn begin_lookup<C: Cluster + ?Sized>(
+        &self,
+        message: &[u8],
+        source: DnsQuerySource,
+        cluster: &C,
+    ) -> Option<DnsLookup> {
         let request = DnsRequest::parse(message)?;
-        let bytes_max = request.response_bytes_max(message.len(), source);
-        Some(self.build_response(&request, bytes_max, cluster))
+        let response_bytes_max = request.response_bytes_max(message.len(), source);
+        let (_, available_bytes) = request.begin_response(response_bytes_max);
+        let name = request.lowercase_name();
+        let question_name = QuestionName::parse(&name, &self.domain, &cluster.local_member().name);
+        let question_name = request
+            .check_supported()
+            .and(question_name.ok_or(Rcode::REFUSED));
+        Some(DnsLookup {
+            request,
+            response_bytes_max,
+            scan: question_name.map(|name| MemberScan::new(name, available_bytes, cluster)),
+        })
+    }
+
+    /// Continues a lookup until it is ready to [finish](Self::finish_lookup), or until `slice` expires.
+    pub(crate) fn advance_lookup(&self, lookup: &mut DnsLookup, slice: &TimeSlice) -> Poll<()> {
+        let Ok(scan) = &mut lookup.scan else {
+            return Poll::Ready(());
+        };
+        let mut slice = slice.with_items_per_clock_read(MEMBERS_PER_CLOCK_READ);
+        scan.advance(&lookup.request, &self.domain, &mut slice)
     }
 
     /// Builds the response, with as many records as fit.
-    fn build_response<C: Cluster + ?Sized>(
+    pub(crate) fn finish_lookup<C: Cluster + ?Sized>(
         &mut self,
-        request: &DnsRequest,
-        bytes_max: usize,
+        lookup: DnsLookup,
         cluster: &C,
     ) -> Vec<u8> {
-        let (mut response, available_bytes) = request.begin_response(bytes_max);
-        let name = request.lowercase_name();
-        let question_name = QuestionName::parse(&name, &self.domain, &cluster.local_member().name)
-            .ok_or(Rcode::REFUSED);
-        let resolution = request
-            .check_supported()
-            .and(question_name)
-            .and_then(|question_name| {
-                let answer = self.look_up(request, &question_name, available_bytes, cluster)?;
-                Ok((question_name, answer))
-            });
-        let (question_name, answer) = match resolution {
+        let request = &lookup.request;
+        let (mut response, _) = request.begin_response(lookup.response_bytes_max);
+        let resolution = lookup.scan.and_then(|scan| scan.finish(request));
+        let (question_name, mut answer) = match resolution {
             Ok(resolved) => resolved,
             Err(rcode) => {
                 response.header_mut().set_rcode(rcode);
                 return request.finish_response(response.additional());
             }
         };
+        answer.records.shuffle(&mut self.rng);
         let header = response.header_mut();
         // AA marks the answer as authoritative, and TC as truncated.
         header.set_aa(true);
@@ -226,102 +288,6 @@ impl DnsServer {
         request.finish_response(response)
     }
 
-    /// Collects the requested records of live members, up to `bytes_max` bytes. Returns a response code as the error if
-    /// this server is not authoritative for the name.
-    fn look_up<C: Cluster + ?Sized>(
-        &mut self,
-        request: &DnsRequest,
-        question_name: &QuestionName,
-        bytes_max: usize,
-        cluster: &C,
-    ) -> Result<LookupAnswer, Rcode> {
-        let node_pattern = match &question_name.target {
-            NameTarget::Node(pattern) => Some(pattern),
-            _ => None,
-        };
-        let candidates = match node_pattern {
-            Some(pattern) if pattern.is_case_sensitive() => {
-                MemberCandidates::AtMostOne(cluster.member(pattern.text()))
-            }
-            Some(pattern) => self.name_index.select_candidates(pattern.text(), cluster),
-            None => MemberCandidates::All,
-        };
-        let mut answer = LookupAnswer {
-            name_exists: matches!(
-                question_name.target,
-                NameTarget::EmptyNonTerminal | NameTarget::Network(_)
-            ),
-            ..LookupAnswer::default()
-        };
-        let (mut exact_match_count, mut remaining_bytes) = (0, bytes_max);
-        // Deduplicate addresses, because several nodes can run on one host.
-        let mut seen_ips = HashSet::new();
-        let mut visit_member = |member: &Member| {
-            // Once the response is full, skip the remaining members. The scan must continue in two cases: a node
-            // lookup has to detect an ambiguous name, and a service lookup has to find any service-specific port.
-            if answer.is_truncated
-                && node_pattern.is_none()
-                && (answer.has_service_specific_port || !question_name.has_service())
-            {
-                return;
-            }
-            let name_match = question_name.match_member(member);
-            exact_match_count += usize::from(name_match == Some(NameMatch::Exact));
-            if name_match.is_none() || member.status != MemberStatus::Alive {
-                return;
-            }
-            answer.name_exists = true;
-            if name_match == Some(NameMatch::Subdomain) {
-                return;
-            }
-            // Members with a port for this service take precedence over members with only the generic `port` tag. The
-            // first such member therefore discards the records collected so far.
-            match question_name.srv_port(member) {
-                Some(port) if port.is_service_specific && !answer.has_service_specific_port => {
-                    answer.has_service_specific_port = true;
-                    answer.is_truncated = false;
-                    remaining_bytes = bytes_max;
-                    answer.records.clear();
-                }
-                Some(port) if !port.is_service_specific && answer.has_service_specific_port => {
-                    return;
-                }
-                _ => {}
-            }
-            for rdata in member_records(request, question_name, member, &self.domain) {
-                if matches!(rdata, Rdata::Address(ip) if !seen_ips.insert(ip)) {
-                    continue;
-                }
-                let Some(remaining) =
-                    remaining_bytes.checked_sub(CompressedRecord::encoded_len(&rdata))
-                else {
-                    answer.is_truncated = true;
-                    break;
-                };
-                remaining_bytes = remaining;
-                answer.records.push((rdata, member.addr.to_canonical()));
-            }
-        };
-        match candidates {
-            MemberCandidates::AtMostOne(member) => member.iter().for_each(visit_member),
-            MemberCandidates::All => cluster.visit_members(&mut visit_member),
-        }
-        // Several members' names differ only in case, so the name is ambiguous and gets no records.
-        if node_pattern.is_some() && exact_match_count > 1 {
-            (answer.records, answer.is_truncated) = (Vec::new(), false);
-        }
-        if let NameTarget::Address(ip) | NameTarget::Network(ip) = question_name.target
-            && answer.records.is_empty()
-            && !request.is_non_recursive()
-            && !name::is_private_ip(ip)
-        {
-            // Refuse the query instead of returning NXDOMAIN, because another server may know this public address.
-            return Err(Rcode::REFUSED);
-        }
-        answer.records.shuffle(&mut self.rng);
-        Ok(answer)
-    }
-
     /// Returns the zone name for the SOA record.
     ///
     /// The agent does not know which part of the reverse tree was delegated to it, and resolvers ignore an SOA record
@@ -352,75 +318,7 @@ impl DnsServer {
     }
 }
 
-/// The answer to a question: the records that fit, and the facts that determine the response header.
-#[derive(Debug, Default)]
-struct LookupAnswer {
-    /// Whether the name exists, even if it has no records of the requested type. If not, the response is NXDOMAIN.
-    name_exists: bool,
-    /// Whether any member has a service-specific port tag. If so, members that have only the generic `port` tag are
-    /// excluded.
-    has_service_specific_port: bool,
-    /// Records, each with the address of its member.
-    records: Vec<(Rdata, IpAddr)>,
-    /// Whether the records were truncated. The selection is deterministic, so that a load balancer that does not retry
-    /// over TCP sees a stable set of servers.
-    is_truncated: bool,
-}
-
-/// Returns a member's records that match the query.
-fn member_records(
-    request: &DnsRequest,
-    question_name: &QuestionName,
-    member: &Member,
-    domain: &str,
-) -> Vec<Rdata> {
-    let hostname = || qualified_name(&name::member_dns_name(&member.name), domain);
-    let mut records = Vec::new();
-    if matches!(question_name.target, NameTarget::Address(_)) {
-        let hostname = hostname().filter(|_| request.wants_type(Rtype::PTR));
-        records.extend(hostname.map(Rdata::Ptr));
-        return records;
-    }
-    if request.wants_type(Rtype::SRV)
-        && let Some(port) = question_name.srv_port(member)
-        && let alias = question_name
-            .service_alias(member)
-            .as_deref()
-            .and_then(name_from_text)
-        && let Some(target) = alias.or_else(hostname)
-    {
-        records.push(Rdata::Srv(Srv::new(
-            SRV_PRIORITY,
-            SRV_WEIGHT,
-            port.number,
-            target,
-        )));
-    }
-    if question_name.service.is_none() {
-        let address = Rdata::Address(member.addr.to_canonical());
-        if request.wants_type(address.rtype()) {
-            records.push(address);
-        }
-        // Omit TXT records for tag lookups: a mix of several members' tags is meaningless, and some clients interpret
-        // TXT records as settings.
-        if request.wants_type(Rtype::TXT) && !matches!(question_name.target, NameTarget::Tag(..)) {
-            records.extend(
-                member
-                    .tags
-                    .iter()
-                    .map(|(key, value)| tag_txt_record(key, value)),
-            );
-        }
-    }
-    records
-}
-
 /// Builds a name within the domain, or returns `None` if it would be too long.
 fn qualified_name(prefix: &str, domain: &str) -> Option<Name> {
     name_from_text(&format!("{prefix}{domain}"))
-}
-
-/// Encodes a tag as a `KEY=VALUE` TXT record (RFC 1464).
-fn tag_txt_record(key: &str, value: &str) -> Rdata {
-    Rdata::text(&[&*lossless::to_bytes(key), b"=", &*lossless::to_bytes(value)].concat())
 }

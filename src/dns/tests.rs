@@ -1,6 +1,8 @@
 //! Tests for the DNS server. Queries are built and responses parsed with `simple_dns`, an independent implementation.
 
 use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -10,6 +12,9 @@ use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, TYPE};
 use super::{DnsQuerySource, DnsServer};
 use crate::cluster::testing::FakeCluster;
 use crate::model::{Member, MemberStatus, Tags};
+use crate::node::Node;
+use crate::sessions::{ClientAddr, Service, Sessions};
+use crate::util::log_ring::LogRing;
 
 /// An arbitrary message ID, which every response must echo.
 const QUERY_ID: u16 = 42;
@@ -457,7 +462,7 @@ fn truncated_response_has_stable_record_set() {
 }
 
 #[test]
-fn name_index_tracks_membership_changes() {
+fn node_lookups_follow_membership_changes() {
     let mut cluster =
         cluster_with((0..2000).map(|index| new_member(&format!("M{index}"), "10.1.1.1", &[])));
     let mut server = new_server();
@@ -470,44 +475,75 @@ fn name_index_tracks_membership_changes() {
             .unwrap();
         let response = Packet::parse(&response).unwrap();
         let answer = response.answers.first();
-        let answer = answer.map_or_else(
+        answer.map_or_else(
             || format!("{:?}", response.rcode()),
             |record| format_rdata(&record.rdata),
-        );
-        (answer, server.name_index.is_built())
+        )
     };
-    // The first query scans all members, and the second builds the index.
-    for round in 0..4 {
-        for (name, expected) in [("m7.node.serf", "10.1.1.1"), ("x.node.serf", "NameError")] {
-            let (answer, has_index) = resolve_address(&cluster, name);
-            assert_eq!(answer, expected);
-            assert!(
-                round == 0 || has_index,
-                "the index should be built by round {round}"
-            );
-        }
-    }
+    assert_eq!(resolve_address(&cluster, "m7.node.serf"), "10.1.1.1");
+    assert_eq!(resolve_address(&cluster, "x.node.serf"), "NameError");
     cluster.put(new_member("x", "10.1.1.2", &[]));
     cluster.put(new_member("a.b", "10.1.1.3", &[]));
     cluster.put(new_member("m7", "10.6.6.6", &[]));
-    for _ in 0..3 {
-        for (name, expected) in [
-            ("X.node.serf", "10.1.1.2"),
-            ("a.B.node.serf", "10.1.1.3"),
-            // The first name only has subdomains, and the second is ambiguous.
-            ("b.node.serf", "NoError"),
-            ("m7.node.serf", "NoError"),
-            ("0x4d37.node.serf", "10.1.1.1"),
-            ("y.node.serf", "NameError"),
-        ] {
-            assert_eq!(resolve_address(&cluster, name).0, expected, "{name}");
-        }
+    for (name, expected) in [
+        ("X.node.serf", "10.1.1.2"),
+        ("a.B.node.serf", "10.1.1.3"),
+        // The first name only has subdomains, and the second is ambiguous.
+        ("b.node.serf", "NoError"),
+        ("m7.node.serf", "NoError"),
+        ("0x4d37.node.serf", "10.1.1.1"),
+        ("y.node.serf", "NameError"),
+    ] {
+        assert_eq!(resolve_address(&cluster, name), expected, "{name}");
     }
     let failed = new_member("x", "10.1.1.2", &[]).with_status(MemberStatus::Failed);
     cluster.put(failed);
-    for _ in 0..3 {
-        assert_eq!(resolve_address(&cluster, "x.node.serf").0, "NameError");
+    assert_eq!(resolve_address(&cluster, "x.node.serf"), "NameError");
+}
+
+/// Returns a cluster of 2,000 members with the role `web`, of which only the last has a port.
+fn large_cluster() -> FakeCluster {
+    let members =
+        (0..2000).map(|index| new_member(&format!("m{index}"), "10.1.1.1", &[("role", "web")]));
+    let last = new_member("z", "10.1.1.2", &[("role", "web"), ("port", "80")]);
+    cluster_with(members.chain([last]))
+}
+
+#[test]
+fn tcp_lookups_yield_and_complete_after_another_client_disconnects() {
+    let now = Instant::now();
+    let mut node = Node::new(
+        now,
+        large_cluster(),
+        Sessions::new(now, Default::default(), Arc::new(LogRing::new())).unwrap(),
+    );
+    node.set_dns(new_server());
+    let message = new_query_packet("web.role.tag.serf", TYPE::SRV.into())
+        .build_bytes_vec()
+        .unwrap();
+    let framed = [&(message.len() as u16).to_be_bytes(), &message[..]].concat();
+    let clients = [(); 3].map(|()| {
+        let id = node.accept(now, ClientAddr::Unix(1), Service::Dns);
+        node.handle_client_bytes(now, id, &framed);
+        id
+    });
+    let response_lens =
+        |node: &Node<FakeCluster>| clients.map(|id| node.connections().sendable_bytes(id));
+    // The first client's lookup starts, but does not fit in one iteration.
+    node.handle_deferred_requests(now);
+    assert_eq!(response_lens(&node), [0; 3]);
+    node.handle_disconnect(now, clients[0]);
+    while node.has_deferred_work() {
+        node.handle_deferred_requests(now);
     }
+    let response = new_server()
+        .respond(&message, DnsQuerySource::Tcp, node.cluster())
+        .unwrap();
+    assert_eq!(Packet::parse(&response).unwrap().answers.len(), 1);
+    assert_eq!(
+        response_lens(&node),
+        [0, 2 + response.len(), 2 + response.len()]
+    );
 }
 
 #[test]

@@ -281,6 +281,10 @@ impl<C: Cluster> Node<C> {
             if let Some(http) = &mut self.http {
                 http.handle_disconnect(&mut self.sessions, id);
             }
+            #[cfg(feature = "dns")]
+            if let Some(dns) = &mut self.dns {
+                dns.handle_disconnect(id);
+            }
             if slice.tick().is_expired() {
                 break;
             }

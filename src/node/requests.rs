@@ -175,7 +175,7 @@ impl<C: Cluster> Node<C> {
         ControlFlow::Break(())
     }
 
-    /// Handles a DNS query packet and returns the response, if any.
+    /// Handles a DNS query packet without yielding, and returns the response, if any.
     #[cfg(feature = "dns")]
     pub fn handle_dns_packet(
         &mut self,

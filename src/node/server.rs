@@ -29,7 +29,7 @@ use super::persistence::Persistence;
 use super::{Node, NodeEvent};
 use crate::cluster::Cluster;
 #[cfg(feature = "dns")]
-use crate::dns::DnsServer;
+use crate::dns::{DnsLookup, DnsServer};
 #[cfg(feature = "http")]
 use crate::http::{self, HttpServer};
 use crate::model::InvalidField;
@@ -145,6 +145,9 @@ pub struct Server<C> {
     multicast: Option<crate::reactor::MulticastSockets>,
     /// The UDP socket of the DNS server.
     dns_socket: Option<PacketSocket>,
+    /// The DNS query packet whose lookup has outlasted a time slice, and its sender.
+    #[cfg(feature = "dns")]
+    dns_lookup: Option<(std::net::SocketAddr, DnsLookup)>,
     #[cfg(feature = "cli")]
     signals: Option<Signals>,
     #[cfg(target_os = "linux")]
@@ -242,6 +245,8 @@ impl<C: Cluster> Server<C> {
             #[cfg(feature = "mdns")]
             multicast: None,
             dns_socket: None,
+            #[cfg(feature = "dns")]
+            dns_lookup: None,
             #[cfg(feature = "cli")]
             signals: None,
             #[cfg(target_os = "linux")]

@@ -60,6 +60,10 @@ impl<C: Cluster> Server<C> {
         if self.children.has_pending_work() {
             return true;
         }
+        #[cfg(feature = "dns")]
+        if self.dns_lookup.is_some() {
+            return true;
+        }
         let persistence = self.persistence.as_ref();
         self.has_more_poll_events
             || self.client_sockets.has_pending_work()
@@ -300,22 +304,36 @@ impl<C: Cluster> Server<C> {
     /// Responds to DNS query packets for at most one time slice.
     #[cfg(feature = "dns")]
     fn serve_dns_packets(&mut self) {
+        let (Some(socket), Some(dns)) = (&mut self.dns_socket, &mut self.node.dns) else {
+            return;
+        };
+        let cluster = &self.node.cluster;
         let mut slice = SYSTEM_CLOCK.new_slice(PHASE_SLICE_DURATION);
-        while let Some(dns_socket) = &mut self.dns_socket
-            && let Some((len, from)) = dns_socket.receive(&mut self.read_buffer)
-        {
-            let packet = self.read_buffer.get(..len).unwrap_or_default();
-            let source = if dns_socket.is_local_addr(from.ip()) {
-                DnsQuerySource::LocalUdp
-            } else {
-                DnsQuerySource::RemoteUdp
-            };
-            if let Some(response) = self.node.handle_dns_packet(source, packet) {
-                // If the response is lost, the resolver retries.
-                let _ = dns_socket.send(self.poll.registry(), from, &response);
+        while !slice.tick().is_expired() {
+            if self.dns_lookup.is_none() {
+                let Some((len, from)) = socket.receive(&mut self.read_buffer) else {
+                    return;
+                };
+                let packet = self.read_buffer.get(..len).unwrap_or_default();
+                let source = if socket.is_local_addr(from.ip()) {
+                    DnsQuerySource::LocalUdp
+                } else {
+                    DnsQuerySource::RemoteUdp
+                };
+                self.dns_lookup = dns
+                    .begin_lookup(packet, source, cluster)
+                    .map(|lookup| (from, lookup));
             }
-            if slice.tick().is_expired() {
-                return;
+            let ready_lookup = self
+                .dns_lookup
+                .take_if(|(_, lookup)| dns.advance_lookup(lookup, &slice).is_ready());
+            if let Some((from, lookup)) = ready_lookup {
+                // If the response is lost, the resolver retries.
+                let _ = socket.send(
+                    self.poll.registry(),
+                    from,
+                    &dns.finish_lookup(lookup, cluster),
+                );
             }
         }
     }

@@ -204,7 +204,7 @@ pub(crate) struct Session {
     pub(super) needs_flush: bool,
     /// Whether the client is waiting in a scheduling queue: the ready queue or, for expensive requests, the slow
     /// queue.
-    pub(super) is_scheduled: bool,
+    pub(crate) is_scheduled: bool,
     /// Whether more output will be produced once the outbox drains.
     pub(super) has_more_output: bool,
     /// Whether the client is waiting for memory.
