@@ -11,12 +11,12 @@ use serde::Serialize;
 use super::plan::{BenchPlan, EVENT_STAMP_BYTES, MemberFilter, Workload};
 use crate::client::{ClientError, Result, decode};
 use crate::util::msgpack::frame::FrameScanner;
+use crate::wire::rpc::encode::SUCCESS_HEADER_PREFIX;
 use crate::wire::rpc::{
     Command, CoordinateRequest, EventRequest, HandshakeRequest, JoinRequest,
     MembersFilteredRequest, PROTOCOL_VERSION, Payload, QueryRequest, RespondRequest,
     ResponseHeader, TagsRequest, Text, UserEventRecord, push_request,
 };
-use crate::wire::rpc_encode::SUCCESS_HEADER_PREFIX;
 
 /// The name of all events, queries and tags of a run.
 pub(super) const BENCH_NAME: &str = "serfling-bench";
@@ -279,7 +279,7 @@ pub(super) fn object_len(bytes: &[u8]) -> Result<Option<usize>> {
 mod tests {
     use super::*;
     use crate::model::UserEvent;
-    use crate::wire::rpc_encode::push_user_event;
+    use crate::wire::rpc::encode::push_user_event;
 
     #[test]
     fn stamp_is_parsed_on_fast_path_and_by_fallback_decoder() {

@@ -26,21 +26,20 @@ use crate::sessions::{
     Sessions,
 };
 use crate::util::log_ring::parse_level;
+use crate::util::msgpack;
+use crate::wire::rpc::encode::{push_error_header, push_success_header};
 use crate::wire::rpc::{
     AuthRequest, Command, CoordinateRequest, CoordinateResponse, EventRequest, ForceLeaveRequest,
     HandshakeRequest, JoinRequest, JoinResponse, KeyRequest, KeyResponse, KeyringsInfo,
     LeaveResponseHeader, MonitorRequest, PROTOCOL_VERSION, QueryRequest, RequestHeader,
     RespondRequest, StopRequest, StreamRequest, TagsRequest, Text, TextMap, push_value,
 };
-use crate::wire::rpc_encode::{push_error_header, push_success_header};
 
 /// The error sent to a client that requests handler outcomes without having enabled protocol extensions.
 const OUTCOMES_REQUIRE_EXTENSIONS_MESSAGE: &str =
     "Outcomes requires Extended: true in the handshake";
 /// Typical size of a `stats` response, in bytes.
 const STATS_RESPONSE_TYPICAL_BYTES: usize = 4096;
-/// The MessagePack marker of a string of up to 31 bytes, whose low bits hold the length.
-const FIXSTR_MARKER: u8 = 0xa0;
 
 impl RpcServer {
     /// Handles a request header, and executes the request if the command takes no body.
@@ -402,26 +401,21 @@ fn encode_stats<C: Cluster>(sessions: &Sessions, cluster: &C) -> Vec<u8> {
     // Here and below, writing to a `Vec` cannot fail.
     let _ = rmp::encode::write_map_len(&mut out, STATS_SECTIONS.len() as u32);
     for section in STATS_SECTIONS {
-        push_msgpack_str(&mut out, section);
+        msgpack::write_text(&mut out, section);
         // The entry count is not known yet. Reserve a one-byte header, which is enough for most sections.
         let (header_offset, mut entry_count) = (out.len(), 0);
         out.push(0);
         sessions.visit_section(cluster, section, &mut |key, value| {
             entry_count += 1;
-            push_msgpack_str(&mut out, key);
+            msgpack::write_text(&mut out, key);
             match value {
-                // Fast path for single digits, because most counters are zero.
-                StatValue::Count(digit @ 0..10) => {
-                    out.push(FIXSTR_MARKER | 1);
-                    out.push(b'0' + digit as u8);
-                }
                 StatValue::Count(count) => {
-                    push_msgpack_str(&mut out, itoa::Buffer::new().format(count))
+                    msgpack::write_text(&mut out, itoa::Buffer::new().format(count))
                 }
                 StatValue::Flag(flag) => {
-                    push_msgpack_str(&mut out, if flag { "true" } else { "false" })
+                    msgpack::write_text(&mut out, if flag { "true" } else { "false" })
                 }
-                StatValue::Text(text) => push_msgpack_str(&mut out, text),
+                StatValue::Text(text) => msgpack::write_text(&mut out, text),
             }
         });
         // A MessagePack fixmap holds up to 15 entries. Larger maps need a longer header.
@@ -434,18 +428,6 @@ fn encode_stats<C: Cluster>(sessions: &Sessions, cluster: &C) -> Vec<u8> {
         }
     }
     out
-}
-
-/// Appends a MessagePack string. `stats` contains about 300 short strings, for which rmp's generic writer is several
-/// times slower.
-fn push_msgpack_str(out: &mut Vec<u8>, text: &str) {
-    // A string of up to 31 bytes is a fixstr, whose marker byte includes the length.
-    if text.len() < 32 {
-        out.push(FIXSTR_MARKER | text.len() as u8);
-        out.extend_from_slice(text.as_bytes());
-    } else {
-        let _ = rmp::encode::write_str(out, text);
-    }
 }
 
 /// Converts a tag change from its wire format to the owned form that the cluster accepts.

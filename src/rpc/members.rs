@@ -10,7 +10,7 @@ use crate::sessions::filter::{MemberFilter, MemberFilterError};
 use crate::sessions::member_lists::encode_members;
 use crate::sessions::{Connections, RequestId, Sessions};
 use crate::wire::rpc::MembersFilteredRequest;
-use crate::wire::rpc_encode::{push_error_header, push_member, push_success_header};
+use crate::wire::rpc::encode::{push_error_header, push_member, push_success_header};
 
 /// `{"Members": []}`, the response body for a rejected `members-filtered` request.
 const EMPTY_MEMBERS_BODY: &[u8] = b"\x81\xa7Members\x90";

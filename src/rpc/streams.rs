@@ -12,10 +12,10 @@ use super::RpcServer;
 use crate::cluster::Cluster;
 use crate::model::{Event, QueryEvent};
 use crate::sessions::{OUTBOX_HIGH_WATER_BYTES, OverflowPolicy, RequestId, SessionId, Sessions};
-use crate::wire::rpc::{MissingEventsRecord, Text, push_value};
-use crate::wire::rpc_encode::{
+use crate::wire::rpc::encode::{
     push_member_event, push_query_event, push_user_event, success_header_len,
 };
+use crate::wire::rpc::{MissingEventsRecord, Text, push_value};
 
 /// The fan-out quota: the maximum bytes of records queued per event loop iteration, summed over all subscribers.
 /// With thousands of subscribers, copying a burst of events could otherwise stall the event loop.

@@ -4,5 +4,3 @@
 pub mod dns;
 #[cfg(any(feature = "client", feature = "reactor"))]
 pub mod rpc;
-#[cfg(feature = "reactor")]
-pub(crate) mod rpc_encode;

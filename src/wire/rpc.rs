@@ -10,6 +10,9 @@
 //! An *extended* client is one that sets [`HandshakeRequest::extended`]. Only extended clients receive serfling's
 //! additions to the protocol.
 
+#[cfg(feature = "reactor")]
+pub(crate) mod encode;
+
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -472,11 +475,11 @@ pub struct MembersResponse<'a> {
     pub members: Vec<RpcMember<'a>>,
 }
 
-/// A member as decoded from responses and records. `push_member` is the matching encoder.
+/// A member in responses and records.
 ///
 /// All fields are required. Otherwise, a malicious agent could send a list of one-byte empty maps, each of which
 /// would decode to a full-size struct.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct RpcMember<'a> {
     /// IP address, as 4 or 16 bytes.

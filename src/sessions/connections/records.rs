@@ -21,7 +21,7 @@
 use std::collections::VecDeque;
 
 use super::pool::ObjectPool;
-use crate::wire::rpc_encode::{push_success_header, push_uint, success_header_len, uint_len};
+use crate::wire::rpc::encode::{push_success_header, push_uint, success_header_len, uint_len};
 
 /// Record buffers larger than this many bytes are freed instead of pooled.
 const POOLED_RECORD_BYTES_MAX: usize = 1024;

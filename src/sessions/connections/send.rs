@@ -22,7 +22,7 @@ use super::{
     ConnectionTimer, Connections, OUTBOX_HIGH_WATER_BYTES, PauseReason, SessionId,
     StallScanCooldown,
 };
-use crate::wire::rpc_encode::{push_error_header, push_success_header};
+use crate::wire::rpc::encode::{push_error_header, push_success_header};
 
 /// How long a lagging subscriber may go without progress before it is considered stalled.
 const SUBSCRIBER_STALL_TIMEOUT: Duration = Duration::from_millis(500);

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::util::msgpack::decode;
-use crate::wire::rpc_encode::push_member;
+use crate::wire::rpc::encode::push_member;
 
 #[test]
 fn member_encoding_matches_serf() {

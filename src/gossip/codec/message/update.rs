@@ -6,21 +6,17 @@
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
 
-use rmp::decode::read_int;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
 use super::{
-    MESSAGE_BYTES_MAX, MessageDecodeError, MessageType, NODE_NAME_BYTES_MAX, begin_message,
-    decode_fields, decode_ip, deserialize_bytes, deserialize_ip, deserialize_name, length_error,
-    write_ip,
+    MessageDecodeError, MessageType, begin_message, decode_fields, deserialize_bytes,
+    deserialize_ip, deserialize_name, length_error, write_ip,
 };
 use crate::gossip::codec::extension::{ExtensionType, Extensions};
 use crate::gossip::diagnostics::journal::TcpOutcome;
 use crate::model::VersionRange;
-use crate::util::lossless;
 use crate::util::msgpack::LegacyWriter;
-use crate::util::msgpack::frame::split_text;
 use crate::util::msgpack::value::nil_as_default;
 
 /// The state of a node, as seen by another node.
@@ -155,7 +151,7 @@ impl<'a> MembershipUpdate<'a> {
         kind: MessageType,
         body: &'a [u8],
     ) -> Result<Self, MessageDecodeError> {
-        let update = Self::decode(kind, body)?;
+        let update: Self = decode_fields(kind, body)?;
         let state = match kind {
             MessageType::Suspect => NodeState::Suspect,
             MessageType::Dead if update.node == update.from => NodeState::Left,
@@ -201,57 +197,7 @@ impl<'a> MembershipUpdate<'a> {
     /// # Errors
     /// Returns a [`MessageDecodeError`] if the entry is malformed or too long.
     pub fn decode_push_pull_node(bytes: &'a [u8]) -> Result<Self, MessageDecodeError> {
-        Self::decode(MessageType::PushPull, bytes)
-    }
-
-    /// Decodes an update's map by the fast path if possible, and by the general decoder otherwise.
-    fn decode(kind: MessageType, body: &'a [u8]) -> Result<Self, MessageDecodeError> {
-        match Self::decode_canonical(body) {
-            Some((update, _)) => Ok(update),
-            None => decode_fields(kind, body),
-        }
-    }
-
-    /// Fast path for the canonical encoding that agents produce: a small map with sorted keys and the usual value
-    /// types. Returns the update and the remaining input.
-    ///
-    /// A push/pull contains one update per node, and most of them change nothing, so decoding speed matters for a
-    /// merge. Any other encoding falls back to [`decode_fields`], which also reports errors.
-    pub(in crate::gossip) fn decode_canonical(body: &'a [u8]) -> Option<(Self, &'a [u8])> {
-        let (&marker, mut remaining) = body.split_first()?;
-        // A MessagePack fixmap marker is 0x80 plus the number of entries, up to 15.
-        let entry_count = marker.checked_sub(0x80).filter(|count| *count <= 0x0f)?;
-        let (mut update, mut previous_key) = (Self::default(), &b""[..]);
-        for _ in 0..entry_count {
-            let (key, after_key) = split_text(remaining)?;
-            // Leave unsorted or duplicate keys to the general decoder. `Name` and `Node` are aliases, so they count
-            // as duplicates.
-            if key <= previous_key || previous_key == b"Name" && key == b"Node" {
-                return None;
-            }
-            previous_key = key;
-            remaining = after_key;
-            match key {
-                b"Incarnation" => update.incarnation = read_int(&mut remaining).ok()?,
-                b"Port" => update.port = read_int(&mut remaining).ok()?,
-                b"State" => update.state = NodeState::from_code(read_int(&mut remaining).ok()?)?,
-                _ => {
-                    let bytes;
-                    (bytes, remaining) = split_text(after_key)?;
-                    match key {
-                        b"Addr" => update.addr = decode_ip(bytes).ok()?,
-                        b"Meta" => update.meta = bytes,
-                        b"Name" | b"Node" if bytes.len() <= NODE_NAME_BYTES_MAX => {
-                            update.node = lossless::from_bytes(bytes);
-                        }
-                        b"Vsn" => update.versions = Some(ProtocolVersions::from_bytes(bytes)?),
-                        b"X" => update.extensions = Extensions::new(bytes).into(),
-                        _ => return None,
-                    }
-                }
-            }
-        }
-        (body.len() - remaining.len() <= MESSAGE_BYTES_MAX).then_some((update, remaining))
+        decode_fields(MessageType::PushPull, bytes)
     }
 
     /// Appends the update as a node in a push/pull, which has no type byte.
@@ -365,73 +311,4 @@ fn deserialize_state<'de, D: Deserializer<'de>>(deserializer: D) -> Result<NodeS
     let code = nil_as_default(deserializer)?;
     let state = NodeState::from_code(code);
     state.ok_or_else(|| D::Error::custom(format_args!("State is {code}, expected 0 to 3")))
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    proptest! {
-        #[test]
-        fn fast_path_matches_general_decoder(
-            (name, meta) in ("\\PC{0,40}", proptest::collection::vec(any::<u8>(), 0..60)),
-            (incarnation, port, addr) in (any::<u32>(), any::<u16>(), any::<IpAddr>()),
-            (is_push_pull, is_serfling) in any::<(bool, bool)>(),
-            mutation in proptest::option::of((any::<proptest::sample::Index>(), any::<u8>())),
-        ) {
-            let update = MembershipUpdate {
-                incarnation,
-                port,
-                addr: Some(addr),
-                node: Cow::Borrowed(&name),
-                meta: &meta,
-                versions: Some(ProtocolVersions::CURRENT),
-                extensions: UpdateExtensions { is_serfling, ..UpdateExtensions::default() },
-                ..MembershipUpdate::default()
-            };
-            let mut bytes = Vec::new();
-            let encoding = if is_push_pull { NodeEncoding::PushPullNode } else { NodeEncoding::AliveMessage };
-            update.encode_node_fields(LegacyWriter(&mut bytes), encoding);
-            prop_assert_eq!(MembershipUpdate::decode_canonical(&bytes), Some((update, &b""[..])));
-            if let Some((index, byte)) = mutation {
-                let index = index.index(bytes.len());
-                bytes[index] = byte;
-            }
-            if let Some((update, _)) = MembershipUpdate::decode_canonical(&bytes) {
-                prop_assert_eq!(decode_fields::<MembershipUpdate<'_>>(MessageType::PushPull, &bytes).ok(), Some(update));
-            }
-        }
-    }
-
-    #[test]
-    fn fast_path_declines_non_canonical_encodings() {
-        for bytes in [
-            // Both aliases of the name.
-            &b"\x82\xa4Name\xa1a\xa4Node\xa1b"[..],
-            // A duplicate key.
-            b"\x82\xa4Port\x01\xa4Port\x01",
-            // Unsorted keys.
-            b"\x82\xa4Port\x01\xa4Name\xa1a",
-            // An unknown key.
-            b"\x81\xa3new\xa1a",
-            // A nil value.
-            b"\x81\xa4Port\xc0",
-            // An unknown state.
-            b"\x81\xa5State\x04",
-            // Truncated versions.
-            b"\x81\xa3Vsn\xa1a",
-            // A truncated address.
-            b"\x81\xa4Addr\xa1a",
-            // A map16 header.
-            b"\xde\x00\x00",
-        ] {
-            assert_eq!(
-                MembershipUpdate::decode_canonical(bytes),
-                None,
-                "{bytes:x?}"
-            );
-        }
-    }
 }

@@ -148,14 +148,8 @@ fn decode_node_at(
     bytes: &[u8],
     range: Range<usize>,
 ) -> Option<(Result<MembershipUpdate<'_>, MessageDecodeError>, usize)> {
-    let Range { start, end } = range;
-    if let Some((update, remaining)) = bytes
-        .get(range.clone())
-        .and_then(MembershipUpdate::decode_canonical)
-    {
-        return Some((Ok(update), end - remaining.len()));
-    }
-    // The general decoder does not report where the node ends, so scan for the end first.
+    let start = range.start;
+    // The decoder does not report where the node ends, so scan for the end first.
     let node_end = scan_object(bytes, range, &mut FrameScanner::new(NODE_BYTES_MAX))
         .ok()
         .flatten()?;

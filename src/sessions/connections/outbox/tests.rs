@@ -17,7 +17,7 @@ use super::*;
 use crate::sessions::connections::memory_accounting::AccountedSlice;
 use crate::sessions::connections::pool::POOL_BYTES_MAX;
 use crate::sessions::connections::records::SubscriberFields;
-use crate::wire::rpc_encode::{push_success_header, push_uint};
+use crate::wire::rpc::encode::{push_success_header, push_uint};
 
 const CLIENT_COUNT: usize = 4;
 

@@ -1,0 +1,209 @@
+//! Encodes the server's responses and records from the model types.
+
+use std::net::IpAddr;
+
+use serde::{Serialize, Serializer};
+
+use super::{
+    Bytes, QueryEventRecord, ResponseHeader, RpcMember, Text, UserEventRecord, push_value,
+};
+use crate::model::{Member, MemberEvent, QueryEvent, UserEvent};
+
+/// The encoding of a [`ResponseHeader`] without an error, up to the sequence number. Records are encoded once, and this
+/// template is completed for each subscriber.
+pub(crate) const SUCCESS_HEADER_PREFIX: &[u8] = b"\x82\xa5Error\xa0\xa3Seq";
+
+/// Appends an unsigned integer in its shortest form.
+pub(crate) fn push_uint(out: &mut Vec<u8>, value: u64) {
+    // Writing to a `Vec` cannot fail.
+    let _ = rmp::encode::write_uint(out, value);
+}
+
+/// Appends the header of a successful response.
+pub(crate) fn push_success_header(out: &mut Vec<u8>, seq: u64) {
+    out.extend_from_slice(SUCCESS_HEADER_PREFIX);
+    push_uint(out, seq);
+}
+
+/// Appends the header of an error response.
+pub(crate) fn push_error_header(out: &mut Vec<u8>, seq: u64, error: &str) {
+    let error = Text::from_escaped(error);
+    push_value(out, &ResponseHeader { error, seq });
+}
+
+/// Returns the length of the header of a successful response, in bytes.
+pub(crate) const fn success_header_len(seq: u64) -> usize {
+    SUCCESS_HEADER_PREFIX.len() + uint_len(seq)
+}
+
+/// Length of an unsigned integer in its shortest form, in bytes.
+pub(crate) const fn uint_len(value: u64) -> usize {
+    // A positive fixint takes one byte. Larger values take a marker byte followed by 1, 2, 4 or 8 bytes.
+    match value {
+        0..=0x7f => 1,
+        0x80..=0xff => 2,
+        0x100..=0xffff => 3,
+        0x1_0000..=0xffff_ffff => 5,
+        _ => 9,
+    }
+}
+
+/// Appends the record of a user event.
+pub(crate) fn push_user_event(out: &mut Vec<u8>, event: &UserEvent) {
+    let record = UserEventRecord {
+        coalesce: event.coalesce,
+        event: Text::from("user"),
+        ltime: event.ltime,
+        name: Text::from_escaped(&event.name),
+        payload: Bytes(&event.payload),
+    };
+    push_value(out, &record);
+}
+
+/// Appends the record of a member event.
+pub(crate) fn push_member_event(out: &mut Vec<u8>, event: &MemberEvent) {
+    #[derive(Serialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct MemberEventRecord<'a> {
+        event: &'a str,
+        members: Vec<AsRpcMember<'a>>,
+    }
+
+    let record = MemberEventRecord {
+        event: event.kind.as_str(),
+        members: event.members.iter().map(AsRpcMember).collect(),
+    };
+    push_value(out, &record);
+}
+
+/// Appends a member, as an element of a list.
+pub(crate) fn push_member(out: &mut Vec<u8>, member: &Member) {
+    push_value(out, &AsRpcMember(member));
+}
+
+/// Serializes a member as an [`RpcMember`].
+struct AsRpcMember<'a>(&'a Member);
+
+impl Serialize for AsRpcMember<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let member = self.0;
+        let addr: &[u8] = match member.addr {
+            IpAddr::V4(ip) => &ip.octets(),
+            IpAddr::V6(ip) => &ip.octets(),
+        };
+        let rpc_member = RpcMember {
+            addr: Bytes(addr),
+            delegate_cur: member.delegate.current,
+            delegate_max: member.delegate.max,
+            delegate_min: member.delegate.min,
+            name: Text::from_escaped(&member.name),
+            port: member.port,
+            protocol_cur: member.protocol.current,
+            protocol_max: member.protocol.max,
+            protocol_min: member.protocol.min,
+            status: member.status.as_str().into(),
+            tags: member.tags.texts().collect(),
+        };
+        rpc_member.serialize(serializer)
+    }
+}
+
+/// Appends a query record with a one-byte placeholder for the query ID, which differs between clients. Returns the
+/// offset of the placeholder from the start of the record.
+pub(crate) fn push_query_event(out: &mut Vec<u8>, event: &QueryEvent) -> usize {
+    let record = QueryEventRecord {
+        event: Text::from("query"),
+        id: 0,
+        ltime: event.id.ltime,
+        name: Text::from_escaped(&event.name),
+        payload: Bytes(&event.payload),
+    };
+    push_value(out, &record);
+    // Every query record starts with these bytes, and the ID follows them directly.
+    b"\x85\xa5Event\xa5query\xa2ID".len()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv6Addr;
+    use std::time::Instant;
+
+    use super::*;
+    use crate::model::{MemberStatus, QueryId, VersionRange};
+
+    #[test]
+    fn encoded_member_round_trips() {
+        let long_value = "x".repeat(200);
+        let non_utf8 = Text::from_bytes(b"\xff\x00");
+        let tags = [
+            ("role", Text::from("web")),
+            ("", "".into()),
+            ("long", long_value.into()),
+            ("raw", non_utf8.clone()),
+        ];
+        let (ipv4, ipv6) = ([10, 0, 0, 1].into(), Ipv6Addr::LOCALHOST.into());
+        let version_range = |min, max, current| VersionRange { min, max, current };
+        let mut members = [
+            Member::alive("", ipv4, 0),
+            Member::alive("n1", ipv6, 7946).with_tags(tags.into_iter().collect()),
+            Member::alive(non_utf8, ipv4, 200)
+                .with_versions(version_range(1, 200, 3), version_range(0, 127, 128)),
+        ];
+        members[0].status = MemberStatus::Failed;
+        for member in members {
+            let mut bytes = Vec::new();
+            push_member(&mut bytes, &member);
+            let decoded: RpcMember<'_> = crate::util::msgpack::decode(&bytes).unwrap();
+            assert_eq!(decoded.into_member(), Some(member));
+        }
+    }
+
+    #[test]
+    fn success_header_template_matches_serde() {
+        for seq in [0, 127, 128, u64::MAX] {
+            let (mut actual, mut expected) = (Vec::new(), Vec::new());
+            push_success_header(&mut actual, seq);
+            push_value(
+                &mut expected,
+                &ResponseHeader {
+                    seq,
+                    ..ResponseHeader::default()
+                },
+            );
+            assert_eq!(actual, expected);
+        }
+    }
+
+    #[test]
+    fn computed_lengths_match_encoding() {
+        for shift in 0..64 {
+            for value in [(1u64 << shift) - 1, 1 << shift] {
+                let mut bytes = Vec::new();
+                push_uint(&mut bytes, value);
+                assert_eq!(bytes.len(), uint_len(value), "{value}");
+                bytes.clear();
+                push_success_header(&mut bytes, value);
+                assert_eq!(bytes.len(), success_header_len(value), "{value}");
+            }
+        }
+    }
+
+    #[test]
+    fn push_query_event_returns_id_offset() {
+        let event = QueryEvent {
+            id: QueryId { ltime: 5, id: 9 },
+            name: "q".into(),
+            requests_outcome: false,
+            sender: None,
+            payload: b"zz".to_vec(),
+            deadline: Instant::now(),
+        };
+        let mut record = Vec::new();
+        let id_offset = push_query_event(&mut record, &event);
+        record[id_offset] = 0x4d;
+        assert_eq!(
+            record,
+            b"\x85\xa5Event\xa5query\xa2ID\x4d\xa5LTime\x05\xa4Name\xa1q\xa7Payload\xc4\x02zz"
+        );
+    }
+}
