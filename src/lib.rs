@@ -96,7 +96,7 @@ pub use api::{
     Call, Config, Driver, Error, Event, Events, Lost, MemberWatch, Members, Next, Node, Query,
     QueryBuilder, Receiver, Response, Responses, StartError, StartErrorKind, backend, transport,
 };
-pub use model::{Member, MemberStatus, Tags, UserEvent};
+pub use model::{Member, MemberStatus, Tags, Text, UserEvent};
 #[cfg(feature = "node")]
 pub use node::{Profile, UnknownProfile};
 pub use util::address::{AddrError, HostPort, RpcAddr};

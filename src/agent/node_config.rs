@@ -14,8 +14,10 @@ const BYTES_PER_UNVERIFIED_NODE: usize = 1024;
 
 /// Builds the configuration of the agent's node.
 pub(super) fn build_node_config(config: &Config) -> api::Config {
-    let mut node_config = api::Config::new(&*config.node_name);
+    let mut node_config = api::Config::new("");
     let setup = &mut node_config.setup;
+    // Unlike the `str` that the constructor takes, the name may be invalid UTF-8.
+    setup.serf.name = config.node_name.clone();
     setup.bind = config.bind.clone();
     setup.interface = config.interface.clone();
     setup.advertise = config.advertise.clone();

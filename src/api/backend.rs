@@ -46,6 +46,7 @@ use crate::model::{
 use crate::node;
 use crate::rpc;
 use crate::util::address::RpcAddr;
+use crate::util::lossless::Text;
 
 /// How long a query stays open if the client sets no timeout.
 const DEFAULT_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -150,7 +151,7 @@ impl Cluster {
 
     /// Sends a user event to subscribers.
     pub fn broadcast(&mut self, name: impl AsRef<str>, payload: impl AsRef<[u8]>) {
-        (self.table).emit_user_event(name.as_ref(), payload.as_ref(), false);
+        (self.table).emit_user_event(&Text::from(name.as_ref()), payload.as_ref(), false);
     }
 
     /// Sends a response on behalf of `member`, unless the query has timed out. Thousands of responses can be sent at once.

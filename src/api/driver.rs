@@ -14,6 +14,7 @@ use super::{Config, Error, Event, Node, Query, StartError};
 use crate::cluster::Cluster;
 use crate::node::{AddressWatcher, OpenedNode, Server};
 use crate::serf::Serf;
+use crate::util::lossless::Text;
 
 /// Runs a node on the application's own thread. [`Node::new`] returns it.
 ///
@@ -163,8 +164,8 @@ impl Driver {
         name: impl AsRef<str>,
         payload: impl AsRef<[u8]>,
     ) -> Result<(), Error> {
-        let (name, payload) = (name.as_ref(), payload.as_ref());
-        self.with_serf(|serf, now| serf.user_event(now, name, payload, false))
+        let (name, payload) = (Text::from(name.as_ref()), payload.as_ref());
+        self.with_serf(|serf, now| serf.user_event(now, &name, payload, false))
     }
 
     /// Like [`Query::respond`], without going through the node's command queue. The next [`turn`](Self::turn) sends the

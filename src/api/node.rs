@@ -14,6 +14,7 @@ use crate::node::ServerError;
 use crate::rpc::Service;
 use crate::util::address::RpcAddr;
 use crate::util::log_ring::LogRing;
+use crate::util::lossless::Text;
 
 /// A member of a cluster, running in this process.
 ///
@@ -193,7 +194,7 @@ impl Node {
     pub fn broadcast(&self, name: impl AsRef<str>, payload: impl AsRef<[u8]>) -> Call<()> {
         Call::new(&self.0.shared, |reply| {
             Command::Broadcast(Broadcast {
-                name: name.as_ref().into(),
+                name: Text::from(name.as_ref()).into_owned(),
                 payload: payload.as_ref().to_vec(),
                 reply,
             })

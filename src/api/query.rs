@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use super::shared::{Command, Shared};
 use super::{Call, Error, Receiver};
-use crate::cluster::QueryFilter;
-use crate::model::{QueryEvent, QueryRequest};
+use crate::cluster::matching_members;
+use crate::model::{Member, QueryEvent, QueryRequest};
 use crate::serf::message::QueryResponseMessage;
+use crate::util::lossless::Text;
 
 /// A query that [`Node::query`](crate::Node::query) is preparing. Send it with `.await` or [`wait`](Self::wait).
 ///
@@ -33,7 +34,7 @@ impl QueryBuilder {
     pub(super) fn new(shared: &Arc<Shared>, name: &str) -> Self {
         Self {
             shared: Arc::clone(shared),
-            request: QueryRequest::new(name),
+            request: QueryRequest::new(Text::from(name).into_owned()),
         }
     }
 
@@ -43,7 +44,8 @@ impl QueryBuilder {
         self
     }
 
-    /// Limits the query to the member with this name. Call it again to add more members.
+    /// Limits the query to the member with this name, as [`Member::name`] returns it. Call it again
+    /// to add more members.
     pub fn member(mut self, name: impl AsRef<str>) -> Self {
         self.request.filter_nodes.push(name.as_ref().into());
         self
@@ -57,8 +59,8 @@ impl QueryBuilder {
     /// Limits the query to the members whose tag `name` contains a match of a regular expression, in
     /// [Go's syntax](https://pkg.go.dev/regexp/syntax).
     pub fn tag_matches(mut self, name: impl AsRef<str>, pattern: impl AsRef<str>) -> Self {
-        let filter = (name.as_ref().into(), pattern.as_ref().into());
-        self.request.filter_tags.push(filter);
+        let filter = [name.as_ref(), pattern.as_ref()].map(|text| Text::from(text).into_owned());
+        self.request.filter_tags.push(filter.into());
         self
     }
 
@@ -84,7 +86,7 @@ impl IntoFuture for QueryBuilder {
 
     fn into_future(self) -> Call<Responses> {
         // As in Serf, the core sends an invalid filter, which then matches no member.
-        match QueryFilter::new(&self.request).map(drop) {
+        match matching_members::<Member>(&self.request, []).map(drop) {
             Ok(()) => Call::new(&self.shared, |reply| Command::Query(self.request, reply)),
             Err(error) => Call::failed(&self.shared, Error::from_cluster(error)),
         }

@@ -140,7 +140,7 @@ impl Network {
             let configured_tags = setup.serf.tags.clone();
             let disk = sim.disks.entry(host).or_default();
             disk.load_with_policy(now, &mut setup.serf, setup.rejoin_policy);
-            setup.serf.tags = setup.serf.tags.with_changes([], configured_tags.iter());
+            setup.serf.tags = setup.serf.tags.with_changes([], configured_tags.texts());
         }
         let log_ring = Arc::clone(&setup.log_ring);
         let core = build_core(now, setup, addr, StdRng::from_rng(&mut sim.rng))?;

@@ -218,7 +218,7 @@ fn invalid_node_config_is_rejected_with_field_name() {
     let mutations: &[(&str, ConfigMutation<SerfConfig>)] = &[
         ("name", |config| config.name = "".into()),
         // Where a field has a limit, the value is the nearest one outside it, or an extreme that could overflow.
-        invalidate!(name = "n".repeat(1401)),
+        invalidate!(name = "n".repeat(1401).into()),
         ("name", |config| config.name = "a\n".into()),
         ("advertise_addr", |config| config.advertise_addr.set_port(0)),
         ("advertise_addr", |config| {

@@ -83,7 +83,7 @@ impl NodeSetup {
             let saved_tags = read_tags_file(path)?;
             let (count, path) = (saved_tags.len(), path.display());
             info!("agent: Restored {count} tag(s) from {path}");
-            self.serf.tags = saved_tags.with_changes([], self.serf.tags.iter());
+            self.serf.tags = saved_tags.with_changes([], self.serf.tags.texts());
         }
         Ok(())
     }

@@ -32,7 +32,7 @@ use log::warn;
 
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
 use crate::model::{Member, MemberStatus, NodeName, Tags, UserEvent};
-use crate::util::lossless;
+use crate::util::lossless::{self, Text};
 use crate::why::LastRun;
 
 /// Maximum length of a line without an event. Even a line with the longest node name is far shorter.
@@ -322,7 +322,8 @@ impl SnapshotState {
                 } else {
                     MemberStatus::Failed
                 };
-                let member = Member::alive(name, addr.ip(), addr.port()).with_status(status);
+                let member = Member::alive(Text::from_escaped(name), addr.ip(), addr.port())
+                    .with_status(status);
                 let failed_for = Duration::ZERO;
                 self.members
                     .insert(member.name.clone(), SavedMember { member, failed_for });
