@@ -15,6 +15,7 @@ use crate::model::{Member, MemberStatus, Tags};
 use crate::node::Node;
 use crate::sessions::{ClientAddr, Service, Sessions};
 use crate::util::log_ring::LogRing;
+use crate::util::time_slice::{Clock, slow_clock};
 
 /// An arbitrary message ID, which every response must echo.
 const QUERY_ID: u16 = 42;
@@ -530,7 +531,9 @@ fn tcp_lookups_yield_and_complete_after_another_client_disconnects() {
     let response_lens =
         |node: &Node<FakeCluster>| clients.map(|id| node.connections().sendable_bytes(id));
     // The first client's lookup starts, but does not fit in one iteration.
+    node.set_clock(Clock::Real(slow_clock));
     node.handle_deferred_requests(now);
+    node.set_clock(Clock::Simulated);
     assert_eq!(response_lens(&node), [0; 3]);
     node.handle_disconnect(now, clients[0]);
     while node.has_deferred_work() {
