@@ -48,6 +48,8 @@
 //!
 //! A malicious agent cannot exhaust the client's memory. Both individual messages and the total amount buffered have
 //! size limits, and decoded values are not much larger than their encoding.
+//!
+//! Names and tags are passed and returned in the escaped form of a [`Text`](crate::Text), which equals ordinary text.
 
 mod connection;
 mod reconnect;
