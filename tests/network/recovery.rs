@@ -150,24 +150,27 @@ fn partition_longer_than_all_timeouts_heals(kind: AgentKind) {
     wait_for_cluster(TEST_TIMEOUT, &[&west1, &west2, &east1, &east2]);
 }
 
-/// After the restart, every address belongs to a different member of the same cluster.
+/// After the restart, every address belongs to a different member of the same cluster, so only the seed can reunite it.
 #[test]
 #[ignore = "needs namespaces"]
 fn restart_with_rotated_addresses_converges() {
     let net = Network::new();
     let hosts: [_; 3] = net.hosts();
-    let start_cluster = |host_offset: usize, flags: &str| -> Vec<Node<'_>> {
+    let start_cluster = |host_offset: usize| -> Vec<Node<'_>> {
         let names = ["a", "b", "c"];
         let start_node = |(index, name): (usize, &str)| {
-            let flags = format!("-snapshot={} {flags}", net.snapshot_path(name));
+            let flags = format!(
+                "-snapshot={} -retry-join=10.0.0.1 -retry-interval=1s",
+                net.snapshot_path(name)
+            );
             hosts[(index + host_offset) % 3].start(Serfling, name, &flags)
         };
         names.into_iter().enumerate().map(start_node).collect()
     };
-    let nodes = start_cluster(0, "-retry-join=10.0.0.1 -retry-interval=1s");
+    let nodes = start_cluster(0);
     wait_for_cluster(TEST_TIMEOUT, &nodes.iter().collect::<Vec<_>>());
     net.kill_after_snapshot(&nodes);
-    let nodes = start_cluster(1, "");
+    let nodes = start_cluster(1);
     wait_for_cluster(CONVERGENCE_TIMEOUT, &nodes.iter().collect::<Vec<_>>());
 }
 
