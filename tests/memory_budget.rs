@@ -1,6 +1,6 @@
 //! Fills every queue and table of an agent at once, and checks the peak of the heap against the memory budget.
 //!
-//! The agent runs without I/O, and its clock barely advances, so nothing expires. Its peers and clients never read, and
+//! The agent runs without I/O. Once it has members, its clock barely advances, so nothing expires. Its peers and clients never read, and
 //! its event handler never exits. Each budget is attacked twice: with the smallest entries, where the overhead per entry
 //! dominates, and with the largest. Run with `--nocapture` to see what each step adds.
 //!
@@ -301,18 +301,17 @@ fn fill_subscriptions(victim: &mut Victim) {
 fn fill_verified_members(victim: &mut Victim) {
     let role = "x".repeat(victim.sizes.tag_len);
     victim.acks_pings = true;
-    for index in 0..2 * victim.budget.unverified_nodes_max() {
-        let name = victim.name(2_000_000 + index);
-        victim.receive(index, wire::alive(&name, 40_000 + index as u16, 1, &role));
-        if index % 200 == 199 {
-            // Sending an event makes the agent ping all new members, at most once per probe interval.
-            for _ in 0..10 {
-                victim.now += Duration::from_millis(100);
-                victim.turn();
-            }
-            let now = victim.now;
-            let send_event = |serf: &mut Serf| serf.user_event(now, "hello", b"", false);
-            victim.node.with_cluster(now, send_event).unwrap();
+    let batch_len = victim.budget.unverified_nodes_max();
+    for batch in 0..2 {
+        for index in batch * batch_len..(batch + 1) * batch_len {
+            let name = victim.name(2_000_000 + index);
+            victim.receive(index, wire::alive(&name, 40_000 + index as u16, 1, &role));
+        }
+        // The agent probes one member per second.
+        let member_count = victim.node.cluster().member_count() as u64;
+        let probed_at = victim.now + Duration::from_secs(member_count);
+        while let Some(deadline) = victim.node.poll_timeout().filter(|at| *at < probed_at) {
+            victim.now = victim.now.max(deadline);
             victim.turn();
         }
     }
