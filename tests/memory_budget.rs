@@ -1,8 +1,8 @@
 //! Fills every queue and table of an agent at once, and checks the peak of the heap against the memory budget.
 //!
-//! The agent runs without I/O. Once it has members, its clock barely advances, so nothing expires. Its peers and clients never read, and
-//! its event handler never exits. Each budget is attacked twice: with the smallest entries, where the overhead per entry
-//! dominates, and with the largest. Run with `--nocapture` to see what each step adds.
+//! The agent runs without I/O. Once it has members, its clock barely advances, so nothing expires. Its peers and clients
+//! do not read, and its event handler does not exit. The agent is attacked twice: with the smallest entries, where the
+//! overhead per entry dominates, and with the largest. Run with `--nocapture` to see what each step adds.
 //!
 //! This binary has only one test, because the allocator counts all threads.
 
