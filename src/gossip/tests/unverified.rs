@@ -31,7 +31,7 @@ fn spoofed_addr(index: u32) -> SocketAddr {
 /// Receives an alive message for a spoofed member with each of these indices.
 fn receive_spoofed_members(
     fixture: &mut Fixture,
-    indices: std::ops::Range<u32>,
+    indices: Range<u32>,
     name_for_index: impl Fn(u32) -> String,
 ) {
     for index in indices {
