@@ -165,7 +165,6 @@ impl NameConflictResolver {
         ) && !members.is_leaving
             && cx.gossip.are_seeds_local()
             && !members.is_rejoining()
-            && cx.gossip.members().failed_count() == 0
         {
             let name = cx.gossip.members().local_name().clone();
             self.handle_seed_reached(cx, name);

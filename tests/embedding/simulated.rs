@@ -157,6 +157,20 @@ fn joined_waits_for_other_seeds() {
     network.block_on(early.joined()).unwrap();
 }
 
+/// The first node of a restarting cluster must become ready, because the others may be started only after that.
+#[test]
+fn joined_does_not_wait_for_dead_former_members() {
+    let network = Network::new(7);
+    let _pair = start_pair(&network, |config| config.state_dir("state"));
+    network.crash("a");
+    network.crash("b");
+    let config = Config::new("a").seeds(["a"]).state_dir("state");
+    let (a, _) = network.start(config).unwrap();
+    assert!(!a.is_joined());
+    network.run_for(MINUTE);
+    assert!(a.is_joined());
+}
+
 #[test]
 fn admission_callback_and_member_timeout_apply() {
     let network = Network::new(8);
