@@ -22,7 +22,7 @@ pub use filter::matching_members;
 pub(crate) use filter::select_targets;
 pub use member_table::MemberTable;
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use crate::model::{
     ClusterError, Coordinate, DurationHistogram, Event, Member, NetworkCommand, NetworkEvent,
@@ -266,14 +266,6 @@ pub trait Cluster {
     /// Events that arrive after this call should not be marked as delivered, so that the node receives them again
     /// after a restart.
     fn shutdown(&mut self, now: Instant) {}
-
-    /// Returns how long a client waits for an operation, or for a query without a timeout. After that, the server
-    /// reports a timeout to the client and [cancels](Self::cancel) the operation.
-    ///
-    /// Return `None` only if the backend always completes every operation and query itself.
-    fn operation_timeout(&self) -> Option<Duration> {
-        Some(Duration::from_secs(30))
-    }
 
     /// Returns when a member's status last changed, which member reported the change, and the cause of a failure, if
     /// known.

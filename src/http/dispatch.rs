@@ -256,9 +256,7 @@ fn cluster_error_response(error: &ClusterError) -> Response {
         | ClusterError::TooManyQueries(_) => "429 Too Many Requests",
         ClusterError::LeaveInProgress | ClusterError::Leaving => "409 Conflict",
         ClusterError::NoMatchingMember => "404 Not Found",
-        ClusterError::RemovalTimedOut
-        | ClusterError::UpdateTimedOut
-        | ClusterError::OperationTimedOut(_) => "504 Gateway Timeout",
+        ClusterError::RemovalTimedOut | ClusterError::UpdateTimedOut => "504 Gateway Timeout",
         ClusterError::TagsNotWritten(_) => "500 Internal Server Error",
         ClusterError::NotSupported | ClusterError::OutcomesNotSupported => "501 Not Implemented",
         _ => "400 Bad Request",

@@ -4,7 +4,6 @@
 //! caller starts an [`Operation`] and receives an [`OperationId`], under which the cluster later reports the result.
 
 use std::fmt;
-use std::time::Duration;
 
 use super::agent_error::{
     ENCODED_EVENT_TOO_LARGE_PREFIX, EVENT_TOO_LARGE_PREFIX, INVALID_BASE64_PREFIX,
@@ -250,9 +249,6 @@ pub enum ClusterError {
     /// Broadcasting the new tags timed out.
     #[error("timeout waiting for update broadcast")]
     UpdateTimedOut,
-    /// The cluster did not complete the operation within the time limit.
-    #[error("timed out: the operation did not complete within {0:?}")]
-    OperationTimedOut(Duration),
     /// The cluster's protocol version does not support the request.
     #[error("feature not supported at current protocol version")]
     NotSupported,

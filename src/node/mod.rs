@@ -197,14 +197,6 @@ impl<C: Cluster> Node<C> {
             http.handle_timeout(now, &mut self.sessions, &self.cluster);
         }
         self.process_pending(now);
-        // Report a timeout to the clients whose operations the cluster has not completed in time.
-        let timeout_outputs = self.sessions.expire_overdue(&mut self.cluster);
-        if !timeout_outputs.is_empty() {
-            for output in timeout_outputs {
-                self.route_output(output);
-            }
-            self.process_pending(now);
-        }
     }
 
     /// Returns when [`handle_timeout`](Self::handle_timeout) should be called next. The deadline is already due if work

@@ -7,7 +7,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::Serf;
 use super::context::QueryInitiator;
@@ -365,10 +365,6 @@ impl Cluster for Serf {
                 .handover_status(&self.cx, self.cx.gossip.members().failed_count() > 0);
             handover.warn_if_unconfirmed();
         }
-    }
-
-    fn operation_timeout(&self) -> Option<Duration> {
-        None
     }
 
     fn visit_histograms(&self, visit: &mut HistogramVisitor<'_>) {

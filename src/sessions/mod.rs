@@ -8,7 +8,6 @@
 //! member_lists  filter          streaming member list responses
 //! stats  metrics                statistics
 //! subscriptions                 routing of events and query replies
-//! watchdog                      timeouts for work that the cluster never completes
 //! connections                   input buffers, outboxes, limits
 //! ```
 //!
@@ -23,7 +22,6 @@ mod metrics;
 mod requests;
 mod stats;
 pub(crate) mod subscriptions;
-mod watchdog;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -64,8 +62,6 @@ pub struct Sessions {
     pub(crate) queries: ClientQueryTable,
     /// The joins, leaves, tag changes and keyring commands that clients are waiting for.
     operations: HashMap<OperationId, PendingOperation>,
-    /// When the watchdog next checks for queries and operations that the cluster has not completed in time.
-    next_watchdog_check_at: Option<Instant>,
     pub(crate) member_lists: MemberLists,
     /// The `stats` values supplied by the embedding application.
     pub(crate) app_stats: AppStats,
@@ -95,7 +91,6 @@ impl Sessions {
             subscriptions: Subscriptions::new(budget),
             queries: ClientQueryTable::new(budget),
             operations: HashMap::new(),
-            next_watchdog_check_at: None,
             member_lists: MemberLists::default(),
             app_stats: AppStats::default(),
             clock: Clock::default(),
@@ -128,8 +123,7 @@ impl Sessions {
 
     /// When to call `handle_timeout` next.
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let connection_deadline = self.connections.poll_timeout().into_iter();
-        connection_deadline.chain(self.next_watchdog_check_at).min()
+        self.connections.poll_timeout()
     }
 
     /// Starts an event loop iteration, revoking any unused permission to run an expensive request.

@@ -51,8 +51,6 @@ pub(super) struct PendingOperation {
     /// The operation's name, for logging.
     name: &'static str,
     body_kind: ResponseBodyKind,
-    /// When the operation times out if the cluster has not completed it.
-    pub(super) deadline: Option<Instant>,
 }
 
 impl PendingOperation {
@@ -188,14 +186,10 @@ impl Sessions {
         if self.queries.issued_count_for(requester.session) >= queries_max {
             return Err(ClusterError::TooManyQueries(queries_max));
         }
-        let default_timeout = cluster.operation_timeout();
-        let deadline = self.arm_watchdog(
-            default_timeout.map(|default_timeout| request.timeout.unwrap_or(default_timeout)),
-        );
         let query_id = cluster
             .query(self.connections.now, request)
             .inspect_err(|error| warn!("agent: failed to start user query: {error}"))?;
-        self.queries.register(requester, query_id, deadline);
+        self.queries.register(requester, query_id);
         Ok(())
     }
 
@@ -240,13 +234,11 @@ impl Sessions {
             }
             Operation::UpdateTags(_) => "tags",
         };
-        let deadline = self.arm_watchdog(cluster.operation_timeout());
         let operation_id = cluster.start(self.connections.now, operation);
         let pending_operation = PendingOperation {
             requester,
             name,
             body_kind,
-            deadline,
         };
         self.operations.insert(operation_id, pending_operation);
         if let Some(session) = self.connections.get_mut(requester.session) {

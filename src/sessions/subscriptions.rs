@@ -221,14 +221,6 @@ impl Subscriptions {
 /// longer respond to older queries. The value matches the node's default query limit.
 const RECEIVED_QUERIES_MAX: usize = 8192;
 
-/// An outstanding query that a client issued.
-#[derive(Debug)]
-struct IssuedQuery {
-    requester: RequestId,
-    /// When the watchdog completes the query if the cluster has not.
-    deadline: Option<Instant>,
-}
-
 /// A query that was delivered to a client.
 #[derive(Debug)]
 struct ReceivedQuery {
@@ -251,8 +243,8 @@ struct ClientQueries {
 /// Tracks the queries that clients have issued and the queries that they can respond to.
 #[derive(Debug, Default)]
 pub(crate) struct ClientQueryTable {
-    /// The outstanding queries of all clients.
-    issued_queries: HashMap<QueryId, IssuedQuery>,
+    /// The outstanding queries of all clients, each with the request that issued it.
+    issued_queries: HashMap<QueryId, RequestId>,
     clients: HashMap<SessionId, ClientQueries>,
     budget: MemoryBudget,
 }
@@ -286,39 +278,20 @@ impl ClientQueryTable {
     }
 
     /// Registers a query issued by a client.
-    pub(crate) fn register(
-        &mut self,
-        requester: RequestId,
-        query_id: QueryId,
-        deadline: Option<Instant>,
-    ) {
-        self.issued_queries.insert(
-            query_id,
-            IssuedQuery {
-                requester,
-                deadline,
-            },
-        );
+    pub(crate) fn register(&mut self, requester: RequestId, query_id: QueryId) {
+        self.issued_queries.insert(query_id, requester);
         let client = self.clients.entry(requester.session).or_default();
         client.issued.insert(query_id);
     }
 
     /// Returns the request that issued a query, if any.
     pub(crate) fn requester(&self, query_id: QueryId) -> Option<RequestId> {
-        self.issued_queries
-            .get(&query_id)
-            .map(|issued| issued.requester)
-    }
-
-    /// Returns each query that has a deadline, along with the deadline.
-    pub(crate) fn deadlines(&self) -> impl Iterator<Item = (QueryId, Instant)> {
-        let issued_queries = self.issued_queries.iter();
-        issued_queries.filter_map(|(query_id, issued)| Some((*query_id, issued.deadline?)))
+        self.issued_queries.get(&query_id).copied()
     }
 
     /// Removes a completed query and returns the request that issued it, if any.
     pub(crate) fn complete(&mut self, query_id: QueryId) -> Option<RequestId> {
-        let IssuedQuery { requester, .. } = self.issued_queries.remove(&query_id)?;
+        let requester = self.issued_queries.remove(&query_id)?;
         if let Some(client) = self.clients.get_mut(&requester.session) {
             client.issued.remove(&query_id);
         }

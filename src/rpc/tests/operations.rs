@@ -1,5 +1,4 @@
-//! Tests for operations and queries with a custom cluster backend: a response's shape depends only on its command,
-//! and the watchdog times out work that the backend never completes.
+//! Tests for operations and queries with a custom cluster backend: a response's shape depends only on its command.
 
 use super::*;
 use crate::model::{ClusterError, JoinFailures, OperationOutcome};
@@ -69,49 +68,6 @@ fn unresponsive_fixture() -> (Fixture<FakeCluster>, SessionId) {
     let mut fixture = Fixture::with_fake_cluster(Config::default());
     let id = fixture.connect_and_handshake();
     (fixture, id)
-}
-
-#[test]
-fn operation_that_backend_never_completes_times_out() {
-    let (mut fixture, id) = unresponsive_fixture();
-    fixture.send(
-        id,
-        &encode_request("join", 1, json!({"Existing": ["a"], "Replay": false})),
-    );
-    fixture.send(id, &encode_request("stats", 2, NO_BODY));
-    // The watchdog fires one second after the backend's 30-second operation timeout.
-    fixture.advance_clock(Duration::from_secs(25));
-    assert_eq!(fixture.drain_values(id), []);
-    fixture.advance_clock(Duration::from_secs(10));
-    let responses = fixture.drain_values(id);
-    assert_eq!(
-        str_field(&responses[0], "Error"),
-        "timed out: the operation did not complete within 30s"
-    );
-    assert_eq!(
-        (
-            u64_field(&responses[1], "Num"),
-            u64_field(&responses[2], "Seq")
-        ),
-        (0, 2)
-    );
-    assert_eq!(fixture.node.poll_timeout(), None, "no timers remain");
-}
-
-#[test]
-fn query_that_backend_never_completes_times_out() {
-    // A timeout of zero selects the backend's default of 30 seconds.
-    for (timeout, expected_secs) in [(Duration::from_secs(3), 3), (Duration::ZERO, 30)] {
-        let (mut fixture, id) = unresponsive_fixture();
-        let body = json!({"Name": "load", "Timeout": timeout.as_nanos() as u64});
-        fixture.call_ok(id, "query", 1, body);
-        fixture.advance_clock(Duration::from_secs(expected_secs - 1));
-        assert_eq!(fixture.drain_values(id), []);
-        fixture.advance_clock(Duration::from_secs(4));
-        let values = fixture.drain_values(id);
-        let last_record_type = values.last().map(|record| str_field(record, "Type"));
-        assert_eq!(last_record_type.as_deref(), Some("done"), "{values:?}");
-    }
 }
 
 #[test]
