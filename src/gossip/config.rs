@@ -11,8 +11,8 @@ use super::codec::packet::PACKET_BYTES_RANGE;
 use super::timing::Timing;
 use crate::model::agent_error::NETWORK_NOT_ALLOWED_SUFFIX;
 use crate::model::{
-    Cidr, InvalidField, InvalidValue, MemoryBudget, NodeInfo, NodeInfoInterner,
-    check_advertise_addr, check_capacity, check_in_range, check_node_name,
+    Cidr, InvalidField, InvalidValue, MemoryBudget, NodeInfo, check_advertise_addr, check_capacity,
+    check_in_range, check_node_name,
 };
 
 /// Limits on unverified nodes, which have never acked a ping from this node.
@@ -62,9 +62,6 @@ pub struct GossipConfig {
     pub allowed_cidrs: Vec<Cidr>,
     /// Decides which nodes may become members; `None` admits all nodes.
     pub merge_delegate: Option<Arc<dyn MergeDelegate>>,
-    /// An interner shared by all nodes in this process, so that each node description is stored once. `None` if the
-    /// process runs a single node.
-    pub interner: Option<NodeInfoInterner>,
 }
 
 impl GossipConfig {

@@ -3,11 +3,10 @@
 //! A [`NodeInfo`] holds what a node advertises about itself. Like its [`NodeName`], it is allocated once and shared
 //! by the gossip layer, the Serf layer and events. A [`Member`] adds the node's status as seen by the cluster.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::ser::SerializeStruct as _;
@@ -351,43 +350,8 @@ impl Coordinate {
     }
 }
 
-/// An interner that deduplicates node info between cluster nodes running in the same process. Clones share the same
-/// table.
-#[derive(Debug, Clone, Default)]
-pub struct NodeInfoInterner(Arc<Mutex<HashMap<NodeName, Arc<NodeInfo>>>>);
-
-impl NodeInfoInterner {
-    /// Returns the interned copy of `node_info`. Only the latest info for each name is retained.
-    pub fn intern(&self, node_info: NodeInfo) -> Arc<NodeInfo> {
-        // A panic cannot leave the map inconsistent, so ignore poisoning.
-        let mut infos_by_name = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(interned) = infos_by_name.get(&node_info.name)
-            && **interned == node_info
-        {
-            return Arc::clone(interned);
-        }
-        if infos_by_name.len() == infos_by_name.capacity() {
-            // Before the map has to grow, drop the entries that only the interner still references.
-            infos_by_name.retain(|_, node_info| Arc::strong_count(node_info) > 1);
-        }
-        let node_info = Arc::new(node_info);
-        infos_by_name.insert(node_info.name.clone(), Arc::clone(&node_info));
-        node_info
-    }
-
-    /// Interns `node_info` if an interner is given, and otherwise wraps it in a new `Arc`.
-    pub fn intern_or_wrap(interner: Option<&Self>, node_info: NodeInfo) -> Arc<NodeInfo> {
-        match interner {
-            Some(interner) => interner.intern(node_info),
-            None => Arc::new(node_info),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
-
     use super::*;
 
     #[test]
@@ -414,39 +378,5 @@ mod tests {
         );
         remote.vec.pop();
         assert_eq!(local.distance_to(&remote), None);
-    }
-
-    fn node_info(name: &str, meta: &[u8]) -> NodeInfo {
-        let addr = (Ipv4Addr::LOCALHOST, 7946).into();
-        let (protocol, delegate) = (VersionRange::MEMBERLIST, VersionRange::SERF);
-        NodeInfo::new(name.into(), addr, meta, protocol, delegate)
-    }
-
-    #[test]
-    fn interner_deduplicates_equal_node_info() {
-        let interner = NodeInfoInterner::default();
-        let web_info = interner.intern(node_info("a", b"web"));
-        assert!(Arc::ptr_eq(
-            &web_info,
-            &interner.clone().intern(node_info("a", b"web"))
-        ));
-        let db_info = interner.intern(node_info("a", b"db"));
-        assert_eq!(db_info.tags.get("role"), Some("db"));
-        assert_eq!(web_info.tags.get("role"), Some("web"));
-        assert_eq!(interner.0.lock().unwrap().len(), 1);
-    }
-
-    #[test]
-    fn interner_evicts_only_unused_entries() {
-        let interner = NodeInfoInterner::default();
-        let retained = interner.intern(node_info("held", b"web"));
-        for number in 0..10_000 {
-            let _ = interner.intern(node_info(&number.to_string(), b"web"));
-        }
-        assert!(interner.0.lock().unwrap().len() < 100);
-        assert!(Arc::ptr_eq(
-            &retained,
-            &interner.intern(node_info("held", b"web"))
-        ));
     }
 }

@@ -27,8 +27,7 @@ pub use event::{
     QueryRequest, UserEvent,
 };
 pub use member::{
-    Coordinate, Member, MemberStatus, NodeInfo, NodeInfoInterner, NodeName, StatusChange,
-    VersionRange,
+    Coordinate, Member, MemberStatus, NodeInfo, NodeName, StatusChange, VersionRange,
 };
 pub use memory::MemoryBudget;
 #[cfg(feature = "reactor")]

@@ -24,7 +24,7 @@ use crate::gossip::codec::message::{
     GossipMessage, META_BYTES_MAX, MembershipUpdate, NodeState, Ping, ProtocolVersions,
 };
 use crate::gossip::config::{MemberAdmission, MemberAdmissionError, UnverifiedLimits};
-use crate::model::{NodeInfo, NodeInfoInterner, NodeName, VersionRange, check_advertise_addr};
+use crate::model::{NodeInfo, NodeName, VersionRange, check_advertise_addr};
 
 /// Highest minimum capacity for intents about unknown names. The capacity is the larger of the minimum and twice the
 /// number of records.
@@ -119,7 +119,6 @@ pub(crate) struct Membership {
     pub(crate) default_port: u16,
     /// Which nodes may be members.
     pub(crate) admission: MemberAdmission,
-    interner: Option<NodeInfoInterner>,
     /// Whether the local incarnation may still make one jump beyond [`INCARNATION_DISTANCE_MAX`]. A restarted node
     /// needs that jump, because other nodes may remember the incarnation of its previous run.
     allows_incarnation_jump: bool,
@@ -136,7 +135,6 @@ impl Membership {
         info: Arc<NodeInfo>,
         default_port: u16,
         admission: MemberAdmission,
-        interner: Option<NodeInfoInterner>,
         unverified_limits: UnverifiedLimits,
     ) -> Self {
         let name = info.name.clone();
@@ -150,7 +148,6 @@ impl Membership {
             former_addr: None,
             default_port,
             admission,
-            interner,
             allows_incarnation_jump: true,
             has_left: false,
             member_ip_cache: Cell::new(None),
@@ -500,7 +497,7 @@ impl Membership {
         check_advertise_addr("addr", addr).ok().map(|()| addr)
     }
 
-    /// Builds a node description, interned if an interner is configured.
+    /// Builds a node description.
     fn build_node_info(
         &self,
         name: NodeName,
@@ -509,7 +506,7 @@ impl Membership {
         versions: ProtocolVersions,
     ) -> Arc<NodeInfo> {
         let info = NodeInfo::new(name, addr, meta, versions.protocol, versions.delegate);
-        NodeInfoInterner::intern_or_wrap(self.interner.as_ref(), info)
+        Arc::new(info)
     }
 
     /// Refutes an alive message about this node if it differs from what this node advertises.

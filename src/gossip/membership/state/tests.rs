@@ -49,7 +49,6 @@ impl Membership {
             local_info,
             GOSSIP_PORT,
             MemberAdmission::default(),
-            None,
             UnverifiedLimits::default(),
         )
     }
