@@ -37,6 +37,7 @@ impl fmt::Display for Event {
 
 /// The kind of change in a [`MemberEvent`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
+#[non_exhaustive]
 pub enum MemberEventKind {
     /// The members joined or rejoined.
     #[serde(rename = "member-join")]
@@ -87,6 +88,7 @@ impl fmt::Display for MemberEventKind {
 
 /// A change to the member list: one or more members joined, left, failed, changed or were removed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
+#[non_exhaustive]
 pub struct MemberEvent {
     /// The kind of change.
     pub kind: MemberEventKind,
@@ -96,20 +98,27 @@ pub struct MemberEvent {
 
 /// An application-defined event that a node has broadcast to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
 pub struct UserEvent {
     /// The Lamport time (logical clock) of the event, which orders it relative to other user events.
+    #[doc(hidden)]
     pub ltime: u64,
     /// The name that handlers and event streams filter on, such as `deploy`.
+    #[doc(hidden)]
     pub name: String,
     /// Opaque application data, which script handlers receive on standard input.
+    #[doc(hidden)]
     pub payload: Vec<u8>,
     /// Whether the event may be coalesced, that is, replaced by a newer event with the same name.
+    #[doc(hidden)]
     pub coalesce: bool,
     /// The node that sent the event, if known.
     #[serde(skip)]
+    #[doc(hidden)]
     pub sender: Option<NodeName>,
     /// Whether this run of the local node sent the event.
     #[serde(skip)]
+    #[doc(hidden)]
     pub is_local: bool,
 }
 

@@ -27,10 +27,9 @@ const EMPTY_TAGS_ENCODING: [u8; 2] = [TAGS_MAGIC_BYTE, rmp::Marker::FixMap(0).to
 #[error("malformed tags: {0}")]
 pub struct TagsError(String);
 
-/// A member's tags: name-value pairs, ordered by name.
-///
-/// Invariant: the encoded map has unique, sorted names and uses the shortest encoding. An empty set is stored as
-/// `None`.
+/// A member's tags: name-value pairs, ordered by name. Build them from pairs of strings, as in
+/// `Tags::from([("role", "web")])`.
+// Invariant: the encoded map has unique, sorted names and uses the shortest encoding. An empty set is `None`.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Tags(Option<Box<[u8]>>);
 
@@ -45,6 +44,7 @@ impl Tags {
     /// # Errors
     ///
     /// Returns [`TagsError`] if the metadata is not a map of strings.
+    #[doc(hidden)]
     pub fn from_meta(meta: &[u8]) -> Result<Self, TagsError> {
         let Some((&TAGS_MAGIC_BYTE, map)) = meta.split_first() else {
             return Ok([("role", Text::from_bytes(meta))].into());
@@ -55,6 +55,7 @@ impl Tags {
     }
 
     /// Encodes the tags as gossip metadata.
+    #[doc(hidden)]
     pub fn to_meta(&self) -> Box<[u8]> {
         if lossless::is_escape_free(self.encoded()) {
             return self.encoded().into();
@@ -80,6 +81,7 @@ impl Tags {
     /// Returns a copy with the tags in `removed` deleted and the tags in `set` added or overwritten.
     ///
     /// This takes O(n log n) time, whereas setting tags one at a time is quadratic.
+    #[doc(hidden)]
     pub fn with_changes<'a>(
         &'a self,
         removed: impl IntoIterator<Item = Text<'a>>,
@@ -93,7 +95,7 @@ impl Tags {
         Self::from_map(&tags)
     }
 
-    /// Sets a tag. To set several in one call, use [`with_changes`](Self::with_changes).
+    /// Sets a tag.
     pub fn insert<'a>(&mut self, name: impl Into<Text<'a>>, value: impl Into<Text<'a>>) {
         *self = self.with_changes([], [(name.into(), value.into())]);
     }
@@ -120,6 +122,7 @@ impl Tags {
     }
 
     /// Like [`iter`](Self::iter), for building other tags from these.
+    #[doc(hidden)]
     pub fn texts(&self) -> impl Iterator<Item = (Text<'_>, Text<'_>)> {
         self.iter()
             .map(|(name, value)| (Text::from_escaped(name), Text::from_escaped(value)))
