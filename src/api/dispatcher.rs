@@ -175,6 +175,10 @@ impl Dispatcher {
                     debug!("serf: A query expired before its response was sent: {error}");
                 }
             }
+            Command::Fail(query_id, reason) => {
+                let outcome = QueryOutcome::failed(reason);
+                core.with_cluster(now, |serf| serf.report_outcome(now, query_id, &outcome));
+            }
             Command::Decline(query) => {
                 if !core.has_responder(&query) {
                     let outcome = QueryOutcome::no_handler();

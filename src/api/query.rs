@@ -196,6 +196,14 @@ impl Query {
         Ok(())
     }
 
+    /// Reports a failure instead of responding. `serfling query` and RPC clients show the first 128 bytes of `reason`,
+    /// and a rollout counts this node as failed. A [`Responses`] receiver sees only that there is no response.
+    pub fn fail(self, reason: impl Into<String>) {
+        if self.mark_responded().is_ok() {
+            (self.shared).submit(Command::Fail(self.event.id, reason.into()));
+        }
+    }
+
     pub(super) fn mark_responded(&self) -> Result<(), Error> {
         let has_responded = self.has_responded.swap(true, Ordering::Relaxed);
         (!has_responded)

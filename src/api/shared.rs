@@ -22,6 +22,7 @@ pub(super) enum Command {
     Broadcast(Broadcast),
     Query(QueryRequest, Reply<Responses>),
     Respond(QueryId, Vec<u8>),
+    Fail(QueryId, String),
     /// The application has dropped a query without responding.
     Decline(QueryEvent),
     /// Start a join or a tag change.

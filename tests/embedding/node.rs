@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use serfling::client::{Client, ClientOptions};
-use serfling::model::KeyOperation;
+use serfling::client::{Client, ClientOptions, QueryReply};
+use serfling::model::{KeyOperation, OutcomeStatus, QueryRequest};
 use serfling::{Config, Error, Event, Events, MemberStatus, Node, StartErrorKind, UserEvent};
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
@@ -314,6 +314,33 @@ fn embedded_node_serves_rpc_http_and_its_log() {
     assert_eq!(node.stopped().wait_timeout(TEST_TIMEOUT), Ok(()));
 }
 
+#[test]
+fn rollout_sees_whether_application_responds_fails_or_ignores() {
+    let (node, mut events) = Node::start(with_rpc(config("host"))).unwrap();
+    let mut client = connect(&node);
+    for expected in [
+        OutcomeStatus::Ok,
+        OutcomeStatus::Failed,
+        OutcomeStatus::NoHandler,
+    ] {
+        let mut request = QueryRequest::new("deploy");
+        (request.request_outcomes, request.timeout) = (true, Some(TEST_TIMEOUT));
+        let replies = client.query(&request).unwrap();
+        match events.next().wait_timeout(TEST_TIMEOUT).unwrap().unwrap() {
+            Event::Query(query) if expected == OutcomeStatus::Ok => query.respond("").unwrap(),
+            Event::Query(query) if expected == OutcomeStatus::Failed => query.fail("disk full"),
+            event => drop(event),
+        }
+        let statuses = client
+            .records(&replies)
+            .filter_map(|reply| match reply.unwrap() {
+                QueryReply::Outcome { outcome, .. } => Some(outcome.status),
+                _ => None,
+            });
+        assert_eq!(Vec::from_iter(statuses), [expected]);
+    }
+}
+
 /// A node on a host with one private address and no default route advertises that address.
 #[test]
 #[ignore = "needs namespaces"]
@@ -349,7 +376,7 @@ fn embedded_node_exchanges_events_and_queries_with_serf_agent() {
     let event = next_user_event(&mut events);
     assert_eq!((event.name(), event.sender()), ("from-serf", None));
 
-    let mut request = serfling::model::QueryRequest::new("load");
+    let mut request = QueryRequest::new("load");
     request.timeout = Some(TEST_TIMEOUT + Duration::from_secs(1));
     let replies = client.query(&request).unwrap();
     let Ok(Some(Event::Query(query))) = events.next().wait_timeout(TEST_TIMEOUT) else {
