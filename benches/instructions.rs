@@ -38,7 +38,7 @@ use serfling::gossip::internals::{
 };
 use serfling::log_ring::LogRing;
 use serfling::model::{NetworkCommand, NetworkEvent};
-use serfling::node::Node;
+use serfling::node::NodeCore;
 use serfling::rpc::{Config, GatherBuffer, Sessions};
 use serfling::serf::Serf;
 use serfling::util::msgpack::frame::FrameScanner;
@@ -268,17 +268,17 @@ fn measure_members_filtered_cold() {
 }
 
 /// Creates an RPC server backed by a gossiping node, as in an agent.
-fn serf_node(config: Config) -> (Node<Serf>, Instant) {
+fn serf_node(config: Config) -> (NodeCore<Serf>, Instant) {
     let now = gossip::frozen_now();
     let sessions =
         Sessions::new(now, config, Arc::new(LogRing::new())).expect("the configuration is valid");
     let serf = gossip::new_serf(EnvelopeConfig::default());
-    let node = Node::new(now, serf, sessions);
+    let node = NodeCore::new(now, serf, sessions);
     (node, now)
 }
 
 /// Measures a client publishing pipelined user events, each of which is delivered to `subscriber_count` subscribers.
-fn measure_events<C: Cluster>((mut node, now): (Node<C>, Instant), subscriber_count: usize) {
+fn measure_events<C: Cluster>((mut node, now): (NodeCore<C>, Instant), subscriber_count: usize) {
     let publisher = node::connect_client(&mut node, now);
     let subscribers: Vec<_> = (0..subscriber_count)
         .map(|_| node::connect_subscriber(&mut node, now, "user:deploy"))

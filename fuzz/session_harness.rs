@@ -9,7 +9,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serfling::log_ring::LogRing;
 use serfling::model::RpcStats;
-use serfling::node::Node;
+use serfling::node::NodeCore;
 use serfling::rpc::{ClientAddr, Config, GatherBuffer, Service, SessionId, Sessions};
 use serfling::serf::{Serf, SerfConfig};
 use serfling::util::msgpack::frame::FrameScanner;
@@ -62,7 +62,11 @@ pub(crate) fn session(input: &[u8]) {
 /// is applied to the node first.
 ///
 /// The first byte holds the `FLAG_*` bits. Its upper six bits, which overlap the last flag, select the fragment size.
-pub(crate) fn run_session(input: &[u8], service: Service, configure: impl FnOnce(&mut Node<Serf>)) {
+pub(crate) fn run_session(
+    input: &[u8],
+    service: Service,
+    configure: impl FnOnce(&mut NodeCore<Serf>),
+) {
     let Some((&flags, bytes)) = input.split_first() else {
         return;
     };
@@ -77,7 +81,7 @@ pub(crate) fn run_session(input: &[u8], service: Service, configure: impl FnOnce
         Serf::new(now, SerfConfig::new("n1", local_addr), rng).expect("the configuration is valid");
     let sessions =
         Sessions::new(now, config, Arc::new(LogRing::new())).expect("the configuration is valid");
-    let mut node = Node::new(now, serf, sessions);
+    let mut node = NodeCore::new(now, serf, sessions);
     configure(&mut node);
     let mut accept = |service| node.accept(now, ClientAddr::Unix(0), service);
     let (fuzzed_client, bystander_client) = (accept(service), accept(Service::Rpc));
@@ -122,7 +126,7 @@ pub(crate) fn run_session(input: &[u8], service: Service, configure: impl FnOnce
 }
 
 /// Runs the node's deferred work, for a bounded number of event loop iterations.
-fn run_deferred_work(node: &mut Node<Serf>, now: Instant) {
+fn run_deferred_work(node: &mut NodeCore<Serf>, now: Instant) {
     for _ in 0..ITERATIONS_MAX {
         node.handle_deferred_requests(now);
         if !node.has_deferred_work() {
@@ -132,7 +136,7 @@ fn run_deferred_work(node: &mut Node<Serf>, now: Instant) {
 }
 
 /// Drains a client's pending output, as a socket would, and returns the number of bytes.
-fn drain_output(node: &mut Node<Serf>, session_id: SessionId) -> usize {
+fn drain_output(node: &mut NodeCore<Serf>, session_id: SessionId) -> usize {
     let mut gather_buffer = GatherBuffer::default();
     let mut sent_bytes = 0;
     loop {

@@ -28,7 +28,7 @@ use serfling::cluster::{Cluster, Output};
 use serfling::gossip::internals::{EnvelopeConfig, GossipMessage, Ping};
 use serfling::log_ring::LogRing;
 use serfling::model::{Event, NetworkCommand, NetworkEvent, StreamId};
-use serfling::node::Node;
+use serfling::node::NodeCore;
 use serfling::rpc::{Config, GatherBuffer, Sessions};
 use serfling::serf::internals::UserEventMessage;
 use serfling::serf::{Serf, SerfConfig};
@@ -92,7 +92,7 @@ fn allocations_per_packet(build_packet: impl Fn(u32) -> Vec<u8>) -> usize {
     let now = Instant::now();
     let sessions = Sessions::new(now, Config::default(), Arc::new(LogRing::new())).unwrap();
     let serf = gossip::joined_serf(EnvelopeConfig::default());
-    let mut node: Node<Serf> = Node::new(now, serf, sessions);
+    let mut node: NodeCore<Serf> = NodeCore::new(now, serf, sessions);
     let packets: Vec<Vec<u8>> = (0..2 * ROUND_COUNT as u32).map(build_packet).collect();
     let mut packets = packets.iter();
     allocations_per_round(|| {

@@ -39,7 +39,7 @@ use serfling::log_ring::LogRing;
 use serfling::model::{
     MemoryBudget, NetworkCommand, NetworkEvent, QueryId, QueryRequest, StatValue, StreamId,
 };
-use serfling::node::{Node, NodeEvent};
+use serfling::node::{NodeCore, NodeEvent};
 use serfling::rpc::{self, ClientAddr, GatherBuffer, Service, SessionId, Sessions};
 use serfling::serf::{Coalescer, Serf, SerfConfig};
 
@@ -75,7 +75,7 @@ const LARGEST: EntrySizes = EntrySizes {
 
 /// An agent without sockets, together with the data that its sockets would hold.
 struct Victim {
-    node: Box<Node<Serf>>,
+    node: Box<NodeCore<Serf>>,
     handlers: HandlerScheduler,
     log_ring: Arc<LogRing>,
     budget: MemoryBudget,
@@ -104,7 +104,7 @@ impl Victim {
         let log_ring = Arc::new(LogRing::new());
         let rpc_config = rpc::Config::for_budget(budget);
         let sessions = Sessions::new(now, rpc_config, Arc::clone(&log_ring)).unwrap();
-        let mut node = Box::new(Node::new(now, serf, sessions));
+        let mut node = Box::new(NodeCore::new(now, serf, sessions));
         node.enable_events();
         let handlers = ["sleep 3600".parse().unwrap()];
         Self {

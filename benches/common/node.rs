@@ -7,7 +7,7 @@ use serfling::backend::{Adapter, Backend};
 use serfling::cluster::Cluster;
 use serfling::log_ring::LogRing;
 use serfling::model::Member;
-use serfling::node::Node;
+use serfling::node::NodeCore;
 use serfling::rpc::{ClientAddr, Config, GatherBuffer, Service, SessionId, Sessions};
 use serfling::wire::rpc::{Command, EventRequest, StreamRequest, Text, push_request};
 
@@ -23,7 +23,7 @@ const REQUEST_SEQ: u64 = 1000;
 
 /// Creates an RPC server with `member_count` members, and returns it with its start time. The backend has no
 /// network, so measurements exclude the cost of gossip.
-pub(crate) fn custom_backend_node(member_count: usize) -> (Node<CustomBackend>, Instant) {
+pub(crate) fn custom_backend_node(member_count: usize) -> (NodeCore<CustomBackend>, Instant) {
     let now = Instant::now();
     let mut backend = Adapter::new(Member::alive("n1", [127, 0, 0, 1].into(), 0), NoCommands);
     for index in 1..member_count {
@@ -35,7 +35,7 @@ pub(crate) fn custom_backend_node(member_count: usize) -> (Node<CustomBackend>, 
     }
     let sessions = Sessions::new(now, Config::default(), Arc::new(LogRing::new()))
         .expect("the configuration is valid");
-    let mut node = Node::new(now, backend, sessions);
+    let mut node = NodeCore::new(now, backend, sessions);
     node.handle_timeout(now);
     (node, now)
 }
@@ -48,7 +48,7 @@ pub(crate) fn encode_request<B: serde::Serialize>(command: Command, body: Option
 }
 
 /// Connects a client and performs the handshake of a plain Serf client, without serfling's extensions.
-pub(crate) fn connect_client<C: Cluster>(node: &mut Node<C>, now: Instant) -> SessionId {
+pub(crate) fn connect_client<C: Cluster>(node: &mut NodeCore<C>, now: Instant) -> SessionId {
     #[derive(serde::Serialize)]
     #[serde(rename_all = "PascalCase")]
     struct Handshake {
@@ -66,7 +66,7 @@ pub(crate) fn connect_client<C: Cluster>(node: &mut Node<C>, now: Instant) -> Se
 
 /// Drains a client's pending output, as a socket would, and returns the number of bytes.
 pub(crate) fn drain_output<C: Cluster>(
-    node: &mut Node<C>,
+    node: &mut NodeCore<C>,
     session_id: SessionId,
     gather_buffer: &mut GatherBuffer,
 ) -> usize {
@@ -86,7 +86,7 @@ pub(crate) fn drain_output<C: Cluster>(
 
 /// Connects a client and subscribes it to the events that match `filter`.
 pub(crate) fn connect_subscriber<C: Cluster>(
-    node: &mut Node<C>,
+    node: &mut NodeCore<C>,
     now: Instant,
     filter: &str,
 ) -> SessionId {

@@ -27,7 +27,7 @@ use crate::cluster::{Cluster, Output};
 use crate::model::{
     ClusterError, Event, Operation, OperationId, OperationOutcome, ProblemKind, QueryOutcome,
 };
-use crate::node::{Node, NodeEvent};
+use crate::node::{NodeCore, NodeEvent};
 use crate::reactor::ChildSpec;
 #[cfg(feature = "mdns")]
 use crate::reactor::MulticastSockets;
@@ -118,7 +118,7 @@ pub struct AgentCore {
 
 impl AgentCore {
     /// Creates the agent core and starts the joins configured with `-join` and `-retry-join`.
-    pub fn new(now: Instant, config: Config, node: &mut Node<Serf>) -> Self {
+    pub fn new(now: Instant, config: Config, node: &mut NodeCore<Serf>) -> Self {
         let handler_timeout = (!config.handler_timeout.is_zero()).then_some(config.handler_timeout);
 
         let mut agent_core = Self {
@@ -172,7 +172,7 @@ impl AgentCore {
         &mut self,
         now: Instant,
         bind_ip: &IpAddr,
-        node: &mut Node<Serf>,
+        node: &mut NodeCore<Serf>,
     ) -> Option<MulticastSockets> {
         let advertise_addr = node.cluster().local_member().socket_addr();
         let sockets = self.discovery.as_mut()?.handle_address_change(
@@ -245,7 +245,7 @@ impl AgentCore {
 
     /// During shutdown, moves the user events that are still queued after `SAVE_UNHANDLED_DELAY` into the snapshot,
     /// so that their handlers run after a restart. Call this after every event loop iteration.
-    pub(super) fn save_unhandled_events(&mut self, now: Instant, node: &mut Node<Serf>) {
+    pub(super) fn save_unhandled_events(&mut self, now: Instant, node: &mut NodeCore<Serf>) {
         if !self.is_draining
             || self.save_unhandled_at.is_some()
             || !node.cluster().can_save_unhandled_events()
@@ -284,7 +284,7 @@ impl AgentCore {
         &mut self,
         now: Instant,
         load_result: Result<Config, StartError>,
-        node: &mut Node<Serf>,
+        node: &mut NodeCore<Serf>,
     ) {
         self.pending_reload_count = self.pending_reload_count.saturating_sub(1);
         if self.pending_reload_count > 0 {
@@ -353,7 +353,7 @@ impl AgentCore {
         &mut self,
         operation_id: OperationId,
         outcome: &OperationOutcome,
-        node: &mut Node<Serf>,
+        node: &mut NodeCore<Serf>,
     ) {
         let Some(PendingTagChange {
             previous_config, ..
@@ -384,7 +384,7 @@ impl AgentCore {
     /// This enables event delivery if handlers or collectors need it, and updates the event handlers listed in
     /// `stats` and the options that require a restart. If HTTP is enabled, it also stores the effective configuration
     /// as JSON.
-    fn apply_config_to_node(&self, node: &mut Node<Serf>) {
+    fn apply_config_to_node(&self, node: &mut NodeCore<Serf>) {
         let config = self.config.options();
         let handlers = &config.event_handlers;
         if !handlers.is_empty() || !config.collectors.is_empty() {
@@ -409,7 +409,7 @@ impl AgentCore {
     }
 
     /// Handles an event from the node.
-    pub fn handle_event(&mut self, now: Instant, event: NodeEvent, node: &mut Node<Serf>) {
+    pub fn handle_event(&mut self, now: Instant, event: NodeEvent, node: &mut NodeCore<Serf>) {
         if let NodeEvent::Event(query_event @ Event::Query(query)) = &event {
             if self.handler_scheduler.has_handler_for(query_event) {
                 // Defer the query's outcome until all matching handlers have finished, because one handler may
@@ -437,7 +437,7 @@ impl AgentCore {
     }
 
     /// Forwards an event to the components that it concerns.
-    fn dispatch_event(&mut self, now: Instant, event: NodeEvent, node: &mut Node<Serf>) {
+    fn dispatch_event(&mut self, now: Instant, event: NodeEvent, node: &mut NodeCore<Serf>) {
         match event {
             NodeEvent::Left => self.leave_deadline = None,
             NodeEvent::Event(event) => {
@@ -489,7 +489,7 @@ impl AgentCore {
     }
 
     /// Fires the timers that are due.
-    pub fn handle_timeout(&mut self, now: Instant, node: &mut Node<Serf>) {
+    pub fn handle_timeout(&mut self, now: Instant, node: &mut NodeCore<Serf>) {
         if let Some(reporter) = &mut self.metrics_reporter
             && reporter.next_report_at <= now
         {
@@ -542,7 +542,11 @@ impl AgentCore {
     ///
     /// Query responses and outcomes from event handlers are not returned as commands; they are passed directly to
     /// `node`.
-    pub fn poll_command(&mut self, now: Instant, node: &mut Node<Serf>) -> Option<AgentCommand> {
+    pub fn poll_command(
+        &mut self,
+        now: Instant,
+        node: &mut NodeCore<Serf>,
+    ) -> Option<AgentCommand> {
         let (write_ahead, scheduler) = (&mut self.write_ahead, &mut self.handler_scheduler);
         if write_ahead.is_needed(scheduler) {
             node.with_cluster(now, |serf| write_ahead.advance(now, scheduler, serf));

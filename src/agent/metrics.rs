@@ -27,7 +27,7 @@ use super::config::{CollectorProtocol, Config, system_hostname};
 use super::log::Logger;
 use crate::gossip::{BroadcastKind, Gossip};
 use crate::model::{Event, MemberEventKind, RpcStats, StatValue};
-use crate::node::Node;
+use crate::node::NodeCore;
 use crate::reactor::{cpu_time, descriptor_limit, system_uptime};
 use crate::rpc::ProcessStatsFn;
 use crate::serf::Serf;
@@ -109,7 +109,7 @@ fn gauge_values(gossip: &Gossip) -> [(&'static str, u64); 4] {
 }
 
 /// Formats the metrics dump that is printed on SIGUSR1.
-pub(super) fn format_signal_dump(node: &Node<Serf>) -> String {
+pub(super) fn format_signal_dump(node: &NodeCore<Serf>) -> String {
     let (serf, sessions) = (node.cluster(), node.sessions());
     let timestamp = format!("[{} +0000 UTC]", ZonedTime::now().utc());
     let gossip = serf.gossip();

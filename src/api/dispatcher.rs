@@ -22,12 +22,12 @@ use crate::cluster::{Cluster, Output};
 use crate::model::{
     ClusterError, Event, Operation, OperationId, OperationOutcome, QueryId, QueryOutcome,
 };
-use crate::node::{Node, NodeEvent};
+use crate::node::{NodeCore, NodeEvent};
 use crate::serf::{Serf, UnhandledEvent};
 use crate::util::queue::pop_and_shrink;
 
 /// The protocol core together with its client sessions.
-pub(super) type Core = Node<Serf>;
+pub(super) type Core = NodeCore<Serf>;
 
 pub(super) struct Dispatcher {
     pub(super) shared: Arc<Shared>,

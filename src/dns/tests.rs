@@ -12,7 +12,7 @@ use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, TYPE};
 use super::{DnsQuerySource, DnsServer};
 use crate::cluster::testing::FakeCluster;
 use crate::model::{Member, MemberStatus, Tags};
-use crate::node::Node;
+use crate::node::NodeCore;
 use crate::sessions::{ClientAddr, Service, Sessions};
 use crate::util::log_ring::LogRing;
 use crate::util::time_slice::{Clock, slow_clock};
@@ -513,7 +513,7 @@ fn large_cluster() -> FakeCluster {
 #[test]
 fn tcp_lookups_yield_and_complete_after_another_client_disconnects() {
     let now = Instant::now();
-    let mut node = Node::new(
+    let mut node = NodeCore::new(
         now,
         large_cluster(),
         Sessions::new(now, Default::default(), Arc::new(LogRing::new())).unwrap(),
@@ -529,7 +529,7 @@ fn tcp_lookups_yield_and_complete_after_another_client_disconnects() {
         id
     });
     let response_lens =
-        |node: &Node<FakeCluster>| clients.map(|id| node.connections().sendable_bytes(id));
+        |node: &NodeCore<FakeCluster>| clients.map(|id| node.connections().sendable_bytes(id));
     // The first client's lookup starts, but does not fit in one iteration.
     node.set_clock(Clock::Real(slow_clock));
     node.handle_deferred_requests(now);

@@ -4,7 +4,7 @@
 //! [`NodeEvent::Dropped`] reports how many. Rare events that the application depends on, such as signals and completed
 //! operations, are dropped last.
 
-use super::Node;
+use super::NodeCore;
 use crate::cluster::{Cluster, Output};
 use crate::model::Event;
 use crate::util::queue::pop_and_shrink;
@@ -12,7 +12,7 @@ use crate::util::queue::pop_and_shrink;
 /// Maximum number of events queued for the application. Beyond this limit, the oldest events are dropped.
 pub const UNPOLLED_EVENTS_MAX: usize = 16 * 1024;
 
-/// An event for the embedding application, as returned by [`Node::poll_event`].
+/// An event for the embedding application, as returned by [`NodeCore::poll_event`].
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub enum NodeEvent {
@@ -57,7 +57,7 @@ impl NodeEvent {
     }
 }
 
-impl<C: Cluster> Node<C> {
+impl<C: Cluster> NodeCore<C> {
     /// Makes [`poll_event`](Self::poll_event) also return cluster events.
     pub fn enable_events(&mut self) {
         self.forwards_cluster_events = true;
@@ -126,7 +126,7 @@ mod tests {
         const OVERFLOW_COUNT: u64 = 100;
         let now = Instant::now();
         let sessions = Sessions::new(now, Default::default(), Arc::default()).unwrap();
-        let mut node = Node::new(now, standalone_node(now, standalone_config("n1")), sessions);
+        let mut node = NodeCore::new(now, standalone_node(now, standalone_config("n1")), sessions);
         // Loss reports are droppable, and signals are not.
         let loss_report = |count| {
             let sender = "n2".into();

@@ -1,9 +1,9 @@
 //! Connects a cluster to its clients, their protocols, and the embedding application.
 //!
-//! [`Node`] is sans-I/O and never reads the clock. It owns the cluster and the [`Sessions`], and lends both to the RPC,
+//! [`NodeCore`] is sans-I/O and never reads the clock. It owns the cluster and the [`Sessions`], and lends both to the RPC,
 //! HTTP and DNS modules for each request. Cluster outputs are routed to clients or queued for the application
 //! ([`poll_event`](Node::poll_event)). [`Server`] drives a node over real sockets, and the simulator drives the same
-//! [`Node`] with a simulated network and clock.
+//! [`NodeCore`] with a simulated network and clock.
 //!
 //! One invariant keeps latency low: **the event loop never sleeps on pending work.** After every call that takes `&mut
 //! self`, the driver (the code that performs the node's I/O) must call [`poll_network`](Node::poll_network),
@@ -62,7 +62,7 @@ use crate::util::address::RpcAddr;
 ///
 /// The `handle_` methods take input from the driver. Before returning, each of them routes the cluster's resulting
 /// outputs to clients and to the application.
-pub struct Node<C> {
+pub struct NodeCore<C> {
     cluster: C,
     pub(crate) sessions: Sessions,
     pub(crate) rpc: RpcServer,
@@ -93,7 +93,7 @@ pub struct Node<C> {
     pub(crate) rpc_addr: Option<RpcAddr>,
 }
 
-impl<C: Cluster> Node<C> {
+impl<C: Cluster> NodeCore<C> {
     /// Creates a node and dispatches any outputs that the cluster already has.
     #[cfg_attr(not(unix), expect(unused_mut))]
     pub fn new(now: Instant, cluster: C, mut sessions: Sessions) -> Self {

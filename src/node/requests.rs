@@ -6,7 +6,7 @@
 use std::ops::ControlFlow;
 use std::time::Instant;
 
-use super::Node;
+use super::NodeCore;
 use crate::cluster::Cluster;
 #[cfg(feature = "dns")]
 use crate::dns;
@@ -14,7 +14,7 @@ use crate::model::rpc_wrong_port_response;
 use crate::rpc::RpcServer;
 use crate::sessions::{ClientAddr, Service, SessionId};
 
-impl<C: Cluster> Node<C> {
+impl<C: Cluster> NodeCore<C> {
     /// Registers a new client connection.
     pub fn accept(&mut self, now: Instant, peer: ClientAddr, service: Service) -> SessionId {
         let id = self.connections_mut().accept(now, peer, service);

@@ -26,7 +26,7 @@ use self::turn::SYSTEM_CLOCK;
 #[cfg(unix)]
 use super::files::NodeFiles;
 use super::persistence::Persistence;
-use super::{Node, NodeEvent};
+use super::{NodeCore, NodeEvent};
 use crate::cluster::Cluster;
 #[cfg(feature = "dns")]
 use crate::dns::{DnsLookup, DnsServer};
@@ -130,7 +130,7 @@ pub struct Server<C> {
     has_more_poll_events: bool,
     /// Boxed because the node is large. Moving it by value would touch many stack pages, which would then stay
     /// resident for the life of the process.
-    node: Box<Node<C>>,
+    node: Box<NodeCore<C>>,
     /// Writes the cluster's files, or `None` if the cluster does not persist any state.
     persistence: Option<Box<dyn Persistence<C>>>,
     log_ring: Arc<LogRing>,
@@ -222,7 +222,7 @@ impl<C: Cluster> Server<C> {
         let now = Instant::now();
         let socket_buffers = config.memory_budget.socket_buffers();
         let sessions = Sessions::new(now, config, Arc::clone(&log_ring))?;
-        let mut node = Box::new(Node::new(now, cluster, sessions));
+        let mut node = Box::new(NodeCore::new(now, cluster, sessions));
         node.set_clock(SYSTEM_CLOCK);
         let log_waker = Arc::clone(&waker);
         // This fails only after the event loop has shut down, when no wakeup is needed.
@@ -404,12 +404,12 @@ impl<C: Cluster> Server<C> {
     }
 
     /// Returns the underlying sans-I/O node.
-    pub const fn node(&self) -> &Node<C> {
+    pub const fn node(&self) -> &NodeCore<C> {
         &self.node
     }
 
     /// Returns the underlying sans-I/O node mutably.
-    pub const fn node_mut(&mut self) -> &mut Node<C> {
+    pub const fn node_mut(&mut self) -> &mut NodeCore<C> {
         &mut self.node
     }
 
@@ -493,7 +493,7 @@ impl<C: Cluster> Server<C> {
     pub(crate) fn turn_with(
         &mut self,
         timeout: Option<Duration>,
-        mut run_app: impl FnMut(Instant, &mut Node<C>),
+        mut run_app: impl FnMut(Instant, &mut NodeCore<C>),
     ) -> io::Result<()> {
         if self.is_stopped() {
             return Ok(());

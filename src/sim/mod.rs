@@ -37,7 +37,7 @@ use crate::cluster::Cluster;
 use crate::model::{
     ComputeOutput, NetworkCommand, NetworkEvent, ResolveError, SocketError, StreamId,
 };
-use crate::node::{Node, NodeEvent};
+use crate::node::{NodeCore, NodeEvent};
 use crate::rpc::SessionId;
 use crate::serf::{FileCommand, Serf};
 
@@ -61,10 +61,10 @@ pub trait Application: Sized {
     fn run(sim: &mut Simulation<Self>, node: usize) -> bool;
 
     /// Fires the application's timers that are due.
-    fn handle_timeout(&mut self, _now: Instant, _core: &mut Node<Serf>) {}
+    fn handle_timeout(&mut self, _now: Instant, _core: &mut NodeCore<Serf>) {}
 
     /// When the application needs the next event loop iteration.
-    fn poll_timeout(&self, now: Instant, core: &Node<Serf>) -> Option<Instant>;
+    fn poll_timeout(&self, now: Instant, core: &NodeCore<Serf>) -> Option<Instant>;
 }
 
 /// Something that the simulated operating system delivers to a node: network traffic, or the result of an earlier
@@ -131,7 +131,7 @@ struct AddressChanges {
 /// One run of a node: its state, plus what the simulator tracks about its scheduling.
 pub struct Process<A> {
     /// The sans-I/O core: the cluster protocol and the client sessions.
-    pub core: Node<Serf>,
+    pub core: NodeCore<Serf>,
     pub app: A,
     /// How many times the node has been started, including this process.
     pub run_number: u32,
@@ -364,7 +364,7 @@ impl<A: Application> Simulation<A> {
     }
 
     /// Starts a new run of a node.
-    pub fn start(&mut self, node: usize, core: Node<Serf>, app: A) {
+    pub fn start(&mut self, node: usize, core: NodeCore<Serf>, app: A) {
         let run_count = self.run_counts.entry(node).or_default();
         *run_count += 1;
         let process = Process {

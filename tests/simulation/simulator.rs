@@ -16,7 +16,7 @@ use serfling::agent::config::{Config, PipePolicy, RawSettings};
 use serfling::cluster::Cluster;
 use serfling::log_ring::LogRing;
 use serfling::model::{MemberStatus, Operation, OperationId};
-use serfling::node::{Node, NodeEvent};
+use serfling::node::{NodeCore, NodeEvent};
 use serfling::reactor::ChildEvent;
 use serfling::rpc::{self, Sessions};
 use serfling::serf::{Serf, SerfConfig};
@@ -55,7 +55,7 @@ pub(crate) struct AgentDriver {
 }
 
 impl AgentDriver {
-    pub(crate) fn new(now: Instant, config: Config, node: &mut Node<Serf>) -> Self {
+    pub(crate) fn new(now: Instant, config: Config, node: &mut NodeCore<Serf>) -> Self {
         Self {
             agent: AgentCore::new(now, config, node),
             events: Vec::new(),
@@ -106,11 +106,11 @@ impl Application for AgentDriver {
         true
     }
 
-    fn handle_timeout(&mut self, now: Instant, core: &mut Node<Serf>) {
+    fn handle_timeout(&mut self, now: Instant, core: &mut NodeCore<Serf>) {
         self.agent.handle_timeout(now, core);
     }
 
-    fn poll_timeout(&self, _: Instant, _: &Node<Serf>) -> Option<Instant> {
+    fn poll_timeout(&self, _: Instant, _: &NodeCore<Serf>) -> Option<Instant> {
         self.agent.poll_timeout()
     }
 }
@@ -225,7 +225,7 @@ impl Simulation {
         let serf = Serf::new(now, config, rng).expect("failed to start the node");
         let sessions = Sessions::new(now, rpc_config, Arc::new(LogRing::new()))
             .expect("failed to start the node");
-        let mut core = Node::new(now, serf, sessions);
+        let mut core = NodeCore::new(now, serf, sessions);
         core.enable_events();
         let driver = AgentDriver::new(now, agent_config, &mut core);
         self.start(node, core, driver);

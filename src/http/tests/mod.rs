@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use super::{Config, HttpServer};
 use crate::cluster::Cluster;
-use crate::node::Node;
+use crate::node::NodeCore;
 use crate::rpc::{self, Sessions};
 use crate::serf::Serf;
 use crate::serf::testing::{standalone_config, standalone_node};
@@ -21,7 +21,7 @@ use crate::util::log_ring::LogRing;
 /// A server in front of a single-node cluster, with a simulated clock.
 struct Fixture<C = Serf> {
     now: Instant,
-    node: Node<C>,
+    node: NodeCore<C>,
 }
 
 /// A response's status, raw headers and body.
@@ -62,7 +62,7 @@ impl<C: Cluster> Fixture<C> {
     fn with_cluster(config: rpc::Config, cluster: C) -> Self {
         let now = Instant::now();
         let sessions = Sessions::new(now, config, Arc::new(LogRing::new())).unwrap();
-        let mut node = Node::new(now, cluster, sessions);
+        let mut node = NodeCore::new(now, cluster, sessions);
         let config = Config {
             local_hostnames: vec!["db1".to_owned(), "db2.example".to_owned()],
             proxy_hostnames: vec!["serf.example".to_owned()],

@@ -24,7 +24,7 @@ use crate::cluster::Cluster;
 #[cfg(feature = "dns")]
 use crate::dns::DnsQuerySource;
 use crate::model::NetworkEvent;
-use crate::node::Node;
+use crate::node::NodeCore;
 #[cfg(any(feature = "cli", feature = "mdns"))]
 use crate::node::NodeEvent;
 #[cfg(feature = "cli")]
@@ -123,7 +123,7 @@ impl<C: Cluster> Server<C> {
     pub(super) fn process_input(
         &mut self,
         now: Instant,
-        run_app: &mut dyn FnMut(Instant, &mut Node<C>),
+        run_app: &mut dyn FnMut(Instant, &mut NodeCore<C>),
     ) {
         self.dispatch_readiness(now);
         self.read_network(now);
@@ -447,6 +447,6 @@ impl<C: Cluster> Server<C> {
 }
 
 /// Returns a callback that forwards network events to the node.
-fn network_sink<C: Cluster>(node: &mut Node<C>, now: Instant) -> impl FnMut(NetworkEvent<'_>) {
+fn network_sink<C: Cluster>(node: &mut NodeCore<C>, now: Instant) -> impl FnMut(NetworkEvent<'_>) {
     move |event| node.handle_network(now, event)
 }

@@ -23,7 +23,7 @@ use serde_json::{Value as Json, json};
 use super::{ClientAddr, Config, FlushAction, GatherBuffer, Service, SessionId, Sessions};
 use crate::cluster::Cluster;
 use crate::cluster::testing::FakeCluster;
-use crate::node::Node;
+use crate::node::NodeCore;
 use crate::serf::testing::{standalone_config, standalone_node};
 use crate::serf::{Serf, SerfConfig};
 use crate::util::log_ring::LogRing;
@@ -31,7 +31,7 @@ use crate::util::log_ring::LogRing;
 /// A server in front of a single-node cluster, with a simulated clock.
 struct Fixture<C = Serf> {
     now: Instant,
-    node: Node<C>,
+    node: NodeCore<C>,
     log: Arc<LogRing>,
     /// The source port of the most recently connected client, which gives each client a distinct address.
     last_client_port: u16,
@@ -73,7 +73,7 @@ impl<C: Cluster> Fixture<C> {
     fn with_cluster(now: Instant, config: Config, cluster: C) -> Self {
         let log = Arc::new(LogRing::new());
         let sessions = Sessions::new(now, config, Arc::clone(&log)).unwrap();
-        let mut node = Node::new(now, cluster, sessions);
+        let mut node = NodeCore::new(now, cluster, sessions);
         node.handle_timeout(now);
         Self {
             now,
