@@ -18,7 +18,6 @@ pub(crate) mod testing;
 
 pub use crate::util::time_slice::{Clock, TimeSlice};
 pub use filter::matching_members;
-#[cfg(feature = "serf")]
 pub(crate) use filter::select_targets;
 pub use member_table::MemberTable;
 

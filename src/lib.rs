@@ -61,31 +61,31 @@ mod api;
 pub mod cli;
 #[cfg(feature = "client")]
 pub mod client;
-#[cfg(any(feature = "reactor", feature = "serf"))]
+#[cfg(feature = "node")]
 pub mod cluster;
 #[cfg(feature = "dns")]
 pub mod dns;
-#[cfg(feature = "serf")]
+#[cfg(feature = "node")]
 pub mod gossip;
 #[cfg(feature = "http")]
 pub mod http;
 #[cfg(feature = "mdns")]
 pub mod mdns;
 pub mod model;
-#[cfg(feature = "reactor")]
+#[cfg(feature = "node")]
 pub mod node;
-#[cfg(feature = "reactor")]
+#[cfg(feature = "node")]
 pub mod reactor;
-#[cfg(feature = "reactor")]
+#[cfg(feature = "node")]
 pub mod rpc;
-#[cfg(feature = "serf")]
+#[cfg(feature = "node")]
 pub mod serf;
 #[cfg(feature = "test-util")]
 #[doc(hidden)]
 pub mod sim;
-#[cfg(feature = "serf")]
+#[cfg(feature = "node")]
 mod why;
-#[cfg(any(feature = "client", feature = "reactor"))]
+#[cfg(any(feature = "client", feature = "node"))]
 pub use util::secret;
 pub use util::{address, log_ring};
 
@@ -111,7 +111,7 @@ pub mod agent;
 #[doc(hidden)]
 #[allow(rustdoc::private_intra_doc_links)]
 pub mod bench;
-#[cfg(feature = "reactor")]
+#[cfg(feature = "node")]
 #[doc(hidden)]
 #[allow(rustdoc::private_intra_doc_links)]
 pub mod sessions;

@@ -6,7 +6,6 @@
 use std::borrow::Borrow;
 use std::collections::HashSet;
 
-#[cfg(feature = "serf")]
 use crate::model::NodeName;
 use crate::model::{ClusterError, Member, QueryRequest};
 use crate::util::go_regex::{Anchoring, RegexCompiler};
@@ -70,7 +69,6 @@ pub fn matching_members<M: Borrow<Member>>(
 /// # Errors
 ///
 /// Returns [`ClusterError::InvalidFilter`] or [`ClusterError::NoMatchingMember`].
-#[cfg(feature = "serf")]
 pub(crate) fn select_targets<M: Borrow<Member>>(
     request: &QueryRequest,
     members: impl Iterator<Item = M>,

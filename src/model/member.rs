@@ -36,7 +36,7 @@ pub enum MemberStatus {
 
 impl MemberStatus {
     /// All statuses, in the order of their numeric values in Serf (`serf/serf.go`).
-    #[cfg(any(feature = "client", feature = "reactor"))]
+    #[cfg(any(feature = "client", feature = "node"))]
     pub(crate) const ALL: [Self; 5] = [
         Self::None,
         Self::Alive,
@@ -224,7 +224,7 @@ impl Member {
     }
 
     /// Returns the shared description of the node.
-    #[cfg(feature = "serf")]
+    #[cfg(feature = "node")]
     pub(crate) fn into_node_info(self) -> Arc<NodeInfo> {
         self.node_info
     }

@@ -15,9 +15,9 @@ mod query_outcome;
 mod stats;
 mod tags;
 mod task;
-#[cfg(any(feature = "reactor", feature = "serf"))]
+#[cfg(feature = "node")]
 mod validation;
-#[cfg(any(feature = "reactor", feature = "serf"))]
+#[cfg(feature = "node")]
 mod wrong_port;
 
 pub use crate::util::lossless::Text;
@@ -30,7 +30,7 @@ pub use member::{
     Coordinate, Member, MemberStatus, NodeInfo, NodeName, StatusChange, VersionRange,
 };
 pub use memory::MemoryBudget;
-#[cfg(feature = "reactor")]
+#[cfg(feature = "node")]
 pub(crate) use memory::SocketBufferSizes;
 pub use network::{
     Cidr, InvalidCidr, InvalidJoinAddress, JoinAddress, NetworkCommand, NetworkEvent, ResolveError,
@@ -41,27 +41,27 @@ pub use operation::{
 };
 #[cfg(feature = "cli")]
 pub(crate) use problem::PROBLEM_HINT_SEPARATOR;
-#[cfg(any(feature = "reactor", feature = "serf"))]
+#[cfg(feature = "node")]
 pub(crate) use problem::PROBLEM_RETENTION;
 pub use problem::{Problem, ProblemKind};
 pub use query_outcome::{OutcomeStatus, QueryOutcome};
-#[cfg(feature = "serf")]
+#[cfg(feature = "node")]
 pub(crate) use stats::SerfStats;
 pub use stats::{DurationHistogram, GossipStats, HandlerStats, RpcStats, StatValue, StatVisitor};
-#[cfg(feature = "reactor")]
+#[cfg(feature = "node")]
 pub(crate) use stats::{StatKind, StatSpec};
 pub use tags::{TagChange, Tags, TagsError};
 pub use task::{ComputeOutput, ComputeTask};
-#[cfg(feature = "reactor")]
+#[cfg(feature = "node")]
 pub(crate) use validation::check_auth_token;
-#[cfg(any(feature = "reactor", feature = "serf"))]
+#[cfg(feature = "node")]
 pub use validation::{InvalidField, InvalidValue};
-#[cfg(feature = "serf")]
+#[cfg(feature = "node")]
 pub(crate) use validation::{
     check_advertise_addr, check_duration_or_zero, check_duration_within, check_in_range,
     check_node_name,
 };
-#[cfg(any(feature = "reactor", feature = "serf"))]
+#[cfg(feature = "node")]
 pub(crate) use validation::{check_capacity, check_nonzero_duration};
-#[cfg(any(feature = "reactor", feature = "serf"))]
+#[cfg(feature = "node")]
 pub(crate) use wrong_port::{HTTP_WRONG_PORT_RESPONSE, is_http_request, rpc_wrong_port_response};

@@ -7,7 +7,7 @@
 use std::fmt;
 
 /// How long an occurrence, such as a lost event, is listed as a problem. This covers several Prometheus scrapes.
-#[cfg(any(feature = "reactor", feature = "serf"))]
+#[cfg(feature = "node")]
 pub(crate) const PROBLEM_RETENTION: std::time::Duration = std::time::Duration::from_secs(5 * 60);
 /// Separates a problem's text from its advice in `stats`.
 pub(crate) const PROBLEM_HINT_SEPARATOR: &str = " Hint: ";

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// The Prometheus metric type: a counter only increases, whereas a gauge can go up and down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[cfg(feature = "reactor")]
+#[cfg(feature = "node")]
 pub(crate) enum StatKind {
     Counter,
     Gauge,
@@ -18,7 +18,7 @@ pub(crate) enum StatKind {
 
 /// Describes how a value in `stats` is exported as a metric.
 #[derive(Debug)]
-#[cfg(feature = "reactor")]
+#[cfg(feature = "node")]
 pub(crate) struct StatSpec {
     /// The value's name within its section of `stats`.
     key: &'static str,
@@ -29,7 +29,7 @@ pub(crate) struct StatSpec {
     pub(crate) help: &'static str,
 }
 
-#[cfg(feature = "reactor")]
+#[cfg(feature = "node")]
 impl StatSpec {
     /// Looks up the description of a value by section and key. Returns `None` for keys that a custom backend
     /// defines.
@@ -55,7 +55,7 @@ impl StatSpec {
 /// A row has the form `key: Kind = "metric_name", "help";`. If the metric name is omitted, the key is used.
 macro_rules! stat_specs {
     ($specs:ident $($key:ident: $kind:ident $(= $name:literal)?, $help:literal;)*) => {
-        #[cfg(feature = "reactor")]
+        #[cfg(feature = "node")]
         const $specs: &[StatSpec] = &[$(StatSpec {
             key: stringify!($key),
             kind: StatKind::$kind,
@@ -139,7 +139,7 @@ stats_struct! {
 
 stats_struct! {
     /// Values that the Serf layer adds to the `gossip` section. They are sampled on request.
-    pub(crate) SerfStats SERF_GOSSIP_SPECS [feature = "serf"]
+    pub(crate) SerfStats SERF_GOSSIP_SPECS [feature = "node"]
     event_gaps: Gauge, "Senders with missing user events that this node is trying to fetch.";
     event_history_bytes: Gauge, "Size of the user event history, in bytes.";
     event_senders: Gauge, "Senders of user events that this node tracks. Each restart of a sender counts separately.";

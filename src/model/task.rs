@@ -18,7 +18,7 @@ pub struct ComputeTask {
 }
 
 impl ComputeTask {
-    #[cfg(feature = "serf")]
+    #[cfg(feature = "node")]
     pub(crate) fn new(
         bytes: Vec<u8>,
         compute: impl Fn(&mut Vec<u8>) -> bool + Send + Sync + 'static,

@@ -1,7 +1,7 @@
 //! Validation of the configurations that applications supply. Each error identifies the offending field.
 
 use std::net::IpAddr;
-#[cfg(feature = "serf")]
+#[cfg(feature = "node")]
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -163,7 +163,7 @@ pub(crate) fn check_nonzero_duration(
 }
 
 /// Like [`check_nonzero_duration`], but also accepts zero.
-#[cfg(feature = "serf")]
+#[cfg(feature = "node")]
 pub(crate) fn check_duration_or_zero(
     field: &'static str,
     duration: Duration,
@@ -172,7 +172,7 @@ pub(crate) fn check_duration_or_zero(
 }
 
 /// Checks that a node name is not empty, has at most `bytes_max` bytes, and contains no control characters.
-#[cfg(feature = "serf")]
+#[cfg(feature = "node")]
 pub(crate) fn check_node_name(
     field: &'static str,
     name: &str,
@@ -188,7 +188,7 @@ pub(crate) fn check_node_name(
 }
 
 /// Checks that other nodes can send to an advertised address: it must be a unicast address with a nonzero port.
-#[cfg(feature = "serf")]
+#[cfg(feature = "node")]
 pub(crate) fn check_advertise_addr(
     field: &'static str,
     addr: SocketAddr,
@@ -205,7 +205,7 @@ pub(crate) fn check_advertise_addr(
 }
 
 /// Checks that an auth token, if set, is not empty.
-#[cfg(feature = "reactor")]
+#[cfg(feature = "node")]
 pub(crate) fn check_auth_token(
     field: &'static str,
     auth_token: Option<&str>,

@@ -25,7 +25,7 @@ mod setup;
 
 pub(crate) use address_watcher::AddressWatcher;
 pub use addresses::InterfaceError;
-#[cfg(all(feature = "cli", feature = "mdns"))]
+#[cfg(feature = "mdns")]
 pub(crate) use addresses::interface_addresses;
 pub use events::{NodeEvent, UNPOLLED_EVENTS_MAX};
 pub use profile::{Profile, UnknownProfile};

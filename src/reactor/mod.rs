@@ -11,7 +11,7 @@
 
 #[cfg(all(feature = "cli", not(unix)))]
 compile_error!(
-    "the agent requires Unix; on other platforms, set default-features = false and enable client, serf and reactor"
+    "the agent requires Unix; on other platforms, set default-features = false and enable client or node"
 );
 
 #[cfg(target_os = "linux")]
@@ -36,7 +36,7 @@ pub(crate) use listener::Listener;
 pub use multicast::{MulticastInterface, MulticastSockets};
 pub use network::GossipPort;
 pub use process::descriptor_limit;
-#[cfg(all(unix, feature = "serf"))]
+#[cfg(unix)]
 pub(crate) use process::suspended_time;
 #[cfg(unix)]
 pub use process::{cpu_time, raise_descriptor_limit, resident_bytes, system_uptime};
@@ -48,7 +48,6 @@ pub(crate) use signal_hook_mio::v1_0::Signals;
 ///
 /// # Panics
 /// The generator panics if the operating system cannot supply randomness, because continuing would be insecure.
-#[cfg(feature = "serf")]
 pub fn system_random() -> impl rand::CryptoRng + Copy + Send + Sync + 'static {
     rand::rand_core::UnwrapErr(rand::rngs::SysRng)
 }

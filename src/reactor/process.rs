@@ -8,7 +8,7 @@
 //! last part of that reserve is also off limits to inbound streams. The kernel always assigns the lowest free number,
 //! so a new file descriptor's number indicates how many are in use.
 
-#[cfg(all(unix, feature = "serf"))]
+#[cfg(unix)]
 pub(crate) use unix::suspended_time;
 #[cfg(unix)]
 pub use unix::{cpu_time, descriptor_limit, raise_descriptor_limit, resident_bytes, system_uptime};
@@ -144,7 +144,6 @@ mod unix {
 
     /// Returns the total time that the system has spent suspended since boot. This is zero on systems other than
     /// Linux.
-    #[cfg(feature = "serf")]
     pub(crate) fn suspended_time() -> Duration {
         // The boot clock advances during a suspend and the monotonic clock does not, so their difference is the time
         // spent suspended. Read the boot clock first, so that a delay between the readings cannot inflate the result.

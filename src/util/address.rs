@@ -249,7 +249,7 @@ impl RpcAddr {
 
     /// Returns the TCP address, or an `Unsupported` error for a Unix socket path. On platforms that support Unix
     /// sockets, callers handle that variant before calling this method.
-    #[cfg(any(feature = "client", feature = "reactor"))]
+    #[cfg(any(feature = "client", feature = "node"))]
     pub(crate) fn require_tcp(&self) -> io::Result<&HostPort> {
         match self {
             Self::Tcp(address) => Ok(address),

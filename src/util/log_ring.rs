@@ -227,13 +227,13 @@ impl LogRing {
 
     /// Sets the callback that is invoked for the first line after each [`arm_waker`](Self::arm_waker). Only the
     /// first call has an effect.
-    #[cfg(feature = "reactor")]
+    #[cfg(feature = "node")]
     pub(crate) fn set_waker(&self, wake: WakeFn) {
         let _ = self.waker.set(wake);
     }
 
     /// Sets the most verbose level requested by any monitor, or `None` if there are no monitors.
-    #[cfg(feature = "reactor")]
+    #[cfg(feature = "node")]
     pub(crate) fn set_monitor_level(&self, level: Option<Level>) {
         let level = level.map_or(0, |level| level as u8);
         self.monitor_level.store(level, Ordering::Relaxed);
@@ -241,13 +241,13 @@ impl LogRing {
 
     /// Arms the waker before the event loop sleeps. To avoid a lost wakeup, the caller must check
     /// [`next_seq`](Self::next_seq) again afterward.
-    #[cfg(feature = "reactor")]
+    #[cfg(feature = "node")]
     pub(crate) fn arm_waker(&self) {
         self.is_waker_armed.store(true, Ordering::SeqCst);
     }
 
     /// Disarms the waker while the event loop is running.
-    #[cfg(feature = "reactor")]
+    #[cfg(feature = "node")]
     pub(crate) fn disarm_waker(&self) {
         self.is_waker_armed.store(false, Ordering::SeqCst);
     }

@@ -1,28 +1,28 @@
 //! General-purpose utilities that are independent of the cluster protocols.
 
-#[cfg(any(feature = "serf", feature = "mdns"))]
+#[cfg(feature = "node")]
 pub(crate) mod backoff;
-#[cfg(any(feature = "client", feature = "reactor"))]
+#[cfg(any(feature = "client", feature = "node"))]
 pub(crate) mod keepalive;
-#[cfg(feature = "serf")]
+#[cfg(feature = "node")]
 pub(crate) mod log_batch;
 pub(crate) mod os_error;
-#[cfg(feature = "serf")]
+#[cfg(feature = "node")]
 pub(crate) mod token_bucket;
 
 // Re-exported from the crate root for embedding applications.
 pub mod address;
 pub mod log_ring;
-#[cfg(any(feature = "client", feature = "reactor"))]
+#[cfg(any(feature = "client", feature = "node"))]
 pub mod secret;
 
 // Public for tests, benchmarks and fuzzing, or because each Cargo feature uses a different part of the module.
-#[cfg(any(feature = "reactor", feature = "serf"))]
+#[cfg(feature = "node")]
 pub mod go_regex;
 pub mod lossless;
 pub mod msgpack;
 pub mod printable;
 pub mod queue;
 pub mod time_slice;
-#[cfg(any(feature = "reactor", feature = "serf"))]
+#[cfg(feature = "node")]
 pub mod timer_wheel;

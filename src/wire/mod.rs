@@ -2,5 +2,5 @@
 
 #[cfg(any(feature = "dns", feature = "mdns"))]
 pub mod dns;
-#[cfg(any(feature = "client", feature = "reactor"))]
+#[cfg(any(feature = "client", feature = "node"))]
 pub mod rpc;

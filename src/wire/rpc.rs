@@ -10,7 +10,7 @@
 //! An *extended* client is one that sets [`HandshakeRequest::extended`]. Only extended clients receive serfling's
 //! additions to the protocol.
 
-#[cfg(feature = "reactor")]
+#[cfg(feature = "node")]
 pub(crate) mod encode;
 
 use std::borrow::Cow;
@@ -139,7 +139,7 @@ impl<'a> RequestHeader<'a> {
     /// Decodes the header encoding that nearly all clients use: a map of `Command`, as a fixstr, followed by `Seq`.
     /// This fast path takes a tenth of the instructions of the general decoder. Returns the header and its encoded
     /// length, or `None` for any other encoding or an unknown command.
-    #[cfg(feature = "reactor")]
+    #[cfg(feature = "node")]
     pub(crate) fn decode_canonical(input: &'a [u8]) -> Option<(Self, usize)> {
         let (&marker, remainder) = input.strip_prefix(b"\x82\xa7Command")?.split_first()?;
         // The markers 0xa0 to 0xbf denote a fixstr, whose length is in the marker's low five bits.

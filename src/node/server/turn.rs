@@ -12,7 +12,7 @@ use signal_hook::consts::SIGCHLD;
 use super::ADDRESS_WATCH_TOKEN;
 #[cfg(feature = "mdns")]
 use super::FIRST_MULTICAST_TOKEN;
-#[cfg(any(feature = "cli", feature = "mdns"))]
+#[cfg(feature = "cli")]
 use super::FIRST_STREAM_TOKEN;
 #[cfg(feature = "cli")]
 use super::SIGNALS_TOKEN;
@@ -25,7 +25,7 @@ use crate::cluster::Cluster;
 use crate::dns::DnsQuerySource;
 use crate::model::NetworkEvent;
 use crate::node::NodeCore;
-#[cfg(any(feature = "cli", feature = "mdns"))]
+#[cfg(feature = "cli")]
 use crate::node::NodeEvent;
 #[cfg(feature = "cli")]
 use crate::reactor::Signals;
