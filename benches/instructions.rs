@@ -30,20 +30,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use counting::{count_instructions, measured};
-use serfling::agent::config::{ConfigReport, RawSettings};
-use serfling::cluster::Cluster;
-use serfling::gossip::BroadcastKind;
-use serfling::gossip::internals::{
+use serfling::internal::agent::config::{ConfigReport, RawSettings};
+use serfling::internal::cluster::Cluster;
+use serfling::internal::gossip::BroadcastKind;
+use serfling::internal::gossip::internals::{
     Ack, EnvelopeCodec, EnvelopeConfig, GossipMessage, PacketScratch, Ping,
 };
-use serfling::log_ring::LogRing;
-use serfling::model::{NetworkCommand, NetworkEvent};
-use serfling::node::NodeCore;
-use serfling::rpc::{Config, GatherBuffer, Sessions};
-use serfling::serf::Serf;
-use serfling::util::msgpack::frame::FrameScanner;
-use serfling::util::timer_wheel::TimerWheel;
-use serfling::wire::rpc::{Command, CoordinateRequest, MembersFilteredRequest, Text};
+use serfling::internal::model::{NetworkCommand, NetworkEvent};
+use serfling::internal::node::NodeCore;
+use serfling::internal::rpc::{Config, GatherBuffer, Sessions};
+use serfling::internal::serf::Serf;
+use serfling::internal::util::log_ring::LogRing;
+use serfling::internal::util::msgpack::frame::FrameScanner;
+use serfling::internal::util::timer_wheel::TimerWheel;
+use serfling::internal::wire::rpc::{Command, CoordinateRequest, MembersFilteredRequest, Text};
 
 /// Largest relative increase over the baseline that still passes.
 const REGRESSION_TOLERANCE: f64 = 0.05;

@@ -11,25 +11,25 @@ use std::path::Path;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde::Serialize;
-use serfling::address::{HostPort, RpcAddr};
-use serfling::agent::config::{
+use serfling::internal::agent::config::{
     Config, ConfigReport, EventHandler, PipePolicy, RawSettings, format_duration, parse_duration,
 };
-use serfling::gossip::internals::{
+use serfling::internal::gossip::internals::{
     ClusterLabel, EncryptionKey, EnvelopeCodec, EnvelopeConfig, GossipMessage, Keyring,
     PacketScratch, StreamMessage, StreamReader, StreamRole, decode_base64, encode_delegate_request,
     encode_push_pull, encode_user_message,
 };
-use serfling::model::EventFilter;
-use serfling::model::JoinAddress;
-use serfling::model::Tags;
-use serfling::serf::internals::{
+use serfling::internal::model::EventFilter;
+use serfling::internal::model::JoinAddress;
+use serfling::internal::model::Tags;
+use serfling::internal::serf::internals::{
     ConflictResponse, DecodedFilter, JoinMessage, LeaveMessage, NodeKeyRequest, NodeKeyResponse,
     PushPullReader, QueryMessage, QueryResponseMessage, RelayMessage, TagFilter, UserEventMessage,
     decode_payload, encode_node_filter, encode_payload, encode_tag_filter,
 };
-use serfling::util::lossless;
-use serfling::wire::rpc::{
+use serfling::internal::util::address::{HostPort, RpcAddr};
+use serfling::internal::util::lossless;
+use serfling::internal::wire::rpc::{
     CoordinateResponse, EventRequest, JoinResponse, KeyResponse as RpcKeyResponse, LogRecord,
     QueryEventRecord, QueryRecord, QueryRequest, ResponseHeader, StatsResponse, UserEventRecord,
 };
@@ -62,7 +62,8 @@ fn build_envelope(flags: u8) -> EnvelopeCodec {
 
 fn encode_rpc<T: Serialize>(message: &T) -> Vec<u8> {
     let mut bytes = Vec::new();
-    serfling::util::msgpack::write(&mut bytes, message).expect("the message is encodable");
+    serfling::internal::util::msgpack::write(&mut bytes, message)
+        .expect("the message is encodable");
     bytes
 }
 

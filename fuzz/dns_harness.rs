@@ -2,8 +2,10 @@
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use serfling::dns::{AMPLIFICATION_FACTOR_MAX, DnsQuerySource, DnsServer, PACKET_BYTES_MAX};
-use serfling::rpc::Service;
+use serfling::internal::dns::{
+    AMPLIFICATION_FACTOR_MAX, DnsQuerySource, DnsServer, PACKET_BYTES_MAX,
+};
+use serfling::internal::rpc::Service;
 
 use super::session_harness::run_session;
 

@@ -19,11 +19,15 @@ use std::time::{Duration, Instant};
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use serfling::cluster::{Cluster, Output};
-use serfling::gossip::internals::{Extensions, GossipMessage, Keyring, encode_delegate_request};
-use serfling::model::{Event, NetworkCommand, NetworkEvent, StreamId};
-use serfling::serf::internals::{RejoinPolicy, Snapshot, SnapshotCommand, UserEventMessage};
-use serfling::serf::{Serf, SerfConfig};
+use serfling::internal::cluster::{Cluster, Output};
+use serfling::internal::gossip::internals::{
+    Extensions, GossipMessage, Keyring, encode_delegate_request,
+};
+use serfling::internal::model::{Event, NetworkCommand, NetworkEvent, StreamId};
+use serfling::internal::serf::internals::{
+    RejoinPolicy, Snapshot, SnapshotCommand, UserEventMessage,
+};
+use serfling::internal::serf::{Serf, SerfConfig};
 
 /// Maximum number of bytes that a node may send in response to one input step, including full push/pull states.
 const SENT_BYTES_MAX: usize = 4 * 1024 * 1024;

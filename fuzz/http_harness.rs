@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use serfling::http::{Config, HttpServer};
-use serfling::rpc::Service;
+use serfling::internal::http::{Config, HttpServer};
+use serfling::internal::rpc::Service;
 
 use super::session_harness::run_session;
 

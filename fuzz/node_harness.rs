@@ -20,21 +20,21 @@ use std::time::{Duration, Instant};
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use serfling::cluster::{Cluster, Output};
-use serfling::gossip::internals::{
+use serfling::internal::cluster::{Cluster, Output};
+use serfling::internal::gossip::internals::{
     Ack, EncryptionKey, GossipMessage, Keyring, MembershipUpdate, NodeState, Ping,
     ProtocolVersions, encode_push_pull,
 };
-use serfling::model::{
+use serfling::internal::model::{
     Event, KeyOperation, MemberStatus, NetworkCommand, NetworkEvent, Operation, OperationId,
     QueryId, QueryRequest, StatValue, StreamId, TagChange,
 };
-use serfling::serf::internals::{
+use serfling::internal::serf::internals::{
     FLAG_ACK, JoinMessage, LeaveMessage, NodeKeyRequest, PushPullMessage, QueryMessage,
     QueryResponseMessage, RejoinPolicy, RelayMessage, Snapshot, UserEventMessage,
     encode_node_filter, encode_tag_filter,
 };
-use serfling::serf::{FileCommand, Serf, SerfConfig};
+use serfling::internal::serf::{FileCommand, Serf, SerfConfig};
 
 /// The first name belongs to the node under test.
 const NODE_NAMES: [&str; 6] = ["n0", "n1", "n2", "n3", "n4", ""];

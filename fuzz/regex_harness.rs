@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use serfling::util::go_regex::{Anchoring, GoRegex, RegexCompiler, RegexError};
-use serfling::util::lossless::{from_bytes, to_display};
+use serfling::internal::util::go_regex::{Anchoring, GoRegex, RegexCompiler, RegexError};
+use serfling::internal::util::lossless::{from_bytes, to_display};
 
 /// Entry point of the `regex` fuzz target. The input is a pattern followed by sample strings, separated by zero
 /// bytes. An anchored match must imply an unanchored match, and must agree with the same pattern wrapped in `\A` and

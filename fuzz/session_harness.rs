@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use serfling::log_ring::LogRing;
-use serfling::model::RpcStats;
-use serfling::node::NodeCore;
-use serfling::rpc::{ClientAddr, Config, GatherBuffer, Service, SessionId, Sessions};
-use serfling::serf::{Serf, SerfConfig};
-use serfling::util::msgpack::frame::FrameScanner;
+use serfling::internal::model::RpcStats;
+use serfling::internal::node::NodeCore;
+use serfling::internal::rpc::{ClientAddr, Config, GatherBuffer, Service, SessionId, Sessions};
+use serfling::internal::serf::{Serf, SerfConfig};
+use serfling::internal::util::log_ring::LogRing;
+use serfling::internal::util::msgpack::frame::FrameScanner;
 
 // RPC requests in MessagePack.
 const HANDSHAKE_REQUEST: &[u8] = b"\x82\xa7Command\xa9handshake\xa3Seq\x00\x81\xa7Version\x01";

@@ -55,39 +55,48 @@
 // The links above refer to the feature `node`. The layers of the crate are described in `docs/internals.md`.
 #![cfg_attr(not(feature = "node"), allow(rustdoc::broken_intra_doc_links))]
 
+#[cfg(feature = "cli")]
+#[doc(hidden)]
+mod agent;
 #[cfg(feature = "node")]
 mod api;
+#[cfg(feature = "bench")]
+#[doc(hidden)]
+mod bench;
 #[cfg(feature = "cli")]
-pub mod cli;
+mod cli;
 #[cfg(feature = "client")]
 pub mod client;
 #[cfg(feature = "node")]
-pub mod cluster;
+mod cluster;
 #[cfg(feature = "dns")]
-pub mod dns;
+mod dns;
 #[cfg(feature = "node")]
-pub mod gossip;
+mod gossip;
 #[cfg(feature = "http")]
-pub mod http;
+mod http;
 #[cfg(feature = "mdns")]
-pub mod mdns;
-pub mod model;
+mod mdns;
+mod model;
 #[cfg(feature = "node")]
-pub mod node;
+mod node;
 #[cfg(feature = "node")]
-pub mod reactor;
+mod reactor;
 #[cfg(feature = "node")]
-pub mod rpc;
+mod rpc;
 #[cfg(feature = "node")]
-pub mod serf;
+mod serf;
+#[cfg(feature = "node")]
+#[doc(hidden)]
+mod sessions;
 #[cfg(feature = "test-util")]
 #[doc(hidden)]
-pub mod sim;
+mod sim;
+mod util;
 #[cfg(feature = "node")]
 mod why;
-#[cfg(any(feature = "client", feature = "node"))]
-pub use util::secret;
-pub use util::{address, log_ring};
+#[doc(hidden)]
+mod wire;
 
 #[cfg(feature = "test-util")]
 pub use api::test;
@@ -101,26 +110,39 @@ pub use model::{Member, MemberStatus, Tags, Text, UserEvent};
 pub use node::{Profile, UnknownProfile};
 pub use util::address::{AddrError, HostPort, RpcAddr};
 
-// Internal modules, which are public only for tests, benchmarks and fuzz targets. They can change without notice.
-// Their documentation is for maintainers, and may link to private items.
-#[cfg(feature = "cli")]
+/// Access to the private modules for serfling's own binary, tests, benchmarks and fuzz targets. This is not part of the
+/// API, and changes without notice.
 #[doc(hidden)]
-#[allow(rustdoc::private_intra_doc_links)]
-pub mod agent;
-#[cfg(feature = "bench")]
-#[doc(hidden)]
-#[allow(rustdoc::private_intra_doc_links)]
-pub mod bench;
-#[cfg(feature = "node")]
-#[doc(hidden)]
-#[allow(rustdoc::private_intra_doc_links)]
-pub mod sessions;
-#[doc(hidden)]
-#[allow(rustdoc::private_intra_doc_links)]
-pub mod util;
-#[doc(hidden)]
-#[allow(rustdoc::private_intra_doc_links)]
-pub mod wire;
+pub mod internal {
+    macro_rules! expose {
+        ($($(#[$attribute:meta])* $module:ident),*) => {$(
+            $(#[$attribute])*
+            pub mod $module {
+                pub use crate::$module::*;
+            }
+        )*};
+    }
+
+    expose! {
+        #[cfg(feature = "cli")] agent,
+        #[cfg(feature = "bench")] bench,
+        #[cfg(feature = "cli")] cli,
+        #[cfg(feature = "node")] cluster,
+        #[cfg(feature = "dns")] dns,
+        #[cfg(feature = "node")] gossip,
+        #[cfg(feature = "http")] http,
+        #[cfg(feature = "mdns")] mdns,
+        model,
+        #[cfg(feature = "node")] node,
+        #[cfg(feature = "node")] reactor,
+        #[cfg(feature = "node")] rpc,
+        #[cfg(feature = "node")] serf,
+        #[cfg(feature = "node")] sessions,
+        #[cfg(feature = "test-util")] sim,
+        util,
+        wire
+    }
+}
 
 #[cfg(all(any(doc, doctest), feature = "node"))]
 #[doc = include_str!("../docs/embedding.md")]

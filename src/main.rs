@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    serfling::cli::main()
+    serfling::internal::cli::main()
 }

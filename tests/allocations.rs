@@ -24,15 +24,15 @@ use std::time::{Duration, Instant};
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use serfling::cluster::{Cluster, Output};
-use serfling::gossip::internals::{EnvelopeConfig, GossipMessage, Ping};
-use serfling::log_ring::LogRing;
-use serfling::model::{Event, NetworkCommand, NetworkEvent, StreamId};
-use serfling::node::NodeCore;
-use serfling::rpc::{Config, GatherBuffer, Sessions};
-use serfling::serf::internals::UserEventMessage;
-use serfling::serf::{Serf, SerfConfig};
-use serfling::wire::rpc::{Command, CoordinateRequest, EventRequest, Text};
+use serfling::internal::cluster::{Cluster, Output};
+use serfling::internal::gossip::internals::{EnvelopeConfig, GossipMessage, Ping};
+use serfling::internal::model::{Event, NetworkCommand, NetworkEvent, StreamId};
+use serfling::internal::node::NodeCore;
+use serfling::internal::rpc::{Config, GatherBuffer, Sessions};
+use serfling::internal::serf::internals::UserEventMessage;
+use serfling::internal::serf::{Serf, SerfConfig};
+use serfling::internal::util::log_ring::LogRing;
+use serfling::internal::wire::rpc::{Command, CoordinateRequest, EventRequest, Text};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 
 #[global_allocator]

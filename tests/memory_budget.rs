@@ -32,16 +32,18 @@ use peak_alloc::PeakAlloc;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rmpv::Value;
-use serfling::agent::handlers::HandlerScheduler;
-use serfling::cluster::Cluster;
-use serfling::gossip::internals::{EnvelopeCodec, EnvelopeConfig, GossipMessage, PacketScratch};
-use serfling::log_ring::LogRing;
-use serfling::model::{
+use serfling::internal::agent::handlers::HandlerScheduler;
+use serfling::internal::cluster::Cluster;
+use serfling::internal::gossip::internals::{
+    EnvelopeCodec, EnvelopeConfig, GossipMessage, PacketScratch,
+};
+use serfling::internal::model::{
     MemoryBudget, NetworkCommand, NetworkEvent, QueryId, QueryRequest, StatValue, StreamId,
 };
-use serfling::node::{NodeCore, NodeEvent};
-use serfling::rpc::{self, ClientAddr, GatherBuffer, Service, SessionId, Sessions};
-use serfling::serf::{Coalescer, Serf, SerfConfig};
+use serfling::internal::node::{NodeCore, NodeEvent};
+use serfling::internal::rpc::{self, ClientAddr, GatherBuffer, Service, SessionId, Sessions};
+use serfling::internal::serf::{Coalescer, Serf, SerfConfig};
+use serfling::internal::util::log_ring::LogRing;
 
 use crate::common::raw::{encode, encode_request, map};
 

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use serfling::backend::{Adapter, Backend};
-use serfling::cluster::Cluster;
-use serfling::log_ring::LogRing;
-use serfling::model::Member;
-use serfling::node::NodeCore;
-use serfling::rpc::{ClientAddr, Config, GatherBuffer, Service, SessionId, Sessions};
-use serfling::wire::rpc::{Command, EventRequest, StreamRequest, Text, push_request};
+use serfling::internal::cluster::Cluster;
+use serfling::internal::model::Member;
+use serfling::internal::node::NodeCore;
+use serfling::internal::rpc::{ClientAddr, Config, GatherBuffer, Service, SessionId, Sessions};
+use serfling::internal::util::log_ring::LogRing;
+use serfling::internal::wire::rpc::{Command, EventRequest, StreamRequest, Text, push_request};
 
 /// A backend that accepts user events, and finishes queries without responses.
 pub(crate) struct NoCommands;

@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use serfling::bench::{BenchPlan, BenchReport, LatencyChart, RequestTemplate, Series, Workload};
+use serfling::internal::bench::{
+    BenchPlan, BenchReport, LatencyChart, RequestTemplate, Series, Workload,
+};
 
 use crate::page::{self, format_number};
 use crate::server::{SERF_BINARY, ServerProcess, pin_to_cpus, serfling_binary};

@@ -4,8 +4,8 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use serfling::bench::RequestTemplate;
 use serfling::client::{Client, ClientOptions};
+use serfling::internal::bench::RequestTemplate;
 
 use crate::bare;
 use crate::ports::reserve_port;

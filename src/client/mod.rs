@@ -57,6 +57,11 @@ mod record;
 mod requests;
 mod socket;
 
+pub use crate::model::{
+    AgentErrorKind, Coordinate, KeyOperation, KeyReport, MemberEvent, MemberEventKind,
+    OutcomeStatus, QueryOutcome, QueryRequest,
+};
+pub use crate::util::secret::Secret;
 pub use reconnect::{ReconnectingStream, StreamUpdate};
 pub use record::{QueryReply, StreamEvent};
 pub use requests::{AgentStats, JoinOutcome, KeyOperationResponse, LeaveOutcome};
@@ -72,7 +77,6 @@ use self::connection::{AgentMessage, InFlightRequest, MessageHeader};
 pub(crate) use self::socket::AgentSocket;
 use crate::util::address::RpcAddr;
 use crate::util::msgpack::{self, frame::FrameScanner};
-use crate::util::secret::Secret;
 
 /// Default timeout for connecting and for responses, the same as in Serf's client.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);

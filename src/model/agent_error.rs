@@ -32,7 +32,7 @@ pub(super) const JOIN_FAILURE_BULLET: &str = "\t* ";
 /// The kind of error that a serfling or Serf agent reported over RPC.
 ///
 /// ```
-/// use serfling::model::AgentErrorKind;
+/// use serfling::internal::model::AgentErrorKind;
 ///
 /// let kind = AgentErrorKind::classify("Unknown log level: LOUD");
 /// assert_eq!(kind, Some(AgentErrorKind::UnknownLogLevel));

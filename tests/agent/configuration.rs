@@ -13,7 +13,7 @@ use crate::common::raw::{RawClient, field, map, str_field};
 use crate::common::sockets::listening_addresses;
 use crate::common::{ChildGuard, TEST_TIMEOUT, wait_for};
 use serfling::client::QueryReply;
-use serfling::model::QueryRequest;
+use serfling::internal::model::QueryRequest;
 
 const COMPATIBILITY_DOC: &str = include_str!("../../docs/compatibility.md");
 const CONFIGURATION_DOC: &str = include_str!("../../docs/configuration.md");

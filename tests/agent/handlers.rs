@@ -9,7 +9,7 @@ use crate::common::agent::{Agent, AgentKind, LaunchOptions};
 use crate::common::{TEST_TIMEOUT, collect_query_replies, prerequisites, wait_for};
 use rustix::process::Signal;
 use serfling::client::{Client, QueryReply, Subscription};
-use serfling::model::QueryRequest;
+use serfling::internal::model::QueryRequest;
 
 /// Fetches a counter from the `handlers` section of the agent's stats.
 fn fetch_handler_stat(client: &mut Client, stat_name: &str) -> u64 {

@@ -26,7 +26,7 @@ use base64::engine::general_purpose::STANDARD;
 use rmpv::Value;
 use rustix::process::Signal;
 use serfling::client::{Client, ClientOptions, QueryReply};
-use serfling::model::{KeyOperation, QueryRequest};
+use serfling::internal::model::{KeyOperation, QueryRequest};
 
 /// A lone agent has no timer for this long after startup. Its reap timer fires every 15 s.
 const TIMER_FREE_PERIOD: Duration = Duration::from_secs(8);

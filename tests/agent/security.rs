@@ -6,7 +6,7 @@ use std::net::UdpSocket;
 use std::os::unix::fs::FileExt;
 
 use rmpv::Value;
-use serfling::gossip::internals::{
+use serfling::internal::gossip::internals::{
     GossipMessage, MembershipUpdate, ProtocolVersions, decode_base64,
 };
 
@@ -45,7 +45,7 @@ fn authenticate(client: &mut RawClient, token: &str) -> String {
 fn commands_are_rejected_before_auth() {
     const SEQ: u64 = 7;
     let (agent, _dir) = start_secured_agent();
-    for command in serfling::wire::rpc::Command::ALL {
+    for command in serfling::internal::wire::rpc::Command::ALL {
         if matches!(command.name(), "handshake" | "auth") {
             continue;
         }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rustix::process::{Signal, geteuid};
-use serfling::model::KeyOperation;
+use serfling::internal::model::KeyOperation;
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions};
 use crate::common::mounts::{bind_mount_file, make_read_only, mount_tmpfs, run_in_mount_namespace};

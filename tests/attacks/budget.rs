@@ -6,7 +6,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use serfling::model::MemoryBudget;
+use serfling::internal::model::MemoryBudget;
 
 use crate::case::AttackCase;
 use crate::cases::{dns, encrypted, http, members, plaintext, rpc, simultaneous};

@@ -176,7 +176,7 @@ fn man_pages_cover_flags_and_options_and_render_cleanly() {
     let dir = install_completions();
     let page_path = |name: &str| dir.path().join("share/man/man1").join(name);
     let read_page = |name: &str| std::fs::read_to_string(page_path(name)).unwrap();
-    for command in serfling::cli::commands() {
+    for command in serfling::internal::cli::commands() {
         let name = format!("serfling-{}.1", command.name);
         let page = read_page(&name);
         for flag in command.all_flags() {
@@ -191,7 +191,7 @@ fn man_pages_cover_flags_and_options_and_render_cleanly() {
         let heading = format!("\n.SH {section}\n.TP\n.B ");
         assert!(agent_page.contains(&heading), "{section}");
     }
-    let option_groups = serfling::agent::config::OPTION_GROUPS.iter();
+    let option_groups = serfling::internal::agent::config::OPTION_GROUPS.iter();
     for option in option_groups.flat_map(|group| group.options) {
         let heading = format!("\n.TP\n.B {}\n", option.path);
         assert!(agent_page.contains(&heading), "{}", option.path);

@@ -11,11 +11,11 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use serfling::client::StreamEvent;
-use serfling::gossip::internals::{
+use serfling::internal::gossip::internals::{
     Ack, EnvelopeCodec, EnvelopeConfig, GossipMessage, MembershipUpdate, PacketScratch,
     ProtocolVersions,
 };
-use serfling::model::MemberStatus;
+use serfling::internal::model::MemberStatus;
 
 use crate::common::agent::{Agent, AgentKind};
 use crate::common::cli::{run, stdout_and_code};

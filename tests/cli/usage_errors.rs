@@ -183,7 +183,7 @@ fn help_lists_flags_and_examples_under_every_alias() {
     for alias in [&["-h"][..], &["--help"], &["-help"]] {
         assert_eq!(run_help(alias), overview);
     }
-    for command in serfling::cli::commands() {
+    for command in serfling::internal::cli::commands() {
         let name = command.name;
         assert!(overview.contains(&format!("\n    {name} ")), "{name}");
         let help = run_help(&["help", name]);

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use serfling::client::{Client, StreamEvent, Subscription};
-use serfling::model::{MemberStatus, Tags, VersionRange};
+use serfling::internal::model::{MemberStatus, Tags, VersionRange};
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
 

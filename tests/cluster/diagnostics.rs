@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use serfling::model::MemberStatus;
+use serfling::internal::model::MemberStatus;
 
 use crate::cluster::{
     Node, WAN_PROFILE, wait_for_convergence, wait_for_join_intents, wait_for_status, wait_until,

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serfling::client::KeyOperationResponse;
-use serfling::model::{KeyOperation, MemberStatus};
+use serfling::internal::model::{KeyOperation, MemberStatus};
 
 use crate::cluster::{Node, WAN_PROFILE, wait_for_convergence, wait_until};
 use crate::common::agent::{AgentKind, reserve_port};

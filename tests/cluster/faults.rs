@@ -3,7 +3,7 @@
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
-use serfling::model::MemberStatus;
+use serfling::internal::model::MemberStatus;
 
 use crate::cluster::{Node, wait_for_convergence, wait_until};
 use crate::common::agent::AgentKind::Serfling;

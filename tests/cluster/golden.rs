@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 
 use rand::{TryCryptoRng, TryRng};
-use serfling::gossip::internals::{
+use serfling::internal::gossip::internals::{
     EncryptionKey, EnvelopeCodec, EnvelopeConfig, ErrorMessage, GossipMessage, Keyring,
     MembershipUpdate, MessageType, NodeState, PacketScratch, StreamMessage, StreamReader,
     StreamRole, decode_base64, encode_push_pull,
 };
-use serfling::model::Tags;
-use serfling::serf::internals::{
+use serfling::internal::model::Tags;
+use serfling::internal::serf::internals::{
     ConflictResponse, DecodedFilter, JoinMessage, LeaveMessage, NodeKeyRequest, NodeKeyResponse,
     PushPullItem, PushPullReader, QueryMessage, QueryResponseMessage, RelayMessage, SerfMessage,
     TagFilter, UserEventMessage, decode_payload, encode_node_filter, encode_payload,

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use serfling::client::{QueryReply, StreamEvent};
-use serfling::model::QueryRequest;
+use serfling::internal::model::QueryRequest;
 
 use crate::cluster::{Node, wait_for_convergence};
 use crate::common::agent::{Agent, AgentKind};

@@ -1,7 +1,7 @@
 //! Membership in mixed clusters: joins, leaves, failures, refutation, force-leave, prune and protocol versions.
 
 use rustix::process::Signal;
-use serfling::model::MemberStatus;
+use serfling::internal::model::MemberStatus;
 
 use crate::cluster::{Node, WAN_PROFILE, wait_for_convergence, wait_for_status, wait_until};
 use crate::common::agent::{AgentKind, reserve_port};

@@ -4,8 +4,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use serfling::client::{QueryReply, StreamEvent};
-use serfling::model::QueryRequest;
-use serfling::util::lossless;
+use serfling::internal::model::QueryRequest;
+use serfling::internal::util::lossless;
 
 use crate::cluster::{Node, wait_for_convergence, wait_until};
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};

@@ -7,13 +7,15 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use serfling::client::StreamEvent;
-use serfling::gossip::internals::{
+use serfling::internal::gossip::internals::{
     EncryptionKey, EnvelopeCodec, EnvelopeConfig, Extensions, GossipMessage, Keyring,
     MembershipUpdate, ProtocolVersions, StreamRole, encode_push_pull,
 };
-use serfling::model::KeyOperation;
-use serfling::reactor::system_random;
-use serfling::serf::internals::{NodeKeyRequest, PushPullMessage, QueryMessage, UserEventMessage};
+use serfling::internal::model::KeyOperation;
+use serfling::internal::reactor::system_random;
+use serfling::internal::serf::internals::{
+    NodeKeyRequest, PushPullMessage, QueryMessage, UserEventMessage,
+};
 
 use crate::cluster::{Node, sleep_until_events_are_stale, wait_for_convergence, wait_until};
 use crate::common::agent::{AgentKind, reserve_port};

@@ -12,7 +12,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use serfling::model::KeyOperation;
+use serfling::internal::model::KeyOperation;
 
 use crate::cluster::{Node, wait_for_convergence};
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};

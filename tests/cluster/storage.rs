@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use serfling::client::{Client, Subscription};
-use serfling::model::{KeyOperation, MemberStatus};
+use serfling::internal::model::{KeyOperation, MemberStatus};
 
 use crate::cluster::{Node, WAN_PROFILE, wait_for_convergence, wait_for_status, wait_until};
 use crate::common::agent::AgentKind::Serfling;

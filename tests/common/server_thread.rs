@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Waker;
 use std::thread::JoinHandle;
 
-use serfling::cluster::Cluster;
-use serfling::node::Server;
+use serfling::internal::cluster::Cluster;
+use serfling::internal::node::Server;
 
 pub(crate) struct ServerThread<C> {
     thread: JoinHandle<Server<C>>,

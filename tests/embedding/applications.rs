@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serfling::backend::{Backend, Cluster, Query, Server, ServerOptions};
 use serfling::client::{Client, ClientOptions, ReconnectingStream, StreamUpdate};
-use serfling::model::QueryRequest;
+use serfling::internal::model::QueryRequest;
 use serfling::{Member, Node, RpcAddr};
 
 use super::node::config;

@@ -103,7 +103,7 @@ fn child_entry_point() {
     let Ok(command_line) = std::env::var(EXAMPLE_ENV) else {
         return;
     };
-    serfling::reactor::raise_descriptor_limit().unwrap();
+    serfling::internal::reactor::raise_descriptor_limit().unwrap();
     // The test harness may have printed a partial line. End it, so that the example's first line can be matched
     // exactly.
     println!();

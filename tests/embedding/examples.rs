@@ -26,7 +26,7 @@ use super::example_process::ExampleProcess;
 use crate::common::TEST_TIMEOUT;
 use crate::common::ports::reserve_port;
 use serfling::client::{Client, ClientOptions, QueryReply, StreamEvent};
-use serfling::model::QueryRequest;
+use serfling::internal::model::QueryRequest;
 
 /// Several times as many clients as a single poll can report as ready.
 const CLIENT_COUNT: usize = 4000;
@@ -67,7 +67,7 @@ fn own_loop_answers_events_and_queries() {
 #[test]
 #[ignore = "needs 4000 file descriptors"]
 fn own_loop_serves_4000_clients_in_every_round() {
-    serfling::reactor::raise_descriptor_limit().unwrap();
+    serfling::internal::reactor::raise_descriptor_limit().unwrap();
     let (mut example, address) = ExampleProcess::start_server(&OWN_LOOP);
     let try_read_response = |stream: &mut TcpStream| {
         let mut bytes = [0; 16 * 1024];

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use serfling::client::{Client, ClientOptions, QueryReply};
-use serfling::model::{KeyOperation, OutcomeStatus, QueryRequest};
+use serfling::internal::model::{KeyOperation, OutcomeStatus, QueryRequest};
 use serfling::{Config, Error, Event, Events, MemberStatus, Node, StartErrorKind, UserEvent};
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};

@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 use serfling::client::{
     Client, ClientError, ClientOptions, KeyOperationResponse, QueryReply, StreamEvent,
 };
-use serfling::gossip::Timing;
-use serfling::http::{self, HttpServer};
-use serfling::log_ring::LogRing;
-use serfling::model::{KeyOperation, QueryRequest, RpcStats};
-use serfling::node::Server;
-use serfling::reactor::system_random;
-use serfling::rpc::Config;
-use serfling::serf::{Coalescer, Serf, SerfConfig};
+use serfling::internal::gossip::Timing;
+use serfling::internal::http::{self, HttpServer};
+use serfling::internal::model::{KeyOperation, QueryRequest, RpcStats};
+use serfling::internal::node::Server;
+use serfling::internal::reactor::system_random;
+use serfling::internal::rpc::Config;
+use serfling::internal::serf::{Coalescer, Serf, SerfConfig};
+use serfling::internal::util::log_ring::LogRing;
 
 use crate::common::server_thread::ServerThread;
 use crate::common::standalone::{standalone_config, standalone_node};

@@ -6,12 +6,12 @@ use std::net::{TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use serfling::gossip::internals::{GossipMessage, Ping};
-use serfling::log_ring::LogRing;
-use serfling::node::Server;
-use serfling::reactor::{GossipPort, system_random};
-use serfling::rpc::Config;
-use serfling::serf::{Serf, SerfConfig};
+use serfling::internal::gossip::internals::{GossipMessage, Ping};
+use serfling::internal::node::Server;
+use serfling::internal::reactor::{GossipPort, system_random};
+use serfling::internal::rpc::Config;
+use serfling::internal::serf::{Serf, SerfConfig};
+use serfling::internal::util::log_ring::LogRing;
 
 /// `{"Command": "handshake", "Seq": 0} {"Version": 1}` in MessagePack.
 const HANDSHAKE: &[u8] = b"\x82\xa7Command\xa9handshake\xa3Seq\x00\x81\xa7Version\x01";

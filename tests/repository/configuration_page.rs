@@ -2,7 +2,7 @@
 //!
 //! Run `UPDATE=1 cargo test --test repository _page` to regenerate it.
 
-use serfling::agent::config::{OPTION_GROUPS, OptionSpec, ValueKind};
+use serfling::internal::agent::config::{OPTION_GROUPS, OptionSpec, ValueKind};
 
 use crate::reference_pages::{assert_page_is_current, render_markdown};
 

@@ -480,7 +480,7 @@ serfling members -status=failed -wait=1 -timeout=60s
 #[test]
 #[ignore = "needs namespaces"]
 fn every_help_example_works() {
-    for command in serfling::cli::commands() {
+    for command in serfling::internal::cli::commands() {
         for (example, _) in command.examples() {
             let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
             let _cluster = start_cluster(&namespace, dir.path(), command.name);

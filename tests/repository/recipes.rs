@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::wait_for;
 use serfling::client::QueryReply;
-use serfling::model::QueryRequest;
+use serfling::internal::model::QueryRequest;
 
 fn read_or_empty(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_default()

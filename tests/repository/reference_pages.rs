@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use serfling::cli::{self, CommandSpec};
+use serfling::internal::cli::{self, CommandSpec};
 
 use crate::common::TEST_TIMEOUT;
 use crate::common::agent::{Agent, AgentKind, reserve_port};

@@ -13,7 +13,7 @@ mod generate;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rmpv::Value;
-use serfling::util::go_regex::{Anchoring, RegexCompiler};
+use serfling::internal::util::go_regex::{Anchoring, RegexCompiler};
 
 use crate::common::agent::{Agent, AgentKind};
 use crate::common::raw::{RawClient, field, map, str_field};
@@ -198,7 +198,7 @@ fn evaluate_with_serf(samples: &[String], patterns: &[String]) -> Vec<Evaluation
     evaluations
 }
 
-/// Whether either side rejects the pattern for a reason documented in `serfling::util::go_regex`.
+/// Whether either side rejects the pattern for a reason documented in `serfling::internal::util::go_regex`.
 fn is_intended_difference(serfling_evaluation: &Evaluation, serf_evaluation: &Evaluation) -> bool {
     let has_error = |evaluation: &Evaluation, fragment| matches!(evaluation, Err(error) if error.contains(fragment));
     has_error(serfling_evaluation, "expression too large")

@@ -219,7 +219,7 @@ fn hex_dump_matches_wire_bytes() {
 #[test]
 fn every_command_has_table_row_and_example() {
     let yes_or_no = |has_body| if has_body { "Yes" } else { "No" };
-    for command in serfling::wire::rpc::Command::ALL {
+    for command in serfling::internal::wire::rpc::Command::ALL {
         let name = command.name();
         let row_start = format!("| [`{name}`](#{name}) |");
         let row = RPC_DOC.lines().find(|line| line.starts_with(&row_start));

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use serde_json::json;
-use serfling::cluster::{Cluster, Output};
-use serfling::model::{ClusterError, Event, Operation, QueryRequest};
-use serfling::node::NodeEvent;
-use serfling::rpc::{ClientAddr, Service};
+use serfling::internal::cluster::{Cluster, Output};
+use serfling::internal::model::{ClusterError, Event, Operation, QueryRequest};
+use serfling::internal::node::NodeEvent;
+use serfling::internal::rpc::{ClientAddr, Service};
 
 use super::simulator::Simulation;
 use super::{SECOND, converged_cluster, delivery_counts};

@@ -23,8 +23,8 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use serfling::model::OperationId;
-use serfling::rpc::SessionId;
+use serfling::internal::model::OperationId;
+use serfling::internal::rpc::SessionId;
 
 pub(crate) use churn::run as run_churn;
 
@@ -32,7 +32,7 @@ use crate::client::SimClient;
 use crate::history::{HistoryChecker, ProcessId};
 use crate::ledger::DeliveryLedger;
 use crate::simulator::Simulation;
-use serfling::sim::network::{LAN_DELAY_MAX, LAN_DELAY_MIN};
+use serfling::internal::sim::network::{LAN_DELAY_MAX, LAN_DELAY_MIN};
 
 use self::key_rotation::KeyOperator;
 

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use rmpv::Value;
-use serfling::util::msgpack::frame::FrameScanner;
-use serfling::wire::rpc::{Command, ResponseHeader};
+use serfling::internal::util::msgpack::frame::FrameScanner;
+use serfling::internal::wire::rpc::{Command, ResponseHeader};
 
 use crate::history::ProcessId;
 

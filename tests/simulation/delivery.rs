@@ -11,12 +11,14 @@ mod links;
 
 use std::time::Duration;
 
-use serfling::agent::config::EventHandler;
-use serfling::cluster::{Cluster, Output};
-use serfling::gossip::internals::{EncryptionKey, Keyring};
-use serfling::model::{Event, EventFilter, Operation, OperationOutcome, QueryRequest, StatValue};
-use serfling::node::NodeEvent;
-use serfling::serf::{FileCommand, SerfConfig, SnapshotCommand};
+use serfling::internal::agent::config::EventHandler;
+use serfling::internal::cluster::{Cluster, Output};
+use serfling::internal::gossip::internals::{EncryptionKey, Keyring};
+use serfling::internal::model::{
+    Event, EventFilter, Operation, OperationOutcome, QueryRequest, StatValue,
+};
+use serfling::internal::node::NodeEvent;
+use serfling::internal::serf::{FileCommand, SerfConfig, SnapshotCommand};
 
 use super::SECOND;
 use super::history::{HistoryChecker, ProcessId};
@@ -89,8 +91,12 @@ impl Fixture {
         let snapshot_state = config.snapshot.as_ref().unwrap().state().clone();
         let mut agent_config = AgentDriver::default_config();
         agent_config.event_handlers = (self.handlers)(node);
-        self.sim
-            .spawn_with(node, config, serfling::rpc::Config::default(), agent_config);
+        self.sim.spawn_with(
+            node,
+            config,
+            serfling::internal::rpc::Config::default(),
+            agent_config,
+        );
         self.history.record_start(
             ProcessId {
                 node,
@@ -490,7 +496,7 @@ fn node_that_missed_queries_catches_up_with_query_clock() {
 }
 
 /// Sends an event to a node whose disk `break_disk` has changed, and returns the time until its handler starts.
-fn measure_handler_delay(break_disk: fn(&mut serfling::sim::disk::Disk)) -> Duration {
+fn measure_handler_delay(break_disk: fn(&mut serfling::internal::sim::disk::Disk)) -> Duration {
     let mut fixture = Fixture::new(38, 1);
     fixture.handlers = |_| {
         vec![EventHandler {

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use serfling::cluster::Cluster;
-use serfling::gossip::Timing;
-use serfling::model::{
+use serfling::internal::cluster::Cluster;
+use serfling::internal::gossip::Timing;
+use serfling::internal::model::{
     Event, MemberEventKind, MemberStatus, Operation, OperationOutcome, TagChange, Tags,
 };
-use serfling::node::NodeEvent;
+use serfling::internal::node::NodeEvent;
 
 use super::simulator::Simulation;
 use super::{Output, SECOND, converged_cluster};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serfling::cluster::Cluster;
+use serfling::internal::cluster::Cluster;
 
 use super::simulator::Simulation;
 

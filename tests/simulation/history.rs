@@ -16,10 +16,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use serfling::cluster::Output;
-use serfling::model::Event;
-use serfling::node::NodeEvent;
-use serfling::serf::SnapshotState;
+use serfling::internal::cluster::Output;
+use serfling::internal::model::Event;
+use serfling::internal::node::NodeEvent;
+use serfling::internal::serf::SnapshotState;
 
 /// Identifies one process of a node, from its start to its exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,10 +1,10 @@
 //! Membership and event delivery in hub-and-spoke networks, such as a VPN with no routes between its sites. Every
 //! spoke can reach the hub, but no other spoke.
 
-use serfling::cluster::{Cluster, Output};
-use serfling::gossip::internals::{GossipMessage, MembershipUpdate};
-use serfling::model::{MemberStatus, Operation, QueryRequest, StatValue};
-use serfling::node::NodeEvent;
+use serfling::internal::cluster::{Cluster, Output};
+use serfling::internal::gossip::internals::{GossipMessage, MembershipUpdate};
+use serfling::internal::model::{MemberStatus, Operation, QueryRequest, StatValue};
+use serfling::internal::node::NodeEvent;
 
 use super::simulator::Simulation;
 use super::{

@@ -1,12 +1,12 @@
 //! Encryption key rotation while nodes are running, partitioned or restarting. A rotation installs the new key,
 //! makes it primary, and removes the old key.
 
-use serfling::cluster::{Cluster, Output};
-use serfling::gossip::internals::{EncryptionKey, Keyring};
-use serfling::model::{
+use serfling::internal::cluster::{Cluster, Output};
+use serfling::internal::gossip::internals::{EncryptionKey, Keyring};
+use serfling::internal::model::{
     ClusterError, KeyOperation, KeyReport, MemberStatus, Operation, OperationOutcome,
 };
-use serfling::node::NodeEvent;
+use serfling::internal::node::NodeEvent;
 
 use super::simulator::Simulation;
 use super::{SECOND, has_reported_failure};

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
-use serfling::cluster::Cluster as _;
-use serfling::gossip::internals::Timing;
-use serfling::model::Event;
-use serfling::node::NodeEvent;
+use serfling::internal::cluster::Cluster as _;
+use serfling::internal::gossip::internals::Timing;
+use serfling::internal::model::Event;
+use serfling::internal::node::NodeEvent;
 
 use crate::simulator::{JournalEntry, Simulation};
 

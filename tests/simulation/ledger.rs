@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serfling::cluster::Cluster;
-use serfling::model::{Event, StatValue, UserEvent};
-use serfling::serf::Serf;
+use serfling::internal::cluster::Cluster;
+use serfling::internal::model::{Event, StatValue, UserEvent};
+use serfling::internal::serf::Serf;
 
 use crate::history::ProcessId;
 

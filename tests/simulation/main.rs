@@ -31,9 +31,9 @@ mod spoofing;
 
 use std::time::Duration;
 
-use serfling::cluster::{Cluster, Output};
-use serfling::model::{Event, MemberEventKind, MemberStatus, Operation};
-use serfling::node::NodeEvent;
+use serfling::internal::cluster::{Cluster, Output};
+use serfling::internal::model::{Event, MemberEventKind, MemberStatus, Operation};
+use serfling::internal::node::NodeEvent;
 
 use self::simulator::Simulation;
 

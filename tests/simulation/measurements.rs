@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use rand::RngExt;
-use serfling::cluster::Cluster;
-use serfling::model::{Event, MemberEventKind};
-use serfling::node::NodeEvent;
+use serfling::internal::cluster::Cluster;
+use serfling::internal::model::{Event, MemberEventKind};
+use serfling::internal::node::NodeEvent;
 
 use super::simulator::Simulation;
 use super::{SECOND, converged_cluster};

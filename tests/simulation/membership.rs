@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use serfling::cluster::Cluster;
-use serfling::model::MemberStatus;
+use serfling::internal::cluster::Cluster;
+use serfling::internal::model::MemberStatus;
 
 use super::simulator::Simulation;
 use super::{SECOND, converged_cluster, has_reported_failure};

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use rand::RngExt;
-use serfling::cluster::Cluster;
-use serfling::gossip::internals::{EncryptionKey, Keyring};
-use serfling::model::{Operation, QueryRequest};
+use serfling::internal::cluster::Cluster;
+use serfling::internal::gossip::internals::{EncryptionKey, Keyring};
+use serfling::internal::model::{Operation, QueryRequest};
 
 use super::SECOND;
 use super::simulator::Simulation;

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use serfling::cluster::{Cluster, Output};
-use serfling::model::{Event, OutcomeStatus, QueryId, QueryRequest};
-use serfling::node::NodeEvent;
-use serfling::rpc;
+use serfling::internal::cluster::{Cluster, Output};
+use serfling::internal::model::{Event, OutcomeStatus, QueryId, QueryRequest};
+use serfling::internal::node::NodeEvent;
+use serfling::internal::rpc;
 
 use super::SECOND;
 use super::simulator::{AgentDriver, Simulation};

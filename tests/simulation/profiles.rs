@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
-use serfling::cluster::Cluster;
-use serfling::gossip::{EncryptionKey, Keyring, Timing};
-use serfling::model::{Event, MemberEventKind, MemberStatus};
-use serfling::node::NodeEvent;
+use serfling::internal::cluster::Cluster;
+use serfling::internal::gossip::{EncryptionKey, Keyring, Timing};
+use serfling::internal::model::{Event, MemberEventKind, MemberStatus};
+use serfling::internal::node::NodeEvent;
 
 use crate::simulator::Simulation;
 use crate::{SECOND, delivery_counts};

@@ -7,12 +7,12 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use serfling::cluster::Cluster;
-use serfling::gossip::Timing;
-use serfling::gossip::internals::{ClusterLabel, EncryptionKey, Keyring};
-use serfling::model::{Event, MemberEventKind, MemberStatus, Operation};
-use serfling::node::NodeEvent;
-use serfling::serf::{Coalescer, SerfConfig};
+use serfling::internal::cluster::Cluster;
+use serfling::internal::gossip::Timing;
+use serfling::internal::gossip::internals::{ClusterLabel, EncryptionKey, Keyring};
+use serfling::internal::model::{Event, MemberEventKind, MemberStatus, Operation};
+use serfling::internal::node::NodeEvent;
+use serfling::internal::serf::{Coalescer, SerfConfig};
 
 use super::SECOND;
 use super::simulator::Simulation;

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use serfling::cluster::Cluster;
-use serfling::gossip::internals::GossipMessage;
-use serfling::model::{MemberStatus, Operation, QueryRequest, StatValue};
-use serfling::serf::internals::{QueryMessage, UserEventMessage};
+use serfling::internal::cluster::Cluster;
+use serfling::internal::gossip::internals::GossipMessage;
+use serfling::internal::model::{MemberStatus, Operation, QueryRequest, StatValue};
+use serfling::internal::serf::internals::{QueryMessage, UserEventMessage};
 
 use super::simulator::Simulation;
 use super::{SECOND, delivery_counts, has_lost_name_conflict};

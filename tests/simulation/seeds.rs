@@ -6,13 +6,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serfling::cluster::Cluster;
-use serfling::gossip::internals::{
+use serfling::internal::cluster::Cluster;
+use serfling::internal::gossip::internals::{
     ClusterLabel, EncryptionKey, GossipMessage, Keyring, MembershipUpdate, Ping, ProtocolVersions,
 };
-use serfling::model::{MemberStatus, Operation};
-use serfling::serf::SerfConfig;
-use serfling::sim::LoadBalancer;
+use serfling::internal::model::{MemberStatus, Operation};
+use serfling::internal::serf::SerfConfig;
+use serfling::internal::sim::LoadBalancer;
 
 use super::simulator::Simulation;
 use super::{SECOND, has_lost_name_conflict};

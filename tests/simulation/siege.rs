@@ -14,14 +14,14 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use serfling::cluster::{Cluster, Output};
-use serfling::gossip::internals::{EncryptionKey, EnvelopeConfig, Keyring};
-use serfling::model::{
+use serfling::internal::cluster::{Cluster, Output};
+use serfling::internal::gossip::internals::{EncryptionKey, EnvelopeConfig, Keyring};
+use serfling::internal::model::{
     Event, KeyOperation, MemberEventKind, MemberStatus, Operation, OperationId, OperationOutcome,
     QueryId, QueryRequest,
 };
-use serfling::node::NodeEvent;
-use serfling::rpc::{self, ClientAddr, Service, SessionId};
+use serfling::internal::node::NodeEvent;
+use serfling::internal::rpc::{self, ClientAddr, Service, SessionId};
 
 use crate::chaos::{ChaosOptions, ChaosSummary};
 use crate::simulator::{AgentDriver, Simulation};

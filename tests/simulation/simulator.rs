@@ -11,16 +11,16 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use serfling::agent::agent_core::{AgentCommand, AgentCore};
-use serfling::agent::config::{Config, PipePolicy, RawSettings};
-use serfling::cluster::Cluster;
-use serfling::log_ring::LogRing;
-use serfling::model::{MemberStatus, Operation, OperationId};
-use serfling::node::{NodeCore, NodeEvent};
-use serfling::reactor::ChildEvent;
-use serfling::rpc::{self, Sessions};
-use serfling::serf::{Serf, SerfConfig};
-use serfling::sim::{self, Application};
+use serfling::internal::agent::agent_core::{AgentCommand, AgentCore};
+use serfling::internal::agent::config::{Config, PipePolicy, RawSettings};
+use serfling::internal::cluster::Cluster;
+use serfling::internal::model::{MemberStatus, Operation, OperationId};
+use serfling::internal::node::{NodeCore, NodeEvent};
+use serfling::internal::reactor::ChildEvent;
+use serfling::internal::rpc::{self, Sessions};
+use serfling::internal::serf::{Serf, SerfConfig};
+use serfling::internal::sim::{self, Application};
+use serfling::internal::util::log_ring::LogRing;
 
 /// The range from which the run time of an event handler's child process is drawn.
 const CHILD_RUN_TIME_RANGE: std::ops::Range<Duration> =

@@ -1,8 +1,10 @@
 //! Forged and replayed messages from non-members. False membership updates about a live member are refuted, and event
 //! delivery is unaffected.
 
-use serfling::gossip::internals::{GossipMessage, MembershipUpdate, Ping, ProtocolVersions};
-use serfling::serf::internals::{LeaveMessage, UserEventMessage};
+use serfling::internal::gossip::internals::{
+    GossipMessage, MembershipUpdate, Ping, ProtocolVersions,
+};
+use serfling::internal::serf::internals::{LeaveMessage, UserEventMessage};
 
 use super::simulator::Simulation;
 use super::{SECOND, converged_cluster, delivery_counts};

@@ -8,8 +8,8 @@ use std::cell::RefCell;
 use std::io::Write;
 use std::net::TcpStream;
 
-use serfling::model::RpcStats;
-use serfling::node::Server;
+use serfling::internal::model::RpcStats;
+use serfling::internal::node::Server;
 
 use super::CustomBackend;
 use super::{HANDSHAKE, bind_server, turn_until};

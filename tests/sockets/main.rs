@@ -20,9 +20,9 @@ use std::time::{Duration, Instant};
 
 use serfling::Member;
 use serfling::backend::{Adapter, Backend};
-use serfling::cluster::Cluster;
-use serfling::node::Server;
-use serfling::rpc::Config;
+use serfling::internal::cluster::Cluster;
+use serfling::internal::node::Server;
+use serfling::internal::rpc::Config;
 
 struct NoCommands;
 

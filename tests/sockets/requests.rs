@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use serfling::client::{Client, ClientError, ClientOptions};
-use serfling::model::Member;
+use serfling::internal::model::Member;
 
 use super::CustomBackend;
 use super::server_thread::ServerThread;

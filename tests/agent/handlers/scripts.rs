@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serfling::client::{Client, QueryReply};
-use serfling::model::QueryRequest;
+use serfling::internal::model::QueryRequest;
 
 use super::{fetch_handler_stat, read_lossy};
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};

@@ -372,7 +372,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "nil body for every command",
         extra_retained_mib_max: 0,
         attack: |cluster| {
-            let commands = serfling::wire::rpc::Command::ALL.iter();
+            let commands = serfling::internal::wire::rpc::Command::ALL.iter();
             let commands_with_body = commands.filter(|command| command.request_has_body());
             for command in commands_with_body {
                 let mut bytes = encode_handshake();

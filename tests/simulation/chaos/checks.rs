@@ -4,9 +4,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use serfling::cluster::Output;
-use serfling::model::{Event, Member, MemberEventKind, OperationOutcome, RpcStats};
-use serfling::node::NodeEvent;
+use serfling::internal::cluster::Output;
+use serfling::internal::model::{Event, Member, MemberEventKind, OperationOutcome, RpcStats};
+use serfling::internal::node::NodeEvent;
 
 use super::{ChaosRun, DeferredAction, FaultProfile, SECOND};
 use crate::client::{SimClient, Subscription};

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use rand::RngExt;
-use serfling::cluster::Cluster as _;
+use serfling::internal::cluster::Cluster as _;
 
 use super::{ChaosOptions, ChaosRun, ChaosSummary, DeferredAction, FaultProfile, TICK};
 

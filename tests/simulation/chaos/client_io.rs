@@ -2,9 +2,9 @@
 
 use rand::RngExt;
 use rmpv::Value;
-use serfling::model::ClusterError;
-use serfling::rpc::{FlushAction, GatherBuffer};
-use serfling::wire::rpc::Command;
+use serfling::internal::model::ClusterError;
+use serfling::internal::rpc::{FlushAction, GatherBuffer};
+use serfling::internal::wire::rpc::Command;
 
 use super::workload::{COALESCED_EVENT_PREFIX, HANDLER_TIME_MAX};
 use super::{ChaosRun, ClientId};

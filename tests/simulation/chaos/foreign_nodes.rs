@@ -8,9 +8,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use rand::RngExt;
-use serfling::cluster::{Cluster, Output};
-use serfling::model::Member;
-use serfling::node::NodeEvent;
+use serfling::internal::cluster::{Cluster, Output};
+use serfling::internal::model::Member;
+use serfling::internal::node::NodeEvent;
 
 use super::{ChaosRun, DeferredAction, SECOND};
 use crate::simulator::Simulation;

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt;
 use rand::rngs::StdRng;
-use serfling::cluster::Cluster;
-use serfling::gossip::internals::{EncryptionKey, Keyring};
-use serfling::model::{ClusterError, KeyOperation, KeyReport, Operation, OperationId};
+use serfling::internal::cluster::Cluster;
+use serfling::internal::gossip::internals::{EncryptionKey, Keyring};
+use serfling::internal::model::{ClusterError, KeyOperation, KeyReport, Operation, OperationId};
 
 use super::{ChaosRun, FaultProfile, SECOND};
 use crate::history::ProcessId;

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use rand::RngExt;
-use serfling::agent::config::{Config, EventHandler};
-use serfling::cluster::Cluster;
-use serfling::model::EventFilter;
-use serfling::model::{MemberStatus, Operation};
-use serfling::rpc;
-use serfling::serf::SerfConfig;
-use serfling::serf::internals::{Coalescer, DEFAULT_FLUSH_INTERVAL};
+use serfling::internal::agent::config::{Config, EventHandler};
+use serfling::internal::cluster::Cluster;
+use serfling::internal::model::EventFilter;
+use serfling::internal::model::{MemberStatus, Operation};
+use serfling::internal::rpc;
+use serfling::internal::serf::SerfConfig;
+use serfling::internal::serf::internals::{Coalescer, DEFAULT_FLUSH_INTERVAL};
 
 use super::workload::CLIENTS_PER_NODE_MAX;
 use super::{ChaosRun, DeferredAction, FaultProfile, SECOND};

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use rand::RngExt;
 use rmpv::Value;
-use serfling::cluster::Cluster;
-use serfling::model::ClusterError;
-use serfling::rpc::{ClientAddr, Service};
-use serfling::wire::rpc::Command;
+use serfling::internal::cluster::Cluster;
+use serfling::internal::model::ClusterError;
+use serfling::internal::rpc::{ClientAddr, Service};
+use serfling::internal::wire::rpc::Command;
 
 use super::{ChaosRun, ClientId};
 use crate::client::{SimClient, msgpack_map};

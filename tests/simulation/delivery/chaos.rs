@@ -9,8 +9,8 @@
 use std::collections::HashSet;
 
 use rand::RngExt;
-use serfling::gossip::Timing;
-use serfling::serf::internals::DEFAULT_FLUSH_INTERVAL;
+use serfling::internal::gossip::Timing;
+use serfling::internal::serf::internals::DEFAULT_FLUSH_INTERVAL;
 
 use super::*;
 

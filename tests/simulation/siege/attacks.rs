@@ -3,15 +3,15 @@
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rmpv::Value;
-use serfling::gossip::internals::{
+use serfling::internal::gossip::internals::{
     Ack, EnvelopeCodec, EnvelopeConfig, GossipMessage, MembershipUpdate, PacketScratch,
     ProtocolVersions,
 };
-use serfling::serf::internals::{
+use serfling::internal::serf::internals::{
     ConflictResponse, JoinMessage, LeaveMessage, QueryMessage, QueryResponseMessage,
     UserEventMessage, encode_tag_filter,
 };
-use serfling::wire::rpc::Command;
+use serfling::internal::wire::rpc::Command;
 
 use super::AttackerKind;
 use crate::client::msgpack_map;
