@@ -171,7 +171,7 @@ impl Victim {
 
     fn payload(&mut self, index: usize) -> Vec<u8> {
         // Large payloads are slow to handle, and few of them fill any queue.
-        let mut payload = vec![0; self.sizes.payload_lens[usize::from(index % 16 == 0)]];
+        let mut payload = vec![0; self.sizes.payload_lens[usize::from(index.is_multiple_of(16))]];
         self.rng.fill(&mut payload[..]);
         payload
     }

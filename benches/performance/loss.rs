@@ -69,7 +69,7 @@ pub(crate) fn measure_in_namespace() {
         cluster.send_events_for(Some(rate), STEP_DURATION)
     })];
     drop(cluster);
-    let brokers: [(&str, fn(usize) -> BrokerTransport); 2] = [
+    let brokers: [(_, fn(_) -> _); 2] = [
         ("Redis", BrokerTransport::redis),
         ("NATS", BrokerTransport::nats),
     ];

@@ -318,7 +318,9 @@ pub(super) fn build_core(
 ) -> Result<Core, StartError> {
     setup.serf.advertise_addr = addr;
     let keyring = &mut setup.serf.gossip.envelope.keyring;
-    *keyring = keyring.take().or(setup.encryption_key.map(Keyring::new));
+    *keyring = keyring
+        .take()
+        .or_else(|| setup.encryption_key.map(Keyring::new));
     let serf = Serf::new(now, setup.serf, random).map_err(ServerError::Serf);
     let sessions = Sessions::new(now, setup.clients, setup.log_ring).map_err(StartError::new)?;
     let mut core = Core::new(now, serf.map_err(StartError::new)?, sessions);

@@ -30,10 +30,6 @@ impl<T> Receiver<T> {
     /// Returns a future for the next value, which is `None` at the end.
     ///
     /// The future is cancel safe: dropping it, as `select!` does, loses no value.
-    #[expect(
-        clippy::should_implement_trait,
-        reason = "this is `StreamExt::next`, without the import"
-    )]
     pub const fn next(&mut self) -> Next<'_, T> {
         Next(self)
     }

@@ -156,7 +156,7 @@ pub(super) fn configured_addr(setup: &NodeSetup) -> SocketAddr {
         0 => setup.bind.port,
         port => port,
     };
-    SocketAddr::new(address.ip().unwrap_or([0, 0, 0, 0].into()), port)
+    SocketAddr::new(address.ip().unwrap_or_else(|| [0, 0, 0, 0].into()), port)
 }
 
 /// A dispatcher together with the shutdown sequence that a server would otherwise perform.

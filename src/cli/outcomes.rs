@@ -117,7 +117,7 @@ pub(super) fn run(arguments: &Arguments, request: &QueryRequest, format: OutputF
         None => rollout.run_queries(&mut client, std::slice::from_ref(request)),
     };
     if rollout.contacted.is_empty() && rollout.rows.is_empty() {
-        return run_result.and(fail(CommandError::MissingTargets));
+        return run_result.and_then(|_| fail(CommandError::MissingTargets));
     }
     rollout.print_conclusion(started_at.elapsed())?;
     run_result?;

@@ -199,7 +199,7 @@ impl DnsServer {
         let question_name = QuestionName::parse(&name, &self.domain, &cluster.local_member().name);
         let question_name = request
             .check_supported()
-            .and(question_name.ok_or(Rcode::REFUSED));
+            .and_then(|_| question_name.ok_or(Rcode::REFUSED));
         Some(DnsLookup {
             request,
             response_bytes_max,

@@ -345,8 +345,8 @@ impl Coalescer {
         if self.user_event_window.close_if_expired(now) {
             self.user_event_bytes = 0;
             let events = std::mem::take(&mut self.pending_user_events)
-                .into_iter()
-                .flat_map(|(_, events)| events);
+                .into_values()
+                .flatten();
             let mut events: Vec<UserEvent> = events.collect();
             events.sort_by_key(|event| event.ltime);
             self.ready_events
