@@ -37,7 +37,7 @@
 //! serfling = { version = "0.1", default-features = false, features = ["test-util"] }
 //! ```
 //!
-//! Start with [`Config`] and [`Node`], or read the [guide](guide). Without an async runtime, replace each `.await` with
+//! Start with [`Config`] and [`Node`], or read the [guide]. Without an async runtime, replace each `.await` with
 //! `.wait()`.
 //!
 //! | To | Use | Feature |

@@ -71,7 +71,7 @@ pub enum AgentCommand {
     #[cfg(feature = "mdns")]
     SendMulticast(crate::mdns::Transmit),
     /// Reload the configuration, which may block on a slow disk, and pass the result to
-    /// [`handle_config_loaded`](AgentCore::handle_config_loaded).
+    /// `AgentCore::handle_config_loaded`.
     ReloadConfig,
     /// Stop the event loop.
     Stop,

@@ -6,7 +6,7 @@
 //! startup, log lines are buffered so that they appear after the banner, the block of status lines that describes
 //! the agent. In JSON mode, both kinds of lines are written as one object per line.
 //!
-//! Logging never blocks, even if nothing reads the output (see [`OutputStream`]).
+//! Logging never blocks, even if nothing reads the output (see `OutputStream`).
 
 mod output_stream;
 

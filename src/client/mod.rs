@@ -138,7 +138,7 @@ pub enum ClientError {
     /// An I/O error occurred on the connection.
     #[error("lost the connection to the agent: {0}")]
     Io(std::io::Error),
-    /// The agent responded with this error message, which [`AgentErrorKind`](crate::model::AgentErrorKind) classifies.
+    /// The agent responded with this error message, which [`AgentErrorKind`] classifies.
     #[error("{0}")]
     Agent(String),
     /// The agent sent data that violates the RPC protocol.

@@ -1,7 +1,7 @@
 //! Regular expressions with Go's (RE2) syntax and semantics, as used by Serf.
 //!
 //! `members-filtered` requests and query filters contain regular expressions, which Serf and serfling agents in the
-//! same cluster must interpret identically. Go's [syntax] is therefore translated for the `regex` crate.
+//! same cluster must interpret identically. Go's syntax is therefore translated for the `regex` crate.
 //!
 //! Patterns are untrusted input and can even arrive in gossip packets. Compiling a pattern and matching one value
 //! cannot be interrupted, so a [`RegexCompiler`] caps the number and size of the patterns in a request or query. In the
@@ -12,7 +12,7 @@
 //! differences are:
 //!
 //! - The size limits are much lower than Go's 128 MiB per pattern.
-//! - Nesting is limited to [`NESTING_DEPTH_MAX`] levels, whereas Go allows 1,000.
+//! - Nesting is limited to `NESTING_DEPTH_MAX` levels, whereas Go allows 1,000.
 //! - Nested repetition counts are limited only by the compiled size.
 //! - Alternative spellings of Unicode class names are accepted.
 //! - A repetition operator cannot follow flags, as in `x(?i)*`.
