@@ -108,7 +108,8 @@ impl HttpServer {
                     members_version,
                     uptime_secs,
                 );
-                let filter = lists::list_filter(list_kind, parameters, cluster)?;
+                let filter =
+                    lists::list_filter(list_kind, parameters, cluster, &sessions.connections)?;
                 let list =
                     lists::MemberListResponse::new(sessions.now(), list_kind, parameters, index);
                 if let Some(http_session) = self.http_sessions.get_mut(&id) {

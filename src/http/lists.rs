@@ -17,7 +17,7 @@ use super::view::{LossyStr, MemberView, NodeCoordinate};
 use super::{ActiveResponse, HttpServer, HttpSession};
 use crate::cluster::Cluster;
 use crate::model;
-use crate::sessions::filter::{MemberFilter, service_port};
+use crate::sessions::filter::{MemberFilter, compiled_bytes_max, service_port};
 use crate::sessions::member_lists::{ListPart, encode_members};
 use crate::sessions::{Connections, SessionId, Sessions};
 use crate::util::lossless;
@@ -42,15 +42,17 @@ pub(super) fn list_filter(
     list_kind: ListKind,
     parameters: &NameValuePairs,
     cluster: &dyn Cluster,
+    connections: &Connections,
 ) -> Result<Option<MemberFilter>, Response> {
     Ok(match list_kind {
         ListKind::Members if !list_kind.is_filtered(parameters) => None,
-        ListKind::Members => Some(compile_member_filter(parameters, "", cluster)?),
+        ListKind::Members => Some(compile_member_filter(parameters, "", cluster, connections)?),
         ListKind::Coordinates => Some(MemberFilter::with_coordinate()),
         // Prometheus fetches this list through `http_sd_config`. By default, members that have left are excluded, but
         // failed members remain so that Prometheus reports them as down.
         ListKind::ScrapeTargets => {
-            let filter = compile_member_filter(parameters, "alive|leaving|failed", cluster)?;
+            let filter =
+                compile_member_filter(parameters, "alive|leaving|failed", cluster, connections)?;
             Some(filter.require_port(port_tag(parameters)))
         }
     })
@@ -62,6 +64,7 @@ fn compile_member_filter(
     parameters: &NameValuePairs,
     default_status: &str,
     cluster: &dyn Cluster,
+    connections: &Connections,
 ) -> Result<MemberFilter, Response> {
     let to_text = message::Text::from_escaped;
     let request = MembersFilteredRequest {
@@ -71,7 +74,8 @@ fn compile_member_filter(
             .into_iter()
             .collect(),
     };
-    MemberFilter::compile(&request, cluster).map_err(|error| bad_request(error.to_string()))
+    MemberFilter::compile(&request, cluster, compiled_bytes_max(connections))
+        .map_err(|error| bad_request(error.to_string()))
 }
 
 /// Returns the `port` parameter: the name of the tag that holds a target's port, or a literal port number.

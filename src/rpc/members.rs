@@ -6,7 +6,7 @@
 use super::RpcServer;
 use crate::cluster::Cluster;
 use crate::model::Member;
-use crate::sessions::filter::{MemberFilter, MemberFilterError};
+use crate::sessions::filter::{MemberFilter, MemberFilterError, compiled_bytes_max};
 use crate::sessions::member_lists::encode_members;
 use crate::sessions::{Connections, RequestId, Sessions};
 use crate::wire::rpc::MembersFilteredRequest;
@@ -25,7 +25,8 @@ impl RpcServer {
         cache_key: &[u8],
         request: Option<&MembersFilteredRequest<'_>>,
     ) {
-        let filter = request.map(|request| MemberFilter::compile(request, cluster));
+        let size_limit = compiled_bytes_max(&sessions.connections);
+        let filter = request.map(|request| MemberFilter::compile(request, cluster, size_limit));
         match filter.transpose() {
             Ok(filter) => {
                 sessions.begin_list(cluster, requester, cache_key, filter);

@@ -3,16 +3,23 @@
 //!
 //! The regular expressions are untrusted input. Their size is capped, and the caller yields between members.
 
+use super::Connections;
 use crate::cluster::Cluster;
 use crate::model::Member;
 use crate::model::agent_error::INVALID_REGEX_PREFIX;
-use crate::util::go_regex::{Anchoring, GoRegex, RegexCompiler, RegexError};
+use crate::util::go_regex::{self, Anchoring, GoRegex, RegexCompiler, RegexError};
 use crate::wire::rpc::MembersFilteredRequest;
 
 /// A regular expression is invalid or too large. Clients match on the message prefix.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{INVALID_REGEX_PREFIX}: {0}")]
 pub(crate) struct MemberFilterError(#[from] RegexError);
+
+/// The size limit of one filter's compiled patterns. A filter reserves the memory for this worst case, so the limit
+/// shrinks with the clients' memory. Otherwise a filtered list would have to wait for all other lists.
+pub(crate) fn compiled_bytes_max(connections: &Connections) -> usize {
+    go_regex::COMPILED_BYTES_MAX.min(connections.memory_bytes_max() / 8)
+}
 
 /// A condition that a member must satisfy.
 #[derive(Debug)]
@@ -55,6 +62,7 @@ impl MemberFilter {
     pub(crate) fn compile(
         request: &MembersFilteredRequest<'_>,
         cluster: &dyn Cluster,
+        compiled_bytes_max: usize,
     ) -> Result<Self, MemberFilterError> {
         let pattern_count = request.tags.len()
             + usize::from(!request.status.is_empty())
@@ -73,7 +81,7 @@ impl MemberFilter {
             };
             input_bytes = input_bytes.max(name_bytes + tag_bytes);
         });
-        let mut compiler = RegexCompiler::new(pattern_count);
+        let mut compiler = RegexCompiler::new(pattern_count).with_size_limit(compiled_bytes_max);
         let mut compile_regex = |pattern| compiler.compile(pattern, Anchoring::Both, input_bytes);
         let mut conditions = Vec::new();
         for (tag, pattern) in request.tags.iter() {

@@ -109,10 +109,12 @@ impl Sessions {
         cache_key: &[u8],
         is_filtered: bool,
     ) -> bool {
-        let required_bytes =
-            self.member_lists
-                .cache
-                .required_bytes(cluster, cache_key, is_filtered);
+        let required_bytes = self.member_lists.cache.required_bytes(
+            cluster,
+            &self.connections,
+            cache_key,
+            is_filtered,
+        );
         let must_wait = required_bytes > 0
             && !self
                 .connections

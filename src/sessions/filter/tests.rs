@@ -4,13 +4,15 @@ use std::net::Ipv4Addr;
 
 use super::*;
 use crate::cluster::testing::FakeCluster;
+use crate::util::go_regex::COMPILED_BYTES_MAX;
 use crate::wire::rpc::{Text, TextMap};
 
 /// Whether `request` selects a member named `web-1` with the tag `role=webserver`.
 fn matches_web_member(request: &MembersFilteredRequest<'_>) -> bool {
     let member = Member::alive("web-1", Ipv4Addr::LOCALHOST.into(), 7946)
         .with_tags([("role", "webserver")].into_iter().collect());
-    let filter = MemberFilter::compile(request, &FakeCluster::new("n1")).unwrap();
+    let filter =
+        MemberFilter::compile(request, &FakeCluster::new("n1"), COMPILED_BYTES_MAX).unwrap();
     filter.matches(&FakeCluster::new("n1"), &member)
 }
 
@@ -39,7 +41,8 @@ fn largest_member_limits_size_of_patterns() {
         role_filter_request(r"\w{1000}"),
     );
     let accepted = |cluster: &FakeCluster| {
-        [&by_name, &by_role].map(|request| MemberFilter::compile(request, cluster).is_ok())
+        [&by_name, &by_role]
+            .map(|request| MemberFilter::compile(request, cluster, COMPILED_BYTES_MAX).is_ok())
     };
     assert_eq!(accepted(&cluster), [true, true]);
     let member = |name: &str| Member::alive(name, Ipv4Addr::LOCALHOST.into(), 7946);

@@ -15,7 +15,7 @@ use super::{ListPart, ListProgress, PART_TARGET_BYTES};
 use crate::cluster::Cluster;
 use crate::model::Member;
 use crate::sessions::connections::{AccountedSlice, Connections, SharedResponsePart, UsageGuard};
-use crate::sessions::filter::MemberFilter;
+use crate::sessions::filter::{MemberFilter, compiled_bytes_max};
 use crate::util::go_regex;
 use crate::util::time_slice::TimeSlice;
 
@@ -140,6 +140,7 @@ impl ListCache {
     pub(super) fn required_bytes<C: Cluster>(
         &mut self,
         cluster: &C,
+        connections: &Connections,
         cache_key: &[u8],
         is_filtered: bool,
     ) -> usize {
@@ -156,7 +157,7 @@ impl ListCache {
             0
         };
         let filter_bytes = if is_filtered {
-            list_bytes + go_regex::MEMORY_BYTES_MAX
+            list_bytes + go_regex::memory_bytes(compiled_bytes_max(connections))
         } else {
             0
         };
@@ -184,7 +185,8 @@ impl ListCache {
             self.index_by_key(cache_key.into(), cursor.slot);
             return ListProgress::Sending(cursor);
         };
-        let overhead_bytes = size_of_val(&**snapshot) + go_regex::MEMORY_BYTES_MAX;
+        let overhead_bytes =
+            size_of_val(&**snapshot) + go_regex::memory_bytes(compiled_bytes_max(connections));
         ListProgress::Filtering(Box::new(FilterPass {
             cache_key: cache_key.into(),
             members_version: self.members_version,

@@ -8,6 +8,7 @@ use super::*;
 use crate::cluster::testing::FakeCluster;
 use crate::rpc::members::encode_list_part;
 use crate::sessions::{ClientAddr, Service};
+use crate::util::go_regex::COMPILED_BYTES_MAX;
 use crate::util::time_slice::{Clock, slow_clock};
 use crate::wire::rpc::{MembersFilteredRequest, MembersResponse, Text, push_value};
 
@@ -68,7 +69,7 @@ impl Fixture {
         let id = self.begin_list(
             cluster,
             &cache_key,
-            Some(MemberFilter::compile(request, cluster).unwrap()),
+            Some(MemberFilter::compile(request, cluster, COMPILED_BYTES_MAX).unwrap()),
         );
         let sessions = &mut self.sessions;
         let (mut iteration_count, mut parts) = (0, Vec::new());

@@ -29,14 +29,17 @@ const PATTERNS_MAX: usize = 128;
 /// Maximum total length of the patterns, in bytes.
 const SOURCE_BYTES_MAX: usize = 8 * 1024;
 /// Size limit of the compiled patterns, in bytes, which they share equally. This fits an alternation of 250 node names.
-const COMPILED_BYTES_MAX: usize = 384 * 1024;
+pub const COMPILED_BYTES_MAX: usize = 384 * 1024;
 /// Limit on a pattern's compiled size times the length of the input, both in bytes. The slowest pattern takes about
 /// 20 ms at this limit.
 const MATCHING_WORK_MAX: usize = 32 * 1024 * 1024;
 /// Maximum nesting depth of groups, repetitions and character classes.
 const NESTING_DEPTH_MAX: u32 = 250;
-/// Approximate memory of the largest patterns of one request, including the working memory for matching, in bytes.
-pub const MEMORY_BYTES_MAX: usize = 7 * COMPILED_BYTES_MAX / 3;
+
+/// Approximate memory of patterns with this compiled size, including the working memory for matching, in bytes.
+pub const fn memory_bytes(compiled_bytes: usize) -> usize {
+    7 * compiled_bytes / 3
+}
 
 /// How a pattern is anchored to the input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +54,7 @@ pub enum Anchoring {
 #[derive(Debug)]
 pub struct RegexCompiler {
     pattern_count: usize,
+    compiled_bytes_max: usize,
     /// Totals of the patterns that have been compiled so far.
     source_bytes: usize,
     class_counts: ClassCounts,
@@ -61,9 +65,17 @@ impl RegexCompiler {
     pub fn new(pattern_count: usize) -> Self {
         Self {
             pattern_count: pattern_count.max(1),
+            compiled_bytes_max: COMPILED_BYTES_MAX,
             source_bytes: 0,
             class_counts: ClassCounts::default(),
         }
+    }
+
+    /// Replaces the size limit that the compiled patterns share.
+    #[must_use]
+    pub const fn with_size_limit(mut self, compiled_bytes_max: usize) -> Self {
+        self.compiled_bytes_max = compiled_bytes_max;
+        self
     }
 
     /// Compiles a pattern. `input_bytes` is the most input that the caller matches without yielding, summed over all
@@ -88,7 +100,7 @@ impl RegexCompiler {
             Anchoring::Both => format!(r"\A(?:{source})\z"),
             Anchoring::None => source,
         };
-        let share_bytes = COMPILED_BYTES_MAX / self.pattern_count;
+        let share_bytes = self.compiled_bytes_max / self.pattern_count;
         let regex = RegexBuilder::new(&source)
             .size_limit(share_bytes.min(MATCHING_WORK_MAX / input_bytes.max(1)))
             .nest_limit(NESTING_DEPTH_MAX)
