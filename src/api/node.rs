@@ -86,6 +86,8 @@ impl Node {
     /// name. A node that has no other seed than itself, and whose former members do not respond, starts a cluster of
     /// its own and counts as joined too.
     ///
+    /// Events that the node missed while it was down may still be on their way.
+    ///
     /// Seeds are retried forever, so use a timeout if the application should give up. Failures are logged as warnings.
     ///
     /// # Errors
@@ -94,7 +96,8 @@ impl Node {
         Call::new(&self.0.shared, Command::AwaitJoined)
     }
 
-    /// Whether the node is running and has [joined](Self::joined). This suits a readiness check.
+    /// Whether the node is running and has [joined](Self::joined). This suits a readiness check, and stays true
+    /// during a partition.
     pub fn is_joined(&self) -> bool {
         let published = self.0.shared.published();
         published.is_joined && published.exit.is_none()

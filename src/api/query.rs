@@ -103,7 +103,7 @@ impl fmt::Debug for QueryBuilder {
 ///
 /// The receiver ends when all matching live members have responded, or else at the query's
 /// [timeout](QueryBuilder::timeout). Queries are best effort: a member that does not respond may or may not have
-/// received the query. Dropping the receiver discards any further responses.
+/// received the query. To find such members, compare the senders with [`Node::members`](crate::Node::members). Dropping the receiver discards any further responses.
 pub type Responses = Receiver<Response>;
 
 /// One member's response to a query.

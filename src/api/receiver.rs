@@ -15,7 +15,7 @@ use super::call::{block_on, park_until_ready, poll_once};
 ///
 /// | From | Use |
 /// |---|---|
-/// | async code | `while let Some(value) = receiver.next().await`, or the [`Stream`] implementation |
+/// | async code | `while let Some(value) = receiver.next().await`, or the `futures_core::Stream` implementation |
 /// | a plain thread | `for value in receiver.iter()`, `receiver.next().wait()` or `receiver.next().wait_timeout(timeout)` |
 /// | a loop that must not block | `receiver.try_next()` |
 ///
