@@ -35,8 +35,8 @@ use super::metrics::{self, MetricsReporter};
 use super::node_config::{build_node_config, unused_keyring_warning};
 use super::systemd::notify_service_manager;
 use crate::api::{Driver, Node};
+use crate::node::Server;
 use crate::node::files::{FileAccess, write_atomically};
-use crate::node::{NodeEvent, Server};
 use crate::reactor::helper_pool::HelperPool;
 use crate::reactor::{descriptor_limit, raise_descriptor_limit};
 use crate::rpc::{self, OverflowPolicy, Service};
@@ -319,7 +319,7 @@ impl Daemon {
         while let Some(event) = server.poll_event() {
             match event {
                 #[cfg(feature = "mdns")]
-                NodeEvent::AddressesChanged(bind_ip) => {
+                crate::node::NodeEvent::AddressesChanged(bind_ip) => {
                     if let Some(sockets) =
                         agent_core.rebind_discovery(now, &bind_ip, server.node_mut())
                         && let Err(error) = server.open_multicast(sockets)

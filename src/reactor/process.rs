@@ -9,11 +9,13 @@
 //! so a new file descriptor's number indicates how many are in use.
 
 #[cfg(unix)]
+pub(super) use unix::is_reserved_descriptor;
+#[cfg(feature = "cli")]
+pub(super) use unix::spawn;
+#[cfg(unix)]
 pub(crate) use unix::suspended_time;
 #[cfg(unix)]
 pub use unix::{cpu_time, descriptor_limit, raise_descriptor_limit, resident_bytes, system_uptime};
-#[cfg(unix)]
-pub(super) use unix::{is_reserved_descriptor, spawn};
 
 /// Returns `None`, because this platform has no file descriptor limit.
 #[cfg(not(unix))]
@@ -113,6 +115,7 @@ mod unix {
     }
 
     /// Spawns a child. On Linux, also restores the original file descriptor limits for the child.
+    #[cfg(feature = "cli")]
     pub(in crate::reactor) fn spawn(command: &mut Command) -> std::io::Result<Child> {
         let child = command.spawn()?;
         #[cfg(target_os = "linux")]
