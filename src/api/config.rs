@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rand::CryptoRng;
 
 use super::StartError;
-use super::dispatcher::Core;
+use super::dispatcher::{Core, DispatcherConfig};
 use crate::gossip::{ClusterLabel, Keyring, MergeDelegate};
 use crate::model::{
     InvalidField, InvalidValue, JoinAddress, Member, MemberStatus, NodeInfo, check_in_range,
@@ -39,7 +39,7 @@ use crate::util::address::{DEFAULT_GOSSIP_PORT, RpcAddr};
 pub struct Config {
     /// The agent sets its further options here.
     pub(crate) setup: NodeSetup,
-    pub(super) event_buffer_bytes: usize,
+    pub(super) dispatcher: DispatcherConfig,
     state_dir: Option<PathBuf>,
     /// Overrides the profile, and is therefore applied last.
     broadcast_rate: Option<usize>,
@@ -57,7 +57,10 @@ impl Config {
             setup,
             state_dir: None,
             broadcast_rate: None,
-            event_buffer_bytes: DEFAULT_EVENT_BUFFER_BYTES,
+            dispatcher: DispatcherConfig {
+                event_buffer_bytes: DEFAULT_EVENT_BUFFER_BYTES,
+                seeds: Vec::new(),
+            },
             error: None,
         }
     }
@@ -82,12 +85,14 @@ impl Config {
     /// Adds nodes through which this node finds its cluster, each as a [`SocketAddr`], `"host"` or `"host:port"`.
     ///
     /// A seed without a port uses this node's port. A hostname can resolve to many nodes, and may include this node.
-    /// Seeds need not be running yet, because they are retried with exponential backoff.
+    /// Seeds need not be running yet, because they are retried with exponential backoff. Broadcasts wait for the first
+    /// attempt, which takes up to ten seconds if no seed responds.
     pub fn seeds(mut self, seeds: impl IntoIterator<Item = impl ToString>) -> Self {
         for seed in seeds {
             let seed = seed.to_string();
             let address = JoinAddress::parse(&seed, DEFAULT_GOSSIP_PORT);
             self.check("seeds", address.map_err(|error| error.reason().clone()));
+            self.dispatcher.seeds.push(seed.clone());
             self.setup.serf.gossip.seeds.push(seed);
         }
         self
@@ -103,8 +108,10 @@ impl Config {
     /// supported.
     ///
     /// After a restart, the node then rejoins its former members without seeds, and receives the events that it missed
-    /// or had not read. It also restores rotated encryption keys, and the tags from
-    /// [`Node::set_tag`](crate::Node::set_tag), unless [`tag`](Self::tag) sets the same names.
+    /// or had not read. It also restores rotated encryption keys.
+    ///
+    /// [`Node::set_tag`](crate::Node::set_tag) saves all of the node's tags. The next run starts with those, and with
+    /// [`tag`](Self::tag) overriding them, so only [`Node::remove_tag`](crate::Node::remove_tag) gets rid of a saved tag.
     pub fn state_dir(mut self, path: impl Into<PathBuf>) -> Self {
         self.state_dir = Some(path.into());
         self
@@ -227,7 +234,7 @@ impl Config {
     /// Sets the memory for user events that the application has not read yet, and the same amount for queries. An event
     /// costs about 250 bytes plus its name and payload. The default is 16 MiB.
     pub const fn event_buffer_bytes(mut self, bytes: usize) -> Self {
-        self.event_buffer_bytes = bytes;
+        self.dispatcher.event_buffer_bytes = bytes;
         self
     }
 

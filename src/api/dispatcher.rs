@@ -29,6 +29,13 @@ use crate::util::queue::pop_and_shrink;
 /// The protocol core together with its client sessions.
 pub(super) type Core = NodeCore<Serf>;
 
+#[derive(Clone)]
+pub(super) struct DispatcherConfig {
+    pub(super) event_buffer_bytes: usize,
+    /// The addresses to join at startup.
+    pub(super) seeds: Vec<String>,
+}
+
 pub(super) struct Dispatcher {
     pub(super) shared: Arc<Shared>,
     /// `None` once the node has stopped.
@@ -40,6 +47,7 @@ pub(super) struct Dispatcher {
     awaiting_exit: Vec<Reply<()>>,
     /// The version of the member list that was published last.
     members_version: u64,
+    is_leave_requested: bool,
     is_stop_requested: bool,
     /// Whether the node has begun to stop, after which it delivers no more user events.
     is_delivery_finished: bool,
@@ -47,7 +55,20 @@ pub(super) struct Dispatcher {
 
 impl Dispatcher {
     /// Creates the dispatcher of `core`. `waker` must make its owner call [`run`](Self::run).
-    pub(super) fn new(now: Instant, core: &Core, event_buffer_bytes: usize, waker: Waker) -> Self {
+    pub(super) fn new(
+        now: Instant,
+        core: &mut Core,
+        config: DispatcherConfig,
+        waker: Waker,
+    ) -> Self {
+        // The core would try its seeds after a random delay. A join starts now, and holds back broadcasts until it ends.
+        if !config.seeds.is_empty() {
+            let join = Operation::Join {
+                addresses: config.seeds,
+                replay: false,
+            };
+            core.with_cluster(now, |serf| serf.start_internal(now, join));
+        }
         let serf = core.cluster();
         let published = Published {
             now,
@@ -57,7 +78,7 @@ impl Dispatcher {
             is_joined: serf.has_found_cluster(),
             exit: None,
         };
-        let events = EventQueue::new(event_buffer_bytes);
+        let events = EventQueue::new(config.event_buffer_bytes);
         let (shared, commands) = Shared::new(published, events, serf.response_bytes_max(), waker);
         Self {
             shared: Arc::new(shared),
@@ -68,6 +89,7 @@ impl Dispatcher {
             awaiting_join: Vec::new(),
             awaiting_exit: Vec::new(),
             members_version: serf.members_version(),
+            is_leave_requested: false,
             is_stop_requested: false,
             is_delivery_finished: false,
         }
@@ -87,8 +109,9 @@ impl Dispatcher {
         !self.is_delivery_finished && (self.is_stop_requested || core.has_exited())
     }
 
-    pub(super) const fn request_stop(&mut self) {
-        self.is_stop_requested = true;
+    /// Stops the node because the application has dropped it, unless a leave is about to stop it.
+    pub(super) const fn handle_drop(&mut self) {
+        self.is_stop_requested |= !self.is_leave_requested;
     }
 
     pub(super) fn run(&mut self, now: Instant, core: &mut Core) {
@@ -113,10 +136,35 @@ impl Dispatcher {
             return core.disable_events();
         }
         core.enable_events();
-        if !self.is_delivery_finished {
-            for saved in core.with_cluster(now, |serf| serf.take_unhandled_events(now)) {
-                core.push_event(NodeEvent::Event(Event::User(saved.event)));
-            }
+        if self.is_delivery_finished {
+            return;
+        }
+        let (lost_count, saved_events) = core.with_cluster(now, |serf| {
+            (
+                serf.take_unreported_loss(now),
+                serf.take_unhandled_events(now),
+            )
+        });
+        let lost = (lost_count > 0).then_some(Entry::Lost(Lost {
+            count: lost_count,
+            sender: None,
+        }));
+        let saved_events = saved_events
+            .into_iter()
+            .map(|saved| Entry::User(saved.event));
+        Self::deliver(&self.shared, now, lost.into_iter().chain(saved_events));
+    }
+
+    /// Appends entries to the event queue, and then wakes its consumer.
+    fn deliver(shared: &Shared, now: Instant, entries: impl Iterator<Item = Entry>) {
+        let mut waker = None;
+        for entry in entries {
+            let mut events = shared.events();
+            events.push(now, entry);
+            waker = events.take_waker().or(waker);
+        }
+        if let Some(waker) = waker {
+            waker.wake();
         }
     }
 
@@ -198,14 +246,16 @@ impl Dispatcher {
             Command::Leave(reply) => {
                 // The core rejects a second leave, and the caller then shares the result of the first.
                 if !self.is_stop_requested {
+                    self.is_leave_requested = true;
                     core.with_cluster(now, |serf| serf.start(now, Operation::Leave));
                 }
                 self.awaiting_exit.push(reply);
             }
             Command::Stop(reply) => {
-                self.request_stop();
-                self.awaiting_exit.extend(reply);
+                self.is_stop_requested = true;
+                self.awaiting_exit.push(reply);
             }
+            Command::Dropped => self.handle_drop(),
         }
     }
 
@@ -237,31 +287,30 @@ impl Dispatcher {
 
     /// Passes the core's events to the event queue, and its results to their calls.
     fn route_events(&mut self, now: Instant, core: &mut Core) {
-        let mut waker = None;
-        while let Some(event) = core.poll_event() {
-            let entry = match event {
-                NodeEvent::Event(Event::User(event)) => Entry::User(event),
-                NodeEvent::Event(Event::Query(query)) => Entry::Query(query),
-                NodeEvent::Dropped(count) => Entry::Lost(Lost {
-                    count,
-                    sender: None,
-                }),
-                NodeEvent::Output(Output::EventsLost { sender, count }) => Entry::Lost(Lost {
-                    count,
-                    sender: Some(sender).filter(|sender| !sender.is_empty()),
-                }),
-                NodeEvent::Output(output) => {
-                    self.route_output(output);
-                    continue;
-                }
-                _ => continue,
-            };
-            let mut events = self.shared.events();
-            events.push(now, entry);
-            waker = events.take_waker().or(waker);
-        }
-        if let Some(waker) = waker {
-            waker.wake();
+        let shared = Arc::clone(&self.shared);
+        let events = std::iter::from_fn(|| core.poll_event());
+        Self::deliver(
+            &shared,
+            now,
+            events.filter_map(|event| self.route_event(event)),
+        );
+    }
+
+    /// Returns the entry for the event queue, unless the event is for a call.
+    fn route_event(&mut self, event: NodeEvent) -> Option<Entry> {
+        let lost = |count, sender| Some(Entry::Lost(Lost { count, sender }));
+        match event {
+            NodeEvent::Event(Event::User(event)) => Some(Entry::User(event)),
+            NodeEvent::Event(Event::Query(query)) => Some(Entry::Query(query)),
+            NodeEvent::Dropped(count) => lost(count, None),
+            NodeEvent::Output(Output::EventsLost { sender, count }) => {
+                lost(count, Some(sender).filter(|sender| !sender.is_empty()))
+            }
+            NodeEvent::Output(output) => {
+                self.route_output(output);
+                None
+            }
+            _ => None,
         }
     }
 
@@ -301,20 +350,14 @@ impl Dispatcher {
             let _ = broadcast.reply.send(Err(Error::ShuttingDown));
         }
         if core.cluster().can_save_unhandled_events() {
-            let mut queue = self.shared.events();
-            let (events, lost_count) = (queue.take_user_events(), queue.unreported_count());
-            drop(queue);
-            if lost_count > 0 {
-                warn!(
-                    "serf: Stopping before the application has read a report of {lost_count} lost events"
-                );
-            }
+            let (lost_count, events) = self.shared.events().take_user_events();
             let events = events.into_iter().map(|event| UnhandledEvent {
                 event,
                 started_handlers: Vec::new(),
             });
             core.with_cluster(now, |serf| {
-                serf.save_unhandled_events(now, events.collect())
+                serf.save_unreported_loss(now, lost_count);
+                serf.save_unhandled_events(now, events.collect());
             });
         }
     }
@@ -361,7 +404,11 @@ impl Dispatcher {
 
 impl Drop for Dispatcher {
     fn drop(&mut self) {
-        self.close_with(Exit::Stopped);
+        self.close_with(if std::thread::panicking() {
+            Exit::Failed(Error::Panicked)
+        } else {
+            Exit::Stopped
+        });
     }
 }
 

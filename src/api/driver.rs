@@ -54,7 +54,7 @@ pub struct Driver {
 
 impl Driver {
     pub(super) fn open(config: Config) -> Result<(Node, Self), StartError> {
-        let event_buffer_bytes = config.event_buffer_bytes;
+        let dispatcher_config = config.dispatcher.clone();
         let setup = config.into_setup()?;
         let log_ring = Arc::clone(&setup.log_ring);
         let OpenedNode {
@@ -65,8 +65,8 @@ impl Driver {
         // The server must not write its final snapshot before the unread events are in it.
         server.set_stop_deferred(true);
         server.node_mut().enable_events();
-        let (core, waker) = (server.node(), server.task_waker());
-        let dispatcher = Dispatcher::new(Instant::now(), core, event_buffer_bytes, waker);
+        let (waker, core) = (server.task_waker(), server.node_mut());
+        let dispatcher = Dispatcher::new(Instant::now(), core, dispatcher_config, waker);
         let node = Node::from_parts(&dispatcher.shared, listeners, log_ring);
         let driver = Self {
             server,
@@ -226,7 +226,7 @@ impl Drop for Driver {
     fn drop(&mut self) {
         // A panic may have left the node in an inconsistent state, which must not be saved.
         if self.has_run && !std::thread::panicking() {
-            self.dispatcher.request_stop();
+            self.dispatcher.handle_drop();
             self.dispatcher.shared.request_run_locally();
             while !self.is_stopped() && self.turn(None).is_ok() {}
         }

@@ -21,6 +21,9 @@ pub enum Error {
     /// The operating system failed to poll the node's sockets. The node has stopped.
     #[error("the node has stopped, because it cannot poll its sockets: {0}")]
     Poll(io::ErrorKind),
+    /// The node's thread has panicked, for example in a callback. The node has stopped.
+    #[error("the node has stopped, because its thread panicked")]
+    Panicked,
     /// A `wait_timeout` method gave up.
     #[error("timed out")]
     TimedOut,

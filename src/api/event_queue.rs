@@ -127,8 +127,8 @@ impl EventQueue {
         self.waker.take()
     }
 
-    /// Removes the unread user events. Loss reports stay, and so do queries.
-    pub(super) fn take_user_events(&mut self) -> Vec<UserEvent> {
+    /// Removes the unread loss reports and user events, and returns the total count and the events.
+    pub(super) fn take_user_events(&mut self) -> (u64, Vec<UserEvent>) {
         let mut events = Vec::new();
         while let Some(entry) = self.user_events.pop() {
             match entry {
@@ -139,12 +139,7 @@ impl EventQueue {
                 Entry::Query(_) => {}
             }
         }
-        events
-    }
-
-    /// Number of lost events that the consumer has not been told about.
-    pub(super) const fn unreported_count(&self) -> u64 {
-        self.dropped_count
+        (std::mem::take(&mut self.dropped_count), events)
     }
 
     pub(super) const fn has_consumer(&self) -> bool {

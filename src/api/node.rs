@@ -22,7 +22,7 @@ use crate::util::lossless::Text;
 /// state return immediately. The others return a [`Call`], which you `.await` or [`wait`](Call::wait) for. Once the node
 /// has stopped, calls fail with [`Error::Stopped`](crate::Error::Stopped), or with the error that stopped the node.
 ///
-/// **Keep a `Node` for as long as the node should run.** Dropping the last clone is like [`stop`](Self::stop). For a node
+/// **Keep a `Node` for as long as the node should run.** Dropping the last clone is like [`stop`](Self::stop), except that it lets a leave complete. For a node
 /// from [`start`](Self::start), the drop blocks until the node has stopped, which normally takes less than a
 /// millisecond plus the time to write the state directory.
 #[derive(Clone)]
@@ -186,7 +186,7 @@ impl Node {
 impl Node {
     /// Sends an event to all members, including this node. It arrives as an [`Event::User`](crate::Event::User).
     ///
-    /// The call completes when the node has accepted the event. That is immediate, unless the node is at its
+    /// The call completes when the node has accepted the event. That is immediate, unless the node is joining or at its
     /// [rate limit](Config::broadcast_rate); the call then waits, and delays only later broadcasts. Members receive
     /// the events of one sender in order, and fetch those that they missed while they were unreachable.
     ///
@@ -233,7 +233,7 @@ impl Node {
     /// The node first sends the events that it has accepted, for up to a second, but does not wait for confirmation.
     /// When the call completes, the state directory has been written and the ports are free.
     pub fn stop(&self) -> Call<()> {
-        Call::new(&self.0.shared, |reply| Command::Stop(Some(reply))).on_exit(Exit::stop_result)
+        Call::new(&self.0.shared, Command::Stop).on_exit(Exit::stop_result)
     }
 
     /// Waits until the node has stopped for any reason, such as a `leave` command from an RPC client.
@@ -281,7 +281,7 @@ impl Node {
 
 impl Drop for NodeInner {
     fn drop(&mut self) {
-        self.shared.submit(Command::Stop(None));
+        self.shared.submit(Command::Dropped);
         // Wait, because the process may exit next. A callback or a waker can drop the last handle on the node's thread.
         if let Some(thread) = self.thread.take()
             && thread.thread().id() != thread::current().id()

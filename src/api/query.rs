@@ -9,6 +9,7 @@ use super::shared::{Command, Shared};
 use super::{Call, Error, Receiver};
 use crate::cluster::matching_members;
 use crate::model::{Member, QueryEvent, QueryRequest};
+use crate::serf::QUERY_LIFETIME_MAX;
 use crate::serf::message::QueryResponseMessage;
 use crate::util::lossless::Text;
 
@@ -65,9 +66,9 @@ impl QueryBuilder {
     }
 
     /// Sets how long members have to respond. The default depends on the [`Profile`](crate::Profile), and is 3.2
-    /// seconds for up to nine members on a LAN.
-    pub const fn timeout(mut self, timeout: Duration) -> Self {
-        self.request.timeout = Some(timeout);
+    /// seconds for up to nine members on a LAN. The maximum is one hour.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.request.timeout = Some(timeout.min(QUERY_LIFETIME_MAX));
         self
     }
 

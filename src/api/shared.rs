@@ -33,7 +33,9 @@ pub(super) enum Command {
     /// its result from the [`Exit`].
     AwaitExit(Reply<()>),
     Leave(Reply<()>),
-    Stop(Option<Reply<()>>),
+    Stop(Reply<()>),
+    /// The last handle has been dropped.
+    Dropped,
 }
 
 /// A user event that the node has not accepted yet.
@@ -129,7 +131,7 @@ impl Shared {
             commands,
             published: Mutex::new(published),
             events: Mutex::new(events),
-            // The dispatcher's first run restores the events that the previous run has saved.
+            // The dispatcher's first run sends the first packets, and restores the events that the previous run has saved.
             has_requests: AtomicBool::new(true),
             has_dropped_calls: AtomicBool::new(false),
             may_be_asleep: AtomicBool::new(true),

@@ -31,7 +31,7 @@
 
 #![expect(clippy::panic, reason = "a test fails by panicking")]
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::poll_fn;
@@ -56,6 +56,10 @@ use crate::sim::{Application, Simulation};
 
 /// The virtual time after which a future is considered stuck.
 const TIME_LIMIT: Duration = Duration::from_secs(60 * 60);
+/// Replaces longer durations, which could overflow an `Instant`.
+const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+/// How often the tasks are polled before the nodes get a turn, although a task is still awake.
+const TASK_ROUNDS_MAX: u32 = 64;
 
 /// A simulated network and its nodes. Clones refer to the same network.
 ///
@@ -69,6 +73,8 @@ struct Inner {
     sleepers: RefCell<BTreeMap<Instant, Vec<Waker>>>,
     /// The one waker of all futures that the network polls.
     woken: Arc<WakeFlag>,
+    /// Number of times that the tasks were polled since the last step of the nodes.
+    task_rounds: Cell<u32>,
 }
 
 #[derive(Default)]
@@ -105,6 +111,7 @@ impl Network {
             tasks: RefCell::default(),
             sleepers: RefCell::default(),
             woken: Arc::default(),
+            task_rounds: Cell::new(0),
         }))
     }
 
@@ -117,17 +124,26 @@ impl Network {
     /// # Errors
     /// Fails if the configuration is invalid, or if a running node has the same name or address.
     pub fn start(&self, config: Config) -> Result<(Node, Events), StartError> {
-        // A predecessor whose last handle was just dropped has to stop first.
+        // Dropping a real node blocks until it has stopped, so let the nodes that were just dropped stop too.
         self.run_nodes();
-        let event_buffer_bytes = config.event_buffer_bytes;
+        while self.is_any_node_stopping() {
+            self.run_for(Duration::from_millis(1));
+        }
+        let dispatcher_config = config.dispatcher.clone();
         let (mut setup, state_dir) = config.into_parts()?;
         let sim = &mut *self.0.sim.borrow_mut();
         let (now, host_count) = (sim.now, sim.dns_records.len());
         let name = setup.serf.name.to_string();
         let host = *sim.dns_records.entry(name).or_insert(host_count);
-        let addr = Some(configured_addr(&setup))
-            .filter(|addr| !addr.ip().is_unspecified() && addr.port() != 0)
-            .unwrap_or_else(|| Simulation::<Lifecycle>::initial_addr(host));
+        let (mut addr, own_addr) = (
+            configured_addr(&setup),
+            Simulation::<Lifecycle>::initial_addr(host),
+        );
+        if addr.port() == 0 {
+            addr = own_addr;
+        } else if addr.ip().is_unspecified() {
+            addr.set_ip(own_addr.ip());
+        }
         if sim.find_process(host).is_some() || sim.is_running_at(addr) {
             return Err(StartError::new(SetupError::ListenGossip {
                 addr,
@@ -143,8 +159,8 @@ impl Network {
             setup.serf.tags = setup.serf.tags.with_changes([], configured_tags.texts());
         }
         let log_ring = Arc::clone(&setup.log_ring);
-        let core = build_core(now, setup, addr, StdRng::from_rng(&mut sim.rng))?;
-        let dispatcher = Dispatcher::new(now, &core, event_buffer_bytes, Waker::noop().clone());
+        let mut core = build_core(now, setup, addr, StdRng::from_rng(&mut sim.rng))?;
+        let dispatcher = Dispatcher::new(now, &mut core, dispatcher_config, Waker::noop().clone());
         let node = Node::from_parts(&dispatcher.shared, Vec::new(), log_ring);
         let events = events::stream(&dispatcher.shared);
         sim.start(host, core, Lifecycle::new(dispatcher));
@@ -158,6 +174,9 @@ impl Network {
     }
 
     /// Suspends a running node, like `SIGSTOP` or a long garbage collection. Its calls and its traffic wait.
+    ///
+    /// # Panics
+    /// Panics if the node is not running, as does [`resume`](Self::resume).
     pub fn pause(&self, name: &str) {
         let host = self.host(name);
         self.0.sim.borrow_mut().pause(host);
@@ -167,6 +186,12 @@ impl Network {
     pub fn resume(&self, name: &str) {
         let host = self.host(name);
         self.0.sim.borrow_mut().resume(host);
+    }
+
+    fn is_any_node_stopping(&self) -> bool {
+        let sim = self.0.sim.borrow();
+        let mut processes = sim.running_nodes().map(|host| sim.process(host));
+        processes.any(|process| !process.is_paused && process.app.is_stopping())
     }
 
     fn host(&self, name: &str) -> usize {
@@ -203,7 +228,8 @@ impl Network {
     pub fn set_delay(&self, delay: RangeInclusive<Duration>) {
         assert!(!delay.is_empty(), "the range of the delay is empty");
         let network = &mut self.0.sim.borrow_mut().network;
-        (network.delay_min, network.delay_max) = delay.into_inner();
+        (network.delay_min, network.delay_max) =
+            (FOREVER.min(*delay.start()), FOREVER.min(*delay.end()));
     }
 }
 
@@ -244,7 +270,7 @@ impl Network {
 
     /// Runs the network for `duration` of virtual time. Inside a future, use [`sleep`](Self::sleep) instead.
     pub fn run_for(&self, duration: Duration) {
-        let deadline = self.now() + duration;
+        let deadline = self.now() + duration.min(FOREVER);
         while self.step(deadline) {}
     }
 
@@ -256,7 +282,7 @@ impl Network {
 
     /// Completes after `duration` of virtual time.
     pub async fn sleep(&self, duration: Duration) {
-        let deadline = self.now() + duration;
+        let deadline = self.now() + duration.min(FOREVER);
         poll_fn(|cx| {
             if self.now() >= deadline {
                 return Poll::Ready(());
@@ -294,7 +320,9 @@ impl Network {
     /// Does the next piece of work. Time advances only if no task and no node can make progress, and no further than
     /// `deadline`. Returns `false` if nothing is left to do until then.
     fn step(&self, deadline: Instant) -> bool {
-        if self.0.woken.0.swap(false, Ordering::Relaxed) {
+        let task_rounds = self.0.task_rounds.take();
+        if task_rounds < TASK_ROUNDS_MAX && self.0.woken.0.swap(false, Ordering::Relaxed) {
+            self.0.task_rounds.set(task_rounds + 1);
             // A task may spawn others, so the list must not be borrowed while it runs.
             let (mut tasks, waker) = (self.0.tasks.take(), self.waker());
             tasks.retain_mut(|task| {

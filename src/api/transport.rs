@@ -67,7 +67,7 @@ impl Endpoint {
         config: Config,
         waker: Waker,
     ) -> Result<(Node, Events, Self), StartError> {
-        let event_buffer_bytes = config.event_buffer_bytes;
+        let dispatcher_config = config.dispatcher.clone();
         let (setup, state_dir) = config.into_parts()?;
         if state_dir.is_some() {
             return Err(StartError::invalid("state_dir", InvalidValue::NeedsIo));
@@ -79,7 +79,7 @@ impl Endpoint {
         let (addr, log_ring) = (configured_addr(&setup), Arc::clone(&setup.log_ring));
         let mut core = Box::new(build_core(now, setup, addr, system_random())?);
         core.set_clock(Clock::Real(Instant::now));
-        let lifecycle = Lifecycle::new(Dispatcher::new(now, &core, event_buffer_bytes, waker));
+        let lifecycle = Lifecycle::new(Dispatcher::new(now, &mut core, dispatcher_config, waker));
         let shared = &lifecycle.dispatcher.shared;
         let node = Node::from_parts(shared, Vec::new(), log_ring);
         let events = events::stream(shared);
@@ -187,6 +187,11 @@ impl Lifecycle {
     pub(super) fn poll_timeout(&self, now: Instant, core: &Core) -> Option<Instant> {
         let has_work = self.dispatcher.prepare_to_sleep(core);
         has_work.then_some(now).or(self.flush_deadline)
+    }
+
+    #[cfg(feature = "test-util")]
+    pub(super) const fn is_stopping(&self) -> bool {
+        self.flush_deadline.is_some()
     }
 
     /// Whether the node is stopping and has nothing left to wait for.

@@ -88,6 +88,11 @@ impl Gossip {
         self.dissemination.are_direct_sends_flushed(kind)
     }
 
+    /// Whether a user message that needs a stream has not been written to it yet.
+    pub const fn has_unsent_stream_messages(&self) -> bool {
+        !self.reliable_sender.is_idle()
+    }
+
     /// Sends a user message to the node with this name and address.
     ///
     /// The message goes in a packet if it fits, and over a stream if it is too large or the UDP path is unreliable.

@@ -84,6 +84,20 @@ impl Serf {
         snapshot.map_or_else(Vec::new, |snapshot| snapshot.take_unhandled_events(now))
     }
 
+    /// Saves the number of lost events that the application has not been told about, like
+    /// [`save_unhandled_events`](Self::save_unhandled_events).
+    pub fn save_unreported_loss(&mut self, now: Instant, count: u64) {
+        if let Some(snapshot) = &mut self.file_writes.snapshot {
+            snapshot.replace_unreported_loss(now, count);
+        }
+    }
+
+    /// Returns the number that the previous run has saved, and removes it from the snapshot.
+    pub fn take_unreported_loss(&mut self, now: Instant) -> u64 {
+        let snapshot = self.file_writes.snapshot.as_mut();
+        snapshot.map_or(0, |snapshot| snapshot.replace_unreported_loss(now, 0))
+    }
+
     /// Handles the result of the last file write. Key queries that waited for the write get their responses now, and
     /// new tags take effect only if the write succeeded.
     pub fn handle_file_written(&mut self, now: Instant, write_result: io::Result<()>) {
@@ -291,10 +305,9 @@ impl Cluster for Serf {
     }
 
     fn has_unsent_events(&self) -> bool {
-        !self
-            .cx
-            .gossip
-            .are_direct_sends_flushed(BroadcastKind::Events)
+        let gossip = &self.cx.gossip;
+        !gossip.are_direct_sends_flushed(BroadcastKind::Events)
+            || gossip.has_unsent_stream_messages()
     }
 
     fn query(&mut self, now: Instant, request: QueryRequest) -> Result<QueryId, ClusterError> {
@@ -362,7 +375,7 @@ impl Cluster for Serf {
         if (self.operations.is_leaving() || is_isolated) && !self.operations.has_left() {
             let handover = self
                 .delivery
-                .handover_status(&self.cx, self.cx.gossip.members().failed_count() > 0);
+                .handover_status(&self.cx, self.conflict_resolver.has_found_cluster());
             handover.warn_if_unconfirmed();
         }
     }

@@ -238,6 +238,18 @@ impl Snapshot {
         });
     }
 
+    /// Sets the number of lost events that the application has not been told about, and returns the previous number.
+    pub fn replace_unreported_loss(&mut self, now: Instant, count: u64) -> u64 {
+        let previous_count = self.state.unreported_loss;
+        if count != previous_count {
+            self.modify_if_resumable(now, |snapshot| {
+                snapshot.needs_rewrite = true;
+                snapshot.state.unreported_loss = count;
+            });
+        }
+        previous_count
+    }
+
     /// Returns the events that the previous run has saved, and removes them from the file immediately.
     pub fn take_unhandled_events(&mut self, now: Instant) -> Vec<UnhandledEvent> {
         if !self.state.unhandled_events.is_empty() {
@@ -432,6 +444,9 @@ impl Snapshot {
         self.dirty_origins = self.state.cursors.keys().copied().collect();
         (self.last_written_floor, self.state.cursor_clock) = (None, 0);
         self.queue_cursor_and_clock_lines();
+        if let count @ 1.. = self.state.unreported_loss {
+            let _ = writeln!(self.unwritten_lines, "#unreported-loss: {count}");
+        }
         for event in &self.state.unhandled_events {
             event.write(&mut self.unwritten_lines);
         }

@@ -140,6 +140,21 @@ fn node_whose_only_seed_is_itself_is_joined() {
         node.joined().wait_timeout(TEST_TIMEOUT).unwrap();
         assert_eq!(node.addr(), ([127, 0, 0, 2], addr.port()).into());
     }
+    // This name also resolves to an IPv6 address, on which the node does not listen.
+    let addr = free_addr();
+    let seed = format!("localhost:{}", addr.port());
+    let (node, _) = Node::start(Config::new("only").bind(addr).seeds([seed])).unwrap();
+    node.joined().wait_timeout(TEST_TIMEOUT).unwrap();
+}
+
+#[test]
+fn panic_in_callback_fails_calls() {
+    let (node, _) = Node::start(config("a").admit_members(|_| panic!("expected"))).unwrap();
+    let _peer = Node::start(config("b").seeds([node.addr()])).unwrap();
+    assert_eq!(
+        node.stopped().wait_timeout(TEST_TIMEOUT),
+        Err(Error::Panicked)
+    );
 }
 
 #[test]

@@ -172,6 +172,85 @@ fn joined_does_not_wait_for_dead_former_members() {
 }
 
 #[test]
+fn event_sent_right_after_start_arrives_or_is_reported() {
+    let network = Network::new(9);
+    let (_a, mut events) = network.start(Config::new("a")).unwrap();
+    for (seed, expected) in [
+        ("a", Ok(())),
+        ("gone", Err(Error::EventsUnconfirmed { count: 1 })),
+    ] {
+        let (job, _) = network
+            .start(Config::new(format!("to-{seed}")).seeds([seed]))
+            .unwrap();
+        network.block_on(job.broadcast("done", "")).unwrap();
+        assert_eq!(network.block_on(job.leave()), expected);
+    }
+    assert_eq!(drain(&mut events), ["done"]);
+}
+
+#[test]
+fn dropping_last_handle_sends_large_events_and_completes_leave() {
+    let network = Network::new(10);
+    let configure = |config: Config| config.user_event_size_limit(9000);
+    let [(a, mut events), (b, _)] = start_pair(&network, configure);
+    network.block_on(b.broadcast("large", [0; 5000])).unwrap();
+    drop(b);
+    let (b, _) = network.start(Config::new("b").seeds(["a"])).unwrap();
+    network.run_for(MINUTE);
+    assert_eq!(drain(&mut events), ["large"]);
+
+    let mut leave = b.leave();
+    assert_eq!(leave.try_wait(), None);
+    drop(b);
+    assert_eq!(network.block_on(leave), Ok(()));
+    assert_eq!(a.members().get("b").unwrap().status(), MemberStatus::Left);
+}
+
+#[test]
+fn unread_events_and_their_loss_report_survive_restart() {
+    // More events than the core queues in one iteration.
+    const SENT_COUNT: usize = 20_000;
+    let network = Network::new(11);
+    let config = || {
+        Config::new("a")
+            .state_dir("state")
+            .event_buffer_bytes(4608 * 1024)
+    };
+    let (node, _unread) = network.start(config()).unwrap();
+    network.block_on(async {
+        for _ in 0..SENT_COUNT {
+            node.broadcast("e", "").await.unwrap();
+        }
+        node.leave().await.unwrap();
+    });
+    let (_node, mut events) = network.start(config()).unwrap();
+    network.run_for(MINUTE);
+    let received = drain(&mut events);
+    assert!(received.len() > 16_384, "{}", received.len());
+    assert_eq!(
+        received[0],
+        format!("lost {}", SENT_COUNT + 1 - received.len())
+    );
+}
+
+#[test]
+fn extreme_arguments_and_busy_tasks_do_not_stop_the_network() {
+    let network = Network::new(12);
+    let [(a, _), (_b, mut events)] = start_pair(&network, |config| config);
+    let sleeper = network.clone();
+    network.spawn(async move { sleeper.sleep(Duration::MAX).await });
+    network.spawn(std::future::poll_fn(|cx| {
+        cx.waker().wake_by_ref();
+        std::task::Poll::Pending
+    }));
+    let _responses = network
+        .block_on(a.query("q").timeout(Duration::MAX))
+        .unwrap();
+    network.run_for(Duration::from_secs(1));
+    assert_eq!(drain(&mut events), ["query q"]);
+}
+
+#[test]
 fn admission_callback_and_member_timeout_apply() {
     let network = Network::new(8);
     let config = Config::new("a")

@@ -160,8 +160,13 @@ impl Seed {
         }
         // A failed lookup gives no information about the seed's addresses.
         if !report.resolved_addrs.is_empty() {
-            // An address that responds without adding a peer is another address of this node.
-            self.is_local = unresponsive_addrs.is_empty() && members.live_peer_count() == 0;
+            // An address that responds without adding a peer is another address of this node. So is a further loopback
+            // address, as `localhost` has one for each IP version.
+            self.is_local = members.live_peer_count() == 0
+                && unresponsive_addrs.len() < report.resolved_addrs.len().min(ADDRS_PER_SEED_MAX)
+                && unresponsive_addrs
+                    .iter()
+                    .all(|addr| addr.ip().is_loopback());
             unresponsive_addrs.retain(|addr| !was_reached || self.unreached_addrs.contains(addr));
             self.unreached_addrs = unresponsive_addrs;
         }

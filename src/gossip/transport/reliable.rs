@@ -104,6 +104,11 @@ impl ReliableSender {
         self.open_streams(cx);
     }
 
+    /// Whether every message has been written or given up on.
+    pub(crate) const fn is_idle(&self) -> bool {
+        self.buffered_bytes == 0
+    }
+
     /// Drops the messages that are queued for a member that has failed or left.
     pub(crate) fn remove_receiver(&mut self, receiver_addr: SocketAddr) {
         let receiver = self.receivers.get_mut(&receiver_addr);

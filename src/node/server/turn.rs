@@ -434,7 +434,7 @@ impl<C: Cluster> Server<C> {
         }
         self.client_sockets.close_all(self.node.connections_mut());
         if self.node.cluster().has_unsent_events() {
-            warn!("serf: Stopping before all accepted user events were sent, so they may be lost");
+            warn!("serf: Stopping before all accepted messages were sent, so they may be lost");
         }
         // Release the files and the gossip port now, so that a successor can start before this server is dropped.
         if let Some(mut persistence) = self.persistence.take() {

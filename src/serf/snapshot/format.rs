@@ -13,6 +13,7 @@
 //! #cursor: ID SEQ N NAME   the last event of an origin that was delivered, and its Lamport time
 //! #event-floor: N          the events of origins without a cursor are wanted from this Lamport time on
 //! #cursor-clock: N         the event-clock for which the cursors are valid; a higher event-clock means that Serf has run since
+//! #unreported-loss: N      the number of lost events that the application had not been told about at shutdown
 //! #unhandled: N C H NAME PAYLOAD
 //!                          a user event that was queued for handlers at shutdown: Lamport time, coalesce flag (0 or 1), IDs of
 //!                          the handlers that have started (comma-separated), and the name and payload in base64
@@ -203,6 +204,8 @@ pub struct SnapshotState {
     /// The Lamport time below which the events of origins without a cursor count as seen. `None` if the cursors do
     /// not account for the cluster's past.
     pub event_floor: Option<u64>,
+    /// The number of lost events that the application had not been told about at shutdown.
+    pub unreported_loss: u64,
     /// The events that were queued for handlers at shutdown, oldest first.
     pub unhandled_events: Vec<UnhandledEvent>,
     /// The event clock at the time when the cursors were last written. If the file has a higher event clock, a Serf
@@ -363,6 +366,7 @@ impl SnapshotState {
                 }
             }
             "#cursor-clock" => self.cursor_clock = self.cursor_clock.max(parse_number(value)?),
+            "#unreported-loss" => self.unreported_loss = parse_number(value)?,
             "#event-floor" => self.event_floor = self.event_floor.max(Some(parse_number(value)?)),
             _ => {
                 let mut clocks = self.clocks.fields_by_key().into_iter();
