@@ -42,7 +42,7 @@ fn background_pipes_max_for_limit(limit: u64) -> u64 {
 }
 
 /// Maximum number of background pipes that this process drains itself. Further pipes are handed off to `cat` processes.
-#[cfg(unix)]
+#[cfg(feature = "cli")]
 pub(super) fn background_pipes_max() -> usize {
     let limit = descriptor_limit().unwrap_or(u64::MAX);
     usize::try_from(background_pipes_max_for_limit(limit)).unwrap_or(usize::MAX)
@@ -70,6 +70,7 @@ pub(crate) fn clients_max() -> usize {
 #[cfg(unix)]
 mod unix {
     use std::os::fd::{AsFd, AsRawFd};
+    #[cfg(feature = "cli")]
     use std::process::{Child, Command};
     use std::sync::OnceLock;
     use std::time::Duration;
