@@ -102,9 +102,12 @@ impl fmt::Debug for QueryBuilder {
 
 /// The responses to a query, at most one per member.
 ///
-/// The receiver ends when all matching live members have responded, or else at the query's
-/// [timeout](QueryBuilder::timeout). Queries are best effort: a member that does not respond may or may not have
-/// received the query. To find such members, compare the senders with [`Node::members`](crate::Node::members). Dropping the receiver discards any further responses.
+/// The receiver ends when all matching members that were alive when the query was sent have responded, or else at the
+/// query's [timeout](QueryBuilder::timeout). A member that crashes or calls [`Query::fail`] therefore delays the end
+/// until the timeout.
+///
+/// Queries are best effort: a member that does not respond may or may not have received the query. To find such members,
+/// compare the senders with [`Node::members`](crate::Node::members). Dropping the receiver discards any further responses.
 pub type Responses = Receiver<Response>;
 
 /// One member's response to a query.

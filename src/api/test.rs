@@ -1,8 +1,8 @@
 //! A simulated network for testing applications, with virtual time, partitions, packet loss, pauses and crashes.
 //!
-//! [`Network::start`] replaces [`Node::start`], and returns the same [`Node`] and [`Events`], so the application's code
-//! runs unchanged. No sockets, files or threads are used, and a simulated minute takes milliseconds. The same seed gives
-//! the same run.
+//! [`Network::start`] replaces [`Node::start`], and returns the same [`Node`] and [`Events`], so the application's async
+//! code runs unchanged. No sockets, files or threads are used, and a simulated minute takes milliseconds. The same seed
+//! gives the same run. Code that blocks in `wait` or uses a `Driver` needs real nodes.
 //!
 //! ```
 //! use serfling::test::Network;

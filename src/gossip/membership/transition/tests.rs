@@ -354,7 +354,7 @@ fn documented_tables_match_transition_function() {
         let (phase, standing) = (phase_name(&state), standing_name(&state));
         let status = state
             .status()
-            .map_or("not listed".to_owned(), |status| format!("`{status}`"));
+            .map_or_else(|| "not listed".to_owned(), |status| format!("`{status}`"));
         let cells = render_cells(state, &inputs, standing_name);
         writeln!(
             standing_rows,
