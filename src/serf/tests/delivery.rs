@@ -144,17 +144,20 @@ fn receive_summary(fixture: &mut Fixture, peer: &Fixture) {
 fn equal_digest_confirms_local_events() {
     let (mut sender, mut peer) = (Fixture::new(), Fixture::new());
     let event_ids = [(); 2].map(|()| send_event(&mut sender));
+    // A node without peers counts unconfirmed events only if a failed member may still need them.
+    sender.add_member("n3", 3);
+    sender.receive_dead("n3");
     // With only the first event, the peer's digest differs, and does not reveal which event is missing.
     for (event_id, unconfirmed_count) in event_ids.into_iter().zip([2, 0]) {
         receive_event(&mut peer, event_id, event_id[1]);
         peer.advance(RECENT_CURSOR_EXPIRY_WAIT);
         peer.serf.handle_timeout(peer.now);
         receive_summary(&mut sender, &peer);
-        let has_failed_members = true;
+        let has_found_cluster = true;
         let handover = sender
             .serf
             .delivery
-            .handover_status(&sender.serf.cx, has_failed_members);
+            .handover_status(&sender.serf.cx, has_found_cluster);
         assert_eq!(handover.unconfirmed_count, unconfirmed_count);
     }
 }
