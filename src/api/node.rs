@@ -106,7 +106,7 @@ impl Node {
     /// Makes one attempt to join the nodes at these addresses, which have the form of [seeds](Config::seeds). The call
     /// succeeds if any of them responds.
     ///
-    /// While a node without peers is joining, its broadcasts wait, because nobody would receive them.
+    /// While a node without peers is joining, its broadcasts wait, because no member would receive them.
     ///
     /// # Errors
     /// The call fails with [`Error::JoinFailed`](crate::Error::JoinFailed).

@@ -96,7 +96,7 @@ impl<T: Send + 'static> HelperPool<T> {
         let (result_sender, waker) = (self.result_sender.clone(), self.waker.clone());
         let run_and_wake = move |spawn_result| {
             let result = job(spawn_result);
-            // These fail only after the event loop has shut down, when nobody needs the result.
+            // These fail only after the event loop has shut down, when the result is not needed.
             let _ = result_sender.send(result);
             let _ = waker.map(|waker| waker.wake());
         };

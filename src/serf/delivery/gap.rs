@@ -3,7 +3,7 @@
 //!
 //! Repair attempts use truncated exponential backoff. A member that responds to a sync without the next event gives a
 //! negative acknowledgment (NACK). Skipping a gap loses its events for good, so a gap has no deadline. Only the time
-//! between consecutive NACKs counts toward the [limit](unavailable_limit), and a node that reaches nobody waits.
+//! between consecutive NACKs counts toward the [limit](unavailable_limit), and a node that reaches no peer waits.
 
 use std::time::{Duration, Instant};
 
