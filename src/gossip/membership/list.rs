@@ -52,15 +52,16 @@ impl<'a> MemberList<'a> {
             .filter_map(MemberRecord::to_member)
     }
 
-    /// The name and status of all members, each with the Lamport time of the latest intent about it.
-    pub fn iter_statuses(self) -> impl Iterator<Item = (&'a str, MemberStatus, u64)> {
-        let records = self.0.records();
-        records.filter_map(|record| {
-            Some((
-                &*record.info.name,
-                record.state.status()?,
-                record.state.ltime,
-            ))
+    /// The name and status of the members, each with the Lamport time of the latest intent about it.
+    ///
+    /// Omits members whose intent has not taken effect yet, because a peer takes the status for the intent. It would
+    /// record a leave as a join, or a join as a leave, and then ignore the real intent, which is no later.
+    pub fn iter_settled_statuses(self) -> impl Iterator<Item = (&'a str, MemberStatus, u64)> {
+        self.0.records().filter_map(|record| {
+            let status = record.state.status()?;
+            let is_settled =
+                status != MemberStatus::Leaving && record.state.standing != Standing::Rejoining;
+            is_settled.then_some((&*record.info.name, status, record.state.ltime))
         })
     }
 

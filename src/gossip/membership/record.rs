@@ -60,6 +60,8 @@ pub(crate) enum Standing {
     Joined,
     /// The member, or an operator on its behalf, has announced a leave.
     Leaving,
+    /// The member has left, and has since announced a join that has overtaken its alive update.
+    Rejoining,
     /// An operator has removed the member, which has been down since. The record remains as a tombstone.
     Pruned,
     /// An operator has removed the member at this Lamport time, and the same process may still be running. Its acks
@@ -115,10 +117,10 @@ impl MemberState {
     /// The status that clients see; `None` if the member is not listed.
     pub(crate) const fn status(&self) -> Option<MemberStatus> {
         use Phase::{Alive, Archived, Departed, Remembered, Suspect};
-        use Standing::{Joined, Leaving, Pruned, PrunedRunning, Reaped};
+        use Standing::{Joined, Leaving, Pruned, PrunedRunning, Reaped, Rejoining};
         match (self.phase, self.standing) {
             (Remembered, _) | (_, Pruned | PrunedRunning(_) | Reaped) => None,
-            (Alive | Suspect, Joined) => Some(MemberStatus::Alive),
+            (Alive | Suspect, Joined | Rejoining) => Some(MemberStatus::Alive),
             (Alive | Suspect, Leaving) => Some(MemberStatus::Leaving),
             (Departed(Departure::Failed) | Archived(Departure::Failed), Joined) => {
                 Some(MemberStatus::Failed)

@@ -164,7 +164,9 @@ fn step_alive(
     };
     let standing = match state.standing {
         Standing::PrunedRunning(_) if has_moved => Standing::Pruned,
-        Standing::Leaving | Standing::Reaped if !phase.is_live() => Standing::Joined,
+        Standing::Leaving | Standing::Rejoining | Standing::Reaped if !phase.is_live() => {
+            Standing::Joined
+        }
         standing => standing,
     };
     Transition::To(MemberState {
@@ -224,9 +226,10 @@ fn after_ack(state: MemberState, now: Instant) -> MemberState {
 }
 
 fn step_intent(state: MemberState, intent: Intent, ltime: u64, now: Instant) -> Transition {
-    use Standing::{Joined, Leaving, Pruned, PrunedRunning};
+    use Standing::{Joined, Leaving, Pruned, PrunedRunning, Rejoining};
 
     let is_live = state.phase.is_live();
+    let has_left_earlier = state.status() == Some(MemberStatus::Left) && state.ltime < ltime;
     let may_be_refutation = now < state.since + PRUNE_REFUTATION_WINDOW;
     let standing = match (intent, state.standing) {
         // A join only has to be later than the prune. The member's refutation may have advanced `state.ltime`.
@@ -243,9 +246,10 @@ fn step_intent(state: MemberState, intent: Intent, ltime: u64, now: Instant) -> 
         (Intent::Listed, PrunedRunning(_)) if may_be_refutation => return Transition::Ignore,
         (Intent::Listed, _) if ltime == state.ltime => return Transition::Ignore,
         (Intent::Join | Intent::JoinOrRefute | Intent::Listed, _) if is_live => Joined,
+        (Intent::Join | Intent::JoinOrRefute | Intent::Listed, _) if has_left_earlier => Rejoining,
         // Push/pull states are not rebroadcast, so a live member would get no chance to refute.
         (Intent::ListedAsLeft, Joined) if is_live => return Transition::Ignore,
-        (Intent::Leave | Intent::ListedAsLeft, Joined) => Leaving,
+        (Intent::Leave | Intent::ListedAsLeft, Joined | Rejoining) => Leaving,
         (Intent::Prune, Pruned) => Pruned,
         (Intent::Prune, _) if is_live => PrunedRunning(ltime),
         (Intent::Prune, _) => Pruned,
@@ -256,7 +260,8 @@ fn step_intent(state: MemberState, intent: Intent, ltime: u64, now: Instant) -> 
     let rank = |standing| match standing {
         Leaving if intent != Intent::ListedAsLeft || is_live => 0,
         Joined => 1,
-        _ => 2,
+        Leaving | Rejoining => 2,
+        _ => 3,
     };
     if (ltime, rank(standing)) <= (state.ltime, rank(state.standing)) {
         return Transition::Ignore;

@@ -4,6 +4,7 @@
 //! about itself by broadcasting a join intent with a later Lamport time.
 
 use super::*;
+use crate::serf::message::{PushPullItem, PushPullReader};
 
 /// The push/pull state of a peer that lists `node` as left since `ltime`.
 fn state_listing_as_left(node: &str, ltime: u64) -> PushPullMessage<'_> {
@@ -240,4 +241,40 @@ fn leave_completes_without_gossip_and_repeats_intent_with_gossip_leave() {
     }
     packets_to_n2.retain(|messages| !messages.contains(&"other"));
     assert_eq!(packets_to_n2, [vec!["intent"], vec!["intent", "leave"]]);
+}
+
+/// A Serf agent reads an entry in the list of left members as a leave that is later than the entry's Lamport time. If
+/// that is the time of a join, the agent lists the member as leaving for as long as both run.
+#[test]
+fn state_does_not_list_member_as_left_once_its_new_join_is_known() {
+    let mut fixture = Fixture::new();
+    fixture.add_member("n2", 2);
+    fixture.receive_leave("n2", 5, false);
+    fixture.receive_dead("n2");
+    let entry = |fixture: &Fixture| {
+        let mut reader = PushPullReader::new(fixture.encode_local_state()).unwrap();
+        while !reader.is_done() {
+            if let Some(PushPullItem::Status {
+                node,
+                ltime,
+                has_left,
+            }) = reader.step().unwrap()
+                && node == "n2"
+            {
+                return Some((ltime, has_left));
+            }
+        }
+        None
+    };
+    assert_eq!(entry(&fixture), Some((5, true)));
+    let join = JoinMessage {
+        ltime: 7,
+        node: "n2".into(),
+        ..JoinMessage::default()
+    };
+    fixture.receive(|buffer| join.encode(buffer));
+    assert_eq!(fixture.member_status("n2"), Some(MemberStatus::Left));
+    assert_eq!(entry(&fixture), None);
+    fixture.receive_alive("n2", 2, 9);
+    assert_eq!(entry(&fixture), Some((7, false)));
 }

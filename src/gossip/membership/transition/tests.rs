@@ -53,16 +53,24 @@ fn is_consistent(state: &MemberState) -> bool {
     match state.standing {
         Standing::Joined => true,
         Standing::Leaving | Standing::Pruned => state.phase != Phase::Remembered,
+        Standing::Rejoining => state.status() == Some(MemberStatus::Left),
         Standing::PrunedRunning(_) => state.phase.is_live(),
         Standing::Reaped => matches!(state.phase, Phase::Departed(_)),
     }
 }
 
 fn all_states(since: Instant) -> Vec<MemberState> {
-    use Standing::{Joined, Leaving, Pruned, PrunedRunning, Reaped};
+    use Standing::{Joined, Leaving, Pruned, PrunedRunning, Reaped, Rejoining};
     let mut states = Vec::new();
     for phase in PHASES {
-        for standing in [Joined, Leaving, Pruned, PrunedRunning(LTIME), Reaped] {
+        for standing in [
+            Joined,
+            Leaving,
+            Rejoining,
+            Pruned,
+            PrunedRunning(LTIME),
+            Reaped,
+        ] {
             for contact in [Contact::Never, Contact::Lapsed, Contact::Confirmed] {
                 states.push(MemberState {
                     contact,
@@ -285,6 +293,7 @@ fn standing_name(state: &MemberState) -> &'static str {
     match state.standing {
         Standing::Joined => "joined",
         Standing::Leaving => "leaving",
+        Standing::Rejoining => "rejoining",
         Standing::Pruned => "pruned",
         Standing::PrunedRunning(_) => "pruned while running",
         Standing::Reaped => "reaped",
@@ -314,7 +323,7 @@ fn render_cells(
 
 #[test]
 fn documented_tables_match_transition_function() {
-    use Standing::{Joined, Leaving, Pruned, PrunedRunning};
+    use Standing::{Joined, Leaving, Pruned, PrunedRunning, Rejoining};
     let since = Instant::now();
     let (dead, tick) = (
         Input::Down(Departure::Failed, INCARNATION),
@@ -348,7 +357,7 @@ fn documented_tables_match_transition_function() {
     ]);
     let live_states = [Joined, Leaving, PrunedRunning(LTIME), Pruned]
         .map(|standing| state(since, Phase::Alive, standing));
-    let failed_states = [Joined, Leaving, Pruned]
+    let failed_states = [Joined, Leaving, Rejoining, Pruned]
         .map(|standing| state(since, Phase::Departed(Departure::Failed), standing));
     for state in live_states.into_iter().chain(failed_states) {
         let (phase, standing) = (phase_name(&state), standing_name(&state));
