@@ -16,3 +16,4 @@ mod layers;
 mod recipes;
 mod reference_pages;
 mod release;
+mod small_hosts_page;

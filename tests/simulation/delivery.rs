@@ -522,6 +522,21 @@ fn handler_waits_for_snapshot_write_but_not_for_broken_disk() {
     assert!((5 * SECOND..6 * SECOND).contains(&delay), "{delay:?}");
 }
 
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn idle_nodes_write_nothing_to_disk() {
+    let mut fixture = Fixture::new(39, 3);
+    fixture.send_event(0);
+    fixture.send_query(1);
+    fixture.run(10 * SECOND);
+    let disk_contents =
+        |fixture: &Fixture| [0, 1, 2].map(|node| format!("{:?}", fixture.sim.disks[&node]));
+    let contents_before = disk_contents(&fixture);
+    // Long enough for the periodic push/pulls that an idle cluster does not skip.
+    fixture.run(600 * SECOND);
+    assert!(disk_contents(&fixture) == contents_before);
+}
+
 /// Node 0 misses 1,000 events while it is partitioned, and a firewall then keeps it from opening a connection for a
 /// sync.
 #[test]

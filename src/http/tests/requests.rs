@@ -50,6 +50,16 @@ fn fired_event_is_echoed_and_reaches_matching_stream() {
 }
 
 #[test]
+fn event_gets_429_during_first_join() {
+    let mut fixture = Fixture::new();
+    // The fixture has no network, so the join stays in progress until it times out.
+    fixture.start_request("PUT /v1/agent/join/10.0.0.2", "", "");
+    assert_eq!(fixture.request("PUT /v1/event/fire/a", "", "").status, 429);
+    fixture.advance_clock(Duration::from_secs(60));
+    assert_eq!(fixture.request("PUT /v1/event/fire/a", "", "").status, 200);
+}
+
+#[test]
 fn fire_event_validates_parameters_and_payload_size() {
     let mut fixture = Fixture::new();
     let uncoalesced = fixture.request("PUT /v1/event/fire/a?coalesce=false", "", "");
