@@ -77,6 +77,23 @@ paths:
           description: The metrics
           content: {text/plain: {schema: {type: string}}}
         default: {$ref: "#/components/responses/Error"}
+  /livez:
+    get:
+      summary: Check that the agent is running. Also served at `metrics_addr`
+      security: []
+      responses:
+        "200": {description: The agent is running}
+        default: {$ref: "#/components/responses/Error"}
+  /readyz:
+    get:
+      summary: Check that the node has joined its cluster, or is meant to be alone. Also served at `metrics_addr`
+      security: []
+      responses:
+        "200": {description: The node is ready}
+        "503":
+          description: The node has not joined its cluster yet, or is leaving
+          content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}
+        default: {$ref: "#/components/responses/Error"}
   /v1/sd/prometheus:
     get:
       summary: List members as scrape targets for Prometheus HTTP service discovery

@@ -166,6 +166,12 @@ pub trait Cluster {
             .find(|member| *member.name == *name)
     }
 
+    /// Whether the node is ready for traffic: it has found its cluster, and has not begun to leave or stop. Losing
+    /// contact with the other members later does not make a node unready.
+    fn is_ready(&self) -> bool {
+        true
+    }
+
     /// Sends a user event to every node, including the local node.
     ///
     /// # Errors

@@ -75,7 +75,7 @@ impl Dispatcher {
             members: Members::new(serf.members()),
             local_member: serf.local_member().clone(),
             watches: Vec::new(),
-            is_joined: serf.has_found_cluster(),
+            is_joined: serf.is_ready(),
             exit: None,
         };
         let events = EventQueue::new(config.event_buffer_bytes);
@@ -266,7 +266,7 @@ impl Dispatcher {
         let members = has_changed.then(|| Members::new(serf.members()));
         let mut published = self.shared.published();
         published.now = now;
-        published.is_joined = serf.has_found_cluster();
+        published.is_joined = serf.is_ready();
         let mut watches = Vec::new();
         if let Some(members) = members.filter(|members| *members != published.members) {
             published.members = members;

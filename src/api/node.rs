@@ -96,8 +96,8 @@ impl Node {
         Call::new(&self.0.shared, Command::AwaitJoined)
     }
 
-    /// Whether the node is running and has [joined](Self::joined). This suits a readiness check, and stays true
-    /// during a partition.
+    /// Whether the node has [joined](Self::joined), and has not begun to leave or stop. This suits a readiness check,
+    /// and stays true during a partition. The HTTP endpoint `/readyz` reports the same.
     pub fn is_joined(&self) -> bool {
         let published = self.0.shared.published();
         published.is_joined && published.exit.is_none()

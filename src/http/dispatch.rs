@@ -125,6 +125,11 @@ impl HttpServer {
                 return Ok(Some(response.with_header("Location", &location)));
             }
             Endpoint::StatusPage => return Ok(Some(status_page())),
+            Endpoint::Readiness if !cluster.is_ready() => {
+                let message = "the node has not joined its cluster yet, or is leaving";
+                return Err(Response::error("503 Service Unavailable", message));
+            }
+            Endpoint::Liveness | Endpoint::Readiness => return Ok(Some(Response::empty("200 OK"))),
             Endpoint::AgentSelf => return Ok(Some(agent_self_response(sessions, cluster))),
             Endpoint::StatsHistory => {
                 let uptime_secs = self.uptime_secs(sessions.now());

@@ -49,6 +49,10 @@ pub(super) enum Endpoint {
     /// Redirects to the status page.
     StatusPageRedirect,
     StatusPage,
+    /// Succeeds whenever the event loop is running.
+    Liveness,
+    /// Succeeds while the node [is ready](crate::cluster::Cluster::is_ready).
+    Readiness,
     /// The metrics page in the Prometheus text format.
     Metrics,
     /// The metrics as Consul-style JSON, or in the format that the `format` parameter selects.
@@ -77,10 +81,12 @@ pub(super) enum ListKind {
 
 /// The routing table, as `(path, allowed methods, endpoint)`. If a `/v1/` path ends with a slash, the rest of the
 /// request path is the endpoint's argument.
-const ROUTES: [(&str, &str, Endpoint); 18] = [
+const ROUTES: [(&str, &str, Endpoint); 20] = [
     ("/", READ_METHODS, Endpoint::StatusPageRedirect),
     ("/ui", READ_METHODS, Endpoint::StatusPageRedirect),
     ("/ui/", READ_METHODS, Endpoint::StatusPage),
+    ("/livez", READ_METHODS, Endpoint::Liveness),
+    ("/readyz", READ_METHODS, Endpoint::Readiness),
     ("/metrics", READ_METHODS, Endpoint::Metrics),
     (
         "/v1/agent/members",
@@ -152,6 +158,11 @@ impl Route {
             _ => format!("this endpoint supports {}", supported_names.join(", ")),
         };
         Err(bad_request(format!("unknown parameter '{name}': {hint}")))
+    }
+
+    /// Whether this is a liveness or readiness probe.
+    pub(super) const fn is_probe(&self) -> bool {
+        matches!(self.endpoint, Endpoint::Liveness | Endpoint::Readiness)
     }
 
     /// Whether this is the status page or a redirect to it. Neither requires authentication, because they reveal
@@ -278,10 +289,13 @@ impl Config {
         head: &RequestHead,
         route: &Route,
     ) -> Result<(), Response> {
+        // Probes reveal no data. They bypass the client limit too, or a busy agent would be restarted as dead.
+        if route.is_probe() {
+            return Ok(());
+        }
         let is_api_port = sessions.connections.service(id) == Some(Service::Http);
         if !is_api_port && route.endpoint != Endpoint::Metrics {
-            let message =
-                "not found; this address only serves /metrics, and the HTTP API is on http_addr";
+            let message = "not found; this address only serves /metrics, /livez and /readyz, and the HTTP API is on http_addr";
             return Err(Response::error("404 Not Found", message));
         }
         let requires_auth = is_api_port && sessions.requires_auth();

@@ -164,9 +164,13 @@ impl Serf {
         self.queries.defer_outcome(query_id);
     }
 
+    fn is_leaving_or_stopped(&self) -> bool {
+        self.operations.is_leaving() || self.delivery.is_stopped()
+    }
+
     /// Checks whether this node can accept a user event from a client now.
     fn check_event_admission(&self) -> Result<(), ClusterError> {
-        if self.operations.is_leaving() || self.delivery.is_stopped() {
+        if self.is_leaving_or_stopped() {
             Err(ClusterError::Leaving)
         } else if self.operations.is_joining() {
             Err(ClusterError::JoinInProgress)
@@ -272,6 +276,10 @@ impl Cluster for Serf {
 
     fn member(&self, name: &str) -> Option<Member> {
         self.cx.gossip.members().get(name)
+    }
+
+    fn is_ready(&self) -> bool {
+        self.has_found_cluster() && !self.is_leaving_or_stopped()
     }
 
     fn user_event(

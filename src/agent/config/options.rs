@@ -330,7 +330,7 @@ option_table! {
         "enable_syslog" -"syslog" => enable_syslog: bool;
         /// Syslog facility to log to.
         "syslog_facility" ="FACILITY" => syslog_facility: String = "LOCAL0";
-        /// Address to listen on for Prometheus metrics (/metrics). The default port is 9946.
+        /// Address to listen on for Prometheus metrics (/metrics) and health checks (/livez, /readyz). The default port is 9946.
         "metrics_addr" -"metrics-addr"="ADDRESS" => metrics_addr: Option<HostPort>, by |text| HostPort::parse(text, 9946).map(Some), since "0.1.0";
         /// Address of a statsite server to send metrics to, over TCP.
         "statsite_addr" ="ADDRESS" => statsite_addr: Option<String>;

@@ -2,6 +2,7 @@
 
 mod access;
 mod lifecycle;
+mod probes;
 mod requests;
 mod streams;
 mod wire;

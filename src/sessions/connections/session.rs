@@ -89,7 +89,7 @@ pub enum Service {
     Rpc,
     /// The HTTP API.
     Http,
-    /// The metrics page over HTTP, without authentication.
+    /// The metrics page and the health probes over HTTP, without authentication.
     Metrics,
     /// Member lookups over DNS, without authentication.
     Dns,
