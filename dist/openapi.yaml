@@ -38,11 +38,12 @@ paths:
             application/json:
               schema:
                 type: object
-                required: [Config, Member, Coord, Stats]
+                required: [Config, Member, Coord, Stats, ReadOnly]
                 properties:
                   Config: {type: object, description: "The effective configuration by option name, without secrets, plus Consul's NodeName, Datacenter and Version"}
                   Member: {$ref: "#/components/schemas/Member"}
                   Coord: {allOf: [{$ref: "#/components/schemas/Coordinate"}], nullable: true}
+                  ReadOnly: {type: boolean, description: "Whether the request has the read-only token, in which case the options and the handler commands are omitted"}
                   Stats:
                     type: object
                     additionalProperties: {type: object, additionalProperties: {type: string}}
@@ -301,7 +302,7 @@ paths:
     post: *query
 components:
   securitySchemes:
-    key: {type: http, scheme: bearer, description: The agent's auth token (`rpc_auth`), if one is set}
+    key: {type: http, scheme: bearer, description: "The agent's auth token (`rpc_auth`), if one is set. The read-only token (`rpc_read_auth`) allows the GET requests except the keyring, and streams only member events"}
   responses:
     Error:
       description: The request was rejected or failed

@@ -184,7 +184,7 @@ impl ConfigReport {
         let should_check = |(service, _): &(Service, RpcAddr)| {
             should_check_address(&address_flag(*service).replace('-', "_"))
         };
-        let has_auth_token = daemon::build_rpc_config(config).auth_token.is_some();
+        let has_auth_token = config.auth_token().is_some();
         for (service, address) in daemon::listener_configs(config).filter(should_check) {
             let bind_result = Listener::open(&address).and_then(|listener| {
                 let dns_udp_socket = match &address {
@@ -255,7 +255,7 @@ impl ConfigReport {
             request_timeout: REQUEST_TIMEOUT,
             ..ClientOptions::new(rpc_addr.clone())
         };
-        let auth_token = daemon::build_rpc_config(config).auth_token;
+        let auth_token = config.auth_token();
         let options = options.auth_token(auth_token.as_ref().map_or("", Secret::as_str));
         if self.errors.iter_mut().any(is_in_use)
             && let Ok(mut client) = Client::connect(&options)

@@ -47,6 +47,7 @@ pub use crate::node::{Profile, UnknownProfile};
 use crate::util::address::{AddrError, DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};
 use crate::util::log_ring::{Level, parse_level};
 use crate::util::lossless::Text;
+use crate::util::secret::Secret;
 
 /// Environment variable for the RPC auth token. It is not passed on to event handlers.
 pub const AGENT_AUTH_TOKEN_ENV: &str = "SERFLING_RPC_AUTH";
@@ -212,6 +213,12 @@ impl Config {
         }
     }
 
+    /// The auth token for full access, from `rpc_auth` or else from the environment.
+    pub(super) fn auth_token(&self) -> Option<Secret> {
+        let configured = Some(self.rpc_auth.clone()).filter(|token| !token.is_empty());
+        configured.or_else(|| auth_token_from_environment().map(|(_, token)| token))
+    }
+
     /// The configured or detected memory budget.
     pub fn memory_budget(&self) -> MemoryBudget {
         let bytes = self.memory_budget_bytes;
@@ -341,6 +348,15 @@ impl Config {
         if let Err(error) = self.build_dns_server() {
             report.errors.push(error.into());
         }
+        if !self.rpc_read_auth.is_empty() {
+            match self.auth_token() {
+                None => report.reject_option("rpc_read_auth", OptionError::RequiresAuthToken),
+                Some(token) if token == self.rpc_read_auth => {
+                    report.reject_option("rpc_read_auth", OptionError::SameAsAuthToken);
+                }
+                Some(_) => {}
+            }
+        }
         if self.http_allowed_names.iter().any(String::is_empty) {
             report.reject_option("http_allowed_names", OptionError::EmptyName);
         }
@@ -435,6 +451,17 @@ fn clamp_unusable_values(settings: &mut RawSettings, report: &mut ConfigReport) 
         ));
         settings.set_scalar(option, clamped);
     }
+}
+
+/// Returns the RPC auth token from the environment, together with the name of the variable that holds it.
+pub(super) fn auth_token_from_environment() -> Option<(&'static str, Secret)> {
+    let mut env_vars = [AGENT_AUTH_TOKEN_ENV, CLIENT_AUTH_TOKEN_ENV].into_iter();
+    env_vars.find_map(|env_var| {
+        let token = std::env::var(env_var)
+            .ok()
+            .filter(|token| !token.is_empty());
+        Some((env_var, token?.into()))
+    })
 }
 
 pub(super) fn system_hostname() -> String {

@@ -23,9 +23,7 @@ use signal_hook::consts::{
 
 use super::StartError;
 use super::agent_core::{AgentCommand, AgentCore, AgentExit};
-use super::config::{
-    AGENT_AUTH_TOKEN_ENV, CLIENT_AUTH_TOKEN_ENV, Config, ConfigSources, PipePolicy,
-};
+use super::config::{Config, ConfigSources, PipePolicy, auth_token_from_environment};
 #[cfg(feature = "mdns")]
 use super::discovery::PeerDiscovery;
 use super::error::DESCRIPTOR_LIMIT_MIN;
@@ -42,7 +40,6 @@ use crate::reactor::{descriptor_limit, raise_descriptor_limit};
 use crate::rpc::{self, OverflowPolicy, Service};
 use crate::serf::Serf;
 use crate::util::address::{HostPort, RpcAddr};
-use crate::util::secret::Secret;
 
 /// Signals that are delivered to the event loop.
 const HANDLED_SIGNALS: [i32; 5] = [SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGCHLD];
@@ -161,24 +158,12 @@ pub(super) fn ensure_descriptor_limit() -> Result<(), StartError> {
     }
 }
 
-/// Returns the RPC auth token from the environment, together with the name of the variable that holds it.
-fn auth_token_from_environment() -> Option<(&'static str, Secret)> {
-    let mut env_vars = [AGENT_AUTH_TOKEN_ENV, CLIENT_AUTH_TOKEN_ENV].into_iter();
-    env_vars.find_map(|env_var| {
-        let token = std::env::var(env_var)
-            .ok()
-            .filter(|token| !token.is_empty());
-        Some((env_var, token?.into()))
-    })
-}
-
 /// Builds the RPC server's settings from the configuration. Limits without an option of their own are capped by the
 /// memory budget.
 pub(super) fn build_rpc_config(config: &Config) -> rpc::Config {
-    let configured_token = Some(config.rpc_auth.clone()).filter(|token| !token.is_empty());
     rpc::Config {
-        auth_token: configured_token
-            .or_else(|| auth_token_from_environment().map(|(_, token)| token)),
+        auth_token: config.auth_token(),
+        read_only_token: Some(config.rpc_read_auth.clone()).filter(|token| !token.is_empty()),
         clients_max: config.rpc_max_clients,
         handshake_timeout: config.rpc_handshake_timeout,
         outbox_bytes_max: config.rpc_queue_bytes,

@@ -26,6 +26,9 @@ pub(super) fn agent_error_hint(message: &str) -> Option<&'static str> {
         AgentErrorKind::AuthInvalid => {
             "set SERF_RPC_AUTH or -rpc-auth to the agent's rpc_auth; if the agent has none, leave both out"
         }
+        AgentErrorKind::PermissionDenied => {
+            "set SERF_RPC_AUTH or -rpc-auth to the agent's rpc_auth instead of its rpc_read_auth"
+        }
         AgentErrorKind::UnsupportedCommand => {
             "the agent does not support this command; it may be an older version or a HashiCorp Serf agent"
         }

@@ -15,7 +15,7 @@ use super::arguments::Arguments;
 use super::error::{CommandError, UsageError};
 use super::{Result, fail, usage_error};
 use crate::client::{Client, ClientError, ClientOptions, QueryReply};
-use crate::model::QueryRequest;
+use crate::model::{AgentErrorKind, QueryRequest};
 use crate::util::lossless;
 use crate::util::secret::Secret;
 
@@ -40,6 +40,12 @@ pub(super) fn client_options(arguments: &Arguments) -> Result<ClientOptions> {
 pub(super) fn connect(arguments: &Arguments) -> Result<Client> {
     let client = Client::connect(&client_options(arguments)?);
     Ok(client.map_err(rpc_error_with_prefix("Error connecting to Serf agent"))?)
+}
+
+/// Whether the agent has denied a request because the client has the read-only token.
+pub(super) fn is_permission_denied(error: &ClientError) -> bool {
+    matches!(error, ClientError::Agent(message)
+        if AgentErrorKind::classify(message) == Some(AgentErrorKind::PermissionDenied))
 }
 
 /// Fetches the agent's node name from its stats.

@@ -22,7 +22,7 @@ use super::error::{CommandError, UsageError};
 use super::messages::{suggest_similar, summarize_names};
 use super::output::{OutputFormat, StatusLine, print_line, to_json};
 use super::printable::escape_line;
-use super::rpc::{collect_query_replies, connect, rpc_error_with_prefix};
+use super::rpc::{collect_query_replies, connect, is_permission_denied, rpc_error_with_prefix};
 use super::{CliError, Result, fail, usage_error};
 use crate::agent::calendar::ZonedTime;
 use crate::client::{AgentStats, Client, ClientError, QueryReply};
@@ -198,10 +198,12 @@ fn collect_reports(client: &mut Client, subject: &str, members: &[Member]) -> Re
         }
         ControlFlow::Continue(())
     });
-    if let Err(CliError::Client(error @ ClientError::Agent(_))) = query_result {
-        return fail(CommandError::WhyUnsupported(error));
-    }
-    query_result?;
+    match query_result {
+        Err(CliError::Client(error @ ClientError::Agent(_))) if !is_permission_denied(&error) => {
+            return fail(CommandError::WhyUnsupported(error));
+        }
+        query_result => query_result?,
+    };
     // With packet loss, responses can arrive seconds apart, so make all ages relative to the present.
     let align = |(arrived_at, report): (Instant, Report)| report.aged_by(arrived_at.elapsed());
     Ok(arrivals.into_iter().map(align).collect())

@@ -16,7 +16,7 @@ use crate::model::{
     ClusterError, EventFilter, KeyOperation, KeyReport, Operation, OperationOutcome, QueryRequest,
     TagChange,
 };
-use crate::sessions::{PauseReason, RequestId, STATS_SECTIONS, SessionId, Sessions};
+use crate::sessions::{Access, PauseReason, RequestId, STATS_SECTIONS, SessionId, Sessions};
 use crate::util::lossless::{self, Text};
 
 /// Number of base64 characters of each encryption key that the keyring endpoint reveals.
@@ -35,7 +35,12 @@ impl HttpServer {
         request: PendingRequest,
         body: Vec<u8>,
     ) -> Result<Option<Response>, Response> {
-        let PendingRequest { head, route, .. } = request;
+        let PendingRequest {
+            head,
+            route,
+            access,
+            ..
+        } = request;
         let (path_argument, parameters) = (route.path_argument, &route.parameters);
         // HTTP has no sequence numbers, because a client has only one request in progress.
         let requester = RequestId {
@@ -85,7 +90,7 @@ impl HttpServer {
                     None if replay => self.event_history.oldest_seq(),
                     None => self.event_history.next_seq(),
                 };
-                let filters = parse_event_filters(parameters)?;
+                let filters = access.restrict_filters(parse_event_filters(parameters)?)?;
                 let close_when_idle = parameters.flag("once")?;
                 self.open_stream(
                     sessions,
@@ -130,7 +135,7 @@ impl HttpServer {
                 return Err(Response::error("503 Service Unavailable", message));
             }
             Endpoint::Liveness | Endpoint::Readiness => return Ok(Some(Response::empty("200 OK"))),
-            Endpoint::AgentSelf => return Ok(Some(agent_self_response(sessions, cluster))),
+            Endpoint::AgentSelf => return Ok(Some(agent_self_response(sessions, cluster, access))),
             Endpoint::StatsHistory => {
                 let uptime_secs = self.uptime_secs(sessions.now());
                 let history = self.stats_history.to_json(uptime_secs, sessions, cluster);
@@ -297,20 +302,24 @@ fn metrics_response<C: Cluster>(
 
 /// Describes the local node: its configuration, member entry, coordinate and statistics. A few fields that Consul
 /// clients expect are added to the configuration.
-fn agent_self_response<C: Cluster>(sessions: &Sessions, cluster: &C) -> Response {
+fn agent_self_response<C: Cluster>(sessions: &Sessions, cluster: &C, access: Access) -> Response {
+    // The commands in the configuration may contain secrets.
     let config_json = sessions.app_stats.config_json.as_deref();
+    let config_json = config_json.filter(|_| access == Access::Full);
     let config = config_json.and_then(|config_json| serde_json::from_str(config_json).ok());
     let mut config: serde_json::Map<String, Value> = config.unwrap_or_default();
     let mut stats = serde_json::Map::new();
-    for section_name in STATS_SECTIONS {
+    for (section_name, required_access) in STATS_SECTIONS {
         let mut section = serde_json::Map::new();
-        sessions.visit_section(cluster, section_name, &mut |stat_name, value| {
-            let value = lossless::to_display(&value.to_string()).into_owned();
-            section.insert(
-                lossless::to_display(stat_name).into_owned(),
-                Value::String(value),
-            );
-        });
+        if access >= required_access {
+            sessions.visit_section(cluster, section_name, &mut |stat_name, value| {
+                let value = lossless::to_display(&value.to_string()).into_owned();
+                section.insert(
+                    lossless::to_display(stat_name).into_owned(),
+                    Value::String(value),
+                );
+            });
+        }
         stats.insert(section_name.to_owned(), Value::Object(section));
     }
     let local_member = cluster.local_member();
@@ -326,6 +335,7 @@ fn agent_self_response<C: Cluster>(sessions: &Sessions, cluster: &C) -> Response
         "Member": member,
         "Coord": coordinate,
         "Stats": stats,
+        "ReadOnly": access == Access::ReadOnly,
     }))
 }
 

@@ -44,6 +44,10 @@ struct LoggedEvent {
 }
 
 impl LoggedEvent {
+    fn matches(&self, filters: &[EventFilter]) -> bool {
+        (filters.iter()).any(|filter| filter_matches_topic(filter, &self.topic))
+    }
+
     fn memory_bytes(&self) -> usize {
         let name_len = match &self.topic {
             EventFilter::User(Some(name)) | EventFilter::Query(Some(name)) => name.len(),
@@ -175,6 +179,15 @@ impl EventHistory {
         })
     }
 
+    /// Appends the ID of the newest event without any data, unless that event matches `filters`. A client that polls
+    /// then resumes after the events that its filters skip, instead of seeing a gap when those are evicted.
+    pub(super) fn push_resume_id(&self, filters: &[EventFilter], out: &mut Vec<u8>) {
+        if (self.events.back()).is_some_and(|newest| !newest.matches(filters)) {
+            // Writing to a `Vec` cannot fail.
+            let _ = write!(out, "id: {}-{}\n\n", self.run_id, self.next_seq() - 1);
+        }
+    }
+
     /// Appends the events from `start_seq` onward that match any of `filters`, until `out` reaches `target_len`
     /// bytes. Starts with a `gap` event if some have been evicted. Returns the sequence number of the next event to
     /// examine.
@@ -197,10 +210,7 @@ impl EventHistory {
             }
             cursor += 1;
             comparison_count += filters.len();
-            if filters
-                .iter()
-                .any(|filter| filter_matches_topic(filter, &logged_event.topic))
-            {
+            if logged_event.matches(filters) {
                 out.extend_from_slice(&logged_event.encoded);
             }
         }

@@ -46,7 +46,7 @@ use self::router::{Endpoint, Route, resolve_route};
 use self::streams::EventStream;
 use crate::cluster::{Cluster, Output};
 use crate::model::{Event, InvalidField, InvalidValue};
-use crate::sessions::{CHEAP_REQUEST_BYTES_MAX, PauseReason, SessionId, Sessions};
+use crate::sessions::{Access, CHEAP_REQUEST_BYTES_MAX, PauseReason, SessionId, Sessions};
 
 /// A comment line sent periodically on idle streams, so that proxies and routers do not drop the connection.
 const SSE_HEARTBEAT: &[u8] = b":\n\n";
@@ -69,6 +69,7 @@ pub struct Config {
 struct PendingRequest {
     head: RequestHead,
     route: Route,
+    access: Access,
     /// The parameters of a blocking query, if this is one.
     blocking: Option<BlockingQueryParams>,
 }
@@ -368,7 +369,7 @@ impl HttpServer {
             omit_body: head.method == "HEAD",
         };
         let routing_result = resolve_route(&head.method, &head.target).and_then(|route| {
-            self.config.authorize(sessions, id, &head, &route)?;
+            let access = self.config.authorize(sessions, id, &head, &route)?;
             route.reject_unknown_parameters()?;
             // A probe does not authenticate its connection, so the handshake timeout could cut off a later probe.
             http_session.response_options.keep_alive &= !route.is_probe();
@@ -376,13 +377,13 @@ impl HttpServer {
                 Endpoint::List(_) => BlockingQueryParams::parse(sessions.now(), &route.parameters)?,
                 _ => None,
             };
-            Ok((route, blocking))
+            Ok((route, access, blocking))
         });
         let routing_result = routing_result.inspect_err(|rejection| {
             debug!(http_session = id.as_u64(); "agent.http: Rejecting a request: {}", rejection.status);
         });
         match routing_result {
-            Ok((route, blocking)) => {
+            Ok((route, access, blocking)) => {
                 if head.expects_continue && head.has_body {
                     let continue_response = b"HTTP/1.1 100 Continue\r\n\r\n";
                     sessions
@@ -392,6 +393,7 @@ impl HttpServer {
                 http_session.pending_request = Some(Box::new(PendingRequest {
                     head,
                     route,
+                    access,
                     blocking,
                 }));
             }

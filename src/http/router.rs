@@ -11,7 +11,7 @@ use percent_encoding::percent_decode;
 use super::Config;
 use super::request::{NameValuePairs, RequestHead};
 use super::response::{Response, bad_request};
-use crate::sessions::{AuthOutcome, Service, SessionId, Sessions};
+use crate::sessions::{Access, AuthOutcome, PermissionDenied, Service, SessionId, Sessions};
 use crate::util::address::HostPort;
 use crate::util::lossless;
 
@@ -70,6 +70,28 @@ pub(super) enum Endpoint {
     Query,
 }
 
+impl Endpoint {
+    /// Returns the access level that the endpoint requires, or `None` if it needs no token because it reveals no data.
+    const fn required_access(self) -> Option<Access> {
+        match self {
+            Self::StatusPageRedirect | Self::StatusPage | Self::Liveness | Self::Readiness => None,
+            Self::Metrics
+            | Self::AgentMetrics
+            | Self::List(ListKind::Members | ListKind::Coordinates | ListKind::ScrapeTargets)
+            | Self::AgentSelf
+            | Self::StatsHistory
+            | Self::EventStream => Some(Access::ReadOnly),
+            Self::Join
+            | Self::Leave
+            | Self::ForceLeave
+            | Self::Tags
+            | Self::FireEvent
+            | Self::Keyring
+            | Self::Query => Some(Access::Full),
+        }
+    }
+}
+
 /// An endpoint that lists all or some of the members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ListKind {
@@ -81,7 +103,7 @@ pub(super) enum ListKind {
 
 /// The routing table, as `(path, allowed methods, endpoint)`. If a `/v1/` path ends with a slash, the rest of the
 /// request path is the endpoint's argument.
-const ROUTES: [(&str, &str, Endpoint); 20] = [
+pub(super) const ROUTES: [(&str, &str, Endpoint); 20] = [
     ("/", READ_METHODS, Endpoint::StatusPageRedirect),
     ("/ui", READ_METHODS, Endpoint::StatusPageRedirect),
     ("/ui/", READ_METHODS, Endpoint::StatusPage),
@@ -165,8 +187,7 @@ impl Route {
         matches!(self.endpoint, Endpoint::Liveness | Endpoint::Readiness)
     }
 
-    /// Whether this is the status page or a redirect to it. Neither requires authentication, because they reveal
-    /// nothing about the cluster.
+    /// Whether this is the status page or a redirect to it.
     fn is_status_page(&self) -> bool {
         matches!(
             self.endpoint,
@@ -280,18 +301,20 @@ fn percent_decode_lossless(encoded: &str) -> String {
 //   know.
 
 impl Config {
-    /// Checks that a request is authorized, and otherwise returns the error response to send. As a side effect, an
-    /// authorized request counts the client against the client limit and resets its idle timeout.
+    /// Checks that a request is authorized, and returns its access level or the error response to send. As a side
+    /// effect, an authorized request counts the client against the client limit and resets its idle timeout.
+    ///
+    /// The level applies to this request only, because a proxy may send the requests of several users on one connection.
     pub(super) fn authorize(
         &self,
         sessions: &mut Sessions,
         id: SessionId,
         head: &RequestHead,
         route: &Route,
-    ) -> Result<(), Response> {
+    ) -> Result<Access, Response> {
         // Probes reveal no data. They bypass the client limit too, or a busy agent would be restarted as dead.
         if route.is_probe() {
-            return Ok(());
+            return Ok(Access::ReadOnly);
         }
         let is_api_port = sessions.connections.service(id) == Some(Service::Http);
         if !is_api_port && route.endpoint != Endpoint::Metrics {
@@ -303,16 +326,21 @@ impl Config {
             self.check_host(head, is_api_port)?;
         }
         self.check_cross_site(head, route, requires_auth)?;
-        if requires_auth {
-            // The status page and `OPTIONS` responses reveal nothing about the cluster, so they need no token.
-            if route.is_status_page() || route.allowed_methods.is_some() {
-                return Ok(());
+        // An `OPTIONS` request executes nothing, so it needs no token.
+        let is_executed = route.allowed_methods.is_none();
+        let access = match route.endpoint.required_access().filter(|_| is_executed) {
+            _ if !requires_auth => Access::Full,
+            None => return Ok(Access::ReadOnly),
+            Some(required_access) => {
+                let access = check_auth_token(sessions, id, head)?;
+                access.require(required_access)?;
+                access
             }
-            check_auth_token(sessions, id, head)?;
-        }
+        };
         let admission_result = sessions.connections.record_authorized_request(id);
         admission_result
-            .map_err(|error| Response::error("429 Too Many Requests", &error.to_string()))
+            .map_err(|error| Response::error("429 Too Many Requests", &error.to_string()))?;
+        Ok(access)
     }
 
     /// Rejects browser requests whose `Host` header is not a known name for this server, which defeats DNS
@@ -408,18 +436,18 @@ fn is_browser(head: &RequestHead) -> bool {
     user_agent.contains("Mozilla/") || head.headers.get("accept-language").is_some()
 }
 
-/// Verifies the request's auth token. After too many failures, the connection is also closed.
+/// Returns the access level of the request's auth token. After too many failures, the connection is also closed.
 fn check_auth_token(
     sessions: &mut Sessions,
     id: SessionId,
     head: &RequestHead,
-) -> Result<(), Response> {
+) -> Result<Access, Response> {
     let message = match &head.auth_token {
         None => {
             "authentication required; send the auth token (rpc_auth) as \"Authorization: Bearer TOKEN\""
         }
         Some(token) => match sessions.check_auth_token(id, token.as_str().as_bytes()) {
-            AuthOutcome::Valid => return Ok(()),
+            AuthOutcome::Valid(access) => return Ok(access),
             AuthOutcome::Invalid => "invalid auth token (rpc_auth)",
             AuthOutcome::TooManyAttempts => {
                 sessions.connections.close_after_flush(id);
@@ -430,6 +458,14 @@ fn check_auth_token(
     // Avoid 401, which makes browsers discard the credentials for a proxy in front of this server and prompt for them
     // repeatedly.
     Err(Response::error("403 Forbidden", message).with_header("WWW-Authenticate", "Bearer"))
+}
+
+impl From<PermissionDenied> for Response {
+    /// The challenge tells a valid token with too little access from an invalid one (RFC 6750, section 3.1).
+    fn from(error: PermissionDenied) -> Self {
+        Self::error("403 Forbidden", &error.to_string())
+            .with_header("WWW-Authenticate", "Bearer error=\"insufficient_scope\"")
+    }
 }
 
 /// Returns the `403 Forbidden` response for a cross-origin request.

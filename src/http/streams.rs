@@ -47,6 +47,9 @@ impl EventStream {
                 &mut batch,
                 BATCH_TARGET_BYTES,
             );
+            if self.close_when_idle && self.next_event_seq >= history.next_seq() {
+                history.push_resume_id(&self.filters, &mut batch);
+            }
             if !batch.is_empty() {
                 connections.append_part(id, &connections.share_response_part(batch));
             }

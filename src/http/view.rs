@@ -181,7 +181,7 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
     "style-src 'sha256-DDAppHs4jdXHgjH9riN62N4OvnbGfBSDK7iDhbLwG9k='; ",
-    "script-src 'sha256-iC9laa9mFgpaBFC5cQVpYtJOTdrkhYXc8t0jmq+hDvM='; ",
+    "script-src 'sha256-/Nhcv1sazfpZ0AhawTfMR7qMJj3U2RR7i4J6utlPkT0='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 

@@ -7,6 +7,7 @@
 pub(crate) const HANDSHAKE_REQUIRED_MESSAGE: &str = "Handshake required";
 pub(crate) const AUTH_REQUIRED_MESSAGE: &str = "Authentication required";
 pub(crate) const AUTH_INVALID_MESSAGE: &str = "Invalid authentication token";
+pub(crate) const PERMISSION_DENIED_PREFIX: &str = "Permission denied";
 pub(crate) const UNSUPPORTED_COMMAND_MESSAGE: &str = "Unsupported command";
 pub(crate) const TOO_MANY_CLIENTS_PREFIX: &str = "Too many clients";
 pub(crate) const TOO_MANY_QUERIES_SUFFIX: &str =
@@ -46,6 +47,8 @@ pub enum AgentErrorKind {
     AuthRequired,
     /// The auth token is incorrect.
     AuthInvalid,
+    /// The read-only token does not allow the request.
+    PermissionDenied,
     /// The agent does not implement the command.
     UnsupportedCommand,
     /// The agent is at its limit of clients.
@@ -112,6 +115,10 @@ impl AgentErrorKind {
         (
             MessagePattern::Prefix(AUTH_INVALID_MESSAGE),
             Self::AuthInvalid,
+        ),
+        (
+            MessagePattern::Prefix(PERMISSION_DENIED_PREFIX),
+            Self::PermissionDenied,
         ),
         (
             MessagePattern::Prefix(UNSUPPORTED_COMMAND_MESSAGE),

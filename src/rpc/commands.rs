@@ -22,8 +22,8 @@ use crate::model::{
 };
 use crate::sessions::subscriptions::SubscribeError;
 use crate::sessions::{
-    AuthOutcome, AuthState, ExpectedFrame, RequestId, ResponseBodyKind, STATS_SECTIONS, SessionId,
-    Sessions,
+    Access, AuthOutcome, AuthState, ExpectedFrame, PermissionDenied, RequestId, ResponseBodyKind,
+    STATS_SECTIONS, SessionId, Sessions,
 };
 use crate::util::log_ring::parse_level;
 use crate::util::msgpack;
@@ -40,6 +40,38 @@ const OUTCOMES_REQUIRE_EXTENSIONS_MESSAGE: &str =
     "Outcomes requires Extended: true in the handshake";
 /// Typical size of a `stats` response, in bytes.
 const STATS_RESPONSE_TYPICAL_BYTES: usize = 4096;
+
+/// Returns the access level that a command requires.
+const fn required_access(command: Command) -> Access {
+    match command {
+        Command::Handshake
+        | Command::Auth
+        | Command::Members
+        | Command::MembersFiltered
+        | Command::GetCoordinate
+        | Command::Stats
+        | Command::Stream
+        | Command::Stop => Access::ReadOnly,
+        Command::Event
+        | Command::Query
+        | Command::Respond
+        | Command::Monitor
+        | Command::Join
+        | Command::Leave
+        | Command::ForceLeave
+        | Command::Tags
+        | Command::InstallKey
+        | Command::UseKey
+        | Command::RemoveKey
+        | Command::ListKeys => Access::Full,
+    }
+}
+
+/// Returns the access level of the client that sent a request.
+fn client_access(sessions: &Sessions, requester: RequestId) -> Access {
+    let session = sessions.connections.get(requester.session);
+    session.map_or(Access::ReadOnly, |session| session.access)
+}
 
 impl RpcServer {
     /// Handles a request header, and executes the request if the command takes no body.
@@ -76,6 +108,12 @@ impl RpcServer {
             warn!(client = id.as_u64(); "agent.ipc: Closing client {peer}: command '{name}' not recognized");
             return Self::respond_and_close(sessions, requester, UNSUPPORTED_COMMAND_MESSAGE);
         };
+        if let Err(error) = session.access.require(required_access(command)) {
+            if command.request_has_body() {
+                session.expected_frame = ExpectedFrame::SkippedBody;
+            }
+            return Self::deny(sessions, requester, command, error);
+        }
         if command.request_has_body() {
             session.expected_frame = ExpectedFrame::Body { command, seq };
         }
@@ -122,7 +160,7 @@ impl RpcServer {
             Command::Auth => {
                 let AuthRequest { auth_token } = decode_frame(body)?;
                 match sessions.check_auth_token(requester.session, auth_token.0) {
-                    AuthOutcome::Valid => Self::admit_client(sessions, requester),
+                    AuthOutcome::Valid(access) => Self::admit_client(sessions, requester, access),
                     AuthOutcome::Invalid => {
                         Self::respond_with_error(sessions, requester, AUTH_INVALID_MESSAGE)
                     }
@@ -248,6 +286,22 @@ impl RpcServer {
         Ok(ExecutionOutcome::Completed)
     }
 
+    /// Rejects a command that exceeds the client's access level. If the command's response has a body, it is an empty
+    /// map, which clients decode as the default value of any body.
+    fn deny(
+        sessions: &mut Sessions,
+        requester: RequestId,
+        command: Command,
+        error: PermissionDenied,
+    ) {
+        sessions.connections.append(requester.session, |out| {
+            push_error_header(out, requester.seq, &error.to_string());
+            if command.response_has_body() {
+                out.push(rmp::Marker::FixMap(0).to_u8());
+            }
+        });
+    }
+
     /// Responds with an error and closes the connection.
     fn respond_and_close(sessions: &mut Sessions, requester: RequestId, error: impl fmt::Display) {
         Self::respond_with_error(sessions, requester, error);
@@ -292,12 +346,15 @@ impl RpcServer {
             session.auth_state = AuthState::AwaitingAuth;
             Self::respond_with_success(sessions, requester);
         } else {
-            Self::admit_client(sessions, requester);
+            Self::admit_client(sessions, requester, Access::Full);
         }
     }
 
-    /// Grants access to all commands, unless the client limit has been reached. This is idempotent.
-    fn admit_client(sessions: &mut Sessions, requester: RequestId) {
+    /// Grants `access` in place of any earlier level, unless the client limit has been reached.
+    fn admit_client(sessions: &mut Sessions, requester: RequestId, access: Access) {
+        if let Some(session) = sessions.connections.get_mut(requester.session) {
+            session.access = access;
+        }
         match sessions.connections.mark_authenticated(requester.session) {
             Ok(()) => Self::respond_with_success(sessions, requester),
             Err(error) => Self::respond_and_close(sessions, requester, error),
@@ -331,18 +388,22 @@ impl RpcServer {
         cluster: &C,
         requester: RequestId,
     ) {
-        let now = sessions.now();
+        let (now, access) = (sessions.now(), client_access(sessions, requester));
         // Consecutive `stats` requests within one event loop iteration share a response.
         let cached = self
             .cached_stats
             .take()
-            .filter(|cached| cached.encoded_at == now);
-        let body = cached.map_or_else(|| encode_stats(sessions, cluster), |cached| cached.body);
+            .filter(|cached| cached.encoded_at == now && cached.access == access);
+        let body = cached.map_or_else(
+            || encode_stats(sessions, cluster, access),
+            |cached| cached.body,
+        );
         sessions
             .connections
             .respond(requester, |out| out.extend_from_slice(&body));
         self.cached_stats = Some(CachedStats {
             encoded_at: now,
+            access,
             body,
         });
     }
@@ -366,6 +427,10 @@ impl RpcServer {
         }
         let Ok(filters) = EventFilter::parse_list(Text::from_escaped(filter_list)) else {
             return Self::respond_with_error(sessions, requester, "Invalid event filter");
+        };
+        let filters = match client_access(sessions, requester).restrict_filters(filters) {
+            Ok(filters) => filters,
+            Err(error) => return Self::deny(sessions, requester, Command::Stream, error),
         };
         self.reset_batch(sessions);
         let open_result = sessions.subscriptions.open(requester, filters, filters_max);
@@ -396,15 +461,18 @@ impl RpcServer {
 }
 
 /// Encodes the body of a `stats` response.
-fn encode_stats<C: Cluster>(sessions: &Sessions, cluster: &C) -> Vec<u8> {
+fn encode_stats<C: Cluster>(sessions: &Sessions, cluster: &C, access: Access) -> Vec<u8> {
     let mut out = Vec::with_capacity(STATS_RESPONSE_TYPICAL_BYTES);
     // Here and below, writing to a `Vec` cannot fail.
     let _ = rmp::encode::write_map_len(&mut out, STATS_SECTIONS.len() as u32);
-    for section in STATS_SECTIONS {
+    for (section, required_access) in STATS_SECTIONS {
         msgpack::write_text(&mut out, section);
         // The entry count is not known yet. Reserve a one-byte header, which is enough for most sections.
         let (header_offset, mut entry_count) = (out.len(), 0);
-        out.push(0);
+        out.push(rmp::Marker::FixMap(0).to_u8());
+        if access < required_access {
+            continue;
+        }
         sessions.visit_section(cluster, section, &mut |key, value| {
             entry_count += 1;
             msgpack::write_text(&mut out, key);

@@ -46,7 +46,7 @@ use self::monitors::{Monitors, PENDING_LINES_MAX};
 use self::pacing::QueryReplyPacer;
 use self::streams::{EventBatch, UnreportedDrops};
 use crate::cluster::Output;
-use crate::sessions::{RequestId, RequestKey, ResponseBodyKind};
+use crate::sessions::{Access, RequestId, RequestKey, ResponseBodyKind};
 use crate::util::log_ring::LogRing;
 use crate::wire::rpc::{Bytes, OutcomeInfo, QueryRecord, Text};
 
@@ -70,6 +70,8 @@ pub struct RpcServer {
 /// An encoded `stats` response, which is reused while the clock stands at `encoded_at`.
 struct CachedStats {
     encoded_at: Instant,
+    /// The access level of the clients that may receive `body`.
+    access: Access,
     body: Vec<u8>,
 }
 

@@ -9,12 +9,14 @@
 //! stats  metrics                statistics
 //! subscriptions                 routing of events and query replies
 //! connections                   input buffers, outboxes, limits
+//! access                        what each auth token allows
 //! ```
 //!
 //! Invariants:
 //! - All of a client's state is removed when it disconnects.
 //! - No client can delay another, except through bounded backpressure (see `connections::send`).
 
+mod access;
 pub(crate) mod connections;
 pub(crate) mod filter;
 pub(crate) mod member_lists;
@@ -27,6 +29,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+pub(crate) use self::access::{Access, PermissionDenied};
 #[cfg(feature = "http")]
 pub(crate) use self::connections::PauseReason;
 pub(crate) use self::connections::{AuthState, ExpectedFrame, RequestId, RequestKey};
@@ -138,6 +141,8 @@ impl Sessions {
 pub struct Config {
     /// The auth token that clients must present, or `None` to disable authentication.
     pub auth_token: Option<Secret>,
+    /// A second token, which only reads members, metrics and status. It has no effect without `auth_token`.
+    pub read_only_token: Option<Secret>,
     /// Maximum number of clients that have completed the handshake and authentication.
     pub clients_max: usize,
     /// Maximum number of connections that have not completed the handshake and authentication. Beyond this limit, the
@@ -189,6 +194,8 @@ impl Config {
 
     fn validate(&self) -> Result<(), InvalidField> {
         check_auth_token("auth_token", self.auth_token.as_ref().map(Secret::as_str))?;
+        let read_only_token = self.read_only_token.as_ref().map(Secret::as_str);
+        check_auth_token("read_only_token", read_only_token)?;
         for (field_name, limit) in [
             ("clients_max", self.clients_max),
             ("handshakes_max", self.handshakes_max),
@@ -208,6 +215,7 @@ impl Default for Config {
     fn default() -> Self {
         Self {
             auth_token: None,
+            read_only_token: None,
             clients_max: 65_536,
             handshakes_max: 1024,
             filters_max: 4096,

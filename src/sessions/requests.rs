@@ -11,8 +11,8 @@ use std::time::Instant;
 
 use log::{debug, info, warn};
 
-use super::Sessions;
 use super::connections::{FAILED_AUTHS_MAX, PauseReason, RequestId, SessionId};
+use super::{Access, Sessions};
 use crate::cluster::{Cluster, Output};
 use crate::model::{self, ClusterError, KeyOperation, Operation, OperationOutcome};
 use crate::util::printable;
@@ -28,7 +28,7 @@ const REQUESTS_PER_CLOCK_READ: u32 = 8;
 /// The result of checking an auth token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AuthOutcome {
-    Valid,
+    Valid(Access),
     Invalid,
     /// The client has used its last attempt and must be closed.
     TooManyAttempts,
@@ -125,12 +125,18 @@ impl Sessions {
     /// Checks the auth token presented by a client. If no token is configured, only an empty token is valid. Failures
     /// are counted and logged.
     pub(crate) fn check_auth_token(&mut self, id: SessionId, token: &[u8]) -> AuthOutcome {
-        let is_valid = match &self.config.auth_token {
-            Some(expected_token) => expected_token.matches(token),
-            None => token.is_empty(),
+        let (is_full, is_read_only) = match &self.config.auth_token {
+            Some(auth_token) => {
+                let read_only_token = self.config.read_only_token.as_ref();
+                let is_read_only = read_only_token.is_some_and(|secret| secret.matches(token));
+                (auth_token.matches(token), is_read_only)
+            }
+            None => (token.is_empty(), false),
         };
-        if is_valid {
-            return AuthOutcome::Valid;
+        if is_read_only {
+            return AuthOutcome::Valid(Access::ReadOnly);
+        } else if is_full {
+            return AuthOutcome::Valid(Access::Full);
         }
         let Some(session) = self.connections.get_mut(id) else {
             return AuthOutcome::Invalid;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use super::Sessions;
+use super::{Access, Sessions};
 use crate::cluster::Cluster;
 use crate::model::StatValue::Text;
 use crate::model::{
@@ -16,22 +16,24 @@ use crate::model::{
     RpcStats, StatValue, StatVisitor,
 };
 
-/// The names of all sections of the `stats` response, in alphabetical order.
-pub(crate) const STATS_SECTIONS: [&str; 14] = [
-    "agent",
-    "event_handlers",
-    "failed",
-    "gossip",
-    "handlers",
-    "problems",
-    "process",
-    "refused",
-    "rpc",
-    "rpc_clients",
-    "runtime",
-    "serf",
-    "suspects",
-    "tags",
+/// All sections of the `stats` response in alphabetical order, each with the access level that it requires. For a client
+/// below that level, the section is empty.
+pub(crate) const STATS_SECTIONS: [(&str, Access); 14] = [
+    ("agent", Access::ReadOnly),
+    // Commands may contain secrets.
+    ("event_handlers", Access::Full),
+    ("failed", Access::ReadOnly),
+    ("gossip", Access::ReadOnly),
+    ("handlers", Access::ReadOnly),
+    ("problems", Access::ReadOnly),
+    ("process", Access::ReadOnly),
+    ("refused", Access::ReadOnly),
+    ("rpc", Access::ReadOnly),
+    ("rpc_clients", Access::ReadOnly),
+    ("runtime", Access::ReadOnly),
+    ("serf", Access::ReadOnly),
+    ("suspects", Access::ReadOnly),
+    ("tags", Access::ReadOnly),
 ];
 /// Maximum number of members listed in each of the `failed` and `suspects` sections.
 const LISTED_MEMBERS_MAX: usize = 256;

@@ -664,6 +664,70 @@ fn auth_token_comes_from_flag_or_environment() {
 }
 
 #[test]
+fn read_only_token_requires_another_token_from_file_or_environment() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("secrets.json");
+    std::fs::write(&path, r#"{"rpc_read_auth": "viewer"}"#).unwrap();
+    for (env_token, expected_error) in [
+        ("", Some("rpc_read_auth: requires rpc_auth")),
+        ("viewer", Some("rpc_read_auth: must differ from rpc_auth")),
+        ("secret", None),
+    ] {
+        let output = Command::new(AgentKind::Serfling.binary())
+            .args(["agent", "-check", "-bind=127.0.0.1:0", "-rpc-addr=off"])
+            .arg(format!("-config-file={}", path.display()))
+            .env("SERF_RPC_AUTH", env_token)
+            .env_remove("SERFLING_RPC_AUTH")
+            .output()
+            .unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert_eq!(output.status.success(), expected_error.is_none(), "{text}");
+        assert!(text.contains(expected_error.unwrap_or_default()), "{text}");
+        assert!(!text.contains("viewer"), "{text}");
+    }
+}
+
+#[test]
+#[ignore = "needs serf"]
+fn read_only_token_works_with_every_cli() {
+    let config = r#"{"rpc_auth": "secret", "rpc_read_auth": "viewer"}"#;
+    let handler_flag = ["-event-handler=user=true hunter2"];
+    let agent = Agent::start_with_config(AgentKind::Serfling, &handler_flag, Some(config));
+    let run = |kind: AgentKind, command_line: &str| {
+        let output = Command::new(kind.binary())
+            .args(command_line.split(' '))
+            .env("SERF_RPC_ADDR", format!("127.0.0.1:{}", agent.rpc_port))
+            .env("SERF_RPC_AUTH", "viewer")
+            .output()
+            .unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        (output.status.success(), text)
+    };
+    for kind in AgentKind::BOTH {
+        // The responses to `join` and `keys` have a body, for which Serf's client waits.
+        for command_line in [
+            "event x",
+            "join 127.0.0.1:1",
+            "keys -list",
+            "leave",
+            "monitor",
+        ] {
+            let (is_success, text) = run(kind, command_line);
+            let is_denied = !is_success && text.contains("Permission denied");
+            assert!(is_denied, "{kind:?} {command_line}: {text}");
+        }
+        for command_line in ["members", "info", "rtt n1"] {
+            let (is_success, text) = run(kind, command_line);
+            let is_shown = is_success && text.contains("n1") && !text.contains("hunter2");
+            assert!(is_shown, "{kind:?} {command_line}: {text}");
+        }
+    }
+    assert!(run(AgentKind::Serfling, "why").0);
+    let (_, text) = run(AgentKind::Serfling, "why n1");
+    assert!(text.contains("instead of its rpc_read_auth"), "{text}");
+}
+
+#[test]
 #[ignore = "needs serf"]
 fn leave_works_with_every_cli_and_agent() {
     for cli in AgentKind::BOTH {

@@ -80,6 +80,18 @@ fn top_reconnects_after_agent_restart() {
 }
 
 #[test]
+fn top_works_with_read_only_token() {
+    let config = r#"{"rpc_auth": "secret", "rpc_read_auth": "viewer"}"#;
+    let agent = Agent::start_with_config(AgentKind::Serfling, &[], Some(config));
+    let mut top = Terminal::spawn(&["top", "-rpc-auth=viewer"], agent.rpc_port);
+    top.wait_for_text(&["Members 1-1 of 1", "health score 0"]);
+    run_command(&agent, &["tags", "-rpc-auth=secret", "-set=round=two"]);
+    top.wait_for_text(&["round=two"]);
+    top.send_keys(b"q");
+    assert!(top.wait_for_exit().success());
+}
+
+#[test]
 fn stalled_agent_is_shown_as_unresponsive() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     let mut top = Terminal::spawn(&["top"], agent.rpc_port);

@@ -82,6 +82,10 @@ pub enum OptionError {
     EmptyName,
     #[error("requires the discover option")]
     RequiresDiscover,
+    #[error("requires rpc_auth, without which every client has full access")]
+    RequiresAuthToken,
+    #[error("must differ from rpc_auth; generate another token with `serfling keygen`")]
+    SameAsAuthToken,
     #[error("discover requires IPv4 or IPv6, but both are disabled")]
     NoIpVersion,
     #[error("the host is missing; specify an address that other nodes can reach")]

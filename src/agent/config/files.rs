@@ -32,7 +32,7 @@ use crate::util::lossless;
 /// The environment variable that holds systemd's credentials directory.
 const CREDENTIALS_DIR_ENV: &str = "CREDENTIALS_DIRECTORY";
 /// Options whose values are secrets.
-const SECRET_OPTIONS: [&str; 2] = ["encrypt_key", "rpc_auth"];
+const SECRET_OPTIONS: [&str; 3] = ["encrypt_key", "rpc_auth", "rpc_read_auth"];
 /// The longest unknown name for which suggestions are computed. This bounds the cost of the edit distance.
 const SUGGESTION_INPUT_CHARS_MAX: usize = 64;
 /// Maximum number of errors reported per file, and of warnings about ignored files.

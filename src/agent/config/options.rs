@@ -313,6 +313,8 @@ option_table! {
         /// Auth token that RPC clients must send. Can also be set with the SERF_RPC_AUTH environment variable. There is no flag,
         /// because command lines are visible to other users.
         "rpc_auth" ="TOKEN" => rpc_auth: Secret;
+        /// Second auth token, with which RPC and HTTP clients can only read members, metrics and status. Requires rpc_auth.
+        "rpc_read_auth" ="TOKEN" => rpc_read_auth: Secret, since "0.1.0";
         /// File to which the agent writes its RPC address. Useful with port 0.
         "rpc_addr_file" -"rpc-addr-file"="PATH" => rpc_addr_file: Option<PathBuf>, since "0.1.0";
     }

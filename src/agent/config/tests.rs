@@ -145,8 +145,9 @@ fn effective_config_round_trips_as_file() {
 
 #[test]
 fn debug_output_omits_secrets() {
-    let config =
-        load_valid(r#"{"rpc_auth": "opensesame", "encrypt_key": "AAECAwQFBgcICQoLDA0ODw=="}"#);
+    let config = load_valid(
+        r#"{"rpc_auth": "opensesame", "rpc_read_auth": "opensesame2", "encrypt_key": "AAECAwQFBgcICQoLDA0ODw=="}"#,
+    );
     let rpc_config = rpc::Config {
         auth_token: Some(config.rpc_auth.clone()),
         ..rpc::Config::default()

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use crate::agent::calendar::CivilTime;
-
+use crate::cli::rpc::is_permission_denied;
 use crate::client::{Client, ClientError};
 use crate::model::MemberEventKind;
 use crate::util::log_ring::RING_CAPACITY;
@@ -25,9 +25,12 @@ pub(super) struct PastEvent {
     pub(super) subject: String,
 }
 
-/// Fetches the events in the agent's log backlog, oldest first.
+/// Fetches the events in the agent's log backlog, oldest first. With the read-only token, there are none.
 pub(super) fn fetch_past_events(client: &mut Client) -> Result<Vec<PastEvent>, ClientError> {
-    let log_stream = client.monitor("info")?;
+    let log_stream = match client.monitor("info") {
+        Err(error) if is_permission_denied(&error) => return Ok(Vec::new()),
+        log_stream => log_stream?,
+    };
     let mut lines = Vec::new();
     // Stop after the largest possible backlog, because a busy agent's log may never pause.
     while lines.len() < RING_CAPACITY

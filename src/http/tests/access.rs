@@ -1,6 +1,7 @@
 //! Tests for authentication, CSRF and DNS rebinding protection, and the client limit.
 
 use super::*;
+use crate::http::router::ROUTES;
 use crate::rpc::FAILED_AUTHS_MAX;
 
 const GET_MEMBERS: &str = "GET /v1/agent/members";
@@ -221,4 +222,92 @@ fn client_over_limit_gets_429_until_slot_frees() {
         parse_responses(&fixture.drain_output(rejected_client))[0].status,
         200
     );
+}
+
+const OPERATOR: &str = "Authorization: Bearer secret\r\n";
+const VIEWER: &str = "Authorization: Bearer viewer\r\n";
+
+fn fixture_with_both_tokens() -> Fixture {
+    Fixture::with_config(rpc::Config {
+        auth_token: Some("secret".into()),
+        read_only_token: Some("viewer".into()),
+        ..rpc::Config::default()
+    })
+}
+
+#[test]
+fn each_route_requires_its_token_and_shows_no_secret_to_viewer() {
+    let public_paths = "/ /ui /ui/ /livez /readyz";
+    let readable_paths = "/metrics /v1/agent/members /v1/agent/self /v1/agent/metrics /v1/agent/history \
+        /v1/event/stream /v1/coordinate/nodes /v1/sd/prometheus";
+    let mut fixture = fixture_with_both_tokens();
+    let app_stats = fixture.node.app_stats_mut();
+    app_stats.event_handlers = vec![("*:".into(), "curl -u hunter2".into())];
+    app_stats.config_json = Some(r#"{"retry_join": ["exec=cloud --token hunter2"]}"#.into());
+    fixture.request("PUT /v1/event/fire/hunter2", OPERATOR, "hunter2");
+    fixture.start_request("PUT /v1/query/hunter2", OPERATOR, "hunter2");
+    for (path, methods, _) in ROUTES {
+        let is_in = |paths: &str| paths.split(' ').any(|listed| listed == path);
+        let has_argument = path.starts_with("/v1/") && path.ends_with('/');
+        let target = format!("{path}{}?replay&once", if has_argument { "x" } else { "" });
+        for method in methods.split(", ").filter(|method| *method != "OPTIONS") {
+            for (header, is_allowed) in [
+                ("", is_in(public_paths)),
+                (VIEWER, is_in(public_paths) || is_in(readable_paths)),
+            ] {
+                let id = fixture.start_request(&format!("{method} {target}"), header, "");
+                let output = fixture.drain_output(id);
+                let statuses: &[&str] = if is_allowed {
+                    &["200", "302"]
+                } else {
+                    &["403"]
+                };
+                assert!(
+                    statuses.contains(&&output[9..12]),
+                    "{method} {path} {header}{output}"
+                );
+                assert!(!output.contains("hunter2"), "{path}: {output}");
+            }
+        }
+    }
+    for (target, secret_count) in [("/v1/agent/self", 2), ("/v1/event/stream?replay&once", 4)] {
+        let id = fixture.start_request(&format!("GET {target}"), OPERATOR, "");
+        assert_eq!(
+            fixture.drain_output(id).matches("hunter2").count(),
+            secret_count
+        );
+    }
+}
+
+/// A reverse proxy sends the requests of different users on one connection.
+#[test]
+fn access_level_applies_to_one_request() {
+    let mut fixture = fixture_with_both_tokens();
+    let id = fixture.connect();
+    for (request_line, header, expected_status) in [
+        ("PUT /v1/event/fire/x", OPERATOR, 200),
+        ("PUT /v1/event/fire/x", VIEWER, 403),
+        ("GET /v1/event/stream?event=member-join,user", VIEWER, 403),
+        ("GET /v1/event/stream?event=*&event=query:x", VIEWER, 403),
+        (GET_MEMBERS, VIEWER, 200),
+        ("PUT /v1/event/fire/x", OPERATOR, 200),
+    ] {
+        fixture.send(id, format_request(request_line, header, "").as_bytes());
+        let response = parse_responses(&fixture.drain_output(id)).remove(0);
+        assert_eq!(response.status, expected_status, "{request_line} {header}");
+        assert_eq!(
+            response.headers.contains("insufficient_scope"),
+            expected_status == 403
+        );
+    }
+}
+
+/// The status page polls like this. It would report gaps if it fell behind the events that it may not see.
+#[test]
+fn polling_viewer_resumes_after_hidden_events() {
+    let mut fixture = fixture_with_both_tokens();
+    fixture.request("PUT /v1/event/fire/x", OPERATOR, "");
+    let id = fixture.start_request("GET /v1/event/stream?replay&once", VIEWER, "");
+    let output = fixture.drain_output(id);
+    assert!(output.ends_with("\n\nid: 7-1\n\n"), "{output}");
 }

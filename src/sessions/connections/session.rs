@@ -8,6 +8,7 @@ use slab::Slab;
 
 use super::outbox::Outbox;
 use crate::model::OperationId;
+use crate::sessions::Access;
 use crate::util::msgpack::frame::FrameScanner;
 use crate::util::timer_wheel::TimerKey;
 use crate::wire::rpc::Command;
@@ -137,7 +138,7 @@ pub(crate) enum AuthState {
     AwaitingHandshake,
     /// The handshake is complete, and the client must now present the auth token.
     AwaitingAuth,
-    /// All commands are allowed.
+    /// The commands within the client's access level are allowed.
     Authenticated,
 }
 
@@ -185,6 +186,8 @@ pub(crate) struct Session {
     pub(crate) service: Service,
     pub(crate) peer: ClientAddr,
     pub(crate) auth_state: AuthState,
+    /// The access level of an authenticated RPC client. HTTP clients present a token with each request instead.
+    pub(crate) access: Access,
     pub(crate) expected_frame: ExpectedFrame,
     /// The reason the client's requests are paused, if they are.
     pub(crate) pause_reason: Option<PauseReason>,
@@ -266,6 +269,7 @@ impl SessionTable {
             service,
             peer,
             auth_state: AuthState::AwaitingHandshake,
+            access: Access::ReadOnly,
             expected_frame: ExpectedFrame::Header,
             pause_reason: None,
             connection_state: ConnectionState::Open,

@@ -272,7 +272,7 @@ def test_large_cluster(browser, directory):
 def test_auth_token(cluster):
     [port] = free_ports(1)
     with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
-        json.dump({"rpc_auth": "open sesame", "encrypt_key": "MDEyMzQ1Njc4OWFiY2RlZg=="}, file)
+        json.dump({"rpc_auth": "open sesame", "rpc_read_auth": "just looking", "encrypt_key": "MDEyMzQ1Njc4OWFiY2RlZg=="}, file)
         file.flush()
         cluster.start("keyed", f"-config-file={file.name}", f"-http-addr=127.0.0.1:{port}")
         base = f"http://127.0.0.1:{port}"
@@ -286,6 +286,11 @@ def test_auth_token(cluster):
         browser.type("#key", "wrong\n")
         wait_for("a wrong token is rejected", lambda: browser.run("return !document.getElementById('wrong').hidden"))
         wait_for("the page asks again", lambda: browser.run(is_open))
+        browser.type("#key", "just looking\n")
+        wait_for("the read-only token shows the members", lambda: "keyed" in names(browser))
+        assert browser.run("return document.getElementById('compose').hidden && !document.querySelector('[data-do=keys]')")
+        browser.click("#relock")
+        wait_for("the page asks for another token", lambda: browser.run(is_open))
         browser.type("#key", "open sesame\n")
         wait_for("the members are shown", lambda: "keyed" in names(browser))
         assert not browser.run(is_open)

@@ -170,6 +170,10 @@ fn unknown_option_suggests_closest_match() {
 fn invalid_option_values_are_rejected() {
     for (json, expected) in [
         (
+            r#"{"rpc_auth": "a", "rpc_read_auth": "a"}"#,
+            "rpc_read_auth: must differ from rpc_auth; generate another token with `serfling keygen`",
+        ),
+        (
             r#"{"profile": "LAN"}"#,
             "profile: must be one of lan, wan, local, metered, fast, got \"LAN\"",
         ),

@@ -1,0 +1,50 @@
+//! Access levels: what a client may do, depending on the auth token that it has presented.
+//!
+//! The read-only level covers members, metrics and status. It excludes whatever changes state or sends a message to
+//! the cluster, and whatever may contain a secret: encryption keys, the log, the configuration, handler commands, and
+//! user events and queries.
+//!
+//! Access is denied by default. The level that an RPC command or an HTTP endpoint requires comes from an exhaustive
+//! `match`, and each section of `stats` is declared together with its level.
+
+use crate::model::agent_error::PERMISSION_DENIED_PREFIX;
+use crate::model::{EventFilter, MemberEventKind};
+
+/// An access level. A higher level includes the lower ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Access {
+    /// Granted by the read-only token.
+    ReadOnly,
+    /// Granted by the auth token, or to every client if no token is configured.
+    Full,
+}
+
+/// A client with the read-only token has requested something that needs full access.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("{PERMISSION_DENIED_PREFIX}: the read-only token only reads members, metrics and status")]
+pub(crate) struct PermissionDenied;
+
+impl Access {
+    /// Checks that this level includes `required`.
+    pub(crate) fn require(self, required: Self) -> Result<(), PermissionDenied> {
+        (self >= required).then_some(()).ok_or(PermissionDenied)
+    }
+
+    /// Limits the filters of a stream to the events that this level may see. With read-only access, `*` stands for the
+    /// member events, and a filter for user events or queries is an error.
+    pub(crate) fn restrict_filters(
+        self,
+        filters: Vec<EventFilter>,
+    ) -> Result<Vec<EventFilter>, PermissionDenied> {
+        for filter in &filters {
+            self.require(match filter {
+                EventFilter::All | EventFilter::Member(_) => Self::ReadOnly,
+                EventFilter::User(_) | EventFilter::Query(_) => Self::Full,
+            })?;
+        }
+        if self < Self::Full && filters.contains(&EventFilter::All) {
+            return Ok(MemberEventKind::ALL.map(EventFilter::Member).to_vec());
+        }
+        Ok(filters)
+    }
+}
