@@ -133,6 +133,10 @@ pub enum ConfigFileError {
         name: String,
         suggestion: Option<&'static str>,
     },
+    #[error(
+        "{name:?} is a Consul option; replace the block with these top-level options: {replacement}"
+    )]
+    ConsulGossipBlock { name: String, replacement: String },
 }
 
 impl ConfigFileError {

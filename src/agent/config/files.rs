@@ -33,6 +33,15 @@ use crate::util::lossless;
 const CREDENTIALS_DIR_ENV: &str = "CREDENTIALS_DIRECTORY";
 /// Options whose values are secrets.
 const SECRET_OPTIONS: [&str; 3] = ["encrypt_key", "rpc_auth", "rpc_read_auth"];
+/// The options in Consul's `gossip_lan` and `gossip_wan` blocks. The top-level options of these names are equivalent.
+const CONSUL_GOSSIP_OPTIONS: [&str; 6] = [
+    "gossip_interval",
+    "gossip_nodes",
+    "probe_interval",
+    "probe_timeout",
+    "retransmit_mult",
+    "suspicion_mult",
+];
 /// The longest unknown name for which suggestions are computed. This bounds the cost of the edit distance.
 const SUGGESTION_INPUT_CHARS_MAX: usize = 64;
 /// Maximum number of errors reported per file, and of warnings about ignored files.
@@ -374,7 +383,8 @@ impl RawSettings {
                         self.add_json_object(&nested_prefix, value, on_error);
                         Ok(())
                     }
-                    None => Err(unknown_option_error(prefix, name)),
+                    None => Err(consul_gossip_block_error(&option_path, value)
+                        .unwrap_or_else(|| unknown_option_error(prefix, name))),
                 };
             if let Err(error) = add_result {
                 on_error(name, error);
@@ -484,6 +494,21 @@ fn json_to_strings(
     };
     let option = label.to_owned();
     Err(ConfigFileError::WrongType { option, expected })
+}
+
+/// If the option `name` is one of Consul's blocks of timing options, builds an error with the equivalent options.
+fn consul_gossip_block_error(name: &str, block: &Json) -> Option<ConfigFileError> {
+    let profile = name
+        .strip_prefix("gossip_")
+        .filter(|profile| matches!(*profile, "lan" | "wan"))?;
+    let mut replacement = format!("\"profile\": {profile:?}");
+    for option in CONSUL_GOSSIP_OPTIONS {
+        if let Some(value) = block.get(option) {
+            replacement += &format!(", {option:?}: {value}");
+        }
+    }
+    let name = name.to_owned();
+    Some(ConfigFileError::ConsulGossipBlock { name, replacement })
 }
 
 /// Builds the error for an unknown option. Suggests the option whose flag has that name, or else a similar option.

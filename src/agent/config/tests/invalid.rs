@@ -167,6 +167,21 @@ fn unknown_option_suggests_closest_match() {
 }
 
 #[test]
+fn consul_gossip_block_is_translated_to_valid_options() {
+    let options = r#""gossip_interval": "100ms", "gossip_nodes": 4, "probe_interval": "2s", "probe_timeout": "1s", "retransmit_mult": 5, "suspicion_mult": 6"#;
+    for profile in ["lan", "wan"] {
+        let replacement = format!(r#""profile": "{profile}", {options}"#);
+        assert_eq!(
+            load_error(&format!(r#"{{"gossip_{profile}": {{{options}}}}}"#)),
+            format!(
+                r#"/0.json:1: "gossip_{profile}" is a Consul option; replace the block with these top-level options: {replacement}"#
+            )
+        );
+        load(&[&format!("{{{replacement}}}")]).unwrap();
+    }
+}
+
+#[test]
 fn invalid_option_values_are_rejected() {
     for (json, expected) in [
         (
