@@ -137,9 +137,8 @@ impl QueryReplies {
     /// The acks and responses in Serf's JSON format.
     pub(super) fn to_json(&self) -> serde_json::Value {
         let responses = self.responses.iter();
-        let responses = responses
-            .map(|(from, payload)| (from.clone(), String::from_utf8_lossy(payload).into_owned()));
-        let responses: BTreeMap<String, String> = responses.collect();
+        let responses = responses.map(|(from, payload)| (from, lossless::from_bytes(payload)));
+        let responses: BTreeMap<_, _> = responses.collect();
         serde_json::json!({
             "Acks": (!self.acks.is_empty()).then(|| self.acks.keys().collect::<Vec<_>>()),
             "Responses": responses,

@@ -5,6 +5,7 @@ use std::io::Write as _;
 use serde::Serialize;
 use serde_json::json;
 
+use super::view::LossyStr;
 use crate::sessions::{Connections, SessionId};
 
 /// Response options that are determined by the request.
@@ -72,7 +73,7 @@ impl Response {
     pub(super) fn error(status: &'static str, message: &str) -> Self {
         Self {
             status,
-            ..Self::json(&json!({ "Error": message }))
+            ..Self::json(&json!({ "Error": LossyStr(message) }))
         }
     }
 

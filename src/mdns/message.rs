@@ -13,6 +13,7 @@ use domain::base::{RecordData, Ttl};
 use domain::rdata::Srv;
 
 use super::{MdnsError, PACKET_BYTES_MAX};
+use crate::util::lossless;
 use crate::wire::dns::{
     LABEL_BYTES_MAX, MessageReader, NAME_BYTES_MAX, Name, Question, Rdata, Record, begin_message,
     labels, name_from_labels, name_from_text,
@@ -148,8 +149,8 @@ impl LocalService {
         let invalid_name_error = || MdnsError::InvalidServiceName(cluster.to_owned());
         let service_name = build_service_name(cluster)?;
         let label = node_label(node);
-        let instance_name =
-            name_from_labels([label.as_bytes()].into_iter().chain(labels(&service_name)));
+        let label = lossless::to_bytes(&label);
+        let instance_name = name_from_labels([&*label].into_iter().chain(labels(&service_name)));
         let instance_name = instance_name.ok_or_else(invalid_name_error)?;
         let enumeration_name =
             name_from_text("_services._dns-sd._udp.local").ok_or_else(invalid_name_error)?;

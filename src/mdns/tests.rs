@@ -576,6 +576,24 @@ fn node_names_become_distinct_instance_labels() {
 }
 
 #[test]
+fn instance_label_has_the_original_bytes_of_the_name() {
+    let (now, name) = (Instant::now(), b"caf\xe9!");
+    let escaped = crate::util::lossless::from_bytes(name);
+    let mut mdns = Mdns::new(now, "zz", &escaped, parse_addr("10.0.0.1:1"), [1; 32]).unwrap();
+    let query = build_query(SERVICE_NAME, QTYPE::ANY)
+        .build_bytes_vec()
+        .unwrap();
+    mdns.handle_packet(now, SocketKind::Group, parse_addr("10.0.0.2:4"), &query);
+    let mut packets = std::iter::from_fn(|| mdns.poll_transmit());
+    assert!(packets.any(|packet| {
+        packet
+            .payload
+            .windows(name.len())
+            .any(|bytes| bytes == name)
+    }));
+}
+
+#[test]
 fn instances_with_same_address_are_reported_once() {
     let mut fixture = Fixture::new();
     let instances: Vec<String> = (0..16)

@@ -141,7 +141,7 @@ impl RpcServer {
             Output::QueryOutcome { node, outcome, .. } => {
                 record.outcome = Some(OutcomeInfo {
                     exit_code: outcome.exit_code,
-                    reason: Text::from_escaped(&outcome.reason),
+                    reason: Text::from(&outcome.reason),
                     status: Text::from(outcome.status.as_str()),
                     truncated: outcome.truncated,
                 });

@@ -45,6 +45,18 @@ fn deploy_handler_flag(script: &str) -> String {
     format!("-event-handler=query:deploy={script}")
 }
 
+/// These private use characters are also the internal escapes for the two bytes of "é".
+#[test]
+fn private_use_characters_in_output_are_unchanged() {
+    const TEXT: &str = "\u{10fec3}\u{10fea9}";
+    let handler_flag = deploy_handler_flag(&format!("printf {TEXT}"));
+    let agent = Agent::start(AgentKind::Serfling, &[&handler_flag]);
+    let (stdout, _) = run_query_with_outcomes(&agent, &["-format=json", "-timeout=60s", "deploy"]);
+    let result: Value = serde_json::from_str(&stdout).unwrap();
+    assert_eq!(result["Responses"]["n1"], TEXT);
+    assert_eq!(result["Outcomes"][0]["Output"], TEXT);
+}
+
 /// A member that acks probes and ignores everything else. Unlike a suspended agent, it is never declared failed.
 struct ProbeOnlyMember {
     /// The only lasting strong reference to the socket. Dropping it stops the thread that acks probes.

@@ -12,6 +12,7 @@ use crate::cli::messages::summarize_names;
 use crate::cli::output::{Color, print_highlighted_line};
 use crate::cli::printable;
 use crate::model::{OutcomeStatus, QueryOutcome};
+use crate::util::lossless;
 
 /// The status of a node whose outcome had not arrived when the command ended.
 const UNFINISHED: &str = "unfinished";
@@ -103,6 +104,8 @@ impl Row {
 
     pub(super) fn to_json(&self, node: &str) -> Value {
         let mut json = json!(self.outcome.to_json(node));
+        // The JSON printer takes escaped text.
+        json["Output"] = lossless::from_bytes(&self.outcome.output).into();
         json["Status"] = self.status.into();
         json["Seconds"] = json!(
             self.duration

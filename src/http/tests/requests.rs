@@ -458,3 +458,12 @@ fn members_are_filtered_by_status_name_and_tag() {
         400
     );
 }
+
+#[test]
+fn error_message_quotes_input_without_internal_escapes() {
+    let response = Fixture::new().request("PUT /v1/agent/leave?%ff%f4%8f%bb%83", "", "");
+    assert!(
+        response.body.contains("'\u{fffd}\u{10fec3}'"),
+        "{response:?}"
+    );
+}

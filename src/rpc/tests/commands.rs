@@ -216,3 +216,32 @@ fn leave_responds_then_emits_left_event() {
     assert_eq!(fixture.node.poll_event(), Some(NodeEvent::Left));
     assert_eq!(fixture.node.poll_event(), None);
 }
+
+/// These private use characters are also the internal escapes for the two bytes of "é".
+#[test]
+fn private_use_characters_in_outcome_reason_are_unchanged() {
+    use crate::model::{Event, QueryOutcome};
+    use crate::node::NodeEvent;
+    const REASON: &str = "\u{10fec3}\u{10fea9}";
+    let mut fixture = Fixture::new();
+    fixture.node.enable_events();
+    let (id, now) = (fixture.connect(), fixture.now);
+    fixture.call_ok(id, "handshake", 0, json!({"Version": 1, "Extended": true}));
+    fixture.send(
+        id,
+        &encode_request("query", 1, json!({"Name": "q", "Outcomes": true})),
+    );
+    while let Some(event) = fixture.node.poll_event() {
+        if let NodeEvent::Event(Event::Query(query)) = event {
+            let outcome = QueryOutcome::failed(REASON);
+            (fixture.node).with_cluster(now, |serf| serf.report_outcome(now, query.id, &outcome));
+        }
+    }
+    let mut output = Vec::new();
+    for _ in 0..10 {
+        output.extend(fixture.drain_bytes(id));
+        fixture.advance_clock(Duration::from_secs(1));
+    }
+    let output = String::from_utf8_lossy(&output);
+    assert!(output.contains(REASON), "{output}");
+}
