@@ -4,8 +4,9 @@
 //! A stream is a cursor into that buffer, so a client that reconnects resumes where it left off. If events were evicted
 //! before a client saw them, a `gap` event reports how many it missed.
 //!
-//! The events are not kept in the record log of the RPC clients, which holds a different encoding, and holds a record
-//! only until the current subscribers have received it.
+//! The events are not kept in the record log of the RPC clients. That log is a reference-counted send buffer: it stores
+//! a record only if a client has subscribed, frees it once it is sent, and holds MessagePack without a timestamp. A
+//! replay needs the opposite retention, and sharing the log would mean transcoding each event for each stream.
 //!
 //! Statistics are kept as a fixed number of samples that span the server's entire uptime. Older samples are
 //! progressively thinned out, so both the last hour and the last year are covered. Samples are taken only when the
