@@ -553,6 +553,7 @@ impl Fixture {
                         .handle_network(now, NetworkEvent::Computed(task.run()));
                 }
                 NetworkCommand::SendPacket { .. }
+                | NetworkCommand::ResolveSrv { .. }
                 | NetworkCommand::Write { .. }
                 | NetworkCommand::Reset { .. } => {}
             }

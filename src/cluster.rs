@@ -26,7 +26,7 @@ use std::time::Instant;
 use crate::model::{
     ClusterError, Coordinate, DurationHistogram, Event, Member, NetworkCommand, NetworkEvent,
     NodeName, Operation, OperationId, OperationOutcome, Problem, QueryId, QueryOutcome,
-    QueryRequest, StatVisitor, StatusChange, TagChange,
+    QueryRequest, SeedCommand, StatVisitor, StatusChange, TagChange,
 };
 
 /// Callback whose arguments are a metric's name, its description, and its histogram.
@@ -111,6 +111,14 @@ pub enum Output {
         seed: NodeName,
         /// Why the last attempt failed, such as a refused connection.
         reason: String,
+    },
+    /// A join waits until the agent has run the command of an `exec=` seed, and has passed the result to
+    /// `Serf::handle_seed_command_output`.
+    SeedCommandRequested {
+        /// Identifies the request in the result.
+        request_id: u64,
+        /// The command from the agent's configuration.
+        command: SeedCommand,
     },
     /// This node lost a name conflict and must shut down.
     NameConflictLost {

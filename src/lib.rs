@@ -45,6 +45,7 @@
 //! | Run a node on its own thread | [`Node::start`] | `node` |
 //! | Run a node in your own event loop | [`Node::new`] and [`Driver`] | `node` |
 //! | Test with virtual time and partitions | `test::Network` | `test-util` |
+//! | Find seeds in DNS SRV records | [`Config::seeds`] | `dns` |
 //! | Serve the HTTP API and the status page | `Config::http_addr` | `http` |
 //! | Carry the traffic over your own transport | [`transport`] | `node` |
 //! | Serve Serf's RPC for another system | [`backend`] | `node` |

@@ -124,7 +124,7 @@ impl NodePair {
         let nodes = [0, 1].map(|index| {
             let mut config = SerfConfig::new(format!("n{index}"), gossip::node_addr(index));
             if index == 1 {
-                config.gossip.seeds = vec![gossip::node_addr(0).to_string()];
+                config.gossip.seeds = vec![gossip::node_addr(0).to_string().into()];
             }
             Serf::new(now, config, StdRng::seed_from_u64(index.into())).unwrap()
         });

@@ -1,10 +1,11 @@
 //! The agent's application logic: how the agent reacts to events, timers and signals.
 //!
-//! [`AgentCore`] owns the event handlers, the startup joins, mDNS discovery and metrics reporting. It is sans-I/O
+//! [`AgentCore`] owns the event handlers, the startup joins, seed commands, mDNS discovery and metrics reporting. It is sans-I/O
 //! and never blocks. Its driver passes in the node's events and executes the resulting commands, which lets the
 //! daemon run it with real processes and the simulator with simulated ones.
 
 use std::collections::VecDeque;
+use std::fmt::Display;
 #[cfg(feature = "mdns")]
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -20,6 +21,7 @@ use super::handlers::{HandlerCommand, HandlerScheduler, build_child_spec};
 use super::log::{Logger, print_to_stderr};
 use super::metrics::{self, MetricsReporter};
 use super::running_config::RunningConfig;
+use super::seed_commands::SeedCommandRunner;
 use super::startup_join::StartupJoins;
 use super::systemd::NOTIFY_SOCKET_ENV;
 use super::write_ahead::WriteAhead;
@@ -47,8 +49,9 @@ const SAVE_UNHANDLED_DELAY: Duration = Duration::from_secs(1);
 /// latest files, so it covers any further SIGHUPs.
 const PENDING_RELOADS_MAX: u8 = 2;
 
-/// Environment variables that are private to the agent, and that handlers do not inherit.
-const ENV_VARS_HIDDEN_FROM_HANDLERS: &[&str] = &[AGENT_AUTH_TOKEN_ENV, NOTIFY_SOCKET_ENV];
+/// Environment variables that are private to the agent, and that handlers and seed commands do not inherit.
+pub(super) const ENV_VARS_HIDDEN_FROM_HANDLERS: &[&str] =
+    &[AGENT_AUTH_TOKEN_ENV, NOTIFY_SOCKET_ENV];
 
 /// How the agent exited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -67,6 +70,8 @@ pub enum AgentCommand {
     StartChild(ChildSpec),
     /// Send a signal to a child process and its descendants.
     SignalChild { child_id: u64, signal: i32 },
+    /// Kill the child process with this ID and its descendants, and discard their remaining output.
+    KillChild(u64),
     /// Send a packet for multicast DNS.
     #[cfg(feature = "mdns")]
     SendMulticast(crate::mdns::Transmit),
@@ -91,6 +96,7 @@ struct PendingTagChange {
 #[derive(Default)]
 pub struct AgentCore {
     startup_joins: StartupJoins,
+    seed_commands: SeedCommandRunner,
     handler_scheduler: HandlerScheduler,
     write_ahead: WriteAhead,
     config: RunningConfig,
@@ -240,6 +246,7 @@ impl AgentCore {
             self.drain_deadline = Some(now + HANDLER_DRAIN_TIMEOUT);
             self.save_unhandled_at = Some(now + SAVE_UNHANDLED_DELAY);
             self.handler_scheduler.start_draining();
+            self.seed_commands.stop();
         }
     }
 
@@ -446,6 +453,13 @@ impl AgentCore {
                 }
                 self.handler_scheduler.handle_event(now, event);
             }
+            NodeEvent::Output(Output::SeedCommandRequested {
+                request_id,
+                command,
+            }) => self.seed_commands.start(now, request_id, command),
+            NodeEvent::Child(child_id, event) if SeedCommandRunner::owns_child(child_id) => {
+                self.seed_commands.handle_child_event(now, child_id, event)
+            }
             NodeEvent::Child(invocation_id, event) => {
                 self.handler_scheduler
                     .handle_child_event(now, invocation_id, event)
@@ -508,6 +522,7 @@ impl AgentCore {
         self.drain_deadline.take_if(|deadline| *deadline <= now);
         self.save_unhandled_at.take_if(|save_at| *save_at <= now);
         self.startup_joins.handle_timeout(now, serf);
+        self.seed_commands.handle_timeout(now);
         self.handler_scheduler.handle_timeout(now);
         #[cfg(feature = "mdns")]
         if let Some(discovery) = &mut self.discovery {
@@ -526,6 +541,7 @@ impl AgentCore {
                 .as_ref()
                 .map(|reporter| reporter.next_report_at),
             self.startup_joins.next_retry_at,
+            self.seed_commands.poll_timeout(),
             self.handler_scheduler.poll_timeout(),
             self.write_ahead.poll_timeout(),
             #[cfg(feature = "mdns")]
@@ -547,6 +563,15 @@ impl AgentCore {
         now: Instant,
         node: &mut NodeCore<Serf>,
     ) -> Option<AgentCommand> {
+        if let Some(command) = self.seed_commands.poll_command() {
+            return Some(command);
+        }
+        while let Some((request_id, result)) = self.seed_commands.poll_result() {
+            let output = result.as_deref().map_err(|error| error as &dyn Display);
+            node.with_cluster(now, |serf| {
+                serf.handle_seed_command_output(now, request_id, output)
+            });
+        }
         let (write_ahead, scheduler) = (&mut self.write_ahead, &mut self.handler_scheduler);
         if write_ahead.is_needed(scheduler) {
             node.with_cluster(now, |serf| write_ahead.advance(now, scheduler, serf));

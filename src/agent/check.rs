@@ -3,7 +3,7 @@
 //! The check binds all ports at the same time, as the agent does, and then releases them. It opens the files that the
 //! agent writes, or creates and removes a temporary file next to them. The check also rejects two things that startup
 //! tolerates for compatibility with Serf: [options that can never work](ConfigReport::tolerated_errors) and event
-//! handlers that cannot be run.
+//! handlers or seed commands that cannot be run.
 //!
 //! Many errors depend on the current state of the host and may be gone by the next start; see
 //! [`StartError::may_be_transient`].
@@ -24,7 +24,7 @@ use super::node_config::{build_node_config, unused_keyring_warning};
 use super::syslog::Syslog;
 use super::{StartError, daemon};
 use crate::client::{Client, ClientOptions};
-use crate::model::JoinAddress;
+use crate::model::{AddressSource, JoinAddress, JoinTarget};
 use crate::node::files::{
     check_replaceable, check_snapshot_unlocked, error_with_path, is_unwritable,
 };
@@ -89,7 +89,7 @@ impl ConfigReport {
         }
         self.record_error(setup.load_tags());
         self.check_files(config);
-        self.check_handlers(config);
+        self.check_commands(config);
         let should_bind = config.bind != HostPort::default() && should_check_address("bind");
         let bind_addr = should_bind
             .then(|| setup.resolve_bind_addr())
@@ -159,17 +159,34 @@ impl ConfigReport {
         }
     }
 
-    /// Checks that the first command in each event handler's script exists. The agent itself starts regardless, as
-    /// Serf does.
-    fn check_handlers(&mut self, config: &Config) {
+    /// Checks that the first command in the script of each event handler and seed exists. The agent itself starts
+    /// regardless, as Serf does.
+    fn check_commands(&mut self, config: &Config) {
         for handler in &config.event_handlers {
-            if let Some(command) = command_name(&handler.script)
-                && let Err(source) = check_command_runnable(command)
-            {
-                let command = command.to_owned();
-                self.errors
-                    .push(StartError::HandlerNotExecutable { command, source });
+            self.check_script("event_handlers", &handler.script);
+        }
+        for (option, seeds) in [
+            ("start_join", &config.start_join),
+            ("retry_join", &config.retry_join),
+        ] {
+            for seed in seeds {
+                if let JoinTarget::Command(command) = seed {
+                    self.check_script(option, command.script());
+                }
             }
+        }
+    }
+
+    fn check_script(&mut self, option: &'static str, script: &str) {
+        if let Some(command) = command_name(script)
+            && let Err(source) = check_command_runnable(command)
+        {
+            let command = command.to_owned();
+            self.errors.push(StartError::CommandNotExecutable {
+                option,
+                command,
+                source,
+            });
         }
     }
 
@@ -303,16 +320,19 @@ fn check_command_runnable(command: &str) -> io::Result<()> {
 
 /// Tries to connect to each address. If all attempts fail, returns a description of the failures and the last error.
 ///
-/// Returns `None` if any address is reachable or there are no valid addresses.
+/// Returns `None` if any address is reachable, there are no valid addresses, or some come from SRV records or a
+/// command, which the check does not evaluate.
 fn failures_if_all_unreachable(
-    addresses: &[String],
+    addresses: &[JoinTarget],
     config: &Config,
 ) -> Option<(String, io::Error)> {
     let mut failures = Vec::new();
     for address in addresses {
-        // A malformed address has been reported already.
-        let Ok(join_address) = JoinAddress::parse(address, config.bind.port) else {
-            continue;
+        let join_address = match address.source(config.bind.port) {
+            Ok(AddressSource::Host(join_address)) => join_address,
+            Ok(AddressSource::Srv(_) | AddressSource::Command(_)) => return None,
+            // A malformed address has been reported already.
+            Err(_) => continue,
         };
         match connect_to_node(join_address) {
             Ok(()) => return None,

@@ -42,7 +42,7 @@ use crate::gossip::Timing;
 use crate::gossip::codec::keyring::{self, decode_base64};
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
 use crate::gossip::timing::{TIMING_DURATION_MAX, TIMING_DURATION_MIN};
-use crate::model::{JoinAddress, MemoryBudget};
+use crate::model::MemoryBudget;
 pub use crate::node::{Profile, UnknownProfile};
 use crate::util::address::{AddrError, DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};
 use crate::util::log_ring::{Level, parse_level};
@@ -398,8 +398,8 @@ impl Config {
             ("retry_join", &self.retry_join),
         ] {
             for address in addresses {
-                if let Err(error) = JoinAddress::parse(address, DEFAULT_GOSSIP_PORT) {
-                    report.record_tolerated_error(option, error.reason().clone());
+                if let Err(error) = address.source(DEFAULT_GOSSIP_PORT) {
+                    report.record_tolerated_error(option, error);
                 }
             }
         }

@@ -330,6 +330,7 @@ impl Daemon {
                 Some(AgentCommand::SignalChild { child_id, signal }) => {
                     server.signal_child(child_id, signal)
                 }
+                Some(AgentCommand::KillChild(child_id)) => server.kill_child(child_id),
                 #[cfg(feature = "mdns")]
                 Some(AgentCommand::SendMulticast(transmit)) => server.send_multicast(&transmit),
                 Some(AgentCommand::ReloadConfig) => {

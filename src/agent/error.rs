@@ -47,8 +47,12 @@ pub enum StartError {
     #[error("cannot write the RPC address to {}: {source}", .path.display())]
     RpcAddrFileUnwritable { path: PathBuf, source: io::Error },
     /// Reported only by `agent -check`.
-    #[error("event_handlers: cannot run {command}: {}", os_error_message(.source))]
-    HandlerNotExecutable { command: String, source: io::Error },
+    #[error("{option}: cannot run {command}: {}", os_error_message(.source))]
+    CommandNotExecutable {
+        option: &'static str,
+        command: String,
+        source: io::Error,
+    },
 
     #[error("{0}{advice}", advice = flag_advice(.0))]
     Setup(#[source] SetupError),

@@ -18,6 +18,7 @@ pub mod log;
 mod metrics;
 mod node_config;
 mod running_config;
+mod seed_commands;
 mod startup_join;
 pub mod syslog;
 mod systemd;

@@ -19,7 +19,8 @@ use log::{error, info, warn};
 use super::config::Config;
 use super::log::Logger;
 use crate::cluster::Cluster;
-use crate::model::{JoinFailures, MemberStatus, Operation, OperationId, OperationOutcome};
+use crate::model::{JoinFailures, JoinTarget, MemberStatus, OperationId, OperationOutcome};
+use crate::serf::Serf;
 
 /// Printed after the success message if a node has joined only its own address. The success message is kept because
 /// Serf prints it in that case too, and scripts wait for it.
@@ -34,7 +35,7 @@ pub(super) struct StartupJoins {
     /// The `-join` operation while it is in progress. If it fails, the agent exits.
     initial_join_id: Option<OperationId>,
     /// The join targets of `-retry-join`.
-    retry_addresses: Vec<String>,
+    retry_addresses: Vec<JoinTarget>,
     /// The `-retry-join` operation while an attempt is in progress.
     retry_join_id: Option<OperationId>,
     /// When the next `-retry-join` attempt is due. Call [`handle_timeout`](Self::handle_timeout) at that time.
@@ -48,7 +49,7 @@ pub(super) struct StartupJoins {
 
 impl StartupJoins {
     /// Starts the configured joins.
-    pub(super) fn start<C: Cluster>(now: Instant, config: &Config, cluster: &mut C) -> Self {
+    pub(super) fn start(now: Instant, config: &Config, serf: &mut Serf) -> Self {
         let mut joins = Self {
             replay: config.replay_on_join,
             retry_addresses: config.retry_join.clone(),
@@ -58,10 +59,9 @@ impl StartupJoins {
             ..Self::default()
         };
         if !config.start_join.is_empty() {
-            let operation = joins.prepare_join(&config.start_join);
-            joins.initial_join_id = Some(cluster.start_internal(now, operation));
+            joins.initial_join_id = Some(joins.start_join(now, &config.start_join, serf));
         }
-        joins.handle_timeout(now, cluster);
+        joins.handle_timeout(now, serf);
         joins
     }
 
@@ -77,26 +77,19 @@ impl StartupJoins {
         }
     }
 
-    /// Logs the join attempt as Serf does, and returns the operation to start.
-    fn prepare_join(&self, addresses: &[String]) -> Operation {
-        info!(
-            "agent: joining: [{}] replay: {}",
-            addresses.join(" "),
-            self.replay
-        );
-        Operation::Join {
-            addresses: addresses.to_vec(),
-            replay: self.replay,
-        }
+    /// Starts a join, and logs it as Serf does.
+    fn start_join(&self, now: Instant, seeds: &[JoinTarget], serf: &mut Serf) -> OperationId {
+        let names = Vec::from_iter(seeds.iter().map(JoinTarget::to_string)).join(" ");
+        info!("agent: joining: [{names}] replay: {}", self.replay);
+        serf.join_seeds(now, seeds, self.replay)
     }
 
     /// Starts the next `-retry-join` attempt if it is due.
-    pub(super) fn handle_timeout<C: Cluster>(&mut self, now: Instant, cluster: &mut C) {
+    pub(super) fn handle_timeout(&mut self, now: Instant, serf: &mut Serf) {
         if self.next_retry_at.is_some_and(|deadline| deadline <= now) {
             self.next_retry_at = None;
             info!("agent: Joining cluster...(replay: {})", self.replay);
-            let operation = self.prepare_join(&self.retry_addresses);
-            self.retry_join_id = Some(cluster.start_internal(now, operation));
+            self.retry_join_id = Some(self.start_join(now, &self.retry_addresses, serf));
         }
     }
 

@@ -12,7 +12,7 @@ use super::StartError;
 use super::dispatcher::{Core, DispatcherConfig};
 use crate::gossip::{ClusterLabel, Keyring, MergeDelegate};
 use crate::model::{
-    InvalidField, InvalidValue, JoinAddress, Member, MemberStatus, NodeInfo, check_in_range,
+    InvalidField, InvalidValue, JoinTarget, Member, MemberStatus, NodeInfo, check_in_range,
 };
 use crate::node::{NodeSetup, Profile, ServerError, SetupError};
 use crate::rpc::{Service, Sessions};
@@ -87,13 +87,16 @@ impl Config {
     /// A seed without a port uses this node's port. A hostname can resolve to many nodes, and may include this node.
     /// Seeds need not be running yet, because they are retried with exponential backoff. Broadcasts wait for the first
     /// attempt, which takes up to ten seconds if no seed responds.
+    ///
+    /// On Unix and with the feature `dns`, `"dnssrv+NAME"` stands for the targets and ports of that name's SRV records. The
+    /// agent's `exec=` is rejected: ask the cloud's API yourself, and pass the addresses to [`Node::join`](crate::Node::join).
     pub fn seeds(mut self, seeds: impl IntoIterator<Item = impl ToString>) -> Self {
         for seed in seeds {
             let seed = seed.to_string();
-            let address = JoinAddress::parse(&seed, DEFAULT_GOSSIP_PORT);
-            self.check("seeds", address.map_err(|error| error.reason().clone()));
-            self.dispatcher.seeds.push(seed.clone());
-            self.setup.serf.gossip.seeds.push(seed);
+            let target = JoinTarget::from(&*seed);
+            self.check("seeds", target.source(DEFAULT_GOSSIP_PORT));
+            self.dispatcher.seeds.push(seed);
+            self.setup.serf.gossip.seeds.push(target);
         }
         self
     }

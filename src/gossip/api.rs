@@ -5,6 +5,7 @@
 //! spoofed. A *challenge* is a ping whose sequence number is a random nonce, so that only its real receiver can ack
 //! it. A *direct send* transmits a broadcast from this node to every member, rather than leaving it to gossip.
 
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
@@ -27,7 +28,7 @@ use super::membership::list::MemberList;
 use super::membership::record::MemberRecord;
 use super::membership::table::LOCAL_ID;
 use super::timing::Timing;
-use crate::model::{DurationHistogram, GossipStats, NodeInfo};
+use crate::model::{DurationHistogram, GossipStats, JoinTarget, NodeInfo};
 
 /// Current resource usage of the gossip layer. On an idle node, only `nodes` and `timers` are nonzero.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -143,14 +144,28 @@ impl Gossip {
         self.validated_addrs.insert(&self.cx, addr);
     }
 
-    /// Joins a cluster through the nodes at these addresses or hostnames, and returns the join's ID. A
+    /// Joins a cluster through these targets, and returns the join's ID. A
     /// [`GossipEvent::JoinCompleted`](super::GossipEvent::JoinCompleted) with this ID follows, unless [`Self::cancel_join`] is called first.
-    pub fn join(&mut self, now: Instant, initiator: JoinInitiator, targets: &[String]) -> u64 {
+    pub fn join(&mut self, now: Instant, initiator: JoinInitiator, targets: &[JoinTarget]) -> u64 {
         self.cx.now = now;
         let (cx, members) = (&mut self.cx, &self.members);
         let join_id = self.joins.start(cx, members, initiator, None, targets);
         self.execute_actions();
         join_id
+    }
+
+    /// Continues the join that emitted a [`GossipEvent::SeedCommandRequested`](super::GossipEvent::SeedCommandRequested),
+    /// with the standard output of the command or its failure. Call this once per request.
+    pub fn handle_seed_command_output(
+        &mut self,
+        now: Instant,
+        request_id: u64,
+        output: Result<&str, &dyn Display>,
+    ) {
+        self.cx.now = now;
+        self.joins
+            .handle_command_output(&mut self.cx, &self.members, request_id, output);
+        self.execute_actions();
     }
 
     /// Cancels a join and its attempts. No event follows.

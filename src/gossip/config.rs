@@ -11,8 +11,8 @@ use super::codec::packet::PACKET_BYTES_RANGE;
 use super::timing::Timing;
 use crate::model::agent_error::NETWORK_NOT_ALLOWED_SUFFIX;
 use crate::model::{
-    Cidr, InvalidField, InvalidValue, MemoryBudget, NodeInfo, check_advertise_addr, check_capacity,
-    check_in_range, check_node_name,
+    Cidr, InvalidField, InvalidValue, JoinTarget, MemoryBudget, NodeInfo, check_advertise_addr,
+    check_capacity, check_in_range, check_node_name,
 };
 
 /// Limits on unverified nodes, which have never acked a ping from this node.
@@ -48,9 +48,9 @@ pub struct GossipConfig {
     pub envelope: EnvelopeConfig,
     /// Intervals, timeouts and multipliers.
     pub timing: Timing,
-    /// Addresses and hostnames through which this node finds its cluster. Each is retried with exponential backoff
+    /// The targets through which this node finds its cluster. Each is retried with exponential backoff
     /// until it leads to a member, and again while this node is alone.
-    pub seeds: Vec<String>,
+    pub seeds: Vec<JoinTarget>,
     /// Limits on nodes that have never acked a ping from this node.
     pub unverified_limits: UnverifiedLimits,
     /// The memory budget from which the limits of streams, queues and tables are derived. The budget does not change

@@ -6,6 +6,8 @@
 
 pub(crate) mod agent_error;
 mod event;
+#[cfg(feature = "node")]
+mod join_target;
 mod member;
 mod memory;
 mod network;
@@ -26,6 +28,10 @@ pub use event::{
     Event, EventFilter, InvalidEventFilter, MemberEvent, MemberEventKind, QueryEvent, QueryId,
     QueryRequest, UserEvent,
 };
+#[cfg(feature = "cli")]
+pub(crate) use join_target::COMMAND_PREFIX;
+#[cfg(feature = "node")]
+pub use join_target::{AddressSource, JoinTarget, SeedCommand};
 pub use member::{
     Coordinate, Member, MemberStatus, NodeInfo, NodeName, StatusChange, VersionRange,
 };
@@ -33,8 +39,8 @@ pub use memory::MemoryBudget;
 #[cfg(feature = "node")]
 pub(crate) use memory::SocketBufferSizes;
 pub use network::{
-    Cidr, InvalidCidr, InvalidJoinAddress, JoinAddress, NetworkCommand, NetworkEvent, ResolveError,
-    SocketError, StreamId,
+    Cidr, InvalidCidr, JoinAddress, NetworkCommand, NetworkEvent, ResolveError, SocketError,
+    StreamId,
 };
 pub use operation::{
     ClusterError, JoinFailures, KeyOperation, KeyReport, Operation, OperationId, OperationOutcome,

@@ -62,6 +62,14 @@ pub enum NetworkCommand {
         /// The hostname, without a port.
         host: String,
     },
+    /// Look up the SRV records of a `dnssrv+` seed without caching. The result is reported as
+    /// [`NetworkEvent::ResolvedSrv`]. Only the feature `dns` enables such seeds.
+    ResolveSrv {
+        /// A request ID that is echoed in the result.
+        request_id: u64,
+        /// The name of the records, such as `_serf._tcp.example.com`.
+        name: String,
+    },
     /// Open a byte stream. The result is reported as [`NetworkEvent::Connected`], [`NetworkEvent::Refused`] or
     /// [`NetworkEvent::Closed`].
     Connect {
@@ -115,6 +123,13 @@ pub enum NetworkEvent<'a> {
         request_id: u64,
         /// The resolved addresses, never empty, or the reason for the failure.
         result: Result<Vec<IpAddr>, ResolveError>,
+    },
+    /// A lookup of SRV records completed.
+    ResolvedSrv {
+        /// The ID from [`NetworkCommand::ResolveSrv`].
+        request_id: u64,
+        /// The hostname or IP address of each target with its port, or the reason for the failure.
+        result: Result<Vec<HostPort>, ResolveError>,
     },
     /// An outbound connection was refused because nothing is listening at the destination. This is the stream's final
     /// event.
@@ -284,51 +299,34 @@ pub struct JoinAddress {
     pub port: u16,
 }
 
-/// An error from parsing a [`JoinAddress`]. The message has the same prefix as Serf's, because clients match on it.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("Failed to resolve {input}: {reason}")]
-pub struct InvalidJoinAddress {
-    input: String,
-    reason: AddrError,
-}
-
-impl InvalidJoinAddress {
-    /// Why the address is invalid.
-    pub const fn reason(&self) -> &AddrError {
-        &self.reason
-    }
-}
-
 impl JoinAddress {
     /// Parses an address, using `default_port` if it has no port.
     ///
     /// # Errors
     ///
-    /// Returns [`InvalidJoinAddress`] if the input is malformed, the host is missing or the port is 0.
-    pub fn parse(input: &str, default_port: u16) -> Result<Self, InvalidJoinAddress> {
+    /// Fails if the input is malformed, the host is missing or the port is 0.
+    pub fn parse(input: &str, default_port: u16) -> Result<Self, AddrError> {
         // The slash in a URL such as `http://host` does not separate a node name.
         let (name, address) = match input.split_once('/') {
             Some((name, address)) if !input.contains("://") => (Some(name.to_owned()), address),
             _ => (None, input),
         };
-        let reason = match HostPort::parse(address, default_port) {
-            Ok(HostPort { host, port }) if !host.is_empty() && port != 0 => {
-                return Ok(Self { name, host, port });
-            }
-            Ok(_) => AddrError::Incomplete(input.to_owned()),
-            Err(reason) => reason,
-        };
-        let input = input.to_owned();
-        Err(InvalidJoinAddress { input, reason })
+        let HostPort { host, port } = HostPort::parse(address, default_port)?;
+        if host.is_empty() || port == 0 {
+            return Err(AddrError::Incomplete(input.to_owned()));
+        }
+        Ok(Self { name, host, port })
     }
 
     /// Returns the IP addresses that are known without a DNS lookup. The result is empty for hostnames other than
     /// `localhost`, which always maps to the loopback addresses (RFC 6761).
     pub fn literal_ips(&self) -> Vec<IpAddr> {
-        if self.host.eq_ignore_ascii_case("localhost") {
+        // The target of an SRV record ends with a dot.
+        let host = self.host.strip_suffix('.').unwrap_or(&self.host);
+        if host.eq_ignore_ascii_case("localhost") {
             return vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
         }
-        self.host.parse().into_iter().collect()
+        host.parse().into_iter().collect()
     }
 }
 

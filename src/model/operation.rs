@@ -21,7 +21,7 @@ pub struct OperationId(pub u64);
 pub enum Operation {
     /// Join a cluster through the nodes at the given addresses. Completes with [`OperationOutcome::Joined`].
     Join {
-        /// The addresses, each as `host`, `host:port` or `name/host:port`.
+        /// The addresses, each as `host`, `host:port`, `name/host:port` or `dnssrv+NAME`.
         addresses: Vec<String>,
         /// Whether to deliver user events from before the join.
         replay: bool,

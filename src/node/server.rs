@@ -442,6 +442,12 @@ impl<C: Cluster> Server<C> {
         self.children.signal(child_id, signal);
     }
 
+    /// Kills the process group of the child with the given ID, and discards its remaining output.
+    #[cfg(feature = "cli")]
+    pub(crate) fn kill_child(&mut self, child_id: u64) {
+        self.children.kill(child_id);
+    }
+
     /// Sends a multicast DNS packet.
     #[cfg(feature = "mdns")]
     pub fn send_multicast(&mut self, transmit: &crate::mdns::Transmit) {

@@ -101,7 +101,10 @@ enum ProcessState {
         deferred_signal: Option<i32>,
     },
     Running(Child),
-    Exited,
+    /// The child has been reaped. Its descendants may remain in its process group.
+    Exited {
+        group: Pid,
+    },
 }
 
 /// A child process and the parent's ends of its pipes. The entry outlives the process until its output is closed.
@@ -118,7 +121,7 @@ struct ChildEntry {
 
 impl ChildEntry {
     const fn has_exited(&self) -> bool {
-        matches!(self.process, ProcessState::Exited)
+        matches!(self.process, ProcessState::Exited { .. })
     }
 
     /// Writes pending input until the pipe would block, and closes the pipe once everything is written.
@@ -145,7 +148,18 @@ impl ChildEntry {
                     let _ = kill_process_group(Pid::from_child(process), signal);
                 }
             }
-            ProcessState::Exited => {}
+            ProcessState::Exited { .. } => {}
+        }
+    }
+
+    /// Takes over the spawned process, and delivers a signal that was deferred until now.
+    fn handle_spawned(&mut self, process: Child) {
+        let previous_state = std::mem::replace(&mut self.process, ProcessState::Running(process));
+        if let ProcessState::Spawning {
+            deferred_signal: Some(signal),
+        } = previous_state
+        {
+            self.signal(signal);
         }
     }
 }
@@ -227,14 +241,7 @@ impl ChildProcesses {
             };
             match spawn_result {
                 Ok(process) => {
-                    let previous_state =
-                        std::mem::replace(&mut child.process, ProcessState::Running(process));
-                    if let ProcessState::Spawning {
-                        deferred_signal: Some(signal),
-                    } = previous_state
-                    {
-                        child.signal(signal);
-                    }
+                    child.handle_spawned(process);
                     self.write_stdin(slot);
                 }
                 Err(error) => {
@@ -316,6 +323,22 @@ impl ChildProcesses {
         if let Some(child) = children.find(|child| child.id == child_id) {
             child.signal(signal);
         }
+    }
+
+    /// Kills a child's process group, even if the child itself has exited, and discards its remaining output. A descendant
+    /// that has left the group gets `SIGPIPE` when it writes.
+    pub(crate) fn kill(&mut self, child_id: u64) {
+        let mut children = self.children.iter_mut();
+        let Some((slot, child)) = children.find(|(_, child)| child.id == child_id) else {
+            return;
+        };
+        match child.process {
+            // A group's ID is not reused while it has members. Without any, this fails harmlessly.
+            ProcessState::Exited { group } => _ = kill_process_group(group, Signal::KILL),
+            _ => child.signal(Signal::KILL.as_raw()),
+        }
+        child.output_pipes = [None, None];
+        self.remove_if_closed(slot);
     }
 
     pub(crate) fn handle_readiness(&mut self, token: Token, event: &Event) {
@@ -420,8 +443,11 @@ impl ChildProcesses {
         self.pipe_drainers
             .retain_mut(|drainer| matches!(drainer.try_wait(), Ok(None)));
         for (slot, result) in exits {
-            if let Some(child) = self.children.get_mut(slot) {
-                child.process = ProcessState::Exited;
+            if let Some(child) = self.children.get_mut(slot)
+                && let ProcessState::Running(process) = &child.process
+            {
+                let group = Pid::from_child(process);
+                child.process = ProcessState::Exited { group };
                 child.stdin = None;
                 child.pending_stdin = Vec::new();
                 self.events
@@ -499,7 +525,11 @@ impl Drop for ChildProcesses {
             .iter_mut()
             .for_each(|(_, child)| child.write_stdin());
         let deadline = Instant::now() + SHUTDOWN_SPAWN_TIMEOUT;
-        while self.spawner.has_outstanding_jobs() && self.spawner.wait(Some(deadline)).is_some() {}
+        while let Some((slot, spawn_result)) = self.spawner.wait(Some(deadline)) {
+            if let (Some(child), Ok(process)) = (self.children.get_mut(slot), spawn_result) {
+                child.handle_spawned(process);
+            }
+        }
         let children = self.children.drain();
         for pipe in children.flat_map(|child| child.output_pipes).flatten() {
             let _ = spawn_pipe_drainer(pipe);

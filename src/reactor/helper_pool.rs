@@ -125,7 +125,7 @@ fn run_on_thread(name: &str, job: BlockingJob<()>) {
 pub(crate) type Resolver = HelperPool<(u64, Result<Vec<IpAddr>, ResolveError>)>;
 
 /// Maximum number of concurrent lookups.
-const CONCURRENT_LOOKUPS_MAX: usize = 4;
+pub(super) const CONCURRENT_LOOKUPS_MAX: usize = 4;
 
 impl Resolver {
     pub(crate) fn for_name_resolution(waker: Arc<Waker>) -> Self {

@@ -27,6 +27,8 @@ pub(crate) mod multicast;
 pub(crate) mod network;
 pub(crate) mod process;
 pub(crate) mod socket;
+#[cfg(feature = "dns")]
+mod srv;
 
 pub use bind::ListenError;
 #[cfg(feature = "cli")]

@@ -5,6 +5,7 @@
 //! caller's time and delegates to a component. If that can produce gossip events or actions, the method then handles
 //! them with `process_pending`.
 
+use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -19,8 +20,8 @@ use super::snapshot::{Snapshot, UnhandledEvent};
 use crate::cluster::{Clock, Cluster, HistogramVisitor, OVERFLOW_LABEL, Output, RejectionVisitor};
 use crate::gossip::{BroadcastKind, JoinInitiator};
 use crate::model::{
-    ClusterError, Coordinate, Member, MemberStatus, NetworkCommand, NetworkEvent, Operation,
-    OperationId, Problem, QueryId, QueryOutcome, QueryRequest, SerfStats, StatVisitor,
+    ClusterError, Coordinate, JoinTarget, Member, MemberStatus, NetworkCommand, NetworkEvent,
+    Operation, OperationId, Problem, QueryId, QueryOutcome, QueryRequest, SerfStats, StatVisitor,
     StatusChange,
 };
 
@@ -137,6 +138,27 @@ impl Serf {
         self.process_pending();
     }
 
+    /// Starts a join like [`Operation::Join`], through seeds from this node's own configuration, which may be commands.
+    pub fn join_seeds(&mut self, now: Instant, seeds: &[JoinTarget], replay: bool) -> OperationId {
+        let operation_id = self.advance_time(now).cx.outputs.allocate_operation_id();
+        self.start_join(operation_id, JoinInitiator::Node, seeds, replay);
+        self.process_pending();
+        operation_id
+    }
+
+    /// Continues the join that reported [`Output::SeedCommandRequested`], with the standard output of the command or its
+    /// failure. Call this once per request.
+    pub fn handle_seed_command_output(
+        &mut self,
+        now: Instant,
+        request_id: u64,
+        output: Result<&str, &dyn Display>,
+    ) {
+        let gossip = &mut self.advance_time(now).cx.gossip;
+        gossip.handle_seed_command_output(now, request_id, output);
+        self.process_pending();
+    }
+
     /// Whether this node has found its cluster, so that an application can rely on the member list.
     ///
     /// A node without seeds and without peers in its snapshot starts a new cluster, so this is true immediately.
@@ -201,11 +223,8 @@ impl Serf {
         let operation_id = cx.outputs.allocate_operation_id();
         match operation {
             Operation::Join { addresses, replay } => {
-                operations.start_join(cx, operation_id, initiator, &addresses, replay);
-                self.delivery.handle_join_started(cx, replay);
-                if replay {
-                    self.history.enable_replay();
-                }
+                let targets = Vec::from_iter(addresses.into_iter().map(JoinTarget::Address));
+                self.start_join(operation_id, initiator, &targets, replay);
             }
             Operation::Leave => operations.start_leave(cx, members, file_writes, operation_id),
             Operation::ForceLeave { node, prune } => {
@@ -218,6 +237,21 @@ impl Serf {
         }
         self.process_pending();
         operation_id
+    }
+
+    fn start_join(
+        &mut self,
+        operation_id: OperationId,
+        initiator: JoinInitiator,
+        targets: &[JoinTarget],
+        replay: bool,
+    ) {
+        self.operations
+            .start_join(&mut self.cx, operation_id, initiator, targets, replay);
+        self.delivery.handle_join_started(&mut self.cx, replay);
+        if replay {
+            self.history.enable_replay();
+        }
     }
 
     /// Collects the Serf layer's values for the `gossip` section of the statistics.

@@ -82,6 +82,15 @@ impl Serf {
             GossipEvent::SeedFailed { seed, reason } => {
                 cx.outputs.push(Output::SeedFailed { seed, reason });
             }
+            GossipEvent::SeedCommandRequested {
+                request_id,
+                command,
+            } => {
+                cx.outputs.push(Output::SeedCommandRequested {
+                    request_id,
+                    command,
+                });
+            }
             GossipEvent::BroadcastDone(token) => {
                 self.operations
                     .resume(cx, members, token, StepOutcome::Completed);

@@ -25,7 +25,8 @@ use crate::gossip::diagnostics::journal::Observation;
 use crate::gossip::dissemination::{BroadcastOptions, BroadcastToken};
 use crate::gossip::{BroadcastKind, JoinInitiator};
 use crate::model::{
-    ClusterError, JoinFailures, MemberStatus, OperationId, OperationOutcome, TagChange, Tags,
+    ClusterError, JoinFailures, JoinTarget, MemberStatus, OperationId, OperationOutcome, TagChange,
+    Tags,
 };
 use crate::util::timer_wheel::TimerKey;
 
@@ -154,7 +155,7 @@ impl OperationTracker {
         cx: &mut SerfContext,
         operation_id: OperationId,
         initiator: JoinInitiator,
-        targets: &[String],
+        targets: &[JoinTarget],
         replay: bool,
     ) {
         if self.leave_state != LeaveState::NotLeaving {

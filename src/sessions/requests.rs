@@ -276,6 +276,7 @@ impl Sessions {
             | Output::EventsLost { .. }
             | Output::SeedReached { .. }
             | Output::SeedFailed { .. }
+            | Output::SeedCommandRequested { .. }
             | Output::NameConflictLost { .. } => None,
         };
         requester.map(|requester| (requester, ResponseBodyKind::None))

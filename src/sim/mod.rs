@@ -722,6 +722,11 @@ impl<A: Application> Simulation<A> {
         match command {
             NetworkCommand::SendPacket { to, payload } => self.send_packet(node, to, payload),
             NetworkCommand::Resolve { request_id, host } => self.resolve(node, request_id, host),
+            // The simulated DNS has no SRV records.
+            NetworkCommand::ResolveSrv { request_id, name } => {
+                let input = Input::Resolved(request_id, Err(ResolveError::NoSuchHost(name)));
+                self.deliver_after(node, self.network.delay_max, input);
+            }
             NetworkCommand::Compute(task) => {
                 self.deliver_after(node, self.network.delay_max, Input::Computed(task.run()));
             }

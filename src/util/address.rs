@@ -26,7 +26,7 @@ pub struct HostPort {
     pub port: u16,
 }
 
-/// An error from parsing an address. Each variant except `Empty` holds the rejected input.
+/// An error from parsing an address. A variant with a field holds the rejected input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AddrError {
@@ -63,6 +63,21 @@ pub enum AddrError {
     /// An address to connect to has an empty host or port 0.
     #[error("address {0:?} is incomplete; expected host, host:port, [IPv6]:port or name/host:port")]
     Incomplete(String),
+    /// The text after `dnssrv+` is not a domain name.
+    #[error(
+        "invalid name in {0:?}; expected a name without a port, such as dnssrv+_serf._tcp.example.com"
+    )]
+    InvalidSrvName(String),
+    /// The input starts with `dnssrv+`, but the feature `dns` is disabled.
+    #[error(
+        "this build cannot look up {0:?}; use a hostname, or a build with the Cargo feature dns"
+    )]
+    SrvUnsupported(String),
+    /// The input starts with `exec=`, but does not come from the agent's configuration.
+    #[error(
+        "exec= is accepted only in the agent's start_join and retry_join options; pass the addresses instead"
+    )]
+    CommandNotAllowed,
 }
 
 impl HostPort {
@@ -202,6 +217,13 @@ impl fmt::Display for HostPort {
             write!(f, "{}:{}", self.host, self.port)
         }
     }
+}
+
+/// Whether `label` can be a part of a hostname or a service name, between two dots.
+#[cfg(feature = "node")]
+pub(crate) fn is_dns_label(label: &[u8]) -> bool {
+    let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
+    (1..=63).contains(&label.len()) && label.iter().all(is_allowed)
 }
 
 /// Whether `input` is an IPv6 address with an optional zone (`fe80::1%eth0`).

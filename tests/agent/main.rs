@@ -17,6 +17,7 @@ mod log_lines;
 mod lost_wakeups;
 mod observability;
 mod security;
+mod seeds;
 #[cfg(feature = "dns")]
 mod service_discovery;
 mod signals;

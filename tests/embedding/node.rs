@@ -255,6 +255,7 @@ fn start_errors_name_the_setting() {
         (config(""), InvalidConfig, "name: "),
         (config("a").seeds(["no host"]), InvalidConfig, "seeds: "),
         (config("a").seeds(["h:gossip"]), InvalidConfig, "seeds: "),
+        (config("a").seeds(["exec=/peers"]), InvalidConfig, "seeds: "),
         (
             config("a").encryption_key("c2VjcmV0"),
             InvalidConfig,

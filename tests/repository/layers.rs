@@ -18,7 +18,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("http", &["cluster", "model", "sessions", "util", "wire"]),
     ("dns", &["cluster", "model", "sessions", "util", "wire"]),
     ("client", &["model", "util", "wire"]),
-    ("reactor", &["mdns", "model", "sessions", "util"]),
+    ("reactor", &["mdns", "model", "sessions", "util", "wire"]),
     (
         "node",
         &[

@@ -28,7 +28,7 @@ fn start_nodes(
 ) {
     for node in nodes {
         let mut config = sim.default_config(node);
-        config.gossip.seeds = seeds.iter().map(|seed| (*seed).to_owned()).collect();
+        config.gossip.seeds = seeds.iter().map(|seed| (*seed).into()).collect();
         configure(&mut config);
         sim.spawn_with_config(node, config);
     }

@@ -27,7 +27,7 @@ fn start_with_seeds(
     configure: impl FnOnce(&mut SerfConfig),
 ) {
     let mut config = sim.default_config(node);
-    config.gossip.seeds = seeds.iter().map(|seed| (*seed).to_owned()).collect();
+    config.gossip.seeds = seeds.iter().map(|seed| (*seed).into()).collect();
     configure(&mut config);
     sim.spawn_with_config(node, config);
 }
@@ -455,7 +455,7 @@ fn cluster_with_permuted_addresses_converges_through_seed() {
     for node in 0..8 {
         let mut config = sim.default_config(node);
         sim.disks[&node].load_into_config(sim.now, &mut config);
-        config.gossip.seeds = vec![seed_address(0)];
+        config.gossip.seeds = vec![seed_address(0).into()];
         sim.spawn_with_config(node, config);
     }
     sim.run_until(10 * SECOND, Simulation::is_converged);

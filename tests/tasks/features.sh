@@ -18,6 +18,7 @@ client     25  $sockets|$agent
 node       70  $agent
 test-util  70  $agent
 http       75  $agent
+dns        75  $agent|tokio
 END
 
 for features in client node test-util http dns mdns cli top bench; do

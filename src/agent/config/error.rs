@@ -37,6 +37,9 @@ pub enum ValueError {
         /// The allowed choices, separated by `|`.
         choices: &'static str,
     },
+    /// A seed has nothing after `exec=`.
+    #[error("exec= needs a command that prints the addresses to join")]
+    EmptyCommand,
     /// An encryption key is not valid base64. The message omits the key, which is a secret.
     #[error("the key is not valid base64; generate one with `serfling keygen`")]
     InvalidKeyEncoding,

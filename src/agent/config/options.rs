@@ -35,7 +35,7 @@ use crate::agent::syslog::SyslogFacility;
 use crate::gossip::codec::envelope::ClusterLabel;
 use crate::gossip::codec::keyring;
 use crate::gossip::codec::packet::PACKET_BYTES_RANGE;
-use crate::model::{Cidr, Tags};
+use crate::model::{COMMAND_PREFIX, Cidr, JoinTarget, SeedCommand, Tags};
 use crate::util::address::{DEFAULT_HTTP_PORT, HostPort, RpcAddr};
 use crate::util::log_ring::Level;
 use crate::util::lossless::{self, Text};
@@ -210,10 +210,11 @@ option_table! {
         "MsgpackUseNewTimeFormat" => msgpack_use_new_time_format: bool;
     }
     "Joining and leaving" {
-        /// Address of a member to join at startup. The agent exits if none of the addresses can be joined.
-        "start_join" -"join"="ADDRESS..." => start_join: Vec<String>;
-        /// Address of a member to join at startup. The agent keeps retrying until one of the addresses can be joined.
-        "retry_join" -"retry-join"="ADDRESS..." => retry_join: Vec<String>;
+        /// Address of a member to join at startup, in the same forms as for retry_join. The agent exits if none of the addresses can be joined.
+        "start_join" -"join"="ADDRESS..." => start_join: Vec<JoinTarget>;
+        /// Address of a member to join at startup, dnssrv+NAME for the targets of SRV records, or exec=COMMAND for the addresses that
+        /// a shell command prints. The agent keeps retrying until one of the addresses can be joined.
+        "retry_join" -"retry-join"="ADDRESS..." => retry_join: Vec<JoinTarget>;
         /// Time to wait between retry_join attempts. The minimum is 1s.
         "retry_interval" -"retry-interval"="DURATION" => retry_interval: Duration = "30s";
         /// Maximum number of retry_join attempts before the agent exits.
@@ -537,7 +538,8 @@ impl RawSettings {
             .collect()
     }
 
-    /// Returns the effective configuration as JSON that is valid in a configuration file. Secrets are omitted.
+    /// Returns the effective configuration as JSON that is valid in a configuration file. Secrets are omitted, as are the
+    /// arguments of seed commands.
     pub fn to_effective_json(&self) -> serde_json::Value {
         let mut json = json!({});
         for option in all_options().filter(|option| option.kind != ValueKind::Secret) {
@@ -549,6 +551,10 @@ impl RawSettings {
             let values: Vec<_> = values.collect();
             let json_value = match (option.kind, &values[..]) {
                 (ValueKind::Boolean, values) => json!(values == ["true"]),
+                (ValueKind::List, seeds) if matches!(option.path, "start_join" | "retry_join") => {
+                    let seeds = seeds.iter().filter_map(|seed| parse_seed(seed).ok());
+                    seeds.map(|seed| seed.to_string()).collect()
+                }
                 (ValueKind::List, values) => json!(values),
                 (ValueKind::Map, values) => {
                     let (pairs, _) = values.as_chunks::<2>();
@@ -688,6 +694,24 @@ impl<T: FromStr<Err: Into<BoxedParseError>>> FromOptionValues for Vec<T> {
     fn from_option_values(values: &[Secret]) -> Result<Self, BoxedParseError> {
         let parse = |input: &Secret| input.as_str().parse().map_err(Into::into);
         values.iter().map(parse).collect()
+    }
+}
+
+impl FromOptionValues for Vec<JoinTarget> {
+    fn from_option_values(values: &[Secret]) -> Result<Self, BoxedParseError> {
+        values
+            .iter()
+            .map(|seed| Ok(parse_seed(seed.as_str())?))
+            .collect()
+    }
+}
+
+/// Parses a value of `start_join` or `retry_join`. This is the only place where text becomes a command that a join runs.
+fn parse_seed(input: &str) -> Result<JoinTarget, ValueError> {
+    match input.strip_prefix(COMMAND_PREFIX) {
+        None => Ok(input.into()),
+        Some(script) if script.trim().is_empty() => Err(ValueError::EmptyCommand),
+        Some(script) => Ok(JoinTarget::Command(SeedCommand::from_agent_config(script))),
     }
 }
 

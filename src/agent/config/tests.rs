@@ -326,7 +326,7 @@ fn empty_zero_and_false_do_not_override_earlier_values() {
     let config = load(&[first, second, third]).unwrap().0;
     assert_eq!(config.node_name, "b");
     assert_eq!(config.retry_max_attempts, Some(4));
-    assert_eq!(config.start_join, ["x", "y", "x"]);
+    assert_eq!(config.start_join, ["x", "y", "x"].map(Into::into));
     assert!(config.enable_compression && config.mdns_disable_ipv6);
 }
 
@@ -366,7 +366,10 @@ fn directory_is_read_in_name_order_following_links_without_recursion() {
     write("README2", r#"{"start_join": ["f"]}"#);
     let (config, _) = load(&[directory.path().to_owned()]).unwrap();
     assert_eq!(config.node_name, "b");
-    assert_eq!(config.start_join, ["10", "9", "a", "b", "f"]);
+    assert_eq!(
+        config.start_join,
+        ["10", "9", "a", "b", "f"].map(Into::into)
+    );
 }
 
 #[test]

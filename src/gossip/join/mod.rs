@@ -1,13 +1,14 @@
 //! Joins a cluster: resolves the given addresses and hostnames, and runs a push/pull with each address that
 //! responds.
 //!
-//! Each address or hostname that the caller passes in is a *target*. A join makes one *attempt* per IP address, and a
-//! hostname can resolve to several. Attempts run concurrently, up to a limit, so a few unresponsive addresses do not
+//! The caller passes in *targets*: addresses, hostnames, names of SRV records, or commands. A join makes one *attempt* per
+//! IP address. Any other target starts as one attempt, whose result adds further attempts. Attempts run concurrently, up to a limit, so a few unresponsive addresses do not
 //! delay the others. memberlist tries them sequentially (`memberlist.go`, `Join` and `resolveAddr`).
 //!
 //! Joins cannot starve each other. Joins requested by clients and this node's own joins use separate pools of
 //! attempts and lookups, and the joins within a pool are served round-robin. A join resolves one name at a time,
-//! because a lookup in the system resolver cannot be canceled.
+//! because a lookup in the system resolver cannot be canceled. A command needs no resolver, and so does not count as
+//! a lookup. The agent runs it, and enforces its timeout.
 //!
 //! This module runs a join once. [`reconnect`] decides when to try again.
 
@@ -23,15 +24,20 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use log::debug;
+use rand::seq::SliceRandom;
 
 use crate::gossip::action::{
     GossipAction, JoinReport, JoinTargetReport, PushPullKind, ReconnectReason, StreamPurpose,
 };
 use crate::gossip::context::GossipContext;
+use crate::gossip::event::GossipEvent;
 use crate::gossip::membership::state::Membership;
 use crate::gossip::timing::GossipTimer;
 use crate::model::agent_error::JOIN_FAILED_PREFIX;
-use crate::model::{JoinAddress, NetworkCommand, ResolveError, StreamId};
+use crate::model::{
+    AddressSource, JoinAddress, JoinTarget, NetworkCommand, ResolveError, StreamId,
+};
+use crate::util::address::HostPort;
 use crate::util::timer_wheel::TimerKey;
 
 /// Maximum number of concurrent attempts of one join.
@@ -41,6 +47,11 @@ const ATTEMPTS_PER_JOIN_MAX: usize = 16;
 const SHARED_ATTEMPT_SLOTS: usize = 48;
 /// Maximum number of concurrent attempts in a pool.
 const ATTEMPTS_PER_POOL_MAX: usize = 192;
+/// Maximum number of addresses that are used from the SRV records or the command of one target. A longer list is sampled,
+/// so that a retry can reach the others.
+const ADDRESSES_PER_TARGET_MAX: usize = 1024;
+/// Maximum number of characters of an invalid address from a command that are quoted in the error.
+const QUOTED_CHARS_MAX: usize = 64;
 /// Maximum number of concurrent DNS lookups for client joins, including lookups that have timed out.
 const CLIENT_LOOKUPS_MAX: usize = 3;
 /// The same limit for the joins that this node starts itself.
@@ -75,7 +86,7 @@ struct ActiveJoin {
     reconnect_reason: Option<ReconnectReason>,
     /// The result for each target so far. Not collected for a client's join, which may have thousands of targets.
     targets: Vec<JoinTargetReport>,
-    /// Attempts that have not started. IP addresses come before hostnames.
+    /// Attempts that have not started. Those that need a DNS lookup come last.
     pending_attempts: VecDeque<JoinAttempt>,
     /// Number of running attempts.
     running_count: usize,
@@ -115,53 +126,74 @@ impl ActiveJoin {
     }
 }
 
-/// An attempt to join one IP address, or to resolve a hostname and join its first address.
+/// What an attempt does next, or is waiting for.
+enum JoinStep {
+    /// Obtain the addresses of a hostname, of SRV records or from a command.
+    Expand(AddressSource),
+    /// Start a push/pull.
+    Dial(SocketAddr),
+    /// Nothing is left to do once the push/pull, if any, has ended.
+    Finish,
+}
+
+impl JoinStep {
+    /// The first steps for a source: one per IP address that is already known, or else one to obtain the addresses.
+    fn for_source(source: AddressSource) -> Vec<Self> {
+        let mut steps = Vec::new();
+        if let AddressSource::Host(address) = &source {
+            steps = Self::dial_all(address.literal_ips(), address.port);
+        }
+        if steps.is_empty() {
+            steps.push(Self::Expand(source));
+        }
+        steps
+    }
+
+    fn dial_all(ips: Vec<IpAddr>, port: u16) -> Vec<Self> {
+        let addrs = ips.into_iter().map(|ip| SocketAddr::new(ip, port));
+        addrs.map(Self::Dial).collect()
+    }
+
+    const fn is_dns_lookup(&self) -> bool {
+        matches!(
+            self,
+            Self::Expand(AddressSource::Host(_) | AddressSource::Srv(_))
+        )
+    }
+}
+
+/// An attempt to join one IP address, or to obtain the addresses of a target and join the first.
 struct JoinAttempt {
     join_id: u64,
     /// Index of the attempt's target in the join.
     target_index: usize,
     /// The target as given by the caller.
-    target_text: String,
-    address: JoinAddress,
+    target: JoinTarget,
+    step: JoinStep,
     dialed_addr: Option<SocketAddr>,
     /// The stream to `dialed_addr`, while the push/pull runs.
     stream: Option<StreamId>,
-    /// The IP address to dial. `None` before the lookup, and again after dialing.
-    ip: Option<IpAddr>,
     /// The timeout of the lookup, while it runs.
     lookup_timer: Option<TimerKey>,
 }
 
 impl JoinAttempt {
-    const fn new(
-        join_id: u64,
-        target_index: usize,
-        target_text: String,
-        address: JoinAddress,
-        ip: Option<IpAddr>,
-    ) -> Self {
+    const fn new(join_id: u64, target_index: usize, target: JoinTarget, step: JoinStep) -> Self {
         Self {
             join_id,
             target_index,
-            target_text,
-            address,
+            target,
+            step,
             dialed_addr: None,
             stream: None,
-            ip,
             lookup_timer: None,
         }
     }
+}
 
-    /// Creates an attempt for another IP address of the same host.
-    fn for_ip(&self, ip: IpAddr) -> Self {
-        Self::new(
-            self.join_id,
-            self.target_index,
-            self.target_text.clone(),
-            self.address.clone(),
-            Some(ip),
-        )
-    }
+/// Formats a failure to obtain the addresses of a target. The prefix is Serf's, because clients match on it.
+fn format_resolve_failure(target: &JoinTarget, error: &dyn Display) -> String {
+    format!("Failed to resolve {target}: {error}")
 }
 
 /// The joins in progress, and the scheduler of their attempts.
@@ -192,11 +224,11 @@ impl JoinTable {
         self.running_attempts.len()
     }
 
-    /// Whether an attempt for this address or hostname is running.
-    pub(crate) fn is_attempting(&self, target: &str) -> bool {
+    /// Whether an attempt for this target is running.
+    pub(crate) fn is_attempting(&self, target: &JoinTarget) -> bool {
         self.running_attempts
             .values()
-            .any(|attempt| attempt.target_text == target)
+            .any(|attempt| attempt.target == *target)
     }
 
     /// Logs the error of an attempt, and adds it to the results of the attempt's join.
@@ -206,7 +238,7 @@ impl JoinTable {
         };
         let message = match attempt.dialed_addr {
             Some(to) => format!("{JOIN_FAILED_PREFIX} {}: {error}", to.ip()),
-            None => format!("Failed to resolve {}: {error}", attempt.target_text),
+            None => format_resolve_failure(&attempt.target, error),
         };
         debug!("memberlist: {message}");
         if let Some(join) = self.joins.get_mut(&attempt.join_id) {
@@ -227,43 +259,40 @@ impl JoinTable {
         members: &Membership,
         initiator: JoinInitiator,
         reconnect_reason: Option<ReconnectReason>,
-        target_texts: &[String],
+        join_targets: &[JoinTarget],
     ) -> u64 {
         let join_id = self.next_join_id;
         self.next_join_id += 1;
         let mut attempts = Vec::new();
         let mut failures = Vec::new();
         let targets_max = match initiator {
-            JoinInitiator::Client => self.remaining_client_capacity(cx),
-            JoinInitiator::Node => target_texts.len(),
+            JoinInitiator::Client => self.remaining_capacity(cx),
+            JoinInitiator::Node => join_targets.len(),
         };
-        if target_texts.len() > targets_max {
-            let skipped_count = target_texts.len() - targets_max;
+        if join_targets.len() > targets_max {
+            let skipped_count = join_targets.len() - targets_max;
             let error = format!("Skipped {skipped_count} addresses: too many joins are pending");
             log::warn!("memberlist: {error}");
             failures.push((targets_max, error));
         }
-        for (target_index, target_text) in target_texts.iter().enumerate().take(targets_max) {
-            match JoinAddress::parse(target_text, members.default_port) {
-                Ok(address) => {
-                    let ips = address.literal_ips();
-                    let attempt =
-                        JoinAttempt::new(join_id, target_index, target_text.clone(), address, None);
-                    attempts.extend(ips.iter().map(|ip| attempt.for_ip(*ip)));
-                    // A hostname has no literal IP addresses, so its attempt begins with a lookup.
-                    attempts.extend(ips.is_empty().then_some(attempt));
+        for (target_index, target) in join_targets.iter().enumerate().take(targets_max) {
+            match target.source(members.default_port) {
+                Ok(source) => {
+                    let steps = JoinStep::for_source(source).into_iter();
+                    attempts.extend(
+                        steps.map(|step| {
+                            JoinAttempt::new(join_id, target_index, target.clone(), step)
+                        }),
+                    );
                 }
-                Err(error) => failures.push((target_index, error.to_string())),
+                Err(error) => failures.push((target_index, format_resolve_failure(target, &error))),
             }
         }
-        // Dial IP addresses before hostnames, which need a lookup first.
-        attempts.sort_by_key(|attempt| attempt.ip.is_none());
+        // A lookup may have to wait for a slot, and would hold up the attempts behind it.
+        attempts.sort_by_key(|attempt| attempt.step.is_dns_lookup());
         let mut targets = Vec::new();
         if initiator == JoinInitiator::Node {
-            targets.extend(target_texts.iter().map(|target_text| JoinTargetReport {
-                address: target_text.clone(),
-                ..JoinTargetReport::default()
-            }));
+            targets.extend(join_targets.iter().cloned().map(JoinTargetReport::new));
             for (target_index, error) in &failures {
                 targets[*target_index].failures.push(error.clone());
             }
@@ -285,9 +314,9 @@ impl JoinTable {
         join_id
     }
 
-    /// Number of addresses of a new client join that fit into the memory budget. The result is at least
+    /// Number of further addresses that fit into the memory budget. The result is at least
     /// `ATTEMPTS_PER_JOIN_MAX`, so one client's large join cannot block all others.
-    fn remaining_client_capacity(&self, cx: &GossipContext) -> usize {
+    fn remaining_capacity(&self, cx: &GossipContext) -> usize {
         let joins = self.joins.values();
         let used_count: usize = joins
             .map(|join| join.pending_attempts.len() + join.failures.len())
@@ -379,9 +408,8 @@ impl JoinTable {
             let can_resolve = lookups.count() < initiator.lookups_max();
             let can_start = |join: &&mut ActiveJoin| {
                 let next_attempt = join.pending_attempts.front();
-                // An IP address needs no lookup.
                 let is_ready = |next_attempt: &JoinAttempt| {
-                    next_attempt.ip.is_some() || can_resolve && !join.is_resolving
+                    !next_attempt.step.is_dns_lookup() || can_resolve && !join.is_resolving
                 };
                 join.initiator == initiator
                     && join.running_count < attempts_per_join_max
@@ -398,7 +426,7 @@ impl JoinTable {
             let Some(mut attempt) = join.pending_attempts.pop_front() else {
                 return;
             };
-            let is_resolving = attempt.ip.is_none();
+            let is_resolving = attempt.step.is_dns_lookup();
             let attempt_id = self.next_attempt_id;
             self.next_attempt_id += 1;
             running_count += 1;
@@ -412,19 +440,31 @@ impl JoinTable {
                     cx.timers
                         .insert(deadline, GossipTimer::LookupTimeout(attempt_id)),
                 );
-                let host = attempt.address.host.clone();
-                cx.queue_command(NetworkCommand::Resolve {
-                    request_id: attempt_id,
-                    host,
-                });
-            } else {
-                self.ready_attempts.push_back(attempt_id);
+            }
+            let request_id = attempt_id;
+            match &attempt.step {
+                JoinStep::Expand(AddressSource::Host(address)) => {
+                    let host = address.host.clone();
+                    cx.queue_command(NetworkCommand::Resolve { request_id, host });
+                }
+                JoinStep::Expand(AddressSource::Srv(name)) => {
+                    let name = name.clone();
+                    cx.queue_command(NetworkCommand::ResolveSrv { request_id, name });
+                }
+                JoinStep::Expand(AddressSource::Command(command)) => {
+                    let command = command.clone();
+                    cx.emit(GossipEvent::SeedCommandRequested {
+                        request_id,
+                        command,
+                    });
+                }
+                JoinStep::Dial(_) | JoinStep::Finish => self.ready_attempts.push_back(attempt_id),
             }
             self.running_attempts.insert(attempt_id, attempt);
         }
     }
 
-    /// Handles the result of a DNS lookup.
+    /// Handles the result of a hostname lookup.
     pub(crate) fn handle_resolved(
         &mut self,
         cx: &mut GossipContext,
@@ -432,7 +472,76 @@ impl JoinTable {
         attempt_id: u64,
         resolved: Result<Vec<IpAddr>, ResolveError>,
     ) {
-        self.finish_lookup(cx, members, attempt_id, Some(resolved));
+        let attempt = self.running_attempts.get(&attempt_id);
+        let steps = resolved.map(|ips| match attempt.map(|attempt| &attempt.step) {
+            Some(JoinStep::Expand(AddressSource::Host(address))) => {
+                JoinStep::dial_all(ips, address.port)
+            }
+            _ => Vec::new(),
+        });
+        self.finish_lookup(cx, members, attempt_id, Some(steps));
+    }
+
+    /// Handles the result of an SRV lookup.
+    pub(crate) fn handle_srv_resolved(
+        &mut self,
+        cx: &mut GossipContext,
+        members: &Membership,
+        attempt_id: u64,
+        resolved: Result<Vec<HostPort>, ResolveError>,
+    ) {
+        let steps = resolved.map(|targets| {
+            let to_address = |HostPort { host, port }| JoinAddress {
+                name: None,
+                host,
+                port,
+            };
+            self.plan_steps(cx, targets.into_iter().map(to_address).collect())
+        });
+        self.finish_lookup(cx, members, attempt_id, Some(steps));
+    }
+
+    /// Handles the standard output of a seed's command, or its failure. Invalid addresses are skipped and reported.
+    pub(crate) fn handle_command_output(
+        &mut self,
+        cx: &mut GossipContext,
+        members: &Membership,
+        attempt_id: u64,
+        output: Result<&str, &dyn Display>,
+    ) {
+        let (mut addresses, mut first_invalid_word) = (Vec::new(), None);
+        for word in output.unwrap_or_default().split_whitespace() {
+            match JoinAddress::parse(word, members.default_port) {
+                Ok(address) => addresses.push(address),
+                Err(_) => first_invalid_word = first_invalid_word.or(Some(word)),
+            }
+        }
+        if let Err(error) = output {
+            self.record_failure(attempt_id, error);
+        } else if let Some(word) = first_invalid_word {
+            let error = format!(
+                "the command printed \"{word:.QUOTED_CHARS_MAX$}\", which is not an address"
+            );
+            self.record_failure(attempt_id, &error);
+        } else if addresses.is_empty() {
+            self.record_failure(attempt_id, &"the command printed no addresses");
+        }
+        let steps = self.plan_steps(cx, addresses);
+        self.continue_attempt(attempt_id, steps);
+        self.resume(cx, members);
+    }
+
+    /// Returns the steps that join a list of addresses, or a random sample if the list is too long.
+    fn plan_steps(&self, cx: &mut GossipContext, mut addresses: Vec<JoinAddress>) -> Vec<JoinStep> {
+        let count_max = self.remaining_capacity(cx).min(ADDRESSES_PER_TARGET_MAX);
+        if addresses.len() > count_max {
+            let count = addresses.len();
+            log::warn!("memberlist: Trying a random {count_max} of {count} seed addresses");
+            addresses.shuffle(&mut cx.rng);
+            addresses.truncate(count_max);
+        }
+        let sources = addresses.into_iter().map(AddressSource::Host);
+        sources.flat_map(JoinStep::for_source).collect()
     }
 
     /// Handles the timer of a DNS lookup. The first timeout fails the attempt, and the second abandons the lookup.
@@ -453,10 +562,11 @@ impl JoinTable {
         cx: &mut GossipContext,
         members: &Membership,
         attempt_id: u64,
-        resolved: Option<Result<Vec<IpAddr>, ResolveError>>,
+        resolved: Option<Result<Vec<JoinStep>, ResolveError>>,
     ) {
         let attempt = self.running_attempts.get_mut(&attempt_id);
-        let waiting = attempt.and_then(|attempt| Some((attempt.lookup_timer.take()?, attempt)));
+        let waiting =
+            attempt.and_then(|attempt| Some((attempt.lookup_timer.take()?, attempt.join_id)));
         // The slot is freed when the lookup returns, or when the timer fires with no attempt waiting, which abandons
         // the lookup. After the first timeout, the lookup keeps its slot.
         if resolved.is_some() || waiting.is_none() {
@@ -466,27 +576,46 @@ impl JoinTable {
             cx.timers
                 .insert(abandon_at, GossipTimer::LookupTimeout(attempt_id));
         }
-        if let Some((timer, attempt)) = waiting {
+        if let Some((timer, join_id)) = waiting {
             cx.timers.cancel(timer);
-            let join_id = attempt.join_id;
-            let mut extra_attempts = Vec::new();
-            match resolved.unwrap_or(Err(ResolveError::TimedOut)) {
-                Ok(ips) => {
-                    let mut ips = ips.into_iter();
-                    attempt.ip = ips.next();
-                    extra_attempts.extend(ips.map(|ip| attempt.for_ip(ip)));
-                }
-                Err(error) => self.record_failure(attempt_id, &error),
-            }
             if let Some(join) = self.joins.get_mut(&join_id) {
                 join.is_resolving = false;
-                for extra_attempt in extra_attempts.into_iter().rev() {
-                    join.pending_attempts.push_front(extra_attempt);
-                }
             }
-            self.ready_attempts.push_back(attempt_id);
+            let resolved = resolved.unwrap_or(Err(ResolveError::TimedOut));
+            if let Err(error) = &resolved {
+                self.record_failure(attempt_id, error);
+            }
+            self.continue_attempt(attempt_id, resolved.unwrap_or_default());
         }
         self.resume(cx, members);
+    }
+
+    /// Continues an attempt whose addresses have arrived. The attempt dials the first IP address itself, and each other
+    /// step becomes a new attempt.
+    fn continue_attempt(&mut self, attempt_id: u64, steps: Vec<JoinStep>) {
+        let Some(attempt) = self.running_attempts.get_mut(&attempt_id) else {
+            return;
+        };
+        let (lookups, dials): (Vec<_>, Vec<_>) =
+            steps.into_iter().partition(JoinStep::is_dns_lookup);
+        let mut dials = dials.into_iter();
+        attempt.step = dials.next().unwrap_or(JoinStep::Finish);
+        if let Some(join) = self.joins.get_mut(&attempt.join_id) {
+            let new_attempt = |step| {
+                JoinAttempt::new(
+                    attempt.join_id,
+                    attempt.target_index,
+                    attempt.target.clone(),
+                    step,
+                )
+            };
+            for step in dials.rev() {
+                join.pending_attempts.push_front(new_attempt(step));
+            }
+            join.pending_attempts
+                .extend(lookups.into_iter().map(new_attempt));
+        }
+        self.ready_attempts.push_back(attempt_id);
     }
 
     /// Dials the address of an attempt, or finishes the attempt if there is nothing left to dial.
@@ -496,7 +625,7 @@ impl JoinTable {
         };
         let join = self.joins.get_mut(&attempt.join_id);
         attempt.stream = None;
-        let Some(ip) = attempt.ip.take() else {
+        let JoinStep::Dial(to) = std::mem::replace(&mut attempt.step, JoinStep::Finish) else {
             let join_id = attempt.join_id;
             self.running_attempts.remove(&attempt_id);
             if let Some(join) = join {
@@ -504,7 +633,6 @@ impl JoinTable {
             }
             return self.finish_if_done(cx, join_id);
         };
-        let to = SocketAddr::new(ip, attempt.address.port);
         attempt.dialed_addr = Some(to);
         if join.is_some_and(|join| !join.record_and_admit_addr(members, attempt.target_index, to)) {
             return self.ready_attempts.push_back(attempt_id);

@@ -24,7 +24,7 @@ use crate::gossip::action::{GossipAction, JoinTargetReport, ReconnectReason};
 use crate::gossip::challenge::{Challenge, ChallengePurpose, PingSchedule};
 use crate::gossip::context::GossipContext;
 use crate::gossip::membership::state::Membership;
-use crate::model::{NodeInfo, NodeName};
+use crate::model::{JoinTarget, NodeInfo, NodeName};
 
 /// Maximum number of departed members that a node pings in one round.
 const ATTEMPTS_PER_ROUND_MAX: usize = 8;
@@ -49,8 +49,11 @@ pub(crate) struct Reconnector {
 
 /// Scheduling rounds.
 impl Reconnector {
-    pub(crate) fn new(cx: &mut GossipContext, seeds: &[String]) -> Self {
-        let seeds: Vec<Seed> = seeds.iter().map(|address| Seed::new(cx, address)).collect();
+    pub(crate) fn new(cx: &mut GossipContext, seeds: &[JoinTarget]) -> Self {
+        let seeds: Vec<Seed> = seeds
+            .iter()
+            .map(|target| Seed::new(cx, target.clone()))
+            .collect();
         Self {
             next_round_at: seeds.iter().map(|seed| seed.retry.deadline()).min(),
             seeds,
@@ -190,7 +193,7 @@ impl Reconnector {
         info!("serf: attempting reconnect to {name} {addr}");
         cx.queue_action(GossipAction::Join(
             ReconnectReason::Member,
-            addr.to_string(),
+            addr.to_string().into(),
         ));
     }
 
@@ -205,7 +208,7 @@ impl Reconnector {
         let Some(seed) = self
             .seeds
             .iter_mut()
-            .find(|seed| seed.is_configured_as(&report.address))
+            .find(|seed| seed.join_target == report.target)
         else {
             return SeedJoinOutcome::NoNewContact;
         };

@@ -1,5 +1,5 @@
-//! Seeds: the configured addresses and hostnames through which a node finds its cluster, and the policy for
-//! retrying them.
+//! Seeds: the configured [targets](JoinTarget) through which a node finds its cluster, and the policy for retrying
+//! them. Each retry resolves the name or runs the command again.
 //!
 //! Joining a seed merges this cluster with whichever node responds. That is intended at first, but later the address
 //! may be reassigned, or the name may be pointed at another cluster. A retry therefore depends on the seed's
@@ -26,7 +26,7 @@ use crate::gossip::action::{GossipAction, JoinTargetReport, ReconnectReason};
 use crate::gossip::context::GossipContext;
 use crate::gossip::event::GossipEvent;
 use crate::gossip::membership::state::Membership;
-use crate::model::NodeName;
+use crate::model::{JoinTarget, NodeName};
 
 /// Maximum number of a seed's resolved addresses that are tracked.
 const ADDRS_PER_SEED_MAX: usize = 16;
@@ -52,8 +52,7 @@ struct SeedMember {
 /// One configured join address, with the history that determines how it is retried.
 #[derive(Debug)]
 pub(super) struct Seed {
-    /// The address or hostname as configured.
-    join_target: NodeName,
+    pub(super) join_target: JoinTarget,
     pub(super) retry: RetrySchedule,
     /// Whether a member has been found at one of the seed's addresses. The local node counts too: all nodes usually
     /// share one seed list, so the seed node finds only itself. If that did not count, the seed node would keep
@@ -70,11 +69,11 @@ pub(super) struct Seed {
 }
 
 impl Seed {
-    pub(super) fn new(cx: &mut GossipContext, join_target: &str) -> Self {
+    pub(super) fn new(cx: &mut GossipContext, join_target: JoinTarget) -> Self {
         // Nodes that start together should not all join at the same moment.
         let delay = cx.random_fraction_of(cx.timing.probe_timeout);
         Self {
-            join_target: join_target.into(),
+            join_target,
             retry: RetrySchedule::with_initial_attempt(cx, delay),
             is_reached: false,
             is_local: false,
@@ -84,9 +83,9 @@ impl Seed {
         }
     }
 
-    /// Whether this seed was configured as `join_target`.
-    pub(super) fn is_configured_as(&self, join_target: &str) -> bool {
-        *self.join_target == *join_target
+    /// The seed as events report it.
+    fn name(&self) -> NodeName {
+        self.join_target.to_string().as_str().into()
     }
 
     /// Whether a member of this name was found at one of the seed's addresses.
@@ -121,7 +120,7 @@ impl Seed {
         debug!("memberlist: Retrying seed {}", self.join_target);
         cx.queue_action(GossipAction::Join(
             ReconnectReason::Seed { allowed_addrs },
-            self.join_target.to_string(),
+            self.join_target.clone(),
         ));
     }
 
@@ -192,7 +191,7 @@ impl Seed {
         } else if !report.failures.is_empty() && !self.is_failure_reported {
             self.is_failure_reported = true;
             cx.emit(GossipEvent::SeedFailed {
-                seed: self.join_target.clone(),
+                seed: self.name(),
                 reason: report.failures.join("; "),
             });
         }
@@ -240,6 +239,6 @@ impl Seed {
     }
 
     fn emit_reached(&self, cx: &mut GossipContext) {
-        cx.emit(GossipEvent::SeedReached(self.join_target.clone()));
+        cx.emit(GossipEvent::SeedReached(self.name()));
     }
 }

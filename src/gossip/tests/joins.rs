@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use proptest::prelude::*;
 
 use super::*;
-use crate::model::StreamId;
+use crate::model::{JoinTarget, StreamId};
 
 /// The limit on concurrent connection attempts of one join.
 const ATTEMPTS_PER_JOIN_MAX: usize = 16;
@@ -14,9 +14,9 @@ const ATTEMPTS_PER_JOIN_MAX: usize = 16;
 const ATTEMPTS_MAX: usize = 256;
 
 /// Generates `count` join targets in 10.`subnet`.0.0/16. No test responds to them.
-fn unresponsive_targets(subnet: u8, count: usize) -> Vec<String> {
+fn unresponsive_targets(subnet: u8, count: usize) -> Vec<JoinTarget> {
     let hosts = (0..count).map(|host| format!("10.{subnet}.{}.{}", host / 250, host % 250 + 1));
-    hosts.collect()
+    hosts.map(JoinTarget::from).collect()
 }
 
 /// Drains the network commands, and returns the request ID and hostname of each DNS lookup.
@@ -96,9 +96,9 @@ fn large_joins_do_not_delay_others_and_release_resources_when_canceled() {
 #[test]
 fn hanging_lookups_block_only_other_client_lookups() {
     let mut fixture = Fixture::new();
-    let hostnames = |subnet: u8| -> Vec<String> {
+    let hostnames = |subnet: u8| -> Vec<JoinTarget> {
         (0..100)
-            .map(|index| format!("n{index}.net{subnet}.example"))
+            .map(|index| format!("n{index}.net{subnet}.example").into())
             .collect()
     };
     let mut join_ids = Vec::new();
@@ -241,8 +241,8 @@ impl JoinModel {
                 ip_count,
                 hostname_count,
             } => {
-                let hostnames = (0..hostname_count).map(|index| format!("n{index}.example"));
-                let targets: Vec<String> = unresponsive_targets(1, ip_count)
+                let hostnames = (0..hostname_count).map(|index| format!("n{index}.example").into());
+                let targets: Vec<JoinTarget> = unresponsive_targets(1, ip_count)
                     .into_iter()
                     .chain(hostnames)
                     .collect();
@@ -302,4 +302,45 @@ proptest! {
         let gauges = model.fixture.gossip.gauges();
         prop_assert_eq!((gauges.join_attempts, gauges.streams, gauges.timers), (0, 0, 0));
     }
+}
+
+#[test]
+#[cfg(feature = "dns")]
+fn srv_targets_are_joined_at_ports_of_their_records() {
+    let mut fixture = Fixture::new();
+    fixture.join(&["dnssrv+serf"]);
+    let (request_id, name) = (0, "serf".to_owned());
+    let lookup = NetworkCommand::ResolveSrv { request_id, name };
+    assert_eq!(fixture.drain_commands(), [lookup]);
+    let targets = ["b.example.:2", "10.0.0.7:1"].map(|text| crate::HostPort::parse(text, 0));
+    let result = Ok(targets.into_iter().flatten().collect());
+    fixture.handle_network(NetworkEvent::ResolvedSrv { request_id, result });
+    let connect = |index, host, port| NetworkCommand::Connect {
+        stream: StreamId::outbound(index),
+        to: SocketAddr::new(addr(host).ip(), port),
+    };
+    let (request_id, host) = (1, "b.example.".to_owned());
+    let lookup = NetworkCommand::Resolve { request_id, host };
+    assert_eq!(fixture.drain_commands(), [lookup, connect(0, 7, 1)]);
+    let result = Ok(vec![addr(8).ip()]);
+    fixture.handle_network(NetworkEvent::Resolved { request_id, result });
+    assert_eq!(fixture.drain_commands(), [connect(1, 8, 2)]);
+}
+
+#[test]
+#[cfg(feature = "cli")]
+fn long_output_of_command_is_sampled() {
+    let mut fixture = Fixture::new();
+    let command = crate::model::SeedCommand::from_agent_config("peers");
+    let (now, targets) = (fixture.now, [JoinTarget::Command(command)]);
+    let join_id = fixture.gossip.join(now, JoinInitiator::Node, &targets);
+    let [GossipEvent::SeedCommandRequested { request_id, .. }] = fixture.drain_events()[..] else {
+        panic!("the command was not requested");
+    };
+    let addresses = unresponsive_targets(1, 3_000).into_iter();
+    let output = String::from_iter(addresses.map(|address| format!("{address}\n")));
+    let gossip = &mut fixture.gossip;
+    gossip.handle_seed_command_output(now, request_id, Ok(&output));
+    fixture.advance(Duration::from_secs(700));
+    assert_eq!(drain_completed_joins(&mut fixture), [(join_id, 1024)]);
 }

@@ -135,10 +135,7 @@ impl Fixture {
 
     /// Joins these addresses on behalf of a client, and returns the join's ID.
     fn join(&mut self, addresses: &[&str]) -> u64 {
-        let addresses: Vec<String> = addresses
-            .iter()
-            .map(|address| (*address).to_owned())
-            .collect();
+        let addresses = Vec::from_iter(addresses.iter().map(|address| (*address).into()));
         self.gossip
             .join(self.now, JoinInitiator::Client, &addresses)
     }

@@ -40,7 +40,7 @@ fn probes_need_no_token_host_name_or_client_slot() {
 #[test]
 fn node_that_has_not_reached_a_seed_is_live_but_not_ready() {
     let mut config = standalone_config("n1");
-    config.gossip.seeds = vec!["seed.example".to_owned()];
+    config.gossip.seeds = vec!["seed.example".into()];
     let cluster = standalone_node(Instant::now(), config);
     let mut fixture = Fixture::with_cluster(rpc::Config::default(), cluster);
     assert_eq!(probe(&mut fixture), [200, 503]);

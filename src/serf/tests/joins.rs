@@ -72,7 +72,7 @@ fn joining_node_skips_past_events() {
 /// push/pull state that it receives. It does not matter whether they arrive before or after that state.
 fn assert_past_events_are_skipped(is_join: bool) {
     let seed = "10.0.0.50:7946";
-    let mut fixture = Fixture::isolated(|config| config.gossip.seeds = vec![seed.to_owned()]);
+    let mut fixture = Fixture::isolated(|config| config.gossip.seeds = vec![seed.into()]);
     let event = |ltime| UserEventMessage {
         ltime,
         name: "deploy".into(),
@@ -147,7 +147,7 @@ fn seed_failed_and_seed_reached_are_reported_once() {
     let [seed, local_addr] = ["10.0.0.2:7946", "10.0.0.1:7946"];
     let mut fixture = Fixture::with_config(|config| {
         assert_eq!(config.advertise_addr.to_string(), local_addr);
-        config.gossip.seeds = vec![seed.to_owned(), local_addr.to_owned()];
+        config.gossip.seeds = vec![seed.into(), local_addr.into()];
     });
     let drain_seed_outputs = |fixture: &mut Fixture| {
         let outputs = fixture.drain_outputs().into_iter();

@@ -223,7 +223,7 @@ fn replay_flood_does_not_release_startup_buffer() {
 fn encrypted_node_with_unreachable_seed_runs_no_replayed_message() {
     let mut fixture = Fixture::isolated(|config| {
         config.gossip.envelope.keyring = Some(Keyring::new(test_key(1)));
-        config.gossip.seeds = vec![addr(9).to_string()];
+        config.gossip.seeds = vec![addr(9).to_string().into()];
     });
     fixture.receive_state(true, &state_with_members(&["n2"], 4));
     fixture.receive(event_encoder(4));

@@ -82,7 +82,7 @@ impl ChaosRun {
         if uses_retry_join {
             // At least one of nodes 0 to 3 will eventually be running, possibly at a new address.
             let peers = (0..4).filter(|peer| *peer != node);
-            config.retry_join = peers.map(|peer| format!("host-{peer}")).collect();
+            config.retry_join = peers.map(|peer| format!("host-{peer}").into()).collect();
             config.retry_interval = self.pick_duration(1..=10);
         }
         config
@@ -117,7 +117,7 @@ impl ChaosRun {
         if let Some(retention) = self.retention {
             (config.reconnect_timeout, config.tombstone_timeout) = (retention, retention);
         }
-        config.gossip.seeds = vec!["host-0:7946".to_owned(), "host-1:7946".to_owned()];
+        config.gossip.seeds = vec!["host-0:7946".into(), "host-1:7946".into()];
     }
 
     /// Whether a process is running at any of the peer addresses in the node's snapshot.

@@ -21,7 +21,7 @@ impl Fixture {
     /// A node at 10.0.0.1 with `peer_count` other members: `n2` at 10.0.0.2, and so on.
     fn new(peer_count: u8, seeds: &[&str]) -> Self {
         let mut cx = GossipContext::for_tests();
-        let seeds: Vec<String> = seeds.iter().map(|seed| (*seed).to_owned()).collect();
+        let seeds: Vec<JoinTarget> = seeds.iter().map(|seed| (*seed).into()).collect();
         Self {
             reconnector: Reconnector::new(&mut cx, &seeds),
             cx,
@@ -58,7 +58,7 @@ impl Fixture {
     fn drain_started_joins(&mut self) -> Vec<(ReconnectReason, String)> {
         let actions = self.cx.drain_actions().into_iter();
         let joins = actions.map(|action| match action {
-            GossipAction::Join(reason, address) => (reason, address),
+            GossipAction::Join(reason, address) => (reason, address.to_string()),
             unexpected => panic!("{unexpected:?}"),
         });
         joins.collect()
@@ -67,10 +67,9 @@ impl Fixture {
     /// Reports a join of the seed `seed.example` that resolved to these hosts, of which `joined_hosts` responded.
     fn finish_seed_join(&mut self, resolved_hosts: &[u8], joined_hosts: &[u8]) -> SeedJoinOutcome {
         let report = JoinTargetReport {
-            address: "seed.example".to_owned(),
             resolved_addrs: resolved_hosts.iter().copied().map(addr).collect(),
             joined_addrs: joined_hosts.iter().copied().map(addr).collect(),
-            ..JoinTargetReport::default()
+            ..JoinTargetReport::new("seed.example".into())
         };
         let (cx, members) = (&mut self.cx, &self.members);
         self.reconnector.handle_join_completed(cx, members, &report)

@@ -1,0 +1,226 @@
+//! Tests of seeds from a command (`exec=`) and from SRV records (`dnssrv+`).
+
+use std::path::Path;
+use std::process::Command;
+
+use rustix::process::Signal;
+
+use crate::common::agent::{Agent, AgentKind, LaunchOptions};
+use crate::common::{prerequisites, wait_for};
+
+fn start_agent(args: &[&str]) -> Agent {
+    Agent::start(AgentKind::Serfling, args)
+}
+
+fn wait_for_log(agent: &Agent, expected: &str) {
+    wait_for(expected, || agent.log().contains(expected));
+}
+
+/// Waits until a command has written its process ID and a newline to a file, and returns the ID.
+fn wait_for_pid(path: &Path) -> String {
+    let read = || std::fs::read_to_string(path).unwrap_or_default();
+    wait_for("the command starts", || read().contains('\n'));
+    read().lines().next().unwrap().to_owned()
+}
+
+fn wait_until_killed(pid: &str) {
+    wait_for("the process is killed", || {
+        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"));
+        // Nothing may reap an orphan in a container.
+        stat.ok().is_none_or(|stat| stat.contains(") Z "))
+    });
+}
+
+#[test]
+fn command_runs_again_for_each_attempt_and_after_seed_is_lost() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("peers");
+    let publish = |peer: &Agent| {
+        let output = format!("not:an:address\n\tlocalhost:{} ", peer.gossip_port);
+        std::fs::write(dir.path().join("new"), output).unwrap();
+        std::fs::rename(dir.path().join("new"), &path).unwrap();
+    };
+    let seed_flag = format!("-retry-join=exec=cat {}", path.display());
+    // With this interval, only the reconnector makes further attempts.
+    let agent = start_agent(&[&seed_flag, "-retry-interval=1h", "-profile=local"]);
+    wait_for_log(
+        &agent,
+        "Seed command exec=cat ... failed: exit status 1: cat: ",
+    );
+    for name in ["first", "second"] {
+        let peer = start_agent(&[&format!("-node={name}"), "-profile=local"]);
+        publish(&peer);
+        wait_for_log(&agent, &format!("EventMemberJoin: {name}"));
+    }
+}
+
+#[test]
+fn failure_of_command_ends_join_and_omits_arguments() {
+    for (script, reason) in [
+        (
+            "echo 127.0.0.1:1; echo denied >&2; exit 3",
+            "exit status 3: denied",
+        ),
+        ("kill -9 $$", "signal 9"),
+        ("yes 127.0.0.1:1", "killed after printing more than 65536"),
+        ("cat", "the command printed no addresses"),
+        ("echo dnssrv+serf", "\"dnssrv+serf\", which is not"),
+    ] {
+        let output = Command::new(AgentKind::Serfling.binary())
+            .args(["agent", "-bind=127.0.0.1:0", "-rpc-addr=off"])
+            .arg("-log-level=debug")
+            .arg(format!("-join=exec={script} # hunter2"))
+            .output()
+            .unwrap();
+        let log = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert_eq!(output.status.code(), Some(1), "{log}");
+        assert!(log.contains(reason) && !log.contains("hunter2"), "{log}");
+    }
+}
+
+#[test]
+fn hanging_commands_delay_no_other_seed_and_are_killed_at_shutdown() {
+    let dir = tempfile::tempdir().unwrap();
+    let peer = start_agent(&["-node=peer"]);
+    // More commands than there are resolver threads.
+    let pid_paths = ["a", "b", "c", "d", "e"].map(|name| dir.path().join(name));
+    let mut flags = Vec::from_iter(pid_paths.iter().map(|path| {
+        let path = path.display();
+        format!("-retry-join=exec=sleep 600 & echo $! >>{path}; wait")
+    }));
+    // This short form of 127.0.0.1 goes through the system resolver.
+    flags.push(format!("-retry-join=127.1:{}", peer.gossip_port));
+    let mut agent = start_agent(&Vec::from_iter(flags.iter().map(String::as_str)));
+    wait_for_log(&agent, "EventMemberJoin: peer");
+    let pids = pid_paths.map(|path| wait_for_pid(&path));
+    assert!(!agent.log().contains("killed after running"));
+    agent.signal(Signal::TERM);
+    agent.wait_for_exit();
+    pids.iter().for_each(|pid| wait_until_killed(pid));
+}
+
+#[test]
+fn background_process_that_holds_output_open_is_killed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (peer, path) = (start_agent(&["-node=peer"]), dir.path().join("pid"));
+    let agent = start_agent(&[&format!(
+        "-retry-join=exec=sleep 600 & echo $! >>{}; echo 127.0.0.1:{}",
+        path.display(),
+        peer.gossip_port
+    )]);
+    wait_for_log(&agent, "EventMemberJoin: peer");
+    wait_until_killed(&wait_for_pid(&path));
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn exit_status_is_reported_as_pid_1() {
+    let pid_namespace_flags = ["--pid", "--fork", "--kill-child"];
+    let wrapper = [prerequisites::unshare_prefix(), &pid_namespace_flags].concat();
+    let options = LaunchOptions {
+        wrapper: &wrapper,
+        ..LaunchOptions::default()
+    };
+    let flags = ["-retry-join=exec=exit 3"];
+    let agent = Agent::start_with_launch_options(AgentKind::Serfling, &flags, options);
+    wait_for_log(&agent, "Seed command exec=exit ... failed: exit status 3");
+}
+
+#[test]
+#[cfg(feature = "http")]
+fn clients_can_neither_run_nor_read_commands() {
+    use std::io::{Read as _, Write as _};
+
+    let dir = tempfile::tempdir().unwrap();
+    let marker = dir.path().join("marker");
+    let http_port = crate::common::agent::reserve_port();
+    let agent = start_agent(&[
+        &format!("-http-addr=127.0.0.1:{http_port}"),
+        "-retry-join=exec=true hunter2",
+    ]);
+    let request = |method_and_path: &str| {
+        let mut stream = std::net::TcpStream::connect(("127.0.0.1", http_port)).unwrap();
+        let headers = "Host: localhost\r\nConnection: close\r\nContent-Length: 0";
+        write!(stream, "{method_and_path} HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response
+    };
+    let config = request("GET /v1/agent/self");
+    assert!(config.contains("exec=true ..."), "{config}");
+    assert!(!config.contains("hunter2"), "{config}");
+
+    let touch = format!("exec=touch {}", marker.display());
+    // Not even the configured command can be started.
+    for seed in [&touch, "exec=true hunter2", "exec=true ..."] {
+        let rpc_error = agent
+            .connect()
+            .join(&[seed], false)
+            .unwrap_err()
+            .to_string();
+        let escaped_seed = String::from_iter(seed.bytes().map(|byte| format!("%{byte:02x}")));
+        let http_response = request(&format!("PUT /v1/agent/join/{escaped_seed}"));
+        for error in [rpc_error, http_response] {
+            assert!(error.contains("exec= is accepted only in"), "{error}");
+        }
+    }
+    assert!(!marker.exists());
+}
+
+#[test]
+fn check_validates_seeds_without_running_commands() {
+    let dir = tempfile::tempdir().unwrap();
+    let marker = dir.path().join("marker");
+    for (seed, error) in [
+        (&*format!("exec=touch {}", marker.display()), None),
+        ("exec= ", Some("start_join: exec= needs a command")),
+        ("exec=/missing -x", Some("start_join: cannot run /missing")),
+        ("dnssrv+serf:7946", Some("start_join: invalid name in")),
+        (
+            "dnssrv+_serf._tcp.invalid",
+            (!cfg!(feature = "dns")).then_some("Cargo feature dns"),
+        ),
+    ] {
+        let output = Command::new(AgentKind::Serfling.binary())
+            .args(["agent", "-check", "-bind=127.0.0.1:0", "-rpc-addr=off"])
+            .arg(format!("-join={seed}"))
+            .output()
+            .unwrap();
+        let report = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert_eq!(output.status.success(), error.is_none(), "{report}");
+        assert!(report.contains(error.unwrap_or_default()), "{report}");
+    }
+    assert!(!marker.exists());
+}
+
+/// The name server is another agent, whose records take their port from the tag `port`.
+#[test]
+#[cfg(feature = "dns")]
+#[ignore = "needs namespaces"]
+fn srv_records_are_found_through_resolv_conf() {
+    use crate::common::namespace::{Namespace, NamespacedAgent};
+
+    let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
+    let path = dir.path().join("resolv.conf");
+    let resolv_conf = "nameserver 127.0.0.53\nsearch invalid role.tag.serf\noptions ndots:5\n";
+    std::fs::write(&path, resolv_conf).unwrap();
+    let path = path.display();
+    let script = format!("mount --bind {path} /etc/resolv.conf && exec \"$@\"");
+    let wrapper = ["unshare", "--mount", "sh", "-c", &script, "sh"];
+    let spawn = |flags: &str| {
+        let flags = Vec::from_iter(flags.split(' '));
+        NamespacedAgent::spawn_wrapped(&namespace, &wrapper, AgentKind::Serfling, &flags)
+    };
+
+    let agent = spawn("-node=early -bind=127.0.0.1 -rpc-addr=off -retry-join=dnssrv+seed");
+    agent.wait_for_log("Failed to resolve dnssrv+seed: lookup seed: name server 127.0.0.53:53");
+    let _seed = spawn(
+        "-node=seed -bind=127.0.0.2:7000 -tag=role=seed -tag=port=7000 -rpc-addr=off -dns-addr=127.0.0.53:53",
+    );
+    agent.wait_for_log("EventMemberJoin: seed");
+
+    let mut agent = spawn("-node=late -bind=127.0.0.3");
+    assert!(agent.wait_until_serving());
+    namespace.run(&[AgentKind::Serfling.binary(), "join", "dnssrv+seed"]);
+    agent.wait_for_log("EventMemberJoin: seed");
+}
