@@ -10,6 +10,10 @@ use crate::model::agent_error::INVALID_REGEX_PREFIX;
 use crate::util::go_regex::{self, Anchoring, GoRegex, RegexCompiler, RegexError};
 use crate::wire::rpc::MembersFilteredRequest;
 
+/// The number of matches that another client may have to wait for, since each can outlast its time slice. A request
+/// can span two event loop iterations, and each of them can resume one filter and start another.
+const CONSECUTIVE_MATCHES_MAX: usize = 4;
+
 /// A regular expression is invalid or too large. Clients match on the message prefix.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{INVALID_REGEX_PREFIX}: {0}")]
@@ -79,7 +83,7 @@ impl MemberFilter {
             } else {
                 member.tags.encoded().len()
             };
-            input_bytes = input_bytes.max(name_bytes + tag_bytes);
+            input_bytes = input_bytes.max(CONSECUTIVE_MATCHES_MAX * (name_bytes + tag_bytes));
         });
         let mut compiler = RegexCompiler::new(pattern_count).with_size_limit(compiled_bytes_max);
         let mut compile_regex = |pattern| compiler.compile(pattern, Anchoring::Both, input_bytes);

@@ -20,7 +20,7 @@ use crate::common::raw::{encode_request, map};
 use crate::common::{TEST_TIMEOUT, wait_for};
 use crate::malicious_member::{self, Misbehavior};
 use crate::single_messages::AttackMessage;
-use crate::wire::{STATE_ALIVE, node_state, push_pull, user_event};
+use crate::wire::{STATE_ALIVE, node_state, node_state_with_role, push_pull, user_event};
 
 /// Number of impersonated members, slightly below the agent's limit for members that it has not yet verified.
 const MEMBER_COUNT: usize = 16_000;
@@ -32,6 +32,7 @@ const ATTACK_INTERVAL: Duration = Duration::from_millis(100);
 /// A real agent, and the threads that impersonate all other members of its cluster.
 pub(crate) struct LargeCluster {
     agent: Agent,
+    member_port: u16,
     http_port: u16,
     dns_port: u16,
     stop_flag: Arc<AtomicBool>,
@@ -84,6 +85,7 @@ impl LargeCluster {
         });
         Self {
             agent,
+            member_port,
             http_port,
             dns_port,
             stop_flag,
@@ -188,6 +190,20 @@ impl LargeCluster {
                 });
             }
         });
+    }
+
+    /// Gives the first `count` members the largest tags.
+    fn enlarge_tags(&self, count: usize) {
+        let role = "a".repeat(500);
+        let nodes = (0..count).map(|index| {
+            let name = format!("member-{index:05}");
+            node_state_with_role(&name, self.member_port, 2, STATE_ALIVE, &role)
+        });
+        let state = push_pull(&nodes.collect::<Vec<_>>(), b"");
+        send_and_drain(
+            self.agent.gossip_port,
+            &seal_stream(&cluster::new_envelope(false), &state),
+        );
     }
 
     /// Sends user events to the gossip port for `LOAD_DURATION`, in bursts of 20 per millisecond.
@@ -390,6 +406,24 @@ pub(crate) const LOADS: &[Load] = &[
             let question = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x03all\x04serf\0\0\x21\0\x01";
             let request = [&[0, question.len() as u8][..], question].concat();
             cluster.run_request_loops(40, cluster.dns_port, b"", &request);
+        },
+    },
+    // This load comes last, because it changes the members.
+    Load {
+        name: "RPC: the slowest filters on the largest tags",
+        apply: |cluster| {
+            cluster.enlarge_tags(2000);
+            // The slowest pattern is the largest one that the agent accepts.
+            for count in [1000, 700, 500, 350, 250, 175, 125, 90, 60] {
+                let connect = |_| {
+                    let pattern = format!("(?:a*){{{count}}}{}", cluster::unique_id());
+                    let filter = map([("Tags", map([("role", pattern.into())]))]);
+                    let request = encode_handshake_and_request("members-filtered", filter);
+                    std::thread::sleep(ATTACK_INTERVAL / 10);
+                    connect_and_send(cluster.agent.rpc_port, &request)
+                };
+                hold_then_close((0..8).filter_map(connect).collect());
+            }
         },
     },
 ];

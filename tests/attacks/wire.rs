@@ -228,10 +228,21 @@ pub(crate) fn compressed(bytes: &[u8]) -> Vec<u8> {
 
 /// A node's entry in a push/pull. `state` is one of the `STATE_*` constants.
 pub(crate) fn node_state(node: &str, port: u16, incarnation: u32, state: u8) -> Value {
+    node_state_with_role(node, port, incarnation, state, "web")
+}
+
+/// Like [`node_state`], with a chosen value of the tag `role`.
+pub(crate) fn node_state_with_role(
+    node: &str,
+    port: u16,
+    incarnation: u32,
+    state: u8,
+    role: &str,
+) -> Value {
     map([
         ("Addr", loopback_ip()),
         ("Incarnation", incarnation.into()),
-        ("Meta", Value::Binary(encode_role_tag("web"))),
+        ("Meta", Value::Binary(encode_role_tag(role))),
         ("Name", node.into()),
         ("Port", port.into()),
         ("State", state.into()),
