@@ -41,6 +41,8 @@ pub(super) struct Dispatcher {
     /// `None` once the node has stopped.
     commands: Option<mpsc::Receiver<Command>>,
     broadcasts: VecDeque<Broadcast>,
+    /// The calls whose broadcasts the core has accepted in this run.
+    accepted_broadcasts: Vec<Reply<()>>,
     operations: BTreeMap<OperationId, Reply<()>>,
     queries: BTreeMap<QueryId, flume::Sender<Response>>,
     awaiting_join: Vec<Reply<()>>,
@@ -84,6 +86,7 @@ impl Dispatcher {
             shared: Arc::new(shared),
             commands: Some(commands),
             broadcasts: VecDeque::new(),
+            accepted_broadcasts: Vec::new(),
             operations: BTreeMap::new(),
             queries: BTreeMap::new(),
             awaiting_join: Vec::new(),
@@ -124,9 +127,18 @@ impl Dispatcher {
         }
         if has_requests || !self.broadcasts.is_empty() {
             self.execute_commands(now, core);
+            core.with_cluster(now, |serf| serf.flush_broadcasts(now));
         }
         self.publish(now, core.cluster());
         self.route_events(now, core);
+    }
+
+    /// Completes the calls of the broadcasts that [`run`](Self::run) has accepted. Call it once their packets are sent,
+    /// because waking a thread takes as long as sending a packet.
+    pub(super) fn complete_broadcasts(&mut self) {
+        for reply in self.accepted_broadcasts.drain(..) {
+            let _ = reply.send(Ok(()));
+        }
     }
 
     /// Makes the core deliver events while the application holds the receiver, starting with those that the previous
@@ -187,7 +199,7 @@ impl Dispatcher {
             if core.cluster().has_event_capacity()
                 && let Some(broadcast) = pop_and_shrink(&mut self.broadcasts)
             {
-                send_broadcast(now, core, &broadcast);
+                self.send_broadcast(now, core, broadcast);
             } else if let Some(command) = self.commands.as_ref().and_then(|rx| rx.try_recv().ok()) {
                 self.execute(now, core, command);
             } else {
@@ -196,6 +208,21 @@ impl Dispatcher {
             if slice.tick().is_expired() {
                 return self.shared.request_run_locally();
             }
+        }
+    }
+
+    fn send_broadcast(&mut self, now: Instant, core: &mut Core, broadcast: Broadcast) {
+        let Broadcast {
+            name,
+            payload,
+            reply,
+        } = broadcast;
+        if reply.is_disconnected() {
+            return;
+        }
+        match core.with_cluster(now, |serf| serf.user_event(now, &name, &payload, false)) {
+            Ok(()) => self.accepted_broadcasts.push(reply),
+            Err(error) => drop(reply.send(Err(Error::from_cluster(error)))),
         }
     }
 
@@ -345,6 +372,7 @@ impl Dispatcher {
     /// application has not read move there, because the node does not deliver an event twice.
     pub(super) fn finish_delivery(&mut self, now: Instant, core: &mut Core) {
         self.run(now, core);
+        self.complete_broadcasts();
         self.is_delivery_finished = true;
         for broadcast in self.broadcasts.drain(..) {
             let _ = broadcast.reply.send(Err(Error::ShuttingDown));
@@ -409,18 +437,6 @@ impl Drop for Dispatcher {
         } else {
             Exit::Stopped
         });
-    }
-}
-
-fn send_broadcast(now: Instant, core: &mut Core, broadcast: &Broadcast) {
-    let Broadcast {
-        name,
-        payload,
-        reply,
-    } = broadcast;
-    if !reply.is_disconnected() {
-        let result = core.with_cluster(now, |serf| serf.user_event(now, name, payload, false));
-        let _ = reply.send(result.map_err(Error::from_cluster));
     }
 }
 

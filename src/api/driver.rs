@@ -50,6 +50,8 @@ pub struct Driver {
     dispatcher: Dispatcher,
     /// Whether the application has run the node. If not, there is nothing to send or save on drop.
     has_run: bool,
+    /// Whether [`broadcast`](Self::broadcast) has been called since the last turn.
+    has_new_broadcasts: bool,
 }
 
 impl Driver {
@@ -73,6 +75,7 @@ impl Driver {
             address_watcher,
             dispatcher,
             has_run: false,
+            has_new_broadcasts: false,
         };
         Ok((node, driver))
     }
@@ -90,6 +93,9 @@ impl Driver {
             return Ok(());
         }
         self.has_run = true;
+        if std::mem::take(&mut self.has_new_broadcasts) {
+            self.server.with_cluster(Serf::flush_broadcasts);
+        }
         // Skip announcing a sleep that will not happen, so that other threads do not wake a busy loop.
         let timeout = match timeout {
             Some(Duration::ZERO) => timeout,
@@ -98,7 +104,9 @@ impl Driver {
         let Self {
             server, dispatcher, ..
         } = self;
-        if let Err(error) = server.turn_with(timeout, |now, core| dispatcher.run(now, core)) {
+        let result = server.turn_with(timeout, |now, core| dispatcher.run(now, core));
+        dispatcher.complete_broadcasts();
+        if let Err(error) = result {
             let error = Error::Poll(error.kind());
             dispatcher.close_with(Exit::Failed(error.clone()));
             return Err(error);
@@ -165,6 +173,7 @@ impl Driver {
         payload: impl AsRef<[u8]>,
     ) -> Result<(), Error> {
         let (name, payload) = (Text::from(name.as_ref()), payload.as_ref());
+        self.has_new_broadcasts = true;
         self.with_serf(|serf, now| serf.user_event(now, &name, payload, false))
     }
 

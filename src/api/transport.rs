@@ -176,6 +176,7 @@ impl Lifecycle {
 
     pub(super) fn run(&mut self, now: Instant, core: &mut Core) {
         self.dispatcher.run(now, core);
+        self.dispatcher.complete_broadcasts();
         if self.dispatcher.should_stop(core) {
             core.with_cluster(now, |serf| serf.shutdown(now));
             self.dispatcher.finish_delivery(now, core);

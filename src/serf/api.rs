@@ -179,6 +179,13 @@ impl Serf {
         self.process_pending();
     }
 
+    /// Sends the queued events and queries now, instead of in the next event loop iteration. Call it after a batch of
+    /// them, so that they share packets.
+    pub(crate) fn flush_broadcasts(&mut self, now: Instant) {
+        self.set_now(now).cx.gossip.send_direct(now);
+        self.process_pending();
+    }
+
     /// Declares that the application will call [`report_outcome`](Cluster::report_outcome) for a received query, so
     /// that [`respond`](Cluster::respond) does not implicitly report success to the requester. Use this if work
     /// continues after the response.

@@ -158,6 +158,12 @@ impl Disseminator {
         {
             self.direct_sender.push(cx.now, broadcast);
         }
+        self.send_direct(cx, members);
+        self.rumors.handle_timeout(cx, members);
+    }
+
+    /// Transmits the direct sends that are due, and passes their broadcasts on to gossip.
+    pub(crate) fn send_direct(&mut self, cx: &mut GossipContext, members: &Membership) {
         self.direct_sender
             .transmit(cx, members, |cx, mut broadcast, verified_count| {
                 let Some(send_count) = broadcast.direct_only_send_count else {
@@ -172,7 +178,6 @@ impl Disseminator {
                 self.tail_probe =
                     delay.map(|delay| (cx.now + cx.timing.gossip_interval * *delay, broadcast));
             });
-        self.rumors.handle_timeout(cx, members);
     }
 
     /// The time of the next gossip round.
