@@ -144,7 +144,8 @@ fn status_page_works_behind_nginx() {
 /// Starts an agent and nginx as `docs/http.md` describes, and makes the status page's requests through the proxy.
 fn assert_page_works_behind_nginx(auth_token: Option<&str>) {
     let (agent_port, proxy_port) = (reserve_port(), reserve_port());
-    let mut config: Value = serde_json::from_str(code_block_after(HTTP_DOC, "```json\n")).unwrap();
+    let (_, section) = HTTP_DOC.split_once("## Reverse proxies").unwrap();
+    let mut config: Value = serde_json::from_str(code_block_after(section, "```json\n")).unwrap();
     config["http_addr"] = json!(format!("127.0.0.1:{agent_port}"));
     if let Some(auth_token) = auth_token {
         config["rpc_auth"] = json!(auth_token);
