@@ -26,7 +26,7 @@ use crate::gossip::action::{GossipAction, JoinTargetReport, ReconnectReason};
 use crate::gossip::context::GossipContext;
 use crate::gossip::event::GossipEvent;
 use crate::gossip::membership::state::Membership;
-use crate::model::{JoinTarget, NodeName};
+use crate::model::{AddressSource, JoinTarget, NodeName};
 
 /// Maximum number of a seed's resolved addresses that are tracked.
 const ADDRS_PER_SEED_MAX: usize = 16;
@@ -160,12 +160,16 @@ impl Seed {
         // A failed lookup gives no information about the seed's addresses.
         if !report.resolved_addrs.is_empty() {
             // An address that responds without adding a peer is another address of this node. So is a further loopback
-            // address, as `localhost` has one for each IP version.
+            // address of a hostname, as `localhost` has one for each IP version. Other seeds list separate nodes.
+            let has_no_other_node = match self.join_target.source(members.default_port) {
+                Ok(AddressSource::Host(_)) => unresponsive_addrs
+                    .iter()
+                    .all(|addr| addr.ip().is_loopback()),
+                _ => report.failures.is_empty(),
+            };
             self.is_local = members.live_peer_count() == 0
                 && unresponsive_addrs.len() < report.resolved_addrs.len().min(ADDRS_PER_SEED_MAX)
-                && unresponsive_addrs
-                    .iter()
-                    .all(|addr| addr.ip().is_loopback());
+                && has_no_other_node;
             unresponsive_addrs.retain(|addr| !was_reached || self.unreached_addrs.contains(addr));
             self.unreached_addrs = unresponsive_addrs;
         }

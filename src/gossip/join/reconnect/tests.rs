@@ -167,3 +167,24 @@ fn seed_resolving_to_local_node_is_not_reported() {
         assert_eq!(fixture.cx.poll_event(), expected);
     }
 }
+
+#[test]
+#[cfg(feature = "dns")]
+fn seed_with_failed_target_is_not_local() {
+    let unresponsive_loopback = SocketAddr::from(([127, 0, 0, 2], 7946));
+    for (other_addr, failure, is_local) in [
+        (None, None, true),
+        (None, Some("no such host"), false),
+        (Some(unresponsive_loopback), Some("refused"), false),
+    ] {
+        let mut fixture = Fixture::new(0, &["dnssrv+serf"]);
+        let report = JoinTargetReport {
+            resolved_addrs: std::iter::once(addr(1)).chain(other_addr).collect(),
+            failures: failure.into_iter().map(str::to_owned).collect(),
+            ..JoinTargetReport::new("dnssrv+serf".into())
+        };
+        let (cx, members) = (&mut fixture.cx, &fixture.members);
+        (fixture.reconnector).handle_join_completed(cx, members, &report);
+        assert_eq!(fixture.reconnector.are_seeds_local(), is_local);
+    }
+}
