@@ -14,11 +14,12 @@ fn main() {
     // The loader reads the whole relocation table of a position-independent executable at startup. The packed format
     // (RELR) takes a twentieth of the space, which saves 350 KiB of resident memory. glibc supports it since 2.36.
     let relr_arg = "-Wl,-z,pack-relative-relocs";
+    // The loader must support RELR too, which only a native build can test. A musl binary relocates itself with code
+    // that comes with Rust, and that the probe therefore does not run.
     let is_native = env_var("HOST") == env_var("TARGET");
-    // The loader must support RELR too. A native build can test that, and a static musl binary relocates itself.
-    let can_verify_loader = is_native || env_var("CARGO_CFG_TARGET_ENV") == "musl";
-    let is_linux = env_var("CARGO_CFG_TARGET_OS") == "linux";
-    if is_linux && can_verify_loader && linker_supports(relr_arg) {
+    let is_glibc =
+        env_var("CARGO_CFG_TARGET_OS") == "linux" && env_var("CARGO_CFG_TARGET_ENV") == "gnu";
+    if is_native && is_glibc && linker_supports(relr_arg) {
         println!("cargo::rustc-link-arg-bins={relr_arg}");
     }
 }
@@ -28,8 +29,7 @@ fn env_var(name: &str) -> String {
     env::var(name).unwrap_or_default()
 }
 
-/// Whether an empty executable links with `link_arg` and, in a native build, runs. The probe is written in C
-/// because Rust's standard library may not have been built yet for the target.
+/// Whether an empty executable links with `link_arg` and runs.
 fn linker_supports(link_arg: &str) -> bool {
     let out_dir = env_var("OUT_DIR");
     let [source_path, executable_path] =
@@ -51,6 +51,5 @@ fn linker_supports(link_arg: &str) -> bool {
                 .args([link_arg, "-o"])
                 .args([&executable_path, &source_path]),
         )
-        && (env_var("HOST") != env_var("TARGET")
-            || run_succeeds(&mut Command::new(&executable_path)))
+        && run_succeeds(&mut Command::new(&executable_path))
 }
