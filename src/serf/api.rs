@@ -255,7 +255,7 @@ impl Serf {
     ) {
         self.operations
             .start_join(&mut self.cx, operation_id, initiator, targets, replay);
-        self.delivery.handle_join_started(&mut self.cx, replay);
+        self.delivery.handle_join_started(&self.cx, replay);
         if replay {
             self.history.enable_replay();
         }
