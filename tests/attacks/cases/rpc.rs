@@ -354,7 +354,8 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "10,000 events near the size limit",
-        extra_retained_mib_max: 0,
+        // These events fill the event history, which the agent keeps for other nodes to catch up.
+        extra_retained_mib_max: 4,
         attack: |cluster| {
             cluster.pipeline_requests(
                 (0..10_000).map(|index| event_request(&format!("large{index}"), 450)),
