@@ -42,6 +42,7 @@ use self::loss::Rejection;
 use self::sync_scheduler::{SummarySource, SyncScheduler};
 pub(super) use self::wire::push_sender_extension;
 use self::wire::{CursorSummary, EventId, decode_sender};
+use super::config::CONFIGURABLE_EVENT_BYTES_MAX;
 use super::config::SerfConfig;
 use super::context::{Propagation, SerfContext};
 use super::lamport::Novelty;
@@ -300,6 +301,13 @@ impl EventDelivery {
             self.inbox.losses.reject(cx.now, Rejection::Invalid);
             return Propagation::Stop;
         }
+        // No agent sends a larger event. Serf agents limit their history by count, not by size, so a few hundred such
+        // events would make their state too large for a push/pull.
+        let propagation = if event.content_len() <= CONFIGURABLE_EVENT_BYTES_MAX {
+            Propagation::Rebroadcast
+        } else {
+            Propagation::Stop
+        };
         if let Some(id) = EventId::decode(event.extensions) {
             history.startup_buffer.arm_deadline(cx.now);
             let novelty = self.inbox.handle_event(cx, history, id, event, message);
@@ -310,7 +318,7 @@ impl EventDelivery {
                 && Self::socket_buffer_delay(cx).is_zero()
                 && self.needs_gossip(cx, id, event)
             {
-                return Propagation::Rebroadcast;
+                return propagation;
             }
         } else if history.record_anonymous_event(event) == Novelty::New {
             cx.emit(Event::User(event.into()));
@@ -319,7 +327,7 @@ impl EventDelivery {
                 ltime: event.ltime,
                 message: message.into(),
             });
-            return Propagation::Rebroadcast;
+            return propagation;
         }
         Propagation::Stop
     }

@@ -327,3 +327,19 @@ fn query_larger_than_datagram_is_rejected_despite_higher_limit() {
     // 65,507 bytes is the largest UDP payload.
     assert_eq!(query_result, Err(ClusterError::QueryTooLarge(65_507)));
 }
+
+/// A Serf agent keeps recent events whatever their size, and nobody can join it once its state exceeds 20 MiB.
+#[test]
+fn event_that_no_agent_can_send_is_not_forwarded() {
+    for (payload_len, is_forwarded) in [(9_000, true), (60_000, false)] {
+        let mut fixture = Fixture::new();
+        fixture.add_member("n2", 2);
+        let event = UserEventMessage {
+            payload: &vec![0; payload_len],
+            ..user_event(5, "large")
+        };
+        fixture.receive(|out| event.encode(out));
+        assert_eq!(fixture.drain_user_events().len(), 1);
+        assert_eq!(!drain_opened_streams(&mut fixture).is_empty(), is_forwarded);
+    }
+}
