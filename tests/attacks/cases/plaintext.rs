@@ -94,8 +94,8 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "8 push/pulls with 7 MB of events",
-        // Recent events are retained for joining nodes.
-        extra_retained_mib_max: 2,
+        // Recent events are retained for joining nodes, up to the default size of the event history.
+        extra_retained_mib_max: 4,
         attack: |cluster| {
             for _ in 0..8 {
                 let events = (0..512).map(|ltime| {
