@@ -389,7 +389,8 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "1000 events of 60 KB",
-        extra_retained_mib_max: 0,
+        // These events fill the event history.
+        extra_retained_mib_max: 4,
         attack: |cluster| {
             let first_ltime = 2_000_000 + 1000 * unique_id();
             let make_event = |index: u64| {
