@@ -1,26 +1,31 @@
-//! Adds a linker option that saves resident memory, where the toolchain supports it, and sets `cfg(optimized)` for
+//! Adds linker options that save memory and storage, where the toolchain supports them, and sets `cfg(optimized)` for
 //! the tests that are too slow without optimization.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::{env, fs};
 
+/// The loader reads the whole relocation table of a position-independent executable at startup. The packed format
+/// (RELR) takes a twentieth of the space, which saves 350 KiB of resident memory. glibc supports it since 2.36.
+const PACK_RELOCATIONS: &str = "-Wl,-z,pack-relative-relocs";
+/// Merges identical functions and read-only data, of which generic code has many copies. This needs LLD, and is safe
+/// as long as the agent does not identify a function or an immutable static by its address.
+const FOLD_IDENTICAL_SECTIONS: &str = "-Wl,--icf=all,--ignore-data-address-equality";
+
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rustc-check-cfg=cfg(optimized)");
-    if env_var("OPT_LEVEL") != "0" {
-        println!("cargo::rustc-cfg=optimized");
+    if env_var("OPT_LEVEL") == "0" {
+        return;
     }
-    // The loader reads the whole relocation table of a position-independent executable at startup. The packed format
-    // (RELR) takes a twentieth of the space, which saves 350 KiB of resident memory. glibc supports it since 2.36.
-    let relr_arg = "-Wl,-z,pack-relative-relocs";
-    // The loader must support RELR too, which only a native build can test. A musl binary relocates itself with code
-    // that comes with Rust, and that the probe therefore does not run.
-    let is_native = env_var("HOST") == env_var("TARGET");
-    let is_glibc =
-        env_var("CARGO_CFG_TARGET_OS") == "linux" && env_var("CARGO_CFG_TARGET_ENV") == "gnu";
-    if is_native && is_glibc && linker_supports(relr_arg) {
-        println!("cargo::rustc-link-arg-bins={relr_arg}");
+    println!("cargo::rustc-cfg=optimized");
+    // The loader must support the result too, which only a native build can test.
+    if env_var("HOST") == env_var("TARGET") && env_var("CARGO_CFG_TARGET_OS") == "linux" {
+        for link_arg in [PACK_RELOCATIONS, FOLD_IDENTICAL_SECTIONS] {
+            if linker_supports(link_arg) {
+                println!("cargo::rustc-link-arg-bins={link_arg}");
+            }
+        }
     }
 }
 
@@ -29,26 +34,25 @@ fn env_var(name: &str) -> String {
     env::var(name).unwrap_or_default()
 }
 
-/// Whether an empty executable links with `link_arg` and runs.
+/// Whether an empty program links with `link_arg` and runs. It is built like the agent, because Rust may bring its own
+/// linker and C library.
 fn linker_supports(link_arg: &str) -> bool {
     let out_dir = env_var("OUT_DIR");
     let [source_path, executable_path] =
-        ["empty.c", "empty"].map(|name| Path::new(&out_dir).join(name));
+        ["empty.rs", "empty"].map(|name| Path::new(&out_dir).join(name));
     let rustflags = env_var("CARGO_ENCODED_RUSTFLAGS");
-    // Cargo separates the flags with the ASCII unit separator.
-    let user_link_args = rustflags
-        .split('\x1f')
-        .filter_map(|flag| flag.trim_start_matches("-C").strip_prefix("link-arg="));
-    let linker = env::var("RUSTC_LINKER").unwrap_or_else(|_| "cc".to_owned());
+    let linker_flag = env::var("RUSTC_LINKER").map(|linker| format!("-Clinker={linker}"));
     let run_succeeds = |command: &mut Command| {
         let command = command.stdout(Stdio::null()).stderr(Stdio::null());
         command.status().is_ok_and(|status| status.success())
     };
-    fs::write(&source_path, "int main(void) { return 0; }").is_ok()
+    fs::write(&source_path, "fn main() {}").is_ok()
         && run_succeeds(
-            Command::new(linker)
-                .args(user_link_args)
-                .args([link_arg, "-o"])
+            Command::new(env_var("RUSTC"))
+                // Cargo separates the flags with the ASCII unit separator.
+                .args(rustflags.split_terminator('\x1f'))
+                .args(linker_flag)
+                .args([&format!("-Clink-arg={link_arg}"), "-o"])
                 .args([&executable_path, &source_path]),
         )
         && run_succeeds(&mut Command::new(&executable_path))
