@@ -208,7 +208,7 @@ impl AttackRun {
         }
         if self.attacker_kind == AttackerKind::MaliciousMember {
             for (node, packet) in std::mem::take(&mut self.sim.captured_packets) {
-                for response in self.attacker.respond_to(&mut self.rng, &packet) {
+                for response in self.attacker.respond_to(&mut self.rng, node, &packet) {
                     self.inject_forged(node, &response);
                 }
             }

@@ -202,9 +202,17 @@ impl Attacker {
         encode_user_message(|out| query.encode(out))
     }
 
-    /// Returns the malicious member's replies to a packet: an ack for each ping, and five forged responses for each
-    /// query.
-    pub(super) fn respond_to(&mut self, rng: &mut StdRng, packet: &[u8]) -> Vec<Vec<u8>> {
+    /// Returns the malicious member's replies to a packet from node `sender`: an ack for each ping, and five forged
+    /// responses for each query.
+    pub(super) fn respond_to(
+        &mut self,
+        rng: &mut StdRng,
+        sender: usize,
+        packet: &[u8],
+    ) -> Vec<Vec<u8>> {
+        // A node that has lost a vote pings its own name at the winner's address, and exits only on an ack. Acking for
+        // any further names would let the attacker pose as many members.
+        let acked_names = [ATTACKER_NAME, &format!("n{sender}")];
         let mut scratch = PacketScratch::default();
         let Ok(messages) = self.incoming_codec.open_packet(packet, &mut scratch) else {
             return Vec::new();
@@ -212,8 +220,7 @@ impl Attacker {
         let mut replies = Vec::new();
         for message in messages {
             match GossipMessage::decode(message) {
-                // Ack only the attacker's own name. Acking for other names would let it pose as many members.
-                Ok(GossipMessage::Ping(ping)) if ping.node == ATTACKER_NAME => {
+                Ok(GossipMessage::Ping(ping)) if acked_names.contains(&&*ping.node) => {
                     let ack = Ack::new(ping.seq, &[1; 30]);
                     replies.push(GossipMessage::Ack(ack).to_bytes());
                 }
