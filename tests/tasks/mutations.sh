@@ -6,6 +6,8 @@ require_tool patch
 patches=$PWD/tests/tasks/mutations
 copy=$PWD/target/mutations
 seeds=${SEEDS:-0..24}
+# In a shared build directory, cargo would later take the mutated build for an up-to-date build of the real sources.
+export CARGO_TARGET_DIR=$copy/target
 
 simulate() { simulator simulate -- --first "$@"; }
 
