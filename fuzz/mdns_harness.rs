@@ -3,10 +3,12 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use serfling::internal::mdns::{Mdns, SocketKind};
+use serfling::internal::mdns::{Destination, Mdns, SocketKind};
 
 /// Upper bound on a response, which holds only a few echoed questions and this node's records.
 const RESPONSE_BYTES_MAX: usize = 512;
+/// Upper bound on a follow-up query, which repeats instance names from the input. It must fit in one Ethernet frame.
+const QUERY_BYTES_MAX: usize = 1440;
 /// Upper bound on the packets that the node sends after it has received the input on both sockets.
 const SENT_PACKETS_MAX: usize = 3;
 /// How long the timers run. This ends before the next round of queries, so every packet is caused by the input.
@@ -32,7 +34,11 @@ pub(crate) fn mdns(input: &[u8]) {
     while now <= started_at + OBSERVATION_PERIOD {
         mdns.handle_timeout(now);
         while let Some(transmit) = mdns.poll_transmit() {
-            assert!(transmit.payload.len() <= RESPONSE_BYTES_MAX);
+            let bytes_max = match transmit.to {
+                Destination::MulticastQuery => QUERY_BYTES_MAX,
+                Destination::MulticastResponse | Destination::Unicast(_) => RESPONSE_BYTES_MAX,
+            };
+            assert!(transmit.payload.len() <= bytes_max, "{transmit:?}");
             sent_count += 1;
         }
         let deadline = mdns.poll_timeout().expect("there is always a next round");
