@@ -170,7 +170,10 @@ impl Server<Serf> {
     ///
     /// # Errors
     /// Returns [`ServerError::Snapshot`], [`ServerError::Serf`], or any error from [`new`](Self::new).
-    #[cfg_attr(not(unix), expect(unused_variables, reason = "snapshots require Unix"))]
+    #[cfg_attr(
+        not(unix),
+        expect(unused_variables, unused_mut, reason = "snapshots require Unix")
+    )]
     pub(super) fn serf(
         gossip_port: GossipPort,
         mut config: SerfConfig,

@@ -255,10 +255,8 @@ impl DirectWriter {
         let written_len = match self {
             _ if lines.len() > DIRECT_WRITE_BYTES_MAX => Ok(0),
             Self::File(file) => (&*file).write(lines),
-            Self::Socket => {
-                let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
-                send(stream, lines, flags).map_err(io::Error::from)
-            }
+            // The agent discards `SIGPIPE`, so this does not need `MSG_NOSIGNAL`, which is unavailable for macOS.
+            Self::Socket => send(stream, lines, SendFlags::DONTWAIT).map_err(io::Error::from),
             Self::Unsupported => Ok(0),
         };
         written_len.unwrap_or(0)

@@ -15,7 +15,7 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
@@ -280,7 +280,7 @@ fn open_directory(parent: impl AsFd, path: &Path) -> io::Result<File> {
 /// Returns a symlink's target and owner, or `None` if `name` is not a symlink.
 fn read_symlink_and_owner(dir: &File, name: &OsStr) -> io::Result<Option<(PathBuf, u32)>> {
     #[cfg(target_os = "linux")]
-    let link: OwnedFd = match openat(
+    let link = match openat(
         dir,
         name,
         METADATA_ONLY_FLAGS | OFlags::NOFOLLOW,
