@@ -19,6 +19,7 @@ use crate::util::address::HostPort;
 /// How long a connection must be idle before the first keepalive probe, and the interval between further probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Number of unacknowledged probes after which the connection is dropped.
+#[cfg(not(target_os = "openbsd"))]
 const UNACKED_PROBES_MAX: u32 = 9;
 
 /// Enables keepalive on a best-effort basis. The connection still works if the operating system rejects an option.
