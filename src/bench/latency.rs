@@ -1,14 +1,14 @@
-//! Constant-memory latency histograms with log-linear buckets, in the style of HdrHistogram.
+//! Constant-memory latency histograms with the log-linear buckets of HdrHistogram.
 //!
 //! Quantiles are accurate to 0.1%. The minimum, maximum and mean are tracked separately and are exact.
 
-use histogram::{Bucket, Histogram};
+use hdrhistogram::Histogram;
 use serde::Serialize;
 
-/// Each power of two is divided into 2^10 buckets, which bounds the relative error to about 0.1%.
-const PRECISION_BITS: u8 = 10;
-/// Latencies are capped at 2^40 nanoseconds, which is 18 minutes.
-const LATENCY_RANGE_BITS: u8 = 40;
+/// Three significant digits bound the relative error to 0.1%.
+const SIGNIFICANT_DIGITS: u8 = 3;
+/// Latencies are capped at 18 minutes.
+const LATENCY_NANOS_MAX: u64 = (1 << 40) - 1;
 
 /// A summary of latencies, in microseconds. All values are zero if there are no samples.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
@@ -39,8 +39,7 @@ pub struct DistributionPoint {
 /// A histogram of latencies, which are recorded in nanoseconds and reported in microseconds.
 #[derive(Debug, Clone)]
 pub struct LatencyHistogram {
-    buckets: Histogram,
-    count: u64,
+    buckets: Histogram<u64>,
     sum_nanos: u128,
     min_nanos: u64,
     max_nanos: u64,
@@ -49,10 +48,10 @@ pub struct LatencyHistogram {
 impl Default for LatencyHistogram {
     fn default() -> Self {
         #[allow(clippy::expect_used, reason = "both arguments are constants")]
-        let buckets = Histogram::new(PRECISION_BITS, LATENCY_RANGE_BITS).expect("valid parameters");
+        let buckets = Histogram::new_with_max(LATENCY_NANOS_MAX, SIGNIFICANT_DIGITS)
+            .expect("valid parameters");
         Self {
             buckets,
-            count: 0,
             sum_nanos: 0,
             min_nanos: u64::MAX,
             max_nanos: 0,
@@ -63,9 +62,8 @@ impl Default for LatencyHistogram {
 impl LatencyHistogram {
     /// Adds `count` samples of the same latency.
     pub fn record(&mut self, nanos: u64, count: u64) {
-        let nanos = nanos.min((1 << LATENCY_RANGE_BITS) - 1);
-        if count > 0 && self.buckets.add(nanos, count).is_ok() {
-            self.count += count;
+        let nanos = nanos.min(LATENCY_NANOS_MAX);
+        if count > 0 && self.buckets.record_n(nanos, count).is_ok() {
             self.sum_nanos += u128::from(nanos) * u128::from(count);
             self.min_nanos = self.min_nanos.min(nanos);
             self.max_nanos = self.max_nanos.max(nanos);
@@ -74,10 +72,8 @@ impl LatencyHistogram {
 
     /// Adds all samples of another histogram.
     pub fn merge(&mut self, other: &Self) {
-        // This does not fail in practice: all histograms have the same bucket layout, and the counts are far from
-        // overflowing.
-        if self.buckets.checked_add_assign(&other.buckets).is_ok() {
-            self.count += other.count;
+        // This does not fail in practice: all histograms have the same range.
+        if self.buckets.add(&other.buckets).is_ok() {
             self.sum_nanos += other.sum_nanos;
             self.min_nanos = self.min_nanos.min(other.min_nanos);
             self.max_nanos = self.max_nanos.max(other.max_nanos);
@@ -85,22 +81,20 @@ impl LatencyHistogram {
     }
 
     /// The number of samples.
-    pub const fn count(&self) -> u64 {
-        self.count
+    pub fn count(&self) -> u64 {
+        self.buckets.len()
     }
 
     /// Computes the quantiles. Each is the upper bound of its bucket, so it never understates the latency.
     pub fn summary(&self) -> LatencySummary {
-        if self.count == 0 {
+        if self.buckets.is_empty() {
             return LatencySummary::default();
         }
-        let quantile_micros = |quantile| {
-            let bucket = self.buckets.quantile_bucket(quantile).ok().flatten();
-            bucket.map_or(0.0, |bucket| self.upper_bound_micros(&bucket))
-        };
+        let quantile_micros =
+            |quantile| self.clamped_micros(self.buckets.value_at_quantile(quantile));
         LatencySummary {
             min: self.min_nanos as f64 / 1e3,
-            mean: self.sum_nanos as f64 / self.count as f64 / 1e3,
+            mean: self.sum_nanos as f64 / self.count() as f64 / 1e3,
             p50: quantile_micros(0.5),
             p90: quantile_micros(0.9),
             p95: quantile_micros(0.95),
@@ -111,20 +105,20 @@ impl LatencyHistogram {
         }
     }
 
-    /// Returns the bucket's upper bound, clamped so that no quantile exceeds the recorded maximum.
-    fn upper_bound_micros(&self, bucket: &Bucket) -> f64 {
-        bucket.end().min(self.max_nanos) as f64 / 1e3
+    /// Converts a bucket's upper bound to microseconds, clamped so that no quantile exceeds the recorded maximum.
+    fn clamped_micros(&self, upper_bound_nanos: u64) -> f64 {
+        upper_bound_nanos.min(self.max_nanos) as f64 / 1e3
     }
 
     /// Returns the cumulative distribution, with one point for each non-empty bucket.
     pub fn cumulative_distribution(&self) -> impl Iterator<Item = DistributionPoint> {
-        let buckets = self.buckets.iter().filter(|bucket| bucket.count() > 0);
+        let buckets = self.buckets.iter_recorded();
         buckets.scan(0, |cumulative_count, bucket| {
-            *cumulative_count += bucket.count();
+            *cumulative_count += bucket.count_at_value();
             Some(DistributionPoint {
-                latency_micros: self.upper_bound_micros(&bucket),
+                latency_micros: self.clamped_micros(bucket.value_iterated_to()),
                 cumulative_count: *cumulative_count,
-                quantile: *cumulative_count as f64 / self.count as f64,
+                quantile: bucket.quantile(),
             })
         })
     }
@@ -150,7 +144,7 @@ mod tests {
             (summary.p50, 501.0),
             (summary.p95, 951.0),
             (summary.p99, 991.0),
-            (summary.max, (1_u64 << LATENCY_RANGE_BITS) as f64 / 1e3),
+            (summary.max, LATENCY_NANOS_MAX as f64 / 1e3),
         ] {
             assert!((actual / expected - 1.0).abs() < 1e-3, "{summary:?}");
         }

@@ -20,10 +20,7 @@ export WINEPREFIX=$work/wine WINEDEBUG=-all
 
 # Checks that the crate compiles, which is much faster than building it.
 check() {
-  local features=()
-  # `bench` needs 64-bit atomics, which 32-bit PowerPC lacks.
-  [[ $1 != powerpc-* ]] || features=(--no-default-features --features top,http,dns,mdns)
-  RUSTFLAGS="-Z no-codegen" CARGO_TARGET_DIR=$work/check dist/cross check "$1" --quiet --lib "${features[@]}"
+  RUSTFLAGS="-Z no-codegen" CARGO_TARGET_DIR=$work/check dist/cross check "$1" --quiet --lib
   passed "$1: compiles"
 }
 
