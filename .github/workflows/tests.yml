@@ -25,3 +25,18 @@ jobs:
         if: matrix.command == 'tests/run'
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - run: ${{ matrix.command }}
+
+  # The tests run only on Linux on x86-64. These targets stand for the other systems and for processors without 64-bit atomics.
+  platforms:
+    name: cargo check --target ${{ matrix.target }}
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [aarch64-apple-darwin, x86_64-unknown-freebsd, armv5te-unknown-linux-musleabi]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+      - name: Install Rust
+        run: rustup toolchain install stable --profile minimal --target ${{ matrix.target }} && rustup default stable
+      - run: cargo check --locked --target ${{ matrix.target }}
