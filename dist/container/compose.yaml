@@ -10,12 +10,14 @@ x-node: &node
   configs:
     - source: secrets
       target: /etc/serfling/secrets.json
-      uid: "65534"
-      mode: 0400
+      mode: 0440
+  # The agent reads the secret through the group of its owner, root. Setting `uid` instead fails on Docker Engine if the
+  # image's user has the form UID:GID (moby/moby#49213).
+  group_add: ["0"]
   # The agent derives the limits of its queues from this limit.
   mem_limit: 64m
   cap_drop: [ALL]
-  security_opt: ["no-new-privileges:true"]
+  security_opt: ["no-new-privileges"]
   # Time for the graceful leave. Without this option, Podman 4.3 kills the agent immediately.
   stop_grace_period: 15s
   restart: unless-stopped

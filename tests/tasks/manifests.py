@@ -94,11 +94,11 @@ class Container:
         self.add_file("/etc/serfling/agent.json", (FILES / "agent.json").read_text())
         self.add_file("/etc/hosts", f"127.0.0.1 localhost\n{self.address} {hostname}\n")
 
-    def add_file(self, path, content, uid=0, gid=0, mode=0o644):
+    def add_file(self, path, content, gid=0, mode=0o644):
         file = Path(f"{self.root}{path}")
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(content)
-        os.chown(file, uid, gid)
+        os.chown(file, 0, gid)
         file.chmod(mode)
 
     def add_volume(self, name, path, gid, mode):
@@ -181,11 +181,11 @@ def test_compose():
         node.add_file("/etc/resolv.conf", f"nameserver {GATEWAY}\noptions ndots:0\n")
         for config in service["configs"]:
             content = re.sub(r"\$\{SERFLING_KEY:\?[^}]*}", KEY, project["configs"][config["source"]]["content"])
-            node.add_file(config["target"], content, uid=int(config["uid"]), mode=config["mode"])
+            node.add_file(config["target"], content, mode=config["mode"])
         for volume in service["volumes"]:
             # A new volume copies the mode of the image's directory.
             node.add_volume(*volume.split(":"), gid=0, mode=0o1777)
-        node.start(service["command"], service.get("environment", {}), IMAGE["User"])
+        node.start(service["command"], service.get("environment", {}), IMAGE["User"], ",".join(service["group_add"]))
         dns_zone[f"{name}."] = lambda: [node.address] if node.is_running() else []
         return node
 
