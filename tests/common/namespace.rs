@@ -46,19 +46,18 @@ impl Namespace {
         Self::spawn_holder(command)
     }
 
-    /// Starts the holder process and waits until it has entered a new network namespace.
+    /// Starts the holder process and waits until its new network namespace is ready.
     fn spawn_holder(mut unshare_command: Command) -> Self {
         let command = unshare_command
             .args(["--net", "sleep", HOLDER_LIFETIME_SECS])
             .stdin(Stdio::null());
         let mut holder = ChildGuard(command.spawn().expect("failed to run the command"));
-        let test_netns = std::fs::read_link("/proc/self/ns/net")
-            .expect("failed to read the test's network namespace");
-        let link_path = format!("/proc/{}/ns/net", holder.id());
+        // `unshare` maps the user ID after it has created the namespaces, so they are usable only once it runs `sleep`.
+        let name_path = format!("/proc/{}/comm", holder.id());
         wait_for("a network namespace", || {
             let exit_status = holder.try_wait().expect("failed to poll the process");
             assert_eq!(exit_status, None, "failed to create a network namespace");
-            std::fs::read_link(&link_path).is_ok_and(|holder_netns| holder_netns != test_netns)
+            std::fs::read_to_string(&name_path).is_ok_and(|name| name == "sleep\n")
         });
         let namespace = Self { holder };
         namespace.ip("link set lo up");
