@@ -166,6 +166,8 @@ fn haproxy_and_prometheus_find_members() {
     let prometheus_command = [
         "prometheus",
         "--config.file=yaml",
+        // Debian's build defaults to a directory in /var/lib.
+        "--storage.tsdb.path=data",
         "--web.listen-address=127.0.0.1:9090",
     ];
     let _prometheus = start_documented_service(
