@@ -46,7 +46,7 @@ has_clients || has_pip || packages+=(python3-pip-whl)
 
 # Runs apt-get with private state directories, so that it needs no root and leaves the system unchanged.
 apt() {
-  apt-get -qq -o Dir::State::Lists="$tools/apt/lists" -o Dir::Cache="$tools/apt" -o Debug::NoLocking=true \
+  apt-get -qq -o Dir::State::Lists="$tools/apt/lists" -o Dir::Cache="$tools/apt" -o Dir::Log="$tools/apt" -o Debug::NoLocking=true \
     -o Acquire::Languages=none -o Acquire::Retries=3 -o APT::Sandbox::User="$(id -un)" "$@"
 }
 
