@@ -362,16 +362,8 @@ fn rollout_sees_whether_application_responds_fails_or_ignores() {
 #[ignore = "needs namespaces"]
 fn wildcard_bind_needs_no_default_route() {
     let script = "ip link set lo up && ip addr add 10.9.8.7/24 dev lo && exec \"$@\"";
-    let wrapper = [
-        "unshare",
-        "--user",
-        "--map-root-user",
-        "--net",
-        "sh",
-        "-c",
-        script,
-        "sh",
-    ];
+    let unshare = crate::common::prerequisites::unshare_prefix();
+    let wrapper = [unshare, &["--net", "sh", "-c", script, "sh"]].concat();
     crate::common::prerequisites::find_binary("ip");
     let example = super::example_process::ExampleProcess::start_in(&wrapper, &["advertised"]);
     example.wait_for_line("10.9.8.7:7946");
