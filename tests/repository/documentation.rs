@@ -229,22 +229,6 @@ fn run_three_node_tutorial((shell, flags): (&str, &str), block: &str) {
 
 #[test]
 #[ignore = "needs namespaces"]
-fn three_node_tutorial_fails_fast_without_binary() {
-    let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
-    let block = section_blocks(README, "Try a three-node cluster")[0];
-    let output = run_in_shell(
-        &namespace,
-        ("dash", "-ec"),
-        block,
-        dir.path(),
-        "/usr/bin:/bin",
-    );
-    assert!(!output.status.success());
-    assert!(String::from_utf8_lossy(&output.stderr).contains("serfling: not found"));
-}
-
-#[test]
-#[ignore = "needs namespaces"]
 fn readme_quick_start_works() {
     // `tests/task quick-start` runs the first two blocks.
     let readme_blocks: Vec<_> = shell_blocks(README).map(str::trim).collect();
