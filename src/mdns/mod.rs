@@ -80,14 +80,6 @@ pub enum MdnsError {
     InvalidServiceName(String),
 }
 
-/// Checks whether a cluster name can be used for discovery.
-///
-/// # Errors
-/// Returns [`MdnsError::InvalidServiceName`] if the name is not valid as a service name.
-pub fn validate_cluster_name(cluster: &str) -> Result<(), MdnsError> {
-    message::build_service_name(cluster).map(drop)
-}
-
 /// The socket on which a packet arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SocketKind {

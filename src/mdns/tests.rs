@@ -531,13 +531,17 @@ fn malformed_mdns_packets_are_ignored() {
 
 #[test]
 fn cluster_name_must_form_valid_labels() {
+    let start = |cluster: &str| {
+        let addr = parse_addr("10.0.0.1:7946");
+        Mdns::new(Instant::now(), cluster, "me", addr, [7; 32]).map(drop)
+    };
     for cluster in ["", &"x".repeat(58), "a..b", &["x"; 100].join(".")] {
-        let validation = validate_cluster_name(cluster);
+        let validation = start(cluster);
         // As in Serf, a cluster without a name has the service `_serf_`.
         assert_eq!(validation.is_err(), !cluster.is_empty(), "{cluster:?}");
     }
-    assert_eq!(validate_cluster_name(&"x".repeat(57)), Ok(()));
-    assert_eq!(validate_cluster_name("a.b"), Ok(()));
+    assert_eq!(start(&"x".repeat(57)), Ok(()));
+    assert_eq!(start("a.b"), Ok(()));
 }
 
 /// Long names with a common prefix remain distinct, and dots in a name do not split the label.
