@@ -6,6 +6,7 @@ use serfling::internal::dns::{
     AMPLIFICATION_FACTOR_MAX, DnsQuerySource, DnsServer, PACKET_BYTES_MAX,
 };
 use serfling::internal::rpc::Service;
+use serfling::internal::util::time_slice::{Clock, PHASE_SLICE_DURATION};
 
 use super::session_harness::run_session;
 
@@ -14,10 +15,18 @@ use super::session_harness::run_session;
 /// within the amplification limit, which protects against DNS reflection attacks.
 pub(crate) fn dns(input: &[u8]) {
     run_session(input, Service::Dns, |node| {
-        let server = DnsServer::new("serf", 1, StdRng::seed_from_u64(5));
-        node.set_dns(server.expect("the domain is valid"));
-        let response = node.handle_dns_packet(DnsQuerySource::RemoteUdp, input);
-        let response_len = response.map_or(0, |response| response.len());
+        let new_server =
+            || DnsServer::new("serf", 1, StdRng::seed_from_u64(5)).expect("the domain is valid");
+        node.set_dns(new_server());
+        // The same three steps as in the event loop.
+        let (mut server, cluster) = (new_server(), node.cluster());
+        let Some(mut lookup) = server.begin_lookup(input, DnsQuerySource::RemoteUdp, cluster)
+        else {
+            return;
+        };
+        let slice = Clock::Simulated.new_slice(PHASE_SLICE_DURATION);
+        while server.advance_lookup(&mut lookup, &slice).is_pending() {}
+        let response_len = server.finish_lookup(lookup, cluster).len();
         assert!(response_len <= PACKET_BYTES_MAX.min(AMPLIFICATION_FACTOR_MAX * input.len()));
     });
 }

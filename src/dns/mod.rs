@@ -43,7 +43,7 @@ use self::scan::MemberScan;
 use crate::cluster::Cluster;
 use crate::model::{InvalidField, InvalidValue};
 use crate::sessions::{SessionId, Sessions};
-use crate::util::time_slice::{Clock, PHASE_SLICE_DURATION, TimeSlice};
+use crate::util::time_slice::TimeSlice;
 use crate::wire::dns::{CompressedRecord, Name, Rdata, labels, name_from_labels, name_from_text};
 
 /// Maximum UDP payload size in either direction, in bytes. This avoids fragmentation on typical paths (DNS Flag Day
@@ -88,7 +88,7 @@ pub struct DnsServer {
 
 /// A query that is being answered.
 #[derive(Debug)]
-pub(crate) struct DnsLookup {
+pub struct DnsLookup {
     request: DnsRequest,
     response_bytes_max: usize,
     /// The search for records, or the response code of a rejected query.
@@ -172,21 +172,8 @@ impl DnsServer {
         self.tcp_lookup.take_if(|(owner, _)| *owner == id);
     }
 
-    /// Returns the response to a message without yielding, or `None` if the message is not a valid query.
-    pub fn respond<C: Cluster + ?Sized>(
-        &mut self,
-        message: &[u8],
-        source: DnsQuerySource,
-        cluster: &C,
-    ) -> Option<Vec<u8>> {
-        let mut lookup = self.begin_lookup(message, source, cluster)?;
-        let slice = Clock::Simulated.new_slice(PHASE_SLICE_DURATION);
-        while self.advance_lookup(&mut lookup, &slice).is_pending() {}
-        Some(self.finish_lookup(lookup, cluster))
-    }
-
     /// Starts to answer a message. Returns `None` if the message is not a valid query.
-    pub(crate) fn begin_lookup<C: Cluster + ?Sized>(
+    pub fn begin_lookup<C: Cluster + ?Sized>(
         &self,
         message: &[u8],
         source: DnsQuerySource,
@@ -208,7 +195,7 @@ impl DnsServer {
     }
 
     /// Continues a lookup until it is ready to [finish](Self::finish_lookup), or until `slice` expires.
-    pub(crate) fn advance_lookup(&self, lookup: &mut DnsLookup, slice: &TimeSlice) -> Poll<()> {
+    pub fn advance_lookup(&self, lookup: &mut DnsLookup, slice: &TimeSlice) -> Poll<()> {
         let Ok(scan) = &mut lookup.scan else {
             return Poll::Ready(());
         };
@@ -217,7 +204,7 @@ impl DnsServer {
     }
 
     /// Builds the response, with as many records as fit.
-    pub(crate) fn finish_lookup<C: Cluster + ?Sized>(
+    pub fn finish_lookup<C: Cluster + ?Sized>(
         &mut self,
         lookup: DnsLookup,
         cluster: &C,

@@ -10,12 +10,13 @@ use simple_dns::rdata::{OPT, RData};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, TYPE};
 
 use super::{DnsQuerySource, DnsServer};
+use crate::cluster::Cluster;
 use crate::cluster::testing::FakeCluster;
 use crate::model::{Member, MemberStatus, Tags};
 use crate::node::NodeCore;
 use crate::sessions::{ClientAddr, Service, Sessions};
 use crate::util::log_ring::LogRing;
-use crate::util::time_slice::{Clock, slow_clock};
+use crate::util::time_slice::{Clock, PHASE_SLICE_DURATION, slow_clock};
 
 /// An arbitrary message ID, which every response must echo.
 const QUERY_ID: u16 = 42;
@@ -50,6 +51,21 @@ fn sample_cluster() -> FakeCluster {
 
 fn new_server() -> DnsServer {
     DnsServer::new("serf.", 1, StdRng::from_seed([7; 32])).unwrap()
+}
+
+impl DnsServer {
+    /// Runs a lookup to its end. Returns `None` if the message is not a valid query.
+    fn respond(
+        &mut self,
+        message: &[u8],
+        source: DnsQuerySource,
+        cluster: &impl Cluster,
+    ) -> Option<Vec<u8>> {
+        let mut lookup = self.begin_lookup(message, source, cluster)?;
+        let slice = Clock::Simulated.new_slice(PHASE_SLICE_DURATION);
+        while self.advance_lookup(&mut lookup, &slice).is_pending() {}
+        Some(self.finish_lookup(lookup, cluster))
+    }
 }
 
 fn new_query_packet(name: &str, record_type: QTYPE) -> Packet<'_> {

@@ -8,8 +8,6 @@ use std::time::Instant;
 
 use super::NodeCore;
 use crate::cluster::Cluster;
-#[cfg(feature = "dns")]
-use crate::dns;
 use crate::model::rpc_wrong_port_response;
 use crate::rpc::RpcServer;
 use crate::sessions::{ClientAddr, Service, SessionId};
@@ -173,17 +171,6 @@ impl<C: Cluster> NodeCore<C> {
         let connections = self.connections_mut();
         connections.append(id, |out: &mut Vec<u8>| out.extend(response));
         ControlFlow::Break(())
-    }
-
-    /// Handles a DNS query packet without yielding, and returns the response, if any.
-    #[cfg(feature = "dns")]
-    pub fn handle_dns_packet(
-        &mut self,
-        source: dns::DnsQuerySource,
-        packet: &[u8],
-    ) -> Option<Vec<u8>> {
-        let dns = self.dns.as_mut()?;
-        dns.respond(packet, source, &self.cluster)
     }
 
     /// Handles end of stream: the client sends no more requests, but may still be reading responses.
