@@ -1,4 +1,4 @@
-# For each tag such as v0.1.0: builds the release artifacts, and publishes them with checksums and release notes.
+# For each tag such as v0.1.0: runs the tests, builds the release artifacts, and publishes them with checksums and release notes.
 name: Release
 on:
   push:
@@ -8,6 +8,9 @@ permissions:
   contents: read
 
 jobs:
+  test:
+    uses: ./.github/workflows/tests.yml
+
   build:
     runs-on: ubuntu-24.04
     # `dist/release` uses Debian's compiler.
@@ -38,7 +41,7 @@ jobs:
           if-no-files-found: error
 
   publish:
-    needs: build
+    needs: [test, build]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

@@ -3,6 +3,8 @@ on:
   push:
     branches: ["**"]
   pull_request:
+  # The release workflow runs these jobs before it publishes.
+  workflow_call:
 
 permissions:
   contents: read
@@ -40,3 +42,23 @@ jobs:
       - name: Install Rust
         run: rustup toolchain install stable --profile minimal --target ${{ matrix.target }} && rustup default stable
       - run: cargo check --locked --target ${{ matrix.target }}
+
+  minimum-rust:
+    name: cargo check with the minimum Rust version
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+      - name: Install Rust
+        run: |
+          version=$(sed -nE 's/^rust-version = "(.*)"/\1/p' Cargo.toml)
+          rustup toolchain install "$version" --profile minimal && rustup default "$version"
+      - run: cargo check --locked --all-features
+
+  dependencies:
+    name: cargo deny
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+      - uses: EmbarkStudios/cargo-deny-action@v2
