@@ -125,5 +125,9 @@ fn child_entry_point() {
         }
         _ => panic!("{args:?}"),
     };
-    run_result.unwrap();
+    // Some tests expect an example to fail, so report the error like `main` would, and not with a panic.
+    if let Err(error) = run_result {
+        println!("error: {error}");
+        std::process::exit(1);
+    }
 }
