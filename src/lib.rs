@@ -104,7 +104,8 @@ pub use api::test;
 #[cfg(feature = "node")]
 pub use api::{
     Call, Config, Driver, Error, Event, Events, Lost, MemberWatch, Members, Next, Node, Query,
-    QueryBuilder, Receiver, Response, Responses, StartError, StartErrorKind, backend, transport,
+    QueryBuilder, Response, Responses, StartError, StartErrorKind, TryNextError, backend,
+    transport,
 };
 pub use model::{Member, MemberStatus, Tags, Text, UserEvent};
 #[cfg(feature = "node")]

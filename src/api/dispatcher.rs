@@ -17,7 +17,7 @@ use log::{debug, warn};
 
 use super::event_queue::{Entry, EventQueue};
 use super::shared::{Broadcast, Command, Exit, Published, Reply, Shared};
-use super::{Error, Lost, Members, Receiver, Response};
+use super::{Error, Lost, Members, Response, Responses};
 use crate::cluster::{Cluster, Output};
 use crate::model::{
     ClusterError, Event, Operation, OperationId, OperationOutcome, QueryId, QueryOutcome,
@@ -241,7 +241,7 @@ impl Dispatcher {
                     // The core limits the number of responses to a query.
                     let (sender, responses) = flume::unbounded();
                     self.queries.insert(query_id, sender);
-                    Receiver::new(responses.into_stream())
+                    Responses(responses.into_stream())
                 }));
             }
             Command::Respond(query_id, payload) => {

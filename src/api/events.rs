@@ -7,9 +7,10 @@ use std::task::{Context, Poll};
 
 use futures_core::Stream;
 
+use super::Query;
 use super::event_queue::Entry;
+use super::receiver::impl_receiver;
 use super::shared::Shared;
-use super::{Query, Receiver};
 use crate::model::{NodeName, UserEvent};
 
 /// Something that has arrived from the cluster. Changes to the member list arrive through
@@ -69,15 +70,11 @@ impl fmt::Display for Lost {
 ///
 /// Unread events wait in a [buffer](crate::Config::event_buffer_bytes). When it is full, the oldest are replaced by an
 /// [`Event::Lost`], and nothing else is delayed. An application that needs no events drops the receiver.
-pub type Events = Receiver<Event>;
+pub struct Events(pub(super) Arc<Shared>);
 
-struct EventStream(Arc<Shared>);
+impl_receiver!(Events, Event);
 
-pub(super) fn stream(shared: &Arc<Shared>) -> Events {
-    Receiver::new(EventStream(Arc::clone(shared)))
-}
-
-impl Stream for EventStream {
+impl Stream for Events {
     type Item = Event;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Event>> {
@@ -86,7 +83,7 @@ impl Stream for EventStream {
     }
 }
 
-impl Drop for EventStream {
+impl Drop for Events {
     fn drop(&mut self) {
         self.0.events().detach_consumer();
         self.0.request_run();

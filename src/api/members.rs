@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 use flume::r#async::RecvStream;
 use futures_core::Stream;
 
-use super::Receiver;
+use super::receiver::impl_receiver;
 use super::shared::Shared;
 use crate::model::Member;
 
@@ -56,14 +56,16 @@ impl<'a> IntoIterator for &'a Members {
 
 /// Yields the current member list, and then the latest list after each change. See
 /// [`Node::watch_members`](crate::Node::watch_members).
-pub type MemberWatch = Receiver<Members>;
-
-struct Watch {
+///
+/// A watch does not keep its node running, and ends when the node has stopped.
+pub struct MemberWatch {
     shared: Arc<Shared>,
     changes: RecvStream<'static, ()>,
     /// The list that was returned last. A change can be signaled after its list has already been read.
     last: Option<Members>,
 }
+
+impl_receiver!(MemberWatch, Members);
 
 pub(super) fn watch(shared: &Arc<Shared>) -> MemberWatch {
     let (sender, changes) = flume::bounded(1);
@@ -73,14 +75,14 @@ pub(super) fn watch(shared: &Arc<Shared>) -> MemberWatch {
         published.watches.retain(|watch| !watch.is_disconnected());
         published.watches.push(sender);
     }
-    Receiver::new(Watch {
+    MemberWatch {
         shared: Arc::clone(shared),
         changes: changes.into_stream(),
         last: None,
-    })
+    }
 }
 
-impl Stream for Watch {
+impl Stream for MemberWatch {
     type Item = Members;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Members>> {

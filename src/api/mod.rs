@@ -40,4 +40,4 @@ pub use events::{Event, Events, Lost};
 pub use members::{MemberWatch, Members};
 pub use node::Node;
 pub use query::{Query, QueryBuilder, Response, Responses};
-pub use receiver::{Next, Receiver};
+pub use receiver::{Next, TryNextError};

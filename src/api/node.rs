@@ -7,7 +7,7 @@ use std::thread::{self, JoinHandle};
 
 use super::shared::{Broadcast, Command, Exit, Shared};
 use super::{
-    Call, Config, Driver, Events, MemberWatch, Members, QueryBuilder, StartError, events, members,
+    Call, Config, Driver, Events, MemberWatch, Members, QueryBuilder, StartError, members,
 };
 use crate::model::{Member, Operation, TagChange};
 use crate::node::ServerError;
@@ -47,7 +47,7 @@ impl Node {
     /// Fails if the configuration is invalid, a port is in use, or the state directory cannot be read.
     pub fn start(config: Config) -> Result<(Self, Events), StartError> {
         let (node, mut driver) = Self::new(config)?;
-        let events = events::stream(&node.0.shared);
+        let events = Events(Arc::clone(&node.0.shared));
         let run = move || {
             // An error stops the node, and reaches the application through its calls.
             while !driver.is_stopped() && driver.turn(None).is_ok() {}

@@ -1,12 +1,18 @@
 //! Sending queries and collecting their responses, and responding to the queries of other members.
 
 use std::fmt;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use flume::r#async::RecvStream;
+use futures_core::Stream;
+
+use super::receiver::impl_receiver;
 use super::shared::{Command, Shared};
-use super::{Call, Error, Receiver};
+use super::{Call, Error};
 use crate::cluster::matching_members;
 use crate::model::{Member, QueryEvent, QueryRequest};
 use crate::serf::QUERY_LIFETIME_MAX;
@@ -108,7 +114,17 @@ impl fmt::Debug for QueryBuilder {
 ///
 /// Queries are best effort: a member that does not respond may or may not have received the query. To find such members,
 /// compare the senders with [`Node::members`](crate::Node::members). Dropping the receiver discards any further responses.
-pub type Responses = Receiver<Response>;
+pub struct Responses(pub(super) RecvStream<'static, Response>);
+
+impl_receiver!(Responses, Response);
+
+impl Stream for Responses {
+    type Item = Response;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Response>> {
+        Pin::new(&mut self.0).poll_next(cx)
+    }
+}
 
 /// One member's response to a query.
 #[derive(Debug, Clone, PartialEq, Eq)]

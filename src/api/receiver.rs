@@ -1,4 +1,5 @@
-//! The one stream type through which applications receive events, member lists and query responses.
+//! The methods that [`Events`](crate::Events), [`MemberWatch`](crate::MemberWatch) and [`Responses`](crate::Responses)
+//! share. Each is a `Stream`, and these methods make it usable without a trait import or an async runtime.
 
 use std::fmt;
 use std::pin::Pin;
@@ -10,62 +11,61 @@ use futures_core::Stream;
 use super::Error;
 use super::call::{block_on, park_until_ready, poll_once};
 
-/// A sequence of values from a node: [`Events`](crate::Events), a [`MemberWatch`](crate::MemberWatch) or
+/// Adds `next`, `try_next`, `iter` and `Debug` to a type that implements `Stream`.
+macro_rules! impl_receiver {
+    ($receiver:ident, $item:ty) => {
+        impl $receiver {
+            /// Returns a future for the next value, which is `None` at the end. Use `.await` in async code, and
+            /// [`wait`](crate::Next::wait) or [`wait_timeout`](crate::Next::wait_timeout) on a plain thread.
+            ///
+            /// The future is cancel safe: dropping it, as `select!` does, loses no value.
+            pub const fn next(&mut self) -> super::Next<'_, Self> {
+                super::Next(self)
+            }
+
+            /// Returns the next value if one is available now. This never blocks.
+            ///
+            /// # Errors
+            /// The error tells whether more values may follow.
+            pub fn try_next(&mut self) -> Result<$item, super::TryNextError> {
+                self.next().now()
+            }
+
+            /// Returns an iterator that blocks the current thread for each value, until the receiver ends.
+            pub fn iter(&mut self) -> impl Iterator<Item = $item> {
+                std::iter::from_fn(|| self.next().wait())
+            }
+        }
+
+        impl std::fmt::Debug for $receiver {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.debug_struct(stringify!($receiver))
+                    .finish_non_exhaustive()
+            }
+        }
+    };
+}
+pub(super) use impl_receiver;
+
+/// Why `try_next` has returned no value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum TryNextError {
+    /// No value is available now, but more may follow.
+    #[error("no value is available yet")]
+    Empty,
+    /// All values have been read, and no more will follow.
+    #[error("the receiver has ended")]
+    Ended,
+}
+
+/// The future for the next value of [`Events`](crate::Events), a [`MemberWatch`](crate::MemberWatch) or
 /// [`Responses`](crate::Responses).
-///
-/// | From | Use |
-/// |---|---|
-/// | async code | `while let Some(value) = receiver.next().await`, or the `futures_core::Stream` implementation |
-/// | a plain thread | `for value in receiver.iter()`, `receiver.next().wait()` or `receiver.next().wait_timeout(timeout)` |
-/// | a loop that must not block | `receiver.try_next()` |
-///
-/// A receiver does not keep its node running. It ends when the node has stopped and all values have been read.
-pub struct Receiver<T>(Pin<Box<dyn Stream<Item = T> + Send + Sync>>);
-
-impl<T> Receiver<T> {
-    pub(super) fn new(stream: impl Stream<Item = T> + Send + Sync + 'static) -> Self {
-        Self(Box::pin(stream))
-    }
-
-    /// Returns a future for the next value, which is `None` at the end.
-    ///
-    /// The future is cancel safe: dropping it, as `select!` does, loses no value.
-    pub const fn next(&mut self) -> Next<'_, T> {
-        Next(self)
-    }
-
-    /// Returns the next value if one is available now. This never blocks.
-    pub fn try_next(&mut self) -> Option<T> {
-        poll_once(&mut self.next()).flatten()
-    }
-
-    /// Returns an iterator that blocks the current thread for each value, until the receiver ends.
-    pub fn iter(&mut self) -> impl Iterator<Item = T> {
-        std::iter::from_fn(|| self.next().wait())
-    }
-}
-
-impl<T> Stream for Receiver<T> {
-    type Item = T;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T>> {
-        self.0.as_mut().poll_next(cx)
-    }
-}
-
-impl<T> fmt::Debug for Receiver<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Receiver").finish_non_exhaustive()
-    }
-}
-
-/// The future that [`Receiver::next`] returns.
 #[must_use = "a future does nothing unless you `.await` it or call `.wait()`"]
-pub struct Next<'a, T>(&'a mut Receiver<T>);
+pub struct Next<'a, S>(pub(super) &'a mut S);
 
-impl<T> Next<'_, T> {
+impl<S: Stream + Unpin> Next<'_, S> {
     /// Blocks the current thread until a value arrives or the receiver ends. Another thread must be running the node.
-    pub fn wait(self) -> Option<T> {
+    pub fn wait(self) -> Option<S::Item> {
         park_until_ready(self)
     }
 
@@ -73,20 +73,25 @@ impl<T> Next<'_, T> {
     ///
     /// # Errors
     /// Returns [`Error::TimedOut`] if nothing has arrived in time. The receiver remains usable.
-    pub fn wait_timeout(self, timeout: Duration) -> Result<Option<T>, Error> {
+    pub fn wait_timeout(self, timeout: Duration) -> Result<Option<S::Item>, Error> {
         block_on(self, timeout)
+    }
+
+    pub(super) fn now(mut self) -> Result<S::Item, TryNextError> {
+        let next = poll_once(&mut self).ok_or(TryNextError::Empty)?;
+        next.ok_or(TryNextError::Ended)
     }
 }
 
-impl<T> Future for Next<'_, T> {
-    type Output = Option<T>;
+impl<S: Stream + Unpin> Future for Next<'_, S> {
+    type Output = Option<S::Item>;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T>> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         Pin::new(&mut *self.0).poll_next(cx)
     }
 }
 
-impl<T> fmt::Debug for Next<'_, T> {
+impl<S> fmt::Debug for Next<'_, S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Next").finish_non_exhaustive()
     }

@@ -50,7 +50,7 @@ use rand::rngs::StdRng;
 use super::config::build_core;
 use super::dispatcher::{Core, Dispatcher};
 use super::transport::{Lifecycle, configured_addr};
-use super::{Config, Events, Node, StartError, events};
+use super::{Config, Events, Node, StartError};
 use crate::node::SetupError;
 use crate::sim::{Application, Simulation};
 
@@ -162,7 +162,7 @@ impl Network {
         let mut core = build_core(now, setup, addr, StdRng::from_rng(&mut sim.rng))?;
         let dispatcher = Dispatcher::new(now, &mut core, dispatcher_config, Waker::noop().clone());
         let node = Node::from_parts(&dispatcher.shared, Vec::new(), log_ring);
-        let events = events::stream(&dispatcher.shared);
+        let events = Events(Arc::clone(&dispatcher.shared));
         sim.start(host, core, Lifecycle::new(dispatcher));
         Ok((node, events))
     }

@@ -33,7 +33,7 @@ use std::time::{Duration, Instant};
 
 use super::config::build_core;
 use super::dispatcher::{Core, Dispatcher};
-use super::{Config, Events, Node, StartError, events};
+use super::{Config, Events, Node, StartError};
 use crate::cluster::{Clock, Cluster};
 use crate::model::InvalidValue;
 pub use crate::model::{
@@ -82,7 +82,7 @@ impl Endpoint {
         let lifecycle = Lifecycle::new(Dispatcher::new(now, &mut core, dispatcher_config, waker));
         let shared = &lifecycle.dispatcher.shared;
         let node = Node::from_parts(shared, Vec::new(), log_ring);
-        let events = events::stream(shared);
+        let events = Events(Arc::clone(shared));
         let endpoint = Self {
             core,
             lifecycle,

@@ -56,6 +56,7 @@ fn handles_can_cross_threads() {
     fn assert_send<T: Send>() {}
     assert_shareable::<(Node, Events, Event, serfling::Members, Error)>();
     assert_shareable::<(serfling::StartError, serfling::QueryBuilder)>();
+    assert_shareable::<(serfling::MemberWatch, serfling::Responses)>();
     assert_send::<(serfling::Call<()>, serfling::Driver, Config)>();
 }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serfling::test::Network;
 use serfling::transport::{Endpoint, NetworkCommand, NetworkEvent, StreamId};
-use serfling::{Config, Error, Event, Events, MemberStatus, Node};
+use serfling::{Config, Error, Event, Events, MemberStatus, Node, TryNextError};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -26,7 +26,7 @@ fn drain(events: &mut Events) -> Vec<String> {
         Event::Lost(lost) => format!("lost {}", lost.count()),
         unexpected => panic!("{unexpected:?}"),
     };
-    std::iter::from_fn(|| events.try_next())
+    std::iter::from_fn(|| events.try_next().ok())
         .map(describe)
         .collect()
 }
@@ -52,7 +52,10 @@ fn slow_consumer_loses_oldest_user_events_and_nothing_else() {
     let newest = (lost_count..1000).map(|index| index.to_string());
     assert_eq!(received, Vec::from_iter(head.into_iter().chain(newest)));
     assert_eq!(watch.try_next().unwrap()[0].tag("done"), Some("1"));
-    assert_eq!(watch.try_next(), None);
+    assert_eq!(watch.try_next(), Err(TryNextError::Empty));
+    network.crash("b");
+    assert_eq!(watch.try_next(), Err(TryNextError::Ended));
+    assert_eq!(events.try_next().unwrap_err(), TryNextError::Ended);
 }
 
 #[test]
