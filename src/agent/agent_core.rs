@@ -29,7 +29,7 @@ use crate::cluster::{Cluster, Output};
 use crate::model::{
     ClusterError, Event, Operation, OperationId, OperationOutcome, ProblemKind, QueryOutcome,
 };
-use crate::node::{NodeCore, NodeEvent};
+use crate::node::{HostEvent, NodeCore, NodeEvent};
 use crate::reactor::ChildSpec;
 #[cfg(feature = "mdns")]
 use crate::reactor::MulticastSockets;
@@ -428,24 +428,6 @@ impl AgentCore {
             }
         }
         match event {
-            NodeEvent::Signal(SIGUSR1) => print_to_stderr(&metrics::format_signal_dump(node)),
-            NodeEvent::Signal(signal) => {
-                node.with_cluster(now, |serf| self.handle_signal(now, signal, serf));
-            }
-            #[cfg(feature = "mdns")]
-            NodeEvent::Multicast { via, from, payload } => {
-                if let Some(discovery) = &mut self.discovery {
-                    discovery.mdns.handle_packet(now, via, from, &payload);
-                }
-                node.with_cluster(now, |serf| self.advance_discovery(now, serf));
-            }
-            event => self.dispatch_event(now, event, node),
-        }
-    }
-
-    /// Forwards an event to the components that it concerns.
-    fn dispatch_event(&mut self, now: Instant, event: NodeEvent, node: &mut NodeCore<Serf>) {
-        match event {
             NodeEvent::Left => self.leave_deadline = None,
             NodeEvent::Event(event) => {
                 if let Some(reporter) = &mut self.metrics_reporter {
@@ -457,13 +439,6 @@ impl AgentCore {
                 request_id,
                 command,
             }) => self.seed_commands.start(now, request_id, command),
-            NodeEvent::Child(child_id, event) if SeedCommandRunner::owns_child(child_id) => {
-                self.seed_commands.handle_child_event(now, child_id, event)
-            }
-            NodeEvent::Child(invocation_id, event) => {
-                self.handler_scheduler
-                    .handle_child_event(now, invocation_id, event)
-            }
             NodeEvent::Output(Output::NameConflictLost { reason }) => {
                 error!(
                     "agent: {reason}: restart this agent with a different name (-node=NAME), or stop the other agent"
@@ -493,12 +468,36 @@ impl AgentCore {
                 }
                 self.handle_tag_change_outcome(operation_id, &outcome, node);
             }
-            NodeEvent::Dropped(count) => {
-                warn!("agent: Dropped {count} events: the event queue overflowed");
-            }
             // The remaining events need no action. In particular, the agent itself sends no queries and so expects
             // no replies.
-            _ => {}
+            NodeEvent::Output(_) => {}
+        }
+    }
+
+    /// Handles a signal, a multicast packet, or an event of a child process.
+    pub fn handle_host_event(&mut self, now: Instant, event: HostEvent, node: &mut NodeCore<Serf>) {
+        match event {
+            HostEvent::Signal(SIGUSR1) => print_to_stderr(&metrics::format_signal_dump(node)),
+            HostEvent::Signal(signal) => {
+                node.with_cluster(now, |serf| self.handle_signal(now, signal, serf));
+            }
+            HostEvent::Child(child_id, event) if SeedCommandRunner::owns_child(child_id) => {
+                self.seed_commands.handle_child_event(now, child_id, event)
+            }
+            HostEvent::Child(invocation_id, event) => {
+                self.handler_scheduler
+                    .handle_child_event(now, invocation_id, event)
+            }
+            #[cfg(feature = "mdns")]
+            HostEvent::Multicast { via, from, payload } => {
+                if let Some(discovery) = &mut self.discovery {
+                    discovery.mdns.handle_packet(now, via, from, &payload);
+                }
+                node.with_cluster(now, |serf| self.advance_discovery(now, serf));
+            }
+            // The driver reopens the sockets, through `rebind_discovery`.
+            #[cfg(feature = "mdns")]
+            HostEvent::AddressesChanged(_) => {}
         }
     }
 

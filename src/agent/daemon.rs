@@ -302,9 +302,12 @@ impl Daemon {
         }
         // Handle events before timers, so that a timeout does not fire for something that has already happened.
         while let Some(event) = server.poll_event() {
+            agent_core.handle_event(now, event, server.node_mut());
+        }
+        while let Some(event) = server.poll_host_event() {
             match event {
                 #[cfg(feature = "mdns")]
-                crate::node::NodeEvent::AddressesChanged(bind_ip) => {
+                crate::node::HostEvent::AddressesChanged(bind_ip) => {
                     if let Some(sockets) =
                         agent_core.rebind_discovery(now, &bind_ip, server.node_mut())
                         && let Err(error) = server.open_multicast(sockets)
@@ -312,7 +315,7 @@ impl Daemon {
                         warn!("agent.mdns: Failed to reopen the multicast sockets: {error}");
                     }
                 }
-                event => agent_core.handle_event(now, event, server.node_mut()),
+                event => agent_core.handle_host_event(now, event, server.node_mut()),
             }
         }
         while let Some(load_result) = self.config_loader.poll() {

@@ -329,7 +329,6 @@ impl Dispatcher {
         match event {
             NodeEvent::Event(Event::User(event)) => Some(Entry::User(event)),
             NodeEvent::Event(Event::Query(query)) => Some(Entry::Query(query)),
-            NodeEvent::Dropped(count) => lost(count, None),
             NodeEvent::Output(Output::EventsLost { sender, count }) => {
                 lost(count, Some(sender).filter(|sender| !sender.is_empty()))
             }

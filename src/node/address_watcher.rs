@@ -5,7 +5,7 @@
 //! - the advertised address, which is selected by [`AdvertiseHistory`] or resolved from the hostname in `-advertise`;
 //! - the gossip sockets, if they are bound to an interface.
 //!
-//! It then emits [`NodeEvent::AddressesChanged`], upon which the agent reopens its mDNS sockets.
+//! It then notifies the agent, which reopens its mDNS sockets.
 //!
 //! Explicitly configured IP addresses never change. Linux sends change notifications; on other systems, the
 //! addresses are polled.
@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 
 use log::{info, warn};
 
+use super::Server;
 use super::addresses::{AddressScope, AdvertiseHistory, HostAddresses};
-use super::{NodeEvent, Server};
 use crate::cluster::Cluster;
 use crate::model::NodeInfo;
 use crate::reactor::GossipPort;
@@ -152,8 +152,8 @@ impl AddressWatcher {
                 warn!("agent: Failed to watch for address changes: {error}");
                 self.next_check_at = Some(now + RETRY_DELAY);
             }
-            let event = NodeEvent::AddressesChanged(self.bind_addr.ip());
-            server.node_mut().push_event(event);
+            #[cfg(feature = "mdns")]
+            server.report_address_change(self.bind_addr.ip());
             // An address change is often accompanied by a DNS update.
             if let Some(hostname) = &mut self.advertised_hostname {
                 hostname.next_resolve_at = now;

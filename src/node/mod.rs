@@ -27,8 +27,10 @@ pub(crate) use address_watcher::AddressWatcher;
 pub use addresses::InterfaceError;
 #[cfg(feature = "mdns")]
 pub(crate) use addresses::interface_addresses;
-pub use events::{NodeEvent, UNPOLLED_EVENTS_MAX};
+pub use events::NodeEvent;
 pub use profile::{Profile, UnknownProfile};
+#[cfg(feature = "cli")]
+pub use server::HostEvent;
 #[cfg(feature = "cli")]
 pub(crate) use server::exposure_warning;
 pub use server::{Server, ServerError};
@@ -79,8 +81,6 @@ pub struct NodeCore<C> {
     /// iteration ended, so the application has had a chance to poll them. Only newer events keep the event loop
     /// awake. Otherwise, an application that never polls would make the loop spin.
     pollable_event_count: usize,
-    /// Number of events dropped since the last `Dropped` event.
-    dropped_event_count: u64,
     /// Whether the node has left the cluster gracefully.
     pub(crate) has_left: bool,
     /// Number of user events that no member had confirmed when the node left.
@@ -112,7 +112,6 @@ impl<C: Cluster> NodeCore<C> {
             app_events: VecDeque::new(),
             forwards_cluster_events: false,
             pollable_event_count: 0,
-            dropped_event_count: 0,
             has_left: false,
             unconfirmed_event_count: 0,
             name_conflict_reason: None,

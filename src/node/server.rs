@@ -13,6 +13,8 @@
 
 mod turn;
 
+#[cfg(feature = "cli")]
+use std::collections::VecDeque;
 use std::io;
 #[cfg(unix)]
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
@@ -41,7 +43,7 @@ use crate::reactor::clients::ClientSockets;
 use crate::reactor::network::NetworkDriver;
 use crate::reactor::socket::PacketSocket;
 #[cfg(feature = "cli")]
-use crate::reactor::{ChildSpec, Signals};
+use crate::reactor::{ChildEvent, ChildSpec, Signals};
 use crate::reactor::{GossipPort, ListenError, Listener, system_random};
 use crate::rpc;
 use crate::serf::{RejoinPolicy, Serf, SerfConfig};
@@ -102,6 +104,29 @@ pub enum ServerError {
     Serf(#[from] crate::serf::SerfError),
 }
 
+/// Input from the host that the event loop receives on behalf of the agent. The node itself never sees it.
+#[cfg(feature = "cli")]
+#[derive(Debug)]
+pub enum HostEvent {
+    /// One of the watched signals arrived.
+    Signal(i32),
+    /// An event from a child process, identified by the ID in its [`ChildSpec`].
+    Child(u64, ChildEvent),
+    /// A multicast DNS packet arrived.
+    #[cfg(feature = "mdns")]
+    Multicast {
+        /// Whether the packet arrived on the multicast group socket or the query socket.
+        via: crate::mdns::SocketKind,
+        /// The packet's source address.
+        from: std::net::SocketAddr,
+        /// The undecoded DNS message.
+        payload: Vec<u8>,
+    },
+    /// The host's IP addresses may have changed. Holds the address to which gossip is now bound.
+    #[cfg(feature = "mdns")]
+    AddressesChanged(std::net::IpAddr),
+}
+
 /// The stages of server shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ShutdownState {
@@ -141,6 +166,9 @@ pub struct Server<C> {
     network: NetworkDriver,
     #[cfg(feature = "cli")]
     children: ChildProcesses,
+    /// The agent drains this queue after every iteration.
+    #[cfg(feature = "cli")]
+    host_events: VecDeque<HostEvent>,
     #[cfg(feature = "mdns")]
     multicast: Option<crate::reactor::MulticastSockets>,
     /// The UDP socket of the DNS server.
@@ -245,6 +273,8 @@ impl<C: Cluster> Server<C> {
             network: NetworkDriver::new(Arc::clone(&waker), FIRST_STREAM_TOKEN, socket_buffers),
             #[cfg(feature = "cli")]
             children: ChildProcesses::new(Arc::clone(&waker), FIRST_CHILD_TOKEN),
+            #[cfg(feature = "cli")]
+            host_events: VecDeque::new(),
             #[cfg(feature = "mdns")]
             multicast: None,
             dns_socket: None,
@@ -342,7 +372,7 @@ impl<C: Cluster> Server<C> {
         Ok(())
     }
 
-    /// Enables multicast DNS. Packets are delivered as [`NodeEvent::Multicast`].
+    /// Enables multicast DNS. Packets are delivered as [`HostEvent::Multicast`].
     ///
     /// # Errors
     /// Fails if the sockets cannot be registered with the poller.
@@ -356,7 +386,7 @@ impl<C: Cluster> Server<C> {
         Ok(())
     }
 
-    /// Reports the given signals as [`NodeEvent::Signal`] and disables their default action.
+    /// Reports the given signals as [`HostEvent::Signal`] and disables their default action.
     ///
     /// Include `SIGCHLD` if you start child processes, so that their exits are detected.
     ///
@@ -433,7 +463,25 @@ impl<C: Cluster> Server<C> {
         self.node.poll_event()
     }
 
-    /// Starts a child process. Its events arrive as [`NodeEvent::Child`], including a failure to start.
+    /// Returns the next signal, multicast packet or event of a child process.
+    #[cfg(feature = "cli")]
+    pub(crate) fn poll_host_event(&mut self) -> Option<HostEvent> {
+        self.host_events.pop_front().or_else(|| {
+            let (child_id, event) = self.children.poll_event()?;
+            Some(HostEvent::Child(child_id, event))
+        })
+    }
+
+    /// Queues an event for [`poll_host_event`](Self::poll_host_event), unless discovery is disabled.
+    #[cfg(feature = "mdns")]
+    pub(super) fn report_address_change(&mut self, bind_ip: std::net::IpAddr) {
+        if self.multicast.is_some() {
+            let event = HostEvent::AddressesChanged(bind_ip);
+            self.host_events.push_back(event);
+        }
+    }
+
+    /// Starts a child process. Its events arrive as [`HostEvent::Child`], including a failure to start.
     #[cfg(feature = "cli")]
     pub(crate) fn start_child(&mut self, spec: ChildSpec) {
         self.children.spawn(self.poll.registry(), spec);

@@ -21,6 +21,7 @@ mod event_queue;
 pub mod network;
 mod streams;
 
+use std::any::Any;
 use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -37,7 +38,7 @@ use crate::cluster::Cluster;
 use crate::model::{
     ComputeOutput, NetworkCommand, NetworkEvent, ResolveError, SocketError, StreamId,
 };
-use crate::node::{NodeCore, NodeEvent};
+use crate::node::NodeCore;
 use crate::rpc::SessionId;
 use crate::serf::{FileCommand, Serf};
 
@@ -59,6 +60,9 @@ pub trait Application: Sized {
 
     /// Handles the events of a running node's core. Returns whether this may have produced more work.
     fn run(sim: &mut Simulation<Self>, node: usize) -> bool;
+
+    /// Handles an event that was passed to [`Simulation::schedule_event`].
+    fn handle_event(&mut self, _now: Instant, _event: Box<dyn Any>, _core: &mut NodeCore<Serf>) {}
 
     /// Fires the application's timers that are due.
     fn handle_timeout(&mut self, _now: Instant, _core: &mut NodeCore<Serf>) {}
@@ -95,7 +99,7 @@ enum Input {
     /// A disk write has completed.
     FileWritten(std::io::Result<()>),
     /// An event for the application, such as the exit of a child process.
-    Application(NodeEvent),
+    Application(Box<dyn Any>),
 }
 
 impl Input {
@@ -653,7 +657,7 @@ impl<A: Application> Simulation<A> {
             Input::FileWritten(result) => process
                 .core
                 .with_cluster(now, |serf| serf.handle_file_written(now, result)),
-            Input::Application(event) => process.core.push_event(event),
+            Input::Application(event) => process.app.handle_event(now, event, &mut process.core),
         }
         self.execute_pending_commands(node);
     }
@@ -807,8 +811,8 @@ impl<A: Application> Simulation<A> {
     }
 
     /// Delivers an event to the application of a node's current run, after a delay.
-    pub fn schedule_event(&mut self, node: usize, delay: Duration, event: NodeEvent) {
-        self.deliver_after(node, delay, Input::Application(event));
+    pub fn schedule_event(&mut self, node: usize, delay: Duration, event: impl Any) {
+        self.deliver_after(node, delay, Input::Application(Box::new(event)));
     }
 
     /// Schedules an input for the node's current run.

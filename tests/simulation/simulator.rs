@@ -4,6 +4,7 @@
 
 #![allow(dead_code, reason = "each test binary uses only part of this module")]
 
+use std::any::Any;
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, OnceLock};
@@ -15,7 +16,7 @@ use serfling::internal::agent::agent_core::{AgentCommand, AgentCore};
 use serfling::internal::agent::config::{Config, PipePolicy, RawSettings};
 use serfling::internal::cluster::Cluster;
 use serfling::internal::model::{MemberStatus, Operation, OperationId};
-use serfling::internal::node::{NodeCore, NodeEvent};
+use serfling::internal::node::{HostEvent, NodeCore, NodeEvent};
 use serfling::internal::reactor::ChildEvent;
 use serfling::internal::rpc::{self, Sessions};
 use serfling::internal::serf::{Serf, SerfConfig};
@@ -48,7 +49,7 @@ pub(crate) struct Records {
 pub(crate) struct AgentDriver {
     /// The agent's logic above the cluster protocol, such as event handlers and join retries.
     pub(crate) agent: AgentCore,
-    /// The events that the node has emitted, except those of child processes. Stays empty if there is a journal.
+    /// The events that the node has emitted. Stays empty if there is a journal.
     pub(crate) events: Vec<NodeEvent>,
     /// The environment of the handler that has started last, until a test takes it.
     pub(crate) started_handler: Option<Vec<(String, String)>>,
@@ -85,9 +86,7 @@ impl Application for AgentDriver {
         let sim::Process { core, app, .. } = sim.process_mut(node);
         let mut events = Vec::new();
         while let Some(event) = core.poll_event() {
-            if !matches!(event, NodeEvent::Child(..)) {
-                events.push(event.clone());
-            }
+            events.push(event.clone());
             app.agent.handle_event(now, event, core);
         }
         let command = app.agent.poll_command(now, core);
@@ -104,6 +103,11 @@ impl Application for AgentDriver {
         };
         execute_agent_command(sim, node, command);
         true
+    }
+
+    fn handle_event(&mut self, now: Instant, event: Box<dyn Any>, core: &mut NodeCore<Serf>) {
+        let event = event.downcast().expect("only host events are scheduled");
+        self.agent.handle_host_event(now, *event, core);
     }
 
     fn handle_timeout(&mut self, now: Instant, core: &mut NodeCore<Serf>) {
@@ -133,11 +137,11 @@ fn execute_agent_command(
             query_name.filter(|query_name| query_name.starts_with(HANDLED_QUERY_PREFIX))
         {
             let output = format!("{query_name} n{node}").into_bytes();
-            let output_event = NodeEvent::Child(spec.id, ChildEvent::Stdout(output));
+            let output_event = HostEvent::Child(spec.id, ChildEvent::Stdout(output));
             sim.schedule_event(node, run_time, output_event);
         }
         for exit_event in [ChildEvent::Exited(Ok(())), ChildEvent::Closed] {
-            sim.schedule_event(node, run_time, NodeEvent::Child(spec.id, exit_event));
+            sim.schedule_event(node, run_time, HostEvent::Child(spec.id, exit_event));
         }
     }
 }

@@ -24,9 +24,9 @@ use crate::cluster::Cluster;
 #[cfg(feature = "dns")]
 use crate::dns::DnsQuerySource;
 use crate::model::NetworkEvent;
-use crate::node::NodeCore;
 #[cfg(feature = "cli")]
-use crate::node::NodeEvent;
+use crate::node::HostEvent;
+use crate::node::NodeCore;
 #[cfg(feature = "cli")]
 use crate::reactor::Signals;
 use crate::reactor::process;
@@ -57,7 +57,7 @@ impl<C: Cluster> Server<C> {
             return true;
         }
         #[cfg(feature = "cli")]
-        if self.children.has_pending_work() {
+        if self.children.has_pending_work() || !self.host_events.is_empty() {
             return true;
         }
         #[cfg(feature = "dns")]
@@ -191,10 +191,6 @@ impl<C: Cluster> Server<C> {
                 self.network
                     .execute(self.poll.registry(), command, &mut sink);
             }
-            #[cfg(feature = "cli")]
-            while let Some((child_id, event)) = self.children.poll_event() {
-                self.node.push_event(NodeEvent::Child(child_id, event));
-            }
             if self.node.rpc.has_pending_log_lines() {
                 made_progress = true;
                 self.node.forward_log_lines(now);
@@ -226,7 +222,7 @@ impl<C: Cluster> Server<C> {
                             self.children.reap(self.poll.registry());
                             continue;
                         }
-                        node.push_event(NodeEvent::Signal(signal));
+                        self.host_events.push_back(HostEvent::Signal(signal));
                     }
                 }
                 #[cfg(target_os = "linux")]
@@ -296,8 +292,8 @@ impl<C: Cluster> Server<C> {
                 return;
             };
             let payload = self.read_buffer.get(..len).unwrap_or_default().to_vec();
-            let event = NodeEvent::Multicast { via, from, payload };
-            self.node.push_event(event);
+            let event = HostEvent::Multicast { via, from, payload };
+            self.host_events.push_back(event);
         }
     }
 
