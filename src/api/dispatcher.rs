@@ -20,7 +20,8 @@ use super::shared::{Broadcast, Command, Exit, Published, Reply, Shared};
 use super::{Error, Lost, Members, Response, Responses};
 use crate::cluster::{Cluster, Output};
 use crate::model::{
-    ClusterError, Event, Operation, OperationId, OperationOutcome, QueryId, QueryOutcome,
+    ClusterError, Event, Operation, OperationId, OperationOutcome, QueryEvent, QueryId,
+    QueryOutcome,
 };
 use crate::node::{NodeCore, NodeEvent};
 use crate::serf::{Serf, UnhandledEvent};
@@ -49,6 +50,8 @@ pub(super) struct Dispatcher {
     awaiting_exit: Vec<Reply<()>>,
     /// The version of the member list that was published last.
     members_version: u64,
+    /// Whether the events that the previous run has saved are in the event queue.
+    has_restored_events: bool,
     is_leave_requested: bool,
     is_stop_requested: bool,
     /// Whether the node has begun to stop, after which it delivers no more user events.
@@ -80,7 +83,11 @@ impl Dispatcher {
             is_joined: serf.is_ready(),
             exit: None,
         };
-        let events = EventQueue::new(config.event_buffer_bytes);
+        let events = EventQueue::new(
+            now,
+            config.event_buffer_bytes,
+            serf.can_save_unhandled_events(),
+        );
         let (shared, commands) = Shared::new(published, events, serf.response_bytes_max(), waker);
         Self {
             shared: Arc::new(shared),
@@ -92,6 +99,7 @@ impl Dispatcher {
             awaiting_join: Vec::new(),
             awaiting_exit: Vec::new(),
             members_version: serf.members_version(),
+            has_restored_events: false,
             is_leave_requested: false,
             is_stop_requested: false,
             is_delivery_finished: false,
@@ -119,11 +127,11 @@ impl Dispatcher {
 
     pub(super) fn run(&mut self, now: Instant, core: &mut Core) {
         let has_requests = self.shared.take_requests();
-        if has_requests {
-            self.follow_consumer(now, core);
-            if self.shared.has_dropped_calls.swap(false, Ordering::SeqCst) {
-                self.cancel_dropped_calls(now, core);
-            }
+        if !std::mem::replace(&mut self.has_restored_events, true) {
+            self.restore_events(now, core);
+        }
+        if has_requests && self.shared.has_dropped_calls.swap(false, Ordering::SeqCst) {
+            self.cancel_dropped_calls(now, core);
         }
         if has_requests || !self.broadcasts.is_empty() {
             self.execute_commands(now, core);
@@ -141,42 +149,22 @@ impl Dispatcher {
         }
     }
 
-    /// Makes the core deliver events while the application holds the receiver, starting with those that the previous
-    /// run has saved.
-    fn follow_consumer(&self, now: Instant, core: &mut Core) {
-        if !self.shared.events().has_consumer() {
-            return core.disable_events();
-        }
-        core.enable_events();
-        if self.is_delivery_finished {
-            return;
-        }
-        let (lost_count, saved_events) = core.with_cluster(now, |serf| {
+    /// Moves the events that the previous run has saved to the event queue. They are buffered even if the receiver is
+    /// gone already, so that they are saved again.
+    fn restore_events(&self, now: Instant, core: &mut Core) {
+        let (count, saved_events) = core.with_cluster(now, |serf| {
             (
                 serf.take_unreported_loss(now),
                 serf.take_unhandled_events(now),
             )
         });
-        let lost = (lost_count > 0).then_some(Entry::Lost(Lost {
-            count: lost_count,
-            sender: None,
-        }));
-        let saved_events = saved_events
-            .into_iter()
-            .map(|saved| Entry::User(saved.event));
-        Self::deliver(&self.shared, now, lost.into_iter().chain(saved_events));
-    }
-
-    /// Appends entries to the event queue, and then wakes its consumer.
-    fn deliver(shared: &Shared, now: Instant, entries: impl Iterator<Item = Entry>) {
-        let mut waker = None;
-        for entry in entries {
-            let mut events = shared.events();
-            events.push(now, entry);
-            waker = events.take_waker().or(waker);
+        let mut events = self.shared.events();
+        if count > 0 {
+            let sender = None;
+            events.buffer(Entry::Lost(Lost { count, sender }));
         }
-        if let Some(waker) = waker {
-            waker.wake();
+        for saved in saved_events {
+            events.buffer(Entry::User(saved.event));
         }
     }
 
@@ -254,12 +242,7 @@ impl Dispatcher {
                 let outcome = QueryOutcome::failed(reason);
                 core.with_cluster(now, |serf| serf.report_outcome(now, query_id, &outcome));
             }
-            Command::Decline(query) => {
-                if !core.has_responder(&query) {
-                    let outcome = QueryOutcome::no_handler();
-                    core.with_cluster(now, |serf| serf.report_outcome(now, query.id, &outcome));
-                }
-            }
+            Command::Decline(query) => decline(now, core, &query),
             Command::Start(operation, reply) => {
                 let operation_id = core.with_cluster(now, |serf| serf.start(now, operation));
                 self.operations.insert(operation_id, reply);
@@ -314,13 +297,29 @@ impl Dispatcher {
 
     /// Passes the core's events to the event queue, and its results to their calls.
     fn route_events(&mut self, now: Instant, core: &mut Core) {
-        let shared = Arc::clone(&self.shared);
-        let events = std::iter::from_fn(|| core.poll_event());
-        Self::deliver(
-            &shared,
-            now,
-            events.filter_map(|event| self.route_event(event)),
-        );
+        let mut dropped_query_count = 0;
+        while let Some(event) = core.poll_event() {
+            if let Some(entry) = self.route_event(event) {
+                dropped_query_count += self.shared.events().push(entry);
+            }
+        }
+        let mut events = self.shared.events();
+        events.set_now(now);
+        let abandoned_queries = Vec::from_iter(std::iter::from_fn(|| events.pop_abandoned_query()));
+        let waker = events.take_waker();
+        // Wakers and loggers may run application code, so call them only after unlocking.
+        drop(events);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+        for query in abandoned_queries {
+            decline(now, core, &query);
+        }
+        if dropped_query_count > 0 {
+            warn!(
+                "serf: Dropped {dropped_query_count} unread queries; read events faster, or raise event_buffer_bytes"
+            );
+        }
     }
 
     /// Returns the entry for the event queue, unless the event is for a call.
@@ -393,10 +392,10 @@ impl Dispatcher {
     pub(super) fn close(&mut self, core: &Core) -> Result<(), Error> {
         let exit = match &core.name_conflict_reason {
             Some(reason) => Exit::Failed(Error::NameConflict(reason.clone())),
-            None if core.has_left => Exit::Left {
-                unconfirmed_count: core.unconfirmed_event_count,
+            None => Exit::Stopped {
+                unconfirmed_count: core.has_left.then_some(core.unconfirmed_event_count),
+                save_error: core.cluster().unsaved_state_error(),
             },
-            None => Exit::Stopped,
         };
         self.close_with(exit.clone());
         exit.stop_result()
@@ -434,8 +433,16 @@ impl Drop for Dispatcher {
         self.close_with(if std::thread::panicking() {
             Exit::Failed(Error::Panicked)
         } else {
-            Exit::Stopped
+            Exit::ABORTED
         });
+    }
+}
+
+/// Tells the sender that a query has no handler here, unless an RPC client may still respond.
+fn decline(now: Instant, core: &mut Core, query: &QueryEvent) {
+    if !core.has_responder(query) {
+        let outcome = QueryOutcome::no_handler();
+        core.with_cluster(now, |serf| serf.report_outcome(now, query.id, &outcome));
     }
 }
 

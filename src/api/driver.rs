@@ -87,7 +87,8 @@ impl Driver {
     /// [`poll_event`](Self::poll_event) until that returns `None`.
     ///
     /// # Errors
-    /// Returns [`Error::NameConflict`] or [`Error::Poll`] once, when that error has stopped the node.
+    /// Returns [`Error::NameConflict`] or [`Error::Poll`] once, when that error has stopped the node, and
+    /// [`Error::StateNotSaved`] once, when the node has stopped without writing its state directory.
     pub fn turn(&mut self, timeout: Option<Duration>) -> Result<(), Error> {
         if self.is_stopped() {
             return Ok(());

@@ -3,6 +3,9 @@
 //! The buffer is bounded in bytes, and drops its oldest entries on overflow, so the consumer reads one loss report and
 //! then an unbroken run of the newest events. User events and queries have a lane each, so that a flood of one kind
 //! does not displace the other. Sequence numbers restore the order of arrival across the lanes.
+//!
+//! Invariant: on a node with a snapshot, every user event is read, saved at shutdown, or counted as lost, even if the
+//! consumer goes away first. Queries are best effort, so a dropped query is never reported as a loss.
 
 use std::collections::VecDeque;
 use std::task::{Poll, Waker};
@@ -30,6 +33,15 @@ impl Entry {
                 Self::Lost(_) => 0,
             }
     }
+
+    /// Number of user events that are missing if this entry is dropped.
+    const fn user_event_count(&self) -> u64 {
+        match self {
+            Self::User(_) => 1,
+            Self::Query(_) => 0,
+            Self::Lost(lost) => lost.count,
+        }
+    }
 }
 
 #[derive(Default)]
@@ -50,66 +62,112 @@ impl Lane {
     }
 }
 
-#[derive(Default)]
+/// Who reads the queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Consumer {
+    /// The application holds the receiver, but has not asked for an event yet.
+    Idle,
+    Reading,
+    /// The application has dropped the receiver after using it. User events are buffered for the next run.
+    NextRun,
+    /// The application has dropped the receiver unused, or there is no next run. User events are only counted.
+    Nobody,
+}
+
 pub(super) struct EventQueue {
     /// User events, and the loss reports that belong between them.
     user_events: Lane,
     queries: Lane,
     lane_bytes_max: usize,
     last_seq: u64,
-    /// Number of events that were dropped and have not been reported yet.
+    /// The time of the dispatcher's last run, by which queries expire.
+    now: Instant,
+    /// Number of user events that were dropped and have not been reported yet.
     dropped_count: u64,
     /// Wakes the consumer, if it is waiting.
     waker: Option<Waker>,
-    is_consumer_detached: bool,
+    consumer: Consumer,
+    /// Whether the node saves unread events when it stops.
+    is_persistent: bool,
     is_closed: bool,
 }
 
 impl EventQueue {
-    pub(super) fn new(lane_bytes_max: usize) -> Self {
+    pub(super) fn new(now: Instant, lane_bytes_max: usize, is_persistent: bool) -> Self {
         Self {
+            user_events: Lane::default(),
+            queries: Lane::default(),
             lane_bytes_max,
-            ..Self::default()
+            last_seq: 0,
+            now,
+            dropped_count: 0,
+            waker: None,
+            consumer: Consumer::Idle,
+            is_persistent,
+            is_closed: false,
         }
     }
 
-    /// Appends an entry, and drops the oldest ones of its lane if they do not fit.
-    pub(super) fn push(&mut self, now: Instant, entry: Entry) {
-        if self.is_consumer_detached {
-            return;
+    pub(super) const fn set_now(&mut self, now: Instant) {
+        self.now = now;
+    }
+
+    /// Like [`buffer`](Self::buffer), but only counts the user events that nobody will read.
+    pub(super) fn push(&mut self, entry: Entry) -> usize {
+        if self.consumer == Consumer::Nobody && !matches!(entry, Entry::Query(_)) {
+            self.dropped_count = self.dropped_count.saturating_add(entry.user_event_count());
+            return 0;
         }
+        self.buffer(entry)
+    }
+
+    /// Appends an entry, and drops the oldest ones of its lane if they do not fit. Returns the number of dropped queries
+    /// that could still have been answered.
+    pub(super) fn buffer(&mut self, entry: Entry) -> usize {
         let lane = match entry {
             Entry::Query(_) => &mut self.queries,
             Entry::User(_) | Entry::Lost(_) => &mut self.user_events,
         };
         lane.bytes += entry.memory_bytes();
+        let mut query_count = 0;
         while lane.bytes > self.lane_bytes_max
             && let Some(oldest) = lane.pop()
         {
-            let count = match oldest {
-                Entry::User(_) => 1,
-                // An expired query could not have been answered anymore.
-                Entry::Query(query) => u64::from(query.deadline > now),
-                Entry::Lost(lost) => lost.count,
-            };
-            self.dropped_count = self.dropped_count.saturating_add(count);
+            self.dropped_count = self.dropped_count.saturating_add(oldest.user_event_count());
+            query_count +=
+                usize::from(matches!(oldest, Entry::Query(query) if query.deadline > self.now));
         }
         self.last_seq += 1;
         lane.entries.push_back((self.last_seq, entry));
+        query_count
     }
 
+    /// Returns the next entry, skipping the queries whose senders no longer wait.
     pub(super) fn pop(&mut self) -> Option<Entry> {
+        self.consumer = Consumer::Reading;
         if self.dropped_count > 0 {
             return Some(Entry::Lost(Lost {
                 count: std::mem::take(&mut self.dropped_count),
                 sender: None,
             }));
         }
-        if self.queries.next_seq() < self.user_events.next_seq() {
-            self.queries.pop()
-        } else {
-            self.user_events.pop()
+        while self.queries.next_seq() < self.user_events.next_seq() {
+            match self.queries.pop() {
+                Some(Entry::Query(query)) if query.deadline <= self.now => {}
+                entry => return entry,
+            }
         }
+        self.user_events.pop()
+    }
+
+    /// Returns a query that nobody will read, because the application has dropped the receiver.
+    pub(super) fn pop_abandoned_query(&mut self) -> Option<QueryEvent> {
+        if matches!(self.consumer, Consumer::NextRun | Consumer::Nobody)
+            && let Some(Entry::Query(query)) = self.queries.pop()
+        {
+            return Some(query);
+        }
+        None
     }
 
     /// Returns the next entry, or `None` if the queue is closed and empty. Otherwise stores `waker`.
@@ -122,9 +180,10 @@ impl EventQueue {
         Poll::Pending
     }
 
-    /// Returns the waker of a waiting consumer, to be called after the queue has been unlocked.
-    pub(super) const fn take_waker(&mut self) -> Option<Waker> {
-        self.waker.take()
+    /// Returns the waker of a consumer that waits and has something to read. Call it after unlocking the queue.
+    pub(super) fn take_waker(&mut self) -> Option<Waker> {
+        let has_entries = !self.user_events.entries.is_empty() || !self.queries.entries.is_empty();
+        self.waker.take_if(|_| has_entries || self.is_closed)
     }
 
     /// Removes the unread loss reports and user events, and returns the total count and the events.
@@ -142,16 +201,16 @@ impl EventQueue {
         (std::mem::take(&mut self.dropped_count), events)
     }
 
-    pub(super) const fn has_consumer(&self) -> bool {
-        !self.is_consumer_detached
-    }
-
-    /// Discards the buffered entries and all later ones.
+    /// Handles the drop of the receiver. If the node has a snapshot, the unread user events stay for the next run.
     pub(super) fn detach_consumer(&mut self) {
-        *self = Self {
-            is_consumer_detached: true,
-            ..Self::default()
+        self.waker = None;
+        self.consumer = match self.consumer {
+            Consumer::Reading if self.is_persistent => Consumer::NextRun,
+            _ => Consumer::Nobody,
         };
+        if !self.is_persistent {
+            self.user_events = Lane::default();
+        }
     }
 
     /// Ends the stream after the buffered entries.

@@ -22,7 +22,7 @@ pub enum Event {
     User(UserEvent),
     /// A member has sent a [query](crate::Node::query), and waits for this node's response.
     Query(Query),
-    /// Events are missing at this point. Rebuild any state that is derived from them.
+    /// User events are missing at this point. Rebuild any state that is derived from them.
     Lost(Lost),
 }
 
@@ -36,7 +36,7 @@ impl Event {
     }
 }
 
-/// A report of events that this application will not receive.
+/// A report of user events that this application will not receive.
 ///
 /// Either the application read too slowly for its [buffer](crate::Config::event_buffer_bytes), or the node was cut off
 /// for so long that no member has the events anymore.
@@ -69,7 +69,14 @@ impl fmt::Display for Lost {
 /// The events of a node, in the order of their arrival. [`Node::start`](crate::Node::start) returns this receiver.
 ///
 /// Unread events wait in a [buffer](crate::Config::event_buffer_bytes). When it is full, the oldest are replaced by an
-/// [`Event::Lost`], and nothing else is delayed. An application that needs no events drops the receiver.
+/// [`Event::Lost`], and nothing else is delayed. Queries have a buffer of their own, and are skipped if they expire
+/// or overflow it, which is not a loss of events.
+///
+/// With a [state directory](crate::Config::state_dir), the next run receives the user events that are unread when the
+/// node stops, even if this receiver was dropped first. An application that needs no events drops the receiver without
+/// reading from it. Later events are then only counted, and the next run that reads gets an [`Event::Lost`] for them.
+///
+/// The receiver does not keep its node running, and ends when the node has stopped.
 pub struct Events(pub(super) Arc<Shared>);
 
 impl_receiver!(Events, Event);

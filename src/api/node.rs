@@ -223,7 +223,7 @@ impl Node {
     ///
     /// # Errors
     /// The call fails with [`Error::EventsUnconfirmed`](crate::Error::EventsUnconfirmed) if no member could be reached
-    /// for the handover. The node has stopped nevertheless.
+    /// for the handover, or with [`Error::StateNotSaved`](crate::Error::StateNotSaved). The node has stopped nevertheless.
     pub fn leave(&self) -> Call<()> {
         Call::new(&self.0.shared, Command::Leave).on_exit(Exit::leave_result)
     }
@@ -232,6 +232,10 @@ impl Node {
     ///
     /// The node first sends the events that it has accepted, for up to a second, but does not wait for confirmation.
     /// When the call completes, the state directory has been written and the ports are free.
+    ///
+    /// # Errors
+    /// The call fails with [`Error::StateNotSaved`](crate::Error::StateNotSaved) if the state directory could not be
+    /// written. The node has stopped nevertheless.
     pub fn stop(&self) -> Call<()> {
         Call::new(&self.0.shared, Command::Stop).on_exit(Exit::stop_result)
     }

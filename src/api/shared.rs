@@ -48,21 +48,28 @@ pub(super) struct Broadcast {
 /// Why a node has stopped.
 #[derive(Debug, Clone)]
 pub(super) enum Exit {
-    /// The node has left, and this many of its last events are unconfirmed.
-    Left {
-        unconfirmed_count: u64,
+    /// The node has stopped on request.
+    Stopped {
+        /// If the node has left the cluster, the number of its last events that are unconfirmed.
+        unconfirmed_count: Option<u64>,
+        /// Why the state directory is out of date.
+        save_error: Option<String>,
     },
-    /// The node has stopped on request, without leaving.
-    Stopped,
     Failed(Error),
 }
 
 impl Exit {
+    /// The exit of a node whose owner has gone away without a shutdown.
+    pub(super) const ABORTED: Self = Self::Stopped {
+        unconfirmed_count: None,
+        save_error: None,
+    };
+
     /// The result of a call that the node can no longer execute.
     pub(super) fn fail<T>(self) -> Result<T, Error> {
         match self {
             Self::Failed(error) => Err(error),
-            Self::Left { .. } | Self::Stopped => Err(Error::Stopped),
+            Self::Stopped { .. } => Err(Error::Stopped),
         }
     }
 
@@ -70,20 +77,24 @@ impl Exit {
     pub(super) fn stop_result(self) -> Result<(), Error> {
         match self {
             Self::Failed(error) => Err(error),
-            Self::Left { .. } | Self::Stopped => Ok(()),
+            Self::Stopped { save_error, .. } => {
+                save_error.map_or(Ok(()), |reason| Err(Error::StateNotSaved(reason)))
+            }
         }
     }
 
     /// The result of waiting for the node to leave.
     pub(super) fn leave_result(self) -> Result<(), Error> {
         match self {
-            Self::Left {
-                unconfirmed_count: 0,
-            } => Ok(()),
-            Self::Left {
-                unconfirmed_count: count,
+            Self::Stopped {
+                unconfirmed_count: Some(count @ 1..),
+                save_error: None,
             } => Err(Error::EventsUnconfirmed { count }),
-            exit => exit.fail(),
+            Self::Stopped {
+                unconfirmed_count: None,
+                save_error: None,
+            } => Err(Error::Stopped),
+            exit => exit.stop_result(),
         }
     }
 }
@@ -150,7 +161,7 @@ impl Shared {
 
     /// Why the node has stopped. The dispatcher publishes this before it drops any reply.
     pub(super) fn exit(&self) -> Exit {
-        self.published().exit.clone().unwrap_or(Exit::Stopped)
+        self.published().exit.clone().unwrap_or(Exit::ABORTED)
     }
 
     /// Queues a command. If the node has stopped, the command is dropped together with its reply.

@@ -47,6 +47,12 @@ impl Serf {
         }
     }
 
+    /// Why the files are out of date, if they still are after the writes for
+    /// [`queue_final_snapshot`](Self::queue_final_snapshot).
+    pub(crate) fn unsaved_state_error(&self) -> Option<String> {
+        self.file_writes.final_error()
+    }
+
     /// Writes the snapshot now instead of after its flush interval, so that the next run does not repeat the events and
     /// queries that were delivered so far. [`is_saving_deliveries`](Self::is_saving_deliveries) tells when that is done.
     pub fn save_deliveries(&mut self) {

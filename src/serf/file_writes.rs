@@ -89,6 +89,16 @@ impl FileWriteQueue {
         self.errors.iter().map(|(file, error)| (*file, &**error))
     }
 
+    /// After the last write before an exit: why the snapshot or the keyring is out of date. A failed write of the tags
+    /// does not count, because those tags never took effect.
+    pub(super) fn final_error(&self) -> Option<String> {
+        if self.in_flight.is_some() {
+            return Some("the disk has not completed a write in time".to_owned());
+        }
+        let error = self.errors.get("snapshot");
+        error.or_else(|| self.errors.get("keyring")).cloned()
+    }
+
     /// The newest tags that are waiting to be written, if any. The next tag change must build on them.
     pub(super) fn unwritten_tags(&self) -> Option<&Tags> {
         match (&self.pending_tags, &self.in_flight) {

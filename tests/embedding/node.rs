@@ -249,6 +249,20 @@ fn node_that_left_restores_members_events_tags_and_keys() {
 }
 
 #[test]
+fn stop_and_leave_fail_if_state_is_not_written() {
+    for shut_down in [Node::stop, Node::leave] {
+        let dir = tempfile::tempdir().unwrap();
+        let state_dir = dir.path().join("state");
+        let (node, _events) = Node::start(config("app").state_dir(&state_dir)).unwrap();
+        node.broadcast("unread", "").wait().unwrap();
+        std::fs::rename(&state_dir, dir.path().join("unmounted")).unwrap();
+        let result = shut_down(&node).wait();
+        assert!(matches!(result, Err(Error::StateNotSaved(_))), "{result:?}");
+        assert_eq!(node.stopped().wait(), result);
+    }
+}
+
+#[test]
 fn start_errors_name_the_setting() {
     use StartErrorKind::{Address, InvalidConfig, State};
     let (running, _) = Node::start(config("running")).unwrap();

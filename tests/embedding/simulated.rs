@@ -236,6 +236,48 @@ fn unread_events_and_their_loss_report_survive_restart() {
     );
 }
 
+/// Returning through `?` drops the receiver before the node.
+#[test]
+fn unread_events_survive_dropping_receiver_before_node() {
+    for (has_read, expected) in [(true, ["before", "after"]), (false, ["lost 1", "before"])] {
+        let network = Network::new(13);
+        let [(a, _), (b, mut events)] = start_pair(&network, |config| config.state_dir("state"));
+        let broadcast = |name| {
+            network.block_on(a.broadcast(name, "")).unwrap();
+            network.run_for(MINUTE);
+        };
+        if has_read {
+            assert!(events.try_next().is_err());
+        }
+        broadcast("before");
+        drop(events);
+        broadcast("after");
+        drop(b);
+        // A run that fails immediately passes the saved events on.
+        let config = || Config::new("b").state_dir("state");
+        let (b, events) = network.start(config()).unwrap();
+        drop((events, b));
+        let (_b, mut events) = network.start(config()).unwrap();
+        network.run_for(MINUTE);
+        assert_eq!(drain(&mut events), expected);
+    }
+}
+
+#[test]
+fn dropped_and_expired_queries_are_not_lost_events() {
+    let network = Network::new(14);
+    let [(a, _), (_b, mut events)] = start_pair(&network, |config| config.event_buffer_bytes(1));
+    let send_query = |name| {
+        network.block_on(a.query(name).timeout(MINUTE)).unwrap();
+        network.run_for(Duration::from_secs(1));
+    };
+    ["dropped", "kept"].into_iter().for_each(send_query);
+    assert_eq!(drain(&mut events), ["query kept"]);
+    send_query("expired");
+    network.run_for(2 * MINUTE);
+    assert_eq!(drain(&mut events), [""; 0]);
+}
+
 #[test]
 fn extreme_arguments_and_busy_tasks_do_not_stop_the_network() {
     let network = Network::new(12);
