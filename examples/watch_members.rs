@@ -28,12 +28,12 @@ pub(crate) fn watch(options: &ClientOptions, out: &mut dyn Write) -> Result<(), 
                 // here, because the next update reports a broken connection.
                 let members = stream.client().map(Client::members).and_then(Result::ok);
                 for member in members.into_iter().flatten() {
-                    writeln!(out, "{} is {}", member.name, member.status)?;
+                    writeln!(out, "{} is {}", member.name(), member.status())?;
                 }
             }
             StreamUpdate::Event(StreamEvent::Member(event)) => {
                 for member in event.members {
-                    writeln!(out, "{} {}", event.kind, member.name)?;
+                    writeln!(out, "{} {}", event.kind, member.name())?;
                 }
             }
             StreamUpdate::Disconnected(error) => writeln!(out, "waiting for the agent: {error}")?,

@@ -138,7 +138,7 @@ pub(crate) fn gossip(input: &[u8]) {
             ),
         }
         assert!(drain_output(&mut serf, now) <= SENT_BYTES_MAX);
-        assert_eq!(serf.local_member().name.as_ref(), LOCAL_NAME);
+        assert_eq!(serf.local_member().name(), LOCAL_NAME);
     }
     // Let any stream that is still open time out.
     advance_clock(&mut serf, &mut now, Duration::from_secs(20));
@@ -263,7 +263,7 @@ pub(crate) fn sync(input: &[u8]) {
         }
         while let Some(output) = serf.poll_output() {
             if let Output::Event(Event::User(event)) = output {
-                let (origin, seq) = event.payload.split_at(ENCODED_NUMBER_LEN);
+                let (origin, seq) = event.payload().split_at(ENCODED_NUMBER_LEN);
                 let previous_seq = last_delivered_seqs.insert(origin.to_vec(), seq.to_vec());
                 assert!(
                     previous_seq.as_deref() < Some(seq),

@@ -575,7 +575,7 @@ impl Fixture {
     fn check_output(&mut self, output: Output) {
         match output {
             Output::Event(Event::User(event)) => {
-                let event_key = (event.ltime, event.name, event.payload);
+                let event_key = (event.ltime(), event.name().to_owned(), event.into_payload());
                 assert!(
                     self.delivered_events.insert(event_key.clone()),
                     "event delivered twice: {event_key:?}"
@@ -610,9 +610,9 @@ impl Fixture {
     /// Checks that the node is alive unless it is leaving, and that its clocks and member list version never decrease.
     fn check_invariants(&mut self) {
         let local_member = self.serf.local_member();
-        assert_eq!(&*local_member.name, NODE_NAMES[0]);
+        assert_eq!(local_member.name(), NODE_NAMES[0]);
         if !self.is_leaving {
-            assert_eq!(local_member.status, MemberStatus::Alive);
+            assert_eq!(local_member.status(), MemberStatus::Alive);
         }
         let members_version = self.serf.members_version();
         assert!(members_version >= self.members_version);

@@ -171,7 +171,7 @@ pub trait Cluster {
     fn member(&self, name: &str) -> Option<Member> {
         self.members()
             .into_iter()
-            .find(|member| *member.name == *name)
+            .find(|member| *member.info.name == *name)
     }
 
     /// Whether the node is ready for traffic: it has found its cluster, and has not begun to leave or stop. Losing

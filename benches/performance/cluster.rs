@@ -81,7 +81,7 @@ impl AgentCluster {
             let mut count_alive = || {
                 let members = client.members().unwrap().into_iter();
                 members
-                    .filter(|member| member.status == MemberStatus::Alive)
+                    .filter(|member| member.status() == MemberStatus::Alive)
                     .count()
             };
             while count_alive() < node_count {

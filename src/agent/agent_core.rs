@@ -321,7 +321,7 @@ impl AgentCore {
         self.config.adopt(&configured);
         let tag_change = self
             .config
-            .adopt_tags(&configured, &serf.local_member().tags);
+            .adopt_tags(&configured, &serf.local_member().info.tags);
         let running = self.config.options();
         let mut changes = Vec::new();
         let level = running.log_level.unwrap_or(Level::Info);
@@ -382,7 +382,7 @@ impl AgentCore {
         warn!("agent: Failed to reload tags; keeping the old ones: {error}");
         // The node still has the old tags. Going back to them also makes the next reload try again.
         self.config
-            .adopt_tags(&previous_config, &node.cluster().local_member().tags);
+            .adopt_tags(&previous_config, &node.cluster().local_member().info.tags);
         self.apply_config_to_node(node);
     }
 

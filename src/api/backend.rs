@@ -157,7 +157,7 @@ impl Cluster {
     /// Sends a response on behalf of `member`, unless the query has timed out. Thousands of responses can be sent at once.
     pub fn respond(&mut self, query: &Query, member: &Member, payload: impl AsRef<[u8]>) {
         if self.open_queries.contains_key(&query.id) {
-            (self.table).respond(query.id, &member.name, payload.as_ref().to_vec());
+            (self.table).respond(query.id, &member.info.name, payload.as_ref().to_vec());
         }
     }
 
@@ -399,7 +399,7 @@ impl<B: Backend> cluster::Cluster for Adapter<B> {
             Operation::Leave => OperationOutcome::Left,
             Operation::ForceLeave { node, prune } => done(self.force_leave(&node, prune)),
             Operation::UpdateTags(change) => {
-                done(self.set_tags(change.apply_to(&self.cluster.table.local().tags)))
+                done(self.set_tags(change.apply_to(&self.cluster.table.local().info.tags)))
             }
             Operation::Key(_) => done(Err(UNSUPPORTED_MESSAGE.into())),
         };

@@ -137,7 +137,7 @@ impl Shared {
     ) -> (Self, mpsc::Receiver<Command>) {
         let (commands, command_receiver) = mpsc::channel();
         let shared = Self {
-            name: published.local_member.name.clone(),
+            name: published.local_member.info.name.clone(),
             response_bytes_max,
             commands,
             published: Mutex::new(published),

@@ -283,10 +283,10 @@ fn placeholder_candidates(
                 // `force-leave` is meant for members that are no longer alive.
                 spec.name != "force-leave" || member.status != MemberStatus::Alive
             });
-            let members = members.filter(|member| is_shell_safe(&member.name));
+            let members = members.filter(|member| is_shell_safe(&member.info.name));
             return Some(
                 members
-                    .map(|member| Candidate::new(&member.name, member.status))
+                    .map(|member| Candidate::new(&member.info.name, member.status))
                     .collect(),
             );
         }

@@ -114,7 +114,7 @@ fn are_all_targets_unknown(client: &mut Client, request: &QueryRequest) -> Resul
         return Ok(false);
     }
     let members = client.members()?;
-    let is_unknown = |name: &String| members.iter().all(|member| *member.name != **name);
+    let is_unknown = |name: &String| members.iter().all(|member| *member.info.name != **name);
     Ok(targets.iter().all(is_unknown))
 }
 
@@ -288,11 +288,11 @@ fn format_go_bytes(bytes: &[u8]) -> String {
 
 /// Formats a member as Go's `%#v` prints the generic map that Serf decodes it into.
 fn format_go_member(member: &Member) -> String {
-    let addr = match member.addr {
+    let addr = match member.info.addr {
         IpAddr::V4(addr) => format_go_bytes(&addr.octets()),
         IpAddr::V6(addr) => format_go_bytes(&addr.octets()),
     };
-    let tags = member.tags.iter();
+    let tags = member.info.tags.iter();
     let tags =
         tags.map(|(key, value)| format!("{}:{}", format_go_string(key), format_go_string(value)));
     let format_versions = |prefix: &str, versions: &VersionRange| {
@@ -303,10 +303,10 @@ fn format_go_member(member: &Member) -> String {
     format!(
         "map[interface {{}}]interface {{}}{{\"Addr\":[]uint8{{{addr}}}, {}, \"Name\":{}, \"Port\":{}, {}, \
          \"Status\":{}, \"Tags\":map[interface {{}}]interface {{}}{{{}}}}}",
-        format_versions("Delegate", &member.delegate),
-        format_go_string(&member.name),
-        format_go_number(member.port),
-        format_versions("Protocol", &member.protocol),
+        format_versions("Delegate", &member.info.delegate),
+        format_go_string(&member.info.name),
+        format_go_number(member.info.port),
+        format_versions("Protocol", &member.info.protocol),
         format_go_string(member.status.as_str()),
         tags.collect::<Vec<_>>().join(", ")
     )

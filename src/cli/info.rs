@@ -108,7 +108,11 @@ pub(super) fn run_resolve_command(arguments: &Arguments) -> Result {
         name::member_dns_name
     };
     for member in &matching_members {
-        let (dns_name, addr, status) = (dns_name_of(&member.name), member.addr, member.status);
+        let (dns_name, addr, status) = (
+            dns_name_of(&member.info.name),
+            member.info.addr,
+            member.status,
+        );
         let port_label = question_name
             .srv_port(member)
             .map(|port| format!("port {}, ", port.number));

@@ -71,7 +71,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         let members = members
             .iter()
             .filter(|member| statuses.contains(&member.status));
-        let names: Vec<&str> = members.map(|member| &*member.name).collect();
+        let names: Vec<&str> = members.map(|member| &*member.info.name).collect();
         (names.len(), summarize_names(names.into_iter()))
     };
     let (failed_count, failed_names) = count_and_list_members(&[MemberStatus::Failed]);

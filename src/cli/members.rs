@@ -201,7 +201,7 @@ impl MemberListOptions<'_> {
     ) -> Result<String> {
         let members = members
             .iter()
-            .map(|member| (member, failures.get(&*member.name)));
+            .map(|member| (member, failures.get(&*member.info.name)));
         if self.format == OutputFormat::Text {
             let rows = members.map(|(member, failure)| {
                 let mut row = member_cells(member, self.is_detailed);
@@ -212,13 +212,13 @@ impl MemberListOptions<'_> {
             return Ok(format_columns(&rows.collect::<Vec<_>>()));
         }
         let members = members.map(|(member, failure)| {
-            let versions = member.delegate;
+            let versions = member.info.delegate;
             let (min, max, version) = (versions.min, versions.max, versions.current);
             JsonMember {
-                name: &member.name,
+                name: &member.info.name,
                 addr: member.socket_addr().to_string(),
-                port: member.port,
-                tags: &member.tags,
+                port: member.info.port,
+                tags: &member.info.tags,
                 status: member.status.as_str(),
                 protocol: JsonProtocol { max, min, version },
                 failure,
@@ -292,7 +292,7 @@ fn fetch_wait_advice(client: &mut Client, min_count: usize) -> String {
         }
         ([local], []) => format!(
             ". Run `{{program}} why {}` to find out why this node has no peers",
-            local.name
+            local.info.name
         ),
         (_, []) => {
             ". Run `{program} why` on a missing node to find out why it has not joined".to_owned()
@@ -310,7 +310,7 @@ fn watch_members(arguments: &Arguments, options: &MemberListOptions<'_>) -> Resu
     let mut last_output = None;
     loop {
         let mut members = options.fetch_members(&mut client)?;
-        members.sort_by(|a, b| a.name.cmp(&b.name));
+        members.sort_by(|a, b| a.info.name.cmp(&b.info.name));
         let output = options.render(&members, &HashMap::new())?;
         if last_output.as_ref() != Some(&output) {
             let escape_sequence = match options.format {
@@ -343,13 +343,13 @@ fn watch_members(arguments: &Arguments, options: &MemberListOptions<'_>) -> Resu
 /// `-detailed`.
 pub(super) fn member_cells(member: &Member, is_detailed: bool) -> Vec<String> {
     let mut row = vec![
-        member.name.to_string(),
+        member.info.name.to_string(),
         member.socket_addr().to_string(),
         member.status.to_string(),
         format_tags(member),
     ];
     if is_detailed {
-        let versions = member.delegate;
+        let versions = member.info.delegate;
         row.push(format!("Protocol Version: {}", versions.current));
         row.push(format!(
             "Available Protocol Range: [{}, {}]",

@@ -85,7 +85,7 @@ pub(super) fn run_force_leave_command(arguments: &Arguments) -> Result {
 /// Returns the status of `node`, or `None` if it is not a member.
 fn fetch_member_status(client: &mut Client, node: &str) -> Result<Option<MemberStatus>> {
     let members = client.members()?;
-    let matching_member = members.iter().find(|member| *member.name == *node);
+    let matching_member = members.iter().find(|member| *member.info.name == *node);
     Ok(matching_member.map(|member| member.status))
 }
 

@@ -77,12 +77,16 @@ impl BatchSize {
 /// A node that the filters select, with its status when the command started.
 struct Target {
     name: String,
-    status: MemberStatus,
+    /// `None` if the node is not a member.
+    status: Option<MemberStatus>,
 }
 
 impl Target {
     const fn is_live(&self) -> bool {
-        matches!(self.status, MemberStatus::Alive | MemberStatus::Leaving)
+        matches!(
+            self.status,
+            Some(MemberStatus::Alive | MemberStatus::Leaving)
+        )
     }
 }
 
@@ -146,11 +150,11 @@ fn check_agent_supports_outcomes(client: &mut Client) -> Result {
 fn list_targets(client: &mut Client, request: &QueryRequest) -> Result<Vec<Target>> {
     let members = (client.members()).map_err(rpc_error_with_prefix("Error getting members"))?;
     let names = select_targets(request, members.iter()).map_err(CommandError::Targets)?;
-    let entry = |member: &Member| (member.name.clone(), member.status);
+    let entry = |member: &Member| (member.info.name.clone(), member.status);
     let statuses: BTreeMap<_, _> = members.iter().map(entry).collect();
     let targets = names.iter().map(|name| Target {
         name: name.to_string(),
-        status: statuses.get(name).copied().unwrap_or(MemberStatus::None),
+        status: statuses.get(name).copied(),
     });
     let mut targets: Vec<_> = targets.collect();
     targets.sort_by_key(|target| !target.is_live());
@@ -161,10 +165,7 @@ fn list_targets(client: &mut Client, request: &QueryRequest) -> Result<Vec<Targe
 fn print_plan(targets: &[Target], batch_size: Option<BatchSize>, format: OutputFormat) -> Result {
     let batch_len = batch_size.map_or(usize::MAX, |size| size.node_count(targets.len()));
     let rows = targets.iter().enumerate().map(|(index, target)| {
-        let status = match target.status {
-            MemberStatus::None => "not-a-member",
-            status => status.as_str(),
-        };
+        let status = target.status.map_or("not-a-member", MemberStatus::as_str);
         (&target.name, status, 1 + index / batch_len)
     });
     if format == OutputFormat::Json {
@@ -382,7 +383,7 @@ mod tests {
         let names = Vec::from_iter((0..100).map(|number| format!("web-{number:09}")));
         let batch = Vec::from_iter(names.iter().map(|name| Target {
             name: name.clone(),
-            status: MemberStatus::Alive,
+            status: Some(MemberStatus::Alive),
         }));
         let requests = batch_requests(&QueryRequest::new("deploy"), &batch);
         let filters = Vec::from_iter(requests.into_iter().map(|request| request.filter_nodes));

@@ -35,7 +35,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let live_members = members
         .iter()
         .filter(|member| member.status == MemberStatus::Alive);
-    let live_names: HashSet<&str> = live_members.map(|member| &*member.name).collect();
+    let live_names: HashSet<&str> = live_members.map(|member| &*member.info.name).collect();
     let (member_count, live_count) = (members.len(), live_names.len());
     print_line(&format!(
         "Total members: {member_count}, live members: {live_count}"

@@ -91,7 +91,7 @@ fn print_problems(client: &mut Client, format: OutputFormat) -> Result<bool> {
 /// Prints what the members have observed about `subject`. Returns whether the subject is alive.
 fn print_member(client: &mut Client, subject: &str, format: OutputFormat) -> Result<bool> {
     let mut members = (client.members()).map_err(rpc_error_with_prefix("Error getting members"))?;
-    members.sort_by(|a, b| str::cmp(&a.name, &b.name));
+    members.sort_by(|a, b| str::cmp(&a.info.name, &b.info.name));
     let reports = collect_reports(client, subject, &members)?;
     let mut evidence = Evidence::new(subject, reports, &members);
     let member = find_member(&members, subject);
@@ -149,13 +149,13 @@ impl<'a> Evidence<'a> {
 }
 
 fn find_member<'a>(members: &'a [Member], name: &str) -> Option<&'a Member> {
-    let index = members.binary_search_by(|member| str::cmp(&member.name, name));
+    let index = members.binary_search_by(|member| str::cmp(&member.info.name, name));
     members.get(index.ok()?)
 }
 
 fn live_names(members: &[Member]) -> impl Iterator<Item = &str> {
     let live_members = (members.iter()).filter(|member| member.status == MemberStatus::Alive);
-    live_members.map(|member| &*member.name)
+    live_members.map(|member| &*member.info.name)
 }
 
 /// Describes the current state of a failed member's gossip port. Agents stop probing a member once it has failed, so
@@ -222,7 +222,7 @@ fn unknown_member_error(
     sources.sort();
     sources.dedup();
     let hint = if sources.is_empty() {
-        let names: Vec<&str> = members.iter().map(|member| &*member.name).collect();
+        let names: Vec<&str> = members.iter().map(|member| &*member.info.name).collect();
         let fallback = "the node never joined or was removed long ago; check its log";
         suggest_similar(name, &names, fallback)
     } else {

@@ -498,16 +498,17 @@ fn decode_empty(response: &AgentMessage) -> Result<()> {
     response.check_error().map(drop)
 }
 
-/// Decodes a member list. Fails if any member has an invalid address.
+/// Decodes a member list. Fails if any member has an invalid address or status.
 fn decode_members(response: &AgentMessage) -> Result<Vec<Member>> {
     let MembersResponse { members } = decode(&response.check_error()?.body)?;
-    let invalid_address_error =
-        |name: &str| ClientError::Protocol(format!("member '{name}' has no valid address"));
+    let invalid_member_error = |name: &str| {
+        ClientError::Protocol(format!("member '{name}' has no valid address or status"))
+    };
     let members = members.into_iter().map(|member| {
         let name = member.name.clone();
         member
             .into_member()
-            .ok_or_else(|| invalid_address_error(&name))
+            .ok_or_else(|| invalid_member_error(&name))
     });
     members.collect()
 }

@@ -28,14 +28,14 @@ pub fn matching_members<M: Borrow<Member>>(
     members: impl IntoIterator<Item = M>,
 ) -> Result<Vec<M>, ClusterError> {
     let names: HashSet<&str> = request.filter_nodes.iter().map(|name| &**name).collect();
-    let is_named = |member: &M| names.is_empty() || names.contains(&*M::borrow(member).name);
+    let is_named = |member: &M| names.is_empty() || names.contains(&*M::borrow(member).info.name);
     let mut members: Vec<M> = members.into_iter().filter(is_named).collect();
     let mut compiler = RegexCompiler::new(request.filter_tags.len());
     let mut searched_bytes = 0;
     for (tag, pattern) in &request.filter_tags {
         searched_bytes += members
             .iter()
-            .map(|member| M::borrow(member).tags.encoded().len())
+            .map(|member| M::borrow(member).info.tags.encoded().len())
             .sum::<usize>();
         if searched_bytes > SEARCHED_TAG_BYTES_MAX {
             let reason = "too many tag filters for a cluster of this size; use fewer";
@@ -43,7 +43,7 @@ pub fn matching_members<M: Borrow<Member>>(
         }
         let values = members
             .iter()
-            .map(|member| M::borrow(member).tags.get(tag).unwrap_or_default());
+            .map(|member| M::borrow(member).info.tags.get(tag).unwrap_or_default());
         let values: Vec<&str> = values.collect();
         let mut distinct_values: HashSet<&str> = values.iter().copied().collect();
         let value_bytes: usize = distinct_values.iter().map(|value| value.len()).sum();
@@ -75,9 +75,11 @@ pub(crate) fn select_targets<M: Borrow<Member>>(
 ) -> Result<Vec<NodeName>, ClusterError> {
     let mut unknown_names: HashSet<&str> =
         request.filter_nodes.iter().map(|name| &**name).collect();
-    let members = members.inspect(|member| _ = unknown_names.remove(&*M::borrow(member).name));
+    let members = members.inspect(|member| _ = unknown_names.remove(&*M::borrow(member).info.name));
     let matching = matching_members(request, members)?;
-    let names = matching.iter().map(|member| M::borrow(member).name.clone());
+    let names = matching
+        .iter()
+        .map(|member| M::borrow(member).info.name.clone());
     let mut targets: Vec<NodeName> = names
         .chain(unknown_names.into_iter().map(NodeName::from))
         .collect();
@@ -114,7 +116,7 @@ mod tests {
         Some(
             selected
                 .iter()
-                .map(|member| member.name.to_string())
+                .map(|member| member.info.name.to_string())
                 .collect(),
         )
     }

@@ -43,7 +43,7 @@ impl MemberTable {
 
     /// Looks up a member by name, including the local node.
     pub fn get(&self, name: &str) -> Option<&Member> {
-        let is_local = *self.local.name == *name;
+        let is_local = *self.local.info.name == *name;
         is_local
             .then_some(&self.local)
             .or_else(|| self.peers.get(name))
@@ -72,7 +72,7 @@ impl MemberTable {
     /// Adds or updates a member, which may be the local node, and emits the corresponding event. Does nothing if the
     /// member is unchanged.
     pub fn upsert(&mut self, member: Member) {
-        let old_member = self.get(&member.name);
+        let old_member = self.get(&member.info.name);
         if old_member == Some(&member) {
             return;
         }
@@ -80,10 +80,10 @@ impl MemberTable {
             old_member.map(|old_member| old_member.status),
             member.status,
         );
-        if member.name == self.local.name {
+        if member.info.name == self.local.info.name {
             self.local = member.clone();
         } else {
-            self.peers.insert(member.name.clone(), member.clone());
+            self.peers.insert(member.info.name.clone(), member.clone());
         }
         self.record_change(kind, member);
     }
@@ -145,7 +145,7 @@ impl MemberTable {
             id: 0,
         };
         if request.request_ack {
-            let names = targets.iter().map(|member| member.name.to_string());
+            let names = targets.iter().map(|member| member.info.name.to_string());
             let acks = names.map(|from| Output::QueryAck {
                 query: query_id,
                 from,
@@ -210,7 +210,7 @@ fn classify_transition(
         MemberStatus::Failed => MemberEventKind::Failed,
         MemberStatus::Left => MemberEventKind::Leave,
         _ if was_present => MemberEventKind::Update,
-        MemberStatus::None | MemberStatus::Alive | MemberStatus::Leaving => MemberEventKind::Join,
+        MemberStatus::Alive | MemberStatus::Leaving => MemberEventKind::Join,
     }
 }
 

@@ -183,7 +183,8 @@ impl DnsServer {
         let response_bytes_max = request.response_bytes_max(message.len(), source);
         let (_, available_bytes) = request.begin_response(response_bytes_max);
         let name = request.lowercase_name();
-        let question_name = QuestionName::parse(&name, &self.domain, &cluster.local_member().name);
+        let question_name =
+            QuestionName::parse(&name, &self.domain, &cluster.local_member().info.name);
         let question_name = request
             .check_supported()
             .and_then(|_| question_name.ok_or(Rcode::REFUSED));

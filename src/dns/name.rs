@@ -104,11 +104,11 @@ impl QuestionName {
             NameTarget::EmptyNonTerminal | NameTarget::Nonexistent | NameTarget::Network(_) => None,
             NameTarget::AllMembers => Some(NameMatch::Exact),
             NameTarget::Address(ip) => {
-                (member.addr.to_canonical() == *ip).then_some(NameMatch::Exact)
+                (member.info.addr.to_canonical() == *ip).then_some(NameMatch::Exact)
             }
-            NameTarget::Node(pattern) => pattern.compare(&member.name),
+            NameTarget::Node(pattern) => pattern.compare(&member.info.name),
             NameTarget::Tag(name_pattern, value_pattern) => {
-                let tags = member.tags.iter();
+                let tags = member.info.tags.iter();
                 let named_tags =
                     tags.filter(|(name, _)| name_pattern.compare(name) == Some(NameMatch::Exact));
                 let tag_matches = named_tags.filter_map(|(_, value)| match value_pattern {
@@ -129,7 +129,7 @@ impl QuestionName {
         needs_alias.then(|| {
             format!(
                 "{}{}",
-                member_dns_name(&member.name),
+                member_dns_name(&member.info.name),
                 self.name_without_service
             )
         })
@@ -148,15 +148,16 @@ impl QuestionName {
     /// other services does not provide this service.
     pub(crate) fn srv_port(&self, member: &Member) -> Option<SrvPort> {
         let service = self.service.as_ref().filter(|service| !service.is_empty());
-        let service_port = service.and_then(|service| member.tags.get(&format!("port_{service}")));
-        let mut tags = member.tags.iter();
+        let service_port =
+            service.and_then(|service| member.info.tags.get(&format!("port_{service}")));
+        let mut tags = member.info.tags.iter();
         if service.is_some()
             && service_port.is_none()
             && tags.any(|(tag_name, _)| tag_name.starts_with("port_"))
         {
             return None;
         }
-        let port = service_port.or_else(|| member.tags.get("port"))?;
+        let port = service_port.or_else(|| member.info.tags.get("port"))?;
         let port = port.parse().ok().filter(|port| *port != 0)?;
         Some(SrvPort {
             number: port,

@@ -156,7 +156,9 @@ impl MemberScan {
                 break;
             };
             self.remaining_bytes = remaining;
-            answer.records.push((rdata, member.addr.to_canonical()));
+            answer
+                .records
+                .push((rdata, member.info.addr.to_canonical()));
         }
     }
 
@@ -188,7 +190,7 @@ fn member_records(
     member: &Member,
     domain: &str,
 ) -> Vec<Rdata> {
-    let hostname = || qualified_name(&name::member_dns_name(&member.name), domain);
+    let hostname = || qualified_name(&name::member_dns_name(&member.info.name), domain);
     let mut records = Vec::new();
     if matches!(question_name.target, NameTarget::Address(_)) {
         let hostname = hostname().filter(|_| request.wants_type(Rtype::PTR));
@@ -211,7 +213,7 @@ fn member_records(
         )));
     }
     if question_name.service.is_none() {
-        let address = Rdata::Address(member.addr.to_canonical());
+        let address = Rdata::Address(member.info.addr.to_canonical());
         if request.wants_type(address.rtype()) {
             records.push(address);
         }
@@ -220,6 +222,7 @@ fn member_records(
         if request.wants_type(Rtype::TXT) && !matches!(question_name.target, NameTarget::Tag(..)) {
             records.extend(
                 member
+                    .info
                     .tags
                     .iter()
                     .map(|(key, value)| tag_txt_record(key, value)),

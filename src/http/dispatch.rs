@@ -63,9 +63,10 @@ impl HttpServer {
             Endpoint::Query => {
                 // Consul's `dc` parameter is normally ignored. If this node has a `dc` tag, however, the client
                 // probably means the parameter as a filter, and ignoring it would send the query to too many nodes.
-                if let (Some(dc), Some(_)) =
-                    (parameters.get("dc"), cluster.local_member().tags.get("dc"))
-                {
+                if let (Some(dc), Some(_)) = (
+                    parameters.get("dc"),
+                    cluster.local_member().info.tags.get("dc"),
+                ) {
                     return Err(bad_request(format!("dc is not a filter; use tag=dc={dc}")));
                 }
                 let query = queries::parse_query(path_argument, body, parameters)?;
@@ -323,11 +324,14 @@ fn agent_self_response<C: Cluster>(sessions: &Sessions, cluster: &C, access: Acc
         stats.insert(section_name.to_owned(), Value::Object(section));
     }
     let local_member = cluster.local_member();
-    let coordinate = cluster.coordinate(&local_member.name);
-    let last_change = cluster.last_status_change(&local_member.name);
+    let coordinate = cluster.coordinate(&local_member.info.name);
+    let last_change = cluster.last_status_change(&local_member.info.name);
     let member = MemberView::from(local_member).with_status_change(sessions.now(), last_change);
-    let datacenter = local_member.tags.get("dc").unwrap_or_default();
-    config.insert("NodeName".to_owned(), json!(LossyStr(&local_member.name)));
+    let datacenter = local_member.info.tags.get("dc").unwrap_or_default();
+    config.insert(
+        "NodeName".to_owned(),
+        json!(LossyStr(&local_member.info.name)),
+    );
     config.insert("Datacenter".to_owned(), json!(LossyStr(datacenter)));
     config.insert("Version".to_owned(), json!(env!("CARGO_PKG_VERSION")));
     Response::json(&json!({

@@ -140,7 +140,7 @@ impl MemberListResponse {
     fn encode_member(&self, cluster: &dyn Cluster, member: &model::Member, out: &mut Vec<u8>) {
         match self.list_kind {
             ListKind::Members => {
-                let last_change = cluster.last_status_change(&member.name);
+                let last_change = cluster.last_status_change(&member.info.name);
                 push_json(
                     out,
                     &MemberView::from(member).with_status_change(self.as_of, last_change),
@@ -148,10 +148,10 @@ impl MemberListResponse {
             }
             ListKind::Coordinates => {
                 let node_coordinate = NodeCoordinate {
-                    node: LossyStr(&member.name),
+                    node: LossyStr(&member.info.name),
                     segment: "",
                     // The coordinate may have been removed since the member was selected.
-                    coord: cluster.coordinate(&member.name),
+                    coord: cluster.coordinate(&member.info.name),
                 };
                 push_json(out, &node_coordinate);
             }
@@ -248,14 +248,14 @@ fn build_scrape_target(member: &model::Member, port: u16) -> serde_json::Value {
         let value = lossless::to_display(value).into_owned();
         (format!("__meta_serf_{name}"), value)
     };
-    let tags = member.tags.iter();
+    let tags = member.info.tags.iter();
     let tags = tags.map(|(name, value)| meta_label(&format!("tag_{name}"), value));
     let builtin_labels = [
-        meta_label("name", &member.name),
+        meta_label("name", &member.info.name),
         meta_label("status", member.status.as_str()),
     ];
     let labels: BTreeMap<String, String> = tags.chain(builtin_labels).collect();
-    let addr = SocketAddr::new(member.addr, port);
+    let addr = SocketAddr::new(member.info.addr, port);
     json!({"targets": [addr], "labels": labels})
 }
 

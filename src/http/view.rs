@@ -90,18 +90,18 @@ impl MemberView<'_> {
 impl<'a> From<&'a model::Member> for MemberView<'a> {
     fn from(member: &'a model::Member) -> Self {
         Self {
-            name: LossyStr(&member.name),
-            addr: member.addr.to_string(),
-            port: member.port,
-            tags: TagsView(&member.tags),
+            name: LossyStr(&member.info.name),
+            addr: member.info.addr.to_string(),
+            port: member.info.port,
+            tags: TagsView(&member.info.tags),
             // Serf's numeric status values, which Consul also exposes.
             status: member.status as u8,
-            protocol_min: member.protocol.min,
-            protocol_max: member.protocol.max,
-            protocol_cur: member.protocol.current,
-            delegate_min: member.delegate.min,
-            delegate_max: member.delegate.max,
-            delegate_cur: member.delegate.current,
+            protocol_min: member.info.protocol.min,
+            protocol_max: member.info.protocol.max,
+            protocol_cur: member.info.protocol.current,
+            delegate_min: member.info.delegate.min,
+            delegate_max: member.info.delegate.max,
+            delegate_cur: member.info.delegate.current,
             status_seconds: None,
             status_from: None,
             status_why: None,

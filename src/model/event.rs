@@ -98,28 +98,21 @@ pub struct MemberEvent {
 
 /// An application-defined event that a node has broadcast to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
 pub struct UserEvent {
     /// The Lamport time (logical clock) of the event, which orders it relative to other user events.
-    #[doc(hidden)]
-    pub ltime: u64,
+    pub(crate) ltime: u64,
     /// The name that handlers and event streams filter on, such as `deploy`.
-    #[doc(hidden)]
-    pub name: String,
+    pub(crate) name: String,
     /// Opaque application data, which script handlers receive on standard input.
-    #[doc(hidden)]
-    pub payload: Vec<u8>,
+    pub(crate) payload: Vec<u8>,
     /// Whether the event may be coalesced, that is, replaced by a newer event with the same name.
-    #[doc(hidden)]
-    pub coalesce: bool,
+    pub(crate) coalesce: bool,
     /// The node that sent the event, if known.
     #[serde(skip)]
-    #[doc(hidden)]
-    pub sender: Option<NodeName>,
+    pub(crate) sender: Option<NodeName>,
     /// Whether this run of the local node sent the event.
     #[serde(skip)]
-    #[doc(hidden)]
-    pub is_local: bool,
+    pub(crate) is_local: bool,
 }
 
 impl UserEvent {

@@ -5,7 +5,6 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
-use std::ops::Deref;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,15 +16,13 @@ use crate::util::lossless::Text;
 use crate::util::msgpack::value::{nil_as_default, nil_if_empty};
 
 /// A member's status as seen by the cluster.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+// The discriminants are those of Serf (`serf/serf.go`), and appear in messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[non_exhaustive]
 pub enum MemberStatus {
-    /// The status is unknown. In Serf, this marks a node whose join or leave message arrived before the node itself
-    /// was known.
-    #[default]
-    None,
     /// The member responds to probes.
-    Alive,
+    Alive = 1,
     /// The member has announced that it is leaving, but has not left yet.
     Leaving,
     /// The member left gracefully or was forced to leave.
@@ -37,18 +34,17 @@ pub enum MemberStatus {
 impl MemberStatus {
     /// All statuses, in the order of their numeric values in Serf (`serf/serf.go`).
     #[cfg(any(feature = "client", feature = "node"))]
-    pub(crate) const ALL: [Self; 5] = [
-        Self::None,
-        Self::Alive,
-        Self::Leaving,
-        Self::Left,
-        Self::Failed,
-    ];
+    pub(crate) const ALL: [Self; 4] = [Self::Alive, Self::Leaving, Self::Left, Self::Failed];
 
     /// Returns the name used by RPC clients and scripts (`MemberStatus.String` in `serf/serf.go`).
     #[must_use]
     pub const fn as_str(self) -> &'static str {
-        ["none", "alive", "leaving", "left", "failed"][self as usize]
+        match self {
+            Self::Alive => "alive",
+            Self::Leaving => "leaving",
+            Self::Left => "left",
+            Self::Failed => "failed",
+        }
     }
 }
 
@@ -130,6 +126,12 @@ impl NodeInfo {
         }
     }
 
+    /// Returns what a member advertises, for the tests that compare protocol versions with Serf's.
+    #[cfg(feature = "test-util")]
+    pub fn of(member: &Member) -> &Self {
+        &member.info
+    }
+
     /// Returns the node's gossip address and port.
     pub const fn socket_addr(&self) -> SocketAddr {
         SocketAddr::new(self.addr, self.port)
@@ -155,9 +157,8 @@ pub type NodeName = Arc<str>;
 /// A member of the cluster at one moment: its name, address, tags and status. It is cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    node_info: Arc<NodeInfo>,
-    #[doc(hidden)]
-    pub status: MemberStatus,
+    pub(crate) info: Arc<NodeInfo>,
+    pub(crate) status: MemberStatus,
 }
 
 /// Details of a member's most recent status change.
@@ -174,12 +175,12 @@ pub struct StatusChange {
 impl Member {
     /// The name, which is unique in the cluster.
     pub fn name(&self) -> &str {
-        &self.node_info.name
+        &self.info.name
     }
 
     /// The address at which the member talks to other members.
     pub fn socket_addr(&self) -> SocketAddr {
-        self.node_info.socket_addr()
+        self.info.socket_addr()
     }
 
     /// The status as the local node sees it.
@@ -194,18 +195,17 @@ impl Member {
 
     /// The value of one tag.
     pub fn tag(&self, name: &str) -> Option<&str> {
-        self.node_info.tags.get(name)
+        self.info.tags.get(name)
     }
 
     /// All tags.
     pub fn tags(&self) -> &Tags {
-        &self.node_info.tags
+        &self.info.tags
     }
 
     /// Creates a member with the given status.
-    #[doc(hidden)]
-    pub const fn new(node_info: Arc<NodeInfo>, status: MemberStatus) -> Self {
-        Self { node_info, status }
+    pub(crate) const fn new(info: Arc<NodeInfo>, status: MemberStatus) -> Self {
+        Self { info, status }
     }
 
     /// Creates an alive member with no tags and the current protocol versions.
@@ -226,7 +226,7 @@ impl Member {
     /// Returns the shared description of the node.
     #[cfg(feature = "node")]
     pub(crate) fn into_node_info(self) -> Arc<NodeInfo> {
-        self.node_info
+        self.info
     }
 
     /// Returns this member with its status replaced.
@@ -238,17 +238,16 @@ impl Member {
     /// Returns this member with its tags replaced.
     #[must_use]
     pub fn with_tags(mut self, tags: Tags) -> Self {
-        let node_info = Arc::make_mut(&mut self.node_info);
+        let node_info = Arc::make_mut(&mut self.info);
         node_info.noncanonical_meta = noncanonical_meta(&tags, &tags.to_meta());
         node_info.tags = tags;
         self
     }
 
     /// Returns this member with its memberlist and Serf protocol versions replaced.
-    #[doc(hidden)]
     #[must_use]
-    pub fn with_versions(mut self, protocol: VersionRange, delegate: VersionRange) -> Self {
-        let node_info = Arc::make_mut(&mut self.node_info);
+    pub(crate) fn with_versions(mut self, protocol: VersionRange, delegate: VersionRange) -> Self {
+        let node_info = Arc::make_mut(&mut self.info);
         (node_info.protocol, node_info.delegate) = (protocol, delegate);
         self
     }
@@ -257,21 +256,12 @@ impl Member {
 impl Serialize for Member {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut fields = serializer.serialize_struct("Member", 5)?;
-        fields.serialize_field("name", &*self.name)?;
-        fields.serialize_field("addr", &self.addr)?;
-        fields.serialize_field("port", &self.port)?;
-        fields.serialize_field("tags", &self.tags)?;
+        fields.serialize_field("name", &*self.info.name)?;
+        fields.serialize_field("addr", &self.info.addr)?;
+        fields.serialize_field("port", &self.info.port)?;
+        fields.serialize_field("tags", &self.info.tags)?;
         fields.serialize_field("status", &self.status)?;
         fields.end()
-    }
-}
-
-#[doc(hidden)]
-impl Deref for Member {
-    type Target = NodeInfo;
-
-    fn deref(&self) -> &NodeInfo {
-        &self.node_info
     }
 }
 

@@ -81,8 +81,7 @@ impl Tags {
     /// Returns a copy with the tags in `removed` deleted and the tags in `set` added or overwritten.
     ///
     /// This takes O(n log n) time, whereas setting tags one at a time is quadratic.
-    #[doc(hidden)]
-    pub fn with_changes<'a>(
+    pub(crate) fn with_changes<'a>(
         &'a self,
         removed: impl IntoIterator<Item = Text<'a>>,
         set: impl IntoIterator<Item = (Text<'a>, Text<'a>)>,
@@ -122,8 +121,7 @@ impl Tags {
     }
 
     /// Like [`iter`](Self::iter), for building other tags from these.
-    #[doc(hidden)]
-    pub fn texts(&self) -> impl Iterator<Item = (Text<'_>, Text<'_>)> {
+    pub(crate) fn texts(&self) -> impl Iterator<Item = (Text<'_>, Text<'_>)> {
         self.iter()
             .map(|(name, value)| (Text::from_escaped(name), Text::from_escaped(value)))
     }

@@ -88,7 +88,7 @@ impl AddressWatcher {
                 AdvertiseHistory::new(scope, bind_addr.ip(), &host_addresses)
             }
             None => {
-                let ip = server.node().cluster().local_member().addr;
+                let ip = server.node().cluster().local_member().info.addr;
                 AdvertiseHistory::new(AddressScope::Private, ip, &host_addresses)
             }
         });
@@ -212,7 +212,7 @@ impl AdvertisedHostname {
         // Keep the current address if the lookup fails.
         let (_, lookup_result) = self.resolver.poll()?;
         let resolved_ips = lookup_result.ok()?;
-        let advertised_ip = server.node().cluster().local_member().addr;
+        let advertised_ip = server.node().cluster().local_member().info.addr;
         if resolved_ips.contains(&advertised_ip) {
             return None;
         }
@@ -226,7 +226,7 @@ fn set_advertise_ip(now: Instant, server: &mut Server<Serf>, ip: IpAddr) {
     server.node_mut().with_cluster(now, |serf| {
         let NodeInfo {
             addr: old_ip, port, ..
-        } = **serf.local_member();
+        } = *serf.local_member().info;
         if old_ip != ip {
             info!("agent: Host address changed; advertising {ip} instead of {old_ip}");
             serf.set_advertise_addr(now, SocketAddr::new(ip, port));

@@ -43,8 +43,7 @@ impl Profile {
     }
 
     /// The profile's probe, gossip and push/pull settings, before any individual option overrides them.
-    #[doc(hidden)]
-    pub const fn timing(self) -> Timing {
+    pub(crate) const fn timing(self) -> Timing {
         match self {
             Self::Lan => Timing::LAN,
             Self::Wan => Timing::WAN,

@@ -38,7 +38,9 @@ fn user_event_bytes(event: &UserEvent) -> usize {
 /// The memory that only the coalescer holds once the member has been removed from the member list.
 fn member_bytes(member: &Member) -> usize {
     let tag_bytes = |(name, value): (&str, &str)| name.len() + value.len();
-    ENTRY_OVERHEAD_BYTES + member.name.len() + member.tags.iter().map(tag_bytes).sum::<usize>()
+    ENTRY_OVERHEAD_BYTES
+        + member.info.name.len()
+        + member.info.tags.iter().map(tag_bytes).sum::<usize>()
 }
 
 /// The deadlines of an open window, which closes at the earlier of the two.
@@ -195,7 +197,7 @@ impl MemberChanges {
             // A rejoin is suppressed, but still counts as an update if the member came back with different tags.
             Update => {
                 let has_changed =
-                    self.was_updated || self.has_joined && *self.first != *self.latest;
+                    self.was_updated || self.has_joined && self.first.info != self.latest.info;
                 has_changed && was_present || self.was_updated && emits_join
             }
             Failed => self.has_failed && reported_state != Some(Failed),
@@ -285,7 +287,7 @@ impl Coalescer {
                 self.member_event_window.extend(now);
                 for member in event.members {
                     // Events about different addresses of one member must not be merged.
-                    let earlier_changes = self.pending_members.get(&member.name);
+                    let earlier_changes = self.pending_members.get(&member.info.name);
                     if earlier_changes
                         .is_some_and(|changes| changes.latest.socket_addr() != member.socket_addr())
                     {
@@ -293,7 +295,7 @@ impl Coalescer {
                     }
                     let changes = self
                         .pending_members
-                        .entry(member.name.clone())
+                        .entry(member.info.name.clone())
                         .or_insert_with(|| {
                             self.member_bytes += member_bytes(&member);
                             MemberChanges::new(member.clone())
@@ -423,7 +425,11 @@ mod tests {
     fn drain_event_labels(coalescer: &mut Coalescer) -> Vec<String> {
         let format_event = |event: Event| match event {
             Event::Member(event) => {
-                let names: Vec<_> = event.members.iter().map(|member| &*member.name).collect();
+                let names: Vec<_> = event
+                    .members
+                    .iter()
+                    .map(|member| &*member.info.name)
+                    .collect();
                 format!("{} {}", event.kind.as_str(), names.join(","))
             }
             Event::User(event) => format!("{} {}", event.name, event.ltime),
@@ -587,7 +593,7 @@ mod tests {
                 }
             }
             let emitted = std::iter::from_fn(|| coalescer.poll_event()).map(|event| match event {
-                Event::Member(event) => (event.kind, event.members[0].port),
+                Event::Member(event) => (event.kind, event.members[0].info.port),
                 unexpected => panic!("{unexpected:?}"),
             });
             assert_eq!(emitted.collect::<Vec<_>>(), expected);

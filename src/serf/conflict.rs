@@ -157,7 +157,7 @@ impl NameConflictResolver {
         if self.bootstrap == BootstrapState::StateMerged
             && let Some(member) = cx.gossip.members().any_live_peer()
         {
-            let name = member.name.clone();
+            let name = member.info.name.clone();
             self.handle_seed_reached(cx, name);
         } else if matches!(
             self.bootstrap,
@@ -326,8 +326,8 @@ impl NameConflictResolver {
         let voters = cx.gossip.members().iter().filter(|member| {
             // Failed members count too, because a forged message may have declared them dead.
             member.status != MemberStatus::Left
-                && *member.name != *cx.config.name
-                && cx.gossip.is_verified(&member.name)
+                && *member.info.name != *cx.config.name
+                && cx.gossip.is_verified(&member.info.name)
                 && !(is_starting
                     && cx.gossip.udp_connectivity(member.socket_addr()) == UdpConnectivity::Blocked)
         });

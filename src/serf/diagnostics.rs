@@ -89,18 +89,16 @@ pub(super) fn respond_to_ping(cx: &mut SerfContext, query_id: QueryId, payload: 
 fn build_report(cx: &SerfContext, subject: &str) -> Report {
     let (members, journal) = (cx.gossip.members(), cx.gossip.journal());
     let member = members.get(subject);
-    let status = member
-        .as_ref()
-        .map_or(MemberStatus::None, |member| member.status);
+    let status = member.as_ref().map(|member| member.status);
     let entries = journal.entries(subject).rev();
     let mut records: Vec<Record> = entries.map(|entry| to_record(cx.now, entry)).collect();
     // Failed probes normally reveal an encryption key mismatch, but there are no probes if this node has no live
     // peers or the subject is down. In both cases, rejected traffic is the only evidence.
     if *subject == *cx.config.name && cx.gossip.live_count() == 1 {
         records.extend(summarize_undecryptable_traffic(cx, |_| true));
-    } else if let Some(member) = member.filter(|_| status != MemberStatus::Alive) {
+    } else if let Some(member) = member.filter(|_| status != Some(MemberStatus::Alive)) {
         records.extend(summarize_undecryptable_traffic(cx, |source| {
-            source == member.addr && !has_live_member_at(members, source)
+            source == member.info.addr && !has_live_member_at(members, source)
         }));
     }
     let failures = count_failures(&records);
@@ -121,7 +119,7 @@ fn build_report(cx: &SerfContext, subject: &str) -> Report {
 fn has_live_member_at(members: MemberList<'_>, ip: IpAddr) -> bool {
     members
         .iter_with_status(MemberStatus::Alive)
-        .any(|member| member.addr == ip)
+        .any(|member| member.info.addr == ip)
 }
 
 /// Sums up the packets and streams from matching sources that had a different encryption key or label.

@@ -123,7 +123,7 @@ impl Serf {
         if let Some(coordinates) = &mut self.coordinates
             && kind == MemberEventKind::Reap
         {
-            coordinates.remove_peer(&member.name);
+            coordinates.remove_peer(&member.info.name);
         }
         let members = vec![member];
         let event = MemberEvent { kind, members };

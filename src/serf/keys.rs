@@ -342,9 +342,9 @@ impl KeyManager {
     ) {
         let unresponsive_members = cx.gossip.members().iter().filter(|member| {
             matches!(member.status, MemberStatus::Alive | MemberStatus::Leaving)
-                && !has_responded(&member.name)
+                && !has_responded(&member.info.name)
         });
-        let names = unresponsive_members.map(|member| member.name.clone());
+        let names = unresponsive_members.map(|member| member.info.name.clone());
         let unresponsive_names: Vec<_> = names.take(UNRESPONSIVE_NAMES_MAX).collect();
         if !unresponsive_names.is_empty() {
             let name_list = format_name_list(unresponsive_names.iter().map(|name| &**name));

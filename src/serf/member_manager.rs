@@ -139,9 +139,9 @@ impl MemberManager {
         } = change;
         // An address change is reported as a failure, but needs no diagnosis.
         if *cause != MemberChangeCause::AddressChange {
-            diagnostics::record_member_event(cx, *kind, &member.name, *cause);
+            diagnostics::record_member_event(cx, *kind, &member.info.name, *cause);
         }
-        let (name, addr) = (&member.name, member.socket_addr());
+        let (name, addr) = (&member.info.name, member.socket_addr());
         if *kind == MemberEventKind::Join
             && addr == cx.gossip.advertise_addr()
             && **name != *cx.config.name
@@ -150,7 +150,7 @@ impl MemberManager {
                 "serf: {name} advertises the same address as this node ({addr}); give each node its own address or interface (-advertise=ADDRESS, -iface=NAME)"
             );
         }
-        Self::log_event(cx, *kind, member, *cause);
+        Self::log_event(cx, *kind, &member.info, *cause);
         self.update_outage_state(cx);
     }
 

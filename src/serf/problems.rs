@@ -53,7 +53,7 @@ impl Serf {
             return None;
         }
         let failed = Vec::from_iter(members.iter_with_status(MemberStatus::Failed));
-        let names = || failed.iter().map(|member| &*member.name);
+        let names = || failed.iter().map(|member| &*member.info.name);
         let mut problem = problem(ProblemKind::MemberFailed, "Failed:", names())?;
         if problem.count == 1
             && let Some(reason) = diagnostics::describe_failure(&self.cx, names().next()?)
@@ -75,11 +75,11 @@ impl Serf {
         let members = self.cx.gossip.members();
         for member in members.iter_with_status(MemberStatus::Alive) {
             let has_joined_after = |at| {
-                let change = members.last_status_change(&member.name);
+                let change = members.last_status_change(&member.info.name);
                 change.is_some_and(|change| change.at > at)
             };
             rejections.retain(|rejection| {
-                rejection.source != member.addr || !has_joined_after(rejection.last_at)
+                rejection.source != member.info.addr || !has_joined_after(rejection.last_at)
             });
         }
         let sources = Vec::from_iter(

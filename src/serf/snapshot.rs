@@ -157,7 +157,7 @@ impl Snapshot {
     /// this before the node stops or leaves.
     pub(super) fn record_members(&mut self, now: Instant, members: MemberList<'_>) {
         for member in members.iter() {
-            let failed_for = match (member.status, members.last_status_change(&member.name)) {
+            let failed_for = match (member.status, members.last_status_change(&member.info.name)) {
                 (MemberStatus::Alive, _) => Duration::ZERO,
                 (MemberStatus::Failed, Some(change)) => now.saturating_duration_since(change.at),
                 _ => continue,
@@ -168,7 +168,7 @@ impl Snapshot {
 
     /// Adds the lines for a member, unless the file has them already. A member that has left is removed.
     fn record_member(&mut self, now: Instant, saved: SavedMember) {
-        let name = saved.member.name.clone();
+        let name = saved.member.info.name.clone();
         // Names are untrusted, and a line break in a name would inject lines into the file.
         if name.contains(['\n', '\0']) {
             return;

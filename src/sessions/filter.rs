@@ -47,6 +47,7 @@ enum FilterCondition {
 #[cfg(feature = "http")]
 pub(crate) fn service_port(member: &Member, tag_or_port: &str) -> Option<u16> {
     member
+        .info
         .tags
         .get(tag_or_port)
         .unwrap_or(tag_or_port)
@@ -76,12 +77,12 @@ impl MemberFilter {
             let name_bytes = if request.name.is_empty() {
                 0
             } else {
-                member.name.len()
+                member.info.name.len()
             };
             let tag_bytes = if request.tags.is_empty() {
                 0
             } else {
-                member.tags.encoded().len()
+                member.info.tags.encoded().len()
             };
             input_bytes = input_bytes.max(CONSECUTIVE_MATCHES_MAX * (name_bytes + tag_bytes));
         });
@@ -127,14 +128,14 @@ impl MemberFilter {
     pub(crate) fn matches(&self, cluster: &dyn Cluster, member: &Member) -> bool {
         self.conditions.iter().all(|condition| match condition {
             #[cfg(feature = "http")]
-            FilterCondition::HasCoordinate => cluster.coordinate(&member.name).is_some(),
+            FilterCondition::HasCoordinate => cluster.coordinate(&member.info.name).is_some(),
             #[cfg(feature = "http")]
             FilterCondition::HasPort(tag) => service_port(member, tag).is_some(),
             FilterCondition::Tag(tag, regex) => {
-                regex.is_match(member.tags.get(tag).unwrap_or_default())
+                regex.is_match(member.info.tags.get(tag).unwrap_or_default())
             }
             FilterCondition::Status(regex) => regex.is_match(member.status.as_str()),
-            FilterCondition::Name(regex) => regex.is_match(&member.name),
+            FilterCondition::Name(regex) => regex.is_match(&member.info.name),
         })
     }
 }

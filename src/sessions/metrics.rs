@@ -221,14 +221,14 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
 
     /// Adds member counts by status, and per-member series for up to `members_max` members.
     fn add_members<C: Cluster>(&mut self, cluster: &C, members_max: usize) {
-        let mut counts_by_status = MemberStatus::ALL.map(|_| 0);
+        let mut counts_by_status = MemberStatus::ALL.map(|status| (status, 0));
         let (mut failed_members, mut live_members) = (Vec::new(), Vec::new());
         cluster.visit_members(&mut |member| {
-            if let Some(count) = counts_by_status.get_mut(member.status as usize) {
-                *count += 1;
+            for (status, count) in &mut counts_by_status {
+                *count += u64::from(*status == member.status);
             }
             let group = match member.status {
-                MemberStatus::None | MemberStatus::Left => return,
+                MemberStatus::Left => return,
                 MemberStatus::Failed => &mut failed_members,
                 MemberStatus::Alive | MemberStatus::Leaving => &mut live_members,
             };
@@ -238,8 +238,7 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
         });
         let name = "serfling_members";
         self.begin_metric(name, MetricKind::Gauge, "Number of members, by status.");
-        // Skip the first status, `None`, which no member has.
-        for (status, count) in MemberStatus::ALL.into_iter().zip(counts_by_status).skip(1) {
+        for (status, count) in counts_by_status {
             let labels = [("status", status.as_str())];
             let count = MetricValue::Count(count);
             self.format.add_sample(name, &labels, count);
@@ -260,18 +259,18 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
         for member in members {
             let is_up = MetricValue::Count((member.status != MemberStatus::Failed).into());
             self.format
-                .add_sample(name, &[("member", &member.name)], is_up);
+                .add_sample(name, &[("member", &member.info.name)], is_up);
         }
         let name = "serfling_member_round_trip_seconds";
         let help = "Estimated round-trip time from this node to the member.";
         self.begin_metric(name, MetricKind::Gauge, help);
         let local_member = cluster.local_member();
-        let local_coordinate = cluster.coordinate(&local_member.name);
+        let local_coordinate = cluster.coordinate(&local_member.info.name);
         for member in members
             .iter()
-            .filter(|member| member.name != local_member.name)
+            .filter(|member| member.info.name != local_member.info.name)
         {
-            let member_coordinate = cluster.coordinate(&member.name);
+            let member_coordinate = cluster.coordinate(&member.info.name);
             let rtt = local_coordinate.zip(member_coordinate).and_then(
                 |(local_coordinate, member_coordinate)| {
                     local_coordinate.distance_to(member_coordinate)
@@ -280,7 +279,7 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
             if let Some(rtt) = rtt {
                 let secs = MetricValue::Seconds(rtt.as_secs_f64());
                 self.format
-                    .add_sample(name, &[("member", &member.name)], secs);
+                    .add_sample(name, &[("member", &member.info.name)], secs);
             }
         }
     }

@@ -141,7 +141,7 @@ impl Sessions {
         // Adapts `emit` to the visitors that pass `&'static str` keys.
         let mut emit_stat = |key: &'static str, value: StatValue<'_>| emit(key, value);
         match section {
-            "agent" => emit("name", Text(&local_member.name)),
+            "agent" => emit("name", Text(&local_member.info.name)),
             "event_handlers" => {
                 let handlers = self.app_stats.event_handlers.iter();
                 handlers.for_each(|(filter, script)| emit(filter, Text(script)));
@@ -183,7 +183,7 @@ impl Sessions {
             "rpc_clients" => self.visit_clients(emit),
             "runtime" => visit_runtime(emit),
             "tags" => {
-                let tags = local_member.tags.iter();
+                let tags = local_member.info.tags.iter();
                 tags.for_each(|(tag, value)| emit(tag, Text(value)));
             }
             _ => {}
@@ -229,7 +229,7 @@ fn visit_failed_members<C: Cluster>(now: Instant, cluster: &C, emit: &mut Sectio
     cluster.visit_members(&mut |member| {
         if member.status == MemberStatus::Failed
             && listed_count < LISTED_MEMBERS_MAX
-            && let Some(change) = cluster.last_status_change(&member.name)
+            && let Some(change) = cluster.last_status_change(&member.info.name)
         {
             listed_count += 1;
             let failed_secs = now.saturating_duration_since(change.at).as_secs();
@@ -237,7 +237,7 @@ fn visit_failed_members<C: Cluster>(now: Instant, cluster: &C, emit: &mut Sectio
             let cause = change.reason.map(|cause| format!(" why={cause}"));
             let cause = cause.unwrap_or_default();
             emit(
-                &member.name,
+                &member.info.name,
                 Text(&format!("seconds={failed_secs} from={reporter}{cause}")),
             );
         }

@@ -69,7 +69,7 @@ impl Disk {
         let recovered = snapshot.state();
         let members = recovered.members();
         members
-            .filter(|member| *member.name != *local_name)
+            .filter(|member| *member.info.name != *local_name)
             .map(|member| member.socket_addr())
             .collect()
     }

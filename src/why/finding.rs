@@ -263,7 +263,12 @@ fn find_restart<'a>(subject: &str, reports: &'a [Report]) -> Option<Finding<'a>>
 pub(crate) fn is_down(subject: &str, reports: &[Report]) -> bool {
     let alive_count = reports
         .iter()
-        .filter(|report| matches!(report.status, MemberStatus::Alive | MemberStatus::Leaving))
+        .filter(|report| {
+            matches!(
+                report.status,
+                Some(MemberStatus::Alive | MemberStatus::Leaving)
+            )
+        })
         .count();
     reports.iter().all(|report| report.reporter != subject) && 2 * alive_count <= reports.len()
 }

@@ -13,7 +13,7 @@ use crate::model::MemberStatus;
 
 /// The format version, which is the first byte of a payload. The fields are positional to save space, so any
 /// change to them needs a new version.
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 /// Space reserved for the version byte and an array header, in bytes.
 const HEADER_BYTES: usize = 4;
 
@@ -23,8 +23,8 @@ pub(crate) struct Report {
     /// The reporter's name. It is taken from the query response, so it is not encoded.
     #[serde(skip)]
     pub reporter: String,
-    /// The subject's status in the reporter's member list.
-    pub status: MemberStatus,
+    /// The subject's status in the reporter's member list, if it is listed.
+    pub status: Option<MemberStatus>,
     /// The subject's failures. They are counted separately, because `records` may be truncated.
     pub failures: FailureHistory,
     /// Time since the reporter's agent started, in milliseconds.
@@ -80,7 +80,7 @@ impl Report {
 
     /// Whether the reporter knows nothing about the subject.
     pub(crate) fn is_empty(&self) -> bool {
-        self.status == MemberStatus::None && self.records.is_empty()
+        self.status.is_none() && self.records.is_empty()
     }
 
     /// Encodes the report in at most `max_len` bytes, without the records that do not fit.

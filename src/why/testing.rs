@@ -45,7 +45,7 @@ pub(crate) fn failed() -> Observation {
 pub(crate) fn alive(reporter: &str, records: impl Into<Vec<Record>>) -> Report {
     Report {
         reporter: reporter.to_owned(),
-        status: MemberStatus::Alive,
+        status: Some(MemberStatus::Alive),
         uptime: 1_000_000_000,
         records: records.into(),
         ..Report::default()
@@ -55,7 +55,7 @@ pub(crate) fn alive(reporter: &str, records: impl Into<Vec<Record>>) -> Report {
 /// Like [`alive`], but the reporter lists the subject as failed.
 pub(crate) fn down(reporter: &str, records: impl Into<Vec<Record>>) -> Report {
     Report {
-        status: MemberStatus::Failed,
+        status: Some(MemberStatus::Failed),
         ..alive(reporter, records)
     }
 }

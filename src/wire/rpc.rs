@@ -509,8 +509,7 @@ pub struct RpcMember<'a> {
 }
 
 impl RpcMember<'_> {
-    /// Converts to the model type, or returns `None` if the address is invalid. An unknown status becomes
-    /// [`MemberStatus::None`].
+    /// Converts to the model type, or returns `None` if the address or the status is invalid.
     #[must_use]
     pub fn into_member(self) -> Option<model::Member> {
         let addr = match self.addr.0.len() {
@@ -533,8 +532,7 @@ impl RpcMember<'_> {
             .with_versions(protocol, delegate);
         member.status = MemberStatus::ALL
             .into_iter()
-            .find(|status| status.as_str() == &*self.status)
-            .unwrap_or(MemberStatus::None);
+            .find(|status| status.as_str() == &*self.status)?;
         Some(member)
     }
 }

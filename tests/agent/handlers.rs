@@ -594,7 +594,7 @@ fn sighup_reloads_handlers_and_tags_and_reports_restart_only_options() {
     wait_for("the new handler runs", || {
         read_lossy(&output_path) == "before\nafter\n"
     });
-    let tags = client.members().unwrap().remove(0).tags.clone();
+    let tags = client.members().unwrap().remove(0).tags().clone();
     let tags: Vec<_> = tags.iter().collect();
     // The tag that was removed from the file is gone, but the tag that was set over RPC remains.
     assert_eq!(tags, [("role", "db"), ("rpc", "x")]);

@@ -183,7 +183,7 @@ fn file_updates_preserve_links_mounts_owner_and_mode() {
             // A restarted agent must find every update, although the first one was killed.
             let agent = start_agent(layout, &dir);
             let mut client = agent.connect();
-            assert_eq!(client.members().unwrap()[0].tags.get("role"), Some("new"));
+            assert_eq!(client.members().unwrap()[0].tag("role"), Some("new"));
             let report = client.keys(&KeyOperation::List).unwrap().report;
             let keys: Vec<String> = report
                 .keys

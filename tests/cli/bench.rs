@@ -574,7 +574,7 @@ fn start_long_run(agent: &Agent, arguments: &[&str]) -> std::process::Child {
 #[test]
 fn interrupted_run_prints_report_and_deletes_tag() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
-    let fetch_tags = || agent.connect().members().unwrap()[0].tags.clone();
+    let fetch_tags = || agent.connect().members().unwrap()[0].tags().clone();
     let bench = start_long_run(&agent, &["tags"]);
     wait_for("the tag is set", || !fetch_tags().is_empty());
     // Signal twice, as `timeout(1)` does by signaling both the command and its process group.

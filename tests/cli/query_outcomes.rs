@@ -92,7 +92,7 @@ impl ProbeOnlyMember {
                 .members()
                 .unwrap()
                 .iter()
-                .any(|member| *member.name == *name)
+                .any(|member| member.name() == name)
         });
         Self { _socket: socket }
     }
@@ -132,7 +132,7 @@ fn each_outcome_is_reported_in_text_json_and_terminal() {
         let members = client.members().unwrap();
         members
             .iter()
-            .any(|member| member.status == MemberStatus::Failed)
+            .any(|member| member.status() == MemberStatus::Failed)
     });
     let _failing_peer = join_peer(
         "n2",
@@ -221,7 +221,7 @@ fn batches_run_in_order_and_stop_after_failure() {
         let members = client.members().unwrap();
         members
             .iter()
-            .any(|member| member.status == MemberStatus::Left)
+            .any(|member| member.status() == MemberStatus::Left)
     });
     let rollout = |arguments: &[&str]| {
         std::fs::write(&invocation_log, "").unwrap();

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use serfling::client::{Client, StreamEvent, Subscription};
-use serfling::internal::model::{MemberStatus, Tags, VersionRange};
+use serfling::internal::model::{MemberStatus, NodeInfo, Tags, VersionRange};
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
 
@@ -112,14 +112,14 @@ impl Node {
             .into_iter()
             .map(|member| {
                 let view = MemberView {
-                    addr: member.addr,
-                    port: member.port,
-                    tags: member.tags.clone(),
-                    status: member.status,
-                    protocol: member.protocol,
-                    delegate: member.delegate,
+                    addr: member.socket_addr().ip(),
+                    port: member.socket_addr().port(),
+                    tags: member.tags().clone(),
+                    status: member.status(),
+                    protocol: NodeInfo::of(&member).protocol,
+                    delegate: NodeInfo::of(&member).delegate,
                 };
-                (member.name.to_string(), view)
+                (member.name().to_owned(), view)
             })
             .collect()
     }

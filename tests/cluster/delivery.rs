@@ -146,7 +146,7 @@ fn restarted_agent_catches_up_and_reports_evicted_events() {
         while next_number < 710 {
             match next_event(&mut nodes[1], &stream) {
                 StreamEvent::User(event) => {
-                    assert_eq!(event.name, format!("e{next_number}"));
+                    assert_eq!(event.name(), format!("e{next_number}"));
                     next_number += 1;
                 }
                 StreamEvent::Lost { sender, count } => {

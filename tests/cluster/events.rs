@@ -54,7 +54,7 @@ fn count_user_events(
         let record = node.client.next(stream, Some(Duration::from_secs(1)));
         if let Some(StreamEvent::User(event)) = record.unwrap() {
             *delivery_counts
-                .entry((event.name, event.payload))
+                .entry((event.name().to_owned(), event.into_payload()))
                 .or_default() += 1;
         }
     }
@@ -434,7 +434,7 @@ fn replayed_push_pull_does_not_revive_old_events() {
         .next(&event_stream, Some(GOSSIP_TIMEOUT))
         .unwrap()
     {
-        Some(StreamEvent::User(event)) => assert_eq!(event.name, "after", "{event:?}"),
+        Some(StreamEvent::User(event)) => assert_eq!(event.name(), "after", "{event:?}"),
         record => panic_with_logs(&format!("{record:?}"), &mut nodes),
     }
 }

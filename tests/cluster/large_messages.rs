@@ -64,7 +64,7 @@ fn large_events_and_queries_reach_every_node_within_seconds() {
         while event_count + query_count < 2 {
             let record = node.client.next(stream, Some(Duration::from_secs(30)));
             match record.unwrap() {
-                Some(StreamEvent::User(event)) if event.payload == event_payload => {
+                Some(StreamEvent::User(event)) if event.payload() == event_payload => {
                     event_count += 1
                 }
                 Some(StreamEvent::Query { payload, .. })

@@ -148,8 +148,8 @@ fn non_utf8_event_names_are_delivered_and_replayed() {
                 .client
                 .next(&stream, Some(Duration::from_secs(1)));
             if let Some(StreamEvent::User(event)) = record.unwrap() {
-                assert_eq!(event.payload, b"\0\xff");
-                received_names.push(event.name);
+                assert_eq!(event.payload(), b"\0\xff");
+                received_names.push(event.name().to_owned());
             }
         }
         received_names.sort_unstable();

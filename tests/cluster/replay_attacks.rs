@@ -122,7 +122,7 @@ fn replayed_response_of_former_member_does_not_revive_old_events() {
                 .client
                 .next(&event_stream, Some(Duration::from_millis(500)));
             if let Some(StreamEvent::User(event)) = record.unwrap() {
-                break event.name;
+                break event.name().to_owned();
             }
         };
         assert_eq!(first_delivered, "after", "{kind:?}");
@@ -255,7 +255,7 @@ fn replayed_events_are_ignored_after_full_restart_with_snapshots() {
         .next(&event_stream, Some(GOSSIP_TIMEOUT))
         .unwrap()
     {
-        Some(StreamEvent::User(event)) => assert_eq!(event.name, "after"),
+        Some(StreamEvent::User(event)) => assert_eq!(event.name(), "after"),
         record => panic!("expected a user event, got {record:?}"),
     }
 }

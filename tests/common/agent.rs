@@ -224,7 +224,7 @@ impl Agent {
         let mut client = seed.connect();
         wait_for("the seed lists the new member", || {
             let members = client.members().expect("failed to list members");
-            members.iter().any(|member| &*member.name == name)
+            members.iter().any(|member| member.name() == name)
         });
         agent
     }

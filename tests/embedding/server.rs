@@ -113,7 +113,7 @@ fn client_methods_return_agent_results_and_errors() {
     let matching_members = client
         .members_filtered(&[("role", "we.")], "alive", "h.*")
         .unwrap();
-    assert_eq!(matching_members[0].tags.get("x"), Some("1"));
+    assert_eq!(matching_members[0].tag("x"), Some("1"));
     assert!(
         matches!(client.members_filtered(&[], "(", ""), Err(ClientError::Agent(message)) if message.contains("regex"))
     );

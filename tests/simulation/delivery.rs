@@ -335,7 +335,7 @@ fn catch_up_keeps_order_between_senders() {
     fixture.sim.run(3 * SECOND);
     let journal = fixture.sim.shared.journal.iter().flatten();
     let ltimes = journal.filter_map(|entry| match &entry.event {
-        NodeEvent::Event(Event::User(event)) => Some(event.ltime),
+        NodeEvent::Event(Event::User(event)) => Some(event.ltime()),
         _ => None,
     });
     assert_eq!(ltimes.collect::<Vec<_>>(), Vec::from_iter(1..=20));

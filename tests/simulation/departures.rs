@@ -23,7 +23,7 @@ fn reported_names(sim: &Simulation, node: usize, kind: MemberEventKind) -> Vec<S
             NodeEvent::Event(Event::Member(event)) if event.kind == kind => &event.members[..],
             _ => &[],
         });
-    members.map(|member| member.name.to_string()).collect()
+    members.map(|member| member.name().to_owned()).collect()
 }
 
 fn has_completed_leave(sim: &Simulation, node: usize) -> bool {
@@ -130,7 +130,7 @@ fn members_that_are_down_are_failed_after_restart_and_reported_once() {
     });
     assert_eq!(reported_names(&sim, 0, MemberEventKind::Failed), ["n3"]);
     for name in ["n3", "n4"] {
-        assert_eq!(sim.serf(0).member(name).unwrap().tags, tags);
+        assert_eq!(sim.serf(0).member(name).unwrap().tags(), &tags);
     }
 
     sim.spawn_from_disk(4);

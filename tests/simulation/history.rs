@@ -132,7 +132,7 @@ impl HistoryChecker {
     ) {
         let snapshot_has_peers = snapshot
             .members()
-            .any(|member| *member.name != format!("n{node}"));
+            .any(|member| member.name() != format!("n{node}"));
         let previous_receiver = self.receivers.remove(&node);
         let mut receiver = match previous_receiver {
             Some(previous_receiver) if snapshot.event_floor.is_some() => previous_receiver,
@@ -217,15 +217,15 @@ impl HistoryChecker {
             .get_mut(&process.node)
             .expect("the node was started");
         match event {
-            NodeEvent::Event(Event::User(event)) if !event.coalesce => {
-                self.record_delivery(process, now, &event.name, event.ltime)
+            NodeEvent::Event(Event::User(event)) if !event.may_coalesce() => {
+                self.record_delivery(process, now, event.name(), event.ltime())
             }
             NodeEvent::Event(Event::Member(event)) => {
                 let local_name = format!("n{}", process.node);
                 if event
                     .members
                     .iter()
-                    .any(|member| *member.name != *local_name)
+                    .any(|member| member.name() != local_name)
                 {
                     receiver.owed_since.get_or_insert(now);
                 }

@@ -107,7 +107,7 @@ pub(crate) fn measure_latency(
     let mut latencies = vec![Vec::new(); event_count];
     for JournalEntry { at, event, .. } in sim.shared.journal.take().unwrap_or_default() {
         if let NodeEvent::Event(Event::User(event)) = event
-            && let Some((index, sent_at)) = sent_events.get(&event.name)
+            && let Some((index, sent_at)) = sent_events.get(event.name())
         {
             latencies[*index].push((at - *sent_at).as_secs_f64() * 1e3);
         }

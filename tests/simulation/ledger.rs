@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serfling::internal::cluster::Cluster;
-use serfling::internal::model::{Event, StatValue, UserEvent};
+use serfling::internal::model::{Event, StatValue};
 use serfling::internal::serf::Serf;
 
 use crate::history::ProcessId;
@@ -59,21 +59,18 @@ impl DeliveryLedger {
 
     /// Records a user event that a process has delivered. Other kinds of events are ignored.
     pub(crate) fn record_user_event(&mut self, process_id: ProcessId, event: &Event) {
-        let Event::User(UserEvent {
-            ltime,
-            name,
-            coalesce,
-            ..
-        }) = event
-        else {
+        let Event::User(event) = event else {
             return;
         };
+        let name = event.name();
         let process = self.entry_mut(process_id);
         assert!(
-            !coalesce || process.coalescible_names.insert(name.clone()),
+            !event.may_coalesce() || process.coalescible_names.insert(name.to_owned()),
             "duplicate: {process_id:?} delivers {name} again"
         );
-        process.delivered_events.push((*ltime, name.clone()));
+        process
+            .delivered_events
+            .push((event.ltime(), name.to_owned()));
     }
 
     /// Asserts that none of a process's Lamport clocks has decreased since the previous call.

@@ -63,7 +63,7 @@ fn delivery_counts(sim: &Simulation, name: &str) -> Vec<usize> {
 /// How many times the current process of `node` has delivered the user event `name`.
 fn delivery_count(sim: &Simulation, node: usize, name: &str) -> usize {
     let is_delivery = |event: &&NodeEvent| match event {
-        NodeEvent::Event(Event::User(event)) => event.name == name,
+        NodeEvent::Event(Event::User(event)) => event.name() == name,
         _ => false,
     };
     sim.process(node)
@@ -77,7 +77,7 @@ fn delivery_count(sim: &Simulation, node: usize, name: &str) -> usize {
 /// How many times `node` has reported `subject` as failed.
 fn reported_failure_count(sim: &Simulation, node: usize, subject: usize) -> usize {
     let name = format!("n{subject}");
-    let is_failure_report = |event: &&NodeEvent| matches!(event, NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed && event.members.iter().any(|member| *member.name == *name));
+    let is_failure_report = |event: &&NodeEvent| matches!(event, NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed && event.members.iter().any(|member| member.name() == name));
     sim.process(node)
         .app
         .events

@@ -319,7 +319,7 @@ impl AttackRun {
                 let reports_real_node = event
                     .members
                     .iter()
-                    .any(|member| is_real_node(&member.name));
+                    .any(|member| is_real_node(member.name()));
                 // If the nodes accept the attacker's messages, forged membership updates take effect until they are
                 // refuted.
                 let accepts_forgeries = matches!(

@@ -249,8 +249,8 @@ impl Simulation {
         let name = format!("n{subject}");
         let mut status = None;
         self.serf(node).visit_members(&mut |member| {
-            if *member.name == *name {
-                status = Some(member.status);
+            if member.name() == name {
+                status = Some(member.status());
             }
         });
         status
@@ -274,8 +274,8 @@ impl Simulation {
             let mut alive_count = 0;
             let mut mismatch = None;
             self.serf(node).visit_members(&mut |member| {
-                let peer = Self::node_index(&member.name);
-                let is_correct = match (self.find_process(peer), member.status) {
+                let peer = Self::node_index(member.name());
+                let is_correct = match (self.find_process(peer), member.status()) {
                     (Some(process), MemberStatus::Alive) => {
                         alive_count += 1;
                         process.core.cluster().local_member() == member
@@ -284,7 +284,7 @@ impl Simulation {
                     (None, _) => true,
                 };
                 if !is_correct {
-                    mismatch = Some(format!("n{node} sees {} as {}", member.name, member.status));
+                    mismatch = Some(format!("n{node} sees {} as {}", member.name(), member.status()));
                 }
             });
             mismatch.or_else(|| {

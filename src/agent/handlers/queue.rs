@@ -205,8 +205,8 @@ pub(super) fn queued_event_bytes(event: &Event) -> usize {
             members
                 .map(|member| {
                     MEMBER_OVERHEAD_BYTES
-                        + member.name.len()
-                        + member.tags.iter().map(tag_bytes).sum::<usize>()
+                        + member.info.name.len()
+                        + member.info.tags.iter().map(tag_bytes).sum::<usize>()
                 })
                 .sum()
         }

@@ -73,15 +73,15 @@ pub(in crate::agent) fn build_child_spec(event: &Event, local_member: &Member) -
     let mut set_var =
         |name: &str, value: &str| env_vars.push((name.to_owned(), value.replace('\0', "")));
     set_var("SERF_EVENT", event_type(event));
-    set_var("SERF_SELF_NAME", &local_member.name);
+    set_var("SERF_SELF_NAME", &local_member.info.name);
     set_var(
         "SERF_SELF_ROLE",
-        local_member.tags.get("role").unwrap_or_default(),
+        local_member.info.tags.get("role").unwrap_or_default(),
     );
     // Serf does not set these two variables.
-    set_var("SERF_SELF_IP", &local_member.addr.to_string());
-    set_var("SERF_SELF_PORT", &local_member.port.to_string());
-    for (tag_name, value) in local_member.tags.iter() {
+    set_var("SERF_SELF_IP", &local_member.info.addr.to_string());
+    set_var("SERF_SELF_PORT", &local_member.info.port.to_string());
+    for (tag_name, value) in local_member.info.tags.iter() {
         set_var(&tag_env_var_name(tag_name), value);
     }
     match event {
@@ -126,7 +126,7 @@ fn with_trailing_newline(payload: &[u8]) -> Vec<u8> {
 
 /// Formats a member's tags as `NAME=VALUE,NAME=VALUE`.
 pub(crate) fn format_tags(member: &Member) -> String {
-    let tags = member.tags.iter();
+    let tags = member.info.tags.iter();
     let tags: Vec<String> = tags
         .map(|(name, value)| format!("{name}={value}"))
         .collect();
@@ -142,9 +142,9 @@ fn format_member_lines(event: &MemberEvent) -> Vec<u8> {
         let _ = writeln!(
             lines,
             "{}\t{}\t{}\t{}",
-            escape(&member.name),
-            member.addr,
-            escape(member.tags.get("role").unwrap_or_default()),
+            escape(&member.info.name),
+            member.info.addr,
+            escape(member.info.tags.get("role").unwrap_or_default()),
             escape(&format_tags(member))
         );
     }

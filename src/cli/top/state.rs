@@ -44,8 +44,8 @@ const SORT_ORDERS: [(&str, RowComparator); 3] = [
 
 /// The position of a member's status in the sort order, in which failed members come first.
 fn status_rank(row: &MemberRow) -> usize {
-    use MemberStatus::{Alive, Failed, Leaving, Left, None};
-    let ranks = [Failed, Leaving, None, Alive, Left];
+    use MemberStatus::{Alive, Failed, Leaving, Left};
+    let ranks = [Failed, Leaving, Alive, Left];
     let rank = ranks.iter().position(|status| *status == row.member.status);
     rank.unwrap_or_default()
 }
@@ -122,7 +122,7 @@ impl DashboardState {
         if self.is_reversed {
             rows.reverse();
         }
-        let mut names = rows.iter().map(|row| &row.member.name);
+        let mut names = rows.iter().map(|row| &row.member.info.name);
         let selected_index = names.position(|name| Some(name) == self.selected_member.as_ref());
         (rows, selected_index.unwrap_or_default())
     }
@@ -219,7 +219,7 @@ impl DashboardState {
             let (members, selected_index) = self.filtered_members();
             let row = members.get(selected_index.saturating_add_signed(offset));
             let row = row.or_else(|| members.last());
-            self.selected_member = row.map(|row| row.member.name.clone());
+            self.selected_member = row.map(|row| row.member.info.name.clone());
         }
     }
 }
@@ -297,12 +297,12 @@ impl ClusterView {
         let (kind, text) = match event {
             StreamEvent::Member(event) => {
                 for member in &event.members {
-                    let previous = self.members.remove(&*member.name);
+                    let previous = self.members.remove(&*member.info.name);
                     if event.kind != MemberEventKind::Reap {
                         self.insert_member(member.clone(), previous);
                     }
                 }
-                let names = event.members.iter().map(|member| &*member.name);
+                let names = event.members.iter().map(|member| &*member.info.name);
                 (event.kind.as_str(), summarize_names(names))
             }
             StreamEvent::User(event) => {
@@ -367,7 +367,7 @@ impl ClusterView {
     pub(super) fn apply_members(&mut self, members: Vec<Member>) {
         let mut previous_rows = std::mem::take(&mut self.members);
         for member in members {
-            let previous = previous_rows.remove(&*member.name);
+            let previous = previous_rows.remove(&*member.info.name);
             self.insert_member(member, previous);
         }
     }
@@ -376,7 +376,7 @@ impl ClusterView {
     fn insert_member(&mut self, member: Member, previous: Option<MemberRow>) {
         let rtt = previous.and_then(|row| row.rtt);
         self.members
-            .insert(member.name.clone(), MemberRow { member, rtt });
+            .insert(member.info.name.clone(), MemberRow { member, rtt });
     }
 
     /// Stores a `stats` response and samples its counters.
@@ -442,14 +442,15 @@ impl ClusterView {
     /// wrapping around.
     pub(super) fn live_peers_after(&self, node: Option<&str>, max_count: usize) -> Vec<NodeName> {
         let is_live_peer = |row: &&MemberRow| {
-            row.member.status == MemberStatus::Alive && Some(&*row.member.name) != self.local_name()
+            row.member.status == MemberStatus::Alive
+                && Some(&*row.member.info.name) != self.local_name()
         };
         let mut peers: Vec<&MemberRow> = self.members.values().filter(is_live_peer).collect();
         // The peers are in name order. A stable sort by this boolean moves the names up to and including `node` to
         // the end, which wraps the list around.
-        peers.sort_by_key(|row| node.is_some_and(|node| *row.member.name <= *node));
+        peers.sort_by_key(|row| node.is_some_and(|node| *row.member.info.name <= *node));
         let peers = peers.into_iter().take(max_count);
-        peers.map(|row| row.member.name.clone()).collect()
+        peers.map(|row| row.member.info.name.clone()).collect()
     }
 
     pub(super) fn count_with_status(&self, status: MemberStatus) -> usize {

@@ -164,7 +164,7 @@ fn displayed_member_names(dashboard: &DashboardState) -> Vec<String> {
     let (members, _) = dashboard.filtered_members();
     members
         .iter()
-        .map(|row| row.member.name.to_string())
+        .map(|row| row.member.info.name.to_string())
         .collect()
 }
 

@@ -284,7 +284,7 @@ fn draw_members(frame: &mut Frame<'_>, state: &DashboardState, area: Rect) {
         let is_failed = row.member.status == MemberStatus::Failed;
         let style = is_failed.then(|| status_style(row.member.status));
         Span::styled(
-            escape_control_chars(&row.member.name),
+            escape_control_chars(&row.member.info.name),
             style.unwrap_or_default(),
         )
     };
@@ -292,7 +292,7 @@ fn draw_members(frame: &mut Frame<'_>, state: &DashboardState, area: Rect) {
         |row: &MemberRow| Span::styled(row.member.status.as_str(), status_style(row.member.status));
     let tags_cell = |row: &MemberRow| escape_control_chars(&format_tags(&row.member)).into();
     let rtt_cell = |row: &MemberRow| match row.rtt {
-        _ if local_name == Some(&*row.member.name) => format!("{:>9}", "local").into(),
+        _ if local_name == Some(&*row.member.info.name) => format!("{:>9}", "local").into(),
         Some(rtt) => format!("{:>9}", format_rtt(rtt)).into(),
         None => format!("{UNKNOWN_PLACEHOLDER:>9}").into(),
     };
@@ -375,7 +375,7 @@ fn status_style(status: MemberStatus) -> Style {
     match status {
         MemberStatus::Alive => Color::Green.into(),
         MemberStatus::Failed => Style::from(Color::Red).add_modifier(Modifier::BOLD),
-        MemberStatus::Leaving | MemberStatus::None => Color::Yellow.into(),
+        MemberStatus::Leaving => Color::Yellow.into(),
         MemberStatus::Left => Modifier::DIM.into(),
     }
 }
@@ -391,10 +391,10 @@ fn draw_details(frame: &mut Frame<'_>, state: &DashboardState, area: Rect, now: 
         return;
     };
     let failures = FailureDetails::parse_all(&state.displayed_view().stats);
-    let failure = failures.get(&*member.name);
+    let failure = failures.get(&*member.info.name);
     let cause = failure.and_then(|failure| failure.cause.clone());
     let failure_text = failure.map_or_else(String::new, |failure| format!("  {failure}"));
-    let versions = member.delegate;
+    let versions = member.info.delegate;
     let (current, min, max) = (versions.current, versions.min, versions.max);
     let details = [
         ("address", member.socket_addr().to_string()),
@@ -405,7 +405,7 @@ fn draw_details(frame: &mut Frame<'_>, state: &DashboardState, area: Rect, now: 
         ("protocol", format!("{current} (supports {min} to {max})")),
     ];
     let labels = std::iter::once("tags").chain(std::iter::repeat(""));
-    let tags = labels.zip(member.tags.iter());
+    let tags = labels.zip(member.info.tags.iter());
     let tags = tags.map(|(field, (key, value))| (field, format!("{key}={value}")));
     let label = |text: &str| Span::styled(format!("{text:<10}"), Modifier::DIM);
     let status = Span::styled(member.status.as_str(), status_style(member.status));
@@ -424,7 +424,7 @@ fn draw_details(frame: &mut Frame<'_>, state: &DashboardState, area: Rect, now: 
     );
     let mentions_member = |line: &&EventLogLine| {
         let mut names = line.text.split(", ");
-        line.kind.starts_with("member-") && names.any(|name| *name == *member.name)
+        line.kind.starts_with("member-") && names.any(|name| *name == *member.info.name)
     };
     let recent_events = state
         .displayed_view()
@@ -438,7 +438,7 @@ fn draw_details(frame: &mut Frame<'_>, state: &DashboardState, area: Rect, now: 
             .map(|line| format_log_line(line, now)),
     );
     frame.render_widget(Clear, area);
-    let block = pane_block(escape_control_chars(&member.name), true);
+    let block = pane_block(escape_control_chars(&member.info.name), true);
     let paragraph = Paragraph::new(lines).wrap(Wrap { trim: false });
     frame.render_widget(paragraph.block(block), area);
 }

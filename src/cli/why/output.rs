@@ -11,7 +11,6 @@ use crate::agent::calendar::ZonedTime;
 use crate::agent::config::format_duration;
 use crate::cli::messages::summarize_names;
 use crate::gossip::diagnostics::journal::Observation;
-use crate::model::MemberStatus;
 use crate::util::printable::escape_line;
 use crate::why::{self, Finding, FindingKind, format_names};
 
@@ -22,8 +21,8 @@ const FLAPPING_FAILURES_MIN: u32 = 3;
 #[derive(Serialize)]
 pub(super) struct EvidenceView<'a> {
     node: &'a str,
-    /// The subject's status on the local agent.
-    status: MemberStatus,
+    /// The subject's status on the local agent, or `none`.
+    status: &'static str,
     /// Sentences that say whether the subject is down, and since when.
     state: String,
     /// The most recent finding comes first.
@@ -79,7 +78,7 @@ impl Evidence<'_> {
         let member = find_member(self.members, self.subject);
         EvidenceView {
             node: self.subject,
-            status: member.map_or(MemberStatus::None, |member| member.status),
+            status: member.map_or("none", |member| member.status.as_str()),
             state,
             findings: findings.collect(),
             failures: failures.count,

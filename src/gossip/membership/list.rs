@@ -15,7 +15,7 @@ impl<'a> MemberList<'a> {
     /// The local node.
     pub fn local(self) -> Member {
         let local = self.0.local();
-        let status = local.state.status().unwrap_or_default();
+        let status = local.state.status().unwrap_or(MemberStatus::Left);
         Member::new(Arc::clone(&local.info), status)
     }
 
@@ -84,7 +84,7 @@ impl<'a> MemberList<'a> {
     /// Whether `name` is a remote member that is alive at this address.
     pub fn has_live_peer_at(self, name: &str, ip: IpAddr) -> bool {
         let is_alive_at_ip = |member: Member| {
-            member.status == MemberStatus::Alive && member.addr == ip.to_canonical()
+            member.status == MemberStatus::Alive && member.info.addr == ip.to_canonical()
         };
         *name != **self.local_name() && self.get(name).is_some_and(is_alive_at_ip)
     }
@@ -103,7 +103,7 @@ impl<'a> MemberList<'a> {
     /// Any remote member that is alive.
     pub fn any_live_peer(self) -> Option<Member> {
         self.iter_with_status(MemberStatus::Alive)
-            .find(|member| member.name != *self.local_name())
+            .find(|member| member.info.name != *self.local_name())
     }
 
     /// Number of members of any status.

@@ -476,7 +476,7 @@ impl MemberTable {
                 self.report(Kind::Join, member, AddressChange);
             }
             (Some(Alive | Leaving), Alive | Leaving) => {
-                if old_info.meta() != member.meta() {
+                if old_info.meta() != member.info.meta() {
                     self.report(Kind::Update, member, Observed);
                 }
             }

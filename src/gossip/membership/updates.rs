@@ -172,11 +172,11 @@ impl Gossip {
         while let Some(change) = self.members.nodes.poll_change() {
             let (cx, member) = (&mut self.cx, &change.member);
             match change.kind {
-                _ if member.name == self.members.name => {}
-                MemberEventKind::Join => self.reconnector.handle_alive(cx, member),
+                _ if member.info.name == self.members.name => {}
+                MemberEventKind::Join => self.reconnector.handle_alive(cx, &member.info),
                 MemberEventKind::Leave | MemberEventKind::Failed => {
                     self.reconnector
-                        .handle_departed(cx, &self.members, &member.name);
+                        .handle_departed(cx, &self.members, &member.info.name);
                 }
                 MemberEventKind::Update | MemberEventKind::Reap => {}
             }

@@ -265,7 +265,7 @@ fn describe_member_event(event: &GossipEvent) -> Option<String> {
     let GossipEvent::Member(MemberChange { kind, member, .. }) = event else {
         return None;
     };
-    Some(format!("{} {}", kind.as_str(), member.name))
+    Some(format!("{} {}", kind.as_str(), member.info.name))
 }
 
 /// Builds an alive update for the node `name` at 10.0.0.`host`.

@@ -156,7 +156,7 @@ fn metadata_is_broadcast_but_emitted_only_on_change() {
     let token = BroadcastToken(1);
     fixture.gossip.set_meta(fixture.now, b"other", token);
     assert!(
-        matches!(&fixture.drain_events()[..], [GossipEvent::Member(MemberChange { kind: MemberEventKind::Update, member, .. })] if *member.meta() == *b"other")
+        matches!(&fixture.drain_events()[..], [GossipEvent::Member(MemberChange { kind: MemberEventKind::Update, member, .. })] if *member.info.meta() == *b"other")
     );
     assert_eq!(advance_and_find_refutation(&mut fixture), Some(2));
     fixture.advance(Duration::from_secs(2));

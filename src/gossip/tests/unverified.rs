@@ -73,7 +73,7 @@ fn drain_evicted_names(fixture: &mut Fixture) -> Vec<String> {
             kind: MemberEventKind::Reap,
             member,
             ..
-        }) => Some(member.name.to_string()),
+        }) => Some(member.info.name.to_string()),
         _ => None,
     };
     fixture

@@ -124,7 +124,7 @@ fn large_list_is_chunked_and_shared_between_clients() {
         .cluster()
         .members()
         .iter()
-        .map(|member| member.name.to_string())
+        .map(|member| member.info.name.to_string())
         .collect();
     let stalled_clients = [0; 100].map(|_| fixture.connect());
     // The budget could not hold a separate copy of the list for each of these clients.

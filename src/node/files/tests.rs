@@ -60,7 +60,7 @@ fn failed_tags_write_reports_path() {
         panic!("the operation should have failed");
     };
     assert!(error.to_string().contains(&*path.to_string_lossy()));
-    assert!(serf.local_member().tags.is_empty());
+    assert!(serf.local_member().info.tags.is_empty());
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn join_event(name: &str) -> MemberEvent {
 fn recovered_member_names(path: &Path) -> Vec<String> {
     let content = fs::read(path).expect("the snapshot should be readable");
     let snapshot = Snapshot::new(Instant::now(), &content, RejoinPolicy::DoNotRejoin);
-    let alive = snapshot.state().members().map(|member| &member.name);
+    let alive = snapshot.state().members().map(|member| &member.info.name);
     alive.map(ToString::to_string).collect()
 }
 

@@ -134,17 +134,17 @@ impl ConflictResponse {
     pub fn encode(member: Option<&Member>, out: &mut Vec<u8>) {
         out.push(Self::TYPE);
         let wire_member = member.map(|member| WireMember {
-            addr: member.addr,
-            delegate_cur: member.delegate.current,
-            delegate_max: member.delegate.max,
-            delegate_min: member.delegate.min,
-            name: &member.name,
-            port: member.port,
-            protocol_cur: member.protocol.current,
-            protocol_max: member.protocol.max,
-            protocol_min: member.protocol.min,
+            addr: member.info.addr,
+            delegate_cur: member.info.delegate.current,
+            delegate_max: member.info.delegate.max,
+            delegate_min: member.info.delegate.min,
+            name: &member.info.name,
+            port: member.info.port,
+            protocol_cur: member.info.protocol.current,
+            protocol_max: member.info.protocol.max,
+            protocol_min: member.info.protocol.min,
             status: member.status as u8,
-            tags: &member.tags,
+            tags: &member.info.tags,
         });
         msgpack::write_legacy(out, &wire_member);
     }

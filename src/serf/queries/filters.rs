@@ -44,10 +44,10 @@ fn evaluate(filters: &[&[u8]], member: &Member) -> Result<bool, FilterError> {
     let mut compiler = RegexCompiler::new(filters.len());
     for filter in filters {
         let is_match = match DecodedFilter::decode(filter)? {
-            DecodedFilter::Nodes(names) => names.contains(&&*lossless::to_bytes(&member.name)),
+            DecodedFilter::Nodes(names) => names.contains(&&*lossless::to_bytes(&member.info.name)),
             DecodedFilter::Tag(TagFilter { tag, pattern }) => {
                 // As in Serf, a missing tag matches like an empty value.
-                let value = member.tags.get(&tag).unwrap_or_default();
+                let value = member.info.tags.get(&tag).unwrap_or_default();
                 let input_bytes = value.len() * filters.len();
                 compiler
                     .compile(&pattern, Anchoring::None, input_bytes)?

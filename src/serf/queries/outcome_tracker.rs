@@ -290,6 +290,6 @@ const fn down_reason(status: MemberStatus) -> Option<&'static str> {
     match status {
         MemberStatus::Failed => Some("the member failed"),
         MemberStatus::Left => Some("the member left"),
-        MemberStatus::None | MemberStatus::Alive | MemberStatus::Leaving => None,
+        MemberStatus::Alive | MemberStatus::Leaving => None,
     }
 }

@@ -178,13 +178,13 @@ impl SavedMember {
     /// The member's lines, without the last line break.
     pub(super) fn to_lines(&self) -> String {
         let (member, failed_secs) = (&self.member, self.failed_for.as_secs());
-        let (name, addr) = (&member.name, member.socket_addr());
+        let (name, addr) = (&member.info.name, member.socket_addr());
         let mut lines = match member.status {
             MemberStatus::Failed => format!("not-alive: {name}\n#failed: {name} {addr}"),
             _ => format!("alive: {name} {addr}"),
         };
-        if failed_secs > 0 || !member.tags.is_empty() {
-            let meta = BASE64.encode(member.tags.to_meta());
+        if failed_secs > 0 || !member.info.tags.is_empty() {
+            let meta = BASE64.encode(member.info.tags.to_meta());
             // Writing to a `String` cannot fail.
             let _ = write!(lines, "\n#member: {failed_secs} {meta} {name}");
         }
@@ -309,7 +309,7 @@ impl SnapshotState {
     pub(in crate::serf) fn members_except(&self, name: &str) -> Vec<SavedMember> {
         let members = self.members.values();
         members
-            .filter(|saved| *saved.member.name != *name)
+            .filter(|saved| *saved.member.info.name != *name)
             .cloned()
             .collect()
     }
@@ -329,7 +329,7 @@ impl SnapshotState {
                     .with_status(status);
                 let failed_for = Duration::ZERO;
                 self.members
-                    .insert(member.name.clone(), SavedMember { member, failed_for });
+                    .insert(member.info.name.clone(), SavedMember { member, failed_for });
             }
             "#member" => {
                 let (failed_for, tags, name) = parse_member_details(value).ok_or(MalformedLine)?;

@@ -18,7 +18,7 @@ fn tags_change_only_if_valid_and_written() {
         fixture.serf.poll_file_command(),
         Some(FileCommand::Tags(tags.clone()))
     );
-    assert!(fixture.serf.local_member().tags.is_empty());
+    assert!(fixture.serf.local_member().info.tags.is_empty());
     fixture
         .serf
         .handle_file_written(fixture.now, Err(std::io::Error::other("read-only")));
@@ -34,7 +34,7 @@ fn tags_change_only_if_valid_and_written() {
         fixture.drain_outcome(operation_id),
         Some(OperationOutcome::Done(Ok(())))
     );
-    assert_eq!(fixture.serf.local_member().tags, tags);
+    assert_eq!(fixture.serf.local_member().info.tags, tags);
     assert_eq!(fixture.serf.problems(fixture.now), []);
     // Oversized tags are not written.
     assert_eq!(fixture.serf.poll_file_command(), None);
@@ -80,7 +80,7 @@ fn tag_changes_during_slow_write_are_batched() {
         Some(FileCommand::Tags(merged_tags.clone()))
     );
     fixture.serf.handle_file_written(fixture.now, Ok(()));
-    assert_eq!(fixture.serf.local_member().tags, merged_tags);
+    assert_eq!(fixture.serf.local_member().info.tags, merged_tags);
     let outputs = fixture.drain_outputs();
     for operation_id in [change_role_id, remove_tag_id] {
         let outcome = OperationOutcome::Done(Ok(()));
@@ -145,7 +145,7 @@ fn concurrent_tag_changes_apply_in_order() {
             Some(FileCommand::Tags(last.clone()))
         );
         fixture.serf.handle_file_written(fixture.now, Ok(()));
-        assert_eq!(fixture.serf.local_member().tags, last);
+        assert_eq!(fixture.serf.local_member().info.tags, last);
     }
 }
 
@@ -203,6 +203,6 @@ fn set_tag_preserves_other_tags() {
             fixture.serf.handle_file_written(fixture.now, Ok(()));
         }
         let expected: Tags = [("role", "web"), ("leader", "yes")].into_iter().collect();
-        assert_eq!(fixture.serf.local_member().tags, expected);
+        assert_eq!(fixture.serf.local_member().info.tags, expected);
     }
 }

@@ -288,7 +288,7 @@ struct ShortTimeoutForA;
 impl ReconnectTimeoutOverride for ShortTimeoutForA {
     fn reconnect_timeout(&self, member: &Member, timeout: Duration) -> Duration {
         assert_eq!(timeout, DAY);
-        if *member.name == *"a" {
+        if *member.info.name == *"a" {
             DAY / 24
         } else {
             timeout
@@ -488,7 +488,7 @@ fn tag_update_preserves_status() {
     assert_eq!(fixture.drain_events(), ["join a", "update a"]);
     let member = fixture.members().get("a").expect("a member");
     assert_eq!(
-        (member.status, member.tags.get("role")),
+        (member.status, member.info.tags.get("role")),
         (Leaving, Some("web"))
     );
     assert!(fixture.members().version() > old_version);
@@ -525,7 +525,7 @@ proptest! {
                 }
             }
             let listed_names: std::collections::BTreeSet<String> =
-                fixture.members().iter().map(|member| member.name.to_string()).collect();
+                fixture.members().iter().map(|member| member.info.name.to_string()).collect();
             prop_assert_eq!(&listed_names, &names_from_events);
             prop_assert_eq!(fixture.members().iter_with_status(Failed).count(), fixture.members().failed_count());
             prop_assert_eq!(fixture.members().iter_with_status(Left).count(), fixture.members().left_count());

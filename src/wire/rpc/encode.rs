@@ -87,22 +87,22 @@ struct AsRpcMember<'a>(&'a Member);
 impl Serialize for AsRpcMember<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let member = self.0;
-        let addr: &[u8] = match member.addr {
+        let addr: &[u8] = match member.info.addr {
             IpAddr::V4(ip) => &ip.octets(),
             IpAddr::V6(ip) => &ip.octets(),
         };
         let rpc_member = RpcMember {
             addr: Bytes(addr),
-            delegate_cur: member.delegate.current,
-            delegate_max: member.delegate.max,
-            delegate_min: member.delegate.min,
-            name: Text::from_escaped(&member.name),
-            port: member.port,
-            protocol_cur: member.protocol.current,
-            protocol_max: member.protocol.max,
-            protocol_min: member.protocol.min,
+            delegate_cur: member.info.delegate.current,
+            delegate_max: member.info.delegate.max,
+            delegate_min: member.info.delegate.min,
+            name: Text::from_escaped(&member.info.name),
+            port: member.info.port,
+            protocol_cur: member.info.protocol.current,
+            protocol_max: member.info.protocol.max,
+            protocol_min: member.info.protocol.min,
             status: member.status.as_str().into(),
-            tags: member.tags.texts().collect(),
+            tags: member.info.tags.texts().collect(),
         };
         rpc_member.serialize(serializer)
     }

@@ -32,9 +32,12 @@ fn member_address_must_be_4_or_16_bytes() {
     ] {
         let member = RpcMember {
             addr: Bytes(encoded),
+            status: "alive".into(),
             ..RpcMember::default()
         };
-        let addr = member.into_member().map(|member| member.addr.to_string());
+        let addr = member
+            .into_member()
+            .map(|member| member.info.addr.to_string());
         assert_eq!(addr.as_deref(), expected);
     }
 }

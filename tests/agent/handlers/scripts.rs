@@ -390,7 +390,7 @@ fn handler_can_restart_agent() {
         RawClient::try_connect(guard.agent.rpc_port)
             .is_some_and(|mut client| client.try_handshake())
     });
-    assert_eq!(&*guard.agent.connect().members().unwrap()[0].name, "again");
+    assert_eq!(guard.agent.connect().members().unwrap()[0].name(), "again");
 }
 
 /// A named pipe that blocks background processes until it is opened for writing.

@@ -112,7 +112,7 @@ impl ChaosRun {
             NodeEvent::Event(event) => {
                 if let Event::Member(event) = &event {
                     self.assert_no_foreign_member(id.node, &event.members);
-                    let names: Vec<_> = event.members.iter().map(|member| &*member.name).collect();
+                    let names: Vec<_> = event.members.iter().map(|member| member.name()).collect();
                     self.trace(format_args!(
                         "n{} emits {} {names:?}",
                         id.node,
@@ -123,13 +123,14 @@ impl ChaosRun {
                 if let Event::Member(event) = &event
                     && event.kind == MemberEventKind::Failed
                 {
-                    let names: Vec<_> = event.members.iter().map(|member| &*member.name).collect();
+                    let names: Vec<_> = event.members.iter().map(|member| member.name()).collect();
                     self.trace(format_args!("n{} reports {names:?} as failed", id.node));
                     // Only reports about live members count as false failures. A node that has left may be reported
                     // as failed by peers that missed the leave, and so may the old address of a node that has moved.
                     let is_live = |member: &Member| {
-                        let addr = SocketAddr::new(member.addr, member.port);
-                        let peer = Simulation::node_index(&member.name);
+                        let addr =
+                            SocketAddr::new(member.socket_addr().ip(), member.socket_addr().port());
+                        let peer = Simulation::node_index(member.name());
                         self.is_responsive(peer) && self.sim.current_addr(peer) == addr
                     };
                     assert!(

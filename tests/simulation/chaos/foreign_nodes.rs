@@ -131,7 +131,7 @@ impl ChaosRun {
     pub(super) fn assert_no_foreign_member(&self, node: usize, members: &[Member]) {
         let foreign_member = members
             .iter()
-            .find(|member| self.is_foreign(Simulation::node_index(&member.name)));
+            .find(|member| self.is_foreign(Simulation::node_index(member.name())));
         assert_eq!(
             foreign_member, None,
             "n{node} lists a member of the foreign cluster"
@@ -142,7 +142,7 @@ impl ChaosRun {
     pub(super) fn assert_foreign_cluster_isolated(&self) {
         for node in self.foreign_nodes() {
             self.sim.serf(node).visit_members(&mut |member| {
-                let peer = Simulation::node_index(&member.name);
+                let peer = Simulation::node_index(member.name());
                 assert!(self.is_foreign(peer), "foreign node n{node} lists n{peer}");
             });
         }

@@ -134,7 +134,7 @@ impl ChaosRun {
     pub(super) fn join_if_not_rejoined(&mut self, id: ProcessId) {
         let mut alive_count = 0;
         self.sim.serf(id.node).visit_members(&mut |member| {
-            alive_count += usize::from(member.status == MemberStatus::Alive);
+            alive_count += usize::from(member.status() == MemberStatus::Alive);
         });
         if alive_count < self.sim.running_count() {
             self.join_random_peer(id);
