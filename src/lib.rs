@@ -103,9 +103,9 @@ mod wire;
 pub use api::test;
 #[cfg(feature = "node")]
 pub use api::{
-    Call, Config, Driver, Error, Event, Events, Lost, MemberWatch, Members, Next, Node, Query,
-    QueryBuilder, Response, Responses, StartError, StartErrorKind, TryNextError, backend,
-    transport,
+    Call, Config, Driver, Error, Event, Events, Lost, MemberChange, MemberWatch, Members, Next,
+    Node, Query, QueryBuilder, Response, Responses, StartError, StartErrorKind, TryNextError,
+    backend, transport,
 };
 pub use model::{Member, MemberStatus, Tags, Text, UserEvent};
 #[cfg(feature = "node")]

@@ -281,6 +281,15 @@ impl<B> AsRawFd for Server<B> {
     }
 }
 
+/// Converts a backend's error. An empty message would tell the client that the command has succeeded.
+fn rejection(reason: String) -> ClusterError {
+    ClusterError::Other(if reason.is_empty() {
+        "the backend rejected the command".into()
+    } else {
+        reason
+    })
+}
+
 /// Implements the server's internal cluster interface in terms of a [`Backend`].
 #[doc(hidden)]
 #[derive(Debug)]
@@ -357,7 +366,7 @@ impl<B: Backend> cluster::Cluster for Adapter<B> {
         coalesce: bool,
     ) -> Result<(), ClusterError> {
         let result = self.backend.user_event(&mut self.cluster, name, payload);
-        result.map_err(ClusterError::Other)?;
+        result.map_err(rejection)?;
         self.cluster.table.emit_user_event(name, payload, coalesce);
         Ok(())
     }
@@ -391,9 +400,7 @@ impl<B: Backend> cluster::Cluster for Adapter<B> {
 
     fn start(&mut self, _: Instant, operation: Operation) -> OperationId {
         let operation_id = self.cluster.table.begin_operation();
-        let done = |result: Result<(), String>| {
-            OperationOutcome::Done(result.map_err(ClusterError::Other))
-        };
+        let done = |result: Result<(), String>| OperationOutcome::Done(result.map_err(rejection));
         let outcome = match operation {
             Operation::Join { addresses, .. } => self.join(&addresses),
             Operation::Leave => OperationOutcome::Left,

@@ -19,7 +19,7 @@ use super::shared::{Command, Exit, Reply, Shared};
 /// does nothing until then. Calls start in the order in which they are first polled.
 ///
 /// Dropping a call cancels whatever has not happened yet: a broadcast that waits for capacity is not sent, and a join
-/// is aborted. A tag change, a leave or a stop that has started continues.
+/// is aborted. A tag change, the removal of a member, a leave or a stop continues once it has been polled.
 #[must_use = "a call does nothing unless you `.await` it or call `.wait()`"]
 pub struct Call<T: 'static> {
     shared: Arc<Shared>,

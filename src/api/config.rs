@@ -41,6 +41,7 @@ pub struct Config {
     pub(crate) setup: NodeSetup,
     pub(super) dispatcher: DispatcherConfig,
     state_dir: Option<PathBuf>,
+    persists_tags: bool,
     /// Overrides the profile, and is therefore applied last.
     broadcast_rate: Option<usize>,
     /// The first value that could not be parsed.
@@ -56,6 +57,7 @@ impl Config {
         Self {
             setup,
             state_dir: None,
+            persists_tags: false,
             broadcast_rate: None,
             dispatcher: DispatcherConfig {
                 event_buffer_bytes: DEFAULT_EVENT_BUFFER_BYTES,
@@ -111,12 +113,19 @@ impl Config {
     /// supported.
     ///
     /// After a restart, the node then rejoins its former members without seeds, and receives the events that it missed
-    /// or had not read. It also restores rotated encryption keys.
-    ///
-    /// [`Node::set_tag`](crate::Node::set_tag) saves all of the node's tags. The next run starts with those, and with
-    /// [`tag`](Self::tag) overriding them, so only [`Node::remove_tag`](crate::Node::remove_tag) gets rid of a saved tag.
+    /// or had not read. It also restores rotated encryption keys, but tags only with [`persist_tags`](Self::persist_tags).
     pub fn state_dir(mut self, path: impl Into<PathBuf>) -> Self {
         self.state_dir = Some(path.into());
+        self
+    }
+
+    /// Saves the node's tags in the [state directory](Self::state_dir) whenever they change. By default, every run starts
+    /// with the configured tags only, so that a tag such as `ready` does not outlive the run that has set it.
+    ///
+    /// With this setting, a change takes effect only once it is saved. The next run starts with the saved tags, and with
+    /// [`tag`](Self::tag) overriding them, so only [`Node::remove_tag`](crate::Node::remove_tag) gets rid of a saved tag.
+    pub const fn persist_tags(mut self) -> Self {
+        self.persists_tags = true;
         self
     }
 
@@ -157,15 +166,21 @@ impl Config {
         self
     }
 
-    /// Decides which nodes may be members, like Serf's `MergeDelegate`. An error rejects the node, and gives the reason.
+    /// Keeps nodes out of this node's member list, like Serf's `MergeDelegate`. An error hides the node, and gives the
+    /// reason for the log.
     ///
-    /// `admit` is called whenever a node joins or changes its tags or address. It runs on the node's thread and must not
-    /// block. Each node decides only for itself, so use the same rule on all members.
-    pub fn admit_members(
+    /// **This is not access control.** A hidden node may still see this node, count as [joined](crate::Node::joined), and
+    /// send events and queries that this node delivers. To shut a node out, use [`encryption_key`](Self::encryption_key)
+    /// or [`allowed_networks`](Self::allowed_networks).
+    ///
+    /// `filter` is called whenever a node joins or changes its tags or address. A rejected change is ignored, and the member
+    /// stays listed as it was. A join through a seed that lists a rejected node fails. Each node decides only for itself, so
+    /// use the same rule on all members. `filter` runs on the node's thread and must not block.
+    pub fn member_list_filter(
         mut self,
-        admit: impl Fn(&Member) -> Result<(), String> + Send + Sync + 'static,
+        filter: impl Fn(&Member) -> Result<(), String> + Send + Sync + 'static,
     ) -> Self {
-        self.setup.serf.gossip.merge_delegate = Some(Arc::new(Callback(admit)));
+        self.setup.serf.gossip.merge_delegate = Some(Arc::new(Callback(filter)));
         self
     }
 }
@@ -297,6 +312,12 @@ impl Config {
         if let Some(rate) = self.broadcast_rate {
             setup.serf.gossip.timing.broadcast_rate = rate;
         }
+        if self.persists_tags {
+            let reason = InvalidValue::Malformed("needs a state_dir".into());
+            let state_dir = self.state_dir.as_ref();
+            let path = state_dir.ok_or_else(|| StartError::invalid("persist_tags", reason))?;
+            setup.serf.tags_file = Some(path.join("tags.json"));
+        }
         Ok((setup, self.state_dir))
     }
 
@@ -308,7 +329,6 @@ impl Config {
                 return Err(StartError::new(SetupError::StateDir { path, source }));
             }
             setup.serf.snapshot_path = Some(path.join("snapshot"));
-            setup.serf.tags_file = Some(path.join("tags.json"));
             // Saved keys are used even without a configured key, so that omitting it does not disable encryption.
             let keyring_file = path.join("keyring.json");
             if setup.encryption_key.is_some() || keyring_file.exists() {

@@ -20,8 +20,8 @@ use super::shared::{Broadcast, Command, Exit, Published, Reply, Shared};
 use super::{Error, Lost, Members, Response, Responses};
 use crate::cluster::{Cluster, Output};
 use crate::model::{
-    ClusterError, Event, Operation, OperationId, OperationOutcome, QueryEvent, QueryId,
-    QueryOutcome,
+    ClusterError, Event, MemberStatus, Operation, OperationId, OperationOutcome, QueryEvent,
+    QueryId, QueryOutcome,
 };
 use crate::node::{NodeCore, NodeEvent};
 use crate::serf::{Serf, UnhandledEvent};
@@ -218,7 +218,7 @@ impl Dispatcher {
         match command {
             Command::Query(_, reply) if reply.is_disconnected() => {}
             Command::Broadcast(Broadcast { reply, .. })
-            | Command::Start(_, reply)
+            | Command::Start(Operation::Join { .. } | Operation::Key(_), reply)
             | Command::AwaitJoined(reply)
             | Command::AwaitExit(reply)
                 if reply.is_disconnected() => {}
@@ -243,10 +243,13 @@ impl Dispatcher {
                 core.with_cluster(now, |serf| serf.report_outcome(now, query_id, &outcome));
             }
             Command::Decline(query) => decline(now, core, &query),
-            Command::Start(operation, reply) => {
-                let operation_id = core.with_cluster(now, |serf| serf.start(now, operation));
-                self.operations.insert(operation_id, reply);
-            }
+            Command::Start(operation, reply) => match check_operation(core.cluster(), &operation) {
+                Ok(()) => {
+                    let operation_id = core.with_cluster(now, |serf| serf.start(now, operation));
+                    self.operations.insert(operation_id, reply);
+                }
+                Err(error) => drop(reply.send(Err(error))),
+            },
             Command::Metrics(reply) => {
                 let metrics = core.sessions().render_prometheus_metrics(core.cluster());
                 let _ = reply.send(Ok(metrics));
@@ -446,7 +449,22 @@ fn decline(now: Instant, core: &mut Core, query: &QueryEvent) {
     }
 }
 
-/// The result of a join or a tag change.
+/// Rejects the mistakes that the core accepts for the sake of Serf's clients.
+fn check_operation(serf: &Serf, operation: &Operation) -> Result<(), Error> {
+    match operation {
+        Operation::Join { addresses, .. } if addresses.is_empty() => Err(Error::JoinFailed(vec![
+            "no address to join was given".into(),
+        ])),
+        Operation::ForceLeave { node, .. } => match serf.member(node).map(|member| member.status) {
+            Some(MemberStatus::Failed | MemberStatus::Left) => Ok(()),
+            Some(_) => Err(Error::MemberAlive(node.clone())),
+            None => Err(Error::UnknownMember(node.clone())),
+        },
+        _ => Ok(()),
+    }
+}
+
+/// The result of the call that has started an operation.
 fn operation_result(outcome: OperationOutcome) -> Result<(), Error> {
     match outcome {
         // The tags are in effect even if their broadcast is slow, and anti-entropy completes it.
@@ -456,6 +474,16 @@ fn operation_result(outcome: OperationOutcome) -> Result<(), Error> {
             joined_count: 0,
             failures,
         } => Err(Error::JoinFailed(failures.unwrap_or_default().0)),
+        OperationOutcome::Keys {
+            report,
+            error: Some(error),
+        } => {
+            let messages = report.messages.iter();
+            let details = messages.map(|(name, message)| format!("; {name}: {message}"));
+            Err(Error::KeyChangeFailed(
+                error.to_string() + &details.collect::<String>(),
+            ))
+        }
         _ => Ok(()),
     }
 }

@@ -83,6 +83,9 @@ impl Driver {
     /// Runs one iteration of the event loop: waits up to `timeout` for input, and handles it. With `None`, it waits
     /// until there is something to do.
     ///
+    /// On Linux, the timeout has a resolution of one millisecond and is rounded up, so 50 µs can sleep for over a
+    /// millisecond. Input ends the wait immediately. For a shorter wait, spin with a zero timeout.
+    ///
     /// Call it at least every few hundred milliseconds, or other members will suspect this node. Afterward, call
     /// [`poll_event`](Self::poll_event) until that returns `None`.
     ///

@@ -33,24 +33,28 @@ pub enum Error {
     Busy,
     /// The encoded event, including its name, is too large. Nothing was sent.
     #[error("the event exceeds {limit} bytes; raise Config::user_event_size_limit on all members")]
+    #[non_exhaustive]
     EventTooLarge {
         /// The limit in bytes.
         limit: usize,
     },
     /// The encoded query, including its name and filters, is too large. Nothing was sent.
     #[error("the query exceeds {limit} bytes; raise Config::query_size_limit")]
+    #[non_exhaustive]
     QueryTooLarge {
         /// The limit in bytes.
         limit: usize,
     },
     /// The encoded response, including this node's name, is too large. It was not sent.
     #[error("the response exceeds {limit} bytes; raise Config::query_response_size_limit")]
+    #[non_exhaustive]
     ResponseTooLarge {
         /// The limit in bytes.
         limit: usize,
     },
     /// The encoded tags would exceed the limit of Serf's protocol. The tags are unchanged.
     #[error("the tags would exceed {limit} bytes in total; remove or shorten some")]
+    #[non_exhaustive]
     TagsTooLarge {
         /// The limit in bytes.
         limit: usize,
@@ -70,8 +74,18 @@ pub enum Error {
     /// No address could be joined. Holds one message per address.
     #[error("{}", .0.join("; "))]
     JoinFailed(Vec<String>),
+    /// No member has this name.
+    #[error("there is no member named {0:?}")]
+    UnknownMember(String),
+    /// The member to remove has neither failed nor left.
+    #[error("the member {0:?} is alive; stop it before removing it")]
+    MemberAlive(String),
+    /// The key is invalid, or some members have rejected the change or have not responded. The others have applied it.
+    #[error("cannot change the encryption keys: {0}")]
+    KeyChangeFailed(String),
     /// The node has left, but no other member has confirmed its last events, so they may be lost.
     #[error("the node has left, but no member has confirmed its last {count} events")]
+    #[non_exhaustive]
     EventsUnconfirmed {
         /// An upper bound on the number of events that may be lost.
         count: u64,
@@ -104,6 +118,7 @@ impl Error {
             | Cause::JoinInProgress
             | Cause::QueryRateExceeded
             | Cause::TooManyQueries(_) => Self::Busy,
+            Cause::RemovalTimedOut => Self::TimedOut,
             Cause::Leaving => Self::ShuttingDown,
             Cause::UnknownQuery | Cause::ResponsePastDeadline => Self::QueryExpired,
             Cause::AlreadyResponded => Self::AlreadyResponded,
@@ -114,7 +129,7 @@ impl Error {
 
 /// Why a node or a server could not start. The message names the setting to change.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}{advice}", advice = config_advice(.0))]
+#[error("{}", describe(.0))]
 pub struct StartError(pub(crate) Box<SetupError>);
 
 /// The category of a [`StartError`].
@@ -166,13 +181,20 @@ impl StartError {
     }
 }
 
-/// Suggests the setting that avoids an error, as a suffix for the message.
-const fn config_advice(error: &SetupError) -> &'static str {
+/// Describes an error in terms of [`Config`](crate::Config), where the agent would name its options.
+fn describe(error: &SetupError) -> String {
     match error {
-        SetupError::ListAddresses(_) | SetupError::NoPrivateAddress { .. } => {
-            "; set Config::advertise or Config::bind to an address that other nodes can reach"
+        SetupError::ListAddresses(_) | SetupError::NoPrivateAddress { .. } => format!(
+            "{error}; set Config::advertise or Config::bind to an address that other nodes can reach"
+        ),
+        SetupError::ListenGossip { .. } => {
+            format!("{error}; choose a different address with Config::bind")
         }
-        SetupError::ListenGossip { .. } => "; choose a different address with Config::bind",
-        _ => "",
+        SetupError::KeyNotInKeyring(path) => format!(
+            "encryption_key: is not among the keys in {}; use one of those, or delete the file",
+            path.display()
+        ),
+        SetupError::Server(ServerError::Snapshot(error)) => format!("state_dir: {error}"),
+        error => error.to_string(),
     }
 }

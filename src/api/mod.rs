@@ -37,7 +37,7 @@ pub use config::Config;
 pub use driver::Driver;
 pub use error::{Error, StartError, StartErrorKind};
 pub use events::{Event, Events, Lost};
-pub use members::{MemberWatch, Members};
+pub use members::{MemberChange, MemberWatch, Members};
 pub use node::Node;
 pub use query::{Query, QueryBuilder, Response, Responses};
 pub use receiver::{Next, TryNextError};

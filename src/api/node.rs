@@ -9,7 +9,7 @@ use super::shared::{Broadcast, Command, Exit, Shared};
 use super::{
     Call, Config, Driver, Events, MemberWatch, Members, QueryBuilder, StartError, members,
 };
-use crate::model::{Member, Operation, TagChange};
+use crate::model::{KeyOperation, Member, Operation, TagChange};
 use crate::node::ServerError;
 use crate::rpc::Service;
 use crate::util::address::RpcAddr;
@@ -148,20 +148,8 @@ impl Node {
     /// Returns a receiver that yields the current member list, and then a new list whenever a member joins, leaves,
     /// fails or changes its tags.
     ///
-    /// A watch cannot lag or overflow: a slow reader skips to the latest list. To find what has changed, compare with
-    /// the previous list:
-    ///
-    /// ```no_run
-    /// # async fn example(node: serfling::Node) {
-    /// let (mut watch, mut previous) = (node.watch_members(), serfling::Members::default());
-    /// while let Some(members) = watch.next().await {
-    ///     for member in members.iter().filter(|member| previous.get(member.name()) != Some(member)) {
-    ///         println!("{} is {}", member.name(), member.status());
-    ///     }
-    ///     previous = members;
-    /// }
-    /// # }
-    /// ```
+    /// A watch cannot lag or overflow: a slow reader skips to the latest list. [`Members::changes_since`] tells
+    /// what has changed.
     pub fn watch_members(&self) -> MemberWatch {
         members::watch(&self.0.shared)
     }
@@ -170,15 +158,86 @@ impl Node {
     ///
     /// # Errors
     /// The call fails with [`Error::TagsTooLarge`](crate::Error::TagsTooLarge) if all tags together would exceed 512
-    /// bytes, or with [`Error::TagsNotSaved`](crate::Error::TagsNotSaved).
+    /// bytes. If tags are [persisted](Config::persist_tags), it can also fail with
+    /// [`Error::TagsNotSaved`](crate::Error::TagsNotSaved).
     pub fn set_tag(&self, name: impl AsRef<str>, value: impl AsRef<str>) -> Call<()> {
-        let change = TagChange::set([(name.as_ref(), value.as_ref())]);
-        self.start_operation(Operation::UpdateTags(change))
+        self.update_tags([(name.as_ref(), value.as_ref())], [])
     }
 
     /// Removes one of this node's tags, if it is set. See [`set_tag`](Self::set_tag).
     pub fn remove_tag(&self, name: impl AsRef<str>) -> Call<()> {
-        self.start_operation(Operation::UpdateTags(TagChange::remove([name.as_ref()])))
+        self.update_tags([], [name.as_ref()])
+    }
+
+    /// Sets and removes several tags in one atomic update, so that no member sees only a part of it. Other tags stay as
+    /// they are, and a tag in both lists ends up set. See [`set_tag`](Self::set_tag).
+    ///
+    /// ```no_run
+    /// # async fn example(node: serfling::Node, port: String) -> Result<(), serfling::Error> {
+    /// node.update_tags([("port", port.as_str()), ("ready", "1")], ["draining"]).await
+    /// # }
+    /// ```
+    pub fn update_tags<'a>(
+        &self,
+        set: impl IntoIterator<Item = (&'a str, &'a str)>,
+        remove: impl IntoIterator<Item = &'a str>,
+    ) -> Call<()> {
+        self.start_operation(Operation::UpdateTags(TagChange {
+            set: set.into_iter().collect(),
+            ..TagChange::remove(remove)
+        }))
+    }
+
+    /// Removes a member that has failed or left from the lists of all members, which then stop trying to reconnect to
+    /// it. This is `serfling force-leave -prune`. The member can join again later.
+    ///
+    /// # Errors
+    /// The call fails with [`Error::UnknownMember`](crate::Error::UnknownMember) or
+    /// [`Error::MemberAlive`](crate::Error::MemberAlive), and then changes nothing. After
+    /// [`Error::TimedOut`](crate::Error::TimedOut), the member is removed here, but other members may still list it.
+    pub fn remove_member(&self, name: impl AsRef<str>) -> Call<()> {
+        self.start_operation(Operation::ForceLeave {
+            node: name.as_ref().into(),
+            prune: true,
+        })
+    }
+}
+
+/// Rotating encryption keys.
+impl Node {
+    /// Adds an [encryption key](Config::encryption_key) to all alive members, which then accept traffic that is encrypted
+    /// with it. This is the first step of a key rotation:
+    ///
+    /// ```no_run
+    /// # async fn example(node: serfling::Node, old_key: &str, new_key: &str) -> Result<(), serfling::Error> {
+    /// node.install_key(new_key).await?;
+    /// node.use_key(new_key).await?;
+    /// node.remove_key(old_key).await
+    /// # }
+    /// ```
+    ///
+    /// Each step succeeds only if all alive members have confirmed it, and can safely be repeated. A member that is down
+    /// meanwhile, or that restarts without a [state directory](Config::state_dir), must be configured with the new key.
+    ///
+    /// # Errors
+    /// The call fails with [`Error::KeyChangeFailed`](crate::Error::KeyChangeFailed). Do not continue with the next step
+    /// then, because that would cut some members off.
+    pub fn install_key(&self, base64_key: impl AsRef<str>) -> Call<()> {
+        self.change_keys(KeyOperation::Install, base64_key.as_ref())
+    }
+
+    /// Makes all alive members encrypt with an [installed](Self::install_key) key.
+    pub fn use_key(&self, base64_key: impl AsRef<str>) -> Call<()> {
+        self.change_keys(KeyOperation::Use, base64_key.as_ref())
+    }
+
+    /// Removes a key that is no longer [in use](Self::use_key) from all alive members.
+    pub fn remove_key(&self, base64_key: impl AsRef<str>) -> Call<()> {
+        self.change_keys(KeyOperation::Remove, base64_key.as_ref())
+    }
+
+    fn change_keys(&self, operation: fn(String) -> KeyOperation, base64_key: &str) -> Call<()> {
+        self.start_operation(Operation::Key(operation(base64_key.trim().into())))
     }
 }
 

@@ -25,7 +25,7 @@ pub(super) enum Command {
     Fail(QueryId, String),
     /// The application has dropped a query without responding.
     Decline(QueryEvent),
-    /// Start a join or a tag change.
+    /// Start an operation other than a leave.
     Start(Operation, Reply<()>),
     Metrics(Reply<String>),
     AwaitJoined(Reply<()>),

@@ -153,10 +153,15 @@ impl Network {
         }
         sim.assign_address(host, addr);
         if state_dir.is_some() {
-            let configured_tags = setup.serf.tags.clone();
+            let serf = &mut setup.serf;
+            let (configured_tags, tags_file) = (serf.tags.clone(), serf.tags_file.take());
             let disk = sim.disks.entry(host).or_default();
-            disk.load_with_policy(now, &mut setup.serf, setup.rejoin_policy);
-            setup.serf.tags = setup.serf.tags.with_changes([], configured_tags.texts());
+            disk.load_with_policy(now, serf, setup.rejoin_policy);
+            serf.tags = match tags_file {
+                Some(_) => serf.tags.with_changes([], configured_tags.texts()),
+                None => configured_tags,
+            };
+            serf.tags_file = tags_file;
         }
         let log_ring = Arc::clone(&setup.log_ring);
         let mut core = build_core(now, setup, addr, StdRng::from_rng(&mut sim.rng))?;

@@ -13,8 +13,7 @@ pub(crate) const TOO_MANY_CLIENTS_PREFIX: &str = "Too many clients";
 pub(crate) const TOO_MANY_QUERIES_SUFFIX: &str =
     "queries are still open; wait for some to complete, or use a shorter timeout";
 pub(crate) const NETWORK_NOT_ALLOWED_SUFFIX: &str = "is not in an allowed network";
-pub(crate) const KEY_MISMATCH_SUFFIX: &str =
-    "both nodes need the same encryption key (-encrypt or -keyring-file)";
+pub(crate) const KEY_MISMATCH_SUFFIX: &str = "both nodes need the same encryption key";
 pub(crate) const JOIN_FAILED_PREFIX: &str = "Failed to join";
 pub(crate) const INVALID_REGEX_PREFIX: &str = "Failed to compile regex";
 pub(crate) const EVENT_TOO_LARGE_PREFIX: &str = "user event exceeds";

@@ -82,7 +82,7 @@ pub enum InvalidValue {
     #[error("names must not be empty")]
     EmptyHostName,
     /// An auth token is set, but empty.
-    #[error("must not be empty; use None to disable authentication")]
+    #[error("must not be empty; omit the setting to disable authentication")]
     EmptyAuthToken,
     /// A DNS domain is malformed or too long.
     #[error(

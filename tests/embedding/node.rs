@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use serfling::client::{Client, ClientOptions, QueryReply};
-use serfling::internal::model::{KeyOperation, OutcomeStatus, QueryRequest};
+use serfling::internal::model::{OutcomeStatus, QueryRequest};
 use serfling::{Config, Error, Event, Events, MemberStatus, Node, StartErrorKind, UserEvent};
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
@@ -80,8 +80,10 @@ fn threads_get_events_responses_and_results() {
         panic!("the query did not arrive");
     };
     assert_eq!((query.sender(), query.is_local()), (Some("one"), false));
-    let too_large = Err(Error::ResponseTooLarge { limit: 1024 });
-    assert_eq!(query.respond([0; 1024]), too_large);
+    assert!(matches!(
+        query.respond([0; 1024]),
+        Err(Error::ResponseTooLarge { limit: 1024, .. })
+    ));
     assert_eq!(query.respond("0.5"), Ok(()));
     assert_eq!(query.respond("0.6"), Err(Error::AlreadyResponded));
     let response = responses
@@ -98,9 +100,15 @@ fn threads_get_events_responses_and_results() {
 
     let oversized = "x".repeat(600);
     let result = one.set_tag("big", &oversized).wait();
-    assert_eq!(result, Err(Error::TagsTooLarge { limit: 512 }));
+    assert!(matches!(
+        result,
+        Err(Error::TagsTooLarge { limit: 512, .. })
+    ));
     let result = one.broadcast("big", &oversized).wait();
-    assert_eq!(result, Err(Error::EventTooLarge { limit: 512 }));
+    assert!(matches!(
+        result,
+        Err(Error::EventTooLarge { limit: 512, .. })
+    ));
     let result = one.query("q").tag_matches("role", "(").wait();
     assert!(matches!(result, Err(Error::InvalidQuery(_))), "{result:?}");
     one.set_tag("ready", "1").wait().unwrap();
@@ -150,7 +158,7 @@ fn node_whose_only_seed_is_itself_is_joined() {
 
 #[test]
 fn panic_in_callback_fails_calls() {
-    let (node, _) = Node::start(config("a").admit_members(|_| panic!("expected"))).unwrap();
+    let (node, _) = Node::start(config("a").member_list_filter(|_| panic!("expected"))).unwrap();
     let _peer = Node::start(config("b").seeds([node.addr()])).unwrap();
     assert_eq!(
         node.stopped().wait_timeout(TEST_TIMEOUT),
@@ -208,21 +216,18 @@ fn dropping_driver_sends_accepted_events() {
 #[test]
 fn node_that_left_restores_members_events_tags_and_keys() {
     let dir = tempfile::tempdir().unwrap();
-    let (peer, _) = Node::start(with_rpc(config("peer").encryption_key(KEYS[0]))).unwrap();
+    let (peer, _) = Node::start(config("peer").encryption_key(KEYS[0])).unwrap();
     let app_config = |generation: &str| {
-        let config = config("app").state_dir(dir.path().join("state"));
+        let config = config("app")
+            .state_dir(dir.path().join("state"))
+            .persist_tags();
         config.encryption_key(KEYS[0]).tag("generation", generation)
     };
     let (app, mut events) = start_and_join(app_config("1"), &peer);
     app.set_tag("shard", "7").wait().unwrap();
-    let mut client = connect(&peer);
-    for operation in [
-        KeyOperation::Install(KEYS[1].into()),
-        KeyOperation::Use(KEYS[1].into()),
-        KeyOperation::Remove(KEYS[0].into()),
-    ] {
-        assert_eq!(client.keys(&operation).unwrap().error, None);
-    }
+    peer.install_key(KEYS[1]).wait().unwrap();
+    peer.use_key(KEYS[1]).wait().unwrap();
+    peer.remove_key(KEYS[0]).wait().unwrap();
     peer.broadcast("read", "").wait().unwrap();
     assert_eq!(next_user_event(&mut events).name(), "read");
     peer.broadcast("unread", "").wait().unwrap();
@@ -281,7 +286,12 @@ fn start_errors_name_the_setting() {
             InvalidConfig,
             "allowed_networks: ",
         ),
-        (config("a").auth_token(""), InvalidConfig, "auth_token: "),
+        (
+            config("a").auth_token(""),
+            InvalidConfig,
+            "auth_token: must not be empty; omit",
+        ),
+        (config("a").persist_tags(), InvalidConfig, "persist_tags: "),
         (
             config("a").user_event_size_limit(0),
             InvalidConfig,

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use serfling::test::Network;
 use serfling::transport::{Endpoint, NetworkCommand, NetworkEvent, StreamId};
-use serfling::{Config, Error, Event, Events, MemberStatus, Node, TryNextError};
+use serfling::{
+    Config, Error, Event, Events, MemberChange, MemberStatus, Members, Node, TryNextError,
+};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -123,9 +125,12 @@ fn leave_reports_unconfirmed_events_to_every_caller() {
     network.block_on(a.broadcast("deploy", "")).unwrap();
     let mut first_leave = a.leave();
     assert_eq!(first_leave.try_wait(), None);
-    let unconfirmed = Err(Error::EventsUnconfirmed { count: 1 });
-    assert_eq!(network.block_on(a.leave()), unconfirmed);
-    assert_eq!(first_leave.try_wait(), Some(unconfirmed));
+    let result = network.block_on(a.leave());
+    assert!(matches!(
+        result,
+        Err(Error::EventsUnconfirmed { count: 1, .. })
+    ));
+    assert_eq!(first_leave.try_wait(), Some(result));
 }
 
 #[test]
@@ -178,15 +183,16 @@ fn joined_does_not_wait_for_dead_former_members() {
 fn event_sent_right_after_start_arrives_or_is_reported() {
     let network = Network::new(9);
     let (_a, mut events) = network.start(Config::new("a")).unwrap();
-    for (seed, expected) in [
-        ("a", Ok(())),
-        ("gone", Err(Error::EventsUnconfirmed { count: 1 })),
-    ] {
+    for (seed, expected) in [("a", 0), ("gone", 1)] {
         let (job, _) = network
             .start(Config::new(format!("to-{seed}")).seeds([seed]))
             .unwrap();
         network.block_on(job.broadcast("done", "")).unwrap();
-        assert_eq!(network.block_on(job.leave()), expected);
+        let unconfirmed_count = match network.block_on(job.leave()) {
+            Err(Error::EventsUnconfirmed { count, .. }) => count,
+            result => result.map(|()| 0).unwrap(),
+        };
+        assert_eq!(unconfirmed_count, expected);
     }
     assert_eq!(drain(&mut events), ["done"]);
 }
@@ -300,7 +306,7 @@ fn admission_callback_and_member_timeout_apply() {
     let network = Network::new(8);
     let config = Config::new("a")
         .member_timeout(|_, _| MINUTE)
-        .admit_members(|member| {
+        .member_list_filter(|member| {
             let is_north = member.tag("site") == Some("north");
             is_north
                 .then_some(())
@@ -314,6 +320,103 @@ fn admission_callback_and_member_timeout_apply() {
     network.crash("b");
     network.run_for(3 * MINUTE);
     assert_eq!(a.members().len(), 1);
+}
+
+#[test]
+fn member_changes_follow_life_cycle() {
+    let network = Network::new(15);
+    let [(a, _), (b, _)] = start_pair(&network, |config| config);
+    let mut previous = Members::default();
+    let mut changes = || {
+        network.run_for(MINUTE);
+        let members = a.members();
+        let describe = |change: MemberChange| {
+            let kind = format!("{change:?}");
+            format!(
+                "{} {}",
+                &kind[..kind.find('(').unwrap()],
+                change.member().name()
+            )
+        };
+        let changes = Vec::from_iter(members.changes_since(&previous).map(describe));
+        previous = members;
+        changes.join(", ")
+    };
+    let remove = |name| network.block_on(a.remove_member(name));
+    assert_eq!(changes(), "Joined a, Joined b");
+    assert_eq!(remove("b"), Err(Error::MemberAlive("b".into())));
+    assert_eq!(remove("c"), Err(Error::UnknownMember("c".into())));
+    assert_eq!(changes(), "");
+    network.block_on(b.set_tag("role", "web")).unwrap();
+    assert_eq!(changes(), "Updated b");
+    network.crash("b");
+    let (c, _) = network.start(Config::new("c").seeds(["a"])).unwrap();
+    assert_eq!(changes(), "Failed b, Joined c");
+    assert_eq!(remove("b"), Ok(()));
+    assert_eq!(a.members().get("b"), None);
+    assert_eq!(changes(), "Left b");
+    assert_eq!(c.members().get("b"), None);
+    network.block_on(c.leave()).unwrap();
+    assert_eq!(changes(), "Left c");
+    assert_eq!(remove("c"), Ok(()));
+    assert_eq!(changes(), "");
+}
+
+#[test]
+fn tag_update_is_atomic_and_continues_when_dropped() {
+    let network = Network::new(16);
+    let [(a, _), (b, _)] = start_pair(&network, |config| config.tag("old", "1"));
+    let oversized = "x".repeat(600);
+    let result = network.block_on(b.update_tags([("ok", "1"), ("big", &oversized)], ["old"]));
+    assert!(result.is_err());
+    assert_eq!(*b.local_member().tags(), [("old", "1")].into());
+
+    let mut watch = a.watch_members();
+    watch.try_next().unwrap();
+    assert_eq!(
+        b.update_tags([("x", "1"), ("y", "2")], ["old"]).try_wait(),
+        None
+    );
+    let members = network.block_on(watch.next()).unwrap();
+    assert_eq!(*members[1].tags(), [("x", "1"), ("y", "2")].into());
+}
+
+#[test]
+fn tags_survive_restart_only_on_request() {
+    let network = Network::new(17);
+    for (name, expected) in [("default", None), ("persistent", Some("1"))] {
+        let start = || {
+            let config = Config::new(name).state_dir("state");
+            let config = if expected.is_some() {
+                config.persist_tags()
+            } else {
+                config
+            };
+            network.start(config).unwrap().0
+        };
+        let node = start();
+        network.block_on(node.set_tag("ready", "1")).unwrap();
+        drop(node);
+        assert_eq!(start().local_member().tag("ready"), expected);
+    }
+}
+
+#[test]
+fn failed_key_changes_and_empty_join_are_explained() {
+    const KEYS: [&str; 2] = ["AAAAAAAAAAAAAAAAAAAAAA==", "AQEBAQEBAQEBAQEBAQEBAQ=="];
+    let network = Network::new(18);
+    let [(a, _), (_b, _)] = start_pair(&network, |config| config.encryption_key(KEYS[0]));
+    let assert_fails = |call, expected: &str| {
+        let result: Result<(), Error> = network.block_on::<serfling::Call<()>>(call);
+        let message = result.unwrap_err().to_string();
+        assert!(message.contains(expected), "{message}");
+    };
+    assert_fails(a.join([""; 0]), "no address");
+    assert_fails(a.install_key("?"), "base64");
+    assert_fails(a.use_key(KEYS[1]), "not in the keyring");
+    assert_fails(a.remove_key(KEYS[0]), "primary");
+    network.crash("b");
+    assert_fails(a.install_key(KEYS[1]), "; b: ");
 }
 
 #[test]
