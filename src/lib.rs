@@ -51,7 +51,8 @@
 //! | Serve Serf's RPC for another system | [`backend`] | `node` |
 //! | Talk to a running agent | `client::Client` | `client` |
 //!
-//! Nodes log through the `log` crate.
+//! Nodes log through the `log` crate, under the target `serfling`. Control characters are escaped, lines at level info
+//! and above are rate-limited, and individual events appear only at level debug.
 
 // The links above refer to the feature `node`. The layers of the crate are described in `docs/internals.md`.
 #![cfg_attr(not(feature = "node"), allow(rustdoc::broken_intra_doc_links))]

@@ -197,6 +197,7 @@ pub(super) fn install_logger(config: &Config) -> Result<&'static Logger, StartEr
     lock_ignoring_poison(&new_logger.state).mode = OutputMode::Buffering(Vec::new());
     let logger = LOGGER.get_or_init(|| new_logger);
     ::log::set_logger(logger)?;
+    crate::util::log::set_agent_mode();
     // Standard error is rarely needed, but is opened now because inspecting it may block on a disk.
     if let Ok(stream) = OutputStream::open(io::stderr(), |_| String::new()) {
         let _ = STDERR.set(stream);

@@ -13,8 +13,6 @@ use std::sync::{Arc, mpsc};
 use std::task::Waker;
 use std::time::Instant;
 
-use log::{debug, warn};
-
 use super::event_queue::{Entry, EventQueue};
 use super::shared::{Broadcast, Command, Exit, Published, Reply, Shared};
 use super::{Error, Lost, Members, Response, Responses};
@@ -25,6 +23,7 @@ use crate::model::{
 };
 use crate::node::{NodeCore, NodeEvent};
 use crate::serf::{Serf, UnhandledEvent};
+use crate::util::log::{debug, warn};
 use crate::util::queue::pop_and_shrink;
 
 /// The protocol core together with its client sessions.

@@ -12,7 +12,6 @@
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
 
-use log::{error, warn};
 use zeroize::Zeroizing;
 
 use super::Gossip;
@@ -31,6 +30,7 @@ use super::membership::transition::UpdateTrust;
 use super::membership::updates::RebroadcastPolicy;
 use super::membership::validation::UpdateValidator;
 use crate::model::NodeName;
+use crate::util::log::{error, warn};
 
 /// What the messages of a packet have revealed about its sender so far.
 struct PacketSender {

@@ -8,8 +8,6 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use log::{debug, error, warn};
-
 use super::action::{
     FailedStream, JoinReport, NonceChallengeSubject, PushPullKind, ReceivedStreamMessage,
     ReconnectReason, StreamPurpose,
@@ -23,6 +21,7 @@ use super::join::seed::SeedJoinOutcome;
 use super::{DelegateRequestEvent, Gossip, GossipEvent, PushPullPeer};
 use crate::model::StreamId;
 use crate::model::agent_error::KEY_MISMATCH_SUFFIX;
+use crate::util::log::{debug, error, warn};
 
 impl Gossip {
     /// Dispatches a message that arrived on a stream. The purpose is `None` for an inbound stream.

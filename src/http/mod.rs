@@ -32,7 +32,6 @@ mod view;
 use std::collections::{BTreeSet, HashMap};
 use std::time::Instant;
 
-use log::debug;
 use serde_json::json;
 
 use self::blocking::{BlockingQueryParams, ListVersion, ParkedRequests};
@@ -47,6 +46,7 @@ use self::streams::EventStream;
 use crate::cluster::{Cluster, Output};
 use crate::model::{Event, InvalidField, InvalidValue};
 use crate::sessions::{Access, CHEAP_REQUEST_BYTES_MAX, PauseReason, SessionId, Sessions};
+use crate::util::log::debug;
 
 /// A comment line sent periodically on idle streams, so that proxies and routers do not drop the connection.
 const SSE_HEARTBEAT: &[u8] = b":\n\n";

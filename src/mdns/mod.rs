@@ -22,13 +22,14 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use domain::base::iana::Rtype;
-use log::{debug, warn};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use self::message::{LocalService, MdnsMessage, Query, RecordMask, RequestedRecords};
 use crate::util::backoff::{Backoff, BackoffPolicy};
 use crate::wire::dns::{Name, Record};
+
+use crate::util::log::{debug, warn};
 
 /// The multicast DNS port.
 pub const MDNS_PORT: u16 = 5353;

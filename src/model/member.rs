@@ -12,6 +12,7 @@ use serde::ser::SerializeStruct as _;
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::tags::Tags;
+use crate::util::log;
 use crate::util::lossless::Text;
 use crate::util::msgpack::value::{nil_as_default, nil_if_empty};
 

@@ -14,8 +14,6 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use log::{info, warn};
-
 use super::Server;
 use super::addresses::{AddressScope, AdvertiseHistory, HostAddresses};
 use crate::cluster::Cluster;
@@ -24,6 +22,7 @@ use crate::reactor::GossipPort;
 use crate::reactor::helper_pool::Resolver;
 use crate::serf::Serf;
 use crate::util::address::HostPort;
+use crate::util::log::{info, warn};
 
 /// How long to wait after a change notification before checking, because addresses and routes usually change in
 /// bursts.

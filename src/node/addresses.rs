@@ -17,11 +17,11 @@ use std::net::{IpAddr, Ipv4Addr};
 
 // `if_addrs` returns one `Interface` per address, not per network interface.
 use if_addrs::{IfAddr, Interface as InterfaceAddr};
-use log::warn;
 
 use super::SetupError;
 use crate::model::Cidr;
 use crate::reactor::bind::describe_local_addresses;
+use crate::util::log::warn;
 
 /// Private networks: the forwardable special-purpose ranges of RFC 6890. Serf includes all of `2001::/16`, except
 /// [`EXCLUDED_NETWORKS`].

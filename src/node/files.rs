@@ -32,6 +32,7 @@ use super::persistence::Persistence;
 use crate::model::Tags;
 use crate::reactor::helper_pool::HelperPool;
 use crate::serf::{FileCommand, RejoinPolicy, Serf, SerfConfig, Snapshot, SnapshotCommand};
+use crate::util::log;
 use crate::util::lossless;
 
 /// How long shutdown waits for pending writes.

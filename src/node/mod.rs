@@ -43,8 +43,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use log::{info, warn};
-
 use crate::cluster::{Clock, Cluster, Output};
 #[cfg(feature = "dns")]
 use crate::dns::DnsServer;
@@ -59,6 +57,7 @@ use crate::rpc::RpcServer;
 use crate::sessions::Service;
 use crate::sessions::{AppStats, Connections, RequestId, ResponseBodyKind, Sessions};
 use crate::util::address::RpcAddr;
+use crate::util::log::{log, per_message_level, warn};
 
 /// A sans-I/O node: a cluster, its client sessions, and an event queue for the application.
 ///
@@ -332,7 +331,7 @@ impl<C: Cluster> NodeCore<C> {
     /// Publishes a cluster event to clients and the application. If nobody could respond to a query, reports to its
     /// sender that there is no handler.
     fn publish_event(&mut self, now: Instant, event: Event) {
-        info!("agent: Received event: {event}");
+        log!(per_message_level(), "agent: Received event: {event}");
         self.connections_mut().stats.events += 1;
         self.rpc.publish_event(&mut self.sessions, &event);
         #[cfg(feature = "http")]

@@ -21,7 +21,6 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use log::warn;
 use mio::{Events, Poll, Token, Waker};
 
 use self::turn::SYSTEM_CLOCK;
@@ -49,6 +48,7 @@ use crate::rpc;
 use crate::serf::{RejoinPolicy, Serf, SerfConfig};
 use crate::sessions::{Service, Sessions};
 use crate::util::address::RpcAddr;
+use crate::util::log::warn;
 use crate::util::log_ring::LogRing;
 
 const WAKER_TOKEN: Token = Token(0);
@@ -611,7 +611,7 @@ pub(crate) fn exposure_warning(
     };
     (!requires_auth).then(|| {
         format!(
-            "{service_name} is listening on {local_addr} without an auth token and is reachable from other hosts; set rpc_auth"
+            "{service_name} is listening on {local_addr} without an auth token and is reachable from other hosts; set rpc_auth (Config::auth_token in the library)"
         )
     })
 }

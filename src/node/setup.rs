@@ -8,8 +8,6 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use log::info;
-
 use super::address_watcher::AddressWatcher;
 use super::addresses::{
     InterfaceError, bind_ip_on_interface, interface_addresses, select_advertise_ip,
@@ -22,6 +20,7 @@ use crate::reactor::bind::explain_gossip_bind_error;
 use crate::rpc::{self, Service};
 use crate::serf::{RejoinPolicy, Serf, SerfConfig};
 use crate::util::address::{DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};
+use crate::util::log;
 use crate::util::log_ring::LogRing;
 
 /// Everything that determines how a node starts.
@@ -224,7 +223,9 @@ impl NodeSetup {
         {
             addr.set_ip(advertise_ip_for(bind_addr.ip())?);
             let (ip, hostname) = (addr.ip(), &advertise.host);
-            info!("agent: {hostname} resolves to a loopback address; advertising {ip} instead");
+            log::info!(
+                "agent: {hostname} resolves to a loopback address; advertising {ip} instead"
+            );
             // Replace the hostname, so that the address watcher does not resolve it again.
             advertise.host = bind_addr.ip().to_string();
         }

@@ -29,6 +29,7 @@ use slab::Slab;
 use super::helper_pool::HelperPool;
 use super::process;
 use super::socket::{IoOutcome, try_io};
+use crate::util::log;
 use crate::util::lossless;
 
 /// Maximum bytes read from all children per event loop iteration. Pipes are served round-robin, one read at a time.

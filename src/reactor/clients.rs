@@ -9,11 +9,11 @@
 
 use std::collections::VecDeque;
 
-use log::debug;
 use mio::{Registry, Token};
 
 use super::socket::{IoOutcome, SHORT_IO_MEANS_BLOCKED, StreamSocket};
 use crate::sessions::{Connections, FlushAction, GatherBuffer, SessionId};
+use crate::util::log::debug;
 
 /// Maximum bytes written to one client before moving on to the next.
 const WRITE_BYTES_PER_CLIENT_MAX: usize = 1024 * 1024;

@@ -14,9 +14,6 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use log::error;
-#[cfg(unix)]
-use log::warn;
 use mio::event::Source;
 use mio::net::TcpListener;
 #[cfg(unix)]
@@ -30,6 +27,9 @@ use super::socket::StreamSocket;
 use crate::sessions::ClientAddr;
 use crate::util::address::{HostPort, RpcAddr};
 use crate::util::keepalive::enable_keepalive;
+use crate::util::log::error;
+#[cfg(unix)]
+use crate::util::log::warn;
 
 /// How long to stop accepting after `accept` fails.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(250);

@@ -14,6 +14,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use super::socket::PacketSocket;
 use crate::mdns::{Destination, MDNS_GROUP_V4, MDNS_GROUP_V6, MDNS_PORT, SocketKind, Transmit};
+use crate::util::log;
 
 /// Hop limit for outgoing packets. Receivers may ignore packets with a lower limit as coming from another network (RFC
 /// 6762, section 11).

@@ -31,6 +31,7 @@ use crate::model::{
     ComputeOutput, NetworkCommand, NetworkEvent, SocketBufferSizes, SocketError, StreamId,
 };
 use crate::sessions::ClientAddr;
+use crate::util::log;
 use crate::util::time_slice::{Clock, PHASE_SLICE_DURATION};
 
 /// Maximum bytes written to a stream per event loop iteration. In a large cluster, the push/pull state can be several

@@ -6,7 +6,6 @@
 use std::fmt;
 use std::time::Duration;
 
-use log::warn;
 use rmp_serde::decode::Error as DecodeError;
 
 use super::requests::{ExecutionOutcome, decode_frame, is_large_request};
@@ -25,6 +24,7 @@ use crate::sessions::{
     Access, AuthOutcome, AuthState, ExpectedFrame, PermissionDenied, RequestId, ResponseBodyKind,
     STATS_SECTIONS, SessionId, Sessions,
 };
+use crate::util::log::warn;
 use crate::util::log_ring::parse_level;
 use crate::util::msgpack;
 use crate::wire::rpc::encode::{push_error_header, push_success_header};

@@ -2,7 +2,6 @@
 //!
 //! A frame is one MessagePack value: either the header or the body of a request.
 
-use log::error;
 use rmp_serde::decode::Error as DecodeError;
 use serde::Deserialize;
 
@@ -10,6 +9,7 @@ use super::RpcServer;
 use super::wrong_protocol::WrongProtocol;
 use crate::cluster::Cluster;
 use crate::sessions::{CHEAP_REQUEST_BYTES_MAX, ExpectedFrame, RequestId, SessionId, Sessions};
+use crate::util::log::error;
 use crate::util::msgpack;
 use crate::wire::rpc::{Command, RequestHeader};
 

@@ -6,12 +6,11 @@
 //!
 //! The total size of all queued output is bounded: see [`RpcServer::enforce_memory_budget`].
 
-use log::warn;
-
 use super::RpcServer;
 use crate::cluster::Cluster;
 use crate::model::{Event, QueryEvent};
 use crate::sessions::{OUTBOX_HIGH_WATER_BYTES, OverflowPolicy, RequestId, SessionId, Sessions};
+use crate::util::log::warn;
 use crate::wire::rpc::encode::{
     push_member_event, push_query_event, push_user_event, success_header_len,
 };

@@ -24,6 +24,7 @@ use crate::model::{
     Operation, OperationId, Problem, QueryId, QueryOutcome, QueryRequest, SerfStats, StatVisitor,
     StatusChange,
 };
+use crate::util::log;
 
 /// Methods that are not part of the [`Cluster`] trait.
 impl Serf {

@@ -24,14 +24,13 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use log::{debug, error, info, warn};
-
 use super::context::{QueryInitiator, SerfAction, SerfContext};
 use super::member_manager::MemberManager;
 use super::message::ConflictResponse;
 use crate::cluster::Output;
 use crate::gossip::UdpConnectivity;
 use crate::model::{ClusterError, MemberStatus, NodeName, QueryId, QueryRequest};
+use crate::util::log::{debug, error, info, warn};
 use crate::util::lossless;
 
 /// How long a node counts as just started. Also caps the uptime that decides a name conflict without voters.

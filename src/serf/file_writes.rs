@@ -13,6 +13,7 @@ use super::message::NodeKeyResponse;
 use super::snapshot::{Snapshot, SnapshotCommand};
 use crate::gossip::codec::keyring::Keyring;
 use crate::model::{ClusterError, OperationId, QueryId, Tags};
+use crate::util::log;
 
 /// A file write for the node's driver to perform. Pass the result to `Serf::handle_file_written`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -5,8 +5,6 @@
 
 use std::time::Duration;
 
-use log::{debug, error};
-
 use super::Serf;
 use super::coordinate::{decode_payload, encode_payload};
 use super::delivery::EventDelivery;
@@ -17,6 +15,7 @@ use crate::cluster::Output;
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::{GossipEvent, MemberChange};
 use crate::model::{Event, MemberEvent, MemberEventKind};
+use crate::util::log::{debug, error};
 
 impl Serf {
     /// Dispatches an event from the gossip layer to the component that is responsible for it.

@@ -13,7 +13,6 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
-use log::{error, info, warn};
 use zeroize::Zeroizing;
 
 use super::challenge_payload::NonceChallengePayload;
@@ -31,6 +30,7 @@ use crate::model::{
     ClusterError, KeyOperation, KeyReport, MemberStatus, NodeName, OperationId, OperationOutcome,
     QueryId, QueryRequest,
 };
+use crate::util::log::{error, info, warn};
 
 /// Maximum number of unresponsive nodes that a report lists by name.
 const UNRESPONSIVE_NAMES_MAX: usize = 1024;

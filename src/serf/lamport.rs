@@ -18,7 +18,7 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use std::fmt;
 use std::hash::{BuildHasher, Hash, RandomState};
 
-use log::warn;
+use crate::util::log::warn;
 
 /// Lamport times up to this value are always plausible. At a million messages per second, reaching it takes 292,000
 /// years.

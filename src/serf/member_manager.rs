@@ -8,8 +8,6 @@
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
 
-use log::{debug, info, warn};
-
 use super::context::{Propagation, SerfAction, SerfContext, SerfTimer};
 use super::diagnostics;
 use super::lamport::LamportClock;
@@ -17,6 +15,7 @@ use super::message::JoinMessage;
 use super::snapshot::SavedMember;
 use crate::gossip::{Intent, MemberChange, MemberChangeCause, ReapOutcome};
 use crate::model::{Member, MemberEventKind, MemberStatus, NodeInfo};
+use crate::util::log::{debug, info, log, per_message_level, warn};
 use crate::util::timer_wheel::TimerKey;
 
 /// Time between checks of the members' timeouts.
@@ -180,7 +179,7 @@ impl MemberManager {
                     info!("serf: {name} has failed: {diagnosis}");
                 }
             }
-            MemberEventKind::Update => info!("serf: EventMemberUpdate: {name}"),
+            MemberEventKind::Update => log!(per_message_level(), "serf: EventMemberUpdate: {name}"),
             MemberEventKind::Reap => info!("serf: EventMemberReap: {name}"),
         }
     }

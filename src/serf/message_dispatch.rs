@@ -6,7 +6,6 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use log::{debug, warn};
 use zeroize::Zeroizing;
 
 use super::challenge_payload::NonceChallengePayload;
@@ -25,6 +24,7 @@ use crate::cluster::Output;
 use crate::gossip::BroadcastKind;
 use crate::gossip::dissemination::BroadcastOptions;
 use crate::model::{ClusterError, QueryId, QueryRequest};
+use crate::util::log::{debug, warn};
 
 impl Serf {
     /// Handles a Serf message, which starts with its type byte. A malformed message is counted and logged. `age` is

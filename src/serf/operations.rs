@@ -12,8 +12,6 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
-use log::warn;
-
 use super::config::encode_meta;
 use super::context::{SerfContext, SerfTimer};
 use super::delivery::HandoverStatus;
@@ -28,6 +26,7 @@ use crate::model::{
     ClusterError, JoinFailures, JoinTarget, MemberStatus, OperationId, OperationOutcome, TagChange,
     Tags,
 };
+use crate::util::log::warn;
 use crate::util::timer_wheel::TimerKey;
 
 /// Time between the leave intent and the gossip layer's leave. A Serf agent reports a failure unless it has handled the

@@ -14,8 +14,9 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use log::warn;
 use zeroize::Zeroizing;
+
+use crate::util::log::warn;
 
 /// Maximum time that a message is held if the buffer times out.
 ///

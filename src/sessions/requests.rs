@@ -9,12 +9,11 @@
 
 use std::time::Instant;
 
-use log::{debug, info, warn};
-
 use super::connections::{FAILED_AUTHS_MAX, PauseReason, RequestId, SessionId};
 use super::{Access, Sessions};
 use crate::cluster::{Cluster, Output};
 use crate::model::{self, ClusterError, KeyOperation, Operation, OperationOutcome};
+use crate::util::log::{debug, info, warn};
 use crate::util::printable;
 use crate::util::time_slice::{CLIENT_SLICE_DURATION, PHASE_SLICE_DURATION, TimeSlice};
 

@@ -4,6 +4,7 @@
 pub(crate) mod backoff;
 #[cfg(any(feature = "client", feature = "node"))]
 pub(crate) mod keepalive;
+pub(crate) mod log;
 #[cfg(feature = "node")]
 pub(crate) mod log_batch;
 pub(crate) mod os_error;

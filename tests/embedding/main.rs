@@ -15,6 +15,7 @@ mod common;
 mod example_process;
 mod examples;
 mod host_loop;
+mod logging;
 mod node;
 mod serf_commands;
 mod server;

@@ -136,6 +136,25 @@ fn every_module_has_layer() {
     }
 }
 
+/// Only the macros in `util::log` protect an application's log from untrusted input.
+#[test]
+fn library_logs_through_its_own_macros() {
+    let library = LAYERS.iter().take_while(|(module, _)| *module != "agent");
+    for (file, code) in library.flat_map(|(module, _)| read_module_sources(module)) {
+        let has_qualified_call = ["debug", "info", "warn", "error", "log"]
+            .iter()
+            .any(|name| code.contains(&format!(" log::{name}!")));
+        let is_direct = code.contains("use log::")
+            || code.contains(" ::log::")
+            || has_qualified_call && !code.contains("use crate::util::log;");
+        assert!(
+            !is_direct || file.ends_with("util/log.rs") || file.ends_with("util/log_ring.rs"),
+            "{}: import the logging macros from crate::util::log",
+            file.display()
+        );
+    }
+}
+
 /// The sans-I/O cores take the time as an argument, so neither clock jumps nor a slow machine affect them.
 #[test]
 fn protocol_cores_are_sans_io() {

@@ -11,8 +11,6 @@ use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use log::{debug, info, warn};
-
 use crate::gossip::action::{GossipAction, StreamPurpose};
 use crate::gossip::anti_entropy::digest::StateDigest;
 use crate::gossip::challenge::{Challenge, ChallengePurpose, PingSchedule};
@@ -27,6 +25,7 @@ use crate::gossip::membership::state::Membership;
 use crate::gossip::membership::table::{LOCAL_ID, NodeId};
 use crate::gossip::timing::GossipTimer;
 use crate::model::{DurationHistogram, NodeName, StreamId};
+use crate::util::log::{debug, info, warn};
 use crate::util::timer_wheel::TimerKey;
 
 /// First memberlist protocol version that acks pings over TCP.

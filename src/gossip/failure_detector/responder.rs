@@ -6,8 +6,6 @@
 
 use std::net::SocketAddr;
 
-use log::debug;
-
 use crate::gossip::anti_entropy::digest::StateDigest;
 use crate::gossip::challenge::{Challenge, ChallengePurpose, PingSchedule, RelayRequester};
 use crate::gossip::codec::extension::Extensions;
@@ -15,6 +13,7 @@ use crate::gossip::codec::message::{Ack, GossipMessage, Ping};
 use crate::gossip::context::GossipContext;
 use crate::gossip::membership::state::Membership;
 use crate::gossip::membership::table::NodeId;
+use crate::util::log::debug;
 
 /// Limits the bytes sent in response to a packet, as a multiple of the packet's size. Once the limit is reached, the
 /// packet's remaining pings are ignored. The first ping always gets an ack.

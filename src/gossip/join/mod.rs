@@ -23,7 +23,6 @@ use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use log::debug;
 use rand::seq::SliceRandom;
 
 use crate::gossip::action::{
@@ -38,6 +37,7 @@ use crate::model::{
     AddressSource, JoinAddress, JoinTarget, NetworkCommand, ResolveError, StreamId,
 };
 use crate::util::address::HostPort;
+use crate::util::log::{debug, warn};
 use crate::util::timer_wheel::TimerKey;
 
 /// Maximum number of concurrent attempts of one join.
@@ -272,7 +272,7 @@ impl JoinTable {
         if join_targets.len() > targets_max {
             let skipped_count = join_targets.len() - targets_max;
             let error = format!("Skipped {skipped_count} addresses: too many joins are pending");
-            log::warn!("memberlist: {error}");
+            warn!("memberlist: {error}");
             failures.push((targets_max, error));
         }
         for (target_index, target) in join_targets.iter().enumerate().take(targets_max) {
@@ -536,7 +536,7 @@ impl JoinTable {
         let count_max = self.remaining_capacity(cx).min(ADDRESSES_PER_TARGET_MAX);
         if addresses.len() > count_max {
             let count = addresses.len();
-            log::warn!("memberlist: Trying a random {count_max} of {count} seed addresses");
+            warn!("memberlist: Trying a random {count_max} of {count} seed addresses");
             addresses.shuffle(&mut cx.rng);
             addresses.truncate(count_max);
         }

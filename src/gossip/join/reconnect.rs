@@ -15,7 +15,6 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use log::info;
 use rand::seq::IteratorRandom;
 
 use super::retry::RetrySchedule;
@@ -25,6 +24,7 @@ use crate::gossip::challenge::{Challenge, ChallengePurpose, PingSchedule};
 use crate::gossip::context::GossipContext;
 use crate::gossip::membership::state::Membership;
 use crate::model::{JoinTarget, NodeInfo, NodeName};
+use crate::util::log::info;
 
 /// Maximum number of departed members that a node pings in one round.
 const ATTEMPTS_PER_ROUND_MAX: usize = 8;

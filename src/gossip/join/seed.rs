@@ -18,7 +18,6 @@
 
 use std::net::SocketAddr;
 
-use log::debug;
 use rand::seq::IndexedRandom;
 
 use super::retry::RetrySchedule;
@@ -27,6 +26,7 @@ use crate::gossip::context::GossipContext;
 use crate::gossip::event::GossipEvent;
 use crate::gossip::membership::state::Membership;
 use crate::model::{AddressSource, JoinTarget, NodeName};
+use crate::util::log::debug;
 
 /// Maximum number of a seed's resolved addresses that are tracked.
 const ADDRS_PER_SEED_MAX: usize = 16;

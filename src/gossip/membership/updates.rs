@@ -7,8 +7,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use log::{debug, info, warn};
-
 use crate::gossip::action::PushPullKind;
 use crate::gossip::anti_entropy::merge::{
     MEMBER_EVENTS_PER_ITERATION_MAX, MembershipMerge, MergeStep, MergeStopReason, RemoteNode,
@@ -25,6 +23,7 @@ use crate::gossip::membership::transition::{Input, Intent, Timeouts, UpdateTrust
 use crate::gossip::timing::GossipTimer;
 use crate::gossip::{Gossip, GossipEvent};
 use crate::model::{Member, MemberEventKind, MemberStatus, NodeInfo};
+use crate::util::log::{debug, error, info, warn};
 
 /// Time that other nodes need to validate an address change, in probe timeouts.
 const ADDRESS_CHANGE_PROBE_TIMEOUTS: u32 = 6;
@@ -205,7 +204,7 @@ impl Gossip {
         }
         let observation = Observation::NameConflict(Box::new((existing, conflicting)));
         self.cx.record_in_journal(&self.members, name, observation);
-        log::error!(
+        error!(
             "memberlist: Conflicting address for {name}. Mine: {existing} Theirs: {conflicting} Old state: {state:?}"
         );
         self.cx.emit(GossipEvent::NameConflict {

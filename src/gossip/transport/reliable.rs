@@ -15,7 +15,6 @@ use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use log::debug;
 use zeroize::Zeroizing;
 
 use crate::gossip::action::StreamPurpose;
@@ -23,6 +22,7 @@ use crate::gossip::codec::shared_message::SharedMessage;
 use crate::gossip::codec::stream::encode_user_message;
 use crate::gossip::context::GossipContext;
 use crate::model::StreamId;
+use crate::util::log::debug;
 
 /// Upper bound for the size of a user message's stream header, in bytes.
 const HEADER_BYTES_MAX: usize = 32;

@@ -13,13 +13,13 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use log::{info, warn};
 use zeroize::Zeroizing;
 
 use super::{FileAccess, regular_file, write_atomically};
 use crate::gossip::codec::keyring::{EncryptionKey, Keyring};
 use crate::model::Tags;
 use crate::node::{NodeSetup, SetupError};
+use crate::util::log::{info, warn};
 use crate::util::lossless;
 use crate::util::os_error::os_error_message;
 

@@ -4,7 +4,6 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use log::{debug, warn};
 #[cfg(feature = "cli")]
 use signal_hook::consts::SIGCHLD;
 
@@ -31,6 +30,7 @@ use crate::node::NodeCore;
 use crate::reactor::Signals;
 use crate::reactor::process;
 use crate::reactor::socket::PacketSocket;
+use crate::util::log::{debug, warn};
 use crate::util::time_slice::{Clock, PHASE_SLICE_DURATION};
 
 /// The clock that measures time slices.

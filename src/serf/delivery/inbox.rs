@@ -12,7 +12,6 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use log::warn;
 use rand::RngExt as _;
 
 use super::cutoff::{DeliveryCutoff, now_millis};
@@ -25,6 +24,7 @@ use crate::serf::context::SerfContext;
 use crate::serf::lamport::Novelty;
 use crate::serf::lamport_history::LamportHistory;
 use crate::serf::message::UserEventMessage;
+use crate::util::log::warn;
 
 /// Maximum number of pending events that one call delivers. This is a count and not a time slice, because most of
 /// the cost of an event arises later, in its subscribers.

@@ -6,11 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use log::warn;
-
 use crate::cluster::Output;
 use crate::model::NodeName;
 use crate::serf::context::SerfContext;
+use crate::util::log::warn;
 use crate::util::log_batch::LogBatch;
 
 /// Maximum number of senders that one log line lists.

@@ -101,7 +101,7 @@ impl HandoverStatus {
     pub(super) fn warn_if_unconfirmed(self) {
         let count = self.unconfirmed_count;
         if count > 0 {
-            ::log::warn!(
+            crate::util::log::warn!(
                 "serf: No other member has confirmed the last {count} user events from this node, so they may be lost"
             );
         }

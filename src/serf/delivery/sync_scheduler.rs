@@ -25,8 +25,6 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use log::{debug, warn};
-
 use super::gap::{GapRepair, unavailable_limit};
 use super::inbox::{EventInbox, reorder_delay};
 use super::reconcile::{self, SYNC_RESPONSE_BYTES_MAX, SyncProgress};
@@ -35,6 +33,7 @@ use crate::model::{NodeName, StreamId};
 use crate::serf::context::SerfContext;
 use crate::serf::lamport_history::{LamportHistory, MinLtimeTrust};
 use crate::serf::message::UserEventMessage;
+use crate::util::log::{debug, warn};
 
 /// Maximum number of concurrent sync connections. A further connection is opened only if the latest attempt is
 /// overdue (a hedged request).

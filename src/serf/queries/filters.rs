@@ -3,11 +3,10 @@
 //! Filters are untrusted input. This node does not respond to a query whose filters are invalid or too large. The query
 //! is still rebroadcast, because other nodes may accept it.
 
-use log::warn;
-
 use crate::model::Member;
 use crate::serf::message::{DecodeError, DecodedFilter, TagFilter};
 use crate::util::go_regex::{Anchoring, RegexCompiler, RegexError};
+use crate::util::log::warn;
 use crate::util::lossless;
 
 /// Evaluates query filters, and counts their failures.

@@ -7,14 +7,13 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
-use log::debug;
-
 use super::QueryProgress;
 use crate::gossip::codec::extension::ExtensionType;
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
 use crate::model::{ClusterError, MemoryBudget, QueryId};
 use crate::serf::context::QueryInitiator;
 use crate::serf::message::{FLAG_ACK, QueryResponseMessage};
+use crate::util::log::debug;
 use crate::util::timer_wheel::TimerKey;
 
 /// Maximum number of concurrent client queries.

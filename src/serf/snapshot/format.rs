@@ -29,10 +29,10 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use log::warn;
 
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
 use crate::model::{Member, MemberStatus, NodeName, Tags, UserEvent};
+use crate::util::log::warn;
 use crate::util::lossless::{self, Text};
 use crate::why::LastRun;
 

@@ -38,13 +38,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use log::{Level, debug, log, warn};
-
 use self::outbox::SharedOutboxState;
 use self::session::{ConnectionState, SessionTable};
 use super::Config;
 use crate::model::RpcStats;
 use crate::model::agent_error::TOO_MANY_CLIENTS_PREFIX;
+use crate::util::log::{Level, debug, log, per_message_level, warn};
 use crate::util::time_slice::TimeSlice;
 use crate::util::timer_wheel::{TimerKey, TimerWheel};
 
@@ -218,7 +217,7 @@ impl Connections {
             Service::Rpc | Service::Http => self.config.handshakes_max,
             Service::Metrics | Service::Dns => PUBLIC_CLIENTS_MAX,
         };
-        log!(client_log_level(service, Level::Info), client = id.as_u64(); "agent.ipc: Accepted client: {peer}");
+        log!(client_log_level(service, per_message_level()), client = id.as_u64(); "agent.ipc: Accepted client: {peer}");
         let unauthenticated = &mut self.unauthenticated[EvictionGroup::of(service).index()];
         unauthenticated.insert(id.as_u64(), id);
         if unauthenticated.len() > unauthenticated_max {

@@ -12,8 +12,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use log::debug;
-
 use super::memory_accounting::{AccountedSlice, SharedResponsePart};
 use super::outbox::{GatherBuffer, MemoryUsage, RUN_REFERENCE_BYTES};
 use super::records::SubscriberFields;
@@ -22,6 +20,7 @@ use super::{
     ConnectionTimer, Connections, OUTBOX_HIGH_WATER_BYTES, PauseReason, SessionId,
     StallScanCooldown,
 };
+use crate::util::log::debug;
 use crate::wire::rpc::encode::{push_error_header, push_success_header};
 
 /// How long a lagging subscriber may go without progress before it is considered stalled.

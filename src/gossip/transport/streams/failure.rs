@@ -6,8 +6,6 @@
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 
-use log::{debug, error};
-
 use super::{SocketState, StreamEntry, StreamState, StreamTable};
 use crate::gossip::action::{FailedStream, GossipAction, StreamPurpose};
 use crate::gossip::codec::message::ErrorMessage;
@@ -16,6 +14,7 @@ use crate::gossip::diagnostics::journal::TcpOutcome;
 use crate::gossip::diagnostics::rejections::{RejectionReason, Transport};
 use crate::gossip::timing::GossipTimer;
 use crate::model::{SocketError, StreamId};
+use crate::util::log::{debug, error};
 
 impl StreamEntry {
     /// Determines at which point a failed stream broke down, for the diagnostic journal.
