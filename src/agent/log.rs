@@ -118,8 +118,12 @@ impl Logger {
     /// Sets the minimum level for standard output.
     pub fn set_level(&self, level: Level) {
         self.level.store(level as u8, Ordering::Relaxed);
-        // Debug lines are always generated, because a `monitor` client may request them at any time.
+        // Debug lines are always generated, because a new `monitor` client is sent the most recent ones.
         ::log::set_max_level(level.max(Level::Debug).to_level_filter());
+    }
+
+    fn is_printed(&self, level: Level) -> bool {
+        level as u8 <= self.level.load(Ordering::Relaxed)
     }
 
     /// Prints status text verbatim on standard output, in order with the log lines.
@@ -241,17 +245,18 @@ pub fn print_fatal_error(message: &str) {
 }
 
 impl ::log::Log for Logger {
-    fn enabled(&self, _: &::log::Metadata<'_>) -> bool {
-        true
+    fn enabled(&self, metadata: &::log::Metadata<'_>) -> bool {
+        // Messages from dependencies are not meant for operators.
+        metadata.target().starts_with("serfling")
+            && (self.is_printed(metadata.level()) || self.ring.enabled(metadata))
     }
 
     fn log(&self, record: &::log::Record<'_>) {
-        // Messages from dependencies are not meant for operators.
-        if !record.target().starts_with("serfling") {
+        if !self.enabled(record.metadata()) {
             return;
         }
         let level = record.level();
-        let is_printed = level as u8 <= self.level.load(Ordering::Relaxed);
+        let is_printed = self.is_printed(level);
         // Debug and trace lines bypass rate limiting if the user asked to print them. Every other line goes through
         // the ring's rate limiter, which returns `None` to suppress the line, or else a suffix (possibly empty) that
         // reports earlier suppressed lines.

@@ -58,6 +58,7 @@ use crate::sessions::Service;
 use crate::sessions::{AppStats, Connections, RequestId, ResponseBodyKind, Sessions};
 use crate::util::address::RpcAddr;
 use crate::util::log::{log, per_message_level, warn};
+use crate::util::log_ring::TRAFFIC_TARGET;
 
 /// A sans-I/O node: a cluster, its client sessions, and an event queue for the application.
 ///
@@ -331,7 +332,11 @@ impl<C: Cluster> NodeCore<C> {
     /// Publishes a cluster event to clients and the application. If nobody could respond to a query, reports to its
     /// sender that there is no handler.
     fn publish_event(&mut self, now: Instant, event: Event) {
-        log!(per_message_level(), "agent: Received event: {event}");
+        let target = match event {
+            Event::Member(_) => module_path!(),
+            _ => TRAFFIC_TARGET,
+        };
+        log!(target: target, per_message_level(), "agent: Received event: {event}");
         self.connections_mut().stats.events += 1;
         self.rpc.publish_event(&mut self.sessions, &event);
         #[cfg(feature = "http")]

@@ -14,6 +14,7 @@ use super::{Access, Sessions};
 use crate::cluster::{Cluster, Output};
 use crate::model::{self, ClusterError, KeyOperation, Operation, OperationOutcome};
 use crate::util::log::{debug, info, warn};
+use crate::util::log_ring::TRAFFIC_TARGET;
 use crate::util::printable;
 use crate::util::time_slice::{CLIENT_SLICE_DURATION, PHASE_SLICE_DURATION, TimeSlice};
 
@@ -160,6 +161,7 @@ impl Sessions {
         coalesce: bool,
     ) -> Result<(), ClusterError> {
         debug!(
+            target: TRAFFIC_TARGET,
             "agent: Requesting user event send: {name}. Coalesced: {coalesce}. Payload: {:?}",
             printable::LossyBytes(payload)
         );
@@ -177,6 +179,7 @@ impl Sessions {
         request: model::QueryRequest,
     ) -> Result<(), ClusterError> {
         debug!(
+            target: TRAFFIC_TARGET,
             "agent: Requesting query send: {}. Payload: {:?}",
             request.name,
             printable::LossyBytes(request.payload.as_deref().unwrap_or_default())

@@ -37,6 +37,9 @@ const INITIAL_RATE_LIMIT_PERIOD: Duration = Duration::from_secs(10);
 const RATE_LIMIT_PERIOD_MAX: Duration = Duration::from_secs(60 * 60);
 /// A call site's backoff resets after it has been silent for this long.
 const BACKOFF_RESET_INTERVAL: Duration = Duration::from_secs(60);
+/// The target of the records that are logged for each user event, query and response. Formatting such a line costs as much
+/// as handling the message, so the ring gets it only if it is printed or [monitored](LogRing::is_monitored).
+pub(crate) const TRAFFIC_TARGET: &str = "serfling::traffic";
 /// Structured logging key that identifies the RPC client a record is about.
 pub(crate) const CLIENT_KEY: &str = "client";
 /// Structured logging key that identifies a record's subject, such as an event handler. Each subject is rate-limited
@@ -153,6 +156,11 @@ impl LogRing {
         Self::default()
     }
 
+    /// Whether a monitor is following the lines of this level.
+    pub(crate) fn is_monitored(&self, level: Level) -> bool {
+        level as u8 <= self.monitor_level.load(Ordering::Relaxed)
+    }
+
     /// Applies rate limiting to a record. Returns a suffix to append to the message, or `None` if the record should be
     /// suppressed.
     ///
@@ -160,9 +168,8 @@ impl LogRing {
     pub fn admit(&self, now: Instant, record: &::log::Record<'_>) -> Option<String> {
         let source_location = record.file_static().zip(record.line());
         let is_from_this_crate = record.target().starts_with("serfling");
-        let monitor_level = self.monitor_level.load(Ordering::Relaxed);
         let is_rate_limited = is_from_this_crate
-            && (record.level() <= Level::Info || record.level() as u8 > monitor_level);
+            && (record.level() <= Level::Info || !self.is_monitored(record.level()));
         let Some((file, line)) = source_location.filter(|_| is_rate_limited) else {
             return Some(String::new());
         };
@@ -266,13 +273,16 @@ impl LogRing {
     }
 }
 
-/// Stores every record as a line without a timestamp, such as `[INFO] serf: …`.
+/// Stores a record as a line without a timestamp, such as `[INFO] serf: …`.
 impl ::log::Log for LogRing {
-    fn enabled(&self, _: &::log::Metadata<'_>) -> bool {
-        true
+    fn enabled(&self, metadata: &::log::Metadata<'_>) -> bool {
+        metadata.target() != TRAFFIC_TARGET || self.is_monitored(metadata.level())
     }
 
     fn log(&self, record: &::log::Record<'_>) {
+        if !self.enabled(record.metadata()) {
+            return;
+        }
         let level = record.level();
         let text = format!("[{}] {}", level_name(level), record.args());
         self.push(

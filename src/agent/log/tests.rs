@@ -5,6 +5,7 @@ use std::io::{PipeReader, Read};
 use ::log::Log as _;
 
 use super::*;
+use crate::util::log_ring::TRAFFIC_TARGET;
 
 /// Generous, so that the tests pass on a busy host.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -56,6 +57,21 @@ fn log_lines_keep_order_and_only_stdout_indents() {
     assert!(line.starts_with("20") && line.ends_with(" [INFO] agent: one\n"));
     let ring_lines = ring.lines_since(0);
     assert_eq!(format!("{}\n", ring_lines.last().unwrap().text), line);
+}
+
+#[test]
+fn traffic_is_formatted_only_if_printed_or_monitored() {
+    let (logger, _reader) = new_piped_logger(false);
+    let is_stored = |target, level| {
+        let (mut record, seq) = (::log::Record::builder(), logger.ring.next_seq());
+        logger.log(&record.target(target).level(level).build());
+        logger.ring.next_seq() > seq
+    };
+    assert!(is_stored(TRAFFIC_TARGET, Level::Info));
+    assert!(!is_stored(TRAFFIC_TARGET, Level::Debug));
+    assert!(is_stored("serfling::agent", Level::Debug));
+    logger.ring.set_monitor_level(Some(Level::Debug));
+    assert!(is_stored(TRAFFIC_TARGET, Level::Debug));
 }
 
 #[test]
