@@ -14,7 +14,7 @@
 //!
 //! Invariant: a message is accepted at most once, as long as Lamport times stay plausible.
 
-use std::collections::btree_map::{BTreeMap, Entry};
+use std::collections::VecDeque;
 use std::fmt;
 use std::hash::{BuildHasher, Hash, RandomState};
 
@@ -102,6 +102,9 @@ enum Identification {
     Identified,
 }
 
+/// The Lamport time and the content hash of a message.
+type MessageKey = (u64, u64);
+
 /// The Lamport clock and the deduplication index for one kind of message.
 #[derive(Debug)]
 pub struct DedupIndex {
@@ -111,8 +114,9 @@ pub struct DedupIndex {
     min_ltime: u64,
     /// Messages below this time may have been evicted from the index.
     evicted_below: u64,
-    /// The index, keyed by Lamport time and content hash.
-    messages: BTreeMap<(u64, u64), Identification>,
+    /// The index, sorted by key. Messages arrive nearly in order and leave in order, so a ring buffer is much cheaper
+    /// than a tree.
+    messages: VecDeque<(MessageKey, Identification)>,
     /// Maximum number of messages in the index.
     capacity: usize,
     hasher: RandomState,
@@ -125,7 +129,7 @@ impl DedupIndex {
             clock: LamportClock::default(),
             min_ltime: 0,
             evicted_below: 0,
-            messages: BTreeMap::new(),
+            messages: VecDeque::new(),
             capacity,
             hasher: RandomState::new(),
         }
@@ -133,7 +137,7 @@ impl DedupIndex {
 
     /// The highest Lamport time in the index, or 0 if the index is empty.
     pub fn latest_ltime(&self) -> u64 {
-        let latest_message = self.messages.last_key_value();
+        let latest_message = self.messages.back();
         latest_message.map_or(0, |((ltime, _), _)| *ltime)
     }
 
@@ -178,12 +182,10 @@ impl DedupIndex {
             return Novelty::Stale;
         }
         let key = (ltime, self.hasher.hash_one(content));
-        let Entry::Vacant(entry) = self.messages.entry(key) else {
-            return Novelty::Stale;
-        };
-        entry.insert(Identification::Anonymous);
-        self.evict_old_messages();
-        Novelty::New
+        match self.find_or_insert(key, Identification::Anonymous) {
+            Some(_) => Novelty::Stale,
+            None => Novelty::New,
+        }
     }
 
     /// Records a message whose ID shows that it is new. The message is still stale if it was already accepted without
@@ -192,23 +194,42 @@ impl DedupIndex {
     pub fn record_identified(&mut self, ltime: u64, content: impl Hash) -> Novelty {
         self.clock.witness(ltime);
         let key = (ltime, self.hasher.hash_one(content));
-        let earlier_copy = self.messages.insert(key, Identification::Identified);
-        self.evict_old_messages();
-        match earlier_copy {
+        let earlier_copy = self.find_or_insert(key, Identification::Identified);
+        match earlier_copy.map(|copy| std::mem::replace(copy, Identification::Identified)) {
             Some(Identification::Anonymous) => Novelty::Stale,
             Some(Identification::Identified) | None => Novelty::New,
         }
     }
 
-    /// Evicts the messages that are older than the window, and the oldest messages while the index is over capacity.
-    fn evict_old_messages(&mut self) {
+    /// Returns the entry of an earlier copy of a message. If there is none, adds the message, and evicts those that are
+    /// older than the window, and the oldest ones while the index is over capacity.
+    fn find_or_insert(
+        &mut self,
+        key: MessageKey,
+        identification: Identification,
+    ) -> Option<&mut Identification> {
+        let index = if self.messages.back().is_none_or(|(latest, _)| *latest < key) {
+            self.messages.len()
+        } else {
+            match self.messages.binary_search_by_key(&key, |(key, _)| *key) {
+                Ok(index) => return self.messages.get_mut(index).map(|(_, copy)| copy),
+                Err(index) => index,
+            }
+        };
+        let messages = &mut self.messages;
+        if messages.len() == messages.capacity() {
+            // Doubling would exceed the memory that is budgeted for an entry.
+            messages.reserve_exact(1 + messages.len() / 4);
+        }
+        messages.insert(index, (key, identification));
         let window_start = self.clock.time().saturating_sub(DEDUP_WINDOW_LTIMES);
-        while let Some((&(ltime, _), _)) = self.messages.first_key_value()
-            && (ltime < window_start || self.messages.len() > self.capacity)
+        while let Some(&((ltime, _), _)) = messages.front()
+            && (ltime < window_start || messages.len() > self.capacity)
         {
-            self.messages.pop_first();
+            messages.pop_front();
             self.evicted_below = self.evicted_below.max(ltime + 1);
         }
+        None
     }
 }
 
@@ -333,7 +354,7 @@ mod tests {
                 let ltime = 50 * step;
                 if index.record_anonymous(format_args!("event"), ltime, content) == New {
                     prop_assert!(accepted.insert((ltime, content)));
-                    prop_assert!(index.messages.keys().all(|(indexed_ltime, _)| *indexed_ltime >= index.oldest_accepted_ltime()));
+                    prop_assert!(index.messages.iter().all(|((indexed_ltime, _), _)| *indexed_ltime >= index.oldest_accepted_ltime()));
                 }
                 prop_assert!(index.clock.time() > ltime);
             }
