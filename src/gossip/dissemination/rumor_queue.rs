@@ -9,16 +9,20 @@
 //!   sends the least transmitted rumor first, so during a burst the same members can get the same packet in every
 //!   round while others never do.
 //!
+//! Under load, nearly every event is evicted before the next packet is filled. A rumor without a subject therefore
+//! waits in a ring buffer, and is sorted into the queue only if it lasts until then.
+//!
 //! Invariant: `priority_by_subject` has exactly one entry for each rumor in `rumors` that has a subject.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::time::Instant;
 
 use super::broadcast::{Broadcast, BroadcastToken};
 use crate::gossip::codec::shared_message::SharedMessage;
 use crate::model::NodeName;
+use crate::util::queue::pop_and_shrink;
 
 /// Memory that a queued rumor uses in addition to its message and its subject, in bytes.
 pub(super) const RUMOR_OVERHEAD_BYTES: usize = 320;
@@ -38,6 +42,16 @@ struct RumorPriority {
     seq: Reverse<u64>,
 }
 
+impl RumorPriority {
+    fn new(rumor: &Broadcast, transmit_count: usize) -> Self {
+        Self {
+            transmit_count: Reverse(transmit_count),
+            encoded_len: Reverse(rumor.encoded_len()),
+            seq: Reverse(rumor.seq),
+        }
+    }
+}
+
 /// The parameters of one outgoing packet, which determine the rumors that it may carry.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TransmitParams {
@@ -53,24 +67,26 @@ pub(super) struct TransmitParams {
 pub(super) struct RumorQueue {
     rumors: BTreeMap<RumorPriority, Broadcast>,
     priority_by_subject: BTreeMap<NodeName, RumorPriority>,
+    /// The rumors without a subject that have yet to be moved to `rumors`, oldest first, with their transmit counts.
+    unsorted: VecDeque<(Broadcast, usize)>,
     /// Memory used by the queued rumors, in bytes.
     bytes: usize,
-    /// The tokens that wait for [`drain_finished`](Self::drain_finished).
-    finished_tokens: Vec<BroadcastToken>,
+    /// The tokens that wait for [`poll_finished`](Self::poll_finished).
+    finished_tokens: VecDeque<BroadcastToken>,
 }
 
 impl RumorQueue {
     pub(super) fn len(&self) -> usize {
-        self.rumors.len()
+        self.rumors.len() + self.unsorted.len()
     }
 
     pub(super) fn contains(&self, subject: &NodeName) -> bool {
         self.priority_by_subject.contains_key(subject)
     }
 
-    /// Returns the tokens of rumors that were fully transmitted, replaced, dropped or expired.
-    pub(super) fn drain_finished(&mut self) -> impl Iterator<Item = BroadcastToken> {
-        self.finished_tokens.drain(..)
+    /// Returns the next token of a rumor that was fully transmitted, replaced, dropped or expired.
+    pub(super) fn poll_finished(&mut self) -> Option<BroadcastToken> {
+        self.finished_tokens.pop_front()
     }
 
     /// Queues a rumor that has already been transmitted `transmit_count` times. Returns the number of rumors that
@@ -84,25 +100,46 @@ impl RumorQueue {
         self.remove_superseded(&rumor);
         let mut dropped_count = 0;
         self.bytes += memory_bytes(&rumor);
-        while (self.rumors.len() >= capacity.count || self.bytes > capacity.bytes)
-            && let Some((_, evicted)) = self.rumors.pop_last()
+        while (self.len() >= capacity.count || self.bytes > capacity.bytes)
+            && let Some(evicted) = self.pop_least_urgent()
         {
             self.finish(evicted);
             dropped_count += 1;
         }
-        self.insert(rumor, transmit_count);
+        if rumor.subject.is_some() {
+            self.insert(rumor, transmit_count);
+        } else {
+            self.unsorted.push_back((rumor, transmit_count));
+        }
         dropped_count
+    }
+
+    /// Removes the last sorted rumor or the oldest unsorted one, whichever would be sent later.
+    fn pop_least_urgent(&mut self) -> Option<Broadcast> {
+        let unsorted = self.unsorted.front();
+        let unsorted_priority = unsorted.map(|(rumor, count)| RumorPriority::new(rumor, *count));
+        match self.rumors.last_entry() {
+            Some(last) if Some(*last.key()) > unsorted_priority => Some(last.remove()),
+            _ => self.unsorted.pop_front().map(|(rumor, _)| rumor),
+        }
+    }
+
+    fn sort(&mut self) {
+        while let Some((rumor, transmit_count)) = pop_and_shrink(&mut self.unsorted) {
+            self.insert(rumor, transmit_count);
+        }
     }
 
     /// Reports a rumor as finished without queuing it. An older rumor with the same subject is still removed, because
     /// it is out of date.
     pub(super) fn discard(&mut self, rumor: Broadcast) {
         self.remove_superseded(&rumor);
-        self.finished_tokens.extend(rumor.token);
+        self.report_finished(rumor.token);
     }
 
     /// Removes the rumors whose deadline has passed.
     pub(super) fn expire(&mut self, now: Instant) {
+        self.sort();
         let expired = self.rumors.extract_if(.., |_, rumor| rumor.is_expired(now));
         for (_, rumor) in expired.collect::<Vec<_>>() {
             self.finish(rumor);
@@ -117,6 +154,7 @@ impl RumorQueue {
         available_bytes: usize,
         packet_rumors: &mut Vec<(u64, SharedMessage)>,
     ) -> usize {
+        self.sort();
         let mut used_bytes = 0;
         for priority in self.select_fitting(transmission, available_bytes) {
             let Some(rumor) = self.rumors.remove(&priority) else {
@@ -164,11 +202,7 @@ impl RumorQueue {
     }
 
     fn insert(&mut self, rumor: Broadcast, transmit_count: usize) {
-        let priority = RumorPriority {
-            transmit_count: Reverse(transmit_count),
-            encoded_len: Reverse(rumor.encoded_len()),
-            seq: Reverse(rumor.seq),
-        };
+        let priority = RumorPriority::new(&rumor, transmit_count);
         if let Some(subject) = &rumor.subject {
             self.priority_by_subject.insert(subject.clone(), priority);
         }
@@ -188,13 +222,19 @@ impl RumorQueue {
         }
     }
 
-    /// Removes a rumor that has left the queue from the subject index, and stores its token for `drain_finished`.
+    /// Removes a rumor that has left the queue from the subject index, and stores its token for `poll_finished`.
     fn finish(&mut self, rumor: Broadcast) {
         self.bytes -= memory_bytes(&rumor);
         if let Some(subject) = rumor.subject {
             self.priority_by_subject.remove(&subject);
         }
-        self.finished_tokens.extend(rumor.token);
+        self.report_finished(rumor.token);
+    }
+
+    fn report_finished(&mut self, token: Option<BroadcastToken>) {
+        if let Some(token) = token {
+            self.finished_tokens.push_back(token);
+        }
     }
 }
 
@@ -264,7 +304,9 @@ mod tests {
     }
 
     fn drain_finished_tokens(queue: &mut RumorQueue) -> Vec<u64> {
-        queue.drain_finished().map(|token| token.0).collect()
+        std::iter::from_fn(|| queue.poll_finished())
+            .map(|token| token.0)
+            .collect()
     }
 
     #[test]
@@ -374,6 +416,24 @@ mod tests {
         assert_eq!(
             transmit(&mut queue, AMPLE_BYTES, counted_transmission(9)),
             ["sent", "b"]
+        );
+    }
+
+    #[test]
+    fn overload_keeps_started_and_newest_rumors() {
+        let mut queue = queue_of(&["00", "01"]);
+        transmit(&mut queue, 4, counted_transmission(9));
+        let capacity = RumorCapacity {
+            count: 3,
+            ..AMPLE_CAPACITY
+        };
+        for seq in 10..100 {
+            let rumor = Broadcast::for_tests(seq, seq.to_string().as_bytes());
+            queue.push(rumor, 0, capacity);
+        }
+        assert_eq!(
+            transmit(&mut queue, AMPLE_BYTES, counted_transmission(9)),
+            ["01", "99", "98"]
         );
     }
 

@@ -318,8 +318,10 @@ impl RumorMonger {
 
     /// Emits `BroadcastDone` for each finished rumor that has a token.
     fn emit_finished_broadcasts(&mut self, cx: &mut GossipContext) {
-        for token in self.queues.iter_mut().flat_map(RumorQueue::drain_finished) {
-            cx.emit(GossipEvent::BroadcastDone(token));
+        for queue in &mut self.queues {
+            while let Some(token) = queue.poll_finished() {
+                cx.emit(GossipEvent::BroadcastDone(token));
+            }
         }
     }
 }
