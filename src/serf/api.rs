@@ -587,7 +587,11 @@ impl Cluster for Serf {
     }
 
     fn handle_network(&mut self, now: Instant, event: NetworkEvent<'_>) {
-        self.advance_time(now).cx.gossip.handle_network(now, event);
+        self.advance_time(now);
+        if matches!(event, NetworkEvent::Received { .. }) {
+            self.refresh_challenge_payload();
+        }
+        self.cx.gossip.handle_network(now, event);
         self.queries
             .deferred
             .begin_slice(self.cx.new_time_slice(), false);
