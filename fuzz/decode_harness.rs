@@ -242,9 +242,9 @@ fn reencode_stream_message(message: StreamMessage) -> Option<Vec<u8>> {
             }
             assert_eq!(remaining_node_count, 0);
         }
-        StreamMessage::User(message) => {
-            serf_message(&message);
-            encode_user_message(&message, &mut out);
+        StreamMessage::User(messages) => {
+            messages.iter().for_each(|message| serf_message(message));
+            encode_user_message(messages.first()?, &mut out);
         }
         StreamMessage::DelegateRequest(message) => return Some(encode_delegate_request(&message)),
         StreamMessage::Ping { .. } | StreamMessage::Ack { .. } | StreamMessage::Error(_) => {

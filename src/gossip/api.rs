@@ -6,17 +6,15 @@
 //! it. A *direct send* transmits a broadcast from this node to every member, rather than leaving it to gossip.
 
 use std::fmt::Display;
+use std::iter::once;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use zeroize::Zeroizing;
-
 use super::Gossip;
 use super::action::{PushPullKind, StreamPurpose};
 use super::codec::keyring::Keyring;
-use super::codec::message::GossipMessage;
-use super::codec::shared_message::SharedMessage;
+use super::codec::shared_message::UserMessage;
 use super::diagnostics::journal::{Journal, Observation};
 use super::diagnostics::rejections::RejectionTable;
 use super::dissemination::direct::RECEIVERS_MAX;
@@ -69,10 +67,22 @@ impl Gossip {
         message: &[u8],
         options: BroadcastOptions,
     ) {
+        // Encryption keys travel only in queries and their responses.
+        let may_be_secret = kind == BroadcastKind::Queries && self.cx.has_secrets();
+        self.rebroadcast(now, kind, UserMessage::new(message, may_be_secret), options);
+    }
+
+    /// Like [`broadcast`](Self::broadcast), for a message that this node has received.
+    pub fn rebroadcast(
+        &mut self,
+        now: Instant,
+        kind: BroadcastKind,
+        message: UserMessage,
+        options: BroadcastOptions,
+    ) {
         self.cx.now = now;
-        let message = SharedMessage::from_user_body(message);
         self.dissemination
-            .broadcast(&mut self.cx, &self.members, kind, message, options);
+            .broadcast(&mut self.cx, &self.members, kind, message.into(), options);
         self.execute_actions();
     }
 
@@ -102,15 +112,22 @@ impl Gossip {
         self.cx.now = now;
         let is_oversized = self.cx.is_oversized(message);
         let needs_stream = is_oversized || self.paths.udp_path_to(to) != UdpPathState::Direct;
-        let use_stream = needs_stream && self.members.find_by_name_and_addr(name, to).is_some();
-        if use_stream {
-            self.reliable_sender.send(&mut self.cx, message, &[to]);
+        let message = UserMessage::new(message, self.cx.has_secrets());
+        let stream_receiver = needs_stream
+            .then(|| {
+                self.members
+                    .get(self.members.find_by_name_and_addr(name, to)?)
+            })
+            .flatten();
+        if let Some(receiver) = stream_receiver {
+            let messages = once(message.clone().into());
+            self.reliable_sender
+                .send(&mut self.cx, messages, once(receiver));
         }
         // A message that fits is also sent over UDP, even if a stream is used. An oversized one falls back to UDP
         // only if no stream is allowed.
-        if !is_oversized || !use_stream {
-            let message = Zeroizing::new(GossipMessage::User(message).to_bytes());
-            self.cx.send_without_rumors(to, &message);
+        if !is_oversized || stream_receiver.is_none() {
+            self.cx.send_without_rumors(to, message.encoded());
         }
         self.execute_actions();
     }
@@ -413,6 +430,11 @@ impl Gossip {
     /// Whether a user message exceeds a packet, and so travels over TCP.
     pub(crate) fn is_oversized(&self, message: &[u8]) -> bool {
         self.cx.is_oversized(message)
+    }
+
+    /// The size of the largest user message that is not [oversized](Self::is_oversized).
+    pub(crate) fn user_message_bytes_max(&self) -> usize {
+        self.cx.user_message_bytes_max()
     }
 
     /// Whether members can do without gossip for messages that their source sends directly, as far as this node knows:

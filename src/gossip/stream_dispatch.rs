@@ -8,6 +8,8 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use zeroize::zeroize_bytes;
+
 use super::action::{
     FailedStream, JoinReport, NonceChallengeSubject, PushPullKind, ReceivedStreamMessage,
     ReconnectReason, StreamPurpose,
@@ -72,10 +74,12 @@ impl Gossip {
                     unsent_bytes,
                 );
             }
-            (None, StreamMessage::User(message)) => {
-                let message = message.into();
-                cx.emit(GossipEvent::UserMessage { from, message });
-                self.streams.close(&mut self.cx, stream);
+            (None, StreamMessage::User(messages)) => {
+                for mut message in messages {
+                    cx.emit_user_message(from, &message);
+                    zeroize_bytes(&mut message);
+                }
+                self.streams.close(cx, stream);
             }
             (None, StreamMessage::Ping { seq, node }) => {
                 if node.is_empty() || *node == *members.name {
@@ -176,7 +180,9 @@ impl Gossip {
                     DelegateRequestEvent::Failed,
                 ));
             }
-            StreamPurpose::UserMessage(_) => self.reliable_sender.handle_failed(cx, stream, &error),
+            StreamPurpose::UserMessages(_) => {
+                self.reliable_sender.handle_failed(cx, stream, &error)
+            }
             StreamPurpose::NonceChallenge { subject, .. } => {
                 if let NonceChallengeSubject::Message(id) = subject {
                     let id = Some(id);

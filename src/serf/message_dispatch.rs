@@ -21,15 +21,21 @@ use super::message::{
 use super::queries::{DeferredQuery, FilterOutcome, QueryProgress, report_outcome_lost};
 use super::{Serf, diagnostics};
 use crate::cluster::Output;
-use crate::gossip::BroadcastKind;
 use crate::gossip::dissemination::BroadcastOptions;
+use crate::gossip::{BroadcastKind, UserMessage};
 use crate::model::{ClusterError, QueryId, QueryRequest};
 use crate::util::log::{debug, warn};
+use crate::util::log_ring::TRAFFIC_TARGET;
 
 impl Serf {
     /// Handles a Serf message, which starts with its type byte. A malformed message is counted and logged. `age` is
     /// an upper bound on how long the message has been queued at this node.
-    pub(super) fn handle_message(&mut self, from: SocketAddr, message: &[u8], age: Duration) {
+    pub(super) fn handle_message(
+        &mut self,
+        from: SocketAddr,
+        message: &UserMessage,
+        age: Duration,
+    ) {
         if let Err(error) = self.try_handle_message(from, message, age) {
             self.cx.invalid_message_count += 1;
             warn!("serf: Error decoding a message: {error} from={from}");
@@ -40,7 +46,7 @@ impl Serf {
     fn try_handle_message(
         &mut self,
         from: SocketAddr,
-        message: &[u8],
+        message: &UserMessage,
         age: Duration,
     ) -> Result<(), DecodeError> {
         let mut options = BroadcastOptions::default();
@@ -62,12 +68,13 @@ impl Serf {
                 (BroadcastKind::Intents, propagation)
             }
             SerfMessage::UserEvent(event) => {
-                debug!("serf: messageUserEventType: {}", event.name);
+                debug!(target: TRAFFIC_TARGET, "serf: messageUserEventType: {}", event.name);
                 let history = &mut self.history;
                 // A node that has just started holds events in its startup buffer until it can tell old events from new
                 // ones. Events with an ID bypass the buffer: they wait in the event log until a sync with a peer
                 // determines whether to deliver them.
-                if !EventDelivery::has_event_id(&event)
+                if !history.startup_buffer.is_released()
+                    && !EventDelivery::has_event_id(&event)
                     && !history.replays_events()
                     && history.startup_buffer.try_hold(cx.now, from, message)
                 {
@@ -77,7 +84,7 @@ impl Serf {
                 (BroadcastKind::Events, propagation)
             }
             SerfMessage::Query(mut query) => {
-                debug!("serf: messageQueryType: {}", query.name);
+                debug!(target: TRAFFIC_TARGET, "serf: messageQueryType: {}", query.name);
                 // Deduct the time that the query has waited here, and drop the query if it has expired.
                 let Some(remaining_timeout) = Duration::from_nanos(query.timeout).checked_sub(age)
                 else {
@@ -92,7 +99,7 @@ impl Serf {
                 (BroadcastKind::Queries, propagation)
             }
             SerfMessage::QueryResponse(response) => {
-                debug!("serf: messageQueryResponseType: {}", response.from);
+                debug!(target: TRAFFIC_TARGET, "serf: messageQueryResponseType: {}", response.from);
                 self.handle_query_reply(from, &response);
                 return Ok(());
             }
@@ -102,7 +109,7 @@ impl Serf {
                     .gossip
                     .relay_user_message(cx.now, to, name, relay.message)
                 {
-                    debug!("serf: Relaying response to addr: {to}");
+                    debug!(target: TRAFFIC_TARGET, "serf: Relaying response to addr: {to}");
                 } else {
                     warn!(
                         "serf: Not relaying a response to {to}: it is too large, or the destination is not a member from={from}"
@@ -112,7 +119,9 @@ impl Serf {
             }
         };
         if propagation == Propagation::Rebroadcast {
-            self.cx.broadcast(kind, message, options);
+            let cx = &mut self.cx;
+            cx.gossip
+                .rebroadcast(cx.now, kind, message.clone(), options);
         }
         Ok(())
     }

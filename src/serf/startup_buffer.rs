@@ -14,8 +14,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use zeroize::Zeroizing;
-
+use crate::gossip::UserMessage;
 use crate::util::log::warn;
 
 /// Maximum time that a message is held if the buffer times out.
@@ -24,15 +23,14 @@ use crate::util::log::warn;
 /// held query can still get a response. In a small cluster with the `local` or `fast` profile, it may expire first.
 pub(super) const HOLD_DURATION_MAX: Duration = Duration::from_secs(2);
 /// Memory that a held message uses in addition to its content, in bytes: its slot in a queue that grows by doubling,
-/// and the allocator's header.
-const ENTRY_OVERHEAD_BYTES: usize = 2 * size_of::<HeldMessage>() + 16;
+/// its reference counts and the allocator's header.
+const ENTRY_OVERHEAD_BYTES: usize = 2 * size_of::<HeldMessage>() + 32;
 
 /// An encoded event or query that waits in the buffer.
 #[derive(Debug)]
 pub(super) struct HeldMessage {
     pub(super) from: SocketAddr,
-    /// Zeroized because a query may contain an encryption key.
-    pub(super) message: Zeroizing<Vec<u8>>,
+    pub(super) message: UserMessage,
     pub(super) arrived_at: Instant,
 }
 
@@ -62,14 +60,19 @@ impl StartupBuffer {
     }
 
     /// Holds a message unless the buffer has been released. Returns whether the message is held.
-    pub(super) fn try_hold(&mut self, now: Instant, from: SocketAddr, message: &[u8]) -> bool {
+    pub(super) fn try_hold(
+        &mut self,
+        now: Instant,
+        from: SocketAddr,
+        message: &UserMessage,
+    ) -> bool {
         if self.is_released {
             return false;
         }
         self.arm_deadline(now);
         self.messages.push_back(HeldMessage {
             from,
-            message: Zeroizing::new(message.to_vec()),
+            message: message.clone(),
             arrived_at: now,
         });
         self.held_bytes += ENTRY_OVERHEAD_BYTES + message.len();

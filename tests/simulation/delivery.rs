@@ -241,6 +241,33 @@ fn long_burst_arrives_in_order_despite_loss_and_reordering() {
 }
 
 #[test]
+fn event_above_packet_size_takes_one_connection_per_member() {
+    const NODE_COUNT: usize = 5;
+    let mut fixture = Fixture::with_config(2, NODE_COUNT, |config| {
+        config.user_event_bytes_max = 9216;
+    });
+    let count_streams = |fixture: &Fixture| -> [u64; NODE_COUNT] {
+        std::array::from_fn(|node| fixture.counter_value(node, "streams_opened"))
+    };
+    // The first stream to an address may have to validate it.
+    fixture.send_event_of_size(0, 2000);
+    fixture.run(SECOND);
+    let before = count_streams(&fixture);
+    // These sizes straddle the packet size.
+    for payload_len in 1130..1230 {
+        fixture.send_event_of_size(0, payload_len);
+        fixture.run(20 * MILLISECOND);
+    }
+    let after = count_streams(&fixture);
+    assert!(
+        after[0] > before[0] && after[0] < before[0] + 400,
+        "{after:?}"
+    );
+    assert_eq!(after[1..], before[1..], "a receiver has forwarded an event");
+    fixture.assert_all_delivered_after(SECOND);
+}
+
+#[test]
 fn small_event_does_not_overtake_large_event() {
     let mut fixture = Fixture::with_config(2, 3, |config| config.user_event_bytes_max = 9216);
     for _ in 0..5 {

@@ -154,6 +154,13 @@ impl<'a> Extensions<'a> {
         usize::from(self.is_present())
     }
 
+    /// The number of bytes that [`write`](Self::write) appends.
+    pub(crate) fn encoded_len(self) -> usize {
+        let bytes_len = LegacyWriter::bytes_len;
+        self.0
+            .map_or(0, |encoded| bytes_len(b"X") + bytes_len(encoded))
+    }
+
     /// Appends the map entry, if there is one. Call it last, since map keys are sorted.
     pub(crate) fn write(self, writer: &mut LegacyWriter<'_>) {
         if let Some(encoded) = self.0 {

@@ -10,7 +10,7 @@
 use std::ops::RangeInclusive;
 
 use rand::CryptoRng;
-use zeroize::{Zeroizing, zeroize_bytes};
+use zeroize::zeroize_bytes;
 
 use super::encryption::DecryptError;
 use super::envelope::{
@@ -106,6 +106,7 @@ impl PacketScratch {
     pub fn wipe(&mut self) {
         for buffer in [&mut self.decrypted, &mut self.decompressed] {
             zeroize_bytes(buffer);
+            buffer.clear();
             if buffer.capacity() > RETAINED_SCRATCH_BYTES_MAX {
                 *buffer = Vec::new();
             }
@@ -128,7 +129,7 @@ pub struct PacketMessages<'a> {
 
 impl<'a> PacketMessages<'a> {
     /// Decodes the length table of a compound. Any other message is treated as a list of one.
-    fn decode(bytes: &'a [u8]) -> Result<Self, PacketError> {
+    pub(super) fn decode(bytes: &'a [u8]) -> Result<Self, PacketError> {
         let (&type_byte, body) = bytes.split_first().ok_or(PacketError::Empty)?;
         if type_byte != MessageType::Compound as u8 {
             return Ok(Self {
@@ -400,8 +401,11 @@ impl EnvelopeCodec {
                     rng,
                 )),
                 _ => {
-                    let compound = Zeroizing::new(encode_compound(batch));
+                    let mut compound = encode_compound(batch);
                     send(self.seal_packet(&compound, receiver_protocol_max, may_compress, rng));
+                    if self.ciphers().is_some() {
+                        zeroize_bytes(&mut compound);
+                    }
                 }
             }
         }
@@ -439,7 +443,7 @@ impl EnvelopeCodec {
         match self.outgoing_ciphers() {
             Some(ciphers) => {
                 let capacity = CHECKSUM_HEADER_BYTES + message.len();
-                let mut plaintext = Zeroizing::new(Vec::with_capacity(capacity));
+                let mut plaintext = Vec::with_capacity(capacity);
                 write_with_checksum(&mut plaintext);
                 let version = self.config.encryption;
                 ciphers.encrypt(
@@ -449,6 +453,7 @@ impl EnvelopeCodec {
                     rng,
                     &mut out,
                 );
+                zeroize_bytes(&mut plaintext);
             }
             None => write_with_checksum(&mut out),
         }
@@ -477,11 +482,34 @@ fn verify_checksum(bytes: &[u8]) -> Result<&[u8], PacketError> {
     }
 }
 
+/// Given the lengths of some messages, returns how many of the first ones fit into a compound with `bytes_max` for its
+/// entries, and the space that they take. The first message is included even if it does not fit.
+pub(crate) fn fit_compound(
+    message_lens: impl Iterator<Item = usize>,
+    bytes_max: usize,
+) -> (usize, usize) {
+    let (mut count, mut bytes) = (0, 0);
+    for message_len in message_lens.take(COMPOUND_MESSAGES_MAX) {
+        let next_bytes = bytes + message_len + COMPOUND_ENTRY_BYTES;
+        if count > 0 && next_bytes > bytes_max {
+            break;
+        }
+        (count, bytes) = (count + 1, next_bytes);
+    }
+    (count, bytes)
+}
+
 /// Encodes a compound of at most [`COMPOUND_MESSAGES_MAX`] messages of at most [`PACKET_BYTES_MAX`] each.
 fn encode_compound<M: AsRef<[u8]>>(messages: &[M]) -> Vec<u8> {
-    let messages_len: usize = messages.iter().map(|message| message.as_ref().len()).sum();
-    let table_len = COMPOUND_ENTRY_BYTES * messages.len();
-    let mut out = Vec::with_capacity(COMPOUND_HEADER_BYTES + table_len + messages_len);
+    let mut out = Vec::new();
+    write_compound(messages, &mut out);
+    out
+}
+
+/// Appends what [`encode_compound`] returns. The buffer grows only once, because a later reallocation would leave a copy
+/// of the messages in freed memory.
+pub(super) fn write_compound<M: AsRef<[u8]>>(messages: &[M], out: &mut Vec<u8>) {
+    out.reserve_exact(compound_len(messages));
     out.extend_from_slice(&[MessageType::Compound as u8, messages.len() as u8]);
     for message in messages {
         out.extend_from_slice(&(message.as_ref().len() as u16).to_be_bytes());
@@ -489,7 +517,12 @@ fn encode_compound<M: AsRef<[u8]>>(messages: &[M]) -> Vec<u8> {
     for message in messages {
         out.extend_from_slice(message.as_ref());
     }
-    out
+}
+
+/// The size of a compound of these messages, in bytes.
+pub(super) fn compound_len<M: AsRef<[u8]>>(messages: &[M]) -> usize {
+    let messages_len: usize = messages.iter().map(|message| message.as_ref().len()).sum();
+    COMPOUND_HEADER_BYTES + COMPOUND_ENTRY_BYTES * messages.len() + messages_len
 }
 
 #[cfg(test)]

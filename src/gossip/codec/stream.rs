@@ -1,7 +1,7 @@
 //! Encodes and decodes the messages that nodes exchange over TCP streams.
 //!
-//! Each side of a stream sends at most one message: a push/pull, a user message, a delegate request or response, a
-//! ping, an ack or an error. The *delegate* is the layer above memberlist, here Serf. The layers around the message
+//! Each side of a stream sends at most one message: a push/pull, a user message or a batch of them, a delegate request or
+//! response, a ping, an ack or an error. The *delegate* is the layer above memberlist, here Serf. The layers around the message
 //! are all optional: a label header (sent only by the initiator), encryption, and compression.
 //!
 //! This module defines the messages and their size limits. `encode` writes messages, [`StreamReader`] reads them, and
@@ -20,6 +20,7 @@ use super::envelope::{DecompressError, EnvelopeCodec, LabelError};
 use super::message::MessageDecodeError;
 use crate::util::msgpack::frame::{FrameScanner, FrameTooLong};
 
+pub(crate) use encode::encode_user_messages;
 pub use encode::{
     encode_delegate_request, encode_extended_push_pull, encode_push_pull, encode_user_message,
 };
@@ -104,8 +105,8 @@ pub enum StreamError {
 pub enum StreamMessage {
     /// The full state of a node. On an accepted stream, this node responds with its own state.
     PushPull(RemoteState),
-    /// An event, a query or another message for the delegate, without the type byte.
-    User(Vec<u8>),
+    /// Events, queries or other messages for the delegate, oldest first and without their type bytes.
+    User(Vec<Vec<u8>>),
     /// A request from the peer's delegate, or the response to this node's request.
     DelegateRequest(Vec<u8>),
     /// A ping, to which the receiver responds with [`StreamMessage::Ack`].

@@ -30,8 +30,7 @@ pub struct BroadcastOptions {
     /// Whether the direct send replaces gossip. This is for messages with sequence numbers, whose loss the next message
     /// reveals. The last message before a pause has no successor, and is repeated instead.
     pub is_direct_only: bool,
-    /// Limits the direct send of a message that exceeds a packet to these members. Smaller messages share their packets,
-    /// and go to all members.
+    /// Limits the direct send to these members.
     pub receivers: Option<Arc<[String]>>,
     /// The broadcast is not transmitted after this time.
     pub deadline: Option<Instant>,

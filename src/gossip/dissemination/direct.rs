@@ -1,15 +1,18 @@
 //! Direct send: the source of a broadcast transmits it to every member itself.
 //!
 //! This is "direct mail" from Demers et al., "Epidemic Algorithms for Replicated Database Maintenance" (1987).
-//! Broadcasts wait in one FIFO queue. The head of the queue forms a *batch* of at most one packet, which is fanned
-//! out to the members. An idle node therefore sends each message immediately, and a loaded node sends full packets,
-//! without a batching timer.
+//! Broadcasts wait in one FIFO queue. The head of the queue forms a *batch* of a few packets, which is fanned out to the
+//! members. Waking a member costs more than the messages that it then handles, so large batches raise the throughput.
+//!
+//! There is no batching timer, and a single broadcast is sent immediately. While several broadcasts arrive in each
+//! event loop iteration, the next batch waits until it is full or the burst ends, like a corked TCP socket. The
+//! loop does not sleep meanwhile.
 //!
 //! One token bucket limits the bytes sent to all members together. The queue itself never drops a message: producers
 //! check [`DirectSender::has_capacity`] and apply backpressure.
 //!
 //! A Serf agent handles waiting messages last in, first out. While a member may be a Serf agent, batches are
-//! therefore spaced so that the agent has handled one batch before the next arrives.
+//! therefore single packets, spaced so that the agent has handled one before the next arrives.
 //!
 //! Invariant: `backlogs` and `with_subject_count` summarize exactly the entries of `queue`.
 
@@ -18,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use super::broadcast::{Broadcast, BroadcastKind};
 use crate::gossip::action::GossipAction;
-use crate::gossip::codec::packet::COMPOUND_MESSAGES_MAX;
+use crate::gossip::codec::packet::fit_compound;
 use crate::gossip::context::GossipContext;
 use crate::gossip::membership::state::Membership;
 use crate::gossip::membership::table::NodeId;
@@ -26,6 +29,10 @@ use crate::util::token_bucket::TokenBucket;
 
 /// Maximum number of receivers of a direct send. Members beyond this limit receive the broadcast through gossip.
 pub(crate) const RECEIVERS_MAX: usize = 1024;
+/// Maximum size of the messages that a member is sent at once, in bytes. A traffic policer drops much of a longer burst.
+pub(crate) const BATCH_BYTES_MAX: usize = 12 * 1024;
+/// Maximum time for which a batch waits to be filled.
+const FILL_DURATION_MAX: Duration = Duration::from_millis(1);
 /// Size of the IPv6 and UDP headers, which count against the rate.
 pub(crate) const IP_UDP_HEADER_BYTES: usize = 48;
 /// Burst capacity of the token bucket, expressed as the time that the bucket takes to fill. The time is short so that
@@ -36,8 +43,8 @@ const BACKLOG_DURATION_MAX: Duration = Duration::from_millis(50);
 /// Minimum capacity of the query backlog, in packets. Queries are rejected rather than delayed under overload, so a
 /// few dozen concurrent queries must fit even in a large cluster.
 const QUERY_BACKLOG_PACKETS: usize = 8;
-/// Maximum number of packets per event loop iteration. A time slice would not work here, because most of the time
-/// goes into the system calls, which the driver makes later.
+/// Number of packets after which an event loop iteration serves no further receiver. A time slice would not work here,
+/// because most of the time goes into the system calls, which the driver makes later.
 const PACKETS_PER_ITERATION_MAX: usize = 64;
 
 /// Minimum time between batches while a member may be a Serf agent. A busy agent reorders about
@@ -64,6 +71,12 @@ pub(super) struct DirectSender {
     with_subject_count: usize,
     /// The batch that is being fanned out, oldest message first.
     batch: Vec<Broadcast>,
+    /// Number of packets that the batch takes per member. An oversized message counts as one.
+    batch_packet_count: usize,
+    /// Number of broadcasts that have been queued since the last call of `transmit`.
+    arrival_count: usize,
+    /// Since when the next batch has been waiting to be filled.
+    filling_since: Option<Instant>,
     /// The members that have not been sent the batch yet. Verified members, which have acked a ping and so are not
     /// spoofed, come first.
     receivers: VecDeque<NodeId>,
@@ -82,6 +95,9 @@ impl DirectSender {
             backlogs: Default::default(),
             with_subject_count: 0,
             batch: Vec::new(),
+            batch_packet_count: 0,
+            arrival_count: 0,
+            filling_since: None,
             receivers: VecDeque::new(),
             bucket: TokenBucket::new(now, bytes_per_second, BURST_DURATION),
             next_batch_at: now,
@@ -120,13 +136,11 @@ impl DirectSender {
         if backlog_bytes < packets_min * cx.envelope.payload_bytes_max() {
             return true;
         }
-        let receiver_count = members.live_peer_count().clamp(1, RECEIVERS_MAX);
-        let rate_per_receiver = cx.timing.broadcast_rate / receiver_count;
         // With Serf agents, only one packet is sent per batch interval, which lowers the limit.
         let serf_batch_count =
             BACKLOG_DURATION_MAX.as_millis() / SERF_BATCH_INTERVAL_MIN.as_millis();
         let serf_backlog_bytes_max = serf_batch_count as usize * cx.envelope.payload_bytes_max();
-        backlog_bytes < rate_per_receiver / 1000 * BACKLOG_DURATION_MAX.as_millis() as usize
+        backlog_bytes < bytes_per_receiver(cx, members, BACKLOG_DURATION_MAX)
             && (backlog_bytes < serf_backlog_bytes_max || !members.nodes.may_have_serf_agents())
     }
 
@@ -137,9 +151,15 @@ impl DirectSender {
         backlog.bytes += broadcast.encoded_len();
         self.with_subject_count += usize::from(broadcast.subject.is_some());
         self.queue.push_back(broadcast);
+        self.arrival_count += 1;
         if self.deadline.is_none() {
             self.update_deadline(now);
         }
+    }
+
+    /// Keeps the next [`transmit`](Self::transmit) from waiting for more broadcasts.
+    pub(super) const fn end_burst(&mut self) {
+        self.arrival_count = 0;
     }
 
     /// Whether a broadcast about `subject` is queued.
@@ -188,10 +208,11 @@ impl DirectSender {
         if self.deadline.is_none_or(|deadline| deadline > cx.now) {
             return;
         }
+        let is_burst = std::mem::take(&mut self.arrival_count) > 1;
         let mut packet_budget = PACKETS_PER_ITERATION_MAX;
         while packet_budget > 0 && self.ready_at(cx.now) <= cx.now {
             if self.batch.is_empty() {
-                if self.queue.is_empty() {
+                if self.queue.is_empty() || is_burst && self.try_keep_filling(cx, members) {
                     break;
                 }
                 let verified_count = self.start_batch(cx, members);
@@ -199,11 +220,18 @@ impl DirectSender {
                     on_dequeue(cx, broadcast.clone(), verified_count);
                 }
             }
-            packet_budget -= self.fan_out(cx, members, packet_budget);
+            packet_budget = packet_budget.saturating_sub(self.fan_out(cx, members, packet_budget));
         }
         self.update_deadline(cx.now);
         let is_throttled = self.deadline.is_some() && !self.bucket.is_ready(cx.now);
         cx.stats.throttled_by_broadcast_rate += u64::from(is_throttled);
+    }
+
+    /// Whether the next batch has both the space and the time to wait for more broadcasts.
+    fn try_keep_filling(&mut self, cx: &GossipContext, members: &Membership) -> bool {
+        let queued_bytes: usize = self.backlogs.iter().map(|backlog| backlog.bytes).sum();
+        queued_bytes < batch_bytes_max(cx, members)
+            && cx.now < *self.filling_since.get_or_insert(cx.now) + FILL_DURATION_MAX
     }
 
     /// The earliest time, not before `now`, at which the next packet may be sent.
@@ -220,7 +248,7 @@ impl DirectSender {
     fn update_deadline(&mut self, now: Instant) {
         let ready_at = self.ready_at(now);
         if self.queue.is_empty() && self.batch.is_empty() {
-            self.deadline = None;
+            (self.deadline, self.filling_since) = (None, None);
             self.queue.shrink_to(PACKETS_PER_ITERATION_MAX);
         } else if ready_at <= now {
             // Do not move an overdue deadline forward. The event loop serves incoming packets before timers that have
@@ -232,29 +260,32 @@ impl DirectSender {
         }
     }
 
-    /// Moves one packet's worth of broadcasts, or one oversized broadcast, into the batch and
-    /// selects its receivers. Returns how many of them are verified.
+    /// Moves whole packets of broadcasts with the same receivers into the batch, at least one, and selects those
+    /// receivers. Returns how many of them are verified.
     fn start_batch(&mut self, cx: &mut GossipContext, members: &Membership) -> usize {
-        let payload_bytes_max = cx.envelope.payload_bytes_max();
-        let mut batch_bytes = 0;
-        while let Some(broadcast) = self.queue.front()
-            && self.batch.len() < COMPOUND_MESSAGES_MAX
-            && (batch_bytes == 0 || batch_bytes + broadcast.encoded_len() <= payload_bytes_max)
-        {
-            batch_bytes += broadcast.encoded_len();
-            let dequeued = self.remove_at(0);
-            self.batch.extend(dequeued);
+        let names = self.queue.front().and_then(|first| first.receivers.clone());
+        let (mut batch_bytes, bytes_max) = (0, batch_bytes_max(cx, members));
+        (self.batch_packet_count, self.filling_since) = (0, None);
+        loop {
+            let eligible = self.queue.iter().take_while(|next| next.receivers == names);
+            let lens = eligible.map(|broadcast| broadcast.message.len());
+            let (count, bytes) = fit_compound(lens, cx.envelope.payload_bytes_max());
+            batch_bytes += bytes;
+            if count == 0 || !self.batch.is_empty() && batch_bytes > bytes_max {
+                break;
+            }
+            self.batch_packet_count += 1;
+            self.batch.reserve(count);
+            for _ in 0..count {
+                let dequeued = self.remove_at(0);
+                self.batch.extend(dequeued);
+            }
         }
         if members.nodes.may_have_serf_agents() {
             self.next_batch_at = cx.now + SERF_BATCH_INTERVAL_MIN;
         }
         self.receivers = members.pick_live(&mut cx.rng, RECEIVERS_MAX).into();
-        if let Some(names) = self
-            .batch
-            .first()
-            .and_then(|broadcast| broadcast.receivers.as_ref())
-            && batch_bytes > payload_bytes_max
-        {
+        if let Some(names) = names {
             let names: HashSet<&str> = names.iter().map(String::as_str).collect();
             self.receivers.retain(|id| {
                 members
@@ -266,7 +297,7 @@ impl DirectSender {
         receivers.filter(|node| node.is_verified()).count()
     }
 
-    /// Sends the batch to at most `packet_budget` more receivers. Returns the number of receivers that it dequeued.
+    /// Sends the batch to more receivers, until it has used up `packet_budget`. Returns the number of packets.
     fn fan_out(
         &mut self,
         cx: &mut GossipContext,
@@ -278,19 +309,19 @@ impl DirectSender {
         let Some(oldest_seq) = self.batch.iter().map(|broadcast| broadcast.seq).min() else {
             return 0;
         };
-        let packet_bytes =
-            IP_UDP_HEADER_BYTES + self.batch.iter().map(Broadcast::encoded_len).sum::<usize>();
+        let batch_bytes = self.batch_packet_count * IP_UDP_HEADER_BYTES
+            + self.batch.iter().map(Broadcast::encoded_len).sum::<usize>();
         let mut receiver_ids = Vec::with_capacity(packet_budget.min(self.receivers.len()));
-        let mut dequeued_count = 0;
-        while dequeued_count < packet_budget
+        let mut packet_count = 0;
+        while packet_count < packet_budget
             && self.bucket.is_ready(now)
             && let Some(id) = self.receivers.pop_front()
         {
-            dequeued_count += 1;
-            self.bucket.spend(now, packet_bytes);
+            packet_count += self.batch_packet_count;
+            self.bucket.spend(now, batch_bytes);
             match members.get(id).filter(|node| node.is_live()) {
                 Some(node) if node.first_broadcast_seq <= oldest_seq => receiver_ids.push(id),
-                // This member joined after part of the batch was queued, so it gets a packet of its own.
+                // This member joined after part of the batch was queued, so it gets packets of its own.
                 Some(newcomer) => self.send_batch(cx, vec![id], newcomer.first_broadcast_seq),
                 None => {}
             }
@@ -299,7 +330,7 @@ impl DirectSender {
         if self.receivers.is_empty() {
             self.batch.clear();
         }
-        dequeued_count
+        packet_count
     }
 
     /// Queues the batch for these members. Events and queries older than `first_seq` are left out, because they
@@ -317,4 +348,19 @@ impl DirectSender {
             });
         }
     }
+}
+
+/// The size up to which a batch takes further packets. The token bucket's burst must cover the whole fan-out, or the last
+/// members and the next batch would wait longer than they do behind single packets.
+fn batch_bytes_max(cx: &GossipContext, members: &Membership) -> usize {
+    if members.nodes.may_have_serf_agents() {
+        return 0;
+    }
+    bytes_per_receiver(cx, members, BURST_DURATION).min(BATCH_BYTES_MAX)
+}
+
+/// How many bytes the broadcast rate allows for each receiver in `duration`.
+fn bytes_per_receiver(cx: &GossipContext, members: &Membership, duration: Duration) -> usize {
+    let receiver_count = members.live_peer_count().clamp(1, RECEIVERS_MAX);
+    cx.timing.broadcast_rate / receiver_count / 1000 * duration.as_millis() as usize
 }

@@ -162,8 +162,14 @@ impl Disseminator {
         self.rumors.handle_timeout(cx, members);
     }
 
+    /// Transmits the direct sends that are due, without waiting for further broadcasts to fill their batch.
+    pub(crate) fn flush_direct_sends(&mut self, cx: &mut GossipContext, members: &Membership) {
+        self.direct_sender.end_burst();
+        self.send_direct(cx, members);
+    }
+
     /// Transmits the direct sends that are due, and passes their broadcasts on to gossip.
-    pub(crate) fn send_direct(&mut self, cx: &mut GossipContext, members: &Membership) {
+    fn send_direct(&mut self, cx: &mut GossipContext, members: &Membership) {
         self.direct_sender
             .transmit(cx, members, |cx, mut broadcast, verified_count| {
                 let Some(send_count) = broadcast.direct_only_send_count else {

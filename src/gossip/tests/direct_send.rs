@@ -1,12 +1,13 @@
 //! Tests of direct send, in which the source of a broadcast transmits it to every member: its rate limit, and its
 //! interaction with rumors, which are broadcasts that spread through gossip.
 
-use std::collections::HashSet;
+use std::collections::{HashSet, VecDeque};
 
+use super::stream_helpers::{accept_stream, receive_bytes, written_bytes};
 use super::*;
 use crate::gossip::codec::envelope::DEFAULT_PACKET_BYTES;
 use crate::gossip::codec::extension::Extensions;
-use crate::gossip::dissemination::direct::{IP_UDP_HEADER_BYTES, RECEIVERS_MAX};
+use crate::gossip::dissemination::direct::{BATCH_BYTES_MAX, IP_UDP_HEADER_BYTES, RECEIVERS_MAX};
 use crate::gossip::membership::record::Implementation;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -107,6 +108,110 @@ fn saturated_sender_respects_rate_limit_and_fills_packets() {
         packet_lens.iter().all(|len| full_packet_lens.contains(len)),
         "{packet_lens:?}"
     );
+}
+
+#[test]
+fn burst_reaches_each_member_in_order_and_in_batches_of_several_packets() {
+    let mut fixture = idle_fixture(3, Timing::LAN.broadcast_rate);
+    let messages = Vec::from_iter((0..=255).map(|index| [index; 100]));
+    for message in &messages {
+        fixture.send_direct(message);
+    }
+    fixture.advance(Duration::ZERO);
+    let (mut sent, mut scratch) = (Vec::new(), PacketScratch::default());
+    for command in fixture.drain_commands() {
+        if let NetworkCommand::SendPacket { to, payload } = command {
+            assert!(payload.len() <= DEFAULT_PACKET_BYTES);
+            let opened = fixture.envelope.open_packet(&payload, &mut scratch);
+            let opened = opened.unwrap().in_processing_order();
+            sent.extend(opened.map(|message| (to, message[1..].to_vec())));
+        }
+    }
+    for host in 2..5 {
+        let received = sent.iter().filter(|(to, _)| *to == addr(host));
+        let received = Vec::from_iter(received.map(|(_, message)| &message[..]));
+        assert_eq!(received, messages);
+    }
+    // Ten packets of eleven messages each stay below the limit.
+    const { assert!(110 * 103 <= BATCH_BYTES_MAX) };
+    let batches = sent[..3 * 110].chunk_by(|(first, _), (second, _)| first == second);
+    assert_eq!(Vec::from_iter(batches.map(<[_]>::len)), [110; 3]);
+}
+
+#[test]
+fn batch_waits_only_briefly_and_only_during_burst() {
+    // Each case lists how many messages arrive per iteration of 0.3 ms, and how many the iteration sends.
+    for (arrival_counts, expected_counts) in [
+        (&[1, 1][..], &[1, 1][..]),
+        (&[5, 5, 1], &[0, 0, 11]),
+        (&[5, 0], &[0, 5]),
+        (&[2, 2, 2, 2, 2], &[0, 0, 0, 0, 10]),
+        (&[120, 0], &[110, 10]),
+    ] {
+        // With this many members, a direct send exhausts the retransmit limit, so no gossip round repeats a message.
+        let mut fixture = idle_fixture(4, Timing::LAN.broadcast_rate);
+        let sent_counts = arrival_counts.iter().map(|arrival_count| {
+            (0..*arrival_count).for_each(|_| fixture.send_direct(&[7; 100]));
+            assert!(fixture.gossip.poll_timeout() <= Some(fixture.now));
+            fixture.gossip.handle_timeout(fixture.now);
+            fixture.now += Duration::from_micros(300);
+            fixture.drain_messages().len() / 4
+        });
+        assert_eq!(Vec::from_iter(sent_counts), expected_counts);
+    }
+    let mut fixture = idle_fixture(1, Timing::LAN.broadcast_rate);
+    (0..5).for_each(|_| fixture.send_direct(&[7; 100]));
+    fixture.gossip.send_direct(fixture.now);
+    assert_eq!(fixture.drain_messages().len(), 5, "a flush does not wait");
+}
+
+#[test]
+fn oversized_messages_share_stream_only_to_serfling_member() {
+    let mut sender = idle_fixture(3, Timing::LAN.broadcast_rate);
+    let messages = [1, 2, 3, 4, 5, 6, 7].map(|index| vec![index; 2000]);
+    let mut connect_counts = Vec::new();
+    for implementation in [Extensions::EMPTY, Extensions::default()] {
+        let nodes = &mut sender.gossip.members.nodes;
+        nodes.set_implementation(1, Implementation::from_extensions(implementation));
+        for message in &messages {
+            sender.send_direct(message);
+        }
+        sender.advance(SECOND);
+        let (mut receiver, mut connect_count, mut has_failed) = (Fixture::new(), 0, false);
+        let mut commands = VecDeque::from(sender.drain_commands());
+        while let Some(command) = commands.pop_front() {
+            let NetworkCommand::Connect { stream, to } = command else {
+                continue;
+            };
+            if to == addr(2) && !std::mem::replace(&mut has_failed, true) {
+                sender.handle_network(NetworkEvent::Refused { stream });
+                commands.extend(sender.drain_commands());
+                continue;
+            }
+            sender.handle_network(NetworkEvent::Connected { stream });
+            let bytes = written_bytes(&sender.drain_commands(), stream);
+            if to == addr(2) {
+                connect_count += 1;
+                let stream = accept_stream(&mut receiver, connect_count);
+                receive_bytes(&mut receiver, stream, &bytes);
+            }
+        }
+        let received = receiver
+            .drain_events()
+            .into_iter()
+            .map(|event| match event {
+                GossipEvent::UserMessage { message, .. } => message.to_vec(),
+                event => panic!("{event:?}"),
+            });
+        // The messages of the refused stream are sent again, in order, after the others.
+        let mut received = Vec::from_iter(received);
+        let first_index = received.iter().position(|message| message[0] == 1);
+        received.rotate_left(first_index.unwrap());
+        assert_eq!(received, messages);
+        assert!(!sender.gossip.has_unsent_stream_messages());
+        connect_counts.push(connect_count);
+    }
+    assert_eq!(connect_counts, [2, 7]);
 }
 
 #[test]

@@ -3,7 +3,8 @@
 //!
 //! Events and queries exceed a packet if an operator raises their size limits. memberlist never sends such a
 //! message, but accepts it on a dedicated stream. IP fragmentation is not an alternative, because many networks drop
-//! fragments.
+//! fragments. A connection costs far more than the bytes on it, so the messages that are waiting for a serfling node
+//! share a stream. Later messages open their own, and therefore never wait for a lost SYN.
 //!
 //! Each receiver has its own FIFO queue, and the queues are served round-robin (fair queuing), so an unresponsive
 //! receiver does not delay the others. When the memory limit is reached, the longest queue loses its oldest
@@ -15,20 +16,18 @@ use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use zeroize::Zeroizing;
-
 use crate::gossip::action::StreamPurpose;
-use crate::gossip::codec::shared_message::SharedMessage;
-use crate::gossip::codec::stream::encode_user_message;
+use crate::gossip::codec::packet::fit_compound;
+use crate::gossip::codec::shared_message::{SharedMessage, UserMessage};
 use crate::gossip::context::GossipContext;
+use crate::gossip::dissemination::direct::BATCH_BYTES_MAX;
+use crate::gossip::membership::record::MemberRecord;
 use crate::model::StreamId;
 use crate::util::log::debug;
 
-/// Upper bound for the size of a user message's stream header, in bytes.
-const HEADER_BYTES_MAX: usize = 32;
 /// Approximate size of a queue entry, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
-/// Maximum number of streams that are connecting at a time. A stream frees its slot once its message is written.
+/// Maximum number of streams that are connecting at a time. A stream frees its slot once its messages are written.
 const CONNECTING_STREAMS_MAX: usize = 32;
 /// Maximum number of streams to one receiver, so that an unresponsive receiver cannot occupy all of them.
 const STREAMS_PER_RECEIVER_MAX: usize = CONNECTING_STREAMS_MAX / 4;
@@ -38,14 +37,14 @@ const CONNECT_ATTEMPTS_MAX: u8 = 3;
 /// A message that has not been written to its receiver yet.
 #[derive(Debug)]
 struct PendingMessage {
-    /// The encoded message. Only queue entries hold the outer `Arc`, so `release` can tell when the last entry is
-    /// gone and the message no longer counts against the memory limit.
-    message: Arc<SharedMessage>,
+    /// Only queue entries hold the outer `Arc`, so `release` can tell when the last entry is gone and the message no
+    /// longer counts against the memory limit.
+    message: Arc<UserMessage>,
     /// Number of streams that have been opened for this message and receiver.
     attempt_count: u8,
 }
 
-/// How an attempt to send a message on its own stream has completed.
+/// How an attempt to send messages on a stream has completed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AttemptOutcome {
     Written,
@@ -56,50 +55,54 @@ enum AttemptOutcome {
 #[derive(Debug, Default)]
 struct ReceiverQueue {
     messages: VecDeque<PendingMessage>,
+    /// Whether the receiver accepts several messages on one stream.
+    is_serfling: bool,
     /// Number of streams to this receiver that are still connecting.
     connecting_count: usize,
     /// Whether the receiver is listed in `scheduled_receivers`.
     is_scheduled: bool,
 }
 
-/// Queues user messages, and sends each on its own TCP stream with bounded concurrency and retries.
+/// Queues user messages, and sends them on TCP streams with bounded concurrency and retries.
 #[derive(Debug, Default)]
 pub(crate) struct ReliableSender {
     receivers: HashMap<SocketAddr, ReceiverQueue>,
     /// The receivers for which a stream can be opened, in the order in which they are served.
     scheduled_receivers: VecDeque<SocketAddr>,
-    /// The receiver and message of each stream that has not been written to yet.
-    connecting: HashMap<StreamId, (SocketAddr, PendingMessage)>,
+    /// The receiver and messages of each stream that has not been written to yet.
+    connecting: HashMap<StreamId, (SocketAddr, Vec<PendingMessage>)>,
     /// Memory used by all queue entries and their messages, in bytes. A shared message is counted once.
     buffered_bytes: usize,
 }
 
 impl ReliableSender {
-    /// Queues a message for these receivers, evicting older messages if necessary, and opens as many streams as the
-    /// limits allow.
-    pub(crate) fn send(
+    /// Queues the user messages among `messages`, which are listed oldest first, for these receivers. Evicts older
+    /// messages if necessary, and opens as many streams as the limits allow.
+    pub(crate) fn send<'a>(
         &mut self,
         cx: &mut GossipContext,
-        message: &[u8],
-        receiver_addrs: &[SocketAddr],
+        messages: impl Iterator<Item = SharedMessage>,
+        nodes: impl Iterator<Item = &'a MemberRecord> + Clone,
     ) {
-        if receiver_addrs.is_empty() {
+        let receiver_count = nodes.clone().count();
+        if receiver_count == 0 {
             return;
         }
-        // Reserve capacity for the header, because reallocation would leave a copy of the message in freed memory.
-        let mut encoded = Zeroizing::new(Vec::with_capacity(message.len() + HEADER_BYTES_MAX));
-        encode_user_message(message, &mut encoded);
-        let total_bytes = encoded.len() + receiver_addrs.len() * ENTRY_OVERHEAD_BYTES;
-        self.evict_to_fit(cx, total_bytes);
-        self.buffered_bytes += total_bytes;
-        let message = Arc::new(SharedMessage::from(&encoded[..]));
-        for &receiver_addr in receiver_addrs {
-            let messages = &mut self.receivers.entry(receiver_addr).or_default().messages;
-            messages.push_back(PendingMessage {
-                message: Arc::clone(&message),
-                attempt_count: 0,
-            });
-            self.reschedule(receiver_addr);
+        for message in messages.filter_map(SharedMessage::into_user_message) {
+            let total_bytes = message.len() + receiver_count * ENTRY_OVERHEAD_BYTES;
+            self.evict_to_fit(cx, total_bytes);
+            self.buffered_bytes += total_bytes;
+            let message = Arc::new(message);
+            for node in nodes.clone() {
+                let receiver_addr = node.info.socket_addr();
+                let receiver = self.receivers.entry(receiver_addr).or_default();
+                receiver.is_serfling = node.is_serfling();
+                receiver.messages.push_back(PendingMessage {
+                    message: Arc::clone(&message),
+                    attempt_count: 0,
+                });
+                self.reschedule(receiver_addr);
+            }
         }
         self.open_streams(cx);
     }
@@ -119,15 +122,14 @@ impl ReliableSender {
         self.reschedule(receiver_addr);
     }
 
-    /// Records that the message on this stream has been written.
+    /// Records that the messages on this stream have been written.
     pub(crate) fn handle_sent(&mut self, cx: &mut GossipContext, stream: StreamId) {
         self.finish_attempt(cx, stream, AttemptOutcome::Written);
     }
 
-    /// Handles a stream that failed before its message was written.
+    /// Handles a stream that failed before its messages were written.
     pub(crate) fn handle_failed(&mut self, cx: &mut GossipContext, stream: StreamId, error: &str) {
         debug!("memberlist: Failed to send a message: {error}");
-        cx.stats.large_messages_failed += 1;
         self.finish_attempt(cx, stream, AttemptOutcome::Failed);
     }
 
@@ -138,17 +140,22 @@ impl ReliableSender {
         stream: StreamId,
         outcome: AttemptOutcome,
     ) {
-        let Some((receiver_addr, pending)) = self.connecting.remove(&stream) else {
+        let Some((receiver_addr, mut batch)) = self.connecting.remove(&stream) else {
             return;
         };
         if let Some(receiver) = self.receivers.get_mut(&receiver_addr) {
             receiver.connecting_count -= 1;
-            if outcome == AttemptOutcome::Failed && pending.attempt_count < CONNECT_ATTEMPTS_MAX {
-                receiver.messages.push_front(pending);
-            } else {
-                self.release(pending);
+            if outcome == AttemptOutcome::Failed {
+                cx.stats.large_messages_failed += batch.len() as u64;
+                batch.reverse();
+                let can_retry =
+                    |pending: &mut PendingMessage| pending.attempt_count < CONNECT_ATTEMPTS_MAX;
+                for pending in batch.extract_if(.., can_retry) {
+                    receiver.messages.push_front(pending);
+                }
             }
         }
+        batch.into_iter().for_each(|pending| self.release(pending));
         self.reschedule(receiver_addr);
         self.open_streams(cx);
     }
@@ -160,14 +167,25 @@ impl ReliableSender {
             && let Some(receiver) = self.receivers.get_mut(&receiver_addr)
         {
             receiver.is_scheduled = false;
-            if let Some(mut pending) = receiver.messages.pop_front() {
+            let bytes_max = if receiver.is_serfling {
+                BATCH_BYTES_MAX
+            } else {
+                0
+            };
+            let lens = receiver
+                .messages
+                .iter()
+                .map(|pending| pending.message.encoded().len());
+            if let (count @ 1.., _) = fit_compound(lens, bytes_max) {
                 receiver.connecting_count += 1;
-                pending.attempt_count += 1;
-                let stream = cx.open_stream(
-                    receiver_addr,
-                    StreamPurpose::UserMessage(SharedMessage::clone(&pending.message)),
-                );
-                self.connecting.insert(stream, (receiver_addr, pending));
+                let mut batch = Vec::from_iter(receiver.messages.drain(..count));
+                let messages = batch.iter_mut().map(|pending| {
+                    pending.attempt_count += 1;
+                    UserMessage::clone(&pending.message)
+                });
+                let purpose = StreamPurpose::UserMessages(messages.collect());
+                let stream = cx.open_stream(receiver_addr, purpose);
+                self.connecting.insert(stream, (receiver_addr, batch));
             }
             self.reschedule(receiver_addr);
         }

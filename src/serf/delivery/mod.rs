@@ -253,17 +253,22 @@ impl EventDelivery {
         }
         let event_id = self.inbox.allocate_event_id(cx);
         let event_id = event_id.ok_or(ClusterError::TooManyEvents)?;
-        self.extensions.clear();
-        event_id.encode(&cx.config.name, &mut self.extensions);
-        let is_direct_only = cx.gossip.timing().direct_only_events && can_skip_gossip(cx);
-        if is_direct_only {
-            push_extension(&mut self.extensions, ExtensionType::DirectOnly, &[]);
-        }
         self.encoded_event.clear();
         event.encode(&mut self.encoded_event);
         // Check the size before appending the ID, so that every event that Serf accepts is also accepted here.
         if self.encoded_event.len() > bytes_max {
             return Err(ClusterError::EncodedEventTooLarge(bytes_max));
+        }
+        self.extensions.clear();
+        event_id.encode(&cx.config.name, &mut self.extensions);
+        let encoded_len =
+            self.encoded_event.len() + Extensions::new(&self.extensions).encoded_len();
+        // An event that exceeds a packet goes over TCP, which repairs its own losses.
+        let is_direct_only = (cx.gossip.timing().direct_only_events
+            || encoded_len > cx.gossip.user_message_bytes_max())
+            && can_skip_gossip(cx);
+        if is_direct_only {
+            push_extension(&mut self.extensions, ExtensionType::DirectOnly, &[]);
         }
         UserEventMessage::append_extensions(
             &mut self.encoded_event,
@@ -316,7 +321,7 @@ impl EventDelivery {
             // recent event.
             if novelty == Novelty::New
                 && Self::socket_buffer_delay(cx).is_zero()
-                && self.needs_gossip(cx, id, event)
+                && self.needs_gossip(cx, id, event, message)
             {
                 return propagation;
             }
@@ -333,9 +338,17 @@ impl EventDelivery {
     }
 
     /// Whether to forward a new event. Even if its sender says that this is unnecessary, this node may know of a Serf
-    /// agent or a broken path. An old gap suggests that the sender's link is overloaded, so that others miss events too.
-    fn needs_gossip(&self, cx: &SerfContext, id: EventId, event: &UserEventMessage<'_>) -> bool {
+    /// agent or a broken path. An old gap suggests that the sender's link is overloaded, so that others miss events too,
+    /// but forwarding an oversized event over TCP would only spread the overload.
+    fn needs_gossip(
+        &self,
+        cx: &SerfContext,
+        id: EventId,
+        event: &UserEventMessage<'_>,
+        message: &[u8],
+    ) -> bool {
         let gap = self.inbox.gaps.get(&id.origin);
+        let gap = gap.filter(|_| !cx.gossip.is_oversized(message));
         event.extensions.get(ExtensionType::DirectOnly).is_none()
             || !can_skip_gossip(cx)
             || gap.is_some_and(|gap| gap.opened_at + cx.gossip.timing().probe_timeout <= cx.now)

@@ -30,6 +30,7 @@ fn receive_query_flood(
         };
         let mut message = Vec::new();
         query.encode(&mut message);
+        let message = crate::gossip::UserMessage::new(&message, false);
         fixture
             .serf
             .set_now(fixture.now)

@@ -162,6 +162,15 @@ impl LegacyWriter<'_> {
         self
     }
 
+    /// The number of bytes that [`bytes`](Self::bytes) writes.
+    pub const fn bytes_len(bytes: &[u8]) -> usize {
+        match bytes.len() {
+            len @ ..=FIXSTR_LEN_MAX => 1 + len,
+            len @ ..=0xffff => 3 + len,
+            len => 5 + len,
+        }
+    }
+
     /// Writes a byte string, or nil if it is empty, matching Go's encoding of a nil slice.
     pub fn bytes_or_nil(&mut self, bytes: &[u8]) -> &mut Self {
         if bytes.is_empty() {

@@ -13,6 +13,8 @@ use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::{
     MembershipUpdate, MessageType, PushPullHeader, UserMessageHeader,
 };
+use crate::gossip::codec::packet::{compound_len, write_compound};
+use crate::gossip::codec::shared_message::UserMessage;
 use crate::model::ComputeTask;
 
 /// Estimated size of a node entry in a push/pull, in bytes. Most entries are smaller.
@@ -70,6 +72,20 @@ pub fn encode_user_message(message: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(message);
 }
 
+/// Encodes one user message in memberlist's format, or several as a batch, which must fit into a compound.
+pub(crate) fn encode_user_messages(messages: &[UserMessage]) -> Vec<u8> {
+    let mut out = Vec::new();
+    if let [message] = messages {
+        encode_user_message(message, &mut out);
+    } else {
+        let messages = Vec::from_iter(messages.iter().map(UserMessage::encoded));
+        let len = compound_len(&messages) as u64;
+        UserMessageHeader { len }.encode_as(MessageType::UserBatch, &mut out);
+        write_compound(&messages, &mut out);
+    }
+    out
+}
+
 /// Encodes a delegate request or its response, type byte included.
 pub fn encode_delegate_request(message: &[u8]) -> Vec<u8> {
     let (len, mut out) = (message.len() as u64, Vec::new());
@@ -89,14 +105,23 @@ impl EnvelopeCodec {
         message: impl Into<Cow<'m, [u8]>>,
         rng: &mut R,
     ) -> Vec<u8> {
-        let message = self.compress_if_smaller(message);
+        self.seal_stream_without_compression(sender, &self.compress_if_smaller(message), rng)
+    }
+
+    /// Like [`seal_stream`](Self::seal_stream), but never compresses.
+    pub(in crate::gossip) fn seal_stream_without_compression<R: CryptoRng + ?Sized>(
+        &self,
+        sender: StreamRole,
+        message: &[u8],
+        rng: &mut R,
+    ) -> Vec<u8> {
         let mut out = self.encode_label_header(sender);
         let Some(ciphers) = self.outgoing_ciphers() else {
-            out.extend_from_slice(&message);
+            out.extend_from_slice(message);
             return out;
         };
         let aad = self.write_encryption_header(message.len(), &mut out);
-        ciphers.encrypt(self.config.encryption, &aad, &message, rng, &mut out);
+        ciphers.encrypt(self.config.encryption, &aad, message, rng, &mut out);
         out
     }
 

@@ -19,7 +19,7 @@ use crate::gossip::codec::message::{
     ErrorMessage, GossipMessage, MessageDecodeError, MessageType, PushPullHeader,
     UserMessageHeader, decode_fields,
 };
-use crate::gossip::codec::packet::PACKET_BYTES_MAX;
+use crate::gossip::codec::packet::{PACKET_BYTES_MAX, PacketMessages};
 use crate::model::{ComputeOutput, ComputeTask};
 use crate::util::msgpack::frame::FrameScanner;
 
@@ -409,7 +409,10 @@ impl StreamReader {
                 Some(message) if type_byte == MessageType::Request as u8 => {
                     StepOutcome::Done(StreamMessage::DelegateRequest(message.to_vec()))
                 }
-                Some(message) => StepOutcome::Done(StreamMessage::User(message.to_vec())),
+                Some(batch) if type_byte == MessageType::UserBatch as u8 => {
+                    StepOutcome::Done(StreamMessage::User(decode_user_batch(batch)?))
+                }
+                Some(message) => StepOutcome::Done(StreamMessage::User(vec![message.to_vec()])),
                 None => StepOutcome::NeedMore,
             }),
             _ => Ok(StepOutcome::NeedMore),
@@ -437,7 +440,7 @@ impl StreamReader {
                     scanner: FrameScanner::new(NODE_BYTES_MAX),
                 })
             }
-            Some(kind @ MessageType::User) => {
+            Some(kind @ (MessageType::User | MessageType::UserBatch)) => {
                 let header: UserMessageHeader = decode_fields(kind, body)?;
                 // Apply the same size limit as in a packet. Serf itself never sends user messages over streams.
                 let message_len = check_declared_len(header.len, PACKET_BYTES_MAX)?;
@@ -479,6 +482,7 @@ fn begin_message(type_byte: u8) -> Result<StepOutcome, StreamError> {
         Some(
             MessageType::PushPull
             | MessageType::User
+            | MessageType::UserBatch
             | MessageType::Request
             | MessageType::Ping
             | MessageType::Ack
@@ -488,6 +492,21 @@ fn begin_message(type_byte: u8) -> Result<StepOutcome, StreamError> {
         )))),
         _ => Err(MessageDecodeError::UnexpectedType(type_byte).into()),
     }
+}
+
+/// Returns the bodies of the user messages in a compound. Any other content fails the whole batch.
+fn decode_user_batch(compound: &[u8]) -> Result<Vec<Vec<u8>>, StreamError> {
+    let messages = PacketMessages::decode(compound).ok();
+    let messages = messages.filter(|messages| messages.truncated_count == 0);
+    let decode_body = |message: &[u8]| match message.split_first() {
+        Some((&type_byte, body)) if type_byte == MessageType::User as u8 => Ok(body.to_vec()),
+        Some((&type_byte, _)) => Err(MessageDecodeError::UnexpectedType(type_byte).into()),
+        None => Err(MessageDecodeError::Empty.into()),
+    };
+    messages
+        .ok_or(StreamError::Truncated)?
+        .map(decode_body)
+        .collect()
 }
 
 /// Converts a length that the peer has declared to `usize`, and rejects it if it exceeds `bytes_max`.

@@ -147,12 +147,36 @@ fn malformed_node_does_not_affect_other_nodes() {
 }
 
 #[test]
+fn batch_must_consist_of_complete_user_messages() {
+    let decode_batch = |compound: &[u8]| {
+        let header = b"\x81\x81\xaaUserMsgLen";
+        decode_inbound(
+            plain_config(),
+            &[header, &[compound.len() as u8][..], compound].concat(),
+        )
+    };
+    assert!(matches!(
+        decode_batch(b"\x07\x02\x00\x02\x00\x03\x08a\x08bc").unwrap(),
+        StreamMessage::User(messages) if messages == [&b"a"[..], b"bc"]
+    ));
+    for invalid in [
+        &b""[..],
+        b"\x07\x02\x00\x02",
+        b"\x07\x02\x00\x02\x00\x03\x08a\x08b",
+        b"\x07\x02\x00\x02\x00\x00\x08a",
+        b"\x07\x02\x00\x02\x00\x03\x08a\x04bc",
+    ] {
+        assert!(decode_batch(invalid).is_err(), "{invalid:?}");
+    }
+}
+
+#[test]
 fn only_stream_message_types_are_accepted() {
     let mut user_message = Vec::new();
     encode_user_message(b"hello", &mut user_message);
     assert!(matches!(
         decode_inbound(plain_config(), &user_message).unwrap(),
-        StreamMessage::User(bytes) if bytes == b"hello"
+        StreamMessage::User(messages) if messages == [b"hello"]
     ));
     assert!(matches!(
         decode_inbound(plain_config(), &encoded_ping()).unwrap(),

@@ -191,11 +191,11 @@ impl StreamTable {
                 let ping = std::mem::take(ping);
                 self.write(cx, id, &ping);
             }
-            StreamPurpose::UserMessage(message) => {
-                let message = message.clone();
-                // Write immediately instead of queuing the message for compression. After `RecordMessageSent`, the
-                // reliable sender no longer counts the message, so a queued copy would escape its memory limit.
-                self.seal_and_write(cx, id, &message);
+            StreamPurpose::UserMessages(messages) => {
+                // Write immediately instead of queuing the messages for compression. After `RecordMessageSent`, the
+                // reliable sender no longer counts them, so a queued copy would escape its memory limit.
+                let bytes = cx.seal_user_messages(messages);
+                self.write_bytes(cx, id, bytes);
                 self.close(cx, id);
                 cx.queue_action(GossipAction::RecordMessageSent(id));
             }
