@@ -191,6 +191,7 @@ fn write_chart(servers: [(&str, &ServerProcess); 3]) {
         Series {
             name: name.to_owned(),
             points: points.collect(),
+            ..Series::default()
         }
     });
     let chart = LatencyChart {

@@ -33,8 +33,11 @@ pub(crate) struct FrameOverhead {
 /// A system under test that delivers messages from one publisher to several subscribers.
 pub(crate) trait Transport: Sync {
     fn subscriber_count(&self) -> usize;
-    /// Sends these payloads to all subscribers.
-    fn publish(&self, payloads: &[[u8; PAYLOAD_BYTES]]);
+    fn payload_bytes(&self) -> usize {
+        PAYLOAD_BYTES
+    }
+    /// Sends these concatenated payloads to all subscribers.
+    fn publish(&self, payloads: &[u8]);
     /// Blocks until data arrives for the subscriber with this index, and returns the number of bytes read. Fails
     /// after `READ_TIMEOUT`.
     fn receive(&self, subscriber_index: usize, buffer: &mut [u8]) -> std::io::Result<usize>;
@@ -84,9 +87,9 @@ impl Transport for UdpTransport {
         self.subscribers.len()
     }
 
-    fn publish(&self, payloads: &[[u8; PAYLOAD_BYTES]]) {
-        for packet in payloads.chunks(PAYLOADS_PER_PACKET) {
-            self.send_to_all(packet.as_flattened());
+    fn publish(&self, payloads: &[u8]) {
+        for packet in payloads.chunks(PAYLOADS_PER_PACKET * PAYLOAD_BYTES) {
+            self.send_to_all(packet);
         }
     }
 
@@ -132,7 +135,7 @@ impl RelayTransport {
             let (mut buffer, mut buffered_len) = (vec![0; 64 * 1024], 0);
             while let Ok(read_len @ 1..) = from_publisher.read(&mut buffer[buffered_len..]) {
                 buffered_len += read_len;
-                udp.publish(buffer[..buffered_len].as_chunks().0);
+                udp.publish(&buffer[..buffered_len - buffered_len % PAYLOAD_BYTES]);
                 // Keep the incomplete payload at the end for the next read.
                 buffer.copy_within(buffered_len - buffered_len % PAYLOAD_BYTES..buffered_len, 0);
                 buffered_len %= PAYLOAD_BYTES;
@@ -151,9 +154,8 @@ impl Transport for RelayTransport {
         self.subscribers.len()
     }
 
-    fn publish(&self, payloads: &[[u8; PAYLOAD_BYTES]]) {
-        let bytes = payloads.as_flattened();
-        (&self.publisher).write_all(bytes).unwrap();
+    fn publish(&self, payloads: &[u8]) {
+        (&self.publisher).write_all(payloads).unwrap();
     }
 
     fn receive(&self, subscriber_index: usize, buffer: &mut [u8]) -> std::io::Result<usize> {
@@ -175,10 +177,11 @@ fn tcp_pair() -> (TcpStream, TcpStream) {
 pub(crate) struct BrokerTransport {
     publisher: TcpStream,
     subscribers: Vec<TcpStream>,
-    /// The protocol header that precedes each published payload.
-    publish_prefix: String,
-    /// The protocol header that precedes each delivered payload.
-    delivery_prefix: String,
+    pub(crate) payload_bytes: usize,
+    /// The protocol header of a published payload, up to its length and a CRLF.
+    publish_prefix: &'static str,
+    /// The same for a delivered payload.
+    delivery_prefix: &'static str,
     _server: ServerProcess,
 }
 
@@ -186,12 +189,12 @@ impl BrokerTransport {
     pub(crate) fn redis(subscriber_count: usize) -> Self {
         let server = ServerProcess::start_redis();
         let subscribe = |_| connect(&server, b"SUBSCRIBE bench\r\n", b":1\r\n");
-        let channel_and_len = format!("$5\r\nbench\r\n${PAYLOAD_BYTES}\r\n");
         Self {
             publisher: connect(&server, b"PING\r\nCLIENT REPLY OFF\r\n", b"+PONG\r\n"),
             subscribers: (0..subscriber_count).map(subscribe).collect(),
-            publish_prefix: format!("*3\r\n$7\r\nPUBLISH\r\n{channel_and_len}"),
-            delivery_prefix: format!("*3\r\n$7\r\nmessage\r\n{channel_and_len}"),
+            payload_bytes: PAYLOAD_BYTES,
+            publish_prefix: "*3\r\n$7\r\nPUBLISH\r\n$5\r\nbench\r\n$",
+            delivery_prefix: "*3\r\n$7\r\nmessage\r\n$5\r\nbench\r\n$",
             _server: server,
         }
     }
@@ -215,8 +218,9 @@ impl BrokerTransport {
         Self {
             publisher,
             subscribers,
-            publish_prefix: format!("PUB bench {PAYLOAD_BYTES}\r\n"),
-            delivery_prefix: format!("MSG bench 1 {PAYLOAD_BYTES}\r\n"),
+            payload_bytes: PAYLOAD_BYTES,
+            publish_prefix: "PUB bench ",
+            delivery_prefix: "MSG bench 1 ",
             _server: server,
         }
     }
@@ -227,10 +231,15 @@ impl Transport for BrokerTransport {
         self.subscribers.len()
     }
 
-    fn publish(&self, payloads: &[[u8; PAYLOAD_BYTES]]) {
+    fn payload_bytes(&self) -> usize {
+        self.payload_bytes
+    }
+
+    fn publish(&self, payloads: &[u8]) {
+        let header = format!("{}{}\r\n", self.publish_prefix, self.payload_bytes);
         let mut bytes = Vec::new();
-        for payload in payloads {
-            bytes.extend_from_slice(self.publish_prefix.as_bytes());
+        for payload in payloads.chunks(self.payload_bytes) {
+            bytes.extend_from_slice(header.as_bytes());
             bytes.extend_from_slice(payload);
             bytes.extend_from_slice(b"\r\n");
         }
@@ -243,7 +252,7 @@ impl Transport for BrokerTransport {
 
     fn frame_overhead(&self) -> FrameOverhead {
         FrameOverhead {
-            prefix_len: self.delivery_prefix.len(),
+            prefix_len: format!("{}{}\r\n", self.delivery_prefix, self.payload_bytes).len(),
             suffix_len: b"\r\n".len(),
         }
     }
@@ -325,13 +334,13 @@ fn publish_on_schedule(
         batch.clear();
         while sent_count < message_count
             && scheduled_at(sent_count) <= now
-            && batch.len() < MESSAGES_PER_BATCH_MAX
+            && batch.len() < MESSAGES_PER_BATCH_MAX * transport.payload_bytes()
         {
             let sent_at_nanos =
                 (scheduled_at(sent_count).max(woke_at) - started_at).as_nanos() as u64;
-            let mut payload = [b'x'; PAYLOAD_BYTES];
-            payload[..8].copy_from_slice(&sent_at_nanos.to_be_bytes());
-            batch.push(payload);
+            let payload_end = batch.len() + transport.payload_bytes();
+            batch.extend(sent_at_nanos.to_be_bytes());
+            batch.resize(payload_end, b'x');
             sent_count += 1;
         }
         transport.publish(&batch);
@@ -349,7 +358,7 @@ fn collect_latencies(
         prefix_len,
         suffix_len,
     } = transport.frame_overhead();
-    let frame_len = prefix_len + PAYLOAD_BYTES + suffix_len;
+    let frame_len = prefix_len + transport.payload_bytes() + suffix_len;
     let (mut buffer, mut buffered_len) = (vec![0; 256 * 1024], 0);
     let mut latencies = LatencyHistogram::default();
     while latencies.count() < message_count

@@ -27,6 +27,10 @@ const EVENT_RATES: [u64; 9] = [
 const P99_MICROS_MAX: f64 = 200_000.0;
 /// An agent configuration that raises the broadcast rate limit to 64 MiB per second.
 const RAISED_RATE_LIMIT_CONFIG: &str = r#"{"broadcast_rate": 67108864}"#;
+/// An agent configuration in which no limit applies to the largest events that are measured.
+const LIFTED_LIMITS_CONFIG: &str =
+    r#"{"broadcast_rate": 1073741824, "user_event_size_limit": 9216}"#;
+const ENCRYPTION_FLAG: &str = "-encrypt=AQEBAQEBAQEBAQEBAQEBAQ==";
 pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The measurements of one *step*, in which events are sent at a single rate.
@@ -61,6 +65,7 @@ impl StepReport {
 /// A converged cluster of agent processes. Events are published on the first agent, and received on all the others.
 pub(crate) struct AgentCluster {
     agents: Vec<ServerProcess>,
+    payload_bytes: usize,
 }
 
 impl AgentCluster {
@@ -89,7 +94,10 @@ impl AgentCluster {
                 std::thread::sleep(Duration::from_millis(50));
             }
         }
-        Self { agents }
+        Self {
+            agents,
+            payload_bytes: PAYLOAD_BYTES,
+        }
     }
 
     pub(crate) fn rpc_ports(&self) -> Vec<u16> {
@@ -110,20 +118,15 @@ impl AgentCluster {
             client_count: 1,
             pipeline_depth: 256,
             subscribers_per_agent: 1,
-            payload_bytes: PAYLOAD_BYTES,
+            payload_bytes: self.payload_bytes,
             rate,
             duration,
             drain_timeout: Duration::from_secs(3),
             ..BenchPlan::new(self.agents[0].client_options(), Workload::Event)
         });
-        // Slow deliveries extend the run, but do not lower the rate at which events were accepted.
-        let achieved_rate = match rate {
-            Some(rate) if report.has_reached_rate() => rate as f64,
-            _ => report.overall.completed_per_second,
-        };
         StepReport {
             requested_rate: rate.unwrap_or_default(),
-            achieved_rate,
+            achieved_rate: report.overall.completed_per_second,
             latencies: report.overall.response,
             lost_count: report.counters.lost,
         }
@@ -147,11 +150,53 @@ fn ramp_up_baseline(transport: &impl Transport) -> Vec<StepReport> {
     ramp_up(|rate| baseline::measure_step(transport, rate, STEP_DURATION))
 }
 
+/// Writes a temporary configuration file, and returns it with the flag that selects it.
+fn write_config(json: &str) -> (tempfile::NamedTempFile, String) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, json).unwrap();
+    let flag = format!("-config-file={}", file.path().display());
+    (file, flag)
+}
+
+/// Measures larger payloads and encryption in the largest cluster, and writes the table.
+pub(crate) fn measure_payloads() {
+    let [.., node_count] = CLUSTER_SIZES;
+    let (_config_file, config_flag) = write_config(LIFTED_LIMITS_CONFIG);
+    let mut systems = Vec::new();
+    for (name, payload_bytes, flags) in [
+        ("serfling, 64 bytes", PAYLOAD_BYTES, &[&*config_flag][..]),
+        (
+            "serfling, 64 bytes, encrypted",
+            PAYLOAD_BYTES,
+            &[&config_flag, ENCRYPTION_FLAG],
+        ),
+        ("serfling, 1 KB", 1024, &[&config_flag]),
+        (
+            "serfling, 1 KB, encrypted",
+            1024,
+            &[&config_flag, ENCRYPTION_FLAG],
+        ),
+        ("serfling, 2 KB", 2048, &[&config_flag]),
+    ] {
+        let mut cluster = AgentCluster::start(&serfling_binary(), node_count, flags);
+        cluster.payload_bytes = payload_bytes;
+        systems.push((name, ramp_up(|rate| cluster.send_events(Some(rate)))));
+    }
+    let brokers: [(_, fn(_) -> _); 2] = [
+        ("Redis, 1 KB", BrokerTransport::redis),
+        ("NATS, 1 KB", BrokerTransport::nats),
+    ];
+    for (name, start) in brokers {
+        let mut broker = start(node_count - 1);
+        broker.payload_bytes = 1024;
+        systems.push((name, ramp_up_baseline(&broker)));
+    }
+    write_table("payloads", node_count, &systems);
+}
+
 /// Measures event delivery for every system and cluster size, and writes the tables and charts.
 pub(crate) fn measure_events() {
-    let config_file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&config_file, RAISED_RATE_LIMIT_CONFIG).unwrap();
-    let raised_limit_flag = format!("-config-file={}", config_file.path().display());
+    let (_config_file, raised_limit_flag) = write_config(RAISED_RATE_LIMIT_CONFIG);
     let mut overload_rows = Vec::new();
     for node_count in CLUSTER_SIZES {
         let mut systems = vec![(
@@ -197,8 +242,8 @@ pub(crate) fn measure_events() {
     page::replace_table("overload", &headings, &overload_rows);
 }
 
-/// Writes the table and the chart that compare all systems at one cluster size.
-fn write_results(node_count: usize, systems: &[(&str, Vec<StepReport>)]) {
+/// Writes a table with the latencies and the highest sustained rate of each system.
+fn write_table(block_name: &str, node_count: usize, systems: &[(&str, Vec<StepReport>)]) {
     let rows = systems.iter().map(|(name, steps)| {
         let last_sustained_step = steps.iter().take_while(|step| step.is_sustained()).last();
         let highest_rate_cell = match last_sustained_step.map(|step| step.requested_rate) {
@@ -223,8 +268,13 @@ fn write_results(node_count: usize, systems: &[(&str, Vec<StepReport>)]) {
         "1,000/s: p50 / p99 in ms",
         "Highest sustained events/s",
     ];
+    page::replace_table(block_name, &headings, &rows.collect::<Vec<_>>());
+}
+
+/// Writes the table and the chart that compare all systems at one cluster size.
+fn write_results(node_count: usize, systems: &[(&str, Vec<StepReport>)]) {
     let block_name = format!("cluster-{node_count}");
-    page::replace_table(&block_name, &headings, &rows.collect::<Vec<_>>());
+    write_table(&block_name, node_count, systems);
     let series = systems.iter().map(|(name, steps)| {
         let points = steps
             .iter()
@@ -232,6 +282,7 @@ fn write_results(node_count: usize, systems: &[(&str, Vec<StepReport>)]) {
         Series {
             name: (*name).to_owned(),
             points: points.collect(),
+            ..Series::default()
         }
     });
     let chart = LatencyChart {

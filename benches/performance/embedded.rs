@@ -55,9 +55,9 @@ impl Transport for EmbeddedCluster {
         self.nodes.len() - 1
     }
 
-    fn publish(&self, payloads: &[[u8; PAYLOAD_BYTES]]) {
+    fn publish(&self, payloads: &[u8]) {
         let mut node = self.lock_node(PUBLISHER_INDEX);
-        for payload in payloads {
+        for payload in payloads.chunks(PAYLOAD_BYTES) {
             // Respect backpressure: run the node until it can accept another event.
             while node.broadcast("bench", payload) == Err(Error::Busy) {
                 node.turn(None).unwrap();

@@ -1,7 +1,7 @@
 //! Compares serfling with Serf, Redis, NATS and bare sockets, and rewrites the tables and charts of `docs/performance.md`.
 //!
 //! ```text
-//! cargo bench --profile release --bench performance [-- agent|cluster|loss|startup]
+//! cargo bench --profile release --bench performance [-- agent|cluster|payloads|loss|startup]
 //! ```
 //!
 //! It needs Linux, `serf`, `redis-server`, `nats-server`, nftables and an otherwise idle machine. All systems are measured in the same
@@ -45,8 +45,9 @@ fn main() {
     if args == [loss::IN_NAMESPACE_ARG] {
         return loss::measure_in_namespace();
     }
-    let benchmarks: [(&str, fn()); 4] = [
+    let benchmarks: [(&str, fn()); 5] = [
         ("cluster", cluster::measure_events),
+        ("payloads", cluster::measure_payloads),
         ("loss", loss::measure_latency),
         ("startup", cluster::measure_startup),
         ("agent", agent::measure_requests),
@@ -55,7 +56,7 @@ fn main() {
         let is_known = benchmarks.iter().any(|(name, _)| name == arg);
         assert!(
             is_known,
-            "unknown benchmark {arg:?}; expected agent, cluster, loss or startup"
+            "unknown benchmark {arg:?}; expected agent, cluster, payloads, loss or startup"
         );
     }
     server::assert_installed();

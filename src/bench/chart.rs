@@ -6,7 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
-const CHART_WIDTH: f64 = 860.0;
+const CHART_WIDTH: f64 = 920.0;
 const CHART_HEIGHT: f64 = 440.0;
 
 // The edges of the plot area, in pixels from the top left corner. The legend is to the right of the plot area.
@@ -19,13 +19,18 @@ const SERIES_COLORS: [&str; 8] = [
     "#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#000000", "#999999",
 ];
 
-/// One curve of a chart.
-#[derive(Debug, Clone)]
+/// The attributes that distinguish the lines of the 99th percentile and the median.
+const LINE_STYLES: [(&str, &str); 2] = [("p99", ""), ("p50", r#" stroke-dasharray="2 3""#)];
+
+/// The curves of one system, which share a color.
+#[derive(Debug, Clone, Default)]
 pub struct Series {
     /// The text in the legend.
     pub name: String,
-    /// Pairs of throughput per second and latency in microseconds. Points that are not positive are omitted.
+    /// Pairs of throughput per second and 99th percentile latency in microseconds. Points that are not positive are omitted.
     pub points: Vec<(f64, f64)>,
+    /// The same for the median latency, which is drawn as a dotted line. May be empty.
+    pub median_points: Vec<(f64, f64)>,
 }
 
 /// What a [`Marker`] points out.
@@ -120,12 +125,27 @@ impl LogAxis {
     }
 }
 
-impl Series {
-    /// Returns the points that logarithmic axes can show: those with positive, finite coordinates.
-    fn drawable_points(&self) -> impl Iterator<Item = (f64, f64)> + Clone {
-        let points = self.points.iter().copied();
-        points.filter(|(x, y)| is_drawable(*x) && is_drawable(*y))
-    }
+/// Returns the points that logarithmic axes can show: those with positive, finite coordinates.
+fn drawable_points(points: &[(f64, f64)]) -> impl Iterator<Item = (f64, f64)> + Clone {
+    let points = points.iter().copied();
+    points.filter(|(x, y)| is_drawable(*x) && is_drawable(*y))
+}
+
+/// The SVG attributes of a line.
+fn stroke(color: &str, style: &str) -> String {
+    format!(r#"fill="none" stroke="{color}" stroke-width="2"{style}"#)
+}
+
+/// Writes a row of the legend that explains a kind of line.
+fn write_line_legend(
+    f: &mut fmt::Formatter<'_>,
+    row: usize,
+    stroke: &str,
+    name: &str,
+) -> fmt::Result {
+    let (x, y) = (PLOT_RIGHT + 16.0, legend_row_y(row));
+    writeln!(f, r#"<path d="M{x} {y}h20" {stroke}/>"#)?;
+    write_text(f, PLOT_RIGHT + 42.0, y + 4.0, "", name)
 }
 
 fn is_drawable(value: f64) -> bool {
@@ -160,7 +180,9 @@ fn write_text(
 impl fmt::Display for LatencyChart {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const CENTERED: &str = r#"text-anchor="middle""#;
-        let points = self.series.iter().flat_map(Series::drawable_points);
+        let lines = self.series.iter();
+        let lines = lines.flat_map(|series| [&series.points, &series.median_points]);
+        let points = lines.flat_map(|points| drawable_points(points));
         let x_axis = LogAxis::covering(points.clone().map(|(x, _)| x), PLOT_LEFT, PLOT_RIGHT);
         let bound = self.bound_micros.filter(|bound| is_drawable(*bound));
         let y_axis = LogAxis::covering(points.map(|(_, y)| y).chain(bound), PLOT_BOTTOM, PLOT_TOP);
@@ -206,35 +228,37 @@ impl fmt::Display for LatencyChart {
         let rotated_attributes = format!(r#"{CENTERED} transform="rotate(-90)""#);
         write_text(f, -center_y, 16.0, &rotated_attributes, &self.latency_label)?;
 
-        // Each series consists of a dot per point, a line through the points, and a row in the legend.
-        for ((series, color), legend_row) in self
+        // Each series has a row in the legend, and each of its lines a dot per point.
+        let colors = SERIES_COLORS.iter().cycle();
+        for ((series, color), legend_row) in self.series.iter().zip(colors).zip(0..) {
+            let lines = [&series.points, &series.median_points]
+                .into_iter()
+                .zip(LINE_STYLES);
+            for (points, (_, style)) in lines.filter(|(points, _)| !points.is_empty()) {
+                let mut polyline_points = Vec::new();
+                for (x, y) in drawable_points(points) {
+                    let (x, y) = (x_axis.to_pixel(x), y_axis.to_pixel(y));
+                    polyline_points.push(format!("{x:.1},{y:.1}"));
+                    writeln!(
+                        f,
+                        r#"<circle cx="{x:.1}" cy="{y:.1}" r="3" fill="{color}"/>"#
+                    )?;
+                }
+                let (points, stroke) = (polyline_points.join(" "), stroke(color, style));
+                writeln!(f, r#"<polyline points="{points}" {stroke}/>"#)?;
+            }
+            write_line_legend(f, legend_row, &stroke(color, ""), &series.name)?;
+        }
+        let mut legend_row_count = self.series.len();
+        if self
             .series
             .iter()
-            .zip(SERIES_COLORS.iter().cycle())
-            .zip(0..)
+            .any(|series| !series.median_points.is_empty())
         {
-            let legend_y = legend_row_y(legend_row);
-            let mut polyline_points = String::new();
-            for (x, y) in series.drawable_points() {
-                let (x, y) = (x_axis.to_pixel(x), y_axis.to_pixel(y));
-                polyline_points += &format!("{x:.1},{y:.1} ");
-                writeln!(
-                    f,
-                    r#"<circle cx="{x:.1}" cy="{y:.1}" r="3" fill="{color}"/>"#
-                )?;
+            for (name, style) in LINE_STYLES {
+                write_line_legend(f, legend_row_count, &stroke("gray", style), name)?;
+                legend_row_count += 1;
             }
-            let stroke = format!(r#"fill="none" stroke="{color}" stroke-width="2""#);
-            writeln!(
-                f,
-                r#"<polyline points="{}" {stroke}/>"#,
-                polyline_points.trim_end()
-            )?;
-            writeln!(
-                f,
-                r#"<path d="M{} {legend_y}h20" {stroke}/>"#,
-                PLOT_RIGHT + 16.0
-            )?;
-            write_text(f, PLOT_RIGHT + 42.0, legend_y + 4.0, "", &series.name)?;
         }
         if let Some(bound) = bound {
             let y = y_axis.to_pixel(bound);
@@ -248,7 +272,7 @@ impl fmt::Display for LatencyChart {
             );
             write_text(f, PLOT_LEFT + 6.0, y - 6.0, "", &label)?;
         }
-        self.write_markers(f, &x_axis, &y_axis)?;
+        self.write_markers(f, &x_axis, &y_axis, legend_row_count)?;
         writeln!(f, "</svg>")
     }
 }
@@ -264,6 +288,7 @@ impl LatencyChart {
         f: &mut fmt::Formatter<'_>,
         x_axis: &LogAxis,
         y_axis: &LogAxis,
+        first_legend_row: usize,
     ) -> fmt::Result {
         for Marker {
             kind,
@@ -283,7 +308,7 @@ impl LatencyChart {
         ];
         let occurs = |kind| self.markers.iter().any(|marker| marker.kind == kind);
         let legend = legend.into_iter().filter(|(kind, _)| occurs(*kind));
-        for ((kind, name), row) in legend.zip(self.series.len()..) {
+        for ((kind, name), row) in legend.zip(first_legend_row..) {
             kind.draw(f, PLOT_RIGHT + 26.0, legend_row_y(row))?;
             write_text(f, PLOT_RIGHT + 42.0, legend_row_y(row) + 4.0, "", name)?;
         }
@@ -302,6 +327,7 @@ mod tests {
             series: vec![Series {
                 name: "agent".to_owned(),
                 points: vec![(100.0, 100.0), (0.0, 5.0), (1e3, 1e3), (1e4, 1e4)],
+                median_points: vec![(1e3, 100.0)],
             }],
             bound_micros: Some(1e3),
             markers: vec![Marker {
@@ -314,6 +340,8 @@ mod tests {
         let svg = chart.to_string();
         // The point at zero is omitted. The others fall on the corners and the center of the plot area.
         assert!(svg.contains(r#"points="76.0,384.0 358.0,216.0 640.0,48.0""#));
+        let median_line = r##"points="358.0,384.0" fill="none" stroke="#0072b2""##;
+        assert!(svg.contains(median_line), "a system has one color: {svg}");
         assert!(svg.contains("M76 216.0H640\" stroke=\"black") && svg.contains("M640.0 48.0m-6"));
         for label in [
             ">p99 bound: 1ms<",

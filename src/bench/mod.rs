@@ -19,10 +19,10 @@
 //!
 //! The generated events, queries and tags are real and reach the whole cluster, under the name `serfling-bench`.
 
+mod agent_stats;
 mod chart;
 mod connection;
 mod latency;
-mod limits;
 mod messages;
 mod plan;
 mod report;

@@ -5,6 +5,9 @@
 //!
 //! Two latencies are distinguished. Response time is measured from when a request was due, and service time from
 //! when it was actually sent. They differ when an open loop falls behind its schedule.
+//!
+//! Rates refer to the time that the agent took to accept the load. Events and query responses that arrive later raise
+//! the latency, but do not lower a rate.
 
 use std::fmt;
 use std::time::Duration;
@@ -137,8 +140,8 @@ pub(super) struct SampleRecorder {
     pub(super) counters: RunCounters,
     /// The first error response.
     pub(super) first_error: Option<String>,
-    /// The times of the first and the last completed request.
-    completion_span: Option<TimeSpan>,
+    /// When the agent accepted the first and the last request.
+    acceptance_span: Option<TimeSpan>,
     /// The time of the last sample, or the end of the load if that is later.
     pub(super) ended_at_nanos: u64,
     /// The fraction of the time in which the busiest worker was not waiting.
@@ -157,7 +160,7 @@ impl SampleRecorder {
             service_latencies: plan.rate.map(|_| LatencyHistogram::default()),
             counters: RunCounters::default(),
             first_error: None,
-            completion_span: None,
+            acceptance_span: None,
             ended_at_nanos: 0,
             utilization: 0.0,
             oversleep_fraction: 0.0,
@@ -188,16 +191,20 @@ impl SampleRecorder {
             }
         }
         match kind {
-            SampleKind::Completed => {
-                let span = self
-                    .completion_span
-                    .get_or_insert_with(|| TimeSpan::at(now));
-                span.last_nanos = now;
-            }
-            SampleKind::Delivered => {}
-            SampleKind::TimedOut => return self.counters.timed_out += count,
+            SampleKind::Completed | SampleKind::Delivered => self.ended_at_nanos = now,
+            SampleKind::TimedOut => self.counters.timed_out += count,
         }
-        self.ended_at_nanos = now;
+    }
+
+    /// Records that the agent has accepted a request, which may still have to reach other agents.
+    pub(super) fn record_acceptance(&mut self, accepted_at_nanos: u64) {
+        let span = TimeSpan::at(accepted_at_nanos);
+        self.acceptance_span = Some(span.union(self.acceptance_span.unwrap_or(span)));
+    }
+
+    /// The end of the period to which rates refer, given when the schedule ended.
+    pub(super) fn rate_period_end_nanos(&self, load_end_nanos: u64) -> u64 {
+        load_end_nanos.max(self.acceptance_span.map_or(0, |span| span.last_nanos))
     }
 
     /// Records the time between sending a request and its response.
@@ -224,10 +231,10 @@ impl SampleRecorder {
         self.counters.merge(&other.counters);
         self.first_error = self.first_error.take().or(other.first_error);
         let spans = self
-            .completion_span
+            .acceptance_span
             .into_iter()
-            .chain(other.completion_span);
-        self.completion_span = spans.reduce(TimeSpan::union);
+            .chain(other.acceptance_span);
+        self.acceptance_span = spans.reduce(TimeSpan::union);
         self.ended_at_nanos = self.ended_at_nanos.max(other.ended_at_nanos);
         self.utilization = self.utilization.max(other.utilization);
         self.oversleep_fraction = self.oversleep_fraction.max(other.oversleep_fraction);
@@ -237,9 +244,9 @@ impl SampleRecorder {
     fn warnings(&self, plan: &BenchPlan, load_end_nanos: u64) -> Vec<RunWarning> {
         let mut warnings = Vec::new();
         if let Some(requested) = plan.rate {
-            // The period starts at the first completion, so that a high but constant latency is not mistaken for a
+            // The period starts at the first response, so that a high but constant latency is not mistaken for a
             // low rate.
-            let span = self.completion_span.unwrap_or(TimeSpan::at(0));
+            let span = self.acceptance_span.unwrap_or(TimeSpan::at(0));
             let period_secs = (span.last_nanos - span.first_nanos)
                 .max(load_end_nanos)
                 .max(1) as f64
@@ -269,24 +276,29 @@ impl SampleRecorder {
         warnings
     }
 
-    /// Builds the report. The coordinator fills in `intervals` and `abort_reason` afterwards.
+    /// Builds the report. The coordinator fills in `system`, `intervals` and `abort_reason` afterwards.
     pub(super) fn into_report(
         self,
         plan: BenchPlan,
         setup_time: Duration,
         load_end_nanos: u64,
     ) -> BenchReport {
+        let summarize = |samples: &Samples| PeriodStats {
+            until_secs: self.ended_at_nanos as f64 / 1e9,
+            ..samples.summarize(0, self.rate_period_end_nanos(load_end_nanos))
+        };
         let workload_stats = plan.mix.iter().zip(&self.workload_samples);
         let workload_stats = workload_stats.map(|((workload, _), samples)| WorkloadStats {
             workload: workload.to_string(),
-            stats: samples.summarize(0, self.ended_at_nanos),
+            stats: summarize(samples),
         });
         BenchReport {
+            system: String::new(),
             workload: plan.format_mix(),
             workloads: workload_stats.collect(),
             warnings: self.warnings(&plan, load_end_nanos),
             plan,
-            overall: self.all_samples.summarize(0, self.ended_at_nanos),
+            overall: summarize(&self.all_samples),
             setup_secs: setup_time.as_secs_f64(),
             counters: self.counters,
             generator_utilization: self.utilization,
@@ -363,18 +375,18 @@ impl Serialize for RunWarning {
 /// Throughput and latency of a run, an interval or a workload.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct PeriodStats {
-    /// The end of the period, in seconds since the start of the run.
+    /// The end of the period, in seconds since the start of the run. For a whole run, this includes late deliveries.
     #[serde(rename = "until_seconds")]
     pub until_secs: f64,
     /// Requests that succeeded. A query succeeds when all responders have responded.
     #[serde(rename = "answered")]
     pub completed: u64,
-    /// `completed` per second.
+    /// `completed` per second of load.
     #[serde(rename = "answered_per_second")]
     pub completed_per_second: f64,
     /// Events that reached a subscriber, not counting duplicates.
     pub delivered: u64,
-    /// `delivered` per second.
+    /// `delivered` per second of load.
     pub delivered_per_second: f64,
     /// Latency from when a request was due until its response or, for events with subscribers, until each delivery.
     /// Requests that timed out are included with the time that they had waited at the timeout.
@@ -396,6 +408,8 @@ pub struct WorkloadStats {
 /// The JSON keys double as the metric names in tables, CSV columns and thresholds, so they must stay stable.
 #[derive(Debug, Clone, Serialize)]
 pub struct BenchReport {
+    /// The products and versions of the agents, such as `serfling 0.1.0`, or the main agent's address if they are unknown.
+    pub system: String,
     /// The workload mix in command-line syntax, such as `members:3,event:1`.
     pub workload: String,
     /// The plan that was run, after validation.
@@ -510,8 +524,9 @@ mod tests {
         let mut recorder = SampleRecorder::new(&plan);
         recorder.counters.sent = 1000;
         recorder.utilization = utilization;
-        recorder.record(first_completion_at, 0, SampleKind::Completed, None, 1);
-        recorder.record(last_completion_at, 0, SampleKind::Completed, None, 999);
+        recorder.record_acceptance(first_completion_at);
+        recorder.record_acceptance(last_completion_at);
+        recorder.record(last_completion_at, 0, SampleKind::Completed, None, 1000);
         recorder.warnings(&plan, SECOND_NANOS)
     }
 

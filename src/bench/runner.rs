@@ -9,8 +9,8 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 
 use super::BenchError;
+use super::agent_stats::{ThrottleCounts, describe_system};
 use super::connection::{AgentConnection, ConnectionRole};
-use super::limits::ThrottleCounts;
 use super::messages::BENCH_NAME;
 use super::plan::{BenchPlan, Workload};
 use super::report::{BenchReport, PeriodStats, SampleRecorder, Samples};
@@ -57,6 +57,7 @@ pub fn run(
     };
     // Best effort: if the limit cannot be raised, opening too many connections fails with a clear error.
     let _ = raise_descriptor_limit();
+    let system = describe_system(&context.plan);
     let throttle_counts = ThrottleCounts::read(&context.plan);
     let setup_started_at = Instant::now();
     let mut coordinator = Coordinator {
@@ -73,6 +74,7 @@ pub fn run(
     let setup_time = setup_started_at.elapsed();
     let connection_error = coordinator.run_workers(&mut workers);
     let mut report = coordinator.build_report(workers, setup_time);
+    report.system = system.unwrap_or_else(|| plan.agent.address.to_string());
     // Without a single success, the most specific error is more useful than an empty report.
     if report.overall.completed == 0 {
         let rejection = report.first_error.take().map(ClientError::Agent);
@@ -307,7 +309,7 @@ impl<'a> Coordinator<'a, '_> {
     }
 
     /// Merges the workers' measurements into the report, and closes the remaining intervals. The last interval
-    /// extends to the end of the run.
+    /// includes the late responses and deliveries.
     fn build_report(mut self, workers: Vec<Worker<'_>>, setup_time: Duration) -> BenchReport {
         let plan = &self.context.plan;
         let mut recorder = SampleRecorder::new(plan);
@@ -329,7 +331,7 @@ impl<'a> Coordinator<'a, '_> {
             let nominal_end_nanos = interval_nanos * (index + 1);
             self.close_interval(match is_last {
                 true => recorder
-                    .ended_at_nanos
+                    .rate_period_end_nanos(load_end_nanos)
                     .max(nominal_end_nanos - interval_nanos),
                 false => nominal_end_nanos,
             });

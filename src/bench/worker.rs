@@ -474,7 +474,10 @@ impl<'a> Worker<'a> {
         }
         if let Some(error) = error {
             self.handle_rejection(token, error)?;
-        } else if codec.workload == Workload::Query {
+            return Ok(Some(body_len));
+        }
+        self.recorder.record_acceptance(now);
+        if codec.workload == Workload::Query {
             let responders = Vec::new();
             let query = OpenQuery {
                 request,

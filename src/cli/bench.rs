@@ -5,6 +5,7 @@
 
 mod error;
 mod report;
+mod summary;
 mod sweep;
 mod threshold;
 

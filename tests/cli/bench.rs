@@ -449,7 +449,10 @@ fn text_report_has_expected_lines() {
         &["-requests=100", "-rate=2000", "members"],
     );
     let report = String::from_utf8(output.stdout).expect("output is UTF-8");
+    let summary = format!("serfling {} handled ", env!("CARGO_PKG_VERSION"));
+    assert!(report.starts_with(&summary), "{report}");
     for expected in [
+        " members requests per second with a median latency of ",
         "16 clients with 1 in flight, 2000/s",
         "µs from when due (response) and from when sent (service)",
         "\nanswered               100\n",
@@ -482,21 +485,40 @@ fn runs_can_be_repeated_compared_and_split_into_intervals() {
         &address,
         &["-requests=50", "-repeat=3", "-warmup=20ms", "stats"],
     );
-    assert!(report.starts_with("3 runs at "), "{report}");
+    assert!(report.contains(".\n\n3 runs at "), "{report}");
     assert!(
         report.contains("stats") && report.contains("median  lowest  highest"),
         "{report}"
     );
     let report = run_for_text_report(&address, &["-requests=50", &compare_flag, "get-coordinate"]);
     assert!(report.contains("medians of 3 rounds"), "{report}");
+    let find_row = |name: &str| {
+        let mut rows = report
+            .lines()
+            .map(|row| Vec::from_iter(row.split_whitespace()));
+        rows.find(|row| row.first() == Some(&name))
+            .expect("the row exists")
+            .join(" ")
+    };
+    let headings = format!(
+        "get-coordinate serfling {} Serf (Go 1.",
+        env!("CARGO_PKG_VERSION")
+    );
     assert!(
-        report.contains("A / B  lowest  highest\nanswered "),
+        find_row("get-coordinate").starts_with(&headings),
         "{report}"
     );
-    // Both agents served all 50 requests, so the `A / B` column is 1.
-    let answered_row = report.lines().find(|line| line.starts_with("answered "));
-    let ratio = answered_row.and_then(|row| row.split_whitespace().nth(3)?.parse::<f64>().ok());
-    assert_eq!(ratio, Some(1.0), "{report}");
+    assert!(
+        find_row("serfling").contains("; compared with Serf (Go "),
+        "{report}"
+    );
+    // The number of requests is a setting, so it has no ratio.
+    assert_eq!(find_row("answered"), "answered 50 50");
+    let p99_row = find_row("response.p99");
+    assert!(
+        p99_row.contains(" times ") || p99_row.contains("the same"),
+        "{report}"
+    );
 
     let dir = tempfile::tempdir().expect("a temporary directory");
     let histogram_path = dir.path().join("times.hgrm");
@@ -650,6 +672,16 @@ fn sweep_of_two_clusters_names_their_limit_and_plots_both() {
     assert!(output.stderr.is_empty(), "{output:?}");
     let svg = std::fs::read_to_string(plot_path).unwrap();
     assert_eq!(svg.matches("<polyline").count(), 4, "{svg}");
+    // Both clusters run the same version, so their labels need the addresses.
+    for sender in &senders {
+        let label = format!(
+            "serfling {} at {}",
+            env!("CARGO_PKG_VERSION"),
+            rpc_address(sender)
+        );
+        assert!(svg.contains(&label), "{svg}");
+        assert!(report.lines().next().unwrap().contains(&label), "{report}");
+    }
 }
 
 #[test]

@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde_json::Value;
 
+use super::summary::{describe_ratio, label_systems, summarize};
 use crate::bench::{BenchReport, DistributionPoint, LatencySummary, PeriodStats};
 use crate::cli::output::format_columns;
 use crate::client::ClientOptions;
 
 /// Metric values, keyed by name.
-type MetricMap = BTreeMap<String, f64>;
+pub(super) type MetricMap = BTreeMap<String, f64>;
 
 /// Serializes `report` and collects its numeric fields, using dotted names such as `response.p99` for nested fields.
 /// The `plan` field is skipped because it holds settings, not measurements.
@@ -64,15 +65,52 @@ impl MetricSpread {
     }
 }
 
-/// Renders the results as a table with one row per metric.
+/// A column of the table: its heading, and the text for each metric that it has.
+type Column = (String, BTreeMap<String, String>);
+
+fn number_column(heading: &str, metrics: &MetricMap) -> Column {
+    let cells = metrics.iter();
+    let cells = cells.map(|(name, value)| (name.clone(), format_number(*value)));
+    (heading.to_owned(), cells.collect())
+}
+
+/// The ratios of the rates and latencies of two runs. Counts and durations follow from the settings, so they get none.
+fn ratios((metrics, baseline): (&MetricMap, &MetricMap)) -> MetricMap {
+    let results = metrics.iter().filter(|(name, value)| {
+        let is_latency = name.starts_with("response.") || name.starts_with("service.");
+        **value > 0.0 && (is_latency || name.ends_with("_per_second"))
+    });
+    let ratios = results.filter_map(|(name, value)| {
+        let baseline_value = baseline.get(name).filter(|value| **value > 0.0)?;
+        Some((name.clone(), value / baseline_value))
+    });
+    ratios.collect()
+}
+
+/// The columns that describe the median ratio of each metric, and its range over the rounds.
+fn ratio_columns(spread: &MetricSpread) -> [Column; 2] {
+    let differences = spread.median.iter();
+    let differences = differences.map(|(name, ratio)| (name.clone(), describe_ratio(*ratio)));
+    let ranges = spread.min.iter().zip(spread.max.values());
+    let ranges = ranges.filter_map(|((name, min), max)| {
+        let [min, max] = [*min, *max].map(describe_ratio);
+        (min != max).then(|| (name.clone(), format!("{min} to {max}")))
+    });
+    [
+        ("difference".to_owned(), differences.collect()),
+        ("range".to_owned(), ranges.collect()),
+    ]
+}
+
+/// Renders a summary, the conditions, and a table with one row per metric.
 ///
 /// The columns depend on the runs:
 ///
 /// - A single run has a column for the total and one for each workload of a mix.
 /// - Repeated runs have the median, lowest and highest value.
-/// - A comparison, in which `runs` alternates between `agent_count` agents, has the medians of the first two agents
-///   and the median, lowest and highest ratio between them. Ratios are computed within each round, so that slow
-///   drift in host load cancels out.
+/// - A comparison, in which `runs` alternates between `agent_count` agents, has the medians of the first two agents,
+///   and the median and the range of their ratio. Ratios are computed within each round, so that slow drift in host
+///   load cancels out.
 pub(super) fn render_table(runs: &[BenchReport], agent_count: usize) -> String {
     let Some(first_run) = runs.first() else {
         return String::new();
@@ -81,82 +119,75 @@ pub(super) fn render_table(runs: &[BenchReport], agent_count: usize) -> String {
         let runs = runs.iter().skip(agent_index).step_by(agent_count);
         runs.map(flatten_metrics).collect()
     };
-    let (title, headers, metric_columns): (_, Vec<&str>, Vec<MetricMap>) = match runs {
-        // The output calls the main agent A, and the agent that it is compared with B.
+    let (plan, main_runs) = (&first_run.plan, agent_metrics(0));
+    let (addresses, spread) = (
+        format_agent_addresses(first_run),
+        MetricSpread::across(&main_runs),
+    );
+    let summarize_alone = || summarize(plan, (&first_run.system, &spread.median), None);
+    let (summary, subject, columns) = match runs {
         [_, second_run, ..] if agent_count > 1 => {
-            let (a_runs, b_runs) = (agent_metrics(0), agent_metrics(1));
-            let round_ratios = |(a_metrics, b_metrics): (&MetricMap, &MetricMap)| {
-                let ratios = a_metrics.iter().filter_map(|(name, a_value)| {
-                    let b_value = b_metrics.get(name).filter(|value| **value > 0.0)?;
-                    Some((name.clone(), a_value / b_value))
-                });
-                ratios.collect()
-            };
-            let ratios: Vec<MetricMap> = a_runs.iter().zip(&b_runs).map(round_ratios).collect();
-            let ratio_spread = MetricSpread::across(&ratios);
-            let (a_addresses, b_addresses, round_count) = (
-                format_agent_addresses(first_run),
-                format_agent_addresses(second_run),
-                runs.len() / agent_count,
-            );
+            let (labels, baseline_runs) =
+                (label_systems([first_run, second_run]), agent_metrics(1));
+            let baseline = MetricSpread::across(&baseline_runs).median;
+            let round_ratios = Vec::from_iter(main_runs.iter().zip(&baseline_runs).map(ratios));
+            let ratio_spread = MetricSpread::across(&round_ratios);
+            let comparison = (&*labels[1], &baseline, &ratio_spread.median);
+            let medians = [
+                number_column(&labels[0], &spread.median),
+                number_column(&labels[1], &baseline),
+            ];
             (
-                format!("A is {a_addresses}, B is {b_addresses}; medians of {round_count} rounds"),
-                vec!["A", "B", "A / B", "lowest", "highest"],
-                vec![
-                    MetricSpread::across(&a_runs).median,
-                    MetricSpread::across(&b_runs).median,
-                    ratio_spread.median,
-                    ratio_spread.min,
-                    ratio_spread.max,
-                ],
+                summarize(plan, (&labels[0], &spread.median), Some(comparison)),
+                format!(
+                    "{addresses} against {}; medians of {} rounds",
+                    format_agent_addresses(second_run),
+                    round_ratios.len()
+                ),
+                [medians, ratio_columns(&ratio_spread)].concat(),
             )
         }
         [run] => {
             let workloads = run.workloads.iter();
-            let headers = workloads.clone().map(|stats| &*stats.workload);
+            let workloads =
+                workloads.map(|stats| number_column(&stats.workload, &flatten_metrics(stats)));
+            let total = std::iter::once(number_column("all", &spread.median));
             (
-                format_agent_addresses(run),
-                std::iter::once("all").chain(headers).collect(),
-                std::iter::once(flatten_metrics(run))
-                    .chain(workloads.map(flatten_metrics))
-                    .collect(),
+                summarize_alone(),
+                addresses,
+                total.chain(workloads).collect(),
             )
         }
-        _ => {
-            let MetricSpread { median, min, max } = MetricSpread::across(&agent_metrics(0));
-            (
-                format!(
-                    "{} runs at {}",
-                    runs.len(),
-                    format_agent_addresses(first_run)
-                ),
-                vec!["median", "lowest", "highest"],
-                vec![median, min, max],
-            )
-        }
+        _ => (
+            summarize_alone(),
+            format!("{} runs at {addresses}", runs.len()),
+            vec![
+                number_column("median", &spread.median),
+                number_column("lowest", &spread.min),
+                number_column("highest", &spread.max),
+            ],
+        ),
     };
-    let load_description = match first_run.plan.rate {
+    let load_description = match plan.rate {
         Some(rate) => format!("{rate}/s; µs from when due (response) and from when sent (service)"),
         None => "closed loop; response in µs".to_owned(),
     };
-    let (client_count, depth) = (first_run.plan.client_count, first_run.plan.pipeline_depth);
+    let (client_count, depth) = (plan.client_count, plan.pipeline_depth);
     let mut rows = vec![vec![first_run.workload.clone()]];
-    rows[0].extend(headers.into_iter().map(str::to_owned));
-    for name in metric_columns.first().into_iter().flat_map(BTreeMap::keys) {
-        let values = metric_columns
-            .iter()
-            .map(|metrics| metrics.get(name).copied());
+    rows[0].extend(columns.iter().map(|(heading, _)| heading.clone()));
+    for name in spread.median.keys() {
+        let cells = columns.iter().map(|(_, cells)| cells.get(name));
         // Rows that are all zero are omitted, except for the delivery failure counters, where a measured zero is an
         // important result.
         let is_always_shown =
             matches!(&**name, "lost" | "duplicates" | "reordered") && first_run.has_measured(name);
-        if is_always_shown || values.clone().flatten().any(|value| value != 0.0) {
-            let cells = values.map(|value| value.map_or_else(String::new, format_number));
+        if is_always_shown || cells.clone().flatten().any(|cell| cell != "0") {
+            let cells = cells.map(|cell| cell.cloned().unwrap_or_default());
             rows.push(std::iter::once(name.clone()).chain(cells).collect());
         }
     }
     format!(
-        "{title}\n{client_count} clients with {depth} in flight, {load_description}\n\n{}",
+        "{summary}\n\n{subject}\n{client_count} clients with {depth} in flight, {load_description}\n\n{}",
         format_columns(&rows)
     )
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::report::{self, format_number};
+use super::summary::{describe_load, describe_ratio, label_systems};
 use super::{BenchRunner, OutputFile, ReportFormat, THRESHOLD_EXIT_CODE, check_not_aborted};
 use crate::bench::{
     BenchPlan, BenchReport, LatencyChart, LatencySummary, Marker, MarkerKind, RateSearch,
@@ -27,6 +28,8 @@ pub(super) const DEFAULT_STEP_DURATION: Duration = Duration::from_secs(3);
 /// The latency-throughput curve of one agent.
 #[derive(Serialize)]
 struct LatencyCurve {
+    /// The name of the system in the report, such as `serfling 0.1.0`.
+    system: String,
     /// The agent's RPC address.
     agent: String,
     p99_bound_micros: f64,
@@ -62,7 +65,13 @@ pub(super) fn run(
     let curves = plans
         .iter()
         .map(|plan| sweep_rates(runner, plan, p99_bound));
-    let curves = curves.collect::<Result<Vec<_>>>()?;
+    let mut curves = curves.collect::<Result<Vec<_>>>()?;
+    let first_steps = curves.iter().filter_map(|curve| curve.steps.first());
+    let labels = label_systems(first_steps.map(|step| &step.run));
+    let measured_curves = curves.iter_mut().filter(|curve| !curve.steps.is_empty());
+    for (curve, label) in measured_curves.zip(labels) {
+        curve.system = label;
+    }
     let runs = curves.iter().flat_map(|curve| &curve.steps);
     let mut runs = runs.map(|step| &step.run);
     print_line(&match (runner.format, &curves[..]) {
@@ -71,7 +80,8 @@ pub(super) fn run(
         (ReportFormat::Json, curves) => to_json(&curves)?,
         (ReportFormat::Text, curves) => {
             let tables = curves.iter().map(|curve| curve.render_table(p99_bound));
-            tables.collect::<Vec<_>>().join("\n\n")
+            let summary = std::iter::once(summarize(curves, &plans[0], p99_bound));
+            Vec::from_iter(summary.chain(tables)).join("\n\n")
         }
     });
     if let Some(file) = plot_file {
@@ -97,6 +107,29 @@ pub(super) fn run(
         Some(_) => Ok(()),
         None => Err(CliError::ExitCode(THRESHOLD_EXIT_CODE)),
     }
+}
+
+/// States the highest sustained rate of each system in one sentence.
+fn summarize(curves: &[LatencyCurve], plan: &BenchPlan, p99_bound: Duration) -> String {
+    let load = describe_load(plan);
+    let results = curves.iter().map(|curve| {
+        let system = &curve.system;
+        match (curve.highest_sustained_rate, curve.is_complete) {
+            (None, _) => format!("{system} sustained none of the rates tried"),
+            (Some(rate), true) => format!("{system} sustained {rate} {load} per second"),
+            (Some(rate), false) => format!("{system} sustained at least {rate} {load} per second"),
+        }
+    });
+    let mut results = Vec::from_iter(results);
+    let final_rate =
+        |curve: &LatencyCurve| curve.highest_sustained_rate.filter(|_| curve.is_complete);
+    if let [first, second] = curves
+        && let Some((rate, baseline_rate)) = final_rate(first).zip(final_rate(second))
+    {
+        results[0] += &format!(" ({})", describe_ratio(rate as f64 / baseline_rate as f64));
+    }
+    let results = results.join(", and ");
+    format!("With a p99 latency of at most {p99_bound:?}, {results}.")
 }
 
 fn lowest_failing_step(steps: &[SweepStep]) -> Option<&SweepStep> {
@@ -160,6 +193,7 @@ fn sweep_rates(
     }
     Ok(LatencyCurve {
         limited_by,
+        system: plan.agent.address.to_string(),
         agent: plan.agent.address.to_string(),
         p99_bound_micros: p99_bound.as_secs_f64() * 1e6,
         highest_sustained_rate: search.highest_passing_rate(),
@@ -208,12 +242,12 @@ impl LatencyCurve {
             (Some(rate), true) => format!("{rate}/s"),
             (Some(rate), false) => format!("at least {rate}/s (the sweep is incomplete)"),
         };
-        let (agent, table) = (&self.agent, format_columns(&rows));
+        let (system, table) = (&self.system, format_columns(&rows));
         let limit = lowest_failing_step(&self.steps)
             .map(|step| format!("\nAt {}/s: {}", step.rate, self.limited_by.join("; ")));
         let limit = limit.unwrap_or_default();
         format!(
-            "{agent}\n\n{table}\n\nHighest sustained rate with p99 <= {p99_bound:?}: {highest_rate}{limit}"
+            "{system}\n\n{table}\n\nHighest sustained rate with p99 <= {p99_bound:?}: {highest_rate}{limit}"
         )
     }
 
@@ -232,30 +266,29 @@ impl LatencyCurve {
         })
     }
 
-    /// Returns a chart series that plots one latency statistic, such as p99, against each step's achieved throughput.
-    fn to_series(&self, name: &str, statistic: fn(&LatencySummary) -> f64) -> Series {
-        let stats = self.steps.iter().map(|step| &step.run.overall);
-        let points = stats.map(|stats| (stats.completed_per_second, statistic(&stats.response)));
+    /// Returns the chart series, which plots each step's latencies against its achieved throughput.
+    fn to_series(&self) -> Series {
+        let points = |statistic: fn(&LatencySummary) -> f64| {
+            let stats = self.steps.iter().map(|step| &step.run.overall);
+            Vec::from_iter(
+                stats.map(|stats| (stats.completed_per_second, statistic(&stats.response))),
+            )
+        };
         Series {
-            name: format!("{name}, {}", self.agent),
-            points: points.collect(),
+            name: self.system.clone(),
+            points: points(|latencies| latencies.p99),
+            median_points: points(|latencies| latencies.p50),
         }
     }
 }
 
-/// Builds the `-plot` chart, which has a p99 and a p50 series for each agent.
+/// Builds the `-plot` chart, which has a series for each system.
 fn build_chart(curves: &[LatencyCurve], plan: &BenchPlan, p99_bound: Duration) -> LatencyChart {
-    let series = curves.iter().flat_map(|curve| {
-        [
-            curve.to_series("p99", |latencies| latencies.p99),
-            curve.to_series("p50", |latencies| latencies.p50),
-        ]
-    });
     LatencyChart {
         title: format!("Latency against throughput: {}", plan.format_mix()),
-        throughput_label: "completed requests per second".to_owned(),
+        throughput_label: format!("{} per second", describe_load(plan)),
         latency_label: "latency".to_owned(),
-        series: series.collect(),
+        series: curves.iter().map(LatencyCurve::to_series).collect(),
         bound_micros: Some(p99_bound.as_secs_f64() * 1e6),
         markers: curves.iter().flat_map(LatencyCurve::markers).collect(),
     }

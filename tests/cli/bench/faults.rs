@@ -23,6 +23,8 @@ enum EventBehavior {
     Reorder,
     /// Accept and deliver the event after a delay, which also holds up the requests behind it.
     Delay(Duration),
+    /// Accept the event immediately, and deliver it after a delay.
+    Straggle(Duration),
     /// Respond with an error, and do not deliver the event.
     Reject,
     /// Never respond.
@@ -93,6 +95,12 @@ fn serve_connection(
                     EventBehavior::Delay(delay) => {
                         std::thread::sleep(delay);
                         agent_state.deliver(vec![payload]);
+                    }
+                    EventBehavior::Straggle(delay) => {
+                        send_response(socket, seq, "", None);
+                        std::thread::sleep(delay);
+                        agent_state.deliver(vec![payload]);
+                        continue;
                     }
                     EventBehavior::Reject => error = "injected failure",
                     EventBehavior::Ignore => continue,
@@ -166,6 +174,25 @@ fn requests_scheduled_during_final_stall_are_measured() {
     // The last third of the requests is scheduled during the stall. Omitting them would leave the 90th percentile
     // low.
     assert!(response_millis(&report, "p90") > 1500.0, "{report}");
+}
+
+#[test]
+fn late_delivery_raises_latency_but_does_not_lower_rates() {
+    let straggle_last = |event_index| match event_index {
+        9 => EventBehavior::Straggle(Duration::from_secs(2)),
+        _ => DELIVER_ONCE,
+    };
+    let arguments = "-rate=100 -duration=100ms -timeout=60s -subscribers=1 fan-out";
+    let (_, report, _) = run_against_fake_agent(straggle_last, arguments);
+    assert!(response_millis(&report, "max") >= 2000.0, "{report}");
+    // However busy the machine is, the agent has accepted the last event about two seconds before the run ends.
+    let load_secs_max = report["until_seconds"].as_f64().unwrap() - 1.0;
+    for rate in ["answered_per_second", "delivered_per_second"] {
+        assert!(
+            report[rate].as_f64().unwrap() > 10.0 / load_secs_max,
+            "{report}"
+        );
+    }
 }
 
 #[test]

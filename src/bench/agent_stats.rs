@@ -1,4 +1,4 @@
-//! Finds out which of an agent's rate limits throttled a run.
+//! Finds out from the `stats` of the agents which products they are, and which of their rate limits throttled a run.
 //!
 //! To a client, backpressure looks like an overloaded agent. A serfling agent counts how often it reaches each limit,
 //! so the counters are read before and after the run. Serf agents have no such limits.
@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use super::plan::{BenchPlan, Workload};
 use super::report::RunWarning;
-use crate::client::{Client, ClientOptions};
+use crate::client::{AgentStats, Client, ClientOptions};
+use crate::util::printable;
 
 /// How long to wait for the counters. A stalled agent must not hold up the report.
 const STATS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -29,6 +30,34 @@ const LIMITS: [(&str, &str); 4] = [
     ),
 ];
 
+fn fetch_stats(agent: &ClientOptions) -> Option<AgentStats> {
+    let options = ClientOptions {
+        connect_timeout: STATS_TIMEOUT,
+        request_timeout: STATS_TIMEOUT,
+        ..agent.clone()
+    };
+    Client::connect(&options).ok()?.stats().ok()
+}
+
+/// Lists the distinct products and versions of a plan's agents. Returns `None` if an agent is not recognized.
+pub(super) fn describe_system(plan: &BenchPlan) -> Option<String> {
+    let mut products = Vec::new();
+    let agents = std::iter::once(&plan.agent).chain(&plan.senders);
+    for agent in agents.chain(&plan.listeners) {
+        let version = fetch_stats(agent)?.get_mut("runtime")?.remove("version")?;
+        let version = printable::escape_line(&version);
+        let product = match version.strip_prefix("serfling") {
+            Some(number) => format!("serfling {number}"),
+            // A Serf agent does not report its own version, only that of its compiler.
+            None => format!("Serf (Go {})", version.strip_prefix("go")?),
+        };
+        if !products.contains(&product) {
+            products.push(product);
+        }
+    }
+    Some(products.join(" with "))
+}
+
 /// The counters of all sending agents together, in the order of [`LIMITS`].
 pub(super) struct ThrottleCounts([u64; LIMITS.len()]);
 
@@ -39,12 +68,7 @@ impl ThrottleCounts {
         limited.find(|workload| plan.has_workload(*workload))?;
         let mut counts = [0_u64; LIMITS.len()];
         for agent in plan.senders.iter().chain([&plan.agent]) {
-            let options = ClientOptions {
-                connect_timeout: STATS_TIMEOUT,
-                request_timeout: STATS_TIMEOUT,
-                ..agent.clone()
-            };
-            let stats = Client::connect(&options).ok()?.stats().ok()?;
+            let stats = fetch_stats(agent)?;
             for (count, (key, _)) in counts.iter_mut().zip(LIMITS) {
                 *count = count.saturating_add(stats.get("gossip")?.get(key)?.parse().ok()?);
             }
