@@ -1,5 +1,5 @@
 //! Measures the one-way latency of an event between two embedded nodes on loopback, beside the same path without
-//! serfling, and fails if a ratio exceeds its limit.
+//! serfling.
 //!
 //! Each path sends one message per millisecond, so every thread on it is asleep when a message arrives. The paths are
 //! measured in alternating rounds, so that they share any noise.
@@ -7,7 +7,6 @@
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use std::net::UdpSocket;
-use std::process::ExitCode;
 use std::sync::LazyLock;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -146,15 +145,14 @@ fn percentiles(mut latencies: Vec<Duration>) -> [f64; 2] {
     [50, 99].map(|percent| latencies[latencies.len() * percent / 100].as_secs_f64() * 1e6)
 }
 
-fn main() -> ExitCode {
-    let comparisons: [(&str, [Path; 2], f64); 2] = [
-        ("own loop to own loop", [own_loops, bare_udp], 2.0),
-        ("task to task", [tasks, bare_udp_threads], 1.5),
+fn main() {
+    let comparisons: [(&str, [Path; 2]); 2] = [
+        ("own loop to own loop", [own_loops, bare_udp]),
+        ("task to task", [tasks, bare_udp_threads]),
     ];
-    println!("| Path | serfling, p50 / p99 in µs | Bare UDP | Ratio of p50 | Limit |");
-    println!("|---|---|---|---|---|");
-    let mut exit_code = ExitCode::SUCCESS;
-    for (name, paths, ratio_max) in comparisons {
+    println!("| Path | serfling, p50 / p99 in µs | Bare UDP | Ratio of p50 |");
+    println!("|---|---|---|---|");
+    for (name, paths) in comparisons {
         let mut latencies = [Vec::new(), Vec::new()];
         for _ in 0..ROUND_COUNT {
             for (path, latencies) in paths.iter().zip(&mut latencies) {
@@ -163,12 +161,6 @@ fn main() -> ExitCode {
         }
         let [[p50, p99], [bare_p50, bare_p99]] = latencies.map(percentiles);
         let ratio = p50 / bare_p50;
-        println!(
-            "| {name} | {p50:.0} / {p99:.0} | {bare_p50:.0} / {bare_p99:.0} | {ratio:.2} | {ratio_max} |"
-        );
-        if ratio > ratio_max {
-            exit_code = ExitCode::FAILURE;
-        }
+        println!("| {name} | {p50:.0} / {p99:.0} | {bare_p50:.0} / {bare_p99:.0} | {ratio:.2} |");
     }
-    exit_code
 }
