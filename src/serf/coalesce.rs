@@ -12,7 +12,8 @@
 //! suppressed, such as a one-second failure. The table in the tests covers every pair of events.
 //!
 //! Events about different addresses of one member are never merged. A join at a new address first flushes the
-//! window, so that handlers see the departure from the old address before the join.
+//! window, so that handlers see the departure from the old address before the join. So does a join at an
+//! address that another member has just vacated.
 //!
 //! Source: hashicorp/serf, `serf/coalesce*.go`. Unlike this module, Serf emits only the latest event of each member.
 
@@ -185,7 +186,7 @@ impl MemberChanges {
 
         let (is_present, was_present) = (self.final_state() == Join, reported_state == Some(Join));
         // The member joined and was reaped before any event about it was emitted.
-        if reported_state.is_none() && self.was_reaped {
+        if reported_state.is_none() && self.has_joined && self.was_reaped {
             return false;
         }
         // A join is emitted in two cases: consumers do not know the member yet, or they know it as departed and it
@@ -287,9 +288,19 @@ impl Coalescer {
                 self.member_event_window.extend(now);
                 for member in event.members {
                     // Events about different addresses of one member must not be merged.
-                    let earlier_changes = self.pending_members.get(&member.info.name);
-                    if earlier_changes
-                        .is_some_and(|changes| changes.latest.socket_addr() != member.socket_addr())
+                    let earlier_changes = self.pending_members.get(member.name());
+                    let has_moved = earlier_changes.is_some_and(|changes| {
+                        changes.latest.socket_addr() != member.socket_addr()
+                    });
+                    // Joins are emitted first, but must follow the departure of the address's previous owner.
+                    let is_previous_owner = |changes: &MemberChanges| {
+                        changes.latest.socket_addr() == member.socket_addr()
+                            && changes.latest.name() != member.name()
+                            && changes.final_state() != MemberEventKind::Join
+                    };
+                    if has_moved
+                        || event.kind == MemberEventKind::Join
+                            && self.pending_members.values().any(is_previous_owner)
                     {
                         self.flush_members();
                     }

@@ -115,7 +115,7 @@ impl Serf {
         }
     }
 
-    /// Applies a member event to the snapshot and the network coordinates, and emits it.
+    /// Applies a member event to the network coordinates, and emits it.
     pub(super) fn handle_member_change(&mut self, change: MemberChange) {
         self.members.handle_change(&mut self.cx, &change);
         let MemberChange { kind, member, .. } = change;
@@ -126,9 +126,6 @@ impl Serf {
         }
         let members = vec![member];
         let event = MemberEvent { kind, members };
-        if let Some(snapshot) = &mut self.file_writes.snapshot {
-            snapshot.record_member_event(self.cx.now, &event);
-        }
         self.cx.emit(Event::Member(event));
     }
 

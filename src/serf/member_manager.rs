@@ -3,17 +3,27 @@
 //!
 //! The members themselves are in the gossip layer's table, which applies both membership updates and intents. An
 //! *intent* is a broadcast that announces a node's join or leave, and a node *refutes* a false leave intent about
-//! itself with a later join intent. Source: hashicorp/serf, `serf/serf.go` (`handleNodeLeaveIntent`, `handleReap`).
+//! itself with a later join intent.
+//!
+//! This module also decides how far a restarted node trusts its snapshot. The first peer with a complete member list
+//! settles that: if its Lamport clock is no older than the snapshot's, the saved members that no peer lists have been
+//! reaped. Otherwise, as after a restart of the whole cluster, they count as failed.
+//!
+//! Source: hashicorp/serf, `serf/serf.go` (`handleNodeLeaveIntent`, `handleReap`).
 
 use std::borrow::Cow;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::config::SerfConfig;
 use super::context::{Propagation, SerfAction, SerfContext, SerfTimer};
 use super::diagnostics;
 use super::lamport::LamportClock;
 use super::message::JoinMessage;
-use super::snapshot::SavedMember;
-use crate::gossip::{Intent, MemberChange, MemberChangeCause, ReapOutcome};
+use super::snapshot::SavedPeers;
+use crate::gossip::{
+    DownState, DownStatus, Intent, MemberChange, MemberChangeCause, ReapOutcome, RejoinStage,
+};
 use crate::model::{Member, MemberEventKind, MemberStatus, NodeInfo};
 use crate::util::log::{debug, info, log, per_message_level, warn};
 use crate::util::timer_wheel::TimerKey;
@@ -35,34 +45,52 @@ pub(super) struct MemberManager {
     pub(super) clock: LamportClock,
     /// Whether the local node is leaving. If not, it refutes leave intents about itself.
     pub(super) is_leaving: bool,
-    /// When the members from the snapshot that have not been found are declared failed; `None` once that has
-    /// happened, or if there were none.
+    rejoin: RejoinStage,
+    /// When `rejoin` advances to its next stage.
     rejoin_deadline: Option<Instant>,
+    /// Whether this node has merged the state of a peer.
+    has_met_peer: bool,
+    /// The time of `clock` at the start of this run.
+    saved_ltime: u64,
+    /// Whether the first peer with a complete member list knew the cluster at least as recently as the snapshot.
+    is_snapshot_outdated: Option<bool>,
     reap_timer: Option<TimerKey>,
     /// Whether the start of an outage has been logged, but not its end.
     is_in_outage: bool,
 }
 
 impl MemberManager {
-    /// Restores the peers that the snapshot lists, and starts the reap timer.
-    pub(super) fn new(cx: &mut SerfContext, saved_peers: Vec<SavedMember>) -> Self {
-        let timeout = cx
-            .gossip
-            .timing()
-            .suspicion_timeout_max(saved_peers.len() + 1);
+    /// Restores the peers and the Lamport time that the snapshot lists, and starts the reap timer.
+    pub(super) fn new(cx: &mut SerfContext, peers: SavedPeers, last_ltime: u64) -> Self {
+        let mut clock = LamportClock::default();
+        clock.adopt(last_ltime);
+        let rejoin = match (peers.target_count(), peers.members.len()) {
+            (1.., _) => RejoinStage::Searching,
+            (0, 1..) => RejoinStage::Unanswered,
+            (0, 0) => RejoinStage::Upheld,
+        };
+        let timing = cx.gossip.timing();
+        let timeout =
+            REJOIN_SUSPICION_TIMEOUTS * timing.suspicion_timeout_max(peers.target_count() + 1);
+        for saved in peers.members {
+            // A torn write can leave the clock behind the members.
+            clock.adopt(saved.down.map_or(0, |down| down.ltime));
+            cx.gossip.restore_member(saved);
+        }
+        for info in peers.join_hints {
+            cx.gossip.add_join_hint(info);
+        }
         let mut manager = Self {
-            clock: LamportClock::default(),
+            saved_ltime: clock.time(),
+            clock,
             is_leaving: false,
-            rejoin_deadline: (!saved_peers.is_empty())
-                .then(|| cx.now + REJOIN_SUSPICION_TIMEOUTS * timeout),
+            rejoin,
+            rejoin_deadline: (rejoin == RejoinStage::Searching).then(|| cx.now + timeout),
+            has_met_peer: false,
+            is_snapshot_outdated: None,
             reap_timer: None,
             is_in_outage: false,
         };
-        for SavedMember { member, failed_for } in saved_peers {
-            let failed_at = cx.now.checked_sub(failed_for).unwrap_or(cx.now);
-            let failed_at = (member.status == MemberStatus::Failed).then_some(failed_at);
-            cx.gossip.restore_member(member.into_node_info(), failed_at);
-        }
         manager.schedule_reap(cx, REAP_INTERVAL);
         manager
     }
@@ -75,40 +103,69 @@ impl MemberManager {
 
     /// Whether this node is still looking for the members from its snapshot.
     pub(super) const fn is_rejoining(&self) -> bool {
-        self.rejoin_deadline.is_some()
+        matches!(self.rejoin, RejoinStage::Searching)
+    }
+
+    /// Whether this node has members from its snapshot that it does not pass on to peers yet.
+    pub(super) const fn has_unchecked_snapshot(&self) -> bool {
+        matches!(
+            self.rejoin,
+            RejoinStage::Searching | RejoinStage::Unanswered
+        )
+    }
+
+    /// Handles the state of a peer that lists all members that it knows. `ltime` is the time of the peer's clock.
+    pub(super) fn handle_complete_list(&mut self, ltime: u64, is_peer_alone: bool) {
+        // A new node that has joined only itself can reach the time of a young cluster.
+        let is_current = ltime > self.saved_ltime || ltime == self.saved_ltime && !is_peer_alone;
+        self.is_snapshot_outdated.get_or_insert(is_current);
     }
 
     /// Shortens the search for the members from the snapshot, because a peer has listed the members that are alive.
     pub(super) fn handle_state_merged(&mut self, cx: &mut SerfContext) {
         let live_count = cx.gossip.live_count();
-        let timeout =
-            REJOIN_SUSPICION_TIMEOUTS * cx.gossip.timing().suspicion_timeout_min(live_count);
         if live_count > 1
-            && self
-                .rejoin_deadline
-                .is_some_and(|deadline| cx.now + timeout < deadline)
+            && self.has_unchecked_snapshot()
+            && !std::mem::replace(&mut self.has_met_peer, true)
         {
-            self.rejoin_deadline = Some(cx.now + timeout);
+            let timeout = cx.gossip.timing().suspicion_timeout_min(live_count);
+            let deadline = cx.now + REJOIN_SUSPICION_TIMEOUTS * timeout;
+            self.rejoin_deadline = self.rejoin_deadline.into_iter().chain([deadline]).min();
             self.schedule_reap(cx, REAP_INTERVAL);
         }
+    }
+
+    /// Merges an entry of a peer's list of departed members.
+    pub(super) fn merge_departed(&mut self, cx: &mut SerfContext, info: NodeInfo, down: DownState) {
+        if !self.clock.is_plausible(down.ltime) {
+            return;
+        }
+        self.clock.witness(down.ltime);
+        let status = match down.status {
+            DownStatus::Failed => MemberStatus::Failed,
+            DownStatus::Left | DownStatus::Pruned => MemberStatus::Left,
+        };
+        // The margin keeps a member that this node has just reaped from returning through a peer that is about to.
+        let timeout = reap_timeout(&cx.config, &Member::new(Arc::new(info.clone()), status));
+        let may_add = down.age + REAP_INTERVAL < timeout;
+        cx.gossip.merge_departed(cx.now, info, down, may_add);
     }
 
     /// Applies the members' timeouts, and schedules the next check.
     pub(super) fn reap(&mut self, cx: &mut SerfContext) {
         self.reap_timer = None;
-        self.rejoin_deadline.take_if(|deadline| *deadline <= cx.now);
-        let config = &cx.config;
-        let reap_timeout = |member: &Member| {
-            let timeout = match member.status {
-                MemberStatus::Failed => config.reconnect_timeout,
-                _ => config.tombstone_timeout,
+        let expired = self.rejoin_deadline.take_if(|deadline| *deadline <= cx.now);
+        if expired.is_some() {
+            self.rejoin = match (self.has_met_peer, self.is_snapshot_outdated) {
+                (false, _) => RejoinStage::Unanswered,
+                (true, Some(true)) => RejoinStage::Superseded,
+                (true, _) => RejoinStage::Upheld,
             };
-            let timeout_override = config.reconnect_timeout_override.as_deref();
-            timeout_override.map_or(timeout, |policy| policy.reconnect_timeout(member, timeout))
-        };
+        }
+        let config = &cx.config;
         let delay = match cx
             .gossip
-            .reap(cx.now, self.rejoin_deadline.is_none(), reap_timeout)
+            .reap(cx.now, self.rejoin, |member| reap_timeout(config, member))
         {
             ReapOutcome::BatchFull => REAP_BATCH_INTERVAL,
             ReapOutcome::Complete => REAP_INTERVAL,
@@ -290,6 +347,16 @@ impl MemberManager {
         join.encode(&mut encoded);
         cx.queue_action(SerfAction::BroadcastJoin(encoded));
     }
+}
+
+/// How long a member that has failed or left keeps its record.
+fn reap_timeout(config: &SerfConfig, member: &Member) -> Duration {
+    let timeout = match member.status {
+        MemberStatus::Failed => config.reconnect_timeout,
+        _ => config.tombstone_timeout,
+    };
+    let timeout_override = config.reconnect_timeout_override.as_deref();
+    timeout_override.map_or(timeout, |policy| policy.reconnect_timeout(member, timeout))
 }
 
 /// Maximum number of names in a log line.

@@ -6,6 +6,9 @@
 //! failure may have damaged. It then batches changes and returns them as [`SnapshotCommand`]s, at most one write per
 //! flush interval.
 //!
+//! A snapshot belongs to one node name. Another node that finds it, typically in a machine image, takes only addresses
+//! to join from it.
+//!
 //! Invariant: after a malformed line or a failed write, the file is rewritten before anything is appended. Changes
 //! accumulate while a write is in progress, and a batch that would make the file too large triggers a compaction
 //! instead.
@@ -14,14 +17,14 @@ mod format;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use self::format::{ParsedSnapshot, SHUTDOWN_MARKER, STARTUP_MARKER};
-pub use self::format::{
-    RejoinPolicy, SavedClocks, SavedCursor, SavedMember, SnapshotState, UnhandledEvent,
-};
-use crate::gossip::MemberList;
-use crate::model::{MemberEvent, MemberEventKind, MemberStatus, NodeName};
+use self::format::{OWNER_KEY, ParsedSnapshot, SHUTDOWN_MARKER, STARTUP_MARKER, member_lines};
+pub use self::format::{RejoinPolicy, SavedClocks, SavedCursor, SnapshotState, UnhandledEvent};
+use crate::gossip::{DownStatus, MemberList, SavedMember};
+use crate::model::{NodeInfo, NodeName};
+use crate::util::log::warn;
 use crate::util::lossless;
 use crate::why::LastRun;
 
@@ -43,11 +46,37 @@ pub enum SnapshotCommand {
     Fsync,
 }
 
+/// The other nodes that a snapshot lists.
+#[derive(Debug, Default)]
+pub(super) struct SavedPeers {
+    /// The members that this node knew in its previous run.
+    pub(super) members: Vec<SavedMember>,
+    /// The live members in the snapshot of another node.
+    pub(super) join_hints: Vec<Arc<NodeInfo>>,
+}
+
+impl SavedPeers {
+    /// Whether this node was part of a cluster that may still exist.
+    pub(super) fn has_former_peers(&self) -> bool {
+        self.target_count() > self.join_hints.len()
+    }
+
+    /// Number of nodes that this node will try to join.
+    pub(super) fn target_count(&self) -> usize {
+        let is_target = |saved: &&SavedMember| {
+            saved
+                .down
+                .is_none_or(|down| down.status == DownStatus::Failed)
+        };
+        self.members.iter().filter(is_target).count() + self.join_hints.len()
+    }
+}
+
 /// An in-memory copy of the snapshot, which tracks the changes that have not been written yet.
 #[derive(Debug)]
 pub struct Snapshot {
     rejoin_policy: RejoinPolicy,
-    /// Whether this node has begun to leave, after which member events are no longer recorded.
+    /// Whether this node has begun to leave, after which members are no longer recorded.
     is_leaving: bool,
     last_run: LastRun,
     /// The latest startup or shutdown marker, which a compaction must preserve.
@@ -121,6 +150,37 @@ impl Snapshot {
         self.flush_interval = interval;
     }
 
+    /// Makes the node `name` the owner of the snapshot, and returns the other nodes that the snapshot lists. If the
+    /// snapshot had another owner, its state is discarded.
+    pub(super) fn claim(&mut self, now: Instant, name: &str) -> SavedPeers {
+        let others = self.state.members.values();
+        let others = others.filter(|saved| *saved.info.name != *name);
+        let mut peers = SavedPeers::default();
+        if self.state.belongs_to(name) {
+            peers.members = others.cloned().collect();
+        } else {
+            let owner = self.state.owner.as_deref();
+            let hints =
+                others.filter(|saved| saved.down.is_none() && Some(&*saved.info.name) != owner);
+            peers.join_hints = hints.map(|saved| Arc::clone(&saved.info)).collect();
+            warn!(
+                "serf: The snapshot belongs to {}, so this node starts as a new member, and uses only the addresses of {} members from it",
+                owner.unwrap_or("another node"),
+                peers.join_hints.len()
+            );
+            *self = Self {
+                needs_rewrite: true,
+                flush_at: Some(now),
+                ..Self::new(now, &[], self.rejoin_policy)
+            };
+        }
+        if self.state.owner.is_none() && is_safe_in_line(name) {
+            self.state.owner = Some(name.into());
+            self.queue_line(&format!("{OWNER_KEY}: {name}"));
+        }
+        peers
+    }
+
     /// Appends the startup marker, so that the next run can tell a crash from a clean shutdown.
     pub fn record_startup(&mut self, now: Instant) {
         self.modify_unless_leaving(now, |snapshot| snapshot.queue_marker(STARTUP_MARKER));
@@ -137,50 +197,28 @@ impl Snapshot {
         self.queue_line(marker);
     }
 
-    /// Records a member event. Nothing is recorded after a leave.
-    ///
-    /// A change of tags is not worth a write, because some applications change theirs every few seconds.
-    pub fn record_member_event(&mut self, now: Instant, event: &MemberEvent) {
-        for member in &event.members {
-            let status = match event.kind {
-                MemberEventKind::Join => MemberStatus::Alive,
-                MemberEventKind::Failed => MemberStatus::Failed,
-                MemberEventKind::Leave | MemberEventKind::Reap => MemberStatus::Left,
-                MemberEventKind::Update => return,
-            };
-            let (member, failed_for) = (member.clone().with_status(status), Duration::ZERO);
-            self.record_member(now, SavedMember { member, failed_for });
-        }
-    }
-
-    /// Records what member events leave out: the latest tags, and how long each failed member has been down. Call
-    /// this before the node stops or leaves.
+    /// Records what is not worth a write of its own: the latest tags, and how long each departed member has been down.
+    /// Call this before the node stops or leaves.
     pub(super) fn record_members(&mut self, now: Instant, members: MemberList<'_>) {
-        for member in members.iter() {
-            let failed_for = match (member.status, members.last_status_change(&member.info.name)) {
-                (MemberStatus::Alive, _) => Duration::ZERO,
-                (MemberStatus::Failed, Some(change)) => now.saturating_duration_since(change.at),
-                _ => continue,
-            };
-            self.record_member(now, SavedMember { member, failed_for });
+        for name in members.record_names() {
+            self.record_member(now, name, members.to_saved(now, name));
         }
     }
 
-    /// Adds the lines for a member, unless the file has them already. A member that has left is removed.
-    fn record_member(&mut self, now: Instant, saved: SavedMember) {
-        let name = saved.member.info.name.clone();
-        // Names are untrusted, and a line break in a name would inject lines into the file.
-        if name.contains(['\n', '\0']) {
+    /// Adds the lines for a member, unless the file has them already, or removes the member if `saved` is `None`.
+    /// Nothing is recorded after a leave.
+    pub fn record_member(&mut self, now: Instant, name: &NodeName, saved: Option<SavedMember>) {
+        if !is_safe_in_line(name) {
             return;
         }
         self.modify_unless_leaving(now, |snapshot| {
             let members = &mut snapshot.state.members;
-            let lines = (saved.member.status != MemberStatus::Left).then(|| saved.to_lines());
-            let old = match lines {
-                Some(_) => members.insert(name.clone(), saved),
-                None => members.remove(&name),
+            let lines = saved.as_ref().map(member_lines);
+            let old = match saved {
+                Some(saved) => members.insert(name.clone(), saved),
+                None => members.remove(name),
             };
-            if old.as_ref().map(SavedMember::to_lines) != lines {
+            if old.as_ref().map(member_lines) != lines {
                 snapshot.queue_line(&lines.unwrap_or_else(|| format!("not-alive: {name}")));
             }
         });
@@ -199,8 +237,7 @@ impl Snapshot {
     /// Records the *cursor* of an origin (one run of a sender): the last of its user events that this node has
     /// delivered.
     pub fn record_cursor(&mut self, now: Instant, origin: u64, mut cursor: SavedCursor) {
-        // Names are untrusted, and a line break in a name would inject lines into the file.
-        if cursor.sender.contains(['\n', '\0']) {
+        if !is_safe_in_line(&cursor.sender) {
             cursor.sender = NodeName::default();
         }
         self.modify_if_resumable(now, |snapshot| {
@@ -436,8 +473,11 @@ impl Snapshot {
     /// Builds the compacted content of the file, and treats all changes as written from now on.
     fn compact(&mut self) -> Vec<u8> {
         self.unwritten_lines.clear();
+        if let Some(owner) = &self.state.owner {
+            let _ = writeln!(self.unwritten_lines, "{OWNER_KEY}: {owner}");
+        }
         for saved in self.state.members.values() {
-            let _ = writeln!(self.unwritten_lines, "{}", saved.to_lines());
+            let _ = writeln!(self.unwritten_lines, "{}", member_lines(saved));
         }
         // Treat all clocks and cursors as unwritten, so that each gets a line.
         self.last_written_clocks = SavedClocks::default();
@@ -462,6 +502,11 @@ impl Snapshot {
         self.compaction_threshold_bytes = COMPACTION_THRESHOLD_BYTES_MIN.max(2 * self.file_bytes);
         lines
     }
+}
+
+/// Whether a name can be written. Names are untrusted, and a line break in a name would inject lines into the file.
+fn is_safe_in_line(name: &str) -> bool {
+    !name.contains(['\n', '\0'])
 }
 
 #[cfg(test)]

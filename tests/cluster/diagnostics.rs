@@ -66,7 +66,7 @@ fn snapshot_members_that_do_not_rejoin_fail_and_can_be_pruned() {
     let snapshot_path = dir.path().join("snapshot");
     let peer = Node::start(GoSerf, "peer", &[]);
     let snapshot = format!(
-        "alive: peer {}\nalive: gone 127.0.0.1:1\nalive: lost 127.0.0.1:2\n",
+        "#owner: restarted\nalive: peer {}\nalive: gone 127.0.0.1:1\nalive: lost 127.0.0.1:2\n",
         peer.gossip_addr()
     );
     std::fs::write(&snapshot_path, snapshot).unwrap();

@@ -291,6 +291,7 @@ fn assert_user_state_decodes(bytes: &[u8]) {
             Some(PushPullItem::LamportTimes(times)) => member_clock_count += times.member.min(1),
             Some(PushPullItem::Status { node, .. }) => assert!(!node.is_empty()),
             Some(PushPullItem::Event(event)) => assert!(!event.name.is_empty()),
+            Some(PushPullItem::Departed(..)) => panic!("only serfling nodes list departed members"),
             None => {}
         }
     }

@@ -8,9 +8,10 @@ use serfling::internal::model::{
     Event, MemberEventKind, MemberStatus, Operation, OperationOutcome, TagChange, Tags,
 };
 use serfling::internal::node::NodeEvent;
+use serfling::internal::serf::SerfConfig;
 
 use super::simulator::Simulation;
-use super::{Output, SECOND, converged_cluster};
+use super::{Output, SECOND, converged_cluster, delivery_count};
 
 /// The members that a node has reported with this kind of event since it started.
 fn reported_names(sim: &Simulation, node: usize, kind: MemberEventKind) -> Vec<String> {
@@ -175,4 +176,273 @@ fn member_that_left_during_restart_is_not_failed() {
     sim.run(120 * SECOND);
     assert_eq!(sim.status(0, 2), Some(MemberStatus::Left));
     assert!(reported_names(&sim, 0, MemberEventKind::Failed).is_empty());
+}
+
+/// Starts a node from its disk, with a changed configuration.
+fn spawn_from_disk_with(sim: &mut Simulation, node: usize, configure: fn(&mut SerfConfig)) {
+    let mut config = sim.default_config(node);
+    let now = sim.now;
+    let disk = sim.disks.entry(node).or_default();
+    disk.load_into_config(now, &mut config);
+    configure(&mut config);
+    sim.spawn_with_config(node, config);
+}
+
+fn leave_and_stop(sim: &mut Simulation, node: usize) {
+    sim.with_serf(node, |serf, now| serf.start(now, Operation::Leave));
+    sim.run(3 * SECOND);
+    sim.kill(node);
+}
+
+fn force_leave(sim: &mut Simulation, node: usize, subject: usize, prune: bool) {
+    let operation = Operation::ForceLeave {
+        node: format!("n{subject}"),
+        prune,
+    };
+    sim.with_serf(node, |serf, now| serf.start(now, operation));
+    sim.run(3 * SECOND);
+}
+
+/// The kinds of the events that a node has reported about `subject` since it started.
+fn reported_kinds(sim: &Simulation, node: usize, subject: usize) -> Vec<MemberEventKind> {
+    use MemberEventKind::{Failed, Join, Leave, Reap};
+    let is_reported =
+        |kind: &MemberEventKind| reported_names(sim, node, *kind).contains(&format!("n{subject}"));
+    Vec::from_iter([Join, Failed, Leave, Reap].into_iter().filter(is_reported))
+}
+
+/// Node 3 is retired while node 0 is down. The other nodes restart before node 0 does, one by one or all together.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn retirement_outlives_restarts_of_all_witnesses() {
+    let left = Some(MemberStatus::Left);
+    for is_rolling in [true, false] {
+        for (prune, expected) in [(None, left), (Some(false), left), (Some(true), None)] {
+            let mut sim = Simulation::new(2);
+            sim.start_cluster_from_disks(4);
+            if let Some(prune) = prune {
+                sim.kill(3);
+                sim.run_until(60 * SECOND, |sim| {
+                    sim.all_report_status(3, MemberStatus::Failed)
+                });
+                stop(&mut sim, 0);
+                force_leave(&mut sim, 1, 3, prune);
+            } else {
+                stop(&mut sim, 0);
+                leave_and_stop(&mut sim, 3);
+            }
+            for node in [1, 2] {
+                stop(&mut sim, node);
+                if is_rolling {
+                    sim.spawn_from_disk(node);
+                    sim.run(2 * SECOND);
+                }
+            }
+            for node in if is_rolling { 0..1 } else { 0..3 } {
+                sim.spawn_from_disk(node);
+            }
+            sim.run(40 * SECOND);
+            let statuses = [0, 1, 2].map(|node| sim.status(node, 3));
+            assert_eq!(statuses, [expected; 3], "{is_rolling} {prune:?}");
+            assert!(!reported_kinds(&sim, 0, 3).contains(&MemberEventKind::Failed));
+        }
+    }
+}
+
+/// Node 0 is down for longer than the cluster keeps departed members. Node 2 was alive when node 0 stopped, node 3 had
+/// failed, and node 4 had left.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn old_snapshot_does_not_bring_back_reaped_members() {
+    let mut sim = Simulation::new(3);
+    sim.start_cluster_from_disks(5);
+    stop(&mut sim, 1);
+    spawn_from_disk_with(&mut sim, 1, |config| {
+        (config.reconnect_timeout, config.tombstone_timeout) = (200 * SECOND, 200 * SECOND);
+    });
+    sim.kill(3);
+    sim.run(30 * SECOND);
+    leave_and_stop(&mut sim, 4);
+    stop(&mut sim, 0);
+    sim.kill(2);
+    sim.run_until(300 * SECOND, |sim| sim.serf(1).member_count() == 1);
+    sim.spawn_from_disk(0);
+    sim.run(60 * SECOND);
+    assert_eq!([0, 1].map(|node| sim.serf(node).member_count()), [2, 2]);
+    let expected = [MemberEventKind::Leave, MemberEventKind::Reap];
+    assert_eq!(reported_kinds(&sim, 0, 2), expected);
+}
+
+/// After a power failure, node 3 does not come back, and node 0 has a new disk.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn member_missing_after_full_restart_is_failed_everywhere() {
+    let mut sim = Simulation::new(4);
+    sim.start_cluster_from_disks(4);
+    (0..4).for_each(|node| sim.kill(node));
+    sim.disks.remove(&0);
+    for node in 0..3 {
+        sim.spawn_from_disk(node);
+        sim.run(SECOND);
+    }
+    sim.run(40 * SECOND);
+    assert!(sim.all_report_status(3, MemberStatus::Failed));
+}
+
+/// Handlers that track addresses would remove node 3, which has taken over the address of node 2.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn departure_during_restart_is_not_reported_for_reused_address() {
+    for is_graceful in [true, false] {
+        let mut sim = Simulation::new(5);
+        sim.start_cluster_from_disks(3);
+        stop(&mut sim, 0);
+        if is_graceful {
+            leave_and_stop(&mut sim, 2);
+        } else {
+            sim.kill(2);
+        }
+        sim.run(60 * SECOND);
+        sim.assign_address(3, Simulation::initial_addr(2));
+        sim.spawn(3);
+        sim.join(3, 1);
+        sim.run(SECOND);
+        sim.spawn_from_disk(0);
+        sim.run(60 * SECOND);
+        assert_eq!(sim.status(0, 2), sim.status(1, 2));
+        assert_eq!(reported_kinds(&sim, 0, 2), []);
+        assert_eq!(reported_kinds(&sim, 0, 3), [MemberEventKind::Join]);
+    }
+}
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn new_node_lists_suspect_and_departed_members() {
+    let mut sim = converged_cluster(6, 5);
+    let tags = Tags::from([("role", "web")]);
+    sim.with_serf(2, |serf, now| {
+        serf.start(now, Operation::UpdateTags(TagChange::set(tags.clone())))
+    });
+    leave_and_stop(&mut sim, 3);
+    sim.kill(2);
+    sim.run(120 * SECOND);
+    sim.kill(4);
+    sim.run_until(30 * SECOND, |sim| {
+        sim.serf(0).gossip().suspects().count() == 1
+    });
+    sim.spawn(5);
+    sim.join(5, 0);
+    sim.run(SECOND / 5);
+    let expected = [
+        MemberStatus::Failed,
+        MemberStatus::Left,
+        MemberStatus::Alive,
+    ];
+    assert_eq!(
+        [2, 3, 4].map(|node| sim.status(5, node)),
+        expected.map(Some)
+    );
+    assert_eq!(*sim.serf(5).member("n2").unwrap().tags(), tags);
+    // Handlers hear nothing of a member that they have not seen join.
+    force_leave(&mut sim, 0, 2, true);
+    assert_eq!(sim.status(5, 2), None);
+    assert_eq!([2, 3].map(|node| reported_kinds(&sim, 5, node)), [[], []]);
+}
+
+/// On one side of the partition, node 0 leaves, node 1 is pruned, and node 12 joins and crashes.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn nodes_agree_on_departures_within_two_push_pull_intervals_after_partition() {
+    for rng_seed in 0..3 {
+        let mut sim = converged_cluster(rng_seed, 12);
+        (6..12).for_each(|node| sim.network.split_off(node));
+        sim.spawn(12);
+        sim.join(12, 2);
+        sim.run(15 * SECOND);
+        leave_and_stop(&mut sim, 0);
+        sim.kill(1);
+        sim.kill(12);
+        sim.run(40 * SECOND);
+        force_leave(&mut sim, 2, 1, true);
+        sim.run(40 * SECOND);
+        sim.network.heal();
+        sim.run_until(60 * SECOND, Simulation::is_converged);
+        sim.run_until(60 * SECOND, |sim| {
+            sim.all_report_status(0, MemberStatus::Left)
+                && sim
+                    .running_nodes()
+                    .all(|node| sim.status(node, 1).is_none())
+                && sim.all_report_status(12, MemberStatus::Failed)
+        });
+    }
+}
+
+/// Node 0 has reaped the failed member that the other nodes still list.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn different_timeouts_do_not_cause_additional_push_pulls() {
+    let mut sim = Simulation::new(7);
+    sim.start_cluster_from_disks(5);
+    stop(&mut sim, 0);
+    spawn_from_disk_with(&mut sim, 0, |config| config.reconnect_timeout = 60 * SECOND);
+    sim.kill(4);
+    sim.run(200 * SECOND);
+    let statuses = [0, 1].map(|node| sim.status(node, 4));
+    assert_eq!(statuses, [None, Some(MemberStatus::Failed)]);
+    let streams_before = sim.accepted_stream_count;
+    sim.run(600 * SECOND);
+    // Each of the four nodes starts one push/pull in ten intervals.
+    assert!(sim.accepted_stream_count - streams_before <= 4 * 2);
+}
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn restarted_node_tries_live_members_before_failed_ones() {
+    let mut sim = Simulation::new(8);
+    sim.start_cluster_from_disks(3);
+    for node in 3..43 {
+        sim.spawn(node);
+        sim.join(node, 1);
+        sim.run(SECOND / 10);
+        sim.kill(node);
+    }
+    sim.run_until(300 * SECOND, Simulation::is_converged);
+    for _ in 0..4 {
+        stop(&mut sim, 0);
+        sim.run(2 * SECOND);
+        sim.spawn_from_disk(0);
+        sim.run_until(SECOND / 5, |sim| sim.status(0, 1).is_some());
+        sim.run(SECOND);
+    }
+}
+
+/// Node 3 boots from an image of node 2, which had either run alone or been a member.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn node_from_image_starts_as_new_member() {
+    for was_member in [false, true] {
+        let mut sim = Simulation::new(9);
+        sim.start_cluster_from_disks(2);
+        sim.spawn_from_disk(2);
+        if was_member {
+            sim.join(2, 0);
+        }
+        sim.run(3 * SECOND);
+        stop(&mut sim, 2);
+        sim.with_serf(0, |serf, now| {
+            serf.user_event(now, "past", b"", false).unwrap()
+        });
+        sim.run(60 * SECOND);
+        let image = sim.disks[&2].clone();
+        sim.disks.insert(3, image);
+        sim.spawn_from_disk(3);
+        if !was_member {
+            sim.join(3, 0);
+        }
+        sim.run(60 * SECOND);
+        assert!(sim.is_converged());
+        assert_eq!(delivery_count(&sim, 3, "past"), 0);
+        assert_eq!(sim.status(3, 2), sim.status(0, 2));
+        assert_eq!(reported_kinds(&sim, 3, 2), []);
+    }
 }

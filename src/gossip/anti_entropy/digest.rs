@@ -6,12 +6,16 @@
 
 use crate::gossip::codec::extension::{ExtensionType, Extensions, push_extension};
 
+/// Number of other nodes' lists that [`MergedDepartures`] remembers.
+const MERGED_LISTS_MAX: usize = 8;
+
 /// A summary of the state that a push/pull would transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StateDigest {
     /// Number of live members, including the node that computed the digest. Saturates at 65,535.
     pub(crate) member_count: u16,
-    /// Wrapping sum of the [hashes](crate::gossip::membership::record::MemberRecord::digest_hash) of the live members.
+    /// Wrapping sum of the [hashes](crate::gossip::membership::record::MemberRecord::digest_hash) of the live members,
+    /// and of the [latest departures](crate::gossip::membership::table::MemberTable::departures_hash).
     pub(crate) members_hash: u32,
     /// A hash of the state of the delegate, which is the Serf layer above the gossip protocol.
     pub(crate) delegate_hash: u32,
@@ -39,5 +43,43 @@ impl StateDigest {
             members_hash: u32::from_be_bytes(*members_hash),
             delegate_hash: u32::from_be_bytes(*delegate_hash),
         })
+    }
+}
+
+/// The hashes of the lists of departed members that this node has merged since its own list last changed.
+///
+/// Lists can differ for good, because nodes have different timeouts and memory budgets. Merging the same list again
+/// would change nothing, so such a difference does not count as divergence.
+#[derive(Debug, Default)]
+pub(crate) struct MergedDepartures {
+    local_hash: u32,
+    remote_hashes: Vec<u32>,
+}
+
+impl MergedDepartures {
+    /// Records a merge, after which the local list has the hash `local_hash`.
+    pub(crate) fn insert(&mut self, local_hash: u32, remote_hash: u32) {
+        if std::mem::replace(&mut self.local_hash, local_hash) != local_hash {
+            self.remote_hashes.clear();
+        }
+        self.remote_hashes.retain(|hash| *hash != remote_hash);
+        self.remote_hashes.insert(0, remote_hash);
+        self.remote_hashes.truncate(MERGED_LISTS_MAX);
+    }
+
+    /// Returns the remote digest without its difference from the local one, if a merged list explains that difference.
+    /// `local_hash` is the current hash of the local list.
+    pub(crate) fn discount(
+        &self,
+        local_hash: u32,
+        local: StateDigest,
+        mut remote: StateDigest,
+    ) -> StateDigest {
+        let live_hash = local.members_hash.wrapping_sub(local_hash);
+        let remote_hash = remote.members_hash.wrapping_sub(live_hash);
+        if self.local_hash == local_hash && self.remote_hashes.contains(&remote_hash) {
+            remote.members_hash = local.members_hash;
+        }
+        remote
     }
 }

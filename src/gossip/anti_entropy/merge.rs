@@ -68,6 +68,8 @@ pub(crate) struct RemoteNode<'a> {
     /// Whether the entry describes the member that this node chose for a periodic push/pull. That member is the
     /// authority on its own state.
     pub(crate) is_authoritative: bool,
+    /// Whether this node has requested the state in order to enter the peer's cluster.
+    pub(crate) is_from_join: bool,
     /// The address that this node dialed, if the entry describes the node that has responded there. The response
     /// proves that this one member is not spoofed.
     pub(crate) responder_addr: Option<SocketAddr>,
@@ -262,6 +264,10 @@ impl MembershipMerge {
             (self.dialed_addr).take_if(|addr| is_responder && update.socket_addr() == Some(*addr));
         MergeStep::Apply(RemoteNode {
             is_authoritative: matches!(&self.kind, PushPullKind::AntiEntropy(name) if **name == *update.node),
+            is_from_join: matches!(
+                self.kind,
+                PushPullKind::Join(_) | PushPullKind::FirstContact { .. }
+            ),
             responder_addr,
             implementation: (is_sender || responder_addr.is_some()).then_some(implementation),
             update,

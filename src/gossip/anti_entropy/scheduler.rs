@@ -25,7 +25,7 @@ use crate::gossip::timing::GossipTimer;
 /// Capacity of the token bucket for repairs.
 const REPAIR_BURST_TOKENS: u32 = 4;
 /// Maximum number of periodic push/pulls skipped in a row. Some are still needed because the digest does not cover
-/// departed members, for example.
+/// old departures, for example.
 const CONSECUTIVE_SKIPS_MAX: u32 = 9;
 /// A repair starts immediately if the member counts differ by more than the larger count divided by this value.
 const MEMBER_COUNT_TOLERANCE_DIVISOR: u16 = 8;

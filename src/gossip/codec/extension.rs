@@ -51,6 +51,10 @@ pub enum ExtensionType {
     DiagnosticsRequest = 5,
     /// In an alive message or a node of a push/pull: the node runs serfling.
     SerflingMark = 6,
+    /// In a Serf state: the hash of the sender's departed members. A responder with another hash sends its list.
+    DeparturesHash = 7,
+    /// In a Serf state: the sender has not checked its snapshot against the cluster yet, so its lists are incomplete.
+    Rejoining = 8,
     // Event delivery.
     /// In an event: its origin and sequence number.
     EventId = 16,

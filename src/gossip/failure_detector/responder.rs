@@ -36,9 +36,10 @@ pub(crate) struct PingResponder {
 impl PingResponder {
     /// The summary of this node's state that acks to serfling members carry, so that divergence is detected cheaply.
     pub(crate) fn digest(&self, members: &Membership) -> StateDigest {
+        let live_hash = members.nodes.totals().members_hash;
         StateDigest {
             member_count: u16::try_from(members.live_peer_count() + 1).unwrap_or(u16::MAX),
-            members_hash: members.nodes.totals().members_hash,
+            members_hash: live_hash.wrapping_add(members.nodes.departures_hash()),
             delegate_hash: self.delegate_hash,
         }
     }

@@ -10,18 +10,20 @@
 //! the ack.
 //!
 //! **Limits.** A node sends at most [`ATTEMPTS_PER_ROUND_MAX`] attempts per round, and starts one join per round,
-//! because a single push/pull reveals the rest of the cluster.
+//! because a single push/pull reveals the rest of the cluster. The members that were alive most recently go first.
 
+use std::cmp::Reverse;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use rand::seq::IteratorRandom;
+use rand::seq::SliceRandom;
 
 use super::retry::RetrySchedule;
 use super::seed::{Seed, SeedJoinOutcome};
 use crate::gossip::action::{GossipAction, JoinTargetReport, ReconnectReason};
 use crate::gossip::challenge::{Challenge, ChallengePurpose, PingSchedule};
 use crate::gossip::context::GossipContext;
+use crate::gossip::membership::record::{Phase, Provenance};
 use crate::gossip::membership::state::Membership;
 use crate::model::{JoinTarget, NodeInfo, NodeName};
 use crate::util::log::info;
@@ -137,7 +139,7 @@ impl Reconnector {
             members
                 .nodes
                 .reconnect_targets_mut()
-                .for_each(|(_, retry)| *retry = None);
+                .for_each(|(_, _, retry)| *retry = None);
         }
         let live_count = members.live_peer_count() + 1;
         let backoff_max = cx.timing.reconnect_interval;
@@ -151,7 +153,7 @@ impl Reconnector {
         self.earliest_round_at = cx.now + round_interval(cx);
         self.next_round_at = None;
         let targets = members.nodes.reconnect_targets_mut();
-        let member_deadlines = targets.filter_map(|(_, retry)| Some(retry.as_ref()?.deadline()));
+        let member_deadlines = targets.filter_map(|(_, _, retry)| Some(retry.as_ref()?.deadline()));
         let seed_deadlines = self.seeds.iter().map(|seed| seed.retry.deadline());
         if let Some(deadline) = member_deadlines.chain(seed_deadlines).min() {
             self.schedule_round(deadline);
@@ -220,24 +222,31 @@ impl Reconnector {
     }
 }
 
-/// Pings a random sample of the members whose attempt is due.
+/// Pings the most promising members whose attempt is due.
 fn ping_members(cx: &mut GossipContext, members: &mut Membership, live_count: usize) {
     let target_count = members.nodes.reconnect_targets_mut().count();
     let backoff_max = member_backoff_max(cx, target_count, live_count);
     let mut ready_targets = Vec::new();
-    for (info, retry) in members.nodes.reconnect_targets_mut() {
-        let retry = retry.get_or_insert_with(|| Box::new(RetrySchedule::new(cx)));
+    for (info, state, retry) in members.nodes.reconnect_targets_mut() {
+        let retry = retry.get_or_insert_with(|| {
+            // The other nodes have been backing off since the member failed.
+            let elapsed = match state.provenance {
+                Provenance::Hearsay => cx.now.saturating_duration_since(state.since),
+                _ => Duration::ZERO,
+            };
+            Box::new(RetrySchedule::resume(cx, elapsed))
+        });
         if retry.poll_attempt_ready(cx, live_count, backoff_max) {
-            ready_targets.push((info, retry));
+            let recency = (state.phase == Phase::Remembered, state.since);
+            ready_targets.push((Reverse(recency), info, retry));
         }
     }
-    // Targets that are not sampled stay ready for the next round. Sampling keeps nodes that restart from the same
+    // Targets that are not chosen stay ready for the next round. Shuffling keeps nodes that restart from the same
     // snapshot from all joining the same member.
+    ready_targets.shuffle(&mut cx.rng);
+    ready_targets.sort_by_key(|(recency, ..)| *recency);
     let mut chosen_targets = Vec::new();
-    for (info, retry) in ready_targets
-        .into_iter()
-        .sample(&mut cx.rng, ATTEMPTS_PER_ROUND_MAX)
-    {
+    for (_, info, retry) in ready_targets.into_iter().take(ATTEMPTS_PER_ROUND_MAX) {
         retry.record_attempt(cx, backoff_max);
         chosen_targets.push((info.name.clone(), info.socket_addr()));
     }

@@ -32,11 +32,17 @@ pub(crate) struct RetrySchedule {
 impl RetrySchedule {
     /// Starts a schedule whose first step is due immediately.
     pub(super) fn new(cx: &mut GossipContext) -> Self {
+        Self::resume(cx, Duration::ZERO)
+    }
+
+    /// Like [`new`](Self::new), but continues with the delay that a schedule has reached after `elapsed`.
+    pub(super) fn resume(cx: &mut GossipContext, elapsed: Duration) -> Self {
+        let delay = elapsed.mul_f64(BACKOFF_POLICY.multiplier - 1.0);
         // In a partition, many schedules start at the same time. A random phase spreads their steps evenly, so the
         // first attempt after the network heals comes sooner.
         let phase = cx.rng.random_range(1.0..BACKOFF_POLICY.multiplier);
         Self {
-            backoff: Backoff::new(cx.timing.probe_interval.mul_f64(phase)),
+            backoff: Backoff::new(delay.max(cx.timing.probe_interval).mul_f64(phase)),
             next_step_at: cx.now,
             attempt_credit: cx.rng.random(),
         }

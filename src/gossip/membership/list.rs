@@ -2,10 +2,20 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Instant;
 
-use super::record::{MemberRecord, Standing};
+use super::record::{DownState, MemberRecord, Provenance, Standing};
 use super::table::MemberTable;
-use crate::model::{Member, MemberStatus, NodeName, StatusChange};
+use crate::model::{Member, MemberStatus, NodeInfo, NodeName, StatusChange};
+
+/// What the snapshot keeps of a member.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SavedMember {
+    /// The member's name, address and tags. Its protocol versions are not saved.
+    pub info: Arc<NodeInfo>,
+    /// The member's departure; `None` if the member is alive.
+    pub down: Option<DownState>,
+}
 
 /// The members that have a status, sorted by name. The local node is always one of them.
 #[derive(Debug, Clone, Copy)]
@@ -55,14 +65,47 @@ impl<'a> MemberList<'a> {
     /// The name and status of the members, each with the Lamport time of the latest intent about it.
     ///
     /// Omits members whose intent has not taken effect yet, because a peer takes the status for the intent. It would
-    /// record a leave as a join, or a join as a leave, and then ignore the real intent, which is no later.
+    /// record a leave as a join, or a join as a leave, and then ignore the real intent, which is no later. Also omits the
+    /// failed members that only the snapshot vouches for.
     pub fn iter_settled_statuses(self) -> impl Iterator<Item = (&'a str, MemberStatus, u64)> {
         self.0.records().filter_map(|record| {
             let status = record.state.status()?;
             let is_settled =
                 status != MemberStatus::Leaving && record.state.standing != Standing::Rejoining;
-            is_settled.then_some((&*record.info.name, status, record.state.ltime))
+            let is_doubtful =
+                status == MemberStatus::Failed && record.state.provenance == Provenance::Saved;
+            (is_settled && !is_doubtful).then_some((&*record.info.name, status, record.state.ltime))
         })
+    }
+
+    /// The members that have failed, left or been pruned, except those that only the snapshot vouches for.
+    pub fn iter_departed(self, now: Instant) -> impl Iterator<Item = (&'a NodeInfo, DownState)> {
+        let records = self.0.records();
+        records
+            .filter(|record| record.state.provenance != Provenance::Saved)
+            .filter_map(move |record| Some((&*record.info, record.state.down_state(now)?)))
+    }
+
+    /// A hash of the latest entries of [`iter_departed`](Self::iter_departed), which is 0 if there are none.
+    pub fn departures_hash(self) -> u32 {
+        self.0.departures_hash()
+    }
+
+    /// What the snapshot should keep of a member, if anything.
+    pub fn to_saved(self, now: Instant, name: &str) -> Option<SavedMember> {
+        let MemberRecord { info, state, .. } = self.record(name)?;
+        let down = state.saved_status()?.map(|status| DownState {
+            status,
+            ltime: state.ltime,
+            age: now.saturating_duration_since(state.since),
+        });
+        let info = Arc::clone(info);
+        Some(SavedMember { info, down })
+    }
+
+    /// The names of all records, including those of members that are not listed.
+    pub fn record_names(self) -> impl Iterator<Item = &'a NodeName> {
+        self.0.records().map(|record| &record.info.name)
     }
 
     /// The Lamport time of the latest intent about the local node.

@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::{
@@ -87,6 +87,44 @@ pub(crate) enum Contact {
     Confirmed,
 }
 
+/// Where a record comes from. The provenance decides whether the record is passed on to peers, and whether its changes
+/// are member events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Provenance {
+    /// This run has listed the member as alive.
+    Observed,
+    /// The record comes from this node's snapshot, and may be outdated. It is not passed on, so that an old snapshot
+    /// cannot bring back members that the cluster has reaped.
+    Saved,
+    /// The record comes from this node's snapshot, and a peer has listed the member too, or no peer knows better.
+    Corroborated,
+    /// The record comes from another node's list or snapshot. The application has not seen the member join, so it is
+    /// not told about the member's departure either.
+    Hearsay,
+}
+
+/// The status of a member that is down. At the same Lamport time, a later variant overrides an earlier one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DownStatus {
+    /// The member has stopped responding.
+    Failed = 0,
+    /// The member has left, or was forced to leave.
+    Left = 1,
+    /// An operator has removed the member from the list.
+    Pruned = 2,
+}
+
+/// A member's departure, as snapshots and push/pulls record it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DownState {
+    /// How the member has departed.
+    pub status: DownStatus,
+    /// The Lamport time of the latest intent about the member.
+    pub ltime: u64,
+    /// For how long the member has been down.
+    pub age: Duration,
+}
+
 /// The part of a record that [`step`](super::transition::step) computes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct MemberState {
@@ -97,6 +135,7 @@ pub(crate) struct MemberState {
     /// The Lamport time of the latest intent, which orders the changes of the standing.
     pub(crate) ltime: u64,
     pub(crate) contact: Contact,
+    pub(crate) provenance: Provenance,
     /// When the member last joined, started to leave, went down or was pruned. All timeouts count from this time.
     pub(crate) since: Instant,
 }
@@ -110,7 +149,55 @@ impl MemberState {
             standing: Standing::Joined,
             ltime: 0,
             contact: Contact::Never,
+            provenance: Provenance::Observed,
             since,
+        }
+    }
+
+    /// The state of a member that has been down since before this node learned of it.
+    pub(crate) fn down(now: Instant, down: DownState, provenance: Provenance) -> Self {
+        let (departure, standing) = match down.status {
+            DownStatus::Failed => (Departure::Failed, Standing::Joined),
+            DownStatus::Left => (Departure::Left, Standing::Leaving),
+            DownStatus::Pruned => (Departure::Left, Standing::Pruned),
+        };
+        let since = now.checked_sub(down.age).unwrap_or(now);
+        Self {
+            standing,
+            ltime: down.ltime,
+            provenance,
+            ..Self::new(since, Phase::Archived(departure), 0)
+        }
+    }
+
+    /// How the member has departed; `None` if it has not, if it is about to rejoin, or if it has been reaped.
+    pub(crate) const fn down_status(&self) -> Option<DownStatus> {
+        match (self.phase, self.standing, self.status()) {
+            (Phase::Remembered | Phase::Alive | Phase::Suspect, ..)
+            | (_, Standing::Rejoining | Standing::Reaped, _) => None,
+            (_, _, Some(MemberStatus::Failed)) => Some(DownStatus::Failed),
+            (_, _, Some(_)) => Some(DownStatus::Left),
+            (_, _, None) => Some(DownStatus::Pruned),
+        }
+    }
+
+    /// The member's departure as of `now`, if it has a [`down_status`](Self::down_status).
+    pub(crate) fn down_state(&self, now: Instant) -> Option<DownState> {
+        Some(DownState {
+            status: self.down_status()?,
+            ltime: self.ltime,
+            age: now.saturating_duration_since(self.since),
+        })
+    }
+
+    /// Whether the next run has to know the member, and if so, as alive (`None`) or as down.
+    pub(crate) fn saved_status(&self) -> Option<Option<DownStatus>> {
+        match (self.phase, self.standing) {
+            (_, Standing::Reaped) => None,
+            (Phase::Remembered, _) => (self.provenance != Provenance::Hearsay).then_some(None),
+            (_, Standing::Pruned | Standing::PrunedRunning(_)) => Some(Some(DownStatus::Pruned)),
+            (_, Standing::Rejoining) => Some(Some(DownStatus::Left)),
+            _ => Some(self.down_status()),
         }
     }
 
@@ -282,12 +369,18 @@ impl MemberRecord {
         crc.update(&fixed_fields);
         crc.update(&lossless::to_bytes(&self.info.name));
         crc.update(self.info.meta());
-        // CRC-32 is linear, so similar changes to several nodes could cancel in the sum. MurmurHash3's finalizer
-        // prevents that.
-        let mut hash = crc.finalize();
-        hash = (hash ^ (hash >> 16)).wrapping_mul(0x85eb_ca6b);
-        hash = (hash ^ (hash >> 13)).wrapping_mul(0xc2b2_ae35);
-        hash ^ (hash >> 16)
+        finalize_hash(crc)
+    }
+
+    /// The Lamport time and the hash of the node's departure, if this node passes the departure on to its peers.
+    pub(super) fn shared_departure(&self) -> Option<(u64, u32)> {
+        let status = self.state.down_status()?;
+        (self.state.provenance != Provenance::Saved).then(|| {
+            let mut crc = crc32fast::Hasher::new();
+            crc.update(&[status as u8]);
+            crc.update(&lossless::to_bytes(&self.info.name));
+            (self.state.ltime, finalize_hash(crc))
+        })
     }
 
     /// Whether the node's protocol versions are known. Only such a node is gossiped, because other agents reject
@@ -332,4 +425,13 @@ impl MemberRecord {
             NodeState::Left => Some(MembershipUpdate::dead(name, incarnation, name)),
         }
     }
+}
+
+/// Completes the hash of one member. CRC-32 is linear, so similar changes to several members could cancel in a sum of
+/// checksums. MurmurHash3's finalizer prevents that.
+fn finalize_hash(crc: crc32fast::Hasher) -> u32 {
+    let mut hash = crc.finalize();
+    hash = (hash ^ (hash >> 16)).wrapping_mul(0x85eb_ca6b);
+    hash = (hash ^ (hash >> 13)).wrapping_mul(0xc2b2_ae35);
+    hash ^ (hash >> 16)
 }

@@ -9,7 +9,8 @@
 //! Invariants: the name index has all records, the ring has exactly the [gossiped](Phase::is_gossiped) ones, and
 //! [`Totals`] is the sum over all records.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -18,7 +19,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use slab::Slab;
 
-use super::record::{Contact, Implementation, MemberRecord, MemberState, Phase};
+use super::record::{Contact, Implementation, MemberRecord, MemberState, Phase, Provenance};
 use crate::gossip::config::UnverifiedLimits;
 use crate::gossip::event::{MemberChange, MemberChangeCause};
 use crate::gossip::join::retry::RetrySchedule;
@@ -37,6 +38,9 @@ const TOTAL_LIMIT_FACTOR: usize = 2;
 /// Lower bound of the capacity for archived members that were never verified, which are what remains of a flood of
 /// spoofed members. The capacity is the larger of this value and twice the number of verified members.
 const UNVERIFIED_ARCHIVE_CAPACITY_MIN: usize = 512;
+/// The digest covers this many departures, those with the latest intents. Nodes reap the oldest members at slightly
+/// different times, so a digest of all departures would rarely be equal in a cluster with steady churn.
+const DIGEST_DEPARTURES_MAX: usize = 32;
 /// Candidates are shuffled rather than sampled if there are at most this many per requested node.
 const SHUFFLE_CANDIDATES_PER_PICK_MAX: usize = 3;
 /// Number of random samples drawn per requested node, before a pick falls back to a scan.
@@ -104,6 +108,10 @@ const fn is_archived(record: &MemberRecord) -> bool {
     matches!(record.state.phase, Phase::Archived(_))
 }
 
+fn is_unverified_and_archived(record: &MemberRecord) -> bool {
+    is_archived(record) && !record.is_verified()
+}
+
 /// Capacity to add to a full list of `len` nodes. Doubling would leave up to half of the memory unused.
 const fn growth_increment(len: usize) -> usize {
     len / 8 + 16
@@ -133,10 +141,14 @@ pub(crate) struct MemberTable {
     /// The verified members of the ring, so that sampling them stays fast among many spoofed members.
     verified_ids: Vec<NodeId>,
     totals: Totals,
+    /// The [shared departures](MemberRecord::shared_departure) of all records.
+    departures: BTreeSet<(u64, u32)>,
     limits: UnverifiedLimits,
     /// Incremented by every change that clients can see.
     version: u64,
     changes: VecDeque<MemberChange>,
+    /// The members whose [saved status](MemberState::saved_status) or address has changed.
+    unsaved_names: VecDeque<NodeName>,
     /// The members that were evicted at a limit, with the IDs that they had.
     evictions: VecDeque<(NodeId, Arc<NodeInfo>)>,
 }
@@ -155,12 +167,14 @@ impl MemberTable {
         totals.add(&local, 1);
         Self {
             by_name: BTreeMap::from([(local.info.name.clone(), LOCAL_ID)]),
+            unsaved_names: VecDeque::from([local.info.name.clone()]),
             local,
             remote_records: Slab::new(),
             probe_ring: vec![LOCAL_ID],
             ring_cursor: 0,
             verified_ids: vec![LOCAL_ID],
             totals,
+            departures: BTreeSet::new(),
             limits,
             version: 1,
             changes: VecDeque::new(),
@@ -187,6 +201,26 @@ impl MemberTable {
 
     pub(crate) const fn version(&self) -> u64 {
         self.version
+    }
+
+    /// The departed members' contribution to the [digest](crate::gossip::anti_entropy::digest).
+    pub(crate) fn departures_hash(&self) -> u32 {
+        let latest = self.departures.iter().rev().take(DIGEST_DEPARTURES_MAX);
+        latest.fold(0, |sum, (_, hash)| sum.wrapping_add(*hash))
+    }
+
+    /// Whether the table can take a departed member from a peer's list, and still has room for members that join.
+    pub(crate) fn has_archive_capacity(&self) -> bool {
+        self.totals.unverified_archived_count < self.unverified_archive_capacity()
+            && self.totals.unverified_count < self.limits.count_max / 2
+            && self.totals.unverified_bytes < self.limits.bytes_max / 2
+            && self.record_count() < self.limits.count_max
+            && self.totals.bytes < self.limits.bytes_max
+    }
+
+    fn unverified_archive_capacity(&self) -> usize {
+        let verified_count = self.record_count() - self.totals.unverified_count;
+        UNVERIFIED_ARCHIVE_CAPACITY_MIN.max(2 * verified_count)
     }
 
     /// Whether a live member counts as a Serf agent.
@@ -242,11 +276,13 @@ impl MemberTable {
         }
         let (info, state) = (Arc::clone(&record.info), record.state);
         self.totals.add(&record, 1);
+        self.departures.extend(record.shared_departure());
+        self.unsaved_names.push_back(info.name.clone());
         // The cast cannot truncate, because the limits are reached long before IDs run out.
         let id = self.remote_records.insert(record) as NodeId + 1;
         self.by_name.insert(info.name.clone(), id);
         self.reindex(rng, id, None, Some(state));
-        // A member that is restored from the snapshot had its events in the previous run.
+        // A member from the snapshot had its events in the previous run, and one that is down has none.
         if let Some(status) = state.status().filter(|_| state.phase.is_live()) {
             let member = Member::new(info, status);
             self.report(MemberEventKind::Join, member, MemberChangeCause::Observed);
@@ -273,9 +309,18 @@ impl MemberTable {
         let (old_info, old) = (Arc::clone(&record.info), record.state);
         let old_archived_count = self.totals.unverified_archived_count;
         self.totals.add(record, -1);
+        if let Some(departure) = record.shared_departure() {
+            self.departures.remove(&departure);
+        }
         modify(record);
         self.totals.add(record, 1);
+        self.departures.extend(record.shared_departure());
         let (info, new) = (Arc::clone(&record.info), record.state);
+        // A change of tags is not worth a write, because some applications change theirs every few seconds.
+        if old.saved_status() != new.saved_status() || old_info.socket_addr() != info.socket_addr()
+        {
+            self.unsaved_names.push_back(info.name.clone());
+        }
         if !new.is_reconnect_target() {
             record.retry = None;
         }
@@ -286,12 +331,11 @@ impl MemberTable {
         self.report_difference((old_info, old), (info, new));
         // Only the growth of the archive is limited, so that a large snapshot is not cut down before this node has
         // verified anyone.
-        let verified_count = self.record_count() - self.totals.unverified_count;
-        let capacity = UNVERIFIED_ARCHIVE_CAPACITY_MIN.max(2 * verified_count);
+        let capacity = self.unverified_archive_capacity();
         if old.phase.is_gossiped()
             && self.totals.unverified_archived_count > capacity.max(old_archived_count)
         {
-            self.evict(rng, |record| is_archived(record) && !record.is_verified());
+            self.evict(rng, is_unverified_and_archived);
         }
         self.enforce_limits(rng);
     }
@@ -307,13 +351,13 @@ impl MemberTable {
         }
     }
 
-    /// The description and retry schedule of each member that this node tries to reconnect to.
+    /// The description, state and retry schedule of each member that this node tries to reconnect to.
     pub(crate) fn reconnect_targets_mut(
         &mut self,
-    ) -> impl Iterator<Item = (&NodeInfo, &mut Option<Box<RetrySchedule>>)> {
+    ) -> impl Iterator<Item = (&NodeInfo, MemberState, &mut Option<Box<RetrySchedule>>)> {
         let records = self.remote_records.iter_mut().map(|(_, record)| record);
         let targets = records.filter(|record| record.state.is_reconnect_target());
-        targets.map(|record| (&*record.info, &mut record.retry))
+        targets.map(|record| (&*record.info, record.state, &mut record.retry))
     }
 
     /// Removes a remote record.
@@ -322,10 +366,14 @@ impl MemberTable {
         self.by_name.remove(&record.info.name);
         self.totals.add(&record, -1);
         self.reindex(rng, id, Some(record.state), None);
-        if let Some(status) = last_reported_status(&record.state) {
-            let member = Member::new(Arc::clone(&record.info), status);
-            self.report(MemberEventKind::Reap, member, MemberChangeCause::Observed);
-            self.version += 1;
+        if let Some(departure) = record.shared_departure() {
+            self.departures.remove(&departure);
+        }
+        self.unsaved_names.push_back(record.info.name.clone());
+        self.version += u64::from(record.state.status().is_some());
+        if self.reports_departure(&record.state, record.info.socket_addr()) {
+            let info = Arc::clone(&record.info);
+            self.report_removal(info, &record.state, MemberChangeCause::Observed);
         }
         Some(record.info)
     }
@@ -386,6 +434,8 @@ impl MemberTable {
                 totals.unverified_count > count_max || totals.unverified_bytes > bytes_max;
             if is_full && !is_flooded && totals.archived_count > 0 {
                 self.evict(rng, is_archived);
+            } else if is_flooded && totals.unverified_archived_count > 0 {
+                self.evict(rng, is_unverified_and_archived);
             } else if (is_full || is_flooded) && totals.unverified_count > 0 {
                 self.evict(rng, is_unverified);
             } else {
@@ -411,13 +461,10 @@ impl MemberTable {
     pub(crate) fn poll_eviction(&mut self) -> Option<(NodeId, Arc<NodeInfo>)> {
         queue::pop_and_shrink(&mut self.evictions)
     }
-}
 
-/// The status that event handlers last learned. For a remembered member, that was in the previous run.
-const fn last_reported_status(state: &MemberState) -> Option<MemberStatus> {
-    match state.phase {
-        Phase::Remembered => Some(MemberStatus::Alive),
-        _ => state.status(),
+    /// Returns the name of the next member whose entry in the snapshot may be outdated.
+    pub(crate) fn poll_unsaved_name(&mut self) -> Option<NodeName> {
+        queue::pop_and_shrink(&mut self.unsaved_names)
     }
 }
 
@@ -436,6 +483,37 @@ impl MemberTable {
         });
     }
 
+    /// Whether the departure of the member at `addr` is a member event. If the member was last alive in an earlier run,
+    /// its address may have a new owner, which handlers that track addresses would remove instead.
+    fn reports_departure(&self, state: &MemberState, addr: SocketAddr) -> bool {
+        match state.provenance {
+            Provenance::Observed => true,
+            Provenance::Hearsay => false,
+            Provenance::Saved | Provenance::Corroborated => !self
+                .iter()
+                .any(|record| record.is_live() && record.info.socket_addr() == addr),
+        }
+    }
+
+    /// Reports that a member, whose state was `old`, is no longer in the list.
+    fn report_removal(&mut self, info: Arc<NodeInfo>, old: &MemberState, cause: MemberChangeCause) {
+        use MemberStatus::{Failed, Leaving, Left};
+
+        let is_forced = cause == MemberChangeCause::Forced;
+        let status = match (old.phase, old.status()) {
+            // Handlers know a remembered member as alive from the previous run.
+            (Phase::Remembered, _) => None,
+            (_, None) => return,
+            (_, Some(Leaving | Failed)) if is_forced => None,
+            (_, status) => status,
+        };
+        let member = Member::new(info, status.unwrap_or(Left));
+        if status.is_none() {
+            self.report(MemberEventKind::Leave, member.clone(), cause);
+        }
+        self.report(MemberEventKind::Reap, member, cause);
+    }
+
     /// Reports the events that lead from one version of a record to the next.
     fn report_difference(
         &mut self,
@@ -448,22 +526,21 @@ impl MemberTable {
 
         let is_redescribed = !Arc::ptr_eq(&old_info, &info);
         self.version += u64::from(is_redescribed || old.status() != new.status());
+        let status_in_events = |state: &MemberState| match state.phase {
+            Phase::Remembered => Some(Alive),
+            _ => state.status(),
+        };
+        let is_unchanged = !new.phase.is_live() && status_in_events(&old) == status_in_events(&new);
+        if is_unchanged || !self.reports_departure(&new, info.socket_addr()) {
+            return;
+        }
         let Some(status) = new.status() else {
-            let Some(mut status) =
-                last_reported_status(&old).filter(|_| new.phase != Phase::Remembered)
-            else {
-                return;
-            };
             let cause = if new.standing.is_pruned() {
                 Forced
             } else {
                 Observed
             };
-            if cause == Forced && matches!(status, Leaving | Failed) {
-                status = Left;
-                self.report(Kind::Leave, Member::new(Arc::clone(&info), status), cause);
-            }
-            return self.report(Kind::Reap, Member::new(info, status), cause);
+            return self.report_removal(info, &old, cause);
         };
         let member = Member::new(info, status);
         match (old.status(), status) {
@@ -481,7 +558,6 @@ impl MemberTable {
                 }
             }
             (_, Alive | Leaving) => self.report(Kind::Join, member, Observed),
-            (Some(old_status), _) if old_status == status => {}
             (Some(Failed), _) => self.report(Kind::Leave, member, Forced),
             (_, Left) => self.report(Kind::Leave, member, Observed),
             _ => self.report(Kind::Failed, member, Observed),

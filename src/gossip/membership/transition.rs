@@ -8,7 +8,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::record::{Contact, Departure, MemberState, Phase, Standing};
+use super::record::{Contact, Departure, DownState, MemberState, Phase, Provenance, Standing};
 use crate::model::MemberStatus;
 
 /// Maximum accepted distance from the known incarnation.
@@ -53,6 +53,19 @@ pub enum Intent {
     ListedAsLeft,
 }
 
+/// How far a node has come in checking the members from its snapshot against the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RejoinStage {
+    /// The node is looking for the members that were alive.
+    Searching,
+    /// The search has timed out without reaching a peer.
+    Unanswered,
+    /// No peer has more recent knowledge, so the snapshot stands.
+    Upheld,
+    /// A peer has more recent knowledge, so the cluster has reaped the saved members that no peer has listed.
+    Superseded,
+}
+
 /// The timeouts that apply to one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Timeouts {
@@ -60,8 +73,8 @@ pub(crate) struct Timeouts {
     pub(crate) gossip: Duration,
     /// How long a member that is down keeps its record.
     pub(crate) reap: Duration,
-    /// Whether this node has had enough time since its start to find the remembered members.
-    pub(crate) has_rejoin_expired: bool,
+    /// What becomes of a member from the snapshot.
+    pub(crate) rejoin: RejoinStage,
 }
 
 /// Something that this node has learned about a member.
@@ -81,6 +94,8 @@ pub(crate) enum Input {
     Ack,
     /// An intent with this Lamport time.
     Intent(Intent, u64),
+    /// A peer's push/pull state lists the member among the departed ones.
+    ListedAsDown(DownState),
     /// Time has passed.
     Tick(Timeouts),
 }
@@ -117,7 +132,14 @@ pub(crate) fn step(state: MemberState, input: Input, now: Instant) -> Transition
             step_accused(state, Some(departure), incarnation, now)
         }
         Input::Ack => Transition::To(after_ack(state, now)),
+        Input::Intent(intent @ (Intent::Listed | Intent::ListedAsLeft), ltime) => {
+            match step_intent(corroborate(state), intent, ltime, now) {
+                Transition::Ignore => Transition::To(corroborate(state)),
+                transition => transition,
+            }
+        }
         Input::Intent(intent, ltime) => step_intent(state, intent, ltime, now),
+        Input::ListedAsDown(down) => step_listed_as_down(state, down, now),
         Input::Tick(timeouts) => step_tick(state, timeouts, now),
     };
     if transition == Transition::To(state) {
@@ -174,6 +196,7 @@ fn step_alive(
         incarnation,
         standing,
         contact,
+        provenance: Provenance::Observed,
         since: if phase.is_live() { state.since } else { now },
         ..state
     })
@@ -283,12 +306,55 @@ fn step_intent(state: MemberState, intent: Intent, ltime: u64, now: Instant) -> 
     Transition::To(next)
 }
 
+const fn corroborate(mut state: MemberState) -> MemberState {
+    if matches!(state.provenance, Provenance::Saved) {
+        state.provenance = Provenance::Corroborated;
+    }
+    state
+}
+
+/// Merges two records of a departure, of which the one with the later intent wins.
+fn step_listed_as_down(state: MemberState, down: DownState, now: Instant) -> Transition {
+    // A live member would get no chance to refute, so only the failure detector takes it down.
+    if state.phase.is_live() || state.standing == Standing::Reaped {
+        return Transition::Ignore;
+    }
+    let mut next = corroborate(state);
+    let listed = MemberState::down(now, down, next.provenance);
+    let (known_status, listed_status) = (state.down_status(), Some(down.status));
+    if (down.ltime, listed_status) > (state.ltime, known_status) {
+        (next.standing, next.ltime, next.since) = (listed.standing, listed.ltime, listed.since);
+        // A status can only fall if the member has rejoined unnoticed, which no member event has reported.
+        let has_rejoined = state.saved_status() > Some(listed_status);
+        if has_rejoined {
+            next.provenance = Provenance::Hearsay;
+        }
+        if has_rejoined || state.phase == Phase::Remembered {
+            next.phase = listed.phase;
+        }
+    } else if state.provenance == Provenance::Saved && known_status == listed_status {
+        // The saved age omits the time for which this node was down.
+        next.since = state.since.min(listed.since);
+    }
+    Transition::To(next)
+}
+
 fn step_tick(state: MemberState, timeouts: Timeouts, now: Instant) -> Transition {
     let elapsed = now.saturating_duration_since(state.since);
     let is_expired = elapsed > timeouts.reap || state.standing == Standing::Reaped;
-    let mut next = state;
+    let mut next = match (state.provenance, state.phase, timeouts.rejoin) {
+        (Provenance::Saved, _, RejoinStage::Superseded)
+        | (Provenance::Hearsay, Phase::Remembered, RejoinStage::Upheld | RejoinStage::Superseded) =>
+        {
+            return Transition::Remove;
+        }
+        (_, _, RejoinStage::Upheld) => corroborate(state),
+        _ => state,
+    };
+    let is_overdue =
+        timeouts.rejoin != RejoinStage::Searching && state.provenance != Provenance::Hearsay;
     match state.phase {
-        Phase::Remembered if timeouts.has_rejoin_expired => {
+        Phase::Remembered if is_overdue => {
             (next.phase, next.since) = (Phase::Archived(Departure::Failed), now);
         }
         Phase::Alive | Phase::Suspect

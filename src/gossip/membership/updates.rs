@@ -16,13 +16,16 @@ use crate::gossip::codec::stream::RemoteState;
 use crate::gossip::diagnostics::journal::{Observation, TcpOutcome};
 use crate::gossip::dissemination::{BroadcastKind, BroadcastOptions, BroadcastToken};
 use crate::gossip::failure_detector::suspicion::ExpiredSuspicion;
-use crate::gossip::membership::record::{Departure, MemberRecord, MemberState, Phase, Standing};
+use crate::gossip::membership::list::SavedMember;
+use crate::gossip::membership::record::{
+    DownState, MemberRecord, MemberState, Phase, Provenance, Standing,
+};
 use crate::gossip::membership::state::UpdateOutcome;
 use crate::gossip::membership::table::{LOCAL_ID, NodeId};
-use crate::gossip::membership::transition::{Input, Intent, Timeouts, UpdateTrust};
+use crate::gossip::membership::transition::{Input, Intent, RejoinStage, Timeouts, UpdateTrust};
 use crate::gossip::timing::GossipTimer;
 use crate::gossip::{Gossip, GossipEvent};
-use crate::model::{Member, MemberEventKind, MemberStatus, NodeInfo};
+use crate::model::{Member, MemberEventKind, MemberStatus, NodeInfo, NodeName};
 use crate::util::log::{debug, error, info, warn};
 
 /// Time that other nodes need to validate an address change, in probe timeouts.
@@ -336,21 +339,71 @@ pub enum ReapOutcome {
 
 /// The inputs other than membership updates: the snapshot, acks, intents and time.
 impl Gossip {
-    /// Adds a member from the previous run, and starts reconnecting to it. `failed_at` is set if the member had
-    /// failed. Otherwise the member is not listed until it is found, or until [`reap`](Self::reap) declares it failed.
-    pub fn restore_member(&mut self, info: Arc<NodeInfo>, failed_at: Option<Instant>) {
+    /// Adds a member from the previous run, and starts reconnecting to it unless it had left. A member that was alive
+    /// is not listed until it is found, or until [`reap`](Self::reap) declares it failed.
+    pub fn restore_member(&mut self, SavedMember { info, down }: SavedMember) {
+        self.add_record(info, down, Provenance::Saved);
+    }
+
+    /// Tries to join a member from another node's snapshot. The member is listed only if it turns out to exist.
+    pub fn add_join_hint(&mut self, info: Arc<NodeInfo>) {
+        self.add_record(info, None, Provenance::Hearsay);
+    }
+
+    /// Merges an entry of a peer's list of departed members. An unknown member is added only if `may_add` is set.
+    pub fn merge_departed(&mut self, now: Instant, info: NodeInfo, down: DownState, may_add: bool) {
+        self.cx.now = now;
+        match self.members.nodes.find_record(&info.name) {
+            Some((LOCAL_ID, _)) => {}
+            Some((id, _)) => {
+                let input = Input::ListedAsDown(down);
+                self.members
+                    .apply_input(self.cx.now, &mut self.cx.rng, id, input);
+                self.reconnector.schedule_round(self.cx.now);
+                self.publish_member_changes();
+            }
+            None => {
+                let admission = &self.members.admission;
+                if may_add
+                    && self.members.nodes.has_archive_capacity()
+                    && admission.check_ip(info.addr).is_ok()
+                    && admission.check_node(&info).is_ok()
+                {
+                    self.add_record(Arc::new(info), Some(down), Provenance::Hearsay);
+                }
+            }
+        }
+    }
+
+    /// Records that this node has merged a list of departed members with this hash, and has no use for another copy.
+    pub fn record_departures_merged(&mut self, remote_hash: u32) {
+        let local_hash = self.members.nodes.departures_hash();
+        self.merged_departures.insert(local_hash, remote_hash);
+    }
+
+    /// Adds a member that is down or, without `down`, remembered, unless its name is known.
+    fn add_record(&mut self, info: Arc<NodeInfo>, down: Option<DownState>, provenance: Provenance) {
         if self.members.nodes.find_record(&info.name).is_some() {
             return;
         }
-        let state = match failed_at {
-            Some(failed_at) => MemberState::new(failed_at, Phase::Archived(Departure::Failed), 0),
-            None => MemberState::new(self.cx.now, Phase::Remembered, 0),
+        let state = match down {
+            Some(down) => MemberState::down(self.cx.now, down, provenance),
+            None => MemberState {
+                provenance,
+                ..MemberState::new(self.cx.now, Phase::Remembered, 0)
+            },
         };
         self.members
             .nodes
             .insert(&mut self.cx.rng, MemberRecord::new(info, state));
         self.reconnector.schedule_round(self.cx.now);
         self.publish_member_changes();
+    }
+
+    /// Returns the name of the next member whose [saved form](crate::gossip::MemberList::to_saved) has changed. Drain
+    /// this along with [`poll_event`](Self::poll_event).
+    pub fn poll_unsaved_member(&mut self) -> Option<NodeName> {
+        self.members.nodes.poll_unsaved_name()
     }
 
     /// Records that a member has responded to this node.
@@ -388,12 +441,12 @@ impl Gossip {
 
     /// Applies the members' timeouts. Call this periodically.
     ///
-    /// `reap_timeout` returns how long a failed or left member keeps its record. `has_rejoin_expired` declares the
-    /// [restored](Self::restore_member) members failed that have not been found.
+    /// `reap_timeout` returns how long a failed or left member keeps its record. `rejoin` decides what
+    /// becomes of the [restored](Self::restore_member) members that have not been found.
     pub fn reap(
         &mut self,
         now: Instant,
-        has_rejoin_expired: bool,
+        rejoin: RejoinStage,
         reap_timeout: impl Fn(&Member) -> Duration,
     ) -> ReapOutcome {
         self.cx.now = now;
@@ -421,7 +474,7 @@ impl Gossip {
             let timeouts = Timeouts {
                 gossip: self.cx.timing.gossip_to_the_dead,
                 reap: reap_timeout(&Member::new(Arc::clone(&record.info), status)),
-                has_rejoin_expired,
+                rejoin,
             };
             change_count += usize::from(self.members.apply_input(
                 now,
@@ -507,6 +560,18 @@ impl Gossip {
         } else {
             UpdateTrust::ThirdParty
         };
+        // Unlike in memberlist, a node that joins also learns the members that are suspect at that moment.
+        let known = self.members.nodes.find_record(&update.node);
+        if remote_node.is_from_join
+            && update.state == NodeState::Suspect
+            && known.is_none_or(|(_, record)| record.state.phase == Phase::Remembered)
+        {
+            let alive = MembershipUpdate {
+                state: NodeState::Alive,
+                ..update.clone()
+            };
+            self.handle_update(&alive, trust, RebroadcastPolicy::ExceptNewMembers);
+        }
         match update.state {
             NodeState::Alive => {}
             NodeState::Left => update.from = update.node.clone(),

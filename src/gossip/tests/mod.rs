@@ -118,7 +118,8 @@ impl Fixture {
     /// Adds the node `name` at 10.0.0.`host` as if the snapshot listed it as alive.
     fn remember(&mut self, name: &str, host: u8) {
         let member = Member::alive(name, addr(host).ip(), GOSSIP_PORT);
-        self.gossip.restore_member(member.into_node_info(), None);
+        let info = member.into_node_info();
+        self.gossip.restore_member(SavedMember { info, down: None });
     }
 
     /// Drains the events, and returns the kind and name of each member event.

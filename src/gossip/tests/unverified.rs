@@ -154,7 +154,11 @@ fn advance_until_cleaned_up(
     let mut elapsed_secs = 0;
     while fixture.gossip.unverified_count() > 2 * PROBEABLE_MEMBERS_MAX && elapsed_secs < 600 {
         advance_with_acks(fixture, Duration::from_secs(5), &is_responsive);
-        while fixture.gossip.reap(fixture.now, true, |_| Duration::MAX) == ReapOutcome::BatchFull {}
+        while fixture
+            .gossip
+            .reap(fixture.now, RejoinStage::Upheld, |_| Duration::MAX)
+            == ReapOutcome::BatchFull
+        {}
         fixture.drain_events();
         elapsed_secs += 5;
     }

@@ -4,7 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use super::*;
 use crate::cluster::{Cluster, Output};
-use crate::model::{Member, MemberEvent, MemberEventKind, OperationId, OperationOutcome};
+use crate::gossip::SavedMember;
+use crate::model::{Member, OperationId, OperationOutcome};
 use crate::reactor::system_random;
 use crate::serf::snapshot::{
     COMPACTION_THRESHOLD_BYTES_MIN, DEFAULT_FLUSH_INTERVAL, WRITE_RETRY_DELAY,
@@ -99,18 +100,17 @@ fn tags_file_format_matches_serf() {
     assert_eq!(tags_to_json(&Tags::new()), "{}");
 }
 
-fn join_event(name: &str) -> MemberEvent {
-    let members = vec![Member::alive(name, IpAddr::V4(Ipv4Addr::LOCALHOST), 7946)];
-    let kind = MemberEventKind::Join;
-    MemberEvent { kind, members }
+fn alive_member(name: &str) -> SavedMember {
+    let info = Member::alive(name, IpAddr::V4(Ipv4Addr::LOCALHOST), 7946).into_node_info();
+    SavedMember { info, down: None }
 }
 
 /// Returns the names of the alive members that a restarted node would recover from the snapshot.
 fn recovered_member_names(path: &Path) -> Vec<String> {
     let content = fs::read(path).expect("the snapshot should be readable");
     let snapshot = Snapshot::new(Instant::now(), &content, RejoinPolicy::DoNotRejoin);
-    let alive = snapshot.state().members().map(|member| &member.info.name);
-    alive.map(ToString::to_string).collect()
+    let members = snapshot.state().members();
+    members.map(|member| member.name().to_owned()).collect()
 }
 
 /// A snapshot and its backing file.
@@ -132,9 +132,10 @@ impl SnapshotFixture {
         }
     }
 
-    /// Records a member event, advances the clock by `elapsed`, and executes the resulting file commands.
-    fn record_and_advance(&mut self, event: &MemberEvent, elapsed: Duration) {
-        self.snapshot.record_member_event(self.now, event);
+    /// Records a member, advances the clock by `elapsed`, and executes the resulting file commands.
+    fn record_and_advance(&mut self, saved: SavedMember, elapsed: Duration) {
+        let name = saved.info.name.clone();
+        self.snapshot.record_member(self.now, &name, Some(saved));
         self.now += elapsed;
         self.snapshot.handle_timeout(self.now);
         while let Some(command) = self.snapshot.poll_command() {
@@ -153,14 +154,14 @@ fn appends_continue_after_snapshot_compaction() {
     let filler = vec![b'x'; COMPACTION_THRESHOLD_BYTES_MIN as usize];
     fs::write(&path, filler).expect("the write should succeed");
     let mut fixture = SnapshotFixture::new(&path);
-    fixture.record_and_advance(&join_event("a"), DEFAULT_FLUSH_INTERVAL);
+    fixture.record_and_advance(alive_member("a"), DEFAULT_FLUSH_INTERVAL);
     assert!(
         fs::metadata(&path)
             .expect("the snapshot should exist")
             .len()
             < 200
     );
-    fixture.record_and_advance(&join_event("b"), DEFAULT_FLUSH_INTERVAL);
+    fixture.record_and_advance(alive_member("b"), DEFAULT_FLUSH_INTERVAL);
     assert_eq!(recovered_member_names(&path), ["a", "b"]);
     let entry_count = fs::read_dir(dir.path())
         .expect("the directory should be readable")
@@ -178,13 +179,13 @@ fn failed_snapshot_replacement_is_retried() {
     fs::remove_file(&path).expect("the removal should succeed");
     // A directory at the path makes every write fail until it is removed.
     fs::create_dir(&path).expect("the directory should be created");
-    fixture.record_and_advance(&join_event("a"), DEFAULT_FLUSH_INTERVAL);
+    fixture.record_and_advance(alive_member("a"), DEFAULT_FLUSH_INTERVAL);
     let entry_count = fs::read_dir(dir.path())
         .expect("the directory should be readable")
         .count();
     assert_eq!((entry_count, path.is_dir()), (1, true));
     fs::remove_dir(&path).expect("the removal should succeed");
-    fixture.record_and_advance(&join_event("b"), WRITE_RETRY_DELAY);
+    fixture.record_and_advance(alive_member("b"), WRITE_RETRY_DELAY);
     assert_eq!(recovered_member_names(&path), ["a", "b"]);
 }
 
@@ -193,15 +194,15 @@ fn deleted_or_swapped_snapshot_is_recreated() {
     let dir = tempfile::tempdir().expect("a temporary directory should be created");
     let path = dir.path().join("snapshot");
     let mut fixture = SnapshotFixture::new(&path);
-    fixture.record_and_advance(&join_event("a"), DEFAULT_FLUSH_INTERVAL);
+    fixture.record_and_advance(alive_member("a"), DEFAULT_FLUSH_INTERVAL);
     fs::remove_file(&path).expect("the removal should succeed");
-    fixture.record_and_advance(&join_event("b"), DEFAULT_FLUSH_INTERVAL);
+    fixture.record_and_advance(alive_member("b"), DEFAULT_FLUSH_INTERVAL);
     assert_eq!(recovered_member_names(&path), ["a", "b"]);
     // Another process renames its own file over the snapshot.
     let replacement = dir.path().join("other");
     fs::write(&replacement, "alive: x 127.0.0.1:1\n").expect("the write should succeed");
     fs::rename(&replacement, &path).expect("the rename should succeed");
-    fixture.record_and_advance(&join_event("c"), DEFAULT_FLUSH_INTERVAL);
+    fixture.record_and_advance(alive_member("c"), DEFAULT_FLUSH_INTERVAL);
     assert_eq!(recovered_member_names(&path), ["a", "b", "c"]);
 }
 

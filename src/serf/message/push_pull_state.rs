@@ -10,6 +10,7 @@
 use std::borrow::Cow;
 use std::collections::HashSet;
 use std::hash::BuildHasher;
+use std::time::Duration;
 
 use rmp::Marker;
 use rmp::decode::read_int;
@@ -17,10 +18,14 @@ use serde::Deserialize;
 
 use super::{DecodeError, UserEventMessage, message_body};
 use crate::gossip::codec::extension::Extensions;
+use crate::gossip::codec::message::{META_BYTES_MAX, NODE_NAME_BYTES_MAX};
+use crate::gossip::{DownState, DownStatus};
+use crate::model::{NodeInfo, VersionRange, check_advertise_addr};
 use crate::util::lossless;
 use crate::util::msgpack;
 use crate::util::msgpack::LegacyWriter;
 use crate::util::msgpack::frame::{FrameScanner, parse_item_header, split_text};
+use crate::util::msgpack::value::{Bytes, Text};
 
 /// Maximum number of events that are read from a state. This equals the capacity of the deduplication index, and
 /// further events are skipped.
@@ -65,6 +70,61 @@ pub struct PushPullMessage<'a> {
     pub query_ltime: u64,
     /// Extension records. They are the first entry of the map, so that a receiver finds them in constant time.
     pub extensions: Extensions<'a>,
+    /// The members that have failed, left or been pruned, if the receiver is a serfling node that needs them.
+    pub departed: Option<Vec<(&'a NodeInfo, DownState)>>,
+}
+
+/// An entry of the list of departed members, as it is on the wire.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct DepartedEntry<'a> {
+    #[serde(borrow)]
+    addr: Text<'a>,
+    /// In seconds.
+    age: u32,
+    #[serde(rename = "LTime")]
+    ltime: u64,
+    #[serde(borrow)]
+    meta: Bytes<'a>,
+    #[serde(borrow)]
+    name: Text<'a>,
+    status: u64,
+}
+
+impl DepartedEntry<'_> {
+    fn write(writer: &mut LegacyWriter<'_>, info: &NodeInfo, down: DownState) {
+        // Rounding up keeps a member from growing younger as its entry passes from node to node.
+        let age_secs = down.age.as_secs().saturating_add(1).min(u32::MAX.into());
+        let addr = info.socket_addr().to_string();
+        writer.map(6).static_str("Addr").text(&addr);
+        writer.static_str("Age").uint(age_secs);
+        writer.static_str("LTime").uint(down.ltime);
+        writer.static_str("Meta").bytes_or_nil(info.meta());
+        writer.static_str("Name").text(&info.name);
+        writer.static_str("Status").uint(down.status as u64);
+    }
+
+    /// Converts the entry, or returns `None` if it is invalid or has an unknown status.
+    fn to_item(&self) -> Option<PushPullItem<'static>> {
+        let statuses = [DownStatus::Failed, DownStatus::Left, DownStatus::Pruned];
+        let down = DownState {
+            status: *statuses.get(usize::try_from(self.status).ok()?)?,
+            ltime: self.ltime,
+            age: Duration::from_secs(self.age.into()),
+        };
+        let addr = self.addr.parse().ok()?;
+        let is_valid = check_advertise_addr("addr", addr).is_ok()
+            && (1..=NODE_NAME_BYTES_MAX).contains(&lossless::decoded_len(&self.name))
+            && self.meta.0.len() <= META_BYTES_MAX;
+        is_valid.then(|| {
+            let (protocol, delegate) = (VersionRange::MEMBERLIST, VersionRange::SERF);
+            let name = self.name.as_str().into();
+            PushPullItem::Departed(
+                NodeInfo::new(name, addr, self.meta.0, protocol, delegate),
+                down,
+            )
+        })
+    }
 }
 
 impl PushPullMessage<'_> {
@@ -87,8 +147,14 @@ impl PushPullMessage<'_> {
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(Self::TYPE);
         let mut writer = LegacyWriter(out);
-        writer.map(6 + self.extensions.map_entry_count());
+        writer.map(6 + self.extensions.map_entry_count() + usize::from(self.departed.is_some()));
         self.extensions.write(&mut writer);
+        if let Some(departed) = &self.departed {
+            writer.static_str("Departed").array(departed.len());
+            for (info, down) in departed {
+                DepartedEntry::write(&mut writer, info, *down);
+            }
+        }
         writer.static_str("EventLTime").uint(self.event_ltime);
         let slots = self
             .events
@@ -126,6 +192,8 @@ impl PushPullMessage<'_> {
 /// An item of a peer's state.
 #[derive(Debug, PartialEq, Eq)]
 pub enum PushPullItem<'a> {
+    /// A member that has failed, left or been pruned.
+    Departed(NodeInfo, DownState),
     /// The status of a member.
     Status {
         /// The member's name.
@@ -146,6 +214,8 @@ pub enum PushPullItem<'a> {
 enum Container {
     /// The top-level map.
     Fields,
+    /// The array of departed members.
+    Departed,
     /// The array of the names of members that have left.
     LeftMembers,
     /// The map from member names to the Lamport times of their statuses.
@@ -179,6 +249,7 @@ pub struct PushPullReader {
     ltimes: LamportTimes,
     /// Total number of names declared by the lists opened so far.
     name_count: usize,
+    has_departed_list: bool,
     /// Hashes of the names of members that have left.
     left_name_hashes: HashSet<u64>,
     /// The Lamport time and byte offset of each event. Events are decoded only after the whole state has been
@@ -203,6 +274,7 @@ impl PushPullReader {
             open_containers: vec![(Container::Fields, field_count)],
             ltimes: LamportTimes::default(),
             name_count: 0,
+            has_departed_list: false,
             left_name_hashes: HashSet::new(),
             event_offsets: Vec::new(),
             current_slot: CurrentSlot::default(),
@@ -217,6 +289,11 @@ impl PushPullReader {
     /// Whether the peer lists only itself. This is known from the list header, before the name is read.
     pub const fn lists_single_node(&self) -> bool {
         self.name_count == 1
+    }
+
+    /// Whether the reader has come across a list of departed members, which may be empty.
+    pub const fn has_departed_list(&self) -> bool {
+        self.has_departed_list
     }
 
     /// The extension records that a serfling peer has added to the state. Absent if the peer is a Serf agent.
@@ -242,6 +319,7 @@ impl PushPullReader {
             open_containers,
             ltimes,
             name_count,
+            has_departed_list,
             left_name_hashes,
             event_offsets,
             current_slot,
@@ -282,6 +360,9 @@ impl PushPullReader {
         };
         *remaining_count = new_remaining_count;
         match container {
+            Container::Departed => {
+                return Ok(read_value::<DepartedEntry<'_>>(bytes, offset)?.to_item());
+            }
             Container::LeftMembers => {
                 let name = read_str(bytes, offset)?;
                 left_name_hashes.insert(left_name_hashes.hasher().hash_one(name));
@@ -321,6 +402,14 @@ impl PushPullReader {
             Container::Fields | Container::Slot => {
                 let field_name = read_str(bytes, offset)?;
                 match (container, field_name) {
+                    (Container::Fields, b"Departed") => {
+                        *has_departed_list = true;
+                        let entry_count = read_container_header(bytes, offset)?;
+                        if entry_count > STATE_NAMES_MAX {
+                            return Err(DecodeError::MalformedState);
+                        }
+                        open_containers.push((Container::Departed, entry_count));
+                    }
                     (Container::Fields, b"EventLTime") => ltimes.event = read_uint(bytes, offset)?,
                     (Container::Fields, b"LTime") => ltimes.member = read_uint(bytes, offset)?,
                     (Container::Fields, b"QueryLTime") => ltimes.query = read_uint(bytes, offset)?,
@@ -416,6 +505,9 @@ mod tests {
         let mut items = Vec::new();
         while !reader.is_done() {
             items.extend(reader.step()?.map(|item| match item {
+                PushPullItem::Departed(info, down) => {
+                    format!("{} {} {down:?}", info.name, info.socket_addr())
+                }
                 PushPullItem::Status {
                     node,
                     ltime,
@@ -450,6 +542,7 @@ mod tests {
             left_members: vec!["b".into()],
             events: vec![event(7, "x"), event(5, "y"), event(5, "z")],
             extensions: Extensions::new(b"\xfa\x00"),
+            departed: None,
         }
         .encode(&mut state);
         state
@@ -460,6 +553,26 @@ mod tests {
         // Statuses as "name ltime has_left", then the three clocks, then events as "ltime name".
         let expected = ["a 3 false", "b 4 true", "9 8 7", "5 y", "5 z", "7 x"];
         assert_eq!(read_items(&encoded_state()).unwrap(), expected);
+    }
+
+    #[test]
+    fn departed_members_are_read_unless_invalid() {
+        let down = DownState {
+            status: DownStatus::Pruned,
+            ltime: 4,
+            age: Duration::from_millis(1500),
+        };
+        let infos = [("", 7946), ("no-port", 0), ("b", 7946)].map(|(name, port)| {
+            crate::model::Member::alive(name, [10, 0, 0, 2].into(), port).into_node_info()
+        });
+        let mut state = Vec::new();
+        PushPullMessage {
+            departed: Some(infos.iter().map(|info| (&**info, down)).collect()),
+            ..PushPullMessage::default()
+        }
+        .encode(&mut state);
+        let entry = "b 10.0.0.2:7946 DownState { status: Pruned, ltime: 4, age: 2s }";
+        assert_eq!(read_items(&state).unwrap(), [entry, "0 0 0"]);
     }
 
     #[test]

@@ -5,8 +5,10 @@
 //!
 //! ```text
 //! alive: NAME IP:PORT      not-alive: NAME
-//! #failed: NAME IP:PORT    a failed member, which Serf knows only as not alive
-//! #member: SECS TAGS NAME  details of the member in the line before: for how long it had been failed when this node
+//! #owner: NAME             the node that the snapshot belongs to
+//! #failed: NAME IP:PORT    and #left or #pruned: a member that Serf knows only as not alive
+//! #intent: N NAME          the Lamport time of the latest intent about such a member
+//! #member: SECS TAGS NAME  details of the member in the lines before: for how long it had been down when this node
 //!                          stopped, and its gossip metadata in base64
 //! clock: N                 event-clock: N      query-clock: N
 //! #event-time: N           and #query-time: N, if a witnessed time exceeds that of the last message
@@ -25,12 +27,14 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
+use crate::gossip::{DownState, DownStatus, SavedMember};
 use crate::model::{Member, MemberStatus, NodeName, Tags, UserEvent};
 use crate::util::log::warn;
 use crate::util::lossless::{self, Text};
@@ -42,6 +46,8 @@ const LINE_BYTES_MAX: usize = 4096;
 const EVENT_LINE_BYTES_MAX: usize = 2 * PACKET_BYTES_MAX;
 /// The key of a line with an [`UnhandledEvent`].
 const UNHANDLED_EVENT_KEY: &str = "#unhandled";
+/// The key of the line with the name of the snapshot's owner.
+pub(super) const OWNER_KEY: &str = "#owner";
 /// Marks a startup.
 pub(super) const STARTUP_MARKER: &str = "#run";
 /// Marks a clean shutdown.
@@ -165,37 +171,33 @@ impl UnhandledEvent {
     }
 }
 
-/// A member that was alive or failed when this node last ran.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SavedMember {
-    /// The member. Its protocol versions are not saved.
-    pub member: Member,
-    /// How long this node had listed the member as failed when it last stopped cleanly.
-    pub failed_for: Duration,
-}
-
-impl SavedMember {
-    /// The member's lines, without the last line break.
-    pub(super) fn to_lines(&self) -> String {
-        let (member, failed_secs) = (&self.member, self.failed_for.as_secs());
-        let (name, addr) = (&member.info.name, member.socket_addr());
-        let mut lines = match member.status {
-            MemberStatus::Failed => format!("not-alive: {name}\n#failed: {name} {addr}"),
-            _ => format!("alive: {name} {addr}"),
-        };
-        if failed_secs > 0 || !member.info.tags.is_empty() {
-            let meta = BASE64.encode(member.info.tags.to_meta());
-            // Writing to a `String` cannot fail.
-            let _ = write!(lines, "\n#member: {failed_secs} {meta} {name}");
-        }
-        lines
+/// A member's lines, without the last line break.
+pub(super) fn member_lines(SavedMember { info, down }: &SavedMember) -> String {
+    let (name, addr) = (&info.name, info.socket_addr());
+    let mut lines = match down.map(|down| down.status) {
+        None => format!("alive: {name} {addr}"),
+        Some(DownStatus::Failed) => format!("not-alive: {name}\n#failed: {name} {addr}"),
+        Some(DownStatus::Left) => format!("not-alive: {name}\n#left: {name} {addr}"),
+        Some(DownStatus::Pruned) => format!("not-alive: {name}\n#pruned: {name} {addr}"),
+    };
+    let (ltime, down_secs) = down.map_or((0, 0), |down| (down.ltime, down.age.as_secs()));
+    // Writing to a `String` cannot fail.
+    if ltime > 0 {
+        let _ = write!(lines, "\n#intent: {ltime} {name}");
     }
+    if down_secs > 0 || !info.tags.is_empty() {
+        let meta = BASE64.encode(info.tags.to_meta());
+        let _ = write!(lines, "\n#member: {down_secs} {meta} {name}");
+    }
+    lines
 }
 
 /// The state that a snapshot file records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SnapshotState {
-    /// The members that were alive or failed, including the local node.
+    /// The node that has written the snapshot. Serf agents do not record it.
+    pub(super) owner: Option<NodeName>,
+    /// The members, including the local node.
     pub(super) members: BTreeMap<NodeName, SavedMember>,
     /// Last Lamport times.
     pub clocks: SavedClocks,
@@ -227,8 +229,24 @@ pub(super) struct MalformedLine;
 
 impl SnapshotState {
     /// The members that were alive or failed, including the local node, in name order.
-    pub fn members(&self) -> impl Iterator<Item = &Member> {
-        self.members.values().map(|saved| &saved.member)
+    pub fn members(&self) -> impl Iterator<Item = Member> {
+        self.members.values().filter_map(|saved| {
+            let status = match saved.down.map(|down| down.status) {
+                None => MemberStatus::Alive,
+                Some(DownStatus::Failed) => MemberStatus::Failed,
+                Some(DownStatus::Left | DownStatus::Pruned) => return None,
+            };
+            Some(Member::new(Arc::clone(&saved.info), status))
+        })
+    }
+
+    /// Whether the node `name` may resume from this state. A snapshot without an owner, as Serf writes it, belongs to
+    /// any node that it lists, because a node always lists itself.
+    pub fn belongs_to(&self, name: &str) -> bool {
+        match &self.owner {
+            Some(owner) => **owner == *name,
+            None => self.members.is_empty() || self.members.contains_key(name),
+        }
     }
 
     fn alive_count(&self) -> usize {
@@ -305,42 +323,55 @@ impl SnapshotState {
         self.event_floor.is_some() || !self.cursors.is_empty() || !self.unhandled_events.is_empty()
     }
 
-    /// All members except `name`.
-    pub(in crate::serf) fn members_except(&self, name: &str) -> Vec<SavedMember> {
-        let members = self.members.values();
-        members
-            .filter(|saved| *saved.member.info.name != *name)
-            .cloned()
-            .collect()
+    /// Adds the member that a line introduces, which is alive if `status` is `None`.
+    fn apply_member_line(
+        &mut self,
+        value: &str,
+        status: Option<DownStatus>,
+    ) -> Result<(), MalformedLine> {
+        let (name, addr) = parse_node(value).ok_or(MalformedLine)?;
+        let info = Member::alive(Text::from_escaped(name), addr.ip(), addr.port()).into_node_info();
+        let down = status.map(|status| DownState {
+            status,
+            ltime: 0,
+            age: Duration::ZERO,
+        });
+        self.members
+            .insert(info.name.clone(), SavedMember { info, down });
+        Ok(())
     }
 
     /// Applies one line, given without its line break. A malformed line changes nothing.
     fn apply_line(&mut self, line: &str, rejoin_policy: RejoinPolicy) -> Result<(), MalformedLine> {
         let (key, value) = line.split_once(": ").unwrap_or((line, ""));
         match key {
-            "alive" | "#failed" => {
-                let (name, addr) = parse_node(value).ok_or(MalformedLine)?;
-                let status = if key == "alive" {
-                    MemberStatus::Alive
-                } else {
-                    MemberStatus::Failed
-                };
-                let member = Member::alive(Text::from_escaped(name), addr.ip(), addr.port())
-                    .with_status(status);
-                let failed_for = Duration::ZERO;
-                self.members
-                    .insert(member.info.name.clone(), SavedMember { member, failed_for });
-            }
+            "alive" => self.apply_member_line(value, None)?,
+            "#failed" => self.apply_member_line(value, Some(DownStatus::Failed))?,
+            "#left" => self.apply_member_line(value, Some(DownStatus::Left))?,
+            "#pruned" => self.apply_member_line(value, Some(DownStatus::Pruned))?,
             "#member" => {
-                let (failed_for, tags, name) = parse_member_details(value).ok_or(MalformedLine)?;
+                let (age, tags, name) = parse_member_details(value).ok_or(MalformedLine)?;
                 if let Some(saved) = self.members.get_mut(name) {
-                    let member = saved.member.clone().with_tags(tags);
-                    *saved = SavedMember { member, failed_for };
+                    let member = Member::new(Arc::clone(&saved.info), MemberStatus::Alive);
+                    saved.info = member.with_tags(tags).into_node_info();
+                    saved.down = saved.down.map(|down| DownState { age, ..down });
                 }
             }
+            "#intent" => {
+                let (ltime, name) = value.split_once(' ').ok_or(MalformedLine)?;
+                let ltime = parse_number(ltime)?;
+                if let Some(down) = self
+                    .members
+                    .get_mut(name)
+                    .and_then(|saved| saved.down.as_mut())
+                {
+                    down.ltime = ltime;
+                }
+            }
+            OWNER_KEY if !value.contains('\0') => self.owner = Some(value.into()),
             "not-alive" => drop(self.members.remove(value)),
             "leave" if rejoin_policy == RejoinPolicy::DoNotRejoin => {
-                // Discard everything but the number of peers. A leave without peers keeps the earlier number.
+                // Discard everything but the owner and the number of peers. A leave without peers keeps the earlier number.
                 let peer_count = self.alive_count().saturating_sub(1);
                 let former_peer_count = if peer_count > 0 {
                     peer_count
@@ -348,6 +379,7 @@ impl SnapshotState {
                     self.former_peer_count
                 };
                 *self = Self {
+                    owner: self.owner.take(),
                     former_peer_count,
                     ..Self::default()
                 };
@@ -399,7 +431,7 @@ fn parse_cursor(value: &str) -> Option<(u64, SavedCursor)> {
     Some((origin, cursor))
 }
 
-/// Parses the value of a `#member` line into the time since the failure, the tags and the name.
+/// Parses the value of a `#member` line into the time since the departure, the tags and the name.
 fn parse_member_details(value: &str) -> Option<(Duration, Tags, &str)> {
     let mut fields = value.splitn(3, ' ');
     let failed_secs: u32 = fields.next()?.parse().ok()?;
@@ -411,7 +443,7 @@ fn parse_member_details(value: &str) -> Option<(Duration, Tags, &str)> {
     ))
 }
 
-/// Parses the `NAME IP:PORT` value of an `alive` or `#failed` line.
+/// Parses the `NAME IP:PORT` value of a member's line.
 fn parse_node(value: &str) -> Option<(&str, SocketAddr)> {
     // Split at the last space, because names can contain spaces but addresses cannot.
     let (name, address) = value.rsplit_once(' ')?;

@@ -6,7 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use proptest::prelude::*;
 
 use super::*;
-use crate::model::{Member, UserEvent};
+use crate::gossip::DownState;
+use crate::model::{Member, MemberEventKind, MemberStatus, UserEvent};
 
 /// Written by Serf: three nodes, of which one left and one was killed.
 const SERF_SNAPSHOT: &[u8] = b"\
@@ -61,9 +62,29 @@ impl SnapshotState {
     }
 }
 
+/// The name and the saved form of a member after an event of this kind.
+type MemberEvent = (NodeName, Option<SavedMember>);
+
 fn member_event(kind: MemberEventKind, name: &str, port: u16) -> MemberEvent {
-    let members = vec![Member::alive(name, IpAddr::V4(Ipv4Addr::LOCALHOST), port)];
-    MemberEvent { kind, members }
+    let info = Member::alive(name, IpAddr::V4(Ipv4Addr::LOCALHOST), port).into_node_info();
+    let down = [(Failed, DownStatus::Failed), (Leave, DownStatus::Left)]
+        .into_iter()
+        .find(|(down_kind, _)| *down_kind == kind)
+        .map(|(_, status)| DownState {
+            status,
+            ltime: 0,
+            age: Duration::ZERO,
+        });
+    (
+        name.into(),
+        (kind != Reap).then_some(SavedMember { info, down }),
+    )
+}
+
+impl Snapshot {
+    fn record_member_event(&mut self, now: Instant, (name, saved): &MemberEvent) {
+        self.record_member(now, name, saved.clone());
+    }
 }
 
 /// A snapshot with a file in memory.
@@ -421,6 +442,42 @@ fn failed_nodes_are_remembered_until_reaped() {
         (without_comments.alive(), without_comments.failed()),
         (state.alive(), BTreeMap::new())
     );
+}
+
+#[test]
+fn departures_are_recovered_with_lamport_time_and_age() {
+    for status in [DownStatus::Failed, DownStatus::Left, DownStatus::Pruned] {
+        let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
+        let (name, mut saved) = member_event(Join, "a b", 1);
+        let (ltime, age) = (7, Duration::from_secs(90));
+        saved.as_mut().unwrap().down = Some(DownState { status, ltime, age });
+        fixture.record_member_event(&(name.clone(), saved.clone()));
+        fixture.advance(DEFAULT_FLUSH_INTERVAL);
+        assert_eq!(recover_state(&fixture.file).members.remove(&name), saved);
+    }
+}
+
+#[test]
+fn snapshot_of_another_node_supplies_only_addresses() {
+    let members = "alive: builder 127.0.0.1:1\nalive: a 127.0.0.1:2\n#failed: b 127.0.0.1:3\nevent-clock: 9\n";
+    for (first_lines, hinted_names) in [
+        ("#owner: builder\n", &["a"][..]),
+        // The owner knew an earlier node with this name.
+        ("#owner: builder\nalive: me 127.0.0.1:4\n", &["a"]),
+        // Serf records no owner.
+        ("", &["a", "builder"]),
+    ] {
+        let file = format!("{first_lines}{members}");
+        let mut fixture = Fixture::new(file.as_bytes(), RejoinPolicy::Rejoin);
+        let peers = fixture.snapshot.claim(fixture.now, "me");
+        let names = Vec::from_iter(peers.join_hints.iter().map(|info| &*info.name));
+        assert_eq!((&*names, peers.members.len()), (hinted_names, 0));
+        fixture.advance(Duration::ZERO);
+        assert_eq!(fixture.file_text(), "#owner: me\n");
+    }
+    let mut fixture = Fixture::new(members.as_bytes(), RejoinPolicy::Rejoin);
+    assert_eq!(fixture.snapshot.claim(fixture.now, "a").members.len(), 2);
+    assert_eq!(fixture.snapshot.state().clocks.event, 9);
 }
 
 #[test]

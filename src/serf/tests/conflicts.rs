@@ -187,7 +187,7 @@ fn drain_reported_seeds(fixture: &mut Fixture) -> Vec<String> {
 fn cluster_is_found_only_once_name_is_undisputed() {
     for (voted_octet, owns_name) in [(LOCAL_OCTET, true), (CONFLICTING_OCTET, false)] {
         let mut fixture = Fixture::isolated(|config| {
-            let contents = b"alive: n2 10.0.0.2:7946\n";
+            let contents = b"#owner: me\nalive: n2 10.0.0.2:7946\n";
             config.snapshot = Some(Snapshot::new(
                 Instant::now(),
                 contents,

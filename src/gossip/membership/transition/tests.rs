@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use super::*;
+use crate::gossip::DownStatus;
 
 const INCARNATION: u32 = 5000;
 const LTIME: u64 = 50;
@@ -10,7 +11,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const TIMEOUTS: Timeouts = Timeouts {
     gossip: Duration::from_secs(30),
     reap: Duration::from_secs(3600),
-    has_rejoin_expired: true,
+    rejoin: RejoinStage::Upheld,
 };
 const PHASES: [Phase; 7] = [
     Phase::Remembered,
@@ -29,6 +30,12 @@ const INTENTS: [Intent; 6] = [
     Intent::Listed,
     Intent::ListedAsLeft,
 ];
+const DOWN_STATUSES: [DownStatus; 3] = [DownStatus::Failed, DownStatus::Left, DownStatus::Pruned];
+
+fn listed_as_down(status: DownStatus, ltime: u64) -> Input {
+    let age = SECOND;
+    Input::ListedAsDown(DownState { status, ltime, age })
+}
 
 fn state(since: Instant, phase: Phase, standing: Standing) -> MemberState {
     MemberState {
@@ -80,18 +87,32 @@ fn all_states(since: Instant) -> Vec<MemberState> {
         }
     }
     states.retain(is_consistent);
+    for state in states.clone() {
+        let provenances = [
+            Provenance::Saved,
+            Provenance::Corroborated,
+            Provenance::Hearsay,
+        ];
+        if !state.phase.is_gossiped() {
+            states.extend(provenances.map(|provenance| MemberState {
+                provenance,
+                ..state
+            }));
+        }
+    }
     states
 }
 
 /// Every kind of input, with incarnations and Lamport times below, at and above the known ones.
 fn all_inputs() -> Vec<Input> {
+    use RejoinStage::{Searching, Superseded, Unanswered, Upheld};
     use UpdateTrust::{Authoritative, ThirdParty, Validated};
     let mut inputs = vec![Input::Ack];
     for reap in [SECOND, TIMEOUTS.reap] {
-        inputs.extend([false, true].map(|has_rejoin_expired| {
+        inputs.extend([Searching, Unanswered, Upheld, Superseded].map(|rejoin| {
             Input::Tick(Timeouts {
                 reap,
-                has_rejoin_expired,
+                rejoin,
                 ..TIMEOUTS
             })
         }));
@@ -112,6 +133,7 @@ fn all_inputs() -> Vec<Input> {
     }
     for ltime in LTIME - 1..=LTIME + 1 {
         inputs.extend(INTENTS.map(|intent| Input::Intent(intent, ltime)));
+        inputs.extend(DOWN_STATUSES.map(|status| listed_as_down(status, ltime)));
     }
     inputs
 }
@@ -153,12 +175,14 @@ fn transitions_keep_state_consistent() {
             "{case}"
         );
         assert!(new.contact <= old.contact || input == Input::Ack, "{case}");
-        // A member fails only once: it does not become failed after it has left or was removed.
+        // A member fails only once: it does not become failed after it has left or was removed, unless it has
+        // rejoined without a member event.
         let has_failed = new.status() == Some(MemberStatus::Failed) && old.status() != new.status();
         assert!(
             !has_failed
                 || old.status() == Some(MemberStatus::Alive)
-                || old.phase == Phase::Remembered,
+                || old.phase == Phase::Remembered
+                || new.provenance == Provenance::Hearsay,
             "{case}"
         );
     });
@@ -202,6 +226,9 @@ fn every_member_that_is_down_is_eventually_removed() {
         .into_iter()
         .filter(|state| !state.phase.is_live())
     {
+        if step(state, tick, since + SECOND) == Transition::Remove {
+            continue;
+        }
         let state = run(state, &[tick], since + SECOND);
         assert_eq!(
             step(state, tick, since + 2 * TIMEOUTS.reap),
@@ -233,6 +260,24 @@ fn concurrent_intents_give_same_status_in_any_order() {
             let [forward, backward] =
                 [[first, second], [second, first]].map(|inputs| run(state, &inputs, now).status());
             assert_eq!(forward, backward, "{first:?} {second:?}");
+        }
+    }
+}
+
+#[test]
+fn listed_departures_give_same_status_in_any_order() {
+    let now = Instant::now();
+    let inputs =
+        [LTIME, LTIME + 1].map(|ltime| DOWN_STATUSES.map(|status| listed_as_down(status, ltime)));
+    let inputs = inputs.as_flattened();
+    for state in all_states(now) {
+        for (first, second) in inputs
+            .iter()
+            .flat_map(|first| inputs.iter().map(move |second| (*first, *second)))
+        {
+            let [forward, backward] = [[first, second], [second, first]]
+                .map(|inputs| run(state, &inputs, now).down_status());
+            assert_eq!(forward, backward, "{state:?} {first:?} {second:?}");
         }
     }
 }
