@@ -208,7 +208,7 @@ impl Serf {
     fn check_event_admission(&self) -> Result<(), ClusterError> {
         if self.is_leaving_or_stopped() {
             Err(ClusterError::Leaving)
-        } else if self.operations.is_joining() {
+        } else if self.operations.events_held_until(self.cx.now).is_some() {
             Err(ClusterError::JoinInProgress)
         } else if self.admission.can_admit_event(&self.cx) {
             Ok(())
@@ -569,6 +569,7 @@ impl Cluster for Serf {
             self.cx.gossip.poll_timeout(),
             self.cx.timers.next_deadline(),
             self.admission.poll_timeout(&self.cx),
+            self.operations.events_held_until(self.cx.now),
             // A merge in progress and deferred queries are due immediately.
             self.active_merge.as_ref().map(|merge| merge.last_step_at),
             self.queries.deferred.has_pending().then_some(self.cx.now),

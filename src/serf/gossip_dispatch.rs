@@ -44,7 +44,7 @@ impl Serf {
                 self.handle_message(from, &message, age);
             }
             GossipEvent::LocalStateRequested(stream) => {
-                let components = (&*members, &self.history, &self.delivery);
+                let components = (&*members, &self.history, &mut self.delivery);
                 send_state(cx, components, stream, self.operations.skips_past_events());
             }
             GossipEvent::RemoteState {
@@ -119,6 +119,9 @@ impl Serf {
     pub(super) fn handle_member_change(&mut self, change: MemberChange) {
         self.members.handle_change(&mut self.cx, &change);
         let MemberChange { kind, member, .. } = change;
+        if matches!(kind, MemberEventKind::Failed | MemberEventKind::Leave) {
+            self.delivery.handle_member_departed();
+        }
         if let Some(coordinates) = &mut self.coordinates
             && kind == MemberEventKind::Reap
         {

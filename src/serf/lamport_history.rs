@@ -111,6 +111,11 @@ impl LamportHistory {
         }
     }
 
+    /// The Lamport time of the next event.
+    pub(super) const fn next_event_ltime(&self) -> u64 {
+        self.events.clock.time()
+    }
+
     /// Accepts past events from now on, because a join requested replay.
     pub(super) const fn enable_replay(&mut self) {
         self.replays_events = true;

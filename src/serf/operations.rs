@@ -36,6 +36,10 @@ const LEAVE_INTENT_LEAD: Duration = Duration::from_millis(500);
 /// `LeavePropagateDelay`).
 const LEAVE_PROPAGATE_DELAY: Duration = Duration::from_secs(1);
 
+/// How long events wait for a join that may bring the first peer. Most joins take less, and the events then go to all
+/// members directly. The wait has to end before a client gives up, because its event would still be sent.
+const JOIN_HOLD_MAX: Duration = Duration::from_secs(2);
+
 /// How far the local node's graceful leave has progressed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum LeaveState {
@@ -97,8 +101,9 @@ pub(super) struct OperationTracker {
     /// Whether this node's join intent has been broadcast, or none is needed. A node that restarts from a snapshot
     /// must broadcast one, even if a peer makes contact first.
     is_join_announced: bool,
-    /// Whether the latest join began without any peer, and no peer's state has been merged since.
-    is_awaiting_first_peer: bool,
+    /// Until when events wait for the joins in progress. Set if the first of these joins began without any peer, and no
+    /// peer's state has been merged since.
+    hold_events_until: Option<Instant>,
     leave_state: LeaveState,
     /// While a leave waits for the direct sends of one kind: that kind, and the token of the step.
     flush: Option<(BroadcastKind, BroadcastToken)>,
@@ -127,10 +132,10 @@ impl OperationTracker {
         self.joins.len()
     }
 
-    /// Whether this node has no cluster yet, but is trying to join one. An event sent now would
-    /// have no receivers, and a Lamport time that the cluster treats as old.
-    pub(super) fn is_joining(&self) -> bool {
-        self.is_awaiting_first_peer && !self.joins.is_empty()
+    /// Until when events wait, because this node has no peer yet but has just begun to join one.
+    pub(super) fn events_held_until(&self, now: Instant) -> Option<Instant> {
+        self.hold_events_until
+            .filter(|deadline| now < *deadline && !self.joins.is_empty())
     }
 
     /// Whether a graceful leave has begun.
@@ -167,7 +172,9 @@ impl OperationTracker {
             cx.outputs.complete_operation(operation_id, outcome);
             return;
         }
-        self.is_awaiting_first_peer = self.is_joining() || cx.gossip.live_count() == 1;
+        if self.joins.is_empty() {
+            self.hold_events_until = (cx.gossip.live_count() == 1).then(|| cx.now + JOIN_HOLD_MAX);
+        }
         let join_id = cx.gossip.join(cx.now, initiator, targets);
         self.joins.insert(
             join_id,
@@ -201,7 +208,8 @@ impl OperationTracker {
         cx: &mut SerfContext,
         members: &mut MemberManager,
     ) {
-        self.is_awaiting_first_peer &= cx.gossip.live_count() == 1;
+        self.hold_events_until
+            .take_if(|_| cx.gossip.live_count() > 1);
         if !self.is_join_announced {
             self.announce_join(cx, members);
         }

@@ -423,10 +423,8 @@ fn gap_blocks_one_sender_until_member_answers() {
     fixture.assert_all_delivered_after(15 * SECOND);
 }
 
-/// The only copy of an event is lost with its sender. The other members keep answering without it.
-#[test]
-fn event_that_no_member_has_is_skipped_after_30_seconds() {
-    let mut fixture = Fixture::new(35, 3);
+/// Loses the only copy of an event with its sender, node 0. Returns the name of the sender's next event.
+fn lose_event_with_sender(fixture: &mut Fixture) -> String {
     fixture.send_at_interval(&[0], 1, SECOND);
     (0..3).for_each(|node| fixture.sim.network.block_outbound_tcp(node));
     fixture.sim.network.split_off(0);
@@ -436,11 +434,122 @@ fn event_that_no_member_has_is_skipped_after_30_seconds() {
     fixture.run(5 * MILLISECOND);
     fixture.destroy_node(0);
     fixture.sim.network.heal();
-    fixture.run(29 * SECOND);
-    assert_eq!(fixture.history.delivered_at(2, &delayed_event), None);
+    delayed_event
+}
+
+/// The other members keep answering without the event. A sender that has failed may only be partitioned, unlike one that
+/// an operator has removed, or that has restarted.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn event_that_no_member_has_is_skipped_once_sender_is_ruled_out() {
+    let restart: fn(&mut Fixture) = |fixture| {
+        fixture.start_node(0);
+        fixture.sim.join(0, 1);
+    };
+    let remove: fn(&mut Fixture) = |fixture| {
+        let (node, prune) = ("n0".to_owned(), false);
+        let operation = Operation::ForceLeave { node, prune };
+        (fixture.sim).with_serf(1, |serf, now| serf.start(now, operation));
+    };
+    for (intervene, secs) in [(restart, 30), (remove, 30), (|_| {}, 600)] {
+        let mut fixture = Fixture::new(35, 3);
+        let delayed_event = lose_event_with_sender(&mut fixture);
+        intervene(&mut fixture);
+        fixture.run((secs - 1) * SECOND);
+        assert_eq!(fixture.history.delivered_at(2, &delayed_event), None);
+        fixture.run(20 * SECOND);
+        assert!(fixture.history.delivered_at(2, &delayed_event).is_some());
+        assert_eq!(fixture.history.reported_lost_count(2, 0), 1);
+    }
+}
+
+/// Each side has gaps in the other side's events when the partition begins. In some runs, a sender's first event is
+/// among the missing ones.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn partition_that_begins_with_loss_skips_no_events() {
+    for rng_seed in 0..6 {
+        let mut fixture = Fixture::new(rng_seed, 6);
+        let senders = [0, 1, 2, 3, 4, 5];
+        fixture.send_at_interval(&senders, rng_seed as usize % 2, SECOND);
+        fixture.sim.network.loss_rate = 0.9;
+        fixture.send_at_interval(&senders, 6, SECOND / 2);
+        fixture.sim.network.loss_rate = 0.0;
+        (0..3).for_each(|node| fixture.sim.network.split_off(node));
+        fixture.send_at_interval(&senders, 90, SECOND);
+        fixture.sim.network.heal();
+        fixture.assert_all_delivered_after(60 * SECOND);
+    }
+}
+
+/// Nodes 0 and 3 have new disks and meet first, so their cutoffs precede the restarts of the other nodes.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn new_seed_reports_no_loss_after_full_restart() {
+    for has_new_peer in [false, true] {
+        let mut fixture = Fixture::new(40, 3);
+        fixture.send_at_interval(&[1], 50, MILLISECOND);
+        fixture.run(SECOND);
+        fixture.destroy_node(0);
+        [1, 2].into_iter().for_each(|node| fixture.stop_node(node));
+        fixture.start_node(0);
+        if has_new_peer {
+            fixture.start_node(3);
+            fixture.sim.join(3, 0);
+        }
+        for node in [1, 2] {
+            fixture.run(5 * SECOND);
+            fixture.start_node(node);
+        }
+        fixture.assert_all_delivered_after(60 * SECOND);
+    }
+}
+
+/// Node 2 is a member while node 1 sends, so it must report the events that the restarts have lost.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn member_reports_events_lost_in_restart_of_all_holders() {
+    for outage in [2 * SECOND, 60 * SECOND] {
+        let mut fixture = Fixture::new(41, 3);
+        fixture.sim.network.split_off(2);
+        fixture.send_at_interval(&[1], 5, MILLISECOND);
+        fixture.run(outage);
+        [0, 1].into_iter().for_each(|node| fixture.stop_node(node));
+        [0, 1].into_iter().for_each(|node| fixture.start_node(node));
+        fixture.sim.network.heal();
+        fixture.run(90 * SECOND);
+        assert_eq!(fixture.history.reported_lost_count(2, 1), 5, "{outage:?}");
+    }
+}
+
+/// The cluster has a floor, as after an upgrade from Serf. The join of node 2 hangs, and it has sent events by the time
+/// that another join succeeds.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn events_accepted_before_first_join_reach_all_members_once() {
+    let mut fixture = Fixture::new(42, 2);
+    for node in 0..2 {
+        restart_with_event_clock(&mut fixture, node, 5000);
+        fixture.run(3 * SECOND);
+    }
+    fixture.sim.network.split_off(2);
+    fixture.start_node(2);
+    fixture.sim.join(2, 0);
+    let started_at = fixture.sim.now;
+    fixture.send_at_interval(&[2], 3, MILLISECOND);
+    assert!(fixture.sim.now - started_at < 3 * SECOND);
+    assert_eq!(fixture.history.delivered_count(2), 3);
     fixture.run(20 * SECOND);
-    assert!(fixture.history.delivered_at(2, &delayed_event).is_some());
-    assert_eq!(fixture.history.reported_lost_count(2, 0), 1);
+    fixture.sim.network.heal();
+    fixture.sim.join(2, 0);
+    fixture.run(10 * SECOND);
+    let counts = |fixture: &Fixture| [0, 1, 2].map(|node| fixture.history.delivered_count(node));
+    assert_eq!(counts(&fixture), [3; 3]);
+    fixture.send_at_interval(&[2], 1, SECOND);
+    fixture.stop_node(2);
+    fixture.start_node(2);
+    fixture.assert_all_delivered_after(10 * SECOND);
+    assert_eq!(counts(&fixture), [4; 3]);
 }
 
 /// Restarts a node with its event clock at `ltime`, as after it has accepted a forged event.

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::record::{DownState, MemberRecord, Provenance, Standing};
+use super::record::{DownState, MemberRecord, Phase, Provenance, Standing};
 use super::table::MemberTable;
 use crate::model::{Member, MemberStatus, NodeInfo, NodeName, StatusChange};
 
@@ -136,6 +136,22 @@ impl<'a> MemberList<'a> {
     pub fn has_member_at(self, name: &str, addr: SocketAddr) -> bool {
         self.get(name)
             .is_some_and(|member| member.socket_addr() == addr)
+    }
+
+    /// Whether a member may be running, but out of reach: it is suspect, failed, or not found yet after a restart.
+    pub fn is_unreachable(self, name: &str) -> bool {
+        self.record(name).is_some_and(|MemberRecord { state, .. }| {
+            state.phase == Phase::Suspect || state.is_reconnect_target()
+        })
+    }
+
+    /// Whether any member is suspect, or has failed at `time` or later. Takes linear time.
+    pub fn has_lost_member_since(self, time: Instant) -> bool {
+        self.0
+            .records_from(0)
+            .any(|(_, MemberRecord { state, .. })| {
+                state.phase == Phase::Suspect || state.is_reconnect_target() && state.since >= time
+            })
     }
 
     /// Whether any remote member is alive.

@@ -4,6 +4,9 @@
 //! Repair attempts use truncated exponential backoff. A member that responds to a sync without the next event gives a
 //! negative acknowledgment (NACK). Skipping a gap loses its events for good, so a gap has no deadline. Only the time
 //! between consecutive NACKs counts toward the [limit](unavailable_limit), and a node that reaches no peer waits.
+//!
+//! In a partition, the members on this node's side respond although the sender, on the other side, still has the
+//! events. The limit is therefore much higher until the sender itself has responded, or is known to be gone.
 
 use std::time::{Duration, Instant};
 
@@ -14,6 +17,8 @@ use crate::gossip::Timing;
 const UNAVAILABLE_LIMIT_MIN: Duration = Duration::from_secs(30);
 /// [`unavailable_limit`] in probe intervals.
 const UNAVAILABLE_LIMIT_PROBE_INTERVALS: u32 = 12;
+/// While the sender may be on the other side of a partition, the limit is this many times as long.
+const PARTITION_LIMIT_FACTOR: u32 = 20;
 /// The backoff is truncated so that at least this many attempts fit into the limit.
 const ATTEMPTS_PER_LIMIT_MIN: u32 = 15;
 /// Two NACKs are consecutive if they are at most the limit divided by this number apart. That is more than two probe
@@ -34,6 +39,19 @@ pub(super) struct EvictionReport {
     pub(super) is_from_sender: bool,
 }
 
+/// What a NACK implies about the node that sent the missing events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SenderStatus {
+    /// The NACK is the sender's own.
+    Responded,
+    /// The sender has left, is unknown, or cannot sync.
+    Gone,
+    /// The sender counts as alive, but the NACK is another member's.
+    Alive,
+    /// The sender is suspect or failed, and may only be partitioned from this node.
+    Unreachable,
+}
+
 /// The repair state of one gap. It is reset whenever the sender's next event is delivered or skipped.
 #[derive(Debug)]
 pub(super) struct GapRepair {
@@ -44,6 +62,10 @@ pub(super) struct GapRepair {
     last_nack_at: Option<Instant>,
     /// The total time between consecutive NACKs.
     unavailable_for: Duration,
+    /// The part of `unavailable_for` in which a partition could not explain the NACKs.
+    conclusive_for: Duration,
+    /// The status of the sender at the last NACK. Once the sender has responded, the status no longer changes.
+    pub(super) sender: SenderStatus,
     /// Of the evictions that members have reported, the one with the lowest sequence number.
     pub(super) lowest_eviction: Option<EventPosition>,
     has_sender_evicted: bool,
@@ -57,6 +79,8 @@ impl GapRepair {
             retry_at: now + first_retry_delay,
             last_nack_at: None,
             unavailable_for: Duration::ZERO,
+            conclusive_for: Duration::ZERO,
+            sender: SenderStatus::Alive,
             lowest_eviction: None,
             has_sender_evicted: false,
         }
@@ -76,11 +100,10 @@ impl GapRepair {
         now: Instant,
         timing: &Timing,
         eviction: Option<EvictionReport>,
+        sender: SenderStatus,
     ) {
-        let previous_nack_at = self.last_nack_at.replace(now).unwrap_or(now);
-        let interval = now.saturating_duration_since(previous_nack_at);
-        if interval <= unavailable_limit(timing) / NACK_INTERVAL_DIVISOR {
-            self.unavailable_for += interval;
+        if self.sender != SenderStatus::Responded {
+            self.sender = sender;
         }
         if let Some(eviction) = eviction {
             self.has_sender_evicted |= eviction.is_from_sender;
@@ -90,18 +113,32 @@ impl GapRepair {
                 .chain([eviction.last_evicted]);
             self.lowest_eviction = evictions.min_by_key(|position| position.seq);
         }
+        // The failure detector can take longer than the limit to suspect a partitioned sender. A sender that counts as
+        // alive is therefore waited for too, unless an eviction shows that the events are old.
+        let is_conclusive = match self.sender {
+            SenderStatus::Responded | SenderStatus::Gone => true,
+            SenderStatus::Alive => self.lowest_eviction.is_some(),
+            SenderStatus::Unreachable => false,
+        };
+        let previous_nack_at = self.last_nack_at.replace(now).unwrap_or(now);
+        let interval = now.saturating_duration_since(previous_nack_at);
+        if interval <= unavailable_limit(timing) / NACK_INTERVAL_DIVISOR {
+            self.unavailable_for += interval;
+            self.conclusive_for += interval * u32::from(is_conclusive);
+        }
     }
 
     /// Whether members have responded without the next event for the whole limit.
     pub(super) fn has_reached_limit(&self, timing: &Timing) -> bool {
-        self.unavailable_for >= unavailable_limit(timing)
+        let limit = unavailable_limit(timing);
+        self.conclusive_for >= limit || self.unavailable_for >= PARTITION_LIMIT_FACTOR * limit
     }
 
     /// Whether to skip the missing events. If their sender has evicted them, other members have probably done so too,
     /// and are asked only briefly. Any other eviction proves little, because a member that restarts loses its history.
     pub(super) fn should_skip(&self, timing: &Timing) -> bool {
         self.has_reached_limit(timing)
-            || self.has_sender_evicted && self.unavailable_for >= 2 * timing.probe_timeout
+            || self.has_sender_evicted && self.conclusive_for >= 2 * timing.probe_timeout
     }
 }
 
@@ -117,10 +154,19 @@ mod tests {
         interval: Duration,
         eviction: Option<EvictionReport>,
     ) -> Option<Duration> {
+        time_until_skip_with(timing, interval, eviction, SenderStatus::Responded)
+    }
+
+    fn time_until_skip_with(
+        timing: &Timing,
+        interval: Duration,
+        eviction: Option<EvictionReport>,
+        sender: SenderStatus,
+    ) -> Option<Duration> {
         let opened_at = Instant::now();
         let mut gap = GapRepair::new(opened_at, Duration::ZERO);
         (0..1000).map(|count| count * interval).find(|age| {
-            gap.record_nack(opened_at + *age, timing, eviction);
+            gap.record_nack(opened_at + *age, timing, eviction, sender);
             gap.should_skip(timing)
         })
     }
@@ -135,6 +181,23 @@ mod tests {
             assert_eq!(time_until_skip(&timing, SECOND, None), Some(secs * SECOND));
         }
         assert_eq!(time_until_skip(&Timing::LAN, 7 * SECOND, None), None);
+    }
+
+    #[test]
+    fn sender_that_has_not_responded_extends_limit() {
+        let eviction = Some(EvictionReport {
+            last_evicted: EventPosition::default(),
+            is_from_sender: false,
+        });
+        for (sender, eviction, secs) in [
+            (SenderStatus::Unreachable, None, 600),
+            (SenderStatus::Unreachable, eviction, 600),
+            (SenderStatus::Alive, None, 600),
+            (SenderStatus::Alive, eviction, 30),
+        ] {
+            let time = time_until_skip_with(&Timing::LAN, SECOND, eviction, sender);
+            assert_eq!(time, Some(secs * SECOND), "{sender:?}");
+        }
     }
 
     #[test]

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use rand::RngExt as _;
 
 use super::cutoff::{DeliveryCutoff, now_millis};
-use super::gap::{EvictionReport, GapRepair, unavailable_limit};
+use super::gap::{EvictionReport, GapRepair, SenderStatus, unavailable_limit};
 use super::log::{EventLog, EventPosition, OriginId, StoredEvent};
 use super::loss::{LostEventReporter, Rejection};
 use super::wire::{CursorSummary, EventId, ORIGINS_MAX, RECENT_CURSORS_MAX, decode_sender};
@@ -60,6 +60,8 @@ pub(super) struct EventInbox {
     /// Whether the cursors and the floor account for the cluster's past, because this node has compared them with
     /// those of a member. Until then, only the event clock can tell a later run which events are old.
     pub(super) covers_past: bool,
+    /// Whether this run has seen a member fail or leave.
+    pub(super) has_seen_departure: bool,
     pub(super) losses: LostEventReporter,
 }
 
@@ -85,6 +87,7 @@ impl EventInbox {
             gaps: BTreeMap::new(),
             ready_origins: BTreeSet::new(),
             local_origin: None,
+            has_seen_departure: false,
             recently_advanced: VecDeque::new(),
             losses: LostEventReporter::default(),
         }
@@ -308,17 +311,20 @@ impl EventInbox {
     }
 
     /// Records that a member lacks the next event of an origin, and skips the gap once the evidence suffices.
+    /// `responder` is `None` if there is no member to ask.
     pub(super) fn record_nack(
         &mut self,
         cx: &mut SerfContext,
         history: &LamportHistory,
         id: OriginId,
+        responder: Option<&str>,
         eviction: Option<EvictionReport>,
     ) {
-        let Some(gap) = self.gaps.get_mut(&id) else {
+        let (Some(gap), Some(origin)) = (self.gaps.get_mut(&id), self.log.get(id)) else {
             return;
         };
-        gap.record_nack(cx.now, cx.gossip.timing(), eviction);
+        let sender = sender_status(cx, &origin.sender_name, responder, gap.opened_at);
+        gap.record_nack(cx.now, cx.gossip.timing(), eviction, sender);
         if gap.should_skip(cx.gossip.timing())
             && let Some(gap) = self.gaps.remove(&id)
         {
@@ -422,6 +428,30 @@ impl EventInbox {
             recent_cursors,
             wants_sync,
         }
+    }
+}
+
+/// Classifies the sender of the events in a gap that has been open since `opened_at`.
+fn sender_status(
+    cx: &SerfContext,
+    sender: &str,
+    responder: Option<&str>,
+    opened_at: Instant,
+) -> SenderStatus {
+    let members = cx.gossip.members();
+    // Only a sender's first event has its name, so an unnamed sender may be any member.
+    let is_unreachable = match sender {
+        "" => members.has_lost_member_since(opened_at),
+        _ => members.is_unreachable(sender),
+    };
+    if responder == Some(sender) || *sender == *cx.config.name {
+        SenderStatus::Responded
+    } else if is_unreachable {
+        SenderStatus::Unreachable
+    } else if cx.gossip.is_serfling(sender) {
+        SenderStatus::Alive
+    } else {
+        SenderStatus::Gone
     }
 }
 

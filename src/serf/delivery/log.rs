@@ -112,6 +112,8 @@ pub(super) struct OriginLog {
     pub(super) has_sent_since_cutoff: bool,
     /// The log's floor when the origin was added. Earlier events may have been delivered before it was forgotten.
     pub(super) floor: u64,
+    /// The cursor that the snapshot has supplied, or 0.
+    pub(super) restored_seq: u64,
     /// False until the node knows which event is the first that it wants.
     has_cursor: bool,
     retained: RetainedEvents,
@@ -360,6 +362,26 @@ impl EventLog {
         let event_bytes = event.memory_bytes();
         origin.retained.push(event);
         self.retained_bytes += event_bytes;
+        self.evict_to_capacity();
+    }
+
+    /// Lets `restamp` replace each retained event of an origin, oldest first, by one with a Lamport time of at least
+    /// `ltime_min`. The evicted events get that time too.
+    pub(super) fn restamp(
+        &mut self,
+        id: OriginId,
+        ltime_min: u64,
+        mut restamp: impl FnMut(&mut StoredEvent),
+    ) {
+        let Some(origin) = self.touch_cursor(id, 0) else {
+            return;
+        };
+        let retained = &mut origin.retained;
+        retained.last_evicted.ltime = ltime_min;
+        retained.events.iter_mut().for_each(&mut restamp);
+        let bytes = retained.events.iter().map(StoredEvent::memory_bytes).sum();
+        let old_bytes = std::mem::replace(&mut retained.bytes, bytes);
+        self.retained_bytes = self.retained_bytes - old_bytes + bytes;
         self.evict_to_capacity();
     }
 

@@ -7,6 +7,9 @@
 //! cutoff*, normally the time of its first join. A node that restarts wants all events that its cursors do not cover,
 //! above a Lamport *floor*. No decision depends on the wall clock.
 //!
+//! A node that has not met its cluster yet accepts events too, but their Lamport times are *provisional*: the cluster
+//! would take them for old. The node assigns new times when it first learns the cluster's clock.
+//!
 //! The technique is Scuttlebutt reconciliation (van Renesse et al., 2008) on top of best-effort multicast.
 //!
 //! | module | responsibility |
@@ -125,6 +128,8 @@ pub(super) struct EventDelivery {
     summary_encoded_at: Option<Instant>,
     /// Whether the snapshot listed other nodes when this node started.
     has_snapshot_peers: bool,
+    /// Whether this node may still change the Lamport times of its events, because no other node has seen any.
+    are_ltimes_provisional: bool,
     /// Set at shutdown. The cursors no longer advance, so the next run fetches any later events.
     is_stopped: bool,
     /// Scratch buffer for the extension records of an event or summary.
@@ -156,7 +161,7 @@ impl EventDelivery {
                 && let Some(origin) = log.admit(*id, None)
             {
                 (origin.sender_name, origin.floor) = (saved.sender.clone(), 0);
-                origin.has_sent_since_cutoff = true;
+                (origin.has_sent_since_cutoff, origin.restored_seq) = (true, saved.seq);
                 // All that is known about the send time is that it precedes this process.
                 let position = EventPosition {
                     seq: saved.seq.min(wire::SEQ_MAX),
@@ -185,6 +190,7 @@ impl EventDelivery {
             last_input_at: None,
             summary_encoded_at: None,
             has_snapshot_peers,
+            are_ltimes_provisional: true,
             is_stopped: false,
             extensions: Vec::new(),
             encoded_event: Vec::new(),
@@ -251,6 +257,7 @@ impl EventDelivery {
         if event.content_len() > bytes_max {
             return Err(ClusterError::EventTooLarge(bytes_max));
         }
+        self.are_ltimes_provisional &= cx.gossip.live_count() == 1;
         let event_id = self.inbox.allocate_event_id(cx);
         let event_id = event_id.ok_or(ClusterError::TooManyEvents)?;
         self.encoded_event.clear();
@@ -391,6 +398,44 @@ impl EventDelivery {
 
     pub(super) const fn handle_joins_completed(&mut self) {
         self.inbox.cutoff.handle_joins_completed();
+    }
+
+    pub(super) const fn handle_member_departed(&mut self) {
+        self.inbox.has_seen_departure = true;
+    }
+
+    /// Whether this node has sent events whose Lamport times may still change. A Serf agent must not get them yet,
+    /// because it would deliver them again with their final times.
+    pub(super) const fn has_provisional_events(&self) -> bool {
+        self.are_ltimes_provisional && self.inbox.local_origin.is_some()
+    }
+
+    /// Keeps the Lamport times of this node's events as they are, because a Serf agent is about to get the events.
+    pub(super) const fn freeze_ltimes(&mut self) {
+        self.are_ltimes_provisional = false;
+    }
+
+    /// Handles the event clock of a peer, which `history` has adopted. If that is the first peer, and it is ahead of
+    /// this node's first event, all events of this node get new Lamport times.
+    pub(super) fn finalize_ltimes(&mut self, history: &mut LamportHistory, peer_ltime: u64) {
+        let log = &mut self.inbox.log;
+        if std::mem::take(&mut self.are_ltimes_provisional)
+            && let Some(id) = self.inbox.local_origin
+            && log
+                .get(id)
+                .is_some_and(|origin| origin.position(1).ltime < peer_ltime)
+        {
+            log.restamp(id, history.next_event_ltime(), |stored_event| {
+                // Decoding cannot fail, because this node has encoded the event.
+                if let Ok(mut event) = UserEventMessage::decode(&stored_event.message) {
+                    event.ltime = history.next_event_ltime();
+                    history.record_identified_event(&event);
+                    let mut message = Vec::new();
+                    event.encode(&mut message);
+                    (stored_event.ltime, stored_event.message) = (event.ltime, message.into());
+                }
+            });
+        }
     }
 
     /// Whether this node has ever been in contact with another serfling node, as opposed to only Serf agents.

@@ -14,7 +14,7 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
-use super::cutoff::{age_from_time, now_millis, time_from_age};
+use super::cutoff::{DISTANT_PAST, age_from_time, now_millis, time_from_age};
 use super::gap::EvictionReport;
 use super::inbox::EventInbox;
 use super::log::{EventPosition, Millis, OriginId, OriginLog, StoredEvent};
@@ -182,6 +182,7 @@ pub(super) fn build_sync_response<'a>(
             .into(),
             prev_ltime: prev.ltime,
             is_from_sender,
+            is_prev_restored: prev.seq > 0 && prev.seq == origin.restored_seq,
         });
         // If this node has evicted the next event that the requester needs, the requester cannot deliver the later
         // events yet. Such events sort last, so that they do not displace deliverable events of other origins.
@@ -222,12 +223,29 @@ pub(super) fn build_sync_response<'a>(
     response
 }
 
-/// Applies the response to a request that was sent at `requested_at`: initializes missing cursors, stores the
+/// Whether this node is new, and was in no cluster with the previous run of `responder`, which restarted
+/// `uptime_millis` ago. The events that the responder knows only from its snapshot are then from before this node's time.
+fn has_missed_previous_run(
+    cx: &SerfContext,
+    inbox: &EventInbox,
+    responder: &str,
+    uptime_millis: u64,
+) -> bool {
+    // The age is too low by the transit time of the response.
+    let uptime = Duration::from_millis(uptime_millis) + cx.gossip.timing().probe_timeout;
+    let joined = cx.gossip.members().last_status_change(responder);
+    inbox.cutoff.time() > DISTANT_PAST
+        && !inbox.has_seen_departure
+        && joined.is_some_and(|joined| cx.now.saturating_duration_since(joined.at) <= uptime)
+}
+
+/// Applies the response of `responder` to a request that was sent at `requested_at`: initializes missing cursors, stores the
 /// events as pending, and records which gaps the peer cannot repair.
 pub(super) fn apply_sync_response(
     cx: &mut SerfContext,
     inbox: &mut EventInbox,
     history: &mut LamportHistory,
+    responder: &str,
     requested_at: Instant,
     response: &SyncResponse<'_>,
 ) -> SyncProgress {
@@ -255,10 +273,16 @@ pub(super) fn apply_sync_response(
     let (mut contiguous_origins, mut inconclusive_origins) = (HashSet::new(), HashSet::new());
     for range in &response.ranges {
         let (id, seq) = (range.origin, range.last_seq);
+        let is_prev_past = range.is_prev_restored
+            && has_missed_previous_run(cx, inbox, responder, range.prev_age_millis);
         let prev = EventPosition {
             seq: range.prev_seq,
             ltime: range.prev_ltime,
-            sent_at: time_from_age(now, range.prev_age_millis),
+            sent_at: if is_prev_past {
+                DISTANT_PAST
+            } else {
+                time_from_age(now, range.prev_age_millis)
+            },
         };
         // The Lamport time may become the floor, which must not overtake the clock.
         if !history.has_witnessed(prev.ltime) {
@@ -342,7 +366,13 @@ pub(super) fn apply_sync_response(
         evictions.contains_key(*id) || !may_have_event && gap.opened_at <= requested_at
     });
     for id in nacked_gaps.map(|(id, _)| *id).collect::<Vec<_>>() {
-        inbox.record_nack(cx, history, id, evictions.get(&id).copied());
+        inbox.record_nack(
+            cx,
+            history,
+            id,
+            Some(responder),
+            evictions.get(&id).copied(),
+        );
     }
     match progress {
         SyncProgress::Advanced if has_more || !has_room => SyncProgress::Partial,

@@ -25,7 +25,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use super::gap::{GapRepair, unavailable_limit};
+use super::gap::{GapRepair, SenderStatus, unavailable_limit};
 use super::inbox::{EventInbox, reorder_delay};
 use super::reconcile::{self, SYNC_RESPONSE_BYTES_MAX, SyncProgress};
 use super::wire::{Cursor, CursorSummary, EventId, SyncMessage, SyncRequest, SyncResponse};
@@ -378,7 +378,10 @@ impl SyncScheduler {
         let peer = hedged_peer
             .or_else(|| self.next_sync_peer.take())
             .or_else(|| {
-                let due_gap = inbox.gaps.iter().min_by_key(|(_, gap)| gap.retry_at);
+                // A gap whose sender is alive cannot be skipped until that sender has responded.
+                let gaps = inbox.gaps.iter();
+                let due_gap =
+                    gaps.min_by_key(|(_, gap)| (gap.sender != SenderStatus::Alive, gap.retry_at));
                 let origin = due_gap.and_then(|(id, _)| inbox.log.get(*id));
                 self.pick_repair_peer(cx, origin.map(|origin| &origin.sender_name))
             });
@@ -393,7 +396,7 @@ impl SyncScheduler {
             // The other members have left or are Serf agents, so none of them can supply the events.
             None => {
                 for id in inbox.gaps.keys().copied().collect::<Vec<_>>() {
-                    inbox.record_nack(cx, history, id, None);
+                    inbox.record_nack(cx, history, id, None, None);
                 }
             }
         }
@@ -663,8 +666,14 @@ impl SyncScheduler {
             response_bytes_max.clamp(SYNC_RESPONSE_BYTES_MIN, SYNC_RESPONSE_BYTES_MAX);
         history.adopt_min_ltimes(cx.now, &response.min_ltimes, MinLtimeTrust::Verified);
         inbox.cutoff.finalize();
-        let progress =
-            reconcile::apply_sync_response(cx, inbox, history, request.sent_at, response);
+        let progress = reconcile::apply_sync_response(
+            cx,
+            inbox,
+            history,
+            &message.from,
+            request.sent_at,
+            response,
+        );
         if progress != SyncProgress::NoProgress {
             self.digest_mismatch_backoff = None;
         }

@@ -204,6 +204,8 @@ pub(super) struct AvailableRange<'a> {
     pub(super) prev_ltime: u64,
     /// Whether the responder is the process that sent the events.
     pub(super) is_from_sender: bool,
+    /// Whether the responder knows event `prev_seq` only from its snapshot, so that `prev_age_millis` is its uptime.
+    pub(super) is_prev_restored: bool,
 }
 
 /// The response to a [`SyncRequest`].
@@ -354,7 +356,11 @@ impl<'a> SyncMessage<'a> {
                     &uints,
                     Some((
                         &lossless::to_bytes(&range.sender_name),
-                        &[range.prev_ltime, range.is_from_sender.into()],
+                        &[
+                            range.prev_ltime,
+                            range.is_from_sender.into(),
+                            range.is_prev_restored.into(),
+                        ],
                     )),
                 );
             }
@@ -449,7 +455,8 @@ impl<'a> SyncMessage<'a> {
                     prev_age_millis,
                 ] = take_uints(&mut content)?;
                 let (name, content) = split_text(content)?;
-                let [prev_ltime, is_from_sender] = read_optional_uints(content, [0; 2]);
+                let [prev_ltime, is_from_sender, is_prev_restored] =
+                    read_optional_uints(content, [0; 3]);
                 let is_valid = prev_seq <= last_seq
                     && last_seq <= SEQ_MAX
                     && first_retained_seq <= prev_seq + 1;
@@ -462,6 +469,7 @@ impl<'a> SyncMessage<'a> {
                     sender_name: decode_node_name(name).filter(|_| is_valid)?,
                     prev_ltime,
                     is_from_sender: is_from_sender != 0,
+                    is_prev_restored: is_prev_restored != 0,
                 };
                 self.response.as_mut()?.ranges.push(range);
             }
@@ -525,6 +533,7 @@ mod tests {
                     sender_name: "c".into(),
                     prev_ltime: 19,
                     is_from_sender: true,
+                    is_prev_restored: true,
                 }],
                 events: vec![(14, b"e")],
             }),
