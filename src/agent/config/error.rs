@@ -98,6 +98,9 @@ pub enum OptionError {
     /// The agent would overwrite a file that it reads as configuration.
     #[error("{} is a configuration file; choose a different path", .0.display())]
     IsConfigFile(PathBuf),
+    /// A file is named as the tags file only by files that are named so too.
+    #[error("{} may be either the tags file or configuration; move the tags file out of the configuration directory", .0.display())]
+    AmbiguousTagsFile(PathBuf),
     #[error("{} is a directory; specify a file", .0.display())]
     IsDirectory(PathBuf),
     /// The file is already in use. Holds the name of the other option, or "standard output".

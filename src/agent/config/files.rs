@@ -119,7 +119,8 @@ pub(super) fn read_and_merge(
             ));
         }
     }
-    // A configuration directory may also hold JSON files that the agent writes, such as the keyring. Skip a file if
+    remove_tags_file(&mut parsed_files, flags, report);
+    // A configuration directory may hold other JSON files that the agent writes, such as the keyring. Skip a file if
     // the flags or another file name it as such an output.
     let is_owned_by_agent = |parsed_file: &ParsedConfigFile| {
         let other_files = parsed_files
@@ -166,6 +167,40 @@ pub(super) fn read_and_merge(
         .warnings
         .extend(ignored_warnings.take(DIAGNOSTICS_MAX));
     merged
+}
+
+/// Removes the tags file from the files of the configuration directories.
+///
+/// Clients choose its content, so it can look like configuration that names other files as the agent's own. Only the
+/// flags, and files that are not themselves named as `tags_file`, are therefore believed.
+fn remove_tags_file(
+    files: &mut Vec<ParsedConfigFile>,
+    flags: &RawSettings,
+    report: &mut ConfigReport,
+) {
+    let is_named = |file: &ParsedConfigFile, sources: &[&ParsedConfigFile]| {
+        let other_files = sources.iter().filter(|source| source.path != file.path);
+        let mut settings = other_files.map(|source| &source.settings).chain([flags]);
+        file.source == FileSource::Directory
+            && settings.any(|settings| settings.is_tags_file(&file.path))
+    };
+    let all_files = Vec::from_iter(files.iter());
+    let trusted_files = Vec::from_iter(files.iter().filter(|file| !is_named(file, &all_files)));
+    let (tags_files, config_files): (Vec<_>, Vec<_>) = files
+        .iter()
+        .partition(|file| is_named(file, &trusted_files));
+    // Two files that name each other cannot be told apart.
+    for file in config_files
+        .iter()
+        .filter(|file| is_named(file, &config_files))
+    {
+        report.reject_option(
+            "tags_file",
+            OptionError::AmbiguousTagsFile(file.path.clone()),
+        );
+    }
+    let tags_paths = Vec::from_iter(tags_files.iter().map(|file| file.path.clone()));
+    files.retain(|file| file.source != FileSource::Directory || !tags_paths.contains(&file.path));
 }
 
 /// Warns if a file, such as a backup, overrides a secret from an earlier file.

@@ -65,6 +65,15 @@ impl RawSettings {
         same_file.map(|(option, _)| option)
     }
 
+    /// Whether `tags_file` refers to `file`.
+    pub(super) fn is_tags_file(&self, file: &Path) -> bool {
+        let identity = |path: &Path| FileIdentity::of_path(path).ok();
+        let tags_identity = self
+            .scalar("tags_file")
+            .and_then(|path| identity(path.as_ref()));
+        tags_identity.is_some() && tags_identity == identity(file)
+    }
+
     /// Checks that no owned path is a directory or refers to the same file as another owned path or standard output.
     pub(super) fn check_owned_paths(&self, report: &mut ConfigReport) {
         let stdout_identity = FileIdentity::of_stream(io::stdout());

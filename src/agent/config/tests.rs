@@ -38,6 +38,38 @@ fn load(contents: &[&str]) -> Result<(Config, Vec<String>), StartError> {
     load_with_flags(contents, RawSettings::default())
 }
 
+/// Clients write the tags file, so no tag may hide a configuration file or act as an option.
+#[test]
+fn tags_in_configuration_directory_are_never_configuration() {
+    let (directory, paths) = write_config_files(&["", r#"{"rpc_auth": "secret"}"#, ""]);
+    let write_option = |file: usize, option: &str, target: usize| {
+        let json = serde_json::json!({ option: paths[target] });
+        fs::write(&paths[file], json.to_string()).unwrap();
+    };
+    write_option(0, "tags_file", 2);
+    for option in [
+        "snapshot_path",
+        "keyring_file",
+        "rpc_addr_file",
+        "tags_file",
+    ] {
+        for target in 0..3 {
+            write_option(2, option, target);
+            let directories = [directory.path().to_owned()];
+            let loaded = Config::load(RawSettings::default(), &directories, PipePolicy::Read);
+            if (option, target) == ("tags_file", 0) {
+                let error = loaded.unwrap_err().to_string();
+                assert!(error.contains("may be either the tags file or"), "{error}");
+            } else {
+                let (config, _) = loaded.unwrap();
+                assert_eq!(config.settings.scalar("rpc_auth"), Some("secret"));
+                assert_eq!(config.tags_file.as_ref(), Some(&paths[2]));
+                assert_eq!(config.snapshot_path, None);
+            }
+        }
+    }
+}
+
 /// Parses the settings in a JSON document.
 fn parse_settings(json: &str) -> RawSettings {
     let mut report = ConfigReport::default();
