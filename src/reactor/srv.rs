@@ -1,8 +1,9 @@
 //! Looks up DNS SRV records (RFC 2782) for `dnssrv+` seeds. The lookup blocks, so it runs on a helper thread.
 //!
-//! The standard library resolves only addresses, and the resolver of the `domain` crate needs an async runtime. This module
-//! is therefore a minimal stub resolver on `domain`'s messages. It reads the name servers, the search list and `ndots` from
-//! `/etc/resolv.conf` for each lookup, caches nothing, and repeats a truncated query over TCP.
+//! The standard library resolves only addresses, musl's `res_search` ignores the search list, and the resolvers of the
+//! `domain` and `hickory` crates need an async runtime. This module is therefore a minimal stub resolver on `domain`'s
+//! messages. It reads `/etc/resolv.conf` for each lookup, caches nothing, asks for large datagrams with EDNS (RFC 6891), and
+//! repeats a truncated query over TCP.
 //!
 //! Against off-path spoofing (RFC 5452), each query has a random ID and a new connected socket, whose port the kernel
 //! chooses. A datagram with another ID or question is ignored, and does not end the wait.
@@ -33,11 +34,13 @@ const RESOLV_CONF_PATH: &str = "/etc/resolv.conf";
 const DNS_PORT: u16 = 53;
 /// Maximum number of name servers, as in the C library.
 const SERVERS_MAX: usize = 3;
-/// How long each server may take in the first and the second round. The usual five seconds would leave too little of the
-/// join's timeout for the next server.
-const ROUND_TIMEOUTS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(4)];
-/// Maximum size of a datagram. Without EDNS, servers should send at most 512 bytes, but some send more.
-const DATAGRAM_BYTES_MAX: usize = 4096;
+/// How long each server may take in the first and the second round. The first is short, so that a dead server costs
+/// little. The second is the C library's default.
+const ROUND_TIMEOUTS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(5)];
+/// The C library's limit for the option `timeout`, in seconds.
+const TIMEOUT_SECS_MAX: u64 = 30;
+/// Maximum size of a datagram, which a query with EDNS advertises.
+const DATAGRAM_BYTES_MAX: u16 = 4096;
 /// Maximum number of addresses from one response, in which many targets can share a name with many addresses.
 const ADDRESSES_MAX: usize = 4096;
 
@@ -98,6 +101,17 @@ impl From<io::Error> for QueryError {
     }
 }
 
+/// The targets in a response; `None` if the name has no SRV records.
+type Targets = Option<Vec<HostPort>>;
+
+/// How a query is sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Transport {
+    UdpWithEdns,
+    Udp,
+    Tcp,
+}
+
 /// The settings from `resolv.conf`, for the duration of one lookup.
 #[derive(Debug)]
 struct StubResolver {
@@ -107,12 +121,16 @@ struct StubResolver {
     /// A name with fewer dots is tried with the search domains first.
     ndots: usize,
     round_timeouts: [Duration; 2],
+    /// The second round does without EDNS, because some firewalls drop such queries, or the fragments of the response.
+    round_transports: [Transport; 2],
 }
 
 impl StubResolver {
     /// Reads the text of a `resolv.conf`. As in the C library, unknown and invalid lines are ignored.
     fn new(resolv_conf: &str) -> Self {
         let (mut servers, mut search_domains, mut ndots) = (Vec::new(), Vec::new(), 1);
+        let mut round_timeouts = ROUND_TIMEOUTS;
+        let mut round_transports = [Transport::UdpWithEdns, Transport::Udp];
         for line in resolv_conf.lines() {
             let words = line.split_whitespace();
             let mut words = words.take_while(|word| !word.starts_with(['#', ';']));
@@ -132,8 +150,21 @@ impl StubResolver {
                     search_domains = domains.map(str::to_owned).collect();
                 }
                 Some("options") => {
-                    let value = words.find_map(|word| word.strip_prefix("ndots:")?.parse().ok());
-                    ndots = value.unwrap_or(ndots);
+                    for option in words {
+                        let (name, value) = option.split_once(':').unwrap_or((option, ""));
+                        match (name, value.parse::<u8>()) {
+                            ("ndots", Ok(count)) => ndots = count.into(),
+                            ("timeout", Ok(secs)) => {
+                                let secs = u64::from(secs).clamp(1, TIMEOUT_SECS_MAX);
+                                round_timeouts[1] = Duration::from_secs(secs);
+                            }
+                            // The names in glibc, FreeBSD and OpenBSD.
+                            ("use-vc" | "usevc" | "tcp", _) => {
+                                round_transports = [Transport::Tcp; 2]
+                            }
+                            _ => {}
+                        }
+                    }
                 }
                 _ => {}
             }
@@ -146,7 +177,8 @@ impl StubResolver {
             servers,
             search_domains,
             ndots,
-            round_timeouts: ROUND_TIMEOUTS,
+            round_timeouts,
+            round_transports,
         }
     }
 
@@ -162,7 +194,7 @@ impl StubResolver {
         names
     }
 
-    /// Tries the candidate names until one has SRV records, or no server responds.
+    /// Tries the candidate names until one has SRV records.
     fn lookup(mut self, name: &str) -> Result<Vec<HostPort>, ResolveError> {
         let mut message = "no SRV records".to_owned();
         let candidates = self.candidate_names(name);
@@ -176,8 +208,8 @@ impl StubResolver {
                 Ok(Some(targets)) => return Ok(targets),
                 Err((server, error)) => {
                     message = format!("name server {server}: {error}");
-                    // A server that refuses one search domain may serve the next.
-                    if !matches!(error, QueryError::Rcode(_)) {
+                    // A server that refuses or cannot resolve one search domain may serve the next.
+                    if !matches!(error, QueryError::Rcode(_) | QueryError::TimedOut) {
                         break;
                     }
                 }
@@ -187,15 +219,12 @@ impl StubResolver {
         Err(ResolveError::System { host, message })
     }
 
-    /// Asks one server after the other. Returns `None` if the name has no SRV records.
-    fn ask_servers(
-        &mut self,
-        question: &Question,
-    ) -> Result<Option<Vec<HostPort>>, (SocketAddr, QueryError)> {
+    /// Asks one server after the other.
+    fn ask_servers(&mut self, question: &Question) -> Result<Targets, (SocketAddr, QueryError)> {
         let mut failure = None;
-        for timeout in self.round_timeouts {
+        for (timeout, transport) in self.round_timeouts.into_iter().zip(self.round_transports) {
             for (index, server) in self.servers.clone().into_iter().enumerate() {
-                let error = match ask_server(server, question, timeout) {
+                let error = match ask_server(server, question, transport, timeout) {
                     Ok(targets) => {
                         self.servers.swap(0, index);
                         return Ok(targets);
@@ -216,48 +245,96 @@ impl StubResolver {
     }
 }
 
-/// Sends one query over UDP, and again over TCP if the response is truncated. Each transport gets `timeout`.
+/// Sends one query, and repeats it over TCP if the response is truncated. Each exchange gets `timeout`.
 fn ask_server(
     server: SocketAddr,
     question: &Question,
+    transport: Transport,
     timeout: Duration,
-) -> Result<Option<Vec<HostPort>>, QueryError> {
+) -> Result<Targets, QueryError> {
     let id: u16 = system_random().random();
-    let mut query = begin_message(DATAGRAM_BYTES_MAX);
+    let mut query = begin_message(DATAGRAM_BYTES_MAX.into());
     query.header_mut().set_id(id);
     query.header_mut().set_rd(true);
     query.push(question).map_err(|_| QueryError::Malformed)?;
+    let mut query = query.additional();
+    if transport == Transport::UdpWithEdns {
+        let opt_result = query.opt(|opt| {
+            opt.set_udp_payload_size(DATAGRAM_BYTES_MAX);
+            Ok(())
+        });
+        opt_result.map_err(|_| QueryError::Malformed)?;
+    }
     let query = query.finish();
+    // A server that does not know EDNS may omit the question from its error.
+    let is_edns_rejection = |response: &[u8]| {
+        transport == Transport::UdpWithEdns
+            && MessageReader::new(response).is_some_and(|(header, _)| {
+                header.header().id() == id
+                    && [Rcode::FORMERR, Rcode::NOTIMP].contains(&header.header().rcode())
+            })
+    };
+    let response = match transport {
+        Transport::Tcp => exchange_over_tcp(server, &query, timeout)?,
+        _ => exchange_over_udp(server, &query, timeout, |response| {
+            is_edns_rejection(response) || begin_response(response, id, question).is_some()
+        })?,
+    };
+    if is_edns_rejection(&response) {
+        return ask_server(server, question, Transport::Udp, timeout);
+    }
+    let (header, reader) = begin_response(&response, id, question).ok_or(QueryError::Malformed)?;
+    let targets = read_targets(header, reader);
+    let is_truncated = header.header().tc() || response.len() > DATAGRAM_BYTES_MAX.into();
+    if transport == Transport::Tcp || !is_truncated {
+        return targets;
+    }
+    // If TCP is blocked, the targets that did fit into the datagram are enough to find the cluster.
+    ask_server(server, question, Transport::Tcp, timeout).or_else(|error| match targets {
+        Ok(Some(targets)) if !targets.is_empty() => Ok(Some(targets)),
+        _ => Err(error),
+    })
+}
 
+/// Returns the first datagram that `is_response` accepts. An oversized one is cut to one byte more than the maximum.
+fn exchange_over_udp(
+    server: SocketAddr,
+    query: &[u8],
+    timeout: Duration,
+    is_response: impl Fn(&[u8]) -> bool,
+) -> Result<Vec<u8>, QueryError> {
     let local_ip = match server {
         SocketAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
     let socket = UdpSocket::bind(SocketAddr::new(local_ip, 0))?;
     socket.connect(server)?;
-    socket.send(&query)?;
+    socket.send(query)?;
     let deadline = Instant::now() + timeout;
-    let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
+    let mut buffer = vec![0; usize::from(DATAGRAM_BYTES_MAX) + 1];
     loop {
         socket.set_read_timeout(Some(time_until(deadline)?))?;
         let len = received_len(socket.recv(&mut buffer))?.unwrap_or(0);
-        match begin_response(buffer.get(..len).unwrap_or_default(), id, question) {
-            Some((header, _)) if header.header().tc() || len == DATAGRAM_BYTES_MAX => break,
-            Some((header, reader)) => return read_targets(header, reader),
-            None => {}
+        if let Some(response) = buffer.get(..len).filter(|datagram| is_response(datagram)) {
+            return Ok(response.to_vec());
         }
     }
+}
 
+fn exchange_over_tcp(
+    server: SocketAddr,
+    query: &[u8],
+    timeout: Duration,
+) -> Result<Vec<u8>, QueryError> {
     let deadline = Instant::now() + timeout;
     let mut stream = TcpStream::connect_timeout(&server, timeout)?;
     // The query has at most 271 bytes, so its length fits into the prefix, and the write does not block.
-    stream.write_all(&[&(query.len() as u16).to_be_bytes(), &query[..]].concat())?;
+    stream.write_all(&[&(query.len() as u16).to_be_bytes(), query].concat())?;
     let mut len_prefix = [0; 2];
     read_before(deadline, &mut stream, &mut len_prefix)?;
-    buffer.resize(u16::from_be_bytes(len_prefix).into(), 0);
-    read_before(deadline, &mut stream, &mut buffer)?;
-    let (header, reader) = begin_response(&buffer, id, question).ok_or(QueryError::Malformed)?;
-    read_targets(header, reader)
+    let mut response = vec![0; u16::from_be_bytes(len_prefix).into()];
+    read_before(deadline, &mut stream, &mut response)?;
+    Ok(response)
 }
 
 fn time_until(deadline: Instant) -> Result<Duration, QueryError> {
@@ -304,11 +381,11 @@ fn begin_response<'a>(
     is_response.then_some((header, reader))
 }
 
-/// Reads the targets from a response. Returns `None` if it has no SRV records.
+/// Reads the targets from a response.
 fn read_targets(
     header: HeaderSection,
     mut reader: MessageReader<'_>,
-) -> Result<Option<Vec<HostPort>>, QueryError> {
+) -> Result<Targets, QueryError> {
     match header.header().rcode() {
         Rcode::NOERROR => {}
         Rcode::NXDOMAIN => return Ok(None),
@@ -317,7 +394,11 @@ fn read_targets(
     // The owner of a record is not checked, because it differs from the question after a CNAME.
     let mut services = Vec::new();
     for _ in 0..header.counts().ancount() {
-        let record = reader.read_record().ok_or(QueryError::Malformed)?;
+        let record = match reader.read_record() {
+            Some(record) => record,
+            None if header.header().tc() => break,
+            None => return Err(QueryError::Malformed),
+        };
         if let Rdata::Srv(service) = record.into_data() {
             services.push(service);
         }
@@ -344,7 +425,11 @@ fn read_targets(
         if targets.len() == first_index {
             // The final dot keeps the system resolver from trying the search domains.
             let bytes = labels(target).flat_map(|label| label.iter().chain(b"."));
-            let host = bytes.map(|byte| char::from(*byte)).collect();
+            let mut host: String = bytes.map(|byte| char::from(*byte)).collect();
+            // Some registries write an IPv4 address as the target, although RFC 2782 requires a name.
+            if host.trim_end_matches('.').parse::<Ipv4Addr>().is_ok() {
+                host.pop();
+            }
             targets.push(HostPort { host, port });
         }
         if targets.len() >= ADDRESSES_MAX {

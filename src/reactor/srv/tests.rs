@@ -149,13 +149,14 @@ fn targets_use_port_of_record_and_included_addresses() {
             record(alias, RData::CNAME(CNAME(name("real.test")))),
             srv("real.test", "a.test", 1),
             srv("real.test", "b.test", 2),
+            srv("real.test", "10.0.0.9", 4),
             srv("real.test", "no-port.test", 0),
             srv("real.test", "exec=reboot", 3),
         ];
         let addresses = [("A.test", 1), ("unrelated.test", 2), ("a.test", 3)];
         response.additional_records = addresses.map(|(name, host)| address(name, host)).into();
     });
-    assert_eq!(targets, "10.0.0.1:1 10.0.0.3:1 b.test.:2");
+    assert_eq!(targets, "10.0.0.1:1 10.0.0.3:1 b.test.:2 10.0.0.9:4");
 }
 
 #[test]
@@ -217,18 +218,73 @@ fn failing_server_is_asked_once_per_lookup() {
 }
 
 #[test]
-fn silent_server_ends_search_after_two_rounds() {
+fn silent_search_domain_is_skipped_after_two_rounds() {
     let server = UdpSocket::bind("127.0.0.1:0").unwrap();
     let resolver = StubResolver {
         round_timeouts: [Duration::from_millis(10); 2],
-        ..resolver("search a b c", &[server.local_addr().unwrap()])
+        ..resolver("search a b", &[server.local_addr().unwrap()])
     };
     let error = lookup_text(resolver, "serf");
     assert!(error.ends_with("i/o timeout"), "{error}");
-    let mut query = [0; 512];
-    for _ in 0..2 {
-        server.recv(&mut query).unwrap();
-    }
     server.set_nonblocking(true).unwrap();
-    assert!(server.recv(&mut query).is_err());
+    let mut query = [0; 512];
+    let questions = std::iter::from_fn(|| {
+        let len = server.recv(&mut query).ok()?;
+        let query = Packet::parse(&query[..len]).unwrap();
+        Some(query.questions[0].qname.to_string())
+    });
+    let expected = "serf.a serf.a serf.b serf.b serf serf";
+    assert_eq!(Vec::from_iter(questions).join(" "), expected);
+}
+
+/// Looks up a name at a server without TCP. `adjust` gets the datagram size that the query advertises with EDNS, and the
+/// complete response, which has 40 targets.
+fn lookup_without_tcp(adjust: fn(Option<u16>, &mut Packet<'static>)) -> usize {
+    let server = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let resolver = StubResolver {
+        round_timeouts: [Duration::from_secs(5); 2],
+        ..resolver("", &[server.local_addr().unwrap()])
+    };
+    std::thread::spawn(move || {
+        let mut query = [0; 512];
+        while let Ok((len, client)) = server.recv_from(&mut query) {
+            let mut response = respond(&query[..len], |name, response| {
+                response.answers = Vec::from_iter((1..=40).map(|port| srv(name, "a.test", port)));
+            });
+            let query = Packet::parse(&query[..len]).unwrap();
+            adjust(query.opt().map(|opt| opt.udp_packet_size), &mut response);
+            let bytes = response.build_bytes_vec().unwrap();
+            server.send_to(&bytes, client).unwrap();
+        }
+    });
+    resolver.lookup("serf.test").unwrap().len()
+}
+
+#[test]
+fn large_response_needs_no_tcp() {
+    let honor_edns = |size: Option<u16>, response: &mut Packet<'static>| {
+        if response.build_bytes_vec().unwrap().len() > size.unwrap_or(512).into() {
+            response.answers.clear();
+            response.set_flags(PacketFlag::TRUNCATION);
+        }
+    };
+    assert_eq!(lookup_without_tcp(honor_edns), 40);
+    let reject_edns_and_truncate = |size: Option<u16>, response: &mut Packet<'static>| {
+        response.answers.truncate(5);
+        response.set_flags(PacketFlag::TRUNCATION);
+        if size.is_some() {
+            *response = Packet::new_reply(response.id());
+            *response.rcode_mut() = RCODE::FormatError;
+        }
+    };
+    assert_eq!(lookup_without_tcp(reject_edns_and_truncate), 5);
+}
+
+#[test]
+fn use_vc_sends_no_datagram() {
+    let (server, asked_names) =
+        start_server(|name, response| response.answers.push(srv(name, "a.test", 1)));
+    let resolver = resolver("options ndots:1 use-vc", &[server]);
+    assert_eq!(lookup_text(resolver, "serf.test"), "a.test.:1");
+    assert!(asked_names.lock().unwrap().is_empty());
 }
