@@ -63,6 +63,10 @@ fn apply_protocol_options(config: &Config, serf_config: &mut SerfConfig) {
         Some(coalescer.with_user_periods(user_coalesce_period, user_quiescent_period));
     serf_config.snapshot_flush_interval = config.snapshot_flush_interval;
     serf_config.gossip.seeds = [config.start_join.clone(), config.retry_join.clone()].concat();
+    // By default, seeds are retried with backoff, which starts out faster than Serf's fixed interval.
+    if config.settings.scalar("retry_interval").is_some() {
+        serf_config.gossip.seed_interval_min = config.retry_interval;
+    }
     serf_config.replay = config.replay_on_join;
     serf_config.tags_file.clone_from(&config.tags_file);
     serf_config.user_event_bytes_max = config.user_event_size_limit;

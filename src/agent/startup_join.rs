@@ -2,7 +2,8 @@
 //!
 //! Scripts rely on Serf's observable behavior, so this module reproduces it: one attempt every `retry_interval` until
 //! the first success, the same log lines, and an exit after `retry_max_attempts`. Independently,
-//! `gossip::join::reconnect` retries the same addresses with backoff. That module sees the results of these joins,
+//! `gossip::join::reconnect` retries the same addresses with backoff, but no faster than an explicit `retry_interval`.
+//! That module sees the results of these joins,
 //! and does not dial an address while a join to it is in progress.
 //!
 //! Serf completes `-join` before it serves clients, whereas this agent serves clients from the start. The output is

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::codec::envelope::EnvelopeConfig;
 use super::codec::message::{META_BYTES_MAX, NODE_NAME_BYTES_MAX};
@@ -51,6 +52,8 @@ pub struct GossipConfig {
     /// The targets through which this node finds its cluster. Each is retried with exponential backoff
     /// until it leads to a member, and again while this node is alone.
     pub seeds: Vec<JoinTarget>,
+    /// The shortest time from the start of this node, or from a join of a seed, to the next retry of that seed.
+    pub seed_interval_min: Duration,
     /// Limits on nodes that have never acked a ping from this node.
     pub unverified_limits: UnverifiedLimits,
     /// The memory budget from which the limits of streams, queues and tables are derived. The budget does not change

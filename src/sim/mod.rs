@@ -223,6 +223,8 @@ pub struct Simulation<A: Application> {
     pub accepted_stream_count: u64,
     /// Maps hostnames to the nodes that they resolve to.
     pub dns_records: HashMap<String, usize>,
+    /// How long a DNS lookup takes, in addition to the network's delay.
+    pub dns_delay: Duration,
     /// Number of DNS lookups so far.
     pub dns_lookup_count: u64,
     /// Number of packets and connection attempts to addresses at which no node runs.
@@ -262,6 +264,7 @@ impl<A: Application> Simulation<A> {
             endpoints: HashMap::new(),
             accepted_stream_count: 0,
             dns_records: HashMap::new(),
+            dns_delay: Duration::ZERO,
             dns_lookup_count: 0,
             vacant_send_count: 0,
             packets_sent: 0,
@@ -762,7 +765,7 @@ impl<A: Application> Simulation<A> {
         let ips = ips.map_err(|_| ResolveError::NoSuchHost(hostname));
         self.deliver_after(
             node,
-            self.network.delay_max,
+            self.dns_delay + self.network.delay_max,
             Input::Resolved(request_id, ips),
         );
     }

@@ -224,3 +224,24 @@ fn srv_records_are_found_through_resolv_conf() {
     namespace.run(&[AgentKind::Serfling.binary(), "join", "dnssrv+seed"]);
     agent.wait_for_log("EventMemberJoin: seed");
 }
+
+/// Without an explicit interval, the first retry follows within a second or two.
+#[test]
+#[ignore = "slow"]
+fn explicit_retry_interval_separates_all_attempts() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = |name: &str, interval_flag: &str| {
+        let path = dir.path().join(name);
+        let seed_flag = format!("-retry-join=exec=echo >>{}", path.display());
+        let agent = Agent::start(AgentKind::Serfling, &[&seed_flag, interval_flag]);
+        (agent, move || {
+            std::fs::read(&path).map_or(0, |lines| lines.len())
+        })
+    };
+    let (_explicit, explicit_count) = start("explicit", "-retry-interval=1h");
+    let (_default, default_count) = start("default", "-log-level=info");
+    wait_for("the default agent has retried twice", || {
+        default_count() >= 3
+    });
+    assert_eq!(explicit_count(), 1);
+}

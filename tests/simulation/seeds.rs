@@ -180,6 +180,45 @@ fn seed_with_several_targets_heals_partition_with_few_streams() {
     }
 }
 
+#[test]
+fn slow_lookup_still_leads_to_join() {
+    let mut sim = Simulation::new(1);
+    sim.dns_delay = 45 * SECOND;
+    sim.spawn(0);
+    start_with_seeds(&mut sim, 1, &["host-0"], |_| {});
+    sim.run_until(47 * SECOND, Simulation::is_converged);
+    assert_eq!(sim.dns_lookup_count, 1);
+}
+
+/// The name lists only node 0 when the first pair starts, and only node 2 from then on.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn islands_from_partial_dns_responses_merge_only_in_identified_cluster() {
+    for label in ["production", ""] {
+        let mut sim = Simulation::new(2);
+        for node in 0..4 {
+            sim.dns_records.insert("peers".into(), node / 2 * 2);
+            start_with_seeds(&mut sim, node, &["peers"], |config| {
+                config.gossip.envelope.label = ClusterLabel::new(label).unwrap();
+            });
+            sim.run(SECOND);
+            // A node that is alone would follow the name anyway.
+            if node % 2 == 1 {
+                assert_eq!(sim.status(node - 1, node), Some(MemberStatus::Alive));
+            }
+        }
+        sim.run(65 * SECOND);
+        assert_eq!(sim.is_converged(), !label.is_empty());
+        let (lookups_before, streams_before) = (sim.dns_lookup_count, sim.accepted_stream_count);
+        sim.run(300 * SECOND);
+        let lookup_count = sim.dns_lookup_count - lookups_before;
+        let expected = if label.is_empty() { 0..=0 } else { 20..=28 };
+        assert!(expected.contains(&lookup_count), "{lookup_count} lookups");
+        // Each node starts one periodic push/pull in this time.
+        assert!(sim.accepted_stream_count - streams_before <= 4);
+    }
+}
+
 /// An idle cluster sends almost nothing beyond memberlist's rate of probes and push/pulls.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]

@@ -215,7 +215,7 @@ option_table! {
         /// Address of a member to join at startup, dnssrv+NAME for the targets of SRV records, or exec=COMMAND for the addresses that
         /// a shell command prints. The agent keeps retrying until one of the addresses can be joined.
         "retry_join" -"retry-join"="ADDRESS..." => retry_join: Vec<JoinTarget>;
-        /// Time to wait between retry_join attempts. The minimum is 1s.
+        /// Time to wait between retry_join attempts, at least 1s. Unless it is set, the first retries come sooner.
         "retry_interval" -"retry-interval"="DURATION" => retry_interval: Duration = "30s";
         /// Maximum number of retry_join attempts before the agent exits.
         "retry_max_attempts" -"retry-max"="N" => retry_max_attempts: Option<usize>, unset_behavior "no limit";

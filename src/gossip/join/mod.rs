@@ -52,13 +52,13 @@ const ATTEMPTS_PER_POOL_MAX: usize = 192;
 const ADDRESSES_PER_TARGET_MAX: usize = 1024;
 /// Maximum number of characters of an invalid address from a command that are quoted in the error.
 const QUOTED_CHARS_MAX: usize = 64;
-/// Maximum number of concurrent DNS lookups for client joins, including lookups that have timed out.
+/// Maximum number of concurrent DNS lookups for client joins, including those of canceled joins.
 const CLIENT_LOOKUPS_MAX: usize = 3;
 /// The same limit for the joins that this node starts itself.
 const NODE_LOOKUPS_MAX: usize = 16;
-/// How long a timed-out or canceled DNS lookup keeps its slot. After this time, the lookup is considered stuck and no
-/// longer counts toward its pool's limit.
-const LOOKUP_ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
+/// After this time, a DNS lookup is considered stuck: its attempt fails, and it no longer counts toward its pool's limit.
+/// The resolver has timeouts of its own, and needs ten seconds per search domain if two name servers are down.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Who requested a join, which selects its pool of attempts and lookups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,7 +102,7 @@ struct ActiveJoin {
 
 impl ActiveJoin {
     /// Records an address of the target at `target_index`, and returns whether to dial it. A reconnect skips addresses
-    /// at which a member is alive, and addresses outside a seed's allowlist.
+    /// at which a member is alive, and those that its reason excludes.
     fn record_and_admit_addr(
         &mut self,
         members: &Membership,
@@ -115,6 +115,7 @@ impl ActiveJoin {
         target.resolved_addrs.push(addr);
         match &self.reconnect_reason {
             Some(_) if members.has_alive_member_at(addr) => false,
+            Some(ReconnectReason::SeedRefresh { aliases }) => !aliases.contains(&addr),
             Some(ReconnectReason::Seed {
                 allowed_addrs: Some(allowed_addrs),
             }) if !allowed_addrs.contains(&addr) => {
@@ -173,8 +174,6 @@ struct JoinAttempt {
     dialed_addr: Option<SocketAddr>,
     /// The stream to `dialed_addr`, while the push/pull runs.
     stream: Option<StreamId>,
-    /// The timeout of the lookup, while it runs.
-    lookup_timer: Option<TimerKey>,
 }
 
 impl JoinAttempt {
@@ -186,7 +185,6 @@ impl JoinAttempt {
             step,
             dialed_addr: None,
             stream: None,
-            lookup_timer: None,
         }
     }
 }
@@ -209,8 +207,9 @@ pub(crate) struct JoinTable {
     running_attempts: BTreeMap<u64, JoinAttempt>,
     /// Attempts that are ready to dial or to finish.
     ready_attempts: VecDeque<u64>,
-    /// The initiator of each lookup that has not returned, by attempt ID.
-    lookups: BTreeMap<u64, JoinInitiator>,
+    /// The initiator and the timeout of each lookup that has not returned, by attempt ID. A lookup cannot be canceled,
+    /// so it may outlive its attempt.
+    lookups: BTreeMap<u64, (JoinInitiator, TimerKey)>,
 }
 
 impl JoinTable {
@@ -335,13 +334,7 @@ impl JoinTable {
             .running_attempts
             .extract_if(.., belongs_to_join)
             .collect();
-        for (attempt_id, attempt) in attempts {
-            if let Some(timer) = attempt.lookup_timer {
-                cx.timers.cancel(timer);
-                let abandon_at = cx.now + LOOKUP_ABANDON_TIMEOUT;
-                cx.timers
-                    .insert(abandon_at, GossipTimer::LookupTimeout(attempt_id));
-            }
+        for (_, attempt) in attempts {
             if let Some(stream) = attempt.stream {
                 cx.queue_action(GossipAction::AbortStream(stream));
             }
@@ -404,7 +397,7 @@ impl JoinTable {
             let lookups = self
                 .lookups
                 .values()
-                .filter(|lookup_initiator| **lookup_initiator == initiator);
+                .filter(|(lookup_initiator, _)| *lookup_initiator == initiator);
             let can_resolve = lookups.count() < initiator.lookups_max();
             let can_start = |join: &&mut ActiveJoin| {
                 let next_attempt = join.pending_attempts.front();
@@ -423,7 +416,7 @@ impl JoinTable {
             let Some(join) = joins.min_by_key(|join| join.last_attempt_id) else {
                 return;
             };
-            let Some(mut attempt) = join.pending_attempts.pop_front() else {
+            let Some(attempt) = join.pending_attempts.pop_front() else {
                 return;
             };
             let is_resolving = attempt.step.is_dns_lookup();
@@ -434,12 +427,9 @@ impl JoinTable {
             join.last_attempt_id = attempt_id;
             join.is_resolving |= is_resolving;
             if is_resolving {
-                self.lookups.insert(attempt_id, initiator);
-                let deadline = cx.now + cx.timing.stream_timeout;
-                attempt.lookup_timer = Some(
-                    cx.timers
-                        .insert(deadline, GossipTimer::LookupTimeout(attempt_id)),
-                );
+                let timeout = GossipTimer::LookupTimeout(attempt_id);
+                let timer = cx.timers.insert(cx.now + LOOKUP_TIMEOUT, timeout);
+                self.lookups.insert(attempt_id, (initiator, timer));
             }
             let request_id = attempt_id;
             match &attempt.step {
@@ -479,7 +469,7 @@ impl JoinTable {
             }
             _ => Vec::new(),
         });
-        self.finish_lookup(cx, members, attempt_id, Some(steps));
+        self.finish_lookup(cx, members, attempt_id, steps);
     }
 
     /// Handles the result of an SRV lookup.
@@ -498,7 +488,7 @@ impl JoinTable {
             };
             self.plan_steps(cx, targets.into_iter().map(to_address).collect())
         });
-        self.finish_lookup(cx, members, attempt_id, Some(steps));
+        self.finish_lookup(cx, members, attempt_id, steps);
     }
 
     /// Handles the standard output of a seed's command, or its failure. Invalid addresses are skipped and reported.
@@ -544,44 +534,30 @@ impl JoinTable {
         sources.flat_map(JoinStep::for_source).collect()
     }
 
-    /// Handles the timer of a DNS lookup. The first timeout fails the attempt, and the second abandons the lookup.
+    /// Handles the timer of a DNS lookup.
     pub(crate) fn handle_lookup_timeout(
         &mut self,
         cx: &mut GossipContext,
         members: &Membership,
         attempt_id: u64,
     ) {
-        self.finish_lookup(cx, members, attempt_id, None);
+        self.finish_lookup(cx, members, attempt_id, Err(ResolveError::TimedOut));
     }
 
-    /// Continues the attempt that waits for a lookup, if any. `resolved` is `None` if the lookup is still running.
-    ///
-    /// A lookup cannot be canceled, so after a timeout it keeps its slot until it returns or is abandoned.
+    /// Frees the slot of a lookup, and continues the attempt that waits for it, if any.
     fn finish_lookup(
         &mut self,
         cx: &mut GossipContext,
         members: &Membership,
         attempt_id: u64,
-        resolved: Option<Result<Vec<JoinStep>, ResolveError>>,
+        resolved: Result<Vec<JoinStep>, ResolveError>,
     ) {
-        let attempt = self.running_attempts.get_mut(&attempt_id);
-        let waiting =
-            attempt.and_then(|attempt| Some((attempt.lookup_timer.take()?, attempt.join_id)));
-        // The slot is freed when the lookup returns, or when the timer fires with no attempt waiting, which abandons
-        // the lookup. After the first timeout, the lookup keeps its slot.
-        if resolved.is_some() || waiting.is_none() {
-            self.lookups.remove(&attempt_id);
-        } else {
-            let abandon_at = cx.now + LOOKUP_ABANDON_TIMEOUT;
-            cx.timers
-                .insert(abandon_at, GossipTimer::LookupTimeout(attempt_id));
-        }
-        if let Some((timer, join_id)) = waiting {
+        if let Some((_, timer)) = self.lookups.remove(&attempt_id) {
             cx.timers.cancel(timer);
-            if let Some(join) = self.joins.get_mut(&join_id) {
+            let attempt = self.running_attempts.get(&attempt_id);
+            if let Some(join) = attempt.and_then(|attempt| self.joins.get_mut(&attempt.join_id)) {
                 join.is_resolving = false;
             }
-            let resolved = resolved.unwrap_or(Err(ResolveError::TimedOut));
             if let Err(error) = &resolved {
                 self.record_failure(attempt_id, error);
             }

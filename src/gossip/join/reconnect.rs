@@ -51,10 +51,14 @@ pub(crate) struct Reconnector {
 
 /// Scheduling rounds.
 impl Reconnector {
-    pub(crate) fn new(cx: &mut GossipContext, seeds: &[JoinTarget]) -> Self {
+    pub(crate) fn new(
+        cx: &mut GossipContext,
+        seeds: &[JoinTarget],
+        seed_interval_min: Duration,
+    ) -> Self {
         let seeds: Vec<Seed> = seeds
             .iter()
-            .map(|target| Seed::new(cx, target.clone()))
+            .map(|target| Seed::new(cx, target.clone(), seed_interval_min))
             .collect();
         Self {
             next_round_at: seeds.iter().map(|seed| seed.retry.deadline()).min(),
@@ -148,13 +152,14 @@ impl Reconnector {
                 seed.retry.record_attempt(cx, backoff_max);
                 seed.start_attempt(cx, members);
             }
+            seed.refresh_if_due(cx);
         }
         ping_members(cx, members, live_count);
         self.earliest_round_at = cx.now + round_interval(cx);
         self.next_round_at = None;
         let targets = members.nodes.reconnect_targets_mut();
         let member_deadlines = targets.filter_map(|(_, _, retry)| Some(retry.as_ref()?.deadline()));
-        let seed_deadlines = self.seeds.iter().map(|seed| seed.retry.deadline());
+        let seed_deadlines = self.seeds.iter().map(Seed::deadline);
         if let Some(deadline) = member_deadlines.chain(seed_deadlines).min() {
             self.schedule_round(deadline);
         }

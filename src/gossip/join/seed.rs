@@ -11,12 +11,16 @@
 //! | 2 | an encryption key or a label keeps other clusters out, and either a member found at the seed has departed or the seed responded without being a member itself (a load balancer) | joins all of the seed's addresses |
 //! | 3 | some addresses have not responded since the seed first led to a member | joins only those addresses, while the name still resolves to them |
 //! | 4 | a member found at the seed has departed | pings that member by name at the seed's current addresses |
-//! | 5 | otherwise | does nothing, not even a DNS lookup |
+//! | 5 | otherwise | does nothing |
 //!
 //! Rows 1 and 3 let partitions that have never met find each other. Row 4 finds a seed that restarts without joining
 //! anyone, even after it was reaped. An address at which a member is alive is never dialed.
+//!
+//! If a key or a label keeps other clusters out, a name or command is also *refreshed* periodically: the node obtains its
+//! addresses again, and joins the unknown ones. That unites groups of nodes that started with partial DNS responses.
 
 use std::net::SocketAddr;
+use std::time::{Duration, Instant};
 
 use rand::seq::IndexedRandom;
 
@@ -32,6 +36,11 @@ use crate::util::log::debug;
 const ADDRS_PER_SEED_MAX: usize = 16;
 /// Maximum number of members that are remembered for one seed. A further member evicts the oldest.
 const MEMBERS_PER_SEED_MAX: usize = 16;
+
+/// Maximum number of aliases that are remembered for one seed. A further alias evicts the oldest.
+const ALIASES_MAX: usize = 1024;
+/// Time between two refreshes of a seed, in reconnect intervals.
+const REFRESH_RECONNECT_INTERVALS: u32 = 2;
 
 /// Whether joining a seed has extended this node's view of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,12 +73,22 @@ pub(super) struct Seed {
     known_members: Vec<SeedMember>,
     /// Addresses that have never responded. Once the seed is reached, this list only shrinks.
     unreached_addrs: Vec<SocketAddr>,
+    /// Addresses that have responded although no member advertises them, such as a member's second address.
+    aliases: Vec<SocketAddr>,
+    interval_min: Duration,
+    /// When the last join of the seed completed, or else when this node started.
+    last_joined_at: Instant,
+    refresh_at: Option<Instant>,
     /// Whether [`GossipEvent::SeedFailed`] was emitted since the seed last led to a member.
     is_failure_reported: bool,
 }
 
 impl Seed {
-    pub(super) fn new(cx: &mut GossipContext, join_target: JoinTarget) -> Self {
+    pub(super) fn new(
+        cx: &mut GossipContext,
+        join_target: JoinTarget,
+        interval_min: Duration,
+    ) -> Self {
         // Nodes that start together should not all join at the same moment.
         let delay = cx.random_fraction_of(cx.timing.probe_timeout);
         Self {
@@ -79,6 +98,10 @@ impl Seed {
             is_local: false,
             known_members: Vec::new(),
             unreached_addrs: Vec::new(),
+            aliases: Vec::new(),
+            interval_min,
+            last_joined_at: cx.now,
+            refresh_at: None,
             is_failure_reported: false,
         }
     }
@@ -104,6 +127,9 @@ impl Seed {
 
     /// Starts a join if the seed's state calls for one. See the table in the module documentation.
     pub(super) fn start_attempt(&self, cx: &mut GossipContext, members: &Membership) {
+        if cx.now.saturating_duration_since(self.last_joined_at) < self.interval_min {
+            return;
+        }
         let has_departed_member = self.departed_members(members).next().is_some();
         let is_cluster_identified = cx.envelope.rejects_other_clusters();
         // `None` joins all addresses. An empty list only resolves the seed, so that departed members can be pinged.
@@ -122,6 +148,48 @@ impl Seed {
             ReconnectReason::Seed { allowed_addrs },
             self.join_target.clone(),
         ));
+    }
+
+    /// When the next retry or refresh is due.
+    pub(super) fn deadline(&self) -> Instant {
+        let retry_at = self.retry.deadline();
+        self.refresh_at.map_or(retry_at, |at| at.min(retry_at))
+    }
+
+    /// Joins the seed's unknown addresses if a refresh is due. The completion of the join schedules the next one.
+    pub(super) fn refresh_if_due(&mut self, cx: &mut GossipContext) {
+        if self.refresh_at.take_if(|at| *at <= cx.now).is_some() {
+            let aliases = self.aliases.clone();
+            cx.queue_action(GossipAction::Join(
+                ReconnectReason::SeedRefresh { aliases },
+                self.join_target.clone(),
+            ));
+        }
+    }
+
+    /// Schedules the refresh that follows a join, and updates the addresses that it skips.
+    fn schedule_refresh(
+        &mut self,
+        cx: &mut GossipContext,
+        members: &Membership,
+        report: &JoinTargetReport,
+    ) {
+        let node_count = match self.join_target.source(members.default_port) {
+            _ if !cx.envelope.rejects_other_clusters() => return,
+            Ok(AddressSource::Host(address)) if !address.literal_ips().is_empty() => return,
+            Err(_) => return,
+            // A command usually calls an API with a rate limit, so the members take turns.
+            Ok(AddressSource::Command(_)) => members.live_peer_count() + 1,
+            Ok(AddressSource::Host(_) | AddressSource::Srv(_)) => 1,
+        };
+        let interval = (REFRESH_RECONNECT_INTERVALS * cx.timing.reconnect_interval)
+            .saturating_mul(u32::try_from(node_count).unwrap_or(u32::MAX));
+        let delay = interval.saturating_sub(cx.random_fraction_of(interval / 4));
+        self.refresh_at = cx.now.checked_add(delay.max(self.interval_min));
+        let new_aliases = report.joined_addrs.iter().filter(|addr| {
+            members.live_member_name_at(**addr).is_none() && !self.aliases.contains(addr)
+        });
+        self.aliases = Vec::from_iter(new_aliases.chain(&self.aliases).copied().take(ALIASES_MAX));
     }
 
     /// Handles a member that is alive at `addr`. The seed may contact this node before this node reaches the seed.
@@ -148,6 +216,8 @@ impl Seed {
         members: &Membership,
         report: &JoinTargetReport,
     ) -> SeedJoinOutcome {
+        self.last_joined_at = cx.now;
+        self.schedule_refresh(cx, members, report);
         let was_reached = self.is_reached;
         let (mut found_members, mut unresponsive_addrs) = (Vec::new(), Vec::new());
         for addr in report.resolved_addrs.iter().take(ADDRS_PER_SEED_MAX) {

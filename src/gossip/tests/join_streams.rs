@@ -196,7 +196,7 @@ fn resolved_addresses_are_dialed_concurrently() {
 fn lookups_and_dials_time_out() {
     let mut fixture = Fixture::new();
     fixture.join(&["db.example", "10.0.0.9"]);
-    fixture.advance(Duration::from_secs(11));
+    fixture.advance(Duration::from_secs(121));
     let events = fixture.drain_events();
     let [
         GossipEvent::JoinCompleted {

@@ -141,11 +141,11 @@ fn hanging_lookups_block_only_other_client_lookups() {
     let next_lookups = drain_lookups(&mut fixture);
     assert_eq!(next_lookups.len(), 1);
     assert_eq!(next_lookups[0].1, "n0.net4.example");
-    // A lookup that never returns is abandoned after 60 seconds, which frees its slot.
+    // A lookup that never returns is abandoned after two minutes, which frees its slot.
     for join_id in &join_ids[1..3] {
         fixture.gossip.cancel_join(fixture.now, *join_id);
     }
-    fixture.advance(Duration::from_secs(61));
+    fixture.advance(Duration::from_secs(121));
     assert!(!drain_lookups(&mut fixture).is_empty());
 }
 
@@ -294,7 +294,7 @@ proptest! {
             model.update_and_check()?;
         }
         // Wait long enough for every remaining connection and lookup to time out.
-        for _ in 0..400 {
+        for _ in 0..2000 {
             model.apply(ModelStep::Wait { millis: 10_000 });
             model.update_and_check()?;
         }

@@ -23,7 +23,7 @@ impl Fixture {
         let mut cx = GossipContext::for_tests();
         let seeds: Vec<JoinTarget> = seeds.iter().map(|seed| (*seed).into()).collect();
         Self {
-            reconnector: Reconnector::new(&mut cx, &seeds),
+            reconnector: Reconnector::new(&mut cx, &seeds, Duration::ZERO),
             cx,
             members: Membership::with_peers(peer_count),
         }
