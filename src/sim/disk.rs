@@ -88,6 +88,13 @@ impl Disk {
         };
     }
 
+    /// Simulates a disk that was created from an image of another node: like [`wipe`](Self::wipe), but with that node's
+    /// snapshot.
+    pub fn restore_image(&mut self, image: &Self) {
+        self.wipe();
+        self.apply_snapshot_command(SnapshotCommand::Replace(image.snapshot.clone()));
+    }
+
     /// Loads the snapshot, keyring and tags into `config`, as the agent does at startup.
     pub fn load_into_config(&self, now: Instant, config: &mut SerfConfig) {
         self.load_with_policy(now, config, RejoinPolicy::DoNotRejoin);

@@ -105,6 +105,8 @@ enum FaultProfile {
 #[derive(Debug, Clone, Copy)]
 enum DeferredAction {
     Resume(ProcessId),
+    /// Ends the packet loss that precedes a partition, and starts the partition.
+    Partition,
     HealPartition,
     /// Ends packet loss and the other faults of `degrade_network`.
     RestoreNetwork,
@@ -332,6 +334,10 @@ impl ChaosRun {
             DeferredAction::Resume(id) if self.is_running(id) => {
                 self.sim.resume(id.node);
                 self.pump_and_check(id.node);
+            }
+            DeferredAction::Partition => {
+                self.restore_network();
+                self.partition_network();
             }
             DeferredAction::HealPartition => {
                 self.sim.network.heal();

@@ -15,6 +15,8 @@ use crate::simulator::Simulation;
 
 /// Time limit for the cluster to recover.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(900);
+/// Time limit, after the recovery, for all nodes to agree on the departed members: two push/pull intervals.
+const DEPARTURE_AGREEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Long enough for every query, suspicion and stream to time out.
 const DRAIN_PERIOD: Duration = Duration::from_secs(90);
 /// Time limit, after `DRAIN_PERIOD`, for finding an instant at which all nodes are idle.
@@ -99,12 +101,14 @@ impl ChaosRun {
                     "n{} has lost {count} events from {sender}",
                     id.node
                 ));
-                // Packet loss alone must never lose events. Encrypted runs are exempt, because a failed key rotation
+                // Packet loss and partitions must never lose events. Encrypted runs are exempt, because a failed key rotation
                 // isolates nodes and its repair restarts them.
-                let is_loss_the_only_fault =
-                    self.profile == FaultProfile::Lossy && self.key_operator.is_none();
+                let are_faults_repairable = matches!(
+                    self.profile,
+                    FaultProfile::Lossy | FaultProfile::Partitioned
+                ) && self.key_operator.is_none();
                 assert!(
-                    self.profile != FaultProfile::NoFaults && !is_loss_the_only_fault,
+                    self.profile != FaultProfile::NoFaults && !are_faults_repairable,
                     "n{} has lost {count} events from {sender}, which a sync should have repaired",
                     id.node
                 );
@@ -210,6 +214,7 @@ impl ChaosRun {
         }
         self.finish_key_rotation();
         self.summary.recovery_time = self.wait_for_recovery();
+        self.wait_for_agreement_on_departures();
         let totals = self.history.totals;
         (self.summary.delivery_count, self.summary.lost_event_count) =
             (totals.delivered_count, totals.reported_lost_count);
@@ -226,6 +231,32 @@ impl ChaosRun {
             self.advance(5 * SECOND);
         }
         self.sim.now - started_at
+    }
+
+    /// Waits until all nodes list each stopped node with the same status.
+    fn wait_for_agreement_on_departures(&mut self) {
+        let deadline = self.sim.now + DEPARTURE_AGREEMENT_TIMEOUT;
+        while let Some(problem) = self.find_disputed_departure() {
+            assert!(self.sim.now < deadline, "{problem}");
+            self.advance(SECOND);
+        }
+    }
+
+    fn find_disputed_departure(&self) -> Option<String> {
+        let mut stopped_nodes =
+            (0..self.created_node_count).filter(|node| self.sim.find_process(*node).is_none());
+        stopped_nodes.find_map(|subject| {
+            let statuses = self
+                .sim
+                .running_nodes()
+                .map(|node| (node, self.sim.status(node, subject)));
+            // With a short retention, some nodes may have reaped the member already.
+            let statuses = Vec::from_iter(
+                statuses.filter(|(_, status)| status.is_some() || self.retention.is_none()),
+            );
+            let is_disputed = statuses.iter().any(|(_, status)| *status != statuses[0].1);
+            is_disputed.then(|| format!("the nodes disagree on n{subject}: {statuses:?}"))
+        })
     }
 
     /// Describes a reason why the cluster does not yet count as recovered, if any.

@@ -79,7 +79,7 @@ impl ChaosRun {
             140..=179 => self.add_temporary_node(),
             180..=229 => self.pause_random_node(),
             230..=279 => self.degrade_network(),
-            280..=299 if !self.is_partitioned => self.partition_network(),
+            280..=299 if !self.is_partitioned => self.partition_network_suddenly_or_after_loss(),
             300..=329 => self.fill_disk(),
             330..=333 => self.crash_many_nodes(),
             _ => {}

@@ -46,7 +46,7 @@ impl ChaosRun {
             self.degrade_network();
         }
         if allows_partitions && !self.is_partitioned && self.random_bool(0.004) {
-            self.partition_network();
+            self.partition_network_suddenly_or_after_loss();
         }
         if allows_partitions && self.random_bool(0.01) {
             self.pause_random_node();
@@ -79,6 +79,19 @@ impl ChaosRun {
         ));
         let duration = self.pick_duration(2..=60);
         self.schedule(duration, DeferredAction::RestoreNetwork);
+    }
+
+    /// Half of the partitions begin with a few seconds of heavy loss, which leaves gaps in the senders' events.
+    pub(super) fn partition_network_suddenly_or_after_loss(&mut self) {
+        if self.rng.random() {
+            return self.partition_network();
+        }
+        self.trace(format_args!(
+            "network loses most packets before a partition"
+        ));
+        (self.sim.network.loss_rate, self.is_partitioned) = (0.8, true);
+        let duration = self.pick_duration(1..=4);
+        self.schedule(duration, DeferredAction::Partition);
     }
 
     /// Applies a random kind of partition, which heals after 2 to 90 seconds.
@@ -173,15 +186,18 @@ impl ChaosRun {
         self.schedule(downtime, DeferredAction::Start(node));
     }
 
-    /// With equal probability, leaves a crashed node's disk intact, corrupts the unsynced end of its snapshot, or
-    /// wipes the disk.
+    /// With equal probability, leaves a crashed node's disk intact, corrupts the unsynced end of its snapshot, wipes
+    /// the disk, or replaces it with an image of a running node.
     fn damage_disk(&mut self, node: usize) {
-        let damage_roll = self.rng.random_range(0..3);
+        let damage_roll = self.rng.random_range(0..4);
+        let image_node = self.pick_responsive_node();
+        let image = image_node.map(|node| self.sim.disks[&node].clone());
         let disk = self.sim.disks.entry(node).or_default();
         match damage_roll {
             0 => return,
             1 => disk.tear_snapshot(&mut self.rng),
-            _ => disk.wipe(),
+            2 => disk.wipe(),
+            _ => disk.restore_image(&image.unwrap_or_default()),
         }
         // The snapshot may have lost records of deliveries, so the node may deliver those events again.
         self.history.record_exit(node, None);

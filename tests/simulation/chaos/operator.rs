@@ -45,7 +45,9 @@ impl ChaosRun {
         let uses_retry_join = !rejoins_from_snapshot && !is_passive_seed && self.random_bool(0.4);
         let agent_config = self.build_agent_config(node, uses_retry_join);
         let snapshot = config.snapshot.as_ref().expect("every node has a snapshot");
-        let snapshot_state = snapshot.state().clone();
+        // The checker holds a node with a copied snapshot to the same guarantees as a new node.
+        let own_state = Some(snapshot.state()).filter(|state| state.belongs_to(&config.name));
+        let snapshot_state = own_state.cloned().unwrap_or_default();
         self.sim.spawn_with(node, config, rpc_config, agent_config);
         let id = self.process_id(node).expect("the node is running");
         self.randomize_disk_latency(id);
