@@ -109,8 +109,8 @@ impl Config {
         self
     }
 
-    /// Keeps the node's state in a directory, which is created if necessary. Each node needs its own. Only Unix is
-    /// supported.
+    /// Keeps the node's state in a directory, which is created if necessary. Each node needs its own. A node with
+    /// another name takes only encryption keys and addresses to join from it. Only Unix is supported.
     ///
     /// After a restart, the node then rejoins its former members without seeds, and receives the events that it missed
     /// or had not read. It also restores rotated encryption keys, but tags only with [`persist_tags`](Self::persist_tags).
@@ -317,6 +317,7 @@ impl Config {
             let state_dir = self.state_dir.as_ref();
             let path = state_dir.ok_or_else(|| StartError::invalid("persist_tags", reason))?;
             setup.serf.tags_file = Some(path.join("tags.json"));
+            setup.do_tags_belong_to_snapshot = true;
         }
         Ok((setup, self.state_dir))
     }

@@ -164,6 +164,7 @@ impl StartError {
             | SetupError::Server(ServerError::Listen(_)) => StartErrorKind::Address,
             SetupError::StateDir { .. }
             | SetupError::TagsUnreadable { .. }
+            | SetupError::ForeignTags { .. }
             | SetupError::InvalidTagsFile { .. }
             | SetupError::KeyringUnreadable { .. }
             | SetupError::InvalidKeyringFile { .. }

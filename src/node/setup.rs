@@ -35,6 +35,8 @@ pub(crate) struct NodeSetup {
     /// The key that initializes the keyring, unless the keyring file has newer keys.
     pub(crate) encryption_key: Option<EncryptionKey>,
     pub(crate) rejoin_policy: RejoinPolicy,
+    /// Whether the tags file has the same owner as the snapshot. A file that an operator has named has no owner.
+    pub(crate) do_tags_belong_to_snapshot: bool,
     pub(crate) clients: rpc::Config,
     /// The addresses at which clients are served, in the order in which they are opened.
     pub(crate) listeners: Vec<(Service, RpcAddr)>,
@@ -73,6 +75,8 @@ pub enum SetupError {
         path: PathBuf,
         error: serde_json::Error,
     },
+    #[error("cannot delete {}, which has the tags of another node: {source}", .path.display())]
+    ForeignTags { path: PathBuf, source: io::Error },
     #[error("cannot read keyring_file {}: {source}{advice}", .path.display())]
     KeyringUnreadable {
         path: PathBuf,
@@ -128,6 +132,7 @@ impl NodeSetup {
             advertise: None,
             encryption_key: None,
             rejoin_policy: RejoinPolicy::Rejoin,
+            do_tags_belong_to_snapshot: false,
             clients: rpc::Config::default(),
             listeners: Vec::new(),
             #[cfg(feature = "http")]
@@ -147,13 +152,17 @@ impl NodeSetup {
         }
         self.serf.gossip.envelope.keyring = self.encryption_key.clone().map(Keyring::new);
         #[cfg(unix)]
+        let foreign_tags_file = self.foreign_tags_file();
+        #[cfg(unix)]
         {
             let mut warnings = Vec::new();
             self.load_keyring(&mut warnings)?;
             for warning in warnings {
                 log::warn!("agent: {warning}");
             }
-            self.load_tags()?;
+            if foreign_tags_file.is_none() {
+                self.load_tags()?;
+            }
         }
         let gossip_port = bind_gossip_port(self.resolve_bind_addr()?)?;
         let bind_addr = gossip_port.local_addr();
@@ -169,6 +178,12 @@ impl NodeSetup {
             self.clients,
             self.log_ring,
         )?;
+        // Only now has the lock on the snapshot shown that the owner of the tags is not running.
+        #[cfg(unix)]
+        if let Some(path) = foreign_tags_file {
+            std::fs::remove_file(&path)
+                .map_err(|source| SetupError::ForeignTags { path, source })?;
+        }
         #[cfg(feature = "http")]
         if let Some(http_config) = http_config {
             server.serve_http(http_config)?;

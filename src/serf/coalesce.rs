@@ -417,7 +417,9 @@ mod tests {
     const QUIESCENT_PERIOD: Duration = Duration::from_secs(1);
 
     fn member_event(kind: MemberEventKind, name: &str) -> Event {
-        let members = vec![Member::alive(name, Ipv4Addr::LOCALHOST.into(), 1)];
+        // Members named `a`, `b` and so on have the ports 1, 2 and so on.
+        let port = u16::from(name.as_bytes()[0] % 32);
+        let members = vec![Member::alive(name, Ipv4Addr::LOCALHOST.into(), port)];
         Event::Member(MemberEvent { kind, members })
     }
 
@@ -609,6 +611,23 @@ mod tests {
             });
             assert_eq!(emitted.collect::<Vec<_>>(), expected);
         }
+    }
+
+    #[test]
+    fn departure_precedes_join_of_another_member_at_its_address() {
+        let (start, mut coalescer) = (Instant::now(), Coalescer::default());
+        coalescer.handle_event(start, member_event(MemberEventKind::Leave, "a-old"));
+        coalescer.handle_event(start, member_event(MemberEventKind::Reap, "a-old"));
+        coalescer.handle_event(start, member_event(MemberEventKind::Join, "a-new"));
+        coalescer.flush(start);
+        assert_eq!(
+            drain_event_labels(&mut coalescer),
+            [
+                "member-leave a-old",
+                "member-reap a-old",
+                "member-join a-new"
+            ]
+        );
     }
 
     #[test]

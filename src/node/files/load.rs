@@ -9,16 +9,19 @@
 //! silently disable encryption.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::fs::OpenOptions;
+use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use zeroize::Zeroizing;
 
-use super::{FileAccess, regular_file, write_atomically};
+use super::{FileAccess, SNAPSHOT_READ_BYTES_MAX, regular_file, write_atomically};
 use crate::gossip::codec::keyring::{EncryptionKey, Keyring};
 use crate::model::Tags;
 use crate::node::{NodeSetup, SetupError};
+use crate::serf::Snapshot;
 use crate::util::log::{info, warn};
 use crate::util::lossless;
 use crate::util::os_error::os_error_message;
@@ -75,6 +78,23 @@ impl NodeSetup {
             );
             self.serf.keyring_file = None;
         }
+    }
+
+    /// The path of the tags file, if the file exists and belongs to the snapshot of another node.
+    pub(in crate::node) fn foreign_tags_file(&self) -> Option<PathBuf> {
+        let path = self.serf.tags_file.as_ref();
+        let path = path.filter(|path| self.do_tags_belong_to_snapshot && path.exists())?;
+        let file = regular_file::open(
+            self.serf.snapshot_path.as_ref()?,
+            OpenOptions::new().read(true),
+        )
+        .ok()?;
+        let mut contents = Vec::new();
+        file.take(SNAPSHOT_READ_BYTES_MAX)
+            .read_to_end(&mut contents)
+            .ok()?;
+        let snapshot = Snapshot::new(Instant::now(), &contents, self.rejoin_policy);
+        (!snapshot.state().belongs_to(&self.serf.name)).then(|| path.clone())
     }
 
     /// Adds the tags from the tags file, if one is configured. Configured tags override saved ones.

@@ -113,6 +113,27 @@ fn recovered_member_names(path: &Path) -> Vec<String> {
     members.map(|member| member.name().to_owned()).collect()
 }
 
+#[test]
+fn state_directory_restores_tags_only_to_its_owner() {
+    for (name, expected) in [("builder", Some("build")), ("web", None)] {
+        let dir = tempfile::tempdir().unwrap();
+        let (snapshot_path, tags_path) = (dir.path().join("snapshot"), dir.path().join("tags"));
+        fs::write(&snapshot_path, "#owner: builder\n").unwrap();
+        fs::write(&tags_path, r#"{"role": "build"}"#).unwrap();
+        let mut setup = crate::node::NodeSetup::new(name.to_owned());
+        setup.bind = SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into();
+        setup.serf.snapshot_path = Some(snapshot_path);
+        setup.serf.tags_file = Some(tags_path.clone());
+        setup.do_tags_belong_to_snapshot = true;
+        let node = setup.open().unwrap();
+        assert_eq!(
+            node.server.node().cluster().local_member().tag("role"),
+            expected
+        );
+        assert_eq!(tags_path.exists(), expected.is_some());
+    }
+}
+
 /// A snapshot and its backing file.
 struct SnapshotFixture {
     now: Instant,
