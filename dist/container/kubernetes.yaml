@@ -21,6 +21,7 @@ metadata:
 spec:
   serviceName: serfling
   replicas: 3
+  # With OrderedReady, seeds that name other pods would keep the first pod unready.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -69,6 +70,7 @@ spec:
           resources:
             requests: {cpu: 10m, memory: 64Mi}
             # The agent derives the limits of its queues from the memory limit. A CPU limit could delay its acks to probes.
+            # Handlers and exec= seeds count toward the limit, and the AWS CLI alone needs 58 MiB.
             limits: {memory: 64Mi}
           securityContext:
             allowPrivilegeEscalation: false

@@ -190,7 +190,7 @@ pub enum ClusterError {
     /// This node is sending events as fast as its rate limits allow.
     #[error("event rate limit reached: try again shortly")]
     TooManyEvents,
-    /// This node is joining a cluster, which would not receive an event that is sent now.
+    /// This node has just begun to join a cluster. It accepts events again after two seconds at the latest.
     #[error("a join is in progress: send the event again when the join has completed")]
     JoinInProgress,
     /// This node is leaving the cluster or shutting down, and accepts no more events.

@@ -446,3 +446,16 @@ fn node_from_image_starts_as_new_member() {
         assert_eq!(reported_kinds(&sim, 3, 2), []);
     }
 }
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn restart_does_not_readmit_member_that_was_pruned_while_running() {
+    let mut sim = Simulation::new(10);
+    sim.start_cluster_from_disks(4);
+    sim.run(5 * SECOND);
+    force_leave(&mut sim, 1, 3, true);
+    stop(&mut sim, 0);
+    sim.spawn_from_disk(0);
+    sim.run(400 * SECOND);
+    assert_eq!([1, 2].map(|node| sim.status(node, 3)), [None; 2]);
+}

@@ -193,9 +193,10 @@ impl MemberState {
     /// Whether the next run has to know the member, and if so, as alive (`None`) or as down.
     pub(crate) fn saved_status(&self) -> Option<Option<DownStatus>> {
         match (self.phase, self.standing) {
-            (_, Standing::Reaped) => None,
+            // A running member that is restored as pruned would be readmitted everywhere by its first ack.
+            (_, Standing::Reaped | Standing::PrunedRunning(_)) => None,
             (Phase::Remembered, _) => (self.provenance != Provenance::Hearsay).then_some(None),
-            (_, Standing::Pruned | Standing::PrunedRunning(_)) => Some(Some(DownStatus::Pruned)),
+            (_, Standing::Pruned) => Some(Some(DownStatus::Pruned)),
             (_, Standing::Rejoining) => Some(Some(DownStatus::Left)),
             _ => Some(self.down_status()),
         }
