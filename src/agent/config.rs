@@ -13,7 +13,6 @@
 
 mod derived;
 mod directory;
-mod duration;
 mod error;
 mod files;
 mod memory;
@@ -28,8 +27,6 @@ use std::time::Duration;
 
 use zeroize::Zeroizing;
 
-pub use self::duration::format_duration;
-use self::duration::parse_go_duration;
 pub use self::error::{ConfigFileError, OptionError, ValueError};
 pub use self::files::PipePolicy;
 pub(crate) use self::files::similar_names;
@@ -45,6 +42,8 @@ use crate::gossip::timing::{TIMING_DURATION_MAX, TIMING_DURATION_MIN};
 use crate::model::MemoryBudget;
 pub use crate::node::{Profile, UnknownProfile};
 use crate::util::address::{AddrError, DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};
+pub use crate::util::duration::format_duration;
+use crate::util::duration::parse_go_duration;
 use crate::util::log_ring::{Level, parse_level};
 use crate::util::lossless::Text;
 use crate::util::secret::Secret;

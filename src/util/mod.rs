@@ -19,6 +19,8 @@ pub mod secret;
 
 // Public for tests, benchmarks and fuzzing, or because each Cargo feature uses a different part of the module.
 #[cfg(feature = "node")]
+pub mod duration;
+#[cfg(feature = "node")]
 pub mod go_regex;
 pub mod lossless;
 pub mod msgpack;

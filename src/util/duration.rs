@@ -17,7 +17,7 @@ const UNITS: [(&str, u64); 6] = [
 
 /// Parses a duration such as `500ms`, `30s` or `1h30m`. Returns `None` if the input is malformed, negative, or longer
 /// than Go's maximum of 292 years.
-pub(super) fn parse_go_duration(input: &str) -> Option<Duration> {
+pub fn parse_go_duration(input: &str) -> Option<Duration> {
     let nanos = parse_nanos(input.strip_prefix('+').unwrap_or(input))?;
     i64::try_from(nanos)
         .is_ok()
