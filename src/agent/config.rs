@@ -483,12 +483,42 @@ pub fn parse_duration(input: &str) -> Result<Duration, ValueError> {
     parse_go_duration(input).ok_or_else(|| ValueError::InvalidDuration(input.to_owned()))
 }
 
+/// Parses a size such as `512`, `64M` or `1GiB`. As in Docker and systemd, all units are powers of 1,024.
+///
+/// # Errors
+///
+/// Fails if the input is not a whole number with an optional unit, or exceeds the address space.
+pub fn parse_byte_size(input: &str) -> Result<usize, ValueError> {
+    let (number, unit) = input.split_at(input.bytes().take_while(u8::is_ascii_digit).count());
+    let unit_bytes = match &*unit.trim_start().to_ascii_lowercase() {
+        "" | "b" => Some(1),
+        "k" | "kb" | "ki" | "kib" => Some(1 << 10),
+        "m" | "mb" | "mi" | "mib" => Some(1 << 20),
+        "g" | "gb" | "gi" | "gib" => Some(1 << 30),
+        _ => None,
+    };
+    let bytes =
+        unit_bytes.and_then(|unit_bytes| number.parse::<isize>().ok()?.checked_mul(unit_bytes));
+    bytes
+        .map(isize::unsigned_abs)
+        .ok_or_else(|| ValueError::InvalidByteSize(input.to_owned()))
+}
+
+/// Parses one of Serf's log levels, or `error` or `warning`, as most other programs call them.
+pub fn parse_level_or_alias(name: &str) -> Option<Level> {
+    match &*name.to_ascii_lowercase() {
+        "error" => Some(Level::Error),
+        "warning" => Some(Level::Warn),
+        name => parse_level(name),
+    }
+}
+
 fn parse_gossip_addr(address: &str) -> Result<HostPort, AddrError> {
     HostPort::parse(address, DEFAULT_GOSSIP_PORT)
 }
 
 fn parse_log_level(name: &str) -> Result<Option<Level>, ValueError> {
-    parse_level(name)
+    parse_level_or_alias(name)
         .map(Some)
         .ok_or_else(|| ValueError::UnknownChoice {
             value: name.to_owned(),

@@ -56,13 +56,11 @@ const REAL_TIME_SIGNALS: std::ops::RangeInclusive<i32> = 35..=64;
 
 /// Runs the agent until it exits.
 ///
-/// `flag_warnings` come from parsing the command line, and are logged at startup.
-///
 /// # Errors
 ///
 /// Fails if the agent cannot start or its event loop fails. The caller should print the error with
 /// [`print_fatal_error`](super::log::print_fatal_error).
-pub fn run(sources: &ConfigSources, flag_warnings: &[String]) -> Result<AgentExit, StartError> {
+pub fn run(sources: &ConfigSources) -> Result<AgentExit, StartError> {
     catch_unused_signals()?;
     let (mut config, warnings) =
         Config::load(sources.flags.clone(), &sources.paths, PipePolicy::Read)?;
@@ -70,7 +68,7 @@ pub fn run(sources: &ConfigSources, flag_warnings: &[String]) -> Result<AgentExi
     logger.print_status("==> Starting Serf agent...");
     info!("agent: Serf agent starting");
     ensure_descriptor_limit()?;
-    for warning in flag_warnings.iter().chain(&warnings) {
+    for warning in warnings {
         warn!("agent: {warning}");
     }
     if let Some(warning) = unused_keyring_warning(&config) {

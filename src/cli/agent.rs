@@ -29,12 +29,12 @@ pub(super) fn run(arguments: &Arguments) -> Result {
             return service_result;
         }
         // `-check` reports all invalid flags, whereas a normal start fails on the first one.
-        return print_check_report(arguments, &flag_errors, &check_config(&sources));
+        return print_check_report(&flag_errors, &check_config(&sources));
     }
     if let Some(error) = flag_errors.into_iter().next() {
         return Err(error);
     }
-    match daemon::run(&sources, &arguments.warnings) {
+    match daemon::run(&sources) {
         Ok(AgentExit::Graceful) => Ok(()),
         Ok(AgentExit::Abrupt) => Err(CliError::AlreadyReported),
         Err(error) => {
@@ -57,12 +57,8 @@ fn select_config(arguments: &Arguments, flag_errors: &mut Vec<CliError>) -> Conf
 
 /// Prints the warnings and errors that `-check` found, including those for invalid flags. Fails if there is any
 /// error.
-fn print_check_report(
-    arguments: &Arguments,
-    flag_errors: &[CliError],
-    report: &ConfigReport,
-) -> Result {
-    for warning in arguments.warnings.iter().chain(&report.warnings) {
+fn print_check_report(flag_errors: &[CliError], report: &ConfigReport) -> Result {
+    for warning in &report.warnings {
         print_line(&format!("warning: {warning}"));
     }
     if flag_errors.is_empty() && report.errors.is_empty() {
@@ -106,10 +102,12 @@ fn settings_from_flags(arguments: &Arguments, flag_errors: &mut Vec<CliError>) -
             }
             ValueKind::Boolean => Ok(Vec::new()),
             // Serf treats a negative number as unset, which is represented as zero here.
-            ValueKind::Number => {
+            ValueKind::Number if option.is_from_serf() => {
                 let number = arguments.integer(flag).unwrap_or_default();
                 Ok(vec![number.max(0).to_string()])
             }
+            ValueKind::Number => (arguments.unsigned::<u64>(flag))
+                .map(|number| vec![number.unwrap_or_default().to_string()]),
             ValueKind::Duration => {
                 let duration = arguments
                     .non_empty_value(flag)

@@ -4,20 +4,22 @@
 //! `-f=false`, and no flags after the first positional argument. As in Serf, `-h`, `-help` or `--help` anywhere
 //! before `--` requests help.
 //!
-//! Suspicious input that Serf accepts produces a warning: unused positional arguments, and flags that follow a
-//! positional argument.
+//! Unlike Serf, the parser ignores nothing. A surplus argument, a flag after a positional argument, and a flag in the
+//! place of another flag's value are errors. Any argument may be a misplaced encryption key or auth token, so these
+//! errors quote at most a [flag's name](redact).
 
 use std::borrow::Cow;
+use std::collections::HashSet;
 use std::error::Error;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
 use super::error::{CommandError, UsageError};
-use super::messages::suggest_similar;
+use super::messages::{redact, suggest_similar};
 use super::spec::{CommandSpec, FlagSpec, PositionalSpec};
 use super::{CliError, Result, fail, usage_error};
-use crate::agent::config::{ValueKind, parse_duration};
+use crate::agent::config::{ValueKind, parse_byte_size, parse_duration};
 use crate::util::lossless;
 
 /// The result of parsing a command line.
@@ -55,8 +57,6 @@ pub(super) struct Arguments {
     /// Whether the flags were terminated by `--`, which means that positional arguments starting with a dash are
     /// intentional.
     pub(super) has_separator: bool,
-    /// Messages about suspicious arguments, to be shown to the user.
-    pub(super) warnings: Vec<String>,
 }
 
 /// Parses the arguments that follow the command name.
@@ -70,26 +70,30 @@ pub(super) fn parse(spec: &'static CommandSpec, args: &[OsString]) -> Result<Par
         flag_values: Vec::new(),
         positionals: Vec::new(),
         has_separator: false,
-        warnings: Vec::new(),
     };
     let mut remaining_args = args.iter();
-    if spec.positionals != PositionalSpec::Ignored {
-        while let Some(flag) = remaining_args
-            .as_slice()
-            .first()
-            .and_then(|arg| strip_flag_dash(arg))
-        {
-            remaining_args.next();
-            // The first dash has been stripped, so this is the `--` separator.
-            if flag == "-" {
-                arguments.has_separator = true;
-                break;
-            }
+    while let Some(arg) = remaining_args.as_slice().first() {
+        let flag = strip_flag_dash(arg);
+        // The entry point of the container image is `agent` with a flag, and users of other images add `agent` again.
+        if flag.is_none() && !(spec.is_agent() && arg == spec.name) {
+            break;
+        }
+        remaining_args.next();
+        if arg == "--" {
+            arguments.has_separator = true;
+            break;
+        } else if let Some(flag) = flag {
             arguments.parse_flag(&decode_lossless(flag), &mut remaining_args)?;
         }
     }
-    arguments.set_positionals(remaining_args.as_slice())?;
+    arguments.positionals = remaining_args.cloned().collect();
+    arguments.check_positionals(args.len())?;
     Ok(ParseOutcome::Arguments(arguments))
+}
+
+/// Whether an argument starts with a dash, and is not a lone `-`.
+pub(super) fn looks_like_flag(argument: &OsStr) -> bool {
+    strip_flag_dash(argument).is_some()
 }
 
 /// Strips a flag's first dash. Returns `None` for a positional argument, which includes a lone `-`.
@@ -123,7 +127,7 @@ impl Arguments {
     ) -> Result {
         let undashed = flag.strip_prefix('-').unwrap_or(flag);
         if undashed.is_empty() || undashed.starts_with(['-', '=']) {
-            return usage_error(UsageError::FlagSyntax(flag.to_owned()));
+            return usage_error(UsageError::FlagSyntax(redact(flag)));
         }
         let (name, value) = match undashed.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
@@ -141,22 +145,20 @@ impl Arguments {
             let suggestion =
                 suggest_similar(&format!("-{}", name.replace('_', "-")), &names, &fallback);
             return usage_error(UsageError::UnknownFlag {
-                name: name.to_owned(),
+                name: redact(name),
                 advice: suggestion,
             });
         };
         let value = match value {
             Some(value) => value,
             None if flag_spec.is_boolean() => {
-                self.check_space_separated_boolean(
-                    flag_spec.name,
-                    remaining_args.as_slice().first(),
-                )?;
+                check_space_separated_boolean(flag_spec.name, remaining_args.as_slice().first())?;
                 "true".to_owned()
             }
             None => match remaining_args.next() {
-                Some(value) => decode_lossless(value).into_owned(),
-                None => {
+                // In `-node $UNSET -encrypt=KEY`, the second flag must not become the node's name.
+                Some(value) if !self.is_known_flag(value) => decode_lossless(value).into_owned(),
+                _ => {
                     return usage_error(UsageError::MissingValue {
                         syntax: flag_spec.syntax(),
                     });
@@ -180,6 +182,14 @@ impl Arguments {
                     value,
                 })
             }
+            ValueKind::Number
+                if parse_int(&value).is_none() && flag_spec.placeholder == "BYTES" =>
+            {
+                let bytes =
+                    parse_byte_size(&value).map_err(invalid_flag_value_error(flag_spec.name))?;
+                self.flag_values.push((flag_spec.name, bytes.to_string()));
+                Ok(())
+            }
             ValueKind::Number if parse_int(&value).is_none() => {
                 usage_error(UsageError::NotInteger {
                     flag: flag_spec.name,
@@ -193,90 +203,47 @@ impl Arguments {
         }
     }
 
-    /// Detects `-prune false`, where the user means `-prune=false`.
-    ///
-    /// Go would enable the flag and treat `false` as a positional argument, such as a node name. This is an error
-    /// for every command except `agent`, which only warns so that existing unit files keep working.
-    fn check_space_separated_boolean(&mut self, name: &str, next_arg: Option<&OsString>) -> Result {
-        let value = next_arg.map(|next_arg| next_arg.to_ascii_lowercase());
-        let Some(value) = value.filter(|value| value == "true" || value == "false") else {
+    /// Rejects the positional arguments that the command would ignore or misread. `arg_count` is the number of all
+    /// arguments.
+    fn check_positionals(&self, arg_count: usize) -> Result {
+        let advice = match self.spec.positionals {
+            PositionalSpec::None(advice) => advice,
+            // Serf sends a payload that starts with a dash, so `event` and `query` decide for themselves.
+            PositionalSpec::Named(synopsis) if synopsis.ends_with("[PAYLOAD]") => return Ok(()),
+            PositionalSpec::Named(_) => {
+                let mut before_separator = self.positionals.iter().take_while(|arg| *arg != "--");
+                return match before_separator.find(|arg| looks_like_flag(arg)) {
+                    Some(flag) if !self.has_separator => {
+                        usage_error(UsageError::MisplacedFlag(redact(&flag.to_string_lossy())))
+                    }
+                    _ => Ok(()),
+                };
+            }
+        };
+        // An empty argument is a quoted variable that is not set, so there is nothing to ignore.
+        let Some((index, arg)) = self
+            .positionals
+            .iter()
+            .enumerate()
+            .find(|(_, arg)| !arg.is_empty())
+        else {
             return Ok(());
         };
-        let value = value.to_string_lossy();
-        if !self.spec.is_agent() {
-            return usage_error(UsageError::SpaceSeparatedBoolean {
-                flag: name.to_owned(),
-                value: value.into_owned(),
-            });
+        if looks_like_flag(arg) {
+            return usage_error(UsageError::MisplacedFlag(redact(&arg.to_string_lossy())));
         }
-        self.warnings.push(format!(
-            "the boolean flag -{name} requires \"=\" before its value, so it is enabled here: use -{name}={value}"
-        ));
-        Ok(())
-    }
-
-    /// Stores the positional arguments. Warns about arguments that are unused or look like flags, and rejects them
-    /// if ignoring them would change what the command does.
-    fn set_positionals(&mut self, positionals: &[OsString]) -> Result {
-        self.positionals = positionals.to_vec();
-        let quote_all = |positionals: &[OsString]| {
-            let quoted: Vec<String> = positionals.iter().map(|arg| format!("{arg:?}")).collect();
-            quoted.join(" ")
-        };
-        // Flag parsing stopped at the first positional argument, so a misplaced flag can only come after that
-        // argument.
-        let misplaced_flags = positionals
-            .iter()
-            .skip(1)
-            .filter(|arg| self.is_known_flag(arg));
-        let misplaced_flags: Vec<OsString> = misplaced_flags.cloned().collect();
-        // The first argument that makes the command fail, with advice for the user.
-        let rejection = match self.spec.positionals {
-            PositionalSpec::Rejected(advice) => {
-                let mut positionals = positionals.iter();
-                positionals
-                    .find(|arg| !arg.is_empty())
-                    .map(|arg| (arg, advice))
-            }
-            PositionalSpec::None if !self.spec.is_agent() => misplaced_flags
-                .first()
-                .map(|arg| (arg, "flags must come before arguments")),
-            _ => None,
-        };
-        let command_name = self.spec.name;
-        if let Some((arg, advice)) = rejection {
-            return usage_error(UsageError::UnexpectedArgument {
-                command: command_name,
-                argument: arg.clone(),
-                advice,
-            });
-        }
-        if let PositionalSpec::Named(_) = self.spec.positionals {
-            let message = "is treated as an argument, because flags must come before arguments";
-            let is_intentional = self.has_separator || positionals.iter().any(|arg| arg == "--");
-            let warning = (!misplaced_flags.is_empty() && !is_intentional)
-                .then(|| format!("{} {message}", quote_all(&misplaced_flags)));
-            self.warnings.extend(warning);
-        } else if !positionals.is_empty() {
-            let has_flags = positionals
-                .iter()
-                .skip(1)
-                .any(|arg| strip_flag_dash(arg).is_some());
-            let advice = if has_flags {
-                "; flags must come before arguments"
-            } else {
-                ""
-            };
-            let ignored = quote_all(positionals);
-            self.warnings.push(format!(
-                "`{command_name}` takes no arguments; ignored {ignored}{advice}"
-            ));
-        }
-        Ok(())
+        usage_error(UsageError::UnexpectedArgument {
+            command: self.spec.name,
+            position: arg_count - self.positionals.len() + index + 1,
+            advice: advice.map_or_else(
+                || format!("see `{{program}} {} -h`", self.spec.name),
+                str::to_owned,
+            ),
+        })
     }
 
     /// Whether `arg` names one of the command's flags, with one or two dashes and with or without a value.
-    fn is_known_flag(&self, arg: &OsStr) -> bool {
+    pub(super) fn is_known_flag(&self, arg: &OsStr) -> bool {
         let flag = strip_flag_dash(arg)
             .and_then(OsStr::to_str)
             .unwrap_or_default();
@@ -337,6 +304,58 @@ impl Arguments {
             .collect()
     }
 
+    /// Parses the `-tag` filters. Serf's RPC carries one filter per tag, so a second one would replace the first.
+    pub(super) fn tag_filters(&self) -> Result<Vec<(String, String)>> {
+        let filters = self.key_value_pairs("tag")?;
+        let mut seen_tags = HashSet::new();
+        match filters.iter().find(|(tag, _)| !seen_tags.insert(tag)) {
+            Some((tag, _)) => fail(CommandError::RepeatedFilter(tag.clone())),
+            None => Ok(filters),
+        }
+    }
+
+    /// Whether a flag is present and, if it is a boolean, enabled.
+    pub(super) fn is_set(&self, name: &str) -> bool {
+        let is_boolean = self.find_flag(name).is_some_and(|flag| flag.is_boolean());
+        self.value(name).is_some() && (!is_boolean || self.is_enabled(name))
+    }
+
+    /// Fails if `flag` is set, but has no effect because `required_flag` is not.
+    pub(super) fn require_together(
+        &self,
+        flag: &'static str,
+        required_flag: &'static str,
+    ) -> Result {
+        if self.is_set(flag) && !self.is_set(required_flag) {
+            return usage_error(UsageError::MissingFlag {
+                flag,
+                required_flag,
+            });
+        }
+        Ok(())
+    }
+
+    /// Fails if both flags are set.
+    pub(super) fn reject_together(
+        &self,
+        flag: &'static str,
+        conflicting_flag: &'static str,
+    ) -> Result {
+        if self.is_set(flag) && self.is_set(conflicting_flag) {
+            return usage_error(UsageError::ConflictingFlags {
+                flag,
+                conflicting_flag,
+            });
+        }
+        Ok(())
+    }
+
+    /// Returns the value of an integer flag as an unsigned type, if present.
+    pub(super) fn unsigned<T: TryFrom<i64>>(&self, name: &str) -> Result<Option<T>> {
+        let number = self.integer(name).map(T::try_from).transpose();
+        number.or_else(|_| usage_error(UsageError::NegativeNumber(name.to_owned())))
+    }
+
     /// Returns the value of an integer flag, if present.
     pub(super) fn integer(&self, name: &str) -> Option<i64> {
         self.value(name).and_then(parse_int)
@@ -355,6 +374,19 @@ impl Arguments {
         positionals
             .map(|arg| decode_lossless(arg).into_owned())
             .collect()
+    }
+}
+
+/// Rejects `-prune false`, where the user means `-prune=false`. Go would enable the flag and treat `false` as a
+/// positional argument, such as a node name.
+fn check_space_separated_boolean(flag: &str, next_arg: Option<&OsString>) -> Result {
+    let next_arg = next_arg.map(|next_arg| next_arg.to_string_lossy().to_ascii_lowercase());
+    match next_arg.filter(|value| value == "true" || value == "false") {
+        Some(value) => usage_error(UsageError::SpaceSeparatedBoolean {
+            flag: flag.to_owned(),
+            value,
+        }),
+        None => Ok(()),
     }
 }
 
@@ -398,6 +430,7 @@ Flags
 -tag=KEY=VALUE... |\x20
 -replay |\x20
 -coalesce=false |\x20
+-size=BYTES |\x20
 -max=N |\x20";
 
     /// Defines a command with `TEST_FLAGS`. `usage` is its name and positionals, in the syntax of `commands.txt`.
@@ -407,7 +440,7 @@ Flags
     }
 
     static SPEC_WITH_POSITIONALS: LazyLock<&CommandSpec> =
-        LazyLock::new(|| define_command("x WORD..."));
+        LazyLock::new(|| define_command("x NAME [PAYLOAD]"));
 
     fn split_args(line: &str) -> Vec<OsString> {
         // An empty argument is written as two quotes.
@@ -491,8 +524,9 @@ Flags
                 "the boolean flag -coalesce requires \"=\" before its value: use -coalesce=false, or -coalesce -- false to pass it as an argument",
             ),
             ("---node", "bad flag syntax: ---node"),
-            ("--=x", "bad flag syntax: --=x"),
-            ("-=x", "bad flag syntax: -=x"),
+            ("--=x", "bad flag syntax: --..."),
+            ("-=x", "bad flag syntax: -..."),
+            ("-node -replay", "flag needs an argument: use -node=NAME"),
         ] {
             let error = parse_line(&SPEC_WITH_POSITIONALS, line)
                 .map(|_| ())
@@ -505,78 +539,47 @@ Flags
 
     #[test]
     fn boolean_word_is_positional_unless_it_directly_follows_flag() {
-        assert!(
-            parse_line(&SPEC_WITH_POSITIONALS, "-coalesce -- false")
-                .unwrap()
-                .warnings
-                .is_empty()
-        );
-        assert!(
-            parse_line(&SPEC_WITH_POSITIONALS, "-coalesce deploy false")
-                .unwrap()
-                .warnings
-                .is_empty()
-        );
+        for line in ["-coalesce -- false", "-coalesce deploy false"] {
+            assert!(parse_line(&SPEC_WITH_POSITIONALS, line).is_ok(), "{line}");
+        }
     }
 
     #[test]
-    fn extra_positionals_warn_if_harmless_and_fail_otherwise() {
-        for (spec, line, warning) in [
+    fn surplus_arguments_and_misplaced_flags_are_rejected() {
+        for (usage, line, expected_message) in [
             (
-                define_command("x"),
-                "-replay x",
-                "`x` takes no arguments; ignored \"x\"",
+                "x",
+                "-replay w",
+                "`x` takes only flags, but argument 2 is not one: see `{program} x -h`",
             ),
             (
-                define_command("agent"),
-                "'' -node=a",
-                "`agent` takes no arguments; ignored \"\" \"-node=a\"; flags must come before arguments",
+                "x !write y",
+                "'' w",
+                "`x` takes only flags, but argument 2 is not one: write y",
             ),
-            (
-                define_command("x *"),
-                "-bogus",
-                "`x` takes no arguments; ignored \"-bogus\"",
-            ),
-            (
-                *SPEC_WITH_POSITIONALS,
-                "w -replay --max=3 -other",
-                "\"-replay\" \"--max=3\" is treated as an argument, because flags must come before arguments",
-            ),
+            ("agent", "'' -node=a", "-node... follows an argument"),
+            ("x WORD...", "w -bogus", "-bogus follows an argument"),
         ] {
-            let arguments = parse_line(spec, line).unwrap();
-            assert_eq!(arguments.warnings, [warning], "{line}");
+            let error = parse_line(define_command(usage), line).unwrap_err();
+            assert!(error.to_string().starts_with(expected_message), "{error}");
         }
-        for (spec, line, expected_message) in [
-            (
-                define_command("x !write y"),
-                "-replay x",
-                "`x` does not accept the argument \"x\": write y",
-            ),
-            (
-                define_command("x"),
-                "x -node=a",
-                "`x` does not accept the argument \"-node=a\": flags must come before arguments",
-            ),
-        ] {
-            let error = parse_line(spec, line).map(|_| ()).unwrap_err();
-            assert_eq!(error.to_string(), expected_message);
-        }
-        assert!(parse_line(define_command("x !write y"), "-replay ''").is_ok());
+        assert!(parse_line(define_command("x"), "-replay ''").is_ok());
+        assert!(parse_line(define_command("x WORD..."), "-- w -w").is_ok());
     }
 
     #[test]
-    fn agent_only_warns_about_space_separated_boolean() {
-        let arguments = parse_line(define_command("agent"), "-replay false -node=a").unwrap();
-        assert!(arguments.is_enabled("replay") && arguments.non_empty_value("node").is_none());
-        assert_eq!(arguments.warnings.len(), 2);
-        assert!(
-            arguments.warnings[0].contains("use -replay=false"),
-            "{arguments:?}"
-        );
-        assert!(
-            arguments.warnings[1].contains("\"-node=a\""),
-            "{arguments:?}"
-        );
+    fn flags_continue_after_repeated_agent_word() {
+        let arguments = parse_line(define_command("agent"), "-file=a agent -node=b").unwrap();
+        assert_eq!(arguments.all_values(&["file", "node"]), ["a", "b"]);
+    }
+
+    #[test]
+    fn only_byte_sizes_have_units() {
+        let arguments = parse_line(&SPEC_WITH_POSITIONALS, "-size=64M").unwrap();
+        assert_eq!(arguments.integer("size"), Some(64 << 20));
+        for line in ["-max=64M", "-size=64X"] {
+            assert!(parse_line(&SPEC_WITH_POSITIONALS, line).is_err(), "{line}");
+        }
     }
 
     #[test]

@@ -96,9 +96,8 @@ pub(super) fn run(arguments: &Arguments) -> Result {
 
 /// Rejects flags that cannot be combined, and flags that lack their counterpart.
 fn check_flag_conflicts(arguments: &Arguments) -> Result {
-    let is_set = |name| arguments.value(name).is_some();
     // Both sides of a comparison must get the same kind of load.
-    let is_comparison = is_set("compare");
+    let is_comparison = arguments.is_set("compare");
     for (flag, required_flag, applies) in [
         ("plot", "sweep", true),
         ("compare-listen", "compare", true),
@@ -108,19 +107,43 @@ fn check_flag_conflicts(arguments: &Arguments) -> Result {
         ("listen", "compare-listen", is_comparison),
         ("send", "compare-send", is_comparison),
     ] {
-        if applies && is_set(flag) && !is_set(required_flag) {
-            return usage_error(BenchUsageError::MissingFlag {
-                flag,
-                required_flag,
-            });
+        if applies {
+            arguments.require_together(flag, required_flag)?;
         }
     }
     for conflicting_flag in ["requests", "repeat", "interval", "histogram"] {
-        if is_set("sweep") && is_set(conflicting_flag) {
-            return usage_error(BenchUsageError::ConflictingFlags {
-                flag: "sweep",
-                conflicting_flag,
-            });
+        arguments.reject_together("sweep", conflicting_flag)?;
+    }
+    Ok(())
+}
+
+/// Rejects flags that configure a workload that the plan does not have.
+fn check_workload_flags(arguments: &Arguments, plan: &BenchPlan) -> Result {
+    use Workload::{Event, FanOut, GetCoordinate, Join, MembersFiltered, Query};
+    let workloads_by_flag: [(_, &[Workload]); 8] = [
+        ("name", &[MembersFiltered]),
+        ("status", &[MembersFiltered]),
+        ("tag", &[MembersFiltered]),
+        ("node", &[GetCoordinate]),
+        ("join", &[Join]),
+        ("query-timeout", &[Query]),
+        ("payload", &[Event, FanOut, Query]),
+        (
+            "subscribers",
+            if plan.listeners.is_empty() {
+                &[FanOut]
+            } else {
+                &[Event, FanOut]
+            },
+        ),
+    ];
+    for (flag, workloads) in workloads_by_flag {
+        if arguments.is_set(flag)
+            && !workloads
+                .iter()
+                .any(|workload| plan.has_workload(*workload))
+        {
+            return usage_error(BenchUsageError::UnusedFlag(flag));
         }
     }
     Ok(())
@@ -130,7 +153,7 @@ fn check_flag_conflicts(arguments: &Arguments) -> Result {
 ///
 /// Without `-repeat`, a comparison runs `DEFAULT_COMPARISON_ROUNDS` rounds and a single plan runs once.
 fn run_rounds(runner: &BenchRunner, arguments: &Arguments, plans: &[BenchPlan]) -> Result {
-    let round_count = unsigned_flag(arguments, "repeat")?.unwrap_or(if plans.len() > 1 {
+    let round_count = arguments.unsigned("repeat")?.unwrap_or(if plans.len() > 1 {
         DEFAULT_COMPARISON_ROUNDS
     } else {
         1
@@ -357,6 +380,7 @@ fn build_plan(
             return usage_error(BenchUsageError::TooManyArguments);
         }
     }
+    check_workload_flags(arguments, &plan)?;
     for (name, setting) in [
         ("clients", &mut plan.client_count),
         ("depth", &mut plan.pipeline_depth),
@@ -367,7 +391,7 @@ fn build_plan(
         ("subscribers", &mut plan.subscribers_per_agent),
         ("threads", &mut plan.thread_count),
     ] {
-        *setting = unsigned_flag(arguments, name)?.unwrap_or(*setting);
+        *setting = arguments.unsigned(name)?.unwrap_or(*setting);
     }
     for (name, setting) in [
         ("duration", &mut plan.duration),
@@ -376,12 +400,12 @@ fn build_plan(
     ] {
         *setting = arguments.duration(name)?.unwrap_or(*setting);
     }
-    plan.request_limit = unsigned_flag(arguments, "requests")?;
-    plan.rate = unsigned_flag(arguments, "rate")?.or(plan.rate);
+    plan.request_limit = arguments.unsigned("requests")?;
+    plan.rate = arguments.unsigned("rate")?.or(plan.rate);
     plan.is_poisson = arguments.is_enabled("poisson");
     plan.interval = arguments.duration("interval")?;
     let value_or = |name, default: &str| arguments.value(name).unwrap_or(default).to_owned();
-    let tags = arguments.key_value_pairs("tag")?;
+    let tags = arguments.tag_filters()?;
     plan.member_filter = MemberFilter {
         name: value_or("name", ""),
         status: value_or("status", "alive"),
@@ -405,10 +429,4 @@ fn parse_mix_entry(mix_entry: &str) -> Result<(Workload, u32)> {
         Ok(weight) if weight > 0 => Ok((workload, weight)),
         _ => usage_error(BenchUsageError::InvalidWeight(weight.to_owned())),
     }
-}
-
-/// Returns the value of an integer flag as an unsigned type, or `None` if the flag is absent.
-fn unsigned_flag<T: TryFrom<i64>>(arguments: &Arguments, flag: &str) -> Result<Option<T>> {
-    let number = arguments.integer(flag).map(T::try_from).transpose();
-    number.or_else(|_| usage_error(BenchUsageError::NegativeNumber(flag.to_owned())))
 }

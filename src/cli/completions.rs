@@ -55,12 +55,12 @@ const FETCH_MEMBERS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Installs the scripts (`-install`), prints the script for a shell, or prints the candidates for a partial command
 /// line.
 pub(super) fn run(arguments: &Arguments) -> Result {
-    if let Some(dir) = arguments.non_empty_value("install") {
-        return install(Path::new(dir));
-    }
     let words = arguments.positional_strings();
-    let Some((shell, line)) = words.split_first() else {
-        return usage_error(UsageError::MissingShell);
+    let (shell, line) = match (arguments.non_empty_value("install"), &words[..]) {
+        (Some(dir), []) => return install(Path::new(dir)),
+        (None, [shell]) => (shell, None),
+        (None, [shell, separator, line @ ..]) if separator == "--" => (shell, Some(line)),
+        _ => return usage_error(UsageError::MissingShell),
     };
     let Some(script) = COMPLETION_SCRIPTS
         .iter()
@@ -68,9 +68,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     else {
         return usage_error(UsageError::UnsupportedShell(shell.clone()));
     };
-    // The command line starts with the binary name, which is skipped. Without a command line, print the script
-    // itself.
-    let Some((_, line)) = line.split_first() else {
+    let Some(line) = line else {
         print_line(script.source.trim_end());
         return Ok(());
     };

@@ -2,7 +2,6 @@
 //! uses Serf's wording, because scripts may match on it.
 
 use std::error::Error;
-use std::ffi::OsString;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -58,26 +57,44 @@ pub(super) enum UsageError {
         "the boolean flag -{flag} requires \"=\" before its value: use -{flag}={value}, or -{flag} -- {value} to pass it as an argument"
     )]
     SpaceSeparatedBoolean { flag: String, value: String },
-    #[error("`{command}` does not accept the argument {argument:?}: {advice}")]
+    /// `position` counts from the first argument after the command's name.
+    #[error("`{command}` takes only flags, but argument {position} is not one: {advice}")]
     UnexpectedArgument {
         command: &'static str,
-        argument: OsString,
-        advice: &'static str,
+        position: usize,
+        advice: String,
     },
+    #[error("{0} follows an argument, so it would not be read as a flag. Put flags first.")]
+    MisplacedFlag(String),
+    #[error("-{flag} needs -{required_flag}")]
+    MissingFlag {
+        flag: &'static str,
+        required_flag: &'static str,
+    },
+    #[error("-{flag} cannot be combined with -{conflicting_flag}")]
+    ConflictingFlags {
+        flag: &'static str,
+        conflicting_flag: &'static str,
+    },
+    /// The flag with this name has a negative value.
+    #[error("invalid value for flag -{0}: the number must not be negative")]
+    NegativeNumber(String),
     /// The event or query has no name. The field is the start of the message: "An event" or "A query".
     #[error("{0} name must be specified.")]
     MissingName(&'static str),
-    /// A filter such as `-node=a` follows the name of an event or query, where it would become the payload.
+    /// A flag follows the name of an event or query, where it would become the payload.
     #[error(
-        "{0:?} follows the name, so it is not read as a flag, and every node would receive it. Flags go before the name, and only queries have filters. To send it as the payload, put -- before it."
+        "{0} follows the name, so it is not read as a flag, and nothing was sent. Flags go before the name, and only queries have filters. To send it as the payload, put -- before it."
     )]
-    FlagAfterName(OsString),
+    FlagAfterName(String),
     #[error(
         "Too many command line arguments. Only a name and payload must be specified. Quote a payload that contains spaces."
     )]
     TooManyPayloads,
     #[error("At least one address to join must be specified.")]
     MissingJoinAddress,
+    #[error(transparent)]
+    JoinAddress(AddrError),
     /// `force-leave` received this many names.
     #[error("A node name must be specified to force leave. Expected one name, got {0}.")]
     ForceLeaveArgumentCount(usize),
@@ -92,7 +109,7 @@ pub(super) enum UsageError {
     ResolveArgumentCount,
     #[error("Specify one node name, or none to list the agent's problems.")]
     WhyArgumentCount,
-    #[error("Specify a shell (bash, zsh or fish) or -install=PATH.")]
+    #[error("Specify either one shell (bash, zsh or fish) or -install=PATH.")]
     MissingShell,
     #[error("Unsupported shell {0:?}. Completions are available for bash, zsh and fish.")]
     UnsupportedShell(String),
@@ -150,7 +167,9 @@ pub(super) enum CommandError {
     #[error("Relay factor must be between 0 and 255; it is {0}")]
     InvalidRelayFactor(i64),
     #[error("Error: {0}")]
-    QueryFilter(#[from] OverbroadFilter),
+    EmptyFilter(#[from] EmptyFilter),
+    #[error("Error: only the last filter for tag '{}' would apply; combine them into one regular expression", escape_line(.0))]
+    RepeatedFilter(String),
     #[error("Error: no member is named {}", format_names(.0))]
     UnknownNodes(Vec<String>),
     #[error(
@@ -220,14 +239,10 @@ pub(super) enum CommandError {
     Terminal(#[source] io::Error),
 }
 
-/// A tag filter that selects more nodes than the user probably intends.
+/// The filter of a query for this tag is empty, which usually comes from an unset variable.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum OverbroadFilter {
-    #[error("the filter for tag '{}' is empty and matches every node; use ^$ to match nodes without the tag", escape_line(.0))]
-    Empty(String),
-    #[error("only the last filter for tag '{}' applies; combine them into one regular expression", escape_line(.0))]
-    Repeated(String),
-}
+#[error("the filter for tag '{}' is empty and matches every node; use ^$ to match nodes without the tag", escape_line(.0))]
+pub(super) struct EmptyFilter(pub(super) String);
 
 impl CommandError {
     /// The message, followed by the hint on its own line.

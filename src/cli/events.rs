@@ -1,7 +1,6 @@
 //! The `event`, `query` and `monitor` commands: send a user event, send a query and print the responses, and stream
 //! the agent's log and events.
 
-use std::collections::HashSet;
 use std::io::IsTerminal;
 use std::net::IpAddr;
 use std::ops::ControlFlow;
@@ -9,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::arguments::Arguments;
-use super::error::{CommandError, OverbroadFilter};
+use super::error::{CommandError, EmptyFilter};
 use super::messages::summarize_names;
 use super::output::{
     OutputFormat, is_stdout_open, print_error, print_line, print_streamed_line, to_json,
@@ -20,12 +19,14 @@ use super::rpc::{
     register_interrupt_flag, rpc_error_with_prefix,
 };
 use super::{CliError, Result, fail, outcomes, printable};
+use crate::agent::config::parse_level_or_alias;
 use crate::client::{Client, ClientError, QueryReply, StreamEvent, Subscription};
 use crate::model::{Member, QueryRequest, VersionRange};
+use crate::util::log_ring::level_name;
 
 /// `event`: broadcasts a user event.
 pub(super) fn run_event_command(arguments: &Arguments) -> Result {
-    let (name, payload) = parse_name_and_payload(arguments, "An event", &[])?;
+    let (name, payload) = parse_name_and_payload(arguments, "An event", false)?;
     let coalesce = arguments.is_enabled("coalesce");
     connect(arguments)?.user_event(&name, &payload.unwrap_or_default(), coalesce)?;
     let name = escape_line(&name);
@@ -141,21 +142,20 @@ fn check_query_delivered(
 
 /// Builds the query from the command line. As in Serf, a timeout of zero selects the agent's default.
 fn build_query_request(arguments: &Arguments) -> Result<QueryRequest> {
-    let filter_tags = arguments.key_value_pairs("tag")?;
+    let filter_tags = arguments.tag_filters()?;
     let timeout = arguments.duration("timeout")?;
-    let (name, payload) = parse_name_and_payload(arguments, "A query", &["batch", "dry-run"])?;
+    let request_outcomes = outcomes::is_requested(arguments);
+    let (name, payload) = parse_name_and_payload(arguments, "A query", request_outcomes)?;
     let relay_factor = arguments.integer("relay-factor").unwrap_or_default();
     let Ok(relay_factor) = u8::try_from(relay_factor) else {
         return fail(CommandError::InvalidRelayFactor(relay_factor));
     };
-    let request_outcomes = outcomes::is_requested(arguments);
-    if let Some(overbroad_filter) = find_overbroad_tag_filter(&filter_tags) {
-        // Serf accepts such filters and existing scripts must keep working, so this is an error only with
-        // `-outcomes`, which Serf lacks.
+    if let Some((tag, _)) = filter_tags.iter().find(|(_, pattern)| pattern.is_empty()) {
+        // A script for Serf may pass an empty filter on purpose, so this is an error only with `-outcomes`.
         if request_outcomes {
-            return fail(overbroad_filter);
+            return fail(EmptyFilter(tag.clone()));
         }
-        print_error(&format!("Warning: {overbroad_filter}"));
+        print_error(&format!("Warning: {}", EmptyFilter(tag.clone())));
     }
     Ok(QueryRequest {
         name,
@@ -169,29 +169,15 @@ fn build_query_request(arguments: &Arguments) -> Result<QueryRequest> {
     })
 }
 
-/// Finds the first tag filter that matches more nodes than the user probably intends. That is either an empty
-/// regular expression, or a second filter for the same tag, which replaces the first.
-fn find_overbroad_tag_filter(filters: &[(String, String)]) -> Option<OverbroadFilter> {
-    let mut seen_tags = HashSet::new();
-    filters.iter().find_map(|(tag, pattern)| {
-        if pattern.is_empty() {
-            Some(OverbroadFilter::Empty(tag.clone()))
-        } else if !seen_tags.insert(tag.as_str()) {
-            Some(OverbroadFilter::Repeated(tag.clone()))
-        } else {
-            None
-        }
-    })
-}
-
 /// `monitor`: prints the agent's log and events until interrupted.
 pub(super) fn run_monitor_command(arguments: &Arguments) -> Result {
     let mut client = connect(arguments)?;
     let events = client
         .stream("*")
         .map_err(rpc_error_with_prefix("Error starting stream"))?;
+    let level = arguments.non_empty_value("log-level").unwrap_or("INFO");
     let log_lines = client
-        .monitor(arguments.non_empty_value("log-level").unwrap_or("INFO"))
+        .monitor(parse_level_or_alias(level).map_or(level, |level| level_name(level)))
         .map_err(rpc_error_with_prefix("Error starting monitor"))?;
     let interrupted = register_interrupt_flag()?;
     match print_streams(&mut client, &events, &log_lines, &interrupted) {

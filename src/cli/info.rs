@@ -137,13 +137,8 @@ const EMULATED_SERF_VERSION: &str = "0.8.2";
 
 /// `version`: prints the binary's version and the protocol versions that it supports.
 pub(super) fn run_version_command(_: &Arguments) -> Result {
-    print_version();
-    Ok(())
-}
-
-/// Prints the version, for both the `version` command and the global `-v` flag.
-pub(super) fn print_version() {
     print_line(&format_version(binary_name()));
+    Ok(())
 }
 
 /// Formats the version output. When the binary is invoked as `serf`, the first two lines imitate Serf's.

@@ -47,14 +47,15 @@ impl OperationMessages {
 
 /// `keys`: lists, installs, activates, removes or rotates encryption keys on all members.
 pub(super) fn run(arguments: &Arguments) -> Result {
-    let key_from_flag = |flag| arguments.non_empty_value(flag).map(str::to_owned);
-    let operations = [
-        key_from_flag("install").map(KeyOperation::Install),
-        key_from_flag("use").map(KeyOperation::Use),
-        key_from_flag("remove").map(KeyOperation::Remove),
-        arguments.is_enabled("list").then_some(KeyOperation::List),
-    ];
-    let operations: Vec<KeyOperation> = operations.into_iter().flatten().collect();
+    let keys_from_flag = |flag| {
+        let keys = arguments.all_values(&[flag]).into_iter();
+        keys.filter(|key| !key.is_empty())
+    };
+    let operations: Vec<KeyOperation> = (keys_from_flag("install").map(KeyOperation::Install))
+        .chain(keys_from_flag("use").map(KeyOperation::Use))
+        .chain(keys_from_flag("remove").map(KeyOperation::Remove))
+        .chain(arguments.is_enabled("list").then_some(KeyOperation::List))
+        .collect();
     let is_rotation = arguments.is_enabled("rotate");
     // `None` stands for `-rotate`, which consists of several operations.
     let operation = match &operations[..] {

@@ -117,8 +117,13 @@ struct JsonMember<'a> {
 
 /// Prints the members that match the filters.
 pub(super) fn run(arguments: &Arguments) -> Result {
-    let mut tags = arguments.key_value_pairs("tag")?;
+    arguments.require_together("timeout", "wait")?;
+    arguments.reject_together("wait", "watch")?;
+    let mut tags = arguments.tag_filters()?;
     if let Some(role) = arguments.non_empty_value("role") {
+        if tags.iter().any(|(tag, _)| tag == "role") {
+            return fail(CommandError::RepeatedFilter("role".to_owned()));
+        }
         print_line("Deprecation warning: 'Role' has been replaced with 'Tags'");
         tags.push(("role".to_owned(), role.to_owned()));
     }
@@ -131,18 +136,17 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         is_watching: arguments.is_enabled("watch"),
     };
     warn_if_unknown_status(options.status);
-    if let Some(min_count) = arguments.integer("wait") {
-        // A negative count is satisfied by any list.
-        let min_count = usize::try_from(min_count).unwrap_or_default();
-        let members = wait_for_members(arguments, &options, min_count)?;
-        print_line(&options.render(&members, &HashMap::new())?);
-        return Ok(());
-    }
     if options.is_watching {
         return watch_members(arguments, &options);
     }
-    let mut client = connect(arguments)?;
-    let members = options.fetch_members(&mut client)?;
+    let (mut client, members) = match arguments.unsigned("wait")? {
+        Some(min_count) => wait_for_members(arguments, &options, min_count)?,
+        None => {
+            let mut client = connect(arguments)?;
+            let members = options.fetch_members(&mut client)?;
+            (client, members)
+        }
+    };
     let mut failures = HashMap::new();
     let has_failed_members = members
         .iter()
@@ -235,13 +239,13 @@ impl MemberListOptions<'_> {
     }
 }
 
-/// Polls until at least `min_count` members match the filters, and returns them. Fails after `-timeout`, which
+/// Polls until at least `min_count` members match the filters, and returns them with the connection. Fails after `-timeout`, which
 /// defaults to `DEFAULT_WAIT_TIMEOUT`.
 fn wait_for_members(
     arguments: &Arguments,
     options: &MemberListOptions<'_>,
     min_count: usize,
-) -> Result<Vec<Member>> {
+) -> Result<(Client, Vec<Member>)> {
     let timeout = arguments.duration("timeout")?;
     let timeout = timeout.unwrap_or(DEFAULT_WAIT_TIMEOUT);
     let started_at = Instant::now();
@@ -256,12 +260,12 @@ fn wait_for_members(
             };
         }
         let mut member_count = 0;
-        if let Some(client) = &mut connection {
-            let members = options.fetch_members(client)?;
+        if let Some(mut client) = connection.take() {
+            let members = options.fetch_members(&mut client)?;
             if members.len() >= min_count {
-                return Ok(members);
+                return Ok((client, members));
             }
-            member_count = members.len();
+            (connection, member_count) = (Some(client), members.len());
         }
         if is_expired {
             let advice = connection

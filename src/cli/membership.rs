@@ -8,6 +8,7 @@ use super::rpc::connect;
 use super::{Result, fail, usage_error};
 use crate::client::Client;
 use crate::model::MemberStatus;
+use crate::util::address::{AddrError, is_cloud_auto_join};
 use crate::util::printable::format_go_string;
 
 /// `join`: makes the agent join a cluster through the given addresses.
@@ -15,6 +16,10 @@ pub(super) fn run_join_command(arguments: &Arguments) -> Result {
     let addresses = arguments.positional_strings();
     if addresses.is_empty() {
         return usage_error(UsageError::MissingJoinAddress);
+    }
+    // The agent would write the provider's credentials to its log.
+    if addresses.iter().any(|address| is_cloud_auto_join(address)) {
+        return usage_error(UsageError::JoinAddress(AddrError::CloudAutoJoin));
     }
     let mut client = connect(arguments)?;
     let handle = client.begin_join(&addresses, arguments.is_enabled("replay"))?;

@@ -39,6 +39,25 @@ pub(super) fn with_hint(message: &str, hint: Option<&str>) -> String {
     }
 }
 
+/// Shortens an argument that was not understood to the part that looks like the name of a flag or command. The rest may
+/// be a secret, as in `-encrypt:KEY`.
+pub(super) fn redact(argument: &str) -> String {
+    let is_name_char = |(index, ch): &(usize, char)| {
+        matches!(ch, 'a'..='z' | '0'..='9' | '-' | '_') || *index == 0 && ch.is_ascii_uppercase()
+    };
+    let name: String = argument
+        .char_indices()
+        .take_while(is_name_char)
+        .map(|(_, ch)| ch)
+        .collect();
+    let ellipsis = if name.len() < argument.len() {
+        "..."
+    } else {
+        ""
+    };
+    name + ellipsis
+}
+
 /// Suggests the names that are similar to `unknown_name`, or returns `fallback` if there are none.
 pub(super) fn suggest_similar(unknown_name: &str, names: &[&str], fallback: &str) -> String {
     did_you_mean(&similar_names(unknown_name, names), fallback)

@@ -176,16 +176,17 @@ pub fn main() -> ExitCode {
 /// Handles the global version and help flags, then dispatches to the command named by the first argument.
 fn dispatch() -> ExitCode {
     let raw_args: Vec<OsString> = std::env::args_os().skip(1).collect();
-    // Serf accepts these flags anywhere, even among a command's arguments. `completions` is exempt, because its
-    // arguments are the command line being completed.
-    let is_version_flag = |arg: &OsString| arg == "-v" || arg == "--version";
-    if raw_args.iter().any(is_version_flag) && raw_args.iter().all(|arg| arg != "completions") {
-        info::print_version();
-        return ExitCode::SUCCESS;
-    }
     let Some((first_arg, command_args)) = raw_args.split_first() else {
         print_error(&spec::render_overview());
         return ExitCode::from(UNKNOWN_COMMAND_EXIT_CODE);
+    };
+    // Serf also accepts these flags among a command's arguments, and then reports success without running the command.
+    let version_command = OsString::from("version");
+    let is_version_flag = first_arg == "-v" || first_arg == "--version";
+    let first_arg = if is_version_flag {
+        &version_command
+    } else {
+        first_arg
     };
     let wants_help = ["-h", "-help", "--help", "help"]
         .iter()
@@ -200,6 +201,10 @@ fn dispatch() -> ExitCode {
     };
     let name = name.to_string_lossy();
     match COMMANDS.iter().find(|command| command.name == name) {
+        Some(_) if wants_help && command_args.len() > 1 => {
+            print_error(&expand_binary_name("Usage: {program} help [COMMAND]"));
+            ExitCode::FAILURE
+        }
         Some(command) if wants_help => {
             print_line(&spec::render_help(command));
             ExitCode::SUCCESS
@@ -223,7 +228,7 @@ fn dispatch() -> ExitCode {
                 &suggested_commands,
                 "run `{program} help` for a list of commands",
             );
-            let name = printable::escape_line(&name);
+            let name = messages::redact(&name);
             print_error(&format!(
                 "Unknown command: {name}; {}",
                 expand_binary_name(&suggestion)
@@ -243,13 +248,7 @@ fn run_command(command: &'static CommandSpec, raw_args: &[OsString]) -> ExitCode
             print_line(&spec::render_help(command));
             return ExitCode::SUCCESS;
         }
-        Ok(ParseOutcome::Arguments(arguments)) => {
-            // Print the parser's warnings, except for the `agent` command, which writes them to its log.
-            for warning in arguments.warnings.iter().filter(|_| !command.is_agent()) {
-                print_error(&format!("Warning: {warning}"));
-            }
-            (entry_point.run)(&arguments)
-        }
+        Ok(ParseOutcome::Arguments(arguments)) => (entry_point.run)(&arguments),
         Err(error) => Err(error),
     };
     match outcome {

@@ -24,7 +24,8 @@ use super::arguments::{Arguments, invalid_flag_value_error};
 use super::error::CommandError;
 use super::output::{OutputFormat, StatusLine, format_columns, print_line, to_json};
 use super::rpc::{
-    POLL_INTERVAL, QueryReplies, connect, register_signal_flag, rpc_error_with_prefix,
+    POLL_INTERVAL, QueryReplies, ROLLOUT_FLAGS, connect, register_signal_flag,
+    rpc_error_with_prefix,
 };
 use super::{CliError, Result, fail};
 use crate::client::{Client, ClientError, QueryReply};
@@ -92,12 +93,14 @@ impl Target {
 
 /// Whether the flags ask for outcomes. All flags that are specific to rollouts imply `-outcomes`.
 pub(super) fn is_requested(arguments: &Arguments) -> bool {
-    let mut switches = ["outcomes", "dry-run", "allow-left"].into_iter();
-    switches.any(|flag| arguments.is_enabled(flag)) || arguments.value("batch").is_some()
+    ROLLOUT_FLAGS.iter().any(|flag| arguments.is_set(flag))
 }
 
 /// Runs the rollout and prints each node's outcome. With JSON output, nothing is printed until the rollout ends.
 pub(super) fn run(arguments: &Arguments, request: &QueryRequest, format: OutputFormat) -> Result {
+    for flag in ROLLOUT_FLAGS {
+        arguments.reject_together("no-ack", flag)?;
+    }
     let batch_size = arguments
         .value("batch")
         .map(BatchSize::from_str)

@@ -11,8 +11,10 @@ use std::time::Duration;
 
 use signal_hook::consts::SIGINT;
 
-use super::arguments::Arguments;
+use super::arguments::{Arguments, looks_like_flag};
 use super::error::{CommandError, UsageError};
+use super::messages::redact;
+use super::output::print_error;
 use super::{Result, fail, usage_error};
 use crate::client::{Client, ClientError, ClientOptions, QueryReply};
 use crate::model::{AgentErrorKind, QueryRequest};
@@ -21,6 +23,8 @@ use crate::util::secret::Secret;
 
 /// The address that is used if neither `-rpc-addr` nor `SERF_RPC_ADDR` is set.
 const DEFAULT_RPC_ADDR: &str = "127.0.0.1:7373";
+/// The flags that make a query a rollout.
+pub(super) const ROLLOUT_FLAGS: [&str; 4] = ["outcomes", "batch", "dry-run", "allow-left"];
 
 /// Returns the agent's RPC address and auth token, from flags or else from the environment.
 pub(super) fn client_options(arguments: &Arguments) -> Result<ClientOptions> {
@@ -60,40 +64,50 @@ pub(super) fn fetch_local_name(client: &mut Client) -> Result<String> {
 /// Parses the name and optional payload of an event or query. Both may contain any bytes. `message_start` starts the
 /// error message for a missing name, as in "An event".
 ///
-/// Flag parsing stops at the name, so a filter such as `-node=a` after the name would silently become the payload,
-/// and every node would receive the message. Such a payload is rejected unless `--` precedes it, and so
-/// is one of the command's `guarded_flags`.
+/// Flag parsing stops at the name, so a later flag becomes the payload, as in Serf. Unless `--` precedes it, such a payload
+/// is rejected in a rollout, and wherever it [would reach unintended nodes](is_guarded_flag). Any other flag of the
+/// command causes a warning.
 pub(super) fn parse_name_and_payload(
     arguments: &Arguments,
     message_start: &'static str,
-    guarded_flags: &[&str],
+    is_rollout: bool,
 ) -> Result<(String, Option<Vec<u8>>)> {
+    let is_misplaced = |arg: &&OsString| {
+        !arguments.has_separator
+            && looks_like_flag(arg)
+            && (is_rollout || is_guarded_flag(arguments, arg))
+    };
     let (name, payload) = match &arguments.positionals[..] {
         [] => return usage_error(UsageError::MissingName(message_start)),
         [name] => (name, None),
         [name, separator, payload] if separator == "--" => (name, Some(payload)),
-        [_, flag, ..] | [_, _, flag, ..]
-            if !arguments.has_separator && is_targeting_flag(flag, guarded_flags) =>
-        {
-            return usage_error(UsageError::FlagAfterName(flag.clone()));
-        }
-        [name, payload] => (name, Some(payload)),
-        _ => {
-            return usage_error(UsageError::TooManyPayloads);
+        [name, payload, surplus @ ..] => {
+            if let Some(flag) = std::iter::once(payload).chain(surplus).find(is_misplaced) {
+                return usage_error(UsageError::FlagAfterName(redact(&flag.to_string_lossy())));
+            } else if !surplus.is_empty() {
+                return usage_error(UsageError::TooManyPayloads);
+            } else if !arguments.has_separator && arguments.is_known_flag(payload) {
+                let flag = redact(&payload.to_string_lossy());
+                print_error(&format!(
+                    "Warning: {flag} is sent as the payload, because flags must come before the name"
+                ));
+            }
+            (name, Some(payload))
         }
     };
     let name = lossless::from_bytes(name.as_bytes()).into_owned();
     Ok((name, payload.cloned().map(OsString::into_vec)))
 }
 
-/// Whether an argument looks like `-node`, `-tag`, `-outcomes` or one of `other_flags`. Near misses such as `-nodes` or `-Tag` match too,
-/// because the user clearly meant a flag.
-fn is_targeting_flag(arg: &OsStr, other_flags: &[&str]) -> bool {
-    let arg = arg.to_string_lossy().to_ascii_lowercase();
-    let name = arg.split('=').next().unwrap_or_default();
-    let singular = name.trim_start_matches('-').trim_end_matches('s');
-    name.starts_with('-')
-        && (matches!(singular, "node" | "tag" | "outcome") || other_flags.contains(&singular))
+/// Whether a payload is a flag that would have limited or prevented the delivery: a filter, a rollout's flag, or the
+/// version flag. Near misses such as `-nodes` or `-Tag` match too, because the user clearly meant a flag.
+fn is_guarded_flag(arguments: &Arguments, payload: &OsStr) -> bool {
+    let text = payload.to_string_lossy().to_ascii_lowercase();
+    let flag = text.split('=').next().unwrap_or_default();
+    let name = flag.trim_start_matches('-');
+    matches!(&*text, "-v" | "--version")
+        || matches!(name.trim_end_matches('s'), "node" | "tag" | "outcome")
+        || ROLLOUT_FLAGS.contains(&name) && arguments.is_known_flag(flag.as_ref())
 }
 
 /// Memory limit for the replies to one query.

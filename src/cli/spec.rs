@@ -70,13 +70,8 @@ pub struct CommandSpec {
 /// The positional arguments that a command accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PositionalSpec {
-    /// The command takes no positional arguments. Any that are passed cause a warning and are ignored, as in Serf.
-    None,
-    /// The command takes no positional arguments and rejects them, because it changes state and ignoring them could
-    /// do harm. The string is advice on the correct usage.
-    Rejected(&'static str),
-    /// The command ignores all arguments, even flags.
-    Ignored,
+    /// The command rejects positional arguments. The string is advice on what the user probably meant.
+    None(Option<&'static str>),
     /// The command takes positional arguments. The string is their synopsis in the usage line, such as `NAME
     /// [PAYLOAD]`.
     Named(&'static str),
@@ -106,16 +101,15 @@ pub struct FlagSpec {
 impl CommandSpec {
     /// Parses one definition from `commands.txt`, without its leading `# `.
     ///
-    /// The header line has the form `NAME [POSITIONALS] | SUMMARY`. In place of the positionals, `!ADVICE` rejects
-    /// all arguments and `*` ignores them.
+    /// The header line has the form `NAME [POSITIONALS] | SUMMARY`. In place of the positionals, `!ADVICE` says what
+    /// to write instead of an argument.
     pub(super) fn parse(definition: &'static str) -> Option<Self> {
         let (header, body) = definition.split_once('\n')?;
         let (usage, summary) = header.split_once(" | ")?;
         let (name, positionals) = usage.split_once(' ').unwrap_or((usage, ""));
         let positionals = match positionals.strip_prefix('!') {
-            Some(advice) => PositionalSpec::Rejected(advice),
-            None if positionals.is_empty() => PositionalSpec::None,
-            None if positionals == "*" => PositionalSpec::Ignored,
+            Some(advice) => PositionalSpec::None(Some(advice)),
+            None if positionals.is_empty() => PositionalSpec::None(None),
             None => PositionalSpec::Named(positionals),
         };
         Some(Self {
@@ -126,9 +120,7 @@ impl CommandSpec {
         })
     }
 
-    /// Whether this is the `agent` command, which is special in two ways. Most of its flags are derived from the
-    /// configuration options. It also only warns about suspicious arguments that other commands reject, so that
-    /// existing unit files keep working.
+    /// Whether this is the `agent` command, most of whose flags are derived from the configuration options.
     pub fn is_agent(&self) -> bool {
         self.name == "agent"
     }
@@ -206,7 +198,7 @@ impl CommandSpec {
         let flags = if has_flags { " [flags]" } else { "" };
         match self.positionals {
             PositionalSpec::Named(positionals) => format!("{}{flags} {positionals}", self.name),
-            _ => format!("{}{flags}", self.name),
+            PositionalSpec::None(_) => format!("{}{flags}", self.name),
         }
     }
 }
@@ -424,11 +416,8 @@ mod tests {
     /// Guards against help that shows a flag or an example that the parser rejects.
     #[test]
     fn documented_flags_and_examples_parse() {
-        let parse_without_warnings = |spec, line: Vec<OsString>| match parse(spec, &line) {
-            Ok(ParseOutcome::Arguments(arguments)) => {
-                assert_eq!(arguments.warnings, [""; 0], "{line:?}");
-                arguments
-            }
+        let parse_arguments = |spec, line: Vec<OsString>| match parse(spec, &line) {
+            Ok(ParseOutcome::Arguments(arguments)) => arguments,
             unexpected => panic!("{line:?}: {unexpected:?}"),
         };
         for spec in COMMANDS.iter() {
@@ -437,7 +426,7 @@ mod tests {
                     ValueKind::Number => format!("-{}=3", flag.name),
                     _ => flag.syntax(),
                 };
-                let arguments = parse_without_warnings(spec, vec![syntax.into()]);
+                let arguments = parse_arguments(spec, vec![syntax.into()]);
                 if flag.is_boolean() {
                     let expected = flag.placeholder.is_empty();
                     assert_eq!(arguments.is_enabled(flag.name), expected, "-{}", flag.name);
@@ -449,12 +438,7 @@ mod tests {
                 let mut args = args.map(|word| word.replace('\'', ""));
                 assert_eq!(args.next().as_deref(), Some(spec.name));
                 let line: Vec<OsString> = args.map(OsString::from).collect();
-                let arguments = parse_without_warnings(spec, line);
-                let takes_positionals = matches!(spec.positionals, PositionalSpec::Named(_));
-                assert!(
-                    takes_positionals || arguments.positionals.is_empty(),
-                    "{example}"
-                );
+                parse_arguments(spec, line);
             }
         }
     }

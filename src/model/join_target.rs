@@ -8,7 +8,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::JoinAddress;
-use crate::util::address::{AddrError, is_dns_label};
+use crate::util::address::{AddrError, is_cloud_auto_join, is_dns_label};
 
 /// Marks the name of SRV records, as in Thanos and Cortex.
 const SRV_PREFIX: &str = "dnssrv+";
@@ -80,6 +80,8 @@ impl From<&str> for JoinTarget {
 impl fmt::Display for JoinTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            // The other settings may be credentials.
+            Self::Address(text) if is_cloud_auto_join(text) => f.write_str("provider=..."),
             Self::Address(text) => f.write_str(text),
             Self::Command(command) => command.fmt(f),
         }

@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
 use super::task::{ComputeOutput, ComputeTask};
-use crate::util::address::{AddrError, HostPort};
+use crate::util::address::{AddrError, HostPort, is_cloud_auto_join};
 use crate::util::os_error::os_error_message;
 
 /// Identifies a byte stream (a TCP connection) between this node and another.
@@ -306,9 +306,11 @@ impl JoinAddress {
     ///
     /// Fails if the input is malformed, the host is missing or the port is 0.
     pub fn parse(input: &str, default_port: u16) -> Result<Self, AddrError> {
-        // The slash in a URL such as `http://host` does not separate a node name.
+        // A slash in a URL such as `http://host`, or in the credentials of a cloud provider, does not separate a node name.
         let (name, address) = match input.split_once('/') {
-            Some((name, address)) if !input.contains("://") => (Some(name.to_owned()), address),
+            Some((name, address)) if !input.contains("://") && !is_cloud_auto_join(input) => {
+                (Some(name.to_owned()), address)
+            }
             _ => (None, input),
         };
         let HostPort { host, port } = HostPort::parse(address, default_port)?;

@@ -222,7 +222,13 @@ impl Sessions {
                 "force-leave"
             }
             Operation::Join { addresses, replay } => {
-                info!("agent: joining: [{}] replay: {replay}", addresses.join(" "));
+                let targets = addresses
+                    .iter()
+                    .map(|address| model::JoinTarget::from(&**address).to_string());
+                info!(
+                    "agent: joining: [{}] replay: {replay}",
+                    Vec::from_iter(targets).join(" ")
+                );
                 "join"
             }
             Operation::Leave => {

@@ -57,7 +57,7 @@ pub enum AddrError {
     /// The input is a file system path without the `unix:` prefix.
     #[error("{0:?} is a path, not an address; for a Unix socket, use unix:{0}")]
     UnexpectedPath(String),
-    /// The host contains a character that cannot occur in a hostname.
+    /// The host is neither an IP address nor a hostname.
     #[error("invalid host in address {0:?}; expected a hostname or an IP address")]
     InvalidHost(String),
     /// An address to connect to has an empty host or port 0.
@@ -78,6 +78,16 @@ pub enum AddrError {
         "exec= is accepted only in the agent's start_join and retry_join options; pass the addresses instead"
     )]
     CommandNotAllowed,
+    /// The input has the syntax of Consul's cloud auto-join. The message omits the input, which may contain credentials.
+    #[error(
+        "provider= is not supported; in retry_join, use exec= with a command that prints the addresses, such as your cloud's CLI or `discover -q addrs provider=...`"
+    )]
+    CloudAutoJoin,
+}
+
+/// Whether `input` has the syntax of Consul's cloud auto-join, such as `provider=aws tag_key=role tag_value=web`.
+pub(crate) fn is_cloud_auto_join(input: &str) -> bool {
+    input.contains("provider=")
 }
 
 impl HostPort {
@@ -90,6 +100,9 @@ impl HostPort {
     pub fn parse(input: &str, default_port: u16) -> Result<Self, AddrError> {
         if input.is_empty() {
             return Err(AddrError::Empty);
+        }
+        if is_cloud_auto_join(input) {
+            return Err(AddrError::CloudAutoJoin);
         }
         if input.contains("://") {
             return Err(AddrError::UnexpectedUrl(input.to_owned()));
@@ -133,7 +146,15 @@ impl HostPort {
         }
         let is_invalid_host_char =
             |character: char| !character.is_alphanumeric() && !matches!(character, '-' | '_' | '.');
-        if !is_ipv6(host) && host.contains(is_invalid_host_char) {
+        // Digits and dots that are no IPv4 address, such as `10.0.0.300`, are a typo rather than a hostname. The C
+        // library's shorthand for the loopback address is in common use, though.
+        let is_mistyped_ip = host.contains('.')
+            && host != "127.1"
+            && host
+                .bytes()
+                .all(|byte| byte.is_ascii_digit() || byte == b'.')
+            && host.parse::<Ipv4Addr>().is_err();
+        if is_mistyped_ip || !is_ipv6(host) && host.contains(is_invalid_host_char) {
             return Err(AddrError::InvalidHost(input.to_owned()));
         }
         Ok(Self {

@@ -623,15 +623,15 @@ fn threshold_fails_on_partial_or_missing_measurement() {
 
     for (arguments, expected_code) in [
         ("-threshold=lost==0 fan-out", 0),
-        ("-threshold=lost==0 query", 0),
+        ("-threshold=lost==0 -query-timeout=1m query", 0),
         ("-threshold=lost==0 event", 99),
-        ("-threshold=lost==0 query,event", 99),
+        ("-threshold=lost==0 -query-timeout=1m query,event", 99),
         ("-threshold=lost==0 -subscribers=0 fan-out", 99),
         ("-threshold=duplicates==0 stats", 99),
         ("-threshold=errors==0 -requests=0 stats", 99),
         ("-threshold=errors==0 -repeat=0 stats", 1),
     ] {
-        let arguments = format!("-requests=4 -clients=1 -query-timeout=1m {arguments}");
+        let arguments = format!("-requests=4 -clients=1 {arguments}");
         let output = run_bench(&rpc_address(&agent), &Vec::from_iter(arguments.split(' ')));
         assert_eq!(
             output.status.code(),

@@ -10,7 +10,6 @@ use std::process::{Command, Output, Stdio};
 use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::cli::{run, stdout_and_code};
 use crate::common::wait_for;
-use rustix::process::Signal;
 
 /// An RPC port on which nothing listens, for commands that must not reach an agent.
 const CLOSED_PORT: u16 = 1;
@@ -229,77 +228,105 @@ fn combined_output(output: &Output) -> String {
 }
 
 #[test]
-fn agent_warns_about_ignored_arguments() {
-    let warning = "`agent` takes no arguments; ignored \"\" \"-node=other\" \"/dev/null\"; flags must come before arguments";
-    let dir = tempfile::tempdir().unwrap();
-    let path_in_dir = |name: &str| dir.path().join(name);
-    let create_file = |name: &str| std::fs::File::create(path_in_dir(name)).unwrap();
-    let mut agent = Command::new(AgentKind::Serfling.binary())
-        .args([
-            "agent",
-            "-node=n1",
-            "-bind=127.0.0.1:0",
-            "-rpc-addr=127.0.0.1:0",
-        ])
-        .args(["", "-node=other", "/dev/null"])
-        .stdin(Stdio::null())
-        .stdout(create_file("log"))
-        .stderr(create_file("errors"))
-        .spawn()
-        .unwrap();
-    wait_for("the warning is logged", || {
-        let log = std::fs::read_to_string(path_in_dir("log")).unwrap();
-        log.contains(&format!(" [WARN] agent: {warning}\n"))
-    });
-    assert_eq!(std::fs::read_to_string(path_in_dir("errors")).unwrap(), "");
-    let pid = rustix::process::Pid::from_raw(i32::try_from(agent.id()).unwrap()).unwrap();
-    rustix::process::kill_process(pid, Signal::TERM).unwrap();
-    agent.wait().unwrap();
+fn ignored_argument_or_flag_is_an_error() {
+    for (command_line, expected) in [
+        ("agent -check broken.json", "argument 2 is not one"),
+        ("agent -check -rejoin false", "use -rejoin=false"),
+        ("agent -check -rpc-max-clients=-1", "must not be negative"),
+        ("agent -check -retry-join=10.0.0.300", "invalid host"),
+        ("bench -node=a stats", "-node has no effect"),
+        ("bench stats -rate=1", "follows an argument"),
+        ("completions bash zsh", "either one shell"),
+        ("completions -install=/dev/null bash", "either one shell"),
+        ("event deploy -v", "follows the name"),
+        ("help members agent", "Usage"),
+        ("join 10.0.0.1 -replay", "follows an argument"),
+        ("keygen 16", "argument 1 is not one"),
+        ("keys -remove=a -remove=b", "Only one of"),
+        ("leave n6", "use `serfling force-leave NODE`"),
+        ("members -timeout=bogus", "-timeout needs -wait"),
+        ("members -wait=1 -watch", "cannot be combined"),
+        ("members -wait=-1", "must not be negative"),
+        ("members -tag=a=b -tag=a=c", "only the last"),
+        ("members web -wait=3", "argument 1 is not one"),
+        ("query -tag=a=b -tag=a=c load", "only the last"),
+        ("query -outcomes -no-ack deploy", "cannot be combined"),
+        ("query -outcomes deploy --dryrun", "follows the name"),
+        ("query -batch=1 deploy -rpc-addr=b", "follows the name"),
+        ("reachability -v", "not defined: -v"),
+        ("tags -set=a=b c=d", "use -set=KEY=VALUE for each tag"),
+        ("version -bogus", "not defined: -bogus"),
+    ] {
+        let arguments = Vec::from_iter(command_line.split(' '));
+        let error = run_expecting_failure(CLOSED_PORT, &arguments).join("\n");
+        assert!(error.contains(expected), "{command_line}: {error}");
+    }
 }
 
 #[test]
-fn flag_after_argument_causes_warning() {
-    let agent = Agent::start(AgentKind::Serfling, &[]);
-    let output = run(
-        AgentKind::Serfling,
-        agent.rpc_port,
-        &["event", "deploy", "-coalesce=false"],
+fn errors_do_not_repeat_misplaced_secrets() {
+    const KEY: &str = "HvY8ubRZMgafUOWvrOadwOckVa1wN3QWAo46FVKbVN8=";
+    // A comma separates the arguments.
+    for command_line in [
+        "-rpc-auth=KEY,members",
+        "agent,-check,x,-encrypt=KEY",
+        "agent,-check,-encrypt=,KEY",
+        "agent,-check,-encrypt KEY",
+        "agent,-check,---encrypt=KEY",
+        "agent,-check,-node,-encrypt=KEY",
+        "agent,-check,-retry-join=provider=aws secret_access_key=KEY/x",
+        "join,10.0.0.1,-rpc-auth=KEY",
+        "join,provider=aws,secret_access_key=KEY",
+        "keys,KEY",
+        "query,-outcomes,deploy,-rpc-auth=KEY",
+    ] {
+        let command_line = command_line.replace("KEY", KEY);
+        let arguments = Vec::from_iter(command_line.split(','));
+        let error = run_expecting_failure(CLOSED_PORT, &arguments).join("\n");
+        let is_connected = error.contains("Error connecting");
+        assert!(
+            !error.contains(&KEY[..8]) && !is_connected,
+            "{command_line}: {error}"
+        );
+    }
+}
+
+/// The container image's entry point puts `agent` and a flag before the user's arguments.
+#[test]
+fn flags_after_second_agent_word_apply() {
+    let flags = [
+        "agent",
+        "-encrypt=AQEBAQEBAQEBAQEBAQEBAQ==",
+        "-log-level=warning",
+        "-memory-budget=64M",
+    ];
+    let agent = Agent::start(AgentKind::Serfling, &flags);
+    assert_eq!(
+        agent.connect().stats().unwrap()["serf"]["encrypted"],
+        "true"
     );
-    assert_eq!(output.status.code(), Some(0));
-    let warning = "Warning: \"-coalesce=false\" is treated as an argument, because flags must come before arguments\n";
-    assert_eq!(String::from_utf8_lossy(&output.stderr), warning);
+}
+
+#[test]
+fn plain_event_sends_payload_that_starts_with_dash() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let warning =
+        "Warning: -coalesce... is sent as the payload, because flags must come before the name\n";
+    for (payload, expected_stderr) in [("--force", ""), ("-coalesce=false", warning)] {
+        let output = run(
+            AgentKind::Serfling,
+            agent.rpc_port,
+            &["event", "deploy", payload],
+        );
+        assert_eq!(output.status.code(), Some(0));
+        assert_eq!(String::from_utf8_lossy(&output.stderr), expected_stderr);
+    }
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn likely_usage_errors_are_rejected_or_warned_about() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
-    for (command_line, expected) in [
-        (
-            &["leave", "n6"][..],
-            "`leave` does not accept the argument \"n6\": it stops the agent that you are connected to. To remove a failed member, use `serfling force-leave \
-             NODE`",
-        ),
-        (
-            &["tags", "-set=a=b", "c=d"],
-            "`tags` does not accept the argument \"c=d\": use -set=KEY=VALUE for each tag",
-        ),
-        (
-            &["keys", "-install=AAAAAAAAAAAAAAAAAAAAAA==", "AAAA"],
-            "`keys` does not accept the argument \"AAAA\": pass each key with a flag, as in -install=KEY",
-        ),
-        (
-            &["members", "web", "-wait=3"],
-            "`members` does not accept the argument \"-wait=3\": flags must come before arguments",
-        ),
-    ] {
-        let stderr = run_expecting_failure(agent.rpc_port, command_line);
-        assert_eq!(
-            stderr.last().map(String::as_str),
-            Some(expected),
-            "{command_line:?}"
-        );
-    }
     // These commands succeed in Serf, so standard output and the exit code must match. serfling only adds a warning
     // on standard error.
     for (command_line, expected_stdout, expected_warning) in [
@@ -314,7 +341,6 @@ fn likely_usage_errors_are_rejected_or_warned_about() {
             "\n",
             "no member has the status \"down\"; valid statuses are alive, leaving, left, failed",
         ),
-        (&["members", "-name=x", ""], "\n", "ignored \"\""),
     ] {
         let [serf_output, serfling_output] =
             AgentKind::BOTH.map(|kind| run(kind, agent.rpc_port, command_line));

@@ -19,6 +19,9 @@ pub enum ValueError {
     /// The value is not a duration in Go's syntax, is negative, or is too long.
     #[error("invalid duration {0:?}; use a number with a unit, such as 500ms, 30s or 1h30m")]
     InvalidDuration(String),
+    /// The value is not a whole number with an optional unit.
+    #[error("invalid size {0:?}; use a whole number of bytes, or a unit as in 512K, 64M or 1G")]
+    InvalidByteSize(String),
     /// The value is not a number in the allowed range.
     #[error("must be between {min} and {max}, got {value}")]
     OutOfRange {

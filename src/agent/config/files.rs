@@ -24,7 +24,8 @@ use zeroize::Zeroizing;
 
 use super::directory::{ConfigDirEntries, KnownFiles};
 use super::error::{ConfigFileError, OptionError};
-use super::{ConfigReport, OptionSpec, RawSettings, ValueKind, all_options};
+use super::options::ALLOWED_CIDRS_OPTION;
+use super::{ConfigReport, OptionSpec, RawSettings, ValueKind, all_options, parse_byte_size};
 use crate::agent::StartError;
 use crate::node::files::regular_file;
 use crate::util::lossless;
@@ -494,6 +495,24 @@ fn json_to_strings(
                 .map(|duration| vec![duration]);
             let option = label.to_owned();
             return duration.map_err(|source| ConfigFileError::InvalidValue { option, source });
+        }
+        (ValueKind::Number, Json::String(text)) if option.placeholder == "BYTES" => {
+            let bytes = parse_byte_size(text).map(|bytes| vec![bytes.to_string()]);
+            let option = label.to_owned();
+            return bytes.map_err(|source| ConfigFileError::InvalidValue { option, source });
+        }
+        (ValueKind::Number, Json::Number(number))
+            if !option.is_from_serf()
+                && number
+                    .as_f64()
+                    .is_some_and(|number| number < 0.0 || number.fract() > 0.0) =>
+        {
+            "an integer that is not negative"
+        }
+        (ValueKind::List, Json::Array(list))
+            if list.is_empty() && option.path == ALLOWED_CIDRS_OPTION =>
+        {
+            "at least one network, or null to allow all networks,"
         }
         // Serf truncates fractions. Like 0, a negative number means "no limit" or "not set".
         #[expect(

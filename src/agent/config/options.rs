@@ -36,10 +36,13 @@ use crate::gossip::codec::envelope::ClusterLabel;
 use crate::gossip::codec::keyring;
 use crate::gossip::codec::packet::PACKET_BYTES_RANGE;
 use crate::model::{COMMAND_PREFIX, Cidr, JoinTarget, SeedCommand, Tags};
-use crate::util::address::{DEFAULT_HTTP_PORT, HostPort, RpcAddr};
+use crate::util::address::{AddrError, DEFAULT_HTTP_PORT, HostPort, RpcAddr, is_cloud_auto_join};
 use crate::util::log_ring::Level;
 use crate::util::lossless::{self, Text};
 use crate::util::secret::Secret;
+
+/// The one list for which empty differs from unset. An empty list would have to reject every node, so it is an error.
+pub(super) const ALLOWED_CIDRS_OPTION: &str = "gossip_allowed_cidrs";
 
 /// A section of related options in help and documentation.
 #[derive(Debug, Clone, Copy)]
@@ -357,7 +360,7 @@ option_table! {
         "mdns.disable_ipv6" -"mdns-disable-ipv6" => mdns_disable_ipv6: bool;
     }
     "Limits" {
-        /// Memory that the agent may use, at least 6291456. The limits of all queues and buffers are derived from it, and the agent
+        /// Memory that the agent may use, such as 64M, and at least 6M. The limits of all queues and buffers are derived from it, and the agent
         /// sheds load when it reaches one.
         "memory_budget_bytes" -"memory-budget"="BYTES" => memory_budget_bytes: Option<usize>, unset_behavior "the cgroup's limit or a quarter of system memory, whichever is less", since "0.1.0";
         /// Maximum size of a user event's name and payload, up to 9216. Must be the same on all nodes.
@@ -400,6 +403,11 @@ pub(crate) fn all_options() -> impl Iterator<Item = &'static OptionSpec> {
 }
 
 impl OptionSpec {
+    /// Whether Serf has this option too, in which case values that Serf tolerates must not be errors.
+    pub const fn is_from_serf(&self) -> bool {
+        self.since.is_empty()
+    }
+
     /// Validates a duration and returns its canonical spelling. Serf accepts negative durations, so for the options
     /// inherited from Serf, a negative value becomes the shortest positive duration.
     ///
@@ -407,8 +415,7 @@ impl OptionSpec {
     ///
     /// Fails if the input is not a valid duration.
     pub fn normalize_duration(&self, input: &str) -> Result<String, ValueError> {
-        // Only the options inherited from Serf have an empty `since`.
-        let magnitude = input.strip_prefix('-').filter(|_| self.since.is_empty());
+        let magnitude = input.strip_prefix('-').filter(|_| self.is_from_serf());
         let duration = match magnitude.map(parse_duration) {
             Some(Ok(duration)) => duration.min(POSITIVE_DURATION_MIN),
             _ => parse_duration(input)?,
@@ -555,6 +562,7 @@ impl RawSettings {
                     let seeds = seeds.iter().filter_map(|seed| parse_seed(seed).ok());
                     seeds.map(|seed| seed.to_string()).collect()
                 }
+                (ValueKind::List, []) if option.path == ALLOWED_CIDRS_OPTION => continue,
                 (ValueKind::List, values) => json!(values),
                 (ValueKind::Map, values) => {
                     let (pairs, _) = values.as_chunks::<2>();
@@ -701,16 +709,17 @@ impl FromOptionValues for Vec<JoinTarget> {
     fn from_option_values(values: &[Secret]) -> Result<Self, BoxedParseError> {
         values
             .iter()
-            .map(|seed| Ok(parse_seed(seed.as_str())?))
+            .map(|seed| parse_seed(seed.as_str()))
             .collect()
     }
 }
 
 /// Parses a value of `start_join` or `retry_join`. This is the only place where text becomes a command that a join runs.
-fn parse_seed(input: &str) -> Result<JoinTarget, ValueError> {
+fn parse_seed(input: &str) -> Result<JoinTarget, BoxedParseError> {
     match input.strip_prefix(COMMAND_PREFIX) {
+        None if is_cloud_auto_join(input) => Err(AddrError::CloudAutoJoin.into()),
         None => Ok(input.into()),
-        Some(script) if script.trim().is_empty() => Err(ValueError::EmptyCommand),
+        Some(script) if script.trim().is_empty() => Err(ValueError::EmptyCommand.into()),
         Some(script) => Ok(JoinTarget::Command(SeedCommand::from_agent_config(script))),
     }
 }

@@ -9,19 +9,8 @@ use crate::bench::PlanError;
 /// An invalid command line, which is detected before any load is generated.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::cli) enum BenchUsageError {
-    #[error("-{flag} needs -{required_flag}")]
-    MissingFlag {
-        flag: &'static str,
-        required_flag: &'static str,
-    },
-    #[error("-{flag} cannot be combined with -{conflicting_flag}")]
-    ConflictingFlags {
-        flag: &'static str,
-        conflicting_flag: &'static str,
-    },
-    /// The flag with this name has a negative value.
-    #[error("invalid value for flag -{0}: the number must not be negative")]
-    NegativeNumber(String),
+    #[error("-{0} has no effect on the selected workload")]
+    UnusedFlag(&'static str),
     #[error("Too many command line arguments. Write a mix as one argument: members:3,event:1")]
     TooManyArguments,
     /// The mix names an unknown workload. The message is adapted from serde's, which lists the valid names.
