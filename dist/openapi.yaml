@@ -309,7 +309,7 @@ components:
       content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}
   schemas:
     Switch: {type: string, enum: ["", "true", "false", "1", "0"], description: "A parameter without a value means true"}
-    Duration: {type: string, pattern: "^([1-9][0-9]{0,4}ms|[1-9][0-9]{0,2}s?|[1-9]m)?$", description: "`500ms`, `5s` or `2m`, up to ten minutes"}
+    Duration: {type: string, pattern: "^([1-9][0-9]{0,4}ms|[1-9][0-9]{0,2}s?|[1-9]m([1-5]?[0-9]s)?|[1-9]\\.[0-9]s)?$", description: "A duration in Go's syntax, such as `500ms`, `1.5s` or `1m30s`, up to ten minutes"}
     Index: {anyOf: [{type: integer, minimum: 0, maximum: 18446744073709551615}, {type: string, maxLength: 0}], description: An empty value is ignored}
     Error:
       type: object

@@ -48,6 +48,14 @@ impl HttpServer {
             seq: 0,
         };
         let operation = match route.endpoint {
+            // Some clients send an empty object with every request.
+            Endpoint::Join | Endpoint::Leave | Endpoint::ForceLeave
+                if !matches!(body.trim_ascii(), b"" | b"{}") =>
+            {
+                return Err(bad_request(
+                    "this endpoint takes no body; put parameters in the URL",
+                ));
+            }
             Endpoint::Join => {
                 let replay = parameters.flag("replay")?;
                 let addresses = vec![path_argument];
@@ -142,9 +150,14 @@ impl HttpServer {
                 let history = self.stats_history.to_json(uptime_secs, sessions, cluster);
                 return Ok(Some(Response::json(&history)));
             }
-            Endpoint::Metrics => return Ok(Some(prometheus_response(sessions, cluster))),
-            Endpoint::AgentMetrics => {
-                return metrics_response(sessions, cluster, parameters).map(Some);
+            Endpoint::Metrics | Endpoint::AgentMetrics => {
+                let default_format = if route.endpoint == Endpoint::Metrics {
+                    "prometheus"
+                } else {
+                    "json"
+                };
+                let format = parameters.get("format").unwrap_or(default_format);
+                return metrics_response(sessions, cluster, format).map(Some);
             }
             Endpoint::FireEvent => {
                 return fire_event(sessions, cluster, &path_argument, &body, parameters).map(Some);
@@ -276,28 +289,24 @@ fn cluster_error_response(error: &ClusterError) -> Response {
     Response::error(status, &error.to_string())
 }
 
-fn prometheus_response<C: Cluster>(sessions: &mut Sessions, cluster: &C) -> Response {
-    Response::new(
-        "200 OK",
-        media_type::CONTENT_TYPE_PROMETHEUS,
-        sessions.render_prometheus_metrics(cluster),
-    )
-}
-
 /// Returns the metrics in the requested format, or an error response if the format is unknown.
 fn metrics_response<C: Cluster>(
     sessions: &mut Sessions,
     cluster: &C,
-    parameters: &NameValuePairs,
+    format: &str,
 ) -> Result<Response, Response> {
-    match parameters.get("format") {
-        Some("prometheus") => Ok(prometheus_response(sessions, cluster)),
-        None | Some("json") => {
+    match format {
+        "prometheus" => Ok(Response::new(
+            "200 OK",
+            media_type::CONTENT_TYPE_PROMETHEUS,
+            sessions.render_prometheus_metrics(cluster),
+        )),
+        "json" => {
             let mut metrics = JsonMetrics::default();
             sessions.write_metrics(cluster, &mut metrics);
             Ok(metrics.to_response())
         }
-        Some(_) => Err(bad_request("format must be prometheus or json")),
+        _ => Err(bad_request("format must be prometheus or json")),
     }
 }
 

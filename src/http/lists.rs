@@ -67,13 +67,18 @@ fn compile_member_filter(
     connections: &Connections,
 ) -> Result<MemberFilter, Response> {
     let to_text = message::Text::from_escaped;
+    let tag_filters = parse_tag_filters(parameters, to_text)?;
+    let tag_filter_count = tag_filters.len();
     let request = MembersFilteredRequest {
         name: to_text(parameters.get("name").unwrap_or_default()),
         status: to_text(parameters.get("status").unwrap_or(default_status)),
-        tags: parse_tag_filters(parameters, to_text)?
-            .into_iter()
-            .collect(),
+        tags: tag_filters.into_iter().collect(),
     };
+    if request.tags.len() < tag_filter_count {
+        return Err(bad_request(
+            "two filters are for the same tag; combine them into one regular expression",
+        ));
+    }
     MemberFilter::compile(&request, cluster, compiled_bytes_max(connections))
         .map_err(|error| bad_request(error.to_string()))
 }

@@ -370,7 +370,7 @@ impl HttpServer {
         };
         let routing_result = resolve_route(&head.method, &head.target).and_then(|route| {
             let access = self.config.authorize(sessions, id, &head, &route)?;
-            route.reject_unknown_parameters()?;
+            route.check_parameters()?;
             // A probe does not authenticate its connection, so the handshake timeout could cut off a later probe.
             http_session.response_options.keep_alive &= !route.is_probe();
             let blocking = match route.endpoint {

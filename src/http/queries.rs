@@ -13,6 +13,7 @@ use super::view::{LossyStr, with_payload};
 use crate::cluster::Output;
 use crate::model::QueryRequest;
 use crate::sessions::{Connections, SessionId};
+use crate::util::duration::parse_go_duration;
 
 /// The approximate size of a reply's JSON keys and punctuation, in bytes.
 const REPLY_OVERHEAD_BYTES: usize = 64;
@@ -176,33 +177,19 @@ pub(super) fn parse_tag_filters<'a, T>(
     filters.ok_or_else(|| bad_request("a tag filter must have the form tag=NAME=REGEXP"))
 }
 
-/// Parses a duration such as `5s`, `500ms` or `2m`. A bare number is in seconds. Zero and durations above
+/// Parses a duration such as `5s`, `1.5s` or `1m30s`. A bare number is in seconds. Zero and durations above
 /// [`REQUEST_TIMEOUT_MAX`] are rejected.
 pub(super) fn parse_duration(
     parameter_name: &str,
     parameter_value: &str,
 ) -> Result<Duration, Response> {
-    let digit_count = parameter_value
-        .bytes()
-        .take_while(u8::is_ascii_digit)
-        .count();
-    let (amount, unit) = parameter_value.split_at(digit_count);
-    let unit_millis = match unit {
-        "ms" => Some(1),
-        "s" | "" => Some(1000),
-        "m" => Some(60_000),
-        _ => None,
-    };
-    let amount = amount.parse::<u64>().ok();
-    let total_millis = amount
-        .zip(unit_millis)
-        .and_then(|(amount, unit_millis)| amount.checked_mul(unit_millis));
-    total_millis
-        .map(Duration::from_millis)
+    let seconds = parameter_value.parse().ok().map(Duration::from_secs);
+    seconds
+        .or_else(|| parse_go_duration(parameter_value))
         .filter(|duration| !duration.is_zero() && *duration <= REQUEST_TIMEOUT_MAX)
         .ok_or_else(|| {
             bad_request(format!(
-                "{parameter_name} must be a duration of at most 10 minutes, such as 5s, 500ms or 2m"
+                "{parameter_name} must be a duration of at most 10 minutes, such as 500ms, 5s or 1m30s"
             ))
         })
 }

@@ -31,17 +31,22 @@ const IGNORED_CONSUL_PARAMETERS: &[&str] = &[
     "consistent",
     "dc",
     "index",
+    "local-only",
     "namespace",
     "ns",
     "partition",
     "peer",
     "pretty",
     "relay-factor",
+    "segment",
     "stale",
     "token",
     "wait",
     "wan",
 ];
+
+/// Parameters whose values accumulate. Any other parameter may occur only once.
+const REPEATABLE_PARAMETERS: &[&str] = &["event", "node", "tag"];
 
 /// What a request asks for. [`ROUTES`] maps paths to endpoints, and the `dispatch` module executes them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -155,16 +160,39 @@ pub(super) struct Route {
 }
 
 impl Route {
-    /// Rejects unknown parameters on requests with side effects, so that a mistyped filter cannot widen a query.
-    pub(super) fn reject_unknown_parameters(&self) -> Result<(), Response> {
+    /// Rejects unknown and repeated parameters, so that a mistyped filter cannot widen a query or a list.
+    pub(super) fn check_parameters(&self) -> Result<(), Response> {
         let supported_names: &[&str] = match self.endpoint {
             Endpoint::Query => &["ack", "node", "outcomes", "relay-factor", "tag", "timeout"],
             Endpoint::FireEvent => &["coalesce"],
             Endpoint::Join => &["replay"],
             Endpoint::ForceLeave => &["prune"],
-            Endpoint::Leave | Endpoint::Tags => &[],
-            _ => return Ok(()),
+            Endpoint::EventStream => &["event", "once", "replay"],
+            Endpoint::List(ListKind::Members) => &["index", "name", "status", "tag", "wait"],
+            Endpoint::List(ListKind::ScrapeTargets) => {
+                &["index", "name", "port", "status", "tag", "wait"]
+            }
+            Endpoint::List(ListKind::Coordinates) => &["index", "wait"],
+            Endpoint::Metrics | Endpoint::AgentMetrics => &["format"],
+            Endpoint::Leave
+            | Endpoint::Tags
+            | Endpoint::AgentSelf
+            | Endpoint::StatsHistory
+            | Endpoint::Keyring => &[],
+            // Links and load balancers add parameters of their own.
+            Endpoint::StatusPageRedirect
+            | Endpoint::StatusPage
+            | Endpoint::Liveness
+            | Endpoint::Readiness => return Ok(()),
         };
+        let is_repeated = |name: &&&str| {
+            !REPEATABLE_PARAMETERS.contains(name) && self.parameters.get_all(name).nth(1).is_some()
+        };
+        if let Some(name) = supported_names.iter().find(is_repeated) {
+            return Err(bad_request(format!(
+                "the parameter '{name}' can be given only once"
+            )));
+        }
         let mut names = self.parameters.0.iter().map(|(name, _)| name.as_str());
         let is_unknown = |name: &&str| {
             !supported_names.contains(name) && !IGNORED_CONSUL_PARAMETERS.contains(name)

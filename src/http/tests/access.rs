@@ -249,7 +249,11 @@ fn each_route_requires_its_token_and_shows_no_secret_to_viewer() {
     for (path, methods, _) in ROUTES {
         let is_in = |paths: &str| paths.split(' ').any(|listed| listed == path);
         let has_argument = path.starts_with("/v1/") && path.ends_with('/');
-        let target = format!("{path}{}?replay&once", if has_argument { "x" } else { "" });
+        let target = match path {
+            "/v1/event/stream" => format!("{path}?replay&once"),
+            _ if has_argument => format!("{path}x"),
+            _ => path.to_owned(),
+        };
         for method in methods.split(", ").filter(|method| *method != "OPTIONS") {
             for (header, is_allowed) in [
                 ("", is_in(public_paths)),

@@ -286,7 +286,7 @@ fn ui_redirect_honors_forwarded_prefix() {
             redirect.headers
         );
     }
-    for path in ["//ui/", "//v1/agent/members?x"] {
+    for path in ["//ui/", "//v1/agent/members?pretty"] {
         assert_eq!(fixture.request(&format!("GET {path}"), "", "").status, 200);
     }
 }
@@ -466,4 +466,28 @@ fn error_message_quotes_input_without_internal_escapes() {
         response.body.contains("'\u{fffd}\u{10fec3}'"),
         "{response:?}"
     );
+}
+
+#[test]
+fn input_is_understood_or_rejected() {
+    let mut fixture = Fixture::new();
+    for (request_line, body, expected_status) in [
+        ("GET /v1/agent/members?index=1&wait=1m30s", "", 200),
+        ("GET /v1/agent/members?index=1&wait=1.5s", "", 200),
+        (
+            "GET /v1/agent/members?segment=_all&tag=a=b&tag=c=d",
+            "",
+            200,
+        ),
+        ("GET /v1/agent/members?stauts=alive", "", 400),
+        ("GET /v1/agent/members?status=alive&status=failed", "", 400),
+        ("GET /v1/agent/members?tag=role=a&tag=role=b", "", 400),
+        ("GET /v1/coordinate/nodes?name=a", "", 400),
+        ("GET /v1/event/stream?events=user", "", 400),
+        ("GET /metrics?format=xml", "", 400),
+        ("PUT /v1/agent/force-leave/n2", "prune", 400),
+    ] {
+        let status = fixture.request(request_line, "", body).status;
+        assert_eq!(status, expected_status, "{request_line}");
+    }
 }
