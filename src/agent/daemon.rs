@@ -36,13 +36,15 @@ use crate::api::{Driver, Node};
 use crate::node::Server;
 use crate::node::files::{FileAccess, write_atomically};
 use crate::reactor::helper_pool::HelperPool;
-use crate::reactor::{descriptor_limit, raise_descriptor_limit};
+use crate::reactor::{Signals, descriptor_limit, raise_descriptor_limit};
 use crate::rpc::{self, OverflowPolicy, Service};
 use crate::serf::Serf;
 use crate::util::address::{HostPort, RpcAddr};
 
-/// Signals that are delivered to the event loop.
-const HANDLED_SIGNALS: [i32; 5] = [SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGCHLD];
+/// Signals that the event loop handles, and that must not kill an agent that is still starting.
+const CONTROL_SIGNALS: [i32; 3] = [SIGHUP, SIGUSR1, SIGCHLD];
+/// Signals that stop the agent. They keep their default action while it reads its configuration, which can block.
+const STOP_SIGNALS: [i32; 2] = [SIGINT, SIGTERM];
 /// Signals that are caught and discarded.
 const DISCARDED_SIGNALS: [i32; 8] = [
     SIGALRM, SIGIO, SIGPIPE, SIGPROF, SIGUSR2, SIGVTALRM, SIGXCPU, SIGXFSZ,
@@ -62,6 +64,7 @@ const REAL_TIME_SIGNALS: std::ops::RangeInclusive<i32> = 35..=64;
 /// [`print_fatal_error`](super::log::print_fatal_error).
 pub fn run(sources: &ConfigSources) -> Result<AgentExit, StartError> {
     catch_unused_signals()?;
+    let signals = Signals::new(CONTROL_SIGNALS)?;
     let (mut config, warnings) =
         Config::load(sources.flags.clone(), &sources.paths, PipePolicy::Read)?;
     let logger = install_logger(&config)?;
@@ -82,6 +85,10 @@ pub fn run(sources: &ConfigSources) -> Result<AgentExit, StartError> {
     }
     let encrypt_key_hasher = RandomState::new();
     config.discard_encrypt_key(&encrypt_key_hasher);
+    // A script may send a signal as soon as a port is open. The signal then waits for the event loop.
+    for signal in STOP_SIGNALS {
+        signals.add_signal(signal)?;
+    }
     let (node, mut driver) = Node::new(node_config).map_err(|error| *error.0)?;
     let bind_addr = driver.address_watcher.bind_addr;
     let server = &mut driver.server;
@@ -109,7 +116,7 @@ pub fn run(sources: &ConfigSources) -> Result<AgentExit, StartError> {
             }
         }
     }
-    server.watch_signals(&HANDLED_SIGNALS)?;
+    server.watch_signals(signals)?;
     if let (Some(path), Some(rpc_addr)) = (&config.rpc_addr_file, node.rpc_addr()) {
         // Write atomically, because other processes wait for this file to appear.
         write_atomically(path, format!("{rpc_addr}\n").as_bytes(), FileAccess::Public).map_err(

@@ -386,15 +386,14 @@ impl<C: Cluster> Server<C> {
         Ok(())
     }
 
-    /// Reports the given signals as [`HostEvent::Signal`] and disables their default action.
+    /// Reports signals as [`HostEvent::Signal`], including those that are already pending.
     ///
     /// Include `SIGCHLD` if you start child processes, so that their exits are detected.
     ///
     /// # Errors
-    /// Fails if the signal handlers cannot be installed.
+    /// Fails if the source cannot be registered.
     #[cfg(feature = "cli")]
-    pub(crate) fn watch_signals(&mut self, signals: &[i32]) -> io::Result<()> {
-        let mut signal_source = Signals::new(signals)?;
+    pub(crate) fn watch_signals(&mut self, mut signal_source: Signals) -> io::Result<()> {
         self.poll.registry().register(
             &mut signal_source,
             SIGNALS_TOKEN,

@@ -4,12 +4,13 @@
 //! Signals are given as Linux signal numbers.
 
 use std::fs::File;
+use std::io::Write;
 use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::common::agent::{Agent, AgentKind, LaunchOptions};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
 use crate::common::raw::map;
 use crate::common::wait_for;
 
@@ -217,4 +218,28 @@ fn sigusr1_dumps_metrics_to_stderr() {
     ] {
         assert!(serfling_dump.contains(section), "{serfling_dump}");
     }
+}
+
+#[test]
+fn sighup_during_startup_is_not_fatal() {
+    let dir = tempfile::tempdir().unwrap();
+    let config_path = dir.path().join("config");
+    assert!(
+        Command::new("mkfifo")
+            .arg(&config_path)
+            .status()
+            .unwrap()
+            .success()
+    );
+    let config_flag = format!("-config-file={}", config_path.display());
+    let ports = (reserve_port(), reserve_port());
+    let agent = Agent::spawn_on_ports(AgentKind::Serfling, &[&config_flag], ports);
+    // Opening the pipe blocks until the agent has begun to read its configuration.
+    let mut config_pipe = File::options().write(true).open(&config_path).unwrap();
+    agent.signal(Signal::HUP);
+    config_pipe.write_all(b"{}").unwrap();
+    drop(config_pipe);
+    wait_for("the agent handles the signal", || {
+        agent.log().contains("Caught signal: hangup")
+    });
 }
