@@ -115,7 +115,9 @@ impl Config {
     /// After a restart, the node then rejoins its former members without seeds, and receives the events that it missed
     /// or had not read. It also restores rotated encryption keys, but tags only with [`persist_tags`](Self::persist_tags).
     pub fn state_dir(mut self, path: impl Into<PathBuf>) -> Self {
-        self.state_dir = Some(path.into());
+        let path = path.into();
+        self.check_not_empty("state_dir", path.as_os_str().is_empty());
+        self.state_dir = Some(path);
         self
     }
 
@@ -151,13 +153,16 @@ impl Config {
     /// Marks all traffic with a label, and ignores traffic with any other. This keeps clusters apart that share a
     /// network, but is no substitute for encryption.
     pub fn label(mut self, label: impl AsRef<str>) -> Self {
+        self.check_not_empty("label", label.as_ref().is_empty());
         let label = self.check("label", ClusterLabel::new(label.as_ref()));
         self.setup.serf.gossip.envelope.label = label.unwrap_or_default();
         self
     }
 
-    /// Accepts members and traffic only from these networks, such as `"10.0.0.0/8"`.
+    /// Accepts members and traffic only from these networks, such as `"10.0.0.0/8"`. The list must not be empty.
     pub fn allowed_networks(mut self, networks: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        let mut networks = networks.into_iter().peekable();
+        self.check_not_empty("allowed_networks", networks.peek().is_none());
         for network in networks {
             let cidr: Option<crate::model::Cidr> =
                 self.check("allowed_networks", network.as_ref().parse());
@@ -251,7 +256,8 @@ impl Config {
 
     /// Sets the memory for user events that the application has not read yet, and the same amount for queries. An event
     /// costs about 250 bytes plus its name and payload. The default is 16 MiB.
-    pub const fn event_buffer_bytes(mut self, bytes: usize) -> Self {
+    pub fn event_buffer_bytes(mut self, bytes: usize) -> Self {
+        self.check_size("event_buffer_bytes", bytes, usize::MAX);
         self.dispatcher.event_buffer_bytes = bytes;
         self
     }
@@ -295,6 +301,14 @@ impl Config {
             .map_err(|error| error.to_string())
             .map_err(remember)
             .ok()
+    }
+
+    /// An empty value usually comes from an unset variable, and must not silently turn its setting off.
+    fn check_not_empty(&mut self, field: &'static str, is_empty: bool) {
+        if is_empty {
+            self.error
+                .get_or_insert(InvalidField::new(field, InvalidValue::EmptySetting));
+        }
     }
 
     fn check_size(&mut self, field: &'static str, bytes: usize, bytes_max: usize) {

@@ -222,7 +222,14 @@ impl Network {
     }
 
     /// Sets the probability, from 0 to 1, that a packet is lost. Lost TCP segments are retransmitted.
+    ///
+    /// # Panics
+    /// Panics if the probability is out of range.
     pub fn set_loss(&self, probability: f64) {
+        assert!(
+            (0.0..=1.0).contains(&probability),
+            "the probability must be from 0 to 1"
+        );
         self.0.sim.borrow_mut().network.loss_rate = probability;
     }
 

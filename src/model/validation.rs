@@ -67,6 +67,9 @@ pub enum InvalidValue {
     /// A node name is empty.
     #[error("must not be empty")]
     EmptyName,
+    /// An optional setting is given, but empty.
+    #[error("must not be empty; omit the call to keep the default")]
+    EmptySetting,
     /// A node name is too long.
     #[error("must be at most {bytes_max} bytes, got {len}")]
     NameTooLong {

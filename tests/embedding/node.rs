@@ -293,6 +293,24 @@ fn start_errors_name_the_setting() {
         ),
         (config("a").persist_tags(), InvalidConfig, "persist_tags: "),
         (
+            config("a").allowed_networks([""; 0]),
+            InvalidConfig,
+            "allowed_networks: ",
+        ),
+        (config("a").label(""), InvalidConfig, "label: "),
+        (config("a").state_dir(""), InvalidConfig, "state_dir: "),
+        (
+            config("a").event_buffer_bytes(0),
+            InvalidConfig,
+            "event_buffer_bytes: ",
+        ),
+        (config("a").seeds(["10.0.0.300"]), InvalidConfig, "seeds: "),
+        (
+            config("a").seeds(["provider=aws key=c2VjcmV0"]),
+            InvalidConfig,
+            "exec=",
+        ),
+        (
             config("a").user_event_size_limit(0),
             InvalidConfig,
             "user_event_size_limit: ",
