@@ -18,7 +18,7 @@ pub(crate) mod testing;
 
 pub use crate::util::time_slice::{Clock, TimeSlice};
 pub use filter::matching_members;
-pub(crate) use filter::select_targets;
+pub(crate) use filter::{check_tag_filters, select_targets};
 pub use member_table::MemberTable;
 
 use std::time::Instant;

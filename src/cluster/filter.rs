@@ -4,11 +4,11 @@
 //! capped: a pattern is matched once per distinct tag value, and must be small if those values are large.
 
 use std::borrow::Borrow;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use crate::model::NodeName;
 use crate::model::{ClusterError, Member, QueryRequest};
-use crate::util::go_regex::{Anchoring, RegexCompiler};
+use crate::util::go_regex::{Anchoring, RegexCompiler, RegexError};
 
 /// Maximum size of the tags that the filters of a query search, summed over filters and members, in bytes. This allows
 /// one filter on 16,384 members with the largest tags.
@@ -61,6 +61,34 @@ pub fn matching_members<M: Borrow<Member>>(
             .collect();
     }
     Ok(members)
+}
+
+/// Checks that the `members` can evaluate the tag filters of a query. A receiver ignores a query whose filters it cannot
+/// compile, so without this check, the query would seem to match no node.
+///
+/// # Errors
+///
+/// Fails if a regular expression is invalid, or exceeds the limits at the member with the longest value.
+pub(crate) fn check_tag_filters(
+    request: &QueryRequest,
+    members: &[Member],
+) -> Result<(), RegexError> {
+    let filters = request.filter_tags.iter();
+    let mut longest_values: HashMap<&str, usize> = filters.map(|(tag, _)| (&**tag, 0)).collect();
+    for (tag, value) in members.iter().flat_map(|member| member.info.tags.iter()) {
+        if let Some(longest) = longest_values.get_mut(tag) {
+            *longest = value.len().max(*longest);
+        }
+    }
+    // At a receiver, the node filter takes a share of the limits too.
+    let filter_count = request.filter_tags.len() + usize::from(!request.filter_nodes.is_empty());
+    let mut compiler = RegexCompiler::new(filter_count);
+    request.filter_tags.iter().try_for_each(|(tag, pattern)| {
+        let input_bytes = longest_values.get(&**tag).unwrap_or(&0) * filter_count;
+        compiler
+            .compile(pattern, Anchoring::None, input_bytes)
+            .map(drop)
+    })
 }
 
 /// Returns the nodes that get an outcome of `request`, sorted by name: the matching members of any status, and the

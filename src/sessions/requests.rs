@@ -10,9 +10,10 @@
 use std::time::Instant;
 
 use super::connections::{FAILED_AUTHS_MAX, PauseReason, RequestId, SessionId};
-use super::{Access, Sessions};
-use crate::cluster::{Cluster, Output};
+use super::{Access, Service, Sessions};
+use crate::cluster::{Cluster, Output, check_tag_filters};
 use crate::model::{self, ClusterError, KeyOperation, Operation, OperationOutcome};
+use crate::util::go_regex::RegexError;
 use crate::util::log::{debug, info, warn};
 use crate::util::log_ring::TRAFFIC_TARGET;
 use crate::util::printable;
@@ -189,6 +190,21 @@ impl Sessions {
         }
         if request.request_outcomes && !cluster.supports_outcomes() {
             return Err(ClusterError::OutcomesNotSupported);
+        }
+        if !request.filter_tags.is_empty() {
+            let is_serf_client = self
+                .connections
+                .get(requester.session)
+                .is_some_and(|session| {
+                    session.service == Service::Rpc && !session.supports_extensions
+                });
+            match check_tag_filters(&request, &cluster.members()) {
+                // Serf sends such a query, which then matches no node.
+                Err(RegexError::Syntax(_)) if is_serf_client => {}
+                checked => {
+                    checked.map_err(|error| ClusterError::InvalidFilter(error.to_string()))?
+                }
+            }
         }
         let queries_max = self.config.queries_max;
         if self.queries.issued_count_for(requester.session) >= queries_max {

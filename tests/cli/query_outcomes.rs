@@ -410,6 +410,8 @@ fn misplaced_empty_or_repeated_filter_is_rejected() {
         ("query -batch=0 deploy", "invalid value for flag -batch"),
         ("event deploy -tag=role=db", "follows the name"),
         ("query -outcomes -tag=role= deploy", "is empty"),
+        ("query -tag=role=( deploy", "invalid filter"),
+        (r"query -tag=role=^[\pL\d-]{1,63}$ deploy", "too large"),
         (
             "query -outcomes -tag=role=db -tag=role=web deploy",
             "only the last",
