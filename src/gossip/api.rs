@@ -59,6 +59,11 @@ impl Gossip {
         self.reconnector.are_seeds_local()
     }
 
+    /// The seeds that are not just this node, each with the error of its latest join.
+    pub(crate) fn remote_seeds(&self) -> impl Iterator<Item = (&JoinTarget, Option<&str>)> {
+        self.reconnector.remote_seeds()
+    }
+
     /// Broadcasts a user message of at most 65,507 bytes. Receivers reject a longer one.
     pub fn broadcast(
         &mut self,

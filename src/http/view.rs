@@ -181,7 +181,7 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
     "style-src 'sha256-DDAppHs4jdXHgjH9riN62N4OvnbGfBSDK7iDhbLwG9k='; ",
-    "script-src 'sha256-/Nhcv1sazfpZ0AhawTfMR7qMJj3U2RR7i4J6utlPkT0='; ",
+    "script-src 'sha256-YV+fmrlHBh+WRFKyD7/gTFz9iIL3LIJY+Fs5zj/F3h8='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 

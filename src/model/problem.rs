@@ -6,6 +6,8 @@
 
 use std::fmt;
 
+use super::NodeName;
+
 /// How long an occurrence, such as a lost event, is listed as a problem. This covers several Prometheus scrapes.
 #[cfg(feature = "node")]
 pub(crate) const PROBLEM_RETENTION: std::time::Duration = std::time::Duration::from_secs(5 * 60);
@@ -26,6 +28,8 @@ pub enum ProblemKind {
     KeyMismatch,
     /// Members have failed.
     MemberFailed,
+    /// The node has seeds or former members, but has not found its cluster.
+    NotJoined,
     /// A reload changed options that take effect only after a restart.
     RestartRequired,
     /// Members respond to probes over TCP, but not over UDP.
@@ -36,12 +40,13 @@ pub enum ProblemKind {
 
 impl ProblemKind {
     /// All kinds, in order.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::EventsDropped,
         Self::EventsLost,
         Self::IndirectOnly,
         Self::KeyMismatch,
         Self::MemberFailed,
+        Self::NotJoined,
         Self::RestartRequired,
         Self::TcpOnly,
         Self::WriteFailed,
@@ -55,6 +60,7 @@ impl ProblemKind {
             Self::IndirectOnly => "indirect-only",
             Self::KeyMismatch => "key-mismatch",
             Self::MemberFailed => "member-failed",
+            Self::NotJoined => "not-joined",
             Self::RestartRequired => "restart-required",
             Self::TcpOnly => "tcp-only",
             Self::WriteFailed => "write-failed",
@@ -75,6 +81,9 @@ impl ProblemKind {
             Self::MemberFailed => {
                 "Run `serfling why NODE` for details, or `serfling force-leave NODE` if a node is gone for good."
             }
+            Self::NotJoined => {
+                "Check that the seeds are gossip addresses of running agents with the same encryption key, and that firewalls allow TCP and UDP."
+            }
             Self::RestartRequired => "Restart the agent. Until then, it runs with the old values.",
             Self::TcpOnly => {
                 "Check that firewalls allow UDP on the gossip port, in both directions."
@@ -91,10 +100,24 @@ impl ProblemKind {
 pub struct Problem {
     /// What kind of problem this is.
     pub kind: ProblemKind,
-    /// Number of members, addresses, files or options that have the problem; 1 for lost and dropped events.
+    /// Number of members, addresses, files or options that have the problem; otherwise 1.
     pub count: usize,
     /// The observation, as a sentence without the period. Names come last, because `top` truncates the line.
     pub text: String,
+    /// The live members that have the problem, so that displays can mark them.
+    pub members: Vec<NodeName>,
+}
+
+impl Problem {
+    /// Creates a problem that concerns no particular live member.
+    pub const fn new(kind: ProblemKind, count: usize, text: String) -> Self {
+        Self {
+            kind,
+            count,
+            text,
+            members: Vec::new(),
+        }
+    }
 }
 
 impl fmt::Display for Problem {

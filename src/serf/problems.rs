@@ -11,6 +11,11 @@ use crate::gossip::diagnostics::rejections::RejectionEntry;
 use crate::model::{MemberStatus, PROBLEM_RETENTION, Problem, ProblemKind};
 use crate::why::format_names;
 
+/// Maximum number of seeds in the text of [`ProblemKind::NotJoined`].
+const LISTED_SEEDS_MAX: usize = 16;
+/// Maximum length of a seed's error, which can quote the peer.
+const SEED_ERROR_CHARS_MAX: usize = 300;
+
 /// Returns the problem `"{label} {subjects}"`, or `None` if there are no subjects.
 fn problem<'a>(
     kind: ProblemKind,
@@ -18,10 +23,20 @@ fn problem<'a>(
     subjects: impl Iterator<Item = &'a str>,
 ) -> Option<Problem> {
     let subjects = Vec::from_iter(BTreeSet::from_iter(subjects));
-    (!subjects.is_empty()).then(|| Problem {
-        kind,
-        count: subjects.len(),
-        text: format!("{label} {}", format_names(&subjects)),
+    let text = || format!("{label} {}", format_names(&subjects));
+    (!subjects.is_empty()).then(|| Problem::new(kind, subjects.len(), text()))
+}
+
+/// Like [`problem`], for subjects that are live members.
+fn member_problem<'a>(
+    kind: ProblemKind,
+    label: &str,
+    names: impl Iterator<Item = &'a str>,
+) -> Option<Problem> {
+    let names = Vec::from_iter(names);
+    Some(Problem {
+        members: names.iter().map(|name| (*name).into()).collect(),
+        ..problem(kind, label, names.iter().copied())?
     })
 }
 
@@ -30,12 +45,13 @@ impl Serf {
         let gossip = &self.cx.gossip;
         let problems = [
             self.failed_members(),
-            problem(
+            self.not_joined(),
+            member_problem(
                 ProblemKind::TcpOnly,
                 "Responding over TCP but not UDP:",
                 gossip.tcp_only_members(),
             ),
-            problem(
+            member_problem(
                 ProblemKind::IndirectOnly,
                 "Responding only through other members:",
                 gossip.indirect_only_members(),
@@ -44,6 +60,29 @@ impl Serf {
             self.write_failures(),
         ];
         problems.into_iter().flatten().collect()
+    }
+
+    /// Lists each seed with its last error, until the node has found its cluster.
+    fn not_joined(&self) -> Option<Problem> {
+        if self.has_found_cluster() {
+            return None;
+        }
+        let seeds = self.cx.gossip.remote_seeds().map(|(seed, error)| {
+            format!(
+                "{seed} ({:.SEED_ERROR_CHARS_MAX$})",
+                error.unwrap_or("no response yet")
+            )
+        });
+        let mut seeds = Vec::from_iter(seeds);
+        if seeds.len() > LISTED_SEEDS_MAX {
+            let omitted_count = seeds.drain(LISTED_SEEDS_MAX..).count();
+            seeds.push(format!("and {omitted_count} more"));
+        }
+        let text = match &seeds[..] {
+            [] => "Not joined: no other member has responded yet".to_owned(),
+            seeds => format!("Not joined through {}", seeds.join(", ")),
+        };
+        Some(Problem::new(ProblemKind::NotJoined, 1, text))
     }
 
     fn failed_members(&self) -> Option<Problem> {
@@ -98,10 +137,8 @@ impl Serf {
         let failures: Vec<String> = (self.file_writes.errors())
             .map(|(file, error)| format!("the {file} file ({error})"))
             .collect();
-        (!failures.is_empty()).then(|| Problem {
-            kind: ProblemKind::WriteFailed,
-            count: failures.len(),
-            text: format!("Cannot write {}", failures.join(" and ")),
-        })
+        let text = || format!("Cannot write {}", failures.join(" and "));
+        (!failures.is_empty())
+            .then(|| Problem::new(ProblemKind::WriteFailed, failures.len(), text()))
     }
 }

@@ -1,7 +1,7 @@
 //! Client statistics and the sections of the `stats` response.
 //!
 //! The `agent`, `runtime`, `serf`, `tags` and `event_handlers` sections match Serf's. `failed`, `suspects`, `rpc`,
-//! `rpc_clients`, `gossip`, `handlers`, `problems`, `process` and `refused` are extensions. All values are strings, so that
+//! `rpc_clients`, `gossip`, `handlers`, `problems`, `problem_members`, `process` and `refused` are extensions. All values are strings, so that
 //! existing clients can parse them.
 
 use std::collections::BTreeMap;
@@ -18,13 +18,14 @@ use crate::model::{
 
 /// All sections of the `stats` response in alphabetical order, each with the access level that it requires. For a client
 /// below that level, the section is empty.
-pub(crate) const STATS_SECTIONS: [(&str, Access); 14] = [
+pub(crate) const STATS_SECTIONS: [(&str, Access); 15] = [
     ("agent", Access::ReadOnly),
     // Commands may contain secrets.
     ("event_handlers", Access::Full),
     ("failed", Access::ReadOnly),
     ("gossip", Access::ReadOnly),
     ("handlers", Access::ReadOnly),
+    ("problem_members", Access::ReadOnly),
     ("problems", Access::ReadOnly),
     ("process", Access::ReadOnly),
     ("refused", Access::ReadOnly),
@@ -35,7 +36,7 @@ pub(crate) const STATS_SECTIONS: [(&str, Access); 14] = [
     ("suspects", Access::ReadOnly),
     ("tags", Access::ReadOnly),
 ];
-/// Maximum number of members listed in each of the `failed` and `suspects` sections.
+/// Maximum number of members listed in each of the `failed`, `problem_members` and `suspects` sections.
 const LISTED_MEMBERS_MAX: usize = 256;
 /// Maximum number of clients listed individually in `stats`. Clients with the largest outboxes take priority.
 const LISTED_CLIENTS_MAX: usize = 64;
@@ -111,20 +112,16 @@ impl Sessions {
         let mut problems = cluster.problems(now);
         for (&kind, (occurred_at, text)) in &self.app_stats.recent_problems {
             if now < *occurred_at + PROBLEM_RETENTION {
-                let text = text.clone();
-                problems.push(Problem {
-                    kind,
-                    count: 1,
-                    text,
-                });
+                problems.push(Problem::new(kind, 1, text.clone()));
             }
         }
         if let options @ [_, ..] = &self.app_stats.restart_required[..] {
-            problems.push(Problem {
-                kind: ProblemKind::RestartRequired,
-                count: options.len(),
-                text: format!("A restart is needed to apply {}", options.join(", ")),
-            });
+            let text = format!("A restart is needed to apply {}", options.join(", "));
+            problems.push(Problem::new(
+                ProblemKind::RestartRequired,
+                options.len(),
+                text,
+            ));
         }
         problems.sort_by_key(|problem| problem.kind);
         problems
@@ -151,6 +148,17 @@ impl Sessions {
                 let handlers = self.app_stats.handlers.iter();
                 let values = handlers.flat_map(HandlerStats::values);
                 values.for_each(|(key, value)| emit_stat(key, value.into()));
+            }
+            "problem_members" => {
+                let mut kinds_by_member = BTreeMap::<_, Vec<_>>::new();
+                for Problem { kind, members, .. } in self.problems(cluster) {
+                    for name in members {
+                        kinds_by_member.entry(name).or_default().push(kind.as_str());
+                    }
+                }
+                for (name, kinds) in kinds_by_member.iter().take(LISTED_MEMBERS_MAX) {
+                    emit(name, Text(&kinds.join(",")));
+                }
             }
             "problems" => {
                 for problem in self.problems(cluster) {

@@ -70,6 +70,8 @@ fn broken_paths_are_problems_until_network_heals() {
         inject_fault(&mut sim);
         sim.run(MINUTE);
         assert_eq!(problems(&sim, 0), [expected]);
+        let problem = &sim.serf(0).problems(sim.now)[0];
+        assert_eq!(problem.members.len(), problem.count);
         sim.network.heal();
         sim.run(MINUTE);
         assert_eq!(problems(&sim, 0), [""; 0]);

@@ -301,10 +301,16 @@ fn problems_are_shown_in_header_and_failure_in_details() {
         ("failed", "n3", "seconds=75 from=n2 why=it is off"),
         ("problems", "member-failed", "Failed: n3. Hint: Ask."),
         ("problems", "tcp-only", "No UDP: n2. Hint: Allow UDP."),
+        ("problem_members", "n2", "tcp-only"),
     ]);
     dashboard.live_view.apply_stats(now, failure_stats);
     let screen = render(&mut dashboard, now, 80, 24);
     assert_eq!(screen[2..4], ["! Failed: n3.", "! No UDP: n2."]);
+    let marked_rows = Vec::from_iter(screen.iter().filter(|line| line.contains("alive !")));
+    assert!(
+        matches!(marked_rows[..], [row] if row.starts_with("n2 ")),
+        "{screen:?}"
+    );
     let small_screen = render(&mut dashboard, now, 60, 6);
     assert!(
         small_screen[0].starts_with("2 problems  1 failed"),

@@ -32,6 +32,8 @@ const SPLIT_BODY_HEIGHT_MIN: u16 = 8;
 const TABLE_HEADER_HEIGHT: u16 = 2;
 /// The number of blank cells between two columns of the member list.
 const COLUMN_GAP_WIDTH: u16 = 2;
+/// Marks a live member that a problem names.
+const PROBLEM_STYLE: Style = Style::new().fg(Color::Yellow).add_modifier(Modifier::BOLD);
 const ONE_DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The shortcut summary in the footer. The most important shortcuts come first, so that they fit a 40-column
@@ -167,6 +169,15 @@ fn problem_lines(state: &DashboardState) -> Vec<Line<'static>> {
     lines.take(ProblemKind::ALL.len()).collect()
 }
 
+/// Returns the kinds of the current problems that name a live member.
+fn member_problems<'a>(state: &'a DashboardState, name: &str) -> Option<&'a String> {
+    state
+        .displayed_view()
+        .stats
+        .get("problem_members")?
+        .get(name)
+}
+
 /// Builds the header. With a height of one line, it has only the counts of problems and members, and the node name.
 fn header_lines(state: &DashboardState, height: u16) -> Vec<Line<'static>> {
     let cluster = state.displayed_view();
@@ -279,17 +290,26 @@ fn draw_members(frame: &mut Frame<'_>, state: &DashboardState, area: Rect) {
     let title = format!("Members {range} of {row_count}, by {sort_order}{reversed_suffix}");
     frame.render_widget(pane_block(title, !state.is_log_focused), area);
     let local_name = state.displayed_view().local_name();
+    let has_problem = |row: &MemberRow| {
+        row.member.status == MemberStatus::Alive
+            && member_problems(state, &row.member.info.name).is_some()
+    };
     let name_cell = |row: &MemberRow| {
         // Color the name too, because a long name can push the status off a narrow terminal.
         let is_failed = row.member.status == MemberStatus::Failed;
         let style = is_failed.then(|| status_style(row.member.status));
+        let style = style.or_else(|| has_problem(row).then_some(PROBLEM_STYLE));
         Span::styled(
             escape_control_chars(&row.member.info.name),
             style.unwrap_or_default(),
         )
     };
-    let status_cell =
-        |row: &MemberRow| Span::styled(row.member.status.as_str(), status_style(row.member.status));
+    let status_cell = |row: &MemberRow| {
+        if has_problem(row) {
+            return Span::styled("alive !", PROBLEM_STYLE);
+        }
+        Span::styled(row.member.status.as_str(), status_style(row.member.status))
+    };
     let tags_cell = |row: &MemberRow| escape_control_chars(&format_tags(&row.member)).into();
     let rtt_cell = |row: &MemberRow| match row.rtt {
         _ if local_name == Some(&*row.member.info.name) => format!("{:>9}", "local").into(),
@@ -417,7 +437,9 @@ fn draw_details(frame: &mut Frame<'_>, state: &DashboardState, area: Rect, now: 
         ]
         .into(),
     ];
-    let cause = cause.map(|cause| ("cause", cause));
+    let problems =
+        member_problems(state, &member.info.name).map(|kinds| ("problem", kinds.clone()));
+    let cause = cause.map(|cause| ("cause", cause)).or(problems);
     let details = cause.into_iter().chain(details).chain(tags);
     lines.extend(
         details.map(|(field, text)| vec![label(field), escape_control_chars(&text).into()].into()),

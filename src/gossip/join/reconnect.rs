@@ -75,6 +75,12 @@ impl Reconnector {
         self.seeds.iter().all(|seed| seed.is_local)
     }
 
+    /// The seeds that are not just this node, each with the error of its latest join.
+    pub(crate) fn remote_seeds(&self) -> impl Iterator<Item = (&JoinTarget, Option<&str>)> {
+        let seeds = self.seeds.iter().filter(|seed| !seed.is_local);
+        seeds.map(|seed| (&seed.join_target, seed.last_error.as_deref()))
+    }
+
     /// Stops all attempts, because this node is leaving.
     pub(crate) fn stop(&mut self) {
         self.is_stopped = true;

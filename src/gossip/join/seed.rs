@@ -81,6 +81,8 @@ pub(super) struct Seed {
     refresh_at: Option<Instant>,
     /// Whether [`GossipEvent::SeedFailed`] was emitted since the seed last led to a member.
     is_failure_reported: bool,
+    /// The first error of the latest join.
+    pub(super) last_error: Option<String>,
 }
 
 impl Seed {
@@ -103,6 +105,7 @@ impl Seed {
             last_joined_at: cx.now,
             refresh_at: None,
             is_failure_reported: false,
+            last_error: None,
         }
     }
 
@@ -218,6 +221,7 @@ impl Seed {
     ) -> SeedJoinOutcome {
         self.last_joined_at = cx.now;
         self.schedule_refresh(cx, members, report);
+        self.last_error = report.failures.first().cloned();
         let was_reached = self.is_reached;
         let (mut found_members, mut unresponsive_addrs) = (Vec::new(), Vec::new());
         for addr in report.resolved_addrs.iter().take(ADDRS_PER_SEED_MAX) {

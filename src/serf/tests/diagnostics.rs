@@ -120,3 +120,17 @@ fn reports_are_sent_only_to_members() {
         );
     }
 }
+
+#[test]
+fn node_that_cannot_join_lists_each_seed_with_its_last_error() {
+    let seeds = ["10.0.0.300", "seed.example"].map(crate::model::JoinTarget::from);
+    let mut fixture = Fixture::isolated(|config| config.gossip.seeds = seeds.to_vec());
+    fixture.advance(Duration::from_secs(2));
+    let problems = fixture.serf.problems(fixture.now);
+    let text = &problems[0].text;
+    assert!(
+        text.starts_with("Not joined through 10.0.0.300 (") && text.contains("invalid host"),
+        "{text}"
+    );
+    assert!(text.ends_with("seed.example (no response yet)"), "{text}");
+}

@@ -258,6 +258,7 @@ def test_large_cluster(browser, directory):
     assert "owned" not in browser.run("return document.title")
     statuses = browser.run("return [...document.querySelectorAll('#rows tr')].map(row => row.className)")
     assert statuses[:4] == ["failed", "failed", "suspected", "alive"] and statuses[-2:] == ["left"] * 2
+    assert text(browser, "#rows tr:has(.dot.problem) .status") == "tcp-only", "a member with a problem is marked"
     assert re.search(r"for 1 d 6 h, since \d+ \w{3} \d\d:\d\d", text(browser, "#gone")), "times of other days have a date"
     check_viewport_sizes(browser, directory, "ui-crowd")
     agent.tcp_only_name = HOSTILE
