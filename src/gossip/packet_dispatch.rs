@@ -29,7 +29,7 @@ use super::membership::state::Membership;
 use super::membership::transition::UpdateTrust;
 use super::membership::updates::RebroadcastPolicy;
 use super::membership::validation::UpdateValidator;
-use crate::model::NodeName;
+use crate::model::{NodeName, is_gossip_packet};
 use crate::util::log::{error, warn};
 
 /// What the messages of a packet have revealed about its sender so far.
@@ -85,6 +85,10 @@ impl Gossip {
                 self.paths.record_packet(from);
                 self.responder.begin_packet(packet.len());
                 self.handle_messages(&mut sender, messages, &mut NestingBudget::default());
+            }
+            // Another protocol has no label and cannot be decrypted, but that is not a key mismatch.
+            Err(PacketError::Label(_) | PacketError::Decrypt(_)) if !is_gossip_packet(packet) => {
+                self.reject_packet(from, &PacketError::NotGossip);
             }
             Err(error) => self.reject_packet(from, &error),
         }

@@ -70,4 +70,7 @@ pub(crate) use validation::{
 #[cfg(feature = "node")]
 pub(crate) use validation::{check_capacity, check_nonzero_duration};
 #[cfg(feature = "node")]
-pub(crate) use wrong_port::{HTTP_WRONG_PORT_RESPONSE, is_http_request, rpc_wrong_port_response};
+pub(crate) use wrong_port::{
+    HTTP_WRONG_PORT_RESPONSE, is_gossip_packet, is_gossip_stream, is_http_request,
+    rpc_wrong_port_response,
+};

@@ -1,7 +1,7 @@
 //! Detects other protocols on the RPC port, so that the log explains the misconfiguration instead of showing a
 //! MessagePack decoding error.
 
-use crate::model::{HTTP_WRONG_PORT_RESPONSE, is_http_request};
+use crate::model::{HTTP_WRONG_PORT_RESPONSE, is_gossip_stream, is_http_request};
 
 /// What a client sent instead of an RPC request header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -28,9 +28,7 @@ impl WrongProtocol {
             [b'{' | b'[', ..] => Self::Json,
             // A TLS handshake record (0x16) with major version 3.
             [0x16, 0x03, ..] => Self::Tls,
-            // memberlist's message types: push/pull (6) and compressed (9), each followed by a map; encrypted (10);
-            // labeled (244).
-            [6 | 9, 0x80..=0x8f, ..] | [10, 0, ..] | [244, _, ..] => Self::Gossip,
+            _ if is_gossip_stream(input) => Self::Gossip,
             [b'\n' | b'\r' | b' '..=b'~', ..] => Self::PlainText,
             _ => return None,
         })

@@ -497,6 +497,47 @@ fn http_request_to_wrong_port_gets_hint() {
 }
 
 #[test]
+fn other_protocols_on_gossip_port_are_no_key_mismatch() {
+    // curl, a TLS client, `echo | nc`, a port scanner, and a DNS query.
+    let requests: [&[u8]; 5] = [
+        b"GET / HTTP/1.1\r\n\r\n",
+        b"\x16\x03\x01\x02\x00",
+        b"\nhello",
+        b"\r\n\r\n",
+        b"\0\0\x10\0\0\0\0\0\0\0\0\0",
+    ];
+    for flag in [
+        "-encrypt=AQEBAQEBAQEBAQEBAQEBAQ==",
+        "-gossip-label=blue",
+        "-encrypt=",
+    ] {
+        let agent = Agent::start(AgentKind::Serfling, &[flag]);
+        let gossip_addr = ("127.0.0.1", agent.gossip_port);
+        let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        for request in requests {
+            let mut stream = std::net::TcpStream::connect(gossip_addr).unwrap();
+            stream.write_all(request).unwrap();
+            socket.send_to(request, gossip_addr).unwrap();
+        }
+        let mut client = agent.connect();
+        wait_for("all requests are rejected", || {
+            let counts = client
+                .stats()
+                .unwrap()
+                .remove("refused")
+                .unwrap()
+                .into_values();
+            counts
+                .map(|count| count.parse::<usize>().unwrap())
+                .sum::<usize>()
+                == 2 * requests.len()
+        });
+        let problems = &client.stats().unwrap()["problems"];
+        assert!(problems.is_empty(), "{flag}: {problems:?}");
+    }
+}
+
+#[test]
 fn other_protocols_on_rpc_port_are_identified() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     for (request, protocol_description, expected_prefix) in [

@@ -291,7 +291,8 @@ fn rejected_gossip_is_counted_by_source_and_reason() {
         "the packet and the stream are both counted",
         &mut nodes,
         |nodes| {
-            socket.send_to(b"plain", nodes[0].gossip_addr()).unwrap();
+            // This looks like a packet that was encrypted with another key.
+            socket.send_to(&[1; 64], nodes[0].gossip_addr()).unwrap();
             let stats = nodes[0].client.stats().unwrap();
             let rejections = &stats["refused"];
             rejections.contains_key("127.0.0.1 packet decrypt")

@@ -8,7 +8,9 @@ use crate::gossip::context::GossipContext;
 use crate::gossip::diagnostics::journal::TcpOutcome;
 use crate::gossip::diagnostics::rejections::RejectionReason;
 use crate::gossip::transport::crypto_tasks::CryptoOperation;
-use crate::model::{HTTP_WRONG_PORT_RESPONSE, StreamId, is_http_request, rpc_wrong_port_response};
+use crate::model::{
+    HTTP_WRONG_PORT_RESPONSE, StreamId, is_gossip_stream, is_http_request, rpc_wrong_port_response,
+};
 
 /// Streams that hold at most this many bytes are exempt from the memory limit, so that pings always get through.
 const BUDGET_EXEMPT_BYTES_MAX: usize = 4 * 1024;
@@ -27,7 +29,7 @@ impl StreamTable {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
-        stream.received_nothing = false;
+        let is_first_read = std::mem::take(&mut stream.received_nothing);
         if matches!(stream.state, StreamState::Responding | StreamState::Closing) {
             return;
         }
@@ -55,11 +57,11 @@ impl StreamTable {
                 self.start_crypto_task(cx);
             }
             // An HTTP client that has dialed the gossip port gets an error response in its own protocol.
-            Err(error) if is_http_request(bytes) => {
+            Err(_) if is_http_request(bytes) => {
                 self.write_bytes(cx, id, HTTP_WRONG_PORT_RESPONSE.as_bytes().to_vec());
                 let message =
                     "received an HTTP request on the gossip port; HTTP is served on http_addr";
-                self.fail(cx, id, RejectionReason::from_stream_error(&error), message);
+                self.fail(cx, id, RejectionReason::Malformed, message);
             }
             // An RPC client that has dialed the gossip port gets a hint. Leave it to the client to close the stream,
             // because Serf's client may miss the response if the server closes immediately.
@@ -72,6 +74,14 @@ impl StreamTable {
                         if stream.written_bytes == 0 {
                             self.write_bytes(cx, id, response);
                         }
+                    }
+                    // Another protocol has no label and no encryption header, but that is not a key mismatch.
+                    None if is_first_read
+                        && !is_gossip_stream(bytes)
+                        && RejectionReason::from_stream_error(&error).is_key_mismatch() =>
+                    {
+                        let message = "received another protocol than gossip";
+                        self.fail(cx, id, RejectionReason::Malformed, message);
                     }
                     None => self.fail(
                         cx,
