@@ -277,11 +277,11 @@ fn parse_head(bytes: &[u8]) -> Result<(RequestHead, ParserState), Response> {
     for header in request.headers.iter() {
         let (name, value) = (header.name.to_ascii_lowercase(), header.value.trim_ascii());
         match &*name {
-            // Only the `Bearer` scheme is used. Other schemes, such as `Basic`, carry credentials meant for a proxy.
+            // Another scheme, such as `Basic` for a proxy, overrides no token. Alone, it counts as an invalid token.
             "authorization" => {
-                head.auth_token = head
-                    .auth_token
-                    .or_else(|| bearer_token(value).map(token_to_secret));
+                let earlier_token = head.auth_token.filter(|token| !token.is_empty());
+                let token = || token_to_secret(bearer_token(value).unwrap_or_default());
+                head.auth_token = Some(earlier_token.unwrap_or_else(token));
             }
             "x-consul-token" => head.auth_token = Some(token_to_secret(value)),
             _ => {

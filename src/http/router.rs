@@ -476,7 +476,9 @@ fn check_auth_token(
         }
         Some(token) => match sessions.check_auth_token(id, token.as_str().as_bytes()) {
             AuthOutcome::Valid(access) => return Ok(access),
-            AuthOutcome::Invalid => "invalid auth token (rpc_auth)",
+            AuthOutcome::Invalid => {
+                "invalid auth token; send rpc_auth as \"Authorization: Bearer TOKEN\""
+            }
             AuthOutcome::TooManyAttempts => {
                 sessions.connections.close_after_flush(id);
                 "too many failed authentication attempts"

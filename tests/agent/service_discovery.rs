@@ -125,7 +125,18 @@ fn haproxy_and_prometheus_find_members() {
         assert!(agent.wait_until_serving(), "{}", agent.log());
         agent
     };
-    let seed = start_member(1, "-dns-addr=127.0.0.1 -http-addr=127.0.0.1");
+    // The documented configuration has a placeholder for the read-only token.
+    let config_path = dir.path().join("tokens.json");
+    std::fs::write(
+        &config_path,
+        r#"{"rpc_auth": "secret", "rpc_read_auth": "TOKEN"}"#,
+    )
+    .unwrap();
+    let seed_flags = format!(
+        "-dns-addr=127.0.0.1 -http-addr=127.0.0.1 -config-file={}",
+        config_path.display()
+    );
+    let seed = start_member(1, &seed_flags);
     let _joiner = start_member(
         2,
         "-retry-join=10.7.0.1 -retry-interval=1s -rpc-addr=127.0.0.1:7474",

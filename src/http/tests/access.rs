@@ -39,12 +39,16 @@ fn token_is_required_except_for_status_page() {
             200,
         ),
         ("Authorization: Bearer secrets\r\n", 403),
+        ("Authorization: secret\r\n", 403),
     ] {
+        let failure_count = fixture.node.sessions().rpc_stats().auth_failures;
         assert_eq!(
             fixture.request(GET_MEMBERS, header, "").status,
             expected_status,
             "{header}"
         );
+        let new_failures = fixture.node.sessions().rpc_stats().auth_failures - failure_count;
+        assert_eq!(new_failures, u64::from(expected_status == 403), "{header}");
     }
     assert_eq!(fixture.request("GET /ui/", "", "").status, 200);
     // Without the auth token, the request has no effect.
