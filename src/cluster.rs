@@ -222,6 +222,15 @@ pub trait Cluster {
     /// [`ClusterError::QueryRateExceeded`].
     fn query(&mut self, now: Instant, request: QueryRequest) -> Result<QueryId, ClusterError>;
 
+    /// Returns the nodes that would get an outcome of `request`, sorted by name.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ClusterError::InvalidFilter`] or [`ClusterError::NoMatchingMember`].
+    fn query_targets(&self, request: &QueryRequest) -> Result<Vec<NodeName>, ClusterError> {
+        select_targets(request, self.members().into_iter())
+    }
+
     /// Responds to a query that arrived as an [`Event::Query`]. A node can respond to each query only once.
     ///
     /// Late responses are normal, because the sender can choose any timeout. Errors from this method should not be

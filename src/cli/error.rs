@@ -180,8 +180,6 @@ pub(super) enum CommandError {
         "Error: -outcomes requires a serfling agent, but this is a Serf agent. The query was not sent."
     )]
     OutcomesUnsupported,
-    #[error("Error selecting the targets: {0}")]
-    Targets(#[source] crate::model::ClusterError),
     #[error("Error: the query was sent, but the agent did not report its targets")]
     MissingTargets,
     #[error("Error: the query was sent, but the agent reported no outcome for {}", format_names(.0))]

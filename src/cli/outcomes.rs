@@ -29,7 +29,6 @@ use super::rpc::{
 };
 use super::{CliError, Result, fail};
 use crate::client::{Client, ClientError, QueryReply};
-use crate::cluster::select_targets;
 use crate::model::{Member, MemberStatus, OutcomeStatus, QueryRequest};
 
 /// The exit code if the query was sent but did not succeed on every node. Exit code 1 means that the command itself
@@ -151,13 +150,14 @@ fn check_agent_supports_outcomes(client: &mut Client) -> Result {
 /// Selects the targets as the agent would, in the order of their batches: by name, except that the nodes that are down
 /// come last, which gives them time to return.
 fn list_targets(client: &mut Client, request: &QueryRequest) -> Result<Vec<Target>> {
+    let names = (client.query_targets(request))
+        .map_err(rpc_error_with_prefix("Error selecting the targets"))?;
     let members = (client.members()).map_err(rpc_error_with_prefix("Error getting members"))?;
-    let names = select_targets(request, members.iter()).map_err(CommandError::Targets)?;
     let entry = |member: &Member| (member.info.name.clone(), member.status);
     let statuses: BTreeMap<_, _> = members.iter().map(entry).collect();
     let targets = names.iter().map(|name| Target {
         name: name.to_string(),
-        status: statuses.get(name).copied(),
+        status: statuses.get(name.as_str()).copied(),
     });
     let mut targets: Vec<_> = targets.collect();
     targets.sort_by_key(|target| !target.is_live());

@@ -61,6 +61,28 @@ pub struct LeaveOutcome {
     pub unconfirmed_events: u64,
 }
 
+/// Converts a query to its wire format.
+fn to_wire_query(query: &QueryRequest) -> WireQueryRequest<'_> {
+    let tags = query.filter_tags.iter();
+    let timeout_nanos = query.timeout.unwrap_or_default().as_nanos();
+    WireQueryRequest {
+        filter_nodes: query
+            .filter_nodes
+            .iter()
+            .map(|node| Text::from_escaped(node))
+            .collect(),
+        filter_tags: tags
+            .map(|(tag, pattern)| (Text::from_escaped(tag), Text::from_escaped(pattern)))
+            .collect(),
+        name: Text::from_escaped(&query.name),
+        outcomes: query.request_outcomes,
+        payload: Payload(query.payload.as_deref().map(Into::into)),
+        relay_factor: query.relay_factor,
+        request_ack: query.request_ack,
+        timeout: i64::try_from(timeout_nanos).unwrap_or(i64::MAX),
+    }
+}
+
 impl Client {
     /// Connects to the agent, performs the handshake, and authenticates if `options` includes an auth token.
     ///
@@ -317,30 +339,27 @@ impl Client {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails.
     pub fn query(&mut self, query: &QueryRequest) -> Result<Subscription<QueryReply>> {
-        let tags = query.filter_tags.iter();
-        let timeout_nanos = query.timeout.unwrap_or_default().as_nanos();
-        let request = WireQueryRequest {
-            filter_nodes: query
-                .filter_nodes
-                .iter()
-                .map(|node| Text::from_escaped(node))
-                .collect(),
-            filter_tags: tags
-                .map(|(tag, pattern)| (Text::from_escaped(tag), Text::from_escaped(pattern)))
-                .collect(),
-            name: Text::from_escaped(&query.name),
-            outcomes: query.request_outcomes,
-            payload: Payload(query.payload.as_deref().map(Into::into)),
-            relay_factor: query.relay_factor,
-            request_ack: query.request_ack,
-            timeout: i64::try_from(timeout_nanos).unwrap_or(i64::MAX),
-        };
+        let request = to_wire_query(query);
         let mut subscription = self.subscribe(Command::Query, &request, QueryReply::decode)?;
         subscription.is_last = |reply| *reply == QueryReply::Done;
         // At a query's deadline, Serf can send spurious replies without a sender, because it reads from channels that
         // were closed just before its own timer fired.
         subscription.should_skip = |reply| reply.from() == Some("");
         Ok(subscription)
+    }
+
+    /// Lists the nodes that would get an outcome of a query with these filters. Serf agents lack this command.
+    #[cfg(feature = "cli")]
+    pub(crate) fn query_targets(&mut self, query: &QueryRequest) -> Result<Vec<String>> {
+        self.call(
+            Command::QueryTargets,
+            Some(&to_wire_query(query)),
+            |response| {
+                let crate::wire::rpc::TargetsResponse { targets } =
+                    response.check_error()?.decode_body()?;
+                Ok(targets.into_iter().map(Text::into_owned).collect())
+            },
+        )
     }
 
     /// Stops a stream or monitor. Its buffered records are discarded, as are any still in flight.

@@ -280,6 +280,7 @@ fn cluster_error_response(error: &ClusterError) -> Response {
         | ClusterError::QueryRateExceeded
         | ClusterError::TooManyQueries(_) => "429 Too Many Requests",
         ClusterError::LeaveInProgress | ClusterError::Leaving => "409 Conflict",
+        ClusterError::NotReady => "503 Service Unavailable",
         ClusterError::NoMatchingMember => "404 Not Found",
         ClusterError::RemovalTimedOut | ClusterError::UpdateTimedOut => "504 Gateway Timeout",
         ClusterError::TagsNotWritten(_) => "500 Internal Server Error",

@@ -181,6 +181,11 @@ pub enum ClusterError {
     /// The query requests outcomes, but its filters select no member. The query was not sent.
     #[error("no member matches the filters of the query")]
     NoMatchingMember,
+    /// The query requests outcomes, but this node does not know its cluster's members. The query was not sent.
+    #[error(
+        "this node has not joined its cluster yet, or is leaving, so the query could miss members: run `serfling why` for details"
+    )]
+    NotReady,
     /// The query requests outcomes, which this cluster backend does not report. The query was not sent.
     #[error("this cluster does not report query outcomes")]
     OutcomesNotSupported,

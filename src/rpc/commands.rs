@@ -32,7 +32,8 @@ use crate::wire::rpc::{
     AuthRequest, Command, CoordinateRequest, CoordinateResponse, EventRequest, ForceLeaveRequest,
     HandshakeRequest, JoinRequest, JoinResponse, KeyRequest, KeyResponse, KeyringsInfo,
     LeaveResponseHeader, MonitorRequest, PROTOCOL_VERSION, QueryRequest, RequestHeader,
-    RespondRequest, StopRequest, StreamRequest, TagsRequest, Text, TextMap, push_value,
+    RespondRequest, StopRequest, StreamRequest, TagsRequest, TargetsResponse, Text, TextMap,
+    push_value,
 };
 
 /// The error sent to a client that requests handler outcomes without having enabled protocol extensions.
@@ -49,6 +50,7 @@ const fn required_access(command: Command) -> Access {
         | Command::Members
         | Command::MembersFiltered
         | Command::GetCoordinate
+        | Command::QueryTargets
         | Command::Stats
         | Command::Stream
         | Command::Stop => Access::ReadOnly,
@@ -233,6 +235,13 @@ impl RpcServer {
                     sessions.send_query(cluster, requester, to_query_request(request));
                 Self::respond_with_result(sessions, requester, send_result);
             }
+            Command::QueryTargets => {
+                let request = to_query_request(decode_frame(body)?);
+                if !is_large_request(body) && sessions.defer_to_slow_queue(requester.session) {
+                    return Ok(ExecutionOutcome::Deferred);
+                }
+                Self::respond_with_targets(sessions, cluster, requester, &request);
+            }
             Command::Respond => {
                 let RespondRequest {
                     id: client_query_id,
@@ -284,6 +293,29 @@ impl RpcServer {
             }
         }
         Ok(ExecutionOutcome::Completed)
+    }
+
+    /// Lists the nodes that would get an outcome of `request`.
+    fn respond_with_targets<C: Cluster>(
+        sessions: &mut Sessions,
+        cluster: &C,
+        requester: RequestId,
+        request: &model::QueryRequest,
+    ) {
+        let selection = if cluster.is_ready() {
+            cluster.query_targets(request)
+        } else {
+            Err(ClusterError::NotReady)
+        };
+        sessions.connections.append(requester.session, |out| {
+            match &selection {
+                Ok(_) => push_success_header(out, requester.seq),
+                Err(error) => push_error_header(out, requester.seq, &error.to_string()),
+            }
+            let names = selection.iter().flatten();
+            let targets = names.map(|name| Text::from_escaped(name)).collect();
+            push_value(out, &TargetsResponse { targets });
+        });
     }
 
     /// Rejects a command that exceeds the client's access level. If the command's response has a body, it is an empty

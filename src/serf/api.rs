@@ -17,12 +17,14 @@ use super::file_writes::{FileCommand, FileWriteQueue, InFlightWrite};
 use super::keys::respond_to_key_query;
 use super::message::UserEventMessage;
 use super::snapshot::{Snapshot, UnhandledEvent};
-use crate::cluster::{Clock, Cluster, HistogramVisitor, OVERFLOW_LABEL, Output, RejectionVisitor};
+use crate::cluster::{
+    Clock, Cluster, HistogramVisitor, OVERFLOW_LABEL, Output, RejectionVisitor, select_targets,
+};
 use crate::gossip::{BroadcastKind, JoinInitiator};
 use crate::model::{
     ClusterError, Coordinate, JoinTarget, Member, MemberStatus, NetworkCommand, NetworkEvent,
-    Operation, OperationId, Problem, QueryId, QueryOutcome, QueryRequest, SerfStats, StatVisitor,
-    StatusChange,
+    NodeName, Operation, OperationId, Problem, QueryId, QueryOutcome, QueryRequest, SerfStats,
+    StatVisitor, StatusChange,
 };
 use crate::util::log;
 
@@ -375,6 +377,10 @@ impl Cluster for Serf {
         }
         self.process_pending();
         start_result
+    }
+
+    fn query_targets(&self, request: &QueryRequest) -> Result<Vec<NodeName>, ClusterError> {
+        select_targets(request, self.cx.gossip.members().iter_with_remembered())
     }
 
     fn respond(

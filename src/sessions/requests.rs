@@ -191,6 +191,9 @@ impl Sessions {
         if request.request_outcomes && !cluster.supports_outcomes() {
             return Err(ClusterError::OutcomesNotSupported);
         }
+        if request.request_outcomes && !cluster.is_ready() {
+            return Err(ClusterError::NotReady);
+        }
         if !request.filter_tags.is_empty() {
             let is_serf_client = self
                 .connections

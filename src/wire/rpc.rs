@@ -106,6 +106,8 @@ commands! {
     Tags = "tags", request_has_body: true, response_has_body: false;
     /// Sends a query to the cluster.
     Query = "query", request_has_body: true, response_has_body: false;
+    /// Lists the nodes that would get an outcome of a query, without sending it. Serf lacks this command.
+    QueryTargets = "query-targets", request_has_body: true, response_has_body: true;
     /// Responds to a query.
     Respond = "respond", request_has_body: true, response_has_body: false;
     /// Returns the agent's statistics.
@@ -354,6 +356,13 @@ messages! {
         persisted: u64,
         /// Names of the nodes that do not persist their keyring.
         not_persisted: Vec<Text<'a>>,
+    }
+
+    /// Body of the response to [`Command::QueryTargets`].
+    TargetsResponse<'a> {
+        /// Names of the nodes, sorted.
+        #[serde(borrow)]
+        targets: Vec<Text<'a>>,
     }
 
     /// Body of the response to [`Command::GetCoordinate`].

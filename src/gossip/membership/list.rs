@@ -53,6 +53,19 @@ impl<'a> MemberList<'a> {
         self.0.records().filter_map(MemberRecord::to_member)
     }
 
+    /// All members, and as failed also those that this node's own snapshot lists but this run has not found yet. A rollout must
+    /// account for all of them.
+    pub fn iter_with_remembered(self) -> impl Iterator<Item = Member> + 'a {
+        self.0
+            .records()
+            .filter_map(|record| match record.state.phase {
+                Phase::Remembered if record.state.saved_status() == Some(None) => {
+                    Some(Member::new(Arc::clone(&record.info), MemberStatus::Failed))
+                }
+                _ => record.to_member(),
+            })
+    }
+
     /// The members with this status.
     pub fn iter_with_status(self, status: MemberStatus) -> impl Iterator<Item = Member> + 'a {
         let has_status = move |record: &&MemberRecord| record.state.status() == Some(status);

@@ -141,7 +141,7 @@ fn connect_with_token(fixture: &mut Fixture, token: &str) -> SessionId {
 #[test]
 fn read_only_token_allows_only_reading_commands() {
     let reading_commands =
-        "handshake auth members members-filtered get-coordinate stats stream stop";
+        "handshake auth members members-filtered get-coordinate query-targets stats stream stop";
     for command in Command::ALL {
         let (mut fixture, id) = connect_read_only();
         let mut samples = sample_requests().into_iter();

@@ -280,6 +280,7 @@ fn sample_requests() -> Vec<(&'static str, Json)> {
         ("respond", json!({"ID": 77, "Payload": null})),
         ("stats", NO_BODY),
         ("get-coordinate", json!({"Node": "n1"})),
+        ("query-targets", json!({"FilterNodes": ["x"]})),
         ("query", json!({"Name": "never", "FilterNodes": ["x"]})),
         ("handshake", json!({"Version": 1})),
         ("auth", json!({"AuthKey": ""})),
