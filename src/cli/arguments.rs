@@ -292,6 +292,17 @@ impl Arguments {
         occurrences.map(|(_, value)| value.clone()).collect()
     }
 
+    /// Returns the name of each flag on the command line, with a spelling of that flag and its value.
+    pub(super) fn flags_as_given(&self) -> impl Iterator<Item = (&'static str, String)> {
+        self.flag_values.iter().map(|(name, value)| {
+            let is_boolean = self.find_flag(name).is_some_and(|flag| flag.is_boolean());
+            match &**value {
+                "true" if is_boolean => (*name, format!("-{name}")),
+                value => (*name, format!("-{name}={value}")),
+            }
+        })
+    }
+
     /// Parses all values of a repeatable `KEY=VALUE` flag.
     pub(super) fn key_value_pairs(&self, name: &str) -> Result<Vec<(String, String)>> {
         let parse_pair = |pair: String| match pair.split_once('=') {

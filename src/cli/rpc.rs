@@ -24,7 +24,14 @@ use crate::util::secret::Secret;
 /// The address that is used if neither `-rpc-addr` nor `SERF_RPC_ADDR` is set.
 const DEFAULT_RPC_ADDR: &str = "127.0.0.1:7373";
 /// The flags that make a query a rollout.
-pub(super) const ROLLOUT_FLAGS: [&str; 4] = ["outcomes", "batch", "dry-run", "allow-left"];
+pub(super) const ROLLOUT_FLAGS: [&str; 6] = [
+    "outcomes",
+    "batch",
+    "batch-wait",
+    "max-failures",
+    "dry-run",
+    "allow-left",
+];
 
 /// Returns the agent's RPC address and auth token, from flags or else from the environment.
 pub(super) fn client_options(arguments: &Arguments) -> Result<ClientOptions> {
@@ -50,6 +57,12 @@ pub(super) fn connect(arguments: &Arguments) -> Result<Client> {
 pub(super) fn is_permission_denied(error: &ClientError) -> bool {
     matches!(error, ClientError::Agent(message)
         if AgentErrorKind::classify(message) == Some(AgentErrorKind::PermissionDenied))
+}
+
+/// Whether the agent has rejected a query only because of its current load, so that it can be sent again.
+pub(super) fn is_query_limit(error: &ClientError) -> bool {
+    matches!(error, ClientError::Agent(message)
+        if AgentErrorKind::classify(message) == Some(AgentErrorKind::TooManyQueries))
 }
 
 /// Fetches the agent's node name from its stats.

@@ -146,19 +146,21 @@ pub(super) fn parse_query(
             "the filter for tag '{tag}' is empty and would match every node; use ^$ to match nodes without the tag"
         )));
     }
+    let request_outcomes = parameters.flag("outcomes")?;
     Ok(QueryRequest {
         name,
         payload: Some(payload),
         filter_nodes: parameters.get_all("node").map(str::to_owned).collect(),
         filter_tags,
         request_ack: parameters.optional_flag("ack")?.unwrap_or(true),
-        request_outcomes: parameters.flag("outcomes")?,
+        request_outcomes,
         relay_factor: relay_factor.transpose()?.unwrap_or_default(),
         timeout: parameters
             .get("timeout")
             .filter(|timeout| !timeout.is_empty())
             .map(|parameter_value| parse_duration("timeout", parameter_value))
-            .transpose()?,
+            .transpose()?
+            .or(request_outcomes.then_some(QueryRequest::OUTCOMES_TIMEOUT)),
     })
 }
 

@@ -12,6 +12,7 @@ pub(crate) const UNSUPPORTED_COMMAND_MESSAGE: &str = "Unsupported command";
 pub(crate) const TOO_MANY_CLIENTS_PREFIX: &str = "Too many clients";
 pub(crate) const TOO_MANY_QUERIES_SUFFIX: &str =
     "queries are still open; wait for some to complete, or use a shorter timeout";
+pub(crate) const QUERY_RATE_LIMIT_PREFIX: &str = "query rate limit reached";
 pub(crate) const NETWORK_NOT_ALLOWED_SUFFIX: &str = "is not in an allowed network";
 pub(crate) const KEY_MISMATCH_SUFFIX: &str = "both nodes need the same encryption key";
 pub(crate) const JOIN_FAILED_PREFIX: &str = "Failed to join";
@@ -52,7 +53,7 @@ pub enum AgentErrorKind {
     UnsupportedCommand,
     /// The agent is at its limit of clients.
     TooManyClients,
-    /// The agent is at its limit of open queries.
+    /// The agent is at its limit of open queries, or of queries per second.
     TooManyQueries,
     /// A join failed because an address is outside the allowed networks.
     NetworkNotAllowed,
@@ -166,6 +167,10 @@ impl AgentErrorKind {
         (
             MessagePattern::Prefix(KEY_NOT_INSTALLED_MESSAGE),
             Self::KeyNotInstalled,
+        ),
+        (
+            MessagePattern::Prefix(QUERY_RATE_LIMIT_PREFIX),
+            Self::TooManyQueries,
         ),
         (
             MessagePattern::Suffix(TOO_MANY_QUERIES_SUFFIX),

@@ -223,6 +223,11 @@ impl QueryRequest {
     /// The name, without the prefix, of the only internal query that clients may send.
     pub const PING_NAME: &str = "ping";
 
+    /// The default timeout of the CLI and the HTTP API for a query that requests outcomes. It is long enough for a
+    /// deployment, and costs nothing once all outcomes are known.
+    #[cfg(any(feature = "cli", feature = "http"))]
+    pub(crate) const OUTCOMES_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+
     /// Whether the name is reserved for internal queries between nodes, which clients may not send.
     pub fn has_reserved_name(&self) -> bool {
         let internal_name = self.name.strip_prefix(Self::INTERNAL_PREFIX);

@@ -7,7 +7,7 @@ use std::fmt;
 
 use super::agent_error::{
     ENCODED_EVENT_TOO_LARGE_PREFIX, EVENT_TOO_LARGE_PREFIX, INVALID_BASE64_PREFIX,
-    JOIN_FAILURE_BULLET, QUERY_TOO_LARGE_PREFIX, TOO_MANY_QUERIES_SUFFIX,
+    JOIN_FAILURE_BULLET, QUERY_RATE_LIMIT_PREFIX, QUERY_TOO_LARGE_PREFIX, TOO_MANY_QUERIES_SUFFIX,
 };
 use super::tags::TagChange;
 
@@ -202,7 +202,7 @@ pub enum ClusterError {
     #[error("this node is leaving the cluster: send the event through another node")]
     Leaving,
     /// This node is sending queries as fast as its rate limits allow.
-    #[error("query rate limit reached: try again shortly")]
+    #[error("{QUERY_RATE_LIMIT_PREFIX}: try again shortly")]
     QueryRateExceeded,
     /// This node has too many outstanding queries.
     #[error("{0} {TOO_MANY_QUERIES_SUFFIX}")]

@@ -22,13 +22,17 @@ use crate::common::cli::{run, stdout_and_code};
 use crate::common::terminal::Terminal;
 use crate::common::{TEST_TIMEOUT, wait_for};
 
-/// Runs `serfling query -outcomes` against an agent. Returns standard output, without durations, and the exit code.
+const RETRY_HEADING: &str = "To retry the rest:\n";
+
+/// Runs `serfling query -outcomes` against an agent. Returns standard output, without durations and the
+/// retry command, and the exit code.
 fn run_query_with_outcomes(agent: &Agent, arguments: &[&str]) -> (String, Option<i32>) {
     let arguments = [&["query", "-outcomes"], arguments].concat();
     let (stdout, exit_code) =
         stdout_and_code(&run(AgentKind::Serfling, agent.rpc_port, &arguments));
     let duration = regex::Regex::new(r" in \d+\.\ds|  [ \d]{3}\d\.\ds").unwrap();
     let stdout = duration.replace_all(&stdout, "");
+    let (stdout, _) = stdout.split_once(RETRY_HEADING).unwrap_or((&stdout, ""));
     let lines = stdout.lines().map(|line| format!("{}\n", line.trim_end()));
     (lines.collect(), exit_code)
 }
@@ -234,7 +238,7 @@ fn batches_run_in_order_and_stop_after_failure() {
         )
     };
 
-    let plan = "n1  alive  batch 1\nn2  alive  batch 1\nn3  alive  batch 2\nn0  left   batch 2\n\nTotal: 4 nodes; the query was not sent\n";
+    let plan = "n1  alive  batch 1\nn2  alive  batch 2\nn3  alive  batch 3\nn0  left   batch 4\n\nTotal: 4 nodes; the query was not sent\n";
     assert_eq!(
         rollout(&["-batch=50%", "-dry-run", "deploy"]),
         (plan.into(), Some(0), String::new())
@@ -247,6 +251,18 @@ fn batches_run_in_order_and_stop_after_failure() {
             "1 ok, 1 failed (n2), 2 skipped (n0, n3)\n",
             2,
             "n1\nn2\n",
+        ),
+        (
+            &[
+                "-batch=1",
+                "-max-failures=34%",
+                "-allow-left",
+                "deploy",
+                "n2",
+            ],
+            "2 ok, 1 failed (n2), 1 left (n0)\n",
+            2,
+            "n1\nn2\nn3\n",
         ),
         (
             &["-batch=1", "deploy"],
@@ -264,6 +280,101 @@ fn batches_run_in_order_and_stop_after_failure() {
         let (stdout, exit_code, runs) = rollout(arguments);
         assert!(stdout.ends_with(summary), "{arguments:?}: {stdout}");
         assert_eq!((exit_code, &*runs), (Some(expected_code), expected_runs));
+    }
+
+    let arguments = [
+        "query",
+        "-rpc-auth=",
+        "-batch=1",
+        "-tag=x=^$",
+        "deploy",
+        "n2",
+    ];
+    let (stdout, _) = stdout_and_code(&run(AgentKind::Serfling, initiator.rpc_port, &arguments));
+    assert_eq!(
+        stdout.split_once(RETRY_HEADING).unwrap().1,
+        "  serfling query -batch=1 '-tag=x=^$' -node=n0 -node=n2 -node=n3 deploy n2\n"
+    );
+}
+
+#[test]
+#[ignore = "slow"]
+fn rollout_stops_if_updated_node_dies() {
+    let dir = tempfile::tempdir().unwrap();
+    let pid_path = dir.path().join("pid");
+    let initiator = Agent::start(AgentKind::Serfling, &[]);
+    // The second node's update kills the first node, whose own handler has succeeded by then.
+    let handler_flag = deploy_handler_flag(&format!(
+        "if [ -e {0} ]; then kill -KILL $(cat {0}); else echo $PPID >{0}; fi",
+        pid_path.display()
+    ));
+    let _peers = ["n2", "n3", "n4"]
+        .map(|name| Agent::join_with(AgentKind::Serfling, &initiator, name, &[&handler_flag]));
+    let arguments = [
+        "-batch=1",
+        "-batch-wait=100ms",
+        "-node=n2",
+        "-node=n3",
+        "-node=n4",
+        "deploy",
+    ];
+    let (stdout, exit_code) = run_query_with_outcomes(&initiator, &arguments);
+    assert!(
+        stdout.contains("the handler succeeded, but then the member failed"),
+        "{stdout}"
+    );
+    assert!(
+        stdout.ends_with("1 ok, 1 down (n2), 1 skipped (n4)\n"),
+        "{stdout}"
+    );
+    assert_eq!(exit_code, Some(2));
+}
+
+#[test]
+fn agent_that_has_not_joined_refuses_rollout() {
+    let agent = Agent::start(
+        AgentKind::Serfling,
+        &["-retry-join=127.0.0.1:1", &deploy_handler_flag("true")],
+    );
+    for flag in ["-outcomes", "-batch=1", "-dry-run"] {
+        let output = run(
+            AgentKind::Serfling,
+            agent.rpc_port,
+            &["query", flag, "deploy"],
+        );
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            stderr.contains("has not joined its cluster"),
+            "{flag}: {stderr}"
+        );
+        assert_eq!(stdout_and_code(&output), (String::new(), Some(1)));
+    }
+    wait_for("the seed's error is a problem", || {
+        let (stdout, exit_code) =
+            stdout_and_code(&run(AgentKind::Serfling, agent.rpc_port, &["why"]));
+        stdout.contains("connection refused") && exit_code == Some(2)
+    });
+}
+
+#[test]
+fn remembered_member_gets_a_row() {
+    let dir = tempfile::tempdir().unwrap();
+    let snapshot_flag = format!("-snapshot={}", dir.path().join("snapshot").display());
+    let handler_flag = deploy_handler_flag("true");
+    let flags = [&*snapshot_flag, &handler_flag, "-tag=ring=main"];
+    let mut sender = Agent::start(AgentKind::Serfling, &flags);
+    let absent = Agent::join_with(AgentKind::Serfling, &sender, "n2", &flags[1..]);
+    sender.signal(Signal::TERM);
+    sender.wait_for_exit();
+    drop(absent);
+    // The sender becomes ready through a node that has never heard of n2.
+    let sender = Agent::start(AgentKind::Serfling, &flags);
+    let _newcomer = Agent::join(AgentKind::Serfling, &sender, "n3");
+    for flag in ["-batch=1", "-outcomes"] {
+        let (stdout, exit_code) =
+            run_query_with_outcomes(&sender, &[flag, "-tag=ring=main", "deploy"]);
+        assert!(stdout.ends_with("1 ok, 1 down (n2)\n"), "{flag}: {stdout}");
+        assert_eq!(exit_code, Some(2));
     }
 }
 
@@ -408,6 +519,7 @@ fn misplaced_empty_or_repeated_filter_is_rejected() {
         ("query deploy -outcomes", "follows the name"),
         ("query deploy -dry-run", "follows the name"),
         ("query -batch=0 deploy", "invalid value for flag -batch"),
+        ("query -max-failures=1 deploy", "-max-failures needs -batch"),
         ("event deploy -tag=role=db", "follows the name"),
         ("query -outcomes -tag=role= deploy", "is empty"),
         ("query -tag=role=( deploy", "invalid filter"),

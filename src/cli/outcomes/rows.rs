@@ -39,11 +39,11 @@ pub(super) struct Row {
 }
 
 impl Row {
-    pub(super) const fn finished(outcome: QueryOutcome, duration: Duration) -> Self {
+    pub(super) const fn finished(outcome: QueryOutcome, duration: Option<Duration>) -> Self {
         Self {
             status: outcome.status.as_str(),
             outcome,
-            duration: Some(duration),
+            duration,
         }
     }
 
@@ -198,7 +198,7 @@ mod tests {
     #[test]
     fn failure_is_summarized_by_last_line_and_output_cannot_forge_row() {
         let outcome = QueryOutcome::failed("a\nb").with_output(b"first\r\nn2  ok\x1b[2J\n");
-        let row = Row::finished(outcome, Duration::from_millis(1500));
+        let row = Row::finished(outcome, Some(Duration::from_millis(1500)));
         let expected = [
             "          1.5s  a\\nb: n2  ok\\x1b[2J",
             "                           first",
