@@ -18,14 +18,15 @@ fn code_blocks(language: &str) -> String {
         .collect()
 }
 
-/// The rows, summaries and exit statuses in `text`. They are sorted, because outcomes arrive in any order, and their
+/// The rows, summaries, retry commands and exit statuses in `text`. They are sorted, because outcomes arrive in any order, and their
 /// durations are removed.
 fn outcome_lines(text: &str) -> Vec<String> {
     let duration = regex::Regex::new(r" +\d+\.\ds").unwrap();
     let is_outcome_line = |line: &&str| {
         // A line with a gossip address comes from the member list instead.
         let is_row = line.starts_with("web-") && !line.contains(":7946");
-        is_row || line.starts_with("Total:") || line.starts_with("exit status")
+        let mut other_starts = ["Total:", "exit status", "  serfling query"].into_iter();
+        is_row || other_starts.any(|start| line.starts_with(start))
     };
     let mut lines: Vec<_> = text
         .lines()
