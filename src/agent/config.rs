@@ -85,7 +85,7 @@ impl CollectorProtocol {
 }
 
 /// Where a configuration comes from. The agent reads the same sources again on every reload.
-#[derive(Clone, PartialEq)]
+#[derive(Clone)]
 pub struct ConfigSources {
     /// The files and directories to read, in order.
     pub paths: Vec<PathBuf>,

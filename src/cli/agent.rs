@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use super::arguments::{Arguments, invalid_flag_value_error};
 use super::messages::with_hint;
 use super::output::{print_error, print_line};
-use super::{CliError, Result, printable, service_check};
+use super::{CliError, Result, printable};
 use crate::agent::StartError;
 use crate::agent::agent_core::AgentExit;
 use crate::agent::check::check_config;
@@ -20,14 +20,6 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let mut flag_errors = Vec::new();
     let sources = select_config(arguments, &mut flag_errors);
     if arguments.is_enabled("check") {
-        // When root checks the systemd service's configuration, the check runs with the service's permissions.
-        if let Some(service_result) =
-            service_check::run_as_service(arguments, |service_arguments| {
-                select_config(service_arguments, &mut Vec::new())
-            })
-        {
-            return service_result;
-        }
         // `-check` reports all invalid flags, whereas a normal start fails on the first one.
         return print_check_report(&flag_errors, &check_config(&sources));
     }

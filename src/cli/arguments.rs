@@ -114,11 +114,6 @@ fn decode_lossless(argument: &OsStr) -> Cow<'_, str> {
 }
 
 impl Arguments {
-    /// Parses another command line for the same command.
-    pub(super) fn reparse(&self, args: &[OsString]) -> Result<ParseOutcome> {
-        parse(self.spec, args)
-    }
-
     /// Parses a flag whose first dash has been stripped, consuming the next argument if the flag needs a value.
     fn parse_flag(
         &mut self,

@@ -140,8 +140,6 @@ pub(super) enum CommandError {
     InvalidOutputFormat(String),
     #[error("Error: Invalid tag: '{0}': expected KEY=VALUE")]
     InvalidTag(String),
-    #[error("Error checking as the serfling service: {0}")]
-    ServiceCheck(#[source] io::Error),
     /// The agent reported an error for `join`, after reaching `joined_count` nodes through `address_count` addresses.
     #[error("Error joining the cluster: {}", .message.trim_end())]
     Join {

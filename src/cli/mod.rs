@@ -29,7 +29,6 @@ mod outcomes;
 mod output;
 mod reachability;
 mod rpc;
-mod service_check;
 mod spec;
 #[cfg(feature = "top")]
 mod top;

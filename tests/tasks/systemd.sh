@@ -136,17 +136,6 @@ fi
 wait_for_cluster
 passed "a node rejoins after a restart and an upgrade"
 
-run_on 2 "serfling agent -check -bind=127.0.0.1" >"$work/output" 2>&1
-grep -q '^Checked as root' "$work/output" || fail "$(cat "$work/output")"
-# Simulate a file left by running the agent manually as root.
-run_on 2 "systemctl stop serfling; chown root: /var/lib/serfling/snapshot.keyring"
-if run_on 2 "serfling agent -check -config-dir=/etc/serfling" >"$work/output" 2>&1; then
-  fail "-check accepted a keyring file that the service cannot read"
-fi
-run_on 2 "$(grep -o 'sudo chown .*' "$work/output" || echo false); systemctl start serfling"
-wait_for_cluster
-passed "-check reports its user, and suggests a command that repairs the ownership of the keyring file"
-
 follow 1 docs/handlers.md "Handlers under systemd"
 run_on 2 "serfling tags -set role=web -set port=8080" >/dev/null
 expect run_on 1 "nginx -T | grep 'server 10.99.7.2:8080'"
