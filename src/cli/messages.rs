@@ -60,12 +60,7 @@ pub(super) fn redact(argument: &str) -> String {
 
 /// Suggests the names that are similar to `unknown_name`, or returns `fallback` if there are none.
 pub(super) fn suggest_similar(unknown_name: &str, names: &[&str], fallback: &str) -> String {
-    did_you_mean(&similar_names(unknown_name, names), fallback)
-}
-
-/// Formats `names` as a suggestion, or returns `fallback` if there are none.
-pub(super) fn did_you_mean(names: &[&str], fallback: &str) -> String {
-    match names {
+    match &similar_names(unknown_name, names)[..] {
         [] => fallback.to_owned(),
         names => format!("did you mean {}?", names.join(" or ")),
     }

@@ -45,7 +45,6 @@ use self::error::{CliError, CommandError, UsageError};
 use self::messages::expand_binary_name;
 use self::output::{print_error, print_line};
 use self::spec::COMMANDS;
-use crate::agent::config::similar_names;
 use crate::util::printable;
 
 /// Serf's exit code for an unknown command.
@@ -106,45 +105,6 @@ fn command_entry_point(name: &str) -> Option<EntryPoint> {
     };
     Some(EntryPoint { run, error_prefix })
 }
-
-/// Words that users are likely to try as commands, paired with the real commands to suggest instead.
-const COMMAND_SYNONYMS: &[(&[&str], &[&str])] = &[
-    (&["status", "show", "state"], &["members", "info"]),
-    (
-        &["list", "ls", "nodes", "peers", "ps", "cluster"],
-        &["members"],
-    ),
-    (&["stats", "metrics", "config"], &["info"]),
-    (
-        &["start", "run", "serve", "server", "daemon", "up"],
-        &["agent"],
-    ),
-    (
-        &["stop", "quit", "exit", "shutdown", "down", "kill"],
-        &["leave"],
-    ),
-    (
-        &["log", "logs", "tail", "watch", "events", "stream"],
-        &["monitor", "top"],
-    ),
-    (
-        &["send", "emit", "trigger", "publish", "notify"],
-        &["event"],
-    ),
-    (&["ask", "exec", "call"], &["query"]),
-    (
-        &["remove", "rm", "delete", "forget", "evict", "kick", "prune"],
-        &["force-leave"],
-    ),
-    (
-        &["ping", "health", "check", "doctor", "test"],
-        &["reachability"],
-    ),
-    (&["explain", "diagnose", "reason", "history"], &["why"]),
-    (&["dns", "lookup", "host", "dig"], &["resolve"]),
-    (&["latency", "distance", "coordinate"], &["rtt"]),
-    (&["encrypt", "rotate", "keyring"], &["keys", "keygen"]),
-];
 
 /// Returns the definition of every command, sorted by name. For tests.
 #[doc(hidden)]
@@ -210,23 +170,9 @@ fn dispatch() -> ExitCode {
         }
         Some(command) => run_command(command, command_args),
         None => {
-            let suggested_commands: Vec<&str> = match COMMAND_SYNONYMS
-                .iter()
-                .find(|(synonyms, _)| synonyms.contains(&&*name))
-            {
-                Some((_, commands)) => commands.to_vec(),
-                None => similar_names(
-                    &name,
-                    &COMMANDS
-                        .iter()
-                        .map(|command| command.name)
-                        .collect::<Vec<_>>(),
-                ),
-            };
-            let suggestion = messages::did_you_mean(
-                &suggested_commands,
-                "run `{program} help` for a list of commands",
-            );
+            let names = Vec::from_iter(COMMANDS.iter().map(|command| command.name));
+            let fallback = "run `{program} help` for a list of commands";
+            let suggestion = messages::suggest_similar(&name, &names, fallback);
             let name = messages::redact(&name);
             print_error(&format!(
                 "Unknown command: {name}; {}",

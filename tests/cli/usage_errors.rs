@@ -360,25 +360,18 @@ fn likely_usage_errors_are_rejected_or_warned_about() {
             "{stderr}"
         );
     }
-    // These commands must fail, because the requested action did not happen.
+    // This command must fail, because the requested action did not happen.
     let peer = Agent::join(AgentKind::Serfling, &agent, "n2");
-    for (command_line, expected_error) in [
-        (
-            &["query", "-timeout=200ms", "-node=nobody", "x"][..],
-            "Error: no member is named nobody",
-        ),
-        (
-            &["status"],
-            "Unknown command: status; did you mean members or info?",
-        ),
-    ] {
-        let output = run(AgentKind::Serfling, agent.rpc_port, command_line);
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(
-            !output.status.success() && stderr.starts_with(expected_error),
-            "{command_line:?}: {stderr}"
-        );
-    }
+    let output = run(
+        AgentKind::Serfling,
+        agent.rpc_port,
+        &["query", "-timeout=200ms", "-node=nobody", "x"],
+    );
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        !output.status.success() && stderr.starts_with("Error: no member is named nobody"),
+        "{stderr}"
+    );
     assert_eq!(peer.connect().members().unwrap().len(), 2);
     // A status filter with regex syntax is not checked against the valid statuses, so it causes no warning.
     assert!(
