@@ -415,8 +415,10 @@ fn http_bench_and_upgrade_examples_work() {
 
 /// How an example is expected to finish.
 enum ExampleOutcome {
-    /// The example exits with this code.
-    ExitCode(i32),
+    /// The example exits with code 0.
+    Success,
+    /// The example fails with this message, which comes only after its arguments have been accepted.
+    Error(&'static str),
     /// The example runs until it is stopped, and prints this text once it is working.
     Output(&'static str),
 }
@@ -428,8 +430,8 @@ fn expected_outcome(example: &str) -> ExampleOutcome {
         "monitor" => ExampleOutcome::Output("[DEBUG]"),
         "members" if example.contains("-watch") => ExampleOutcome::Output("{\"members\":["),
         // The test provides no terminal.
-        "top" => ExampleOutcome::ExitCode(1),
-        _ => ExampleOutcome::ExitCode(0),
+        "top" => ExampleOutcome::Error("`top` needs a terminal"),
+        _ => ExampleOutcome::Success,
     }
 }
 
@@ -515,7 +517,7 @@ fn run_example(namespace: &Namespace, dir: &Path, example: &str) {
     let script = format!("exec serfling {example}");
     match expected_outcome(example) {
         // Retry, because nodes need a few seconds to learn coordinates and membership, and a response may be late.
-        ExampleOutcome::ExitCode(0)
+        ExampleOutcome::Success
             if ["rtt ", "reachability", "keys "]
                 .iter()
                 .any(|command| example.starts_with(command)) =>
@@ -526,9 +528,16 @@ fn run_example(namespace: &Namespace, dir: &Path, example: &str) {
                     .success()
             })
         }
-        ExampleOutcome::ExitCode(code) => {
+        ExampleOutcome::Success => {
             let output = run_in_shell(namespace, ("dash", "-c"), &script, dir, &search_path());
-            assert_eq!(output.status.code(), Some(code), "{example}: {output:?}");
+            assert!(output.status.success(), "{example}: {output:?}");
+        }
+        ExampleOutcome::Error(message) => {
+            let output = run_in_shell(namespace, ("dash", "-c"), &script, dir, &search_path());
+            assert!(
+                output.stderr.starts_with(message.as_bytes()),
+                "{example}: {output:?}"
+            );
         }
         ExampleOutcome::Output(expected_text) => {
             let output_file = std::fs::File::create(dir.join("out")).unwrap();
