@@ -19,7 +19,7 @@ const EXAMPLE_DESCRIPTION_INDENT: usize = 6;
 const RPC_FLAGS: &str = "Connection flags
 -rpc-addr=ADDRESS | RPC address of the agent: host:port or unix:/path. The default is $SERF_RPC_ADDR or 127.0.0.1:7373
 -rpc-auth=TOKEN | RPC auth token. Prefer $SERF_RPC_AUTH, because command lines are visible to other users";
-/// The most commonly used agent flags, which help lists first.
+/// The most commonly used agent flags, which are the only ones that help describes.
 const COMMON_AGENT_FLAGS: [&str; 10] = [
     "config-dir",
     "node",
@@ -317,12 +317,21 @@ pub(super) fn render_help(spec: &CommandSpec) -> String {
         help.push_str("\n\n");
         help.push_str(&render_paragraph(paragraph, PARAGRAPH_INDENT));
     }
-    for (title, flags) in spec.flag_groups() {
+    let mut groups = spec.flag_groups();
+    // The agent has so many flags that only the common ones are described.
+    let other_groups = groups.split_off(if spec.is_agent() { 1 } else { groups.len() });
+    for (title, flags) in groups {
         help.push_str(&format!("\n\n{title}:\n"));
         for flag in &flags {
             help.push('\n');
             help.push_str(&render_flag(flag));
         }
+    }
+    if !other_groups.is_empty() {
+        let flags = other_groups.iter().flat_map(|(_, flags)| flags);
+        let syntaxes = Vec::from_iter(flags.map(FlagSpec::syntax)).join(" ");
+        help.push_str("\n\nOther flags, described in serfling-agent(1) and docs/cli.md:\n\n");
+        help.push_str(&render_paragraph(&syntaxes, PARAGRAPH_INDENT));
     }
     help.push_str("\n\nExamples:");
     for (example, description) in spec.examples() {

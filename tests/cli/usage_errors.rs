@@ -196,7 +196,7 @@ fn help_lists_flags_and_examples_under_every_alias() {
         );
         for flag in command.all_flags() {
             assert!(
-                help.contains(&format!("\n  {}", flag.syntax())),
+                help.contains(&format!(" {}", flag.syntax())),
                 "{name} -{}",
                 flag.name
             );
@@ -216,6 +216,7 @@ fn help_lists_flags_and_examples_under_every_alias() {
             assert_eq!(run_help(alias), help, "{alias:?}");
         }
     }
+    assert!(run_help(&["help", "agent"]).lines().count() < 80);
     assert!(run_help(&["help", "event"]).contains("\n  -coalesce=false "));
 }
 
