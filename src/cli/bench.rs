@@ -3,7 +3,6 @@
 //! The load generator itself is in `crate::bench`. This module adds repeated runs (`-repeat`), comparisons between
 //! agents (`-compare`), rate sweeps (`-sweep`) and pass/fail thresholds (`-threshold`).
 
-mod error;
 mod report;
 mod summary;
 mod sweep;
@@ -19,9 +18,9 @@ use serde::Deserialize as _;
 use serde::de::IntoDeserializer as _;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
-pub(super) use self::error::{BenchFailure, BenchUsageError};
 use self::threshold::Threshold;
 use super::arguments::{Arguments, invalid_flag_value_error};
+use super::error::bench::{BenchFailure, BenchUsageError};
 use super::error::{CommandError, UsageError};
 use super::output::{OutputFormat, StatusLine, print_error, print_line, to_json};
 use super::rpc::{client_options, fetch_local_name, register_signal_flag, rpc_error_with_prefix};

@@ -1,6 +1,9 @@
 //! The errors of all commands, with their messages and hints. Where Serf's CLI reports the same error, the message
 //! uses Serf's wording, because scripts may match on it.
 
+#[cfg(feature = "bench")]
+pub(super) mod bench;
+
 use std::error::Error;
 use std::io;
 use std::path::PathBuf;
@@ -115,7 +118,7 @@ pub(super) enum UsageError {
     UnsupportedShell(String),
     #[cfg(feature = "bench")]
     #[error(transparent)]
-    Bench(#[from] super::bench::BenchUsageError),
+    Bench(#[from] bench::BenchUsageError),
 }
 
 /// A failure that is printed without the usage line, followed by its [hint](Self::hint).
@@ -226,7 +229,7 @@ pub(super) enum CommandError {
     Resolve(#[from] DnsLookupFailure),
     #[cfg(feature = "bench")]
     #[error(transparent)]
-    Bench(#[from] super::bench::BenchFailure),
+    Bench(#[from] bench::BenchFailure),
     #[cfg(feature = "top")]
     #[error("`top` needs a terminal")]
     NoTerminal,
