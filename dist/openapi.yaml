@@ -229,7 +229,7 @@ paths:
       description: |
         Server-sent events: `hello` first, then `member-join`, `member-leave`, `member-failed`, `member-update`, `member-reap`, `user` and
         `query`. `At` is the number of seconds since the agent started, and `hello` gives its current value. A `gap` event means that
-        the client missed events, and `events-lost` that the agent did. To resume after an event, send its ID in the `Last-Event-ID` header.
+        the client missed events, and `events-lost` that the agent did. To resume, send the last ID, which may be that of `hello`, in the `Last-Event-ID` header.
       parameters:
         - name: event
           in: query

@@ -24,8 +24,8 @@ pub(crate) fn watch(options: &ClientOptions, out: &mut dyn Write) -> Result<(), 
     while let Some(update) = stream.next_update(None)? {
         match update {
             StreamUpdate::Connected => {
-                // Changes made while disconnected are not replayed, so list the members. An error can be ignored
-                // here, because the next update reports a broken connection.
+                // The agent may have restarted, so list the members. An error can be ignored here, because the next
+                // update reports a broken connection.
                 let members = stream.client().map(Client::members).and_then(Result::ok);
                 for member in members.into_iter().flatten() {
                     writeln!(out, "{} is {}", member.name(), member.status())?;

@@ -82,6 +82,7 @@ pub(crate) fn run_session(
     let sessions =
         Sessions::new(now, config, Arc::new(LogRing::new())).expect("the configuration is valid");
     let mut node = NodeCore::new(now, serf, sessions);
+    node.enable_history(1);
     configure(&mut node);
     let mut accept = |service| node.accept(now, ClientAddr::Unix(0), service);
     let (fuzzed_client, bystander_client) = (accept(service), accept(Service::Rpc));

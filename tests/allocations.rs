@@ -70,6 +70,13 @@ fn allocations_per_request(request: &[u8]) -> usize {
 /// Number of allocations for accepting one client's event and streaming it to all subscribers.
 fn allocations_per_event(subscriber_count: usize) -> usize {
     let (mut node, now) = node::custom_backend_node(1);
+    // The stream history grows until it is full.
+    for _ in 0..20_000 {
+        node.with_cluster(now, |cluster| {
+            cluster.user_event(now, "deploy", &[0; 64], false)
+        })
+        .unwrap();
+    }
     let publisher = node::connect_client(&mut node, now);
     let subscribers: Vec<_> = (0..subscriber_count)
         .map(|_| node::connect_subscriber(&mut node, now, "user:deploy"))

@@ -108,6 +108,7 @@ impl Victim {
         let sessions = Sessions::new(now, rpc_config, Arc::clone(&log_ring)).unwrap();
         let mut node = Box::new(NodeCore::new(now, serf, sessions));
         node.enable_events();
+        node.enable_history(1);
         let handlers = ["sleep 3600".parse().unwrap()];
         Self {
             node,

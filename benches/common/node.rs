@@ -36,6 +36,7 @@ pub(crate) fn custom_backend_node(member_count: usize) -> (NodeCore<CustomBacken
     let sessions = Sessions::new(now, Config::default(), Arc::new(LogRing::new()))
         .expect("the configuration is valid");
     let mut node = NodeCore::new(now, backend, sessions);
+    node.enable_history(1);
     node.handle_timeout(now);
     (node, now)
 }
@@ -92,6 +93,7 @@ pub(crate) fn connect_subscriber<C: Cluster>(
 ) -> SessionId {
     let session_id = connect_client(node, now);
     let body = StreamRequest {
+        after: None,
         r#type: Text::from(filter),
     };
     node.handle_client_bytes(

@@ -27,22 +27,6 @@ pub(crate) struct CivilTime(
 );
 
 impl CivilTime {
-    /// Parses the timestamp of a log line, such as `2026/11/23 15:18:48`.
-    #[cfg(feature = "top")]
-    pub(crate) fn parse_log_timestamp(timestamp: &str) -> Option<Self> {
-        let mut fields = timestamp.split(['/', ' ', ':']);
-        let year = fields.next()?.parse().ok()?;
-        let [month, day, hour, minute, second] = [(); 5].map(|()| fields.next()?.parse().ok());
-        let time = UtcDateTime::new(year, month?, day?, hour?, minute?, second?, 0);
-        time.ok().map(Self)
-    }
-
-    /// Returns the time since `earlier`, or zero if `earlier` is later.
-    #[cfg(feature = "top")]
-    pub(crate) fn saturating_duration_since(self, earlier: Self) -> Duration {
-        self.0.duration_since(earlier.0).unwrap_or_default()
-    }
-
     pub(crate) const fn date(self) -> Date {
         Date {
             year: self.0.year(),

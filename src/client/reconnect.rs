@@ -1,9 +1,11 @@
-//! An event stream that reconnects automatically.
+//! An event stream that reconnects automatically, and resumes from the position of its last record.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::{Client, ClientError, ClientOptions, Result, StreamEvent, Subscription};
+use super::connection::AgentMessage;
+use super::{Client, ClientError, ClientOptions, Result, StreamEvent, Subscription, decode};
+use crate::wire::rpc::{Command, ResumeFields, StreamRequest, Text};
 
 /// Time between attempts to reconnect.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
@@ -12,38 +14,67 @@ const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum StreamUpdate {
-    /// The stream has connected or reconnected. Membership changes that happened while disconnected are not reported,
-    /// so list the members again.
+    /// The stream has connected or reconnected.
     Connected,
     /// The connection was lost. Subsequent calls try to reconnect.
     Disconnected(ClientError),
-    /// User events may have been missed while disconnected. Any missed event has a Lamport time strictly between
-    /// `after_ltime` and `before_ltime`. The gap may also consist only of events that the filter excludes.
+    /// Events may have been missed at this point, so list the members again if you follow them. This comes after every
+    /// restart of the agent, and after every reconnect to a Serf agent.
+    #[non_exhaustive]
     EventsMissed {
-        /// Lamport time of the last user event before the disconnect.
-        after_ltime: u64,
-        /// Lamport time of the first user event after reconnecting.
-        before_ltime: u64,
+        /// An upper bound that includes events which the filter excludes, or `None` if the number is unknown.
+        count: Option<u64>,
     },
     /// An event from the stream.
     Event(StreamEvent),
 }
 
-/// An event stream that waits for its agent to start and reconnects after a restart or a connection failure. Gaps in
-/// the user events are reported where they can be detected.
+/// A record of a resumable stream.
+#[derive(Debug)]
+struct Record {
+    /// `None` for the record that ends the replay.
+    update: Option<StreamUpdate>,
+    position: Option<String>,
+    /// For a replayed event, the time since the agent delivered it.
+    age: Option<Duration>,
+}
+
+impl Record {
+    fn decode(message: &AgentMessage) -> Result<Self> {
+        let fields: ResumeFields<'_> = decode(&message.body)?;
+        let update = match &*fields.event {
+            "live" => None,
+            "gap" => Some(StreamUpdate::EventsMissed {
+                count: fields.missed,
+            }),
+            _ => Some(StreamUpdate::Event(StreamEvent::decode(message)?)),
+        };
+        Ok(Self {
+            update,
+            position: fields.position.map(Text::into_owned),
+            age: fields.age.map(Duration::from_nanos),
+        })
+    }
+}
+
+/// An event stream that waits for its agent to start, and resumes after a restart or a connection failure.
+///
+/// Every user event and member event after the first connection arrives once and in order, or
+/// [`EventsMissed`](StreamUpdate::EventsMissed) takes its place. Only an agent that has crashed may repeat events.
+/// Queries that arrive while the stream is disconnected are not replayed.
 #[derive(Debug)]
 pub struct ReconnectingStream {
     options: ClientOptions,
     /// Comma-separated event filters, sent again on each connection.
     filter: String,
     /// The client and its event subscription, or `None` while disconnected.
-    connection: Option<(Client, Subscription<StreamEvent>)>,
-    /// The event that revealed a gap. The event is held back so that the `EventsMissed` update is returned first.
-    deferred_event: Option<StreamEvent>,
-    /// Lamport time of the last user event.
-    last_event_ltime: Option<u64>,
-    /// Whether no user event has arrived on this connection yet.
-    awaits_first_user_event: bool,
+    connection: Option<(Client, Subscription<Record>)>,
+    /// The position from which to resume, or empty if there is none.
+    position: String,
+    /// The age of the last event, if it was replayed.
+    replayed_age: Option<Duration>,
+    /// Whether the stream has reconnected without a position, and has yet to report that.
+    has_unreported_gap: bool,
     /// Whether an earlier connection succeeded. If so, the auth token and filter are known to be valid, and later
     /// rejections are treated as transient.
     has_connected: bool,
@@ -57,9 +88,9 @@ impl ReconnectingStream {
             options: options.clone(),
             filter: filter.to_owned(),
             connection: None,
-            deferred_event: None,
-            last_event_ltime: None,
-            awaits_first_user_event: false,
+            position: String::new(),
+            replayed_age: None,
+            has_unreported_gap: false,
             has_connected: false,
         }
     }
@@ -77,8 +108,8 @@ impl ReconnectingStream {
     /// Returns [`ClientError::Agent`] if the agent rejects the auth token or the filter, unless they were accepted on
     /// an earlier connection.
     pub fn next_update(&mut self, timeout: Option<Duration>) -> Result<Option<StreamUpdate>> {
-        if let Some(event) = self.deferred_event.take() {
-            return Ok(Some(StreamUpdate::Event(event)));
+        if std::mem::take(&mut self.has_unreported_gap) {
+            return Ok(Some(StreamUpdate::EventsMissed { count: None }));
         }
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         loop {
@@ -98,7 +129,15 @@ impl ReconnectingStream {
                 continue;
             };
             match client.next(subscription, remaining) {
-                Ok(Some(event)) => return Ok(Some(self.handle_event(event))),
+                Ok(Some(record)) => {
+                    if let Some(position) = record.position {
+                        self.position = position;
+                    }
+                    self.replayed_age = record.age;
+                    if record.update.is_some() {
+                        return Ok(record.update);
+                    }
+                }
                 Ok(None) if remaining == Some(Duration::ZERO) => return Ok(None),
                 // The wait timed out or was interrupted by a signal. The next iteration checks the deadline.
                 Ok(None) => {}
@@ -110,77 +149,52 @@ impl ReconnectingStream {
         }
     }
 
-    /// Records the Lamport time of a user event, and returns the update to deliver for `event`. If the first user event
-    /// after a reconnect skips Lamport times, returns `EventsMissed` instead and defers the event to the next call.
-    fn handle_event(&mut self, event: StreamEvent) -> StreamUpdate {
-        let StreamEvent::User(user_event) = &event else {
-            return StreamUpdate::Event(event);
-        };
-        let before_ltime = user_event.ltime;
-        let is_first_on_connection = std::mem::take(&mut self.awaits_first_user_event);
-        match self.last_event_ltime.replace(before_ltime) {
-            Some(after_ltime)
-                if is_first_on_connection && before_ltime > after_ltime.saturating_add(1) =>
-            {
-                self.deferred_event = Some(event);
-                StreamUpdate::EventsMissed {
-                    after_ltime,
-                    before_ltime,
-                }
-            }
-            _ => StreamUpdate::Event(event),
-        }
-    }
-
     /// Makes one attempt to connect and subscribe, and returns whether the attempt succeeded. Fails only if the agent
     /// rejects the auth token or the filter before any connection has succeeded, because retrying would not help.
     fn try_connect(&mut self) -> Result<bool> {
-        let attempt = Client::connect(&self.options).and_then(|mut client| {
-            let subscription = client.stream(&self.filter)?;
-            Ok((client, subscription))
-        });
-        match attempt {
-            Err(error @ ClientError::Agent(_)) if !self.has_connected => return Err(error),
-            attempt => self.connection = attempt.ok(),
+        match self.subscribe() {
+            Ok(connection) => {
+                self.connection = Some(connection);
+                self.has_unreported_gap = self.has_connected && self.position.is_empty();
+                self.has_connected = true;
+                Ok(true)
+            }
+            Err(error @ ClientError::Agent(_)) if !self.has_connected => Err(error),
+            Err(_) => Ok(false),
         }
-        self.awaits_first_user_event = true;
-        self.has_connected |= self.connection.is_some();
-        Ok(self.connection.is_some())
+    }
+
+    fn subscribe(&mut self) -> Result<(Client, Subscription<Record>)> {
+        let mut client = Client::connect(&self.options)?;
+        // After a rollback to Serf, whose statistics lack this section, the agent would silently ignore the position.
+        if !self.position.is_empty() && !client.stats()?.contains_key("rpc") {
+            self.position.clear();
+        }
+        let request = StreamRequest {
+            after: Some(Text::from_escaped(&self.position)),
+            r#type: Text::from_escaped(&self.filter),
+        };
+        let subscription = client.subscribe(Command::Stream, &request, Record::decode)?;
+        Ok((client, subscription))
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::model::UserEvent;
+#[cfg(feature = "top")]
+impl ReconnectingStream {
+    /// Makes a new stream start with all events in the agent's history, after a gap.
+    pub(crate) fn with_history(mut self) -> Self {
+        // No run of an agent issues this position.
+        self.position = "0".to_owned();
+        self
+    }
 
-    #[test]
-    fn lamport_gap_is_reported_only_after_reconnect() {
-        let mut stream = ReconnectingStream::new(
-            &ClientOptions::new("127.0.0.1:7373".parse().unwrap()),
-            "user:deploy",
-        );
-        let mut gaps = Vec::new();
-        // Gaps within one connection are normal, because events that the filter excludes also consume Lamport times.
-        for (has_reconnected, ltime) in [(true, 3), (false, 9), (true, 10), (false, 15), (true, 20)]
-        {
-            stream.awaits_first_user_event |= has_reconnected;
-            let event = StreamEvent::User(UserEvent {
-                ltime,
-                name: "deploy".to_owned(),
-                payload: Vec::new(),
-                coalesce: false,
-                sender: None,
-                is_local: false,
-            });
-            if let StreamUpdate::EventsMissed {
-                after_ltime,
-                before_ltime,
-            } = stream.handle_event(event)
-            {
-                gaps.push((after_ltime, before_ltime));
-            }
-        }
-        assert_eq!(gaps, [(15, 20)]);
+    /// If the last event was replayed, returns how long before the replay the agent had delivered it.
+    pub(crate) const fn replayed_age(&self) -> Option<Duration> {
+        self.replayed_age
+    }
+
+    /// Closes the connection, so that the next update reconnects.
+    pub(crate) fn disconnect(&mut self) {
+        self.connection = None;
     }
 }

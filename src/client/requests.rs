@@ -311,10 +311,10 @@ impl Client {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails.
     pub fn stream(&mut self, filter: &str) -> Result<Subscription<StreamEvent>> {
-        let r#type = Text::from_escaped(filter);
+        let (after, r#type) = (None, Text::from_escaped(filter));
         self.subscribe(
             Command::Stream,
-            &StreamRequest { r#type },
+            &StreamRequest { after, r#type },
             StreamEvent::decode,
         )
     }
@@ -463,7 +463,7 @@ impl Client {
     }
 
     /// Sends a request, waits for the agent to accept it, and returns a handle to the records that follow.
-    fn subscribe<T>(
+    pub(super) fn subscribe<T>(
         &mut self,
         command: Command,
         body: &impl Serialize,

@@ -8,14 +8,16 @@ use super::queries::{self, QueryReplyCollector};
 use super::request::NameValuePairs;
 use super::response::{Response, bad_request, media_type, push_stream_head};
 use super::router::Endpoint;
+use super::status_page::status_page;
 use super::streams::{EventStream, FILTERS_PER_STREAM_MAX};
-use super::view::{JsonMetrics, LossyStr, MemberView, status_page, with_payload};
+use super::view::{JsonMetrics, LossyStr, MemberView, with_payload};
 use super::{ActiveResponse, HttpServer, PendingRequest, SSE_HEARTBEAT, blocking, lists};
 use crate::cluster::Cluster;
 use crate::model::{
     ClusterError, EventFilter, KeyOperation, KeyReport, Operation, OperationOutcome, QueryRequest,
     TagChange,
 };
+use crate::sessions::history::HistoryCursor;
 use crate::sessions::{Access, PauseReason, RequestId, STATS_SECTIONS, SessionId, Sessions};
 use crate::util::lossless::{self, Text};
 
@@ -94,22 +96,17 @@ impl HttpServer {
             }
             Endpoint::EventStream => {
                 let replay = parameters.flag("replay")?;
-                let next_event_seq = match head.headers.get("last-event-id") {
-                    Some(last_event_id) => self.event_history.resume_seq_after(last_event_id),
-                    None if replay => self.event_history.oldest_seq(),
-                    None => self.event_history.next_seq(),
+                let history = &sessions.history;
+                let cursor = HistoryCursor {
+                    position: match head.headers.get("last-event-id") {
+                        Some(last_event_id) => history.parse_position(last_event_id),
+                        None if replay => Some(history.oldest_position()),
+                        None => Some(history.newest_position()),
+                    },
+                    end: parameters.flag("once")?.then(|| history.newest_position()),
                 };
                 let filters = access.restrict_filters(parse_event_filters(parameters)?)?;
-                let close_when_idle = parameters.flag("once")?;
-                self.open_stream(
-                    sessions,
-                    id,
-                    EventStream {
-                        filters,
-                        next_event_seq,
-                        close_when_idle,
-                    },
-                );
+                self.open_stream(sessions, id, EventStream { filters, cursor });
                 return Ok(None);
             }
             Endpoint::List(list_kind) => {
@@ -117,7 +114,7 @@ impl HttpServer {
                 let cache_key = lists::cache_key(&head.target, uptime_secs);
                 let members_version = cluster.members_version();
                 let index = blocking::list_index(
-                    self.config.run_id,
+                    sessions.history.run_id(),
                     list_kind,
                     members_version,
                     uptime_secs,
@@ -305,7 +302,7 @@ fn metrics_response<C: Cluster>(
         "json" => {
             let mut metrics = JsonMetrics::default();
             sessions.write_metrics(cluster, &mut metrics);
-            Ok(metrics.to_response())
+            Ok(Response::json(&metrics))
         }
         _ => Err(bad_request("format must be prometheus or json")),
     }

@@ -6,8 +6,7 @@
 //!
 //! [`HttpServer`] is a sans-I/O protocol core that never reads the clock. Its clients are part of the shared
 //! [`Sessions`], which accept connections, buffer output, and track operations and queries. [`HttpServer`] owns only
-//! HTTP-specific state, such as partially received requests and recent events, and takes the cluster and the
-//! [`Sessions`] as arguments.
+//! HTTP-specific state, such as partially received requests, and takes the cluster and the [`Sessions`] as arguments.
 //!
 //! Sources: RFC 9110 (HTTP semantics), RFC 9112 (HTTP/1.1), and the HTML (server-sent events) and Fetch living
 //! standards.
@@ -20,33 +19,33 @@
 
 mod blocking;
 mod dispatch;
-mod history;
 mod lists;
 mod queries;
 mod request;
 mod response;
 mod router;
+mod stats_history;
+mod status_page;
 mod streams;
 mod view;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::time::Instant;
-
-use serde_json::json;
 
 use self::blocking::{BlockingQueryParams, ListVersion, ParkedRequests};
 use self::dispatch::operation_response;
-use self::history::{EventHistory, StatsHistory, push_sse_event};
 use self::lists::MemberListResponse;
 use self::queries::QueryReplyCollector;
 use self::request::{ParseProgress, RequestHead, RequestParser};
 use self::response::{Response, ResponseOptions, push_stream_head};
 use self::router::{Endpoint, Route, resolve_route};
-use self::streams::EventStream;
+use self::stats_history::StatsHistory;
+use self::streams::{EventStream, StreamScheduler};
 use crate::cluster::{Cluster, Output};
-use crate::model::{Event, InvalidField, InvalidValue};
+use crate::model::{InvalidField, InvalidValue};
 use crate::sessions::{Access, CHEAP_REQUEST_BYTES_MAX, PauseReason, SessionId, Sessions};
 use crate::util::log::debug;
+use crate::util::queue::is_mostly_unused;
 
 /// A comment line sent periodically on idle streams, so that proxies and routers do not drop the connection.
 const SSE_HEARTBEAT: &[u8] = b":\n\n";
@@ -59,9 +58,6 @@ pub struct Config {
     pub local_hostnames: Vec<String>,
     /// Hostnames under which a reverse proxy serves the status page, on any port.
     pub proxy_hostnames: Vec<String>,
-    /// A number that differs between runs of this node with high probability. It is included in event IDs and
-    /// blocking query indexes, so that values from an earlier run are not mistaken for current ones.
-    pub run_id: u32,
 }
 
 /// A request whose head has been parsed, but which has not been executed yet.
@@ -122,11 +118,9 @@ struct HttpSession {
 pub struct HttpServer {
     config: Config,
     started_at: Instant,
-    event_history: EventHistory,
     stats_history: StatsHistory,
     http_sessions: HashMap<SessionId, HttpSession>,
-    /// The event streams that have caught up, and wait for the next event.
-    idle_streams: BTreeSet<SessionId>,
+    stream_scheduler: StreamScheduler,
     parked_requests: ParkedRequests,
 }
 
@@ -145,12 +139,11 @@ impl HttpServer {
             }
         }
         Ok(Self {
-            event_history: EventHistory::new(config.run_id),
             stats_history: StatsHistory::default(),
             config,
             started_at: now,
             http_sessions: HashMap::new(),
-            idle_streams: BTreeSet::new(),
+            stream_scheduler: StreamScheduler::default(),
             parked_requests: ParkedRequests::default(),
         })
     }
@@ -167,9 +160,9 @@ impl HttpServer {
     pub(crate) fn send_stream_batch(&mut self, sessions: &mut Sessions, id: SessionId) {
         if let Some(http_session) = self.http_sessions.get_mut(&id)
             && let ActiveResponse::Stream(stream) = &mut http_session.active_response
-            && stream.send_next_batch(&self.event_history, &mut sessions.connections, id)
         {
-            self.idle_streams.insert(id);
+            self.stream_scheduler
+                .send_next_batch(sessions, id, stream, self.started_at);
         }
     }
 
@@ -182,16 +175,17 @@ impl HttpServer {
     /// Removes the state of a disconnected client.
     pub fn handle_disconnect(&mut self, sessions: &mut Sessions, id: SessionId) {
         self.parked_requests.remove(id);
-        self.idle_streams.remove(&id);
         let http_session = self.http_sessions.remove(&id);
-        if let Some(ActiveResponse::Query(reply_collector)) =
-            http_session.map(|http_session| http_session.active_response)
-        {
-            reply_collector.release_memory(&mut sessions.connections);
+        let connections = &mut sessions.connections;
+        match http_session.map(|http_session| http_session.active_response) {
+            Some(ActiveResponse::Query(reply_collector)) => {
+                reply_collector.release_memory(connections)
+            }
+            Some(ActiveResponse::Stream(_)) => self.stream_scheduler.remove_stream(connections, id),
+            Some(ActiveResponse::Idle | ActiveResponse::List(_)) | None => {}
         }
-        // Release the capacity left over from a large number of clients.
-        if self.http_sessions.is_empty() {
-            self.http_sessions = HashMap::new();
+        if is_mostly_unused(self.http_sessions.len(), self.http_sessions.capacity()) {
+            self.http_sessions.shrink_to_fit();
         }
     }
 
@@ -214,33 +208,10 @@ impl HttpServer {
         self.parked_requests.poll_timeout()
     }
 
-    /// Appends a cluster event to the history, from which the event streams read it.
-    pub fn handle_event(&mut self, now: Instant, sessions: &mut Sessions, event: &Event) {
-        self.event_history.add(self.uptime_secs(now), event);
-        self.handle_history_grown(sessions);
-    }
-
-    /// Records that this node never received `count` user events from `sender`. Every stream of user events receives
-    /// the report.
-    pub(crate) fn handle_events_lost(
-        &mut self,
-        now: Instant,
-        sessions: &mut Sessions,
-        sender: &str,
-        count: u64,
-    ) {
-        self.event_history
-            .add_events_lost(self.uptime_secs(now), sender, count);
-        self.handle_history_grown(sessions);
-    }
-
-    /// Trims the history, and schedules the idle streams. Further events find no idle streams until those have run, so
-    /// a burst of events schedules each stream once.
-    fn handle_history_grown(&mut self, sessions: &mut Sessions) {
-        self.event_history.enforce_limit(&mut sessions.connections);
-        for id in std::mem::take(&mut self.idle_streams) {
-            sessions.connections.set_has_more_output(id, true);
-        }
+    /// Schedules the event streams that wait for the stream history to grow.
+    pub(crate) fn handle_history_grown(&mut self, sessions: &mut Sessions) {
+        self.stream_scheduler
+            .wake_idle_streams(&mut sessions.connections);
     }
 
     /// Whether membership changes are waiting to be passed on to blocking queries.
@@ -311,8 +282,12 @@ impl HttpServer {
                 (request.route.endpoint, request.blocking)
         {
             let members_version = cluster.members_version();
-            let index =
-                blocking::list_index(self.config.run_id, list_kind, members_version, uptime_secs);
+            let index = blocking::list_index(
+                sessions.history.run_id(),
+                list_kind,
+                members_version,
+                uptime_secs,
+            );
             let list_version = ListVersion {
                 list_kind,
                 members_version,
@@ -447,27 +422,25 @@ impl HttpServer {
         self.respond(sessions, id, response);
     }
 
-    /// Starts an event stream. The initial `hello` event carries the server's uptime, from which the client can
-    /// convert event timestamps to wall-clock time.
+    /// Starts an event stream. Its first batch follows once the head of the response has been sent.
     fn open_stream(&mut self, sessions: &mut Sessions, id: SessionId, stream: EventStream) {
         let uptime_secs = self.uptime_secs(sessions.now());
         let Some(http_session) = self.http_sessions.get_mut(&id) else {
             return;
         };
-        http_session.active_response = ActiveResponse::Stream(stream);
         let connections = &mut sessions.connections;
         connections.pause(id, PauseReason::EventStream, SSE_HEARTBEAT);
         connections.append(id, |out| {
             push_stream_head(out);
-            push_sse_event(out, "hello", &json!({ "At": uptime_secs }));
+            stream.push_hello(out, uptime_secs);
         });
-        self.send_stream_batch(sessions, id);
+        connections.set_has_more_output(id, true);
+        http_session.active_response = ActiveResponse::Stream(stream);
     }
 
     /// Returns the seconds since the server started, with millisecond precision.
     fn uptime_secs(&self, now: Instant) -> f64 {
-        let millis = now.saturating_duration_since(self.started_at).as_millis();
-        millis as f64 / 1000.0
+        view::secs_between(self.started_at, now)
     }
 }
 

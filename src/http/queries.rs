@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::history::push_sse_event;
 use super::request::NameValuePairs;
-use super::response::{JsonArrayWriter, Response, bad_request, media_type};
+use super::response::{JsonArrayWriter, Response, bad_request, media_type, push_sse_event};
 use super::view::{LossyStr, with_payload};
 use crate::cluster::Output;
 use crate::model::QueryRequest;

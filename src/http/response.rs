@@ -188,3 +188,11 @@ pub(super) fn push_stream_head(out: &mut Vec<u8>) {
 pub(super) fn bad_request(message: impl AsRef<str>) -> Response {
     Response::error("400 Bad Request", message.as_ref())
 }
+
+/// Appends a server-sent event.
+pub(super) fn push_sse_event(out: &mut Vec<u8>, event_type: &str, payload: &impl Serialize) {
+    // Writing to a `Vec` cannot fail. Compact JSON contains no newlines, so it fits on one `data` line.
+    let _ = write!(out, "event: {event_type}\ndata: ");
+    let _ = serde_json::to_writer(&mut *out, payload);
+    out.extend_from_slice(b"\n\n");
+}

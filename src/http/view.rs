@@ -1,4 +1,4 @@
-//! JSON representations of members, coordinates, payloads and metrics, and the embedded status page.
+//! JSON representations of members, coordinates, payloads, timestamps and metrics.
 //!
 //! Field names and numeric member statuses match Consul's agent API. As in Consul, payloads are base64-encoded. A
 //! payload that is valid UTF-8 is also included as text for readability.
@@ -11,7 +11,6 @@ use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
-use super::response::{Response, media_type};
 use crate::model::{self, DurationHistogram, StatusChange};
 use crate::sessions::{MetricKind, MetricValue, MetricsFormat};
 use crate::util::lossless;
@@ -129,13 +128,20 @@ pub(super) fn with_payload(mut object: Value, payload: &[u8]) -> Value {
     object
 }
 
+/// Returns the seconds from `start` to `end`, with millisecond precision.
+pub(super) fn secs_between(start: Instant, end: Instant) -> f64 {
+    end.saturating_duration_since(start).as_millis() as f64 / 1000.0
+}
+
 /// Metrics in Consul's JSON format, with one list per metric type.
-#[derive(Default)]
+#[derive(Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct JsonMetrics {
     /// The kind of the metric being written, which selects the list that its values are added to.
+    #[serde(skip)]
     current_kind: Option<MetricKind>,
-    gauges: Vec<Value>,
     counters: Vec<Value>,
+    gauges: Vec<Value>,
     /// Histogram summaries, which Consul calls samples.
     samples: Vec<Value>,
 }
@@ -163,72 +169,5 @@ impl MetricsFormat for JsonMetrics {
         let mean_secs = if count > 0.0 { sum_secs / count } else { 0.0 };
         let sample = json!({"Name": name, "Count": count, "Sum": sum_secs, "Mean": mean_secs});
         self.samples.push(sample);
-    }
-}
-
-impl JsonMetrics {
-    pub(super) fn to_response(&self) -> Response {
-        let (gauges, counters) = (&self.gauges, &self.counters);
-        Response::json(&json!({"Gauges": gauges, "Counters": counters, "Samples": self.samples}))
-    }
-}
-
-/// The status page: a single file with inline script and style, which loads no external resources.
-const STATUS_PAGE_HTML: &str = include_str!("ui.html");
-
-/// The Content Security Policy. It allows only the page's own script and style, identified by their SHA-256 hashes, and
-/// requests to this server. If the page changes, a test fails and prints the new hashes.
-const CONTENT_SECURITY_POLICY: &str = concat!(
-    "default-src 'none'; ",
-    "style-src 'sha256-DDAppHs4jdXHgjH9riN62N4OvnbGfBSDK7iDhbLwG9k='; ",
-    "script-src 'sha256-YV+fmrlHBh+WRFKyD7/gTFz9iIL3LIJY+Fs5zj/F3h8='; ",
-    "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
-);
-
-pub(super) fn status_page() -> Response {
-    Response::new("200 OK", media_type::CONTENT_TYPE_HTML, STATUS_PAGE_HTML)
-        .with_header("Content-Security-Policy", CONTENT_SECURITY_POLICY)
-        .with_header("Referrer-Policy", "no-referrer")
-}
-
-#[cfg(test)]
-mod tests {
-    use base64::Engine as _;
-    use base64::engine::general_purpose::STANDARD as BASE64;
-    use sha2::{Digest as _, Sha256};
-
-    use super::*;
-
-    #[test]
-    fn csp_hashes_match_inline_script_and_style() {
-        for element in ["style", "script"] {
-            let (_, after_start_tag) = STATUS_PAGE_HTML
-                .split_once(&format!("<{element}>"))
-                .unwrap();
-            let (content, _) = after_start_tag
-                .split_once(&format!("</{element}>"))
-                .unwrap();
-            let hash = BASE64.encode(Sha256::digest(content));
-            let expected = format!("{element}-src 'sha256-{hash}';");
-            assert!(
-                CONTENT_SECURITY_POLICY.contains(&expected),
-                "the policy needs {expected}"
-            );
-        }
-    }
-
-    #[test]
-    fn status_page_is_small_and_self_contained() {
-        assert!(
-            STATUS_PAGE_HTML.len() <= 60_000,
-            "{} bytes",
-            STATUS_PAGE_HTML.len()
-        );
-        for external_reference in ["src=", "@import", "url(", "https://"] {
-            assert!(
-                !STATUS_PAGE_HTML.contains(external_reference),
-                "{external_reference}"
-            );
-        }
     }
 }

@@ -3,7 +3,8 @@
 //! The budget is partitioned statically, so that overload in one component does not take memory from another:
 //!
 //! - A reserve of 4 MiB covers code, stacks, fixed buffers and event handler processes.
-//! - About a third goes to sockets, whose kernel buffers count toward a cgroup's limit.
+//! - The event history and the client buffers get fixed fractions, because they set the event rate and absorb catch-up.
+//! - About a quarter goes to sockets, whose kernel buffers count toward a cgroup's limit.
 //! - The rest is divided into equal *shares*. Every queue and table that input can grow gets a fixed number of shares,
 //!   up to a ceiling beyond which more memory would not help. It enforces that limit itself, by its own policy.
 //!
@@ -19,6 +20,11 @@ const RESERVE_BYTES: usize = 4 * MIB;
 /// The peak of all consumers together, in shares. This is a measured value. It exceeds the sum of the limits below,
 /// because a member's name is copied into several tables, and encoding a push/pull takes temporary buffers.
 const SHARE_COUNT: usize = 80;
+/// The event history gets the budget divided by this value.
+const EVENT_HISTORY_DIVISOR: usize = 32;
+/// The client buffers get the budget divided by this value. One client may use half of that, which is enough to queue
+/// the catch-up from a peer with the same budget.
+const CLIENT_BUFFERS_DIVISOR: usize = 12;
 /// The floor for the size of a share. It is lower for budgets below 8 MiB.
 const SHARE_BYTES_MIN: usize = 128 * KIB;
 /// Approximate size of a node, an open query or a queued broadcast.
@@ -77,7 +83,9 @@ impl MemoryBudget {
 
     /// The most that all queues and tables of a node allocate together, in bytes.
     pub fn heap_bytes_max(self) -> usize {
-        self.capped_share_bytes(SHARE_COUNT, usize::MAX)
+        let fraction_bytes =
+            self.bytes / EVENT_HISTORY_DIVISOR + self.bytes / CLIENT_BUFFERS_DIVISOR;
+        self.capped_share_bytes(SHARE_COUNT, usize::MAX) + fraction_bytes
     }
 
     /// Returns the size of `share_count` shares in bytes, capped at `ceiling_bytes`.
@@ -139,7 +147,7 @@ impl MemoryBudget {
 
     /// Maximum size of the user event history, in bytes.
     pub fn event_history_bytes_max(self) -> usize {
-        self.capped_share_bytes(2, 4 * MIB)
+        (self.bytes / EVENT_HISTORY_DIVISOR).min(4 * MIB)
     }
 
     /// Maximum size of the user event history in a cluster whose nodes send up to `broadcast_bytes_per_sec`.
@@ -149,7 +157,7 @@ impl MemoryBudget {
     /// with the rate.
     pub fn event_history_bytes_max_at_rate(self, broadcast_bytes_per_sec: usize) -> usize {
         // The ceiling is half a second of traffic at that rate.
-        let scaled_bytes = self.capped_share_bytes(2, broadcast_bytes_per_sec / 2);
+        let scaled_bytes = (self.bytes / EVENT_HISTORY_DIVISOR).min(broadcast_bytes_per_sec / 2);
         scaled_bytes.max(self.event_history_bytes_max())
     }
 
@@ -179,9 +187,9 @@ impl MemoryBudget {
         self.capped_share_bytes(4, 32 * MIB)
     }
 
-    /// Maximum bytes of requests, responses and events buffered for all clients together.
+    /// Maximum bytes of requests, responses and events buffered for all clients together, including the stream history.
     pub fn client_bytes_max(self) -> usize {
-        self.capped_share_bytes(4, 8 * MIB)
+        (self.bytes / CLIENT_BUFFERS_DIVISOR).min(12 * MIB)
     }
 
     /// Maximum bytes for the event filters of all clients. The queries that clients can still respond to have a limit
@@ -190,9 +198,9 @@ impl MemoryBudget {
         self.capped_share_bytes(2, 1024 * MIB)
     }
 
-    /// Maximum number of clients that have completed the handshake. Their sockets get a quarter of the budget.
+    /// Maximum number of clients that have completed the handshake. Their sockets get an eighth of the budget.
     pub fn clients_max(self) -> usize {
-        self.connections_max(self.bytes / 4, SocketBufferSizes::client_socket_bytes)
+        self.connections_max(self.bytes / 8, SocketBufferSizes::client_socket_bytes)
     }
 
     /// Maximum number of clients in their handshake, and at least 64.

@@ -143,6 +143,13 @@ impl<C: Cluster> NodeCore<C> {
         &self.rpc
     }
 
+    /// Starts to keep recent events, so that clients can resume their streams. `run_id` must differ between runs of
+    /// this node, so that stream positions and blocking query indexes from an earlier run are recognized. Only the
+    /// first call has an effect.
+    pub fn enable_history(&mut self, run_id: u32) {
+        self.sessions.history.enable(run_id);
+    }
+
     /// Enables the HTTP API.
     #[cfg(feature = "http")]
     pub fn set_http(&mut self, http: HttpServer) {
@@ -338,11 +345,8 @@ impl<C: Cluster> NodeCore<C> {
         };
         log!(target: target, per_message_level(), "agent: Received event: {event}");
         self.connections_mut().stats.events += 1;
+        self.add_to_history(&event);
         self.rpc.publish_event(&mut self.sessions, &event);
-        #[cfg(feature = "http")]
-        if let Some(http) = &mut self.http {
-            http.handle_event(now, &mut self.sessions, &event);
-        }
         if self.forwards_cluster_events {
             self.push_event(NodeEvent::Event(event));
         } else if let Event::Query(query) = &event
@@ -350,6 +354,24 @@ impl<C: Cluster> NodeCore<C> {
         {
             let outcome = QueryOutcome::no_handler();
             self.cluster.report_outcome(now, query.id, &outcome);
+        }
+    }
+
+    /// Appends an event to the stream history. Only HTTP streams read queries from there, so without HTTP, queries do
+    /// not displace other events.
+    fn add_to_history(&mut self, event: &Event) {
+        let sessions = &mut self.sessions;
+        #[cfg(feature = "http")]
+        if let Some(http) = &mut self.http {
+            sessions
+                .history
+                .push_event(&mut sessions.connections, event);
+            return http.handle_history_grown(sessions);
+        }
+        if !matches!(event, Event::Query(_)) {
+            sessions
+                .history
+                .push_event(&mut sessions.connections, event);
         }
     }
 
@@ -367,11 +389,12 @@ impl<C: Cluster> NodeCore<C> {
         };
         let text = format!("Recently lost user events, last up to {count} from {name}");
         (self.app_stats_mut()).record_problem(now, ProblemKind::EventsLost, text);
-        self.rpc
-            .publish_events_lost(&mut self.sessions, &sender, count);
+        let sessions = &mut self.sessions;
+        (sessions.history).push_events_lost(&mut sessions.connections, Arc::clone(&sender), count);
+        self.rpc.publish_events_lost(sessions, &sender, count);
         #[cfg(feature = "http")]
         if let Some(http) = &mut self.http {
-            http.handle_events_lost(now, &mut self.sessions, &sender, count);
+            http.handle_history_grown(sessions);
         }
         self.push_event(NodeEvent::Output(Output::EventsLost { sender, count }));
     }

@@ -95,9 +95,9 @@ impl<C: Cluster> NodeCore<C> {
         }
     }
 
-    /// Continues a response that is sent in parts: a member list or an HTTP event stream. Breaks if such a response was
-    /// in progress, because the client's further requests must wait for it. `bytes` is the newly received input, and is
-    /// empty when a deferred client is resumed.
+    /// Continues a response that is sent in parts: a member list, a replay or an HTTP event stream. Breaks if such a
+    /// response was in progress, because the client's further requests must wait for it. `bytes` is the newly received
+    /// input, and is empty when a deferred client is resumed.
     #[cfg_attr(not(feature = "http"), expect(unused_variables))]
     fn resume_streaming_response(
         &mut self,
@@ -106,10 +106,14 @@ impl<C: Cluster> NodeCore<C> {
         service: Service,
         bytes: &[u8],
     ) -> ControlFlow<()> {
+        self.connections_mut().now = now;
+        if bytes.is_empty() && self.rpc.continue_replay(&mut self.sessions, id) {
+            self.rpc.enforce_memory_budget(&mut self.sessions);
+            return ControlFlow::Break(());
+        }
         if bytes.is_empty()
             && let Some(requester) = self.sessions.member_lists.requester(id)
         {
-            self.connections_mut().now = now;
             #[cfg(feature = "http")]
             if service != Service::Rpc
                 && let Some(http) = &mut self.http

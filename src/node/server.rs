@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mio::{Events, Poll, Token, Waker};
+use rand::RngExt as _;
 
 use self::turn::SYSTEM_CLOCK;
 #[cfg(unix)]
@@ -341,6 +342,9 @@ impl<C: Cluster> Server<C> {
         }
         if service == Service::Rpc {
             self.node.rpc_addr = Some(local_addr.clone());
+        }
+        if matches!(service, Service::Rpc | Service::Http) {
+            self.node.enable_history(system_random().random());
         }
         self.listeners.push((listener, service));
         Ok(local_addr)

@@ -252,7 +252,6 @@ impl NodeSetup {
     /// Completes the HTTP server's settings. Returns `None` if no listener needs that server.
     #[cfg(feature = "http")]
     fn take_http_config(&mut self) -> Option<crate::http::Config> {
-        use rand::RngExt;
         let mut listeners = (self.listeners.iter())
             .filter(|(service, _)| matches!(service, Service::Http | Service::Metrics))
             .peekable();
@@ -263,7 +262,6 @@ impl NodeSetup {
         config.local_hostnames.extend(hosts.cloned());
         // An address that consists of only a port has no host name.
         config.local_hostnames.retain(|name| !name.is_empty());
-        config.run_id = crate::reactor::system_random().random();
         Some(config)
     }
 }

@@ -39,6 +39,8 @@ use crate::wire::rpc::{
 /// The error sent to a client that requests handler outcomes without having enabled protocol extensions.
 const OUTCOMES_REQUIRE_EXTENSIONS_MESSAGE: &str =
     "Outcomes requires Extended: true in the handshake";
+/// The error sent to a client that requests a resumable stream without having enabled protocol extensions.
+const AFTER_REQUIRES_EXTENSIONS_MESSAGE: &str = "After requires Extended: true in the handshake";
 /// Typical size of a `stats` response, in bytes.
 const STATS_RESPONSE_TYPICAL_BYTES: usize = 4096;
 
@@ -440,13 +442,21 @@ impl RpcServer {
         });
     }
 
-    /// Subscribes the client to the events that match the request's comma-separated filters.
+    /// Subscribes the client to the events that match the request's comma-separated filters, from `After` if given.
     fn handle_stream(
         &mut self,
         sessions: &mut Sessions,
         requester: RequestId,
         request: &StreamRequest<'_>,
     ) {
+        let session = sessions.connections.get(requester.session);
+        if request.after.is_some() && !session.is_some_and(|session| session.supports_extensions) {
+            return Self::respond_with_error(
+                sessions,
+                requester,
+                AFTER_REQUIRES_EXTENSIONS_MESSAGE,
+            );
+        }
         let filter_list = &*request.r#type;
         // Check the count before parsing, so that an arbitrarily long list is cheap to reject.
         let filters_max = sessions.config.filters_max;
@@ -467,6 +477,9 @@ impl RpcServer {
         self.reset_batch(sessions);
         let open_result = sessions.subscriptions.open(requester, filters, filters_max);
         Self::respond_with_result(sessions, requester, open_result);
+        if let (Ok(()), Some(after)) = (open_result, &request.after) {
+            self.start_replay(sessions, requester, after);
+        }
     }
 
     /// Subscribes the client to the log. A client can have only one monitor.

@@ -15,6 +15,7 @@
 //! ```text
 //! requests  commands  members   parse and execute requests
 //! streams  monitors             deliver events and log lines to subscribers
+//! replay                        resume a stream from the history
 //! pacing                        rate-limit query replies
 //! ```
 //!
@@ -23,6 +24,7 @@
 //! - All of a client's state (streams, monitor, queries, timers) is removed when it disconnects.
 //! - Responses are never dropped. Records are dropped beyond [`Config::outbox_bytes_max`] per client or
 //!   [`Config::memory_bytes_max`] in total, and such drops are counted and logged.
+//! - A resumable connection is closed at its first drop, so that its position never passes a missing event.
 //!
 //! Protocol sources: `cmd/serf/command/agent/ipc.go` in hashicorp/serf, and traffic captured from a running agent.
 
@@ -30,6 +32,7 @@ mod commands;
 pub(crate) mod members;
 mod monitors;
 mod pacing;
+mod replay;
 mod requests;
 mod streams;
 
@@ -44,6 +47,7 @@ use std::time::Instant;
 
 use self::monitors::{Monitors, PENDING_LINES_MAX};
 use self::pacing::QueryReplyPacer;
+use self::replay::Replay;
 use self::streams::{EventBatch, UnreportedDrops};
 use crate::cluster::Output;
 use crate::sessions::{Access, RequestId, RequestKey, ResponseBodyKind};
@@ -55,6 +59,7 @@ pub struct RpcServer {
     monitors: Monitors,
     query_pacer: QueryReplyPacer,
     event_batch: EventBatch,
+    replays: BTreeMap<SessionId, Replay>,
     /// For each stream, the number of dropped events that its client has not been told about yet. Only clients that
     /// requested serfling's protocol extensions in the handshake receive these `events-dropped` reports.
     unreported_drops: BTreeMap<RequestKey, UnreportedDrops>,
@@ -82,6 +87,7 @@ impl RpcServer {
             monitors: Monitors::new(log_ring),
             query_pacer: QueryReplyPacer::default(),
             event_batch: EventBatch::default(),
+            replays: BTreeMap::new(),
             unreported_drops: BTreeMap::new(),
             fan_out_bytes: 0,
             record_buffer: Vec::new(),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::RpcServer;
-use crate::sessions::{RequestId, RequestKey, SessionId, Sessions};
+use crate::sessions::{RequestId, RequestKey, SessionId, Sessions, VaryingField};
 use crate::util::log_ring::{Level, LogLine, LogRing};
 use crate::wire::rpc::{LogRecord, Text, push_value};
 
@@ -98,7 +98,7 @@ impl RpcServer {
                 let log = Text::from_escaped(&line.text);
                 self.record_buffer.clear();
                 push_value(&mut self.record_buffer, &LogRecord { log });
-                self.store_record(sessions, recipients.len(), None);
+                self.store_record(sessions, recipients.len(), VaryingField::None);
             }
         }
         self.deliver_stored_records(sessions, &recipients, None);

@@ -152,7 +152,7 @@ impl RpcServer {
                 sessions
                     .connections
                     .set_cluster_has_capacity(cluster.has_event_capacity());
-                self.defer_event_if_blocked(sessions, id)
+                self.defer_event_if_blocked(sessions, id, body)
             }
             Command::Members | Command::MembersFiltered => {
                 let is_filtered = command == Command::MembersFiltered;

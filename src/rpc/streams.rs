@@ -7,14 +7,19 @@
 //! The total size of all queued output is bounded: see [`RpcServer::enforce_memory_budget`].
 
 use super::RpcServer;
+use super::requests::decode_frame;
 use crate::cluster::Cluster;
-use crate::model::{Event, QueryEvent};
-use crate::sessions::{OUTBOX_HIGH_WATER_BYTES, OverflowPolicy, RequestId, SessionId, Sessions};
-use crate::util::log::warn;
-use crate::wire::rpc::encode::{
-    push_member_event, push_query_event, push_user_event, success_header_len,
+use crate::model::{Event, EventFilter, QueryEvent};
+use crate::sessions::subscriptions::topic_of;
+use crate::sessions::{
+    OUTBOX_HIGH_WATER_BYTES, OverflowPolicy, RequestId, SessionId, Sessions, VaryingField,
 };
-use crate::wire::rpc::{MissingEventsRecord, Text, push_value};
+use crate::util::log::warn;
+use crate::wire::rpc::EventRequest;
+use crate::wire::rpc::encode::{
+    add_position, push_member_event, push_missing_events, push_query_event, push_user_event,
+    success_header_len,
+};
 
 /// The fan-out quota: the maximum bytes of records queued per event loop iteration, summed over all subscribers.
 /// With thousands of subscribers, copying a burst of events could otherwise stall the event loop.
@@ -26,12 +31,21 @@ const EVENT_BATCH_BYTES_MAX: usize = 64 * 1024;
 /// cost independent of the number of streams, because the per-stream cost is paid once per batch.
 #[derive(Debug, Default)]
 pub(super) struct EventBatch {
-    /// The event name that `subscribers` was computed for, or `None` if it must be recomputed, as after a stream is
-    /// opened or closed.
-    event_name: Option<String>,
+    /// The topic that `subscribers` was computed for, or `None` if it must be recomputed, as after a stream is opened
+    /// or closed.
+    topic: Option<EventFilter>,
     subscribers: Vec<RequestId>,
+    /// Whether any subscriber is resumable. Otherwise the records are encoded without positions.
+    needs_positions: bool,
     /// Total length of the batched records, in bytes.
     record_bytes: usize,
+}
+
+impl EventBatch {
+    /// Whether a user event with this name can join the batch.
+    fn is_for_user_event(&self, name: &str) -> bool {
+        matches!(&self.topic, Some(EventFilter::User(Some(batch_name))) if **batch_name == *name)
+    }
 }
 
 /// The events dropped from one stream since its client was last notified.
@@ -40,18 +54,9 @@ pub(super) struct UnreportedDrops {
     count: u64,
 }
 
-/// Appends a record that reports `count` events that a subscriber will never receive. `event_type` is `events-lost`
-/// if this node never received them from `sender`, or `events-dropped` if the subscriber's outbox overflowed.
-fn push_missing_events_record(out: &mut Vec<u8>, event_type: &str, sender: &str, count: u64) {
-    let (event_type, sender) = (Text::from(event_type), Text::from_escaped(sender));
-    push_value(
-        out,
-        &MissingEventsRecord {
-            count,
-            event: event_type,
-            sender,
-        },
-    );
+fn is_resumable(sessions: &Sessions, stream: RequestId) -> bool {
+    let session = sessions.connections.get(stream.session);
+    session.is_some_and(|session| session.is_resumable)
 }
 
 /// Whether a client has drained its outbox far enough that another record is certain to fit.
@@ -79,6 +84,7 @@ impl RpcServer {
             self.reset_batch(sessions);
         }
         sessions.subscriptions.remove_client(id);
+        self.replays.remove(&id);
         self.unreported_drops
             .retain(|_, drops| drops.stream.session != id);
         self.monitors.remove_client(id);
@@ -98,14 +104,28 @@ impl RpcServer {
         }
     }
 
-    /// Pauses or reschedules a publisher if a subscriber is lagging, the cluster is at capacity, or this
-    /// iteration's fan-out quota is used up. Returns whether the publisher's next event was deferred.
+    /// Pauses or reschedules a publisher if a subscriber of its event is lagging, the cluster is at capacity, or this
+    /// iteration's fan-out quota is used up. `body` is the encoded request. Returns whether the event was deferred.
     pub(super) fn defer_event_if_blocked(
         &mut self,
         sessions: &mut Sessions,
         publisher: SessionId,
+        body: &[u8],
     ) -> bool {
-        if sessions.connections.apply_backpressure(publisher) {
+        let mut subscribers = &[][..];
+        if sessions.connections.has_lagging_subscribers()
+            && let Ok(EventRequest { name, .. }) = decode_frame(body)
+        {
+            // The event is going to need this batch anyway.
+            if !self.event_batch.is_for_user_event(&name) {
+                self.start_batch(sessions, EventFilter::User(Some(name.as_str().into())));
+            }
+            subscribers = &self.event_batch.subscribers;
+        }
+        if sessions
+            .connections
+            .apply_backpressure(publisher, subscribers)
+        {
             return true;
         }
         let is_over_quota = self.is_fan_out_quota_exhausted();
@@ -120,24 +140,17 @@ impl RpcServer {
         self.fan_out_bytes >= FAN_OUT_BYTES_PER_ITERATION_MAX
     }
 
-    /// Publishes an event to the matching streams. User events are batched until a different event arrives or
-    /// [`flush_batch`](Self::flush_batch) is called.
+    /// Publishes an event, which has just been added to the history, to the matching streams. User events are batched
+    /// until a different event arrives or [`flush_batch`](Self::flush_batch) is called.
     pub(crate) fn publish_event(&mut self, sessions: &mut Sessions, event: &Event) {
         if sessions.subscriptions.is_empty() {
             return;
         }
-        let user_event_name = match event {
-            Event::User(event) => Some(&event.name),
-            Event::Member(_) | Event::Query(_) => None,
-        };
-        if user_event_name.is_none() || self.event_batch.event_name.as_ref() != user_event_name {
-            self.flush_batch(sessions, None);
-            self.event_batch.event_name = user_event_name.cloned();
-            sessions
-                .subscriptions
-                .find_by_event(event, &mut self.event_batch.subscribers);
+        if !matches!(event, Event::User(event) if self.event_batch.is_for_user_event(&event.name)) {
+            self.start_batch(sessions, topic_of(event));
         }
-        if self.event_batch.subscribers.is_empty() {
+        let subscriber_count = self.event_batch.subscribers.len();
+        if subscriber_count == 0 {
             return;
         }
         self.record_buffer.clear();
@@ -145,19 +158,44 @@ impl RpcServer {
             Event::User(event) => push_user_event(&mut self.record_buffer, event),
             Event::Member(event) => push_member_event(&mut self.record_buffer, event),
             Event::Query(event) => {
-                let query_id_offset = push_query_event(&mut self.record_buffer, event);
-                self.store_record(
-                    sessions,
-                    self.event_batch.subscribers.len(),
-                    Some(query_id_offset),
-                );
+                let offset = push_query_event(&mut self.record_buffer, event);
+                self.store_record(sessions, subscriber_count, VaryingField::QueryId { offset });
                 return self.flush_batch(sessions, Some(event));
             }
         }
-        self.store_record(sessions, self.event_batch.subscribers.len(), None);
-        if user_event_name.is_none() || self.event_batch.record_bytes >= EVENT_BATCH_BYTES_MAX {
+        let varying_field = if self.event_batch.needs_positions {
+            self.add_newest_position(sessions)
+        } else {
+            VaryingField::None
+        };
+        self.store_record(sessions, subscriber_count, varying_field);
+        if !matches!(event, Event::User(_))
+            || self.event_batch.record_bytes >= EVENT_BATCH_BYTES_MAX
+        {
             self.flush_batch(sessions, None);
         }
+    }
+
+    /// Flushes the current batch, and looks up the subscribers for a batch of `topic`.
+    fn start_batch(&mut self, sessions: &mut Sessions, topic: EventFilter) {
+        self.flush_batch(sessions, None);
+        let batch = &mut self.event_batch;
+        sessions
+            .subscriptions
+            .find_by_topic(&topic, &mut batch.subscribers);
+        batch.needs_positions =
+            (batch.subscribers.iter()).any(|stream| is_resumable(sessions, *stream));
+        batch.topic = Some(topic);
+    }
+
+    /// Adds the position of the newest event in the history to the record in `record_buffer`.
+    fn add_newest_position(&mut self, sessions: &Sessions) -> VaryingField {
+        let len = add_position(
+            &mut self.record_buffer,
+            0,
+            sessions.history.newest_position(),
+        );
+        VaryingField::Position { len }
     }
 
     /// Reports that this node never received `count` user events from `sender`. Serf has no such record, so it goes
@@ -174,11 +212,13 @@ impl RpcServer {
         };
         let mut streams = sessions.subscriptions.find_user_streams();
         streams.retain(supports_extensions);
-        if !streams.is_empty() {
-            self.publish_record(sessions, &streams, |out| {
-                push_missing_events_record(out, "events-lost", sender, count)
-            });
-        }
+        // Flush batched events first, so that records stay in order.
+        self.flush_batch(sessions, None);
+        self.record_buffer.clear();
+        push_missing_events(&mut self.record_buffer, "events-lost", sender, count);
+        let position_field = self.add_newest_position(sessions);
+        self.store_record(sessions, streams.len(), position_field);
+        self.deliver_stored_records(sessions, &streams, None);
     }
 
     /// Whether a stream with unreported drops has caught up, so that the report can be sent.
@@ -196,22 +236,22 @@ impl RpcServer {
             .collect();
         for (_, UnreportedDrops { stream, count }) in reportable_drops {
             self.publish_record(sessions, &[stream], |out| {
-                push_missing_events_record(out, "events-dropped", "", count)
+                push_missing_events(out, "events-dropped", "", count)
             });
         }
     }
 
     /// Adds the record in `record_buffer` to the shared record log, and counts one copy per subscriber toward the
-    /// fan-out quota. For a query, `query_id_offset` locates the query ID, which differs between clients.
+    /// fan-out quota.
     pub(super) fn store_record(
         &mut self,
         sessions: &mut Sessions,
         subscriber_count: usize,
-        query_id_offset: Option<usize>,
+        varying_field: VaryingField,
     ) {
         sessions
             .connections
-            .append_record(&self.record_buffer, query_id_offset);
+            .append_record(&self.record_buffer, varying_field);
         self.event_batch.record_bytes += self.record_buffer.len();
         self.fan_out_bytes += subscriber_count * (success_header_len(0) + self.record_buffer.len());
     }
@@ -248,7 +288,7 @@ impl RpcServer {
         self.flush_batch(sessions, None);
         self.record_buffer.clear();
         write_body(&mut self.record_buffer);
-        self.store_record(sessions, subscribers.len(), None);
+        self.store_record(sessions, subscribers.len(), VaryingField::None);
         self.deliver_stored_records(sessions, subscribers, None);
     }
 
@@ -298,15 +338,17 @@ impl RpcServer {
             return;
         };
         session.dropped_record_count += dropped_count;
-        let (peer, total_dropped_count, supports_extensions) = (
+        let (peer, total_dropped_count, is_open) = (
             session.peer,
             session.dropped_record_count,
-            session.supports_extensions,
+            session.is_open(),
         );
+        let (supports_extensions, is_resumable) =
+            (session.supports_extensions, session.is_resumable);
         sessions.connections.stats.dropped += dropped_count;
         if sessions.subscriptions.contains(subscriber) {
             sessions.connections.stats.dropped_events += dropped_count;
-            if supports_extensions {
+            if supports_extensions && !is_resumable {
                 let drops = self
                     .unreported_drops
                     .entry(subscriber.as_key())
@@ -321,17 +363,18 @@ impl RpcServer {
         } else {
             sessions.connections.stats.dropped_responses += dropped_count;
         }
-        // `total_dropped_count` equals `dropped_count` only on a client's first drop, so the client is closed only
-        // once.
-        match sessions.config.overflow_policy {
-            OverflowPolicy::Disconnect if total_dropped_count == dropped_count => {
-                warn!(client = id.as_u64(); "agent.ipc: Closing client {peer}: the client is not reading and its queue is full");
-                sessions.connections.close(id);
-            }
-            OverflowPolicy::Drop => {
-                warn!(client = id.as_u64(); "agent.ipc: Dropping records to {peer}: its queue is full, {total_dropped_count} dropped so far");
-            }
-            OverflowPolicy::Disconnect => {}
+        if !is_resumable && sessions.config.overflow_policy == OverflowPolicy::Drop {
+            warn!(client = id.as_u64(); "agent.ipc: Dropping records to {peer}: its queue is full, {total_dropped_count} dropped so far");
+            return;
+        }
+        if is_open {
+            warn!(client = id.as_u64(); "agent.ipc: Closing client {peer}: the client is not reading and its queue is full");
+        }
+        if is_resumable {
+            // The queue holds older events than the history does, so let the client read it before resuming.
+            sessions.connections.close_after_flush(id);
+        } else {
+            sessions.connections.abort(id);
         }
     }
 
@@ -363,6 +406,10 @@ impl RpcServer {
             .evict_records(target_bytes, budget_bytes / 4)
         {
             self.count_dropped_records(sessions, subscriber, evicted_count.into());
+            // The client would receive the records that follow the evicted ones.
+            if is_resumable(sessions, subscriber) {
+                sessions.connections.abort(subscriber.session);
+            }
             sessions
                 .connections
                 .handle_records_evicted(subscriber.session);

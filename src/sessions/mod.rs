@@ -7,6 +7,7 @@
 //! requests                      cluster requests and their scheduling
 //! member_lists  filter          streaming member list responses
 //! stats  metrics                statistics
+//! history                       recent events, from which streams resume
 //! subscriptions                 routing of events and query replies
 //! connections                   input buffers, outboxes, limits
 //! access                        what each auth token allows
@@ -19,6 +20,7 @@
 mod access;
 pub(crate) mod connections;
 pub(crate) mod filter;
+pub(crate) mod history;
 pub(crate) mod member_lists;
 mod metrics;
 mod requests;
@@ -30,13 +32,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub(crate) use self::access::{Access, PermissionDenied};
-#[cfg(feature = "http")]
-pub(crate) use self::connections::PauseReason;
-pub(crate) use self::connections::{AuthState, ExpectedFrame, RequestId, RequestKey};
+pub(crate) use self::connections::{
+    AuthState, ExpectedFrame, PauseReason, RequestId, RequestKey, VaryingField,
+};
 pub use self::connections::{
     ClientAddr, Connections, FAILED_AUTHS_MAX, FlushAction, GatherBuffer, OUTBOX_HIGH_WATER_BYTES,
     Service, SessionId,
 };
+use self::history::StreamHistory;
 use self::member_lists::MemberLists;
 #[cfg(feature = "http")]
 pub(crate) use self::metrics::{MetricKind, MetricValue, MetricsFormat};
@@ -59,6 +62,7 @@ pub struct Sessions {
     /// The ring buffer of recent log lines, which clients can follow with the `monitor` command.
     pub(crate) log_ring: Arc<LogRing>,
     pub(crate) connections: Connections,
+    pub(crate) history: StreamHistory,
     /// The event streams that RPC clients have opened.
     pub(crate) subscriptions: Subscriptions,
     /// The queries that clients have issued, and the queries that they can respond to.
@@ -91,6 +95,7 @@ impl Sessions {
             connections: Connections::new(now, Arc::clone(&config)),
             config,
             log_ring,
+            history: StreamHistory::default(),
             subscriptions: Subscriptions::new(budget),
             queries: ClientQueryTable::new(budget),
             operations: HashMap::new(),
@@ -159,7 +164,7 @@ pub struct Config {
     /// Maximum size of a client's outbox (its queue of unsent output), in bytes. Records, meaning streamed events,
     /// log lines and query replies, are dropped if they do not fit.
     pub outbox_bytes_max: usize,
-    /// Memory budget for all client buffers, in bytes.
+    /// Memory budget for all client buffers, in bytes. The stream history takes up to a quarter of it.
     ///
     /// When the budget is exceeded, the oldest records are dropped, large responses are deferred, and stalled clients
     /// are closed. Small responses can exceed the budget temporarily.
@@ -167,7 +172,7 @@ pub struct Config {
     /// Limits the kernel's socket buffers and the clients' subscriptions. [`for_budget`](Self::for_budget) also
     /// derives the other limits from it.
     pub memory_budget: MemoryBudget,
-    /// The policy for a client whose outbox is full.
+    /// The policy for a client whose outbox is full. A client with a resumable stream is always disconnected.
     pub overflow_policy: OverflowPolicy,
     /// Maximum number of members that get their own metric series. This bounds metric cardinality in large clusters.
     pub metrics_members_max: usize,
@@ -181,8 +186,8 @@ impl Config {
         Self {
             clients_max: defaults.clients_max.min(clients_max),
             handshakes_max: defaults.handshakes_max.min(budget.handshakes_max()),
-            filters_max: defaults.filters_max.min(clients_max),
-            queries_max: defaults.queries_max.min(clients_max),
+            filters_max: defaults.filters_max.min(2 * clients_max),
+            queries_max: defaults.queries_max.min(2 * clients_max),
             // One request may use a quarter of the memory for all clients, and one client half.
             request_bytes_max: defaults.request_bytes_max.min(memory_bytes_max / 4),
             outbox_bytes_max: memory_bytes_max / 2,
@@ -222,8 +227,8 @@ impl Default for Config {
             queries_max: 4096,
             request_bytes_max: 1024 * 1024,
             handshake_timeout: Duration::from_secs(10),
-            outbox_bytes_max: 4 * 1024 * 1024,
-            memory_bytes_max: 8 * 1024 * 1024,
+            outbox_bytes_max: 6 * 1024 * 1024,
+            memory_bytes_max: 12 * 1024 * 1024,
             memory_budget: MemoryBudget::UNLIMITED,
             overflow_policy: OverflowPolicy::Drop,
             metrics_members_max: 100,

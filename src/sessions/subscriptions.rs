@@ -57,7 +57,17 @@ struct ClientStreams {
 
 // The wildcard topics. They are statics so that lookups can borrow them alongside the topics of an event.
 static ALL_EVENTS: EventFilter = EventFilter::All;
+static ALL_USER_EVENTS: EventFilter = EventFilter::User(None);
 static ALL_QUERIES: EventFilter = EventFilter::Query(None);
+
+/// Returns the narrowest filter that matches `event`.
+pub(crate) fn topic_of(event: &Event) -> EventFilter {
+    match event {
+        Event::Member(event) => EventFilter::Member(event.kind),
+        Event::User(event) => EventFilter::User(Some(event.name.as_str().into())),
+        Event::Query(event) => EventFilter::Query(Some(event.name.as_str().into())),
+    }
+}
 
 /// An index from events to the streams that match them.
 #[derive(Debug, Default)]
@@ -97,6 +107,13 @@ impl Subscriptions {
     pub(crate) fn contains(&self, stream: RequestId) -> bool {
         let client = self.clients.get(&stream.session);
         client.is_some_and(|client| client.filters_by_seq.contains_key(&stream.seq))
+    }
+
+    /// Returns the filters of a stream, or none if the stream is not open.
+    pub(crate) fn filters(&self, stream: RequestId) -> &[EventFilter] {
+        let client = self.clients.get(&stream.session);
+        let filters = client.and_then(|client| client.filters_by_seq.get(&stream.seq));
+        filters.map_or(&[], Vec::as_slice)
     }
 
     /// Opens a stream. A client's streams can have `filters_max` filters in total.
@@ -188,25 +205,17 @@ impl Subscriptions {
             .any(|topic| self.streams_by_topic.contains_key(topic))
     }
 
-    /// Replaces the contents of `matching_streams` with the streams that match `event`, without duplicates.
-    pub(crate) fn find_by_event(&self, event: &Event, matching_streams: &mut Vec<RequestId>) {
-        let (kind_topic, name_topic) = match event {
-            Event::Member(event) => (EventFilter::Member(event.kind), None),
-            Event::User(event) => {
-                let name = event.name.as_str().into();
-                (EventFilter::User(None), Some(EventFilter::User(Some(name))))
-            }
-            Event::Query(event) => {
-                let name = event.name.as_str().into();
-                (
-                    EventFilter::Query(None),
-                    Some(EventFilter::Query(Some(name))),
-                )
-            }
+    /// Replaces the contents of `matching_streams` with the streams that match the events of `topic`, without
+    /// duplicates.
+    pub(crate) fn find_by_topic(&self, topic: &EventFilter, matching_streams: &mut Vec<RequestId>) {
+        let kind_topic = match topic {
+            EventFilter::User(_) => Some(&ALL_USER_EVENTS),
+            EventFilter::Query(_) => Some(&ALL_QUERIES),
+            EventFilter::All | EventFilter::Member(_) => None,
         };
-        let topics = [Some(kind_topic), name_topic, Some(EventFilter::All)];
+        let topics = [kind_topic, Some(topic), Some(&ALL_EVENTS)];
         let streams = topics.into_iter().flatten();
-        let streams = streams.filter_map(|topic| self.streams_by_topic.get(&topic));
+        let streams = streams.filter_map(|topic| self.streams_by_topic.get(topic));
         matching_streams.clear();
         for topic_streams in streams {
             matching_streams.extend(topic_streams.values());
@@ -446,7 +455,7 @@ mod tests {
                     }
                     for event in &events {
                         let mut matches = Vec::new();
-                        subscriptions.find_by_event(event, &mut matches);
+                        subscriptions.find_by_topic(&topic_of(event), &mut matches);
                         let mut actual: Vec<u64> = matches.iter().map(|stream| stream.seq).collect();
                         actual.sort_unstable();
                         let mut expected: Vec<u64> = model.iter()

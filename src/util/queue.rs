@@ -1,4 +1,4 @@
-//! Releases the memory that a queue allocated during a burst.
+//! Releases the memory that a queue or table allocated during a burst.
 
 use std::collections::VecDeque;
 
@@ -13,6 +13,12 @@ pub fn pop_and_shrink<T>(queue: &mut VecDeque<T>) -> Option<T> {
         *queue = VecDeque::new();
     }
     item
+}
+
+/// Whether a table should shrink, because only a few entries remain of a burst. With more entries, shrinking could take
+/// quadratic time as they are removed one by one.
+pub const fn is_mostly_unused(len: usize, capacity: usize) -> bool {
+    len <= IDLE_CAPACITY_MAX && 4 * len < capacity
 }
 
 #[cfg(test)]

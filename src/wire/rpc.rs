@@ -236,6 +236,10 @@ messages! {
 
     /// Body of [`Command::Stream`].
     StreamRequest<'a> {
+        /// The position after which to resume, or empty to start now and receive positions. Only extended clients may
+        /// set this field.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        after: Option<Text<'a>>,
         /// Event filters, separated by commas; empty for all events.
         #[serde(borrow)]
         r#type: Text<'a>,
@@ -398,6 +402,19 @@ messages! {
         event: Text<'a>,
         /// For `events-lost`, the node that sent the events, if it is known.
         sender: Text<'a>,
+    }
+
+    /// The fields with which a client resumes, in the stream records of a connection that has used `After`.
+    ResumeFields<'a> {
+        /// For a replayed event, the time since the agent delivered it, in nanoseconds.
+        age: Option<u64>,
+        /// The type of the event, `gap` if events may be missing, or `live` at the end of the replay.
+        #[serde(borrow)]
+        event: Text<'a>,
+        /// For `gap`, an upper bound on the missing events; nil if the position was from another run.
+        missed: Option<u64>,
+        /// The position from which to resume after this record. Queries have none.
+        position: Option<Text<'a>>,
     }
 
     /// A stream record for a query that the client can respond to.

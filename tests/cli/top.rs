@@ -72,7 +72,7 @@ fn top_reconnects_after_agent_restart() {
         top.wait_for_text(&["Connection lost, retrying: client closed"]);
         let ports = (agent.rpc_port, agent.gossip_port);
         let _restarted = Agent::start_on_ports(kind, &["-tag=round=two"], ports);
-        top.wait_for_text(&["round=two", "q quit"]);
+        top.wait_for_text(&["round=two", "q quit", "events may be missing"]);
         assert!(!top.read_screen().contains("Connection lost"));
         top.send_keys(b"q");
         assert!(top.wait_for_exit().success());
@@ -183,22 +183,19 @@ fn top_exits_when_terminal_closes() {
 }
 
 #[test]
-#[ignore = "needs serf"]
 fn top_shows_earlier_events_at_startup() {
-    for kind in AgentKind::BOTH {
-        let agent = Agent::start(kind, &["-node=n1"]);
-        agent.connect().user_event("deploy", b"v1", false).unwrap();
-        wait_for("both events are reported", || {
-            let log = agent.log();
-            log.contains("Received event: member-join") && log.contains("user-event: deploy")
-        });
-        let mut top = Terminal::spawn(&["top"], agent.rpc_port);
-        top.wait_for_text(&[
-            "member-join    n1",
-            "user           deploy",
-            "Events 1-2 of 2",
-        ]);
-    }
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    agent.connect().user_event("deploy", b"v1", false).unwrap();
+    wait_for("both events are reported", || {
+        let log = agent.log();
+        log.contains("Received event: member-join") && log.contains("user-event: deploy")
+    });
+    let mut top = Terminal::spawn(&["top"], agent.rpc_port);
+    top.wait_for_text(&[
+        "member-join    n1",
+        "user           deploy v1",
+        "Events 1-2 of 2",
+    ]);
 }
 
 #[test]

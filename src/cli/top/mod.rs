@@ -1,10 +1,9 @@
 //! `top`: a live terminal dashboard of the cluster, for both serfling and Serf agents.
 //!
-//! [`state`] holds the dashboard's data, [`view`] renders it, and [`backlog`] recovers earlier events from the
-//! agent's log. There are three threads: the agent loop makes blocking RPC calls, the input loop reads the keyboard,
-//! and the render loop draws when either of them wakes it, at most ten times per second.
+//! [`state`] holds the dashboard's data, and [`view`] renders it. There are three threads: the agent loop makes
+//! blocking RPC calls, the input loop reads the keyboard, and the render loop draws when either of them wakes it, at
+//! most ten times per second.
 
-mod backlog;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -63,13 +62,9 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         connect_timeout: CONNECT_TIMEOUT,
         ..options
     };
-    let mut state = DashboardState::new(Instant::now(), &options.address.to_string());
+    let state = DashboardState::new(Instant::now(), &options.address.to_string());
     // Connect before switching to the alternate screen, so that an error stays visible.
-    let past_events = backlog::fetch_past_events(&mut Client::connect(&options)?)?;
-    let wall_clock_now = ZonedTime::now().local();
-    state
-        .live_view
-        .apply_past_events(Instant::now(), wall_clock_now, past_events);
+    Client::connect(&options)?;
     let state = Arc::new(Mutex::new(state));
     let (wakeup_sender, wakeups) = mpsc::channel();
     let shared_state = Arc::clone(&state);
@@ -155,7 +150,8 @@ fn run_agent_loop(
     state: &Mutex<DashboardState>,
     wakeups: &Sender<Wakeup>,
 ) -> ! {
-    let mut stream = ReconnectingStream::new(options, "*");
+    let mut stream = ReconnectingStream::new(options, "*").with_history();
+    let mut connection_count = 0_u64;
     let (mut next_round_at, mut round, mut coordinate_cursor) = (Instant::now(), 0, None);
     loop {
         let timeout = next_round_at.saturating_duration_since(Instant::now());
@@ -164,14 +160,27 @@ fn run_agent_loop(
                 lock_ignoring_poison(state).connection_error = None;
                 // Restart at round zero, so that the next poll fetches the member list.
                 round = 0;
+                connection_count += 1;
             }
             Ok(Some(StreamUpdate::Event(event))) => {
-                let timestamp = ZonedTime::now().local();
-                lock_ignoring_poison(state).live_view.apply_event(
-                    Instant::now(),
-                    timestamp,
-                    &event,
-                );
+                let (now, wall_clock) = (Instant::now(), ZonedTime::now());
+                let live_view = &mut lock_ignoring_poison(state).live_view;
+                match stream.replayed_age() {
+                    Some(age) => {
+                        let delivered_at = now.checked_sub(age).unwrap_or(now);
+                        live_view.log_event(
+                            delivered_at,
+                            wall_clock.saturating_sub(age).local(),
+                            &event,
+                        );
+                    }
+                    None => live_view.apply_event(now, wall_clock.local(), &event),
+                }
+            }
+            // The gaps on the first connection only precede the agent's history.
+            Ok(Some(StreamUpdate::EventsMissed { count })) if connection_count > 1 => {
+                let live_view = &mut lock_ignoring_poison(state).live_view;
+                live_view.log_gap(Instant::now(), ZonedTime::now().local(), count);
             }
             Ok(Some(StreamUpdate::Disconnected(error))) => {
                 lock_ignoring_poison(state).connection_error = Some(error.to_string());
@@ -191,7 +200,7 @@ fn run_agent_loop(
                 .map(|client| refresh_from_agent(client, state, round, &mut coordinate_cursor));
             if let Some(Err(error)) = refresh_result {
                 lock_ignoring_poison(state).connection_error = Some(error.to_string());
-                stream = ReconnectingStream::new(options, "*");
+                stream.disconnect();
             }
             round += 1;
         }

@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 use crate::agent::calendar::CivilTime;
 use ratatui::crossterm::event::KeyCode;
 
-use super::backlog::PastEvent;
 use crate::cli::members;
 use crate::cli::messages::summarize_names;
 use crate::client::{AgentStats, StreamEvent};
@@ -272,8 +271,9 @@ pub(super) struct ClusterView {
     pub(super) stats: AgentStats,
     /// The samples from which [`rates`](Self::rates) are computed, oldest first.
     counter_samples: VecDeque<CounterSample>,
-    /// Number of queries ever logged.
-    logged_query_count: u64,
+    /// Number of events that arrived live, other than queries.
+    event_count: u64,
+    query_count: u64,
     pub(super) log: VecDeque<EventLogLine>,
     /// Number of lines ever logged, including evicted lines.
     pub(super) logged_line_count: u64,
@@ -291,25 +291,40 @@ impl ClusterView {
         }
     }
 
-    /// Updates the members and the log from a stream event.
+    /// Updates the members, the rates and the log from a live event.
     pub(super) fn apply_event(&mut self, now: Instant, timestamp: CivilTime, event: &StreamEvent) {
         self.received_at = Some(now);
+        match event {
+            StreamEvent::Query { .. } => self.query_count += 1,
+            _ => self.event_count += 1,
+        }
+        if let StreamEvent::Member(event) = event {
+            for member in &event.members {
+                let previous = self.members.remove(member.name());
+                if event.kind != MemberEventKind::Reap {
+                    self.insert_member(member.clone(), previous);
+                }
+            }
+        }
+        self.log_event(now, timestamp, event);
+    }
+
+    /// Only logs an event. That suffices for a replayed event, because the members are listed on each connection.
+    pub(super) fn log_event(
+        &mut self,
+        received_at: Instant,
+        timestamp: CivilTime,
+        event: &StreamEvent,
+    ) {
         let (kind, text) = match event {
             StreamEvent::Member(event) => {
-                for member in &event.members {
-                    let previous = self.members.remove(&*member.info.name);
-                    if event.kind != MemberEventKind::Reap {
-                        self.insert_member(member.clone(), previous);
-                    }
-                }
-                let names = event.members.iter().map(|member| &*member.info.name);
+                let names = event.members.iter().map(|member| member.name());
                 (event.kind.as_str(), summarize_names(names))
             }
             StreamEvent::User(event) => {
                 ("user", format_name_and_payload(&event.name, &event.payload))
             }
             StreamEvent::Query { name, payload, .. } => {
-                self.logged_query_count += 1;
                 ("query", format_name_and_payload(name, payload))
             }
             StreamEvent::Lost { sender, count } => {
@@ -320,27 +335,16 @@ impl ClusterView {
                 ("events-dropped", format!("{count}: this view was too slow"))
             }
         };
-        self.push_log_line(timestamp, now, kind, text);
+        self.push_log_line(timestamp, received_at, kind, text);
     }
 
-    /// Adds events from before the dashboard was started. `wall_clock_now` is the calendar time at `now`, from
-    /// which each event's age is computed.
-    pub(super) fn apply_past_events(
-        &mut self,
-        now: Instant,
-        wall_clock_now: CivilTime,
-        events: Vec<PastEvent>,
-    ) {
-        for PastEvent {
-            timestamp,
-            kind,
-            subject: text,
-        } in events
-        {
-            let age = wall_clock_now.saturating_duration_since(timestamp);
-            let received_at = now.checked_sub(age).unwrap_or(now);
-            self.push_log_line(timestamp, received_at, kind, text);
-        }
+    /// Logs that events may be missing, with an upper bound on their number if there is one.
+    pub(super) fn log_gap(&mut self, now: Instant, timestamp: CivilTime, count: Option<u64>) {
+        let text = match count {
+            Some(count) => format!("up to {count} events are missing"),
+            None => "events may be missing".to_owned(),
+        };
+        self.push_log_line(timestamp, now, "gap", text);
     }
 
     fn push_log_line(
@@ -384,8 +388,8 @@ impl ClusterView {
         let gossip_counter = |key| stats.get("gossip")?.get(key)?.parse().ok();
         self.counter_samples.push_back(CounterSample {
             taken_at: now,
-            event_count: self.logged_line_count - self.logged_query_count,
-            query_count: self.logged_query_count,
+            event_count: self.event_count,
+            query_count: self.query_count,
             packets_in_count: gossip_counter("packets_in"),
             packets_out_count: gossip_counter("packets_out"),
         });

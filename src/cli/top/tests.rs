@@ -12,12 +12,13 @@ use ratatui::crossterm::event::KeyCode;
 
 use super::state::{ClusterView, DashboardState};
 use super::view;
-use crate::agent::calendar::CivilTime;
+use crate::agent::calendar::{CivilTime, ZonedTime};
 use crate::client::{AgentStats, StreamEvent};
 use crate::model::{Coordinate, Member, MemberEvent, MemberEventKind, MemberStatus, UserEvent};
 
 fn event_timestamp() -> CivilTime {
-    CivilTime::parse_log_timestamp("2026/03/01 12:00:00").unwrap()
+    // 2026-03-01 12:00:00
+    ZonedTime::utc_from_unix_millis(1_772_366_400_000).local()
 }
 
 fn member(name: &str, status: MemberStatus, tags: &[(&str, &str)]) -> Member {

@@ -67,8 +67,8 @@ impl<C: Cluster> Fixture<C> {
         let config = Config {
             local_hostnames: vec!["db1".to_owned(), "db2.example".to_owned()],
             proxy_hostnames: vec!["serf.example".to_owned()],
-            run_id: 7,
         };
+        node.enable_history(7);
         node.set_http(HttpServer::new(now, config).unwrap());
         node.handle_timeout(now);
         Self { now, node }

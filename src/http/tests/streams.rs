@@ -50,7 +50,7 @@ fn stream_resumes_from_last_event_id() {
     let id = fixture.start_request("GET /v1/event/stream?replay&event=user", "", "");
     assert_eq!(event_names(&fixture.drain_output(id)), ["a", "b", "c"]);
     // For an ID from another run, the number of missed events is unknown.
-    for other_run_id in ["8-1", "7", "x-y", ""] {
+    for other_run_id in ["8-1", "7-99", "7", "x-y", ""] {
         let last_id_header = format!("Last-Event-ID: {other_run_id}\r\n");
         let id = fixture.start_request("GET /v1/event/stream?event=user", &last_id_header, "");
         assert_eq!(
@@ -59,10 +59,74 @@ fn stream_resumes_from_last_event_id() {
             "{last_id_header}"
         );
     }
-    // An ID from the future replays nothing.
-    let id = fixture.start_request("GET /v1/event/stream", "Last-Event-ID: 7-99\r\n", "");
-    fire_event(&mut fixture, "d", 1);
-    assert_eq!(event_names(&fixture.drain_output(id)), ["d"]);
+}
+
+#[test]
+fn stream_resumes_from_hello() {
+    let mut fixture = Fixture::new();
+    let id = fixture.start_request("GET /v1/event/stream?event=user", "", "");
+    let last_id_header = format!(
+        "Last-Event-ID: {}\r\n",
+        last_event_id(&fixture.drain_output(id))
+    );
+    fire_event(&mut fixture, "a", 1);
+    let id = fixture.start_request("GET /v1/event/stream?event=user", &last_id_header, "");
+    assert_eq!(event_names(&fixture.drain_output(id)), ["a"]);
+}
+
+#[test]
+fn hello_does_not_hide_gap_after_restart() {
+    let mut fixture = Fixture::new();
+    let mut last_id = "8-1".to_owned();
+    for _ in 0..2 {
+        let last_id_header = format!("Last-Event-ID: {last_id}\r\n");
+        let id = fixture.start_request("GET /v1/event/stream?event=user", &last_id_header, "");
+        let output = fixture.drain_output(id);
+        assert_eq!(event_names(&output), ["gap null"]);
+        last_id = last_event_id(output.split_once("event: hello").unwrap().0);
+    }
+}
+
+#[test]
+fn stalled_streams_do_not_delay_other_clients() {
+    let memory_bytes_max = 1024 * 1024;
+    let mut fixture = Fixture::with_config(rpc::Config {
+        memory_bytes_max,
+        ..rpc::Config::default()
+    });
+    // The first number of streams fits into memory, but not with a full batch for each. The second does not fit.
+    for (stream_count, has_memory_for_streams) in [(200, true), (800, false)] {
+        let open_stream = |fixture: &mut Fixture| {
+            let id = fixture.start_request("GET /v1/event/stream", "", "");
+            fixture.drain_output(id);
+            id
+        };
+        let streams: Vec<_> = (0..stream_count)
+            .map(|_| open_stream(&mut fixture))
+            .collect();
+        let reader = open_stream(&mut fixture);
+        (0..20).for_each(|_| fire_event(&mut fixture, "e", 400));
+        fixture.run_pending_work();
+        // No time passes, so a client that has to wait for memory gets nothing.
+        let members = fixture.request(
+            &format!("GET /v1/agent/members?name=n{stream_count}"),
+            "",
+            "",
+        );
+        assert_eq!(members.status, 200);
+        if has_memory_for_streams {
+            assert_eq!(event_names(&fixture.drain_output(reader)).len(), 20);
+        }
+        for id in streams.into_iter().chain([reader]) {
+            fixture.node.handle_disconnect(fixture.now, id);
+        }
+    }
+    fixture.advance_clock(Duration::from_secs(1));
+    let used_bytes = fixture.node.sessions().rpc_stats().memory_bytes;
+    assert!(
+        used_bytes < 32 * 1024,
+        "only the history remains: {used_bytes}"
+    );
 }
 
 #[test]
@@ -86,7 +150,7 @@ fn once_stream_closes_after_catching_up() {
 fn stalled_stream_stays_small_and_reports_gap() {
     let mut fixture = Fixture::new();
     let id = fixture.start_request("GET /v1/event/stream", "", "");
-    // Enough events to overflow the 1 MiB history while the client is not reading.
+    // Enough events to overflow the 2 MiB history while the client is not reading.
     let event_count = 5000;
     for _ in 0..event_count {
         fire_event(&mut fixture, "e", 400);
@@ -153,8 +217,8 @@ fn history_is_limited_by_and_charged_to_memory_budget() {
     let expected_range = history_bytes_max / 2..=history_bytes_max;
     assert!(expected_range.contains(&used_bytes), "{used_bytes}");
     let id = fixture.start_request("GET /v1/event/stream?replay&once", "", "");
-    let replayed_bytes = fixture.drain_output(id).len();
-    assert!(expected_range.contains(&replayed_bytes), "{replayed_bytes}");
+    let payload_bytes = 400 * event_names(&fixture.drain_output(id)).len();
+    assert!(expected_range.contains(&payload_bytes), "{payload_bytes}");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Tests for slow subscribers: memory limits, dropped records and backpressure.
 //!
-//! A subscriber that falls behind but keeps reading pauses the publishers. One that stops reading is *stalled*:
+//! A subscriber that falls behind but keeps reading pauses its publishers. One that stops reading is *stalled*:
 //! publishers continue, and its records are dropped once they exceed its outbox limit or the memory budget.
 //!
 //! Each record is two MessagePack values, a header and a body, so tests halve the value count to count records.
@@ -187,6 +187,21 @@ fn large_fan_out_spans_several_iterations() {
             EVENT_COUNT / 2
         );
     }
+}
+
+#[test]
+fn publisher_waits_only_for_subscribers_of_its_event() {
+    let mut fixture = fixture_with_outbox_limit(64 * 1024, OverflowPolicy::Drop);
+    let [subscriber, publisher, bystander] = [(); 3].map(|()| fixture.connect_and_handshake());
+    fixture.call_ok(subscriber, "stream", 1, json!({"Type": "user:e"}));
+    let burst: Vec<u8> = (0..120).flat_map(encode_event_request).collect();
+    fixture.send(publisher, &burst);
+    let accepted_count = fixture.drain_values(publisher).len();
+    assert!(accepted_count < 120, "the subscriber lags");
+    fixture.call_ok(bystander, "event", 1, json!({"Name": "unrelated"}));
+    assert_eq!(fixture.drain_values(publisher), []);
+    fixture.drain_bytes(subscriber);
+    assert_ne!(fixture.drain_values(publisher), []);
 }
 
 #[test]

@@ -12,6 +12,7 @@ mod lifecycle;
 mod metrics;
 mod operations;
 mod read_boundaries;
+mod resume;
 mod subscriptions;
 
 use std::sync::Arc;

@@ -29,6 +29,7 @@ mod session;
 
 pub(crate) use memory_accounting::{AccountedSlice, SharedResponsePart, UsageGuard};
 pub use outbox::GatherBuffer;
+pub(crate) use records::VaryingField;
 pub use session::{ClientAddr, FAILED_AUTHS_MAX, FlushAction, Service, SessionId};
 
 pub(crate) use session::{AuthState, ExpectedFrame, Session};
@@ -361,15 +362,29 @@ impl Connections {
             self.ready_queue = VecDeque::new();
             self.slow_queue = VecDeque::new();
         }
-        self.resume_publishers();
         self.resume_memory_waiter();
         self.disconnected.push((id, session.pause_reason));
         debug!(client = id.as_u64(); "agent.ipc: Client disconnected: {}", session.peer);
     }
 
     /// Queues the client for [`poll_close`](Self::poll_close).
+    #[cfg(feature = "dns")]
     pub(crate) fn close(&mut self, id: SessionId) {
         self.close_queue.push(id);
+    }
+
+    /// Frees a client's buffers, and queues it for [`poll_close`](Self::poll_close). Nothing more is sent, because
+    /// later output would hide from the client that earlier output is missing.
+    pub(crate) fn abort(&mut self, id: SessionId) {
+        if let Some(session) = self.session_table.get_mut(id)
+            && session.connection_state != ConnectionState::Aborted
+        {
+            session.connection_state = ConnectionState::Aborted;
+            session.outbox.clear(&mut self.shared_outbox_state);
+            (session.inbox, session.scanner) = (Vec::new(), None);
+            self.update_request_memory(id, 0);
+            self.close_queue.push(id);
+        }
     }
 
     /// Returns the next connection that should be closed immediately.
@@ -403,7 +418,9 @@ impl Connections {
                 self.set_deadline(id, self.now + LINGER_TIMEOUT);
                 FlushAction::ShutdownWrite
             }
-            ConnectionState::Open | ConnectionState::Lingering => FlushAction::KeepOpen,
+            ConnectionState::Open | ConnectionState::Lingering | ConnectionState::Aborted => {
+                FlushAction::KeepOpen
+            }
         }
     }
 
@@ -441,7 +458,6 @@ impl Connections {
                 break;
             }
         }
-        self.resume_publishers();
     }
 
     /// Decides whether a client whose deadline timer has fired stays connected, and sends a heartbeat if its stream

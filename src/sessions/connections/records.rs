@@ -35,6 +35,32 @@ pub(super) struct SubscriberFields {
     pub(super) seq: u64,
     /// The ID that the client uses to respond to a query, or `None` for other records.
     pub(super) query_id: Option<u64>,
+    /// Whether the subscriber receives the `Position` field of events.
+    pub(super) is_resumable: bool,
+}
+
+/// The part of a record's body that differs between subscribers.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum VaryingField {
+    None,
+    /// A one-byte placeholder for a query's ID.
+    QueryId {
+        offset: u32,
+    },
+    /// The last `len` bytes are an event's `Position` field, which is cut off unless the subscriber is resumable.
+    Position {
+        len: u8,
+    },
+}
+
+impl VaryingField {
+    /// Number of bytes that only resumable subscribers receive.
+    const fn position_len(self) -> usize {
+        match self {
+            Self::Position { len } => len as usize,
+            Self::None | Self::QueryId { .. } => 0,
+        }
+    }
 }
 
 /// A range of consecutive records for one subscription. Query IDs within a run are consecutive too.
@@ -55,6 +81,7 @@ impl RecordRun {
         let count = u64::from(self.count);
         let is_contiguous = next.first_position == self.first_position + count
             && next.fields.seq == self.fields.seq
+            && next.fields.is_resumable == self.fields.is_resumable
             && next.fields.query_id == self.fields.query_id.map(|id| id + count);
         if is_contiguous {
             self.count += next.count;
@@ -76,30 +103,37 @@ impl RecordRun {
 #[derive(Debug)]
 struct SharedRecord {
     body: Vec<u8>,
-    /// Offset of the one-byte placeholder for a query's ID in the body.
-    query_id_offset: Option<u32>,
+    varying_field: VaryingField,
     ref_count: u32,
 }
 
 impl SharedRecord {
     /// Returns the encoded length of the record for a subscriber, in bytes.
     fn encoded_len(&self, fields: SubscriberFields) -> usize {
-        let template_len = success_header_len(fields.seq) + self.body.len();
+        let mut template_len = success_header_len(fields.seq) + self.body.len();
+        if !fields.is_resumable {
+            template_len -= self.varying_field.position_len();
+        }
         // A query's ID replaces its one-byte placeholder.
         fields
             .query_id
             .map_or(template_len, |id| template_len - 1 + uint_len(id))
     }
 
-    /// Appends the record as one subscriber receives it: a header with its `Seq`, then the body with its query ID.
+    /// Appends the record as one subscriber receives it: a header with its `Seq`, then its form of the body.
     fn encode(&self, fields: SubscriberFields, out: &mut Vec<u8>) {
         push_success_header(out, fields.seq);
-        match (fields.query_id, self.query_id_offset) {
-            (Some(id), Some(offset)) => {
+        match (fields.query_id, self.varying_field) {
+            (Some(id), VaryingField::QueryId { offset }) => {
                 let (before_id, from_placeholder) = self.body.split_at(offset as usize);
                 out.extend_from_slice(before_id);
                 push_uint(out, id);
                 out.extend_from_slice(from_placeholder.get(1..).unwrap_or_default());
+            }
+            (_, VaryingField::Position { len }) if !fields.is_resumable => {
+                // The first byte of the body counts its fields.
+                out.push(self.body[0] - 1);
+                out.extend_from_slice(&self.body[1..self.body.len() - usize::from(len)]);
             }
             _ => out.extend_from_slice(&self.body),
         }
@@ -112,6 +146,8 @@ struct PendingBatch {
     count: u32,
     /// Total length of the record bodies, in bytes.
     body_bytes: usize,
+    /// The part of `body_bytes` that only resumable subscribers receive.
+    position_bytes: usize,
     /// Number of outboxes that reference the entire batch.
     ref_count: u32,
 }
@@ -154,19 +190,19 @@ impl RecordLog {
     }
 
     /// Appends a pending record.
-    pub(super) fn append(&mut self, body: &[u8], query_id_offset: Option<usize>) {
+    pub(super) fn append(&mut self, body: &[u8], varying_field: VaryingField) {
         let mut buffer = self.buffer_pool.take();
         buffer.extend_from_slice(body);
         self.body_bytes += buffer.capacity();
         self.records.push_back(SharedRecord {
             body: buffer,
-            // Bodies derive from network messages, which are far smaller than 4 GiB.
-            query_id_offset: query_id_offset.map(|offset| offset as u32),
+            varying_field,
             ref_count: 1,
         });
         self.live_count += 1;
         self.pending_batch.count += 1;
         self.pending_batch.body_bytes += body.len();
+        self.pending_batch.position_bytes += varying_field.position_len();
     }
 
     /// Takes a reference, on behalf of one outbox, to as many pending records as fit in `available_bytes`. Returns the
@@ -177,8 +213,14 @@ impl RecordLog {
         available_bytes: usize,
     ) -> RecordRun {
         let PendingBatch {
-            count, body_bytes, ..
+            count,
+            mut body_bytes,
+            position_bytes,
+            ..
         } = self.pending_batch;
+        if !fields.is_resumable {
+            body_bytes -= position_bytes;
+        }
         let start_index = self.records.len() - count as usize;
         let mut run = RecordRun {
             first_position: self.first_position + start_index as u64,

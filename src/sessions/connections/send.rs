@@ -1,11 +1,11 @@
 //! The send side of client connections: write scheduling, memory limits and backpressure on publishers.
 //!
 //! If a client publishes events faster than a subscriber can read them, the subscriber's outbox overflows and loses
-//! records even though the subscriber is reading at full speed. Publishers are therefore paused while a subscriber
-//! is [lagging](lag_threshold_bytes) *and still reading*. A subscriber that reads less than [`PROGRESS_BYTES_MIN`]
-//! within [`SUBSCRIBER_STALL_TIMEOUT`] is considered stalled, and applies no backpressure until it has caught up. At
-//! worst, a slow subscriber can delay publishers by one [`SUBSCRIBER_STALL_TIMEOUT`] period or throttle them to that
-//! minimum rate.
+//! records even though the subscriber is reading at full speed. An event therefore waits while one of its own
+//! subscribers is [lagging](lag_threshold_bytes) *and still reading*. A subscriber that reads less than
+//! [`PROGRESS_BYTES_MIN`] within [`SUBSCRIBER_STALL_TIMEOUT`] is considered stalled, and applies no backpressure until it
+//! has caught up. At worst, a slow subscriber can delay the publishers of its events by one
+//! [`SUBSCRIBER_STALL_TIMEOUT`] period or throttle them to that minimum rate.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,9 +13,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::memory_accounting::{AccountedSlice, SharedResponsePart};
-use super::outbox::{GatherBuffer, MemoryUsage, RUN_REFERENCE_BYTES};
-use super::records::SubscriberFields;
-use super::session::{AuthState, RequestId, SubscriberPace};
+use super::outbox::{GatherBuffer, MemoryUsage, Outbox, RUN_REFERENCE_BYTES};
+use super::records::{SubscriberFields, VaryingField};
+use super::session::{AuthState, ConnectionState, RequestId, SubscriberPace};
 use super::{
     ConnectionTimer, Connections, OUTBOX_HIGH_WATER_BYTES, PauseReason, SessionId,
     StallScanCooldown,
@@ -36,6 +36,8 @@ const STALLED_REQUEST_BYTES_MAX: usize = 16 * 1024;
 const PROGRESS_BYTES_MIN: usize = 32 * 1024;
 /// Upper bound on the outbox size at which a subscriber counts as lagging.
 const LAG_THRESHOLD_BYTES_MAX: usize = 512 * 1024;
+/// Approximate size of a batch of events from the stream history, in bytes.
+const STREAM_BATCH_BYTES: usize = 8 * 1024;
 
 /// Outbox size above which a subscriber is lagging. The threshold leaves headroom for the records that arrive before
 /// publishers are paused.
@@ -159,10 +161,9 @@ impl Connections {
         )
     }
 
-    /// Stores a record (an encoded event, log line or query reply) for later delivery to subscribers. For a
-    /// query, `query_id_offset` locates a one-byte placeholder for the query ID, which differs between clients.
-    pub(crate) fn append_record(&mut self, body: &[u8], query_id_offset: Option<usize>) {
-        self.shared_outbox_state.log.append(body, query_id_offset);
+    /// Stores a record (an encoded event, log line or query reply) for later delivery to subscribers.
+    pub(crate) fn append_record(&mut self, body: &[u8], varying_field: VaryingField) {
+        self.shared_outbox_state.log.append(body, varying_field);
     }
 
     /// Number of pending records: those stored but not yet fanned out to subscribers.
@@ -171,7 +172,7 @@ impl Connections {
     }
 
     /// Queues as many of the pending records as fit in a client's outbox. Returns the number queued, or `None` if the
-    /// client has disconnected. Call [`finish_fan_out`](Self::finish_fan_out) after the last client.
+    /// client takes no more records. Call [`finish_fan_out`](Self::finish_fan_out) after the last client.
     #[inline]
     pub(crate) fn deliver_records(
         &mut self,
@@ -180,12 +181,17 @@ impl Connections {
     ) -> Option<u32> {
         let id = request.session;
         let session = self.session_table.get_mut(id)?;
+        // The connection may be closing because of a drop, which a later position would hide.
+        if session.is_resumable && !session.is_open() {
+            return None;
+        }
         let outbox_bytes_max = self.config.outbox_bytes_max;
         let available_bytes = outbox_bytes_max.saturating_sub(session.outbox.len());
         let run = self.shared_outbox_state.log.acquire_pending(
             SubscriberFields {
                 seq: request.seq,
                 query_id,
+                is_resumable: session.is_resumable,
             },
             available_bytes,
         );
@@ -217,10 +223,15 @@ impl Connections {
         self.shared_outbox_state.log.finish_fan_out();
     }
 
+    /// Returns a client's outbox, unless nothing more may be sent from it.
+    fn sendable_outbox(&self, id: SessionId) -> Option<&Outbox> {
+        let session = self.get(id)?;
+        (session.connection_state != ConnectionState::Aborted).then_some(&session.outbox)
+    }
+
     /// Number of bytes that can be sent to a client now.
     pub fn sendable_bytes(&self, id: SessionId) -> usize {
-        self.get(id)
-            .map_or(0, |session| session.outbox.sendable_bytes())
+        self.sendable_outbox(id).map_or(0, Outbox::sendable_bytes)
     }
 
     /// Returns the next bytes to write to a client, either borrowed in place or gathered into `gather_buffer`. The
@@ -230,11 +241,8 @@ impl Connections {
         id: SessionId,
         gather_buffer: &'a mut GatherBuffer,
     ) -> &'a [u8] {
-        let session = self.get(id);
-        session.map_or(&[], |session| {
-            session
-                .outbox
-                .next_write_bytes(&self.shared_outbox_state.log, gather_buffer)
+        self.sendable_outbox(id).map_or(&[], |outbox| {
+            outbox.next_write_bytes(&self.shared_outbox_state.log, gather_buffer)
         })
     }
 
@@ -258,8 +266,9 @@ impl Connections {
 
     /// Records whether the cluster has capacity for another event.
     pub(crate) fn set_cluster_has_capacity(&mut self, has_capacity: bool) {
-        self.is_cluster_full = !has_capacity;
-        self.resume_publishers();
+        if std::mem::replace(&mut self.is_cluster_full, !has_capacity) {
+            self.resume_publishers();
+        }
     }
 
     /// Whether the cluster is applying backpressure to publishers.
@@ -267,11 +276,24 @@ impl Connections {
         self.is_cluster_full
     }
 
-    /// Pauses a publisher if a subscriber is lagging or the cluster is at capacity. Returns whether the publisher
-    /// was paused.
+    /// Whether any subscriber is lagging, in which case publishers must look up the subscribers of their events.
+    pub(crate) const fn has_lagging_subscribers(&self) -> bool {
+        self.lagging_count > 0
+    }
+
+    /// Pauses a publisher if the cluster is at capacity or one of its event's `subscribers` is lagging. Returns whether
+    /// the publisher was paused.
     #[inline]
-    pub(crate) fn apply_backpressure(&mut self, publisher: SessionId) -> bool {
-        let must_wait = self.lagging_count > 0 || self.is_cluster_full;
+    pub(crate) fn apply_backpressure(
+        &mut self,
+        publisher: SessionId,
+        subscribers: &[RequestId],
+    ) -> bool {
+        let is_lagging = |subscriber: &RequestId| {
+            let pace = self.get(subscriber.session).map(|session| session.pace);
+            matches!(pace, Some(SubscriberPace::Lagging { .. }))
+        };
+        let must_wait = self.is_cluster_full || subscribers.iter().any(is_lagging);
         if must_wait && let Some(session) = self.get_mut(publisher) {
             session.pause_reason = Some(PauseReason::Backpressure);
             self.paused_publishers.push(publisher);
@@ -279,11 +301,11 @@ impl Connections {
         must_wait
     }
 
-    /// Resumes the paused publishers once no subscriber is lagging and the cluster has capacity.
+    /// Lets the paused publishers try again, because a subscriber has stopped lagging or the cluster has capacity.
     ///
     /// The capacity may suffice for only one publisher, so publishers take turns going first, round-robin by ID.
-    pub(super) fn resume_publishers(&mut self) {
-        if self.paused_publishers.is_empty() || self.lagging_count > 0 || self.is_cluster_full {
+    fn resume_publishers(&mut self) {
+        if self.paused_publishers.is_empty() || self.is_cluster_full {
             return;
         }
         let mut publishers = std::mem::take(&mut self.paused_publishers);
@@ -309,7 +331,6 @@ impl Connections {
         } else if let SubscriberPace::Lagging { sent_bytes, .. } = &mut session.pace {
             *sent_bytes += sent_len;
         }
-        self.resume_publishers();
     }
 
     /// Stops applying backpressure for a subscriber that has caught up or disconnected.
@@ -317,6 +338,7 @@ impl Connections {
         if let SubscriberPace::Lagging { timer, .. } = pace {
             self.timers.cancel(timer);
             self.lagging_count -= 1;
+            self.resume_publishers();
         }
     }
 
@@ -336,6 +358,7 @@ impl Connections {
             pace @ SubscriberPace::Lagging { .. } => {
                 *pace = SubscriberPace::Stalled;
                 self.lagging_count -= 1;
+                self.resume_publishers();
             }
             SubscriberPace::CaughtUp | SubscriberPace::Stalled => {}
         }
@@ -368,6 +391,31 @@ impl Connections {
     pub(crate) fn has_memory_for_part(&self, part_len: usize) -> bool {
         self.shared_outbox_state.part_bytes.load(Ordering::Relaxed) == 0
             || self.responses_can_grow_by(part_len)
+    }
+
+    /// Returns the size at which a client's next batch from the stream history is complete, in bytes. If the client
+    /// has unread output or memory is short, returns `None` and schedules the client for later.
+    ///
+    /// A stalled stream holds on to its last batch, and thousands can stall in one burst of events. Once response parts
+    /// use an eighth of the budget, a batch is therefore a single event. Streams also leave the last eighth of the
+    /// memory for responses to other requests.
+    pub(crate) fn admit_stream_batch(&mut self, id: SessionId) -> Option<usize> {
+        self.get(id).filter(|session| session.is_open())?;
+        if self.sendable_bytes(id) > 0 {
+            self.set_has_more_output(id, true);
+            return None;
+        }
+        let eighth_bytes = self.config.memory_bytes_max / 8;
+        if !self.has_memory_for_part(STREAM_BATCH_BYTES + eighth_bytes) {
+            self.wait_for_memory(id);
+            return None;
+        }
+        let part_bytes = self.shared_outbox_state.part_bytes.load(Ordering::Relaxed);
+        Some(if part_bytes < eighth_bytes {
+            STREAM_BATCH_BYTES
+        } else {
+            1
+        })
     }
 
     /// Whether there is memory for another member snapshot. One snapshot is always allowed, which guarantees progress.
@@ -512,13 +560,10 @@ impl Connections {
 
     /// Closes a stalled client, and frees its buffers immediately. `limit_name` is for the log.
     fn evict_stalled(&mut self, id: SessionId, limit_name: &str) {
-        if let Some(session) = self.session_table.get_mut(id) {
+        if let Some(session) = self.get(id) {
             debug!(client = id.as_u64(); "agent.ipc: Closing {}: the client is stalled and the {limit_name} limit is reached", session.peer);
-            session.outbox.clear(&mut self.shared_outbox_state);
-            session.inbox = Vec::new();
-            self.update_request_memory(id, 0);
             self.stats.clients_evicted += 1;
-            self.close_queue.push(id);
+            self.abort(id);
         }
     }
 

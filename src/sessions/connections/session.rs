@@ -10,6 +10,7 @@ use super::outbox::Outbox;
 use crate::model::OperationId;
 use crate::sessions::Access;
 use crate::util::msgpack::frame::FrameScanner;
+use crate::util::queue::is_mostly_unused;
 use crate::util::timer_wheel::TimerKey;
 use crate::wire::rpc::Command;
 
@@ -119,7 +120,7 @@ pub(crate) enum PauseReason {
     Operation(OperationId),
     /// An HTTP client is waiting for its cluster query to complete.
     Query,
-    /// The client's next event is waiting for lagging subscribers to catch up, or for capacity in the cluster.
+    /// The client's next event is waiting for its subscribers to catch up, or for capacity in the cluster.
     Backpressure,
     /// The next response is waiting for memory.
     Memory,
@@ -150,13 +151,15 @@ pub(super) enum ConnectionState {
     Draining,
     /// All output has been sent, but the client has not closed its side yet.
     Lingering,
+    /// Queued output was discarded, so nothing more may be sent. The connection is in the close queue.
+    Aborted,
 }
 
 /// Whether a subscriber is reading its streamed records as fast as they are published.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SubscriberPace {
     CaughtUp,
-    /// Lagging but still reading, so publishers are paused.
+    /// Lagging but still reading, so the publishers of its events are paused.
     Lagging {
         /// Triggers the next check for a stall.
         timer: TimerKey,
@@ -199,6 +202,8 @@ pub(crate) struct Session {
     /// Whether the client set `Extended` in its handshake, and therefore accepts records and fields that Serf's
     /// protocol lacks, such as reports of dropped events.
     pub(crate) supports_extensions: bool,
+    /// Whether the client has opened a stream with `After`, so that the events of all its streams carry positions.
+    pub(crate) is_resumable: bool,
     /// Whether the client is monitoring the log.
     pub(crate) has_monitor: bool,
     /// Number of records dropped because the client fell behind.
@@ -232,7 +237,7 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    pub(super) fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.connection_state == ConnectionState::Open
     }
 
@@ -276,6 +281,7 @@ impl SessionTable {
             has_received_eof: false,
             failed_auth_count: 0,
             supports_extensions: false,
+            is_resumable: false,
             has_monitor: false,
             dropped_record_count: 0,
             needs_flush: false,
@@ -307,9 +313,8 @@ impl SessionTable {
     pub(super) fn remove(&mut self, id: SessionId) -> Option<Session> {
         self.get(id)?;
         let session = self.sessions.remove(id.slot());
-        if self.sessions.is_empty() {
-            // Release the capacity left over from a large number of clients.
-            self.sessions = Slab::new();
+        if is_mostly_unused(self.sessions.len(), self.sessions.capacity()) {
+            self.sessions.shrink_to_fit();
         }
         Some(session)
     }

@@ -1,11 +1,15 @@
 //! Encodes the server's responses and records from the model types.
 
+use std::fmt;
+use std::io::Write as _;
 use std::net::IpAddr;
 
+use rmp::Marker;
 use serde::{Serialize, Serializer};
 
 use super::{
-    Bytes, QueryEventRecord, ResponseHeader, RpcMember, Text, UserEventRecord, push_value,
+    Bytes, MissingEventsRecord, QueryEventRecord, ResponseHeader, RpcMember, Text, UserEventRecord,
+    push_value,
 };
 use crate::model::{Member, MemberEvent, QueryEvent, UserEvent};
 
@@ -76,6 +80,50 @@ pub(crate) fn push_member_event(out: &mut Vec<u8>, event: &MemberEvent) {
     push_value(out, &record);
 }
 
+/// Appends a record that reports `count` events that a subscriber will never receive. `event_type` is `events-lost`
+/// if this node never received them from `sender`, or `events-dropped` if the subscriber's outbox overflowed.
+pub(crate) fn push_missing_events(out: &mut Vec<u8>, event_type: &str, sender: &str, count: u64) {
+    let (event, sender) = (Text::from(event_type), Text::from_escaped(sender));
+    push_value(
+        out,
+        &MissingEventsRecord {
+            count,
+            event,
+            sender,
+        },
+    );
+}
+
+/// Appends a stream record that has only the field `Event`.
+pub(crate) fn push_record_type(out: &mut Vec<u8>, event_type: &str) {
+    out.push(Marker::FixMap(1).to_u8());
+    push_value(out, "Event");
+    push_value(out, event_type);
+}
+
+/// Adds a field to the record body that runs from `body_start` to the end of `out`.
+pub(crate) fn add_field(out: &mut Vec<u8>, body_start: usize, key: &str, value: &impl Serialize) {
+    // A record has fewer than 16 fields, so its first byte is a fixmap marker, which counts them.
+    out[body_start] += 1;
+    push_value(out, key);
+    push_value(out, value);
+}
+
+/// Like [`add_field`] for `Position`, whose text must be shorter than 32 bytes. Returns the length of the field.
+pub(crate) fn add_position(
+    out: &mut Vec<u8>,
+    body_start: usize,
+    position: impl fmt::Display,
+) -> u8 {
+    let field_start = out.len();
+    // To avoid an allocation, write the text behind an empty string, and then correct the length of that string.
+    add_field(out, body_start, "Position", &"");
+    let text_start = out.len();
+    let _ = write!(out, "{position}");
+    out[text_start - 1] = Marker::FixStr((out.len() - text_start) as u8).to_u8();
+    (out.len() - field_start) as u8
+}
+
 /// Appends a member, as an element of a list.
 pub(crate) fn push_member(out: &mut Vec<u8>, member: &Member) {
     push_value(out, &AsRpcMember(member));
@@ -110,7 +158,7 @@ impl Serialize for AsRpcMember<'_> {
 
 /// Appends a query record with a one-byte placeholder for the query ID, which differs between clients. Returns the
 /// offset of the placeholder from the start of the record.
-pub(crate) fn push_query_event(out: &mut Vec<u8>, event: &QueryEvent) -> usize {
+pub(crate) fn push_query_event(out: &mut Vec<u8>, event: &QueryEvent) -> u32 {
     let record = QueryEventRecord {
         event: Text::from("query"),
         id: 0,
@@ -120,7 +168,7 @@ pub(crate) fn push_query_event(out: &mut Vec<u8>, event: &QueryEvent) -> usize {
     };
     push_value(out, &record);
     // Every query record starts with these bytes, and the ID follows them directly.
-    b"\x85\xa5Event\xa5query\xa2ID".len()
+    b"\x85\xa5Event\xa5query\xa2ID".len() as u32
 }
 
 #[cfg(test)]
@@ -200,7 +248,7 @@ mod tests {
         };
         let mut record = Vec::new();
         let id_offset = push_query_event(&mut record, &event);
-        record[id_offset] = 0x4d;
+        record[id_offset as usize] = 0x4d;
         assert_eq!(
             record,
             b"\x85\xa5Event\xa5query\xa2ID\x4d\xa5LTime\x05\xa4Name\xa1q\xa7Payload\xc4\x02zz"

@@ -89,7 +89,7 @@ class Agent(http.server.ThreadingHTTPServer):
             (self.uptime - 60, "user", {"Name": HOSTILE, "Payload": "", "Text": HOSTILE}),
             (self.uptime - 30, "query", {"Name": "load", "Payload": "", "Text": ""}),
         ]
-        yield f"event: hello\ndata: {json.dumps({'At': self.uptime})}\n\n"
+        yield f"id: {last or '7-0'}\nevent: hello\ndata: {json.dumps({'At': self.uptime})}\n\n"
         for number, (at, kind, data) in enumerate(history if last is None else [], 1):
             yield f"id: 7-{number}\nevent: {kind}\ndata: {json.dumps({'Event': kind, 'At': at, **data})}\n\n"
 

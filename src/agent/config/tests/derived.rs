@@ -40,7 +40,7 @@ fn timing_options_override_profile_from_later_file() {
 fn event_history_grows_with_broadcast_rate_within_memory_budget() {
     const MIB: usize = 1024 * 1024;
     // With a large budget, the history holds half a second of broadcasts. A small budget caps it.
-    for (budget_bytes, expected_history_bytes) in [(4096 * MIB, 32 * MIB), (84 * MIB, MIB)] {
+    for (budget_bytes, expected_history_bytes) in [(4096 * MIB, 32 * MIB), (32 * MIB, MIB)] {
         let broadcast_rate = 64 * MIB;
         let json = format!(
             r#"{{"broadcast_rate": {broadcast_rate}, "memory_budget_bytes": {budget_bytes}}}"#
@@ -87,10 +87,10 @@ fn invalid_timing_and_memory_values_cause_one_error_each() {
 
 #[test]
 fn unset_limits_are_derived_from_memory_budget() {
-    // Of this 8 MiB budget, clients get a sixteenth and the event history a thirty-second.
+    // Of this 8 MiB budget, clients get a twelfth and the event history a thirty-second.
     let config = load_valid(r#"{"memory_budget_bytes": 8388608, "unverified_nodes_max": 3000}"#);
-    assert_eq!(config.rpc_memory_bytes, 512 * 1024);
-    assert_eq!(config.rpc_max_clients, 85);
+    assert_eq!(config.rpc_memory_bytes, 8388608 / 12);
+    assert_eq!(config.rpc_max_clients, 42);
     assert_eq!(config.event_history_bytes, 256 * 1024);
     // An explicit limit takes precedence over the derived one.
     assert_eq!(config.unverified_nodes_max, 3000);

@@ -16,7 +16,7 @@ use proptest::sample::Index;
 use super::*;
 use crate::sessions::connections::memory_accounting::AccountedSlice;
 use crate::sessions::connections::pool::POOL_BYTES_MAX;
-use crate::sessions::connections::records::SubscriberFields;
+use crate::sessions::connections::records::{SubscriberFields, VaryingField};
 use crate::wire::rpc::encode::{push_success_header, push_uint};
 
 const CLIENT_COUNT: usize = 4;
@@ -282,9 +282,13 @@ impl Simulation {
             if is_query {
                 body[query_id_offset] = 0;
             }
-            self.shared
-                .log
-                .append(&body, is_query.then_some(query_id_offset));
+            let offset = query_id_offset as u32;
+            let varying_field = if is_query {
+                VaryingField::QueryId { offset }
+            } else {
+                VaryingField::None
+            };
+            self.shared.log.append(&body, varying_field);
             bodies.push(body);
         }
         let mut first_position = None;
@@ -316,10 +320,14 @@ impl Simulation {
             });
             let encoded: Vec<_> = encoded.collect();
             let encoded_len = encoded.iter().map(Vec::len).sum();
-            let run = self
-                .shared
-                .log
-                .acquire_pending(SubscriberFields { seq, query_id }, encoded_len);
+            let run = self.shared.log.acquire_pending(
+                SubscriberFields {
+                    seq,
+                    query_id,
+                    is_resumable: false,
+                },
+                encoded_len,
+            );
             assert_eq!(
                 (run.count as usize, run.encoded_len),
                 (encoded.len(), encoded_len)
