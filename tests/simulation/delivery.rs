@@ -7,9 +7,11 @@
 mod chaos;
 mod cutoff;
 mod leave;
+mod library;
 mod links;
+mod subscriber;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serfling::internal::agent::config::EventHandler;
 use serfling::internal::cluster::{Cluster, Output};
@@ -20,6 +22,7 @@ use serfling::internal::model::{
 use serfling::internal::node::NodeEvent;
 use serfling::internal::serf::{FileCommand, SerfConfig, SnapshotCommand};
 
+use self::subscriber::Subscriber;
 use super::SECOND;
 use super::history::{HistoryChecker, ProcessId};
 use super::simulator::{AgentDriver, JournalEntry, Simulation};
@@ -30,6 +33,8 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 struct Fixture {
     sim: Simulation,
     history: HistoryChecker,
+    /// They read after each [`run`](Self::run).
+    subscribers: Vec<Subscriber>,
     /// Adjusts each node's configuration before the node starts.
     configure: Box<dyn Fn(&mut SerfConfig)>,
     /// Returns the event handlers of a node that is about to start.
@@ -61,6 +66,7 @@ impl Fixture {
         let mut fixture = Self {
             sim,
             history: HistoryChecker::new(10 * MILLISECOND),
+            subscribers: Vec::new(),
             configure: Box::new(configure),
             handlers: |_| Vec::new(),
             query_receivers: Vec::new(),
@@ -97,14 +103,10 @@ impl Fixture {
             serfling::internal::rpc::Config::default(),
             agent_config,
         );
-        self.history.record_start(
-            ProcessId {
-                node,
-                run: self.sim.process(node).run_number,
-            },
-            now,
-            &snapshot_state,
-        );
+        let run = self.sim.process(node).run_number;
+        self.sim.process_mut(node).core.enable_history(run);
+        self.history
+            .record_start(ProcessId { node, run }, now, &snapshot_state);
     }
 
     /// Shuts a node down without leaving the cluster, as SIGTERM does. Its snapshot is flushed.
@@ -113,8 +115,18 @@ impl Fixture {
             serf.shutdown(now);
             serf.queue_final_snapshot(now);
         });
+        self.kill_node(node, self.sim.now);
+    }
+
+    /// Kills a node whose snapshot has its deliveries up to `saved_until`. Unread events would be gone, so its
+    /// subscriber reads them first.
+    fn kill_node(&mut self, node: usize, saved_until: Instant) {
         self.drain_and_check_journal();
-        self.history.record_exit(node, Some(self.sim.now));
+        let mut subscribers = self.subscribers.iter_mut();
+        if let Some(subscriber) = subscribers.find(|subscriber| subscriber.node == node) {
+            subscriber.read_all(&mut self.sim, &mut self.history);
+        }
+        self.history.record_exit(node, Some(saved_until));
         self.sim.kill(node);
     }
 
@@ -146,6 +158,9 @@ impl Fixture {
     fn run(&mut self, duration: Duration) {
         self.sim.run(duration);
         self.drain_and_check_journal();
+        for subscriber in &mut self.subscribers {
+            subscriber.read_some(&mut self.sim, &mut self.history);
+        }
     }
 
     /// Waits until the node has capacity, sends an event, and returns the event's name.

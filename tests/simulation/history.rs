@@ -9,6 +9,10 @@
 //! stale, and the node must not deliver them.
 //!
 //! A node is *owed* every event that was accepted after its first contact with the cluster.
+//!
+//! The guarantees end at the application, so the checker also observes *consumers*: a subscriber that resumes its RPC
+//! stream, or the library's receiver. A consumer outlives the runs of its node, and is owed every event that was
+//! accepted after the consumer started.
 
 #![allow(dead_code, reason = "each test binary uses only part of this module")]
 
@@ -56,7 +60,7 @@ enum DeliveryState {
     DeliveredAt(Instant),
 }
 
-/// What one node has delivered. The state carries over restarts as long as the node's snapshot survives.
+/// What one node has delivered, or what its consumer has read. The state carries over restarts as long as the node's snapshot survives.
 #[derive(Debug)]
 struct ReceiverState {
     /// The number of the current run, or `None` while the node is down.
@@ -76,6 +80,47 @@ struct ReceiverState {
 }
 
 impl ReceiverState {
+    /// Records the delivery of `events[index]` by `observer`, and panics if it is a duplicate or out of order.
+    fn deliver(&mut self, observer: &str, now: Instant, events: &[AcceptedEvent], index: usize) {
+        let (event, delivery) = (&events[index], self.delivery_state(index));
+        assert!(
+            matches!(
+                delivery,
+                DeliveryState::Undelivered | DeliveryState::Unsaved
+            ),
+            "duplicate: {observer} delivers {event:?} again ({delivery:?})"
+        );
+        if let Some(last_index) = self.last_index_by_sender.insert(event.sender, index) {
+            let last_event = &events[last_index];
+            assert!(
+                last_index < index,
+                "reordered: {observer} delivers {event:?} after {last_event:?}"
+            );
+        }
+        if self.deliveries.len() <= index {
+            self.deliveries
+                .resize(index + 1, DeliveryState::Undelivered);
+        }
+        self.deliveries[index] = DeliveryState::DeliveredAt(now);
+    }
+
+    /// Allows the redelivery of the events that were delivered after `saved_until`, or with `None`, of all events.
+    fn allow_unsaved_again(&mut self, saved_until: Option<Instant>) {
+        for delivery in &mut self.deliveries {
+            *delivery = match *delivery {
+                DeliveryState::Undelivered => DeliveryState::Undelivered,
+                DeliveryState::DeliveredAt(at) if Some(at) <= saved_until => DeliveryState::Saved,
+                DeliveryState::Saved if saved_until.is_some() => DeliveryState::Saved,
+                _ => DeliveryState::Unsaved,
+            };
+        }
+    }
+
+    /// Number of events that were reported as lost under the sender's name, which is empty if it was unknown.
+    fn lost_count(&self, sender: &str) -> u64 {
+        self.lost_count_by_sender.get(sender).copied().unwrap_or(0)
+    }
+
     fn delivery_state(&self, index: usize) -> DeliveryState {
         self.deliveries
             .get(index)
@@ -107,6 +152,8 @@ pub(crate) struct HistoryChecker {
     events: Vec<AcceptedEvent>,
     index_by_name: HashMap<String, usize>,
     receivers: BTreeMap<usize, ReceiverState>,
+    /// The consumers, by their node.
+    consumers: BTreeMap<usize, ReceiverState>,
     pub(crate) totals: HistoryTotals,
 }
 
@@ -119,6 +166,7 @@ impl HistoryChecker {
             events: Vec::new(),
             index_by_name: HashMap::new(),
             receivers: BTreeMap::new(),
+            consumers: BTreeMap::new(),
             totals: HistoryTotals::default(),
         }
     }
@@ -155,18 +203,52 @@ impl HistoryChecker {
     /// Records the exit of a process whose snapshot contains its deliveries up to `saved_until`. With `None`, any
     /// event may be redelivered.
     pub(crate) fn record_exit(&mut self, node: usize, saved_until: Option<Instant>) {
-        let Some(receiver) = self.receivers.get_mut(&node) else {
-            return;
-        };
-        (receiver.run, receiver.last_index_by_sender) = (None, BTreeMap::new());
-        for delivery in &mut receiver.deliveries {
-            *delivery = match *delivery {
-                DeliveryState::Undelivered => DeliveryState::Undelivered,
-                DeliveryState::DeliveredAt(at) if Some(at) <= saved_until => DeliveryState::Saved,
-                DeliveryState::Saved if saved_until.is_some() => DeliveryState::Saved,
-                _ => DeliveryState::Unsaved,
-            };
+        if let Some(receiver) = self.receivers.get_mut(&node) {
+            (receiver.run, receiver.last_index_by_sender) = (None, BTreeMap::new());
+            receiver.allow_unsaved_again(saved_until);
         }
+        if let Some(consumer) = self.consumers.get_mut(&node) {
+            consumer.allow_unsaved_again(saved_until);
+            if consumer.deliveries.contains(&DeliveryState::Unsaved) {
+                consumer.last_index_by_sender.clear();
+            }
+        }
+    }
+
+    /// Records that a consumer has begun to read the events of `node`.
+    pub(crate) fn record_consumer(&mut self, node: usize, now: Instant) {
+        let consumer = ReceiverState {
+            run: Some(1),
+            cutoff: None,
+            owed_since: Some(now),
+            owed_ltime_min: 0,
+            deliveries: Vec::new(),
+            last_index_by_sender: BTreeMap::new(),
+            lost_count_by_sender: HashMap::new(),
+        };
+        self.consumers.insert(node, consumer);
+    }
+
+    /// Records that the consumer of `node` has read the event `name`, and panics if it is a duplicate or out of order.
+    pub(crate) fn check_consumed(&mut self, node: usize, now: Instant, name: &str) {
+        let consumer = self.consumers.get_mut(&node).expect("a consumer");
+        let index = self.index_by_name[name];
+        consumer.deliver(
+            &format!("the consumer of n{node}"),
+            now,
+            &self.events,
+            index,
+        );
+    }
+
+    /// Records that the consumer of `node` has read a report of lost events. `sender` is empty if it is unknown.
+    pub(crate) fn record_consumer_loss(&mut self, node: usize, sender: &str, count: u64) {
+        let consumer = self.consumers.get_mut(&node).expect("a consumer");
+        *consumer
+            .lost_count_by_sender
+            .entry(sender.to_owned())
+            .or_default() += count;
+        self.totals.reported_lost_count += count;
     }
 
     /// Records a period during which some process is paused. Pauses must be recorded in order of their start time.
@@ -241,22 +323,30 @@ impl HistoryChecker {
         }
     }
 
+    /// Records that `sender` has accepted the event `name`, unless the event is known. Returns its index.
+    pub(crate) fn record_accepted(
+        &mut self,
+        sender: ProcessId,
+        now: Instant,
+        name: &str,
+        ltime: u64,
+    ) -> usize {
+        let index = self.index_by_name.entry(name.to_owned());
+        *index.or_insert_with(|| {
+            self.events.push(AcceptedEvent {
+                name: name.to_owned(),
+                ltime,
+                sender,
+                accepted_at: now,
+                last_arrival_at: now,
+            });
+            self.events.len() - 1
+        })
+    }
+
     /// Records the delivery of the event `name`, and panics if the delivery is stale, a duplicate, or out of order.
     fn record_delivery(&mut self, process: ProcessId, now: Instant, name: &str, ltime: u64) {
-        let index = *self
-            .index_by_name
-            .entry(name.to_owned())
-            .or_insert_with(|| {
-                let (name, sender, accepted_at) = (name.to_owned(), process, now);
-                self.events.push(AcceptedEvent {
-                    name,
-                    ltime,
-                    sender,
-                    accepted_at,
-                    last_arrival_at: accepted_at,
-                });
-                self.events.len() - 1
-            });
+        let index = self.record_accepted(process, now, name, ltime);
         let event = &self.events[index];
         if let Some(cutoff) = self.receivers[&process.node]
             .cutoff
@@ -282,27 +372,7 @@ impl HistoryChecker {
             .receivers
             .get_mut(&process.node)
             .expect("the node was started");
-        let delivery = receiver.delivery_state(index);
-        assert!(
-            matches!(
-                delivery,
-                DeliveryState::Undelivered | DeliveryState::Unsaved
-            ),
-            "duplicate: {process:?} delivers {event:?} again ({delivery:?})"
-        );
-        if let Some(last_index) = receiver.last_index_by_sender.insert(event.sender, index) {
-            let last_event = &self.events[last_index];
-            assert!(
-                last_index < index,
-                "reordered: {process:?} delivers {event:?} after {last_event:?}"
-            );
-        }
-        if receiver.deliveries.len() <= index {
-            receiver
-                .deliveries
-                .resize(index + 1, DeliveryState::Undelivered);
-        }
-        receiver.deliveries[index] = DeliveryState::DeliveredAt(now);
+        receiver.deliver(&format!("{process:?}"), now, &self.events, index);
         self.totals.delivered_count += 1;
         if now <= event.accepted_at + GOSSIP_LIFETIME {
             self.events[index].last_arrival_at = now;
@@ -327,49 +397,51 @@ impl HistoryChecker {
 
     /// Number of a sender's events that a node has reported as lost.
     pub(crate) fn reported_lost_count(&self, node: usize, sender: usize) -> u64 {
-        let count = self.receivers[&node]
-            .lost_count_by_sender
-            .get(&format!("n{sender}"));
-        count.copied().unwrap_or(0)
+        self.receivers[&node].lost_count(&format!("n{sender}"))
     }
 
-    /// Describes an event that `holder` has delivered in its current run, but that another running node is owed and
-    /// has not delivered. If the holder evicts nothing and stays reachable, no loss report excuses that.
+    /// The running nodes and the consumers, each with a description.
+    fn observers(&self) -> impl Iterator<Item = (String, &ReceiverState)> {
+        let running = (self.receivers.iter()).filter(|(_, receiver)| receiver.run.is_some());
+        let consumers = self.consumers.iter();
+        running
+            .map(|(node, receiver)| (format!("n{node}"), receiver))
+            .chain(consumers.map(|(node, consumer)| (format!("the consumer of n{node}"), consumer)))
+    }
+
+    /// Describes an event that `holder` has delivered in its current run, but that another running node or a consumer
+    /// is owed and has not delivered. If the holder evicts nothing and stays reachable, no loss report excuses that.
     pub(crate) fn find_missing_event_of(&self, holder: usize) -> Option<String> {
         let holder_state = &self.receivers[&holder];
-        self.receivers.iter().find_map(|(node, receiver)| {
-            let owed_since = receiver.run.and(receiver.owed_since)?;
+        self.observers().find_map(|(observer, receiver)| {
+            let owed_since = receiver.owed_since?;
             let (_, event) = self.events.iter().enumerate().find(|(index, event)| {
                 event.accepted_at > owed_since
                     && receiver.delivery_state(*index) == DeliveryState::Undelivered
                     && matches!(holder_state.delivery_state(*index), DeliveryState::DeliveredAt(_))
             })?;
-            let reported_count = self.reported_lost_count(*node, event.sender.node);
-            Some(format!("skipped: n{node} lacks {event:?}, which n{holder} holds; it has reported {reported_count} as lost"))
+            let reported_count = receiver.lost_count(&format!("n{}", event.sender.node));
+            Some(format!("skipped: {observer} lacks {event:?}, which n{holder} holds; it has reported {reported_count} as lost"))
         })
     }
 
-    /// Describes events that a running node is owed, but has neither delivered nor reported as lost.
+    /// Describes events that a running node or a consumer is owed, but has neither delivered nor reported as lost.
     ///
     /// An event is not owed if no running node has delivered it or a later event of the same sender, because the
     /// sender may have crashed before transmitting it.
     pub(crate) fn find_unreported_loss(&self) -> Option<String> {
-        let running_receivers = || {
-            self.receivers
-                .iter()
-                .filter(|(_, receiver)| receiver.run.is_some())
-        };
         // For each sender, find the latest event that any running node has delivered.
         let mut highest_index_by_sender = BTreeMap::new();
-        for (sender, last_index) in
-            running_receivers().flat_map(|(_, receiver)| &receiver.last_index_by_sender)
+        for (sender, last_index) in self
+            .observers()
+            .flat_map(|(_, receiver)| &receiver.last_index_by_sender)
         {
             let highest_index = highest_index_by_sender
                 .entry(*sender)
                 .or_insert(*last_index);
             *highest_index = (*highest_index).max(*last_index);
         }
-        running_receivers().find_map(|(node, receiver)| {
+        self.observers().find_map(|(observer, receiver)| {
             let owed_since = receiver.owed_since?;
             let mut missing_by_sender: BTreeMap<usize, Vec<&AcceptedEvent>> = BTreeMap::new();
             for (index, event) in self.events.iter().enumerate() {
@@ -381,13 +453,13 @@ impl HistoryChecker {
                 }
             }
             // A loss report with an empty sender name may cover events of any sender.
-            let unattributed_count = receiver.lost_count_by_sender.get("").copied().unwrap_or(0);
+            let unattributed_count = receiver.lost_count("");
             missing_by_sender.into_iter().find_map(|(sender, events)| {
                 let missing_count = events.len() as u64;
-                let reported_count = self.reported_lost_count(*node, sender) + unattributed_count;
+                let reported_count = receiver.lost_count(&format!("n{sender}")) + unattributed_count;
                 let first_missing = events[0];
                 (missing_count > reported_count).then(|| {
-                    format!("lost: n{node} is missing {missing_count} events from n{sender} but has reported only {reported_count}; the first is {first_missing:?}")
+                    format!("lost: {observer} is missing {missing_count} events from n{sender} but has reported only {reported_count}; the first is {first_missing:?}")
                 })
             })
         })

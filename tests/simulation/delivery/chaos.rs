@@ -2,7 +2,8 @@
 //!
 //! Node 0, the *keeper*, never stops and never evicts an event, and a fault separates only one node from it for long.
 //! A member that answers and holds the events is therefore always within reach, so every event that the keeper has
-//! delivered must reach every node. Reporting such an event as lost is a failure too.
+//! delivered must reach every node. Reporting such an event as lost is a failure too. The same holds for the
+//! subscriber on each node, which drops its connection at random and resumes.
 //!
 //! `SEEDS=1000 cargo test --profile simulation --test simulation delivery::chaos` runs more seeds.
 
@@ -61,6 +62,15 @@ impl History {
             timing,
             handler_runs: HashSet::new(),
         };
+        for node in 0..NODE_COUNT {
+            let Fixture {
+                sim,
+                history: checker,
+                subscribers,
+                ..
+            } = &mut history.fixture;
+            subscribers.push(Subscriber::start(sim, checker, node, seed));
+        }
         // Install the handlers.
         (1..NODE_COUNT).for_each(|node| history.restart(node));
         history.recover();
@@ -179,10 +189,8 @@ impl History {
             if let Some(handler) = driver.started_handler.take() {
                 let is_first_run = self.handler_runs.insert((victim, handler.clone()));
                 assert!(is_first_run, "n{victim} runs a handler twice: {handler:?}");
-                self.fixture.drain_and_check_journal();
                 let saved_until = self.fixture.sim.now - 2 * DEFAULT_FLUSH_INTERVAL;
-                self.fixture.history.record_exit(victim, Some(saved_until));
-                self.fixture.sim.kill(victim);
+                self.fixture.kill_node(victim, saved_until);
                 self.start(victim);
             }
         }
