@@ -24,14 +24,15 @@ use serfling::internal::model::JoinAddress;
 use serfling::internal::model::Tags;
 use serfling::internal::serf::internals::{
     ConflictResponse, DecodedFilter, JoinMessage, LeaveMessage, NodeKeyRequest, NodeKeyResponse,
-    PushPullReader, QueryMessage, QueryResponseMessage, RelayMessage, TagFilter, UserEventMessage,
-    decode_payload, encode_node_filter, encode_payload, encode_tag_filter,
+    PushPullReader, QueryMessage, QueryResponseMessage, RelayMessage, SerfMessage, TagFilter,
+    UserEventMessage, decode_payload, encode_node_filter, encode_payload, encode_tag_filter,
 };
 use serfling::internal::util::address::{HostPort, RpcAddr};
 use serfling::internal::util::lossless;
 use serfling::internal::wire::rpc::{
     CoordinateResponse, EventRequest, JoinResponse, KeyResponse as RpcKeyResponse, LogRecord,
-    QueryEventRecord, QueryRecord, QueryRequest, ResponseHeader, StatsResponse, UserEventRecord,
+    MemberRequest, MemberResponse, QueryEventRecord, QueryRecord, QueryRequest, RespondRequest,
+    ResponseHeader, StatsResponse, UserEventRecord,
 };
 
 /// Upper bound on the memory that a stream reader may hold, including decompressed data.
@@ -84,6 +85,9 @@ pub(crate) fn request(input: &[u8]) {
         input,
         EventRequest<'_>,
         QueryRequest<'_>,
+        MemberRequest<'_>,
+        MemberResponse<'_>,
+        RespondRequest<'_>,
         ResponseHeader<'_>,
         JoinResponse,
         RpcKeyResponse<'_>,
@@ -279,6 +283,18 @@ pub(crate) fn serf_message(input: &[u8]) {
         NodeKeyRequest<'_>,
         NodeKeyResponse,
     );
+    match SerfMessage::decode(input) {
+        Ok(SerfMessage::Request(request)) => {
+            let mut encoded = Vec::new();
+            request.encode_request(&mut encoded);
+            assert_eq!(
+                SerfMessage::decode(&encoded).ok(),
+                Some(SerfMessage::Request(request))
+            );
+        }
+        Ok(SerfMessage::QueryResponse(reply)) => drop((reply.refusal(), reply.outcome())),
+        _ => {}
+    }
     if let Ok(mut reader) = PushPullReader::new(input.to_vec()) {
         while !reader.is_done() && reader.step().is_ok() {}
     }

@@ -14,6 +14,7 @@
 mod initial_push_pull;
 
 use std::collections::HashSet;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -22,17 +23,17 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serfling::internal::cluster::{Cluster, Output};
 use serfling::internal::gossip::internals::{
-    Ack, EncryptionKey, GossipMessage, Keyring, MembershipUpdate, NodeState, Ping,
-    ProtocolVersions, encode_push_pull,
+    Ack, EncryptionKey, EnvelopeCodec, ExtensionType, Extensions, GossipMessage, Keyring,
+    MembershipUpdate, NodeState, PacketScratch, Ping, ProtocolVersions, encode_push_pull,
 };
 use serfling::internal::model::{
     Event, KeyOperation, MemberStatus, NetworkCommand, NetworkEvent, Operation, OperationId,
-    QueryId, QueryRequest, StatValue, StreamId, TagChange,
+    QueryId, QueryOutcome, QueryRequest, StatValue, StreamId, TagChange,
 };
 use serfling::internal::serf::internals::{
-    FLAG_ACK, JoinMessage, LeaveMessage, NodeKeyRequest, PushPullMessage, QueryMessage,
-    QueryResponseMessage, RejoinPolicy, RelayMessage, Snapshot, UserEventMessage,
-    encode_node_filter, encode_tag_filter,
+    FLAG_ACK, JoinMessage, LeaveMessage, NodeKeyRequest, OutcomeReporting, PushPullMessage,
+    QueryMessage, QueryResponseMessage, Refusal, RejoinPolicy, RelayMessage, SerfMessage, Snapshot,
+    Stamp, UserEventMessage, encode_node_filter, encode_tag_filter,
 };
 use serfling::internal::serf::{FileCommand, Serf, SerfConfig};
 
@@ -98,6 +99,9 @@ struct Fixture {
     /// The queries that the node has sent and not yet completed.
     pending_queries: HashSet<QueryId>,
     received_queries: Vec<QueryId>,
+    /// The latest stamp and refusal that the node has sent.
+    sent_stamp: Stamp,
+    sent_refusal: Option<Refusal>,
     /// The Lamport time, name and payload of each delivered event.
     delivered_events: HashSet<(u64, String, Vec<u8>)>,
     /// The member list's version as of the previous step.
@@ -174,6 +178,8 @@ impl Fixture {
             pending_operations: HashSet::new(),
             pending_queries: HashSet::new(),
             received_queries: Vec::new(),
+            sent_stamp: Stamp::default(),
+            sent_refusal: None,
             delivered_events: HashSet::new(),
             members_version: 0,
             ltimes: [0; CLOCK_STAT_NAMES.len()],
@@ -321,13 +327,27 @@ impl Fixture {
         let source_addr = node_addr(usize::from(input.next_byte() % 3));
         let mut message = Vec::new();
         let (filter_count, flags) = (input.next_byte(), input.next_byte());
-        let extensions = match flags >> 6 {
-            0 => Default::default(),
-            1 => QueryMessage::OUTCOME_REQUEST_EXTENSIONS,
-            2 => QueryMessage::RETRANSMISSION_EXTENSIONS,
-            _ => QueryMessage::OUTCOME_POLL_EXTENSIONS,
+        let reporting = [
+            OutcomeReporting::None,
+            OutcomeReporting::Failures,
+            OutcomeReporting::UnlessResponded,
+            OutcomeReporting::All,
+        ][usize::from(flags >> 6)];
+        // A stamp makes the query an invitation or a request.
+        let (has_stamp, is_request, is_poll) = (flags & 4 != 0, flags & 8 != 0, flags & 48 == 48);
+        let mut records = reporting.extensions().as_bytes().to_vec();
+        let stamp = has_stamp.then(|| self.choose_stamp(input));
+        if let Some(stamp) = stamp {
+            stamp.encode(&mut records);
+        }
+        if is_poll {
+            records.extend([ExtensionType::Poll.into(), 0]);
+        }
+        let extensions = match records[..] {
+            [] => reporting.extensions(),
+            _ => Extensions::new(&records),
         };
-        QueryMessage {
+        let mut query = QueryMessage {
             addr: source_addr.ip(),
             port: source_addr.port(),
             filters: filters
@@ -344,12 +364,66 @@ impl Fixture {
             source_node: input.choose(&NODE_NAMES).into(),
             timeout: input.choose(&[0, 1_000_000_000, u64::MAX / 2]),
             extensions,
+        };
+        if is_request {
+            // As with an honest sender, each stamp belongs to one request, so a repeated ID is a repeated delivery.
+            let Stamp {
+                epoch,
+                expiry,
+                sender,
+                slot,
+                seq,
+                ..
+            } = stamp.unwrap_or_default();
+            query.ltime = BuildHasherDefault::<DefaultHasher>::new()
+                .hash_one((epoch, expiry, sender, slot, seq));
+            query.encode_request(&mut message);
+        } else {
+            query.encode(&mut message);
         }
-        .encode(&mut message);
         self.receive_serf_message(&message);
     }
 
-    /// Receives an ack or response for the latest pending query. One time in four, the message is wrapped in a relay
+    /// Returns a stamp that is usually valid according to the node's latest refusal.
+    fn choose_stamp(&self, input: &mut FuzzInput<'_>) -> Stamp {
+        let (epoch, epoch_age) =
+            (self.sent_refusal).map_or((0, 0), |refusal| (refusal.epoch, refusal.epoch_age));
+        Stamp {
+            epoch: input.choose(&[epoch, epoch, epoch, 0, 1]),
+            expiry: epoch_age.saturating_add(input.next_number().saturating_mul(100_000)),
+            sender: (input.next_byte() % 3).into(),
+            slot: input.choose(&[0, 0, 1, 511, 512, u64::MAX]),
+            seq: input.next_number(),
+            retry_millis: input.next_number(),
+        }
+    }
+
+    /// Remembers the stamps and refusals in an outgoing packet, so that later steps can refer to them.
+    fn inspect_packet(&mut self, packet: &[u8]) {
+        let (codec, mut scratch) = (
+            EnvelopeCodec::new(Default::default()),
+            PacketScratch::default(),
+        );
+        for message in codec
+            .open_packet(packet, &mut scratch)
+            .into_iter()
+            .flatten()
+        {
+            if let Ok(GossipMessage::User(message)) = GossipMessage::decode(message) {
+                match SerfMessage::decode(message) {
+                    Ok(SerfMessage::Request(request)) => {
+                        self.sent_stamp = request.stamp().unwrap_or_default()
+                    }
+                    Ok(SerfMessage::QueryResponse(reply)) => {
+                        self.sent_refusal = reply.refusal().or(self.sent_refusal)
+                    }
+                    _ => {}
+                }
+            }
+        }
+    }
+
+    /// Receives an ack, response, outcome or refusal for the latest pending query. One time in four, the message is wrapped in a relay
     /// request instead.
     fn receive_query_response(&mut self, input: &mut FuzzInput<'_>) {
         let mut message = Vec::new();
@@ -358,16 +432,34 @@ impl Fixture {
             ltime: input.next_number(),
             id: 1,
         });
-        QueryResponseMessage {
-            flags: input.choose(&[0, FLAG_ACK]),
-            from: input.choose(&NODE_NAMES).into(),
-            id: query_id.id,
-            ltime: query_id.ltime,
-            // Empty, a successful key response, or a conflict response without fields.
-            payload: input.choose(&[&b""[..], b"\x08\x81\xa6Result\xc3", b"\x06\x80"]),
-            extensions: Default::default(),
+        let (kind, from) = (input.next_byte() % 8, input.choose(&NODE_NAMES));
+        match kind {
+            0..=3 => QueryResponseMessage {
+                flags: u32::from(kind) & FLAG_ACK,
+                from: from.into(),
+                id: query_id.id,
+                ltime: query_id.ltime,
+                // Empty, a successful key response, or a conflict response without fields.
+                payload: input.choose(&[&b""[..], b"\x08\x81\xa6Result\xc3", b"\x06\x80"]),
+                extensions: [Extensions::default(), Extensions::EMPTY][usize::from(kind / 2)],
+            }
+            .encode(&mut message),
+            4 => QueryResponseMessage::encode_outcome(
+                from,
+                query_id,
+                &QueryOutcome::ok(),
+                &mut message,
+            ),
+            _ => {
+                let refusal = Refusal {
+                    seq: input.choose(&[self.sent_stamp.seq, 0, 1]),
+                    epoch: input.next_number(),
+                    epoch_age: input.next_number(),
+                    window: input.next_number(),
+                };
+                QueryResponseMessage::encode_refusal(from, query_id, refusal, &mut message);
+            }
         }
-        .encode(&mut message);
         if input.next_byte().is_multiple_of(4) {
             let mut relayed = Vec::new();
             RelayMessage {
@@ -490,7 +582,14 @@ impl Fixture {
         request.request_outcomes = flags & 2 != 0;
         request.relay_factor = input.next_byte() % 4;
         request.timeout = input.choose(&[None, Some(Duration::from_secs(1))]);
-        if let Ok(query_id) = self.serf.query(self.now, request) {
+        if flags & 4 != 0 {
+            request.filter_nodes = vec![input.choose(&NODE_NAMES).to_owned()];
+        }
+        let result = match flags & 10 {
+            8 => self.serf.request(self.now, request),
+            _ => self.serf.query(self.now, request),
+        };
+        if let Ok(query_id) = result {
             assert!(self.pending_queries.insert(query_id));
         }
     }
@@ -552,8 +651,8 @@ impl Fixture {
                     self.serf
                         .handle_network(now, NetworkEvent::Computed(task.run()));
                 }
-                NetworkCommand::SendPacket { .. }
-                | NetworkCommand::ResolveSrv { .. }
+                NetworkCommand::SendPacket { payload, .. } => self.inspect_packet(&payload),
+                NetworkCommand::ResolveSrv { .. }
                 | NetworkCommand::Write { .. }
                 | NetworkCommand::Reset { .. } => {}
             }
@@ -588,7 +687,9 @@ impl Fixture {
                 );
                 self.received_queries.push(query.id);
             }
-            Output::QueryAck { query, .. } | Output::QueryResponse { query, .. } => {
+            Output::QueryAck { query, .. }
+            | Output::QueryResponse { query, .. }
+            | Output::QueryOutcome { query, .. } => {
                 assert!(
                     self.pending_queries.contains(&query),
                     "reply delivered after its query completed"

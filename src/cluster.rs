@@ -80,7 +80,8 @@ pub enum Output {
     /// The outcome of a query on one node.
     ///
     /// If the query requests outcomes, this is reported exactly once for each target, and for any other node that
-    /// replies. Otherwise only failures are reported, on a best-effort basis.
+    /// replies. [`Cluster::request`] reports it for each target that sends no response. Otherwise only failures are
+    /// reported, on a best-effort basis.
     QueryOutcome {
         /// The ID that [`Cluster::query`] returned.
         query: QueryId,
@@ -231,6 +232,17 @@ pub trait Cluster {
         select_targets(request, self.members().into_iter())
     }
 
+    /// Like [`query`](Self::query), but accounts for every target with either an [`Output::QueryResponse`] or an
+    /// [`Output::QueryOutcome`], and completes as soon as each has one. If the query names its targets, it reaches them
+    /// reliably and at most once.
+    ///
+    /// # Errors
+    ///
+    /// Fails like `query`, or with [`ClusterError::OutcomesNotSupported`].
+    fn request(&mut self, now: Instant, request: QueryRequest) -> Result<QueryId, ClusterError> {
+        Err(ClusterError::OutcomesNotSupported)
+    }
+
     /// Responds to a query that arrived as an [`Event::Query`]. A node can respond to each query only once.
     ///
     /// Late responses are normal, because the sender can choose any timeout. Errors from this method should not be
@@ -257,7 +269,7 @@ pub trait Cluster {
     fn report_outcome(&mut self, now: Instant, query: QueryId, outcome: &QueryOutcome) {}
 
     /// Stops retransmitting a query whose outcomes are no longer needed, so that the query does not start on further
-    /// nodes. Running handlers continue, and [`Output::QueryDone`] follows at the deadline.
+    /// nodes. Running handlers continue, and [`Output::QueryDone`] follows.
     fn abandon_query(&mut self, now: Instant, query: QueryId) {}
 
     /// Starts an asynchronous operation. Its result is reported as [`Output::Completed`].

@@ -105,8 +105,8 @@ pub use api::test;
 #[cfg(feature = "node")]
 pub use api::{
     Call, Config, Driver, Error, Event, Events, Lost, MemberChange, MemberWatch, Members, Next,
-    Node, Query, QueryBuilder, Response, Responses, StartError, StartErrorKind, TryNextError,
-    backend, transport,
+    Node, Query, QueryBuilder, RequestBuilder, Response, Responses, StartError, StartErrorKind,
+    TryNextError, backend, transport,
 };
 pub use model::{Member, MemberStatus, Tags, Text, UserEvent};
 #[cfg(feature = "node")]

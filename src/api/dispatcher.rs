@@ -5,7 +5,8 @@
 //! and to the calls that wait for them. The member list is published first, so a call that has completed, or an event
 //! that has arrived, is already reflected in it.
 //!
-//! Broadcasts wait for capacity in a queue of their own, which all other commands overtake.
+//! Broadcasts wait for capacity in a queue of their own, which all other commands overtake. So do queries, in
+//! [`OpenQueries`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;
@@ -14,12 +15,13 @@ use std::task::Waker;
 use std::time::Instant;
 
 use super::event_queue::{Entry, EventQueue};
+use super::open_queries::OpenQueries;
 use super::shared::{Broadcast, Command, Exit, Published, Reply, Shared};
-use super::{Error, Lost, Members, Response, Responses};
+use super::{Error, Lost, Members};
 use crate::cluster::{Cluster, Output};
 use crate::model::{
     ClusterError, Event, MemberStatus, Operation, OperationId, OperationOutcome, QueryEvent,
-    QueryId, QueryOutcome,
+    QueryOutcome,
 };
 use crate::node::{NodeCore, NodeEvent};
 use crate::serf::{Serf, UnhandledEvent};
@@ -44,7 +46,7 @@ pub(super) struct Dispatcher {
     /// The calls whose broadcasts the core has accepted in this run.
     accepted_broadcasts: Vec<Reply<()>>,
     operations: BTreeMap<OperationId, Reply<()>>,
-    queries: BTreeMap<QueryId, flume::Sender<Response>>,
+    queries: OpenQueries,
     awaiting_join: Vec<Reply<()>>,
     awaiting_exit: Vec<Reply<()>>,
     /// The version of the member list that was published last.
@@ -94,7 +96,7 @@ impl Dispatcher {
             broadcasts: VecDeque::new(),
             accepted_broadcasts: Vec::new(),
             operations: BTreeMap::new(),
-            queries: BTreeMap::new(),
+            queries: OpenQueries::default(),
             awaiting_join: Vec::new(),
             awaiting_exit: Vec::new(),
             members_version: serf.members_version(),
@@ -112,6 +114,12 @@ impl Dispatcher {
             || core.has_app_events()
             || serf.members_version() != self.members_version
             || !self.broadcasts.is_empty() && serf.has_event_capacity()
+            || self.queries.can_start(serf)
+    }
+
+    /// When to call [`run`](Self::run) at the latest, apart from the core's own timers.
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.queries.poll_timeout()
     }
 
     /// Whether the owner must shut the core down, and then call [`finish_delivery`](Self::finish_delivery).
@@ -132,7 +140,7 @@ impl Dispatcher {
         if has_requests && self.shared.has_dropped_calls.swap(false, Ordering::SeqCst) {
             self.cancel_dropped_calls(now, core);
         }
-        if has_requests || !self.broadcasts.is_empty() {
+        if has_requests || !self.broadcasts.is_empty() || self.queries.has_waiting() {
             self.execute_commands(now, core);
             core.with_cluster(now, |serf| serf.flush_broadcasts(now));
         }
@@ -172,6 +180,7 @@ impl Dispatcher {
             .retain(|broadcast| !broadcast.reply.is_disconnected());
         self.awaiting_join.retain(|reply| !reply.is_disconnected());
         self.awaiting_exit.retain(|reply| !reply.is_disconnected());
+        self.queries.cancel_dropped(now, core);
         let dropped = (self.operations).extract_if(.., |_, reply| reply.is_disconnected());
         for (operation_id, _) in dropped {
             core.with_cluster(now, |serf| serf.cancel(now, operation_id));
@@ -189,7 +198,8 @@ impl Dispatcher {
                 self.send_broadcast(now, core, broadcast);
             } else if let Some(command) = self.commands.as_ref().and_then(|rx| rx.try_recv().ok()) {
                 self.execute(now, core, command);
-            } else {
+                self.queries.advance(now, core);
+            } else if self.queries.advance(now, core).is_none() {
                 return;
             }
             if slice.tick().is_expired() {
@@ -215,30 +225,20 @@ impl Dispatcher {
 
     fn execute(&mut self, now: Instant, core: &mut Core, command: Command) {
         match command {
-            Command::Query(_, reply) if reply.is_disconnected() => {}
             Command::Broadcast(Broadcast { reply, .. })
             | Command::Start(Operation::Join { .. } | Operation::Key(_), reply)
             | Command::AwaitJoined(reply)
             | Command::AwaitExit(reply)
                 if reply.is_disconnected() => {}
             Command::Broadcast(broadcast) => self.broadcasts.push_back(broadcast),
-            Command::Query(request, reply) => {
-                let result = core.with_cluster(now, |serf| serf.query(now, request));
-                let _ = reply.send(result.map_err(Error::from_cluster).map(|query_id| {
-                    // The core limits the number of responses to a query.
-                    let (sender, responses) = flume::unbounded();
-                    self.queries.insert(query_id, sender);
-                    Responses(responses.into_stream())
-                }));
-            }
+            Command::Query(request, caller) => self.queries.submit(now, core, request, caller),
             Command::Respond(query_id, payload) => {
                 let result = core.with_cluster(now, |serf| serf.respond(now, query_id, &payload));
                 if let Err(error) = result {
                     debug!("serf: A query expired before its response was sent: {error}");
                 }
             }
-            Command::Fail(query_id, reason) => {
-                let outcome = QueryOutcome::failed(reason);
+            Command::Fail(query_id, outcome) => {
                 core.with_cluster(now, |serf| serf.report_outcome(now, query_id, &outcome));
             }
             Command::Decline(query) => decline(now, core, &query),
@@ -301,7 +301,7 @@ impl Dispatcher {
     fn route_events(&mut self, now: Instant, core: &mut Core) {
         let mut dropped_query_count = 0;
         while let Some(event) = core.poll_event() {
-            if let Some(entry) = self.route_event(event) {
+            if let Some(entry) = self.route_event(now, event) {
                 dropped_query_count += self.shared.events().push(entry);
             }
         }
@@ -325,11 +325,11 @@ impl Dispatcher {
     }
 
     /// Returns the entry for the event queue, unless the event is for a call.
-    fn route_event(&mut self, event: NodeEvent) -> Option<Entry> {
+    fn route_event(&mut self, now: Instant, event: NodeEvent) -> Option<Entry> {
         let lost = |count, sender| Some(Entry::Lost(Lost { count, sender }));
         match event {
             NodeEvent::Event(Event::User(event)) => Some(Entry::User(event)),
-            NodeEvent::Event(Event::Query(query)) => Some(Entry::Query(query)),
+            NodeEvent::Event(Event::Query(query)) => Some(Entry::Query(Box::new(query), now)),
             NodeEvent::Output(Output::EventsLost { sender, count }) => {
                 lost(count, Some(sender).filter(|sender| !sender.is_empty()))
             }
@@ -343,16 +343,6 @@ impl Dispatcher {
 
     fn route_output(&mut self, output: Output) {
         match output {
-            Output::QueryResponse {
-                query,
-                from: sender,
-                payload,
-            } => {
-                if let Some(responses) = self.queries.get(&query) {
-                    let _ = responses.send(Response { sender, payload });
-                }
-            }
-            Output::QueryDone { query } => drop(self.queries.remove(&query)),
             Output::Completed {
                 operation_id,
                 outcome,
@@ -364,7 +354,7 @@ impl Dispatcher {
             Output::SeedFailed { seed, reason } => {
                 warn!("serf: Seed {seed} does not respond, and will be retried: {reason}");
             }
-            _ => {}
+            output => self.queries.handle_output(output),
         }
     }
 
@@ -420,7 +410,7 @@ impl Dispatcher {
         self.commands = None;
         self.broadcasts.clear();
         self.operations.clear();
-        self.queries.clear();
+        self.queries = OpenQueries::default();
         self.awaiting_join.clear();
         self.awaiting_exit.clear();
     }

@@ -158,7 +158,9 @@ impl Driver {
         if self.dispatcher.prepare_to_sleep(self.server.node()) {
             return Some(Duration::ZERO);
         }
-        self.address_watcher_timeout()
+        let deadline = self.dispatcher.poll_timeout();
+        let timeout = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+        earliest(timeout, self.address_watcher_timeout())
     }
 
     fn address_watcher_timeout(&self) -> Option<Duration> {
@@ -187,6 +189,7 @@ impl Driver {
     /// # Errors
     /// Fails like `Query::respond`.
     pub fn respond(&mut self, query: &Query, payload: impl AsRef<[u8]>) -> Result<(), Error> {
+        query.check_response_size(payload.as_ref())?;
         self.with_serf(|serf, now| serf.respond(now, query.event.id, payload.as_ref()))?;
         query.mark_responded()
     }

@@ -24,11 +24,12 @@ pub enum Error {
     /// The node's thread has panicked, for example in a callback. The node has stopped.
     #[error("the node has stopped, because its thread panicked")]
     Panicked,
-    /// A `wait_timeout` method gave up.
+    /// A member has not responded before the timeout, although its handler may have run. Or a `wait_timeout` method gave
+    /// up.
     #[error("timed out")]
     TimedOut,
-    /// The node is sending as fast as [`Config::broadcast_rate`](crate::Config::broadcast_rate) allows, or has too
-    /// many open queries. Nothing was sent, so try again shortly.
+    /// [`Driver::broadcast`](crate::Driver::broadcast) is at the limit of
+    /// [`Config::broadcast_rate`](crate::Config::broadcast_rate). Nothing was sent, so try again shortly.
     #[error("the node is at its rate limit; try again shortly")]
     Busy,
     /// The encoded event, including its name, is too large. Nothing was sent.
@@ -71,6 +72,18 @@ pub enum Error {
     /// This node has already responded to the query.
     #[error("this node has already responded to the query")]
     AlreadyResponded,
+    /// The member's handler has [failed](crate::Query::fail) for this reason, or its response was too large.
+    #[error("the handler failed: {0}")]
+    HandlerFailed(String),
+    /// The member has no handler for the query, or has dropped the query without responding.
+    #[error("the member has no handler for the query")]
+    NoHandler,
+    /// The member is unknown, has failed or has left. If that happened during the call, the handler may have run.
+    #[error("{0}")]
+    MemberDown(String),
+    /// The member has restarted during the request, or no longer has its response. The handler may have run.
+    #[error("the member no longer knows the request; the handler may have run")]
+    ResponseLost,
     /// No address could be joined. Holds one message per address.
     #[error("{}", .0.join("; "))]
     JoinFailed(Vec<String>),

@@ -13,7 +13,7 @@
 //! The `Dispatcher` is sans-I/O, so the same handles work with each of its three owners: [`Driver`] on real sockets,
 //! [`transport::Endpoint`] on the application's transport, and `test::Network` on a simulated one.
 //!
-//! Invariants: every call gets exactly one result, and only broadcasts wait for capacity.
+//! Invariants: every call gets exactly one result, and a call that waits for capacity delays only calls of its own kind.
 
 pub mod backend;
 mod call;
@@ -25,8 +25,10 @@ mod event_queue;
 mod events;
 mod members;
 mod node;
+mod open_queries;
 mod query;
 mod receiver;
+mod request;
 mod shared;
 #[cfg(feature = "test-util")]
 pub mod test;
@@ -41,3 +43,4 @@ pub use members::{MemberChange, MemberWatch, Members};
 pub use node::Node;
 pub use query::{Query, QueryBuilder, Response, Responses};
 pub use receiver::{Next, TryNextError};
+pub use request::RequestBuilder;

@@ -7,7 +7,8 @@ use std::thread::{self, JoinHandle};
 
 use super::shared::{Broadcast, Command, Exit, Shared};
 use super::{
-    Call, Config, Driver, Events, MemberWatch, Members, QueryBuilder, StartError, members,
+    Call, Config, Driver, Events, MemberWatch, Members, QueryBuilder, RequestBuilder, StartError,
+    members,
 };
 use crate::model::{KeyOperation, Member, Operation, TagChange};
 use crate::node::ServerError;
@@ -263,7 +264,45 @@ impl Node {
         })
     }
 
-    /// Prepares a request to all members or to some, each of which can respond. It arrives as an
+    /// Calls one member, which may be this node, and returns its response. The request arrives as an
+    /// [`Event::Query`](crate::Event::Query).
+    ///
+    /// A request is retransmitted until its [timeout](RequestBuilder::timeout), and takes two packets if none is lost.
+    /// The member receives it at most once, and never after the timeout, even across restarts. Concurrent requests wait for
+    /// capacity, and can arrive in any order. Dropping the call stops the retransmissions.
+    ///
+    /// A Serf agent gets a best-effort query instead, and reports no errors, so its failures appear as timeouts.
+    ///
+    /// ```no_run
+    /// # async fn example(node: serfling::Node) -> Result<(), serfling::Error> {
+    /// use std::time::Duration;
+    ///
+    /// let response = node.request("db-1", "get", "user:7").timeout(Duration::from_secs(1)).await?;
+    /// println!("{}", String::from_utf8_lossy(response.payload()));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// | Error | Has the handler run? |
+    /// |---|---|
+    /// | [`HandlerFailed`](crate::Error::HandlerFailed) | yes |
+    /// | [`NoHandler`](crate::Error::NoHandler), [`QueryTooLarge`](crate::Error::QueryTooLarge), [`InvalidQuery`](crate::Error::InvalidQuery) | no |
+    /// | [`MemberDown`](crate::Error::MemberDown), [`ResponseLost`](crate::Error::ResponseLost), [`TimedOut`](crate::Error::TimedOut) | perhaps, so retry only if running it twice is harmless |
+    pub fn request(
+        &self,
+        member: impl AsRef<str>,
+        name: impl AsRef<str>,
+        payload: impl AsRef<[u8]>,
+    ) -> RequestBuilder {
+        RequestBuilder::new(
+            &self.0.shared,
+            member.as_ref(),
+            name.as_ref(),
+            payload.as_ref(),
+        )
+    }
+
+    /// Prepares a query to all members or to some, each of which can respond. It arrives as an
     /// [`Event::Query`](crate::Event::Query).
     ///
     /// This node receives its own query too if it matches, so keep reading [`Events`] while you wait for responses.

@@ -1,27 +1,30 @@
 //! Sending queries and collecting their responses, and responding to the queries of other members.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use flume::r#async::RecvStream;
 use futures_core::Stream;
 
+use super::open_queries::{Caller, MemberResult};
 use super::receiver::impl_receiver;
 use super::shared::{Command, Shared};
 use super::{Call, Error};
 use crate::cluster::matching_members;
-use crate::model::{Member, QueryEvent, QueryRequest};
+use crate::model::{Member, QueryEvent, QueryOutcome, QueryRequest};
 use crate::serf::QUERY_LIFETIME_MAX;
 use crate::serf::message::QueryResponseMessage;
 use crate::util::lossless::Text;
 
 /// A query that [`Node::query`](crate::Node::query) is preparing. Send it with `.await` or [`wait`](Self::wait).
 ///
-/// Without filters, the query goes to all members, including this node. A member must match all filters.
+/// Without filters, the query goes to all members, including this node. A member must match all filters. The query
+/// waits while the node is at its [rate limit](crate::Config::broadcast_rate), and its timeout starts when it is sent.
 ///
 /// ```no_run
 /// # async fn example(node: serfling::Node) -> Result<(), serfling::Error> {
@@ -53,6 +56,8 @@ impl QueryBuilder {
 
     /// Limits the query to the member with this name, as [`Member::name`] returns it. Call it again
     /// to add more members.
+    ///
+    /// Such a query is not broadcast, but reaches each member as a reliable [request](crate::Node::request).
     pub fn member(mut self, name: impl AsRef<str>) -> Self {
         self.request.filter_nodes.push(name.as_ref().into());
         self
@@ -81,7 +86,7 @@ impl QueryBuilder {
     /// Sends the query from a plain thread, and returns as soon as it has been sent. See [`Call::wait`].
     ///
     /// # Errors
-    /// Returns [`Error::InvalidQuery`], [`Error::QueryTooLarge`] or [`Error::Busy`].
+    /// Returns [`Error::InvalidQuery`] or [`Error::QueryTooLarge`].
     pub fn wait(self) -> Result<Responses, Error> {
         self.into_future().wait()
     }
@@ -94,7 +99,9 @@ impl IntoFuture for QueryBuilder {
     fn into_future(self) -> Call<Responses> {
         // As in Serf, the core sends an invalid filter, which then matches no member.
         match matching_members::<Member>(&self.request, []).map(drop) {
-            Ok(()) => Call::new(&self.shared, |reply| Command::Query(self.request, reply)),
+            Ok(()) => Call::new(&self.shared, |reply| {
+                Command::Query(self.request, Caller::Query(reply))
+            }),
             Err(error) => Call::failed(&self.shared, Error::from_cluster(error)),
         }
     }
@@ -108,25 +115,49 @@ impl fmt::Debug for QueryBuilder {
 
 /// The responses to a query, at most one per member.
 ///
-/// The receiver ends when all matching members that were alive when the query was sent have responded, or else at the
-/// query's [timeout](QueryBuilder::timeout). A member that crashes or calls [`Query::fail`] therefore delays the end
-/// until the timeout.
-///
-/// Queries are best effort: a member that does not respond may or may not have received the query. To find such members,
-/// compare the senders with [`Node::members`](crate::Node::members). Dropping the receiver discards any further responses.
-pub struct Responses(pub(super) RecvStream<'static, Response>);
+/// The receiver ends when each matching member that was alive when the query was sent has responded or reported an error,
+/// or else at the query's [timeout](QueryBuilder::timeout). [`missing`](Self::missing) then lists the members without a
+/// response. Dropping the receiver discards any further responses.
+pub struct Responses {
+    results: RecvStream<'static, MemberResult>,
+    missing: BTreeMap<String, Error>,
+}
 
 impl_receiver!(Responses, Response);
+
+impl Responses {
+    pub(super) fn new(results: flume::Receiver<MemberResult>) -> Self {
+        Self {
+            results: results.into_stream(),
+            missing: BTreeMap::new(),
+        }
+    }
+
+    /// The members that have not responded, sorted by name, each with the error that a
+    /// [request](crate::Node::request) would return. The list is complete once the receiver has ended, unless the node
+    /// has stopped first.
+    ///
+    /// A query that names no [member](QueryBuilder::member) is best effort, so [`Error::TimedOut`] can also mean that a
+    /// packet was lost.
+    pub fn missing(&self) -> impl Iterator<Item = (&str, &Error)> {
+        (self.missing.iter()).map(|(member, error)| (member.as_str(), error))
+    }
+}
 
 impl Stream for Responses {
     type Item = Response;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Response>> {
-        Pin::new(&mut self.0).poll_next(cx)
+        loop {
+            match ready!(Pin::new(&mut self.results).poll_next(cx)).transpose() {
+                Ok(response) => return Poll::Ready(response),
+                Err((member, error)) => self.missing.insert(member, error),
+            };
+        }
     }
 }
 
-/// One member's response to a query.
+/// One member's response to a query or a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Response {
     pub(super) sender: String,
@@ -150,13 +181,16 @@ impl Response {
     }
 }
 
-/// A query from a member, which may be the local node. It can be moved to another thread or task, and answered later.
+/// A query or a request from a member, which may be the local node. It can be moved to another thread or task, and
+/// answered later.
 ///
-/// Responding is optional, but the sender then waits until its timeout.
+/// If it is dropped without a response, the sender gets [`Error::NoHandler`].
 pub struct Query {
     pub(super) event: QueryEvent,
     shared: Arc<Shared>,
     has_responded: AtomicBool,
+    /// The size of the last response that was too large, or 0.
+    oversized_len: AtomicUsize,
 }
 
 impl Query {
@@ -165,6 +199,7 @@ impl Query {
             event,
             shared: Arc::clone(shared),
             has_responded: AtomicBool::new(false),
+            oversized_len: AtomicUsize::new(0),
         }
     }
 
@@ -188,17 +223,19 @@ impl Query {
         self.event.sender.as_ref() == Some(&self.shared.name)
     }
 
+    /// How long the sender still waits for the response, or zero if the query has expired. Use it to skip work that would
+    /// finish too late, or as the timeout of a further request. On a test network, this is virtual time.
+    pub fn time_left(&self) -> Duration {
+        (self.event.deadline).saturating_duration_since(self.shared.now())
+    }
+
     /// Sends this node's response. This never blocks, and needs no `.await`.
     ///
     /// # Errors
-    /// Returns [`Error::QueryExpired`], [`Error::ResponseTooLarge`] or [`Error::AlreadyResponded`]. An expired query is
-    /// normal, because the sender chooses the timeout.
+    /// Returns [`Error::QueryExpired`], [`Error::AlreadyResponded`] or [`Error::ResponseTooLarge`]. An expired query is
+    /// normal, because the sender chooses the timeout. If no smaller response follows a large one, the sender gets
+    /// [`Error::HandlerFailed`].
     pub fn respond(&self, payload: impl AsRef<[u8]>) -> Result<(), Error> {
-        let (id, payload, limit) = (
-            self.event.id,
-            payload.as_ref(),
-            self.shared.response_bytes_max,
-        );
         let published = self.shared.published();
         if let Some(exit) = published.exit.clone() {
             return exit.fail();
@@ -208,20 +245,28 @@ impl Query {
             return Err(Error::QueryExpired);
         }
         drop(published);
-        if QueryResponseMessage::new(&self.shared.name, id, 0, payload).encoded_len() > limit {
-            return Err(Error::ResponseTooLarge { limit });
-        }
+        self.check_response_size(payload.as_ref())?;
         self.mark_responded()?;
-        self.shared.submit(Command::Respond(id, payload.to_vec()));
+        (self.shared).submit(Command::Respond(self.event.id, payload.as_ref().to_vec()));
         Ok(())
     }
 
-    /// Reports a failure instead of responding. `serfling query` and RPC clients show the first 128 bytes of `reason`,
-    /// and a rollout counts this node as failed. A [`Responses`] receiver sees only that there is no response.
+    /// Reports a failure instead of responding. The sender gets [`Error::HandlerFailed`] with the first 128 bytes of
+    /// `reason`, and a rollout counts this node as failed.
     pub fn fail(self, reason: impl Into<String>) {
         if self.mark_responded().is_ok() {
-            (self.shared).submit(Command::Fail(self.event.id, reason.into()));
+            (self.shared).submit(Command::Fail(self.event.id, QueryOutcome::failed(reason)));
         }
+    }
+
+    pub(super) fn check_response_size(&self, payload: &[u8]) -> Result<(), Error> {
+        let response = QueryResponseMessage::new(&self.shared.name, self.event.id, 0, payload);
+        let limit = self.shared.response_bytes_max;
+        if response.encoded_len() > limit {
+            self.oversized_len.store(payload.len(), Ordering::Relaxed);
+            return Err(Error::ResponseTooLarge { limit });
+        }
+        Ok(())
     }
 
     pub(super) fn mark_responded(&self) -> Result<(), Error> {
@@ -234,9 +279,16 @@ impl Query {
 
 impl Drop for Query {
     fn drop(&mut self) {
-        if !*self.has_responded.get_mut() {
-            self.shared.submit(Command::Decline(self.event.clone()));
+        if *self.has_responded.get_mut() {
+            return;
         }
+        self.shared.submit(match *self.oversized_len.get_mut() {
+            0 => Command::Decline(self.event.clone()),
+            len => {
+                let outcome = QueryOutcome::response_too_large(len, self.shared.response_bytes_max);
+                Command::Fail(self.event.id, outcome)
+            }
+        });
     }
 }
 

@@ -10,8 +10,9 @@ use std::task::Waker;
 use std::time::Instant;
 
 use super::event_queue::EventQueue;
-use super::{Error, Members, Responses};
-use crate::model::{Member, NodeName, Operation, QueryEvent, QueryId, QueryRequest};
+use super::open_queries::Caller;
+use super::{Error, Members};
+use crate::model::{Member, NodeName, Operation, QueryEvent, QueryId, QueryOutcome, QueryRequest};
 use crate::util::log_ring::lock_ignoring_poison;
 
 /// The sending half of the one-shot channel for a call's result. It is disconnected once the call has been dropped.
@@ -20,9 +21,9 @@ pub(super) type Reply<T> = flume::Sender<Result<T, Error>>;
 /// A request from a handle to the dispatcher.
 pub(super) enum Command {
     Broadcast(Broadcast),
-    Query(QueryRequest, Reply<Responses>),
+    Query(QueryRequest, Caller),
     Respond(QueryId, Vec<u8>),
-    Fail(QueryId, String),
+    Fail(QueryId, QueryOutcome),
     /// The application has dropped a query without responding.
     Decline(QueryEvent),
     /// Start an operation other than a leave.
@@ -126,6 +127,9 @@ pub(super) struct Shared {
     /// Whether the driving thread may be asleep, so that the next request must wake it.
     may_be_asleep: AtomicBool,
     waker: Waker,
+    /// The time of the test network that the node runs on.
+    #[cfg(feature = "test-util")]
+    pub(super) virtual_clock: std::sync::OnceLock<std::sync::Arc<Mutex<Instant>>>,
 }
 
 impl Shared {
@@ -147,8 +151,20 @@ impl Shared {
             has_dropped_calls: AtomicBool::new(false),
             may_be_asleep: AtomicBool::new(true),
             waker,
+            #[cfg(feature = "test-util")]
+            virtual_clock: std::sync::OnceLock::new(),
         };
         (shared, command_receiver)
+    }
+
+    /// The current time. Unlike [`Published::now`], it advances while the node sleeps.
+    pub(super) fn now(&self) -> Instant {
+        #[cfg(feature = "test-util")]
+        if let Some(clock) = self.virtual_clock.get() {
+            return *lock_ignoring_poison(clock);
+        }
+        // A custom transport may run ahead of the system clock.
+        Instant::now().max(self.published().now)
     }
 
     pub(super) fn published(&self) -> MutexGuard<'_, Published> {

@@ -39,8 +39,8 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
@@ -53,6 +53,7 @@ use super::transport::{Lifecycle, configured_addr};
 use super::{Config, Events, Node, StartError};
 use crate::node::SetupError;
 use crate::sim::{Application, Simulation};
+use crate::util::log_ring::lock_ignoring_poison;
 
 /// The virtual time after which a future is considered stuck.
 const TIME_LIMIT: Duration = Duration::from_secs(60 * 60);
@@ -75,6 +76,8 @@ struct Inner {
     woken: Arc<WakeFlag>,
     /// Number of times that the tasks were polled since the last step of the nodes.
     task_rounds: Cell<u32>,
+    /// A copy of the virtual time for the nodes' handles, which can be on any thread.
+    clock: Arc<Mutex<Instant>>,
 }
 
 #[derive(Default)]
@@ -106,8 +109,10 @@ impl Application for Lifecycle {
 impl Network {
     /// Creates a network without loss, whose one-way delay is between 0.2 and 3 ms. All randomness derives from `seed`.
     pub fn new(seed: u64) -> Self {
+        let sim = Simulation::new(seed);
         Self(Rc::new(Inner {
-            sim: RefCell::new(Simulation::new(seed)),
+            clock: Arc::new(Mutex::new(sim.now)),
+            sim: RefCell::new(sim),
             tasks: RefCell::default(),
             sleepers: RefCell::default(),
             woken: Arc::default(),
@@ -166,6 +171,7 @@ impl Network {
         let log_ring = Arc::clone(&setup.log_ring);
         let mut core = build_core(now, setup, addr, StdRng::from_rng(&mut sim.rng))?;
         let dispatcher = Dispatcher::new(now, &mut core, dispatcher_config, Waker::noop().clone());
+        (dispatcher.shared.virtual_clock).get_or_init(|| Arc::clone(&self.0.clock));
         let node = Node::from_parts(&dispatcher.shared, Vec::new(), log_ring);
         let events = Events(Arc::clone(&dispatcher.shared));
         sim.start(host, core, Lifecycle::new(dispatcher));
@@ -350,10 +356,14 @@ impl Network {
         let next_wakeup = self.0.sleepers.borrow().keys().next().copied();
         let limit = next_wakeup.map_or(deadline, |wakeup| wakeup.min(deadline));
         let mut sim = self.0.sim.borrow_mut();
-        if sim.step(limit).is_some() {
+        let has_stepped = sim.step(limit).is_some();
+        if !has_stepped {
+            sim.now = sim.now.max(limit);
+        }
+        *lock_ignoring_poison(&self.0.clock) = sim.now;
+        if has_stepped {
             return true;
         }
-        sim.now = sim.now.max(limit);
         let wakers = self.0.sleepers.borrow_mut().remove(&limit);
         let is_anyone_woken = wakers.is_some();
         wakers.into_iter().flatten().for_each(Waker::wake);

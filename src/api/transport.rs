@@ -187,7 +187,12 @@ impl Lifecycle {
     /// When to call [`run`](Self::run) next, apart from the core's own timers.
     pub(super) fn poll_timeout(&self, now: Instant, core: &Core) -> Option<Instant> {
         let has_work = self.dispatcher.prepare_to_sleep(core);
-        has_work.then_some(now).or(self.flush_deadline)
+        let deadlines = [
+            has_work.then_some(now),
+            self.flush_deadline,
+            self.dispatcher.poll_timeout(),
+        ];
+        deadlines.into_iter().flatten().min()
     }
 
     #[cfg(feature = "test-util")]

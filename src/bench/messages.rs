@@ -123,7 +123,14 @@ impl RequestTemplate {
     /// Builds the `respond` request for query `id`.
     pub(super) fn respond(id: u64, payload: &[u8]) -> Self {
         let payload = Payload::nil_if_empty(payload);
-        Self::new(Command::Respond, Some(&RespondRequest { id, payload }))
+        Self::new(
+            Command::Respond,
+            Some(&RespondRequest {
+                id,
+                payload,
+                ..RespondRequest::default()
+            }),
+        )
     }
 
     /// Appends the request to `out`, with `seq` patched in.

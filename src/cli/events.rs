@@ -236,6 +236,7 @@ fn format_event(event: &StreamEvent) -> String {
             ltime,
             name,
             payload,
+            ..
         } => format!(
             "\n\tEvent: \"query\"\n\tID: {}\n\tLTime: {}\n\tName: {}\n\tPayload: {}",
             format_go_number(*id),

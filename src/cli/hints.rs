@@ -71,6 +71,7 @@ pub(super) fn agent_error_hint(message: &str) -> Option<&'static str> {
 pub(super) fn client_error_hint(error: &ClientError) -> Option<&'static str> {
     Some(match error {
         ClientError::Agent(message) => return agent_error_hint(message),
+        ClientError::Request { .. } => return None,
         ClientError::Connect { source, .. } | ClientError::Io(source)
             if is_descriptor_limit_error(source) =>
         {

@@ -1,5 +1,7 @@
 //! The records that subscriptions deliver: [`StreamEvent`] for event streams and [`QueryReply`] for queries.
 
+use std::time::Duration;
+
 use serde::Serialize;
 
 use super::connection::AgentMessage;
@@ -28,6 +30,9 @@ pub enum StreamEvent {
         name: String,
         /// Payload of the query.
         payload: Vec<u8>,
+        /// How long the sender was still waiting when the agent queued this record. Serf agents do not report this.
+        #[serde(skip)]
+        time_left: Option<Duration>,
     },
     /// The agent missed some user events and could not recover them, because no reachable member still had a copy.
     /// Serf agents do not report this.
@@ -75,6 +80,7 @@ impl StreamEvent {
                     ltime: record.ltime,
                     name: record.name.into_owned(),
                     payload: record.payload.0.to_vec(),
+                    time_left: record.timeout.map(Duration::from_nanos),
                 }
             }
             "events-lost" => {
@@ -162,10 +168,8 @@ impl QueryReply {
             }),
             "outcome" => {
                 let wire_outcome = record.outcome.unwrap_or_default();
-                let mut statuses = OutcomeStatus::ALL.iter().copied();
-                let status = statuses.find(|status| status.as_str() == &*wire_outcome.status);
                 let outcome = QueryOutcome {
-                    status: status.unwrap_or(OutcomeStatus::Unknown),
+                    status: OutcomeStatus::from_name(&wire_outcome.status),
                     exit_code: wire_outcome.exit_code,
                     reason: wire_outcome.reason.into_owned(),
                     output: record.payload.0.to_vec(),

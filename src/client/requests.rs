@@ -10,13 +10,13 @@ use super::{
     Client, ClientError, ClientOptions, QueryReply, RequestHandle, Result, StreamEvent,
     Subscription, decode,
 };
-use crate::model::{Coordinate, KeyOperation, KeyReport, Member, QueryRequest};
+use crate::model::{Coordinate, KeyOperation, KeyReport, Member, OutcomeStatus, QueryRequest};
 use crate::wire::rpc::{
     AuthRequest, Bytes, Command, CoordinateRequest, CoordinateResponse, EventRequest,
     ForceLeaveRequest, HandshakeRequest, JoinRequest, JoinResponse, KeyRequest, KeyResponse,
-    LeaveResponseHeader, LogRecord, MembersFilteredRequest, MembersResponse, MonitorRequest,
-    PROTOCOL_VERSION, Payload, QueryRequest as WireQueryRequest, RespondRequest, StatsResponse,
-    StopRequest, StreamRequest, TagsRequest, Text, TextMap,
+    LeaveResponseHeader, LogRecord, MemberRequest, MemberResponse, MembersFilteredRequest,
+    MembersResponse, MonitorRequest, PROTOCOL_VERSION, Payload, QueryRequest as WireQueryRequest,
+    RespondRequest, StatsResponse, StopRequest, StreamRequest, TagsRequest, Text, TextMap,
 };
 
 /// Maximum size of a response body, in bytes. Member lists are exempt, because they can be much larger. The limit
@@ -25,6 +25,9 @@ const RESPONSE_BODY_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Added to the request timeout for `leave`. An agent with default settings needs up to this long to leave a cluster
 /// of hundreds of members.
 const LEAVE_EXTRA_TIMEOUT: Duration = Duration::from_secs(60);
+/// Added to the request timeout for a `request` without a timeout of its own. This covers the agent's default in a cluster
+/// of thousands of members on a WAN.
+const DEFAULT_QUERY_TIMEOUT_MAX: Duration = Duration::from_secs(40);
 /// The body argument for commands without a body. A bare `None` would not compile, because its type cannot be
 /// inferred.
 const NO_BODY: Option<&()> = None;
@@ -362,6 +365,54 @@ impl Client {
         )
     }
 
+    /// Calls one member, and returns the payload of its response. The agent retransmits the request until `timeout`, or
+    /// until the default timeout of a query. The member runs it at most once. Serf agents lack this command.
+    ///
+    /// # Errors
+    /// Returns [`ClientError::Request`] if the member sends no response, or another error if the agent fails.
+    pub fn request(
+        &mut self,
+        member: &str,
+        name: &str,
+        payload: &[u8],
+        timeout: Option<Duration>,
+    ) -> Result<Vec<u8>> {
+        let handle = self.begin_request(member, name, payload, timeout)?;
+        let timeout = timeout.unwrap_or(DEFAULT_QUERY_TIMEOUT_MAX);
+        self.wait_for_response_within(&handle, self.request_timeout.saturating_add(timeout))
+    }
+
+    /// Starts a [request](Self::request) without waiting for the response. Requests run concurrently.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request cannot be sent.
+    pub fn begin_request(
+        &mut self,
+        member: &str,
+        name: &str,
+        payload: &[u8],
+        timeout: Option<Duration>,
+    ) -> Result<RequestHandle<Vec<u8>>> {
+        // On the wire, 0 selects the default.
+        let timeout_nanos = timeout.map_or(0, |timeout| timeout.as_nanos().max(1));
+        let request = MemberRequest {
+            name: Text::from_escaped(name),
+            node: Text::from_escaped(member),
+            payload: Payload::nil_if_empty(payload),
+            timeout: i64::try_from(timeout_nanos).unwrap_or(i64::MAX),
+        };
+        self.begin_call(Command::Request, Some(&request), |response| {
+            let body: MemberResponse<'_> = response.decode_body()?;
+            if response.error.is_none() || body.status.is_empty() {
+                return response.check_error().map(|_| body.payload.0.to_vec());
+            }
+            Err(ClientError::Request {
+                status: OutcomeStatus::from_name(&body.status),
+                reason: body.reason.into_owned(),
+            })
+        })
+    }
+
     /// Stops a stream or monitor. Its buffered records are discarded, as are any still in flight.
     ///
     /// # Errors
@@ -382,7 +433,27 @@ impl Client {
     /// Returns a [`ClientError`] if the request fails.
     pub fn respond(&mut self, id: u64, payload: &[u8]) -> Result<()> {
         let payload = Payload::nil_if_empty(payload);
-        let request = RespondRequest { id, payload };
+        let request = RespondRequest {
+            id,
+            payload,
+            ..RespondRequest::default()
+        };
+        self.call(Command::Respond, Some(&request), decode_empty)
+    }
+
+    /// Reports a failure instead of [responding](Self::respond). The sender gets the first 128 bytes of `reason`. A Serf
+    /// agent sends an empty response instead.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails.
+    pub fn fail(&mut self, id: u64, reason: &str) -> Result<()> {
+        // An empty error would mean success.
+        let error = Text::from(if reason.is_empty() { "failed" } else { reason });
+        let request = RespondRequest {
+            error,
+            id,
+            ..RespondRequest::default()
+        };
         self.call(Command::Respond, Some(&request), decode_empty)
     }
 

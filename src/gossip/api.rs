@@ -139,9 +139,9 @@ impl Gossip {
 
     /// Forwards a user message on behalf of another node, and returns whether it was sent.
     ///
-    /// The other node chooses both the message and its destination. The message must therefore fit into a packet, and
-    /// the destination must be a live member. An unverified member may be a spoofed victim, so the bytes sent to it
-    /// count against the amplification budget of the packet that asked for them.
+    /// The other node chooses both the message and its destination. The destination must therefore be a live member. An
+    /// unverified member may be a spoofed victim, so the message must fit into a packet, and counts against the
+    /// amplification budget of the packet that asked for it.
     pub(crate) fn relay_user_message(
         &mut self,
         now: Instant,
@@ -153,8 +153,8 @@ impl Gossip {
             .live_member(name)
             .is_some_and(|member| member.socket_addr() == to);
         let is_allowed = is_member
-            && !self.cx.is_oversized(message)
-            && (self.is_verified(name) || self.responder.try_charge(message.len()));
+            && (self.is_verified(name)
+                || !self.cx.is_oversized(message) && self.responder.try_charge(message.len()));
         if is_allowed {
             self.send_user_message(now, to, name, message);
         }
@@ -346,6 +346,17 @@ impl Gossip {
         self.members
             .live_member(name)
             .is_some_and(MemberRecord::is_serfling)
+    }
+
+    /// Whether this is a live member that no node has identified as a serfling node.
+    pub(crate) fn may_be_serf_agent(&self, name: &str) -> bool {
+        let member = self.members.live_member(name);
+        member.is_some_and(|member| !member.implementation.is_serfling)
+    }
+
+    /// Returns the live member at this address. Takes linear time.
+    pub(crate) fn live_member_at(&self, addr: SocketAddr) -> Option<Arc<NodeInfo>> {
+        self.live_member(self.members.live_member_name_at(addr)?)
     }
 
     /// Number of live members that are not known to run serfling. Takes constant time.

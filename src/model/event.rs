@@ -170,6 +170,9 @@ pub struct QueryId {
 pub struct QueryEvent {
     /// The ID to pass when responding to the query.
     pub id: QueryId,
+    /// The Lamport time that handlers see. A request has none of its own, and shows the receiver's clock.
+    #[serde(skip)]
+    pub ltime: u64,
     /// The name that handlers and event streams filter on, such as `deploy`.
     pub name: String,
     /// Opaque application data, which script handlers receive on standard input.
@@ -180,8 +183,8 @@ pub struct QueryEvent {
     /// The deadline for responses.
     #[serde(skip)]
     pub deadline: Instant,
-    /// Whether the sender [requests outcomes](QueryRequest::request_outcomes). Work on such a query should not start
-    /// after the deadline, when the sender has already reported a timeout.
+    /// Whether the sender awaits a result, as for a request or a query with [outcomes](QueryRequest::request_outcomes).
+    /// Work on such a query should not start after the deadline, when the sender has already reported a timeout.
     pub requests_outcome: bool,
 }
 

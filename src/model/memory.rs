@@ -133,7 +133,7 @@ impl MemoryBudget {
         self.capped_share_bytes(1, 4 * MIB)
     }
 
-    /// Maximum entries in each of the two indexes that detect duplicate events and queries. An entry is budgeted at 32
+    /// Maximum entries in each of the indexes that detect duplicate events, queries and requests. An entry is budgeted at 32
     /// bytes.
     pub fn dedup_entries_max(self) -> usize {
         self.capped_share_bytes(1, MIB) / 32
@@ -175,6 +175,11 @@ impl MemoryBudget {
     /// Maximum number of open queries from other nodes.
     pub fn received_queries_max(self) -> usize {
         self.capped_share_bytes(2, 8192 * ENTRY_BYTES_ESTIMATE) / ENTRY_BYTES_ESTIMATE
+    }
+
+    /// Maximum bytes of the requests that a node has accepted, with the replies that it keeps for retransmissions.
+    pub fn reply_cache_bytes_max(self) -> usize {
+        self.capped_share_bytes(2, 16 * MIB)
     }
 
     /// Maximum bytes for tracking the replies to this node's own queries.

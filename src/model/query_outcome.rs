@@ -51,6 +51,13 @@ impl OutcomeStatus {
         Self::Unknown,
     ];
 
+    /// Parses the result of [`as_str`](Self::as_str). An unrecognized name becomes `Unknown`.
+    #[cfg(feature = "client")]
+    pub(crate) fn from_name(name: &str) -> Self {
+        let status = Self::ALL.iter().find(|status| status.as_str() == name);
+        status.copied().unwrap_or(Self::Unknown)
+    }
+
     /// The name used by the CLI, JSON and RPC, such as `no-handler`.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -121,6 +128,14 @@ impl QueryOutcome {
     /// Creates a failed outcome. Only the first 128 bytes of `reason` are transmitted.
     pub fn failed(reason: impl Into<String>) -> Self {
         Self::new(OutcomeStatus::Failed, reason)
+    }
+
+    /// Creates the outcome of a handler whose response of `payload_len` bytes cannot be sent.
+    #[cfg(feature = "node")]
+    pub(crate) fn response_too_large(payload_len: usize, bytes_max: usize) -> Self {
+        Self::failed(format!(
+            "a response of {payload_len} bytes exceeds the message limit of {bytes_max} bytes"
+        ))
     }
 
     /// Creates the outcome of a node that has no handler for the query.

@@ -288,7 +288,7 @@ impl<C: Cluster> NodeCore<C> {
             }
         }
         self.dispatch_outputs(now);
-        self.rpc.flush_batch(&mut self.sessions, None);
+        self.rpc.flush_batch(&mut self.sessions);
         self.rpc.forward_log_lines(&mut self.sessions, now);
     }
 

@@ -4,10 +4,10 @@
 //! them. If a command's response has a body, its error response has one too, because clients wait for the body.
 
 use std::fmt;
-use std::time::Duration;
 
 use rmp_serde::decode::Error as DecodeError;
 
+use super::member_requests::decode_timeout;
 use super::requests::{ExecutionOutcome, decode_frame, is_large_request};
 use super::{CachedStats, RpcServer};
 use crate::cluster::Cluster;
@@ -32,8 +32,7 @@ use crate::wire::rpc::{
     AuthRequest, Command, CoordinateRequest, CoordinateResponse, EventRequest, ForceLeaveRequest,
     HandshakeRequest, JoinRequest, JoinResponse, KeyRequest, KeyResponse, KeyringsInfo,
     LeaveResponseHeader, MonitorRequest, PROTOCOL_VERSION, QueryRequest, RequestHeader,
-    RespondRequest, StopRequest, StreamRequest, TagsRequest, TargetsResponse, Text, TextMap,
-    push_value,
+    StopRequest, StreamRequest, TagsRequest, TargetsResponse, Text, TextMap, push_value,
 };
 
 /// The error sent to a client that requests handler outcomes without having enabled protocol extensions.
@@ -58,6 +57,7 @@ const fn required_access(command: Command) -> Access {
         | Command::Stop => Access::ReadOnly,
         Command::Event
         | Command::Query
+        | Command::Request
         | Command::Respond
         | Command::Monitor
         | Command::Join
@@ -244,21 +244,11 @@ impl RpcServer {
                 }
                 Self::respond_with_targets(sessions, cluster, requester, &request);
             }
+            Command::Request => {
+                Self::handle_request(sessions, cluster, requester, decode_frame(body)?)
+            }
             Command::Respond => {
-                let RespondRequest {
-                    id: client_query_id,
-                    payload,
-                } = decode_frame(body)?;
-                let now = sessions.connections.now;
-                let query_id =
-                    sessions
-                        .queries
-                        .find_received(now, requester.session, client_query_id);
-                let send_result = match query_id {
-                    Some(query_id) => cluster.respond(now, query_id, payload.bytes()),
-                    None => Err(ClusterError::UnknownQuery),
-                };
-                Self::respond_with_result(sessions, requester, send_result);
+                Self::handle_respond(sessions, cluster, requester, &decode_frame(body)?)
             }
             Command::ForceLeave => {
                 let ForceLeaveRequest { node, prune } = decode_frame(body)?;
@@ -348,12 +338,16 @@ impl RpcServer {
     }
 
     /// Sends an error response without a body.
-    fn respond_with_error(sessions: &mut Sessions, requester: RequestId, error: impl fmt::Display) {
+    pub(super) fn respond_with_error(
+        sessions: &mut Sessions,
+        requester: RequestId,
+        error: impl fmt::Display,
+    ) {
         sessions.connections.respond_with_error(requester, error);
     }
 
     /// Sends a success or error response without a body.
-    fn respond_with_result<E: fmt::Display>(
+    pub(super) fn respond_with_result<E: fmt::Display>(
         sessions: &mut Sessions,
         requester: RequestId,
         result: Result<(), E>,
@@ -565,13 +559,7 @@ fn to_query_request(request: QueryRequest<'_>) -> model::QueryRequest {
         request_ack: request.request_ack,
         request_outcomes: request.outcomes,
         relay_factor: request.relay_factor,
-        timeout: match request.timeout {
-            0 => None,
-            // With a negative timeout, the query expires immediately.
-            nanos => Some(Duration::from_nanos(
-                u64::try_from(nanos).unwrap_or_default(),
-            )),
-        },
+        timeout: decode_timeout(request.timeout),
     }
 }
 
@@ -612,7 +600,7 @@ impl RpcServer {
                 (None, _) => push_success_header(out, seq),
             }
             match (body_kind, outcome) {
-                (ResponseBodyKind::None, _) => {}
+                (ResponseBodyKind::None | ResponseBodyKind::Request, _) => {}
                 (ResponseBodyKind::Join, OperationOutcome::Joined { joined_count, .. }) => {
                     let joined_count = i32::try_from(*joined_count).unwrap_or(i32::MAX);
                     push_value(out, &JoinResponse { num: joined_count });

@@ -21,6 +21,7 @@
 //!
 //! Invariants:
 //! - Each request gets exactly one response, in request order. A pending request blocks the client's later requests.
+//!   The exception is the `request` command, whose response follows whenever the called member has answered.
 //! - All of a client's state (streams, monitor, queries, timers) is removed when it disconnects.
 //! - Responses are never dropped. Records are dropped beyond [`Config::outbox_bytes_max`] per client or
 //!   [`Config::memory_bytes_max`] in total, and such drops are counted and logged.
@@ -29,6 +30,7 @@
 //! Protocol sources: `cmd/serf/command/agent/ipc.go` in hashicorp/serf, and traffic captured from a running agent.
 
 mod commands;
+mod member_requests;
 pub(crate) mod members;
 mod monitors;
 mod pacing;
@@ -129,6 +131,9 @@ impl RpcServer {
     ) {
         if let Output::Completed { outcome, .. } = output {
             return Self::respond_to_operation(sessions, requester, body_kind, outcome);
+        }
+        if body_kind == ResponseBodyKind::Request {
+            return self.complete_request(sessions, requester, output);
         }
         let session = sessions.connections.get(requester.session);
         let supports_extensions = session.is_some_and(|session| session.supports_extensions);

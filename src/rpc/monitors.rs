@@ -84,7 +84,7 @@ impl RpcServer {
     /// Sends lines to the matching monitors, batching consecutive lines that have the same recipients.
     fn send_lines(&mut self, sessions: &mut Sessions, lines: &[LogLine]) {
         // Flush batched events first, so that records stay in order.
-        self.flush_batch(sessions, None);
+        self.flush_batch(sessions);
         let (mut batch_key, mut recipients) = (None, Vec::new());
         for line in lines {
             self.monitors.next_line_seq = line.seq + 1;

@@ -157,11 +157,7 @@ impl RpcServer {
         match event {
             Event::User(event) => push_user_event(&mut self.record_buffer, event),
             Event::Member(event) => push_member_event(&mut self.record_buffer, event),
-            Event::Query(event) => {
-                let offset = push_query_event(&mut self.record_buffer, event);
-                self.store_record(sessions, subscriber_count, VaryingField::QueryId { offset });
-                return self.flush_batch(sessions, Some(event));
-            }
+            Event::Query(event) => return self.publish_query(sessions, event),
         }
         let varying_field = if self.event_batch.needs_positions {
             self.add_newest_position(sessions)
@@ -172,13 +168,13 @@ impl RpcServer {
         if !matches!(event, Event::User(_))
             || self.event_batch.record_bytes >= EVENT_BATCH_BYTES_MAX
         {
-            self.flush_batch(sessions, None);
+            self.flush_batch(sessions);
         }
     }
 
     /// Flushes the current batch, and looks up the subscribers for a batch of `topic`.
     fn start_batch(&mut self, sessions: &mut Sessions, topic: EventFilter) {
-        self.flush_batch(sessions, None);
+        self.flush_batch(sessions);
         let batch = &mut self.event_batch;
         sessions
             .subscriptions
@@ -198,6 +194,24 @@ impl RpcServer {
         VaryingField::Position { len }
     }
 
+    /// Queues a query for the subscribers of the current batch. Only extended clients are told the time that is left.
+    fn publish_query(&mut self, sessions: &mut Sessions, event: &QueryEvent) {
+        let subscribers = self.event_batch.subscribers.iter();
+        let (extended, plain): (Vec<_>, Vec<_>) = subscribers.partition(|stream| {
+            let session = sessions.connections.get(stream.session);
+            session.is_some_and(|session| session.supports_extensions)
+        });
+        let time_left = event.deadline - sessions.connections.now;
+        for (streams, time_left) in [(extended, Some(time_left)), (plain, None)] {
+            if !streams.is_empty() {
+                self.record_buffer.clear();
+                let offset = push_query_event(&mut self.record_buffer, event, time_left);
+                self.store_record(sessions, streams.len(), VaryingField::QueryId { offset });
+                self.deliver_stored_records(sessions, &streams, Some(event));
+            }
+        }
+    }
+
     /// Reports that this node never received `count` user events from `sender`. Serf has no such record, so it goes
     /// only to the user event streams of clients that enabled protocol extensions in the handshake.
     pub(crate) fn publish_events_lost(
@@ -213,7 +227,7 @@ impl RpcServer {
         let mut streams = sessions.subscriptions.find_user_streams();
         streams.retain(supports_extensions);
         // Flush batched events first, so that records stay in order.
-        self.flush_batch(sessions, None);
+        self.flush_batch(sessions);
         self.record_buffer.clear();
         push_missing_events(&mut self.record_buffer, "events-lost", sender, count);
         let position_field = self.add_newest_position(sessions);
@@ -256,16 +270,11 @@ impl RpcServer {
         self.fan_out_bytes += subscriber_count * (success_header_len(0) + self.record_buffer.len());
     }
 
-    /// Queues the current batch for its streams. A query always forms a batch of its own, and is passed as
-    /// `query_event` so that each subscriber can be assigned a query ID.
-    pub(crate) fn flush_batch(
-        &mut self,
-        sessions: &mut Sessions,
-        query_event: Option<&QueryEvent>,
-    ) {
+    /// Queues the current batch for its streams.
+    pub(crate) fn flush_batch(&mut self, sessions: &mut Sessions) {
         if sessions.connections.pending_record_count() > 0 {
             let subscribers = std::mem::take(&mut self.event_batch.subscribers);
-            self.deliver_stored_records(sessions, &subscribers, query_event);
+            self.deliver_stored_records(sessions, &subscribers, None);
             self.event_batch.subscribers = subscribers;
         }
     }
@@ -273,7 +282,7 @@ impl RpcServer {
     /// Flushes and resets the current batch. Call this before opening or closing a stream, so that events go to the
     /// streams that were open when they arrived.
     pub(super) fn reset_batch(&mut self, sessions: &mut Sessions) {
-        self.flush_batch(sessions, None);
+        self.flush_batch(sessions);
         self.event_batch = EventBatch::default();
     }
 
@@ -285,7 +294,7 @@ impl RpcServer {
         write_body: impl FnOnce(&mut Vec<u8>),
     ) {
         // Flush batched events first, so that records stay in order.
-        self.flush_batch(sessions, None);
+        self.flush_batch(sessions);
         self.record_buffer.clear();
         write_body(&mut self.record_buffer);
         self.store_record(sessions, subscribers.len(), VaryingField::None);
@@ -400,7 +409,7 @@ impl RpcServer {
             return;
         }
         // Only queued records can be evicted, so flush the current batch first.
-        self.flush_batch(sessions, None);
+        self.flush_batch(sessions);
         for (subscriber, evicted_count) in sessions
             .connections
             .evict_records(target_bytes, budget_bytes / 4)

@@ -10,6 +10,8 @@
 //! | `broadcast_rate` for expected query responses | this node's link and receive buffer |
 //! | [`SERF_AGENT_MESSAGES_PER_SECOND`] events, and as many queries, while a member may be a Serf agent | Serf agents, whose own messages would be starved |
 //!
+//! Requests are not admitted here: they wait in their calls, which have a token bucket of their own.
+//!
 //! A node without live peers sends nothing, so no limit applies to it.
 
 use std::time::{Duration, Instant};
@@ -94,7 +96,9 @@ impl AdmissionControl {
 
     /// Whether the limits allow another event now.
     pub(super) fn can_admit_event(&self, cx: &SerfContext) -> bool {
-        self.poll_timeout(cx).is_none() && cx.gossip.has_broadcast_capacity(BroadcastKind::Events)
+        self.event_bytes_bucket.is_ready(cx.now)
+            && self.serf_agent_event_bucket.is_ready(cx.now)
+            && cx.gossip.has_broadcast_capacity(BroadcastKind::Events)
     }
 
     /// Deducts the cost of an accepted event, which occupies `stored_bytes` in the event history.
@@ -139,12 +143,17 @@ impl AdmissionControl {
         }
     }
 
-    /// When the token buckets will allow the next event, or `None` if they allow it now.
+    /// When the next overdrawn bucket will allow an event or a query again.
     pub(super) fn poll_timeout(&self, cx: &SerfContext) -> Option<Instant> {
-        let buckets = [&self.event_bytes_bucket, &self.serf_agent_event_bucket];
+        let buckets = [
+            &self.event_bytes_bucket,
+            &self.serf_agent_event_bucket,
+            &self.response_bytes_bucket,
+            &self.serf_agent_query_bucket,
+        ];
         let overdrawn = buckets
             .into_iter()
             .filter(|bucket| !bucket.is_ready(cx.now));
-        overdrawn.map(|bucket| bucket.ready_at(cx.now)).max()
+        overdrawn.map(|bucket| bucket.ready_at(cx.now)).min()
     }
 }

@@ -8,14 +8,15 @@
 use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::Serf;
 use super::context::QueryInitiator;
 use super::diagnostics;
 use super::file_writes::{FileCommand, FileWriteQueue, InFlightWrite};
 use super::keys::respond_to_key_query;
-use super::message::UserEventMessage;
+use super::message::{OutcomeReporting, UserEventMessage};
+use super::queries::{self, Form};
 use super::snapshot::{Snapshot, UnhandledEvent};
 use crate::cluster::{
     Clock, Cluster, HistogramVisitor, OVERFLOW_LABEL, Output, RejectionVisitor, select_targets,
@@ -199,7 +200,42 @@ impl Serf {
     /// that [`respond`](Cluster::respond) does not implicitly report success to the requester. Use this if work
     /// continues after the response.
     pub fn defer_outcome(&mut self, query_id: QueryId) {
-        self.queries.defer_outcome(query_id);
+        self.queries.receiver.defer_outcome(query_id);
+    }
+
+    /// The timeout of a query that sets none.
+    pub(crate) fn default_query_timeout(&self) -> Duration {
+        queries::default_timeout(&self.cx)
+    }
+
+    /// Whether [`request`](Cluster::request) would broadcast this query, which is subject to rate limits.
+    pub(crate) fn needs_broadcast(&self, request: &QueryRequest) -> bool {
+        Form::select(&self.cx, request, OutcomeReporting::UnlessResponded) != Form::Requests
+    }
+
+    /// Whether another query can start now. If not, [`poll_timeout`](Cluster::poll_timeout) covers the time when it can.
+    pub(crate) fn has_query_capacity(&self, is_broadcast: bool) -> bool {
+        self.queries.outgoing.check_capacity().is_ok()
+            && (!is_broadcast || self.admission.check_query(&self.cx).is_ok())
+    }
+
+    /// Starts a client's query. Requests are not rejected at a rate limit, but wait in their calls.
+    fn start_client_query(
+        &mut self,
+        now: Instant,
+        request: &QueryRequest,
+        reporting: OutcomeReporting,
+    ) -> Result<QueryId, ClusterError> {
+        let form = Form::select(&self.advance_time(now).cx, request, reporting);
+        if form != Form::Requests {
+            self.admission.check_query(&self.cx)?;
+        }
+        let start_result = self.start_query(request, QueryInitiator::Client, (form, reporting));
+        if form != Form::Requests && start_result.is_ok() {
+            self.admission.charge_query(&self.cx, request);
+        }
+        self.process_pending();
+        start_result
     }
 
     fn is_leaving_or_stopped(&self) -> bool {
@@ -288,9 +324,9 @@ impl Serf {
             joins: self.operations.join_count() as u64,
             journal_bytes: gossip.journal().memory_bytes() as u64,
             outage: self.members.is_in_outage().into(),
-            queries_evicted: queries.incoming.evicted_count,
-            queries_received: queries.incoming.len() as u64,
-            queries_refused: queries.filters.rejected_count,
+            queries_evicted: queries.receiver.incoming.evicted_count,
+            queries_received: queries.receiver.len() as u64,
+            queries_refused: queries.receiver.filters.rejected_count,
             stream_bytes_held: gossip.buffered_bytes() as u64,
             stream_bytes_written: gossip.unsent_bytes() as u64,
             suspects: gossip.suspects().count() as u64,
@@ -369,14 +405,16 @@ impl Cluster for Serf {
     }
 
     fn query(&mut self, now: Instant, request: QueryRequest) -> Result<QueryId, ClusterError> {
-        self.cx.now = now;
-        self.admission.check_query(&self.cx)?;
-        let start_result = self.start_query(&request, QueryInitiator::Client);
-        if start_result.is_ok() {
-            self.admission.charge_query(&self.cx, &request);
-        }
-        self.process_pending();
-        start_result
+        let reporting = if request.request_outcomes {
+            OutcomeReporting::All
+        } else {
+            OutcomeReporting::Failures
+        };
+        self.start_client_query(now, &request, reporting)
+    }
+
+    fn request(&mut self, now: Instant, request: QueryRequest) -> Result<QueryId, ClusterError> {
+        self.start_client_query(now, &request, OutcomeReporting::UnlessResponded)
     }
 
     fn query_targets(&self, request: &QueryRequest) -> Result<Vec<NodeName>, ClusterError> {
@@ -390,8 +428,7 @@ impl Cluster for Serf {
         payload: &[u8],
     ) -> Result<(), ClusterError> {
         let Self { cx, queries, .. } = self.set_now(now);
-        let send_result = queries.respond(cx, query_id, payload);
-        queries.report_implied_outcome(cx, query_id, payload, &send_result);
+        let send_result = queries.receiver.respond(cx, query_id, payload);
         self.process_pending();
         send_result
     }
@@ -402,14 +439,15 @@ impl Cluster for Serf {
 
     fn report_outcome(&mut self, now: Instant, query_id: QueryId, outcome: &QueryOutcome) {
         let Self { cx, queries, .. } = self.set_now(now);
-        if queries.report_outcome(cx, query_id, outcome) {
+        if queries.receiver.report_outcome(cx, query_id, outcome) {
             self.process_pending();
         }
     }
 
     fn abandon_query(&mut self, now: Instant, query_id: QueryId) {
         let Self { cx, queries, .. } = self.set_now(now);
-        queries.abandon_outcome_tracking(cx, query_id);
+        queries.abandon(cx, query_id);
+        self.process_pending();
     }
 
     fn start(&mut self, now: Instant, operation: Operation) -> OperationId {

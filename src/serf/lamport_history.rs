@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use super::challenge_payload::{MinLamportTimes, QuerySample};
 use super::lamport::{DedupIndex, LamportClock, Novelty, PUSH_PULL_WINDOW_LTIMES};
-use super::message::{LamportTimes, OutcomeReporting, QueryMessage, UserEventMessage};
+use super::message::{LamportTimes, QueryMessage, UserEventMessage};
 use super::snapshot::SavedClocks;
 use super::startup_buffer::{HOLD_DURATION_MAX, StartupBuffer};
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
@@ -46,9 +46,6 @@ pub(super) struct LamportHistory {
     /// The arrival time and Lamport time of a sample of the queries from the last [`HOLD_DURATION_MAX`],
     /// oldest first. Used to compute the recommended minimum for queries.
     recent_query_samples: VecDeque<(Instant, u64)>,
-    /// One past the Lamport time of the latest query that asked nodes to report their outcomes. Such queries are
-    /// retransmitted, so this node never recommends a minimum that would let a restarted node run them again.
-    min_outcome_query_ltime: u64,
     /// Holds received messages until the minimums are known.
     pub(super) startup_buffer: StartupBuffer,
     /// The most trusted source from which the minimums have been adopted.
@@ -69,7 +66,6 @@ impl LamportHistory {
             events: DedupIndex::new(budget.dedup_entries_max()),
             queries: DedupIndex::new(budget.dedup_entries_max()),
             recent_query_samples: VecDeque::new(),
-            min_outcome_query_ltime: 0,
             startup_buffer,
             trust: MinLtimeTrust::None,
             replays_events,
@@ -140,10 +136,6 @@ impl LamportHistory {
         self.events.min_ltime()
     }
 
-    pub(super) const fn min_query_ltime(&self) -> u64 {
-        self.queries.min_ltime()
-    }
-
     /// The lowest Lamport time of the events that a push/pull carries.
     pub(super) const fn push_pull_window_start(&self) -> u64 {
         self.events
@@ -193,11 +185,6 @@ impl LamportHistory {
             .queries
             .record_anonymous(description, query.ltime, query.id);
         let is_new = novelty == Novelty::New;
-        if is_new && query.outcome_reporting() == OutcomeReporting::All {
-            self.min_outcome_query_ltime = self
-                .min_outcome_query_ltime
-                .max(query.ltime.saturating_add(1));
-        }
         let samples = &mut self.recent_query_samples;
         if is_new
             && samples
@@ -217,15 +204,12 @@ impl LamportHistory {
     /// The minimum for queries excludes all queries so far, but the new node may be holding recent queries in its
     /// startup buffer. The result therefore includes samples of recent queries, from which the new node derives the
     /// minimum at the time of its start.
-    ///
-    /// The samples never admit a query that requests outcomes. Such a query is retransmitted, so it may be much older
-    /// than its arrival time suggests.
     pub(super) fn recommended_min_ltimes(&self, now: Instant) -> MinLamportTimes {
         let samples = self.recent_query_samples.iter();
         let samples = samples.filter(|(arrived_at, _)| *arrived_at + HOLD_DURATION_MAX >= now);
         let samples = samples.map(|(arrived_at, ltime)| QuerySample {
             age_millis: now.saturating_duration_since(*arrived_at).as_millis() as u64,
-            ltime: self.min_outcome_query_ltime.max(*ltime),
+            ltime: *ltime,
         });
         MinLamportTimes {
             event: self.events.clock.time(),

@@ -10,6 +10,7 @@
 mod internal;
 mod outcome;
 mod push_pull_state;
+mod request;
 #[cfg(test)]
 mod tests;
 pub(super) mod uint_extensions;
@@ -34,6 +35,7 @@ use crate::util::msgpack::{self, LegacyWriter};
 pub use internal::{ConflictResponse, NodeKeyRequest, NodeKeyResponse};
 pub use outcome::OutcomeReporting;
 pub use push_pull_state::{LamportTimes, PushPullItem, PushPullMessage, PushPullReader};
+pub use request::{Refusal, Stamp};
 
 /// Maximum number of filters in a query: enough for one node name filter, plus a filter on every tag that a node can
 /// have.
@@ -52,11 +54,13 @@ pub enum SerfMessage<'a> {
     Join(JoinMessage<'a>),
     /// An application-defined event that is broadcast to all nodes.
     UserEvent(UserEventMessage<'a>),
-    /// A request that is broadcast to all nodes, to which the matching nodes reply directly.
+    /// A query that is broadcast to all nodes, to which the matching nodes reply directly.
     Query(QueryMessage<'a>),
+    /// A query for one serfling node, with a [`Stamp`].
+    Request(QueryMessage<'a>),
     /// A node's reply to a query: a response, an ack or an outcome.
     QueryResponse(QueryResponseMessage<'a>),
-    /// A query reply that the receiver forwards to the querying node, for redundancy.
+    /// A reply or a request that the receiver forwards to another node.
     Relay(RelayMessage<'a>),
 }
 
@@ -78,6 +82,11 @@ impl<'a> SerfMessage<'a> {
                 let query = QueryMessage::decode(bytes)?;
                 query.validate()?;
                 Self::Query(query)
+            }
+            QueryMessage::REQUEST_TYPE => {
+                let request = QueryMessage::decode_request(bytes)?;
+                request.validate()?;
+                Self::Request(request)
             }
             QueryResponseMessage::TYPE => Self::QueryResponse(QueryResponseMessage::decode(bytes)?),
             RelayMessage::TYPE => {
@@ -114,6 +123,9 @@ pub enum DecodeError {
     /// A node filter is not a list of names.
     #[error("malformed list of names")]
     MalformedNodeFilter,
+    /// A request has no valid stamp.
+    #[error("the request has no stamp")]
+    MissingStamp,
     /// The header of a relayed message is invalid or incomplete.
     #[error("malformed relay header")]
     MalformedRelayHeader,

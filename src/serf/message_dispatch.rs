@@ -3,7 +3,7 @@
 //! Queries are routed here in both directions. An incoming query goes to the application or, if it is internal, to the
 //! responsible component. The replies to an outgoing query go to the component that started it.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use zeroize::Zeroizing;
@@ -18,7 +18,7 @@ use super::message::{
     DecodeError, FLAG_ACK, FLAG_NO_BROADCAST, OutcomeReporting, QueryMessage, QueryResponseMessage,
     SerfMessage,
 };
-use super::queries::{DeferredQuery, FilterOutcome, QueryProgress, report_outcome_lost};
+use super::queries::{DeferredQuery, FilterOutcome, Form, QueryProgress};
 use super::{Serf, diagnostics};
 use crate::cluster::Output;
 use crate::gossip::dissemination::BroadcastOptions;
@@ -95,8 +95,13 @@ impl Serf {
                 if self.history.startup_buffer.try_hold(cx.now, from, message) {
                     return Ok(());
                 }
-                let propagation = self.handle_received_query(from.ip(), &query, message);
+                let propagation = self.handle_received_query(from, query, message);
                 (BroadcastKind::Queries, propagation)
+            }
+            // A request needs neither the startup buffer nor its age, because its stamp rules out old messages.
+            SerfMessage::Request(request) => {
+                self.dispatch_or_defer(from, SerfMessage::Request(request), message);
+                return Ok(());
             }
             SerfMessage::QueryResponse(response) => {
                 debug!(target: TRAFFIC_TARGET, "serf: messageQueryResponseType: {}", response.from);
@@ -105,9 +110,9 @@ impl Serf {
             }
             SerfMessage::Relay(relay) => {
                 let (to, name) = (relay.to, &relay.to_name);
-                if cx
-                    .gossip
-                    .relay_user_message(cx.now, to, name, relay.message)
+                let is_request = relay.message.first() == Some(&QueryMessage::REQUEST_TYPE);
+                if (is_request || !cx.gossip.is_oversized(relay.message))
+                    && (cx.gossip).relay_user_message(cx.now, to, name, relay.message)
                 {
                     debug!(target: TRAFFIC_TARGET, "serf: Relaying response to addr: {to}");
                 } else {
@@ -126,85 +131,78 @@ impl Serf {
         Ok(())
     }
 
-    /// Sends a query to all nodes, including the local node.
+    /// Sends a query in the given form, and asks for the given outcomes.
     pub(super) fn start_query(
         &mut self,
         request: &QueryRequest,
         initiator: QueryInitiator,
+        mode: (Form, OutcomeReporting),
     ) -> Result<QueryId, ClusterError> {
-        let cx = &mut self.cx;
-        let history = &self.history;
-        let (query_id, encoded) =
-            self.queries
-                .start(cx, &self.members.clock, history, request, initiator)?;
-        let mut options = BroadcastOptions {
-            is_direct: true,
-            ..BroadcastOptions::default()
-        };
-        if let Ok(SerfMessage::Query(query)) = SerfMessage::decode(&encoded) {
-            options.deadline = Some(query.deadline(cx.now));
-            let local_ip = cx.gossip.advertise_addr().ip();
-            if self.history.record_query(self.cx.now, &query) == Novelty::New {
-                self.dispatch_query(local_ip, &query);
-            }
-        }
-        // TCP delivers a large query reliably, so receivers need not forward it, and other nodes need not get it.
-        if self.cx.gossip.is_oversized(&encoded)
-            && self.cx.gossip.do_direct_sends_suffice()
-            && let Ok(mut query) = QueryMessage::decode(&encoded)
-        {
-            query.flags |= FLAG_NO_BROADCAST;
-            let mut unforwarded = Zeroizing::new(Vec::with_capacity(encoded.len()));
-            query.encode(&mut unforwarded);
-            let names = &request.filter_nodes;
-            options.receivers = (!names.is_empty()).then(|| names.as_slice().into());
-            self.cx
-                .broadcast(BroadcastKind::Queries, &unforwarded, options);
-        } else {
-            self.cx.broadcast(BroadcastKind::Queries, &encoded, options);
+        let next_ltime = self.history.next_ltimes(&self.members.clock).query;
+        let (query_id, broadcast) =
+            (self.queries).start(&mut self.cx, request, initiator, mode, next_ltime)?;
+        let query = broadcast
+            .as_ref()
+            .and_then(|encoded| QueryMessage::decode(encoded).ok());
+        if let Some((encoded, query)) = broadcast.as_ref().zip(query) {
+            self.broadcast_query(query, encoded);
         }
         Ok(query_id)
     }
 
-    /// Deduplicates a received query and dispatches it, or defers it if the time slice for queries has ended.
+    /// Sends a query to all nodes, including the local node.
+    fn broadcast_query(&mut self, mut query: QueryMessage<'_>, encoded: &[u8]) {
+        let options = BroadcastOptions {
+            is_direct: true,
+            deadline: Some(query.deadline(self.cx.now)),
+            ..BroadcastOptions::default()
+        };
+        if self.history.record_query(self.cx.now, &query) == Novelty::New {
+            self.dispatch_query(self.cx.gossip.advertise_addr(), &query);
+        }
+        // TCP delivers a large query reliably, so receivers need not forward it.
+        if self.cx.gossip.is_oversized(encoded) && self.cx.gossip.do_direct_sends_suffice() {
+            query.flags |= FLAG_NO_BROADCAST;
+            let mut unforwarded = Zeroizing::new(Vec::with_capacity(encoded.len()));
+            query.encode(&mut unforwarded);
+            self.cx
+                .broadcast(BroadcastKind::Queries, &unforwarded, options);
+        } else {
+            self.cx.broadcast(BroadcastKind::Queries, encoded, options);
+        }
+    }
+
+    /// Deduplicates a received query, and dispatches it if it is new.
     fn handle_received_query(
         &mut self,
-        from: IpAddr,
-        query: &QueryMessage<'_>,
+        from: SocketAddr,
+        query: QueryMessage<'_>,
         message: &[u8],
     ) -> Propagation {
-        let cx = &mut self.cx;
-        if self.queries.try_handle_outcome_poll(cx, query) {
-            return Propagation::Stop;
+        let is_new = self.history.record_query(self.cx.now, &query) == Novelty::New;
+        let may_forward = query.flags & FLAG_NO_BROADCAST == 0;
+        // An invitation runs no handler here, and its sender retransmits it until this node has replied.
+        if is_new || !may_forward && query.stamp().is_some() {
+            self.dispatch_or_defer(from, SerfMessage::Query(query), message);
         }
-        let novelty = self.history.record_query(cx.now, query);
-        // A poll shows that this node once acked the query, and has forgotten it since. A retransmission from before
-        // this node's start is never run either.
-        let is_retransmission = query.outcome_reporting() == OutcomeReporting::All;
-        if query.is_outcome_poll()
-            && (!is_retransmission || query.ltime < self.history.min_query_ltime())
-        {
-            report_outcome_lost(cx, query);
-            return Propagation::Stop;
-        }
-        if novelty == Novelty::Stale {
-            return Propagation::Stop;
-        }
-        if self.queries.deferred.try_start_processing() {
-            self.dispatch_query(from, query);
-            self.queries.deferred.record_processed();
-        } else {
-            let deadline = query.deadline(self.cx.now);
-            self.queries.deferred.push(from, message, deadline);
-        }
-        if query.flags & FLAG_NO_BROADCAST == 0 {
+        if is_new && may_forward {
             Propagation::Rebroadcast
         } else {
             Propagation::Stop
         }
     }
 
-    /// Processes deferred queries for one time slice.
+    /// Dispatches a query or a request, or defers it if the time slice for queries has ended.
+    fn dispatch_or_defer(&mut self, from: SocketAddr, decoded: SerfMessage<'_>, message: &[u8]) {
+        if self.queries.deferred.try_start_processing() {
+            self.dispatch(from, decoded);
+        } else if let SerfMessage::Query(query) | SerfMessage::Request(query) = decoded {
+            let deadline = query.deadline(self.cx.now);
+            self.queries.deferred.push(from, message, deadline);
+        }
+    }
+
+    /// Processes deferred queries and requests for one time slice.
     pub(super) fn process_deferred_queries(&mut self) {
         while let Some(DeferredQuery {
             from,
@@ -212,20 +210,37 @@ impl Serf {
             deadline,
         }) = self.queries.deferred.pop(self.cx.now)
         {
-            if let Ok(SerfMessage::Query(mut query)) = SerfMessage::decode(&message) {
-                query.set_timeout(deadline - self.cx.now);
-                self.dispatch_query(from, &query);
+            if let Ok(mut decoded) = SerfMessage::decode(&message) {
+                if let SerfMessage::Query(query) | SerfMessage::Request(query) = &mut decoded {
+                    query.set_timeout(deadline - self.cx.now);
+                }
+                self.dispatch(from, decoded);
                 self.execute_actions();
             }
-            self.queries.deferred.record_processed();
         }
     }
 
-    /// Handles a new query if this node matches its filters. User queries are emitted as events, and internal
+    /// Handles a query or a request, and counts it against the time slice.
+    fn dispatch(&mut self, from: SocketAddr, decoded: SerfMessage<'_>) {
+        match decoded {
+            SerfMessage::Query(query) => self.dispatch_query(from, &query),
+            SerfMessage::Request(request) => {
+                let next_ltime = self.history.next_ltimes(&self.members.clock).query;
+                (self.queries.receiver).handle_request(&mut self.cx, from, request, next_ltime);
+            }
+            _ => {}
+        }
+        self.queries.deferred.record_processed();
+    }
+
+    /// Handles a broadcast query if this node matches its filters. User queries are emitted as events, and internal
     /// queries go to the responsible component. Sends the ack, if the query requests one.
-    fn dispatch_query(&mut self, from: IpAddr, query: &QueryMessage<'_>) {
-        let cx = &mut self.cx;
-        if self.queries.handle_query(cx, from, query) == FilterOutcome::Matched {
+    fn dispatch_query(&mut self, from: SocketAddr, query: &QueryMessage<'_>) {
+        let (cx, receiver) = (&mut self.cx, &mut self.queries.receiver);
+        if query.stamp().is_some() {
+            return receiver.handle_invitation(cx, query);
+        }
+        if receiver.handle_query(cx, from.ip(), query) == FilterOutcome::Matched {
             let query_id = query.query_id();
             let payload = query.payload;
             let will_respond = match query.name.strip_prefix(QueryRequest::INTERNAL_PREFIX) {
@@ -267,7 +282,7 @@ impl Serf {
                     false
                 }
             };
-            self.queries.send_ack_if_requested(cx, query, will_respond);
+            receiver.send_ack_if_requested(cx, query, will_respond);
         }
     }
 

@@ -245,7 +245,7 @@ impl StreamHistory {
                 let broadcast = self.store_bytes(Broadcast {
                     name: &query.name,
                     payload: &query.payload,
-                    ltime: query.id.ltime,
+                    ltime: query.ltime,
                     coalesce: false,
                 });
                 self.push(connections, StoredEvent::Query(broadcast));

@@ -43,6 +43,8 @@ pub(crate) enum ResponseBodyKind {
     Join,
     /// The per-node report of a keyring command.
     Keys,
+    /// The result of a request to one member.
+    Request,
 }
 
 /// An in-progress operation started by a client.
@@ -171,23 +173,13 @@ impl Sessions {
         send_result.inspect_err(|error| warn!("agent: failed to send user event: {error}"))
     }
 
-    /// Sends a client's query to the cluster. The per-client limit prevents one client from exhausting the node's query
-    /// limit.
+    /// Sends a client's query to the cluster.
     pub(crate) fn send_query<C: Cluster>(
         &mut self,
         cluster: &mut C,
         requester: RequestId,
         request: model::QueryRequest,
     ) -> Result<(), ClusterError> {
-        debug!(
-            target: TRAFFIC_TARGET,
-            "agent: Requesting query send: {}. Payload: {:?}",
-            request.name,
-            printable::LossyBytes(request.payload.as_deref().unwrap_or_default())
-        );
-        if request.has_reserved_name() {
-            return Err(ClusterError::ReservedQueryName);
-        }
         if request.request_outcomes && !cluster.supports_outcomes() {
             return Err(ClusterError::OutcomesNotSupported);
         }
@@ -209,14 +201,49 @@ impl Sessions {
                 }
             }
         }
+        let requester = (requester, ResponseBodyKind::None);
+        self.start_query(requester, request, |now, request| {
+            cluster.query(now, request)
+        })
+    }
+
+    /// Sends a client's request to the member that its filter names.
+    pub(crate) fn send_request<C: Cluster>(
+        &mut self,
+        cluster: &mut C,
+        requester: RequestId,
+        request: model::QueryRequest,
+    ) -> Result<(), ClusterError> {
+        let requester = (requester, ResponseBodyKind::Request);
+        self.start_query(requester, request, |now, request| {
+            cluster.request(now, request)
+        })
+    }
+
+    /// Registers the query that `send` starts. The per-client limit prevents one client from exhausting the node's query
+    /// limit.
+    fn start_query(
+        &mut self,
+        (requester, body_kind): (RequestId, ResponseBodyKind),
+        request: model::QueryRequest,
+        send: impl FnOnce(Instant, model::QueryRequest) -> Result<model::QueryId, ClusterError>,
+    ) -> Result<(), ClusterError> {
+        debug!(
+            target: TRAFFIC_TARGET,
+            "agent: Requesting query send: {}. Payload: {:?}",
+            request.name,
+            printable::LossyBytes(request.payload.as_deref().unwrap_or_default())
+        );
+        if request.has_reserved_name() {
+            return Err(ClusterError::ReservedQueryName);
+        }
         let queries_max = self.config.queries_max;
         if self.queries.issued_count_for(requester.session) >= queries_max {
             return Err(ClusterError::TooManyQueries(queries_max));
         }
-        let query_id = cluster
-            .query(self.connections.now, request)
+        let query_id = send(self.connections.now, request)
             .inspect_err(|error| warn!("agent: failed to start user query: {error}"))?;
-        self.queries.register(requester, query_id);
+        self.queries.register(requester, body_kind, query_id);
         Ok(())
     }
 
@@ -285,14 +312,14 @@ impl Sessions {
         &mut self,
         output: &Output,
     ) -> Option<(RequestId, ResponseBodyKind)> {
-        let requester = match output {
+        match output {
             Output::Completed {
                 operation_id,
                 outcome,
             } => {
                 let pending_operation = self.operations.remove(operation_id)?;
                 pending_operation.log_outcome(outcome);
-                return Some((pending_operation.requester, pending_operation.body_kind));
+                Some((pending_operation.requester, pending_operation.body_kind))
             }
             Output::QueryAck { query, .. }
             | Output::QueryResponse { query, .. }
@@ -305,8 +332,7 @@ impl Sessions {
             | Output::SeedFailed { .. }
             | Output::SeedCommandRequested { .. }
             | Output::NameConflictLost { .. } => None,
-        };
-        requester.map(|requester| (requester, ResponseBodyKind::None))
+        }
     }
 
     /// Cleans up after the next disconnected client: cancels its pending operation, and abandons its queries and

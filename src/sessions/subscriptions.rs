@@ -11,6 +11,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::time::Instant;
 
+use super::ResponseBodyKind;
 use super::connections::{RequestId, RequestKey, SessionId};
 use crate::model::{Event, EventFilter, MemoryBudget, QueryEvent, QueryId};
 
@@ -226,16 +227,18 @@ impl Subscriptions {
     }
 }
 
-/// Maximum number of delivered queries remembered per client, if the memory budget allows that many. A client can no
-/// longer respond to older queries. The value matches the node's default query limit.
+/// Maximum number of delivered queries remembered per client, if the memory budget allows that many. Beyond that, the
+/// answered queries are forgotten first, and then the oldest. The value matches the node's default query limit.
 const RECEIVED_QUERIES_MAX: usize = 8192;
 
 /// A query that was delivered to a client.
 #[derive(Debug)]
 struct ReceivedQuery {
+    client_query_id: u64,
     id: QueryId,
     /// When the client can no longer respond.
     deadline: Instant,
+    is_answered: bool,
 }
 
 /// The queries that one client has issued or received.
@@ -253,7 +256,7 @@ struct ClientQueries {
 #[derive(Debug, Default)]
 pub(crate) struct ClientQueryTable {
     /// The outstanding queries of all clients, each with the request that issued it.
-    issued_queries: HashMap<QueryId, RequestId>,
+    issued_queries: HashMap<QueryId, (RequestId, ResponseBodyKind)>,
     clients: HashMap<SessionId, ClientQueries>,
     budget: MemoryBudget,
 }
@@ -287,24 +290,29 @@ impl ClientQueryTable {
     }
 
     /// Registers a query issued by a client.
-    pub(crate) fn register(&mut self, requester: RequestId, query_id: QueryId) {
-        self.issued_queries.insert(query_id, requester);
+    pub(crate) fn register(
+        &mut self,
+        requester: RequestId,
+        body_kind: ResponseBodyKind,
+        query_id: QueryId,
+    ) {
+        self.issued_queries.insert(query_id, (requester, body_kind));
         let client = self.clients.entry(requester.session).or_default();
         client.issued.insert(query_id);
     }
 
     /// Returns the request that issued a query, if any.
-    pub(crate) fn requester(&self, query_id: QueryId) -> Option<RequestId> {
+    pub(crate) fn requester(&self, query_id: QueryId) -> Option<(RequestId, ResponseBodyKind)> {
         self.issued_queries.get(&query_id).copied()
     }
 
     /// Removes a completed query and returns the request that issued it, if any.
-    pub(crate) fn complete(&mut self, query_id: QueryId) -> Option<RequestId> {
-        let requester = self.issued_queries.remove(&query_id)?;
+    pub(crate) fn complete(&mut self, query_id: QueryId) -> Option<(RequestId, ResponseBodyKind)> {
+        let (requester, body_kind) = self.issued_queries.remove(&query_id)?;
         if let Some(client) = self.clients.get_mut(&requester.session) {
             client.issued.remove(&query_id);
         }
-        Some(requester)
+        Some((requester, body_kind))
     }
 
     /// Registers a query delivered to a client. Returns the ID that the client can use to respond until the deadline.
@@ -318,38 +326,43 @@ impl ClientQueryTable {
         let bytes_max = self.budget.subscription_bytes_max() / 2 / self.clients.len().max(1);
         let count_max = (bytes_max / size_of::<ReceivedQuery>()).clamp(1, RECEIVED_QUERIES_MAX);
         let client = self.clients.entry(session_id).or_default();
-        // Remove up to two entries that have expired or exceed the limit. Removing more than is added lets the queue
-        // shrink, while the cost per delivery stays constant.
+        let received = &mut client.received;
+        // Removing more expired entries than are added lets the queue shrink, at a constant cost per delivery.
         for _ in 0..2 {
-            let oldest = client.received.front();
-            let is_expired = oldest.is_some_and(|query| query.deadline <= now);
-            if is_expired || client.received.len() >= count_max {
-                client.received.pop_front();
+            if received.front().is_some_and(|query| query.deadline <= now) {
+                received.pop_front();
             }
         }
-        if client.received.capacity() / 2 > count_max.max(client.received.len()) {
-            client.received.shrink_to(count_max);
+        if received.len() >= count_max {
+            received.retain(|query| !query.is_answered && query.deadline > now);
+            // Free at least an eighth, which amortizes the scan.
+            received.drain(..(received.len() + count_max.div_ceil(8)).saturating_sub(count_max));
         }
-        client.received.push_back(ReceivedQuery {
+        if received.capacity() / 2 > count_max.max(received.len()) {
+            received.shrink_to(count_max);
+        }
+        client.last_client_query_id += 1;
+        received.push_back(ReceivedQuery {
+            client_query_id: client.last_client_query_id,
             id: event.id,
             deadline: event.deadline,
+            is_answered: false,
         });
-        client.last_client_query_id += 1;
         client.last_client_query_id
     }
 
-    /// Looks up a query by its client-facing ID. Returns `None` if the query can no longer be responded to.
-    pub(crate) fn find_received(
-        &self,
+    /// Looks up a query by its client-facing ID, and records that the client answers it. Returns `None` if the query can
+    /// no longer be responded to.
+    pub(crate) fn answer_received(
+        &mut self,
         now: Instant,
         session_id: SessionId,
         client_query_id: u64,
     ) -> Option<QueryId> {
-        let client = self.clients.get(&session_id)?;
-        // Client-facing IDs are consecutive, so the ID determines the position in the queue.
-        let offset_from_newest =
-            usize::try_from(client.last_client_query_id.checked_sub(client_query_id)?).ok()?;
-        let query = client.received.iter().nth_back(offset_from_newest)?;
+        let received = &mut self.clients.get_mut(&session_id)?.received;
+        let index = received.binary_search_by_key(&client_query_id, |query| query.client_query_id);
+        let query = received.get_mut(index.ok()?)?;
+        query.is_answered = true;
         (query.deadline > now).then_some(query.id)
     }
 
@@ -373,7 +386,7 @@ mod tests {
     use crate::model::{MemberEvent, MemberEventKind, UserEvent};
 
     #[test]
-    fn client_can_respond_only_to_recent_queries() {
+    fn full_table_forgets_answered_queries_before_the_oldest() {
         let (now, client) = (Instant::now(), SessionId::new(0, 0));
         let mut event = QueryEvent {
             id: QueryId { ltime: 0, id: 0 },
@@ -381,36 +394,49 @@ mod tests {
             payload: vec![],
             deadline: now + Duration::from_secs(60),
             sender: None,
+            ltime: 0,
             requests_outcome: false,
         };
         let mut queries = ClientQueryTable::default();
-        // Exceed the limit by 10, so that IDs 1 to 10 are evicted.
-        let last_client_query_id = RECEIVED_QUERIES_MAX as u64 + 10;
-        for client_query_id in 1..=last_client_query_id {
-            event.id.ltime = client_query_id;
+        let mut deliver = |queries: &mut ClientQueryTable| {
+            event.id.ltime += 1;
             assert_eq!(
                 queries.register_delivery(now, client, &event),
-                client_query_id
+                event.id.ltime
             );
+            event.id.ltime
+        };
+        let (first_slow, second_slow) = (deliver(&mut queries), deliver(&mut queries));
+        for _ in 0..2 * RECEIVED_QUERIES_MAX {
+            let fast = deliver(&mut queries);
+            assert!(queries.answer_received(now, client, fast).is_some());
         }
-        assert_eq!(queries.awaiting_response_count(now), RECEIVED_QUERIES_MAX);
-        let lookup_ltime =
-            |client_query_id| Some(queries.find_received(now, client, client_query_id)?.ltime);
         assert_eq!(
-            [0, 10, 11, last_client_query_id, last_client_query_id + 1].map(lookup_ltime),
-            [None, None, Some(11), Some(last_client_query_id), None]
+            queries
+                .answer_received(now, client, first_slow)
+                .unwrap()
+                .ltime,
+            first_slow
         );
+
+        let newest = (0..RECEIVED_QUERIES_MAX + 1)
+            .map(|_| deliver(&mut queries))
+            .max()
+            .unwrap();
+        assert!(queries.awaiting_response_count(now) <= RECEIVED_QUERIES_MAX);
+        for (id, is_known) in [
+            (0, false),
+            (second_slow, false),
+            (newest, true),
+            (newest + 1, false),
+        ] {
+            assert_eq!(queries.answer_received(now, client, id).is_some(), is_known);
+        }
         assert_eq!(
-            queries.find_received(event.deadline, client, last_client_query_id),
+            queries.answer_received(event.deadline, client, newest),
             None
         );
         assert_eq!(queries.awaiting_response_count(event.deadline), 0);
-        // Expired queries are removed as new queries arrive.
-        queries.register_delivery(event.deadline, client, &event);
-        assert_eq!(
-            queries.clients[&client].received.len(),
-            RECEIVED_QUERIES_MAX - 1
-        );
     }
 
     fn arb_filter_list() -> impl Strategy<Value = String> {

@@ -108,6 +108,8 @@ commands! {
     Query = "query", request_has_body: true, response_has_body: false;
     /// Lists the nodes that would get an outcome of a query, without sending it. Serf lacks this command.
     QueryTargets = "query-targets", request_has_body: true, response_has_body: true;
+    /// Calls one member, and returns its response. Only extended clients may send this command.
+    Request = "request", request_has_body: true, response_has_body: true;
     /// Responds to a query.
     Respond = "respond", request_has_body: true, response_has_body: false;
     /// Returns the agent's statistics.
@@ -290,8 +292,36 @@ messages! {
         timeout: i64,
     }
 
+    /// Body of [`Command::Request`].
+    MemberRequest<'a> {
+        /// Name of the request, which handlers filter on as for a query.
+        #[serde(borrow)]
+        name: Text<'a>,
+        /// Name of the member to call.
+        node: Text<'a>,
+        /// Payload of the request.
+        payload: Payload<'a>,
+        /// Timeout in nanoseconds; 0 for the default of a query.
+        timeout: i64,
+    }
+
+    /// Body of the response to [`Command::Request`].
+    MemberResponse<'a> {
+        /// The member's response, or the tail of the output of a handler that failed.
+        #[serde(borrow)]
+        payload: Bytes<'a>,
+        /// Explains a status other than `ok`.
+        reason: Text<'a>,
+        /// A [`model::OutcomeStatus`] as text, or empty if the agent has not sent the request.
+        status: Text<'a>,
+    }
+
     /// Body of [`Command::Respond`].
     RespondRequest<'a> {
+        /// If not empty, reports a failure with this reason instead of a response. Only extended clients may set this
+        /// field.
+        #[serde(skip_serializing_if = "str::is_empty")]
+        error: Text<'a>,
         /// ID from the [`QueryEventRecord`].
         #[serde(rename = "ID")]
         id: u64,
@@ -432,6 +462,9 @@ messages! {
         name: Text<'a>,
         /// Payload of the query.
         payload: Bytes<'a>,
+        /// The time that the sender still waits, in nanoseconds. Sent only to extended clients.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        timeout: Option<u64>,
     }
 
     /// A monitor record that contains one log line.

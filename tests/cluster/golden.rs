@@ -203,6 +203,7 @@ fn assert_serf_message_round_trips(bytes: &[u8], seen_types: &mut SeenTypes) {
             }
             "QueryResponse"
         }
+        SerfMessage::Request(_) => panic!("Serf sends no requests"),
         SerfMessage::Relay(_) => {
             let relay = assert_round_trips!(RelayMessage, bytes);
             assert_serf_message_round_trips(relay.message, seen_types);

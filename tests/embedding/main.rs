@@ -17,6 +17,7 @@ mod examples;
 mod host_loop;
 mod logging;
 mod node;
+mod requests;
 mod serf_commands;
 mod server;
 mod simulated;

@@ -24,6 +24,7 @@ mod merges;
 mod outcomes;
 mod profiles;
 mod reconnect;
+mod requests;
 mod restarts;
 mod seeds;
 mod simulator;

@@ -92,7 +92,7 @@ pub(in crate::agent) fn build_child_spec(event: &Event, local_member: &Member) -
         }
         Event::Query(event) => {
             set_var("SERF_QUERY_NAME", &event.name);
-            set_var("SERF_QUERY_LTIME", &event.id.ltime.to_string());
+            set_var("SERF_QUERY_LTIME", &event.ltime.to_string());
         }
     }
     ChildSpec {

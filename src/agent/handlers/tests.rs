@@ -62,6 +62,7 @@ impl Fixture {
             payload: b"?".to_vec(),
             deadline: self.now + QUERY_TIMEOUT,
             sender: None,
+            ltime: QUERY_ID.ltime,
             requests_outcome: false,
         }));
     }

@@ -51,6 +51,7 @@ fn query_event(name: &str) -> StreamEvent {
         ltime: 1,
         name: name.to_owned(),
         payload: Vec::new(),
+        time_left: None,
     }
 }
 

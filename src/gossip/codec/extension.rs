@@ -84,14 +84,21 @@ pub enum ExtensionType {
     // Queries.
     /// In a query: asks every targeted node to report its outcome.
     OutcomeRequest = 32,
-    /// In a query: asks a node that has already received the query to send its reply again.
-    OutcomePoll = 33,
+    /// In a request: asks a node that has already accepted the request to send its reply again.
+    Poll = 33,
     /// In a query response: the status and flags of an outcome.
     Outcome = 34,
     /// In a query response with an outcome: the exit status of the handler.
     ExitCode = 35,
     /// In a query response with an outcome: a human-readable explanation.
     OutcomeReason = 36,
+    /// In a request: the receiver's epoch, the deadline, and the sender's slot and sequence number. In a query: marks an
+    /// invitation.
+    Stamp = 37,
+    /// In a query response: the stamp of a request was not accepted, and how to make a valid one.
+    Refusal = 38,
+    /// In a query or a request: asks every targeted node that sends no response to report its outcome instead.
+    ResultRequest = 39,
     // Dissemination.
     /// In a user event: the sender transmits the event to every member, so receivers need not gossip it.
     DirectOnly = 40,

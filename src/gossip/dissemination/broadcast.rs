@@ -3,7 +3,6 @@
 //! A broadcast may first be *sent directly* from its source to each member. It is then gossiped as a *rumor*. The
 //! direct-send queue and the rumor queue hold the same type.
 
-use std::sync::Arc;
 use std::time::Instant;
 
 use crate::gossip::codec::packet::COMPOUND_ENTRY_BYTES;
@@ -30,8 +29,6 @@ pub struct BroadcastOptions {
     /// Whether the direct send replaces gossip. This is for messages with sequence numbers, whose loss the next message
     /// reveals. The last message before a pause has no successor, and is repeated instead.
     pub is_direct_only: bool,
-    /// Limits the direct send to these members.
-    pub receivers: Option<Arc<[String]>>,
     /// The broadcast is not transmitted after this time.
     pub deadline: Option<Instant>,
 }
@@ -70,7 +67,6 @@ pub(super) struct Broadcast {
     pub(super) subject: Option<NodeName>,
     pub(super) token: Option<BroadcastToken>,
     pub(super) deadline: Option<Instant>,
-    pub(super) receivers: Option<Arc<[String]>>,
     /// For a direct-only broadcast: how often it has been sent. `None` for a broadcast that becomes a rumor.
     pub(super) direct_only_send_count: Option<u8>,
 }
@@ -105,7 +101,6 @@ impl Broadcast {
             subject: None,
             token: None,
             deadline: None,
-            receivers: None,
             direct_only_send_count: None,
         }
     }

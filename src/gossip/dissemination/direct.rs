@@ -16,7 +16,7 @@
 //!
 //! Invariant: `backlogs` and `with_subject_count` summarize exactly the entries of `queue`.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use super::broadcast::{Broadcast, BroadcastKind};
@@ -260,15 +260,13 @@ impl DirectSender {
         }
     }
 
-    /// Moves whole packets of broadcasts with the same receivers into the batch, at least one, and selects those
-    /// receivers. Returns how many of them are verified.
+    /// Moves whole packets of broadcasts into the batch, at least one, and selects its receivers.
+    /// Returns how many of them are verified.
     fn start_batch(&mut self, cx: &mut GossipContext, members: &Membership) -> usize {
-        let names = self.queue.front().and_then(|first| first.receivers.clone());
         let (mut batch_bytes, bytes_max) = (0, batch_bytes_max(cx, members));
         (self.batch_packet_count, self.filling_since) = (0, None);
         loop {
-            let eligible = self.queue.iter().take_while(|next| next.receivers == names);
-            let lens = eligible.map(|broadcast| broadcast.message.len());
+            let lens = self.queue.iter().map(|broadcast| broadcast.message.len());
             let (count, bytes) = fit_compound(lens, cx.envelope.payload_bytes_max());
             batch_bytes += bytes;
             if count == 0 || !self.batch.is_empty() && batch_bytes > bytes_max {
@@ -285,14 +283,6 @@ impl DirectSender {
             self.next_batch_at = cx.now + SERF_BATCH_INTERVAL_MIN;
         }
         self.receivers = members.pick_live(&mut cx.rng, RECEIVERS_MAX).into();
-        if let Some(names) = names {
-            let names: HashSet<&str> = names.iter().map(String::as_str).collect();
-            self.receivers.retain(|id| {
-                members
-                    .get(*id)
-                    .is_some_and(|node| names.contains(&*node.info.name))
-            });
-        }
         let receivers = self.receivers.iter().filter_map(|id| members.get(*id));
         receivers.filter(|node| node.is_verified()).count()
     }

@@ -85,7 +85,6 @@ impl Disseminator {
             subject: options.subject,
             token: options.token,
             deadline: options.deadline,
-            receivers: options.receivers,
             direct_only_send_count: options.is_direct_only.then_some(0),
         };
         self.next_seq += 1;

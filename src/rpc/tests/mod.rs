@@ -9,6 +9,7 @@ mod commands;
 mod congestion;
 mod large_responses;
 mod lifecycle;
+mod member_requests;
 mod metrics;
 mod operations;
 mod read_boundaries;
@@ -278,6 +279,7 @@ fn sample_requests() -> Vec<(&'static str, Json)> {
         ("remove-key", key_body()),
         ("list-keys", NO_BODY),
         ("tags", json!({"Tags": {"a": "1"}, "DeleteTags": null})),
+        ("request", json!({"Name": "never", "Node": "x"})),
         ("respond", json!({"ID": 77, "Payload": null})),
         ("stats", NO_BODY),
         ("get-coordinate", json!({"Node": "n1"})),

@@ -27,41 +27,41 @@ pub enum OutcomeReporting {
     None,
     /// Failures, on a best-effort basis. This is a plain query from a serfling node.
     Failures,
-    /// Every outcome. The sender retransmits the query until it receives an outcome.
+    /// Any outcome, unless there is a response.
+    UnlessResponded,
+    /// Every outcome, in addition to any response.
     All,
 }
 
-impl<'a> QueryMessage<'a> {
-    /// The extensions of a query that requests outcomes.
-    pub const OUTCOME_REQUEST_EXTENSIONS: Extensions<'a> =
-        Extensions::new(&[ExtensionType::OutcomeRequest as u8, 0]);
-    /// The extensions of a retransmitted query. A node that missed the original runs the query, and a node that
-    /// already has the query repeats its last reply.
-    pub const RETRANSMISSION_EXTENSIONS: Extensions<'a> = Extensions::new(&[
-        ExtensionType::OutcomeRequest as u8,
-        0,
-        ExtensionType::OutcomePoll as u8,
-        0,
-    ]);
-    /// The extensions of a *poll*: an internal ping that carries the ID of a query, and asks the receiver to repeat
-    /// its outcome for that query.
-    pub const OUTCOME_POLL_EXTENSIONS: Extensions<'a> =
-        Extensions::new(&[ExtensionType::OutcomePoll as u8, 0]);
+impl OutcomeReporting {
+    /// Whether the sender waits for a result from each target, and reports the targets that send none.
+    pub const fn is_awaited(self) -> bool {
+        matches!(self, Self::UnlessResponded | Self::All)
+    }
 
+    /// The extensions of a query that asks for these outcomes.
+    pub fn extensions(self) -> Extensions<'static> {
+        match self {
+            Self::None => Extensions::default(),
+            Self::Failures => Extensions::EMPTY,
+            Self::UnlessResponded => Extensions::new(&[ExtensionType::ResultRequest as u8, 0]),
+            Self::All => Extensions::new(&[ExtensionType::OutcomeRequest as u8, 0]),
+        }
+    }
+}
+
+impl QueryMessage<'_> {
     /// Which outcomes the receiver must report.
     pub fn outcome_reporting(&self) -> OutcomeReporting {
         if self.extensions.get(ExtensionType::OutcomeRequest).is_some() {
             OutcomeReporting::All
+        } else if self.extensions.get(ExtensionType::ResultRequest).is_some() {
+            OutcomeReporting::UnlessResponded
         } else if self.extensions.is_present() {
             OutcomeReporting::Failures
         } else {
             OutcomeReporting::None
         }
-    }
-
-    /// Whether a receiver that already knows this query must repeat its last reply.
-    pub fn is_outcome_poll(&self) -> bool {
-        self.extensions.get(ExtensionType::OutcomePoll).is_some()
     }
 }
 
@@ -158,15 +158,12 @@ mod tests {
             relay_factor: 0,
             source_node: "n1".into(),
             timeout: 1_000_000_000,
-            extensions: QueryMessage::OUTCOME_REQUEST_EXTENSIONS,
+            extensions: OutcomeReporting::All.extensions(),
         }
         .encode(&mut bytes);
         assert_is_documented_test_vector(&bytes);
         let query = QueryMessage::decode(&bytes).unwrap();
-        assert_eq!(
-            (query.outcome_reporting(), query.is_outcome_poll()),
-            (OutcomeReporting::All, false)
-        );
+        assert_eq!(query.outcome_reporting(), OutcomeReporting::All);
 
         let outcome = QueryOutcome::failed("exit status 2")
             .with_exit_code(2)

@@ -6,7 +6,7 @@
 //! (longest queue drop), so a flood from one address cannot starve other senders.
 
 use std::collections::VecDeque;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use zeroize::Zeroizing;
@@ -22,7 +22,7 @@ const RETAINED_SENDER_CAPACITY: usize = 16;
 #[derive(Debug)]
 pub(in crate::serf) struct DeferredQuery {
     /// The address that the query arrived from, which may belong to a forwarding node.
-    pub(in crate::serf) from: IpAddr,
+    pub(in crate::serf) from: SocketAddr,
     /// The encoded query. Zeroized because it may contain an encryption key.
     pub(in crate::serf) message: Zeroizing<Vec<u8>>,
     pub(in crate::serf) deadline: Instant,
@@ -75,7 +75,7 @@ impl DeferredQueries {
     }
 
     /// Queues a query that expires at `deadline`. On overflow, drops the newest queries of the longest queue.
-    pub(in crate::serf) fn push(&mut self, from: IpAddr, message: &[u8], deadline: Instant) {
+    pub(in crate::serf) fn push(&mut self, from: SocketAddr, message: &[u8], deadline: Instant) {
         self.queued_bytes += ENTRY_OVERHEAD_BYTES + message.len();
         let message = Zeroizing::new(message.to_vec());
         let query = DeferredQuery {
@@ -83,12 +83,15 @@ impl DeferredQueries {
             message,
             deadline,
         };
-        let sender_queue = self.sender_queues.iter_mut().find(|(ip, _)| *ip == from);
+        let sender_queue = self
+            .sender_queues
+            .iter_mut()
+            .find(|(ip, _)| *ip == from.ip());
         match sender_queue {
             Some((_, queue)) => queue.push_back(query),
             None => self
                 .sender_queues
-                .push_back((from, VecDeque::from([query]))),
+                .push_back((from.ip(), VecDeque::from([query]))),
         }
         while self.queued_bytes > self.queued_bytes_max
             && let Some((_, longest_queue)) = self
@@ -136,8 +139,8 @@ mod tests {
 
     const QUEUED_BYTES_MAX: usize = 256 * 1024;
 
-    fn sender_ip(last_octet: u8) -> IpAddr {
-        IpAddr::from([10, 0, 0, last_octet])
+    fn sender_addr(last_octet: u8) -> SocketAddr {
+        SocketAddr::from(([10, 0, 0, last_octet], 7946))
     }
 
     #[test]
@@ -145,15 +148,15 @@ mod tests {
         let (mut deferred, now) = (DeferredQueries::new(QUEUED_BYTES_MAX), Instant::now());
         // Sender 1 floods the queue with 400 KB, and senders 2 and 3 then send one query each.
         for index in 0..200_u8 {
-            deferred.push(sender_ip(1), &[index; 2000], now);
+            deferred.push(sender_addr(1), &[index; 2000], now);
         }
-        deferred.push(sender_ip(2), &[0; 2000], now);
-        deferred.push(sender_ip(3), &[1; 2000], now);
+        deferred.push(sender_addr(2), &[0; 2000], now);
+        deferred.push(sender_addr(3), &[1; 2000], now);
         assert!(deferred.queued_bytes <= QUEUED_BYTES_MAX);
         let slice = Clock::Simulated.new_slice(Duration::from_secs(1));
         deferred.begin_slice(slice, true);
         let served_senders = [(); 5].map(|()| deferred.pop(now).unwrap().from);
-        assert_eq!(served_senders, [1, 2, 3, 1, 1].map(sender_ip));
+        assert_eq!(served_senders, [1, 2, 3, 1, 1].map(sender_addr));
         while deferred.pop(now).is_some() {}
         assert_eq!(
             (deferred.queued_bytes, deferred.sender_queues.len()),
@@ -171,7 +174,7 @@ mod tests {
         assert!(deferred.try_start_processing());
         deferred.record_processed();
         assert!(!deferred.try_start_processing());
-        deferred.push(sender_ip(1), b"a", now);
+        deferred.push(sender_addr(1), b"a", now);
         // A second packet arrives in the same iteration.
         deferred.begin_slice(slice, false);
         assert!(deferred.pop(now).is_none() && deferred.has_pending());
@@ -183,10 +186,10 @@ mod tests {
     fn expired_query_is_skipped() {
         let (mut deferred, now) = (DeferredQueries::new(QUEUED_BYTES_MAX), Instant::now());
         let later = now + Duration::from_secs(1);
-        deferred.push(sender_ip(1), b"expired", now);
-        deferred.push(sender_ip(2), b"valid", later);
+        deferred.push(sender_addr(1), b"expired", now);
+        deferred.push(sender_addr(2), b"valid", later);
         deferred.begin_slice(Clock::Simulated.new_slice(Duration::from_secs(1)), true);
-        assert_eq!(deferred.pop(later).unwrap().from, sender_ip(2));
+        assert_eq!(deferred.pop(later).unwrap().from, sender_addr(2));
         assert!(!deferred.has_pending());
     }
 }

@@ -1,29 +1,26 @@
-//! Received queries that are still open for a response, in a bounded table with per-sender quotas.
+//! Received broadcast queries that are still open for a response, in a bounded table with per-sender quotas.
 //!
 //! A query is kept until its deadline, but at most for [`QUERY_LIFETIME_MAX`]. It belongs to three *quota groups*:
 //! the queries that name the same source node, the queries that arrived from the same address, and the whole table.
-//! When a group reaches its limit, its oldest query is evicted. The quota per source node alone would not suffice,
-//! because a spoofed query can name any source. Neither would the quota per address, because a member also forwards
-//! the queries of other nodes.
+//! When a group reaches its limit, its oldest answered query is evicted, or else its oldest query. The quota per source
+//! node alone would not suffice, because a spoofed query can name any source. Neither would the quota per address,
+//! because a member also forwards the queries of other nodes.
 //!
 //! Internal queries, which include key rotation, have separate capacity, so that a flood of user queries cannot
 //! evict them.
-//!
-//! Each query also caches the outcome (success or failure of the handler) that this node has reported, so that a lost
-//! outcome can be resent without running the handler again. Eviction loses that cache, but not the duplicate
-//! detection, which `LamportHistory` owns.
 //!
 //! Invariant: each query in `queries_by_id` has a timer and one entry per group in `queries_by_group`, and
 //! `group_sizes` holds the size of each group.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, RandomState};
-use std::net::{IpAddr, SocketAddr};
-use std::time::{Duration, Instant};
+use std::net::IpAddr;
+use std::time::Duration;
 
-use crate::model::{ClusterError, QueryId, QueryRequest};
+use super::open_query::OpenQuery;
+use crate::model::{QueryId, QueryRequest};
 use crate::serf::context::SerfTimer;
-use crate::serf::message::{OutcomeReporting, QueryMessage};
+use crate::serf::message::QueryMessage;
 use crate::util::timer_wheel::{TimerKey, TimerWheel};
 
 /// The capacity for open internal queries, which is an eighth of the configured capacity within these bounds.
@@ -35,50 +32,17 @@ pub(crate) const QUERY_LIFETIME_MAX: Duration = Duration::from_secs(60 * 60);
 const SOURCE_NODE_QUOTA_DIVISOR: usize = 4;
 /// The queries that arrive from the same address may use the capacity divided by this number.
 const SENDER_ADDR_QUOTA_DIVISOR: usize = 2;
+/// Set in the sequence number of an unanswered query, which therefore sorts behind all answered queries.
+const UNANSWERED: u64 = 1 << 63;
 
-/// Where to send the responses to a query.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ReplyTo {
-    pub(crate) addr: SocketAddr,
-    /// The name of the querying node.
-    pub(crate) name: String,
-    /// Number of other nodes that relay each response.
-    pub(crate) relay_factor: u8,
-}
-
-/// A received query that is open for a response.
 #[derive(Debug)]
-pub(crate) struct IncomingQuery {
-    deadline: Instant,
+struct IncomingQuery {
+    query: OpenQuery,
     /// Removes the query at its deadline.
     deadline_timer: TimerKey,
-    pub(crate) reply_to: ReplyTo,
-    /// Which outcomes the querying node has asked this node to report.
-    pub(super) outcome_reporting: OutcomeReporting,
-    /// Whether the application reports the outcome explicitly, so that a response does not imply success.
-    pub(super) is_outcome_deferred: bool,
-    /// The encoded outcome, once it has been reported.
-    pub(super) encoded_outcome: Option<Box<[u8]>>,
-    /// When this node last replied to a poll for the outcome. Used for rate limiting.
-    pub(super) last_poll_reply_at: Option<Instant>,
-    pub(super) has_responded: bool,
     /// A sequence number, assigned on insertion, that orders the query within its groups.
     seq: u64,
     quota_groups: QuotaGroups,
-}
-
-impl IncomingQuery {
-    /// Records that the response is being sent. Fails if this node has already responded or the deadline has passed.
-    pub(crate) fn mark_responded(&mut self, now: Instant) -> Result<(), ClusterError> {
-        if self.has_responded {
-            return Err(ClusterError::AlreadyResponded);
-        }
-        if self.deadline < now {
-            return Err(ClusterError::ResponsePastDeadline);
-        }
-        self.has_responded = true;
-        Ok(())
-    }
 }
 
 /// Identifies a set of queries that share a limit. This is a hash of the source node or sender address, or a
@@ -94,13 +58,13 @@ pub(crate) struct IncomingQueries {
     /// Maximum number of open user queries.
     capacity: usize,
     queries_by_id: HashMap<QueryId, IncomingQuery>,
-    /// The queries keyed by group and sequence number, so that a group's oldest query is the first in its range.
+    /// The queries keyed by group and sequence number, so that a group's next victim is the first in its range.
     queries_by_group: BTreeMap<(QuotaGroupId, u64), QueryId>,
     group_sizes: BTreeMap<QuotaGroupId, usize>,
     /// Randomly keyed, so that a sender cannot craft a name that shares another sender's group.
     hasher: RandomState,
     next_seq: u64,
-    /// Number of queries that were evicted before their deadline because a group had reached its limit.
+    /// Number of unanswered queries that were evicted before their deadline because a group had reached its limit.
     pub(crate) evicted_count: u64,
 }
 
@@ -116,20 +80,17 @@ impl IncomingQueries {
         self.queries_by_id.len()
     }
 
-    pub(crate) fn get(&self, id: QueryId) -> Option<&IncomingQuery> {
-        self.queries_by_id.get(&id)
-    }
-
-    pub(crate) fn get_mut(&mut self, id: QueryId) -> Option<&mut IncomingQuery> {
-        self.queries_by_id.get_mut(&id)
+    pub(super) fn get_mut(&mut self, id: QueryId) -> Option<&mut OpenQuery> {
+        let incoming = self.queries_by_id.get_mut(&id);
+        incoming.map(|incoming| &mut incoming.query)
     }
 
     /// Adds a query, which is kept until its deadline or until it is evicted.
-    pub(crate) fn insert(
+    pub(super) fn insert(
         &mut self,
         query: &QueryMessage<'_>,
+        open_query: OpenQuery,
         from: IpAddr,
-        deadline: Instant,
         timers: &mut TimerWheel<SerfTimer>,
     ) {
         let id = query.query_id();
@@ -146,29 +107,31 @@ impl IncomingQueries {
             u64::from(is_internal),
         ];
         self.evict_if_full(is_internal, quota_groups, timers);
-        let seq = self.next_seq;
+        let seq = self.next_seq | UNANSWERED;
         self.next_seq += 1;
         for group in quota_groups {
             self.queries_by_group.insert((group, seq), id);
             *self.group_sizes.entry(group).or_default() += 1;
         }
         let incoming = IncomingQuery {
-            deadline,
-            deadline_timer: timers.insert(deadline, SerfTimer::IncomingQueryDeadline(id)),
-            reply_to: ReplyTo {
-                addr: SocketAddr::new(query.addr, query.port),
-                name: (*query.source_node).to_owned(),
-                relay_factor: query.relay_factor,
-            },
-            outcome_reporting: query.outcome_reporting(),
-            is_outcome_deferred: false,
-            encoded_outcome: None,
-            last_poll_reply_at: None,
-            has_responded: false,
+            deadline_timer: timers
+                .insert(open_query.deadline, SerfTimer::IncomingQueryDeadline(id)),
+            query: open_query,
             seq,
             quota_groups,
         };
         self.queries_by_id.insert(id, incoming);
+    }
+
+    /// Makes a query one of the first to be evicted. It is kept only to reject a second response.
+    pub(super) fn mark_answered(&mut self, id: QueryId) {
+        if let Some(incoming) = self.queries_by_id.get_mut(&id) {
+            for group in incoming.quota_groups {
+                self.queries_by_group.remove(&(group, incoming.seq));
+                (self.queries_by_group).insert((group, incoming.seq & !UNANSWERED), id);
+            }
+            incoming.seq &= !UNANSWERED;
+        }
     }
 
     pub(crate) fn remove(&mut self, id: QueryId, timers: &mut TimerWheel<SerfTimer>) {
@@ -191,7 +154,7 @@ impl IncomingQueries {
         }
     }
 
-    /// Evicts the oldest query of the first group that has reached its limit.
+    /// Evicts one query of the first group that has reached its limit.
     fn evict_if_full(
         &mut self,
         is_internal: bool,
@@ -216,8 +179,8 @@ impl IncomingQueries {
             return;
         };
         let mut group_queries = self.queries_by_group.range((group, 0)..=(group, u64::MAX));
-        if let Some((_, &id)) = group_queries.next() {
-            self.evicted_count += 1;
+        if let Some((&(_, seq), &id)) = group_queries.next() {
+            self.evicted_count += u64::from(seq >= UNANSWERED);
             self.remove(id, timers);
         }
     }
@@ -228,6 +191,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::serf::testing::{standalone_config, standalone_node};
 
     const CAPACITY: usize = 16;
 
@@ -243,7 +207,7 @@ mod tests {
             port: 7946,
             relay_factor: 0,
             source_node: format!("n{source}").into(),
-            timeout: 1,
+            timeout: u64::from(number) * 1_000_000_000,
             extensions: Default::default(),
         }
     }
@@ -260,15 +224,18 @@ mod tests {
         fn incoming_table_is_bounded_and_drains_completely(
             steps in proptest::collection::vec((0u32..60, 0u8..6, 0u8..4, any::<bool>(), any::<bool>()), 1..300),
         ) {
-            let now = Instant::now();
+            let now = std::time::Instant::now();
+            let cx = standalone_node(now, standalone_config("me")).cx;
             let mut queries = IncomingQueries::new(CAPACITY);
             let mut timers = TimerWheel::new(now);
             for (number, source, from, is_internal, is_insert) in steps {
                 if is_insert {
                     let from = IpAddr::from([10, 0, 0, from]);
-                    let deadline = now + Duration::from_secs(number.into());
-                    queries.insert(&query_message(number, source, is_internal), from, deadline, &mut timers);
+                    let query = query_message(number, source, is_internal);
+                    queries.insert(&query, OpenQuery::new(&cx, &query), from, &mut timers);
                     prop_assert!(queries.queries_by_id.contains_key(&query_id(number)));
+                } else if is_internal {
+                    queries.mark_answered(query_id(number));
                 } else {
                     queries.remove(query_id(number), &mut timers);
                 }

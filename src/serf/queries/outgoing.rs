@@ -4,15 +4,14 @@
 //! duplicates, so each kind is counted once per node. Replies from non-members share a global limit, because an
 //! attacker can spoof any number of names.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
 
-use super::QueryProgress;
 use crate::gossip::codec::extension::ExtensionType;
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
-use crate::model::{ClusterError, MemoryBudget, QueryId};
+use crate::model::{ClusterError, MemoryBudget, NodeName, QueryId};
 use crate::serf::context::QueryInitiator;
-use crate::serf::message::{FLAG_ACK, QueryResponseMessage};
+use crate::serf::message::{FLAG_ACK, OutcomeReporting, QueryResponseMessage};
 use crate::util::log::debug;
 use crate::util::timer_wheel::TimerKey;
 
@@ -27,7 +26,7 @@ const NON_MEMBER_REPLIES_MAX: usize = 8 * 1024;
 /// Memory that a query uses before any reply arrives, in bytes.
 const QUERY_OVERHEAD_BYTES: usize = 512;
 /// Memory that tracks the replies of one node to one query, in bytes.
-const RESPONDER_BYTES: usize = 32;
+const RESPONDER_BYTES: usize = 64;
 
 /// A bit set of the kinds of replies that a node has sent.
 type ReplyKinds = u8;
@@ -46,6 +45,16 @@ fn classify_reply(reply: &QueryResponseMessage<'_>) -> ReplyKinds {
     }
 }
 
+/// Which replies the initiator of a query is waiting for.
+#[derive(Debug)]
+pub(super) struct Expectation {
+    pub(super) reporting: OutcomeReporting,
+    pub(super) wants_acks: bool,
+    /// If set, the query completes early once each of these members has responded or reported an outcome, and has acked
+    /// if acks are wanted.
+    pub(super) awaited: Option<BTreeSet<NodeName>>,
+}
+
 /// A query that this node has sent, with the replies so far.
 #[derive(Debug)]
 pub(crate) struct OutgoingQuery {
@@ -54,13 +63,9 @@ pub(crate) struct OutgoingQuery {
     pub(crate) deadline_timer: TimerKey,
     /// The kinds of replies received from each node. Keyed by name hash, because spoofed names can be long.
     reply_kinds_by_node: HashMap<u64, ReplyKinds>,
-    response_count: usize,
-    ack_count: usize,
     /// This query's contribution to the global count of non-member replies, which is released with the query.
     non_member_reply_count: usize,
-    /// If set, the query completes early once this many nodes have responded, and acked if acks were requested.
-    expected_response_count: Option<usize>,
-    wants_acks: bool,
+    pub(super) expectation: Expectation,
     /// This query's part of `OutgoingQueries::reserved_bytes`.
     reserved_bytes: usize,
 }
@@ -102,32 +107,28 @@ impl OutgoingQueries {
         Ok(())
     }
 
-    /// Reserves memory for the replies of `member_count` members to a query, and `tracker_bytes` for its outcomes.
-    pub(crate) fn reserve(&mut self, id: QueryId, member_count: usize, tracker_bytes: usize) {
+    /// Reserves memory for the replies of `member_count` members to a query, and `call_bytes` for its calls.
+    pub(crate) fn reserve(&mut self, id: QueryId, member_count: usize, call_bytes: usize) {
         if let Some(query) = self.queries_by_id.get_mut(&id) {
             query.reserved_bytes =
-                QUERY_OVERHEAD_BYTES + member_count * RESPONDER_BYTES + tracker_bytes;
+                QUERY_OVERHEAD_BYTES + member_count * RESPONDER_BYTES + call_bytes;
             self.reserved_bytes += query.reserved_bytes;
         }
     }
 
-    pub(crate) fn insert(
+    pub(super) fn insert(
         &mut self,
         id: QueryId,
         deadline_timer: TimerKey,
         initiator: QueryInitiator,
-        expected_response_count: Option<usize>,
-        wants_acks: bool,
+        expectation: Expectation,
     ) {
         let query = OutgoingQuery {
             initiator,
             deadline_timer,
             reply_kinds_by_node: HashMap::new(),
-            response_count: 0,
-            ack_count: 0,
             non_member_reply_count: 0,
-            expected_response_count,
-            wants_acks,
+            expectation,
             reserved_bytes: 0,
         };
         self.queries_by_id.insert(id, query);
@@ -137,15 +138,19 @@ impl OutgoingQueries {
         self.queries_by_id.get(&id).map(|query| query.initiator)
     }
 
-    /// Counts a reply, unless it is a duplicate or its sender is not eligible. Returns the query's progress, or
-    /// `None` if the reply is ignored.
+    pub(super) fn expectation(&self, id: QueryId) -> Option<&Expectation> {
+        self.queries_by_id.get(&id).map(|query| &query.expectation)
+    }
+
+    /// Counts a reply. Returns `None` if the reply is ignored, for example because it is a duplicate or its sender is not
+    /// eligible.
     pub(crate) fn record_reply(
         &mut self,
         reply: &QueryResponseMessage<'_>,
         is_member: bool,
         member_count: usize,
         is_eligible: bool,
-    ) -> Option<QueryProgress> {
+    ) -> Option<()> {
         let query = self.queries_by_id.get_mut(&reply.query_id())?;
         let kind = classify_reply(reply);
         let name_hash = self.hasher.hash_one(&*reply.from);
@@ -157,7 +162,7 @@ impl OutgoingQueries {
         if seen_kinds & kind != 0 {
             return None;
         }
-        let is_unrequested_ack = kind == REPLY_KIND_ACK && !query.wants_acks;
+        let is_unrequested_ack = kind == REPLY_KIND_ACK && !query.expectation.wants_acks;
         let is_oversized = reply.payload.len() > PACKET_BYTES_MAX;
         // These two limits bound the memory that spoofed names can use.
         let responders_max = RESPONDER_CAPACITY_MIN.max(RESPONDERS_PER_MEMBER_MAX * member_count);
@@ -182,16 +187,16 @@ impl OutgoingQueries {
         query
             .reply_kinds_by_node
             .insert(name_hash, seen_kinds | kind);
-        query.response_count += usize::from(kind == REPLY_KIND_RESPONSE);
-        query.ack_count += usize::from(kind == REPLY_KIND_ACK);
         query.non_member_reply_count += usize::from(!is_member);
         self.non_member_reply_count += usize::from(!is_member);
-        let has_all_replies = |expected_response_count| {
-            query.response_count >= expected_response_count
-                && (!query.wants_acks || query.ack_count >= expected_response_count)
-        };
-        let is_complete = query.expected_response_count.is_some_and(has_all_replies);
-        Some(QueryProgress::complete_if(is_complete))
+        let (kinds, expectation) = (seen_kinds | kind, &mut query.expectation);
+        if let Some(awaited) = &mut expectation.awaited
+            && kinds & !REPLY_KIND_ACK != 0
+            && (kinds & REPLY_KIND_ACK != 0 || !expectation.wants_acks)
+        {
+            awaited.remove(&*reply.from);
+        }
+        Some(())
     }
 
     /// Whether the node `name` responded to `query`, which has already been removed from the table.

@@ -1,14 +1,14 @@
 //! Tests of query outcomes, from the perspective of the sender and of a receiver.
 //!
-//! An *outcome* reports whether a node's query handler succeeded. The sender retransmits the query to nodes that
-//! have not acked it, and polls the nodes that have, until each node has an outcome.
+//! An *outcome* reports whether a node's query handler succeeded. The fixture's peers count as Serf agents, so the sender
+//! broadcasts an invitation, and a peer plays a serfling node by refusing it.
 
 use super::*;
 use crate::model::{OutcomeStatus, QueryOutcome};
-use crate::serf::message::FLAG_NO_BROADCAST;
+use crate::serf::message::{FLAG_NO_BROADCAST, OutcomeReporting, Refusal, SerfMessage, Stamp};
 
-/// The minimum time between rounds of retransmissions, which is the default gossip interval.
-const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(200);
+/// The time between retransmissions, which is an eighth of the timeout.
+const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(125);
 /// The ID of the message that `query_message` builds.
 const RECEIVED_QUERY_ID: QueryId = QueryId { ltime: 9, id: 77 };
 
@@ -37,18 +37,18 @@ fn drain_outcomes(fixture: &mut Fixture) -> Vec<String> {
     outcome_lines.collect()
 }
 
-/// Drains the sent messages, and returns the recipient and query name of each retransmission or poll.
-fn drain_retransmissions_and_polls(fixture: &mut Fixture) -> Vec<(SocketAddr, String)> {
-    let retries = fixture
-        .drain_sent_messages()
-        .into_iter()
-        .filter_map(|(to, message)| {
-            let query = QueryMessage::decode(&message).ok()?;
-            query
-                .is_outcome_poll()
-                .then(|| (to, query.name.into_owned()))
-        });
-    retries.collect()
+/// Drains the sent messages, and describes each one that went to a single target.
+fn drain_unicasts(fixture: &mut Fixture) -> Vec<(SocketAddr, &'static str)> {
+    let sent = fixture.drain_sent_messages().into_iter();
+    let unicasts = sent.filter_map(|(to, message)| match SerfMessage::decode(&message).ok()? {
+        SerfMessage::Query(query) if query.flags & FLAG_NO_BROADCAST != 0 => Some((to, "query")),
+        SerfMessage::Request(request) if request.is_poll() => Some((to, "poll")),
+        SerfMessage::Request(_) => Some((to, "request")),
+        _ => None,
+    });
+    let mut unicasts: Vec<_> = unicasts.collect();
+    unicasts.sort();
+    unicasts
 }
 
 /// Drains the sent messages, and returns the status of each outcome, and `None` for each ack or response.
@@ -63,9 +63,20 @@ fn drain_reply_statuses(fixture: &mut Fixture) -> Vec<Option<OutcomeStatus>> {
     replies.collect()
 }
 
-/// Receives an ack with an empty extension field, which marks the sender as a serfling node that will report an
-/// outcome.
+/// Receives the refusal with which a serfling node that has run for `uptime` answers an invitation.
+fn receive_refusal(fixture: &mut Fixture, from: &str, id: QueryId, uptime: Duration) {
+    let refusal = Refusal {
+        seq: 0,
+        epoch: 1,
+        epoch_age: uptime.as_micros() as u64,
+        window: 8,
+    };
+    fixture.receive(|out| QueryResponseMessage::encode_refusal(from, id, refusal, out));
+}
+
+/// Makes a peer ask for a request, and ack it as a serfling node.
 fn receive_serfling_ack(fixture: &mut Fixture, from: &str, id: QueryId) {
+    receive_refusal(fixture, from, id, Duration::from_secs(60));
     let ack = QueryResponseMessage {
         extensions: Extensions::EMPTY,
         ..QueryResponseMessage::new(from, id, FLAG_ACK, b"")
@@ -107,17 +118,18 @@ fn sender_retransmits_until_acked_and_then_polls() {
     fixture.receive(reply_encoder("n4", id, b"", FLAG_ACK));
     fixture.receive(reply_encoder("n5", id, b"deployed", 0));
     assert_eq!(drain_outcomes(&mut fixture), ["n5 ok"]);
+    assert_eq!(drain_unicasts(&mut fixture), [(addr(3), "request")]);
 
     fixture.advance(RETRANSMIT_INTERVAL + RETRANSMIT_INTERVAL / 2);
-    let expected = [(addr(2), "deploy".into()), (addr(3), "_serf_ping".into())];
-    assert_eq!(drain_retransmissions_and_polls(&mut fixture), expected);
+    let expected = [(addr(2), "query"), (addr(3), "poll")];
+    assert_eq!(drain_unicasts(&mut fixture), expected);
 
     fixture.advance(Duration::from_secs(1));
     let expected = ["n2 unreachable", "n3 timed-out", "n4 unknown", "done"];
     assert_eq!(drain_outcomes(&mut fixture), expected);
     fixture.drain_sent_messages();
     fixture.advance(Duration::from_secs(1));
-    assert_eq!(drain_retransmissions_and_polls(&mut fixture), []);
+    assert_eq!(drain_unicasts(&mut fixture), []);
 }
 
 #[test]
@@ -142,11 +154,9 @@ fn target_that_acked_is_awaited_although_it_fails() {
     let id = send_deploy_query(&mut fixture, &["n2"]).unwrap();
     receive_serfling_ack(&mut fixture, "n2", id);
     fixture.receive_dead("n2");
+    fixture.drain_sent_messages();
     fixture.advance(RETRANSMIT_INTERVAL + RETRANSMIT_INTERVAL / 2);
-    assert_eq!(
-        drain_retransmissions_and_polls(&mut fixture),
-        [(addr(2), "_serf_ping".into())]
-    );
+    assert_eq!(drain_unicasts(&mut fixture), [(addr(2), "poll")]);
     // `n3` has taken over the address, and does not know the query.
     receive_outcome(
         &mut fixture,
@@ -190,7 +200,7 @@ fn abandoned_query_is_not_retransmitted() {
     let id = send_deploy_query(&mut fixture, &["n2"]).unwrap();
     fixture.serf.abandon_query(fixture.now, id);
     fixture.advance(Duration::from_secs(2));
-    assert_eq!(drain_retransmissions_and_polls(&mut fixture), []);
+    assert_eq!(drain_unicasts(&mut fixture), []);
     assert_eq!(drain_outcomes(&mut fixture), ["done"]);
 }
 
@@ -216,75 +226,135 @@ fn query_without_targets_or_with_invalid_filter_is_not_sent() {
     assert_eq!(drain_sent_queries(&mut fixture), []);
 }
 
+/// A rollout that upgrades Serf agents restarts them as serfling nodes, perhaps before their ack has arrived.
 #[test]
-fn number_of_tracked_queries_is_bounded() {
-    let mut fixture = fixture_with_peers(0);
-    let request = QueryRequest {
-        request_outcomes: true,
-        timeout: Some(Duration::from_secs(60)),
-        ..query_request("deploy")
-    };
-    let mut send_results = (0..).map(|_| {
-        // Stay below the rate limit.
-        fixture.advance(Duration::from_millis(20));
-        fixture.serf.query(fixture.now, request.clone()).map(drop)
-    });
-    assert!(send_results.by_ref().take(256).all(|result| result.is_ok()));
-    assert_eq!(
-        send_results.next(),
-        Some(Err(ClusterError::TooManyQueries(256)))
-    );
-    fixture.advance(Duration::from_secs(60));
-    assert!(fixture.serf.query(fixture.now, request).is_ok());
+fn successor_of_a_serf_agent_does_not_run_the_query_again() {
+    let mut fixture = fixture_with_peers(1);
+    let id = send_deploy_query(&mut fixture, &["n2"]).unwrap();
+    fixture.advance(Duration::from_millis(100));
+    receive_refusal(&mut fixture, "n2", id, Duration::from_millis(50));
+    assert_eq!(drain_outcomes(&mut fixture), ["n2 lost", "done"]);
+    assert_eq!(drain_unicasts(&mut fixture), []);
 }
 
 #[test]
-fn receiver_delivers_once_and_repeats_last_reply() {
-    let mut fixture = fixture_with_peers(1);
-    let retry_flags = FLAG_ACK | FLAG_NO_BROADCAST;
-    for _ in 0..2 {
-        receive_deploy_query(
-            &mut fixture,
-            retry_flags,
-            QueryMessage::RETRANSMISSION_EXTENSIONS,
-        );
-        assert_eq!(drain_reply_statuses(&mut fixture), [None]);
+fn requests_in_progress_are_bounded_by_the_memory_budget() {
+    let budget = crate::model::MemoryBudget::MIN;
+    let mut fixture = Fixture::with_config(|config| config.gossip.memory_budget = budget);
+    let request = QueryRequest {
+        filter_nodes: vec!["me".into()],
+        ..query_request("deploy")
+    };
+    let results = (0..1000).map(|_| fixture.serf.request(fixture.now, request.clone()));
+    let started_count = results.take_while(Result::is_ok).count();
+    assert!((50..=budget.sent_query_bytes_max() / 1024).contains(&started_count));
+    fixture.advance(Duration::from_secs(2));
+    assert!(fixture.serf.request(fixture.now, request).is_ok());
+}
+
+/// Receives a request from `n2` that asks for all outcomes. Its ID is the stamp's sequence number.
+fn receive_request(fixture: &mut Fixture, stamp: Stamp) -> QueryId {
+    let mut records = OutcomeReporting::All.extensions().as_bytes().to_vec();
+    stamp.encode(&mut records);
+    let request = QueryMessage {
+        id: stamp.seq as u32,
+        extensions: Extensions::new(&records),
+        ..query_message("deploy", b"v2", FLAG_ACK)
+    };
+    fixture.receive(|out| request.encode_request(out));
+    request.query_id()
+}
+
+fn drain_refusal(fixture: &mut Fixture) -> Option<Refusal> {
+    let mut sent = fixture.drain_sent_messages().into_iter();
+    sent.find_map(|(_, message)| QueryResponseMessage::decode(&message).ok()?.refusal())
+}
+
+/// Asks for the node's epoch, and returns a stamp that is valid for a second.
+fn valid_stamp(fixture: &mut Fixture) -> Stamp {
+    receive_request(fixture, Stamp::default());
+    let refusal = drain_refusal(fixture).unwrap();
+    Stamp {
+        epoch: refusal.epoch,
+        expiry: refusal.epoch_age + 1_000_000,
+        seq: 10,
+        ..Stamp::default()
     }
+}
+
+#[test]
+fn receiver_delivers_once_and_repeats_last_reply_at_a_limited_rate() {
+    let mut fixture = fixture_with_peers(1);
+    let stamp = valid_stamp(&mut fixture);
+    let [id, _] = [(); 2].map(|()| receive_request(&mut fixture, stamp));
+    assert_eq!(drain_reply_statuses(&mut fixture), [None, None]);
     assert_eq!(fixture.drain_outputs().len(), 1);
 
     // Only the first of two reported outcomes is sent.
-    let failure = QueryOutcome::failed("exit status 2");
-    for outcome in [failure, QueryOutcome::ok()] {
-        fixture
-            .serf
-            .report_outcome(fixture.now, RECEIVED_QUERY_ID, &outcome);
+    for outcome in [QueryOutcome::failed("exit status 2"), QueryOutcome::ok()] {
+        fixture.serf.report_outcome(fixture.now, id, &outcome);
     }
-    assert_eq!(
-        drain_reply_statuses(&mut fixture),
-        [Some(OutcomeStatus::Failed)]
-    );
+    let failure = Some(OutcomeStatus::Failed);
+    assert_eq!(drain_reply_statuses(&mut fixture), [failure]);
+    fixture.advance(Duration::from_millis(200));
+    (0..100).for_each(|_| _ = receive_request(&mut fixture, stamp));
+    assert_eq!(drain_reply_statuses(&mut fixture), [failure; 9]);
 
-    // A duplicate of the query that arrives through gossip gets no reply. A burst of retransmissions from the sender
-    // gets exactly one.
-    fixture.advance(RETRANSMIT_INTERVAL);
-    receive_deploy_query(
-        &mut fixture,
-        FLAG_ACK,
-        QueryMessage::OUTCOME_REQUEST_EXTENSIONS,
-    );
-    assert_eq!(drain_reply_statuses(&mut fixture), []);
-    for _ in 0..3 {
-        receive_deploy_query(
+    // After the deadline, a refusal would invite a second run, even once the sender has been forgotten.
+    for wait_secs in [1, 60] {
+        fixture.advance(Duration::from_secs(wait_secs));
+        receive_request(&mut fixture, stamp);
+        assert_eq!(drain_reply_statuses(&mut fixture), []);
+    }
+    let is_query = |output: &Output| matches!(output, Output::Event(Event::Query(_)));
+    assert!(!fixture.drain_outputs().iter().any(is_query));
+}
+
+#[test]
+fn refused_stamp_is_never_accepted() {
+    let mut fixture = fixture_with_peers(1);
+    let stamp = valid_stamp(&mut fixture);
+    let beyond_window = Stamp { slot: 512, ..stamp };
+    let overtaken = Stamp { seq: 9, ..stamp };
+    let expired = Stamp {
+        seq: 11,
+        expiry: 1,
+        ..stamp
+    };
+    let other_epoch = Stamp {
+        seq: 12,
+        epoch: stamp.epoch + 1,
+        ..stamp
+    };
+    fixture.advance(Duration::from_millis(1));
+    for stamp in [beyond_window, stamp, overtaken, expired, other_epoch] {
+        receive_request(&mut fixture, stamp);
+        assert_eq!(drain_refusal(&mut fixture).unwrap().seq, stamp.seq);
+    }
+    assert_eq!(fixture.drain_outputs(), []);
+}
+
+#[test]
+fn flood_of_senders_begins_a_new_epoch_and_spares_open_requests() {
+    let budget = crate::model::MemoryBudget::MIN;
+    let mut fixture = Fixture::with_config(|config| config.gossip.memory_budget = budget);
+    let stamp = valid_stamp(&mut fixture);
+    receive_request(&mut fixture, stamp);
+    for sender in 1..budget.dedup_entries_max() as u64 / 2 {
+        receive_request(
             &mut fixture,
-            retry_flags,
-            QueryMessage::RETRANSMISSION_EXTENSIONS,
+            Stamp {
+                sender,
+                slot: 512,
+                seq: 11,
+                ..stamp
+            },
         );
     }
-    assert_eq!(
-        drain_reply_statuses(&mut fixture),
-        [Some(OutcomeStatus::Failed)]
-    );
-    assert_eq!(fixture.drain_outputs(), []);
+    fixture.drain_sent_messages();
+    assert_ne!(valid_stamp(&mut fixture).epoch, stamp.epoch);
+    receive_request(&mut fixture, stamp);
+    assert_eq!(drain_refusal(&mut fixture), None);
 }
 
 #[test]
@@ -296,7 +366,7 @@ fn response_implies_success_unless_outcome_is_deferred() {
         (10, true, &[None]),
     ] {
         let mut fixture = fixture_with_peers(1);
-        receive_deploy_query(&mut fixture, 0, QueryMessage::OUTCOME_REQUEST_EXTENSIONS);
+        receive_deploy_query(&mut fixture, 0, OutcomeReporting::All.extensions());
         if is_deferred {
             fixture.serf.defer_outcome(RECEIVED_QUERY_ID);
         }

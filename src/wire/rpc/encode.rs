@@ -3,6 +3,7 @@
 use std::fmt;
 use std::io::Write as _;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use rmp::Marker;
 use serde::{Serialize, Serializer};
@@ -158,16 +159,21 @@ impl Serialize for AsRpcMember<'_> {
 
 /// Appends a query record with a one-byte placeholder for the query ID, which differs between clients. Returns the
 /// offset of the placeholder from the start of the record.
-pub(crate) fn push_query_event(out: &mut Vec<u8>, event: &QueryEvent) -> u32 {
+pub(crate) fn push_query_event(
+    out: &mut Vec<u8>,
+    event: &QueryEvent,
+    time_left: Option<Duration>,
+) -> u32 {
     let record = QueryEventRecord {
         event: Text::from("query"),
         id: 0,
-        ltime: event.id.ltime,
+        ltime: event.ltime,
         name: Text::from_escaped(&event.name),
         payload: Bytes(&event.payload),
+        timeout: time_left.map(|time_left| time_left.as_nanos() as u64),
     };
     push_value(out, &record);
-    // Every query record starts with these bytes, and the ID follows them directly.
+    // Apart from the number of fields, every query record starts with these bytes, and the ID follows them directly.
     b"\x85\xa5Event\xa5query\xa2ID".len() as u32
 }
 
@@ -241,13 +247,14 @@ mod tests {
         let event = QueryEvent {
             id: QueryId { ltime: 5, id: 9 },
             name: "q".into(),
+            ltime: 5,
             requests_outcome: false,
             sender: None,
             payload: b"zz".to_vec(),
             deadline: Instant::now(),
         };
         let mut record = Vec::new();
-        let id_offset = push_query_event(&mut record, &event);
+        let id_offset = push_query_event(&mut record, &event, None);
         record[id_offset as usize] = 0x4d;
         assert_eq!(
             record,

@@ -1,0 +1,234 @@
+//! The application's queries and requests, from their submission to their last result.
+//!
+//! A query waits here while the core has no capacity for it. Broadcasts are also subject to rate limits, so they wait in
+//! a lane of their own, which requests overtake. The timeout of a request runs while it waits.
+//!
+//! Invariant: `deadlines` lists exactly the waiting requests.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use super::dispatcher::Core;
+use super::shared::Reply;
+use super::{Error, Response, Responses};
+use crate::cluster::{Cluster, Output};
+use crate::model::{OutcomeStatus, QueryId, QueryOutcome, QueryRequest};
+use crate::serf::Serf;
+
+/// One member's response, or its name and the reason why it has sent none.
+pub(super) type MemberResult = Result<Response, (String, Error)>;
+
+/// The call that waits for a query to start, or for a request to complete.
+pub(super) enum Caller {
+    Query(Reply<Responses>),
+    Request(Reply<Response>),
+}
+
+impl Caller {
+    fn is_dropped(&self) -> bool {
+        match self {
+            Self::Query(reply) => reply.is_disconnected(),
+            Self::Request(reply) => reply.is_disconnected(),
+        }
+    }
+
+    fn fail(self, error: Error) {
+        match self {
+            Self::Query(reply) => drop(reply.send(Err(error))),
+            Self::Request(reply) => drop(reply.send(Err(error))),
+        }
+    }
+}
+
+struct Waiting {
+    request: QueryRequest,
+    caller: Caller,
+    /// Set for a request.
+    deadline: Option<Instant>,
+}
+
+#[derive(Default)]
+pub(super) struct OpenQueries {
+    /// The queries that wait for capacity, by sequence number. The second lane holds those that need a broadcast.
+    lanes: [BTreeMap<u64, Waiting>; 2],
+    /// The lane of each waiting request, by deadline and sequence number.
+    deadlines: BTreeMap<(Instant, u64), usize>,
+    last_seq: u64,
+    queries: BTreeMap<QueryId, flume::Sender<MemberResult>>,
+    requests: BTreeMap<QueryId, Reply<Response>>,
+}
+
+impl OpenQueries {
+    /// Starts a query, or queues it behind those that wait for the same capacity.
+    pub(super) fn submit(
+        &mut self,
+        now: Instant,
+        core: &mut Core,
+        mut request: QueryRequest,
+        caller: Caller,
+    ) {
+        let timeout =
+            (request.timeout).get_or_insert_with(|| core.cluster().default_query_timeout());
+        let waiting = Waiting {
+            deadline: matches!(caller, Caller::Request(_)).then(|| now + *timeout),
+            request,
+            caller,
+        };
+        let is_broadcast = core.cluster().needs_broadcast(&waiting.request);
+        if self.lanes[usize::from(is_broadcast)].is_empty()
+            && core.cluster().has_query_capacity(is_broadcast)
+        {
+            self.start(now, core, waiting);
+        } else {
+            self.enqueue(is_broadcast, waiting);
+        }
+    }
+
+    fn enqueue(&mut self, is_broadcast: bool, waiting: Waiting) {
+        let lane = usize::from(is_broadcast);
+        self.last_seq += 1;
+        if let Some(deadline) = waiting.deadline {
+            self.deadlines.insert((deadline, self.last_seq), lane);
+        }
+        self.lanes[lane].insert(self.last_seq, waiting);
+    }
+
+    fn dequeue(&mut self, lane: usize, seq: u64) -> Option<Waiting> {
+        let waiting = self.lanes[lane].remove(&seq)?;
+        if let Some(deadline) = waiting.deadline {
+            self.deadlines.remove(&(deadline, seq));
+        }
+        Some(waiting)
+    }
+
+    fn start(&mut self, now: Instant, core: &mut Core, waiting: Waiting) {
+        let Waiting {
+            mut request,
+            caller,
+            deadline,
+        } = waiting;
+        if caller.is_dropped() {
+            return;
+        }
+        request.timeout = deadline.map(|deadline| deadline - now).or(request.timeout);
+        match (
+            core.with_cluster(now, |serf| serf.request(now, request)),
+            caller,
+        ) {
+            (Ok(id), Caller::Query(reply)) => {
+                // The core limits the number of responses to a query.
+                let (sender, results) = flume::unbounded();
+                self.queries.insert(id, sender);
+                let _ = reply.send(Ok(Responses::new(results)));
+            }
+            (Ok(id), Caller::Request(reply)) => _ = self.requests.insert(id, reply),
+            (Err(error), caller) => caller.fail(Error::from_cluster(error)),
+        }
+    }
+
+    /// A lane whose next query can start now.
+    fn ready_lane(&self, serf: &Serf) -> Option<usize> {
+        (0..2).find(|lane| !self.lanes[*lane].is_empty() && serf.has_query_capacity(*lane == 1))
+    }
+
+    pub(super) fn can_start(&self, serf: &Serf) -> bool {
+        self.ready_lane(serf).is_some()
+    }
+
+    /// When the next waiting request times out.
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.deadlines.keys().next().map(|(deadline, _)| *deadline)
+    }
+
+    pub(super) fn has_waiting(&self) -> bool {
+        self.lanes.iter().any(|lane| !lane.is_empty())
+    }
+
+    /// Fails or starts one waiting query. Returns `None` if all of them must keep waiting.
+    pub(super) fn advance(&mut self, now: Instant, core: &mut Core) -> Option<()> {
+        if let Some((&(deadline, seq), &lane)) = self.deadlines.first_key_value()
+            && deadline <= now
+        {
+            self.dequeue(lane, seq)?.caller.fail(Error::TimedOut);
+            return Some(());
+        }
+        let lane = self.ready_lane(core.cluster())?;
+        // Under overload, the oldest requests would all expire in flight, so the newest go first (adaptive LIFO).
+        let (oldest_seq, oldest) = self.lanes[lane].first_key_value()?;
+        let times = oldest.deadline.zip(oldest.request.timeout);
+        let seq = match times {
+            Some((deadline, timeout)) if deadline - now < timeout / 2 => {
+                self.lanes[lane].keys().next_back()?
+            }
+            _ => oldest_seq,
+        };
+        let waiting = self.dequeue(lane, *seq)?;
+        // A target may have turned out to be a Serf agent in the meantime.
+        if lane == 0 && core.cluster().needs_broadcast(&waiting.request) {
+            self.enqueue(true, waiting);
+        } else {
+            self.start(now, core, waiting);
+        }
+        Some(())
+    }
+
+    /// Forgets the waiting calls that were dropped, and stops retransmitting dropped requests.
+    pub(super) fn cancel_dropped(&mut self, now: Instant, core: &mut Core) {
+        for lane in &mut self.lanes {
+            lane.retain(|_, waiting| !waiting.caller.is_dropped());
+        }
+        (self.deadlines).retain(|(_, seq), lane| self.lanes[*lane].contains_key(seq));
+        for (id, _) in (self.requests).extract_if(.., |_, reply| reply.is_disconnected()) {
+            core.with_cluster(now, |serf| serf.abandon_query(now, id));
+        }
+    }
+
+    /// Passes an output to the query that it belongs to, if any.
+    pub(super) fn handle_output(&mut self, output: Output) {
+        let (id, result) = match output {
+            Output::QueryResponse {
+                query,
+                from: sender,
+                payload,
+            } => (query, Ok(Response { sender, payload })),
+            Output::QueryOutcome {
+                query,
+                node,
+                outcome,
+            } => (query, outcome_result(node, *outcome)),
+            Output::QueryDone { query } => {
+                self.queries.remove(&query);
+                (query, Err((String::new(), Error::TimedOut)))
+            }
+            _ => return,
+        };
+        if let Some(reply) = self.requests.remove(&id) {
+            let _ = reply.send(result.map_err(|(_, error)| error));
+        } else if let Some(results) = self.queries.get(&id) {
+            let _ = results.send(result);
+        }
+    }
+}
+
+/// Translates the outcome that a member has in place of a response.
+fn outcome_result(member: String, outcome: QueryOutcome) -> MemberResult {
+    let error = match outcome.status {
+        // A script has succeeded without output.
+        OutcomeStatus::Ok => {
+            return Ok(Response {
+                sender: member,
+                payload: outcome.output,
+            });
+        }
+        OutcomeStatus::Failed => Error::HandlerFailed(outcome.reason),
+        OutcomeStatus::NoHandler => Error::NoHandler,
+        OutcomeStatus::Lost => Error::ResponseLost,
+        OutcomeStatus::Down | OutcomeStatus::Left => {
+            Error::MemberDown(format!("{member}: {}", outcome.reason))
+        }
+        OutcomeStatus::TimedOut | OutcomeStatus::Unreachable | OutcomeStatus::Unknown => {
+            Error::TimedOut
+        }
+    };
+    Err((member, error))
+}

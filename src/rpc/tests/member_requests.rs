@@ -1,0 +1,99 @@
+//! Tests of the `request` command, and of responding with a failure.
+
+use super::*;
+
+fn connect_extended(fixture: &mut Fixture) -> SessionId {
+    let id = fixture.connect();
+    fixture.call_ok(id, "handshake", 0, json!({"Version": 1, "Extended": true}));
+    id
+}
+
+/// Drains a client's responses to `request`, and returns the `Seq`, `Error` and `Status` of each.
+fn drain_results(fixture: &mut Fixture, id: SessionId) -> Vec<(u64, String, String)> {
+    let values = fixture.drain_values(id);
+    let results = values.chunks(2).map(|message| {
+        let (header, body) = (&message[0], &message[1]);
+        (
+            u64_field(header, "Seq"),
+            str_field(header, "Error"),
+            str_field(body, "Status"),
+        )
+    });
+    results.collect()
+}
+
+#[test]
+fn concurrent_requests_get_one_response_each_when_they_complete() {
+    let mut fixture = Fixture::new();
+    let [caller, handler] = [(); 2].map(|()| connect_extended(&mut fixture));
+    fixture.call_ok(handler, "stream", 1, json!({"Type": "query:get"}));
+    for (seq, node, name) in [
+        (1, "n1", "get"),
+        (2, "n1", "get"),
+        (3, "n1", "get"),
+        (4, "n1", "put"),
+        (5, "n2", "get"),
+    ] {
+        fixture.send(
+            caller,
+            &encode_request("request", seq, json!({"Node": node, "Name": name})),
+        );
+    }
+    assert_eq!(fixture.drain_values(handler).len(), 2 * 3);
+    fixture.call_ok(handler, "respond", 2, json!({"ID": 3, "Payload": "value"}));
+    fixture.call_ok(handler, "respond", 3, json!({"ID": 2, "Error": "db down"}));
+    assert_ne!(
+        fixture.call_for_error(handler, "respond", 4, json!({"ID": 2})),
+        ""
+    );
+    fixture.advance_clock(Duration::from_secs(5));
+    let expected = [
+        (4, "request to n1: no-handler", "no-handler"),
+        (
+            5,
+            "request to n2: down: not a member of the cluster",
+            "down",
+        ),
+        (3, "", "ok"),
+        (2, "request to n1: failed: db down", "failed"),
+        (
+            1,
+            "request to n1: timed-out: acknowledged, but no result before the timeout",
+            "timed-out",
+        ),
+    ];
+    let expected = expected.map(|(seq, error, status)| (seq, error.to_owned(), status.to_owned()));
+    assert_eq!(drain_results(&mut fixture, caller), expected);
+}
+
+#[test]
+fn request_that_is_not_sent_has_an_empty_status() {
+    let mut fixture = Fixture::new();
+    let (plain, extended) = (
+        fixture.connect_and_handshake(),
+        connect_extended(&mut fixture),
+    );
+    for (client, body, expected_error) in [
+        (plain, json!({"Node": "n1"}), "requires Extended"),
+        (extended, json!({"Name": "get"}), "requires a Node"),
+        (
+            extended,
+            json!({"Node": "n1", "Name": "_serf_ping"}),
+            "prefix",
+        ),
+        (
+            extended,
+            json!({"Node": "n1", "Payload": "x".repeat(1000)}),
+            "exceeds",
+        ),
+    ] {
+        let (header, body) = fixture.call(client, "request", 1, body);
+        assert!(
+            str_field(&header, "Error").contains(expected_error),
+            "{header}"
+        );
+        assert_eq!(str_field(&body.unwrap(), "Status"), "");
+    }
+    let error = fixture.call_for_error(plain, "respond", 2, json!({"ID": 1, "Error": "no"}));
+    assert!(error.contains("requires Extended"));
+}

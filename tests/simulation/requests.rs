@@ -1,0 +1,402 @@
+//! Requests between nodes: their cost, their behavior under loss, overload and broken paths, and their safety.
+
+mod chaos;
+
+use std::any::Any;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use serfling::internal::cluster::{Cluster, Output};
+use serfling::internal::gossip::Timing;
+use serfling::internal::model::{
+    Event, MemberStatus, MemoryBudget, Operation, OutcomeStatus, QueryEvent, QueryId, QueryRequest,
+    StatValue, TagChange,
+};
+use serfling::internal::node::{NodeCore, NodeEvent};
+use serfling::internal::rpc::Sessions;
+use serfling::internal::serf::{Serf, SerfConfig};
+use serfling::internal::sim::{self, Application};
+
+use super::SECOND;
+
+const MILLISECOND: Duration = Duration::from_millis(1);
+const MIB: usize = 1024 * 1024;
+
+type Simulation = sim::Simulation<Echo>;
+
+/// An application that echoes each query's payload, after as many milliseconds as the query's name says.
+struct Echo;
+
+/// What the applications of all nodes have seen.
+#[derive(Default)]
+struct Records {
+    /// Each delivery to a handler, with its node and time.
+    deliveries: Vec<(usize, Instant, QueryEvent)>,
+    /// The results of each query. A response counts as `Ok`.
+    results: HashMap<QueryId, Vec<(String, OutcomeStatus)>>,
+    done_count: usize,
+}
+
+impl Application for Echo {
+    type Shared = Records;
+
+    fn run(sim: &mut Simulation, node: usize) -> bool {
+        let now = sim.now;
+        let Some(event) = sim.process_mut(node).core.poll_event() else {
+            return false;
+        };
+        let (query, result) = match event {
+            NodeEvent::Event(Event::Query(query)) => {
+                sim.shared.deliveries.push((node, now, query.clone()));
+                let delay = MILLISECOND * query.name.parse().unwrap();
+                sim.schedule_event(node, delay, query);
+                return true;
+            }
+            NodeEvent::Output(Output::QueryResponse { query, from, .. }) => {
+                (query, (from, OutcomeStatus::Ok))
+            }
+            NodeEvent::Output(Output::QueryOutcome {
+                query,
+                node,
+                outcome,
+            }) => (query, (node, outcome.status)),
+            event => {
+                let is_done = matches!(event, NodeEvent::Output(Output::QueryDone { .. }));
+                sim.shared.done_count += usize::from(is_done);
+                return true;
+            }
+        };
+        let results = sim.shared.results.entry(query).or_default();
+        // A rollout has both a response and an outcome.
+        if !results.contains(&result) {
+            results.push(result);
+        }
+        true
+    }
+
+    fn handle_event(&mut self, now: Instant, event: Box<dyn Any>, core: &mut NodeCore<Serf>) {
+        let query: Box<QueryEvent> = event.downcast().unwrap();
+        let response = &query.payload[..query.payload.len().min(800)];
+        let _ = core.with_cluster(now, |serf| serf.respond(now, query.id, response));
+    }
+
+    fn poll_timeout(&self, _: Instant, _: &NodeCore<Serf>) -> Option<Instant> {
+        None
+    }
+}
+
+/// Starts a node, and joins it to `seed`.
+fn spawn(sim: &mut Simulation, node: usize, seed: usize, configure: impl Fn(&mut SerfConfig)) {
+    let (now, mut config) = (
+        sim.now,
+        SerfConfig::new(format!("n{node}"), sim.current_addr(node)),
+    );
+    config.gossip.envelope.compress = false;
+    config.query_bytes_max = 8 * 1024;
+    configure(&mut config);
+    let serf = Serf::new(now, config, StdRng::from_rng(&mut sim.rng)).unwrap();
+    let sessions = Sessions::new(now, Default::default(), Arc::default()).unwrap();
+    let mut core = NodeCore::new(now, serf, sessions);
+    core.enable_events();
+    sim.start(node, core, Echo);
+    if node != seed {
+        let (addresses, replay) = (vec![sim.current_addr(seed).to_string()], false);
+        sim.with_serf(node, |serf, now| {
+            serf.start(now, Operation::Join { addresses, replay })
+        });
+    }
+}
+
+fn cluster(rng_seed: u64, node_count: usize, configure: impl Fn(&mut SerfConfig)) -> Simulation {
+    let mut sim = Simulation::new(rng_seed);
+    for node in 0..node_count {
+        spawn(&mut sim, node, 0, &configure);
+        sim.run(20 * MILLISECOND);
+    }
+    sim.run(5 * SECOND);
+    for node in 0..node_count {
+        assert_eq!(sim.serf(node).member_count(), node_count);
+    }
+    sim
+}
+
+/// A query for the given nodes, whose handler takes `handler_time`.
+fn query_for(nodes: &[usize], handler_time: Duration, payload_len: usize) -> QueryRequest {
+    let mut request = QueryRequest::new(handler_time.as_millis().to_string());
+    request.filter_nodes = nodes.iter().map(|node| format!("n{node}")).collect();
+    request.payload = Some(vec![b'x'; payload_len]);
+    request
+}
+
+fn rollout(mut request: QueryRequest, timeout: Duration) -> QueryRequest {
+    (request.request_outcomes, request.timeout) = (true, Some(timeout));
+    request
+}
+
+/// Starts a request, or a rollout if `request` is one.
+fn send(sim: &mut Simulation, from: usize, request: QueryRequest) -> QueryId {
+    let result = sim.with_serf(from, |serf, now| match request.request_outcomes {
+        true => serf.query(now, request),
+        false => serf.request(now, request),
+    });
+    result.unwrap()
+}
+
+fn run_until_done(sim: &mut Simulation, done_count: usize) {
+    let deadline = sim.now + 3600 * SECOND;
+    while sim.shared.done_count < done_count {
+        sim.step(deadline).expect("a query never completed");
+    }
+}
+
+/// Sends `count` queries one after the other.
+fn call_in_series(sim: &mut Simulation, from: usize, request: &QueryRequest, count: usize) {
+    for _ in 0..count {
+        let done_count = sim.shared.done_count + 1;
+        send(sim, from, request.clone());
+        run_until_done(sim, done_count);
+    }
+}
+
+/// Asserts that there were `count` results and deliveries since the last call, and that all of them succeeded.
+#[track_caller]
+fn assert_all_ok(sim: &mut Simulation, count: usize) {
+    let records = std::mem::take(&mut sim.shared);
+    let results = records.results.values().flatten();
+    let (ok, failed): (Vec<_>, Vec<_>) =
+        results.partition(|(_, status)| *status == OutcomeStatus::Ok);
+    assert_eq!((failed.len(), failed.first()), (0, None));
+    assert_eq!((ok.len(), records.deliveries.len()), (count, count));
+}
+
+fn stat(sim: &Simulation, node: usize, name: &str) -> u64 {
+    let mut found = None;
+    let mut visit = |key: &'static str, value: StatValue<'_>| match value {
+        StatValue::Count(count) if key == name => found = Some(count),
+        _ => {}
+    };
+    sim.serf(node).visit_stats(&mut visit);
+    sim.serf(node).visit_gossip_stats(&mut visit);
+    found.unwrap()
+}
+
+/// Runs `action`, and returns the packets and bytes that it adds to those of an idle cluster.
+fn measure_traffic(sim: &mut Simulation, action: impl FnOnce(&mut Simulation)) -> (f64, f64) {
+    let (started_at, start) = (sim.now, [sim.packets_sent, sim.bytes_sent]);
+    action(sim);
+    let middle = [sim.packets_sent, sim.bytes_sent];
+    sim.run(sim.now - started_at);
+    let end = [sim.packets_sent, sim.bytes_sent];
+    [0, 1]
+        .map(|i| (middle[i] - start[i]) as f64 - (end[i] - middle[i]) as f64)
+        .into()
+}
+
+#[test]
+fn call_in_a_series_takes_two_packets_at_any_cluster_size() {
+    for (node_count, handler_millis) in [(2, 0), (20, 0), (2, 50)] {
+        let mut sim = cluster(1, node_count, |_| {});
+        let request = query_for(&[1], handler_millis * MILLISECOND, 64);
+        let (packets, bytes) =
+            measure_traffic(&mut sim, |sim| call_in_series(sim, 0, &request, 200));
+        println!(
+            "{node_count} nodes: {} packets, {} bytes per call",
+            packets / 200.0,
+            bytes / 200.0
+        );
+        assert!(packets / 200.0 <= 2.2);
+        assert_all_ok(&mut sim, 200);
+        assert_eq!(stat(&sim, 0, "query_time"), 1);
+    }
+}
+
+#[test]
+fn no_call_fails_at_10_percent_loss() {
+    let mut sim = cluster(2, 3, |_| {});
+    sim.network.loss_rate = 0.1;
+    for (handler_millis, count) in [(0, 1000), (1000, 50)] {
+        let request = query_for(&[1], handler_millis * MILLISECOND, 64);
+        call_in_series(&mut sim, 0, &request, count);
+        assert_all_ok(&mut sim, count);
+    }
+}
+
+#[test]
+fn restart_between_calls_is_invisible_and_restart_during_a_call_is_reported() {
+    let mut sim = cluster(3, 2, |_| {});
+    for _ in 0..2 {
+        call_in_series(&mut sim, 0, &query_for(&[1], Duration::ZERO, 1), 1);
+        assert_all_ok(&mut sim, 1);
+        sim.kill(1);
+        spawn(&mut sim, 1, 0, |_| {});
+        sim.run(50 * MILLISECOND);
+    }
+    let id = send(&mut sim, 0, query_for(&[1], 2 * SECOND, 1));
+    sim.run(SECOND / 2);
+    sim.kill(1);
+    spawn(&mut sim, 1, 0, |_| {});
+    run_until_done(&mut sim, 1);
+    assert_eq!(
+        sim.shared.results[&id],
+        [("n1".into(), OutcomeStatus::Lost)]
+    );
+    assert_eq!(sim.shared.deliveries.len(), 1);
+}
+
+#[test]
+fn small_receiver_loses_no_response_of_many_bursting_senders() {
+    const SENDER_COUNT: usize = 20;
+    let budget = MemoryBudget::new(8 * MIB);
+    let mut sim = cluster(4, SENDER_COUNT + 1, |config| {
+        if config.name == "n0" {
+            config.gossip.memory_budget = budget;
+        }
+    });
+    for loss_rate in [0.0, 0.1] {
+        sim.network.loss_rate = loss_rate;
+        for sender in (1..=SENDER_COUNT).flat_map(|sender| [sender; 100]) {
+            send(&mut sim, sender, query_for(&[0], MILLISECOND, 800));
+        }
+        while sim.shared.done_count < 100 * SENDER_COUNT {
+            sim.run(MILLISECOND);
+            let cached_bytes = stat(&sim, 0, "queries_received") as usize * 800;
+            assert!(cached_bytes <= budget.reply_cache_bytes_max());
+        }
+        assert_all_ok(&mut sim, 100 * SENDER_COUNT);
+    }
+}
+
+#[test]
+fn requests_keep_to_the_broadcast_rate() {
+    const RATE: usize = 20_000;
+    let mut sim = cluster(5, 2, |config| config.gossip.timing.broadcast_rate = RATE);
+    let mut request = query_for(&[1], Duration::ZERO, 800);
+    request.timeout = Some(60 * SECOND);
+    let started_at = sim.now;
+    for _ in 0..100 {
+        send(&mut sim, 0, request.clone());
+    }
+    run_until_done(&mut sim, 100);
+    let payload_rate = 100.0 * 800.0 / (sim.now - started_at).as_secs_f64();
+    assert!(
+        (0.6..1.0).contains(&(payload_rate / RATE as f64)),
+        "{payload_rate}"
+    );
+    assert_all_ok(&mut sim, 100);
+}
+
+#[test]
+fn waiting_for_a_slow_handler_costs_little_traffic() {
+    let mut sim = cluster(6, 2, |config| config.gossip.timing = Timing::METERED);
+    let request = rollout(query_for(&[1], 600 * SECOND, 10), 900 * SECOND);
+    let (packets, bytes) = measure_traffic(&mut sim, |sim| call_in_series(sim, 0, &request, 1));
+    println!("ten minutes on a metered link: {packets} packets, {bytes} bytes");
+    assert!(packets <= 100.0 && bytes <= 15_000.0);
+    assert_all_ok(&mut sim, 1);
+}
+
+#[test]
+fn large_queries_to_one_member_do_not_starve_those_of_another_sender() {
+    let mut sim = cluster(7, 3, |_| {});
+    let send_plain = |sim: &mut Simulation, from, payload_len| {
+        let request = query_for(&[1], Duration::ZERO, payload_len);
+        sim.with_serf(from, |serf, now| serf.query(now, request))
+            .unwrap();
+    };
+    for _ in 0..600 {
+        send_plain(&mut sim, 0, 2000);
+        sim.run(MILLISECOND);
+    }
+    assert_eq!([0, 1, 2].map(|node| stat(&sim, node, "query_time")), [1; 3]);
+    send_plain(&mut sim, 2, 10);
+    run_until_done(&mut sim, 601);
+    assert_all_ok(&mut sim, 601);
+    // A plain query that fits a packet is a broadcast, even if it names one member.
+    assert_eq!([0, 1, 2].map(|node| stat(&sim, node, "query_time")), [2; 3]);
+}
+
+#[test]
+fn calls_and_rollouts_find_the_hub_of_a_new_hub_and_spoke_network() {
+    const NODE_COUNT: usize = 12;
+    for (rng_seed, payload_len) in [(8, 10), (9, 4000)] {
+        let mut sim = cluster(rng_seed, NODE_COUNT, |_| {});
+        for (from, to) in (1..NODE_COUNT).flat_map(|from| (1..NODE_COUNT).map(move |to| (from, to)))
+        {
+            sim.network.block_link(from, to);
+        }
+        call_in_series(
+            &mut sim,
+            1,
+            &query_for(&[2], Duration::ZERO, payload_len),
+            1,
+        );
+        let started_at = sim.now;
+        call_in_series(
+            &mut sim,
+            1,
+            &query_for(&[2], Duration::ZERO, payload_len),
+            10,
+        );
+        assert!(sim.now - started_at < 3 * SECOND);
+        assert_all_ok(&mut sim, 11);
+        let to_all = rollout(query_for(&[], SECOND, payload_len), 10 * SECOND);
+        call_in_series(&mut sim, 3, &to_all, 1);
+        assert_all_ok(&mut sim, NODE_COUNT);
+    }
+}
+
+#[test]
+fn call_uses_a_relay_if_one_direction_is_blocked() {
+    for (from, to) in [(0, 1), (1, 0)] {
+        let mut sim = cluster(10, 3, |_| {});
+        sim.network.block_link(from, to);
+        call_in_series(&mut sim, 0, &query_for(&[1], 100 * MILLISECOND, 10), 5);
+        assert_all_ok(&mut sim, 5);
+    }
+}
+
+#[test]
+fn rollout_follows_the_real_tags_although_the_sender_has_a_stale_list() {
+    let mut sim = cluster(11, 3, |config| {
+        if config.name == "n1" {
+            config.tags = [("role", "web")].into();
+        }
+    });
+    for (node, role) in [(1, "db"), (2, "web")] {
+        let change = Operation::UpdateTags(TagChange::set([("role", role)]));
+        sim.with_serf(node, |serf, now| serf.start(now, change));
+    }
+    let mut request = rollout(query_for(&[], Duration::ZERO, 1), 5 * SECOND);
+    request.filter_tags = vec![("role".into(), "web".into())];
+    let id = send(&mut sim, 0, request);
+    run_until_done(&mut sim, 1);
+    let expected = [
+        ("n2".into(), OutcomeStatus::Ok),
+        ("n1".into(), OutcomeStatus::NoHandler),
+    ];
+    assert_eq!(sim.shared.results[&id], expected);
+    assert!(matches!(sim.shared.deliveries[..], [(2, ..)]));
+}
+
+#[test]
+fn call_ends_when_its_target_is_declared_failed() {
+    let mut sim = cluster(12, 3, |_| {});
+    let mut request = query_for(&[1], 100 * SECOND, 1);
+    request.timeout = Some(600 * SECOND);
+    let (id, started_at) = (send(&mut sim, 0, request), sim.now);
+    sim.run(SECOND);
+    sim.kill(1);
+    run_until_done(&mut sim, 1);
+    assert_eq!(
+        sim.shared.results[&id],
+        [("n1".into(), OutcomeStatus::Down)]
+    );
+    assert_eq!(
+        sim.serf(0).member("n1").unwrap().status(),
+        MemberStatus::Failed
+    );
+    assert!(sim.now - started_at < 30 * SECOND);
+}
