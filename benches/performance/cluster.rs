@@ -64,7 +64,7 @@ impl StepReport {
 
 /// A converged cluster of agent processes. Events are published on the first agent, and received on all the others.
 pub(crate) struct AgentCluster {
-    agents: Vec<ServerProcess>,
+    pub(crate) agents: Vec<ServerProcess>,
     payload_bytes: usize,
 }
 

@@ -28,11 +28,14 @@ fn run_shell(script: &str) {
 
 /// Runs [`measure_in_namespace`] in a child process that has its own network.
 pub(crate) fn measure_latency() {
+    run_in_namespace(IN_NAMESPACE_ARG);
+}
+
+/// Runs this binary with the argument `arg` in a new network namespace.
+pub(crate) fn run_in_namespace(arg: &str) {
     let mut unshare = Command::new("unshare");
     unshare.args(["--net", "--map-root-user"]);
-    unshare
-        .arg(std::env::current_exe().unwrap())
-        .arg(IN_NAMESPACE_ARG);
+    unshare.arg(std::env::current_exe().unwrap()).arg(arg);
     let status = unshare
         .status()
         .expect("failed to run unshare; install util-linux");
@@ -42,26 +45,38 @@ pub(crate) fn measure_latency() {
     );
 }
 
-/// Measures every rate while packets are dropped, except those from and to `spared_ports`.
-fn measure_row(
-    name: &str,
-    spared_ports: &[u16],
-    measure_step: impl Fn(u64) -> StepReport,
-) -> Vec<String> {
+pub(crate) fn set_up_loopback() {
+    // Without Ethernet's packet size, one loss would take many segments with it.
+    run_shell("ip link set lo mtu 1500 gso_max_segs 1 up");
+}
+
+/// Runs `measure` while packets are dropped, except those from and to `spared_ports`.
+pub(crate) fn with_loss<T>(spared_ports: &[u16], measure: impl FnOnce() -> T) -> T {
     let spare = |port| format!("tcp sport {port} accept; tcp dport {port} accept; ");
     let spare_rules: String = spared_ports.iter().map(spare).collect();
     run_shell(&format!(
         "nft 'table ip loss {{ chain input {{ type filter hook input priority 0; {spare_rules}numgen random mod 100 < {LOSS_PERCENT} drop; }}; }}'"
     ));
-    let cells = EVENT_RATES.map(|rate| measure_step(rate).format_latencies());
+    let measured = measure();
     run_shell("nft delete table ip loss");
+    measured
+}
+
+/// Measures every rate under loss.
+fn measure_row(
+    name: &str,
+    spared_ports: &[u16],
+    measure_step: impl Fn(u64) -> StepReport,
+) -> Vec<String> {
+    let cells = with_loss(spared_ports, || {
+        EVENT_RATES.map(|rate| measure_step(rate).format_latencies())
+    });
     std::iter::once(name.to_owned()).chain(cells).collect()
 }
 
 /// Measures all systems, and writes the table.
 pub(crate) fn measure_in_namespace() {
-    // Without Ethernet's packet size, one loss would take many segments with it.
-    run_shell("ip link set lo mtu 1500 gso_max_segs 1 up");
+    set_up_loopback();
     let cluster = AgentCluster::start(&serfling_binary(), NODE_COUNT, &[]);
     // Repairs are timed by the round-trip time, which the first probes measure.
     std::thread::sleep(Duration::from_secs(3));

@@ -1,7 +1,7 @@
 //! Compares serfling with Serf, Redis, NATS and bare sockets, and rewrites the tables and charts of `docs/performance.md`.
 //!
 //! ```text
-//! cargo bench --profile release --bench performance [-- agent|cluster|payloads|loss|startup]
+//! cargo bench --profile release --bench performance [-- agent|cluster|payloads|loss|requests|startup]
 //! ```
 //!
 //! It needs Linux, `serf`, `redis-server`, `nats-server`, nftables and an otherwise idle machine. All systems are measured in the same
@@ -26,6 +26,7 @@ mod machine;
 mod page;
 #[path = "../../tests/common/ports.rs"]
 mod ports;
+mod requests;
 mod server;
 
 use std::ops::ControlFlow;
@@ -45,10 +46,14 @@ fn main() {
     if args == [loss::IN_NAMESPACE_ARG] {
         return loss::measure_in_namespace();
     }
-    let benchmarks: [(&str, fn()); 5] = [
+    if args == [requests::IN_NAMESPACE_ARG] {
+        return requests::measure_in_namespace();
+    }
+    let benchmarks: [(&str, fn()); 6] = [
         ("cluster", cluster::measure_events),
         ("payloads", cluster::measure_payloads),
         ("loss", loss::measure_latency),
+        ("requests", requests::measure),
         ("startup", cluster::measure_startup),
         ("agent", agent::measure_requests),
     ];
@@ -56,7 +61,7 @@ fn main() {
         let is_known = benchmarks.iter().any(|(name, _)| name == arg);
         assert!(
             is_known,
-            "unknown benchmark {arg:?}; expected agent, cluster, payloads, loss or startup"
+            "unknown benchmark {arg:?}; expected agent, cluster, payloads, loss, requests or startup"
         );
     }
     server::assert_installed();

@@ -1,0 +1,264 @@
+//! Measures request/reply between two endpoints, beside NATS and bare UDP, with and without packet loss.
+//!
+//! The load is closed-loop: a caller sends one request or one batch, and waits for the responses. An echo handler runs on
+//! another thread. Like [`loss`], this benchmark runs in a private network namespace.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpStream, UdpSocket};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use serfling::client::StreamEvent;
+use serfling::internal::bench::LatencyHistogram;
+use serfling::{Config, Driver, Event, Node};
+
+use crate::cluster::{AgentCluster, CONVERGENCE_TIMEOUT, PAYLOAD_BYTES};
+use crate::loss;
+use crate::page::{self, format_number};
+use crate::server::{ServerProcess, serfling_binary};
+
+/// The argument with which the benchmark runs inside the namespace.
+pub(crate) const IN_NAMESPACE_ARG: &str = "--requests-in-namespace";
+const PAYLOAD: [u8; PAYLOAD_BYTES] = [b'x'; PAYLOAD_BYTES];
+const BATCH_SIZE: usize = 64;
+const WARM_UP_DURATION: Duration = Duration::from_millis(300);
+const STEP_DURATION: Duration = Duration::from_secs(3);
+/// How long the bare UDP caller waits before it sends the unanswered requests again.
+const UDP_RETRY_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Sends this many requests concurrently, and returns when all are answered.
+type Caller<'a> = dyn FnMut(usize) + 'a;
+
+/// Runs [`measure_in_namespace`] in a child process that has its own network.
+pub(crate) fn measure() {
+    loss::run_in_namespace(IN_NAMESPACE_ARG);
+}
+
+/// Calls in batches for `duration`. Returns the latencies of the batches as a table cell, and the calls per second.
+fn measure_step(call: &mut Caller<'_>, batch_size: usize, duration: Duration) -> (String, String) {
+    let (started_at, mut latencies) = (Instant::now(), LatencyHistogram::default());
+    while started_at.elapsed() < duration {
+        let sent_at = Instant::now();
+        call(batch_size);
+        latencies.record(sent_at.elapsed().as_nanos() as u64, 1);
+    }
+    let rate = latencies.count() as f64 * batch_size as f64 / started_at.elapsed().as_secs_f64();
+    let summary = latencies.summary();
+    let [p50, p99] = [summary.p50, summary.p99].map(format_number);
+    (format!("{p50} / {p99}"), format_number(rate))
+}
+
+/// Measures one system. The loss spares `spared_ports`. With `None`, the system cannot recover from loss.
+fn measure_row(name: &str, spared_ports: Option<&[u16]>, call: &mut Caller<'_>) -> Vec<String> {
+    measure_step(call, 1, WARM_UP_DURATION);
+    let (latencies, _) = measure_step(call, 1, STEP_DURATION);
+    let (_, rate) = measure_step(call, BATCH_SIZE, STEP_DURATION);
+    let lossy =
+        spared_ports.map(|ports| loss::with_loss(ports, || measure_step(call, 1, STEP_DURATION)));
+    let (lossy_latencies, lossy_rate) = lossy.unwrap_or_default();
+    vec![
+        name.to_owned(),
+        latencies,
+        rate,
+        lossy_latencies,
+        lossy_rate,
+    ]
+}
+
+/// Runs `measure` on the first of `node_count` embedded nodes. The second node echoes from its own loop.
+fn with_embedded_cluster<T>(node_count: usize, measure: impl FnOnce(&Node, &mut Driver) -> T) -> T {
+    let config = |index: usize| Config::new(format!("n{index}")).bind(([127, 0, 0, 1], 0).into());
+    let (caller, mut driver) = Node::new(config(0)).unwrap();
+    let (handler, mut handler_driver) = Node::new(config(1).seeds([caller.addr()])).unwrap();
+    let start_bystander = |index| Node::start(config(index).seeds([caller.addr()])).unwrap().0;
+    let bystanders: Vec<_> = (2..node_count).map(start_bystander).collect();
+    let echo = thread::spawn(move || {
+        while !handler_driver.is_stopped() {
+            handler_driver.turn(None).unwrap();
+            while let Some(Event::Query(query)) = handler_driver.poll_event() {
+                handler_driver.respond(&query, query.payload()).unwrap();
+            }
+        }
+    });
+    let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
+    while caller.members().len() < node_count || handler.members().len() < node_count {
+        assert!(Instant::now() < deadline, "the cluster did not converge");
+        driver.turn(Some(Duration::from_millis(1))).unwrap();
+    }
+    let measured = measure(&caller, &mut driver);
+    drop((handler, bystanders));
+    echo.join().unwrap();
+    measured
+}
+
+fn measure_embedded_requests(node_count: usize) -> Vec<String> {
+    with_embedded_cluster(node_count, |node, driver| {
+        let name = format!("serfling, embedded, {node_count} nodes");
+        measure_row(&name, Some(&[]), &mut |count| {
+            let start_call = |_| {
+                let mut call = node.request("n1", "echo", PAYLOAD).into_future();
+                assert!(call.try_wait().is_none());
+                call
+            };
+            for call in Vec::from_iter((0..count).map(start_call)) {
+                assert_eq!(driver.block_on(call).unwrap().payload(), PAYLOAD);
+            }
+        })
+    })
+}
+
+fn measure_embedded_queries() -> Vec<String> {
+    with_embedded_cluster(2, |node, driver| {
+        measure_row(
+            "serfling, embedded, broadcast query, 2 nodes",
+            None,
+            &mut |count| {
+                let start_query = |_| {
+                    let mut call = node.query("echo").payload(PAYLOAD).into_future();
+                    assert!(call.try_wait().is_none());
+                    call
+                };
+                for call in Vec::from_iter((0..count).map(start_query)) {
+                    let mut responses = driver.block_on(call).unwrap();
+                    // Decline the caller's own copy of the query.
+                    while driver.poll_event().is_some() {}
+                    driver.block_on(responses.next()).expect("a query was lost");
+                }
+            },
+        )
+    })
+}
+
+fn measure_agents() -> Vec<String> {
+    let cluster = AgentCluster::start(&serfling_binary(), 2, &[]);
+    let [mut caller, mut handler] = [0, 1].map(|index| cluster.agents[index].connect());
+    let queries = handler.stream("query:echo").unwrap();
+    // The thread ends when its agent is killed.
+    thread::spawn(move || {
+        while let Ok(Some(StreamEvent::Query { id, payload, .. })) = handler.next(&queries, None) {
+            let _ = handler.respond(id, &payload);
+        }
+    });
+    measure_row(
+        "serfling, RPC clients, 2 nodes",
+        Some(&cluster.rpc_ports()),
+        &mut |count| {
+            let start_call = |_| caller.begin_request("n1", "echo", &PAYLOAD, None).unwrap();
+            for call in Vec::from_iter((0..count).map(start_call)) {
+                assert_eq!(caller.next(&call, None).unwrap().unwrap(), PAYLOAD);
+            }
+        },
+    )
+}
+
+/// A connection to NATS that is subscribed to one subject.
+struct NatsClient(BufReader<TcpStream>);
+
+impl NatsClient {
+    fn subscribe(server: &ServerProcess, subject: &str) -> Self {
+        let mut stream = TcpStream::connect(server.addr).unwrap();
+        stream.set_nodelay(true).unwrap();
+        write!(
+            stream,
+            "CONNECT {{\"verbose\":false}}\r\nSUB {subject} 1\r\nPING\r\n"
+        )
+        .unwrap();
+        let mut reader = BufReader::new(stream);
+        (&mut reader)
+            .lines()
+            .find(|line| line.as_ref().unwrap() == "PONG");
+        Self(reader)
+    }
+
+    /// Publishes `count` messages. `subjects` is the subject, optionally followed by the reply subject.
+    fn publish(&mut self, subjects: &str, count: usize) -> std::io::Result<()> {
+        let header = format!("PUB {subjects} {PAYLOAD_BYTES}\r\n");
+        let message = [header.as_bytes(), &PAYLOAD, b"\r\n"].concat();
+        self.0.get_mut().write_all(&message.repeat(count))
+    }
+
+    /// Waits for a message, and returns how many have arrived together.
+    fn receive(&mut self) -> std::io::Result<usize> {
+        let (mut count, mut line) = (0, String::new());
+        while count == 0 || !self.0.buffer().is_empty() {
+            line.clear();
+            if self.0.read_line(&mut line)? == 0 {
+                return Err(std::io::ErrorKind::UnexpectedEof.into());
+            } else if line.starts_with("MSG") {
+                self.0.read_exact(&mut [0; PAYLOAD_BYTES + 2])?;
+                count += 1;
+            } else if line.starts_with("PING") {
+                self.0.get_mut().write_all(b"PONG\r\n")?;
+            }
+        }
+        Ok(count)
+    }
+}
+
+fn measure_nats() -> Vec<String> {
+    let server = ServerProcess::start_nats();
+    let [mut caller, mut handler] =
+        ["inbox", "echo"].map(|subject| NatsClient::subscribe(&server, subject));
+    // The thread ends when the server is killed.
+    thread::spawn(move || {
+        while handler
+            .receive()
+            .and_then(|count| handler.publish("inbox", count))
+            .is_ok()
+        {}
+    });
+    measure_row("NATS", Some(&[]), &mut |mut count| {
+        caller.publish("echo inbox", count).unwrap();
+        while count > 0 {
+            count -= caller.receive().unwrap();
+        }
+    })
+}
+
+/// Bare UDP resends after a fixed time, and has no protection against running a request twice.
+fn measure_udp() -> Vec<String> {
+    let [caller, handler] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+    caller.connect(handler.local_addr().unwrap()).unwrap();
+    caller.set_read_timeout(Some(UDP_RETRY_INTERVAL)).unwrap();
+    // The thread ends with the process.
+    thread::spawn(move || {
+        let mut packet = PAYLOAD;
+        while let Ok((_, from)) = handler.recv_from(&mut packet) {
+            handler.send_to(&packet, from).unwrap();
+        }
+    });
+    let mut round = 0_u64;
+    measure_row("bare UDP", Some(&[]), &mut |mut count| {
+        while count > 0 {
+            // The number of the round tells late responses apart.
+            round += 1;
+            let (mut request, mut response) = (PAYLOAD, PAYLOAD);
+            request[..8].copy_from_slice(&round.to_be_bytes());
+            (0..count).for_each(|_| _ = caller.send(&request).unwrap());
+            while count > 0 && caller.recv(&mut response).is_ok() {
+                count -= usize::from(response == request);
+            }
+        }
+    })
+}
+
+/// Measures all systems, and writes the table.
+pub(crate) fn measure_in_namespace() {
+    loss::set_up_loopback();
+    let rows = [
+        measure_embedded_requests(2),
+        measure_embedded_requests(20),
+        measure_embedded_queries(),
+        measure_agents(),
+        measure_nats(),
+        measure_udp(),
+    ];
+    let headings = [
+        "Request/reply",
+        "One at a time: p50 / p99 in µs",
+        &format!("Calls/s in batches of {BATCH_SIZE}"),
+        "1% loss: p50 / p99 in µs",
+        "1% loss: calls/s, one at a time",
+    ];
+    page::replace_table("requests", &headings, &rows);
+}
