@@ -48,6 +48,7 @@ configuration directory that would be ignored.
 ## Value formats
 
 - **Durations** are strings with a unit, such as `500ms`, `30s` or `1h30m`.
+- **Sizes** are numbers of bytes, or strings such as `512K` or `64M`, in powers of 1,024.
 - **Addresses** have the form `host:port`. If you omit the port, the option's default port is used.
 - **Seeds** in `start_join` and `retry_join` are addresses, or [come from DNS or a command](operating.md#seeds-from-dns-or-a-command).
 - **Empty values** (`\"\"`, `0` and `false`) leave an option unset, so they don't override an earlier file. The exception is

@@ -508,3 +508,35 @@ proptest! {
         let _ = load(&[&json]);
     }
 }
+
+#[test]
+fn sizes_have_units_and_log_levels_have_aliases() {
+    for size in ["64M", "64mb", "64Mi", "65536KiB"] {
+        let json = format!(r#"{{"memory_budget_bytes": "{size}", "log_level": "error"}}"#);
+        let (config, _) = load(&[&json]).unwrap();
+        assert_eq!(
+            (config.memory_budget_bytes, config.log_level),
+            (Some(64 << 20), Some(Level::Error))
+        );
+    }
+}
+
+#[test]
+fn values_that_would_be_ignored_are_rejected() {
+    for (json, expected) in [
+        (r#"{"gossip_allowed_cidrs": []}"#, "at least one network"),
+        (r#"{"rpc_max_clients": -1}"#, "not negative"),
+        (r#"{"rpc_max_clients": 0.5}"#, "not negative"),
+        (r#"{"memory_budget_bytes": "1.5G"}"#, "invalid size"),
+        (
+            r#"{"retry_join": ["provider=aws token=hunter2"]}"#,
+            "use exec=",
+        ),
+    ] {
+        let message = load(&[json]).unwrap_err().to_string();
+        assert!(
+            message.contains(expected) && !message.contains("hunter2"),
+            "{message}"
+        );
+    }
+}
