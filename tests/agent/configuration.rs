@@ -130,9 +130,11 @@ fn run_command(binary: &str, subcommand: &str, args: &[String]) -> (bool, String
 /// Returns the long flags that `command -h` lists, without leading dashes.
 fn read_flags_from_help(kind: AgentKind, command: &str) -> BTreeSet<String> {
     let (_, help) = run_command(kind.binary(), command, &["-h".to_owned()]);
-    let flags = help
-        .lines()
-        .filter_map(|line| line.trim_start().strip_prefix('-'));
+    // A line starts with one flag and its description, or lists several flags.
+    let flags = help.lines().flat_map(|line| {
+        line.split_whitespace()
+            .map_while(|word| word.strip_prefix('-'))
+    });
     let names = flags.map(|flag| {
         let flag = flag.trim_start_matches('-');
         flag.split(['=', ' ', ','])

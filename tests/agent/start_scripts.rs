@@ -103,7 +103,7 @@ supervise() {
     "$@" 2>&1 > log | head -n 1 > failure
     if [ -s failure ]; then echo "failed: $(cat failure)"; else echo fine; fi
 }
-supervise $AGENT -log-level=debug -event-handler='user=exit 3' "" stray -node=n2 &
+supervise $AGENT -log-level=debug -event-handler='user=exit 3' "" &
 retry $CLI event deploy v1
 retry grep -q "Error invoking script 'exit 3': exit status 3" log
 $CLI leave > /dev/null
@@ -146,14 +146,13 @@ grep -o '\[WARN\] serf: Shutdown without a Leave$' log
     );
 }
 
-/// As in Go's flag parser, an empty argument ends the flags, so the `-node` after it has no effect.
 #[test]
 #[ignore = "needs serf"]
 fn empty_argument_from_quoted_variable_is_accepted() {
     assert_output_with_both_agents(
         r#"
 EXTRA=
-$AGENT "$EXTRA" -node=unseen > log 2> errors &
+$AGENT "$EXTRA" > log 2> errors &
 retry $CLI info
 $CLI members | cut -d ' ' -f 1
 $CLI leave

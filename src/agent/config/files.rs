@@ -496,7 +496,9 @@ fn json_to_strings(
             let option = label.to_owned();
             return duration.map_err(|source| ConfigFileError::InvalidValue { option, source });
         }
-        (ValueKind::Number, Json::String(text)) if option.placeholder == "BYTES" => {
+        (ValueKind::Number, Json::String(text))
+            if option.placeholder == "BYTES" && text.ends_with(char::is_alphabetic) =>
+        {
             let bytes = parse_byte_size(text).map(|bytes| vec![bytes.to_string()]);
             let option = label.to_owned();
             return bytes.map_err(|source| ConfigFileError::InvalidValue { option, source });
