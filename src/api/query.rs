@@ -15,8 +15,8 @@ use super::open_queries::{Caller, MemberResult};
 use super::receiver::impl_receiver;
 use super::shared::{Command, Shared};
 use super::{Call, Error};
-use crate::cluster::matching_members;
-use crate::model::{Member, QueryEvent, QueryOutcome, QueryRequest};
+use crate::cluster::check_tag_filters;
+use crate::model::{ClusterError, QueryEvent, QueryOutcome, QueryRequest};
 use crate::serf::QUERY_LIFETIME_MAX;
 use crate::serf::message::QueryResponseMessage;
 use crate::util::lossless::Text;
@@ -54,7 +54,7 @@ impl QueryBuilder {
         self
     }
 
-    /// Limits the query to the member with this name, as [`Member::name`] returns it. Call it again
+    /// Limits the query to the member with this name, as [`Member::name`](crate::Member::name) returns it. Call it again
     /// to add more members.
     ///
     /// Such a query is not broadcast, but reaches each member as a reliable [request](crate::Node::request).
@@ -98,11 +98,14 @@ impl IntoFuture for QueryBuilder {
 
     fn into_future(self) -> Call<Responses> {
         // As in Serf, the core sends an invalid filter, which then matches no member.
-        match matching_members::<Member>(&self.request, []).map(drop) {
+        match check_tag_filters(&self.request, &[]) {
             Ok(()) => Call::new(&self.shared, |reply| {
                 Command::Query(self.request, Caller::Query(reply))
             }),
-            Err(error) => Call::failed(&self.shared, Error::from_cluster(error)),
+            Err(error) => {
+                let error = ClusterError::InvalidFilter(error.to_string());
+                Call::failed(&self.shared, Error::from_cluster(error))
+            }
         }
     }
 }

@@ -66,6 +66,12 @@ impl<'a> MemberList<'a> {
             })
     }
 
+    /// Whether the snapshot lists the named node, and this run has not found it yet.
+    pub fn is_remembered(self, name: &str) -> bool {
+        self.record(name)
+            .is_some_and(|record| record.state.phase == Phase::Remembered)
+    }
+
     /// The members with this status.
     pub fn iter_with_status(self, status: MemberStatus) -> impl Iterator<Item = Member> + 'a {
         let has_status = move |record: &&MemberRecord| record.state.status() == Some(status);

@@ -699,6 +699,10 @@ fn member_addr(cx: &SerfContext, name: &str) -> Option<SocketAddr> {
 /// The outcome of a target that cannot be called, or `None` if it can.
 fn unavailable_outcome(cx: &SerfContext, name: &str) -> Option<QueryOutcome> {
     let (status, reason) = match cx.gossip.members().get(name).map(|member| member.status) {
+        None if cx.gossip.members().is_remembered(name) => (
+            OutcomeStatus::Down,
+            "the member has not responded since this node restarted",
+        ),
         None => (OutcomeStatus::Down, "not a member of the cluster"),
         Some(MemberStatus::Failed) => (OutcomeStatus::Down, "the member failed"),
         Some(MemberStatus::Left) => (OutcomeStatus::Left, "the member has left the cluster"),
