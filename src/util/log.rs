@@ -6,14 +6,14 @@
 //!
 //! The agent's own logger does the same within Serf's log format, so in the agent the records pass unchanged.
 
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{LazyLock, Mutex};
 use std::time::Instant;
 
 pub(crate) use ::log::Level;
 use ::log::{Log, Metadata, Record};
 
-use super::log_ring::LogRing;
+use super::log_ring::{RateLimiter, WARNINGS_PER_PERIOD_MAX, lock_ignoring_poison};
 use super::printable;
 
 /// Maximum length of a message in bytes, before the suffixes.
@@ -50,22 +50,22 @@ impl Log for GuestLogger {
     }
 
     fn log(&self, record: &Record<'_>) {
-        static LIMITER: LazyLock<LogRing> = LazyLock::new(LogRing::new);
+        static LIMITER: LazyLock<Mutex<RateLimiter>> = LazyLock::new(Mutex::default);
         if is_agent() {
             return ::log::logger().log(record);
         }
         if !self.enabled(record.metadata()) {
             return;
         }
-        let mut suffix = String::new();
-        if record.level() <= Level::Info {
-            // Info lines get the strict limit of warnings, because spoofed members can trigger them too.
-            let as_warning = record.to_builder().level(Level::Warn).build();
-            let Some(suppression_suffix) = LIMITER.admit(Instant::now(), &as_warning) else {
-                return;
-            };
-            suffix = suppression_suffix;
-        }
+        // Info lines get the strict limit of warnings, because spoofed members can trigger them too.
+        let admission = if record.level() <= Level::Info {
+            lock_ignoring_poison(&LIMITER).admit(Instant::now(), record, WARNINGS_PER_PERIOD_MAX)
+        } else {
+            Some(String::new())
+        };
+        let Some(suffix) = admission else {
+            return;
+        };
         let message = record.args().to_string();
         let message = printable::escape_line(&message);
         let (kept, rest) = message.split_at(message.floor_char_boundary(MESSAGE_BYTES_MAX));

@@ -26,7 +26,7 @@ pub const RING_CAPACITY: usize = 512;
 /// names.
 const RING_BYTES_MAX: usize = 128 * 1024;
 /// Maximum number of warnings or errors per call site and period.
-const WARNINGS_PER_PERIOD_MAX: u32 = 8;
+pub(super) const WARNINGS_PER_PERIOD_MAX: u32 = 8;
 /// Maximum number of lines at level info or below per call site and period. The limit is high because a large cluster
 /// logs one line per member at startup.
 const INFO_LINES_PER_PERIOD_MAX: u32 = 1024;
@@ -121,6 +121,49 @@ impl CallSiteLimiter {
     }
 }
 
+/// Rate-limits each call site and subject separately.
+#[derive(Debug, Default)]
+pub(super) struct RateLimiter {
+    limiters: BTreeMap<CallSite, CallSiteLimiter>,
+    /// Hashes the subjects for the keys of `limiters`.
+    hasher: RandomState,
+    suppressed_count: u64,
+}
+
+impl RateLimiter {
+    /// Returns a suffix to append to the message, or `None` if the record exceeds `lines_max` per period.
+    pub(super) fn admit(
+        &mut self,
+        now: Instant,
+        record: &::log::Record<'_>,
+        lines_max: u32,
+    ) -> Option<String> {
+        let Some((file, line)) = record.file_static().zip(record.line()) else {
+            return Some(String::new());
+        };
+        let subject = record.key_values().get(SUBJECT_KEY.into());
+        let subject = subject.and_then(|subject| subject.to_borrowed_str());
+        let call_site = CallSite {
+            file_name_ptr: file.as_ptr().addr(),
+            line,
+            subject_hash: subject.map_or(0, |subject| self.hasher.hash_one(subject)),
+        };
+        let limiter = self.limiters.entry(call_site).or_insert(CallSiteLimiter {
+            period: INITIAL_RATE_LIMIT_PERIOD,
+            period_started_at: now,
+            last_seen_at: now,
+            admitted_count: 0,
+            suppressed_count: 0,
+        });
+        let admission = limiter.admit(now, lines_max);
+        self.suppressed_count += u64::from(admission.is_none());
+        Some(match admission? {
+            0 => String::new(),
+            suppressed_count => format!(" ({suppressed_count} similar lines suppressed)"),
+        })
+    }
+}
+
 /// Callback that wakes the event loop.
 type WakeFn = Box<dyn Fn() + Send + Sync>;
 
@@ -131,10 +174,7 @@ struct RingState {
     text_bytes: usize,
     /// Sequence number of the next line.
     next_seq: u64,
-    limiters: BTreeMap<CallSite, CallSiteLimiter>,
-    /// Hashes the subjects for the keys of `limiters`.
-    hasher: RandomState,
-    suppressed_count: u64,
+    limiter: RateLimiter,
 }
 
 /// A thread-safe ring buffer of the last [`RING_CAPACITY`] log lines, which `monitor` clients replay and then follow.
@@ -166,45 +206,23 @@ impl LogRing {
     ///
     /// Records from other crates, and debug records that a monitor has requested, are always admitted.
     pub fn admit(&self, now: Instant, record: &::log::Record<'_>) -> Option<String> {
-        let source_location = record.file_static().zip(record.line());
         let is_from_this_crate = record.target().starts_with("serfling");
-        let is_rate_limited = is_from_this_crate
-            && (record.level() <= Level::Info || !self.is_monitored(record.level()));
-        let Some((file, line)) = source_location.filter(|_| is_rate_limited) else {
+        if !is_from_this_crate || record.level() > Level::Info && self.is_monitored(record.level())
+        {
             return Some(String::new());
-        };
+        }
         let lines_max = if record.level() <= Level::Warn {
             WARNINGS_PER_PERIOD_MAX
         } else {
             INFO_LINES_PER_PERIOD_MAX
         };
-        let state = &mut *lock_ignoring_poison(&self.state);
-        let subject = record.key_values().get(SUBJECT_KEY.into());
-        let subject = subject.and_then(|subject| subject.to_borrowed_str());
-        let subject_hash = subject.map_or(0, |subject| state.hasher.hash_one(subject));
-        let call_site = CallSite {
-            file_name_ptr: file.as_ptr().addr(),
-            line,
-            subject_hash,
-        };
-        let limiter = state.limiters.entry(call_site).or_insert(CallSiteLimiter {
-            period: INITIAL_RATE_LIMIT_PERIOD,
-            period_started_at: now,
-            last_seen_at: now,
-            admitted_count: 0,
-            suppressed_count: 0,
-        });
-        let admission = limiter.admit(now, lines_max);
-        state.suppressed_count += u64::from(admission.is_none());
-        Some(match admission? {
-            0 => String::new(),
-            suppressed_count => format!(" ({suppressed_count} similar lines suppressed)"),
-        })
+        let limiter = &mut lock_ignoring_poison(&self.state).limiter;
+        limiter.admit(now, record, lines_max)
     }
 
     /// Number of records that [`admit`](Self::admit) has suppressed.
     pub fn suppressed_count(&self) -> u64 {
-        lock_ignoring_poison(&self.state).suppressed_count
+        lock_ignoring_poison(&self.state).limiter.suppressed_count
     }
 
     /// Appends a line, evicting the oldest line if the ring is full.
