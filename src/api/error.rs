@@ -4,6 +4,7 @@ use std::io;
 
 use crate::model::{ClusterError, InvalidField};
 use crate::node::{ServerError, SetupError};
+use crate::serf::SerfError;
 
 /// Why a call to a node failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -209,6 +210,15 @@ fn describe(error: &SetupError) -> String {
             path.display()
         ),
         SetupError::Server(ServerError::Snapshot(error)) => format!("state_dir: {error}"),
+        SetupError::Server(ServerError::Serf(SerfError::Config(invalid))) => {
+            let setting = match invalid.field {
+                "advertise_addr" => "advertise",
+                "allowed_cidrs" => "allowed_networks",
+                "timing.broadcast_rate" => "broadcast_rate",
+                field => field,
+            };
+            format!("{setting}: {}", invalid.reason)
+        }
         error => error.to_string(),
     }
 }

@@ -291,6 +291,11 @@ fn start_errors_name_the_setting() {
             InvalidConfig,
             "auth_token: must not be empty; omit",
         ),
+        (
+            config("a").allowed_networks(["10.0.0.0/8"]),
+            InvalidConfig,
+            "allowed_networks: this node",
+        ),
         (config("a").persist_tags(), InvalidConfig, "persist_tags: "),
         (
             config("a").allowed_networks([""; 0]),
